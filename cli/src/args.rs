@@ -20,7 +20,17 @@ use clap::{Parser, Subcommand};
     name = "spline",
     version,
     mut_subcommands = aliases::accept,
-    after_help = "Example:\n  spline dev                          try a whole cluster in one process\n  spline volume create disk0 10G\n  spline nbd export disk0 --socket /tmp/disk0.sock\n\nExit status: 0 success, 1 failure, 2 wrong usage.\nAn empty environment variable counts as not set. With --json, errors are printed as JSON too, on standard error.\n\nThe commands volume and cluster ask this host's gateway which cluster it belongs to, and refuse to change another\ncluster. The gateway's address is in SPLINE_GATEWAY_ADMIN; set it to none to skip this check."
+    after_help = "Example:\n  \
+                  spline dev                          try a whole cluster in one process\n  \
+                  spline volume create disk0 10G\n  \
+                  spline nbd export disk0 --socket /tmp/disk0.sock\n\n\
+                  Exit status: 0 success, 1 failure, 2 wrong usage.\n\
+                  An empty environment variable counts as not set. With --json, errors are \
+                  printed as JSON too, on standard error.\n\n\
+                  The commands volume and cluster ask this host's gateway which cluster it \
+                  belongs to, and refuse to change another\n\
+                  cluster. The gateway's address is in SPLINE_GATEWAY_ADMIN; set it to none to \
+                  skip this check."
 )]
 pub struct Cli {
     /// Flags of every command.
@@ -43,7 +53,8 @@ pub enum Command {
     /// Commands on clones.
     #[command(flatten)]
     Clones(crate::commands::clone::CloneCommand),
-    /// Copy into a clone what it still reads from its parent or backup, also while it is in use. Needs a worker
+    /// Copy into a clone what it still reads from its parent or backup, also while it is in use.
+    /// Needs a worker
     #[command(after_help = format!("Example:\n  spline flatten vm2\n\n{}", crate::ui::exit::HELP))]
     Flatten(crate::commands::task::Flatten),
     /// Back volumes up to S3 or a directory, and restore them. Needs a worker
@@ -53,7 +64,10 @@ pub enum Command {
     #[command(subcommand, after_help = format!("Example:\n  spline task ls\n\n{}", crate::ui::exit::HELP))]
     Task(crate::commands::task::TaskCommand),
     /// Serve volumes to NBD clients
-    #[command(subcommand, after_help = "Example:\n  spline nbd export disk0 --socket /tmp/disk0.sock")]
+    #[command(
+        subcommand,
+        after_help = "Example:\n  spline nbd export disk0 --socket /tmp/disk0.sock"
+    )]
     Nbd(NbdCommand),
     /// Serve volumes to virtual machines, as vhost-user-blk disks
     #[command(subcommand, after_help = "Example:\n  spline vhost export disk0 --queues 4")]
@@ -64,7 +78,8 @@ pub enum Command {
     /// What libvirt runs to give its domains their disks
     #[command(
         subcommand,
-        after_help = "Example:\n  install -D /usr/share/spline/libvirt/hook /etc/libvirt/hooks/qemu.d/spline"
+        after_help = "Example:\n  \
+                      install -D /usr/share/spline/libvirt/hook /etc/libvirt/hooks/qemu.d/spline"
     )]
     Libvirt(crate::commands::libvirt::LibvirtCommand),
     /// Show the state of the cluster, remove a lost chunkserver, finish an upgrade
@@ -84,17 +99,19 @@ pub enum Command {
     #[command(subcommand, after_help = "Example:\n  spline host add host2 host3")]
     Host(crate::commands::host::HostCommand),
     /// Make this host a part of a cluster, with a token from `spline host add`. Needs root
-    #[command(
-        after_help = "Examples:\n  spline join 10.0.0.1:6700 spl1-…\n  spline join 10.0.0.1:6700 - < token        other users do not see the token"
-    )]
+    #[command(after_help = "Examples:\n  \
+                            spline join 10.0.0.1:6700 spl1-…\n  \
+                            spline join 10.0.0.1:6700 - < token        other users do not see the \
+                            token")]
     Join(crate::commands::join::Join),
     /// Show and replace the authority that signs the certificates of hosts
     #[command(subcommand, after_help = "Example:\n  spline authority show")]
     Authority(crate::commands::authority::AuthorityCommand),
     /// Show who has done what, when, from where, and with what outcome
-    #[command(
-        after_help = "Examples:\n  spline audit disk0\n  spline audit --user alice --since 2h\n  spline audit --action host.join --failed"
-    )]
+    #[command(after_help = "Examples:\n  \
+                            spline audit disk0\n  \
+                            spline audit --user alice --since 2h\n  \
+                            spline audit --action host.join --failed")]
     Audit(crate::commands::audit::Audit),
     /// Show and remove metadata servers, back up the metadata
     #[command(subcommand, after_help = "Example:\n  spline mds status")]
@@ -102,12 +119,14 @@ pub enum Command {
     /// Show the state of this host's gateway, upgrade it while guests run
     #[command(subcommand, after_help = "Example:\n  spline gateway status")]
     Gateway(GatewayCommand),
-    /// Show the busiest volumes and the slowest disks of the cluster, every second, until q is pressed
+    /// Show the busiest volumes and the slowest disks of the cluster, every second, until q is
+    /// pressed
     Top(crate::commands::top::Top),
     /// Run a whole cluster in one process, with one volume exported over NBD, until Ctrl-C
-    #[command(
-        after_help = "Examples:\n  spline dev                 data stays in ./.dev\n  spline dev --check         write, read back, verify through NBD, then stop"
-    )]
+    #[command(after_help = "Examples:\n  \
+                            spline dev                 data stays in ./.dev\n  \
+                            spline dev --check         write, read back, verify through NBD, then \
+                            stop")]
     Dev(DevFlags),
     /// Print the version of this program
     #[command(after_help = "Example:\n  spline version --json")]
@@ -181,7 +200,8 @@ mod tests {
     }
 
     fn parsed(line: &str) -> Result<Command, clap::Error> {
-        parse_from::<Cli>(format!("spline {line}").split(' ').map(Into::into)).map(|cli| cli.command)
+        parse_from::<Cli>(format!("spline {line}").split(' ').map(Into::into))
+            .map(|cli| cli.command)
     }
 
     #[test]
@@ -231,7 +251,8 @@ mod tests {
                 other => panic!("another command: {other:?}"),
             }
         };
-        for (written, seconds) in [("60", 60), ("60s", 60), ("1min", 60), ("1h30m", 5400), ("0", 0)] {
+        for (written, seconds) in [("60", 60), ("60s", 60), ("1min", 60), ("1h30m", 5400), ("0", 0)]
+        {
             assert_eq!(waits(written).expect("reads"), Some(seconds), "{written}");
         }
         for wrong in ["soon", "10M", "1500ms", "-1", "200y", "4294967296"] {

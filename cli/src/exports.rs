@@ -28,7 +28,8 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Longest wait for an export to serve. A gateway that takes over the session of a dead one must wait for its lease (10 s).
+/// Longest wait for an export to serve. A gateway that takes over the session of a dead one must
+/// wait for its lease (10 s).
 pub const SERVE_LIMIT: Duration = Duration::from_secs(20);
 /// Longest wait for a nebd to answer its running requests and exit, before it is killed.
 const STOP_LIMIT: Duration = Duration::from_secs(10);
@@ -47,7 +48,8 @@ pub struct Removed {
 impl Removed {
     /// The result as text.
     pub fn line(&self) -> String {
-        let clients = if self.clients == 0 { String::new() } else { format!(" clients={}", self.clients) };
+        let clients =
+            if self.clients == 0 { String::new() } else { format!(" clients={}", self.clients) };
         format!("export removed: volume={} pid={}{clients}\n", self.volume, self.pid)
     }
 }
@@ -65,7 +67,8 @@ fn dir(wanted: &flags::Export) -> anyhow::Result<PathBuf> {
     Ok(std::path::absolute(&wanted.runtime_dir)?.join("nebd"))
 }
 
-/// The volume's export, which may have died with its nebd. A new one must then use the same place, because guests look for it there.
+/// The volume's export, which may have died with its nebd. A new one must then use the same place,
+/// because guests look for it there.
 ///
 /// # Errors
 /// As [`serving`].
@@ -77,10 +80,12 @@ pub fn known(kind: Kind, wanted: &flags::Export) -> anyhow::Result<Option<Export
     Ok(exports.find(|export| export.volume == wanted.volume))
 }
 
-/// The default address of a volume's NBD export: that of its current or last export, or else a socket in the runtime directory.
+/// The default address of a volume's NBD export: that of its current or last export, or else a
+/// socket in the runtime directory.
 ///
 /// # Errors
-/// If the working directory is unknown, the path is too long for a socket, or an existing export does not begin to serve.
+/// If the working directory is unknown, the path is too long for a socket, or an existing export
+/// does not begin to serve.
 pub fn default_nbd(wanted: &flags::Export) -> anyhow::Result<NbdAddress> {
     let there = known(Kind::Nbd, wanted)?.and_then(|export| export.nbd_addresses().next());
     there.map_or_else(|| default_socket(wanted, Kind::Nbd).map(NbdAddress::Unix), Ok)
@@ -90,7 +95,10 @@ pub fn default_nbd(wanted: &flags::Export) -> anyhow::Result<NbdAddress> {
 ///
 /// # Errors
 /// As there.
-pub fn default_vhost(wanted: &flags::Export, known: Option<&ExportStatus>) -> anyhow::Result<PathBuf> {
+pub fn default_vhost(
+    wanted: &flags::Export,
+    known: Option<&ExportStatus>,
+) -> anyhow::Result<PathBuf> {
     let there = known.and_then(|export| export.sockets.first().map(PathBuf::from));
     there.map_or_else(|| default_socket(wanted, Kind::Vhost), Ok)
 }
@@ -121,8 +129,9 @@ pub fn spec(wanted: flags::Export, listen: Listen, migrate: bool) -> anyhow::Res
     })
 }
 
-/// Starts a nebd process that listens as `listen` says, and waits until it serves. If the volume is exported in the same way already,
-/// nothing is started. Returns the settings, with the port that was chosen, and the export.
+/// Starts a nebd process that listens as `listen` says, and waits until it serves. If the volume is
+/// exported in the same way already, nothing is started. Returns the settings, with the port that
+/// was chosen, and the export.
 ///
 /// # Errors
 /// Why the volume is not served, or how an existing export differs.
@@ -146,7 +155,9 @@ pub fn start_within(spec: NebdSpec, reach: Reach) -> anyhow::Result<(NebdSpec, E
     let tcp = export.nbd_addresses().find(|address| matches!(address, NbdAddress::Tcp(_)));
     let listen = match (spec.listen, tcp) {
         // The chosen port replaces port 0.
-        (Listen::Nbd(NbdAddress::Tcp(asked)), Some(address)) if asked.port() == 0 => Listen::Nbd(address),
+        (Listen::Nbd(NbdAddress::Tcp(asked)), Some(address)) if asked.port() == 0 => {
+            Listen::Nbd(address)
+        }
         (listen, _) => listen,
     };
     Ok((NebdSpec { listen, ..spec }, export))
@@ -155,13 +166,16 @@ pub fn start_within(spec: NebdSpec, reach: Reach) -> anyhow::Result<(NebdSpec, E
 fn start_anew(spec: &NebdSpec, reach: Reach) -> anyhow::Result<ExportStatus> {
     ensure!(
         spec.volume.len() <= VOLUME_BYTES_MAX,
-        "name is too long for the files of an export, choose a shorter one with spline volume rename: bytes={} \
-         limit={VOLUME_BYTES_MAX}",
+        "name is too long for the files of an export, choose a shorter one with spline volume \
+         rename: bytes={} limit={VOLUME_BYTES_MAX}",
         spec.volume.len()
     );
     let dir = spec.runtime_dir.join("nebd");
     std::fs::create_dir_all(&dir).with_context(|| {
-        format!("can not create the directory, choose another with --runtime-dir: path={}", dir.display())
+        format!(
+            "can not create the directory, choose another with --runtime-dir: path={}",
+            dir.display()
+        )
     })?;
     if spec.user.is_none()
         && let Err(error) = UnixStream::connect(&spec.gateway)
@@ -173,7 +187,8 @@ fn start_anew(spec: &NebdSpec, reach: Reach) -> anyhow::Result<ExportStatus> {
         );
     }
     let _turn = turn(spec)?;
-    if let Some(found) = serving(spec.listen.kind(), &spec.volume, &spec.runtime_dir, SERVE_LIMIT)? {
+    if let Some(found) = serving(spec.listen.kind(), &spec.volume, &spec.runtime_dir, SERVE_LIMIT)?
+    {
         return same(found, spec);
     }
     // Without this, an interrupted command could leave a process that nobody knows of.
@@ -189,13 +204,15 @@ fn start_anew(spec: &NebdSpec, reach: Reach) -> anyhow::Result<ExportStatus> {
     served
 }
 
-/// Waits until no other command is starting this export. The lock is on the export's log, and ends with the returned file.
+/// Waits until no other command is starting this export. The lock is on the export's log, and ends
+/// with the returned file.
 fn turn(spec: &NebdSpec) -> anyhow::Result<File> {
     let (deadline, log) = (Instant::now() + SERVE_LIMIT, spec.open_log()?);
     while flock(&log, FlockOperation::NonBlockingLockExclusive).is_err() {
         ensure!(
             Instant::now() < deadline,
-            "another command is still starting this export, try again when it has ended: volume={} log={}",
+            "another command is still starting this export, try again when it has ended: \
+             volume={} log={}",
             spec.volume,
             spec.log.display()
         );
@@ -210,7 +227,9 @@ fn same(found: ExportStatus, wanted: &NebdSpec) -> anyhow::Result<ExportStatus> 
     let listens = match &wanted.listen {
         Listen::Nbd(NbdAddress::Tcp(asked)) if asked.port() == 0 => {
             let is_alike = |at: SocketAddr| at.ip() == asked.ip() || asked.ip().is_loopback();
-            found.nbd_addresses().any(|address| matches!(address, NbdAddress::Tcp(at) if is_alike(at)))
+            found
+                .nbd_addresses()
+                .any(|address| matches!(address, NbdAddress::Tcp(at) if is_alike(at)))
         }
         Listen::Nbd(asked) => found.nbd_addresses().any(|address| address == *asked),
         Listen::Vhost(device) => found.listens_at(&device.socket),
@@ -245,7 +264,8 @@ fn same(found: ExportStatus, wanted: &NebdSpec) -> anyhow::Result<ExportStatus> 
     ];
     if let Some((_, how)) = differs.into_iter().find(|(differs, _)| *differs) {
         bail!(
-            "volume is exported already, {how}; stop that export first with spline {} {}: volume={volume} at={} pid={}",
+            "volume is exported already, {how}; stop that export first with spline {} {}: \
+             volume={volume} at={} pid={}",
             found.kind.command(),
             if found.kind == Kind::Device { "unmap" } else { "rm" },
             found.sockets.join(" "),
@@ -255,7 +275,8 @@ fn same(found: ExportStatus, wanted: &NebdSpec) -> anyhow::Result<ExportStatus> 
     Ok(found)
 }
 
-/// Returns the export of `volume`, if a process serves it. One that is just starting has until `limit`.
+/// Returns the export of `volume`, if a process serves it. One that is just starting has until
+/// `limit`.
 ///
 /// # Errors
 /// If it does not serve by then, or the status files can not be read.
@@ -267,7 +288,8 @@ pub fn serving(
 ) -> anyhow::Result<Option<ExportStatus>> {
     let deadline = Instant::now() + limit;
     loop {
-        // Checked before the files are read, so that an export that begins to serve in between is found there.
+        // Checked before the files are read, so that an export that begins to serve in between is
+        // found there.
         let is_starting = status::is_starting(runtime_dir, kind, volume);
         let mut exports = status::read_all(runtime_dir, kind)?.into_iter();
         let found = exports.find(|export| export.alive && export.volume == volume);
@@ -276,7 +298,8 @@ pub fn serving(
         }
         ensure!(
             Instant::now() < deadline,
-            "volume is exported already, but its nebd does not serve yet; check that its gateway runs: volume={volume} waited={}s",
+            "volume is exported already, but its nebd does not serve yet; check that its gateway \
+             runs: volume={volume} waited={}s",
             limit.as_secs()
         );
         std::thread::sleep(LOOK_EVERY);
@@ -288,7 +311,8 @@ pub fn serving(
 /// # Errors
 /// If there is none, or the status files can not be read.
 pub fn find(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<ExportStatus> {
-    let found = status::read_all(runtime_dir, kind)?.into_iter().find(|export| export.volume == volume);
+    let found =
+        status::read_all(runtime_dir, kind)?.into_iter().find(|export| export.volume == volume);
     ensure!(
         found.is_some() || !status::is_starting(runtime_dir, kind, volume),
         "export is just starting, try again once it serves: volume={volume}"
@@ -314,12 +338,14 @@ pub fn remove(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<Re
         let shared = exports.find(|other| other.pid == pid && other.file != export.file);
         ensure!(
             shared.is_none(),
-            "the export's process has other exports too, stop the process yourself: pid={pid} other={}",
+            "the export's process has other exports too, stop the process yourself: pid={pid} \
+             other={}",
             shared.map(|other| other.volume).unwrap_or_default()
         );
         ensure!(
             status::names_its_holder(&export),
-            "the status file names a process that does not hold it, find its nebd with lslocks and stop that: pid={pid} path={}",
+            "the status file names a process that does not hold it, find its nebd with lslocks \
+             and stop that: pid={pid} path={}",
             export.file.display()
         );
         clients = clients::count(&export);
@@ -329,15 +355,18 @@ pub fn remove(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<Re
     if !export.alive {
         export.unix_sockets().for_each(|socket| forget_socket(&socket));
     }
-    status::forget(&export)
-        .with_context(|| format!("can not remove the status file: path={}", export.file.display()))?;
+    status::forget(&export).with_context(|| {
+        format!("can not remove the status file: path={}", export.file.display())
+    })?;
     status::forget_turn(runtime_dir, kind, volume)?;
     Ok(Removed { volume: volume.to_owned(), pid, clients })
 }
 
-/// Removes the socket of a killed nebd, unless somebody listens there again. It does no harm if it stays.
+/// Removes the socket of a killed nebd, unless somebody listens there again. It does no harm if it
+/// stays.
 fn forget_socket(path: &Path) {
-    // A nebd has chosen the path. The directory is opened once, so that it is the same for the check and the removal.
+    // A nebd has chosen the path. The directory is opened once, so that it is the same for the
+    // check and the removal.
     if let (Some(dir), Some(name)) = (path.parent(), path.file_name())
         && let Ok(dir) = rustix::fs::open(dir, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
         && let Ok(found) = rustix::fs::statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW)

@@ -21,13 +21,15 @@ pub(crate) const MDS: [&str; 2] = ["/run/spline/mds.sock", "127.0.0.1:6700"];
 pub(crate) const RUNTIME_DIR: &str = "/run/spline";
 
 /// Help of `--migrate`.
-pub(crate) const MIGRATE: &str = "Be the destination of a live migration: read while another host has the volume, and take it over at \
-    the first write or with `spline export take-over`";
+pub(crate) const MIGRATE: &str = "Be the destination of a live migration: read while another host \
+                                  has the volume, and take it over at the first write or with \
+                                  `spline export take-over`";
 
 /// Flags of every command.
 #[derive(Args, Clone, Debug)]
 pub struct Global {
-    /// Addresses of the metadata servers, separated by commas: HOST:PORT, or the path of a unix socket. A host that has joined knows them
+    /// Addresses of the metadata servers, separated by commas: HOST:PORT, or the path of a unix
+    /// socket. A host that has joined knows them
     #[arg(
         long,
         global = true,
@@ -59,24 +61,27 @@ pub enum BlockSizeArg {
 /// What every export has.
 #[derive(Args, Debug)]
 pub struct Export {
-    /// The volume; VOLUME@SNAPSHOT, which is read-only; or file:/abs/path for a file that the gateway may serve
+    /// The volume; VOLUME@SNAPSHOT, which is read-only; or file:/abs/path for a file that the
+    /// gateway may serve
     #[arg(value_parser = crate::flags::value::exported)]
     pub volume: String,
     /// Refuse writes
     #[arg(long)]
     pub read_only: bool,
-    /// Allow writes even if another export of this host writes the volume too; only for clients that coordinate their writes, such as
-    /// those of a cluster file system
+    /// Allow writes even if another export of this host writes the volume too; only for clients
+    /// that coordinate their writes, such as those of a cluster file system
     #[arg(long, conflicts_with = "read_only")]
     pub shared: bool,
-    /// Take the volume from another gateway, whose writes are refused from then on, and serve it even if some of its copysets have no
-    /// majority
+    /// Take the volume from another gateway, whose writes are refused from then on, and serve it
+    /// even if some of its copysets have no majority
     #[arg(long)]
     pub force: bool,
-    /// User as which the export's process runs once it has opened its sockets (default: the current user)
+    /// User as which the export's process runs once it has opened its sockets (default: the current
+    /// user)
     #[arg(long, value_name = "USER")]
     pub user: Option<String>,
-    /// Serve the metrics page of the export's process at this address; port 0 selects a free port, which nbd ls and vhost ls show
+    /// Serve the metrics page of the export's process at this address; port 0 selects a free port,
+    /// which nbd ls and vhost ls show
     #[arg(long, value_name = "ADDR")]
     pub metrics_listen: Option<SocketAddr>,
     /// Link socket of this host's gateway
@@ -90,7 +95,8 @@ pub struct Export {
 /// The address of a gateway's administration service.
 #[derive(Args, Debug)]
 pub struct GatewayAddress {
-    /// Address of the gateway's administration service: its admin_listen, or the path of its admin_socket
+    /// Address of the gateway's administration service: its admin_listen, or the path of its
+    /// admin_socket
     #[arg(
         long,
         env = "SPLINE_GATEWAY_ADMIN",

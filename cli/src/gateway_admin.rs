@@ -1,4 +1,5 @@
-//! Calls a gateway's administration service, and returns plain data. The only file here that uses its generated types.
+//! Calls a gateway's administration service, and returns plain data. The only file here that uses
+//! its generated types.
 //!
 //! Called by the commands. Must not know how results are printed.
 
@@ -63,8 +64,8 @@ pub struct VolumeSession {
     pub inflight_requests: u64,
     /// Their data, bytes.
     pub inflight_bytes: u64,
-    /// `serving`; `fenced` if another gateway has the volume; `reopening` after a failed upgrade, until a metadata server has renewed the
-    /// session.
+    /// `serving`; `fenced` if another gateway has the volume; `reopening` after a failed upgrade,
+    /// until a metadata server has renewed the session.
     pub state: String,
     /// The destination of a migration, which only reads so far.
     pub waiting: bool,
@@ -132,7 +133,8 @@ impl Admin {
     /// If it does not answer.
     pub async fn status(&self) -> anyhow::Result<GatewayStatus> {
         let mut client = self.client.clone();
-        let Ok(reply) = timeout(STATUS_LIMIT, client.status(pb::GatewayStatusRequest {})).await else {
+        let Ok(reply) = timeout(STATUS_LIMIT, client.status(pb::GatewayStatusRequest {})).await
+        else {
             bail!(
                 "gateway does not answer within {} s, does it hang? admin={}",
                 STATUS_LIMIT.as_secs(),
@@ -162,7 +164,8 @@ impl Admin {
             Some(Some(path)) => path.to_owned(),
             Some(None) => bail!("path of the new binary is not valid UTF-8"),
         };
-        let reply = self.explain(self.client.clone().upgrade(pb::UpgradeRequest { binary }).await)?;
+        let reply =
+            self.explain(self.client.clone().upgrade(pb::UpgradeRequest { binary }).await)?;
         let pb::UpgradeReply { version, pid, sessions, took_ms, links, pause_us } = reply;
         Ok(Upgraded { version, pid, sessions, took_ms, links, pause_us })
     }
@@ -173,9 +176,11 @@ impl Admin {
     /// [`Refused`], [`TryAgain`], or what else the gateway says.
     pub async fn take_over(&self, volume: &str, force: bool) -> anyhow::Result<TakenOver> {
         let (mut client, volume) = (self.client.clone(), volume.to_owned());
-        let reply =
-            timeout(TAKE_OVER_LIMIT, client.take_over(pb::TakeOverRequest { volume: volume.clone(), force }))
-                .await;
+        let reply = timeout(
+            TAKE_OVER_LIMIT,
+            client.take_over(pb::TakeOverRequest { volume: volume.clone(), force }),
+        )
+        .await;
         let reply = reply.unwrap_or_else(|_| Err(Status::unavailable("gateway does not answer")));
         if let Err(status) = &reply {
             let message = status.message().to_owned();
@@ -196,8 +201,12 @@ impl Admin {
     fn explain<T>(&self, result: Result<tonic::Response<T>, Status>) -> anyhow::Result<T> {
         match result {
             Ok(response) => Ok(response.into_inner()),
-            Err(status) if status.code() == Code::Unimplemented => Err(SERVICE.not_understood(&self.address)),
-            Err(status) if status.message().is_empty() => bail!("{} admin={}", status.code(), self.address),
+            Err(status) if status.code() == Code::Unimplemented => {
+                Err(SERVICE.not_understood(&self.address))
+            }
+            Err(status) if status.message().is_empty() => {
+                bail!("{} admin={}", status.code(), self.address)
+            }
             Err(status) => bail!("{}", status.message()),
         }
     }

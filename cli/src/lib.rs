@@ -1,11 +1,12 @@
 //! `spline`: the command line, and a whole cluster in one process to try Spline (`spline dev`).
 //!
-//! Knows: the calls of the control plane, nebd's flags and status files, enough NBD to verify an export, the libraries of the other
-//! processes (for `dev` only), the cluster's client (for [`transfer`] only). Must never know: the data plane's protocols, raft, formats on
-//! disk.
+//! Knows: the calls of the control plane, nebd's flags and status files, enough NBD to verify an
+//! export, the libraries of the other processes (for `dev` only), the cluster's client (for
+//! [`transfer`] only). Must never know: the data plane's protocols, raft, formats on disk.
 //!
-//! A command passes [`args`] → [`commands`] → [`exports`] (nebd's processes), [`mds`] or [`gateway_admin`] (calls) → [`ui`] (output and
-//! exit status). [`flags`] has what several commands take.
+//! A command passes [`args`] → [`commands`] → [`exports`] (nebd's processes), [`mds`] or
+//! [`gateway_admin`] (calls) → [`ui`] (output and exit status). [`flags`] has what several commands
+//! take.
 
 pub mod args;
 pub mod commands;
@@ -28,10 +29,14 @@ use ui::output::{Output, WrongUsage};
 /// Exit status for wrong usage.
 const WRONG_USAGE: u8 = 2;
 
-/// Parses the command line and runs the command. Returns the exit status: 0 success, 1 failure, 2 wrong usage, or one of [`ui::exit`].
+/// Parses the command line and runs the command. Returns the exit status: 0 success, 1 failure, 2
+/// wrong usage, or one of [`ui::exit`].
 pub fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().collect();
-    let json = arguments.iter().take_while(|argument| *argument != "--").any(|argument| argument == "--json");
+    let json = arguments
+        .iter()
+        .take_while(|argument| *argument != "--")
+        .any(|argument| argument == "--json");
     let cli: args::Cli = match environment::parse_from(arguments) {
         Ok(cli) => cli,
         Err(error) => return refuse(&error, json),
@@ -75,7 +80,9 @@ fn tells_why(command: &args::Command) -> bool {
 /// Reports wrong usage, or prints the help that was asked for.
 fn refuse(error: &clap::Error, json: bool) -> ExitCode {
     match error.use_stderr() && json {
-        true => Output { json }.fail(&anyhow::anyhow!(ui::output::first_paragraph(&error.to_string()))),
+        true => {
+            Output { json }.fail(&anyhow::anyhow!(ui::output::first_paragraph(&error.to_string())))
+        }
         // If this can not be printed, neither can an error about it.
         false => _ = error.print(),
     }
@@ -90,15 +97,25 @@ fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
     match cli.command {
         args::Command::Host(command) => block_on(commands::host::run(command, &mds()?, output)),
         args::Command::Audit(wanted) => block_on(commands::audit::run(wanted, &mds()?, output)),
-        args::Command::Join(wanted) => block_on(commands::join::run(wanted, &cli.global.trust_dir, output)),
-        args::Command::Authority(command) => block_on(commands::authority::run(command, &mds()?, output)),
+        args::Command::Join(wanted) => {
+            block_on(commands::join::run(wanted, &cli.global.trust_dir, output))
+        }
+        args::Command::Authority(command) => {
+            block_on(commands::authority::run(command, &mds()?, output))
+        }
         args::Command::Volume(command) => block_on(commands::volume::run(command, &mds()?, output)),
-        args::Command::Snapshot(command) => block_on(commands::snapshot::run(command, &mds()?, output)),
+        args::Command::Snapshot(command) => {
+            block_on(commands::snapshot::run(command, &mds()?, output))
+        }
         args::Command::Clones(command) => block_on(commands::clone::run(command, &mds()?, output)),
-        args::Command::Flatten(wanted) => block_on(commands::task::flatten(wanted, &mds()?, output)),
+        args::Command::Flatten(wanted) => {
+            block_on(commands::task::flatten(wanted, &mds()?, output))
+        }
         args::Command::Backup(command) => block_on(commands::backup::run(command, &mds()?, output)),
         args::Command::Task(command) => block_on(commands::task::run(command, &mds()?, output)),
-        args::Command::Cluster(command) => block_on(commands::cluster::run(command, &mds()?, output)),
+        args::Command::Cluster(command) => {
+            block_on(commands::cluster::run(command, &mds()?, output))
+        }
         args::Command::Status { wait, copysets } => block_on(commands::cluster::run(
             commands::cluster::ClusterCommand::Status { wait, copysets },
             &mds()?,
@@ -112,9 +129,8 @@ fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
         args::Command::Export(command) => commands::export::run(command, output),
         args::Command::Libvirt(command) => commands::libvirt::run(command, output),
         args::Command::Dev(wanted) => commands::dev::run(&wanted, output),
-        args::Command::Version => {
-            output.print(&serde_json::json!({ "version": VERSION }), |_| format!("spline {VERSION}"))
-        }
+        args::Command::Version => output
+            .print(&serde_json::json!({ "version": VERSION }), |_| format!("spline {VERSION}")),
         args::Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut args::Cli::command(), "spline", &mut script);
@@ -123,7 +139,8 @@ fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
     }
 }
 
-/// The volume that a command begins to export. Not one that migrates: its file must not be read while another host writes it.
+/// The volume that a command begins to export. Not one that migrates: its file must not be read
+/// while another host writes it.
 fn exported(command: &args::Command) -> Option<&str> {
     use args::Command::{Export, Nbd, Vhost};
     match command {
@@ -138,7 +155,9 @@ fn exported(command: &args::Command) -> Option<&str> {
             migrate: false,
             ..
         })) => Some(&export.volume),
-        Export(commands::export::ExportCommand::Start(start)) if !start.migrate => Some(&start.volume),
+        Export(commands::export::ExportCommand::Start(start)) if !start.migrate => {
+            Some(&start.volume)
+        }
         _ => None,
     }
 }

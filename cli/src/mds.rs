@@ -39,14 +39,16 @@ use tonic::{Code, Request, Response, Status};
 const SERVICE: Service = Service { name: "metadata server", flag: "--mds or SPLINE_MDS" };
 /// Longest time for one call, including an election.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// A server counts as dead after this much silence, if there are others. The operator's network may be slow.
+/// A server counts as dead after this much silence, if there are others. The operator's network may
+/// be slow.
 const SILENCE: Duration = Duration::from_secs(2);
-/// Longest wait for a gateway to learn a volume's new size or limits, which it does when it renews its lease: usually every 1.5 s.
+/// Longest wait for a gateway to learn a volume's new size or limits, which it does when it renews
+/// its lease: usually every 1.5 s.
 const FOLLOWED_LIMIT: Duration = Duration::from_secs(10);
 /// Time between two calls while waiting for that.
 const FOLLOWED_LOOK: Duration = Duration::from_millis(100);
-/// Longest wait for this host's gateway to report its cluster: more than a busy host needs, but short enough that a hanging gateway does
-/// not block commands.
+/// Longest wait for this host's gateway to report its cluster: more than a busy host needs, but
+/// short enough that a hanging gateway does not block commands.
 const GATEWAY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Volumes in one answer. With the longest names, that is far below gRPC's limit of 4 MiB.
 const PAGE_VOLUMES: u32 = 1000;
@@ -117,8 +119,8 @@ pub struct ClusterStatus {
     pub chunkservers: Vec<Chunkserver>,
     /// All raft groups.
     pub copysets: Vec<Copyset>,
-    /// What happens to guests' writes in the worst case: `go_on`, `refused` (if they need new space), `wait`, or `unknown`. Empty if an
-    /// older metadata server does not report this.
+    /// What happens to guests' writes in the worst case: `go_on`, `refused` (if they need new
+    /// space), `wait`, or `unknown`. Empty if an older metadata server does not report this.
     pub writes: String,
     /// Problems that need action. Those that affect guests' writes come first.
     pub warnings: Vec<Warning>,
@@ -193,11 +195,13 @@ pub struct Chunkserver {
     pub address: String,
     /// Its failure domain.
     pub zone: String,
-    /// The name of its host, or the IP address if the host has not joined; empty if it is not known.
+    /// The name of its host, or the IP address if the host has not joined; empty if it is not
+    /// known.
     pub host: String,
     /// `up`, `down` or `gone`.
     pub state: String,
-    /// `ok`, or why it should lead nothing: `slow_disk`, `hanging_disk` or `bad_network`. Empty if that is not reported.
+    /// `ok`, or why it should lead nothing: `slow_disk`, `hanging_disk` or `bad_network`. Empty if
+    /// that is not reported.
     pub health: String,
     /// Milliseconds since it last reported.
     pub last_heartbeat_ms: u64,
@@ -276,8 +280,8 @@ impl MdsClient {
         Ok(Self { leader: Arc::new(leader_at(&addresses)), addresses, address, home: None })
     }
 
-    /// As [`connect`](Self::connect), but compares the cluster with that of this host's gateway. If they differ, changes are refused and
-    /// a warning is printed.
+    /// As [`connect`](Self::connect), but compares the cluster with that of this host's gateway. If
+    /// they differ, changes are refused and a warning is printed.
     ///
     /// # Errors
     /// If none answers.
@@ -312,13 +316,15 @@ impl MdsClient {
             provisional: false,
         };
         let volume = volume(
-            self.change(request, |to, request| async { VolumesClient::new(to).create(request).await })
-                .await?,
+            self.change(request, |to, request| async {
+                VolumesClient::new(to).create(request).await
+            })
+            .await?,
         );
         if volume.limits != limits.into() {
             bail!(
-                "the volume was created without its limits, because the metadata server is of an older build; upgrade that, then run \
-                 `spline volume set {name} {limits}`: mds={}",
+                "the volume was created without its limits, because the metadata server is of an \
+                 older build; upgrade that, then run `spline volume set {name} {limits}`: mds={}",
                 self.address
             );
         }
@@ -395,11 +401,17 @@ impl MdsClient {
     }
 
     /// Changes the limits of a volume.
-    pub async fn set_limits(&self, name: &VolumeName, changes: &LimitChanges) -> anyhow::Result<Volume> {
+    pub async fn set_limits(
+        &self,
+        name: &VolumeName,
+        changes: &LimitChanges,
+    ) -> anyhow::Result<Volume> {
         let request = pb::SetLimitsRequest { name: name.to_string(), changes: changes.to_string() };
-        self.change(request, |to, request| async { VolumesClient::new(to).set_limits(request).await })
-            .await
-            .map(volume)
+        self.change(request, |to, request| async {
+            VolumesClient::new(to).set_limits(request).await
+        })
+        .await
+        .map(volume)
     }
 
     /// Renames a volume; with `force` even if the gateway that has it open does not respond.
@@ -428,7 +440,8 @@ impl MdsClient {
             Some(ItsSnapshots::Delete) => "delete",
             Some(ItsSnapshots::Keep) => "keep",
         };
-        let request = pb::DeleteVolumeRequest { name: name.to_string(), force, snapshots: snapshots.into() };
+        let request =
+            pb::DeleteVolumeRequest { name: name.to_string(), force, snapshots: snapshots.into() };
         self.change(request, |to, request| async { VolumesClient::new(to).delete(request).await })
             .await
             .map(drop)
@@ -473,7 +486,9 @@ impl MdsClient {
     /// Chunkservers and copysets.
     pub async fn status(&self) -> anyhow::Result<ClusterStatus> {
         let reply = self
-            .look(pb::StatusRequest {}, |to, request| async { ClusterClient::new(to).status(request).await })
+            .look(pb::StatusRequest {}, |to, request| async {
+                ClusterClient::new(to).status(request).await
+            })
             .await?;
         Ok(ClusterStatus {
             cluster_id: reply.cluster_id,
@@ -503,7 +518,8 @@ impl MdsClient {
         self.explain(self.leader.ask(LOOK, message, send).await)
     }
 
-    /// Makes a call that changes something. It names the cluster that is meant, so that another one refuses it.
+    /// Makes a call that changes something. It names the cluster that is meant, so that another one
+    /// refuses it.
     async fn change<M: Clone, T, F>(
         &self,
         message: M,
@@ -512,12 +528,14 @@ impl MdsClient {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let call = Call { cluster: self.home.as_ref().map(|home| &home.cluster), repeat: Repeat::Never };
+        let call =
+            Call { cluster: self.home.as_ref().map(|home| &home.cluster), repeat: Repeat::Never };
         // Begins at the given address again: only a server on this host can tell which user calls.
         self.explain(leader_at(&self.addresses).ask(call, message, send).await)
     }
 
-    /// As [`change`](Self::change), for a call that succeeds if things are as asked already. It is repeated if the leader changes.
+    /// As [`change`](Self::change), for a call that succeeds if things are as asked already. It is
+    /// repeated if the leader changes.
     async fn ensure<M: Clone, T, F>(
         &self,
         message: M,
@@ -526,7 +544,10 @@ impl MdsClient {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let call = Call { cluster: self.home.as_ref().map(|home| &home.cluster), repeat: Repeat::Harmless };
+        let call = Call {
+            cluster: self.home.as_ref().map(|home| &home.cluster),
+            repeat: Repeat::Harmless,
+        };
         self.explain(leader_at(&self.addresses).ask(call, message, send).await)
     }
 
@@ -543,7 +564,9 @@ impl MdsClient {
                 return Ok(answer.message);
             }
             Err(Failure::OtherCluster { other, .. }) => bail!(self.not_at_home(&other)),
-            Err(Failure::Unreachable { tried }) => bail!("metadata server can not answer now: {tried}"),
+            Err(Failure::Unreachable { tried }) => {
+                bail!("metadata server can not answer now: {tried}")
+            }
             Err(Failure::Refused { address, status }) => (address, status),
         };
         let answered = ClusterId::named_in(status.metadata());
@@ -555,7 +578,8 @@ impl MdsClient {
             Code::Unimplemented => Err(SERVICE.not_understood(&address)),
             _ if is_passing(&status) && answered.is_none() => {
                 bail!(
-                    "metadata server can not answer now, check whether the change was made: {} mds={address}",
+                    "metadata server can not answer now, check whether the change was made: {} \
+                     mds={address}",
                     cause_of(&status)
                 )
             }
@@ -563,14 +587,18 @@ impl MdsClient {
                 bail!("metadata server can not answer now: {} mds={address}", status.message())
             }
             code if status.message().is_empty() => bail!("{code} mds={address}"),
-            _ => Err(Refused::by(&status).map_or_else(|| anyhow!("{}", status.message()), Into::into)),
+            _ => {
+                Err(Refused::by(&status)
+                    .map_or_else(|| anyhow!("{}", status.message()), Into::into))
+            }
         }
     }
 
     fn not_at_home(&self, OtherCluster { expected, answered }: &OtherCluster) -> String {
         format!(
-            "the metadata server belongs to another cluster than this host's gateway; check that its data directory is mounted and that \
-             the address is right. To use that cluster, set {ADMIN_VARIABLE}={NO_GATEWAY}: mds={} cluster={answered} gateway={expected}",
+            "the metadata server belongs to another cluster than this host's gateway; check that \
+             its data directory is mounted and that the address is right. To use that cluster, \
+             set {ADMIN_VARIABLE}={NO_GATEWAY}: mds={} cluster={answered} gateway={expected}",
             self.address
         )
     }
@@ -581,13 +609,14 @@ fn leader_at(addresses: &[String]) -> Leader {
     Leader::new(addresses.to_vec(), CALL_TIMEOUT).with_silence(SILENCE).as_user(user)
 }
 
-/// The cluster that this host's gateway belongs to. A gateway that is away, or has opened no volume yet, does not know it.
+/// The cluster that this host's gateway belongs to. A gateway that is away, or has opened no volume
+/// yet, does not know it.
 async fn cluster_of_gateway() -> Option<ClusterId> {
     gateway_at_home().await?.cluster_id.parse().ok()
 }
 
-/// Waits until this host's gateway serves a changed volume with its new size and limits, if it serves the volume at all. It learns them
-/// when it renews its lease.
+/// Waits until this host's gateway serves a changed volume with its new size and limits, if it
+/// serves the volume at all. It learns them when it renews its lease.
 pub async fn until_followed(volume: &Volume) {
     let deadline = Instant::now() + FOLLOWED_LIMIT;
     while Instant::now() < deadline

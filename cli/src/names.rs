@@ -17,7 +17,9 @@ pub fn volume_of(name: &VolumeName) -> VolumeName {
 pub fn sibling(name: &VolumeName, text: &str) -> Result<SnapshotName, WrongUsage> {
     let volume = volume_of(name);
     match text.split_once('@').unwrap_or(("", text)) {
-        (of, snapshot) if of.is_empty() || of == volume.as_str() => snapshot.parse().map_err(WrongUsage),
+        (of, snapshot) if of.is_empty() || of == volume.as_str() => {
+            snapshot.parse().map_err(WrongUsage)
+        }
         (_, snapshot) => Err(WrongUsage(format!(
             "both must belong to one volume, write {volume}@{snapshot}: value={text}"
         ))),
@@ -30,7 +32,8 @@ pub(crate) async fn warn_of_pool(client: &MdsClient, name: &VolumeName, output: 
     // The volume is there, so a failure to list others only repeats the warning.
     let (next, _) = client.page(pool.to_owned()).await.unwrap_or_default();
     if next.iter().filter(|volume| volume.name.starts_with(&format!("{pool}/"))).count() < 2 {
-        output
-            .warn(&format!("there are no pools, {pool}/ is only a part of the volume's name: volume={name}"));
+        output.warn(&format!(
+            "there are no pools, {pool}/ is only a part of the volume's name: volume={name}"
+        ));
     }
 }

@@ -1,7 +1,8 @@
-//! Chooses the ways to the metadata servers, and gives the process the host's key if its user may read that.
+//! Chooses the ways to the metadata servers, and gives the process the host's key if its user may
+//! read that.
 //!
-//! Called by `main` for the commands that need the cluster. Only reads the host's directory. On a host that has not joined, the
-//! addresses are used as they are given. Must not know any call.
+//! Called by `main` for the commands that need the cluster. Only reads the host's directory. On a
+//! host that has not joined, the addresses are used as they are given. Must not know any call.
 
 use crate::flags::ADMIN_VARIABLE;
 use crate::flags::{GATEWAY_ADMIN, Global, MDS, RUNTIME_DIR};
@@ -16,11 +17,13 @@ const RESOLVE_LIMIT: Duration = Duration::from_secs(2);
 
 /// Returns the addresses, in the order in which to try them.
 pub(crate) fn prepare(global: &Global) -> anyhow::Result<Vec<String>> {
-    let trust = Trust::open(Settings { dir: Some(global.trust_dir.clone()), ..Settings::default() })?;
+    let trust =
+        Trust::open(Settings { dir: Some(global.trust_dir.clone()), ..Settings::default() })?;
     let has_key = trust.host().is_some();
     spline_trust::install(trust);
     let socket =
-        PathBuf::from(variable("SPLINE_RUNTIME_DIR").unwrap_or_else(|| RUNTIME_DIR.into())).join("mds.sock");
+        PathBuf::from(variable("SPLINE_RUNTIME_DIR").unwrap_or_else(|| RUNTIME_DIR.into()))
+            .join("mds.sock");
     let ways = Ways {
         socket: std::path::absolute(socket)?.to_string_lossy().into_owned(),
         relay: relay(),
@@ -62,14 +65,17 @@ impl Ways {
 
     fn is_joined(&self, address: &str) -> bool {
         let is_recorded = |address: String| self.joined.contains(&address);
-        is_recorded(address.to_owned()) || resolve(address).iter().map(ToString::to_string).any(is_recorded)
+        is_recorded(address.to_owned())
+            || resolve(address).iter().map(ToString::to_string).any(is_recorded)
     }
 }
 
 /// The addresses of a name; none if the resolver hangs.
 fn resolve(name: &str) -> Vec<SocketAddr> {
     let ((sender, receiver), name) = (std::sync::mpsc::channel(), name.to_owned());
-    std::thread::spawn(move || sender.send(name.to_socket_addrs().into_iter().flatten().collect::<Vec<_>>()));
+    std::thread::spawn(move || {
+        sender.send(name.to_socket_addrs().into_iter().flatten().collect::<Vec<_>>())
+    });
     receiver.recv_timeout(RESOLVE_LIMIT).unwrap_or_default()
 }
 

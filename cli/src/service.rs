@@ -1,7 +1,8 @@
-//! Connects to a service of Spline over gRPC. If that fails, the error says what is wrong: the address, the port, or what answers there.
+//! Connects to a service of Spline over gRPC. If that fails, the error says what is wrong: the
+//! address, the port, or what answers there.
 //!
-//! Called by the clients of the metadata server and the gateway. Knows: the greetings of other protocols. Must not know: any call.
-//! Limits: each step has [`STEP_LIMIT`].
+//! Called by the clients of the metadata server and the gateway. Knows: the greetings of other
+//! protocols. Must not know: any call. Limits: each step has [`STEP_LIMIT`].
 
 use anyhow::{Context, bail, ensure};
 use std::io;
@@ -12,8 +13,8 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 
-/// Longest time to resolve a name, to connect, and to receive the first bytes, each. Far more than a network needs; a firewall that drops
-/// packets never answers.
+/// Longest time to resolve a name, to connect, and to receive the first bytes, each. Far more than
+/// a network needs; a firewall that drops packets never answers.
 const STEP_LIMIT: Duration = Duration::from_secs(2);
 /// The first bytes of an HTTP/2 client (RFC 9113, section 3.4), with empty settings.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -32,7 +33,8 @@ pub struct Service {
 }
 
 impl Service {
-    /// Connects to the first of `addresses` that answers. Also returns that address. `call_limit` bounds each later call, if given.
+    /// Connects to the first of `addresses` that answers. Also returns that address. `call_limit`
+    /// bounds each later call, if given.
     ///
     /// # Errors
     /// As [`find`](Self::find).
@@ -56,9 +58,11 @@ impl Service {
     /// The first of `addresses` that answers. Each is `host:port`, or the path of a unix socket.
     ///
     /// # Errors
-    /// For each address, what is wrong and what to do. Sockets are left out if there is a port, because they are only optional shortcuts.
+    /// For each address, what is wrong and what to do. Sockets are left out if there is a port,
+    /// because they are only optional shortcuts.
     pub async fn find(self, addresses: &[String]) -> anyhow::Result<String> {
-        let (mut refused, has_port) = (Vec::new(), addresses.iter().any(|address| !is_path(address)));
+        let (mut refused, has_port) =
+            (Vec::new(), addresses.iter().any(|address| !is_path(address)));
         for address in addresses {
             match probe(address).await {
                 Ok(()) => return Ok(address.clone()),
@@ -76,7 +80,8 @@ impl Service {
     /// The error if the service at `address` does not know a call.
     pub fn not_understood(self, address: &str) -> anyhow::Error {
         anyhow::anyhow!(
-            "another service of Spline answers there, or an older {}, set {} to its host:port: address={address}",
+            "another service of Spline answers there, or an older {}, set {} to its host:port: \
+             address={address}",
             self.name,
             self.flag
         )
@@ -90,8 +95,11 @@ fn is_path(address: &str) -> bool {
 /// Checks the syntax of an address.
 fn check(address: &str) -> anyhow::Result<()> {
     if let Some((scheme, _)) = address.split_once("://") {
-        let secure =
-            if scheme == "https" { ", because a host that has joined uses TLS by itself" } else { "" };
+        let secure = if scheme == "https" {
+            ", because a host that has joined uses TLS by itself"
+        } else {
+            ""
+        };
         bail!("an address must not begin with {scheme}://{secure}");
     }
     ensure!(!address.contains('/'), "an address has no path");
@@ -106,7 +114,8 @@ async fn probe(address: &str) -> anyhow::Result<()> {
         return greet(UnixStream::connect(address).await?).await;
     }
     let stream = dial(address).await?;
-    // A host that has joined sends no plain text to others: that would keep the cluster from being closed.
+    // A host that has joined sends no plain text to others: that would keep the cluster from being
+    // closed.
     match spline_trust::current().host().is_some() && !stream.peer_addr()?.ip().is_loopback() {
         true => Ok(()),
         false => greet(stream).await,
@@ -140,12 +149,14 @@ async fn connect(address: SocketAddr) -> anyhow::Result<TcpStream> {
             bail!(NOBODY_LISTENS)
         }
         Ok(Err(error)) => Err(error.into()),
-        Err(_) => bail!("no answer within {} s, a firewall may drop the packets", STEP_LIMIT.as_secs()),
+        Err(_) => {
+            bail!("no answer within {} s, a firewall may drop the packets", STEP_LIMIT.as_secs())
+        }
     }
 }
 
-/// Sends the greeting of an HTTP/2 client, and fails if the answer is certainly not HTTP/2. No answer proves nothing, because a server
-/// may be busy.
+/// Sends the greeting of an HTTP/2 client, and fails if the answer is certainly not HTTP/2. No
+/// answer proves nothing, because a server may be busy.
 async fn greet(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> anyhow::Result<()> {
     let mut head = [0; HEAD_BYTES];
     let mut length = 0;
@@ -191,7 +202,8 @@ mod tests {
     const SERVICE: Service = Service { name: "metadata server", flag: "--mds" };
 
     fn refusal(address: &str) -> String {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         let outcome = runtime.block_on(SERVICE.connect_to_one(&[address.to_owned()], None));
         let said = format!("{:#}", outcome.expect_err("refused"));
         assert!(said.contains(address) && said.contains("--mds") && !said.contains('\n'), "{said}");
@@ -246,13 +258,15 @@ mod tests {
     #[test]
     fn an_address_without_an_answer_is_given_up() {
         // Taken, so that nobody else gets it, but not listened on.
-        let silent = rustix::net::socket(AddressFamily::INET, SocketType::STREAM, None).expect("a socket");
+        let silent =
+            rustix::net::socket(AddressFamily::INET, SocketType::STREAM, None).expect("a socket");
         rustix::net::bind(&silent, &SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).expect("binds");
         let silent = TcpListener::from(silent);
         let address = silent.local_addr().expect("an address");
         assert!(refusal(&address.to_string()).contains("nobody listens"));
         // With its queue full, the kernel drops who else comes, as a firewall does.
-        let full = rustix::net::socket(AddressFamily::INET, SocketType::STREAM, None).expect("a socket");
+        let full =
+            rustix::net::socket(AddressFamily::INET, SocketType::STREAM, None).expect("a socket");
         rustix::net::bind(&full, &SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).expect("binds");
         rustix::net::listen(&full, 0).expect("listens");
         let address = TcpListener::from(full);

@@ -1,9 +1,11 @@
 //! `spline volume save` and `spline volume load`: volumes to and from files, devices and pipes.
 //!
-//! Called by `volume`. The data passes through this process, by the cluster's client library. Must never know where chunks lie.
+//! Called by `volume`. The data passes through this process, by the cluster's client library. Must
+//! never know where chunks lie.
 //!
-//! `save` reads an `image` and writes to a `sink`. `load` reads a `source`. `piece` is what they pass on, `diff` is rbd's format.
-//! `container` knows what is not a raw disk, `archive` looks into it, and `remedy` says what to run instead.
+//! `save` reads an `image` and writes to a `sink`. `load` reads a `source`. `piece` is what they
+//! pass on, `diff` is rbd's format. `container` knows what is not a raw disk, `archive` looks into
+//! it, and `remedy` says what to run instead.
 
 mod archive;
 mod container;
@@ -34,15 +36,23 @@ const STANDARD: &str = "-";
 /// Commands that copy the content of a volume.
 #[derive(clap::Subcommand, Debug)]
 pub enum TransferCommand {
-    /// Write a snapshot, or a volume as it is now, to a sparse file, a block device or a pipe. Guests may go on writing
+    /// Write a snapshot, or a volume as it is now, to a sparse file, a block device or a pipe.
+    /// Guests may go on writing
     #[command(after_help = format!(
-        "Examples:\n  spline volume save vm1@a vm1.img\n  spline volume save vm1@b - --from a | rbd import-diff - pool/vm1\n\n{}",
+        "Examples:\n  \
+         spline volume save vm1@a vm1.img\n  \
+         spline volume save vm1@b - --from a | rbd import-diff - pool/vm1\n\n\
+         {}",
         exit::HELP
     ))]
     Save(Save),
-    /// Create a volume from a raw image or from a diff of rbd, or apply such a diff to the volume that has its first snapshot
+    /// Create a volume from a raw image or from a diff of rbd, or apply such a diff to the volume
+    /// that has its first snapshot
     #[command(after_help = format!(
-        "Examples:\n  spline volume load debian.raw vm1\n  rbd export-diff --from-snap a pool/vm1@b - | spline volume load - vm1\n\n{}",
+        "Examples:\n  \
+         spline volume load debian.raw vm1\n  \
+         rbd export-diff --from-snap a pool/vm1@b - | spline volume load - vm1\n\n\
+         {}",
         exit::HELP
     ))]
     Load(Load),
@@ -56,7 +66,8 @@ pub struct Save {
     /// A new file, a block device, or - for standard output
     #[arg(value_parser = path::parser())]
     file: PathBuf,
-    /// What to write (default: raw; with --from: rbd-diff). Needed if the name promises something else, such as x.qcow2 or x.gz
+    /// What to write (default: raw; with --from: rbd-diff). Needed if the name promises something
+    /// else, such as x.qcow2 or x.gz
     #[arg(long, value_enum)]
     format: Option<Format>,
     /// Write only what has changed since this older snapshot of the volume
@@ -78,10 +89,12 @@ pub struct Load {
     /// The volume. A new one gets this name when it is complete
     #[arg(value_parser = value::new_volume)]
     name: VolumeName,
-    /// What the input is (default: what its first bytes say). Name raw for a disk that a guest has written
+    /// What the input is (default: what its first bytes say). Name raw for a disk that a guest has
+    /// written
     #[arg(long, value_enum)]
     format: Option<Format>,
-    /// Refuse an image of any other size. Without this, a raw image in a pipe that breaks off looks like a smaller one
+    /// Refuse an image of any other size. Without this, a raw image in a pipe that breaks off looks
+    /// like a smaller one
     #[arg(long, value_name = "SIZE")]
     expect_size: Option<ByteSize>,
     /// Smallest block that guests of a new volume can address
@@ -131,8 +144,8 @@ pub async fn run(command: TransferCommand, mds: MdsClient, output: Output) -> an
     }
 }
 
-/// Warns if a `file:` volume is not a raw disk. It is served all the same: a guest decides on the bytes of its disk, and must not be able to
-/// lock itself out.
+/// Warns if a `file:` volume is not a raw disk. It is served all the same: a guest decides on the
+/// bytes of its disk, and must not be able to lock itself out.
 pub(crate) fn warn_unless_raw(volume: &str, output: Output) {
     let Some(path) = volume.strip_prefix("file:") else { return };
     // The gateway may be allowed to read what this user is not.
@@ -140,8 +153,8 @@ pub(crate) fn warn_unless_raw(volume: &str, output: Output) {
         .unwrap_or_else(|_| container::Container::of_name(path).map(|(named, _)| named));
     if let Some(found) = found {
         output.warn(&format!(
-            "this file looks like {}, but is served as a raw disk, and a guest that writes would damage it; `spline volume load {path} \
-             NAME` says how to get the disk out",
+            "this file looks like {}, but is served as a raw disk, and a guest that writes would \
+             damage it; `spline volume load {path} NAME` says how to get the disk out",
             found.what
         ));
     }
@@ -153,12 +166,16 @@ struct Cluster {
     data: ClusterClient,
 }
 
-/// A part of a name that no other run of a command uses. It is short enough to follow the longest name of a volume.
+/// A part of a name that no other run of a command uses. It is short enough to follow the longest
+/// name of a volume.
 fn unique() -> String {
     format!("{:010x}", RandomState::new().hash_one(std::process::id()) >> 24)
 }
 
-fn snapshot_of(volume: &VolumeName, snapshot: impl std::fmt::Display) -> anyhow::Result<VolumeName> {
+fn snapshot_of(
+    volume: &VolumeName,
+    snapshot: impl std::fmt::Display,
+) -> anyhow::Result<VolumeName> {
     format!("{volume}@{snapshot}").parse().map_err(anyhow::Error::msg)
 }
 

@@ -1,6 +1,8 @@
-//! The configuration of a gateway: one TOML file, in which every key has a default and unknown keys are refused.
+//! The configuration of a gateway: one TOML file, in which every key has a default and unknown keys
+//! are refused.
 //!
-//! Used by `main` and by programs that run a gateway as a library. Must not know: how the file is found or printed.
+//! Used by `main` and by programs that run a gateway as a library. Must not know: how the file is
+//! found or printed.
 
 mod ceph;
 mod limit;
@@ -25,7 +27,8 @@ const INFLIGHT_BYTES_MAX: u64 = 4 << 30;
 const DRAIN_LIMIT_MAX: Duration = Duration::from_mins(10);
 /// Upper limit of `upgrade_limit`. No volume can be opened or closed during an upgrade.
 const UPGRADE_LIMIT_MAX: Duration = Duration::from_mins(5);
-/// Upper limit of `session_grace`, because an open session keeps other gateways from opening the volume.
+/// Upper limit of `session_grace`, because an open session keeps other gateways from opening the
+/// volume.
 const SESSION_GRACE_MAX: Duration = Duration::from_hours(1);
 
 /// Longest id, bytes: the limit of the metadata server.
@@ -46,19 +49,22 @@ pub enum FileIo {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// The gateway's id, under which it opens sessions. It should not change, because a restarted gateway takes its own sessions over at
-    /// once. Empty: host name and link socket. If several hosts have gateways with the same id, a file beside the link socket tells them
-    /// apart.
+    /// The gateway's id, under which it opens sessions. It should not change, because a restarted
+    /// gateway takes its own sessions over at once. Empty: host name and link socket. If several
+    /// hosts have gateways with the same id, a file beside the link socket tells them apart.
     pub id: String,
     /// Unix socket on which links are accepted.
     pub link_socket: PathBuf,
-    /// TCP address of the administration service (gRPC). Empty: none, and no upgrade can be requested through it.
+    /// TCP address of the administration service (gRPC). Empty: none, and no upgrade can be
+    /// requested through it.
     #[serde(with = "address")]
     pub admin_listen: Option<SocketAddr>,
-    /// Unix socket of the administration service, for users of this host. Everybody may read the status; root and the group
-    /// `spline-admin` may make changes. Empty: none. If the socket can not be created, the gateway runs without it.
+    /// Unix socket of the administration service, for users of this host. Everybody may read the
+    /// status; root and the group `spline-admin` may make changes. Empty: none. If the socket can
+    /// not be created, the gateway runs without it.
     pub admin_socket: PathBuf,
-    /// TCP address of the metrics page. Empty: none. If the default address is in use, the gateway runs without the page.
+    /// TCP address of the metrics page. Empty: none. If the default address is in use, the gateway
+    /// runs without the page.
     #[serde(with = "address")]
     pub metrics_listen: Option<SocketAddr>,
     /// Addresses of the metadata servers, `host:port`. Empty: this gateway serves only files.
@@ -72,19 +78,21 @@ pub struct Config {
     pub file_roots: Vec<PathBuf>,
     /// How files are read and written.
     pub file_io: FileIo,
-    /// Whether nebds borrow the files that they export, and read and write them without this gateway. If not, the gateway serves the
-    /// files, as it does for nebds of earlier builds.
+    /// Whether nebds borrow the files that they export, and read and write them without this
+    /// gateway. If not, the gateway serves the files, as it does for nebds of earlier builds.
     pub lend_files: bool,
     /// Accepted, but has no effect.
     pub stay_on_processor: bool,
     /// How long a shutdown waits for running requests.
     #[serde(with = "duration")]
     pub drain_limit: Duration,
-    /// How long the new process of an upgrade may take to be ready. After that it is killed, and the old one keeps serving. Under systemd
-    /// a reload, including guests' last requests, must end within `TimeoutStartSec`, so this limit must be well below.
+    /// How long the new process of an upgrade may take to be ready. After that it is killed, and
+    /// the old one keeps serving. Under systemd a reload, including guests' last requests, must end
+    /// within `TimeoutStartSec`, so this limit must be well below.
     #[serde(with = "duration")]
     pub upgrade_limit: Duration,
-    /// How long a session stays open after its last link has ended, so that a restarted nebd finds it open.
+    /// How long a session stays open after its last link has ended, so that a restarted nebd finds
+    /// it open.
     #[serde(with = "duration")]
     pub session_grace: Duration,
     /// Most requests in flight for each volume. Further requests wait at nebd.
@@ -92,12 +100,14 @@ pub struct Config {
     /// Most bytes in flight for each volume. Further requests wait at nebd.
     #[serde(with = "size")]
     pub inflight_bytes: ByteSize,
-    /// Limits of local files and RBD images, one `[[limit]]` each. Volumes of the cluster have theirs in the metadata server.
+    /// Limits of local files and RBD images, one `[[limit]]` each. Volumes of the cluster have
+    /// theirs in the metadata server.
     #[serde(rename = "limit")]
     pub limits: Vec<Limit>,
     /// Ceph clusters whose RBD images this gateway may serve, one `[[ceph]]` each.
     pub ceph: Vec<Ceph>,
-    /// Directories whose files or block devices other hosts see too, one `[[shared_files]]` each. Only these can be migrated.
+    /// Directories whose files or block devices other hosts see too, one `[[shared_files]]` each.
+    /// Only these can be migrated.
     pub shared_files: Vec<SharedFiles>,
 }
 
@@ -134,24 +144,42 @@ impl Config {
     /// # Errors
     /// A message that names the key, its value and what is allowed.
     pub fn check(&self) -> Result<(), String> {
-        let within = |key: &str, value: u64, low: u64, high: u64| match (low..=high).contains(&value) {
-            true => Ok(()),
-            false => Err(format!("value is out of range: key={key} value={value} allowed={low}..={high}")),
-        };
-        within("inflight_requests", self.inflight_requests as u64, 1, INFLIGHT_REQUESTS_MAX as u64)?;
-        within("inflight_bytes", self.inflight_bytes.0, REQUEST_BYTES_MAX.into(), INFLIGHT_BYTES_MAX)?;
+        let within =
+            |key: &str, value: u64, low: u64, high: u64| match (low..=high).contains(&value) {
+                true => Ok(()),
+                false => Err(format!(
+                    "value is out of range: key={key} value={value} allowed={low}..={high}"
+                )),
+            };
+        within(
+            "inflight_requests",
+            self.inflight_requests as u64,
+            1,
+            INFLIGHT_REQUESTS_MAX as u64,
+        )?;
+        within(
+            "inflight_bytes",
+            self.inflight_bytes.0,
+            REQUEST_BYTES_MAX.into(),
+            INFLIGHT_BYTES_MAX,
+        )?;
         for (key, value, most) in [
             ("drain_limit", self.drain_limit, DRAIN_LIMIT_MAX),
             ("upgrade_limit", self.upgrade_limit, UPGRADE_LIMIT_MAX),
             ("session_grace", self.session_grace, SESSION_GRACE_MAX),
         ] {
             if value > most {
-                return Err(format!("value is out of range: key={key} value={value:?} limit={most:?}"));
+                return Err(format!(
+                    "value is out of range: key={key} value={value:?} limit={most:?}"
+                ));
             }
         }
         // Only the metadata server receives the id.
         if !self.mds.is_empty() && self.effective_id().len() > ID_BYTES_MAX {
-            return Err(format!("id is too long: bytes={} limit={ID_BYTES_MAX}", self.effective_id().len()));
+            return Err(format!(
+                "id is too long: bytes={} limit={ID_BYTES_MAX}",
+                self.effective_id().len()
+            ));
         }
         address::check_distinct(&[
             ("admin_listen", self.admin_listen),
@@ -183,20 +211,23 @@ impl Config {
         path::check_absolute("link_socket", &self.link_socket)
     }
 
-    /// The file with the id of the cluster whose volumes are open. It is beside the link socket, because it is needed as long as nebds
-    /// may wait for this gateway, and must be gone after a boot, like them. Removed when the last volume of the cluster is closed because
-    /// its nebd has ended.
+    /// The file with the id of the cluster whose volumes are open. It is beside the link socket,
+    /// because it is needed as long as nebds may wait for this gateway, and must be gone after a
+    /// boot, like them. Removed when the last volume of the cluster is closed because its nebd has
+    /// ended.
     pub fn cluster_file(&self) -> PathBuf {
         let mut path = self.link_socket.as_os_str().to_owned();
         path.push(".cluster");
         path.into()
     }
 
-    /// Where the process finds its keys. The policy lies beside the link socket: after a boot, no volume opens without a metadata server.
+    /// Where the process finds its keys. The policy lies beside the link socket: after a boot, no
+    /// volume opens without a metadata server.
     pub fn trust(&self) -> spline_trust::Settings {
         spline_trust::Settings {
             dir: Some(self.trust_dir.clone()),
-            policy_file: (!self.mds.is_empty()).then(|| self.link_socket.with_added_extension("policy")),
+            policy_file: (!self.mds.is_empty())
+                .then(|| self.link_socket.with_added_extension("policy")),
             local_tls: self.local_tls,
         }
     }
@@ -224,7 +255,8 @@ mod tests {
 
     #[test]
     fn a_printed_config_is_read_back() {
-        let limits = vec![Limit { volume: "file:/srv/images/a".into(), iops: 500, ..Limit::default() }];
+        let limits =
+            vec![Limit { volume: "file:/srv/images/a".into(), iops: 500, ..Limit::default() }];
         let file_roots = vec!["/srv/images".into()];
         let options = [("rbd_op_threads".to_owned(), "2".to_owned())].into();
         let ceph = vec![Ceph { name: "backup".into(), options, ..Ceph::default() }];
@@ -266,7 +298,12 @@ mod tests {
             "[[limit]]\nvolume = \"disk0\"\niops = 500",
             "[[limit]]\nvolume = \"file:/srv/a\"",
             "[[limit]]\nvolume = \"file:/srv/a\"\niops = 1",
-            "[[limit]]\nvolume = \"file:/srv/a\"\niops = 500\n[[limit]]\nvolume = \"file:/srv/a\"\niops = 600",
+            "[[limit]]\n\
+             volume = \"file:/srv/a\"\n\
+             iops = 500\n\
+             [[limit]]\n\
+             volume = \"file:/srv/a\"\n\
+             iops = 600",
         ] {
             let config: Config = toml::from_str(text).expect("reads");
             assert!(config.check().is_err(), "{text}");

@@ -1,10 +1,12 @@
 //! Engines store the data of volumes: one trait, and one module for each engine.
 //!
-//! Called by sessions. An engine knows where bytes are stored. It must not know links, sockets or guests.
+//! Called by sessions. An engine knows where bytes are stored. It must not know links, sockets or
+//! guests.
 //!
 //! # The life of an engine
 //!
-//! One `Engine` serves one volume. `open` and `adopt` are methods of the trait `Opener`, the other arrows are methods of `Engine`.
+//! One `Engine` serves one volume. `open` and `adopt` are methods of the trait `Opener`, the other
+//! arrows are methods of `Engine`.
 //!
 //! ```text
 //!  open
@@ -30,23 +32,28 @@
 //!           release
 //! ```
 //!
-//! - `registry.rs` calls `open`, `serve` and `close`. It calls `release` instead of `close` if a nebd still has the volume's file.
-//! - `upgrade/hand_over.rs`, in the old process of an upgrade, calls `pass`, `keep`, `leave` and `release`. `upgrade/take_over.rs`, in
-//!   the new one, calls `adopt`.
-//! - If the upgrade fails after the next process may have opened the volume, `keep` is not enough. `upgrade/reopening.rs` then opens a
-//!   second engine for the volume, ends the first one by `leave` and `release`, and moves the links over.
+//! - `registry.rs` calls `open`, `serve` and `close`. It calls `release` instead of `close` if a
+//!   nebd still has the volume's file.
+//! - `upgrade/hand_over.rs`, in the old process of an upgrade, calls `pass`, `keep`, `leave` and
+//!   `release`. `upgrade/take_over.rs`, in the new one, calls `adopt`.
+//! - If the upgrade fails after the next process may have opened the volume, `keep` is not enough.
+//!   `upgrade/reopening.rs` then opens a second engine for the volume, ends the first one by
+//!   `leave` and `release`, and moves the links over.
 //!
 //! # Adding an engine
 //!
-//! 1. `engine/NAME.rs`: implement `Engine`. Without `pass`, a gateway that serves such a volume can not be upgraded while it runs.
-//!    [`EngineTraits::identity`] must differ from the identities of other engines.
-//! 2. `engine.rs`: add a variant to `Source`, which decides by the volume's name which engine serves it, and open and adopt volumes
-//!    in `Engines`.
-//! 3. `config.rs`: add the engine's settings, if it has any, and describe them in `docs/reference/configuration.md`.
+//! 1. `engine/NAME.rs`: implement `Engine`. Without `pass`, a gateway that serves such a volume can
+//!    not be upgraded while it runs. [`EngineTraits::identity`] must differ from the identities of
+//!    other engines.
+//! 2. `engine.rs`: add a variant to `Source`, which decides by the volume's name which engine
+//!    serves it, and open and adopt volumes in `Engines`.
+//! 3. `config.rs`: add the engine's settings, if it has any, and describe them in
+//!    `docs/reference/configuration.md`.
 //! 4. `cluster/mds/src/ops/volume.rs`: no volume of the cluster may have such a name.
-//! 5. `upgrade/message.rs` and `upgrade/version.rs`: only if the next process needs more than an open file (`Passed`, `Legacy`).
-//! 6. `cli/src/flags/value.rs`: accept the new kind of name. `nebd/src/frontend/vhost/serial.rs` and `cli/src/exports/nebd/files.rs` make serial numbers
-//!    and socket names from it.
+//! 5. `upgrade/message.rs` and `upgrade/version.rs`: only if the next process needs more than an
+//!    open file (`Passed`, `Legacy`).
+//! 6. `cli/src/flags/value.rs`: accept the new kind of name. `nebd/src/frontend/vhost/serial.rs`
+//!    and `cli/src/exports/nebd/files.rs` make serial numbers and socket names from it.
 
 use crate::config::Config;
 use buffer::BufferPool;
@@ -56,8 +63,8 @@ use futures_util::future::BoxFuture;
 use spline_client::ClusterClient;
 use spline_link::{Identity, Loan};
 use spline_types::{
-    BlockRequest, ChunkserverId, CopysetId, Epoch, Extent, Fault, Geometry, OnUnavailable, VolumeLimits,
-    VolumeName,
+    BlockRequest, ChunkserverId, CopysetId, Epoch, Extent, Fault, Geometry, OnUnavailable,
+    VolumeLimits, VolumeName,
 };
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
@@ -81,13 +88,15 @@ pub struct EngineTraits {
     pub fast_zero: bool,
     /// Seeks are slow, as on a hard disk.
     pub rotational: bool,
-    /// The smallest aligned range, in bytes, whose discard gives space back: a power of two. 0: nothing that guests should know.
+    /// The smallest aligned range, in bytes, whose discard gives space back: a power of two. 0:
+    /// nothing that guests should know.
     pub discard_bytes: u32,
     /// Identifies the volume even after a rename.
     pub identity: Identity,
     /// Number of the session; 0 for engines without sessions.
     pub epoch: Epoch,
-    /// The first session since which no other gateway has held the volume; 0 for engines without sessions.
+    /// The first session since which no other gateway has held the volume; 0 for engines without
+    /// sessions.
     pub run_since: Epoch,
     /// What happens to requests while the volume is unavailable.
     pub on_unavailable: OnUnavailable,
@@ -109,7 +118,8 @@ pub enum EngineAnswer {
     Done,
     /// The bytes of a read, in order; together exactly as long as the range.
     Data(Vec<Bytes>),
-    /// The allocation of a range, in order from its start. May cover less than the range, but at least one extent.
+    /// The allocation of a range, in order from its start. May cover less than the range, but at
+    /// least one extent.
     Extents(Vec<Extent>),
 }
 
@@ -144,26 +154,29 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// The engine's properties.
     fn traits(&self) -> EngineTraits;
 
-    /// Whether the engine was opened with [`Turn::Wait`]. It then has the traits of the engine that will follow it, but the epoch of the
-    /// other gateway's session. It only gets reads and requests for the status, which show all that the other gateway has made durable.
-    /// It is never passed on or lent.
+    /// Whether the engine was opened with [`Turn::Wait`]. It then has the traits of the engine that
+    /// will follow it, but the epoch of the other gateway's session. It only gets reads and
+    /// requests for the status, which show all that the other gateway has made durable. It is never
+    /// passed on or lent.
     fn waits(&self) -> bool {
         false
     }
 
-    /// Begins to serve the volume. Called when no earlier session of this gateway serves it any more. Before this call, chunkservers must
-    /// not learn of the new session.
+    /// Begins to serve the volume. Called when no earlier session of this gateway serves it any
+    /// more. Before this call, chunkservers must not learn of the new session.
     fn serve(&self) {}
 
-    /// Checks that the session is still the newest. If it is not, [`Engine::standing`] reports that afterwards. With `by_name`, also
-    /// checks that the volume still has the name under which it was opened.
+    /// Checks that the session is still the newest. If it is not, [`Engine::standing`] reports that
+    /// afterwards. With `by_name`, also checks that the volume still has the name under which it
+    /// was opened.
     ///
     /// # Errors
     /// `Unavailable` if the check can not be made, or if the volume was renamed.
     fn prove(&self, by_name: bool) -> BoxFuture<'_, Result<(), OpenError>>;
 
-    /// Called for each link that may write, before it begins. Keeps programs away that would write the volume without the gateway, if the
-    /// engine can. With `shared`, the clients know that others may write too.
+    /// Called for each link that may write, before it begins. Keeps programs away that would write
+    /// the volume without the gateway, if the engine can. With `shared`, the clients know that
+    /// others may write too.
     ///
     /// # Errors
     /// `Held` if such a program uses the volume.
@@ -174,15 +187,15 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// Watches the size, and whether the session is lost.
     fn standing(&self) -> watch::Receiver<Standing>;
 
-    /// Watches the limits that people have set for the volume. The engine only knows them; the [throttle](crate::session::throttle) keeps
-    /// them.
+    /// Watches the limits that people have set for the volume. The engine only knows them; the
+    /// [throttle](crate::session::throttle) keeps them.
     fn limits(&self) -> watch::Receiver<VolumeLimits> {
         watch::Sender::new(VolumeLimits::NONE).subscribe()
     }
 
-    /// Carries out one request, which has been checked against the geometry. `payload` has the length of the range for a write, and is
-    /// empty otherwise. The work starts at the first poll. If the future is dropped, the work may still run; [`Engine::close`] waits for
-    /// it.
+    /// Carries out one request, which has been checked against the geometry. `payload` has the
+    /// length of the range for a write, and is empty otherwise. The work starts at the first poll.
+    /// If the future is dropped, the work may still run; [`Engine::close`] waits for it.
     fn execute(
         &self,
         request: BlockRequest,
@@ -194,7 +207,8 @@ pub(crate) trait Engine: Send + Sync + 'static {
         false
     }
 
-    /// Lends the volume's file to a nebd, which then reads and writes it itself. Without `writes` the file is opened for reading only.
+    /// Lends the volume's file to a nebd, which then reads and writes it itself. Without `writes`
+    /// the file is opened for reading only.
     ///
     /// # Errors
     /// Why the file can not be lent now.
@@ -203,14 +217,16 @@ pub(crate) trait Engine: Send + Sync + 'static {
         Box::pin(std::future::ready(Err(OpenError::Internal(why))))
     }
 
-    /// Called when a borrower's sync has failed. The volume must not be written again before it is reopened.
+    /// Called when a borrower's sync has failed. The volume must not be written again before it is
+    /// reopened.
     fn damage(&self) {}
 
     /// Waits for running requests and gives the volume back. Later requests fail with `Fenced`.
     fn close(&self) -> BoxFuture<'_, ()>;
 
-    /// Lets the next gateway process open the volume while this one keeps serving it. Returns what that process needs.
-    /// [`Engine::keep`] undoes this, unless the volume may already have been opened.
+    /// Lets the next gateway process open the volume while this one keeps serving it. Returns what
+    /// that process needs. [`Engine::keep`] undoes this, unless the volume may already have been
+    /// opened.
     ///
     /// # Errors
     /// Why the volume can not be passed on.
@@ -219,8 +235,8 @@ pub(crate) trait Engine: Send + Sync + 'static {
         Box::pin(std::future::ready(Err(OpenError::Internal(why))))
     }
 
-    /// Whether the next process may have taken the volume from this one as soon as it has [adopted](Opener::adopt) it. If the upgrade then
-    /// fails, the volume must be opened again.
+    /// Whether the next process may have taken the volume from this one as soon as it has
+    /// [adopted](Opener::adopt) it. If the upgrade then fails, the volume must be opened again.
     fn is_taken_by_adoption(&self) -> bool {
         self.fences()
     }
@@ -233,12 +249,13 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// Undoes [`Engine::pass`]: the next process has not opened the volume, and will not.
     fn keep(&self) {}
 
-    /// The next process takes over. Requests that this one can no longer carry out fail with `Fenced`; the session withdraws them, and
-    /// nebd sends them again.
+    /// The next process takes over. Requests that this one can no longer carry out fail with
+    /// `Fenced`; the session withdraws them, and nebd sends them again.
     fn leave(&self) {}
 
-    /// Waits for running requests, but does not give the volume back: the next process has it. Returns false if something may still run,
-    /// or if the volume must be reopened for another reason.
+    /// Waits for running requests, but does not give the volume back: the next process has it.
+    /// Returns false if something may still run, or if the volume must be reopened for another
+    /// reason.
     fn release(&self) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             self.close().await;
@@ -250,7 +267,8 @@ pub(crate) trait Engine: Send + Sync + 'static {
 /// What the next process needs to serve a volume, apart from its traits.
 #[derive(Debug, Default)]
 pub struct Passed {
-    /// The open file, for engines that have one. The lock belongs to it, so it must not be released any more.
+    /// The open file, for engines that have one. The lock belongs to it, so it must not be released
+    /// any more.
     pub file: Option<OwnedFd>,
 }
 
@@ -265,8 +283,9 @@ pub(crate) struct Legacy {
 
 /// How an open relates to another gateway that has the volume.
 ///
-/// For `Wait` and `Take`, [`Wanted::resumes`] is the session that the export saw when it began to wait. Both are `Held` if the volume has
-/// gone to a third gateway since, whose writes may be newer than those of this guest (`no_late_duplicate`).
+/// For `Wait` and `Take`, [`Wanted::resumes`] is the session that the export saw when it began to
+/// wait. Both are `Held` if the volume has gone to a third gateway since, whose writes may be newer
+/// than those of this guest (`no_late_duplicate`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum Turn {
     /// No other gateway may have the volume.
@@ -274,7 +293,8 @@ pub(crate) enum Turn {
     Alone,
     /// The other gateway keeps the volume. The engine only reads, and [waits](Engine::waits).
     Wait,
-    /// The other gateway is fenced before the open returns. May be repeated after an interruption at any point.
+    /// The other gateway is fenced before the open returns. May be repeated after an interruption
+    /// at any point.
     Take,
 }
 
@@ -283,16 +303,18 @@ pub(crate) enum Turn {
 pub(crate) struct Wanted {
     /// Nobody wants to write, so a volume that can not be written is accepted.
     pub(crate) read_only: bool,
-    /// Take the volume from another gateway even if its lease has not run out. Has no effect on a file that is not shared.
+    /// Take the volume from another gateway even if its lease has not run out. Has no effect on a
+    /// file that is not shared.
     pub(crate) force: bool,
     /// The session that nebd resumes. nebd will send its unanswered requests again.
     pub(crate) resumes: Option<Epoch>,
     /// The volume that nebd knows by this name. No other may be opened for it.
     pub(crate) known: Option<Identity>,
-    /// The volume's file, if another process of this gateway lent it to this nebd, which has kept it open and locked.
+    /// The volume's file, if another process of this gateway lent it to this nebd, which has kept
+    /// it open and locked.
     pub(crate) kept: Option<Arc<OwnedFd>>,
-    /// Do not wait for the lock of the volume's file. A nebd that still has the file will reconnect soon, and needs the slot in the
-    /// registry.
+    /// Do not wait for the lock of the volume's file. A nebd that still has the file will reconnect
+    /// soon, and needs the slot in the registry.
     pub(crate) gives_way: bool,
     pub(crate) turn: Turn,
 }
@@ -300,22 +322,23 @@ pub(crate) struct Wanted {
 /// The refusal if a name belongs to another volume than the one that nebd knows.
 pub(crate) fn replaced(name: impl std::fmt::Display, now: Identity, known: Identity) -> OpenError {
     OpenError::Replaced(format!(
-        "the name now belongs to another volume, unanswered writes are not carried out there: volume={name} identity={now} known={known}"
+        "the name now belongs to another volume, unanswered writes are not carried out there: \
+         volume={name} identity={now} known={known}"
     ))
 }
 
 /// Opens engines. There is one implementation for the gateway, [`Engines`], and others for tests.
 pub(crate) trait Opener: Send + Sync + 'static {
-    /// Opens a volume. If it can not be written and nobody wants to write, it is opened for reading only. `Replaced` if it is not the
-    /// known one.
+    /// Opens a volume. If it can not be written and nobody wants to write, it is opened for reading
+    /// only. `Replaced` if it is not the known one.
     fn open<'a>(
         &'a self,
         name: &'a VolumeName,
         wanted: Wanted,
     ) -> BoxFuture<'a, Result<Arc<dyn Engine>, OpenError>>;
 
-    /// Opens a volume that another process of this gateway still serves, to take over when that process lets go. `Held` if another
-    /// gateway has taken the volume meanwhile.
+    /// Opens a volume that another process of this gateway still serves, to take over when that
+    /// process lets go. `Held` if another gateway has taken the volume meanwhile.
     fn adopt<'a>(
         &'a self,
         name: &'a VolumeName,
@@ -345,11 +368,12 @@ pub(crate) trait Opener: Send + Sync + 'static {
         None
     }
 
-    /// Forgets the cluster's id. Called when no volume of the cluster is open and nobody waits to reopen one: the next volume may belong
-    /// to another cluster.
+    /// Forgets the cluster's id. Called when no volume of the cluster is open and nobody waits to
+    /// reopen one: the next volume may belong to another cluster.
     fn leave_cluster(&self) {}
 
-    /// The presumed leaders of at most `limit` copysets, as hints for the next process of this gateway.
+    /// The presumed leaders of at most `limit` copysets, as hints for the next process of this
+    /// gateway.
     fn leaders(&self, _limit: usize) -> Vec<(CopysetId, ChunkserverId)> {
         Vec::new()
     }
@@ -357,7 +381,8 @@ pub(crate) trait Opener: Send + Sync + 'static {
     /// Takes over the previous process's hints about leaders.
     fn believe(&self, _leaders: &[(CopysetId, ChunkserverId)]) {}
 
-    /// Waits until nothing of the volumes that were given back or handed over is left in this process. Called before it ends.
+    /// Waits until nothing of the volumes that were given back or handed over is left in this
+    /// process. Called before it ends.
     fn ended(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }
@@ -414,7 +439,8 @@ impl Engines {
             _ if self.rbd.serves(name, self.cluster.is_some()) => Ok(Source::Rbd),
             (None, Some(cluster)) => Ok(Source::Cluster(cluster)),
             (None, None) => Err(OpenError::NotFound(format!(
-                "this gateway serves files only: volume={name}; set mds in its config to serve the cluster"
+                "this gateway serves files only: volume={name}; set mds in its config to serve \
+                 the cluster"
             ))),
         }
     }
@@ -426,7 +452,8 @@ impl Engines {
     ) -> Result<Arc<dyn Engine>, OpenError> {
         let files = Arc::clone(&self.files);
         let opened = tokio::task::spawn_blocking(move || open(&files)).await;
-        let engine = opened.map_err(|error| OpenError::Internal(format!("open failed: error={error}")))??;
+        let engine = opened
+            .map_err(|error| OpenError::Internal(format!("open failed: error={error}")))??;
         self.sizes.watch(&engine);
         Ok(Arc::new(engine))
     }

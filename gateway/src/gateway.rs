@@ -1,6 +1,8 @@
-//! A running gateway: started from a config, then stopped in an orderly way or replaced by another process.
+//! A running gateway: started from a config, then stopped in an orderly way or replaced by another
+//! process.
 //!
-//! Called by `main` and `spline dev`. One process may run several gateways, which do not disturb each other.
+//! Called by `main` and `spline dev`. One process may run several gateways, which do not disturb
+//! each other.
 
 use crate::config::Config;
 use crate::engine::Engines;
@@ -13,7 +15,8 @@ use crate::service::watchdog;
 use crate::service::{Admin, Service, activity, serve_people, take_from_parent, waits};
 use crate::session::registry::{Registry, SessionLimits};
 use crate::upgrade::{
-    Course, Expendable, HandOver, Launch, Outcome, Passing, Predecessor, Reopening, Sockets, stop_successor,
+    Course, Expendable, HandOver, Launch, Outcome, Passing, Predecessor, Reopening, Sockets,
+    stop_successor,
 };
 use spline_process::listening;
 use spline_process::watchdog::Watchdog;
@@ -33,7 +36,8 @@ use tracing::{info, warn};
 
 /// Time that a link needs to end after the drain limit: a farewell and a few wakeups.
 const LINK_END_MARGIN: Duration = Duration::from_secs(1);
-/// Longest wait for engines to end their requests and give the volumes back. The metadata server may not answer.
+/// Longest wait for engines to end their requests and give the volumes back. The metadata server
+/// may not answer.
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 /// Longest wait for the administration service to send its last answers.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
@@ -77,8 +81,12 @@ impl Parts {
             bytes: config.inflight_bytes.0,
             grace: config.session_grace,
         };
-        let registry =
-            Arc::new(Registry::new(Box::new(engines), limits, Arc::clone(&counts), leaving.clone()));
+        let registry = Arc::new(Registry::new(
+            Box::new(engines),
+            limits,
+            Arc::clone(&counts),
+            leaving.clone(),
+        ));
         let links = Arc::new(Links {
             registry: Arc::clone(&registry),
             metrics: counts,
@@ -92,8 +100,8 @@ impl Parts {
         Self { config, id, registry, links, guard: Guard::new(metrics), leaving }
     }
 
-    /// Starts to serve. With `launch`, the gateway can be replaced by another process. `metrics` is the socket of its metrics page, which
-    /// is passed on too.
+    /// Starts to serve. With `launch`, the gateway can be replaced by another process. `metrics` is
+    /// the socket of its metrics page, which is passed on too.
     fn serve(
         self,
         listener: Listener,
@@ -112,12 +120,20 @@ impl Parts {
                 launch,
                 id: id.clone(),
                 link_socket: config.link_socket.display().to_string(),
-                admin_listen: config.admin_listen.map(|address| address.to_string()).unwrap_or_default(),
-                metrics_listen: config.metrics_listen.map(|address| address.to_string()).unwrap_or_default(),
+                admin_listen: config
+                    .admin_listen
+                    .map(|address| address.to_string())
+                    .unwrap_or_default(),
+                metrics_listen: config
+                    .metrics_listen
+                    .map(|address| address.to_string())
+                    .unwrap_or_default(),
                 passing: Passing {
                     links: listener.pass()?,
                     admin: admin.as_ref().map(Admin::pass).transpose()?,
-                    metrics: metrics.map(|socket| socket.try_clone().map(OwnedFd::from)).transpose()?,
+                    metrics: metrics
+                        .map(|socket| socket.try_clone().map(OwnedFd::from))
+                        .transpose()?,
                 },
                 registry: Arc::clone(&registry),
                 metrics: Arc::clone(&shared.metrics),
@@ -139,15 +155,22 @@ impl Parts {
         let mut at_socket = guard.clone();
         if let Some(client) = registry.engines().cluster_client() {
             let mds = client.metadata_leader();
-            servers.spawn(gone.clone().run_until_cancelled_owned(waits::report(id.clone(), client)));
+            servers
+                .spawn(gone.clone().run_until_cancelled_owned(waits::report(id.clone(), client)));
             at_socket = guard.relaying(Relay::new(&mds, |_| true));
             let sessions = Arc::clone(&registry);
             let cluster = Box::new(move || sessions.engines().cluster_id()?.parse().ok());
-            let follows =
-                hosts::follow(Arc::clone(&mds), hosts::Process { name: "gateway", listen: None, cluster });
+            let follows = hosts::follow(
+                Arc::clone(&mds),
+                hosts::Process { name: "gateway", listen: None, cluster },
+            );
             servers.spawn(gone.clone().run_until_cancelled_owned(follows));
-            let reports =
-                activity::report(id.clone(), mds, Arc::clone(&registry), Arc::clone(&shared.metrics));
+            let reports = activity::report(
+                id.clone(),
+                mds,
+                Arc::clone(&registry),
+                Arc::clone(&shared.metrics),
+            );
             servers.spawn(gone.clone().run_until_cancelled_owned(reports));
         }
         servers.spawn(listener.run(shared, links.clone(), leaving.clone(), committed.clone()));
@@ -185,8 +208,8 @@ impl Parts {
 }
 
 impl Gateway {
-    /// Starts a gateway and registers its metrics. Must be called within a tokio runtime with time and IO. This gateway can not be
-    /// replaced by another process.
+    /// Starts a gateway and registers its metrics. Must be called within a tokio runtime with time
+    /// and IO. This gateway can not be replaced by another process.
     ///
     /// # Errors
     /// If the config is wrong or an address can not be listened on; the message names it.
@@ -201,8 +224,8 @@ impl Gateway {
         Parts::new(config, metrics).serve(listener, admin, None, None)
     }
 
-    /// As [`start`](Self::start), for a gateway with a process of its own, which can be replaced. Also returns the socket for its metrics
-    /// page.
+    /// As [`start`](Self::start), for a gateway with a process of its own, which can be replaced.
+    /// Also returns the socket for its metrics page.
     ///
     /// # Errors
     /// As [`start`](Self::start).
@@ -216,7 +239,8 @@ impl Gateway {
         let listener = Listener::bind(&config.link_socket)?;
         let admin = config.admin_listen.map(Admin::bind).transpose()?;
         let page = config.metrics_listen.map(metrics::bind_page).transpose()?.flatten();
-        let gateway = Parts::new(config, metrics).serve(listener, admin, Some(launch), page.as_ref())?;
+        let gateway =
+            Parts::new(config, metrics).serve(listener, admin, Some(launch), page.as_ref())?;
         Ok((gateway, page))
     }
 
@@ -248,8 +272,9 @@ impl Gateway {
         Ok((gateway, page))
     }
 
-    /// Waits until another process has replaced this one, for ever if that does not happen. Returns false if the upgrade failed so that
-    /// neither process can serve. Afterwards this process must exit, without [`shutdown`](Self::shutdown).
+    /// Waits until another process has replaced this one, for ever if that does not happen. Returns
+    /// false if the upgrade failed so that neither process can serve. Afterwards this process must
+    /// exit, without [`shutdown`](Self::shutdown).
     pub async fn replaced(&self) -> bool {
         let mut replaced = self.replaced.clone();
         let outcome = replaced.wait_for(Option::is_some).await.ok().and_then(|outcome| *outcome);
@@ -267,9 +292,10 @@ impl Gateway {
         matches!(outcome, Outcome::Replaced { .. })
     }
 
-    /// Called when this process is told to stop. Returns `None` if the gateway must [shut down](Self::shutdown), which cancels an upgrade
-    /// that is not committed. Otherwise another process has replaced this one, or is about to. Then that process is stopped first, and
-    /// the result is that of [`replaced`](Self::replaced).
+    /// Called when this process is told to stop. Returns `None` if the gateway must [shut
+    /// down](Self::shutdown), which cancels an upgrade that is not committed. Otherwise another
+    /// process has replaced this one, or is about to. Then that process is stopped first, and the
+    /// result is that of [`replaced`](Self::replaced).
     pub async fn stops(&self) -> Option<bool> {
         if self.course.stops() {
             return None;
@@ -301,13 +327,16 @@ impl Gateway {
         self.admin_address
     }
 
-    /// Shuts down in an orderly way: accepts no new links, answers requests that end within the drain limit, tells every nebd to send the
-    /// rest to the next gateway, and closes the sessions.
+    /// Shuts down in an orderly way: accepts no new links, answers requests that end within the
+    /// drain limit, tells every nebd to send the rest to the next gateway, and closes the sessions.
     pub async fn shutdown(self) {
         info!("gateway leaves");
         self.leaving.cancel();
         self.links.close();
-        if tokio::time::timeout(self.drain_limit + LINK_END_MARGIN, self.links.wait()).await.is_err() {
+        if tokio::time::timeout(self.drain_limit + LINK_END_MARGIN, self.links.wait())
+            .await
+            .is_err()
+        {
             warn!(links = self.links.len(), "links did not end in time");
         }
         if tokio::time::timeout(CLOSE_LIMIT, self.registry.close_all()).await.is_err() {

@@ -1,12 +1,13 @@
-//! The gateway: the process of each host that owns volume sessions and splits requests over the cluster. It may be replaced at any time.
+//! The gateway: the process of each host that owns volume sessions and splits requests over the
+//! cluster. It may be replaced at any time.
 //!
 //! Used by `spline-gateway` and by `spline dev`.
 //!
 //! Knows: links to nebd, sessions, engines, limits of each volume.
 //! Must never know: NBD, vhost-user, what is connected to nebd; raft, how chunkservers store data.
 //!
-//! A request passes `link` → `session` (limits, admission) → [`engine`], and its answer returns the same way. `service` serves operators
-//! and systemd, and [`upgrade`] replaces the process.
+//! A request passes `link` → `session` (limits, admission) → [`engine`], and its answer returns the
+//! same way. `service` serves operators and systemd, and [`upgrade`] replaces the process.
 
 #![deny(unsafe_code)]
 

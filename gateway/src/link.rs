@@ -1,13 +1,14 @@
 //! One connection from a nebd: hello, then requests in and replies out, then a farewell.
 //!
-//! Started by the listener. One task serves the whole link, so that a burst of requests costs one wakeup, not one for each request.
-//! `hello` negotiates with nebd. Afterwards requests travel in a ring of shared memory (`ring`, with frames over `control`), or over
-//! the socket if nebd is an earlier build without a ring (`compat`). If the volume is a file, nebd borrows it and sends no requests
-//! (`lent_file`).
+//! Started by the listener. One task serves the whole link, so that a burst of requests costs one
+//! wakeup, not one for each request. `hello` negotiates with nebd. Afterwards requests travel in a
+//! ring of shared memory (`ring`, with frames over `control`), or over the socket if nebd is an
+//! earlier build without a ring (`compat`). If the volume is a file, nebd borrows it and sends no
+//! requests (`lent_file`).
 //!
-//! Knows: frames and how a request ends. Must not know: how a session serves. Invariants: `complete_once` (a request's id is answered
-//! once, by the link that took it), `replay_before_new` (a new link is served only when its predecessors' requests have ended),
-//! `bounded`.
+//! Knows: frames and how a request ends. Must not know: how a session serves. Invariants:
+//! `complete_once` (a request's id is answered once, by the link that took it), `replay_before_new`
+//! (a new link is served only when its predecessors' requests have ended), `bounded`.
 
 mod compat;
 mod control;
@@ -42,7 +43,8 @@ use tokio::net::UnixStream;
 use tokio::sync::oneshot;
 use tracing::{info, warn};
 
-/// Longest wait for a slow nebd to read the farewell or the last answers. Without a farewell it sends its requests again too.
+/// Longest wait for a slow nebd to read the farewell or the last answers. Without a farewell it
+/// sends its requests again too.
 const FAREWELL_LIMIT: Duration = Duration::from_millis(500);
 
 /// What all links of a gateway share.
@@ -72,7 +74,8 @@ enum Breach {
     Memory(#[from] spline_link::memory::MemoryError),
     /// The kernel drops a received descriptor if this process has reached its limit on open files.
     #[error(
-        "no descriptor for memory that nebd passed on, raise the limit on open files (LimitNOFILE): error={0}"
+        "no descriptor for memory that nebd passed on, raise the limit on open files \
+         (LimitNOFILE): error={0}"
     )]
     NoDescriptor(io::Error),
     /// nebd used a region's number twice, removed an unknown one, or has too many.
@@ -119,19 +122,23 @@ pub(crate) async fn serve(mut stream: UnixStream, links: Arc<Links>) {
     let membership = greeted.membership;
     let session = Arc::clone(&membership.session);
     let volume = &session.name;
-    info!(%volume, read_only = greeted.facts.read_only, ring = membership.has_ring(), "link is open");
+    info!(
+        %volume, read_only = greeted.facts.read_only, ring = membership.has_ring(), "link is open"
+    );
     links.metrics.links.inc();
     let parted = match greeted.carrier {
         Carrier::Ring(ring, doorbell) => {
             let control = control::Control::new(stream);
-            let link = ring::RingLink::new(control, *ring, doorbell, greeted.facts, &session, &links);
+            let link =
+                ring::RingLink::new(control, *ring, doorbell, greeted.facts, &session, &links);
             serve_ring(link, membership, socket, &links).await
         }
         Carrier::Lent => {
             lent_file::LentLink::new(stream).run(membership, greeted.facts, socket, &links).await
         }
         Carrier::Socket => {
-            let link = compat::Link::new(stream, Arc::clone(&session), greeted.facts.read_only, &links);
+            let link =
+                compat::Link::new(stream, Arc::clone(&session), greeted.facts.read_only, &links);
             link.run(membership, socket, links.drain_limit).await
         }
     };
@@ -139,9 +146,9 @@ pub(crate) async fn serve(mut stream: UnixStream, links: Arc<Links>) {
     links.registry.link_left(session, parted);
 }
 
-/// Resumes a link that another process of this gateway has frozen. The link joins the session at once, and is served when the returned
-/// future is polled. Just before the first request is taken, `begun` receives how long the link was not served; it is dropped if the
-/// link can not be resumed.
+/// Resumes a link that another process of this gateway has frozen. The link joins the session at
+/// once, and is served when the returned future is polled. Just before the first request is taken,
+/// `begun` receives how long the link was not served; it is dropped if the link can not be resumed.
 pub(crate) fn resume(
     frozen: crate::session::frozen_link::Frozen,
     session: Arc<Session>,
@@ -153,7 +160,11 @@ pub(crate) fn resume(
         let (stream, socket, membership) = match joined {
             Ok(joined) => joined,
             Err(error) => {
-                return warn!(volume = %session.name, %error, "link can not be resumed, nebd will connect again");
+                return warn!(
+                    volume = %session.name,
+                    %error,
+                    "link can not be resumed, nebd will connect again"
+                );
             }
         };
         let facts = frozen.facts;
@@ -185,7 +196,8 @@ fn rejoin(socket: OwnedFd, facts: Facts, session: &Arc<Session>) -> io::Result<R
     let process = hello::process_of(&UnixStream::from_std(stream.try_clone()?)?);
     // Other writers were checked when the link began.
     let access = Access { process, writes: !facts.read_only, shared: true };
-    let membership = session.join(Caller { instance: facts.instance, access, socket: &socket, ring: true });
+    let membership =
+        session.join(Caller { instance: facts.instance, access, socket: &socket, ring: true });
     Ok((stream, socket, membership))
 }
 
@@ -199,7 +211,11 @@ async fn serve_ring(
     match link {
         Ok(link) => link.run(membership, socket, links.drain_limit).await,
         Err(error) => {
-            warn!(volume = %membership.session.name, %error, "link can not be served, nebd will connect again");
+            warn!(
+                volume = %membership.session.name,
+                %error,
+                "link can not be served, nebd will connect again"
+            );
             None
         }
     }
@@ -233,8 +249,8 @@ async fn next_signal(membership: &mut Membership) -> Signal {
     }
 }
 
-/// Stops taking orders, because the link ends. It may wait long for its requests, and the watchdog, which checks whether the link's task
-/// makes progress, must not wait that long.
+/// Stops taking orders, because the link ends. It may wait long for its requests, and the watchdog,
+/// which checks whether the link's task makes progress, must not wait that long.
 fn refuse_orders(membership: &mut Membership) {
     membership.orders.close();
     while membership.orders.try_recv().is_ok() {}
@@ -250,9 +266,14 @@ trait WindsUp {
     fn push(&mut self, message: Message);
 }
 
-/// Waits for the link's running requests, and says farewell. Returns when none runs, or when the drain limit has passed. A nebd that does
-/// not read delays this only briefly.
-async fn wind_up(link: &mut impl WindsUp, ending: &Ending, session: &Session, drain_limit: Duration) {
+/// Waits for the link's running requests, and says farewell. Returns when none runs, or when the
+/// drain limit has passed. A nebd that does not read delays this only briefly.
+async fn wind_up(
+    link: &mut impl WindsUp,
+    ending: &Ending,
+    session: &Session,
+    drain_limit: Duration,
+) {
     let farewell = match ending {
         Ending::Leaving => Message::Leaving,
         Ending::Lost => Message::Lost,
@@ -264,7 +285,8 @@ async fn wind_up(link: &mut impl WindsUp, ending: &Ending, session: &Session, dr
             }
             if matches!(ending, Ending::Detached) {
                 // If nebd does not read its last answers, it does not need them.
-                let _ = tokio::time::timeout(FAREWELL_LIMIT, poll_fn(|cx| link.poll_flush(cx))).await;
+                let _ =
+                    tokio::time::timeout(FAREWELL_LIMIT, poll_fn(|cx| link.poll_flush(cx))).await;
             }
             return;
         }
@@ -302,8 +324,9 @@ async fn predecessors_ended(membership: &mut Membership) -> Result<(), Ending> {
             biased;
             () = &mut ended => return Ok(()),
             signal = next_signal(membership) => match signal {
-                // The link can not be handed over while it waits, because its predecessors' requests run in this process. The order is
-                // dropped, and nebd connects to the next process.
+                // The link can not be handed over while it waits, because its predecessors'
+                // requests run in this process. The order is dropped, and nebd connects to the next
+                // process.
                 Signal::End(Ending::Frozen(_)) | Signal::Resized(_) => {}
                 Signal::End(ending) => return Err(ending),
             }
@@ -311,13 +334,18 @@ async fn predecessors_ended(membership: &mut Membership) -> Result<(), Ending> {
     }
 }
 
-/// Bytes of data that a request occupies while it is in flight. A decoded read or write has at most 32 MiB.
+/// Bytes of data that a request occupies while it is in flight. A decoded read or write has at most
+/// 32 MiB.
 fn data_of(request: &BlockRequest) -> u32 {
-    if request.op.carries_data() { u32::try_from(request.range.length()).unwrap_or(u32::MAX) } else { 0 }
+    if request.op.carries_data() {
+        u32::try_from(request.range.length()).unwrap_or(u32::MAX)
+    } else {
+        0
+    }
 }
 
-/// Checks that an answer has the kind and length that the request asked for. Another one is a defect of the engine, and must not reach a
-/// guest.
+/// Checks that an answer has the kind and length that the request asked for. Another one is a
+/// defect of the engine, and must not reach a guest.
 fn fitting(request: &BlockRequest, answer: EngineAnswer) -> Result<EngineAnswer, Fault> {
     let fits = match (&answer, request.op) {
         (EngineAnswer::Data(parts), BlockOp::Read) => {
@@ -333,7 +361,11 @@ fn fitting(request: &BlockRequest, answer: EngineAnswer) -> Result<EngineAnswer,
     if fits {
         return Ok(answer);
     }
-    tracing::error!(op = request.op.name(), ?request.range, "engine returned an answer that does not fit the request");
+    tracing::error!(
+        op = request.op.name(),
+        ?request.range,
+        "engine returned an answer that does not fit the request"
+    );
     Err(Fault::Internal)
 }
 

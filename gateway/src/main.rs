@@ -16,7 +16,9 @@ use std::process::ExitCode;
 #[command(
     name = "spline-gateway",
     version,
-    after_help = "Example:\n  spline-gateway --link-socket /run/spline/gateway.sock --mds 10.0.0.1:6700 --mds 10.0.0.2:6700\n  \
+    after_help = "Example:\n  \
+                  spline-gateway --link-socket /run/spline/gateway.sock --mds 10.0.0.1:6700 --mds \
+                  10.0.0.2:6700\n  \
                   spline-gateway --file-root /srv/images --mds ''"
 )]
 struct Flags {
@@ -54,8 +56,10 @@ impl Flags {
         if let Some(path) = &self.link_socket {
             config.link_socket.clone_from(path);
         }
-        config.admin_listen = self.admin_listen.map_or(config.admin_listen, |Listen(address)| address);
-        config.metrics_listen = self.metrics_listen.map_or(config.metrics_listen, |Listen(address)| address);
+        config.admin_listen =
+            self.admin_listen.map_or(config.admin_listen, |Listen(address)| address);
+        config.metrics_listen =
+            self.metrics_listen.map_or(config.metrics_listen, |Listen(address)| address);
         if !self.mds.is_empty() {
             config.mds = self.mds.iter().filter(|address| !address.is_empty()).cloned().collect();
         }
@@ -79,9 +83,12 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         config.file_roots.iter_mut().try_for_each(|root| path::expand("file_roots", root))
     };
     let check = |config: &Config| config.check().map_err(anyhow::Error::msg);
-    let Some(config) = flags.common.start("spline-gateway", overrides, check)? else { return Ok(()) };
+    let Some(config) = flags.common.start("spline-gateway", overrides, check)? else {
+        return Ok(());
+    };
     // First of all, because relative paths and the descriptor of the channel may change later.
-    let launch = Launch::of_this_process().context("can not find out how this process was started")?;
+    let launch =
+        Launch::of_this_process().context("can not find out how this process was started")?;
     let predecessor = Predecessor::of_environment()?;
     memory::keep_freed();
     let stop = signals::Stop::install().context("can not install signal handlers")?;
@@ -92,12 +99,15 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     spline_trust::install(trust);
     let (gateway, page) = runtime.block_on(async {
         match predecessor {
-            Some(predecessor) => Gateway::take_over(config, launch, predecessor, &mut registry).await,
+            Some(predecessor) => {
+                Gateway::take_over(config, launch, predecessor, &mut registry).await
+            }
             None => Gateway::start_as_process(config, launch, &mut registry).await,
         }
     })?;
     let page = page.map(|socket| metrics::serve_on(socket, registry)).transpose()?;
-    let announced = flags.common.announce(&format!("links at {}", gateway.link_path().display()))?;
+    let announced =
+        flags.common.announce(&format!("links at {}", gateway.link_path().display()))?;
     let stop = stop.into_socket()?;
     let replaced: Option<bool> = runtime.block_on(async {
         let stop = tokio::net::UnixStream::from_std(stop)?;
@@ -111,8 +121,8 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     })?;
     if let Some(replaced) = replaced {
         announced.pass_on();
-        // Exits at once, without cleaning up: the sockets and sessions belong to another process now, and closing them here would close
-        // them there.
+        // Exits at once, without cleaning up: the sockets and sessions belong to another process
+        // now, and closing them here would close them there.
         std::process::exit(i32::from(!replaced));
     }
     drop(announced);

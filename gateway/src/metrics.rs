@@ -1,6 +1,7 @@
 //! The gateway's metrics. All names begin with `spline_gateway_`.
 //!
-//! Called by links, sessions and engines. The handles of each operation and volume are looked up once, not for each request.
+//! Called by links, sessions and engines. The handles of each operation and volume are looked up
+//! once, not for each request.
 
 mod latency;
 pub(crate) mod volumes;
@@ -27,8 +28,8 @@ type OpLabel = [(&'static str, &'static str); 1];
 type FaultLabel = [(&'static str, &'static str); 2];
 type OutcomeLabel = [(&'static str, &'static str); 1];
 
-/// Listens for the metrics page. Returns `None` if the default address is in use, for example by another gateway of this host: nobody
-/// asked for the page, and volumes are served without it.
+/// Listens for the metrics page. Returns `None` if the default address is in use, for example by
+/// another gateway of this host: nobody asked for the page, and volumes are served without it.
 ///
 /// # Errors
 /// If a configured address other than the default can not be bound.
@@ -39,10 +40,16 @@ pub(crate) fn bind_page(listen: SocketAddr) -> anyhow::Result<Option<TcpListener
 fn bind_page_unless(is_optional: bool, listen: SocketAddr) -> anyhow::Result<Option<TcpListener>> {
     match TcpListener::bind(listen) {
         Err(error) if is_optional => {
-            tracing::warn!(%error, metrics_listen = %listen, "metrics page is not available, set metrics_listen to a free address");
+            tracing::warn!(
+                %error,
+                metrics_listen = %listen,
+                "metrics page is not available, set metrics_listen to a free address"
+            );
             Ok(None)
         }
-        bound => bound.map(Some).with_context(|| format!("can not listen: metrics_listen={listen}")),
+        bound => {
+            bound.map(Some).with_context(|| format!("can not listen: metrics_listen={listen}"))
+        }
     }
 }
 
@@ -62,7 +69,8 @@ pub(crate) struct Metrics {
     /// Time to fence the source of a migration.
     pub(crate) takeover: Histogram,
     pub(crate) takeovers_failed: Counter,
-    /// Time from the last request that the previous process took, until this one served the link, or the volume if it had no link.
+    /// Time from the last request that the previous process took, until this one served the link,
+    /// or the volume if it had no link.
     pub(crate) upgrade_pause: Histogram,
     /// Sessions taken over from the previous process.
     pub(crate) sessions_taken_over: Counter,
@@ -121,7 +129,11 @@ impl Metrics {
             Unit::Seconds,
             latency,
         );
-        registry.register("faults", "Requests that failed, by operation and fault", metrics.faults.clone());
+        registry.register(
+            "faults",
+            "Requests that failed, by operation and fault",
+            metrics.faults.clone(),
+        );
         registry.register("sessions", "Open sessions", metrics.sessions.clone());
         registry.register("links", "Links that are served", metrics.links.clone());
         registry.register(
@@ -140,7 +152,11 @@ impl Metrics {
             Unit::Bytes,
             metrics.inflight_bytes.clone(),
         );
-        registry.register("opens_refused", "Hellos that were refused", metrics.opens_refused.clone());
+        registry.register(
+            "opens_refused",
+            "Hellos that were refused",
+            metrics.opens_refused.clone(),
+        );
         registry.register(
             "sessions_lost",
             "Sessions that were lost to another gateway",
@@ -244,7 +260,9 @@ impl Metrics {
             let late = LATENCY_BOUNDS.iter().chain([&u64::MAX]).zip(&counts.latencies);
             let late = late.filter(|(bound, _)| u128::from(**bound) > STALL.as_nanos());
             self.stalls.inc_by(late.map(|(_, count)| u64::from(*count)).sum());
-            for (fault, count) in Fault::ALL.iter().zip(counts.faults).filter(|(_, count)| *count > 0) {
+            for (fault, count) in
+                Fault::ALL.iter().zip(counts.faults).filter(|(_, count)| *count > 0)
+            {
                 let label = [("op", op.name()), ("fault", fault.name())];
                 self.faults.get_or_create(&label).inc_by(count.into());
             }

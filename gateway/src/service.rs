@@ -1,7 +1,9 @@
-//! The administration service (gRPC, `spline.gateway.v1`): reports open volumes, closes or takes over a volume, and runs a planned upgrade.
+//! The administration service (gRPC, `spline.gateway.v1`): reports open volumes, closes or takes
+//! over a volume, and runs a planned upgrade.
 //!
-//! Called by operators through `spline`. The only module that uses generated types. It listens on a TCP address, and on a unix socket for
-//! users of this host. [`spline_rpc::guard`] decides which caller may do what. The socket also passes calls on to the metadata servers.
+//! Called by operators through `spline`. The only module that uses generated types. It listens on a
+//! TCP address, and on a unix socket for users of this host. [`spline_rpc::guard`] decides which
+//! caller may do what. The socket also passes calls on to the metadata servers.
 
 pub(crate) mod activity;
 pub(crate) mod waits;
@@ -34,7 +36,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 use tracing::{error, info, warn};
 
-/// Longest time for one call. A close waits for links to drain, and the parts of an upgrade have limits of their own.
+/// Longest time for one call. A close waits for links to drain, and the parts of an upgrade have
+/// limits of their own.
 const CALL_LIMIT: Duration = Duration::from_mins(20);
 
 /// The TCP socket of the service, before it is served.
@@ -46,8 +49,8 @@ pub(crate) struct Admin {
 impl Admin {
     /// Binds the administration address. Port 0 selects a free one.
     pub(crate) fn bind(listen: SocketAddr) -> anyhow::Result<Self> {
-        let listener =
-            TcpListener::bind(listen).with_context(|| format!("can not listen: admin_listen={listen}"))?;
+        let listener = TcpListener::bind(listen)
+            .with_context(|| format!("can not listen: admin_listen={listen}"))?;
         Ok(Self::over(listener)?)
     }
 
@@ -76,18 +79,27 @@ impl Admin {
 }
 
 /// As [`Admin::serve`], on the unix socket for users of this host.
-pub(crate) async fn serve_people(listener: UnixListener, server: Server, over: [CancellationToken; 2]) {
+pub(crate) async fn serve_people(
+    listener: UnixListener,
+    server: Server,
+    over: [CancellationToken; 2],
+) {
     serve(unix::incoming(listener), server, over).await;
 }
 
-/// Removes the unix socket of the process that this one takes over from, which accepts no more calls. Then this process can make its own.
+/// Removes the unix socket of the process that this one takes over from, which accepts no more
+/// calls. Then this process can make its own.
 pub(crate) async fn take_from_parent(path: &Path) {
     let peer = UnixStream::connect(path).await.and_then(|stream| stream.peer_cred());
     let parent = i32::try_from(parent_id()).ok();
     if peer.is_ok_and(|peer| peer.pid().is_some() && peer.pid() == parent)
         && let Err(error) = std::fs::remove_file(path)
     {
-        warn!(%error, admin_socket = %path.display(), "socket of the previous process can not be replaced");
+        warn!(
+            %error,
+            admin_socket = %path.display(),
+            "socket of the previous process can not be replaced"
+        );
     }
 }
 
@@ -107,8 +119,12 @@ async fn serve(
             () = other.cancelled() => {}
         }
     };
-    let served =
-        server::serve(tonic::transport::Server::builder().timeout(CALL_LIMIT), server, incoming, over);
+    let served = server::serve(
+        tonic::transport::Server::builder().timeout(CALL_LIMIT),
+        server,
+        incoming,
+        over,
+    );
     if let Err(error) = served.await {
         error!(%error, "administration service has ended");
     }
@@ -127,7 +143,11 @@ pub(crate) struct Service {
 }
 
 impl Service {
-    pub(crate) fn new(id: String, registry: Arc<Registry>, hand_over: Option<Arc<HandOver>>) -> Self {
+    pub(crate) fn new(
+        id: String,
+        registry: Arc<Registry>,
+        hand_over: Option<Arc<HandOver>>,
+    ) -> Self {
         Self { id, registry, since: SystemTime::now(), hand_over }
     }
 
@@ -168,13 +188,17 @@ impl GatewayService for Service {
         request: Request<pb::CloseVolumeRequest>,
     ) -> Result<Response<pb::CloseVolumeReply>, Status> {
         let by = Who::of(&request);
-        let name: VolumeName = request.into_inner().volume.parse().map_err(Status::invalid_argument)?;
+        let name: VolumeName =
+            request.into_inner().volume.parse().map_err(Status::invalid_argument)?;
         let done = self.registry.close_volume(&name).await;
         info!(%by, volume = %name, done, "asked to close a volume");
         if done {
             return Ok(Response::new(pb::CloseVolumeReply {}));
         }
-        Err(Status::not_found(format!("volume is not open here: volume={name} gateway={}", self.id)))
+        Err(Status::not_found(format!(
+            "volume is not open here: volume={name} gateway={}",
+            self.id
+        )))
     }
 
     async fn take_over(
@@ -192,12 +216,17 @@ impl GatewayService for Service {
             taken
         })
         .await;
-        match taken.map_err(|error| Status::internal(format!("takeover has ended: error={error}")))? {
-            Ok(taken) => {
-                Ok(Response::new(pb::TakeOverReply { taken: taken.is_new, epoch: taken.epoch.get() }))
-            }
+        match taken
+            .map_err(|error| Status::internal(format!("takeover has ended: error={error}")))?
+        {
+            Ok(taken) => Ok(Response::new(pb::TakeOverReply {
+                taken: taken.is_new,
+                epoch: taken.epoch.get(),
+            })),
             Err(OpenError::NotFound(why)) => Err(Status::not_found(why)),
-            Err(OpenError::Held(why) | OpenError::Replaced(why)) => Err(Status::failed_precondition(why)),
+            Err(OpenError::Held(why) | OpenError::Replaced(why)) => {
+                Err(Status::failed_precondition(why))
+            }
             Err(OpenError::Unavailable(why)) => Err(Status::unavailable(why)),
             Err(OpenError::Internal(why)) => Err(Status::internal(why)),
         }
@@ -209,7 +238,8 @@ impl GatewayService for Service {
     ) -> Result<Response<pb::UpgradeReply>, Status> {
         let Some(hand_over) = self.hand_over.clone() else {
             return Err(Status::failed_precondition(
-                "this gateway is part of another process, which can not be upgraded; restart that process",
+                "this gateway is part of another process, which can not be upgraded; restart that \
+                 process",
             ));
         };
         let (by, binary) = (Who::of(&request), request.into_inner().binary);
@@ -229,7 +259,9 @@ impl GatewayService for Service {
                     pause_us: pause.as_micros() as u64,
                 }))
             }
-            Ok(Err(error @ UpgradeError::Broken { .. })) => Err(Status::internal(error.to_string())),
+            Ok(Err(error @ UpgradeError::Broken { .. })) => {
+                Err(Status::internal(error.to_string()))
+            }
             Ok(Err(error)) => Err(Status::failed_precondition(error.to_string())),
             Err(error) => Err(Status::internal(format!("upgrade has ended: error={error}"))),
         }

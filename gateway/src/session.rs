@@ -1,8 +1,11 @@
-//! A session: one open volume with its engine, its limits, the links that it serves, and how far an upgrade has passed it on.
+//! A session: one open volume with its engine, its limits, the links that it serves, and how far an
+//! upgrade has passed it on.
 //!
-//! Called by links, the registry, upgrades, the watchdog and the service. Knows: which links there are, whether a request may pass.
-//! Must not know: the bytes of sockets, where the data is. Invariants: `one_writer` (a lost session serves nothing more),
-//! `replay_before_new` and `no_late_duplicate` (a new link is served only when the requests of its predecessors have ended).
+//! Called by links, the registry, upgrades, the watchdog and the service. Knows: which links there
+//! are, whether a request may pass. Must not know: the bytes of sockets, where the data is.
+//! Invariants: `one_writer` (a lost session serves nothing more), `replay_before_new` and
+//! `no_late_duplicate` (a new link is served only when the requests of its predecessors have
+//! ended).
 
 pub(crate) mod admission;
 pub(crate) mod frozen_link;
@@ -38,17 +41,19 @@ pub(crate) struct Session {
     pub(crate) throttle: Arc<Throttle>,
     /// The volume's metrics.
     pub(crate) counts: Arc<VolumeMetrics>,
-    /// Cancelled when the session's links must end, because the gateway ends or an operator closed the volume.
+    /// Cancelled when the session's links must end, because the gateway ends or an operator closed
+    /// the volume.
     pub(crate) leaving: CancellationToken,
     /// When the session was opened.
     pub(crate) since: SystemTime,
-    /// The next process of this gateway takes the session over: requests that can not be carried out here are withdrawn, not failed.
+    /// The next process of this gateway takes the session over: requests that can not be carried
+    /// out here are withdrawn, not failed.
     pub(crate) passing: AtomicBool,
-    /// Set while a session that was taken over is not served yet: when the other process took its last request, in nanoseconds of the
-    /// monotonic clock.
+    /// Set while a session that was taken over is not served yet: when the other process took its
+    /// last request, in nanoseconds of the monotonic clock.
     pub(crate) paused: Mutex<Option<u64>>,
-    /// An upgrade failed after the new process may have opened the volume. Which session of this gateway is the newest is unknown until
-    /// the volume is reopened.
+    /// An upgrade failed after the new process may have opened the volume. Which session of this
+    /// gateway is the newest is unknown until the volume is reopened.
     pub(crate) in_doubt: AtomicBool,
     /// The session waits for its volume, and a request wants to change it.
     due: AtomicBool,
@@ -65,7 +70,8 @@ pub(crate) struct Session {
 
 #[derive(Default)]
 struct Members {
-    /// Number of links that have ever joined. Tells a grace timer whether one has joined in the meantime.
+    /// Number of links that have ever joined. Tells a grace timer whether one has joined in the
+    /// meantime.
     joined: u64,
     now: HashMap<u64, Member>,
 }
@@ -86,7 +92,8 @@ struct Member {
 
 /// An order to a link's task.
 pub(crate) enum Order {
-    /// Wait for running requests and hand the link over. Dropped by a link that can not be handed over.
+    /// Wait for running requests and hand the link over. Dropped by a link that can not be handed
+    /// over.
     Freeze(Freeze),
     /// Confirm that the task makes progress.
     Probe(oneshot::Sender<()>),
@@ -95,8 +102,8 @@ pub(crate) enum Order {
 /// What a link may do with its volume, and for which process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Access {
-    /// The process at the other end, as the kernel reports it. `None` if it is in another pid namespace, where the kernel has no number
-    /// for it here.
+    /// The process at the other end, as the kernel reports it. `None` if it is in another pid
+    /// namespace, where the kernel has no number for it here.
     pub(crate) process: Option<i32>,
     /// The link may modify the volume.
     pub(crate) writes: bool,
@@ -145,7 +152,9 @@ impl Session {
         let (passing, in_doubt) = (AtomicBool::new(false), AtomicBool::new(false));
         counts.follow(engine.limits());
         let (admitted, lent) = (admission.probe(), Arc::downgrade(&loans));
-        counts.follow_inflight(Box::new(move || Some(admitted()? + u64::from(lent.upgrade()?.load().1))));
+        counts.follow_inflight(Box::new(move || {
+            Some(admitted()? + u64::from(lent.upgrade()?.load().1))
+        }));
         let throttle = Throttle::new(engine.limits(), Arc::clone(&counts));
         Self {
             name,
@@ -171,13 +180,15 @@ impl Session {
         self.members.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a link. Links of the same nebd, and links whose connection is closed, are stopped and become its predecessors.
+    /// Adds a link. Links of the same nebd, and links whose connection is closed, are stopped and
+    /// become its predecessors.
     pub(crate) fn join(self: &Arc<Self>, caller: Caller<'_>) -> Membership {
         let Caller { instance, access, socket, ring } = caller;
         let mut members = self.members();
         let mut predecessors = Vec::new();
         for member in members.now.values() {
-            if member.instance == instance || member.stop.is_cancelled() || hung_up(&member.socket) {
+            if member.instance == instance || member.stop.is_cancelled() || hung_up(&member.socket)
+            {
                 member.stop.cancel();
                 predecessors.push(member.ended.clone());
             }
@@ -188,15 +199,26 @@ impl Session {
         let socket = Arc::downgrade(socket);
         let (tell, orders) = mpsc::unbounded_channel();
         let (stopped, done) = (stop.clone(), ended.clone());
-        let member = Member { instance, access, ring, orders: tell, socket, stop: stopped, ended: done };
+        let member =
+            Member { instance, access, ring, orders: tell, socket, stop: stopped, ended: done };
         members.now.insert(id, member);
         self.links.send_replace(members.now.len());
         let (session, standing) = (Arc::clone(self), self.engine.standing());
-        Membership { session, id, stop, predecessors, standing, orders, ring, _ended: ended.drop_guard() }
+        Membership {
+            session,
+            id,
+            stop,
+            predecessors,
+            standing,
+            orders,
+            ring,
+            _ended: ended.drop_guard(),
+        }
     }
 
-    /// If the clients of `access` expect to be the only writers, returns a link of another process that writes the volume. Prefers one
-    /// whose clients expect the same. Links with a closed connection do not count, so that a restarted nebd finds its volume free.
+    /// If the clients of `access` expect to be the only writers, returns a link of another process
+    /// that writes the volume. Prefers one whose clients expect the same. Links with a closed
+    /// connection do not count, so that a restarted nebd finds its volume free.
     pub(crate) fn other_writer(&self, access: Access) -> Option<Access> {
         let alone = access.writes && !access.shared && !self.engine.traits().read_only;
         let ours = access.process.filter(|_| alone)?;
@@ -245,7 +267,8 @@ impl Session {
         members.now.is_empty().then_some(members.joined)
     }
 
-    /// Whether requests that fail with `Fenced` are withdrawn, so that nebd sends them again to the next gateway process.
+    /// Whether requests that fail with `Fenced` are withdrawn, so that nebd sends them again to the
+    /// next gateway process.
     pub(crate) fn withdraws(&self) -> bool {
         self.leaving.is_cancelled() || self.passing.load(Ordering::Acquire)
     }
@@ -279,8 +302,8 @@ impl Session {
         self.due.load(Ordering::Acquire)
     }
 
-    /// Carries out a request that was [checked](Self::check). A session that waits has nothing to flush. It withdraws a change and ends
-    /// its links, which return for the takeover.
+    /// Carries out a request that was [checked](Self::check). A session that waits has nothing to
+    /// flush. It withdraws a change and ends its links, which return for the takeover.
     pub(crate) fn execute(
         &self,
         request: BlockRequest,
@@ -345,5 +368,6 @@ pub(crate) fn hung_up(socket: &Weak<OwnedFd>) -> bool {
     poll(&mut fds, Some(&now)).is_ok_and(|ready| ready > 0)
 }
 
-/// The socket of a nebd that has ended. nebd waits until it is closed, which tells it that the volume has been given back.
+/// The socket of a nebd that has ended. nebd waits until it is closed, which tells it that the
+/// volume has been given back.
 pub(crate) type Parted = Option<Arc<OwnedFd>>;

@@ -1,24 +1,31 @@
-//! The planned upgrade: the running process starts the new binary, checks that it can serve, and passes its sockets, files and
-//! sessions on to it.
+//! The planned upgrade: the running process starts the new binary, checks that it can serve, and
+//! passes its sockets, files and sessions on to it.
 //!
-//! Called by the service (in the old process) and by `main` (in the new one). The modules in the order of an upgrade: [`launch`] (which
-//! binary) → `child` (starts it) → `channel` and `protocol` (how the two processes talk) → `sender` (the old process) and `receiver`
-//! (the new one), with `links` for both. `version` lists the versions of the state that is passed on. `rollback` repairs the sessions
-//! after a failed upgrade, `course` decides what a stop in the middle of an upgrade does, and `oom_score` tells the kernel which of the
-//! two processes to kill if memory runs out.
+//! Called by the service (in the old process) and by `main` (in the new one). The modules in the
+//! order of an upgrade: [`launch`] (which binary) → `child` (starts it) → `channel` and `protocol`
+//! (how the two processes talk) → `sender` (the old process) and `receiver` (the new one), with
+//! `links` for both. `version` lists the versions of the state that is passed on. `rollback`
+//! repairs the sessions after a failed upgrade, `course` decides what a stop in the middle of an
+//! upgrade does, and `oom_score` tells the kernel which of the two processes to kill if memory runs
+//! out.
 //!
 //! An upgrade has three phases:
 //!
-//! 1. Proof: the new process checks its config, the metadata server, and that both know a common version.
-//! 2. Preparation: the new process receives sockets and sessions and opens every session again, while the old one still serves.
-//! 3. Commit: for each session the old process ends the running requests, and the new one continues. Links with a ring are handed over
-//!    as they are. Other links are closed, and their nebds reconnect to the listening socket.
+//! 1. Proof: the new process checks its config, the metadata server, and that both know a common
+//!    version.
+//! 2. Preparation: the new process receives sockets and sessions and opens every session again,
+//!    while the old one still serves.
+//! 3. Commit: for each session the old process ends the running requests, and the new one
+//!    continues. Links with a ring are handed over as they are. Other links are closed, and their
+//!    nebds reconnect to the listening socket.
 //!
-//! Until the commit the old process can take everything back, whatever the new one does. After the commit it can not: if the new process
-//! dies, the old one ends too, and the service manager or operator must start the gateway again.
+//! Until the commit the old process can take everything back, whatever the new one does. After the
+//! commit it can not: if the new process dies, the old one ends too, and the service manager or
+//! operator must start the gateway again.
 //!
-//! `one_writer`, `no_late_duplicate`: in the new process a session of the cluster has a new epoch, which chunkservers learn from its first
-//! command. The new process does not touch a file before the old one's last operation on it has ended.
+//! `one_writer`, `no_late_duplicate`: in the new process a session of the cluster has a new epoch,
+//! which chunkservers learn from its first command. The new process does not touch a file before
+//! the old one's last operation on it has ended.
 
 pub mod launch;
 mod oom_score;

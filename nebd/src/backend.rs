@@ -1,4 +1,5 @@
-//! The side of the gateway, which all front-ends share: the link, a lent file, and the requests in flight.
+//! The side of the gateway, which all front-ends share: the link, a lent file, and the requests in
+//! flight.
 
 pub mod export;
 pub mod file;

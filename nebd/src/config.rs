@@ -24,9 +24,11 @@ pub struct Config {
     /// TCP address for `GET /metrics`.
     #[serde(with = "address")]
     pub metrics_listen: Option<SocketAddr>,
-    /// User to become once the sockets are bound, with the user's groups. Unset: keep the user that started nebd.
+    /// User to become once the sockets are bound, with the user's groups. Unset: keep the user that
+    /// started nebd.
     pub user: Option<String>,
-    /// Give up what this process does not need once it has its sockets: other files, other programs, most of the kernel interface.
+    /// Give up what this process does not need once it has its sockets: other files, other
+    /// programs, most of the kernel interface.
     pub confine: bool,
     /// The exports, one `[[export]]` each.
     #[serde(rename = "export")]
@@ -58,34 +60,38 @@ pub struct ExportConfig {
     pub description: String,
     /// Refuse writes.
     pub read_only: bool,
-    /// Allow other writers on this host. Only for clients that coordinate, such as those of a cluster file system. Without it, NBD
-    /// clients can only read a volume that is also served to a guest by `vhost_socket`.
+    /// Allow other writers on this host. Only for clients that coordinate, such as those of a
+    /// cluster file system. Without it, NBD clients can only read a volume that is also served to a
+    /// guest by `vhost_socket`.
     pub shared: bool,
-    /// Take the volume, once at the start, from another gateway that serves it. Only a flag, because a config file would make nebd take
-    /// the volume again at every restart.
+    /// Take the volume, once at the start, from another gateway that serves it. Only a flag,
+    /// because a config file would make nebd take the volume again at every restart.
     #[serde(skip)]
     pub force: bool,
-    /// Be the destination of a live migration: only read while another gateway has the volume, and take it over at the first write.
+    /// Be the destination of a live migration: only read while another gateway has the volume, and
+    /// take it over at the first write.
     pub migrate: bool,
     /// Unix socket for NBD clients.
     pub listen_unix: Option<PathBuf>,
     /// TCP address for NBD clients. Must be loopback unless `allow_insecure` is set.
     #[serde(with = "address")]
     pub listen_tcp: Option<SocketAddr>,
-    /// Allow TCP clients from other hosts. NBD without TLS is open to everybody who can reach the port.
+    /// Allow TCP clients from other hosts. NBD without TLS is open to everybody who can reach the
+    /// port.
     pub allow_insecure: bool,
     /// Most NBD clients at a time. Further clients are turned away.
     pub max_connections: usize,
     /// Seconds that an NBD client may take for its handshake.
     #[serde(deserialize_with = "duration::in_seconds")]
     pub handshake_seconds: u64,
-    /// Seconds until the log names an NBD client as stuck. A client is stuck if it neither reads its replies nor continues a write, while
-    /// it holds more memory than its share and other clients wait for that memory. It stays connected, because its guest may only be
-    /// paused.
+    /// Seconds until the log names an NBD client as stuck. A client is stuck if it neither reads
+    /// its replies nor continues a write, while it holds more memory than its share and other
+    /// clients wait for that memory. It stays connected, because its guest may only be paused.
     #[serde(deserialize_with = "duration::in_seconds")]
     pub stuck_seconds: u64,
-    /// Block device of this host through which the volume is used, such as `/dev/nbd0`. The only export of its process, which must run
-    /// as root; `user` applies to the part that serves the volume. Empty: none.
+    /// Block device of this host through which the volume is used, such as `/dev/nbd0`. The only
+    /// export of its process, which must run as root; `user` applies to the part that serves the
+    /// volume. Empty: none.
     pub nbd_device: String,
     /// Unix socket for a vhost-user front-end, such as QEMU.
     pub vhost_socket: Option<PathBuf>,
@@ -93,10 +99,11 @@ pub struct ExportConfig {
     pub vhost_queues: u16,
     /// Most descriptors of one queue, a power of two.
     pub vhost_queue_size_max: u16,
-    /// Threads that serve the queues. Unset: one for each queue, but at most as many as there are cores, and at most 4.
+    /// Threads that serve the queues. Unset: one for each queue, but at most as many as there are
+    /// cores, and at most 4.
     pub vhost_threads: Option<u16>,
-    /// Serial number of the device, at most 20 printable ASCII characters. Empty: the volume's name if it fits, else a number derived
-    /// from it ([`crate::frontend::vhost::serial`]).
+    /// Serial number of the device, at most 20 printable ASCII characters. Empty: the volume's name
+    /// if it fits, else a number derived from it ([`crate::frontend::vhost::serial`]).
     pub serial: String,
 }
 
@@ -126,10 +133,11 @@ impl Default for ExportConfig {
     }
 }
 
-/// Most exports of one process: they share its descriptors and its memory, and end together if it dies.
+/// Most exports of one process: they share its descriptors and its memory, and end together if it
+/// dies.
 pub const EXPORTS_MAX: usize = 64;
-/// Most NBD clients that a config may allow. Each may hold its own share of memory in addition to the common one
-/// ([`crate::frontend::nbd::budget`]).
+/// Most NBD clients that a config may allow. Each may hold its own share of memory in addition to
+/// the common one ([`crate::frontend::nbd::budget`]).
 const CONNECTIONS_MAX: usize = 1024;
 /// Longest export name or description, bytes, so that every client can show it whole.
 const TEXT_BYTES_MAX: usize = 256;
@@ -179,8 +187,8 @@ impl Checked {
         self.nbd.as_ref().and_then(|nbd| nbd.device)
     }
 
-    /// Whether NBD clients can only read: because the config says so, or because a guest uses the volume as its disk. Two writers that do
-    /// not know of each other destroy a file system.
+    /// Whether NBD clients can only read: because the config says so, or because a guest uses the
+    /// volume as its disk. Two writers that do not know of each other destroy a file system.
     pub fn nbd_is_read_only(&self) -> bool {
         self.read_only || (self.vhost.is_some() && !self.shared)
     }
@@ -193,13 +201,15 @@ pub struct CheckedNbd {
     pub listen_unix: Option<PathBuf>,
     /// TCP address for clients.
     pub listen_tcp: Option<SocketAddr>,
-    /// The block device whose only client is the kernel. At least one of the three is set; this one only alone.
+    /// The block device whose only client is the kernel. At least one of the three is set; this one
+    /// only alone.
     pub device: Option<Device>,
     /// Most clients at a time.
     pub max_connections: usize,
     /// How long a handshake may take.
     pub handshake_timeout: Duration,
-    /// How long a client may hold memory that others wait for, without taking or sending anything, before the log names it.
+    /// How long a client may hold memory that others wait for, without taking or sending anything,
+    /// before the log names it.
     pub stuck_limit: Duration,
 }
 
@@ -246,7 +256,8 @@ impl Config {
         Ok(())
     }
 
-    /// Checks values that their types do not limit. Returns at least one export; no two have the same volume or socket.
+    /// Checks values that their types do not limit. Returns at least one export; no two have the
+    /// same volume or socket.
     ///
     /// # Errors
     /// The first mistake, and how to correct it.
@@ -257,7 +268,8 @@ impl Config {
         );
         ensure!(
             self.exports.len() <= EXPORTS_MAX,
-            "too many exports for one process, start a second process: exports={} limit={EXPORTS_MAX}",
+            "too many exports for one process, start a second process: exports={} \
+             limit={EXPORTS_MAX}",
             self.exports.len()
         );
         if let Some(user) = &self.user {
@@ -280,8 +292,11 @@ impl Config {
         distinct("volume", self.exports.iter().map(|export| &export.volume))?;
         distinct(
             "socket",
-            (self.exports.iter().flat_map(|export| export.listen_unix.iter().chain(&export.vhost_socket)))
-                .chain([&self.gateway_socket]),
+            (self
+                .exports
+                .iter()
+                .flat_map(|export| export.listen_unix.iter().chain(&export.vhost_socket)))
+            .chain([&self.gateway_socket]),
         )?;
         let mut listening = vec![("metrics_listen", self.metrics_listen)];
         listening.extend(self.exports.iter().map(|export| ("listen_tcp", export.listen_tcp)));
@@ -309,19 +324,24 @@ impl ExportConfig {
             bail!("no volume given: set volume, such as volume = \"disk0\"");
         }
         let volume: VolumeName = self.volume.parse().map_err(Error::msg).context("volume")?;
-        let listens = self.listen_unix.is_some() || self.listen_tcp.is_some() || self.vhost_socket.is_some();
+        let listens =
+            self.listen_unix.is_some() || self.listen_tcp.is_some() || self.vhost_socket.is_some();
         match (self.nbd_device.as_str(), listens) {
             ("", false) => {
                 bail!("nowhere to listen: set listen_unix, listen_tcp, vhost_socket or nbd_device")
             }
             (device, true) if !device.is_empty() => bail!(
-                "a volume that is a block device of this host can not be served in other ways too: nbd_device={device}"
+                "a volume that is a block device of this host can not be served in other ways \
+                 too: nbd_device={device}"
             ),
             _ => {}
         }
         for (key, text) in [("name", &self.name), ("description", &self.description)] {
             let plain = text.len() <= TEXT_BYTES_MAX && !text.chars().any(char::is_control);
-            ensure!(plain, "{key} must have at most {TEXT_BYTES_MAX} bytes and no control characters");
+            ensure!(
+                plain,
+                "{key} must have at most {TEXT_BYTES_MAX} bytes and no control characters"
+            );
         }
         let others = [
             ("force", self.force),
@@ -332,14 +352,16 @@ impl ExportConfig {
         for (key, is_set) in others {
             ensure!(
                 !(self.migrate && is_set),
-                "migrate is for the only writer of a guest's disk, and can not be combined with {key}; leave one of them out"
+                "migrate is for the only writer of a guest's disk, and can not be combined with \
+                 {key}; leave one of them out"
             );
         }
-        let has_both =
-            self.vhost_socket.is_some() && (self.listen_unix.is_some() || self.listen_tcp.is_some());
+        let has_both = self.vhost_socket.is_some()
+            && (self.listen_unix.is_some() || self.listen_tcp.is_some());
         ensure!(
             !(self.migrate && has_both),
-            "with migrate a volume is served in one way only; leave out vhost_socket, or listen_unix and listen_tcp"
+            "with migrate a volume is served in one way only; leave out vhost_socket, or \
+             listen_unix and listen_tcp"
         );
         Ok(Checked {
             gateway_socket: process.gateway_socket.clone(),
@@ -363,8 +385,9 @@ impl ExportConfig {
             && !self.allow_insecure
         {
             bail!(
-                "plain NBD has no encryption and no passwords, so it listens on loopback only; serve other hosts over TLS \
-                 (docs/guides/nbd-tls.md), or, on a network that you trust, use --allow-insecure or allow_insecure = true: listen_tcp={address}"
+                "plain NBD has no encryption and no passwords, so it listens on loopback only; \
+                 serve other hosts over TLS (docs/guides/nbd-tls.md), or, on a network that you \
+                 trust, use --allow-insecure or allow_insecure = true: listen_tcp={address}"
             );
         }
         ensure!(
@@ -400,17 +423,19 @@ impl ExportConfig {
         );
         ensure!(
             (QUEUE_SIZE_MIN..=QUEUE_SIZE_MAX).contains(size) && size.is_power_of_two(),
-            "vhost_queue_size_max must be a power of two from {QUEUE_SIZE_MIN} to {QUEUE_SIZE_MAX}: \
-             vhost_queue_size_max={size}"
+            "vhost_queue_size_max must be a power of two from {QUEUE_SIZE_MIN} to \
+             {QUEUE_SIZE_MAX}: vhost_queue_size_max={size}"
         );
         if let Some(threads) = self.vhost_threads {
             ensure!(
                 (1..=*queues).contains(&threads),
-                "vhost_threads must be 1 to the number of queues: vhost_threads={threads} vhost_queues={queues}"
+                "vhost_threads must be 1 to the number of queues: vhost_threads={threads} \
+                 vhost_queues={queues}"
             );
         }
         ensure!(
-            serial.len() <= SERIAL_BYTES && serial.chars().all(|c| c == ' ' || c.is_ascii_graphic()),
+            serial.len() <= SERIAL_BYTES
+                && serial.chars().all(|c| c == ' ' || c.is_ascii_graphic()),
             "serial must have at most {SERIAL_BYTES} printable ASCII characters: serial={serial:?}"
         );
         let Some(socket) = self.vhost_socket.clone() else { return Ok(None) };
@@ -425,8 +450,9 @@ fn default_threads(queues: u16) -> u16 {
     queues.min(THREADS_DEFAULT_MAX).min(u16::try_from(cores).unwrap_or(u16::MAX))
 }
 
-/// What the kernel knows of a volume: its page cache, and requests that it sends again. They are of no use any more once another host has
-/// written the volume, or another volume has its name. So each nebd tells the supervisor, and learns it from the supervisor when it starts.
+/// What the kernel knows of a volume: its page cache, and requests that it sends again. They are of
+/// no use any more once another host has written the volume, or another volume has its name. So
+/// each nebd tells the supervisor, and learns it from the supervisor when it starts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Known {
     /// The session's epoch.

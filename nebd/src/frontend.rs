@@ -38,7 +38,8 @@ pub struct Serving {
     pub uris: Vec<String>,
 }
 
-/// One way of serving a volume, in operation: over NBD, or as a vhost-user-blk device. Dropping it stops it.
+/// One way of serving a volume, in operation: over NBD, or as a vhost-user-blk device. Dropping it
+/// stops it.
 #[derive(Debug)]
 pub struct Nebd {
     stop: Stopper,
@@ -61,7 +62,8 @@ impl Stopper {
         self.0.try_clone().context("duplicate the stop descriptor")
     }
 
-    /// Returns at once. Unanswered requests still get `STOP_LIMIT`; then the thread says goodbye to the gateway and ends.
+    /// Returns at once. Unanswered requests still get `STOP_LIMIT`; then the thread says goodbye to
+    /// the gateway and ends.
     pub fn stop(&self) {
         if let Err(error) = rustix::io::write(&self.0, &1u64.to_ne_bytes()) {
             tracing::error!(%error, "thread cannot be told to stop");
@@ -87,7 +89,8 @@ impl Checked {
         }
     }
 
-    /// What guests are told of the volume. Its size and traits are placeholders until the first welcome; nobody is served before.
+    /// What guests are told of the volume. Its size and traits are placeholders until the first
+    /// welcome; nobody is served before.
     pub(crate) fn shown(&self) -> Export {
         Export {
             name: self.name.clone(),
@@ -100,19 +103,24 @@ impl Checked {
 }
 
 impl Nebd {
-    /// Starts to serve one export, over NBD, as a device, or both. Returns at once; clients may connect after
-    /// [`wait_ready`](Self::wait_ready).
+    /// Starts to serve one export, over NBD, as a device, or both. Returns at once; clients may
+    /// connect after [`wait_ready`](Self::wait_ready).
     ///
     /// # Errors
     /// If there are no descriptors or threads left.
-    pub fn spawn(export: &Checked, resources: Resources, families: &Families) -> anyhow::Result<Vec<Self>> {
+    pub fn spawn(
+        export: &Checked,
+        resources: Resources,
+        families: &Families,
+    ) -> anyhow::Result<Vec<Self>> {
         let mut running = Vec::new();
         if let (Some(nbd), Some(resources)) = (&export.nbd, resources.nbd) {
             if export.nbd_is_read_only() && !export.read_only {
                 tracing::warn!(
                     volume = %export.volume,
-                    "NBD clients can only read, because a guest uses the volume as its disk; set shared = true if guest \
-                     and clients coordinate their writes, as a cluster file system does"
+                    "NBD clients can only read, because a guest uses the volume as its disk; set \
+                     shared = true if guest and clients coordinate their writes, as a cluster file \
+                     system does"
                 );
             }
             running.push(Self::spawn_nbd(export.clone(), nbd.clone(), resources, families)?);
@@ -138,8 +146,8 @@ impl Nebd {
             let now = Instant::now();
             let mut hello = export.hello();
             hello.features |= FEATURE_RING;
-            let link =
-                Link::new(export.gateway_socket.clone(), hello, now).sharing(resources.takeover.clone());
+            let link = Link::new(export.gateway_socket.clone(), hello, now)
+                .sharing(resources.takeover.clone());
             let volume = Volume {
                 export: export.shown(),
                 // No limit for data is set here: the budget hands out the memory for it.
@@ -150,15 +158,22 @@ impl Nebd {
                 metrics,
                 now,
             };
-            let setup =
-                Setup { config: export, nbd, resources, link, volume, stop: must_stop, serving: tell };
+            let setup = Setup {
+                config: export,
+                nbd,
+                resources,
+                link,
+                volume,
+                stop: must_stop,
+                serving: tell,
+            };
             EventLoop::new(setup)?.run()
         })?;
         Ok(Self { stop, thread: Some(thread), serving })
     }
 
-    /// Waits until the gateway has accepted the volume and clients may connect. Returns where they connect (NBD URIs, or the path of a
-    /// vhost-user socket), or `None` if it was stopped before.
+    /// Waits until the gateway has accepted the volume and clients may connect. Returns where they
+    /// connect (NBD URIs, or the path of a vhost-user socket), or `None` if it was stopped before.
     ///
     /// # Errors
     /// If the gateway refuses the volume, or nebd cannot listen for clients.

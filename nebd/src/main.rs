@@ -27,12 +27,14 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 /// Stack of a thread that only waits for an export. Small, because nebd counts its memory in MiB.
 const WAITER_STACK_BYTES: usize = 256 << 10;
 
-/// Serve Spline volumes to NBD clients and virtual machines; keeps running while the gateway restarts
+/// Serve Spline volumes to NBD clients and virtual machines; keeps running while the gateway
+/// restarts
 #[derive(Parser)]
 #[command(
     name = "spline-nebd",
     version,
-    after_help = "The flags describe one export; a config file may hold several.\n\nExamples:\n  \
+    after_help = "The flags describe one export; a config file may hold several.\n\n\
+                  Examples:\n  \
                   spline-nebd --volume disk0 --listen-unix /run/spline/disk0.sock\n  \
                   nbdinfo 'nbd+unix:///?socket=/run/spline/disk0.sock'\n  \
                   spline-nebd --volume disk1 --vhost-socket /run/spline/disk1.vhost"
@@ -55,7 +57,8 @@ struct Flags {
     /// Keep access to files, programs and the whole kernel interface; for debugging only
     #[arg(long)]
     no_confine: bool,
-    /// Standard input leads to the supervisor of the block device; the value is what the kernel knows of the volume, as JSON, or empty
+    /// Standard input leads to the supervisor of the block device; the value is what the kernel
+    /// knows of the volume, as JSON, or empty
     #[arg(long, hide = true)]
     kept: Option<String>,
     #[command(flatten)]
@@ -83,14 +86,16 @@ struct ExportFlags {
     /// Refuse writes
     #[arg(long)]
     read_only: bool,
-    /// Allow other writers on this host, for clients that coordinate, such as a cluster file system. Without it, NBD clients can only
-    /// read a volume that a guest uses as its disk
+    /// Allow other writers on this host, for clients that coordinate, such as a cluster file
+    /// system. Without it, NBD clients can only read a volume that a guest uses as its disk
     #[arg(long)]
     shared: bool,
-    /// Take the volume from another gateway that still serves it; the other gateway's writes are refused from then on
+    /// Take the volume from another gateway that still serves it; the other gateway's writes are
+    /// refused from then on
     #[arg(long)]
     force: bool,
-    /// Be the destination of a live migration: only read while another gateway has the volume, and take it over at the first write
+    /// Be the destination of a live migration: only read while another gateway has the volume, and
+    /// take it over at the first write
     #[arg(long)]
     migrate: bool,
     /// Block device of this host to use the volume through, such as /dev/nbd0; needs root
@@ -105,7 +110,8 @@ struct ExportFlags {
     /// Threads that serve the queues [default: as many as cores, at most 4]
     #[arg(long, value_name = "NUMBER")]
     vhost_threads: Option<u16>,
-    /// Serial number of the device, at most 20 characters [default: the volume's name, or a number if it is longer]
+    /// Serial number of the device, at most 20 characters [default: the volume's name, or a number
+    /// if it is longer]
     #[arg(long, value_name = "TEXT")]
     serial: Option<String>,
 }
@@ -122,7 +128,8 @@ impl Flags {
         }
         ensure!(
             config.exports.len() <= 1,
-            "flags for an export cannot be combined with a config file of several exports; set the values there: exports={}",
+            "flags for an export cannot be combined with a config file of several exports; set \
+             the values there: exports={}",
             config.exports.len()
         );
         if config.exports.is_empty() {
@@ -190,7 +197,8 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     };
     let Some(config) = flags.common.start("nebd", overrides, check)? else { return Ok(()) };
     let mut exports = config.check()?;
-    if let Some((export, device)) = exports.iter().find_map(|export| Some((export, export.device()?)))
+    if let Some((export, device)) =
+        exports.iter().find_map(|export| Some((export, export.device()?)))
         && flags.kept.is_none()
     {
         return supervisor::keep(device, export.volume.as_str());
@@ -200,9 +208,11 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         exports.iter_mut().for_each(|export| export.known = Some(known));
     }
     let grants = exports.iter().map(Grant::of).collect();
-    let orders = Orders { gateway: config.gateway_socket.clone(), grants, nebd: std::process::id() };
+    let orders =
+        Orders { gateway: config.gateway_socket.clone(), grants, nebd: std::process::id() };
     // SAFETY: no other thread was started yet.
-    let porter = config.confine.then(|| unsafe { porter::process::start(orders, config.user.as_deref()) });
+    let porter =
+        config.confine.then(|| unsafe { porter::process::start(orders, config.user.as_deref()) });
     let mut porter = porter.transpose().context("start nebd's porter")?;
     let stop = Stop::install()?;
     let mut resources = exports.iter().map(Resources::take).collect::<anyhow::Result<Vec<_>>>()?;
@@ -214,7 +224,8 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     let pid_file = flags.common.prepare_pid_file()?;
     // SAFETY: no other thread was started yet.
     let notifier = unsafe { Notifier::new(pid_file) };
-    // From here on this process can reach only what it already has. No other thread was started before, so every thread is confined.
+    // From here on this process can reach only what it already has. No other thread was started
+    // before, so every thread is confined.
     let reach = Reach {
         removed: resources.iter().flat_map(Resources::files).map(Path::to_owned).collect(),
         renamed: notifier.pid_file.clone(),
@@ -231,17 +242,22 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         let parts = Nebd::spawn(export, resources, &families)?;
         running.extend(parts.into_iter().map(|part| (export.volume.clone(), part)));
     }
-    let _metrics = metrics_listen.map(|listener| metrics::serve_on(listener, registry)).transpose()?;
-    let stoppers = running.iter().map(|(_, nebd)| nebd.stopper()).collect::<anyhow::Result<Vec<_>>>()?;
-    std::thread::Builder::new().name("signals".into()).stack_size(WAITER_STACK_BYTES).spawn(move || {
-        stop.wait();
-        stoppers.iter().for_each(spline_nebd::frontend::Stopper::stop);
-    })?;
+    let _metrics =
+        metrics_listen.map(|listener| metrics::serve_on(listener, registry)).transpose()?;
+    let stoppers =
+        running.iter().map(|(_, nebd)| nebd.stopper()).collect::<anyhow::Result<Vec<_>>>()?;
+    std::thread::Builder::new().name("signals".into()).stack_size(WAITER_STACK_BYTES).spawn(
+        move || {
+            stop.wait();
+            stoppers.iter().for_each(spline_nebd::frontend::Stopper::stop);
+        },
+    )?;
     let parts = running.len();
     let (tell, events) = channel();
     for (volume, nebd) in running {
         let tell = tell.clone();
-        let waiter = std::thread::Builder::new().name("waiter".into()).stack_size(WAITER_STACK_BYTES);
+        let waiter =
+            std::thread::Builder::new().name("waiter".into()).stack_size(WAITER_STACK_BYTES);
         waiter.spawn(move || follow(&volume, nebd, &tell))?;
     }
     drop(tell);
@@ -249,7 +265,8 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
 }
 
 fn listen_for_scrapers(address: SocketAddr) -> anyhow::Result<TcpListener> {
-    TcpListener::bind(address).with_context(|| format!("listen for scrapers: metrics_listen={address}"))
+    TcpListener::bind(address)
+        .with_context(|| format!("listen for scrapers: metrics_listen={address}"))
 }
 
 /// Reports on one export until it has ended.
@@ -268,12 +285,17 @@ fn follow(volume: &VolumeName, mut nebd: Nebd, tell: &Sender<(VolumeName, Event)
     }
 }
 
-/// Announces readiness once each export serves or has ended. Returns when the last export has ended.
+/// Announces readiness once each export serves or has ended. Returns when the last export has
+/// ended.
 ///
 /// # Errors
-/// Why the last export ended, unless it was stopped. The failure of any other export is only logged, so that the remaining guests keep
-/// their disks.
-fn tend(events: &Receiver<(VolumeName, Event)>, parts: usize, mut notifier: Notifier) -> anyhow::Result<()> {
+/// Why the last export ended, unless it was stopped. The failure of any other export is only
+/// logged, so that the remaining guests keep their disks.
+fn tend(
+    events: &Receiver<(VolumeName, Event)>,
+    parts: usize,
+    mut notifier: Notifier,
+) -> anyhow::Result<()> {
     let mut undecided = parts;
     let mut alive = parts;
     let mut serving = Vec::new();
@@ -290,7 +312,11 @@ fn tend(events: &Receiver<(VolumeName, Event)>, parts: usize, mut notifier: Noti
                 if alive > 0
                     && let Err(error) = &result
                 {
-                    tracing::error!(%volume, error = format!("{error:#}"), "export ended, the others keep running");
+                    tracing::error!(
+                        %volume,
+                        error = format!("{error:#}"),
+                        "export ended, the others keep running"
+                    );
                 }
                 last = result;
             }

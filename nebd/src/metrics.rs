@@ -1,5 +1,5 @@
-//! Metrics of nebd, `spline_nebd_*`. Each thread has its own handles and looks them up only once, so that counting takes no lock and no
-//! look-up on the IO path.
+//! Metrics of nebd, `spline_nebd_*`. Each thread has its own handles and looks them up only once,
+//! so that counting takes no lock and no look-up on the IO path.
 
 use crate::turn::Turn;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -93,15 +93,30 @@ impl Families {
                 "1 for the turn of the export: waiting, serving or lost",
                 Family::default(),
             ),
-            inflight: add(registry, "inflight_requests", "Requests that guests wait for", Family::default()),
+            inflight: add(
+                registry,
+                "inflight_requests",
+                "Requests that guests wait for",
+                Family::default(),
+            ),
             replays: add(
                 registry,
                 "replays",
                 "Requests sent again: their link was lost, or their gateway left",
                 Family::default(),
             ),
-            link_up: add(registry, "link_up", "1 while a gateway serves the volume", Family::default()),
-            link_connects: add(registry, "link_connects", "Hellos accepted by a gateway", Family::default()),
+            link_up: add(
+                registry,
+                "link_up",
+                "1 while a gateway serves the volume",
+                Family::default(),
+            ),
+            link_connects: add(
+                registry,
+                "link_connects",
+                "Hellos accepted by a gateway",
+                Family::default(),
+            ),
             link_wakeups: add(
                 registry,
                 "link_wakeups",
@@ -120,7 +135,12 @@ impl Families {
                 "Such looks that made the sleep needless",
                 Family::default(),
             ),
-            stalls: add(registry, "stalls", "Requests answered later than after 100 ms", Family::default()),
+            stalls: add(
+                registry,
+                "stalls",
+                "Requests answered later than after 100 ms",
+                Family::default(),
+            ),
             connections: add(registry, "connections", "Connected clients", Family::default()),
             connects: add(registry, "client_connects", "Clients ever connected", Family::default()),
             protocol_errors: add(
@@ -271,13 +291,16 @@ impl Metrics {
         if self.turn.replace(Some(now)) == Some(now) {
             return;
         }
-        for (turn, name) in [(Turn::Waiting, "waiting"), (Turn::Serving, "serving"), (Turn::Lost, "lost")] {
+        for (turn, name) in
+            [(Turn::Waiting, "waiting"), (Turn::Serving, "serving"), (Turn::Lost, "lost")]
+        {
             let label = TurnLabel { owner: self.owner.clone(), turn: name };
             self.turns.get_or_create(&label).set((turn == now).into());
         }
     }
 
-    /// Counts an answered request of `length` bytes. Does not log a failure, because the gateway has logged it.
+    /// Counts an answered request of `length` bytes. Does not log a failure, because the gateway
+    /// has logged it.
     pub fn answered(&self, op: BlockOp, length: u64, took: Duration, result: &Result<(), Fault>) {
         let per_op = &self.ops[op.place()];
         per_op.requests.inc();
@@ -295,7 +318,8 @@ impl Metrics {
         self.counts.borrow_mut().add(op, data, took, result.err());
     }
 
-    /// Passes `tell` what was counted since the last report. If it returns true, counting starts again at zero.
+    /// Passes `tell` what was counted since the last report. If it returns true, counting starts
+    /// again at zero.
     ///
     /// # Errors
     /// Those of `tell`.
@@ -314,11 +338,13 @@ impl Metrics {
     }
 
     fn count(&self, fault: Fault) {
-        self.faults.get_or_create(&FaultLabel { owner: self.owner.clone(), fault: fault.name() }).inc();
+        self.faults
+            .get_or_create(&FaultLabel { owner: self.owner.clone(), fault: fault.name() })
+            .inc();
     }
 
-    /// Logs that nebd itself answers a request with an error, and what to do about it. The log shows one line for each volume, fault and
-    /// minute, however many requests fail.
+    /// Logs that nebd itself answers a request with an error, and what to do about it. The log
+    /// shows one line for each volume, fault and minute, however many requests fail.
     pub fn log(&self, fault: Fault) {
         let volume = &self.owner.volume;
         let name = fault.name();
@@ -328,7 +354,11 @@ impl Metrics {
             Fault::Unsupported => {
                 tracing::info!(%volume, fault = name, remedy, "guest is refused an operation");
             }
-            _ => tracing::warn!(%volume, fault = name, reason = %fault, remedy, "guest gets an error"),
+            _ => {
+                tracing::warn!(
+                    %volume, fault = name, reason = %fault, remedy, "guest gets an error"
+                )
+            }
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Tests nebd's link with a gateway that serves requests: single requests, and the ring and its regions.
+//! Tests nebd's link with a gateway that serves requests: single requests, and the ring and its
+//! regions.
 
 #[path = "support/cases.rs"]
 mod cases;
@@ -82,7 +83,8 @@ fn answers_may_come_in_any_order() {
 fn a_gateway_that_writes_nonsense_into_the_ring_is_left_and_tried_again() {
     let (place, _nebd) = Place::serving();
     let mut client = Client::connect(&place.nbd());
-    for (round, manner) in [Manner::Lie, Manner::Overpay, Manner::Miscount].into_iter().enumerate() {
+    for (round, manner) in [Manner::Lie, Manner::Overpay, Manner::Miscount].into_iter().enumerate()
+    {
         place.gateway.lock().manner = manner;
         client.send(CMD_READ, round as u64, 0, 4096);
         place.gateway.wait("nebd comes back", |control| control.links.len() == round + 2);
@@ -108,8 +110,8 @@ fn no_late_duplicate() {
     assert_eq!(client.reply(), (1, 0));
     assert_eq!(client.data(64 << 10), vec![0; 64 << 10]);
     assert_eq!(client.reply(), (2, 0));
-    // The memory of both requests is free. A newer write must not get memory in which the first link's gateway may still put the data of
-    // its read.
+    // The memory of both requests is free. A newer write must not get memory in which the first
+    // link's gateway may still put the data of its read.
     gateway.lock().manner = Manner::Delay;
     client.write(3, 2 << 20, &[3; 64 << 10]);
     gateway.wait("the newer one came", |control| control.received.len() == 5);
@@ -141,7 +143,11 @@ fn data_that_changes_under_a_reply_can_not_break_the_stream() {
         });
         for cookie in 0..200 {
             client.send(CMD_READ, cookie, 0, 256 << 10);
-            assert_eq!(client.chunks(cookie), 256 << 10, "whatever it is, it is as long as was asked for");
+            assert_eq!(
+                client.chunks(cookie),
+                256 << 10,
+                "whatever it is, it is as long as was asked for"
+            );
             client.stream.write_all(&request(CMD_WRITE, cookie, 0, 4096)).expect("writes");
             client.stream.write_all(&[1; 4096]).expect("writes");
             assert_eq!(client.reply(), (cookie, 0));
@@ -164,13 +170,21 @@ fn data_lies_where_direct_io_takes_it_and_leaves_nothing_behind() {
     }
     let control = gateway.lock();
     assert!(control.pieces.iter().all(|piece| piece.offset % 4096 == 0), "{:?}", control.pieces);
-    assert_eq!(control.pieces.len(), 8, "each request has one piece of an area where nothing else is");
+    assert_eq!(
+        control.pieces.len(),
+        8,
+        "each request has one piece of an area where nothing else is"
+    );
     let memory = control.regions[0].clone();
     drop(control);
     let resident = || rustix::fs::fstat(memory.fd()).expect("stats").st_blocks * 512;
     let late = Instant::now() + Duration::from_secs(20);
     while resident() > 0 {
-        assert!(Instant::now() < late, "memory that is not used is given back: bytes={}", resident());
+        assert!(
+            Instant::now() < late,
+            "memory that is not used is given back: bytes={}",
+            resident()
+        );
         std::thread::sleep(Duration::from_millis(10));
     }
 }

@@ -1,4 +1,5 @@
-//! Compiles the `.proto` files with protox, so that no protoc is needed. Services become calls of the macro in `src/stub.rs`.
+//! Compiles the `.proto` files with protox, so that no protoc is needed. Services become calls of
+//! the macro in `src/stub.rs`.
 
 use heck::ToSnakeCase;
 use prost_build::{Method, Service, ServiceGenerator};
@@ -10,7 +11,10 @@ impl ServiceGenerator for Stubs {
         let (mut unary, mut streaming) = (String::new(), String::new());
         for method in methods {
             let Method { name, proto_name, input_type, output_type, .. } = &method;
-            assert!(!method.client_streaming, "src/stub.rs has no streams of requests: call={proto_name}");
+            assert!(
+                !method.client_streaming,
+                "src/stub.rs has no streams of requests: call={proto_name}"
+            );
             let call = format!("{proto_name:?} => {name}({input_type}) -> {output_type}");
             if method.server_streaming {
                 streaming += &format!("{call} as {proto_name}Stream;\n");
@@ -21,16 +25,23 @@ impl ServiceGenerator for Stubs {
 
         let module = name.to_snake_case();
         *code += &format!(
-            "crate::stub::service! {{\n\"{package}.{name}\" => {name}, {module}_client::{name}Client, {module}_server::{name}Server;\n\
-             unary {{\n{unary}}}\nstreaming {{\n{streaming}}}\n}}\n"
+            "crate::stub::service! {{\n\
+             \"{package}.{name}\" => {name}, {module}_client::{name}Client, \
+             {module}_server::{name}Server;\n\
+             unary {{\n\
+             {unary}}}\n\
+             streaming {{\n\
+             {streaming}}}\n\
+             }}\n"
         );
     }
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let mut paths =
-        std::fs::read_dir("proto")?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>()?;
+    let mut paths = std::fs::read_dir("proto")?
+        .map(|entry| Ok(entry?.path()))
+        .collect::<std::io::Result<Vec<_>>>()?;
     paths.retain(|path| path.extension().is_some_and(|ending| ending == "proto"));
     paths.sort();
     let files = protox::compile(paths, ["proto"])?;

@@ -1,13 +1,18 @@
-//! Words that people know from other tools. They are accepted wherever a command has their meaning, and the help does not list them.
+//! Words that people know from other tools. They are accepted wherever a command has their meaning,
+//! and the help does not list them.
 
 use clap::Command;
 
-const ALIASES: [(&str, &[&str]); 3] = [("ls", &["list"]), ("rm", &["remove", "delete"]), ("info", &["show"])];
+const ALIASES: [(&str, &[&str]); 3] =
+    [("ls", &["list"]), ("rm", &["remove", "delete"]), ("info", &["show"])];
 
 /// Adds the aliases to a command and to all below it.
 pub(super) fn accept(command: Command) -> Command {
-    let aliases = ALIASES.iter().filter(|(name, _)| *name == command.get_name()).flat_map(|(_, all)| *all);
-    let missing: Vec<_> =
-        aliases.filter(|alias| command.get_all_aliases().all(|it| it != **alias)).copied().collect();
+    let aliases =
+        ALIASES.iter().filter(|(name, _)| *name == command.get_name()).flat_map(|(_, all)| *all);
+    let missing: Vec<_> = aliases
+        .filter(|alias| command.get_all_aliases().all(|it| it != **alias))
+        .copied()
+        .collect();
     command.aliases(missing).mut_subcommands(accept)
 }

@@ -33,8 +33,11 @@ pub async fn run(wanted: Audit, mds: &[String], output: Output) -> anyhow::Resul
     entries.reverse();
     output.print(&entries, |entries| {
         let Some(oldest) = entries.first() else { return "no entries".into() };
-        let text =
-            table(&["number", "time", "who", "from", "outcome", "what"], &[0], entries.iter().map(row));
+        let text = table(
+            &["number", "time", "who", "from", "outcome", "what"],
+            &[0],
+            entries.iter().map(row),
+        );
         if has_older {
             format!("{text}\nfor older entries, add --before {} or --all", oldest.number)
         } else {
@@ -44,7 +47,8 @@ pub async fn run(wanted: Audit, mds: &[String], output: Output) -> anyhow::Resul
 }
 
 fn row(entry: &Entry) -> Vec<String> {
-    let who: Vec<&str> = [&entry.user, &entry.host].into_iter().filter_map(Option::as_deref).collect();
+    let who: Vec<&str> =
+        [&entry.user, &entry.host].into_iter().filter_map(Option::as_deref).collect();
     let what = format!("{} {}", entry.action, entry.details);
     vec![
         entry.number.to_string(),

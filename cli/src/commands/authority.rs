@@ -15,10 +15,12 @@ pub enum AuthorityCommand {
     /// Show its fingerprint, who lacks its key, and how far a replacement is
     #[command(after_help = "Example:\n  spline authority show")]
     Show,
-    /// Replace it because its key is stolen or lost, while guests run. Every host gets a new certificate
+    /// Replace it because its key is stolen or lost, while guests run. Every host gets a new
+    /// certificate
     #[command(after_help = "Example:\n  spline authority replace --wait 5min")]
     Replace {
-        /// Wait until no host trusts the old one, at most for this time; then fail, and say who is missing
+        /// Wait until no host trusts the old one, at most for this time; then fail, and say who is
+        /// missing
         #[arg(long, value_name = "DURATION", value_parser = value::seconds)]
         wait: Option<u32>,
     },
@@ -39,7 +41,8 @@ pub async fn run(command: AuthorityCommand, mds: &[String], output: Output) -> a
                 let now = client.authority().await?;
                 ensure!(
                     now.phase.is_none(),
-                    "start a server on each missing host, or remove it with spline host rm: hosts={}",
+                    "start a server on each missing host, or remove it with spline host rm: \
+                     hosts={}",
                     list(&now.waits_for)
                 );
                 Ok(now)

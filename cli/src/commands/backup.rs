@@ -1,6 +1,8 @@
-//! `spline backup …`: backups of volumes. For those of the metadata see [`crate::commands::mds::backup`].
+//! `spline backup …`: backups of volumes. For those of the metadata see
+//! [`crate::commands::mds::backup`].
 //!
-//! Called by `main`. Must not know how a store is laid out, or its keys: a worker does all that needs the store.
+//! Called by `main`. Must not know how a store is laid out, or its keys: a worker does all that
+//! needs the store.
 
 pub mod list;
 pub mod restore;
@@ -19,29 +21,35 @@ use spline_types::{SnapshotName, VolumeName};
 /// Commands on backups of volumes.
 #[derive(clap::Subcommand, Debug)]
 pub enum VolumeBackupCommand {
-    /// Back up a volume, also while its guest writes, or a snapshot. Only what has changed since the last backup is read and sent
-    #[command(
-        after_help = "Examples:\n  spline backup create vm1 --to offsite\n  spline backup create vm1@monday --no-wait"
-    )]
+    /// Back up a volume, also while its guest writes, or a snapshot. Only what has changed since
+    /// the last backup is read and sent
+    #[command(after_help = "Examples:\n  \
+                            spline backup create vm1 --to offsite\n  \
+                            spline backup create vm1@monday --no-wait")]
     Create(Create),
     /// List the backups in the stores, also those of other clusters, the oldest first
-    #[command(alias = "list", after_help = "Examples:\n  spline backup ls vm1\n  spline backup ls --latest")]
+    #[command(
+        alias = "list",
+        after_help = "Examples:\n  spline backup ls vm1\n  spline backup ls --latest"
+    )]
     Ls(list::Wanted),
     /// Make a new volume from a backup. It can be used at once, while a worker copies its data
     #[command(after_help = "Example:\n  spline backup restore 5f3a9c01d2e4b678 vm1-again --wait")]
     Restore(restore::Wanted),
-    /// Delete a backup. Other backups and restored volumes do not suffer. The next sweep frees its space
+    /// Delete a backup. Other backups and restored volumes do not suffer. The next sweep frees its
+    /// space
     #[command(after_help = "Example:\n  spline backup rm 5f3a9c01d2e4b678 --yes")]
     Rm(Removal),
     /// Read backups and compare their hashes. Fails if any is damaged
-    #[command(
-        after_help = "Examples:\n  spline backup verify 5f3a9c01d2e4b678\n  spline backup verify --store offsite --part 5%"
-    )]
+    #[command(after_help = "Examples:\n  \
+                            spline backup verify 5f3a9c01d2e4b678\n  \
+                            spline backup verify --store offsite --part 5%")]
     Verify(Verify),
     /// Free the space of deleted backups now. That also happens once a day
     #[command(after_help = "Example:\n  spline backup sweep offsite")]
     Sweep(Sweep),
-    /// Remove a pin that a lost cluster has left behind. If a volume still reads the backup, a sweep may then take its data
+    /// Remove a pin that a lost cluster has left behind. If a volume still reads the backup, a
+    /// sweep may then take its data
     #[command(after_help = "Example:\n  spline backup unpin 5f3a9c01d2e4b678 PIN --yes")]
     Unpin {
         /// The backup.
@@ -53,9 +61,11 @@ pub enum VolumeBackupCommand {
         pin: String,
     },
     /// Back a volume up regularly, and delete the old ones of these backups; or show such schedules
-    #[command(
-        after_help = "Examples:\n  spline backup schedule vm1 every day at 02:00 keep 7 daily 4 weekly\n  spline backup schedule vm1 off\n  spline backup schedule"
-    )]
+    #[command(after_help = "Examples:\n  \
+                            spline backup schedule vm1 every day at 02:00 keep 7 daily 4 \
+                            weekly\n  \
+                            spline backup schedule vm1 off\n  \
+                            spline backup schedule")]
     Schedule {
         /// The schedule.
         #[command(flatten)]
@@ -65,7 +75,10 @@ pub enum VolumeBackupCommand {
         to: Option<String>,
     },
     /// Add, list and remove the places where backups lie
-    #[command(subcommand, after_help = "Example:\n  spline backup store add local /var/lib/spline/backups")]
+    #[command(
+        subcommand,
+        after_help = "Example:\n  spline backup store add local /var/lib/spline/backups"
+    )]
     Store(store::StoreCommand),
 }
 
@@ -77,7 +90,8 @@ pub struct Create {
     /// The store, if there are several
     #[arg(long, alias = "store", value_name = "STORE")]
     to: Option<String>,
-    /// Name the backup. The command can then be repeated without making a second one (default: the snapshot's name)
+    /// Name the backup. The command can then be repeated without making a second one (default: the
+    /// snapshot's name)
     #[arg(long)]
     name: Option<SnapshotName>,
     /// Send all data, and share none with earlier backups
@@ -138,7 +152,8 @@ pub struct Sweep {
 
 fn backup_id(text: &str) -> Result<String, &'static str> {
     let fits = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    fits.then(|| text.to_ascii_lowercase()).ok_or("a backup's id has 16 hex digits, see `spline backup ls`")
+    fits.then(|| text.to_ascii_lowercase())
+        .ok_or("a backup's id has 16 hex digits, see `spline backup ls`")
 }
 
 fn percent(text: &str) -> Result<u32, &'static str> {
@@ -150,7 +165,11 @@ fn percent(text: &str) -> Result<u32, &'static str> {
 ///
 /// # Errors
 /// What the metadata server or the store says, or what has become of the task.
-pub async fn run(command: VolumeBackupCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
+pub async fn run(
+    command: VolumeBackupCommand,
+    mds: &[String],
+    output: Output,
+) -> anyhow::Result<()> {
     let client = &MdsClient::connect_at_home(mds, output).await?;
     match command {
         VolumeBackupCommand::Create(wanted) => create(client, wanted, output).await,
@@ -159,10 +178,14 @@ pub async fn run(command: VolumeBackupCommand, mds: &[String], output: Output) -
         VolumeBackupCommand::Rm(wanted) => remove(client, wanted, None, output).await,
         VolumeBackupCommand::Unpin { of, pin } => remove(client, of, Some(pin), output).await,
         VolumeBackupCommand::Verify(Verify { id, store, part, waiting }) => {
-            waiting.conclude(client, client.verify_backups(store, id, part).await?, json!({}), output).await
+            waiting
+                .conclude(client, client.verify_backups(store, id, part).await?, json!({}), output)
+                .await
         }
         VolumeBackupCommand::Sweep(Sweep { store, all_clusters, waiting }) => {
-            waiting.conclude(client, client.sweep_store(store, all_clusters).await?, json!({}), output).await
+            waiting
+                .conclude(client, client.sweep_store(store, all_clusters).await?, json!({}), output)
+                .await
         }
         VolumeBackupCommand::Schedule { wanted, to } => {
             schedule::run(client, wanted, Some(to.unwrap_or_default()), output).await
@@ -188,7 +211,8 @@ async fn remove(
     output: Output,
 ) -> anyhow::Result<()> {
     let Removal { backup: Which { id, store }, yes } = wanted;
-    let what = pin.as_ref().map(|pin| format!("pin {pin} of ")).unwrap_or_default() + "backup " + &id;
+    let what =
+        pin.as_ref().map(|pin| format!("pin {pin} of ")).unwrap_or_default() + "backup " + &id;
     if !yes {
         ensure!(
             confirm::can_ask(),
@@ -196,7 +220,10 @@ async fn remove(
                 "can not ask for confirmation without a terminal, add --yes to delete {what}"
             ))
         );
-        ensure!(confirm::confirmed(&format!("delete {what}?"))?, "not confirmed, nothing has changed");
+        ensure!(
+            confirm::confirmed(&format!("delete {what}?"))?,
+            "not confirmed, nothing has changed"
+        );
     }
     let existed = client.delete_backup(&id, store, pin).await?;
     let text = if existed { format!("deleted {what}") } else { format!("{what} does not exist") };

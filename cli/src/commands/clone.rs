@@ -12,8 +12,8 @@ use spline_types::{ByteSize, VolumeName};
 /// Commands on clones.
 #[derive(clap::Subcommand, Debug)]
 pub enum CloneCommand {
-    /// Create a volume with the content of a snapshot or of another volume. It is usable at once, and takes space only for what is
-    /// written to it
+    /// Create a volume with the content of a snapshot or of another volume. It is usable at once,
+    /// and takes space only for what is written to it
     #[command(after_help = format!("Example:\n  spline clone debian@golden vm2 --size 40G\n\n{}", exit::HELP))]
     Clone {
         /// VOLUME@SNAPSHOT, or a volume as it is now
@@ -21,7 +21,8 @@ pub enum CloneCommand {
         /// The new volume's name
         #[arg(value_parser = value::new_volume)]
         name: VolumeName,
-        /// The new volume's size; must not be smaller than the source. With +, what to add (default: that of the source)
+        /// The new volume's size; must not be smaller than the source. With +, what to add
+        /// (default: that of the source)
         #[arg(long, allow_hyphen_values = true)]
         size: Option<NewSize>,
         /// Changes nothing: it is ready when the command returns
@@ -43,10 +44,10 @@ pub enum CloneCommand {
 pub async fn run(command: CloneCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
     let client = MdsClient::connect_at_home(mds, output).await?;
     match command {
-        CloneCommand::Clone { size: Some(NewSize::Total(ByteSize(0))), .. } => {
-            Err(WrongUsage("a clone can not be smaller than its source, leave --size out: size=0".into())
-                .into())
-        }
+        CloneCommand::Clone { size: Some(NewSize::Total(ByteSize(0))), .. } => Err(WrongUsage(
+            "a clone can not be smaller than its source, leave --size out: size=0".into(),
+        )
+        .into()),
         CloneCommand::Clone { source, name, size, .. } => {
             let size = match size {
                 Some(size) => Some(size.total(size_of(&client, &source)).await?),
@@ -67,9 +68,18 @@ pub async fn run(command: CloneCommand, mds: &[String], output: Output) -> anyho
 
 /// The size of a volume or a snapshot, bytes.
 async fn size_of(client: &MdsClient, source: &VolumeName) -> anyhow::Result<u64> {
-    let Some((volume, name)) = source.snapshot() else { return Ok(client.get(source).await?.size_bytes) };
-    let found = client.snapshots(Some(&volume), false).await?.into_iter().find(|it| it.name == name.as_str());
-    let missing =
-        || Refused::NotFound(format!("no such snapshot, see `spline snapshot ls {volume}`: name={source}"));
+    let Some((volume, name)) = source.snapshot() else {
+        return Ok(client.get(source).await?.size_bytes);
+    };
+    let found = client
+        .snapshots(Some(&volume), false)
+        .await?
+        .into_iter()
+        .find(|it| it.name == name.as_str());
+    let missing = || {
+        Refused::NotFound(format!(
+            "no such snapshot, see `spline snapshot ls {volume}`: name={source}"
+        ))
+    };
     Ok(found.ok_or_else(missing)?.size_bytes)
 }

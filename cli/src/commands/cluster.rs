@@ -12,7 +12,8 @@ use crate::mds::MdsClient;
 use crate::ui::output::Output;
 use clap::Subcommand;
 
-/// Exit status of `cluster status` if the cluster answers, but guests can not write or this is not known.
+/// Exit status of `cluster status` if the cluster answers, but guests can not write or this is not
+/// known.
 pub const NOT_SERVING: u8 = 3;
 
 /// The status was printed, and does not say that guests can write.
@@ -23,7 +24,8 @@ pub struct NotServing;
 /// Carries out one command on the cluster.
 ///
 /// # Errors
-/// The metadata server's error, or that it does not answer. [`NotServing`] if the status was printed and nothing needs to be added.
+/// The metadata server's error, or that it does not answer. [`NotServing`] if the status was
+/// printed and nothing needs to be added.
 pub async fn run(command: ClusterCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
     match command {
         ClusterCommand::Status { wait, copysets } => status::run(wait, copysets, mds, output).await,
@@ -44,11 +46,15 @@ async fn lose(id: u32, mds: &[String], output: Output) -> anyhow::Result<()> {
 }
 
 async fn upgrade(force: bool, mds: &[String], output: Output) -> anyhow::Result<()> {
-    let (from, level) = MdsClient::connect_at_home(mds, output).await?.upgrade_cluster(force).await?;
+    let (from, level) =
+        MdsClient::connect_at_home(mds, output).await?.upgrade_cluster(force).await?;
     output.print(&serde_json::json!({ "from": from, "level": level }), |_| match from == level {
-        true => format!("the cluster has level {level} already, the newest that its metadata server knows\n"),
+        true => format!(
+            "the cluster has level {level} already, the newest that its metadata server knows\n"
+        ),
         false => format!(
-            "the cluster has gone on from level {from} to {level}; older builds are refused from now on\n"
+            "the cluster has gone on from level {from} to {level}; older builds are refused from \
+             now on\n"
         ),
     })
 }
@@ -57,11 +63,19 @@ async fn upgrade(force: bool, mds: &[String], output: Output) -> anyhow::Result<
 #[derive(Subcommand, Debug)]
 pub enum ClusterCommand {
     /// Show chunkservers and copysets, and whether guests can write
-    #[command(
-        after_help = "Examples:\n  spline cluster status --copysets\n  spline cluster status --wait 1min\n\nExit status:\n  0  guests can write, even if a replica is missing\n  1  no metadata server answers, or --wait ended before the cluster was healthy\n  2  wrong usage\n  3  guests' writes wait or are refused, or their state is not known yet; lines that begin with ! say why"
-    )]
+    #[command(after_help = "Examples:\n  \
+                            spline cluster status --copysets\n  \
+                            spline cluster status --wait 1min\n\n\
+                            Exit status:\n  \
+                            0  guests can write, even if a replica is missing\n  \
+                            1  no metadata server answers, or --wait ended before the cluster was \
+                            healthy\n  \
+                            2  wrong usage\n  \
+                            3  guests' writes wait or are refused, or their state is not known \
+                            yet; lines that begin with ! say why")]
     Status {
-        /// Wait until every copyset is healthy, at most for this time, such as 1min or 60 (seconds); then fail, and say what is missing
+        /// Wait until every copyset is healthy, at most for this time, such as 1min or 60
+        /// (seconds); then fail, and say what is missing
         #[arg(long, value_name = "DURATION", value_parser = crate::flags::value::seconds)]
         wait: Option<u32>,
         /// List every copyset, not only the first that are not healthy
@@ -74,16 +88,23 @@ pub enum ClusterCommand {
     /// Commands that close and open the cluster.
     #[command(flatten)]
     Access(crate::commands::cluster::access::Command),
-    /// Check all disks: read every block, compare the replicas, and repair what is damaged. The chunkservers also do that all the time,
-    /// slowly
-    #[command(
-        after_help = "Examples:\n  spline cluster scrub\n  spline cluster scrub disk0 --rate 50M\n  spline cluster scrub --status\n\nExit status:\n  0  all data is sound, or was repaired\n  1  damage remains, or a chunkserver was not checked; or the command failed\n  2  wrong usage"
-    )]
+    /// Check all disks: read every block, compare the replicas, and repair what is damaged. The
+    /// chunkservers also do that all the time, slowly
+    #[command(after_help = "Examples:\n  \
+                            spline cluster scrub\n  \
+                            spline cluster scrub disk0 --rate 50M\n  \
+                            spline cluster scrub --status\n\n\
+                            Exit status:\n  \
+                            0  all data is sound, or was repaired\n  \
+                            1  damage remains, or a chunkserver was not checked; or the command \
+                            failed\n  \
+                            2  wrong usage")]
     Scrub(scrub::ScrubFlags),
-    /// Change settings of the cluster, or show them. They have the keys of mds.toml, and win over that file on every metadata server
-    #[command(
-        after_help = "Examples:\n  spline cluster set                       show all\n  spline cluster set replicas=3 rebuild_after=30min"
-    )]
+    /// Change settings of the cluster, or show them. They have the keys of mds.toml, and win over
+    /// that file on every metadata server
+    #[command(after_help = "Examples:\n  \
+                            spline cluster set                       show all\n  \
+                            spline cluster set replicas=3 rebuild_after=30min")]
     Set {
         /// What to change, such as replicas=3
         #[arg(value_name = "KEY=VALUE", value_parser = crate::flags::size::setting)]
@@ -92,11 +113,12 @@ pub enum ClusterCommand {
         #[arg(long, short)]
         yes: bool,
     },
-    /// Finish an upgrade: let the cluster use the features of the new build, once all servers and gateways run it. Before this command,
-    /// each of them can go back to the old build; afterwards older builds are refused
-    #[command(
-        after_help = "Example, after the new build is installed on all hosts and all servers and gateways are restarted or reloaded:\n  spline cluster upgrade"
-    )]
+    /// Finish an upgrade: let the cluster use the features of the new build, once all servers and
+    /// gateways run it. Before this command, each of them can go back to the old build; afterwards
+    /// older builds are refused
+    #[command(after_help = "Example, after the new build is installed on all hosts and all \
+                            servers and gateways are restarted or reloaded:\n  \
+                            spline cluster upgrade")]
     Upgrade {
         /// Upgrade even if gateways that no longer exist have not given their volumes back
         #[arg(long)]

@@ -1,10 +1,12 @@
-//! `spline dev`: metadata server, three chunkservers, a gateway and a worker in this process, and a nebd process per export.
+//! `spline dev`: metadata server, three chunkservers, a gateway and a worker in this process, and a
+//! nebd process per export.
 //!
-//! Called by `main`. Modules in the order of a start: [`state`] (the directory and what is remembered) → [`parts`]
-//! (what runs in this process) → [`exports`] (nebd processes, kept alive) → [`check`] or [`instructions`].
+//! Called by `main`. Modules in the order of a start: [`state`] (the directory and what is
+//! remembered) → [`parts`] (what runs in this process) → [`exports`] (nebd processes, kept alive) →
+//! [`check`] or [`instructions`].
 //!
-//! If this process crashes, its nebd processes keep running. The next start finds and keeps them, and their guests notice only a delay. A
-//! clean stop ends them.
+//! If this process crashes, its nebd processes keep running. The next start finds and keeps them,
+//! and their guests notice only a delay. A clean stop ends them.
 
 pub mod check;
 pub mod exports;
@@ -34,9 +36,11 @@ const FIRST_VOLUME: (&str, ByteSize) = ("disk0", ByteSize(10 << 30));
 const CHECK_VOLUME: (&str, ByteSize) = ("check", ByteSize(1 << 30));
 /// The default of `spline volume create`.
 const BLOCK_BYTES: u32 = 512;
-/// Longest wait for all parts to serve. Usually they need a second, but a busy machine must not fail a demonstration.
+/// Longest wait for all parts to serve. Usually they need a second, but a busy machine must not
+/// fail a demonstration.
 const START_LIMIT: Duration = Duration::from_secs(60);
-/// Longest wait for threads after all parts have stopped. One that hangs in a backup directory must not keep the process alive.
+/// Longest wait for threads after all parts have stopped. One that hangs in a backup directory must
+/// not keep the process alive.
 const END_LIMIT: Duration = Duration::from_secs(5);
 
 /// Runs the cluster until Ctrl-C, or until the check is done.
@@ -49,7 +53,8 @@ pub fn run(wanted: &DevFlags, output: Output) -> anyhow::Result<()> {
     spline_process::logs::init_to_file("dev", &dir.log(), "info,openraft=error")?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let parts = runtime.block_on(Parts::start(&dir, wanted.copysets))?;
-    // Until here a signal ends the process at once. That does no harm, because nobody is served yet and all parts survive a crash.
+    // Until here a signal ends the process at once. That does no harm, because nobody is served yet
+    // and all parts survive a crash.
     let stop = Stop::install().context("can not handle SIGTERM and SIGINT")?;
     let outcome = serve(wanted, output, &dir, &runtime, began, &parts, stop);
     runtime.block_on(parts.shutdown());
@@ -57,7 +62,8 @@ pub fn run(wanted: &DevFlags, output: Output) -> anyhow::Result<()> {
     outcome
 }
 
-/// Does everything that happens while the parts run. The caller stops the parts, whatever the result is.
+/// Does everything that happens while the parts run. The caller stops the parts, whatever the
+/// result is.
 fn serve(
     wanted: &DevFlags,
     output: Output,
@@ -113,9 +119,13 @@ async fn until_stopped(stop: Stop, parts: &Parts) -> anyhow::Result<()> {
     }
 }
 
-/// Waits until the cluster can serve, and creates the volume `name` if it does not exist. Returns the seed of the data that the last
-/// check left on it, and a free volume name.
-async fn ready_volume(dir: &DevDir, name: &str, size: ByteSize) -> anyhow::Result<(Option<u64>, String)> {
+/// Waits until the cluster can serve, and creates the volume `name` if it does not exist. Returns
+/// the seed of the data that the last check left on it, and a free volume name.
+async fn ready_volume(
+    dir: &DevDir,
+    name: &str,
+    size: ByteSize,
+) -> anyhow::Result<(Option<u64>, String)> {
     let mds = MdsClient::connect(&[dir.state().mds.to_string()]).await?;
     parts::wait_until_led(&mds, START_LIMIT).await?;
     // A cluster with volumes keeps its level, so that the build before can still open it.
@@ -128,8 +138,9 @@ async fn ready_volume(dir: &DevDir, name: &str, size: ByteSize) -> anyhow::Resul
         Some(volume) if is_for_check => check::left_on(&volume, dir.state().checked)?,
         Some(_) => None,
         None => {
-            let volume =
-                mds.create(&name, size, BLOCK_BYTES, OnUnavailable::Wait, VolumeLimits::NONE).await?;
+            let volume = mds
+                .create(&name, size, BLOCK_BYTES, OnUnavailable::Wait, VolumeLimits::NONE)
+                .await?;
             if is_for_check {
                 dir.remember_check(volume.created_unix_ms)?;
             }
@@ -138,7 +149,10 @@ async fn ready_volume(dir: &DevDir, name: &str, size: ByteSize) -> anyhow::Resul
     };
     let volumes = mds.list().await?;
     let mut names = (1..).map(|number| format!("disk{number}"));
-    Ok((left, names.find(|name| volumes.iter().all(|volume| volume.name != *name)).unwrap_or_default()))
+    Ok((
+        left,
+        names.find(|name| volumes.iter().all(|volume| volume.name != *name)).unwrap_or_default(),
+    ))
 }
 
 /// How to run the cluster for trying Spline.
@@ -153,8 +167,8 @@ pub struct DevFlags {
     /// Delete the data of earlier runs first, without asking
     #[arg(long)]
     pub fresh: bool,
-    /// Number of raft groups of a new cluster. A real cluster has about a hundred for each host, but here three chunkservers in one
-    /// process elect all their leaders at the same time
+    /// Number of raft groups of a new cluster. A real cluster has about a hundred for each host,
+    /// but here three chunkservers in one process elect all their leaders at the same time
     #[arg(long, default_value_t = 12, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub copysets: u32,
 }

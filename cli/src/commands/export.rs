@@ -19,9 +19,13 @@ use std::path::PathBuf;
 /// Commands on the exports of guests.
 #[derive(Subcommand, Debug)]
 pub enum ExportCommand {
-    /// Make sure that a volume is exported, and print its socket. Under systemd the export is a service of its own, which is restarted
-    /// after a crash. What is left of an earlier guest or migration is replaced
-    #[command(after_help = format!("Examples:\n  spline export start disk0\n  spline export start disk0 --vhost --migrate\n\n{HELP}"))]
+    /// Make sure that a volume is exported, and print its socket. Under systemd the export is a
+    /// service of its own, which is restarted after a crash. What is left of an earlier guest or
+    /// migration is replaced
+    #[command(after_help = format!("Examples:\n  \
+                                    spline export start disk0\n  \
+                                    spline export start disk0 --vhost --migrate\n\n\
+                                    {HELP}"))]
     Start(Start),
     /// Make sure that a volume is not exported. Refused while a client is connected
     #[command(after_help = format!("Example:\n  spline export stop disk0\n\n{HELP}"))]
@@ -36,8 +40,8 @@ pub enum ExportCommand {
         #[command(flatten)]
         dir: RuntimeDir,
     },
-    /// Give a volume to the export that waits for it. The source of the migration can not write afterwards, so do this only when the
-    /// guest runs on this host
+    /// Give a volume to the export that waits for it. The source of the migration can not write
+    /// afterwards, so do this only when the guest runs on this host
     #[command(after_help = format!("Example:\n  spline export take-over disk0\n\n{HELP}"))]
     TakeOver {
         /// The volume
@@ -96,7 +100,8 @@ impl Host {
 /// What to export, and how.
 #[derive(Args, Debug)]
 pub struct Start {
-    /// The volume; VOLUME@SNAPSHOT, which is read-only; or file:/abs/path for a file that the gateway may serve
+    /// The volume; VOLUME@SNAPSHOT, which is read-only; or file:/abs/path for a file that the
+    /// gateway may serve
     #[arg(value_parser = value::exported)]
     pub(crate) volume: String,
     /// Refuse writes
@@ -161,7 +166,9 @@ pub fn run(command: ExportCommand, output: Output) -> anyhow::Result<()> {
                 stopped |= managed::stop(kind, &volume, &dir.runtime_dir, force)?;
             }
             let what = if stopped { "export stopped" } else { "not exported" };
-            output.print(&Stopped { volume, stopped }, |told| format!("{what}: volume={}", told.volume))
+            output.print(&Stopped { volume, stopped }, |told| {
+                format!("{what}: volume={}", told.volume)
+            })
         }
         ExportCommand::TakeOver { volume, force, at, dir } => {
             crate::commands::block_on(take_over::run(&volume, force, &at, &dir.runtime_dir, output))
@@ -169,8 +176,10 @@ pub fn run(command: ExportCommand, output: Output) -> anyhow::Result<()> {
         ExportCommand::Ls(RuntimeDir { runtime_dir }) => {
             let mut found = status::read_every(&runtime_dir)?;
             found.retain(|export| export.kind != Kind::Device);
-            let listed: Vec<_> =
-                found.iter().map(|export| Listed { export, clients: clients::count(export) }).collect();
+            let listed: Vec<_> = found
+                .iter()
+                .map(|export| Listed { export, clients: clients::count(export) })
+                .collect();
             output.print(&listed, |_| crate::exports::list(&found, &runtime_dir))
         }
     }
@@ -181,10 +190,14 @@ fn start(wanted: Start) -> anyhow::Result<Started> {
     let export = host.export(&volume, read_only);
     let socket = match socket {
         Some(path) => std::path::absolute(path)?,
-        None => crate::exports::default_socket(&export, if vhost { Kind::Vhost } else { Kind::Nbd })?,
+        None => {
+            crate::exports::default_socket(&export, if vhost { Kind::Vhost } else { Kind::Nbd })?
+        }
     };
     let listen = match vhost {
-        true => Listen::Vhost(VhostDevice { socket: socket.clone(), queues, threads: None, serial }),
+        true => {
+            Listen::Vhost(VhostDevice { socket: socket.clone(), queues, threads: None, serial })
+        }
         false => Listen::Nbd(NbdAddress::Unix(socket.clone())),
     };
     let spec = crate::exports::spec(export, listen, migrate)?;

@@ -23,7 +23,8 @@ pub async fn run(command: GatewayCommand, output: Output) -> anyhow::Result<()> 
         }
         GatewayCommand::Upgrade { binary, at } => {
             // The gateway may have another current directory.
-            let binary = binary.map(std::path::absolute).transpose().context("path of the new binary")?;
+            let binary =
+                binary.map(std::path::absolute).transpose().context("path of the new binary")?;
             let upgraded = Admin::connect(&at.admin).await?.upgrade(binary.as_deref()).await?;
             output.print(&upgraded, told)
         }
@@ -33,7 +34,8 @@ pub async fn run(command: GatewayCommand, output: Output) -> anyhow::Result<()> 
 fn told(upgraded: &Upgraded) -> String {
     let Upgraded { version, pid, sessions, took_ms, links, pause_us } = upgraded;
     format!(
-        "gateway upgraded: version={version} pid={pid} sessions={sessions} links={links} pause_us={pause_us} took_ms={took_ms}"
+        "gateway upgraded: version={version} pid={pid} sessions={sessions} links={links} \
+         pause_us={pause_us} took_ms={took_ms}"
     )
 }
 
@@ -41,7 +43,8 @@ fn human(status: &GatewayStatus, now_ms: u64) -> String {
     let GatewayStatus { id, version, pid, since_unix_ms, sessions, busy, .. } = status;
     let since = ago(now_ms.saturating_sub(*since_unix_ms));
     let count = sessions.len();
-    let mut text = format!("gateway {id}: version {version}, pid {pid}, started {since}, {count} volumes\n");
+    let mut text =
+        format!("gateway {id}: version {version}, pid {pid}, started {since}, {count} volumes\n");
     if !busy.is_empty() {
         text += &format!("being opened or closed: {}\n", busy.join(", "));
     }
@@ -50,12 +53,26 @@ fn human(status: &GatewayStatus, now_ms: u64) -> String {
     }
     text.push('\n');
     text += &table(
-        &["volume", "engine", "state", "epoch", "size", "links", "in flight", "bytes", "since", "limits"],
+        &[
+            "volume",
+            "engine",
+            "state",
+            "epoch",
+            "size",
+            "links",
+            "in flight",
+            "bytes",
+            "since",
+            "limits",
+        ],
         &[3, 4, 5, 6, 7, 8],
         sessions.iter().map(|session| {
             let only = if session.read_only { ", read-only" } else { "" };
-            let state =
-                if session.waiting && session.state == "serving" { "waiting" } else { &session.state };
+            let state = if session.waiting && session.state == "serving" {
+                "waiting"
+            } else {
+                &session.state
+            };
             vec![
                 session.volume.clone(),
                 session.engine.clone(),
@@ -78,8 +95,11 @@ fn links(session: &VolumeSession) -> String {
     let VolumeSession { links, ring_links, lent_links, .. } = *session;
     let sockets = links.saturating_sub(ring_links + lent_links);
     let kinds = [(lent_links, "lent"), (ring_links, "ring"), (sockets, "socket")];
-    let kinds: Vec<_> =
-        kinds.iter().filter(|(count, _)| *count > 0).map(|(count, kind)| format!("{count} {kind}")).collect();
+    let kinds: Vec<_> = kinds
+        .iter()
+        .filter(|(count, _)| *count > 0)
+        .map(|(count, kind)| format!("{count} {kind}"))
+        .collect();
     if kinds.is_empty() { "-".to_owned() } else { kinds.join(", ") }
 }
 
@@ -93,14 +113,16 @@ pub enum GatewayCommand {
         #[command(flatten)]
         at: GatewayAddress,
     },
-    /// Replace the running gateway by a new process, which takes over its volumes. Guests notice only a pause of milliseconds. If the new
-    /// process can not serve, the old one keeps running, and the command fails with the reason
-    #[command(
-        after_help = "Examples:\n  spline gateway upgrade                 start the binary at the path with which the gateway was started\n  spline gateway upgrade --binary /usr/lib/spline-0.2/spline-gateway"
-    )]
+    /// Replace the running gateway by a new process, which takes over its volumes. Guests notice
+    /// only a pause of milliseconds. If the new process can not serve, the old one keeps running,
+    /// and the command fails with the reason
+    #[command(after_help = "Examples:\n  \
+                            spline gateway upgrade                 start the binary at the path \
+                            with which the gateway was started\n  \
+                            spline gateway upgrade --binary /usr/lib/spline-0.2/spline-gateway")]
     Upgrade {
-        /// The new binary. It and its directories must belong to root or to the gateway's user (default: the path with which the running
-        /// gateway was started)
+        /// The new binary. It and its directories must belong to root or to the gateway's user
+        /// (default: the path with which the running gateway was started)
         #[arg(long, value_name = "PATH", value_parser = path::parser())]
         binary: Option<PathBuf>,
         /// Where to ask.
@@ -147,7 +169,10 @@ mod tests {
             text.starts_with("gateway g: version 0.1.0, pid 12, started 2 min ago, 1 volumes\n"),
             "{text}"
         );
-        assert!(text.contains("1 lent, 1 ring, 1 socket") && text.contains("61 s ago  500 iops\n"), "{text}");
+        assert!(
+            text.contains("1 lent, 1 ring, 1 socket") && text.contains("61 s ago  500 iops\n"),
+            "{text}"
+        );
         status.sessions[0].waiting = true;
         assert!(human(&status, 122_000).contains("cluster  waiting"));
         status.sessions[0].read_only = true;

@@ -23,29 +23,38 @@ const ASK_EVERY: Duration = Duration::from_millis(200);
 /// Commands on hosts.
 #[derive(Debug, Subcommand)]
 pub enum HostCommand {
-    /// Print for each host the command with which it joins. Its token is a secret, and works once, within an hour
-    #[command(
-        after_help = "Examples:\n  spline host add host2 host3\n  spline host add host4 --role mds\n  spline host add host2 --role worker    also for a host that has joined\n  spline host add guests1 --only gateway\n  spline host add --all                  in a cluster that is still open"
-    )]
+    /// Print for each host the command with which it joins. Its token is a secret, and works once,
+    /// within an hour
+    #[command(after_help = "Examples:\n  \
+                            spline host add host2 host3\n  \
+                            spline host add host4 --role mds\n  \
+                            spline host add host2 --role worker    also for a host that has \
+                            joined\n  \
+                            spline host add guests1 --only gateway\n  \
+                            spline host add --all                  in a cluster that is still \
+                            open")]
     Add {
         /// Names for the hosts. They need not be known to DNS
         #[arg(required_unless_present = "all", value_name = "NAME")]
         names: Vec<String>,
-        /// A role besides gateway and chunkserver. admin: its admins may change the cluster. mds: it may run a metadata server too.
-        /// worker: it may run a worker; a host that has joined keeps its other roles
+        /// A role besides gateway and chunkserver. admin: its admins may change the cluster. mds:
+        /// it may run a metadata server too. worker: it may run a worker; a host that has joined
+        /// keeps its other roles
         #[arg(long = "role", value_name = "ROLE", value_delimiter = ',', value_parser = ROLES)]
         roles: Vec<String>,
         /// Give these roles, separated by commas, and no others
         #[arg(long, value_name = "ROLE", value_delimiter = ',', value_parser = ROLES, conflicts_with_all = ["roles", "all"])]
         only: Vec<String>,
-        /// Every host that runs a server of the cluster and has not joined, with the roles that it needs
+        /// Every host that runs a server of the cluster and has not joined, with the roles that it
+        /// needs
         #[arg(long)]
         all: bool,
     },
     /// List the hosts, and say whether the cluster is closed
     #[command(after_help = "Example:\n  spline host ls")]
     Ls,
-    /// Revoke the certificate and the token of a host. Its connections end within seconds, and its guests wait
+    /// Revoke the certificate and the token of a host. Its connections end within seconds, and its
+    /// guests wait
     #[command(after_help = "Example:\n  spline host rm host2")]
     Rm {
         /// The host, as `host ls` shows it
@@ -55,7 +64,9 @@ pub enum HostCommand {
         force: bool,
     },
     /// Have hosts replace their keys now, as they do each month
-    #[command(after_help = "Examples:\n  spline host renew host2 --wait 1min\n  spline host renew --all")]
+    #[command(
+        after_help = "Examples:\n  spline host renew host2 --wait 1min\n  spline host renew --all"
+    )]
     Renew {
         /// The hosts
         #[arg(required_unless_present = "all", conflicts_with = "all", value_name = "NAME")]
@@ -63,7 +74,8 @@ pub enum HostCommand {
         /// Every host
         #[arg(long)]
         all: bool,
-        /// Wait until they use the new keys, at most for this time; then fail, and say who is missing
+        /// Wait until they use the new keys, at most for this time; then fail, and say who is
+        /// missing
         #[arg(long, value_name = "DURATION", value_parser = value::seconds)]
         wait: Option<u32>,
     },
@@ -87,8 +99,9 @@ pub async fn run(command: HostCommand, mds: &[String], output: Output) -> anyhow
     match command {
         HostCommand::Add { names, roles, only, all } => {
             let known = client.hosts().await?.hosts;
-            let wanted =
-                |had: &[String]| if roles.is_empty() { only.clone() } else { with_further(had, &roles) };
+            let wanted = |had: &[String]| {
+                if roles.is_empty() { only.clone() } else { with_further(had, &roles) }
+            };
             let mut by_roles = BTreeMap::from_iter(all.then(|| (wanted(&[]), Vec::new())));
             for name in names {
                 let had = known.iter().find(|host| host.name.eq_ignore_ascii_case(&name));
@@ -104,13 +117,14 @@ pub async fn run(command: HostCommand, mds: &[String], output: Output) -> anyhow
         }
         HostCommand::Ls => output.print(&client.hosts().await?, describe),
         HostCommand::Rm { name, force } => {
-            let describe = |Removal { removed, chunkservers }: &Removal| match chunkservers.is_empty() {
-                true => format!("host {removed} is removed"),
-                false => format!(
-                    "host {removed} is removed; chunkservers that are cut off: {}",
-                    list(chunkservers)
-                ),
-            };
+            let describe =
+                |Removal { removed, chunkservers }: &Removal| match chunkservers.is_empty() {
+                    true => format!("host {removed} is removed"),
+                    false => format!(
+                        "host {removed} is removed; chunkservers that are cut off: {}",
+                        list(chunkservers)
+                    ),
+                };
             access::print_change(&client.remove_host(name, force).await?, describe, output)
         }
         HostCommand::Renew { names, wait, .. } => renew(&client, names, wait, output).await,
@@ -123,13 +137,18 @@ pub async fn run(command: HostCommand, mds: &[String], output: Output) -> anyhow
     }
 }
 
-/// The roles after `--role`. `worker` comes and stays independently of the others, so that no host loses or gains one unnoticed.
+/// The roles after `--role`. `worker` comes and stays independently of the others, so that no host
+/// loses or gains one unnoticed.
 fn with_further(had: &[String], further: &[String]) -> Vec<String> {
     let has = |roles: &[String], role: &str| roles.iter().any(|other| other == role);
     let keeps_all = !had.is_empty() && further.iter().all(|role| role == WORKER);
     let is_wanted = |role: &&str| {
         has(further, role)
-            || if keeps_all || *role == WORKER { has(had, role) } else { USUAL_ROLES.contains(role) }
+            || if keeps_all || *role == WORKER {
+                has(had, role)
+            } else {
+                USUAL_ROLES.contains(role)
+            }
     };
     ROLES.into_iter().filter(is_wanted).map(str::to_owned).collect()
 }
@@ -148,7 +167,11 @@ async fn renew(
                 .filter(|host| host.renewing && names.contains(&host.name))
                 .map(|host| host.name)
                 .collect();
-            ensure!(left.is_empty(), "a host renews its key when a server runs on it: hosts={}", list(&left));
+            ensure!(
+                left.is_empty(),
+                "a host renews its key when a server runs on it: hosts={}",
+                list(&left)
+            );
             Ok(())
         })
         .await?;
@@ -159,7 +182,8 @@ async fn renew(
     })
 }
 
-/// Repeats `look` until it succeeds. Its calls may fail meanwhile, because new certificates end connections.
+/// Repeats `look` until it succeeds. Its calls may fail meanwhile, because new certificates end
+/// connections.
 pub(crate) async fn until_done<T>(
     seconds: u32,
     look: impl AsyncFn() -> anyhow::Result<T>,
@@ -167,9 +191,13 @@ pub(crate) async fn until_done<T>(
     let begun = Instant::now();
     loop {
         match look().await {
-            Err(_) if begun.elapsed().as_secs() < seconds.into() => tokio::time::sleep(ASK_EVERY).await,
+            Err(_) if begun.elapsed().as_secs() < seconds.into() => {
+                tokio::time::sleep(ASK_EVERY).await
+            }
             last => {
-                return last.map_err(|why| anyhow!("not done within {seconds} s, but it goes on; {why:#}"));
+                return last.map_err(|why| {
+                    anyhow!("not done within {seconds} s, but it goes on; {why:#}")
+                });
             }
         }
     }
@@ -177,9 +205,13 @@ pub(crate) async fn until_done<T>(
 
 fn invitations(all: &[Invitation]) -> String {
     let lines = |one: &Invitation| {
-        let at =
-            if one.addresses.is_empty() { String::new() } else { format!(" at {}", list(&one.addresses)) };
-        let until = one.expires_unix_ms.map(|end| format!(", until {}", utc(end))).unwrap_or_default();
+        let at = if one.addresses.is_empty() {
+            String::new()
+        } else {
+            format!(" at {}", list(&one.addresses))
+        };
+        let until =
+            one.expires_unix_ms.map(|end| format!(", until {}", utc(end))).unwrap_or_default();
         format!("# on {}{at} ({}){until}:\nsudo {}\n", one.host, list(&one.roles), one.command)
     };
     if all.is_empty() {
@@ -190,12 +222,14 @@ fn invitations(all: &[Invitation]) -> String {
 }
 
 fn describe(all: &Hosts) -> String {
-    let titles = ["name", "state", "roles", "address", "chunkservers", "generation", "renewed", "heard"];
+    let titles =
+        ["name", "state", "roles", "address", "chunkservers", "generation", "renewed", "heard"];
     let hosts = match all.hosts.is_empty() {
         true => "no hosts; add one with: spline host add NAME\n".into(),
         false => table(&titles, &[5, 6, 7], all.hosts.iter().map(row)),
     };
-    let plain: String = all.speak_plain.iter().map(|who| format!("! needs plain text: {who}\n")).collect();
+    let plain: String =
+        all.speak_plain.iter().map(|who| format!("! needs plain text: {who}\n")).collect();
     format!("{hosts}\n{}\n{plain}", access::describe(&all.plain))
 }
 
@@ -207,7 +241,11 @@ fn row(host: &Host) -> Vec<String> {
     };
     vec![
         host.name.clone(),
-        if host.renewing && host.state == "joined" { "renewing".into() } else { host.state.clone() },
+        if host.renewing && host.state == "joined" {
+            "renewing".into()
+        } else {
+            host.state.clone()
+        },
         list(&host.roles),
         list(&host.addresses),
         list(&host.chunkservers),

@@ -1,7 +1,8 @@
 //! `spline join`
 //!
-//! Called by `main`. All that can fail on this host is tried before the token is used. The new key is on disk by then, so a join that
-//! is interrupted can be repeated. Must not know generated types.
+//! Called by `main`. All that can fail on this host is tried before the token is used. The new key
+//! is on disk by then, so a join that is interrupted can be repeated. Must not know generated
+//! types.
 
 use crate::ui::output::{Output, WrongUsage, list};
 use anyhow::{Context, anyhow, bail};
@@ -18,11 +19,13 @@ const LOCK_EVERY: Duration = Duration::from_millis(50);
 /// Which cluster to join.
 #[derive(Debug, clap::Args)]
 pub struct Join {
-    /// A metadata server as HOST:PORT, or several, separated by commas. Host names are kept, and looked up again later
+    /// A metadata server as HOST:PORT, or several, separated by commas. Host names are kept, and
+    /// looked up again later
     address: String,
     /// The token, or - to read it from standard input
     token: String,
-    /// Replace the certificate that this host has: after `host rm`, for other roles, or for another cluster
+    /// Replace the certificate that this host has: after `host rm`, for other roles, or for another
+    /// cluster
     // Scripts may append it to a line of `host add` that has it.
     #[arg(long, overrides_with = "again")]
     again: bool,
@@ -39,9 +42,14 @@ pub async fn run(wanted: Join, trust_dir: &Path, output: Output) -> anyhow::Resu
     if !wanted.again
         && let Some(had) = dir.load().map_err(with_remedy)?
     {
-        let which = if had.issuer() == token.authority { "this cluster" } else { "under another authority" };
+        let which = if had.issuer() == token.authority {
+            "this cluster"
+        } else {
+            "under another authority"
+        };
         bail!(
-            "this host has joined {which} already, as {}; to replace its certificate, repeat with --again",
+            "this host has joined {which} already, as {}; to replace its certificate, repeat with \
+             --again",
             had.host().name
         );
     }
@@ -82,14 +90,18 @@ async fn lock(dir: &HostDir) -> anyhow::Result<HostLock> {
         }
         tokio::time::sleep(LOCK_EVERY).await;
     }
-    bail!("another process joins or renews this host's key, try again: trust_dir={}", dir.path().display())
+    bail!(
+        "another process joins or renews this host's key, try again: trust_dir={}",
+        dir.path().display()
+    )
 }
 
 fn with_remedy(error: TrustError) -> anyhow::Error {
     match &error {
         TrustError::File { error, path } if error.kind() == ErrorKind::PermissionDenied => {
             anyhow!(
-                "this user may not write the host's key, use sudo; the token is still unused: path={}",
+                "this user may not write the host's key, use sudo; the token is still unused: \
+                 path={}",
                 path.display()
             )
         }

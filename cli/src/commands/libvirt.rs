@@ -1,9 +1,12 @@
-//! `spline libvirt …`: starts and stops the exports of a domain, and takes its volumes over after a migration.
+//! `spline libvirt …`: starts and stops the exports of a domain, and takes its volumes over after a
+//! migration.
 //!
-//! Called by `main`, which libvirt runs through `libvirt/hook`. The destination of a migration sees the operations `migrate`, `prepare`,
-//! `start` and `started`, all before the guest moves. Both hosts see `release` when their QEMU has ended, for whatever reason. A hook
-//! must not call libvirt, which waits for it, and must print nothing, because libvirt would take that for new XML. Source: libvirt's
-//! "Hooks for specific system management". Must not know how an export's process is run.
+//! Called by `main`, which libvirt runs through `libvirt/hook`. The destination of a migration sees
+//! the operations `migrate`, `prepare`, `start` and `started`, all before the guest moves. Both
+//! hosts see `release` when their QEMU has ended, for whatever reason. A hook must not call
+//! libvirt, which waits for it, and must print nothing, because libvirt would take that for new
+//! XML. Source: libvirt's "Hooks for specific system management". Must not know how an export's
+//! process is run.
 
 mod disks;
 mod follow;
@@ -23,19 +26,23 @@ use disks::Disk;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Longest time from `migrate` to `prepare`, which libvirt calls within one request. It may give up in between without telling. A later
-/// start of the domain must not count as a migration, because it would take the volumes from the guest that still runs on the source.
+/// Longest time from `migrate` to `prepare`, which libvirt calls within one request. It may give up
+/// in between without telling. A later start of the domain must not count as a migration, because
+/// it would take the volumes from the guest that still runs on the source.
 const PREPARE_LIMIT: Duration = Duration::from_secs(10);
-/// Longest wait of the source for the takeover, of which its gateway learns within two seconds. libvirt waits meanwhile.
+/// Longest wait of the source for the takeover, of which its gateway learns within two seconds.
+/// libvirt waits meanwhile.
 const TAKEOVER_LIMIT: Duration = Duration::from_secs(10);
 
 /// Commands that libvirt runs.
 #[derive(Subcommand, Debug)]
 pub enum LibvirtCommand {
-    /// Start or stop the exports of a domain, whose XML is on standard input. Only for disks from `vhost xml --hook` and `nbd xml --hook`
+    /// Start or stop the exports of a domain, whose XML is on standard input. Only for disks from
+    /// `vhost xml --hook` and `nbd xml --hook`
     #[command(after_help = "Example:\n  virsh dumpxml web | spline libvirt hook web release")]
     Hook(Hook),
-    /// Wait until a domain has arrived on this host, then take its volumes over. The hook starts this
+    /// Wait until a domain has arrived on this host, then take its volumes over. The hook starts
+    /// this
     #[command(after_help = "Example:\n  spline libvirt follow web disk0 disk1")]
     Follow {
         /// The domain, best by its UUID: virsh takes a number for the id of a domain
@@ -60,7 +67,12 @@ pub struct Hook {
     /// What libvirt does with it, such as prepare, migrate or release
     operation: String,
     /// Directory of libvirt's logs of domains, which tell why a domain has ended
-    #[arg(long, env = "SPLINE_LIBVIRT_LOGS", default_value = "/var/log/libvirt/qemu", value_name = "DIR")]
+    #[arg(
+        long,
+        env = "SPLINE_LIBVIRT_LOGS",
+        default_value = "/var/log/libvirt/qemu",
+        value_name = "DIR"
+    )]
     logs: PathBuf,
     #[command(flatten)]
     host: Host,
@@ -83,7 +95,8 @@ pub fn run(command: LibvirtCommand, output: Output) -> anyhow::Result<()> {
 
 impl Hook {
     fn run(&self) -> anyhow::Result<()> {
-        let xml = std::io::read_to_string(std::io::stdin()).context("can not read the domain's XML")?;
+        let xml =
+            std::io::read_to_string(std::io::stdin()).context("can not read the domain's XML")?;
         let disks = disks::of_domain(&xml, &std::path::absolute(self.runtime_dir())?)?;
         if disks.is_empty() {
             return Ok(());
@@ -103,7 +116,8 @@ impl Hook {
     }
 
     fn file(&self, ending: &str) -> anyhow::Result<PathBuf> {
-        Ok(managed::own_dir(self.runtime_dir())?.join(format!("{}.{ending}", files::plain(&self.domain))))
+        Ok(managed::own_dir(self.runtime_dir())?
+            .join(format!("{}.{ending}", files::plain(&self.domain))))
     }
 
     /// Removes the note of `migrate`. Returns whether there was a fresh one.
@@ -118,17 +132,21 @@ impl Hook {
     fn prepare(&self, disks: &[Disk]) -> anyhow::Result<()> {
         let is_incoming = self.take_note()?;
         // Even a reader has the volume's only session, and can not wait for it.
-        let is_bound =
-            |disk: &&Disk| disk.read_only && is_of_cluster(&disk.volume) && snapshot(&disk.volume).is_err();
+        let is_bound = |disk: &&Disk| {
+            disk.read_only && is_of_cluster(&disk.volume) && snapshot(&disk.volume).is_err()
+        };
         if let Some(Disk { volume, .. }) = disks.iter().filter(|_| is_incoming).find(is_bound) {
             bail!(
-                "a read-only disk can migrate only as a snapshot; run spline snapshot create {volume}@NAME, and give the domain that: \
-                 volume={volume}"
+                "a read-only disk can migrate only as a snapshot; run spline snapshot create \
+                 {volume}@NAME, and give the domain that: volume={volume}"
             );
         }
         for disk in disks {
-            let spec =
-                exports::spec(self.host.export(&disk.volume, disk.read_only), disk.listen(), is_incoming)?;
+            let spec = exports::spec(
+                self.host.export(&disk.volume, disk.read_only),
+                disk.listen(),
+                is_incoming,
+            )?;
             managed::start(&spec, managed::Guest::New)?;
         }
         Ok(())
@@ -137,13 +155,17 @@ impl Hook {
     fn follow(&self, xml: &str, disks: &[Disk]) -> anyhow::Result<()> {
         let is_incoming =
             |disk: &&Disk| status::turn_path(self.runtime_dir(), disk.kind, &disk.volume).exists();
-        let incoming: Vec<_> = disks.iter().filter(is_incoming).map(|disk| disk.volume.as_str()).collect();
+        let incoming: Vec<_> =
+            disks.iter().filter(is_incoming).map(|disk| disk.volume.as_str()).collect();
         if incoming.is_empty() {
             return Ok(());
         }
 
         // virsh takes a name such as `101` for the id of another domain, which may run already.
-        let uuid = tags::of(xml)?.into_iter().find(|tag| tag.path == ["domain", "uuid"]).map(|tag| tag.text);
+        let uuid = tags::of(xml)?
+            .into_iter()
+            .find(|tag| tag.path == ["domain", "uuid"])
+            .map(|tag| tag.text);
         follow::spawn(
             uuid.unwrap_or(&self.domain),
             &incoming,
@@ -168,16 +190,20 @@ impl Hook {
     /// Older versions of libvirt tell a hook no reason, but log it before they call the hook.
     fn has_migrated(&self) -> bool {
         let log = last_error::tail(&self.logs.join(format!("{}.log", self.domain)), 0);
-        log.rsplit_once("shutting down, reason=").is_some_and(|(_, reason)| reason.starts_with("migrated"))
+        log.rsplit_once("shutting down, reason=")
+            .is_some_and(|(_, reason)| reason.starts_with("migrated"))
     }
 
-    /// Keeps the volumes until the destination has them, so that no third host gets them in between. It also keeps `virsh migrate` from
-    /// returning: the destination of a further migration would wait for this host's session, and be refused when its guest runs.
+    /// Keeps the volumes until the destination has them, so that no third host gets them in
+    /// between. It also keeps `virsh migrate` from returning: the destination of a further
+    /// migration would wait for this host's session, and be refused when its guest runs.
     fn wait_for_takeover(&self, disks: &[Disk]) {
         let deadline = Instant::now() + TAKEOVER_LIMIT;
         let is_here = |disk: &Disk| {
             let found = managed::found(disk.kind, &disk.volume, self.runtime_dir()).ok().flatten();
-            found.is_some_and(|export| export.alive && export.read_only != Some(true) && !export.is_lost())
+            found.is_some_and(|export| {
+                export.alive && export.read_only != Some(true) && !export.is_lost()
+            })
         };
         while disks.iter().any(is_here) && Instant::now() < deadline {
             std::thread::sleep(LOOK_EVERY);

@@ -20,12 +20,15 @@ const ASK_EVERY: Duration = Duration::from_millis(100);
 /// Carries out one command on the metadata servers.
 ///
 /// # Errors
-/// The server's error, or that none answers. [`NotServing`] if the status was printed and shows no leader.
+/// The server's error, or that none answers. [`NotServing`] if the status was printed and shows no
+/// leader.
 pub async fn run(command: MdsCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
     let client = MdsClient::connect_at_home(mds, output).await?;
     match command {
         MdsCommand::Status => status(&client, output).await,
-        MdsCommand::Backup(command) => crate::commands::mds::backup::run(command, &client, output).await,
+        MdsCommand::Backup(command) => {
+            crate::commands::mds::backup::run(command, &client, output).await
+        }
         MdsCommand::Rm { id } => remove(&client, id, output).await,
     }
 }
@@ -52,8 +55,9 @@ async fn remove(client: &MdsClient, id: u32, output: Output) -> anyhow::Result<(
             && group.members.iter().all(|member| member.id != id)
         {
             let answer = serde_json::json!({ "removed": id, "warnings": group.warnings });
-            return output
-                .print(&answer, |_| format!("metadata server {id} is removed\n{}", warnings(&group)));
+            return output.print(&answer, |_| {
+                format!("metadata server {id} is removed\n{}", warnings(&group))
+            });
         }
         ensure!(
             begun.elapsed() < REMOVAL_LIMIT,
@@ -85,9 +89,13 @@ fn warnings(group: &Group) -> String {
 #[derive(Subcommand, Debug)]
 pub enum MdsCommand {
     /// Show the metadata servers: which one leads, and how far the others are
-    #[command(
-        after_help = "Example:\n  spline mds status\n\nExit status:\n  0  a server leads\n  1  no server answers\n  2  wrong usage\n  3  no server leads"
-    )]
+    #[command(after_help = "Example:\n  \
+                      spline mds status\n\n\
+                      Exit status:\n  \
+                      0  a server leads\n  \
+                      1  no server answers\n  \
+                      2  wrong usage\n  \
+                      3  no server leads")]
     Status,
     /// Remove a metadata server, whether it runs or not. To replace it, start the new one first
     #[command(after_help = "Example:\n  spline mds rm 3")]

@@ -61,9 +61,8 @@ pub fn run(command: NbdCommand, output: Output) -> anyhow::Result<()> {
             }
             output.print(&exported, |exported| format!("{}\n", exported.uri))
         }
-        NbdCommand::Rm { volume, runtime_dir } => {
-            output.print(&exports::remove(Kind::Nbd, &volume, &runtime_dir)?, exports::Removed::line)
-        }
+        NbdCommand::Rm { volume, runtime_dir } => output
+            .print(&exports::remove(Kind::Nbd, &volume, &runtime_dir)?, exports::Removed::line),
         NbdCommand::Map(MapFlags { export, device }) => {
             output.print(&map::map(export, device)?, |mapped| mapped.device.clone())
         }
@@ -84,10 +83,16 @@ pub fn run(command: NbdCommand, output: Output) -> anyhow::Result<()> {
                 exports: status::read_all(&runtime_dir, Kind::Nbd)?,
                 devices: map::list(&runtime_dir)?,
             };
-            output.print(&found, |found| match (found.exports.is_empty(), found.devices.is_empty()) {
-                (_, true) => exports::list(&found.exports, &runtime_dir),
-                (true, false) => map::table(&found.devices),
-                _ => map::table(&found.devices) + "\n" + &exports::list(&found.exports, &runtime_dir),
+            output.print(&found, |found| {
+                match (found.exports.is_empty(), found.devices.is_empty()) {
+                    (_, true) => exports::list(&found.exports, &runtime_dir),
+                    (true, false) => map::table(&found.devices),
+                    _ => {
+                        map::table(&found.devices)
+                            + "\n"
+                            + &exports::list(&found.exports, &runtime_dir)
+                    }
+                }
             })
         }
     }
@@ -107,8 +112,8 @@ fn export(wanted: NbdExportFlags) -> anyhow::Result<Exported> {
             && !address.ip().is_loopback()
         {
             eprintln!(
-                "warning: whoever reaches the port can use the volume, and nothing is encrypted; for TLS see docs/guides/nbd-tls.md: \
-                 address={address}"
+                "warning: whoever reaches the port can use the volume, and nothing is encrypted; \
+                 for TLS see docs/guides/nbd-tls.md: address={address}"
             );
         }
     }
@@ -124,13 +129,14 @@ fn export(wanted: NbdExportFlags) -> anyhow::Result<Exported> {
 /// Commands on NBD exports.
 #[derive(Subcommand, Debug)]
 pub enum NbdCommand {
-    /// Start a nebd process that serves a volume, wait until it is ready, and print its NBD URI. If the volume is exported already, only
-    /// print the URI
-    #[command(
-        after_help = "Examples:\n  spline nbd export disk0 --socket /tmp/disk0.sock\n  spline nbd export disk0 --tcp 127.0.0.1:10809 --read-only"
-    )]
+    /// Start a nebd process that serves a volume, wait until it is ready, and print its NBD URI. If
+    /// the volume is exported already, only print the URI
+    #[command(after_help = "Examples:\n  \
+                            spline nbd export disk0 --socket /tmp/disk0.sock\n  \
+                            spline nbd export disk0 --tcp 127.0.0.1:10809 --read-only")]
     Export(NbdExportFlags),
-    /// Stop the nebd process that serves a volume. Its clients are disconnected; the volume is not deleted
+    /// Stop the nebd process that serves a volume. Its clients are disconnected; the volume is not
+    /// deleted
     #[command(after_help = "Example:\n  spline nbd rm disk0")]
     Rm {
         /// The volume, as `nbd ls` shows it
@@ -139,32 +145,37 @@ pub enum NbdCommand {
         #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
         runtime_dir: PathBuf,
     },
-    /// Make a volume a block device of this host, wait until it is there, and print the device. A volume that is mapped already keeps its
-    /// device. Needs root
-    #[command(
-        after_help = "Examples:\n  spline nbd map disk0\n  spline nbd map vm/web /dev/nbd3 --read-only\n  mount $(spline nbd map disk0) /mnt"
-    )]
+    /// Make a volume a block device of this host, wait until it is there, and print the device. A
+    /// volume that is mapped already keeps its device. Needs root
+    #[command(after_help = "Examples:\n  \
+                            spline nbd map disk0\n  \
+                            spline nbd map vm/web /dev/nbd3 --read-only\n  \
+                            mount $(spline nbd map disk0) /mnt")]
     Map(MapFlags),
     /// Disconnect the block device of a volume. Refused while anybody uses it
     #[command(after_help = "Examples:\n  spline nbd unmap disk0\n  spline nbd unmap /dev/nbd3")]
     Unmap {
         /// The volume or its device, as `nbd ls` shows them
         target: String,
-        /// Disconnect it although it is in use; its users get errors, and lose what they have not written yet
+        /// Disconnect it although it is in use; its users get errors, and lose what they have not
+        /// written yet
         #[arg(long)]
         force: bool,
         /// Directory of the status files
         #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
         runtime_dir: PathBuf,
     },
-    /// Map all volumes that a file names, as at boot. Each line has a volume, its device or -, and the options read-only and shared
-    #[command(after_help = "Example:\n  echo 'disk0 /dev/nbd0' >> /etc/spline/nbdtab\n  spline nbd map-all")]
+    /// Map all volumes that a file names, as at boot. Each line has a volume, its device or -, and
+    /// the options read-only and shared
+    #[command(after_help = "Example:\n  \
+                            echo 'disk0 /dev/nbd0' >> /etc/spline/nbdtab\n  \
+                            spline nbd map-all")]
     MapAll(map::MapAllFlags),
     /// Disconnect the block devices of all volumes. Those that are in use stay
     #[command(after_help = "Example:\n  spline nbd unmap-all")]
     UnmapAll {
-        /// Wait until nobody uses the devices. One that has answered no request for this long is disconnected by force: its users get
-        /// errors, and lose what they have not written yet
+        /// Wait until nobody uses the devices. One that has answered no request for this long is
+        /// disconnected by force: its users get errors, and lose what they have not written yet
         #[arg(long, value_name = "DURATION", value_parser = crate::flags::value::seconds)]
         until_stuck: Option<u32>,
         /// Directory of the status files
@@ -184,10 +195,11 @@ pub enum NbdCommand {
     /// Manage the clients that may use this host's exports over TLS
     #[command(subcommand, after_help = "Example:\n  spline nbd client add web1 --write 'web1-*'")]
     Client(crate::commands::nbd::tls::ClientCommand),
-    /// Make the certificate by which clients know a server of NBD over TLS. Connected clients notice nothing
-    #[command(
-        after_help = "Examples:\n  spline nbd certify host1.example.org 10.0.0.1\n  spline nbd certify host2 10.0.0.2 --out host2.pem"
-    )]
+    /// Make the certificate by which clients know a server of NBD over TLS. Connected clients
+    /// notice nothing
+    #[command(after_help = "Examples:\n  \
+                            spline nbd certify host1.example.org 10.0.0.1\n  \
+                            spline nbd certify host2 10.0.0.2 --out host2.pem")]
     Certify(crate::commands::nbd::tls::Certify),
 }
 
@@ -206,7 +218,8 @@ pub struct NbdExportFlags {
     /// Listen on this TCP address; only on loopback, unless --allow-insecure is given
     #[arg(long, value_name = "ADDR")]
     pub tcp: Option<SocketAddr>,
-    /// Accept any address in --tcp. Whoever reaches the port can use the volume, unencrypted; for TLS see docs/guides/nbd-tls.md
+    /// Accept any address in --tcp. Whoever reaches the port can use the volume, unencrypted; for
+    /// TLS see docs/guides/nbd-tls.md
     #[arg(long)]
     pub allow_insecure: bool,
 }

@@ -13,8 +13,9 @@ pub struct Wanted {
     /// The volume. Without it, the schedules of all volumes are shown
     #[arg(value_parser = value::volume)]
     volume: Option<VolumeName>,
-    /// When to run and what to keep, such as `daily at 02:00 Europe/Berlin keep 7`, `mon-fri at 22:00 keep 10` or `monthly keep 12`; or
-    /// `off`. Times without a zone are in UTC. Without a rule, the volume's schedule is shown
+    /// When to run and what to keep, such as `daily at 02:00 Europe/Berlin keep 7`,
+    /// `mon-fri at 22:00 keep 10` or `monthly keep 12`; or `off`. Times without a zone are in UTC.
+    /// Without a rule, the volume's schedule is shown
     rule: Vec<String>,
 }
 
@@ -28,7 +29,8 @@ pub(crate) async fn run(
     let volume = wanted.volume.map(|name| name.to_string()).unwrap_or_default();
     if wanted.rule.is_empty() {
         let mut found = client.schedules(volume, store.is_some()).await?;
-        found.retain(|it| store.as_ref().is_none_or(|store| store.is_empty() || *store == it.store));
+        found
+            .retain(|it| store.as_ref().is_none_or(|store| store.is_empty() || *store == it.store));
         return output.print(&found, |found| list(found, unix_ms()));
     }
     let is_every_store = store.as_deref() == Some("");
@@ -47,23 +49,34 @@ fn list(schedules: &[Schedule], now_ms: u64) -> String {
         return "no schedules".into();
     }
     let row = |it: &Schedule| {
-        let makes = if it.store.is_empty() { "snapshots".into() } else { format!("backups to {}", it.store) };
+        let makes = if it.store.is_empty() {
+            "snapshots".into()
+        } else {
+            format!("backups to {}", it.store)
+        };
         let next = match it.next_unix_ms.checked_sub(now_ms) {
             Some(ms) => format!("in {}", ago(ms).trim_end_matches(" ago")),
             None => "now".into(),
         };
         let next = if it.next_time.is_empty() { next } else { format!("{}, {next}", it.next_time) };
-        let last =
-            if it.last_unix_ms == 0 { "never".into() } else { ago(now_ms.saturating_sub(it.last_unix_ms)) };
+        let last = if it.last_unix_ms == 0 {
+            "never".into()
+        } else {
+            ago(now_ms.saturating_sub(it.last_unix_ms))
+        };
         let failed = if it.error.is_empty() { "" } else { ", failed: " };
         vec![it.volume.clone(), makes, it.rule.clone(), next, last + failed + &it.error]
     };
-    let mut text = table(&["volume", "makes", "rule", "next", "last"], &[], schedules.iter().map(row));
+    let mut text =
+        table(&["volume", "makes", "rule", "next", "last"], &[], schedules.iter().map(row));
 
-    let stale: Vec<_> = schedules.iter().filter(|it| it.stale).map(|it| it.volume.as_str()).collect();
+    let stale: Vec<_> =
+        schedules.iter().filter(|it| it.stale).map(|it| it.volume.as_str()).collect();
     if !stale.is_empty() {
         text += &format!(
-            "\nthese rules come from a copy of the metadata, and delete nothing from before its restore until you set them again: {}",
+            "\n\
+             these rules come from a copy of the metadata, and delete nothing from before its \
+             restore until you set them again: {}",
             stale.join(", ")
         );
     }

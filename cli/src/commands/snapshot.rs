@@ -22,10 +22,11 @@ const SLOW: Duration = Duration::from_secs(15);
 /// Commands on snapshots.
 #[derive(clap::Subcommand, Debug)]
 pub enum SnapshotCommand {
-    /// Keep the content that volumes have now, also while guests write. Several volumes are cut at one point, or not at all
-    #[command(
-        after_help = "Examples:\n  spline snapshot create vm1@monday\n  spline snapshot create db-data@a db-log@a"
-    )]
+    /// Keep the content that volumes have now, also while guests write. Several volumes are cut at
+    /// one point, or not at all
+    #[command(after_help = "Examples:\n  \
+                            spline snapshot create vm1@monday\n  \
+                            spline snapshot create db-data@a db-log@a")]
     Create {
         /// The new snapshots
         #[arg(required = true, value_name = "VOLUME@SNAPSHOT", value_parser = value::snapshot)]
@@ -76,13 +77,16 @@ pub enum SnapshotCommand {
         /// Its new name, with or without VOLUME@
         new_name: String,
     },
-    /// Give a volume the content of one of its snapshots. The volume must not be exported. Its size and its newer snapshots stay
+    /// Give a volume the content of one of its snapshots. The volume must not be exported. Its size
+    /// and its newer snapshots stay
     #[command(after_help = "Example:\n  spline snapshot rollback vm1@monday")]
     Rollback(RollBack),
-    /// Make snapshots of a volume regularly, and delete the old ones of these; or show such schedules
-    #[command(
-        after_help = "Examples:\n  spline snapshot schedule vm1 every 1h keep 24 hourly 7 daily\n  spline snapshot schedule vm1 off\n  spline snapshot schedule"
-    )]
+    /// Make snapshots of a volume regularly, and delete the old ones of these; or show such
+    /// schedules
+    #[command(after_help = "Examples:\n  \
+                      spline snapshot schedule vm1 every 1h keep 24 hourly 7 daily\n  \
+                      spline snapshot schedule vm1 off\n  \
+                      spline snapshot schedule")]
     Schedule(crate::commands::schedule::Wanted),
 }
 
@@ -95,10 +99,12 @@ pub struct RollBack {
     /// Do not ask for confirmation at a terminal
     #[arg(long, short)]
     yes: bool,
-    /// Do it even if the gateway that has the volume open does not respond; only if that host is gone for good
+    /// Do it even if the gateway that has the volume open does not respond; only if that host is
+    /// gone for good
     #[arg(long)]
     force: bool,
-    /// Return at once. The volume can not be opened until the rollback is done, which `volume info` shows
+    /// Return at once. The volume can not be opened until the rollback is done, which `volume info`
+    /// shows
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
@@ -128,7 +134,10 @@ pub async fn run(command: SnapshotCommand, mds: &[String], output: Output) -> an
         SnapshotCommand::Purge { volume, yes } => {
             let found = exit::if_found(client.snapshots(Some(&volume), false).await)?;
             let names: Vec<_> = found.iter().flatten().map(Snapshot::full_name).collect();
-            ask(yes || names.is_empty(), &format!("delete all snapshots of {volume} ({})?", names.len()))?;
+            ask(
+                yes || names.is_empty(),
+                &format!("delete all snapshots of {volume} ({})?", names.len()),
+            )?;
             delete(&client, &names, output).await
         }
         SnapshotCommand::Rename { name, new_name } => {
@@ -161,10 +170,9 @@ async fn delete(client: &MdsClient, names: &[String], output: Output) -> anyhow:
             done.with_context(|| format!("deleted only those before {name}"))
         }?);
     }
-    output.print(
-        &all,
-        |all| if all.is_empty() { "no snapshots".into() } else { all.iter().map(deleted).collect() },
-    )
+    output.print(&all, |all| {
+        if all.is_empty() { "no snapshots".into() } else { all.iter().map(deleted).collect() }
+    })
 }
 
 async fn roll_back(client: &MdsClient, wanted: RollBack, output: Output) -> anyhow::Result<()> {
@@ -202,7 +210,8 @@ async fn until_rolled_back(
         if warn_at.take_if(|at| *at <= Instant::now()).is_some() {
             progress.clear();
             output.warn(
-                "the rollback waits for copysets, see `spline cluster status`; Ctrl-C ends only the wait",
+                "the rollback waits for copysets, see `spline cluster status`; Ctrl-C ends only \
+                 the wait",
             );
         }
         progress.show(
@@ -229,7 +238,9 @@ fn deleted(Deleted { name, existed, needed_by }: &Deleted) -> String {
     match (existed, needed_by.is_empty()) {
         (false, _) => format!("{name} does not exist\n"),
         (true, true) => format!("deleted {name}\n"),
-        (true, false) => format!("deleted {name}; its space is still needed by {}\n", needed_by.join(", ")),
+        (true, false) => {
+            format!("deleted {name}; its space is still needed by {}\n", needed_by.join(", "))
+        }
     }
 }
 

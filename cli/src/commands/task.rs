@@ -1,7 +1,7 @@
 //! `spline task …` and `spline flatten`, and how all commands wait for a task.
 //!
-//! Called by `main` and by the commands on backups. Must not know how a task is carried out. A signal ends the wait, never the task: a lost
-//! ssh connection must not cost a backup.
+//! Called by `main` and by the commands on backups. Must not know how a task is carried out. A
+//! signal ends the wait, never the task: a lost ssh connection must not cost a backup.
 
 use crate::flags::value;
 use crate::mds::MdsClient;
@@ -15,7 +15,8 @@ use serde_json::json;
 use spline_types::{ByteSize, VolumeName};
 use std::time::{Duration, Instant};
 
-/// Shortest and longest time between two looks at a task. Many end at once, and workers report every second.
+/// Shortest and longest time between two looks at a task. Many end at once, and workers report
+/// every second.
 const LOOK_EVERY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
 /// How long the metadata server may be away during a wait, such as for a restart.
 const AWAY_LIMIT: Duration = Duration::from_secs(60);
@@ -30,7 +31,8 @@ pub enum TaskCommand {
         #[arg(long, short)]
         all: bool,
     },
-    /// Wait until a task has ended. Fails if it has failed, was cancelled or has found damage. Ctrl-C ends only the wait
+    /// Wait until a task has ended. Fails if it has failed, was cancelled or has found damage.
+    /// Ctrl-C ends only the wait
     #[command(after_help = "Example:\n  spline task wait 7")]
     Wait {
         /// The task, as `task ls` shows it
@@ -39,7 +41,8 @@ pub enum TaskCommand {
         #[command(flatten)]
         progress: ProgressFlags,
     },
-    /// Stop a task for good. Half a backup is deleted, half a flatten is kept. For a task that has failed, this ends the warning
+    /// Stop a task for good. Half a backup is deleted, half a flatten is kept. For a task that has
+    /// failed, this ends the warning
     #[command(after_help = "Example:\n  spline task cancel 7")]
     Cancel {
         /// The task, as `task ls` shows it
@@ -88,10 +91,13 @@ struct Report<'a> {
 pub async fn run(command: TaskCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
     let client = MdsClient::connect_at_home(mds, output).await?;
     match command {
-        TaskCommand::Ls { all } => output.print(&client.tasks(all).await?, |found| list(found, unix_ms())),
+        TaskCommand::Ls { all } => {
+            output.print(&client.tasks(all).await?, |found| list(found, unix_ms()))
+        }
         TaskCommand::Wait { id, progress } => {
-            let task =
-                Waiting { no_wait: false, progress }.follow(&client, client.task(id).await?, output).await?;
+            let task = Waiting { no_wait: false, progress }
+                .follow(&client, client.task(id).await?, output)
+                .await?;
             output.print(&task, describe)?;
             judge(&task)
         }
@@ -140,16 +146,25 @@ impl Waiting {
         let (progress, outcome) =
             (task.progress.clone().unwrap_or_default(), task.outcome.clone().unwrap_or_default());
         if outcome.mismatch {
-            output.warn("data that counted as unchanged differs from the backup before; this one is a full backup, do not trust earlier ones");
+            output.warn(
+                "data that counted as unchanged differs from the backup before; this one is a \
+                 full backup, do not trust earlier ones",
+            );
         }
-        output.print(&Report { own, task: Some(task.id), state: &task.state, progress, outcome }, |_| {
-            describe(&task)
-        })?;
+        output.print(
+            &Report { own, task: Some(task.id), state: &task.state, progress, outcome },
+            |_| describe(&task),
+        )?;
         judge(&task)
     }
 
     /// Waits if that is wanted, and says what holds the task up.
-    pub(crate) async fn follow(self, client: &MdsClient, task: Task, output: Output) -> anyhow::Result<Task> {
+    pub(crate) async fn follow(
+        self,
+        client: &MdsClient,
+        task: Task,
+        output: Output,
+    ) -> anyhow::Result<Task> {
         let id = task.id;
         if self.no_wait {
             tell_trouble(&task, output);
@@ -158,12 +173,18 @@ impl Waiting {
         let ended = Interrupt::catch()?.or(self.until_ended(client, task, output)).await;
         ended.with_context(|| {
             format!(
-                "interrupted, but the task goes on; see `spline task wait {id}` or `spline task cancel {id}`"
+                "interrupted, but the task goes on; see `spline task wait {id}` or `spline task \
+                 cancel {id}`"
             )
         })?
     }
 
-    async fn until_ended(self, client: &MdsClient, mut task: Task, output: Output) -> anyhow::Result<Task> {
+    async fn until_ended(
+        self,
+        client: &MdsClient,
+        mut task: Task,
+        output: Output,
+    ) -> anyhow::Result<Task> {
         let (id, begun) = (task.id, Instant::now());
         let (mut heard, mut told, mut shown) = (begun, String::new(), None);
         while task.ended_unix_ms == 0 {
@@ -174,8 +195,9 @@ impl Waiting {
                 told.clone_from(&task.error);
             }
             if let Some(now) = task.progress.as_ref().filter(|now| now.total_bytes > 0) {
-                let line = shown
-                    .get_or_insert_with(|| Progress::new(title(&task), Unit::Bytes, self.progress, output));
+                let line = shown.get_or_insert_with(|| {
+                    Progress::new(title(&task), Unit::Bytes, self.progress, output)
+                });
                 line.show(now.done_bytes, Some(now.total_bytes));
             }
             tokio::time::sleep((begun.elapsed() / 10).clamp(LOOK_EVERY.0, LOOK_EVERY.1)).await;
@@ -183,7 +205,9 @@ impl Waiting {
                 Ok(newer) => (task, heard) = (newer, Instant::now()),
                 Err(error) if error.is::<Refused>() => return Err(error),
                 Err(error) if heard.elapsed() > AWAY_LIMIT => {
-                    return Err(error.context(format!("the task may go on, see `spline task wait {id}`")));
+                    return Err(
+                        error.context(format!("the task may go on, see `spline task wait {id}`"))
+                    );
                 }
                 Err(_) => {}
             }
@@ -214,12 +238,14 @@ pub(crate) fn judge(task: &Task) -> anyhow::Result<()> {
     let hurt = if hurt.is_empty() { String::new() } else { format!(" backups={}", hurt.join(",")) };
     ensure!(
         damaged == 0,
-        "backups are damaged; `spline backup ls` shows which, and the next backup of their volume is sound again: objects={damaged}{hurt}"
+        "backups are damaged; `spline backup ls` shows which, and the next backup of their volume \
+         is sound again: objects={damaged}{hurt}"
     );
     ensure!(
         archived == 0,
-        "backups can not be restored while their objects are archived, and may keep sweeps from freeing space; remove the lifecycle \
-         rule that archives them, and the next backup of each volume sends that data again: store={} objects={archived}",
+        "backups can not be restored while their objects are archived, and may keep sweeps from \
+         freeing space; remove the lifecycle rule that archives them, and the next backup of each \
+         volume sends that data again: store={} objects={archived}",
         task.store
     );
     Ok(())
@@ -247,11 +273,15 @@ fn describe(task: &Task) -> String {
             let how = if base.is_empty() { "full".into() } else { format!("changes since {base}") };
             format!("backup {backup} of {target} ({how}): read {read}, sent {sent}")
         }
-        "sweep" => format!("swept {target}: removed {objects} objects, {}", ByteSize(removed_bytes)),
+        "sweep" => {
+            format!("swept {target}: removed {objects} objects, {}", ByteSize(removed_bytes))
+        }
         "verify" if objects + damaged_objects + archived_objects == 0 => {
             format!("verified nothing in {target}: no backup with data was found")
         }
-        "verify" => format!("verified {target}: read {objects} objects, {read}; {damaged_objects} damaged"),
+        "verify" => {
+            format!("verified {target}: read {objects} objects, {read}; {damaged_objects} damaged")
+        }
         _ => format!("done: {}", title(task)),
     }
 }
@@ -267,8 +297,11 @@ fn list(Tasks { tasks, workers }: &Tasks, now_ms: u64) -> String {
         vec![id.to_string(), kind, target, state, done.unwrap_or_default(), created, worker, error]
     };
     let header = ["id", "kind", "target", "state", "done", "created", "worker", "note"];
-    let tasks =
-        if tasks.is_empty() { "no tasks\n".into() } else { table(&header, &[0], tasks.iter().map(row)) };
+    let tasks = if tasks.is_empty() {
+        "no tasks\n".into()
+    } else {
+        table(&header, &[0], tasks.iter().map(row))
+    };
     match workers.iter().map(|worker| &*worker.address).collect::<Vec<_>>().join(", ").as_str() {
         "" => tasks + "no worker runs; start one with: systemctl enable --now spline-worker",
         workers => tasks + "workers: " + workers,

@@ -1,6 +1,7 @@
 //! `spline top`: the busiest volumes and the slowest disks of the whole cluster.
 //!
-//! Called by `main`. `view` turns figures into text, `terminal` owns screen and keys. Must not know generated types.
+//! Called by `main`. `view` turns figures into text, `terminal` owns screen and keys. Must not know
+//! generated types.
 
 mod terminal;
 mod view;
@@ -17,14 +18,19 @@ use terminal::{Event, Terminal};
 const LIMIT: u16 = 20;
 /// Time between two calls while a single round waits for its figures.
 const ASK_EVERY: Duration = Duration::from_millis(250);
-/// Longest wait for them: they take five seconds, and each new leader of the metadata servers begins again.
+/// Longest wait for them: they take five seconds, and each new leader of the metadata servers
+/// begins again.
 const SETTLE_LIMIT: Duration = Duration::from_secs(30);
 
 /// What to show.
 #[derive(clap::Args, Clone, Copy, Debug)]
-#[command(
-    after_help = "Keys:\n  i b l  rank volumes by IOPS, bandwidth, latency\n  s u    rank disks by sync time, used space\n  q      quit\n\nExamples:\n  spline top\n  spline top --sort latency --limit 5 --json"
-)]
+#[command(after_help = "Keys:\n  \
+                        i b l  rank volumes by IOPS, bandwidth, latency\n  \
+                        s u    rank disks by sync time, used space\n  \
+                        q      quit\n\n\
+                        Examples:\n  \
+                        spline top\n  \
+                        spline top --sort latency --limit 5 --json")]
 pub struct Top {
     /// By what volumes are ranked; those whose requests get no answer always come first
     #[arg(long, value_enum, default_value = "iops", value_name = "FIGURE")]
@@ -35,7 +41,8 @@ pub struct Top {
     /// Most volumes to list (default: what fits on the screen; 20 for a single round)
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=10_000))]
     limit: Option<u16>,
-    /// Measure for up to five seconds, print a single round, and end; the default with --json or without a terminal
+    /// Measure for up to five seconds, print a single round, and end; the default with --json or
+    /// without a terminal
     #[arg(long)]
     once: bool,
 }
@@ -51,7 +58,8 @@ enum DiskOrder {
 /// Runs the command.
 ///
 /// # Errors
-/// If no metadata server answers at the start, or the terminal fails. Later failures of the cluster are shown on the screen.
+/// If no metadata server answers at the start, or the terminal fails. Later failures of the cluster
+/// are shown on the screen.
 pub async fn run(wanted: Top, mds: &[String], output: Output) -> anyhow::Result<()> {
     let mds = MdsClient::connect_at_home(mds, output).await?;
     let mut activity = ask(&mds, wanted, LIMIT).await?;
@@ -62,7 +70,8 @@ pub async fn run(wanted: Top, mds: &[String], output: Output) -> anyhow::Result<
     while !activity.settled {
         ensure!(
             Instant::now() < deadline,
-            "no metadata server leads for long enough to collect figures, see `spline mds status`: waited={SETTLE_LIMIT:?}"
+            "no metadata server leads for long enough to collect figures, see `spline mds \
+             status`: waited={SETTLE_LIMIT:?}"
         );
         tokio::time::sleep(ASK_EVERY).await;
         activity = ask(&mds, wanted, LIMIT).await?;
@@ -129,7 +138,8 @@ mod tests {
 
     #[test]
     fn disks_are_ranked_by_time_or_by_share_after_those_that_are_down() {
-        let disks = [(1, true, Some(10), 9, 10), (2, true, Some(99), 50, 100), (3, false, None, 0, 0)];
+        let disks =
+            [(1, true, Some(10), 9, 10), (2, true, Some(99), 50, 100), (3, false, None, 0, 0)];
         let mut disks = disks.map(|(id, up, sync_us, used_bytes, capacity_bytes)| Disk {
             id,
             up,

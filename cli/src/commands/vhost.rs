@@ -1,7 +1,7 @@
 //! `spline vhost …`
 //!
-//! Called by `main`. Must not know the vhost-user protocol or nebd's flags; [`attach`] knows what QEMU and libvirt want, [`qemu`]
-//! which QEMU there is.
+//! Called by `main`. Must not know the vhost-user protocol or nebd's flags; [`attach`] knows what
+//! QEMU and libvirt want, [`qemu`] which QEMU there is.
 
 pub mod attach;
 pub mod qemu;
@@ -32,7 +32,8 @@ struct Exported {
     metrics: Option<SocketAddr>,
     /// QEMU's arguments for the disk.
     qemu: Vec<String>,
-    /// QEMU's arguments for guest memory that the export's process can map; `SIZE` stands for the guest's memory size.
+    /// QEMU's arguments for guest memory that the export's process can map; `SIZE` stands for the
+    /// guest's memory size.
     qemu_memory: Vec<String>,
 }
 
@@ -47,15 +48,19 @@ pub fn run(command: VhostCommand, output: Output) -> anyhow::Result<()> {
             let exported = export(wanted, version)?;
             if !output.json {
                 eprint!("{}", hint(&exported, version));
-                exported.metrics.iter().for_each(|address| eprintln!("metrics: http://{address}/metrics"));
+                exported
+                    .metrics
+                    .iter()
+                    .for_each(|address| eprintln!("metrics: http://{address}/metrics"));
             }
             output.print(&exported, |exported| format!("{}\n", exported.socket.display()))
         }
-        VhostCommand::Rm { volume, runtime_dir } => {
-            output.print(&exports::remove(Kind::Vhost, &volume, &runtime_dir)?, exports::Removed::line)
-        }
+        VhostCommand::Rm { volume, runtime_dir } => output
+            .print(&exports::remove(Kind::Vhost, &volume, &runtime_dir)?, exports::Removed::line),
         VhostCommand::Ls { runtime_dir } => output
-            .print(&status::read_all(&runtime_dir, Kind::Vhost)?, |found| exports::list(found, &runtime_dir)),
+            .print(&status::read_all(&runtime_dir, Kind::Vhost)?, |found| {
+                exports::list(found, &runtime_dir)
+            }),
         VhostCommand::Xml(wanted) => crate::commands::libvirt::print::vhost(&wanted, output),
     }
 }
@@ -97,7 +102,10 @@ fn hint(exported: &Exported, version: Option<qemu::Version>) -> String {
     let (memory, disk) = (line(&exported.qemu_memory), line(&exported.qemu));
     let unknown = match version {
         Some(_) => "",
-        None => "(no QEMU found here; from version 9.2 on, write reconnect-ms=1000 instead of reconnect=1)\n",
+        None => {
+            "(no QEMU found here; from version 9.2 on, write reconnect-ms=1000 instead of \
+             reconnect=1)\n"
+        }
     };
     format!("qemu-system-{} … -m SIZE {memory} \\\n  {disk}\n{unknown}", std::env::consts::ARCH)
 }
@@ -105,13 +113,15 @@ fn hint(exported: &Exported, version: Option<qemu::Version>) -> String {
 /// Commands on vhost-user-blk exports.
 #[derive(Subcommand, Debug)]
 pub enum VhostCommand {
-    /// Start a nebd process that serves a volume to a virtual machine, wait until it is ready, and print the path of its socket. The
-    /// arguments for QEMU are printed on standard error
-    #[command(
-        after_help = "Examples:\n  spline vhost export disk0\n  spline vhost export disk0 --socket /tmp/disk0.vhost --queues 8 --serial root"
-    )]
+    /// Start a nebd process that serves a volume to a virtual machine, wait until it is ready, and
+    /// print the path of its socket. The arguments for QEMU are printed on standard error
+    #[command(after_help = "Examples:\n  \
+                            spline vhost export disk0\n  \
+                            spline vhost export disk0 --socket /tmp/disk0.vhost --queues 8 \
+                            --serial root")]
     Export(VhostExportFlags),
-    /// Stop the nebd process that serves a volume. Its guest's disk stops answering; the volume is not deleted
+    /// Stop the nebd process that serves a volume. Its guest's disk stops answering; the volume is
+    /// not deleted
     #[command(after_help = "Example:\n  spline vhost rm disk0")]
     Rm {
         /// The volume, as `vhost ls` shows it

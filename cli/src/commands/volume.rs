@@ -29,7 +29,8 @@ pub async fn run(command: VolumeCommand, mds: &[String], output: Output) -> anyh
         && !confirm::can_ask()
     {
         let why = format!(
-            "can not ask for confirmation without a terminal, add --yes to delete the volume: volume={name}"
+            "can not ask for confirmation without a terminal, add --yes to delete the volume: \
+             volume={name}"
         );
         return Err(WrongUsage(why).into());
     }
@@ -98,7 +99,8 @@ async fn remove(
         (count, Some(ItsSnapshots::Delete)) => format!("and all its snapshots ({count})"),
         (count, Some(ItsSnapshots::Keep)) => format!("but keep its snapshots ({count})"),
         (count, None) => anyhow::bail!(
-            "volume has snapshots, add --snapshots delete or --snapshots keep: volume={name} snapshots={count}"
+            "volume has snapshots, add --snapshots delete or --snapshots keep: volume={name} \
+             snapshots={count}"
         ),
     };
     let question = format!("delete volume {name} ({size}, {stored} stored) {with}?");
@@ -114,7 +116,10 @@ fn info(volume: &Volume, now_ms: u64) -> String {
         ("name", volume.name.clone()),
         ("id", volume.id.to_string()),
         ("size", format!("{} ({} bytes)", ByteSize(volume.size_bytes), volume.size_bytes)),
-        ("stored", format!("{} in {} segments", ByteSize(volume.bytes_stored), volume.segments_allocated)),
+        (
+            "stored",
+            format!("{} in {} segments", ByteSize(volume.bytes_stored), volume.segments_allocated),
+        ),
         ("block size", volume.block_size.to_string()),
         ("on-unavailable", volume.on_unavailable.clone()),
         ("limits", volume.limits.to_string()),
@@ -125,7 +130,10 @@ fn info(volume: &Volume, now_ms: u64) -> String {
         rows.extend([("parent", volume.parent.clone()), ("layers", volume.layers.to_string())]);
     }
     if let Some(Rollback { snapshot, copysets, copysets_left }) = &volume.rollback {
-        rows.push(("rolling back", format!("to {snapshot}, {copysets_left} of {copysets} copysets left")));
+        rows.push((
+            "rolling back",
+            format!("to {snapshot}, {copysets_left} of {copysets} copysets left"),
+        ));
     }
     match &volume.session {
         None => rows.push(("open by", "nobody".into())),
@@ -143,9 +151,9 @@ fn info(volume: &Volume, now_ms: u64) -> String {
 #[derive(Subcommand, Debug)]
 pub enum VolumeCommand {
     /// Create a volume; it uses disk space only for data that is written
-    #[command(
-        after_help = "Example:\n  spline volume create disk0 10G --block-size 4096 --on-unavailable fail-after:60"
-    )]
+    #[command(after_help = "Example:\n  \
+                            spline volume create disk0 10G --block-size 4096 --on-unavailable \
+                            fail-after:60")]
     Create {
         /// The volume's name
         #[arg(value_parser = crate::flags::value::new_volume)]
@@ -156,14 +164,16 @@ pub enum VolumeCommand {
         /// The same as SIZE
         #[arg(long = "size", short = 's', value_name = "SIZE", conflicts_with = "size")]
         size_flag: Option<ByteSize>,
-        /// Smallest block that guests can address. Disk images are usually made for 512. Guests are always told that 4096 is the best
-        /// size
+        /// Smallest block that guests can address. Disk images are usually made for 512. Guests are
+        /// always told that 4096 is the best size
         #[arg(long, value_enum, default_value = "512")]
         block_size: BlockSizeArg,
-        /// What happens to requests while the cluster can not serve them: wait, or fail-after:DURATION, such as fail-after:1min
+        /// What happens to requests while the cluster can not serve them: wait, or
+        /// fail-after:DURATION, such as fail-after:1min
         #[arg(long, default_value = "wait", value_name = "POLICY")]
         on_unavailable: OnUnavailable,
-        /// Limit what the volume's clients may do together, as in `volume set`; several times for several limits
+        /// Limit what the volume's clients may do together, as in `volume set`; several times for
+        /// several limits
         #[arg(long = "limit", value_name = "LIMIT=VALUE", value_parser = crate::flags::size::limit)]
         limits: Vec<LimitChange>,
     },
@@ -178,7 +188,9 @@ pub enum VolumeCommand {
         name: VolumeName,
     },
     /// Enlarge a volume; guests see the new size at once or when they reconnect
-    #[command(after_help = "Examples:\n  spline volume resize disk0 20G\n  spline volume resize disk0 +10G")]
+    #[command(after_help = "Examples:\n  \
+                            spline volume resize disk0 20G\n  \
+                            spline volume resize disk0 +10G")]
     Resize {
         /// The volume's name
         #[arg(value_parser = crate::flags::value::volume)]
@@ -196,11 +208,17 @@ pub enum VolumeCommand {
         )]
         size_flag: Option<NewSize>,
     },
-    /// Limit what a volume's clients may do together. Takes effect within two seconds, also for guests that run. Limits that are not
-    /// named stay as they are
-    #[command(
-        after_help = "Limits:\n  iops=COUNT       requests per second\n  bandwidth=SIZE   data per second\n  burst=DURATION   a volume that was idle may catch up on this much time (default: 100ms)\n\nExamples:\n  spline volume set disk0 iops=500 bandwidth=100M burst=10s\n  spline volume set disk0 iops=none                            remove a limit"
-    )]
+    /// Limit what a volume's clients may do together. Takes effect within two seconds, also for
+    /// guests that run. Limits that are not named stay as they are
+    #[command(after_help = "Limits:\n  \
+                            iops=COUNT       requests per second\n  \
+                            bandwidth=SIZE   data per second\n  \
+                            burst=DURATION   a volume that was idle may catch up on this much \
+                            time (default: 100ms)\n\n\
+                            Examples:\n  \
+                            spline volume set disk0 iops=500 bandwidth=100M burst=10s\n  \
+                            spline volume set disk0 iops=none                            remove a \
+                            limit")]
     Set {
         /// The volume's name
         #[arg(value_parser = crate::flags::value::limited)]
@@ -218,12 +236,13 @@ pub enum VolumeCommand {
         /// The volume's new name
         #[arg(value_parser = crate::flags::value::new_volume)]
         new_name: VolumeName,
-        /// Do it even if the gateway that has the volume open does not respond; only if that host is gone for good
+        /// Do it even if the gateway that has the volume open does not respond; only if that host
+        /// is gone for good
         #[arg(long)]
         force: bool,
     },
-    /// Delete a volume and all its data. Asks for confirmation first. In a script, where nobody can answer, it needs --yes; without it,
-    /// nothing is deleted and the exit status is 2
+    /// Delete a volume and all its data. Asks for confirmation first. In a script, where nobody can
+    /// answer, it needs --yes; without it, nothing is deleted and the exit status is 2
     #[command(after_help = "Example:\n  spline volume rm disk0 --yes")]
     Rm {
         /// The volume's name
@@ -232,10 +251,12 @@ pub enum VolumeCommand {
         /// Do not ask for confirmation
         #[arg(long, short)]
         yes: bool,
-        /// Do it even if the gateway that has the volume open does not respond; only if that host is gone for good
+        /// Do it even if the gateway that has the volume open does not respond; only if that host
+        /// is gone for good
         #[arg(long)]
         force: bool,
-        /// What becomes of its snapshots. Without this, a volume that has any is not deleted. Its clones go on working in any case
+        /// What becomes of its snapshots. Without this, a volume that has any is not deleted. Its
+        /// clones go on working in any case
         #[arg(long, value_enum)]
         snapshots: Option<crate::flags::value::ItsSnapshots>,
     },
@@ -268,21 +289,33 @@ mod tests {
     #[test]
     fn pages_make_one_table() {
         let volumes = [
-            Volume { name: "a-longer-name".into(), snapshots: 2, parent: "a@b".into(), ..example() },
+            Volume {
+                name: "a-longer-name".into(),
+                snapshots: 2,
+                parent: "a@b".into(),
+                ..example()
+            },
             example(),
         ];
         let mut pages = list::Pages::default();
         let text = [&volumes[..1], &volumes[1..], &[]].map(|page| pages.text(page)).concat();
-        let expected = "NAME             SIZE   STORED  BLOCK  ON-UNAVAILABLE  OPEN BY  SNAPSHOTS  PARENT\n\
-                        a-longer-name  10 GiB  1.5 MiB   4096  wait            -                2  a@b\n\
-                        disk0          10 GiB  1.5 MiB   4096  wait            -                0  -\n";
+        let expected = "NAME             SIZE   STORED  BLOCK  ON-UNAVAILABLE  OPEN BY  \
+                        SNAPSHOTS  PARENT\n\
+                        a-longer-name  10 GiB  1.5 MiB   4096  wait            -                \
+                        2  a@b\n\
+                        disk0          10 GiB  1.5 MiB   4096  wait            -                \
+                        0  -\n";
         assert_eq!(text, expected);
     }
 
     #[test]
     fn people_see_who_has_a_volume_open() {
-        let session =
-            Session { epoch: 4, gateway: "host:/g.sock".into(), since_unix_ms: 2000, lease_left_ms: 900 };
+        let session = Session {
+            epoch: 4,
+            gateway: "host:/g.sock".into(),
+            since_unix_ms: 2000,
+            lease_left_ms: 900,
+        };
         let volume = Volume { session: Some(session), ..example() };
         let text = info(&volume, 62_000);
         assert!(text.contains("open by         host:/g.sock\n"), "{text}");

@@ -1,6 +1,7 @@
 //! Counts the clients of an export: the connections to its sockets that the kernel lists.
 //!
-//! Called before an export is stopped. Pure, except that it reads files in `/proc/net`. Must not know what clients do.
+//! Called before an export is stopped. Pure, except that it reads files in `/proc/net`. Must not
+//! know what clients do.
 
 use crate::exports::nbd_client::NbdAddress;
 use crate::exports::nebd::status::{ExportStatus, Kind};
@@ -16,8 +17,10 @@ const TCP_CONNECTED: &str = "01";
 pub fn count(export: &ExportStatus) -> usize {
     // The names of other programs' sockets may hold any bytes.
     let read = |name| {
-        String::from_utf8_lossy(&std::fs::read(Path::new("/proc/net").join(name)).unwrap_or_default())
-            .into_owned()
+        String::from_utf8_lossy(
+            &std::fs::read(Path::new("/proc/net").join(name)).unwrap_or_default(),
+        )
+        .into_owned()
     };
     let addresses: Vec<NbdAddress> = match export.kind {
         Kind::Nbd => export.nbd_addresses().collect(),
@@ -38,7 +41,8 @@ fn unix(table: &str, path: &Path) -> usize {
     let path = path.to_string_lossy();
     // "number: references protocol flags type state inode path", and a path may hold blanks.
     let is_connected = |line: &&str| {
-        line.split_whitespace().nth(5) == Some(UNIX_CONNECTED) && line.ends_with(&format!(" {path}"))
+        line.split_whitespace().nth(5) == Some(UNIX_CONNECTED)
+            && line.ends_with(&format!(" {path}"))
     };
     table.lines().filter(is_connected).count()
 }
@@ -60,7 +64,8 @@ fn tcp(table: &str, address: SocketAddr) -> usize {
 
 /// An address as the kernel writes it: words of four bytes, each in this machine's byte order.
 fn in_hexadecimal(address: SocketAddr) -> String {
-    let word = |bytes: &[u8]| bytes.iter().rev().map(|byte| format!("{byte:02X}")).collect::<String>();
+    let word =
+        |bytes: &[u8]| bytes.iter().rev().map(|byte| format!("{byte:02X}")).collect::<String>();
     let words = |bytes: &[u8]| match cfg!(target_endian = "little") {
         true => bytes.chunks(4).map(word).collect::<String>(),
         false => bytes.iter().map(|byte| format!("{byte:02X}")).collect(),
@@ -81,8 +86,7 @@ mod tests {
     use std::os::unix::net::{UnixListener, UnixStream};
 
     fn export(kind: Kind, socket: String) -> ExportStatus {
-        let text =
-            serde_json::json!({ "kind": kind, "pid": 1, "volume": "a", "sockets": [socket], "version": "1" });
+        let text = serde_json::json!({ "kind": kind, "pid": 1, "volume": "a", "sockets": [socket], "version": "1" });
         serde_json::from_value(text).expect("a status")
     }
 
@@ -97,7 +101,8 @@ mod tests {
         let _client = UnixStream::connect(&path).expect("connects");
         let _accepted = listener.accept().expect("accepts");
         assert_eq!((count(&nbd), count(&device)), (1, 1));
-        let other = UnixListener::bind(dir.path().join(OsStr::from_bytes(b"caf\xe9"))).expect("binds");
+        let other =
+            UnixListener::bind(dir.path().join(OsStr::from_bytes(b"caf\xe9"))).expect("binds");
         assert_eq!(count(&nbd), 1, "the name of another socket is not UTF-8");
         drop(other);
         for any in ["127.0.0.1:0", "[::1]:0"] {

@@ -1,7 +1,8 @@
 //! Starts and stops the export of a guest, whatever an earlier guest or migration has left.
 //!
-//! Called by `spline export` and by libvirt's hook. Invariant: an export with clients is never replaced. They would reconnect, and a guest
-//! that has lost its volume would write to it again. Must not know: libvirt, the names of units.
+//! Called by `spline export` and by libvirt's hook. Invariant: an export with clients is never
+//! replaced. They would reconnect, and a guest that has lost its volume would write to it again.
+//! Must not know: libvirt, the names of units.
 
 use super::unit::{self, Unit};
 use super::{SERVE_LIMIT, clients};
@@ -52,8 +53,12 @@ fn fate(found: &ExportStatus, has_clients: bool, migrate: bool, guest: Guest) ->
         // The source of the last migration may not know yet that it has lost the volume.
         false if is_stale || migrate => Fate::Replace,
         false => Fate::Keep,
-        true if found.is_lost() => Fate::Refuse("export has lost its volume but still has a client"),
-        true if (migrate && !found.waits()) || (guest == Guest::New && found.read_only != Some(true)) => {
+        true if found.is_lost() => {
+            Fate::Refuse("export has lost its volume but still has a client")
+        }
+        true if (migrate && !found.waits())
+            || (guest == Guest::New && found.read_only != Some(true)) =>
+        {
             Fate::Refuse("a client uses the volume on this host already")
         }
         true => Fate::Keep,
@@ -75,8 +80,8 @@ pub fn start(spec: &NebdSpec, guest: Guest) -> anyhow::Result<Running> {
     if let Some(found) = found(kind, volume, runtime_dir)? {
         match fate(&found, clients::count(&found) > 0, spec.migrate, guest) {
             Fate::Keep => {
-                let export =
-                    super::same(found, spec).map_err(|error| Refused::Differs(format!("{error:#}")))?;
+                let export = super::same(found, spec)
+                    .map_err(|error| Refused::Differs(format!("{error:#}")))?;
                 return Ok(running(export, false));
             }
             Fate::Refuse(why) => bail!(Refused::InUse(format!(
@@ -108,7 +113,8 @@ pub fn stop(kind: Kind, volume: &str, runtime_dir: &Path, force: bool) -> anyhow
         while let clients @ 1.. = clients::count(&found) {
             if Instant::now() >= deadline {
                 bail!(Refused::InUse(format!(
-                    "export has clients, end them first or use --force: volume={volume} clients={clients}"
+                    "export has clients, end them first or use --force: volume={volume} \
+                     clients={clients}"
                 )));
             }
             std::thread::sleep(LOOK_EVERY);
@@ -119,7 +125,8 @@ pub fn stop(kind: Kind, volume: &str, runtime_dir: &Path, force: bool) -> anyhow
 
 /// Also removes the files of a dead nebd, from which the next one would continue an old migration.
 fn end(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<bool> {
-    let had_unit = Unit::started(kind, volume, runtime_dir).map(|unit| unit.stop()).transpose()?.is_some();
+    let had_unit =
+        Unit::started(kind, volume, runtime_dir).map(|unit| unit.stop()).transpose()?.is_some();
     super::serving(kind, volume, runtime_dir, SERVE_LIMIT)?;
     let is_left = found(kind, volume, runtime_dir)?.is_some();
     if is_left {
@@ -137,22 +144,26 @@ pub fn found(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<Opt
     Ok(status::read_all(runtime_dir, kind)?.into_iter().find(|export| export.volume == volume))
 }
 
-/// Creates the directory for locks and notes of these commands. On an installed host it belongs to root, unlike the runtime directory.
+/// Creates the directory for locks and notes of these commands. On an installed host it belongs to
+/// root, unlike the runtime directory.
 ///
 /// # Errors
 /// If this user may not.
 pub fn own_dir(runtime_dir: &Path) -> anyhow::Result<PathBuf> {
     let dir = if unit::is_for(runtime_dir) { unit::DIR.into() } else { runtime_dir.join("export") };
-    std::fs::create_dir_all(&dir)
-        .with_context(|| format!("can not create the directory, use sudo: path={}", dir.display()))?;
+    std::fs::create_dir_all(&dir).with_context(|| {
+        format!("can not create the directory, use sudo: path={}", dir.display())
+    })?;
     Ok(dir)
 }
 
-/// Waits until no other command starts or stops an export of the volume. Each step of those has a time limit.
+/// Waits until no other command starts or stops an export of the volume. Each step of those has a
+/// time limit.
 fn lock(volume: &str, runtime_dir: &Path) -> anyhow::Result<File> {
     let path = own_dir(runtime_dir)?.join(files::plain(volume) + ".lock");
     let file = File::options().create(true).append(true).mode(0o600).open(&path);
-    let file = file.with_context(|| format!("can not lock the export, use sudo: path={}", path.display()))?;
+    let file = file
+        .with_context(|| format!("can not lock the export, use sudo: path={}", path.display()))?;
     rustix::fs::flock(&file, rustix::fs::FlockOperation::LockExclusive)?;
     Ok(file)
 }
@@ -177,16 +188,17 @@ mod tests {
             ("waiting", false, "replace replace keep keep refuse"),
             ("lost", false, "replace replace refuse refuse refuse"),
         ] {
-            let mut status =
-                serde_json::json!({"kind": "nbd", "pid": 1, "volume": "a", "sockets": [], "version": "1"});
+            let mut status = serde_json::json!({"kind": "nbd", "pid": 1, "volume": "a", "sockets": [], "version": "1"});
             (status["turn"], status["read_only"]) = (turn.into(), read_only.into());
             let dead: ExportStatus = serde_json::from_value(status).expect("a status");
             assert_eq!(fate(&dead, false, false, Guest::New), Fate::Replace);
             let found = ExportStatus { alive: true, ..dead };
-            let fates = cases.map(|(clients, migrate, guest)| match fate(&found, clients, migrate, guest) {
-                Fate::Keep => "keep",
-                Fate::Replace => "replace",
-                Fate::Refuse(_) => "refuse",
+            let fates = cases.map(|(clients, migrate, guest)| {
+                match fate(&found, clients, migrate, guest) {
+                    Fate::Keep => "keep",
+                    Fate::Replace => "replace",
+                    Fate::Refuse(_) => "refuse",
+                }
             });
             assert_eq!(fates.join(" "), wanted, "{turn}");
         }

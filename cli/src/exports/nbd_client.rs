@@ -1,7 +1,9 @@
-//! A small blocking NBD client: fixed newstyle handshake with `NBD_OPT_GO`, simple replies, one request at a time.
+//! A small blocking NBD client: fixed newstyle handshake with `NBD_OPT_GO`, simple replies, one
+//! request at a time.
 //!
-//! Called by `spline dev --check`, and to find out the properties of an existing export. Knows: NBD proto.md. Must not know: nebd,
-//! volumes, the cluster. Limits: every read and write of the socket has the caller's timeout.
+//! Called by `spline dev --check`, and to find out the properties of an existing export. Knows: NBD
+//! proto.md. Must not know: nebd, volumes, the cluster. Limits: every read and write of the socket
+//! has the caller's timeout.
 
 pub mod address;
 
@@ -98,11 +100,16 @@ pub struct NbdClient {
 }
 
 impl NbdClient {
-    /// Connects and enters transmission for `export`. `timeout` holds for the connection and for every later wait.
+    /// Connects and enters transmission for `export`. `timeout` holds for the connection and for
+    /// every later wait.
     ///
     /// # Errors
     /// See [`NbdError`].
-    pub fn connect(address: &NbdAddress, export: &str, timeout: Duration) -> Result<Self, NbdError> {
+    pub fn connect(
+        address: &NbdAddress,
+        export: &str,
+        timeout: Duration,
+    ) -> Result<Self, NbdError> {
         let stream: Box<dyn Duplex> = match address {
             NbdAddress::Unix(path) => {
                 let stream = UnixStream::connect(path)?;
@@ -202,7 +209,13 @@ impl NbdClient {
         self.send(Command::Disconnect, 0, 0, &[])
     }
 
-    fn send(&mut self, command: Command, offset: u64, length: u32, data: &[u8]) -> Result<(), NbdError> {
+    fn send(
+        &mut self,
+        command: Command,
+        offset: u64,
+        length: u32,
+        data: &[u8],
+    ) -> Result<(), NbdError> {
         self.cookie += 1;
         let mut request = Vec::with_capacity(28 + data.len());
         request.extend(REQUEST_MAGIC.to_be_bytes());
@@ -236,14 +249,19 @@ fn read_go_replies(stream: &mut impl Read, export: &str) -> Result<(u64, u16), N
         let code = read_u32(stream)?;
         let length = read_u32(stream)?;
         if length > OPTION_REPLY_BYTES_MAX {
-            return Err(NbdError::Protocol { what: "option reply is too long", value: u64::from(length) });
+            return Err(NbdError::Protocol {
+                what: "option reply is too long",
+                value: u64::from(length),
+            });
         }
         let mut data = vec![0; length as usize];
         stream.read_exact(&mut data)?;
         match code {
             REP_ACK => {
-                return found
-                    .ok_or(NbdError::Protocol { what: "no export information before the ack", value: 0 });
+                return found.ok_or(NbdError::Protocol {
+                    what: "no export information before the ack",
+                    value: 0,
+                });
             }
             REP_INFO => found = export_information(&data)?.or(found),
             code => {
@@ -256,15 +274,17 @@ fn read_go_replies(stream: &mut impl Read, export: &str) -> Result<(u64, u16), N
 
 /// The size and flags in an `NBD_INFO_EXPORT`; `None` for other information.
 fn export_information(data: &[u8]) -> Result<Option<(u64, u16)>, NbdError> {
-    let malformed = NbdError::Protocol { what: "malformed information, bytes", value: data.len() as u64 };
+    let malformed =
+        NbdError::Protocol { what: "malformed information, bytes", value: data.len() as u64 };
     match data.split_first_chunk::<2>() {
-        Some((kind, rest)) if u16::from_be_bytes(*kind) == INFO_EXPORT => match rest.split_first_chunk::<8>()
-        {
-            Some((size, [high, low])) => {
-                Ok(Some((u64::from_be_bytes(*size), u16::from_be_bytes([*high, *low]))))
+        Some((kind, rest)) if u16::from_be_bytes(*kind) == INFO_EXPORT => {
+            match rest.split_first_chunk::<8>() {
+                Some((size, [high, low])) => {
+                    Ok(Some((u64::from_be_bytes(*size), u16::from_be_bytes([*high, *low]))))
+                }
+                _ => Err(malformed),
             }
-            _ => Err(malformed),
-        },
+        }
         Some(_) => Ok(None),
         None => Err(malformed),
     }

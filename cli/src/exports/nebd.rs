@@ -1,7 +1,7 @@
 //! Starting `spline-nebd` as a process of its own, and waiting until it serves.
 //!
-//! Called by `exports` and by `dev`. Knows: nebd's flags, its [`status`] files and its log. Must not know: links, sessions, the
-//! cluster.
+//! Called by `exports` and by `dev`. Knows: nebd's flags, its [`status`] files and its log. Must
+//! not know: links, sessions, the cluster.
 
 pub mod detached;
 pub mod files;
@@ -100,7 +100,9 @@ impl Listen {
     fn flags(&self, command: &mut Command) {
         match self {
             Self::Nbd(NbdAddress::Unix(path)) => _ = command.arg("--listen-unix").arg(path),
-            Self::Nbd(NbdAddress::Tcp(address)) => _ = command.arg("--listen-tcp").arg(address.to_string()),
+            Self::Nbd(NbdAddress::Tcp(address)) => {
+                _ = command.arg("--listen-tcp").arg(address.to_string())
+            }
             Self::Device(device) => _ = command.arg("--nbd-device").arg(device.to_string()),
             Self::Vhost(device) => {
                 command.arg("--vhost-socket").arg(&device.socket);
@@ -142,12 +144,15 @@ impl NebdSpec {
     /// If this user may not write to it.
     pub fn open_log(&self) -> anyhow::Result<File> {
         // Every nebd may write to the directory, so this follows no link and waits for no pipe.
-        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND | OFlags::NOFOLLOW | OFlags::NONBLOCK;
-        let log = rustix::fs::open(&self.log, flags | OFlags::CLOEXEC, Mode::from(LOG_MODE)).map(File::from);
+        let flags =
+            OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+        let log = rustix::fs::open(&self.log, flags | OFlags::CLOEXEC, Mode::from(LOG_MODE))
+            .map(File::from);
         log.with_context(|| format!("can not write the log of nebd: path={}", self.log.display()))
     }
 
-    /// Starts the process, detached from this one, so that neither a Ctrl-C nor a lock held here affects the guest's disk.
+    /// Starts the process, detached from this one, so that neither a Ctrl-C nor a lock held here
+    /// affects the guest's disk.
     ///
     /// # Errors
     /// If the binary is not found or can not be started.
@@ -183,13 +188,14 @@ impl NebdSpec {
         command.arg("--runtime-dir").arg(&self.runtime_dir);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         detached::detach(&mut command);
-        let child =
-            command.spawn().with_context(|| format!("can not start nebd: path={}", binary.display()))?;
+        let child = command
+            .spawn()
+            .with_context(|| format!("can not start nebd: path={}", binary.display()))?;
         Ok(Started { child, log_start })
     }
 
-    /// Waits until the export serves, and returns its status. Gives up when the process ends, when `limit` has passed, or when
-    /// `is_given_up` returns true.
+    /// Waits until the export serves, and returns its status. Gives up when the process ends, when
+    /// `limit` has passed, or when `is_given_up` returns true.
     ///
     /// # Errors
     /// Why the export does not serve, in nebd's words.
@@ -205,25 +211,38 @@ impl NebdSpec {
         loop {
             if let Some(status) = started.child.try_wait()? {
                 match last_words() {
-                    words if words.is_empty() => bail!("nebd ended at its start: {status} log={log}"),
+                    words if words.is_empty() => {
+                        bail!("nebd ended at its start: {status} log={log}")
+                    }
                     words => bail!("volume can not be exported: {words} gateway={gateway}"),
                 }
             }
             let mut exports = status::read_all(&self.runtime_dir, self.listen.kind())?.into_iter();
-            if let Some(found) = exports.find(|export| export.alive && export.pid == started.child.id()) {
+            if let Some(found) =
+                exports.find(|export| export.alive && export.pid == started.child.id())
+            {
                 return Ok(found);
             }
             if Instant::now() >= deadline {
-                // Only checked at the end, because the gateway may be starting at the same time as the export.
+                // Only checked at the end, because the gateway may be starting at the same time as
+                // the export.
                 if let Ok(false) = is_listened_on(&self.gateway) {
                     bail!(
-                        "no gateway listens there, start it or choose another socket with --gateway: gateway={gateway}"
+                        "no gateway listens there, start it or choose another socket with \
+                         --gateway: gateway={gateway}"
                     );
                 }
-                bail!("nebd does not serve yet: waited={}s {} log={log}", limit.as_secs(), last_words());
+                bail!(
+                    "nebd does not serve yet: waited={}s {} log={log}",
+                    limit.as_secs(),
+                    last_words()
+                );
             }
             if is_given_up() {
-                bail!("interrupted before the export served, its process is stopped: volume={}", self.volume);
+                bail!(
+                    "interrupted before the export served, its process is stopped: volume={}",
+                    self.volume
+                );
             }
             std::thread::sleep(LOOK_EVERY);
         }
@@ -250,7 +269,9 @@ fn binary() -> anyhow::Result<PathBuf> {
     match std::env::split_paths(&path).map(|dir| dir.join(NAME)).find(|file| file.is_file()) {
         // Made absolute, because nebd starts in another directory.
         Some(found) => Ok(std::path::absolute(found)?),
-        None => bail!("{NAME} is neither beside this program nor in PATH: looked={}", beside.display()),
+        None => {
+            bail!("{NAME} is neither beside this program nor in PATH: looked={}", beside.display())
+        }
     }
 }
 
@@ -260,8 +281,8 @@ pub fn is_alive(pid: u32) -> bool {
         return false;
     };
     // "id (name) state …", and a name may hold anything. The file may be hidden from this user.
-    let stat =
-        std::fs::read_to_string(Path::new("/proc").join(pid.to_string()).join("stat")).unwrap_or_default();
+    let stat = std::fs::read_to_string(Path::new("/proc").join(pid.to_string()).join("stat"))
+        .unwrap_or_default();
     let has_ended = stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['Z', 'X']));
     !has_ended && rustix::process::test_kill_process(process) != Err(rustix::io::Errno::SRCH)
 }
@@ -308,8 +329,9 @@ mod tests {
         };
         let child = Command::new("sleep").arg("60").spawn().expect("starts");
         let mut started = Started { child, log_start: 0 };
-        let refused =
-            spec.wait_until_serving(&mut started, Duration::ZERO, || false).expect_err("no gateway");
+        let refused = spec
+            .wait_until_serving(&mut started, Duration::ZERO, || false)
+            .expect_err("no gateway");
         started.child.kill().expect("ends");
         started.child.wait().expect("ends");
         assert!(refused.to_string().contains("no gateway listens there"), "{refused}");
@@ -322,7 +344,10 @@ mod tests {
         let mut child = Command::new("true").spawn().expect("starts");
         let deadline = Instant::now() + Duration::from_secs(20);
         while is_alive(child.id()) {
-            assert!(Instant::now() < deadline, "one that ended and was not waited for counts as alive");
+            assert!(
+                Instant::now() < deadline,
+                "one that ended and was not waited for counts as alive"
+            );
             std::thread::yield_now();
         }
         child.wait().expect("ends");

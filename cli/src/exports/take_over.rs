@@ -1,6 +1,7 @@
 //! Gives a volume to the export that waits for it.
 //!
-//! Called by `spline export take-over` and by libvirt's hook. Must not know where the guest runs: the caller does.
+//! Called by `spline export take-over` and by libvirt's hook. Must not know where the guest runs:
+//! the caller does.
 
 use super::unit::Unit;
 use crate::exports::nebd::status::Kind;
@@ -10,7 +11,8 @@ use crate::ui::output::Output;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// How long a takeover is tried again: enough for a restart of the gateway, an election and a lease.
+/// How long a takeover is tried again: enough for a restart of the gateway, an election and a
+/// lease.
 const LIMIT: Duration = Duration::from_secs(60);
 const TRY_EVERY: Duration = Duration::from_millis(200);
 
@@ -34,8 +36,9 @@ pub async fn run(
             outcome => break outcome?,
         }
     };
-    for unit in
-        [Kind::Nbd, Kind::Vhost].into_iter().filter_map(|kind| Unit::started(kind, volume, runtime_dir))
+    for unit in [Kind::Nbd, Kind::Vhost]
+        .into_iter()
+        .filter_map(|kind| Unit::started(kind, volume, runtime_dir))
     {
         if let Err(error) = unit.end_migration() {
             output.warn(&format!("the export waits again if its service is restarted: {error:#}"));

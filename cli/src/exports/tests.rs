@@ -64,9 +64,12 @@ fn what_is_exported_already_is_answered_unless_it_differs() {
     }
     let wanted = spec(unix("/a b"));
     let metrics = |port| Some(([127, 0, 0, 1], port).into());
-    assert!(refused(&nbd, &NebdSpec { read_only: true, ..wanted.clone() }).contains("for writing too"));
     assert!(
-        refused(&ExportStatus { read_only: Some(true), ..nbd.clone() }, &wanted).contains("for reading only")
+        refused(&nbd, &NebdSpec { read_only: true, ..wanted.clone() }).contains("for writing too")
+    );
+    assert!(
+        refused(&ExportStatus { read_only: Some(true), ..nbd.clone() }, &wanted)
+            .contains("for reading only")
     );
     let migrate = NebdSpec { migrate: true, ..wanted.clone() };
     assert!(refused(&nbd, &migrate).contains("does not wait"));
@@ -124,7 +127,8 @@ fn a_status_file_gets_only_a_dead_socket_removed() {
 #[test]
 fn a_status_file_gets_no_other_process_stopped() {
     let mut other = Command::new("cat").stdin(Stdio::piped()).spawn().expect("starts");
-    let (dir, file) = left(&ExportStatus { pid: other.id(), sockets: Vec::new(), ..found(Kind::Vhost, "") });
+    let (dir, file) =
+        left(&ExportStatus { pid: other.id(), sockets: Vec::new(), ..found(Kind::Vhost, "") });
     flock(&file, FlockOperation::NonBlockingLockExclusive).expect("locks");
     let refused = remove(Kind::Vhost, "a", dir.path()).err();
     assert!(other.wait().expect("ends").success(), "it got a signal");
@@ -142,6 +146,8 @@ fn links_and_pipes_are_neither_status_files_nor_logs() {
     assert_eq!(listed(), 1);
     assert!(!status::is_starting(dir.path(), Kind::Nbd, "pipe"));
     for log in [link, pipe] {
-        NebdSpec { log, ..spec(Listen::Nbd(NbdAddress::Unix("/a".into()))) }.open_log().expect_err("no file");
+        NebdSpec { log, ..spec(Listen::Nbd(NbdAddress::Unix("/a".into()))) }
+            .open_log()
+            .expect_err("no file");
     }
 }

@@ -1,6 +1,8 @@
-//! An export as a service of systemd: `spline-export@NAME.service` reads `/run/spline-export/NAME.toml`, which is written here.
+//! An export as a service of systemd: `spline-export@NAME.service` reads
+//! `/run/spline-export/NAME.toml`, which is written here.
 //!
-//! Called by `managed`. Invariant: a service that may run has its config. Must not know when an export may be replaced.
+//! Called by `managed`. Invariant: a service that may run has its config. Must not know when an
+//! export may be replaced.
 
 use super::{SERVE_LIMIT, managed};
 use crate::exports::nbd_client::NbdAddress;
@@ -31,7 +33,8 @@ pub(super) struct Unit {
 
 impl Unit {
     fn new(kind: Kind, volume: &str, runtime_dir: &Path) -> Option<Self> {
-        is_for(runtime_dir).then(|| Self { instance: format!("{}.{}", files::plain(volume), kind.command()) })
+        is_for(runtime_dir)
+            .then(|| Self { instance: format!("{}.{}", files::plain(volume), kind.command()) })
     }
 
     /// The service, if this host can run it.
@@ -52,13 +55,16 @@ impl Unit {
         Path::new(DIR).join(format!("{}.toml", self.instance))
     }
 
-    /// Replaces the config at once, because the service may restart at any time. Its user can read it whatever the caller's umask is.
+    /// Replaces the config at once, because the service may restart at any time. Its user can read
+    /// it whatever the caller's umask is.
     fn configure(&self, text: &str) -> anyhow::Result<()> {
         let new = self.config().with_extension(std::process::id().to_string());
         fs::write(&new, text)
             .and_then(|()| fs::set_permissions(&new, Permissions::from_mode(0o644)))
             .and_then(|()| fs::rename(&new, self.config()))
-            .with_context(|| format!("can not write the config, use sudo: path={}", self.config().display()))
+            .with_context(|| {
+                format!("can not write the config, use sudo: path={}", self.config().display())
+            })
     }
 
     /// Starts the service, and waits until it serves. After an error the caller must stop it.
@@ -72,19 +78,22 @@ impl Unit {
                 return Ok(found);
             }
             if systemd::has_failed(&unit)? {
-                let words = systemd::last_words(&unit).unwrap_or_else(|| "nebd ended at its start".into());
+                let words =
+                    systemd::last_words(&unit).unwrap_or_else(|| "nebd ended at its start".into());
                 bail!("volume can not be exported: {words} log: journalctl --unit {unit}");
             }
             ensure!(
                 Instant::now() < deadline,
-                "nebd does not serve yet, check its gateway: waited={}s log: journalctl --unit {unit}",
+                "nebd does not serve yet, check its gateway: waited={}s log: journalctl --unit \
+                 {unit}",
                 SERVE_LIMIT.as_secs()
             );
             std::thread::sleep(LOOK_EVERY);
         }
     }
 
-    /// Makes later processes of the service ordinary exports, without the right to take the volume from another host.
+    /// Makes later processes of the service ordinary exports, without the right to take the volume
+    /// from another host.
     pub(super) fn end_migration(&self) -> anyhow::Result<()> {
         let text = fs::read_to_string(self.config())?;
         text.strip_suffix(MIGRATE).map_or(Ok(()), |ordinary| self.configure(ordinary))
@@ -92,7 +101,8 @@ impl Unit {
 
     /// Stops the service, and waits until it has ended.
     pub(super) fn stop(&self) -> anyhow::Result<()> {
-        // At a shutdown the service is ordered after the one that stops the guests, which waits for this command.
+        // At a shutdown the service is ordered after the one that stops the guests, which waits for
+        // this command.
         systemd::order(&["stop", "--job-mode=ignore-dependencies", &self.name()])?;
         fs::remove_file(self.config())
             .with_context(|| format!("can not remove the config: path={}", self.config().display()))

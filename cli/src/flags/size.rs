@@ -1,4 +1,5 @@
-//! Sizes and limits on the command line, where a sign could mean "more than now". No sign is dropped.
+//! Sizes and limits on the command line, where a sign could mean "more than now". No sign is
+//! dropped.
 //!
 //! Called by clap. Pure.
 
@@ -20,7 +21,10 @@ impl NewSize {
     ///
     /// # Errors
     /// Those of `now`, which is awaited only if it is needed.
-    pub async fn total(self, now: impl Future<Output = anyhow::Result<u64>>) -> anyhow::Result<ByteSize> {
+    pub async fn total(
+        self,
+        now: impl Future<Output = anyhow::Result<u64>>,
+    ) -> anyhow::Result<ByteSize> {
         match self {
             Self::Total(size) => Ok(size),
             Self::More(more) => Ok(ByteSize(now.await?.saturating_add(more.0))),
@@ -34,10 +38,10 @@ impl FromStr for NewSize {
     fn from_str(text: &str) -> Result<Self, String> {
         match text.trim().strip_prefix('+') {
             Some(more) => more.parse().map(Self::More),
-            None if text.trim().starts_with(['-', '−']) => {
-                Err("a volume can not shrink; write a larger size, such as 20G, or what to add, such as +10G"
-                    .into())
-            }
+            None if text.trim().starts_with(['-', '−']) => Err("a volume can not shrink; write \
+                                                                  a larger size, such as 20G, or \
+                                                                  what to add, such as +10G"
+                .into()),
             None => text.parse().map(Self::Total),
         }
     }

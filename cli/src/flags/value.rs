@@ -1,6 +1,7 @@
 //! Parsers for values on the command line: durations, and names of volumes and exports.
 //!
-//! Called by clap. Pure, except that `~` is expanded to the home directory. Error messages say what to type instead.
+//! Called by clap. Pure, except that `~` is expanded to the home directory. Error messages say what
+//! to type instead.
 
 use crate::ui::output::unix_ms;
 use spline_process::config::{duration, path};
@@ -27,7 +28,8 @@ pub enum ItsSnapshots {
 /// If the text is not a duration, not a whole number of seconds, or longer than 2³² seconds.
 pub fn seconds(text: &str) -> Result<u32, String> {
     let seconds = duration::whole(Duration::from_secs(1), text)?;
-    u32::try_from(seconds).map_err(|_| format!("duration is too long: value={text:?} limit={}s", u32::MAX))
+    u32::try_from(seconds)
+        .map_err(|_| format!("duration is too long: value={text:?} limit={}s", u32::MAX))
 }
 
 /// Whether a name is that of something in the cluster, and not of a local file or an image of Ceph.
@@ -42,9 +44,9 @@ pub fn is_of_cluster(text: &str) -> bool {
 pub fn volume(text: &str) -> Result<VolumeName, String> {
     let name: VolumeName = text.parse()?;
     match name.snapshot() {
-        Some(_) => {
-            Err("a name with @ means a snapshot, but this needs a volume; see spline snapshot --help".into())
-        }
+        Some(_) => Err("a name with @ means a snapshot, but this needs a volume; see spline \
+                        snapshot --help"
+            .into()),
         None => Ok(name),
     }
 }
@@ -79,7 +81,9 @@ pub fn exported(text: &str) -> Result<String, String> {
     let name = format!("{FILE}{}", path.display());
     match name.parse::<VolumeName>() {
         Ok(name) => Ok(name.to_string()),
-        Err(_) => Err("the path of an exported file may only contain letters, digits, '.', '_', '-', ':' and '/'; rename the file or link to it".into()),
+        Err(_) => Err("the path of an exported file may only contain letters, digits, '.', '_', \
+                       '-', ':' and '/'; rename the file or link to it"
+            .into()),
     }
 }
 
@@ -90,7 +94,8 @@ pub fn exported(text: &str) -> Result<String, String> {
 pub fn limited(text: &str) -> Result<VolumeName, String> {
     match is_of_cluster(text) {
         false => Err(format!(
-            "a local file or an image of Ceph has its limits in the gateway's config: add [[limit]] with volume = \"{text}\", then reload the gateway"
+            "a local file or an image of Ceph has its limits in the gateway's config: add \
+             [[limit]] with volume = \"{text}\", then reload the gateway"
         )),
         true => volume(text),
     }
@@ -104,7 +109,9 @@ pub fn new_volume(text: &str) -> Result<VolumeName, String> {
     let name = volume(text)?;
     for (prefix, what) in [(FILE, "a local file"), (RBD, "an image of Ceph")] {
         if text.starts_with(prefix) {
-            return Err(format!("a name that begins with {prefix} means {what}, choose another name"));
+            return Err(format!(
+                "a name that begins with {prefix} means {what}, choose another name"
+            ));
         }
     }
     if text.len() > VOLUME_BYTES_MAX {
@@ -119,18 +126,23 @@ pub fn new_volume(text: &str) -> Result<VolumeName, String> {
 /// Longest name of a file, bytes.
 pub(crate) const NAME_BYTES_MAX: usize = 255;
 
-/// Longest name of a volume that can be exported, bytes. nebd uses it in the names of its own files too.
+/// Longest name of a volume that can be exported, bytes. nebd uses it in the names of its own files
+/// too.
 pub const VOLUME_BYTES_MAX: usize = NAME_BYTES_MAX - ".vhost.json.new".len();
 
 /// Milliseconds since 1970.
 pub(crate) fn time(text: &str) -> Result<u64, String> {
-    let dated = |rest| format!("{}{rest}", text.trim_end_matches('Z')).parse::<chrono::NaiveDateTime>().ok();
+    let dated = |rest| {
+        format!("{}{rest}", text.trim_end_matches('Z')).parse::<chrono::NaiveDateTime>().ok()
+    };
     // A plus means the future, and a long number is a date or a Unix time.
     let is_ago = !text.starts_with('+') && (text.len() < 8 || text.contains(char::is_alphabetic));
     match (["", ":00", "T00:00:00"].into_iter().find_map(dated), seconds(text)) {
         (Some(time), _) => Ok(time.and_utc().timestamp_millis().try_into().unwrap_or(0)),
         (None, Ok(seconds)) if is_ago => Ok(unix_ms().saturating_sub(u64::from(seconds) * 1000)),
-        (None, _) => Err("write how long ago, such as 2h, or a time in UTC, such as 2026-03-01T14:00".into()),
+        (None, _) => {
+            Err("write how long ago, such as 2h, or a time in UTC, such as 2026-03-01T14:00".into())
+        }
     }
 }
 
@@ -143,7 +155,9 @@ mod tests {
         for good in ["disk0", "vm/web", "a.vhost", "files", &"x".repeat(VOLUME_BYTES_MAX)] {
             assert!(new_volume(good).is_ok(), "{good}");
         }
-        for bad in ["file:/srv/a", "file:a", "rbd:vms/a", "a@b", "a b", &"x".repeat(VOLUME_BYTES_MAX + 1)] {
+        for bad in
+            ["file:/srv/a", "file:a", "rbd:vms/a", "a@b", "a b", &"x".repeat(VOLUME_BYTES_MAX + 1)]
+        {
             assert!(new_volume(bad).is_err(), "{bad}");
         }
     }

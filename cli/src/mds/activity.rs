@@ -74,7 +74,8 @@ pub struct Volume {
     pub held: u64,
 }
 
-/// What a chunkserver's disk has done in about the last second. Rates and times are `None` if it does not report.
+/// What a chunkserver's disk has done in about the last second. Rates and times are `None` if it
+/// does not report.
 #[derive(Clone, PartialEq, Debug, Default, Serialize)]
 pub struct Disk {
     /// The chunkserver's id.
@@ -115,9 +116,13 @@ impl MdsClient {
             VolumeOrder::Latency => pb::top_request::Order::Latency,
         };
         let ask = |channel, request| async move {
-            ActivityClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX).top(request).await
+            ActivityClient::new(channel)
+                .max_decoding_message_size(ANSWER_BYTES_MAX)
+                .top(request)
+                .await
         };
-        let reply = self.look(pb::TopRequest { order: order.into(), limit: limit.into() }, ask).await?;
+        let reply =
+            self.look(pb::TopRequest { order: order.into(), limit: limit.into() }, ask).await?;
         Ok(Activity {
             settled: reply.settled,
             open_volumes: reply.open_volumes,

@@ -39,7 +39,9 @@ impl MdsClient {
         loop {
             // Only admins may, so each call begins where the user is known.
             let page = self
-                .ensure(request.clone(), |to, request| async { AuditClient::new(to).list(request).await })
+                .ensure(request.clone(), |to, request| async {
+                    AuditClient::new(to).list(request).await
+                })
                 .await?;
             all.extend(page.entries.into_iter().map(entry));
             (request.before, request.limit) = (page.next, count.saturating_sub(all.len() as u32));
@@ -82,7 +84,8 @@ pub(crate) struct Filter {
     /// Only calls that have failed, or whose outcome is unknown
     #[arg(long)]
     pub(crate) failed: bool,
-    /// Only from this time on: how long ago, such as 2h, or a time in UTC, such as 2026-03-01 or 2026-03-01T14:00
+    /// Only from this time on: how long ago, such as 2h, or a time in UTC, such as 2026-03-01 or
+    /// 2026-03-01T14:00
     #[arg(long, value_name = "TIME", value_parser = crate::flags::value::time)]
     pub(crate) since: Option<u64>,
     /// Only before this time

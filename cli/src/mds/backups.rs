@@ -1,4 +1,5 @@
-//! The calls on backups of volumes, and on their stores. Without a store's name, the metadata server finds the one that is meant.
+//! The calls on backups of volumes, and on their stores. Without a store's name, the metadata
+//! server finds the one that is meant.
 
 use super::tasks::{LIST_BYTES_MAX, Task, twin, twins};
 use super::{MdsClient, SILENCE, Volume, volume};
@@ -38,8 +39,9 @@ impl MdsClient {
     pub(crate) async fn add_store(&self, store: BackupStore) -> anyhow::Result<AddStoreReply> {
         let BackupStore { name, url, endpoint, region, read_only } = store;
         let request = pb::BackupStore { name, url, endpoint, region, read_only };
-        let asked = self
-            .relay(Repeat::Harmless, request, |mut to, request| async move { to.add_store(request).await });
+        let asked = self.relay(Repeat::Harmless, request, |mut to, request| async move {
+            to.add_store(request).await
+        });
         Ok(asked.await?.into())
     }
 
@@ -65,11 +67,15 @@ impl MdsClient {
         name: Option<String>,
         full: bool,
     ) -> anyhow::Result<CreateBackupReply> {
-        let repeat =
-            if name.is_some() || source.snapshot().is_some() { Repeat::Harmless } else { Repeat::Never };
+        let repeat = if name.is_some() || source.snapshot().is_some() {
+            Repeat::Harmless
+        } else {
+            Repeat::Never
+        };
         let (store, name) = (store.unwrap_or_default(), name.unwrap_or_default());
         let request = pb::CreateBackupRequest { source: source.to_string(), store, name, full };
-        let asked = self.relay(repeat, request, |mut to, request| async move { to.create(request).await });
+        let asked =
+            self.relay(repeat, request, |mut to, request| async move { to.create(request).await });
         Ok(asked.await?.into())
     }
 
@@ -80,9 +86,11 @@ impl MdsClient {
         volume: Option<VolumeName>,
     ) -> anyhow::Result<(Vec<VolumeBackup>, Vec<String>)> {
         let volume = volume.map(|name| name.to_string()).unwrap_or_default();
-        let request = pb::ListBackupsRequest { store: store.unwrap_or_default(), volume, partial: true };
-        let asked =
-            self.relay(Repeat::Harmless, request, |mut to, request| async move { to.list(request).await });
+        let request =
+            pb::ListBackupsRequest { store: store.unwrap_or_default(), volume, partial: true };
+        let asked = self.relay(Repeat::Harmless, request, |mut to, request| async move {
+            to.list(request).await
+        });
         asked.await.map(|reply| (twins(reply.backups), reply.failures))
     }
 
@@ -95,8 +103,9 @@ impl MdsClient {
     ) -> anyhow::Result<bool> {
         let (store, pin) = (store.unwrap_or_default(), pin.unwrap_or_default());
         let request = pb::DeleteBackupRequest { id: id.into(), store, pin };
-        let asked =
-            self.relay(Repeat::Harmless, request, |mut to, request| async move { to.delete(request).await });
+        let asked = self.relay(Repeat::Harmless, request, |mut to, request| async move {
+            to.delete(request).await
+        });
         Ok(asked.await?.existed)
     }
 
@@ -117,8 +126,9 @@ impl MdsClient {
             size_bytes,
             unused: true,
         };
-        let asked =
-            self.relay(Repeat::Harmless, request, |mut to, request| async move { to.restore(request).await });
+        let asked = self.relay(Repeat::Harmless, request, |mut to, request| async move {
+            to.restore(request).await
+        });
         let reply = asked.await?;
         Ok(Restored {
             volume: volume(reply.volume.unwrap_or_default()),
@@ -140,8 +150,9 @@ impl MdsClient {
             id: id.unwrap_or_default(),
             percent,
         };
-        let asked =
-            self.relay(Repeat::Harmless, request, |mut to, request| async move { to.verify(request).await });
+        let asked = self.relay(Repeat::Harmless, request, |mut to, request| async move {
+            to.verify(request).await
+        });
         Ok(asked.await?.into())
     }
 
@@ -151,8 +162,9 @@ impl MdsClient {
         all_clusters: bool,
     ) -> anyhow::Result<Task> {
         let request = pb::SweepStoreRequest { store: store.unwrap_or_default(), all_clusters };
-        let asked =
-            self.relay(Repeat::Harmless, request, |mut to, request| async move { to.sweep(request).await });
+        let asked = self.relay(Repeat::Harmless, request, |mut to, request| async move {
+            to.sweep(request).await
+        });
         Ok(asked.await?.into())
     }
 
@@ -168,8 +180,9 @@ impl MdsClient {
     {
         let call = Call { cluster: self.home.as_ref().map(|home| &home.cluster), repeat };
         let leader = Leader::new(self.addresses.clone(), RELAY_LIMIT).with_silence(SILENCE);
-        let send =
-            |to, request| send(BackupsClient::new(to).max_decoding_message_size(LIST_BYTES_MAX), request);
+        let send = |to, request| {
+            send(BackupsClient::new(to).max_decoding_message_size(LIST_BYTES_MAX), request)
+        };
         self.explain(leader.ask(call, message, send).await)
     }
 }

@@ -50,7 +50,8 @@ pub struct Disk {
     pub address: String,
     /// Its failure zone.
     pub zone: String,
-    /// The name of its host, or the IP address if the host has not joined; empty if it is not known.
+    /// The name of its host, or the IP address if the host has not joined; empty if it is not
+    /// known.
     pub host: String,
     /// `up`, `down` or `gone`.
     pub state: String,
@@ -67,8 +68,13 @@ pub struct Disk {
 }
 
 impl MdsClient {
-    /// The chunkservers that `what` names, or all. Others that were not heard `within` this time count as stopped.
-    pub async fn disks(&self, what: Option<&str>, within: Option<Duration>) -> anyhow::Result<Disks> {
+    /// The chunkservers that `what` names, or all. Others that were not heard `within` this time
+    /// count as stopped.
+    pub async fn disks(
+        &self,
+        what: Option<&str>,
+        within: Option<Duration>,
+    ) -> anyhow::Result<Disks> {
         let heard_within_ms = within.map(|within| within.as_millis() as u64);
         let asked = pb::LookAtDisksRequest { what: what.map(Into::into), heard_within_ms };
         self.look(asked, |channel, request| async { DisksClient::new(channel).look(request).await })
@@ -78,20 +84,24 @@ impl MdsClient {
 
     /// Has a wish carried out.
     pub async fn mark_disks(&self, wish: Wish, what: &str) -> anyhow::Result<Disks> {
-        let reply = self.change(pb::DisksRequest { what: what.into() }, |channel, request| async move {
-            let mut client = DisksClient::new(channel);
-            match wish {
-                Wish::Drain => client.drain(request).await,
-                Wish::Keep => client.keep(request).await,
-                Wish::Forget => client.forget(request).await,
-                Wish::Lose => client.lose(request).await,
-                Wish::Maintain(seconds) => {
-                    client
-                        .maintain(request.map(|asked| pb::MaintainDisksRequest { what: asked.what, seconds }))
-                        .await
+        let reply =
+            self.change(pb::DisksRequest { what: what.into() }, |channel, request| async move {
+                let mut client = DisksClient::new(channel);
+                match wish {
+                    Wish::Drain => client.drain(request).await,
+                    Wish::Keep => client.keep(request).await,
+                    Wish::Forget => client.forget(request).await,
+                    Wish::Lose => client.lose(request).await,
+                    Wish::Maintain(seconds) => {
+                        client
+                            .maintain(request.map(|asked| pb::MaintainDisksRequest {
+                                what: asked.what,
+                                seconds,
+                            }))
+                            .await
+                    }
                 }
-            }
-        });
+            });
         reply.await.map(disks)
     }
 
@@ -118,7 +128,18 @@ fn disks(reply: pb::DisksReply) -> Disks {
             bytes,
             leads,
         } = disk;
-        Disk { id, address, zone, host, state, draining, maintenance_left_ms, replicas, bytes, leads }
+        Disk {
+            id,
+            address,
+            zone,
+            host,
+            state,
+            draining,
+            maintenance_left_ms,
+            replicas,
+            bytes,
+            leads,
+        }
     };
     Disks {
         chunkservers: reply.disks.into_iter().map(disk).collect(),

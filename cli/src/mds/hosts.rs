@@ -85,15 +85,18 @@ pub(crate) struct Authority {
 }
 
 impl MdsClient {
-    /// Keeps the cluster's policy up to date in this process. It tells which chunkservers are revoked, or have no certificate yet.
+    /// Keeps the cluster's policy up to date in this process. It tells which chunkservers are
+    /// revoked, or have no certificate yet.
     pub(crate) async fn follow_policy(&self) -> anyhow::Result<()> {
-        let process = hosts::Process { name: hosts::COMMAND, listen: None, cluster: Box::new(|| None) };
+        let process =
+            hosts::Process { name: hosts::COMMAND, listen: None, cluster: Box::new(|| None) };
         hosts::follow_once(&self.leader, &process).await?;
         tokio::spawn(hosts::follow(Arc::clone(&self.leader), process));
         Ok(())
     }
 
-    /// `known` are the hosts of the cluster. One that has had a certificate must be told to replace it.
+    /// `known` are the hosts of the cluster. One that has had a certificate must be told to replace
+    /// it.
     pub(crate) async fn add_hosts(
         &self,
         names: Vec<String>,
@@ -102,12 +105,14 @@ impl MdsClient {
         known: &[Host],
     ) -> anyhow::Result<Vec<Invitation>> {
         let request = pb::AddHostsRequest { names, roles, all };
-        let reply =
-            self.ensure(request, |to, request| async { HostsClient::new(to).add(request).await }).await?;
+        let reply = self
+            .ensure(request, |to, request| async { HostsClient::new(to).add(request).await })
+            .await?;
         let servers = crate::ui::shell::quoted(&reply.mds.join(","));
         let again = |name: &str| {
-            let has_joined =
-                known.iter().any(|host| host.name == name && host.generation.max(host.lowest_generation) > 0);
+            let has_joined = known
+                .iter()
+                .any(|host| host.name == name && host.generation.max(host.lowest_generation) > 0);
             if has_joined { " --again" } else { "" }
         };
         let invitation = |pb: pb::HostToken| Invitation {
@@ -123,7 +128,9 @@ impl MdsClient {
 
     pub(crate) async fn hosts(&self) -> anyhow::Result<Hosts> {
         let reply = self
-            .look(pb::ListHostsRequest {}, |to, request| async { HostsClient::new(to).list(request).await })
+            .look(pb::ListHostsRequest {}, |to, request| async {
+                HostsClient::new(to).list(request).await
+            })
             .await?;
         Ok(Hosts {
             hosts: reply.hosts.into_iter().map(host).collect(),
@@ -132,10 +139,15 @@ impl MdsClient {
         })
     }
 
-    pub(crate) async fn remove_host(&self, name: String, force: bool) -> anyhow::Result<Changed<Removal>> {
+    pub(crate) async fn remove_host(
+        &self,
+        name: String,
+        force: bool,
+    ) -> anyhow::Result<Changed<Removal>> {
         let request = pb::RemoveHostRequest { name: name.clone(), force };
-        let pb::RemoveHostReply { chunkservers, unconfirmed } =
-            self.change(request, |to, request| async { HostsClient::new(to).remove(request).await }).await?;
+        let pb::RemoveHostReply { chunkservers, unconfirmed } = self
+            .change(request, |to, request| async { HostsClient::new(to).remove(request).await })
+            .await?;
         Ok(Changed { now: Removal { removed: name, chunkservers }, unconfirmed })
     }
 
@@ -143,12 +155,18 @@ impl MdsClient {
     pub(crate) async fn order_renewal(&self, names: Vec<String>) -> anyhow::Result<Vec<String>> {
         let request = pb::OrderRenewalRequest { names };
         Ok(self
-            .ensure(request, |to, request| async { HostsClient::new(to).order_renewal(request).await })
+            .ensure(request, |to, request| async {
+                HostsClient::new(to).order_renewal(request).await
+            })
             .await?
             .names)
     }
 
-    pub(crate) async fn move_disks(&self, host: String, chunkservers: Vec<u32>) -> anyhow::Result<()> {
+    pub(crate) async fn move_disks(
+        &self,
+        host: String,
+        chunkservers: Vec<u32>,
+    ) -> anyhow::Result<()> {
         let request = pb::MoveDisksRequest { chunkservers, host };
         self.ensure(request, |to, request| async { HostsClient::new(to).move_disks(request).await })
             .await
@@ -175,16 +193,20 @@ impl MdsClient {
 
     pub(crate) async fn authority(&self) -> anyhow::Result<Authority> {
         let request = pb::ShowAuthorityRequest {};
-        self.look(request, |to, request| async { HostsClient::new(to).show_authority(request).await })
-            .await
-            .map(authority)
+        self.look(request, |to, request| async {
+            HostsClient::new(to).show_authority(request).await
+        })
+        .await
+        .map(authority)
     }
 
     pub(crate) async fn replace_authority(&self) -> anyhow::Result<Authority> {
         let request = pb::ReplaceAuthorityRequest {};
-        self.ensure(request, |to, request| async { HostsClient::new(to).replace_authority(request).await })
-            .await
-            .map(authority)
+        self.ensure(request, |to, request| async {
+            HostsClient::new(to).replace_authority(request).await
+        })
+        .await
+        .map(authority)
     }
 }
 

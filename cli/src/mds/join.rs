@@ -1,4 +1,5 @@
-//! The call of `spline join`. It has connections of its own: the token goes only to a server that has shown the token's authority.
+//! The call of `spline join`. It has connections of its own: the token goes only to a server that
+//! has shown the token's authority.
 
 use crate::service;
 use anyhow::{Context, bail, ensure};
@@ -15,7 +16,8 @@ use tonic::{Code, Status};
 
 /// Longest time for one server, which gives a caller without a certificate only seconds.
 const SERVER_LIMIT: Duration = Duration::from_secs(5);
-/// How long to repeat the call while servers answer. That covers an election, and 300 hosts that join at once.
+/// How long to repeat the call while servers answer. That covers an election, and 300 hosts that
+/// join at once.
 const JOIN_LIMIT: Duration = Duration::from_secs(30);
 /// Pause between two rounds of all servers.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -32,24 +34,31 @@ pub(crate) async fn join(addresses: &str, token: &Token, key: HostKey) -> anyhow
     let mut given = VecDeque::new();
     for address in addresses.split(',') {
         given.extend(
-            service::resolve(address)
-                .await
-                .with_context(|| format!("name a metadata server as host:port: address={address}"))?,
+            service::resolve(address).await.with_context(|| {
+                format!("name a metadata server as host:port: address={address}")
+            })?,
         );
     }
-    let request =
-        pb::JoinHostRequest { token: token.to_string(), public_key: key.public().as_bytes().to_vec() };
+    let request = pb::JoinHostRequest {
+        token: token.to_string(),
+        public_key: key.public().as_bytes().to_vec(),
+    };
     let (begun, mut may_be_used) = (Instant::now(), false);
     loop {
         let (mut left, mut tried, mut may_pass) = (given.clone(), BTreeMap::new(), false);
         while let Some(address) = left.pop_front() {
             let mut is_sent = false;
-            let asked =
-                tokio::time::timeout(SERVER_LIMIT, ask(address, token, request.clone(), &mut is_sent)).await;
+            let asked = tokio::time::timeout(
+                SERVER_LIMIT,
+                ask(address, token, request.clone(), &mut is_sent),
+            )
+            .await;
             may_be_used |= is_sent;
             let why = match asked {
                 Ok(Ok(Ok(answer))) => return joined(answer, addresses, address, key),
-                Ok(Ok(Err(status))) if is_passing(&status) || status.code() == Code::ResourceExhausted => {
+                Ok(Ok(Err(status)))
+                    if is_passing(&status) || status.code() == Code::ResourceExhausted =>
+                {
                     may_pass = true;
                     left.extend(
                         servers_in(status.metadata())
@@ -65,7 +74,10 @@ pub(crate) async fn join(addresses: &str, token: &Token, key: HostKey) -> anyhow
                     format!("the server has not answered within {} s", SERVER_LIMIT.as_secs())
                 }
                 Err(_) => {
-                    format!("no answer within {} s, a firewall may drop the packets", SERVER_LIMIT.as_secs())
+                    format!(
+                        "no answer within {} s, a firewall may drop the packets",
+                        SERVER_LIMIT.as_secs()
+                    )
                 }
             };
             tried.insert(address, format!("{why}: mds={address}"));
@@ -85,7 +97,8 @@ pub(crate) async fn join(addresses: &str, token: &Token, key: HostKey) -> anyhow
     }
 }
 
-/// The outer error says that no server of the token's cluster was reached. `is_sent` is set once one may get the token.
+/// The outer error says that no server of the token's cluster was reached. `is_sent` is set once
+/// one may get the token.
 async fn ask(
     address: SocketAddr,
     token: &Token,
@@ -93,7 +106,9 @@ async fn ask(
     is_sent: &mut bool,
 ) -> anyhow::Result<Result<pb::HostCertificate, Status>> {
     let stream = match spline_trust::connect_to_join(address, token).await {
-        Err(error) if error.kind() == ErrorKind::ConnectionRefused => bail!(service::NOBODY_LISTENS),
+        Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
+            bail!(service::NOBODY_LISTENS)
+        }
         made => made?,
     };
     let mut client = HostsClient::new(spline_rpc::channel::over(stream).await?);
@@ -118,7 +133,9 @@ fn joined(
         other.parse::<SocketAddr>().is_ok_and(|other| other != from && !other.ip().is_unspecified())
     };
     // Names still lead to the cluster after its addresses have changed.
-    let names = typed.split(',').filter(|one| one.parse::<SocketAddr>().is_err()).map(str::to_owned);
-    let servers = names.chain([from.to_string()]).chain(answer.mds.into_iter().filter(is_further)).collect();
+    let names =
+        typed.split(',').filter(|one| one.parse::<SocketAddr>().is_err()).map(str::to_owned);
+    let servers =
+        names.chain([from.to_string()]).chain(answer.mds.into_iter().filter(is_further)).collect();
     Ok(Joined { credentials, cluster: answer.cluster_id, servers })
 }

@@ -7,7 +7,8 @@ use spline_rpc::mds::members_client::MembersClient;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How long the status waits for a leader: for a server that hangs, and an election. Then any server tells what it knows.
+/// How long the status waits for a leader: for a server that hangs, and an election. Then any
+/// server tells what it knows.
 const LEADER_LIMIT: Duration = Duration::from_secs(4);
 
 /// The metadata servers, as `mds status` shows them.
@@ -88,8 +89,10 @@ impl MdsClient {
                 .await?
             }
             false => {
-                self.change(changes, |to, request| async { MembersClient::new(to).set(request).await })
-                    .await?
+                self.change(changes, |to, request| async {
+                    MembersClient::new(to).set(request).await
+                })
+                .await?
             }
         };
         Ok(all.values.into_iter().collect())

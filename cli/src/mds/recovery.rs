@@ -29,16 +29,20 @@ pub struct Loss {
 }
 
 impl MdsClient {
-    /// All metadata of one moment, and the keys of the authority, which are empty if the server keeps them back.
+    /// All metadata of one moment, and the keys of the authority, which are empty if the server
+    /// keeps them back.
     pub async fn backup(&self) -> anyhow::Result<(Vec<u8>, Vec<u8>)> {
         const BROKEN: &str = "the backup has broken off, try again";
         // As a change, so that the metadata of another cluster does not replace a good backup.
         let asked = self.change(pb::BackupRequest {}, |channel, request| async move {
             RecoveryClient::new(channel).backup(request).await
         });
-        let (mut pieces, mut bytes, mut keys, mut total) = (asked.await?, Vec::new(), Vec::new(), None);
-        while let Some(piece) =
-            tokio::time::timeout(PIECE_LIMIT, pieces.try_next()).await.context(BROKEN)?.context(BROKEN)?
+        let (mut pieces, mut bytes, mut keys, mut total) =
+            (asked.await?, Vec::new(), Vec::new(), None);
+        while let Some(piece) = tokio::time::timeout(PIECE_LIMIT, pieces.try_next())
+            .await
+            .context(BROKEN)?
+            .context(BROKEN)?
         {
             bytes.extend(piece.data);
             keys.extend(piece.authority_keys);
@@ -50,12 +54,13 @@ impl MdsClient {
 
     /// Tells the loss, and accepts it if `confirmed`.
     pub async fn accept_loss(&self, confirmed: bool) -> anyhow::Result<Loss> {
-        let asked = self.change(pb::AcceptLossRequest { confirmed }, |channel, request| async move {
-            RecoveryClient::new(channel)
-                .max_decoding_message_size(ANSWER_BYTES_MAX)
-                .accept_loss(request)
-                .await
-        });
+        let asked =
+            self.change(pb::AcceptLossRequest { confirmed }, |channel, request| async move {
+                RecoveryClient::new(channel)
+                    .max_decoding_message_size(ANSWER_BYTES_MAX)
+                    .accept_loss(request)
+                    .await
+            });
         let pb::AcceptLossReply { copysets, chunkservers, hurt, at_risk } = asked.await?;
         Ok(Loss { accepted: confirmed, copysets, chunkservers, hurt, at_risk })
     }

@@ -82,16 +82,25 @@ pub struct Rollback {
 impl MdsClient {
     /// Cuts snapshots at one point.
     pub async fn cut(&self, names: &[VolumeName], force: bool) -> anyhow::Result<Cut> {
-        let request =
-            pb::CreateSnapshotsRequest { names: names.iter().map(ToString::to_string).collect(), force };
+        let request = pb::CreateSnapshotsRequest {
+            names: names.iter().map(ToString::to_string).collect(),
+            force,
+        };
         let reply = self
             .ensure(request, |to, request| async { SnapshotsClient::new(to).create(request).await })
             .await?;
-        Ok(Cut { snapshots: reply.snapshots.into_iter().map(snapshot).collect(), existed: reply.existed })
+        Ok(Cut {
+            snapshots: reply.snapshots.into_iter().map(snapshot).collect(),
+            existed: reply.existed,
+        })
     }
 
     /// The snapshots of one volume or of all, the oldest of each volume first.
-    pub async fn snapshots(&self, of: Option<&VolumeName>, hidden: bool) -> anyhow::Result<Vec<Snapshot>> {
+    pub async fn snapshots(
+        &self,
+        of: Option<&VolumeName>,
+        hidden: bool,
+    ) -> anyhow::Result<Vec<Snapshot>> {
         let (volume, mut all, mut after) =
             (of.map(ToString::to_string).unwrap_or_default(), Vec::new(), None);
         loop {
@@ -113,7 +122,8 @@ impl MdsClient {
         name: &VolumeName,
         new_name: &SnapshotName,
     ) -> anyhow::Result<Snapshot> {
-        let request = pb::RenameSnapshotRequest { name: name.to_string(), new_name: new_name.to_string() };
+        let request =
+            pb::RenameSnapshotRequest { name: name.to_string(), new_name: new_name.to_string() };
         self.ensure(request, |to, request| async { SnapshotsClient::new(to).rename(request).await })
             .await
             .map(snapshot)
@@ -131,9 +141,11 @@ impl MdsClient {
     /// Begins a rollback. The call is not repeated: a guest might have written between the two.
     pub async fn roll_back(&self, name: &VolumeName, force: bool) -> anyhow::Result<Volume> {
         let request = pb::RollbackRequest { name: name.to_string(), force };
-        self.change(request, |to, request| async { SnapshotsClient::new(to).rollback(request).await })
-            .await
-            .map(volume)
+        self.change(request, |to, request| async {
+            SnapshotsClient::new(to).rollback(request).await
+        })
+        .await
+        .map(volume)
     }
 
     /// Clones a snapshot or a volume.
@@ -144,19 +156,28 @@ impl MdsClient {
         size: Option<ByteSize>,
     ) -> anyhow::Result<Cloned> {
         let size_bytes = size.map_or(0, |size| size.0);
-        let request =
-            pb::CreateCloneRequest { source: source.to_string(), name: name.to_string(), size_bytes };
+        let request = pb::CreateCloneRequest {
+            source: source.to_string(),
+            name: name.to_string(),
+            size_bytes,
+        };
         let reply = self
-            .ensure(request, |to, request| async { SnapshotsClient::new(to).create_clone(request).await })
+            .ensure(request, |to, request| async {
+                SnapshotsClient::new(to).create_clone(request).await
+            })
             .await?;
         Ok(Cloned { volume: volume(reply.volume.unwrap_or_default()), existed: reply.existed })
     }
 
     /// The clones that need a snapshot, or any snapshot of a volume.
     pub async fn children(&self, name: &VolumeName) -> anyhow::Result<Vec<String>> {
-        let asked = self.look(pb::SnapshotRequest { name: name.to_string() }, |to, request| async {
-            SnapshotsClient::new(to).max_decoding_message_size(CHILDREN_BYTES_MAX).children(request).await
-        });
+        let asked =
+            self.look(pb::SnapshotRequest { name: name.to_string() }, |to, request| async {
+                SnapshotsClient::new(to)
+                    .max_decoding_message_size(CHILDREN_BYTES_MAX)
+                    .children(request)
+                    .await
+            });
         Ok(asked.await?.volumes)
     }
 }
@@ -173,9 +194,21 @@ fn snapshot(pb: pb::Snapshot) -> Snapshot {
         scheduled,
         children,
     } = pb;
-    Snapshot { volume_id, era, volume, name, size_bytes, created_unix_ms, hidden, scheduled, children }
+    Snapshot {
+        volume_id,
+        era,
+        volume,
+        name,
+        size_bytes,
+        created_unix_ms,
+        hidden,
+        scheduled,
+        children,
+    }
 }
 
-pub(super) fn rollback(pb::Rollback { snapshot, copysets, copysets_left }: pb::Rollback) -> Rollback {
+pub(super) fn rollback(
+    pb::Rollback { snapshot, copysets, copysets_left }: pb::Rollback,
+) -> Rollback {
     Rollback { snapshot, copysets, copysets_left }
 }

@@ -8,7 +8,8 @@ use spline_types::VolumeName;
 /// Largest list: 100,000 tasks, schedules or backups with long names.
 pub(super) const LIST_BYTES_MAX: usize = 64 << 20;
 
-/// Declares the printable twin of a message. Its fields are explained in `tasks.proto`. Those after `;` are optional messages.
+/// Declares the printable twin of a message. Its fields are explained in `tasks.proto`. Those after
+/// `;` are optional messages.
 macro_rules! twin {
     ($name:ident { $($field:ident: $type:ty),* $(; $($part:ident: $twin:ty),*)? }) => {
         #[derive(Clone, Debug, Default, serde::Serialize)]
@@ -56,7 +57,8 @@ impl MdsClient {
     /// Begins a flatten, or finds the one under way. `None`: the volume has no layer.
     pub(crate) async fn flatten(&self, volume: &VolumeName) -> anyhow::Result<Option<Task>> {
         let request = pb::FlattenRequest { volume: volume.to_string() };
-        let asked = self.ensure(request, |to, request| async { TasksClient::new(to).flatten(request).await });
+        let asked = self
+            .ensure(request, |to, request| async { TasksClient::new(to).flatten(request).await });
         Ok(asked.await?.task.map(Task::from))
     }
 
@@ -68,8 +70,9 @@ impl MdsClient {
     }
 
     pub(crate) async fn task(&self, id: u64) -> anyhow::Result<Task> {
-        let asked = self
-            .look(pb::TaskRequest { id }, |to, request| async { TasksClient::new(to).get(request).await });
+        let asked = self.look(pb::TaskRequest { id }, |to, request| async {
+            TasksClient::new(to).get(request).await
+        });
         asked.await.map(Task::from)
     }
 
@@ -93,11 +96,16 @@ impl MdsClient {
             store: store.unwrap_or_default(),
             rule,
         };
-        let asked = self.ensure(request, |to, request| async { SchedulesClient::new(to).set(request).await });
+        let asked = self
+            .ensure(request, |to, request| async { SchedulesClient::new(to).set(request).await });
         Ok(asked.await?.schedule.map(Schedule::from))
     }
 
-    pub(crate) async fn schedules(&self, volume: String, backups: bool) -> anyhow::Result<Vec<Schedule>> {
+    pub(crate) async fn schedules(
+        &self,
+        volume: String,
+        backups: bool,
+    ) -> anyhow::Result<Vec<Schedule>> {
         let asked = self.look(pb::ListSchedulesRequest { volume, backups }, |to, request| async {
             SchedulesClient::new(to).max_decoding_message_size(LIST_BYTES_MAX).list(request).await
         });

@@ -1,7 +1,8 @@
 //! Finds the first disk in the beginning of a tar or zip archive. Pure.
 //!
-//! Called by `remedy`, which has the whole archive unpacked if none is found. So whatever is unusual or damaged is `None`. An ISO
-//! image often only accompanies a disk, so it is taken only if the archive is seen to end without another one.
+//! Called by `remedy`, which has the whole archive unpacked if none is found. So whatever is
+//! unusual or damaged is `None`. An ISO image often only accompanies a disk, so it is taken only if
+//! the archive is seen to end without another one.
 
 use super::container::{Container, Way, is_disk};
 
@@ -21,10 +22,13 @@ pub(super) struct Member<'a> {
 
 impl Member<'_> {
     fn is_disk(&self) -> bool {
-        let (name, base) = (self.name.to_ascii_lowercase(), self.name.rsplit('/').next().unwrap_or_default());
-        let is_raw = |name: &str| name.rsplit_once('.').is_some_and(|(_, suffix)| RAW.contains(&suffix));
+        let (name, base) =
+            (self.name.to_ascii_lowercase(), self.name.rsplit('/').next().unwrap_or_default());
+        let is_raw =
+            |name: &str| name.rsplit_once('.').is_some_and(|(_, suffix)| RAW.contains(&suffix));
         let is_image = |it: Container| matches!(it.way, Way::Qemu(_));
-        let is_named = Container::of_name(&name).is_some_and(|(it, stem)| is_image(it) || is_raw(&stem));
+        let is_named =
+            Container::of_name(&name).is_some_and(|(it, stem)| is_image(it) || is_raw(&stem));
         // macOS adds a file with that prefix for each one.
         !base.starts_with("._") && (is_raw(&name) || is_named)
     }
@@ -34,7 +38,8 @@ impl Member<'_> {
         Container::of_name(&name).map_or(name, |(_, stem)| stem).ends_with(".iso")
     }
 
-    /// Unless it is only a part of a disk, or has a name that tools or terminals do not take as it is.
+    /// Unless it is only a part of a disk, or has a name that tools or terminals do not take as it
+    /// is.
     fn usable(self) -> Option<Self> {
         let is_part = self.name.strip_suffix(".vmdk").is_some_and(|stem| {
             let unnumbered = stem.trim_end_matches(|c: char| c.is_ascii_digit());
@@ -49,8 +54,12 @@ impl Member<'_> {
 /// Whether it begins with a header of tar, in any of its formats.
 pub(super) fn is_tar(head: &[u8]) -> bool {
     head.get(..BLOCK_BYTES).is_some_and(|header| {
-        let sum =
-            header[..148].iter().chain(&[b' '; 8]).chain(&header[156..]).map(|byte| u64::from(*byte)).sum();
+        let sum = header[..148]
+            .iter()
+            .chain(&[b' '; 8])
+            .chain(&header[156..])
+            .map(|byte| u64::from(*byte))
+            .sum();
         number(&header[148..156]) == Some(sum)
     })
 }
@@ -86,11 +95,16 @@ pub(super) fn disk_in_tar(mut rest: &[u8]) -> Option<Member<'_>> {
                     }
                     _ => text(&header[..100]),
                 });
-                let size =
-                    long_size.take().or(if kind == b'S' { number(&header[483..495]) } else { Some(stored) });
+                let size = long_size.take().or(if kind == b'S' {
+                    number(&header[483..495])
+                } else {
+                    Some(stored)
+                });
                 let has_holes = std::mem::take(&mut is_sparse) || kind == b'S';
                 let member = Member { name, size, head: if has_holes { &[] } else { data } };
-                if matches!(kind, b'0' | b'S' | 0) && (has_holes || member.is_disk() || is_disk(data)) {
+                if matches!(kind, b'0' | b'S' | 0)
+                    && (has_holes || member.is_disk() || is_disk(data))
+                {
                     if !member.is_iso() {
                         return member.usable();
                     }
@@ -109,11 +123,17 @@ pub(super) fn disk_in_zip(mut rest: &[u8]) -> Option<Member<'_>> {
     let mut iso = None;
     while rest.starts_with(b"PK\x03\x04") {
         let field = |at: usize, bytes: usize| {
-            Some(rest.get(at..at + bytes)?.iter().rev().fold(0, |sum, byte| sum << 8 | usize::from(*byte)))
+            Some(
+                rest.get(at..at + bytes)?
+                    .iter()
+                    .rev()
+                    .fold(0, |sum, byte| sum << 8 | usize::from(*byte)),
+            )
         };
         let (name_end, has_sizes) = (30 + field(26, 2)?, field(6, 2)? & 8 == 0);
-        let size =
-            field(22, 4).map(|size| size as u64).filter(|size| has_sizes && *size != u64::from(u32::MAX));
+        let size = field(22, 4)
+            .map(|size| size as u64)
+            .filter(|size| has_sizes && *size != u64::from(u32::MAX));
         let member = Member { name: text(rest.get(30..name_end)?), size, head: rest };
         if member.is_disk() {
             if !member.is_iso() {

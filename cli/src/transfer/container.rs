@@ -1,6 +1,8 @@
-//! The containers in which disks travel, and how they are known: by their first bytes, their last bytes, or their names. Pure.
+//! The containers in which disks travel, and how they are known: by their first bytes, their last
+//! bytes, or their names. Pure.
 //!
-//! Invariant: what has a partition table or a common file system is a disk, whatever an earlier use has left in its first bytes.
+//! Invariant: what has a partition table or a common file system is a disk, whatever an earlier use
+//! has left in its first bytes.
 
 use super::archive;
 use Way::{Advice, Convert, Extract, Packed, Qemu, Tar, Zip};
@@ -54,7 +56,8 @@ const VDI: Container = known("a VDI image", "vdi", &[], Qemu("vdi"));
 const DMG: Container = known("a DMG image", "dmg", &[], Qemu("dmg"));
 const LZMA: Container = known("an lzma file", "lzma", &[], Packed("lzma"));
 const BROTLI: Container = known("a Brotli file", "br", &[], Packed("brotli"));
-pub(super) const COMPRESS: Container = known("a file of compress", "z", &[b"\x1f\x9d\x90"], Packed("gzip"));
+pub(super) const COMPRESS: Container =
+    known("a file of compress", "z", &[b"\x1f\x9d\x90"], Packed("gzip"));
 const ENCRYPTED: Container = known(
     "an encrypted file",
     "gpg pgp age",
@@ -72,7 +75,9 @@ const XVA: Container = known(
     "an XVA export of Xen",
     "xva",
     &[],
-    Convert("mkdir {out}.d && tar -xf {in} -C {out}.d && xva-img -p disk-export {out}.d/Ref:*/ {out}"),
+    Convert(
+        "mkdir {out}.d && tar -xf {in} -C {out}.d && xva-img -p disk-export {out}.d/Ref:*/ {out}",
+    ),
 );
 const ZFS: Container = known(
     "a stream of zfs send",
@@ -102,23 +107,48 @@ const ALL: &[Container] = &[
     known("a qcow2 image", "qcow2 qcow qc2", &[b"QFI\xfb"], Qemu("qcow2")),
     known("a QED image", "qed", &[b"QED\0"], Qemu("qed")),
     known("a VHDX image", "vhdx", &[b"vhdxfile"], Qemu("vhdx")),
-    known("a checkpoint of Hyper-V", "avhdx avhd", &[], Advice("merge it into its parent with Merge-VHD")),
-    known("a Parallels image", "hds", &[b"WithoutFreeSpace", b"WithouFreSpacExt"], Qemu("parallels")),
+    known(
+        "a checkpoint of Hyper-V",
+        "avhdx avhd",
+        &[],
+        Advice("merge it into its parent with Merge-VHD"),
+    ),
+    known(
+        "a Parallels image",
+        "hds",
+        &[b"WithoutFreeSpace", b"WithouFreSpacExt"],
+        Qemu("parallels"),
+    ),
     known("a Bochs image", "", &[b"Bochs Virtual HD Image"], Qemu("bochs")),
     known("a cloop image", "", &[b"#!/bin/sh\n#V2.0 Format"], Qemu("cloop")),
     VMDK,
     VHD,
     VDI,
     DMG,
-    known("an Android sparse image", "simg", &[b"\x3a\xff\x26\xed"], Convert("simg2img {in} {out}")),
-    known("an image of ntfsclone", "", &[b"\0ntfsclone-image"], Convert("ntfsclone -r -o {out} {in}")),
+    known(
+        "an Android sparse image",
+        "simg",
+        &[b"\x3a\xff\x26\xed"],
+        Convert("simg2img {in} {out}"),
+    ),
+    known(
+        "an image of ntfsclone",
+        "",
+        &[b"\0ntfsclone-image"],
+        Convert("ntfsclone -r -o {out} {in}"),
+    ),
     known(
         "an image of Partclone",
         "",
         &[b"partclone-image"],
         Convert("partclone.restore --restore_raw_file -s {in} -o {out}"),
     ),
-    known("an EWF image", "e01", &[b"EVF\t\r\n\xff\0"], Convert("ewfexport -u -f raw -t - {in} > {out}")),
+    known(
+        "an EWF image",
+        "e01",
+        &[b"EVF\t\r\n\xff\0"],
+        Convert("ewfexport -u -f raw -t - {in} > {out}"),
+    ),
     TAR,
     known("an OVA archive", "ova", &[], Tar),
     XVA,
@@ -128,13 +158,19 @@ const ALL: &[Container] = &[
     known("a RAR archive", "rar", &[b"Rar!\x1a\x07"], Extract("unrar x {in} {out}/")),
     known("a cabinet archive", "cab", &[b"MSCF\0\0\0\0"], Extract("7z x -o{out} {in}")),
     known("an ar archive", "", &[b"!<arch>\n"], Extract("mkdir {out} && ar x --output {out} {in}")),
-    known("a VMA backup of Proxmox", "vma", &[b"VMA\0\0\0\0\x01"], Extract("vma extract {in} {out}")),
+    known(
+        "a VMA backup of Proxmox",
+        "vma",
+        &[b"VMA\0\0\0\0\x01"],
+        Extract("vma extract {in} {out}"),
+    ),
     known(
         "from rbd export --export-format 2",
         "",
         &[b"rbd image v"],
         Advice(
-            "export it without that flag, or with rbd export-diff for each snapshot; rbd import --export-format 2 brings it back into Ceph",
+            "export it without that flag, or with rbd export-diff for each snapshot; rbd import \
+             --export-format 2 brings it back into Ceph",
         ),
     ),
     known(
@@ -193,7 +229,9 @@ impl Container {
         let before = length.checked_sub(TAIL_BYTES as u64)?;
         // A disk to which a smaller VHD was once written does not end with it.
         let is_fixed_vhd = has(tail, 0, b"conectix") && has(tail, 48, &before.to_be_bytes());
-        is_fixed_vhd.then_some(VHD).or_else(|| has(tail, 0, b"koly\0\0\0\x04\0\0\x02\0").then_some(DMG))
+        is_fixed_vhd
+            .then_some(VHD)
+            .or_else(|| has(tail, 0, b"koly\0\0\0\x04\0\0\x02\0").then_some(DMG))
     }
 
     /// What a name promises, and the name without that ending.
@@ -206,7 +244,8 @@ impl Container {
             "tbz" | "tbz2" => ("bz2".into(), ".tar"),
             other => (other.to_owned(), ""),
         };
-        let found = ALL.iter().find(|it| it.suffixes.split_whitespace().any(|known| known == suffix))?;
+        let found =
+            ALL.iter().find(|it| it.suffixes.split_whitespace().any(|known| known == suffix))?;
         Some((*found, format!("{stem}{rest}")))
     }
 
@@ -217,11 +256,15 @@ impl Container {
     }
 }
 
-/// Whether it has a partition table, or the mark of ISO 9660, UDF, ext4 or LVM. Their tools leave the first bytes as they were.
+/// Whether it has a partition table, or the mark of ISO 9660, UDF, ext4 or LVM. Their tools leave
+/// the first bytes as they were.
 pub(super) fn is_disk(head: &[u8]) -> bool {
-    let has_table = has(head, 510, b"\x55\xaa") && (0..4).all(|entry| head[446 + 16 * entry] & 0x7f == 0);
-    // The revision and the upper bytes of the block size, because two bytes alone are found in one packed file of 65,536.
-    let is_ext = has(head, 1080, b"\x53\xef") && has(head, 1049, &[0; 3]) && has(head, 1101, &[0; 3]);
+    let has_table =
+        has(head, 510, b"\x55\xaa") && (0..4).all(|entry| head[446 + 16 * entry] & 0x7f == 0);
+    // The revision and the upper bytes of the block size, because two bytes alone are found in one
+    // packed file of 65,536.
+    let is_ext =
+        has(head, 1080, b"\x53\xef") && has(head, 1049, &[0; 3]) && has(head, 1101, &[0; 3]);
     has_table
         || is_ext
         || has(head, 512, b"LABELONE")
@@ -297,11 +340,19 @@ mod tests {
         for magic in ALL.iter().flat_map(|it| it.magics) {
             assert!(Container::of_head(&disk(&[(0, magic)])).is_some(), "{magic:?}");
             for mark in marks {
-                assert_eq!(Container::of_head(&disk(&[(0, magic), mark])), None, "{magic:?} {mark:?}");
+                assert_eq!(
+                    Container::of_head(&disk(&[(0, magic), mark])),
+                    None,
+                    "{magic:?} {mark:?}"
+                );
             }
         }
-        for head in [disk(&[]), disk(&[(0, b"<html>")]), disk(&[(257, b"ustar")]), disk(&[(0, b"\xc7\x71")])]
-        {
+        for head in [
+            disk(&[]),
+            disk(&[(0, b"<html>")]),
+            disk(&[(257, b"ustar")]),
+            disk(&[(0, b"\xc7\x71")]),
+        ] {
             assert_eq!(Container::of_head(&head), None);
         }
     }

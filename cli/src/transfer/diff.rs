@@ -1,4 +1,5 @@
-//! The format of `rbd export-diff`. Pure: it sees bytes, and knows neither files nor volumes. Source: Ceph's doc/dev/rbd-diff.rst.
+//! The format of `rbd export-diff`. Pure: it sees bytes, and knows neither files nor volumes.
+//! Source: Ceph's doc/dev/rbd-diff.rst.
 //!
 //! After the banner come records, each with a tag of one byte. Numbers are little-endian.
 //!
@@ -9,8 +10,9 @@
 //! | `w`, `z` | data and zeros, after all of the above: offset (8), length (8), for `w` the data |
 //! | `e` | the end |
 //!
-//! Versions: 1 is read and written. 2 is read: a length (8) follows each tag but `e`, so that unknown records can be skipped. No
-//! command of Ceph writes version 2 alone: it occurs only inside of `rbd export --export-format 2`, which is refused as a whole.
+//! Versions: 1 is read and written. 2 is read: a length (8) follows each tag but `e`, so that
+//! unknown records can be skipped. No command of Ceph writes version 2 alone: it occurs only inside
+//! of `rbd export --export-format 2`, which is refused as a whole.
 
 use super::piece::{PIECE_BYTES, Piece, length};
 use anyhow::{Context, anyhow, bail, ensure};
@@ -46,11 +48,15 @@ pub(super) struct Header {
 
 impl Header {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let named = |tag, name: &Option<SnapshotName>| match name.as_ref().map(SnapshotName::as_str) {
-            Some(name) => [&[tag][..], &(name.len() as u32).to_le_bytes(), name.as_bytes()].concat(),
+        let named = |tag, name: &Option<SnapshotName>| match name.as_ref().map(SnapshotName::as_str)
+        {
+            Some(name) => {
+                [&[tag][..], &(name.len() as u32).to_le_bytes(), name.as_bytes()].concat()
+            }
             None => Vec::new(),
         };
-        [&V1[..], &named(FROM, &self.from), &named(TO, &self.to), &[SIZE], &self.size.to_le_bytes()].concat()
+        [&V1[..], &named(FROM, &self.from), &named(TO, &self.to), &[SIZE], &self.size.to_le_bytes()]
+            .concat()
     }
 }
 
@@ -75,11 +81,14 @@ pub(super) struct Parser<R> {
 impl<R: Read> Parser<R> {
     /// Reads the header.
     pub(super) fn new(input: R) -> anyhow::Result<(Self, Header)> {
-        let mut parser = Self { input, has_lengths: false, size: 0, ahead: None, writing: 0..0, position: 0 };
+        let mut parser =
+            Self { input, has_lengths: false, size: 0, ahead: None, writing: 0..0, position: 0 };
         parser.has_lengths = match &parser.array()? {
             V1 => false,
             V2 => true,
-            other => bail!("not a diff of rbd in version 1 or 2: begins=\"{}\"", other.escape_ascii()),
+            other => {
+                bail!("not a diff of rbd in version 1 or 2: begins=\"{}\"", other.escape_ascii())
+            }
         };
         let (mut from, mut to, mut size) = (None, None, None);
         parser.ahead = loop {
@@ -122,7 +131,8 @@ impl<R: Read> Parser<R> {
             }
         }
         let offset = self.writing.start;
-        let mut data = vec![0; length(&self.writing).min(PIECE_BYTES - offset % PIECE_BYTES) as usize];
+        let mut data =
+            vec![0; length(&self.writing).min(PIECE_BYTES - offset % PIECE_BYTES) as usize];
         self.fill(&mut data)?;
         self.writing.start += data.len() as u64;
         Ok(Some(Piece::data(offset, data.into())))
@@ -149,7 +159,9 @@ impl<R: Read> Parser<R> {
         ensure!(bytes <= NAME_BYTES_MAX, "{DAMAGED}: a name is too long: bytes={bytes}");
         let mut name = vec![0; bytes as usize];
         self.fill(&mut name)?;
-        String::from_utf8_lossy(&name).parse().map_err(|why| anyhow!("{why}; rename it and export again"))
+        String::from_utf8_lossy(&name)
+            .parse()
+            .map_err(|why| anyhow!("{why}; rename it and export again"))
     }
 
     fn range(&mut self) -> anyhow::Result<Range<u64>> {
@@ -157,7 +169,8 @@ impl<R: Read> Parser<R> {
         match offset.checked_add(length) {
             Some(end) if end <= size => Ok(offset..end),
             _ => bail!(
-                "{DAMAGED}: a record lies outside the image: offset={offset} length={length} size={size}"
+                "{DAMAGED}: a record lies outside the image: offset={offset} length={length} \
+                 size={size}"
             ),
         }
     }
@@ -174,7 +187,10 @@ impl<R: Read> Parser<R> {
     fn fill(&mut self, bytes: &mut [u8]) -> anyhow::Result<()> {
         self.input.read_exact(bytes).map_err(|error| match error.kind() {
             ErrorKind::UnexpectedEof => {
-                anyhow!("the diff breaks off before its end, export it again: position={}", self.position)
+                anyhow!(
+                    "the diff breaks off before its end, export it again: position={}",
+                    self.position
+                )
             }
             _ => error.into(),
         })?;

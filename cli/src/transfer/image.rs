@@ -18,8 +18,9 @@ const READS_AT_ONCE: usize = 16;
 const NO_LIST: &str = "can not ask where the volume has data, see spline cluster status";
 
 impl Cluster {
-    /// Opens a snapshot. For a volume it cuts one and deletes it at once, so that it lives only as long as its reader, however this process
-    /// ends. Takes a limited time, and must not be dropped halfway.
+    /// Opens a snapshot. For a volume it cuts one and deletes it at once, so that it lives only as
+    /// long as its reader, however this process ends. Takes a limited time, and must not be dropped
+    /// halfway.
     pub(super) async fn open(&self, name: &VolumeName) -> anyhow::Result<SnapshotReader> {
         if name.snapshot().is_some() {
             return self.data.open_snapshot(name).await.map_err(refusal);
@@ -28,7 +29,9 @@ impl Cluster {
         self.mds.cut(std::slice::from_ref(&name), false).await?;
         let reader = self.data.open_snapshot(&name).await;
         let deleted = self.mds.delete_snapshot(name.as_str()).await;
-        deleted.with_context(|| format!("a temporary snapshot is left, run `spline snapshot rm {name}`"))?;
+        deleted.with_context(|| {
+            format!("a temporary snapshot is left, run `spline snapshot rm {name}`")
+        })?;
         reader.map_err(refusal)
     }
 }
@@ -48,7 +51,9 @@ impl Eighths {
                 .map(move |bit| chunk + u64::from(bit * EIGHTH_BYTES))
         });
         starts
-            .map(move |start| start.max(range.start)..range.end.min(start + u64::from(EIGHTH_BYTES)))
+            .map(move |start| {
+                start.max(range.start)..range.end.min(start + u64::from(EIGHTH_BYTES))
+            })
             .filter(|part| !part.is_empty())
     }
 
@@ -67,7 +72,10 @@ pub(super) struct Image<'a> {
 impl<'a> Image<'a> {
     pub(super) async fn of(reader: &'a SnapshotReader) -> anyhow::Result<Self> {
         let chunks = reader.changes(None).await.context(NO_LIST)?;
-        Ok(Self { reader, filled: Eighths(chunks.iter().map(|chunk| (chunk.index, chunk.filled)).collect()) })
+        Ok(Self {
+            reader,
+            filled: Eighths(chunks.iter().map(|chunk| (chunk.index, chunk.filled)).collect()),
+        })
     }
 
     pub(super) fn size(&self) -> u64 {
@@ -78,8 +86,12 @@ impl<'a> Image<'a> {
     pub(super) async fn changed_since(&self, older: Option<&Self>) -> anyhow::Result<Eighths> {
         let Some(older) = older else { return Ok(self.filled.clone()) };
         // A chunk that was discarded as a whole is in no list of changes.
-        let mut all: BTreeMap<_, _> =
-            older.filled.0.iter().map(|(index, bits)| (*index, bits & !self.filled.of(*index))).collect();
+        let mut all: BTreeMap<_, _> = older
+            .filled
+            .0
+            .iter()
+            .map(|(index, bits)| (*index, bits & !self.filled.of(*index)))
+            .collect();
         for chunk in self.reader.changes(Some(older.reader.era())).await.context(NO_LIST)? {
             *all.entry(chunk.index).or_default() |= chunk.changed & chunk.filled;
         }
@@ -100,7 +112,11 @@ impl<'a> Image<'a> {
         })?;
         Ok(Piece::data(
             range.start,
-            if data.len() < zeros.len() { [&data, &zeros[data.len()..]].concat().into() } else { data },
+            if data.len() < zeros.len() {
+                [&data, &zeros[data.len()..]].concat().into()
+            } else {
+                data
+            },
         ))
     }
 

@@ -1,7 +1,8 @@
 //! `spline volume load`
 //!
-//! A whole image becomes a new volume. A diff is applied to the volume that has its first snapshot (`resume`). If the result exists already,
-//! it is only compared (`compare`). `target` writes. Invariant: nothing is overwritten that neither a snapshot nor the input has.
+//! A whole image becomes a new volume. A diff is applied to the volume that has its first snapshot
+//! (`resume`). If the result exists already, it is only compared (`compare`). `target` writes.
+//! Invariant: nothing is overwritten that neither a snapshot nor the input has.
 
 mod compare;
 mod resume;
@@ -52,8 +53,8 @@ struct Loader<'a> {
 
 pub(super) async fn run(cluster: &Cluster, wanted: Load, output: Output) -> anyhow::Result<()> {
     let (source, name) = (Source::open(&wanted, output)?, &wanted.name);
-    let [from, to] =
-        [&source.from, &source.to].map(|it| it.as_ref().map(|it| snapshot_of(name, it)).transpose());
+    let [from, to] = [&source.from, &source.to]
+        .map(|it| it.as_ref().map(|it| snapshot_of(name, it)).transpose());
     let (from, to) = (from?, to?);
     let mut loader = Loader { cluster, name, source, interrupt: Interrupt::catch()? };
     let exists = exists(cluster, name, [&from, &to]).await?;
@@ -78,13 +79,16 @@ pub(super) async fn run(cluster: &Cluster, wanted: Load, output: Output) -> anyh
     let (volume, shown) = (cluster.mds.get(name).await?, to.as_ref().unwrap_or(name));
     let (written_bytes, existed, line) = match outcome {
         Outcome::Existed => (0, true, format!("{shown} has this content already")),
-        Outcome::Written(bytes) => {
-            (bytes.0, false, format!("loaded {shown}: {}, {bytes} written", ByteSize(volume.size_bytes)))
-        }
+        Outcome::Written(bytes) => (
+            bytes.0,
+            false,
+            format!("loaded {shown}: {}, {bytes} written", ByteSize(volume.size_bytes)),
+        ),
     };
     if !existed && volume.size_bytes > image_bytes {
         output.warn(&format!(
-            "the volume is larger than the image, and ends with zeros: image={image_bytes} volume={}",
+            "the volume is larger than the image, and ends with zeros: image={image_bytes} \
+             volume={}",
             volume.size_bytes
         ));
     }
@@ -95,7 +99,8 @@ pub(super) async fn run(cluster: &Cluster, wanted: Load, output: Output) -> anyh
     output.print(&Loaded { volume, snapshot, format, written_bytes, existed }, |_| line)
 }
 
-/// Whether the volume exists. Refuses if one of the diff's snapshots was kept from a deleted volume of that name.
+/// Whether the volume exists. Refuses if one of the diff's snapshots was kept from a deleted volume
+/// of that name.
 async fn exists(
     cluster: &Cluster,
     name: &VolumeName,
@@ -107,7 +112,8 @@ async fn exists(
         ensure!(
             named.into_iter().flatten().all(|it| it.as_str() != kept),
             Refused::Differs(format!(
-                "{kept} belongs to a deleted volume; rename or delete it, or load into a new volume"
+                "{kept} belongs to a deleted volume; rename or delete it, or load into a new \
+                 volume"
             ))
         );
     }
@@ -129,10 +135,12 @@ impl Loader<'_> {
         };
         if let (Some(from), None) = (from, &base) {
             output.warn(&format!(
-                "the diff's first snapshot does not exist, so only its records are compared: snapshot={from}"
+                "the diff's first snapshot does not exist, so only its records are compared: \
+                 snapshot={from}"
             ));
         }
-        let agrees = self.interrupt.or(compare::agrees(reader, base.as_ref(), &mut self.source)).await;
+        let agrees =
+            self.interrupt.or(compare::agrees(reader, base.as_ref(), &mut self.source)).await;
         for reader in base.iter().chain([reader]) {
             reader.close().await;
         }
@@ -143,8 +151,14 @@ impl Loader<'_> {
     /// Makes a volume of a whole image.
     async fn create(&mut self, block_size: BlockSize) -> anyhow::Result<Outcome> {
         let mds = &self.cluster.mds;
-        let provisional: VolumeName = format!("loading-{}", unique()).parse().map_err(anyhow::Error::msg)?;
-        mds.create_provisional(&provisional, volume_size(self.source.size(), block_size), block_size).await?;
+        let provisional: VolumeName =
+            format!("loading-{}", unique()).parse().map_err(anyhow::Error::msg)?;
+        mds.create_provisional(
+            &provisional,
+            volume_size(self.source.size(), block_size),
+            block_size,
+        )
+        .await?;
         let done = async {
             let mut target = Target::open(self.cluster, &provisional).await?.empty();
             let filled = self.fill(&mut target, Vec::new()).await;
@@ -164,10 +178,14 @@ impl Loader<'_> {
     async fn update(&mut self, from: &VolumeName) -> anyhow::Result<Outcome> {
         let Some(base) = if_found(self.cluster.open(from).await)? else {
             bail!(Refused::NotFound(format!(
-                "the diff begins at a snapshot that does not exist, load the diffs before it first: snapshot={from}"
+                "the diff begins at a snapshot that does not exist, load the diffs before it \
+                 first: snapshot={from}"
             )));
         };
-        self.interrupt.or(target::until_free(self.cluster, self.name)).await.context(UNCHANGED)??;
+        self.interrupt
+            .or(target::until_free(self.cluster, self.name))
+            .await
+            .context(UNCHANGED)??;
         let mut target = Target::open(self.cluster, self.name).await?;
         let done = self.apply(&mut target, from, &base).await;
         let closed = target.close().await;
@@ -176,7 +194,8 @@ impl Loader<'_> {
         Ok(if existed { Outcome::Existed } else { Outcome::Written(written) })
     }
 
-    /// Returns whether there was nothing to do. The target's session keeps others out from the check to the last snapshot.
+    /// Returns whether there was nothing to do. The target's session keeps others out from the
+    /// check to the last snapshot.
     async fn apply(
         &mut self,
         target: &mut Target<'_>,
@@ -190,11 +209,15 @@ impl Loader<'_> {
         now.close().await;
         let Some(missing) = missing.context(UNCHANGED)?? else {
             bail!(Refused::Differs(format!(
-                "the volume has changed since the diff's first snapshot; to give those changes up, run `spline snapshot rollback {from}`"
+                "the volume has changed since the diff's first snapshot; to give those changes \
+                 up, run `spline snapshot rollback {from}`"
             )));
         };
         self.fill(target, missing).await.with_context(|| {
-            format!("the volume may have a part of the diff; load it again, or run `spline snapshot rollback {from}`")
+            format!(
+                "the volume may have a part of the diff; load it again, or run `spline snapshot \
+                 rollback {from}`"
+            )
         })?;
         Ok(target.is_untouched())
     }
@@ -231,6 +254,7 @@ fn volume_size(image_bytes: u64, block_size: BlockSize) -> ByteSize {
 
 fn differs(name: &VolumeName) -> Refused {
     Refused::Differs(format!(
-        "{name} exists, and is not what this would make; rename or delete it, or load into a new volume"
+        "{name} exists, and is not what this would make; rename or delete it, or load into a new \
+         volume"
     ))
 }

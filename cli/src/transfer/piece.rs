@@ -1,11 +1,13 @@
-//! A piece of an image on its way, and how data is told from zeros and from what was there before. Pure.
+//! A piece of an image on its way, and how data is told from zeros and from what was there before.
+//! Pure.
 
 use bytes::Bytes;
 use spline_types::limits::EIGHTH_BYTES;
 use std::ops::Range;
 use std::sync::LazyLock;
 
-/// Most data that is taken from the input at once: a request of this size costs little more than its bytes.
+/// Most data that is taken from the input at once: a request of this size costs little more than
+/// its bytes.
 pub(super) const PIECE_BYTES: u64 = 1 << 20;
 
 /// As many zeros as the longest data of a piece.
@@ -31,14 +33,15 @@ impl Piece {
     /// The content of a part, which is an eighth at most.
     pub(super) fn part(&self, part: &Range<u64>) -> Bytes {
         match &self.data {
-            Some(data) => {
-                data.slice((part.start - self.range.start) as usize..(part.end - self.range.start) as usize)
-            }
+            Some(data) => data.slice(
+                (part.start - self.range.start) as usize..(part.end - self.range.start) as usize,
+            ),
             None => ZEROS.slice(..length(part) as usize),
         }
     }
 
-    /// Splits it into runs of data and of zeros, at multiples of `step`. What equals `before` is left out.
+    /// Splits it into runs of data and of zeros, at multiples of `step`. What equals `before` is
+    /// left out.
     pub(super) fn runs(&self, step: u32, before: Option<&Self>) -> Vec<Self> {
         if self.data.is_none() {
             return vec![self.clone()];
@@ -87,6 +90,9 @@ mod tests {
         let piece = data(1, b"ab\0\0\0\0\0c");
         assert_eq!(piece.runs(2, None), [data(1, b"ab\0"), Piece::zeros(4..8), data(8, b"c")]);
         assert_eq!(piece.runs(2, Some(&Piece::zeros(1..9))), [data(1, b"ab\0"), data(8, b"c")]);
-        assert_eq!(piece.runs(2, Some(&data(1, b"xb\0\0\0\0xc"))), [data(1, b"a"), Piece::zeros(6..8)]);
+        assert_eq!(
+            piece.runs(2, Some(&data(1, b"xb\0\0\0\0xc"))),
+            [data(1, b"a"), Piece::zeros(6..8)]
+        );
     }
 }

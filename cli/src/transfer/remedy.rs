@@ -1,7 +1,8 @@
 //! The commands that get a disk out of a container, or into one, for people to copy.
 //!
-//! Called by `source` and `save`. To see what a packed file holds, it gives the first bytes to the program that the command names. The
-//! commands write only files that do not exist yet. Must not know the cluster.
+//! Called by `source` and `save`. To see what a packed file holds, it gives the first bytes to the
+//! program that the command names. The commands write only files that do not exist yet. Must not
+//! know the cluster.
 
 use super::archive::{disk_in_tar, disk_in_zip};
 use super::container::{COMPRESS, Container, TAR, Way};
@@ -12,7 +13,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// Bytes of a container that are searched for its disk, before and after unpacking. A block of lz4 has 4 MiB.
+/// Bytes of a container that are searched for its disk, before and after unpacking. A block of lz4
+/// has 4 MiB.
 pub(super) const LOOK_BYTES: u64 = 5 << 20;
 /// Longest wait for a program to unpack them.
 const UNPACK_LIMIT: Duration = Duration::from_secs(10);
@@ -46,8 +48,12 @@ struct Script {
 
 impl Script {
     fn new(volume: &VolumeName) -> Self {
-        let stem =
-            volume.as_str().chars().take(64).map(|c| if "/:@".contains(c) { '-' } else { c }).collect();
+        let stem = volume
+            .as_str()
+            .chars()
+            .take(64)
+            .map(|c| if "/:@".contains(c) { '-' } else { c })
+            .collect();
         Self { stem, steps: Vec::new() }
     }
 
@@ -84,7 +90,8 @@ impl Script {
     }
 }
 
-/// Why a container is not loaded, and what to do. `path` is `None` for a pipe. `flags` are to be repeated.
+/// Why a container is not loaded, and what to do. `path` is `None` for a pipe. `flags` are to be
+/// repeated.
 pub(super) fn for_load(
     found: Container,
     head: &[u8],
@@ -92,8 +99,10 @@ pub(super) fn for_load(
     volume: &VolumeName,
     flags: &str,
 ) -> String {
-    let (mut script, mut what, mut head) = (Script::new(volume), found.what.to_owned(), head.to_vec());
-    let mut place = path.map_or_else(|| Place::Stream("...".into()), |path| Place::File(word(path)));
+    let (mut script, mut what, mut head) =
+        (Script::new(volume), found.what.to_owned(), head.to_vec());
+    let mut place =
+        path.map_or_else(|| Place::Stream("...".into()), |path| Place::File(word(path)));
     let mut name = path.map(|path| path.to_string_lossy().into_owned()).unwrap_or_default();
     let load = |from: &str| format!("spline volume load {from} {volume}{flags}");
     let unpack_all = |mut script: Script, command: &str, place: &Place| {
@@ -112,12 +121,14 @@ pub(super) fn for_load(
             Way::Packed(program) => {
                 let inner = Container::of_name(&name).map(|(_, stem)| stem).unwrap_or_default();
                 // zstd ignores a link otherwise.
-                let force = if program == "zstd" && depth == 0 && path.is_some_and(Path::is_symlink) {
+                let force = if program == "zstd" && depth == 0 && path.is_some_and(Path::is_symlink)
+                {
                     "f"
                 } else {
                     ""
                 };
-                // A pipe hides that its first program has failed, and half a disk would be loaded. Only a file can be read twice.
+                // A pipe hides that its first program has failed, and half a disk would be loaded.
+                // Only a file can be read twice.
                 if path.is_some() {
                     script.steps.push(place.given_to(&format!("{program} -t{force}"), "", ""));
                 }
@@ -142,7 +153,8 @@ pub(super) fn for_load(
                 let Some(disk) = disk_in_zip(&head) else {
                     break unpack_all(script, "unzip {in} -d {out}", &place);
                 };
-                let stream = format!("unzip -p {} {}", script.file(&place, "zip"), quoted(&disk.name));
+                let stream =
+                    format!("unzip -p {} {}", script.file(&place, "zip"), quoted(&disk.name));
                 // gzip reads the first member of a zip archive.
                 (stream, unpacked("gzip", disk.head), disk.name, disk.size)
             }
@@ -178,7 +190,8 @@ pub(super) fn for_load(
     format!("this is {what}, not a raw disk (--format raw loads it as it is); {remedy}")
 }
 
-/// What the name of a file promises that `save` does not write, and the command that makes it, if there is one.
+/// What the name of a file promises that `save` does not write, and the command that makes it, if
+/// there is one.
 pub(super) fn for_save(
     path: &Path,
     source: &VolumeName,
@@ -195,7 +208,8 @@ pub(super) fn for_save(
     };
     let (mut script, file) = (Script::new(source), word(path));
     let save = |to: &str| format!("spline volume save {source} {to}{flags}");
-    let into_file = packer.map_or_else(|| format!("> {file}"), |program| format!("| {program} > {file}"));
+    let into_file =
+        packer.map_or_else(|| format!("> {file}"), |program| format!("| {program} > {file}"));
 
     let raw = script.scratch("raw");
     let step = match inner.map(|it| it.way) {

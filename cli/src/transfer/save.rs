@@ -1,6 +1,7 @@
 //! `spline volume save`
 //!
-//! Reads only the eighths that may have changed, and passes on only the blocks that have. Must not know what kind of file takes them.
+//! Reads only the eighths that may have changed, and passes on only the blocks that have. Must not
+//! know what kind of file takes them.
 
 use super::diff::Header;
 use super::image::Image;
@@ -53,13 +54,16 @@ pub(super) async fn run(cluster: &Cluster, wanted: Save, output: Output) -> anyh
     };
     let newer = cluster.open(source).await?;
     ensure!(
-        older.as_ref().is_none_or(|older| older.volume() == newer.volume() && older.era() < newer.era()),
+        older
+            .as_ref()
+            .is_none_or(|older| older.volume() == newer.volume() && older.era() < newer.era()),
         WrongUsage(format!(
             "--from must be older than {source}, see `spline snapshot ls {}`",
             volume_of(source)
         ))
     );
-    let header = Header { from, to: source.snapshot().map(|(_, name)| name), size: newer.geometry().size };
+    let header =
+        Header { from, to: source.snapshot().map(|(_, name)| name), size: newer.geometry().size };
     let progress = Progress::new(format!("saving {source}"), Unit::Bytes, wanted.progress, output);
     let copied = interrupt.or(copy(&newer, older.as_ref(), header, sink, file, progress)).await;
     for reader in older.iter().chain([&newer]) {
@@ -71,8 +75,11 @@ pub(super) async fn run(cluster: &Cluster, wanted: Save, output: Output) -> anyh
     })??;
     partial.map_or(Ok(()), |partial| partial.publish())?;
     let (path, size_bytes) = (file.display().to_string(), newer.geometry().size);
-    let line =
-        format!("saved {source} to {path}: {} with {} of data", ByteSize(size_bytes), ByteSize(data_bytes));
+    let line = format!(
+        "saved {source} to {path}: {} with {} of data",
+        ByteSize(size_bytes),
+        ByteSize(data_bytes)
+    );
     let saved = Saved { source: source.to_string(), path, format, size_bytes, data_bytes };
     match kind {
         // The stream may be standard output, also under another name.
@@ -85,7 +92,8 @@ pub(super) async fn run(cluster: &Cluster, wanted: Save, output: Output) -> anyh
     }
 }
 
-/// Refuses a file whose name promises another format, unless `--format` is given. Then it only warns.
+/// Refuses a file whose name promises another format, unless `--format` is given. Then it only
+/// warns.
 fn check_name(wanted: &Save, kind: Kind, output: Output) -> Result<(), WrongUsage> {
     let path = match kind {
         Kind::File => wanted.file.clone(),
@@ -100,13 +108,17 @@ fn check_name(wanted: &Save, kind: Kind, output: Output) -> Result<(), WrongUsag
         (None, Some(Format::RbdDiff)) => ("rbd-diff", " --format rbd-diff".to_owned()),
         (None, _) => ("raw", String::new()),
     };
-    let Some((what, command)) = remedy::for_save(&path, &wanted.source, &flags) else { return Ok(()) };
+    let Some((what, command)) = remedy::for_save(&path, &wanted.source, &flags) else {
+        return Ok(());
+    };
 
     let why = format!("the name is that of {what}, but the format is {format}");
-    let remedy =
-        command.map_or_else(|| "choose another name".into(), |command| format!("run instead: {command}"));
+    let remedy = command
+        .map_or_else(|| "choose another name".into(), |command| format!("run instead: {command}"));
     if wanted.format.is_none() && kind == Kind::File {
-        return Err(WrongUsage(format!("{why} (--format {format} writes it all the same); {remedy}")));
+        return Err(WrongUsage(format!(
+            "{why} (--format {format} writes it all the same); {remedy}"
+        )));
     }
     output.warn(&format!("{why}: path={}", path.display()));
     Ok(())
@@ -131,21 +143,28 @@ async fn copy(
     let (mut parts, mut done, mut data_bytes) = (changed.within(0..header.size), 0, 0);
     let (first, mut batch) = (header.clone(), Vec::new());
     sink = writing(path, move || sink.begin(&first).map(|()| sink)).await?;
-    // One batch is written while the next is read to its end. A read that waited for a slow pipe would run into its time limit.
+    // One batch is written while the next is read to its end. A read that waited for a slow pipe
+    // would run into its time limit.
     loop {
         progress.show(done, Some(total));
-        let read =
-            newer.read_beside(older.as_ref(), parts.by_ref().take(BATCH_EIGHTHS)).try_collect::<Vec<_>>();
-        let written =
-            writing(path, move || Ok(batch.iter().try_for_each(|piece| sink.write(piece)).map(|()| sink)?));
+        let read = newer
+            .read_beside(older.as_ref(), parts.by_ref().take(BATCH_EIGHTHS))
+            .try_collect::<Vec<_>>();
+        let written = writing(path, move || {
+            Ok(batch.iter().try_for_each(|piece| sink.write(piece)).map(|()| sink)?)
+        });
         let pairs;
         (sink, pairs) = tokio::try_join!(written, read)?;
         if pairs.is_empty() {
             return writing(path, move || Ok(sink.end(&header)?)).await.map(|()| data_bytes);
         }
-        batch = pairs.iter().flat_map(|(now, before)| now.runs(CHUNK_BLOCK_BYTES, Some(before))).collect();
+        batch = pairs
+            .iter()
+            .flat_map(|(now, before)| now.runs(CHUNK_BLOCK_BYTES, Some(before)))
+            .collect();
         done += pairs.iter().map(|(now, _)| length(&now.range)).sum::<u64>();
-        data_bytes += batch.iter().flat_map(|piece| &piece.data).map(|data| data.len() as u64).sum::<u64>();
+        data_bytes +=
+            batch.iter().flat_map(|piece| &piece.data).map(|data| data.len() as u64).sum::<u64>();
     }
 }
 

@@ -1,4 +1,5 @@
-//! Where an image is saved: a file that gets its name when it is complete, a block device, or a stream.
+//! Where an image is saved: a file that gets its name when it is complete, a block device, or a
+//! stream.
 //!
 //! Called by `save`. Its calls block. Must not know the cluster.
 
@@ -53,10 +54,18 @@ impl Sink {
             _ if path == STANDARD => {
                 (Kind::Stream, io::stdout().as_fd().try_clone_to_owned().map(File::from))
             }
-            found if found.is_some_and(|found| found.is_dir()) || path.to_string_lossy().ends_with('/') => {
-                bail!(WrongUsage(format!("this is a directory, name a file in it: path={}", path.display())))
+            found
+                if found.is_some_and(|found| found.is_dir())
+                    || path.to_string_lossy().ends_with('/') =>
+            {
+                bail!(WrongUsage(format!(
+                    "this is a directory, name a file in it: path={}",
+                    path.display()
+                )))
             }
-            Some(found) if !found.is_file() && !found.is_block_device() => (Kind::Stream, options.open(path)),
+            Some(found) if !found.is_file() && !found.is_block_device() => {
+                (Kind::Stream, options.open(path))
+            }
             _ if !overwrite && path.symlink_metadata().is_ok() => bail!(exists(path)),
             // With this flag the kernel refuses a device that is mounted.
             Some(found) if found.is_block_device() => {
@@ -72,7 +81,10 @@ impl Sink {
             }
         };
         if file.as_ref().is_err_and(|error| error.kind() == ErrorKind::ResourceBusy) {
-            bail!(Refused::InUse(format!("device is in use, unmount it first: path={}", path.display())));
+            bail!(Refused::InUse(format!(
+                "device is in use, unmount it first: path={}",
+                path.display()
+            )));
         }
         let file = file.with_context(|| format!("can not write: path={}", path.display()))?;
         ensure!(
@@ -123,7 +135,9 @@ impl Sink {
         }
         self.file.flush()?;
         match self.file.get_ref().sync_all() {
-            Err(error) if self.kind == Kind::Stream && error.kind() == ErrorKind::InvalidInput => Ok(()),
+            Err(error) if self.kind == Kind::Stream && error.kind() == ErrorKind::InvalidInput => {
+                Ok(())
+            }
             synced => synced,
         }
     }
@@ -139,7 +153,8 @@ impl Sink {
 }
 
 impl Partial {
-    /// Gives the file its name. One that has appeared there meanwhile is replaced only if that was asked for.
+    /// Gives the file its name. One that has appeared there meanwhile is replaced only if that was
+    /// asked for.
     pub(super) fn publish(self) -> anyhow::Result<()> {
         let flags = if self.overwrite { RenameFlags::empty() } else { RenameFlags::NOREPLACE };
         let renamed = match renameat_with(CWD, &self.path, CWD, &self.target, flags) {
@@ -166,7 +181,10 @@ impl Drop for Partial {
 }
 
 fn exists(path: &Path) -> Refused {
-    Refused::Differs(format!("it exists, choose another name or add --overwrite: path={}", path.display()))
+    Refused::Differs(format!(
+        "it exists, choose another name or add --overwrite: path={}",
+        path.display()
+    ))
 }
 
 #[cfg(test)]

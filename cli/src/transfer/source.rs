@@ -1,4 +1,5 @@
-//! What is loaded: a raw image or a diff, from a file, a block device or a stream. A thread reads ahead.
+//! What is loaded: a raw image or a diff, from a file, a block device or a stream. A thread reads
+//! ahead.
 //!
 //! Called by `load`. Must not know the cluster.
 
@@ -26,7 +27,8 @@ use tokio::sync::mpsc;
 
 /// Pieces that are read ahead. A volume that is loaded from a pipe grows by up to so many at once.
 const AHEAD_PIECES: usize = 32;
-/// Time after which progress is shown although no piece has come, because the input is slow or has zeros.
+/// Time after which progress is shown although no piece has come, because the input is slow or has
+/// zeros.
 const QUIET: Duration = Duration::from_millis(500);
 
 /// The first bytes, and the file from which they were read.
@@ -60,9 +62,13 @@ impl Source {
         let format = wanted.format.unwrap_or(if is_diff { Format::RbdDiff } else { Format::Raw });
         let refusal = wanted.format.is_none().then(|| refusal(wanted, length.is_some()));
         if let Some(refusal) = refusal.as_ref().filter(|_| !is_diff)
-            && let Some(found) = container(&mut input, length, &wanted.file).with_context(unreadable)?
+            && let Some(found) =
+                container(&mut input, length, &wanted.file).with_context(unreadable)?
         {
-            return Err(refusal(found, read_ahead(&mut input, remedy::LOOK_BYTES).with_context(unreadable)?));
+            return Err(refusal(
+                found,
+                read_ahead(&mut input, remedy::LOOK_BYTES).with_context(unreadable)?,
+            ));
         }
 
         let (position, expected) = (Arc::<AtomicU64>::default(), wanted.expect_size);
@@ -71,7 +77,9 @@ impl Source {
         let (from, to, size) = match (format, length) {
             (Format::RbdDiff, _) => {
                 let (mut parser, header) = Parser::new(BufReader::new(input))?;
-                feed(sender, move || parser.piece().inspect(|_| shared.store(parser.position(), Relaxed)))?;
+                feed(sender, move || {
+                    parser.piece().inspect(|_| shared.store(parser.position(), Relaxed))
+                })?;
                 (header.from, header.to, Some(header.size))
             }
             (Format::Raw, Some(length)) => {
@@ -150,10 +158,15 @@ fn open(path: &Path) -> anyhow::Result<(Input, Option<u64>)> {
         File::open(path)
     };
     let mut file = match opened {
-        Err(error) if error.kind() == ErrorKind::NotFound => bail!(Refused::NotFound("no such file".into())),
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            bail!(Refused::NotFound("no such file".into()))
+        }
         opened => opened?,
     };
-    ensure!(!file.is_terminal(), WrongUsage("this is a terminal, name a file or use a pipe".into()));
+    ensure!(
+        !file.is_terminal(),
+        WrongUsage("this is a terminal, name a file or use a pipe".into())
+    );
     let (kind, mut length, mut head) = (file.metadata()?.file_type(), None, Vec::new());
     if (kind.is_file() || kind.is_block_device()) && file.stream_position()? == 0 {
         length = Some(file.seek(SeekFrom::End(0))?);
@@ -194,7 +207,12 @@ pub(super) fn container_at(path: &Path) -> io::Result<Option<Container>> {
 
     // Another host may be writing a shared file, so nothing of it may stay in this one's cache.
     for offset in [0, length.saturating_sub(HEAD_BYTES)] {
-        let _ = fadvise(input.get_ref().1, offset, std::num::NonZero::new(2 * HEAD_BYTES), Advice::DontNeed);
+        let _ = fadvise(
+            input.get_ref().1,
+            offset,
+            std::num::NonZero::new(2 * HEAD_BYTES),
+            Advice::DontNeed,
+        );
     }
     found
 }
@@ -210,7 +228,10 @@ fn refusal(wanted: &Load, is_file: bool) -> impl Fn(Container, &[u8]) -> anyhow:
 fn check_size(size: u64, expected: Option<ByteSize>) -> anyhow::Result<()> {
     match expected {
         Some(ByteSize(expected)) if size != expected => {
-            bail!("the image has another size than --expect-size says: bytes={size} expected={expected}")
+            bail!(
+                "the image has another size than --expect-size says: bytes={size} \
+                 expected={expected}"
+            )
         }
         _ => Ok(()),
     }
@@ -262,7 +283,9 @@ fn next_of_stream(
 ) -> anyhow::Result<Option<Piece>> {
     loop {
         let mut data = Vec::with_capacity(PIECE_BYTES as usize);
-        let bytes = input.take(PIECE_BYTES).read_to_end(&mut data).context("can not read the image")? as u64;
+        let bytes =
+            input.take(PIECE_BYTES).read_to_end(&mut data).context("can not read the image")?
+                as u64;
         let offset = position.fetch_add(bytes, Relaxed);
         tail.extend(&data[data.len().saturating_sub(TAIL_BYTES)..]);
         tail.drain(..tail.len().saturating_sub(TAIL_BYTES));

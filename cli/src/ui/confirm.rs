@@ -34,7 +34,8 @@ mod tests {
         for yes in ["y\n", "Y\n", "yes\n", " Yes \n"] {
             assert!(is_yes(yes), "{yes:?}");
         }
-        for no in ["", "\n", "n\n", "no\n", "yesterday\n", "y n\n", "yy\n", "1\n", "true\n", "j\n"] {
+        for no in ["", "\n", "n\n", "no\n", "yesterday\n", "y n\n", "yy\n", "1\n", "true\n", "j\n"]
+        {
             assert!(!is_yes(no), "{no:?}");
         }
     }

@@ -1,12 +1,18 @@
 //! Exit statuses that tell scripts why a command was refused.
 //!
-//! Used by the commands on snapshots, clones, tasks and backups, and by `spline export`. The others exit with 1 for every refusal, on
-//! which scripts rely. Pure.
+//! Used by the commands on snapshots, clones, tasks and backups, and by `spline export`. The others
+//! exit with 1 for every refusal, on which scripts rely. Pure.
 
 use tonic::{Code, Status};
 
 /// The end of a command's help.
-pub const HELP: &str = "Exit status:\n  0  it is as asked, perhaps since before\n  1  failure\n  2  wrong usage\n  3  it exists, but differs\n  4  not found\n  5  in use";
+pub const HELP: &str = "Exit status:\n  \
+                        0  it is as asked, perhaps since before\n  \
+                        1  failure\n  \
+                        2  wrong usage\n  \
+                        3  it exists, but differs\n  \
+                        4  not found\n  \
+                        5  in use";
 
 /// A refusal with an exit status of its own.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -27,7 +33,9 @@ impl Refused {
     pub fn by(status: &Status) -> Option<Self> {
         let message = status.message().to_owned();
         match status.code() {
-            _ if status.metadata().contains_key(spline_rpc::fault::IN_USE) => Some(Self::InUse(message)),
+            _ if status.metadata().contains_key(spline_rpc::fault::IN_USE) => {
+                Some(Self::InUse(message))
+            }
             Code::AlreadyExists => Some(Self::Differs(message)),
             Code::NotFound => Some(Self::NotFound(message)),
             _ => None,

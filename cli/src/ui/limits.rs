@@ -37,7 +37,8 @@ impl From<VolumeLimits> for Limits {
 impl fmt::Display for Limits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let usual = VolumeLimits::NONE.burst.as_millis() as u64;
-        let burst = self.burst_ms.filter(|burst| *burst != usual).map(std::time::Duration::from_millis);
+        let burst =
+            self.burst_ms.filter(|burst| *burst != usual).map(std::time::Duration::from_millis);
         let parts = [
             self.iops.map(|iops| format!("{iops} iops")),
             self.bandwidth_bytes.map(|bytes| format!("{}/s", ByteSize(bytes))),
@@ -61,6 +62,9 @@ mod tests {
         let text = serde_json::to_string(&limits).expect("writes");
         assert_eq!(text, r#"{"iops":500,"bandwidth_bytes":104857600,"burst_ms":10000}"#);
         assert_eq!(Limits::read("iops=500").to_string(), "500 iops");
-        assert_eq!((Limits::read(""), Limits::default().to_string().as_str()), (Limits::default(), "none"));
+        assert_eq!(
+            (Limits::read(""), Limits::default().to_string().as_str()),
+            (Limits::default(), "none")
+        );
     }
 }

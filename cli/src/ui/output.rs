@@ -17,7 +17,11 @@ pub struct Output {
 
 impl Output {
     /// Prints `value` as JSON, or as the text that `human` returns.
-    pub fn print<T: Serialize>(self, value: &T, human: impl FnOnce(&T) -> String) -> anyhow::Result<()> {
+    pub fn print<T: Serialize>(
+        self,
+        value: &T,
+        human: impl FnOnce(&T) -> String,
+    ) -> anyhow::Result<()> {
         let mut text = if self.json { serde_json::to_string_pretty(value)? } else { human(value) };
         if !text.is_empty() && !text.ends_with('\n') {
             text.push('\n');
@@ -75,7 +79,11 @@ pub fn first_paragraph(text: &str) -> String {
 pub struct WrongUsage(pub String);
 
 /// A plain table: a header in capitals, columns in `right` aligned to the right.
-pub fn table(header: &[&str], right: &[usize], rows: impl IntoIterator<Item = Vec<String>>) -> String {
+pub fn table(
+    header: &[&str],
+    right: &[usize],
+    rows: impl IntoIterator<Item = Vec<String>>,
+) -> String {
     let mut table = Table::new();
     table.load_style(NOTHING);
     table.set_header(header.iter().map(|title| title.to_uppercase()).collect::<Vec<_>>());
@@ -116,7 +124,10 @@ pub fn list(items: &[impl ToString]) -> String {
 
 /// Formats milliseconds since 1970 as `2026-03-01T14:02:07Z`.
 pub fn utc(unix_ms: u64) -> String {
-    format!("{:?}", chrono::DateTime::from_timestamp((unix_ms / 1000) as i64, 0).unwrap_or_default())
+    format!(
+        "{:?}",
+        chrono::DateTime::from_timestamp((unix_ms / 1000) as i64, 0).unwrap_or_default()
+    )
 }
 
 /// The current time, milliseconds since 1970.

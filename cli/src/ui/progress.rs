@@ -15,10 +15,12 @@ const REPORT_EVERY: Duration = Duration::from_millis(500);
 /// Takes a terminal to the start of the line, and clears that.
 const CLEAR_LINE: &str = "\r\x1b[K";
 
-/// Whether to show progress. Without these flags it is shown on a terminal, unless the output is JSON.
+/// Whether to show progress. Without these flags it is shown on a terminal, unless the output is
+/// JSON.
 #[derive(clap::Args, Clone, Copy, Debug, Default)]
 pub struct ProgressFlags {
-    /// Report progress on standard error even if that is no terminal, line by line; with --json as JSON
+    /// Report progress on standard error even if that is no terminal, line by line; with --json as
+    /// JSON
     #[arg(long, conflicts_with = "no_progress")]
     pub progress: bool,
     /// Do not show progress
@@ -83,7 +85,10 @@ impl Progress {
             Style::InPlace => format!("{CLEAR_LINE}{line}"),
             Style::Lines => line + "\n",
             Style::Json => {
-                format!("{}\n", serde_json::json!({ "progress": self.what, "done": done, "total": total }))
+                format!(
+                    "{}\n",
+                    serde_json::json!({ "progress": self.what, "done": done, "total": total })
+                )
             }
         });
     }
@@ -115,13 +120,18 @@ fn describe(unit: Unit, done: u64, total: Option<u64>, per_second: u64) -> Strin
     let total = total.filter(|total| *total > 0);
     let mut parts = vec![match total {
         Some(total) => {
-            format!("{} % of {}", u128::from(done.min(total)) * 100 / u128::from(total), amount(total))
+            format!(
+                "{} % of {}",
+                u128::from(done.min(total)) * 100 / u128::from(total),
+                amount(total)
+            )
         }
         None => amount(done),
     }];
     if unit == Unit::Bytes && per_second > 0 {
         parts.push(format!("{}/s", amount(per_second)));
-        let left = total.map(|total| Duration::from_secs(total.saturating_sub(done).div_ceil(per_second)));
+        let left =
+            total.map(|total| Duration::from_secs(total.saturating_sub(done).div_ceil(per_second)));
         parts.extend(left.map(|left| format!("{} left", duration::format(left))));
     }
     parts.join(", ")
@@ -137,7 +147,8 @@ impl Interrupt {
     /// # Errors
     /// Those of the system.
     pub fn catch() -> anyhow::Result<Self> {
-        let socket = Stop::install().and_then(Stop::into_socket).and_then(tokio::net::UnixStream::from_std);
+        let socket =
+            Stop::install().and_then(Stop::into_socket).and_then(tokio::net::UnixStream::from_std);
         socket.map(Self).context("can not handle SIGTERM and SIGINT")
     }
 

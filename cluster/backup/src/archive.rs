@@ -1,4 +1,5 @@
-//! Objects that a lifecycle rule has moved to an archive class, where they can not be read at once, and the backups that need them.
+//! Objects that a lifecycle rule has moved to an archive class, where they can not be read at once,
+//! and the backups that need them.
 
 use crate::error::if_readable;
 use crate::key::{Key, Object};
@@ -14,8 +15,9 @@ const SAMPLES: usize = 3;
 
 /// The archived objects in the listing of a family.
 ///
-/// Servers name their classes freely, and one class may have tiers. Then only a read tells, and counts for the data of the same age: that
-/// of one attempt. The samples are random, because a read keeps an object out of the archive.
+/// Servers name their classes freely, and one class may have tiers. Then only a read tells, and
+/// counts for the data of the same age: that of one attempt. The samples are random, because a read
+/// keeps an object out of the archive.
 pub(crate) async fn objects(shelf: &Shelf, items: &[Item]) -> Result<BTreeSet<Object>> {
     let mut archived = BTreeSet::new();
     let mut doubtful: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -70,10 +72,9 @@ pub(crate) async fn backups(
                 return Ok(Some(id));
             }
             let list = if_readable(shelf.list(key).await)?.unwrap_or_default();
-            if list
-                .iter()
-                .any(|(eighth, entry)| archived.contains(&Object::Data(entry.writer, index, *eighth)))
-            {
+            if list.iter().any(|(eighth, entry)| {
+                archived.contains(&Object::Data(entry.writer, index, *eighth))
+            }) {
                 return Ok(Some(id));
             }
         }

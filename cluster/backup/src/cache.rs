@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::OnceCell;
 
-/// Bytes that an entry is counted with beside its content. So also small, failed and abandoned ones are limited in number.
+/// Bytes that an entry is counted with beside its content. So also small, failed and abandoned ones
+/// are limited in number.
 const ENTRY_BYTES: u64 = 512;
 /// Memory for a line of a list, bytes.
 const LINE_BYTES: usize = 128;
@@ -21,7 +22,8 @@ pub struct Cache {
 }
 
 impl Cache {
-    /// A cache of at most so many bytes. A sixteenth is for lists, so that a restore does not push them out.
+    /// A cache of at most so many bytes. A sixteenth is for lists, so that a restore does not push
+    /// them out.
     pub fn new(bytes: u64) -> Self {
         Self {
             lists: Arc::new(Recent {
@@ -29,7 +31,11 @@ impl Cache {
                 weigh: |list| list.len() * LINE_BYTES,
                 state: Mutex::default(),
             }),
-            data: Arc::new(Recent { limit: bytes - bytes / 16, weigh: Bytes::len, state: Mutex::default() }),
+            data: Arc::new(Recent {
+                limit: bytes - bytes / 16,
+                weigh: Bytes::len,
+                state: Mutex::default(),
+            }),
         }
     }
 }
@@ -81,12 +87,18 @@ impl<V: Clone> Recent<V> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Of those who ask for a key at once, one fetches, and all get its result. If it is dropped, the next fetches. Errors are not kept.
-    pub(crate) async fn get(&self, key: Object, fetch: impl Future<Output = Result<V>>) -> Result<V> {
+    /// Of those who ask for a key at once, one fetches, and all get its result. If it is dropped,
+    /// the next fetches. Errors are not kept.
+    pub(crate) async fn get(
+        &self,
+        key: Object,
+        fetch: impl Future<Output = Result<V>>,
+    ) -> Result<V> {
         let cell = {
             let mut state = self.state();
-            let (cell, bytes) =
-                state.take(key).map_or_else(|| (Arc::default(), ENTRY_BYTES), |slot| (slot.cell, slot.bytes));
+            let (cell, bytes) = state
+                .take(key)
+                .map_or_else(|| (Arc::default(), ENTRY_BYTES), |slot| (slot.cell, slot.bytes));
             state.put(key, &cell, bytes, self.limit);
             cell
         };

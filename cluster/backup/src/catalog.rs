@@ -87,7 +87,11 @@ impl Store {
     }
 
     /// Counts these objects as damaged too, marked or not.
-    pub(crate) async fn list_with(&self, family: &Family, damaged: &BTreeSet<Object>) -> Result<Vec<Listed>> {
+    pub(crate) async fn list_with(
+        &self,
+        family: &Family,
+        damaged: &BTreeSet<Object>,
+    ) -> Result<Vec<Listed>> {
         let shelf = &Shelf::new(self, family)?;
         let mut survey = shelf.survey_of(&["x/", "p/", "b/", "a/"]).await?;
         survey.damaged.extend(damaged);
@@ -96,14 +100,17 @@ impl Store {
         let mut listed = each(survey.counted(), |key| async move {
             let id = key.writer().id;
             let (info, damaged_objects, is_archived) = match shelf.manifest(key).await {
-                Ok(manifest) => {
-                    (Some(Info::of(&manifest)), count_damage(shelf, &manifest, &survey.damaged).await?, false)
-                }
+                Ok(manifest) => (
+                    Some(Info::of(&manifest)),
+                    count_damage(shelf, &manifest, &survey.damaged).await?,
+                    false,
+                ),
                 Err(Error::Damaged(_)) => (None, 1, false),
                 Err(Error::Archived(_)) => (None, 0, true),
                 Err(error) => return Err(error),
             };
-            let (deleted, pins) = (survey.deleted.contains(&id), survey.users(id).cloned().collect());
+            let (deleted, pins) =
+                (survey.deleted.contains(&id), survey.users(id).cloned().collect());
             Ok(Listed {
                 backup: BackupRef { family: family.clone(), id },
                 info,
@@ -126,7 +133,9 @@ impl Store {
     /// The backups of all volumes of all clusters, by volume, and then oldest first.
     pub async fn list_all(&self) -> Result<Vec<Listed>> {
         let mut listed =
-            each(self.families().await?, |family| async move { self.list(&family).await }).await?.concat();
+            each(self.families().await?, |family| async move { self.list(&family).await })
+                .await?
+                .concat();
         listed.sort_by(|a, b| a.backup.family.cmp(&b.backup.family));
         Ok(listed)
     }
@@ -143,13 +152,15 @@ impl Store {
         found.await?.into_iter().flatten().min().ok_or_else(|| self.no_such(id))
     }
 
-    /// Checks a backup as [`Self::pin`] does, for a store that takes no pin. Nothing then keeps a sweep from removing it once it is deleted.
+    /// Checks a backup as [`Self::pin`] does, for a store that takes no pin. Nothing then keeps a
+    /// sweep from removing it once it is deleted.
     pub async fn info(&self, backup: &BackupRef) -> Result<Info> {
         Ok(Info::of(&Shelf::new(self, &backup.family)?.open(backup.id).await?))
     }
 
-    /// Keeps a backup readable until [`Self::unpin`], which must follow also if this call fails. After that, the name `user` must not be
-    /// used again: the store may carry out the removal once more.
+    /// Keeps a backup readable until [`Self::unpin`], which must follow also if this call fails.
+    /// After that, the name `user` must not be used again: the store may carry out the removal once
+    /// more.
     ///
     /// # Errors
     /// [`Error::NotFound`] if the backup is not finished, or deleted.
@@ -177,7 +188,8 @@ impl Store {
 
     pub(crate) fn no_such(&self, id: BackupId) -> Error {
         Error::NotFound(format!(
-            "the backup does not exist or was deleted, see `spline backup ls`: backup={id} store={}",
+            "the backup does not exist or was deleted, see `spline backup ls`: backup={id} \
+             store={}",
             self.name
         ))
     }
@@ -196,7 +208,9 @@ pub(crate) async fn count_damage(
         count += match shelf.list(Object::List(segment.writer, index)).await {
             Ok(list) => list
                 .iter()
-                .filter(|(eighth, entry)| damaged.contains(&Object::Data(entry.writer, index, **eighth)))
+                .filter(|(eighth, entry)| {
+                    damaged.contains(&Object::Data(entry.writer, index, **eighth))
+                })
                 .count(),
             Err(Error::Damaged(_)) => 1,
             Err(Error::Archived(_)) => 0,

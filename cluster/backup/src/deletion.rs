@@ -16,16 +16,19 @@ pub struct Deleted {
 impl Store {
     /// Deletes a backup, finished or not. Who has pinned it reads on. A sweep frees the space.
     ///
-    /// On a store that takes not even an empty object, the call goes on when it is dropped: stopping would leave objects without an owner.
+    /// On a store that takes not even an empty object, the call goes on when it is dropped:
+    /// stopping would leave objects without an owner.
     ///
     /// # Errors
-    /// [`Error::Full`] on such a store if the backup is pinned, or if it is not finished and removing its parts has not made room.
+    /// [`Error::Full`] on such a store if the backup is pinned, or if it is not finished and
+    /// removing its parts has not made room.
     pub async fn delete(&self, backup: &BackupRef) -> Result<Deleted> {
         let (shelf, id) = (Shelf::new(self, &backup.family)?, backup.id);
         match self.mark(&shelf.path(Key::Deleted(id))).await {
             Ok(was_full) => Ok(Deleted { was_full }),
             Err(Error::Full(_)) => {
-                let ended_early = |error| Error::Unavailable(format!("a deletion ended early: {error}"));
+                let ended_early =
+                    |error| Error::Unavailable(format!("a deletion ended early: {error}"));
                 tokio::spawn(delete_unmarked(shelf, id)).await.map_err(ended_early)??;
                 Ok(Deleted { was_full: true })
             }
@@ -43,14 +46,15 @@ async fn delete_unmarked(shelf: Shelf, id: BackupId) -> Result<()> {
 
     let manifests = survey.manifests.get(&id).into_iter().flatten().copied().collect();
     let named = Inventory::take(shelf, manifests).await?;
-    // Without manifest and mark, nothing would tell a later sweep what to free. A backup that hinders sweeps itself must go all the same.
+    // Without manifest and mark, nothing would tell a later sweep what to free. A backup that
+    // hinders sweeps itself must go all the same.
     if named.unreadable.is_empty()
         && named.archived.is_empty()
         && Sweep::plan(shelf, &[], None).await?.swept.is_blocked
     {
         return Err(Error::Full(format!(
-            "the store is full, and nothing can be freed while another backup of this volume is archived; delete that one first: \
-             store={} backup={id}",
+            "the store is full, and nothing can be freed while another backup of this volume is \
+             archived; delete that one first: store={} backup={id}",
             shelf.store.name
         )));
     }
@@ -78,7 +82,8 @@ async fn delete_unmarked(shelf: Shelf, id: BackupId) -> Result<()> {
     }
 }
 
-/// The missing manifest stands for the mark. A reader pins and then reads the manifest: either that fails, or the pin is seen here.
+/// The missing manifest stands for the mark. A reader pins and then reads the manifest: either that
+/// fails, or the pin is seen here.
 async fn remove_manifests(shelf: &Shelf, id: BackupId, named: &Inventory) -> Result<()> {
     let mut copies = Vec::new();
     for key in &named.manifests {
@@ -114,7 +119,8 @@ async fn check_unpinned(shelf: &Shelf, id: BackupId) -> Result<()> {
     let survey = shelf.survey().await?;
     let Some(user) = survey.users(id).next() else { return Ok(()) };
     Err(Error::Full(format!(
-        "the store is full and the backup is in use, delete another one first: store={} backup={id} pin={user:?}",
+        "the store is full and the backup is in use, delete another one first: store={} \
+         backup={id} pin={user:?}",
         shelf.store.name
     )))
 }

@@ -36,7 +36,8 @@ pub(crate) fn sha256(parts: &[&[u8]]) -> Hash {
     hash
 }
 
-/// An eighth without the zeros at its end. So the last eighth of a volume keeps its hash when the volume grows.
+/// An eighth without the zeros at its end. So the last eighth of a volume keeps its hash when the
+/// volume grows.
 pub(crate) fn trim(mut data: Bytes) -> Bytes {
     static ZEROS: [u8; 1 << 16] = [0; 1 << 16];
     for step in [ZEROS.len(), 256, 1] {
@@ -133,7 +134,8 @@ pub(crate) struct Manifest {
     pub(crate) segments: BTreeMap<SegmentIndex, Segment>,
 }
 
-/// The checksum covers the key, so an object that is answered in place of another counts as damaged.
+/// The checksum covers the key, so an object that is answered in place of another counts as
+/// damaged.
 fn seal(key: Object, body: &[u8]) -> Bytes {
     let mut bytes = [&MAGIC, &VERSIONS.at(Level::SNAPSHOTS).to_le_bytes(), body].concat();
     bytes.extend(sha256(&[key.to_string().as_bytes(), &bytes]));
@@ -185,7 +187,11 @@ pub(crate) fn decode_list(key: Object, bytes: &[u8]) -> Result<List, Unreadable>
             let eighth = body.try_get_u16_le().ok().filter(|eighth| *eighth < SEGMENT_EIGHTHS)?;
             list.insert(
                 eighth,
-                Entry { writer: take_writer(body)?, length: body.try_get_u32_le().ok()?, hash: take(body)? },
+                Entry {
+                    writer: take_writer(body)?,
+                    length: body.try_get_u32_le().ok()?,
+                    hash: take(body)?,
+                },
             );
         }
         Some(list)
@@ -212,7 +218,8 @@ pub(crate) fn encode_manifest(key: Object, manifest: &Manifest) -> Bytes {
 pub(crate) fn decode_manifest(key: Object, bytes: &[u8]) -> Result<Manifest, Unreadable> {
     unseal(key, bytes, |body| {
         let size = body.try_get_u64_le().ok().filter(|size| *size <= VOLUME_BYTES_MAX)?;
-        let geometry = Geometry { size, block_size: BlockSize::from_bytes(body.try_get_u32_le().ok()?)? };
+        let geometry =
+            Geometry { size, block_size: BlockSize::from_bytes(body.try_get_u32_le().ok()?)? };
         let era = Era::new(body.try_get_u64_le().ok()?);
         let label_bytes = body.try_get_u32_le().ok()? as usize;
         let label = serde_json::from_slice(body.split_off(..label_bytes)?).ok()?;
@@ -220,7 +227,8 @@ pub(crate) fn decode_manifest(key: Object, bytes: &[u8]) -> Result<Manifest, Unr
         while !body.is_empty() {
             let index = body.try_get_u32_le().ok().filter(|index| *index < geometry.segments())?;
             let writer = take_writer(body)?;
-            let stored_bytes = body.try_get_u64_le().ok().filter(|bytes| *bytes < 2 * SEGMENT_BYTES)?;
+            let stored_bytes =
+                body.try_get_u64_le().ok().filter(|bytes| *bytes < 2 * SEGMENT_BYTES)?;
             segments.insert(
                 SegmentIndex::new(index),
                 Segment { writer, stored_bytes, stored: Eighths(take(body)?) },

@@ -30,8 +30,11 @@ impl Inventory {
             .map(|key| async move { (key, shelf.manifest(key).await) })
             .buffer_unordered(PARALLEL);
         while let Some((key, manifest)) = reads.next().await {
-            let segments = all.note(key, manifest)?.into_iter().flat_map(|manifest| manifest.segments);
-            lists.extend(segments.map(|(index, segment)| (index, Object::List(segment.writer, index))));
+            let segments =
+                all.note(key, manifest)?.into_iter().flat_map(|manifest| manifest.segments);
+            lists.extend(
+                segments.map(|(index, segment)| (index, Object::List(segment.writer, index))),
+            );
         }
         let mut reads = stream::iter(lists)
             .map(|(index, key)| async move { (index, key, shelf.list(key).await) })
@@ -39,8 +42,9 @@ impl Inventory {
         while let Some((index, key, list)) = reads.next().await {
             all.lists.insert(key);
             let entries = all.note(key, list)?.into_iter().flatten();
-            all.data
-                .extend(entries.map(|(eighth, entry)| (Object::Data(entry.writer, index, eighth), entry)));
+            all.data.extend(
+                entries.map(|(eighth, entry)| (Object::Data(entry.writer, index, eighth), entry)),
+            );
         }
         Ok(all)
     }
@@ -61,7 +65,9 @@ impl Inventory {
     }
 
     pub(crate) fn names(&self, object: &Object) -> bool {
-        self.data.contains_key(object) || self.lists.contains(object) || self.manifests.contains(object)
+        self.data.contains_key(object)
+            || self.lists.contains(object)
+            || self.manifests.contains(object)
     }
 }
 
@@ -73,8 +79,9 @@ pub(crate) struct Damage {
     pub(crate) unwritten: Vec<Key>,
 }
 
-/// Marks those of the unreadable objects that one of `backups` still needs, and that fail once more after the store has answered
-/// listings. The others were deleted and swept meanwhile, or a proxy answered for a store that was away.
+/// Marks those of the unreadable objects that one of `backups` still needs, and that fail once more
+/// after the store has answered listings. The others were deleted and swept meanwhile, or a proxy
+/// answered for a store that was away.
 pub(crate) async fn mark_damage(
     shelf: &Shelf,
     suspects: BTreeSet<Object>,
@@ -97,7 +104,11 @@ pub(crate) async fn mark_damage(
 
     let mut marks = Vec::new();
     for object in objects.difference(&survey.damaged) {
-        tracing::error!(store = %shelf.store.name, key = shelf.path(object), "an object of a backup is missing or damaged");
+        tracing::error!(
+            store = %shelf.store.name,
+            key = shelf.path(object),
+            "an object of a backup is missing or damaged"
+        );
         shelf.store.metrics.damaged_objects.inc();
         marks.push(Key::Damaged(*object));
     }

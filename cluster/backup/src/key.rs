@@ -1,4 +1,5 @@
-//! Names of backups, and the keys of their objects. A key has one content for ever, so a request may be carried out late or twice.
+//! Names of backups, and the keys of their objects. A key has one content for ever, so a request
+//! may be carried out late or twice.
 
 use crate::{Error, Result};
 use spline_types::{Era, SegmentIndex, VolumeId};
@@ -7,10 +8,12 @@ use std::str::FromStr;
 
 /// The folder that holds everything. Its number is the version of the layout.
 pub(crate) const ROOT: &str = "spline1";
-/// Longest name of a cluster or of a pin's user, bytes. With it, each part of a key fits in a file's name.
+/// Longest name of a cluster or of a pin's user, bytes. With it, each part of a key fits in a
+/// file's name.
 const NAME_BYTES_MAX: usize = 64;
 
-/// Names a backup. It is random, the same for all attempts to make that backup, and never used for another snapshot.
+/// Names a backup. It is random, the same for all attempts to make that backup, and never used for
+/// another snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct BackupId(pub(crate) u64);
 
@@ -41,11 +44,14 @@ impl FromStr for BackupId {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        u64::from_str_radix(text, 16).ok().map(Self).filter(|id| id.to_string() == text).ok_or_else(|| {
-            Error::Invalid(format!(
-                "not a backup's id, use the 16 digits that `spline backup ls` shows: value={text:?}"
-            ))
-        })
+        u64::from_str_radix(text, 16).ok().map(Self).filter(|id| id.to_string() == text).ok_or_else(
+            || {
+                Error::Invalid(format!(
+                    "not a backup's id, use the 16 digits that `spline backup ls` shows: \
+                     value={text:?}"
+                ))
+            },
+        )
     }
 }
 
@@ -74,11 +80,13 @@ pub(crate) fn check_name(what: &str, name: &str) -> Result<()> {
         return Ok(());
     }
     Err(Error::Invalid(format!(
-        "not a name for {what}, use 1 to {NAME_BYTES_MAX} letters, digits, '.', '_' and '-', but no '.' first: value={name:?}"
+        "not a name for {what}, use 1 to {NAME_BYTES_MAX} letters, digits, '.', '_' and '-', but \
+         no '.' first: value={name:?}"
     )))
 }
 
-/// Whether a name has only the characters of keys. What file managers and file servers leave in folders has others.
+/// Whether a name has only the characters of keys. What file managers and file servers leave in
+/// folders has others.
 pub(crate) fn is_plain(name: &str) -> bool {
     !name.is_empty() && name.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '-'))
 }
@@ -87,7 +95,8 @@ pub(crate) fn is_plain(name: &str) -> bool {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct Writer {
     pub(crate) id: BackupId,
-    /// The attempt's number in the upper half. The lower half is random: restored metadata may give a number out again.
+    /// The attempt's number in the upper half. The lower half is random: restored metadata may give
+    /// a number out again.
     pub(crate) attempt: u64,
 }
 
@@ -180,9 +189,11 @@ impl Key {
     /// Accepts exactly what `Display` writes.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let key = match text.split_once('/')? {
-            ("x", rest) => {
-                rest.parse().ok().map(Self::Deleted).or_else(|| Object::parse(rest).map(Self::Damaged))?
-            }
+            ("x", rest) => rest
+                .parse()
+                .ok()
+                .map(Self::Deleted)
+                .or_else(|| Object::parse(rest).map(Self::Damaged))?,
             ("a", rest) => Self::Archived(rest.parse().ok()?),
             ("p", rest) => {
                 let (id, user) =

@@ -1,7 +1,9 @@
-//! Backups of volumes in S3 or in a directory. Everything starts at [`Store`]; `docs/reference/backup-format.md` has the layout and the rules.
+//! Backups of volumes in S3 or in a directory. Everything starts at [`Store`];
+//! `docs/reference/backup-format.md` has the layout and the rules.
 //!
-//! Whatever has a manifest, and is pinned or not deleted, reads as its snapshot did (`backup_restores`). That holds without locks, if any
-//! number of calls run at once in any number of processes, and if each stops anywhere. So dropping a future cancels its call.
+//! Whatever has a manifest, and is pinned or not deleted, reads as its snapshot did
+//! (`backup_restores`). That holds without locks, if any number of calls run at once in any number
+//! of processes, and if each stops anywhere. So dropping a future cancels its call.
 //!
 //! Used by the worker. Must never know: clusters, tasks, or where a [`Source`] gets its data.
 

@@ -1,4 +1,5 @@
-//! Where a store is, and the keys for it. There is no default endpoint, and keys are never looked for.
+//! Where a store is, and the keys for it. There is no default endpoint, and keys are never looked
+//! for.
 
 use crate::key::check_name;
 use crate::{Error, Result};
@@ -32,28 +33,34 @@ pub(crate) struct Bucket {
 }
 
 impl Location {
-    /// Takes `/DIRECTORY`, or `s3://BUCKET/PREFIX` with an endpoint. An empty endpoint or region counts as none.
+    /// Takes `/DIRECTORY`, or `s3://BUCKET/PREFIX` with an endpoint. An empty endpoint or region
+    /// counts as none.
     ///
     /// # Errors
     /// [`Error::Invalid`] for anything else.
     pub fn parse(url: &str, endpoint: Option<&str>, region: Option<&str>) -> Result<Self> {
-        let [endpoint, region] = [endpoint, region].map(|text| text.filter(|text| !text.is_empty()));
+        let [endpoint, region] =
+            [endpoint, region].map(|text| text.filter(|text| !text.is_empty()));
         let invalid = |why: &str| Error::Invalid(format!("{why}: store={url:?}"));
         if url.starts_with('/') {
             return match endpoint.or(region) {
                 None => Ok(Self(Place::Directory(url.into()))),
-                Some(_) => Err(invalid("a directory has no endpoint and no region, leave them out")),
+                Some(_) => {
+                    Err(invalid("a directory has no endpoint and no region, leave them out"))
+                }
             };
         }
         let path = url
             .strip_prefix("s3://")
             .ok_or_else(|| invalid("not a store, use s3://BUCKET/PREFIX or an absolute path"))?;
-        let endpoint =
-            endpoint.ok_or_else(|| invalid("a store in S3 needs its server, add --endpoint https://HOST"))?;
+        let endpoint = endpoint.ok_or_else(|| {
+            invalid("a store in S3 needs its server, add --endpoint https://HOST")
+        })?;
         let endpoint = endpoint.trim_end_matches('/');
         if !is_endpoint(endpoint) {
             return Err(Error::Invalid(format!(
-                "not an endpoint, use https://HOST[:PORT][/PATH] or the same with http://: value={endpoint:?}"
+                "not an endpoint, use https://HOST[:PORT][/PATH] or the same with http://: \
+                 value={endpoint:?}"
             )));
         }
         let region = region.unwrap_or(REGION_DEFAULT);
@@ -64,8 +71,8 @@ impl Location {
         let prefix: String = parts.clone().flat_map(|part| [part, "/"]).collect();
         if prefix.len() > PREFIX_BYTES_MAX || !parts.all(is_part_of_prefix) {
             return Err(invalid(&format!(
-                "not a prefix, use at most {PREFIX_BYTES_MAX} bytes without ? # % and \\, and no part that is empty, is . or .., \
-                 or has a space at its start or end"
+                "not a prefix, use at most {PREFIX_BYTES_MAX} bytes without ? # % and \\, and no \
+                 part that is empty, is . or .., or has a space at its start or end"
             )));
         }
         Ok(Self(Place::S3(Bucket {
@@ -83,7 +90,8 @@ impl Location {
 }
 
 impl Bucket {
-    /// Its URL. With `in_host` its name leads the host's, where the endpoint may have it already; `None` if that makes no host name.
+    /// Its URL. With `in_host` its name leads the host's, where the endpoint may have it already;
+    /// `None` if that makes no host name.
     pub(crate) fn url(&self, in_host: bool) -> Option<Url> {
         let Self { endpoint, name, .. } = self;
         let (scheme, rest) = endpoint.split_once("://")?;
@@ -96,7 +104,8 @@ impl Bucket {
     }
 }
 
-/// Refuses what servers resolve as file systems do, and what shows that options or escapes of a URL were meant.
+/// Refuses what servers resolve as file systems do, and what shows that options or escapes of a URL
+/// were meant.
 fn is_part_of_prefix(part: &str) -> bool {
     !matches!(part, "" | "." | "..")
         && part.trim() == part
@@ -113,12 +122,15 @@ fn is_endpoint(text: &str) -> bool {
     }
 
     let is_port = |port: &str| !port.starts_with('+') && port.parse::<u16>().is_ok();
-    let host =
-        authority.rsplit_once(':').filter(|(_, port)| is_port(port)).map_or(authority, |(host, _)| host);
+    let host = authority
+        .rsplit_once(':')
+        .filter(|(_, port)| is_port(port))
+        .map_or(authority, |(host, _)| host);
     if let Some(address) = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
         return address.parse::<Ipv6Addr>().is_ok();
     }
-    let ends_with_word = host.rsplit('.').next().is_some_and(|last| last.starts_with(char::is_alphabetic));
+    let ends_with_word =
+        host.rsplit('.').next().is_some_and(|last| last.starts_with(char::is_alphabetic));
     host.parse::<Ipv4Addr>().is_ok()
         || ends_with_word && host.split('.').all(|label| check_name("a host", label).is_ok())
 }
@@ -168,12 +180,16 @@ impl Keys {
     /// The first wrong one, with its key and what would be right. No secret is quoted.
     pub fn check(&self) -> Result<(), String> {
         let Self { access_key, secret_key, session_token, keys_file, ca_file, proxy, .. } = self;
-        if keys_file.is_some() && [access_key, secret_key, session_token].into_iter().any(Option::is_some) {
+        if keys_file.is_some()
+            && [access_key, secret_key, session_token].into_iter().any(Option::is_some)
+        {
             return Err("keys_file: write the keys either in that file or here".into());
         }
         for (key, value) in [("access_key", access_key), ("secret_key", secret_key)] {
             if value.is_none() && keys_file.is_none() {
-                return Err(format!("{key}: it is missing, write access_key and secret_key, or keys_file"));
+                return Err(format!(
+                    "{key}: it is missing, write access_key and secret_key, or keys_file"
+                ));
             }
         }
         for (key, path) in [("keys_file", keys_file), ("ca_file", ca_file)] {
@@ -190,10 +206,11 @@ impl Keys {
         };
         match proxy.as_deref().is_none_or(|proxy| proxy.is_empty() || is_proxy(proxy)) {
             true => Ok(()),
-            false => Err(
-                "proxy: write http://[USER:PASSWORD@]HOST:PORT or the same with https://, or \"\" for none"
-                    .into(),
-            ),
+            false => {
+                Err("proxy: write http://[USER:PASSWORD@]HOST:PORT or the same with https://, or \
+                     \"\" for none"
+                    .into())
+            }
         }
     }
 }

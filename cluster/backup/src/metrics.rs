@@ -1,4 +1,5 @@
-//! Metrics of backups. Their names are an interface for operators: a change needs a line in the changelog.
+//! Metrics of backups. Their names are an interface for operators: a change needs a line in the
+//! changelog.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -26,7 +27,11 @@ impl Metrics {
         );
         for (name, help, counter) in [
             ("spline_backup_sent_bytes", "Bytes written to backup stores", &metrics.sent_bytes),
-            ("spline_backup_received_bytes", "Bytes read from backup stores", &metrics.received_bytes),
+            (
+                "spline_backup_received_bytes",
+                "Bytes read from backup stores",
+                &metrics.received_bytes,
+            ),
             (
                 "spline_backup_stalled_requests",
                 "Requests that were ended because they stood still",
@@ -49,6 +54,8 @@ impl Metrics {
     }
 
     pub(crate) fn requested(&self, op: &'static str, is_ok: bool) {
-        self.requests.get_or_create(&[("op", op), ("result", if is_ok { "ok" } else { "failed" })]).inc();
+        self.requests
+            .get_or_create(&[("op", op), ("result", if is_ok { "ok" } else { "failed" })])
+            .inc();
     }
 }

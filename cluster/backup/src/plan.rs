@@ -24,7 +24,8 @@ impl Step {
         self.filled.without(self.changed)
     }
 
-    /// Whether the segment reads as in the base. A chunk that has vanished since is not among the changes, but the base has data there.
+    /// Whether the segment reads as in the base. A chunk that has vanished since is not among the
+    /// changes, but the base has data there.
     pub(crate) fn is_as_base(&self) -> bool {
         self.changed == Eighths::NONE
             && self.base.is_none_or(|base| base.stored.without(self.filled) == Eighths::NONE)
@@ -33,8 +34,10 @@ impl Step {
 
 /// The bytes of an eighth in a volume of this size.
 pub(crate) fn range_of(size: u64, segment: SegmentIndex, eighth: u16) -> ByteRange {
-    let offset = u64::from(segment.get()) * SEGMENT_BYTES + u64::from(eighth) * u64::from(EIGHTH_BYTES);
-    ByteRange::new(offset, size.saturating_sub(offset).min(EIGHTH_BYTES.into())).unwrap_or(ByteRange::EMPTY)
+    let offset =
+        u64::from(segment.get()) * SEGMENT_BYTES + u64::from(eighth) * u64::from(EIGHTH_BYTES);
+    ByteRange::new(offset, size.saturating_sub(offset).min(EIGHTH_BYTES.into()))
+        .unwrap_or(ByteRange::EMPTY)
 }
 
 /// The eighths of a chunk that begin below `size`.
@@ -43,8 +46,8 @@ fn below(size: u64, chunk: &ChunkChanges) -> u8 {
     ((1u16 << bytes.div_ceil(EIGHTH_BYTES.into()).min(8)) - 1) as u8
 }
 
-/// How much of a volume a base knows. The rest of a smaller base's last eighth may have data that is older than the base: restored
-/// metadata takes a volume's size back, but not its content.
+/// How much of a volume a base knows. The rest of a smaller base's last eighth may have data that
+/// is older than the base: restored metadata takes a volume's size back, but not its content.
 fn known_bytes(size: u64, base: &Manifest) -> u64 {
     let end = base.geometry.size;
     if end < size { end - end % u64::from(EIGHTH_BYTES) } else { end }
@@ -58,16 +61,21 @@ pub(crate) fn steps(size: u64, changes: &[ChunkChanges], base: Option<&Manifest>
         let filled = chunk.filled & below(size, chunk);
         let known = base.map_or(0, |base| below(known_bytes(size, base), chunk));
         let base = base.and_then(|base| base.segments.get(&index)).copied();
-        let step =
-            steps.entry(index).or_insert(Step { index, filled: Eighths::NONE, changed: Eighths::NONE, base });
+        let step = steps.entry(index).or_insert(Step {
+            index,
+            filled: Eighths::NONE,
+            changed: Eighths::NONE,
+            base,
+        });
         step.filled.0[place as usize] |= filled;
         step.changed.0[place as usize] |= filled & (chunk.changed | !known);
     }
     steps.into_values().filter(|step| step.filled != Eighths::NONE).collect()
 }
 
-/// Unchanged eighths to compare with the base all the same: one in a hundred, but at most 4 and 2 % of the changed ones, so that the cost
-/// of a backup follows its changes. They are spread evenly, from a random start.
+/// Unchanged eighths to compare with the base all the same: one in a hundred, but at most 4 and 2 %
+/// of the changed ones, so that the cost of a backup follows its changes. They are spread evenly,
+/// from a random start.
 pub(crate) fn samples(steps: &[Step], seed: u64) -> Vec<(Step, u16)> {
     let changed: u64 = steps.iter().map(|step| step.changed.count()).sum();
     let unchanged: u64 = steps.iter().map(|step| step.unchanged().count()).sum();
@@ -75,7 +83,8 @@ pub(crate) fn samples(steps: &[Step], seed: u64) -> Vec<(Step, u16)> {
         return Vec::new();
     }
     let stride = unchanged.div_ceil(unchanged.div_ceil(100).min(4 + changed / 50)) as usize;
-    let all = steps.iter().flat_map(|step| step.unchanged().iter().map(move |eighth| (step, eighth)));
+    let all =
+        steps.iter().flat_map(|step| step.unchanged().iter().map(move |eighth| (step, eighth)));
     let first = StdRng::seed_from_u64(seed).random_range(0..stride);
     all.skip(first).step_by(stride).map(|(step, eighth)| (*step, eighth)).collect()
 }

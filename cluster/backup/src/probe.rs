@@ -7,8 +7,8 @@ use spline_types::limits::EIGHTH_BYTES;
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
-/// The lengths of the objects that are written. A store that keeps listings in a cache fails from the second on. The last is as long as
-/// data can be, because proxies limit that.
+/// The lengths of the objects that are written. A store that keeps listings in a cache fails from
+/// the second on. The last is as long as data can be, because proxies limit that.
 const LENGTHS: [usize; 3] = [8, 8, EIGHTH_BYTES as usize + 1];
 
 /// What the test of a store found.
@@ -28,14 +28,18 @@ fn test_folder() -> String {
 }
 
 impl Store {
-    /// Prepares a new store, and tests that it shows at once what was written and removed. Backups in it are not touched.
+    /// Prepares a new store, and tests that it shows at once what was written and removed. Backups
+    /// in it are not touched.
     ///
     /// # Errors
-    /// [`Error::Refused`] if it does not. [`Error::ReadOnly`] or [`Error::Full`] only if it has no backups either, or refuses removals alone.
+    /// [`Error::Refused`] if it does not. [`Error::ReadOnly`] or [`Error::Full`] only if it has no
+    /// backups either, or refuses removals alone.
     pub async fn probe(&self) -> Result<Probed> {
         self.prepare().await?;
-        let mut probed =
-            Probed { is_new: self.folders(&format!("{ROOT}/")).await?.is_empty(), ..Probed::default() };
+        let mut probed = Probed {
+            is_new: self.folders(&format!("{ROOT}/")).await?.is_empty(),
+            ..Probed::default()
+        };
 
         let (folder, mut names) = (test_folder(), Vec::new());
         let written = self.write_test_objects(&folder, &mut names).await;
@@ -55,7 +59,8 @@ impl Store {
         Ok(probed)
     }
 
-    /// Adds the names of those that were written. They look like real keys, which a file system might shorten or spell otherwise.
+    /// Adds the names of those that were written. They look like real keys, which a file system
+    /// might shorten or spell otherwise.
     async fn write_test_objects(&self, folder: &str, names: &mut Vec<String>) -> Result<()> {
         for (number, length) in (1u8..).zip(LENGTHS) {
             let name = format!("0123456789abcdef-{number}");
@@ -71,18 +76,24 @@ impl Store {
     }
 
     fn unfit(&self, what: &str) -> Error {
-        Error::Refused(format!("the store {what}, use one with strong consistency: store={}", self.name))
+        Error::Refused(format!(
+            "the store {what}, use one with strong consistency: store={}",
+            self.name
+        ))
     }
 
-    /// Whether both are one place: one shows what is written to the other. A copy of a store is another place, although nothing in it
-    /// differs. But two that are full can only be compared by their listings, and one that is read-only does no harm.
+    /// Whether both are one place: one shows what is written to the other. A copy of a store is
+    /// another place, although nothing in it differs. But two that are full can only be compared by
+    /// their listings, and one that is read-only does no harm.
     pub async fn same_as(&self, other: &Self) -> Result<bool> {
         let refusal = match self.write_and_list(other).await {
             Err(refusal @ (Error::ReadOnly(_) | Error::Full(_))) => refusal,
             seen => return Ok(seen?.is_some()),
         };
         match (refusal, other.write_and_list(self).await) {
-            (Error::Full(_), Err(Error::Full(_))) => Ok(self.listing().await? == other.listing().await?),
+            (Error::Full(_), Err(Error::Full(_))) => {
+                Ok(self.listing().await? == other.listing().await?)
+            }
             (_, Err(Error::ReadOnly(_) | Error::Full(_))) => Ok(false),
             (_, seen) => Ok(seen?.is_some()),
         }

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 impl Store {
-    /// The same store, but each write and removal fails with [`Error::ReadOnly`], without a request.
+    /// The same store, but each write and removal fails with [`Error::ReadOnly`], without a
+    /// request.
     #[must_use]
     pub fn read_only(mut self) -> Self {
         self.backend = Arc::new(ReadOnly { inner: self.backend, name: self.name.clone() });
@@ -22,8 +23,10 @@ struct ReadOnly {
 
 impl ReadOnly {
     fn refuse(&self) -> Answer<'_, ()> {
-        let text =
-            format!("the store is used read-only, add it again with write access: store={}", self.name);
+        let text = format!(
+            "the store is used read-only, add it again with write access: store={}",
+            self.name
+        );
         Box::pin(async { Err(Error::ReadOnly(text)) })
     }
 }

@@ -1,4 +1,5 @@
-//! Reads a backup like a volume. Every byte was compared with its hash: what is missing or damaged is an error, never zeros.
+//! Reads a backup like a volume. Every byte was compared with its hash: what is missing or damaged
+//! is an error, never zeros.
 
 use crate::format::{Manifest, Segment};
 use crate::inventory::mark_damage;
@@ -28,7 +29,8 @@ struct Open {
 }
 
 impl Store {
-    /// Opens a backup, also a deleted one. Somebody must have pinned it, or reads may fail after a sweep.
+    /// Opens a backup, also a deleted one. Somebody must have pinned it, or reads may fail after a
+    /// sweep.
     ///
     /// # Errors
     /// [`Error::NotFound`] if it has no manifest, [`Error::Damaged`] if that can not be read.
@@ -58,7 +60,8 @@ impl Reader {
     /// Reads a range. Past the end there are zeros.
     ///
     /// # Errors
-    /// [`Error::Damaged`] if it needs a damaged object, [`Error::Invalid`] if it is longer than a request may be.
+    /// [`Error::Damaged`] if it needs a damaged object, [`Error::Invalid`] if it is longer than a
+    /// request may be.
     pub async fn read(&self, range: ByteRange) -> Result<Bytes> {
         if range.length() > REQUEST_BYTES_MAX.into() {
             return Err(Error::Invalid(format!(
@@ -84,22 +87,27 @@ impl Reader {
         let mut extents = Vec::new();
         for piece in pieces(range) {
             let hole = self.stored(piece.start).is_none();
-            Extent::push_merged(&mut extents, Extent { length: piece.end - piece.start, hole, zero: hole });
+            Extent::push_merged(
+                &mut extents,
+                Extent { length: piece.end - piece.start, hole, zero: hole },
+            );
         }
         extents
     }
 
     /// The chunks that have data, in order. All of it counts as changed.
     pub fn chunks(&self) -> Vec<ChunkChanges> {
-        let chunks = self
-            .0
-            .manifest
-            .segments
-            .iter()
-            .flat_map(|(index, segment)| (index.get() * SEGMENT_CHUNKS..).zip(segment.stored.0));
+        let chunks =
+            self.0.manifest.segments.iter().flat_map(|(index, segment)| {
+                (index.get() * SEGMENT_CHUNKS..).zip(segment.stored.0)
+            });
         chunks
             .filter(|(_, filled)| *filled != 0)
-            .map(|(index, filled)| ChunkChanges { index: ChunkIndex::new(index), changed: filled, filled })
+            .map(|(index, filled)| ChunkChanges {
+                index: ChunkIndex::new(index),
+                changed: filled,
+                filled,
+            })
             .collect()
     }
 
@@ -118,7 +126,9 @@ impl Reader {
     /// The bytes of a piece. Zeros at its end may be left out.
     async fn piece(&self, piece: Range<u64>) -> Result<Bytes> {
         let Open { shelf, id, cache, .. } = &*self.0;
-        let Some((index, segment, eighth)) = self.stored(piece.start) else { return Ok(Bytes::new()) };
+        let Some((index, segment, eighth)) = self.stored(piece.start) else {
+            return Ok(Bytes::new());
+        };
         let key = Object::List(segment.writer, index);
         let list = cache
             .lists
@@ -134,16 +144,22 @@ impl Reader {
         // A flatten reads whole eighths. What a guest waits for passes those.
         let is_whole = piece.end - piece.start == EIGHTH;
         let read = || async move {
-            if is_whole { shelf.data_in_turn(key, entry).await } else { shelf.data(key, entry).await }
+            if is_whole {
+                shelf.data_in_turn(key, entry).await
+            } else {
+                shelf.data(key, entry).await
+            }
         };
         let data = cache.data.get(key, confirmed(shelf, *id, key, read)).await?;
-        let place = |offset: u64| ((offset - piece.start / EIGHTH * EIGHTH) as usize).min(data.len());
+        let place =
+            |offset: u64| ((offset - piece.start / EIGHTH * EIGHTH) as usize).min(data.len());
         Ok(data.slice(place(piece.start)..place(piece.end)))
     }
 }
 
-/// Reads an object of backup `id`. Damage becomes a guest's IO error, so it is believed only of a store that answers listings and has the
-/// backup. It is marked, so that the next backup does not inherit it.
+/// Reads an object of backup `id`. Damage becomes a guest's IO error, so it is believed only of a
+/// store that answers listings and has the backup. It is marked, so that the next backup does not
+/// inherit it.
 async fn confirmed<T, F: Future<Output = Result<T>>>(
     shelf: &Shelf,
     id: BackupId,
@@ -161,7 +177,9 @@ async fn confirmed<T, F: Future<Output = Result<T>>>(
         if survey.damaged.contains(&key) {
             return Ok(false);
         }
-        Ok::<_, Error>(mark_damage(shelf, [key].into(), Survey::counted).await?.objects.contains(&key))
+        Ok::<_, Error>(
+            mark_damage(shelf, [key].into(), Survey::counted).await?.objects.contains(&key),
+        )
     };
     match Box::pin(is_confirmed).await {
         Ok(true) => return Err(damage),

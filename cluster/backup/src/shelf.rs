@@ -8,17 +8,20 @@ use crate::{BackupId, Error, Family, Result, Store};
 use bytes::Bytes;
 use std::fmt::Display;
 
-/// An object counts as damaged after so many wrong answers in a row. Fewer may be the fault of the way, or of one of the store's replicas.
+/// An object counts as damaged after so many wrong answers in a row. Fewer may be the fault of the
+/// way, or of one of the store's replicas.
 const READS_MAX: usize = 4;
 /// The content of marks. Some servers take empty objects for folders.
 const MARK: &[u8] = b"\n";
 
 impl Store {
-    /// Writes an object that says everything by its key. Returns whether the store was full: an empty file takes no block, so it often
-    /// still fits.
+    /// Writes an object that says everything by its key. Returns whether the store was full: an
+    /// empty file takes no block, so it often still fits.
     pub(crate) async fn mark(&self, key: &str) -> Result<bool> {
         match self.put(key, &Bytes::from_static(MARK)).await {
-            Err(full @ Error::Full(_)) => self.put(key, &Bytes::new()).await.map(|()| true).map_err(|_| full),
+            Err(full @ Error::Full(_)) => {
+                self.put(key, &Bytes::new()).await.map(|()| true).map_err(|_| full)
+            }
             other => other.map(|()| false),
         }
     }
@@ -37,7 +40,10 @@ pub(crate) struct Shelf {
 impl Shelf {
     pub(crate) fn new(store: &Store, family: &Family) -> Result<Self> {
         check_name("a cluster", &family.cluster)?;
-        Ok(Self { store: store.clone(), folder: format!("{ROOT}/{}/{}/", family.cluster, family.volume) })
+        Ok(Self {
+            store: store.clone(),
+            folder: format!("{ROOT}/{}/{}/", family.cluster, family.volume),
+        })
     }
 
     pub(crate) fn path(&self, key: impl Display) -> String {
@@ -58,7 +64,11 @@ impl Shelf {
 
     /// Returns those marks that a full or read-only store has not taken.
     pub(crate) async fn try_marks(&self, keys: Vec<Key>) -> Result<Vec<Key>> {
-        let left = each(keys, |key| async move { Ok((!self.try_mark(key.clone()).await?).then_some(key)) });
+        let left =
+            each(
+                keys,
+                |key| async move { Ok((!self.try_mark(key.clone()).await?).then_some(key)) },
+            );
         Ok(left.await?.into_iter().flatten().collect())
     }
 
@@ -66,7 +76,8 @@ impl Shelf {
         self.store.repeat("list", || self.store.backend.medium()).await.map(Medium)
     }
 
-    /// Fails if the disk was swapped: what was read from one, or written to it, says nothing about the other.
+    /// Fails if the disk was swapped: what was read from one, or written to it, says nothing about
+    /// the other.
     pub(crate) async fn check_medium(&self, before: Medium) -> Result<()> {
         if before.0.is_none() || self.medium().await? == before {
             return Ok(());
@@ -77,7 +88,8 @@ impl Shelf {
         )))
     }
 
-    /// Fails if a backup that somebody reads has left no trace on a disk that can be swapped. That is no damage: it is on another disk.
+    /// Fails if a backup that somebody reads has left no trace on a disk that can be swapped. That
+    /// is no damage: it is on another disk.
     pub(crate) async fn check_disk_has(&self, survey: &Survey, id: BackupId) -> Result<()> {
         if !survey.is_unfinished(id) || self.medium().await?.0.is_none() {
             return Ok(());
@@ -92,9 +104,10 @@ impl Shelf {
         self.store.remove(&self.path(key)).await
     }
 
-    /// Lists deletions, then pins, then manifests. `backup_restores` depends on this order. A reader pins and then looks for the deletion:
-    /// so who sees a deletion that the reader missed, sees the pin. A backup writes its manifest and then unpins its base: so who misses
-    /// the pin, sees the manifest.
+    /// Lists deletions, then pins, then manifests. `backup_restores` depends on this order. A
+    /// reader pins and then looks for the deletion: so who sees a deletion that the reader missed,
+    /// sees the pin. A backup writes its manifest and then unpins its base: so who misses the pin,
+    /// sees the manifest.
     pub(crate) async fn survey(&self) -> Result<Survey> {
         self.survey_of(&["x/", "p/", "b/"]).await
     }
@@ -110,7 +123,8 @@ impl Shelf {
         Ok(survey)
     }
 
-    /// Pins a backup, and returns its manifest if it was not deleted before. The pin stays in any case.
+    /// Pins a backup, and returns its manifest if it was not deleted before. The pin stays in any
+    /// case.
     pub(crate) async fn pin(&self, id: BackupId, user: &str) -> Result<Manifest> {
         self.mark(Key::Pin(id, user.into())).await?;
         self.open(id).await
@@ -128,7 +142,10 @@ impl Shelf {
     /// The manifest's key, if the backup is finished and not deleted.
     pub(crate) async fn usable(&self, id: BackupId) -> Result<Object> {
         let survey = self.survey_of(&["x/", "b/"]).await?;
-        survey.manifest(id).filter(|_| !survey.deleted.contains(&id)).ok_or_else(|| self.store.no_such(id))
+        survey
+            .manifest(id)
+            .filter(|_| !survey.deleted.contains(&id))
+            .ok_or_else(|| self.store.no_such(id))
     }
 
     pub(crate) async fn manifest(&self, key: Object) -> Result<Manifest> {
@@ -162,7 +179,8 @@ impl Shelf {
                     Err(Unreadable::Damaged) => state = "damaged",
                     Err(Unreadable::Newer(version)) => {
                         return Err(Error::Refused(format!(
-                            "a newer build wrote this backup, install it on the workers: store={store} key={key} version={version}"
+                            "a newer build wrote this backup, install it on the workers: \
+                             store={store} key={key} version={version}"
                         )));
                     }
                 }
@@ -170,12 +188,14 @@ impl Shelf {
             self.store.metrics.wrong_answers.inc();
         }
         Err(Error::Damaged(format!(
-            "an object is {state}, `spline backup verify` finds the backups that need it: store={store} key={key}"
+            "an object is {state}, `spline backup verify` finds the backups that need it: \
+             store={store} key={key}"
         )))
     }
 }
 
-/// Hashes, packs or decodes bytes: on another thread, unless they are too few to be worth the way there.
+/// Hashes, packs or decodes bytes: on another thread, unless they are too few to be worth the way
+/// there.
 pub(crate) async fn compute<T: Send + 'static>(
     bytes: Bytes,
     work: impl FnOnce(&[u8]) -> T + Send + 'static,

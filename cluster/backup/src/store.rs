@@ -22,21 +22,26 @@ use tokio::time::Instant;
 use watchdog::Watchdog;
 use window::Window;
 
-/// Most requests that one call has under way; a [`Window`] may allow fewer. At 50 ms for an eighth, they move 640 MiB a second, with 64 MiB of buffers.
+/// Most requests that one call has under way; a [`Window`] may allow fewer. At 50 ms for an eighth,
+/// they move 640 MiB a second, with 64 MiB of buffers.
 pub(crate) const PARALLEL: usize = 16;
-/// Most bytes that are read of an object. The largest, the manifest of a full volume of 64 TiB, has 6 MiB.
+/// Most bytes that are read of an object. The largest, the manifest of a full volume of 64 TiB, has
+/// 6 MiB.
 const OBJECT_BYTES_MAX: usize = 16 << 20;
-/// A request is repeated for so long after its first failure. Longer outages are left to the caller, who can tell the user.
+/// A request is repeated for so long after its first failure. Longer outages are left to the
+/// caller, who can tell the user.
 const RETRY_FOR: Duration = Duration::from_secs(10);
 /// And at least so often, because on a slow line a single try outlasts that time.
 const TRIES_MIN: u32 = 3;
 /// A try ends when it has made no progress for so long.
 const SILENCE_LIMIT: Duration = Duration::from_secs(60);
-/// A request fails with so many tries that ended that way. The first may have had a dead connection.
+/// A request fails with so many tries that ended that way. The first may have had a dead
+/// connection.
 const SILENCES_MAX: u32 = 2;
 /// The pause before a repetition doubles from the first to the second.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
-/// Of larger objects only the length is checked after a write, if the way is safe. Reading them back doubles the traffic.
+/// Of larger objects only the length is checked after a write, if the way is safe. Reading them
+/// back doubles the traffic.
 const READ_BACK_BYTES_MAX: usize = 32 << 10;
 
 /// A line of a listing.
@@ -55,7 +60,9 @@ impl Item {
     pub(crate) fn is_archived(&self) -> Option<bool> {
         match self.class.as_deref() {
             Some("GLACIER" | "DEEP_ARCHIVE") => Some(true),
-            None | Some("STANDARD_IA" | "ONEZONE_IA" | "GLACIER_IR" | "REDUCED_REDUNDANCY") => Some(false),
+            None | Some("STANDARD_IA" | "ONEZONE_IA" | "GLACIER_IR" | "REDUCED_REDUNDANCY") => {
+                Some(false)
+            }
             Some(_) => None,
         }
     }
@@ -63,15 +70,18 @@ impl Item {
 
 pub(crate) type Answer<'a, T> = BoxFuture<'a, Result<T>>;
 
-/// A kind of store. Each call is one try; it is repeated after [`Error::Unavailable`]. Folders end with a slash.
+/// A kind of store. Each call is one try; it is repeated after [`Error::Unavailable`]. Folders end
+/// with a slash.
 ///
-/// A call is dropped if it stands still. One that can take long tells its progress to [`Activity::current`].
+/// A call is dropped if it stands still. One that can take long tells its progress to
+/// [`Activity::current`].
 pub(crate) trait Backend: Send + Sync {
     /// Makes a new store usable.
     fn prepare(&self) -> Answer<'_, ()> {
         Box::pin(async { Ok(()) })
     }
-    /// Whether bytes may change unnoticed on their way to the store. Then all objects are read back.
+    /// Whether bytes may change unnoticed on their way to the store. Then all objects are read
+    /// back.
     fn may_alter(&self) -> bool {
         false
     }
@@ -99,7 +109,8 @@ pub(crate) trait Backend: Send + Sync {
     fn folders<'a>(&'a self, folder: &'a str) -> Answer<'a, Vec<String>>;
 }
 
-/// A place for backups of any number of clusters. Clones share connections, and the limits of parallel transfers.
+/// A place for backups of any number of clusters. Clones share connections, and the limits of
+/// parallel transfers.
 ///
 /// Every call fails with [`Error::Unavailable`] or [`Error::Refused`] if the store does.
 #[derive(Clone)]
@@ -123,7 +134,8 @@ impl Store {
         Self::open_with(location, keys.clone(), move || Ok(keys.clone()), metrics)
     }
 
-    /// Opens a store whose keys may change. While it is in use, `renewed` is asked for them every second, on a thread that may block.
+    /// Opens a store whose keys may change. While it is in use, `renewed` is asked for them every
+    /// second, on a thread that may block.
     ///
     /// # Errors
     /// As [`Store::open`].
@@ -170,7 +182,10 @@ impl Store {
             let result = watched.run(limit, request()).await.unwrap_or_else(|| {
                 silences += 1;
                 self.metrics.stalled_requests.inc();
-                Err(Error::Unavailable(format!("it hangs, a request stood still for {} s", limit.as_secs())))
+                Err(Error::Unavailable(format!(
+                    "it hangs, a request stood still for {} s",
+                    limit.as_secs()
+                )))
             });
             self.metrics.requested(op, result.is_ok());
             let Err(Error::Unavailable(cause)) = result else { return result };
@@ -178,7 +193,8 @@ impl Store {
             let failing_for = first_failure.get_or_insert_with(Instant::now).elapsed();
             if failing_for >= RETRY_FOR && tries >= TRIES_MIN || silences >= SILENCES_MAX {
                 return Err(Error::Unavailable(format!(
-                    "the backup store fails, check it and the way to it: store={} op={op} cause={cause}",
+                    "the backup store fails, check it and the way to it: store={} op={op} \
+                     cause={cause}",
                     self.name
                 )));
             }
@@ -193,7 +209,8 @@ impl Store {
         self.repeat("put", || self.backend.prepare()).await
     }
 
-    /// Runs a download of about so many bytes when the line has room for it. For tasks: what a guest or a user waits for passes them.
+    /// Runs a download of about so many bytes when the line has room for it. For tasks: what a
+    /// guest or a user waits for passes them.
     pub(crate) async fn in_turn<T>(
         &self,
         bytes: usize,
@@ -202,7 +219,8 @@ impl Store {
         self.downloads.run(bytes, download).await
     }
 
-    /// Writes an object, until the store shows it. Small ones, such as the pin of a restore, do not wait for the data of backups.
+    /// Writes an object, until the store shows it. Small ones, such as the pin of a restore, do not
+    /// wait for the data of backups.
     pub(crate) async fn put(&self, key: &str, bytes: &Bytes) -> Result<()> {
         let is_small = bytes.len() <= READ_BACK_BYTES_MAX;
         let upload = self.repeat("put", || async {
@@ -215,7 +233,9 @@ impl Store {
             };
             if !is_there {
                 self.metrics.wrong_answers.inc();
-                return Err(Error::Unavailable(format!("it does not show {key} as it was just written")));
+                return Err(Error::Unavailable(format!(
+                    "it does not show {key} as it was just written"
+                )));
             }
             Ok(())
         });
@@ -238,15 +258,18 @@ impl Store {
 
     /// The names of the objects below a folder, sorted, for callers that act on what is missing.
     pub(crate) async fn names(&self, folder: &str) -> Result<Vec<String>> {
-        self.agreed(|| async { Ok(self.items(folder).await?.into_iter().map(|item| item.name).collect()) })
-            .await
+        self.agreed(|| async {
+            Ok(self.items(folder).await?.into_iter().map(|item| item.name).collect())
+        })
+        .await
     }
 
     pub(crate) async fn folders(&self, folder: &str) -> Result<Vec<String>> {
         self.agreed(|| self.repeat("list", || self.backend.folders(folder))).await
     }
 
-    /// Lists until two listings in a row agree. A single one shows no point in time, and has no checksum.
+    /// Lists until two listings in a row agree. A single one shows no point in time, and has no
+    /// checksum.
     async fn agreed<F: Future<Output = Result<Vec<String>>>>(
         &self,
         list: impl Fn() -> F,
@@ -279,7 +302,9 @@ pub(crate) async fn each<T, R, F: Future<Output = Result<R>>>(
 }
 
 /// Runs work that blocks or computes for milliseconds on another thread.
-pub(crate) async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
+pub(crate) async fn aside<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T> {
     tokio::task::spawn_blocking(work)
         .await
         .map_err(|error| Error::Unavailable(format!("a thread ended early: {error}")))

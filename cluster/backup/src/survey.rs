@@ -1,4 +1,5 @@
-//! What the marks and the keys of manifests say about a family: which backups count, and which pins. Pure.
+//! What the marks and the keys of manifests say about a family: which backups count, and which
+//! pins. Pure.
 
 use crate::BackupId;
 use crate::key::{Key, Object, Writer, is_plain};
@@ -32,24 +33,30 @@ impl Survey {
         }
     }
 
-    /// Whether a key is neither a newer build's, nor a manifest that somebody has renamed. A copy sorts after its original.
+    /// Whether a key is neither a newer build's, nor a manifest that somebody has renamed. A copy
+    /// sorts after its original.
     fn is_foreign(&self, key: &str) -> bool {
-        let id = key.strip_prefix("b/").and_then(|name| name.get(..16)?.to_ascii_lowercase().parse().ok());
+        let id = key
+            .strip_prefix("b/")
+            .and_then(|name| name.get(..16)?.to_ascii_lowercase().parse().ok());
         !key.split('/').all(is_plain) && id.is_none_or(|id| !self.is_unfinished(id))
     }
 
-    /// Whether a backup has neither a manifest nor a deletion. One that was deleted on a full store may look the same.
+    /// Whether a backup has neither a manifest nor a deletion. One that was deleted on a full store
+    /// may look the same.
     pub(crate) fn is_unfinished(&self, id: BackupId) -> bool {
         self.manifest(id).is_none() && !self.deleted.contains(&id)
     }
 
-    /// The manifest to read: that of the latest attempt. An earlier attempt may have lost its pin, and then its base, before it ended.
+    /// The manifest to read: that of the latest attempt. An earlier attempt may have lost its pin,
+    /// and then its base, before it ended.
     pub(crate) fn manifest(&self, id: BackupId) -> Option<Object> {
         self.manifests.get(&id)?.last().copied()
     }
 
-    /// Whether a pin's user is an attempt that needs its base no more: it has its manifest, or nobody will ever read one that it writes.
-    /// So workers that die leave no pins behind that count.
+    /// Whether a pin's user is an attempt that needs its base no more: it has its manifest, or
+    /// nobody will ever read one that it writes. So workers that die leave no pins behind that
+    /// count.
     fn is_spent(&self, user: &str) -> bool {
         Writer::of_user(user).is_some_and(|writer| {
             self.manifest(writer.id).is_some_and(|manifest| manifest.writer() >= writer)
@@ -58,8 +65,11 @@ impl Survey {
     }
 
     pub(crate) fn spent_pins(&self) -> Vec<Key> {
-        let pins = self.pins.iter().flat_map(|(id, users)| users.iter().map(move |user| (*id, user)));
-        pins.filter(|(_, user)| self.is_spent(user)).map(|(id, user)| Key::Pin(id, user.clone())).collect()
+        let pins =
+            self.pins.iter().flat_map(|(id, users)| users.iter().map(move |user| (*id, user)));
+        pins.filter(|(_, user)| self.is_spent(user))
+            .map(|(id, user)| Key::Pin(id, user.clone()))
+            .collect()
     }
 
     pub(crate) fn users(&self, id: BackupId) -> impl Iterator<Item = &String> {
@@ -73,17 +83,21 @@ impl Survey {
 
     /// The manifest to read for each backup that counts.
     pub(crate) fn counted(&self) -> Vec<Object> {
-        self.manifests.keys().filter(|id| !self.is_dead(**id)).filter_map(|id| self.manifest(*id)).collect()
+        self.manifests
+            .keys()
+            .filter(|id| !self.is_dead(**id))
+            .filter_map(|id| self.manifest(*id))
+            .collect()
     }
 
-    /// Those of [`Self::counted`] that are not deleted. The others may lack objects without any damage: a pin that is going to be
-    /// refused makes a backup count that is half swept.
+    /// Those of [`Self::counted`] that are not deleted. The others may lack objects without any
+    /// damage: a pin that is going to be refused makes a backup count that is half swept.
     pub(crate) fn kept(&self) -> Vec<Object> {
         self.counted().into_iter().filter(|key| !self.deleted.contains(&key.writer().id)).collect()
     }
 
-    /// The backups that one of snapshot `era` may build on, the best first. A newer one will not do: a snapshot does not know what changed
-    /// after it.
+    /// The backups that one of snapshot `era` may build on, the best first. A newer one will not
+    /// do: a snapshot does not know what changed after it.
     pub(crate) fn bases(&self, era: Era) -> Vec<BackupId> {
         let fits = |manifest| match manifest {
             Object::Manifest(writer, of) if of <= era => Some((of, writer.id)),

@@ -1,6 +1,7 @@
 //! Frees the space of deleted backups, and compares the names and lengths of the others' objects.
 //!
-//! An object goes only if its own backup is dead, and no backup that counts names it (`backup_restores`).
+//! An object goes only if its own backup is dead, and no backup that counts names it
+//! (`backup_restores`).
 
 use crate::archive;
 use crate::error::is_damaged;
@@ -15,7 +16,8 @@ use std::time::{Duration, SystemTime};
 
 /// Longer than any request lives, any worker is suspended, and any two clocks differ.
 pub(crate) const GRACE: Duration = Duration::from_secs(30 * 24 * 3600);
-/// A sweep lists a family so often at most. Backups that begin or end beside it make listings differ too, but not each time.
+/// A sweep lists a family so often at most. Backups that begin or end beside it make listings
+/// differ too, but not each time.
 const VIEWS_MAX: usize = 4;
 /// Objects that are removed between two looks at the disk, or two tries to write a mark.
 const BATCH: usize = 4 * PARALLEL;
@@ -29,18 +31,27 @@ pub struct Swept {
     pub removed_bytes: u64,
     /// Objects that a backup needs, and that this sweep or anybody before found missing or damaged.
     pub damaged_objects: u64,
-    /// Objects that a backup needs, and that are in an archive class. The next backup sends that data again.
+    /// Objects that a backup needs, and that are in an archive class. The next backup sends that
+    /// data again.
     pub archived_objects: u64,
-    /// Lists or manifests are among them. So it is not known what is needed, and nothing was removed.
+    /// Lists or manifests are among them. So it is not known what is needed, and nothing was
+    /// removed.
     pub is_blocked: bool,
 }
 
 impl Store {
-    /// Sweeps the folder of one volume. A backup that is not finished, not `running`, and has written nothing for 30 days is deleted.
+    /// Sweeps the folder of one volume. A backup that is not finished, not `running`, and has
+    /// written nothing for 30 days is deleted.
     ///
     /// # Errors
-    /// [`Error::Damaged`] if a manifest or list of a backup that counts can not be read. Nothing is removed then.
-    pub async fn sweep(&self, family: &Family, running: &[BackupId], progress: &Progress) -> Result<Swept> {
+    /// [`Error::Damaged`] if a manifest or list of a backup that counts can not be read. Nothing is
+    /// removed then.
+    pub async fn sweep(
+        &self,
+        family: &Family,
+        running: &[BackupId],
+        progress: &Progress,
+    ) -> Result<Swept> {
         let shelf = &Shelf::new(self, family)?;
         let sweep = Sweep::plan(shelf, running, None).await?;
 
@@ -66,7 +77,8 @@ pub(crate) struct Sweep {
 }
 
 impl Sweep {
-    /// `unmarked` is a backup that is being deleted without a mark, with what its manifests named before they were removed.
+    /// `unmarked` is a backup that is being deleted without a mark, with what its manifests named
+    /// before they were removed.
     pub(crate) async fn plan(
         shelf: &Shelf,
         running: &[BackupId],
@@ -83,30 +95,37 @@ impl Sweep {
         each(survey.spent_pins(), |pin| shelf.remove(pin)).await?;
 
         let needed = Inventory::take(shelf, survey.counted()).await?;
-        // Somebody may have opened one of these while it was the latest. Those that came too late may name what is gone.
+        // Somebody may have opened one of these while it was the latest. Those that came too late
+        // may name what is gone.
         let all = survey.manifests.values().flatten().copied();
-        let (dead, counted): (Vec<_>, Vec<_>) = all.partition(|key| survey.is_dead(key.writer().id));
+        let (dead, counted): (Vec<_>, Vec<_>) =
+            all.partition(|key| survey.is_dead(key.writer().id));
         let superseded = counted.into_iter().filter(|key| !needed.names(key)).collect();
         let superseded = Inventory::take(shelf, superseded).await?;
 
         let now = now(shelf, &survey, &items, running).await?;
         shelf.check_medium(medium).await?;
         shelf
-            .try_marks(abandoned(&survey, &items, running, now).into_iter().map(Key::Deleted).collect())
+            .try_marks(
+                abandoned(&survey, &items, running, now).into_iter().map(Key::Deleted).collect(),
+            )
             .await?;
-        let (archived_objects, mut unwritten) = mark_archived(shelf, &survey, &needed, &items).await?;
+        let (archived_objects, mut unwritten) =
+            mark_archived(shelf, &survey, &needed, &items).await?;
         let mut damage = find_damage(shelf, &needed, &items).await?;
         check_known(shelf, &survey, &needed, &superseded, &damage).await?;
         damage.objects.extend(survey.damaged.iter().filter(|object| needed.names(object)));
         unwritten.extend(damage.unwritten);
 
-        // A backup that another one names was finished once. Without manifest and mark, it was deleted on a full store.
+        // A backup that another one names was finished once. Without manifest and mark, it was
+        // deleted on a full store.
         let is_orphan = |id| survey.is_unfinished(id) && !running.contains(&id);
         let has_orphans =
             items.iter().filter_map(|item| Key::parse(&item.name)).any(|key| is_orphan(key.id()));
         let dead = Inventory::take(shelf, if has_orphans { dead } else { Vec::new() }).await?;
-        let is_released =
-            |object: &Object| dead.names(object) || unmarked.is_some_and(|(_, named)| named.names(object));
+        let is_released = |object: &Object| {
+            dead.names(object) || unmarked.is_some_and(|(_, named)| named.names(object))
+        };
         let is_unused = |object: &Object| {
             let id = object.writer().id;
             (survey.is_dead(id) || is_orphan(id) && is_released(object))
@@ -127,7 +146,8 @@ impl Sweep {
         Ok(Self { manifests, rest, unwritten, medium, swept })
     }
 
-    /// What to remove, one batch after the other. Manifests come first, so that a pin that comes too late does not make half a backup count.
+    /// What to remove, one batch after the other. Manifests come first, so that a pin that comes
+    /// too late does not make half a backup count.
     pub(crate) fn batches(&self) -> Vec<&[Item]> {
         self.manifests.chunks(BATCH).chain(self.rest.chunks(BATCH)).collect()
     }
@@ -140,14 +160,16 @@ impl Sweep {
     }
 }
 
-/// A survey, and after it all items, which show the same manifests and pins. A listing that seems complete may be a proxy's page.
+/// A survey, and after it all items, which show the same manifests and pins. A listing that seems
+/// complete may be a proxy's page.
 async fn view(shelf: &Shelf) -> Result<(Survey, Vec<Item>)> {
     let store = &shelf.store;
     for _ in 0..VIEWS_MAX {
         let mut survey = shelf.survey().await?;
         if let Some(key) = &survey.unknown {
             return Err(Error::Refused(format!(
-                "a key is unknown, so nothing is swept; remove it, or install the build that wrote it: store={} key={:?}",
+                "a key is unknown, so nothing is swept; remove it, or install the build that \
+                 wrote it: store={} key={:?}",
                 store.name,
                 shelf.path(key)
             )));
@@ -164,7 +186,8 @@ async fn view(shelf: &Shelf) -> Result<(Survey, Vec<Item>)> {
         }
     }
     Err(Error::Unavailable(format!(
-        "the store's listings contradict each other, so nothing is swept; check it and any proxy before it: store={} folder={}",
+        "the store's listings contradict each other, so nothing is swept; check it and any proxy \
+         before it: store={} folder={}",
         store.name,
         shelf.path("")
     )))
@@ -181,17 +204,20 @@ async fn check_known(
     let store = &shelf.store.name;
     if let Some(key) = needed.unreadable.intersection(&damage.objects).next() {
         return Err(Error::Damaged(format!(
-            "a list can not be read, so nothing is swept; delete the backups that `spline backup ls` shows as damaged: store={store} key={}",
+            "a list can not be read, so nothing is swept; delete the backups that `spline backup \
+             ls` shows as damaged: store={store} key={}",
             shelf.path(key)
         )));
     }
 
-    // A list may also be missing because another sweep took it, after a backup that this one does not know was built on it.
+    // A list may also be missing because another sweep took it, after a backup that this one does
+    // not know was built on it.
     if !needed.unreadable.is_empty()
         || !superseded.unreadable.is_empty() && has_died(shelf, superseded).await?
     {
         return Err(Error::Unavailable(format!(
-            "a list was missing, so nothing is swept; try again, or remove the pin that `spline backup ls` shows for a deleted backup: store={store} folder={}",
+            "a list was missing, so nothing is swept; try again, or remove the pin that `spline \
+             backup ls` shows for a deleted backup: store={store} folder={}",
             shelf.path("")
         )));
     }
@@ -201,17 +227,24 @@ async fn check_known(
     match unfinished.find_map(|id| Some(Key::Pin(*id, survey.users(*id).next()?.clone()))) {
         None => Ok(()),
         Some(pin) => Err(Error::Unavailable(format!(
-            "a pinned backup has no manifest, so nothing is swept; try again, or remove the pin from the store: store={store} key={:?}",
+            "a pinned backup has no manifest, so nothing is swept; try again, or remove the pin \
+             from the store: store={store} key={:?}",
             shelf.path(pin)
         ))),
     }
 }
 
-/// The time that ages are counted to. Where one decides, the store's clock must agree: to a worker, all that a file server with a late
-/// clock has just written looks old.
-async fn now(shelf: &Shelf, survey: &Survey, items: &[Item], running: &[BackupId]) -> Result<SystemTime> {
+/// The time that ages are counted to. Where one decides, the store's clock must agree: to a worker,
+/// all that a file server with a late clock has just written looks old.
+async fn now(
+    shelf: &Shelf,
+    survey: &Survey,
+    items: &[Item],
+    running: &[BackupId],
+) -> Result<SystemTime> {
     let now = SystemTime::now();
-    let expires = |item: &Item| is_partial(item) || matches!(Key::parse(&item.name), Some(Key::Deleted(_)));
+    let expires =
+        |item: &Item| is_partial(item) || matches!(Key::parse(&item.name), Some(Key::Deleted(_)));
     if !items.iter().any(|item| is_old(item, now) && expires(item))
         && abandoned(survey, items, running, now).is_empty()
     {
@@ -220,7 +253,8 @@ async fn now(shelf: &Shelf, survey: &Survey, items: &[Item], running: &[BackupId
     Ok(shelf.store.clock().await?.unwrap_or(SystemTime::UNIX_EPOCH).min(now))
 }
 
-/// Marks the backups that need archived objects, and unmarks the others. Returns how many objects, and the marks that are not written.
+/// Marks the backups that need archived objects, and unmarks the others. Returns how many objects,
+/// and the marks that are not written.
 async fn mark_archived(
     shelf: &Shelf,
     survey: &Survey,
@@ -252,15 +286,21 @@ async fn has_died(shelf: &Shelf, backups: &Inventory) -> Result<bool> {
 /// Reads the data that is not listed with its length, and marks what is damaged.
 async fn find_damage(shelf: &Shelf, needed: &Inventory, items: &[Item]) -> Result<Damage> {
     let lengths: BTreeMap<_, _> = items.iter().map(|item| (&item.name, item.length)).collect();
-    let suspects =
-        needed.data.iter().filter(|(key, entry)| lengths.get(&key.to_string()) != Some(&entry.length.into()));
+    let suspects = needed
+        .data
+        .iter()
+        .filter(|(key, entry)| lengths.get(&key.to_string()) != Some(&entry.length.into()));
     let suspects = suspects.map(|(key, entry)| (*key, *entry)).collect();
     let bad = each(suspects, |(key, entry)| async move {
         Ok(is_damaged(shelf.data_in_turn(key, entry).await)?.then_some(key))
     })
     .await?;
-    mark_damage(shelf, bad.into_iter().flatten().chain(needed.unreadable.clone()).collect(), Survey::kept)
-        .await
+    mark_damage(
+        shelf,
+        bad.into_iter().flatten().chain(needed.unreadable.clone()).collect(),
+        Survey::kept,
+    )
+    .await
 }
 
 fn is_old(item: &Item, now: SystemTime) -> bool {
@@ -282,7 +322,12 @@ fn author(key: &Key) -> Option<BackupId> {
 }
 
 /// Backups that were begun, and that nobody will finish or delete.
-fn abandoned(survey: &Survey, items: &[Item], running: &[BackupId], now: SystemTime) -> Vec<BackupId> {
+fn abandoned(
+    survey: &Survey,
+    items: &[Item],
+    running: &[BackupId],
+    now: SystemTime,
+) -> Vec<BackupId> {
     let mut idle = BTreeMap::new();
     for item in items {
         if let Some(id) = Key::parse(&item.name).as_ref().and_then(author) {
@@ -300,13 +345,17 @@ fn rubbish(
     is_unused: impl Fn(&Object) -> bool,
     now: SystemTime,
 ) -> Vec<Item> {
-    let present: BTreeSet<_> = items.iter().filter_map(|item| author(&Key::parse(&item.name)?)).collect();
+    let present: BTreeSet<_> =
+        items.iter().filter_map(|item| author(&Key::parse(&item.name)?)).collect();
     items.retain(|item| match Key::parse(&item.name) {
         Some(Key::Object(object) | Key::Damaged(object)) => is_unused(&object),
         Some(Key::Pin(..) | Key::Archived(_)) => false,
         // It outlives the rest, for a manifest that comes late.
         Some(Key::Deleted(id)) => {
-            is_old(item, now) && survey.is_dead(id) && survey.manifest(id).is_none() && !present.contains(&id)
+            is_old(item, now)
+                && survey.is_dead(id)
+                && survey.manifest(id).is_none()
+                && !present.contains(&id)
         }
         None => {
             let backup = item.name.split('/').nth(1).and_then(|folder| folder.parse().ok());

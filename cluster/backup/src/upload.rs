@@ -1,6 +1,7 @@
 //! One attempt to make a backup: pins a base, writes data, then lists, then the manifest.
 //!
-//! It names only objects of its pinned base, and objects of its own id. Sweeps take neither (`backup_restores`).
+//! It names only objects of its pinned base, and objects of its own id. Sweeps take neither
+//! (`backup_restores`).
 
 use crate::archive;
 use crate::catalog::count_damage;
@@ -26,7 +27,10 @@ pub trait Source: Sync {
     /// Its size and block size.
     fn geometry(&self) -> Geometry;
     /// All chunks that may have data, each with what changed after the snapshot of era `since`.
-    fn changes(&self, since: Option<Era>) -> impl Future<Output = Result<Vec<ChunkChanges>, Fault>> + Send;
+    fn changes(
+        &self,
+        since: Option<Era>,
+    ) -> impl Future<Output = Result<Vec<ChunkChanges>, Fault>> + Send;
     /// Reads at most an eighth.
     fn read(&self, range: ByteRange) -> impl Future<Output = Result<Bytes, Fault>> + Send;
 }
@@ -63,16 +67,24 @@ pub struct Outcome {
     pub read_bytes: u64,
     /// Bytes written to the store.
     pub sent_bytes: u64,
-    /// An eighth that was called unchanged differs from the base (`unchanged_is_equal`). This backup is a full one; earlier ones are suspect.
+    /// An eighth that was called unchanged differs from the base (`unchanged_is_equal`). This
+    /// backup is a full one; earlier ones are suspect.
     pub mismatch: bool,
 }
 
 impl Store {
-    /// Backs a snapshot up, and goes on from what earlier attempts left. They may still run. A backup that is given up must be deleted.
+    /// Backs a snapshot up, and goes on from what earlier attempts left. They may still run. A
+    /// backup that is given up must be deleted.
     ///
     /// # Errors
-    /// [`Error::NotFound`] if it was deleted meanwhile, [`Error::Refused`] if the volume has too many.
-    pub async fn back_up(&self, job: &Job, source: &impl Source, progress: &Progress) -> Result<Outcome> {
+    /// [`Error::NotFound`] if it was deleted meanwhile, [`Error::Refused`] if the volume has too
+    /// many.
+    pub async fn back_up(
+        &self,
+        job: &Job,
+        source: &impl Source,
+        progress: &Progress,
+    ) -> Result<Outcome> {
         let (shelf, id) = (Shelf::new(self, &job.backup.family)?, job.backup.id);
         let (read_before, sent_before) = (progress.read_bytes(), progress.sent_bytes());
         let medium = shelf.medium().await?;
@@ -131,7 +143,8 @@ struct Upload<'a, S> {
     job: &'a Job,
     source: &'a S,
     progress: &'a Progress,
-    /// Limits the eighths in memory. It is fair, so segments end one after the other, and an attempt that dies loses little.
+    /// Limits the eighths in memory. It is fair, so segments end one after the other, and an
+    /// attempt that dies loses little.
     slots: Semaphore,
 }
 
@@ -140,7 +153,9 @@ impl<S: Source> Upload<'_, S> {
     async fn finished(&self) -> Result<Option<Manifest>> {
         match self.survey.manifest(self.writer.id) {
             Some(key) if key == Object::Manifest(key.writer(), self.job.era) => {
-                let Some(manifest) = if_readable(self.shelf.manifest(key).await)? else { return Ok(None) };
+                let Some(manifest) = if_readable(self.shelf.manifest(key).await)? else {
+                    return Ok(None);
+                };
                 let damaged = count_damage(&self.shelf, &manifest, &self.survey.damaged).await?;
                 Ok((damaged == 0).then_some(manifest))
             }
@@ -151,12 +166,14 @@ impl<S: Source> Upload<'_, S> {
         }
     }
 
-    /// Writes data and lists. Returns the manifest, the pinned base, and whether that failed the comparison.
+    /// Writes data and lists. Returns the manifest, the pinned base, and whether that failed the
+    /// comparison.
     async fn make(&mut self) -> Result<(Manifest, Option<BackupId>, bool)> {
         let (job, geometry) = (self.job, self.source.geometry());
         if self.survey.counted().len() >= VOLUME_BACKUPS_MAX {
             return Err(Error::Refused(format!(
-                "the volume has too many backups, delete some with `spline backup rm`: volume={} limit={VOLUME_BACKUPS_MAX}",
+                "the volume has too many backups, delete some with `spline backup rm`: volume={} \
+                 limit={VOLUME_BACKUPS_MAX}",
                 job.volume_name
             )));
         }
@@ -165,16 +182,20 @@ impl<S: Source> Upload<'_, S> {
         self.shunned.extend(&self.survey.damaged);
         self.shunned_segments = self.shunned.iter().filter_map(|object| object.segment()).collect();
 
-        let changes = self.source.changes(base.as_ref().map(|base| base.era)).await.map_err(Error::Source)?;
+        let changes =
+            self.source.changes(base.as_ref().map(|base| base.era)).await.map_err(Error::Source)?;
         let mut steps = plan::steps(geometry.size, &changes, base.as_ref());
         let samples = plan::samples(&steps, self.writer.id.get());
-        let mismatch = each(samples, |(step, eighth)| self.differs(step, eighth)).await?.contains(&true);
+        let mismatch =
+            each(samples, |(step, eighth)| self.differs(step, eighth)).await?.contains(&true);
         if mismatch {
             steps = plan::steps(geometry.size, &changes, None);
         }
-        self.progress.add_total(steps.iter().map(|step| self.bytes_of(step.index, step.changed)).sum());
+        self.progress
+            .add_total(steps.iter().map(|step| self.bytes_of(step.index, step.changed)).sum());
         let earlier = self.earlier_lists().await?;
-        let written = each(steps, |step| self.segment(step, earlier.get(&step.index).copied())).await?;
+        let written =
+            each(steps, |step| self.segment(step, earlier.get(&step.index).copied())).await?;
         let label = Label {
             volume_name: job.volume_name.clone(),
             snapshot_name: job.snapshot_name.clone(),
@@ -182,7 +203,8 @@ impl<S: Source> Upload<'_, S> {
             scheduled: job.scheduled,
             own_bytes: written.iter().flatten().map(|(_, _, own_bytes)| own_bytes).sum(),
         };
-        let segments = written.into_iter().flatten().map(|(index, segment, _)| (index, segment)).collect();
+        let segments =
+            written.into_iter().flatten().map(|(index, segment, _)| (index, segment)).collect();
         let manifest = Manifest { geometry, era: job.era, label, segments };
 
         self.check_new_damage(&manifest).await?;
@@ -197,19 +219,22 @@ impl<S: Source> Upload<'_, S> {
     async fn archived(&self, base: Option<BackupId>) -> Result<BTreeSet<Object>> {
         match base {
             Some(base) if self.shelf.survey_of(&["a/"]).await?.archived.contains(&base) => {
-                archive::objects(&self.shelf, &self.shelf.store.items(&self.shelf.path("")).await?).await
+                archive::objects(&self.shelf, &self.shelf.store.items(&self.shelf.path("")).await?)
+                    .await
             }
             _ => Ok(BTreeSet::new()),
         }
     }
 
-    /// Fails if the manifest names what others have marked since the start. The next attempt knows the marks, and keeps the rest.
+    /// Fails if the manifest names what others have marked since the start. The next attempt knows
+    /// the marks, and keeps the rest.
     async fn check_new_damage(&self, manifest: &Manifest) -> Result<()> {
         let marked = &self.shelf.survey_of(&["x/"]).await?.damaged - &self.survey.damaged;
         match count_damage(&self.shelf, manifest, &marked).await? {
             0 => Ok(()),
             objects => Err(Error::Unavailable(format!(
-                "data that this backup builds on was found damaged meanwhile, try again: store={} objects={objects}",
+                "data that this backup builds on was found damaged meanwhile, try again: store={} \
+                 objects={objects}",
                 self.shelf.store.name
             ))),
         }
@@ -222,7 +247,9 @@ impl<S: Source> Upload<'_, S> {
         // A pin on itself would keep this backup for ever.
         for id in self.survey.bases(self.job.era).into_iter().filter(|id| *id != self.writer.id) {
             match self.shelf.pin(id, &self.writer.user()).await {
-                Ok(base) if base.geometry.size <= self.source.geometry().size => return Ok(Some((id, base))),
+                Ok(base) if base.geometry.size <= self.source.geometry().size => {
+                    return Ok(Some((id, base)));
+                }
                 Ok(_) | Err(Error::NotFound(_) | Error::Damaged(_) | Error::Archived(_)) => {
                     self.unpin(id).await
                 }
@@ -244,7 +271,8 @@ impl<S: Source> Upload<'_, S> {
         let items = self.shelf.store.items(&self.shelf.path(&folder)).await?;
         let keys: BTreeSet<_> =
             items.iter().filter_map(|item| Key::parse(&format!("{folder}{}", item.name))).collect();
-        let list = |key| if let Key::Object(list) = key { list.segment().zip(Some(list)) } else { None };
+        let list =
+            |key| if let Key::Object(list) = key { list.segment().zip(Some(list)) } else { None };
         Ok(keys.into_iter().filter_map(list).collect())
     }
 
@@ -268,7 +296,8 @@ impl<S: Source> Upload<'_, S> {
         .await?;
         let differs = hash != list.get(&eighth).map(|entry| entry.hash);
         if differs {
-            let (volume, offset) = (&self.job.volume_name, self.range_of(step.index, eighth).offset());
+            let (volume, offset) =
+                (&self.job.volume_name, self.range_of(step.index, eighth).offset());
             tracing::error!(
                 volume,
                 offset,
@@ -278,7 +307,8 @@ impl<S: Source> Upload<'_, S> {
         Ok(differs)
     }
 
-    /// Backs a segment up. Returns its line of the manifest, and the bytes of data that are this backup's own; `None` if it has only zeros.
+    /// Backs a segment up. Returns its line of the manifest, and the bytes of data that are this
+    /// backup's own; `None` if it has only zeros.
     async fn segment(
         &self,
         step: Step,
@@ -306,7 +336,8 @@ impl<S: Source> Upload<'_, S> {
         let mut stored = Eighths::NONE;
         list.keys().for_each(|eighth| stored.add(*eighth));
         let length = |entry: &Entry| u64::from(entry.length);
-        let own_bytes = list.values().filter(|entry| entry.writer.id == self.writer.id).map(length).sum();
+        let own_bytes =
+            list.values().filter(|entry| entry.writer.id == self.writer.id).map(length).sum();
         Ok(Some((
             index,
             Segment { writer: self.writer, stored_bytes: list.values().map(length).sum(), stored },
@@ -348,9 +379,11 @@ impl<S: Source> Upload<'_, S> {
         let data = self.read(index, eighth).await?;
         let mut entry = None;
         if !data.is_empty() {
-            let (hash, packed) = compute(data, |data| (format::sha256(&[data]), format::pack(data))).await?;
+            let (hash, packed) =
+                compute(data, |data| (format::sha256(&[data]), format::pack(data))).await?;
             self.send(Object::Data(self.writer, index, eighth), &packed).await?;
-            entry = Some((eighth, Entry { writer: self.writer, length: packed.len() as u32, hash }));
+            entry =
+                Some((eighth, Entry { writer: self.writer, length: packed.len() as u32, hash }));
         }
         self.progress.add_done(self.range_of(index, eighth).length());
         Ok(entry)

@@ -20,7 +20,8 @@ pub struct Verified {
     pub read_bytes: u64,
     /// Objects that are missing or damaged.
     pub damaged_objects: u64,
-    /// Those of them that a full or read-only store did not let it mark. New backups may name these.
+    /// Those of them that a full or read-only store did not let it mark. New backups may name
+    /// these.
     pub unmarked_objects: u64,
     /// Objects that it could not read, because they are in an archive class.
     pub archived_objects: u64,
@@ -29,8 +30,9 @@ pub struct Verified {
 }
 
 impl Store {
-    /// Verifies the backups of a volume, or `only` one: all manifests and lists, a random `percent` of the data, and whatever is marked as
-    /// damaged. It marks what is damaged or archived, so that the next backup uploads it anew, and unmarks what is intact again.
+    /// Verifies the backups of a volume, or `only` one: all manifests and lists, a random `percent`
+    /// of the data, and whatever is marked as damaged. It marks what is damaged or archived, so
+    /// that the next backup uploads it anew, and unmarks what is intact again.
     ///
     /// # Errors
     /// [`Error::NotFound`] if `only` names no backup that counts. Damage is no error.
@@ -49,12 +51,17 @@ impl Store {
         let survey = shelf.survey().await?;
         let mut manifests = survey.counted();
         if let Some(id) = only {
-            manifests =
-                vec![survey.manifest(id).filter(|_| !survey.is_dead(id)).ok_or_else(|| self.no_such(id))?];
+            manifests = vec![
+                survey
+                    .manifest(id)
+                    .filter(|_| !survey.is_dead(id))
+                    .ok_or_else(|| self.no_such(id))?,
+            ];
         }
         let inventory = Inventory::take(shelf, manifests).await?;
         let data = inventory.data.iter().map(|(key, entry)| (*key, *entry));
-        let (marked, mut chosen): (Vec<_>, Vec<_>) = data.partition(|(key, _)| survey.damaged.contains(key));
+        let (marked, mut chosen): (Vec<_>, Vec<_>) =
+            data.partition(|(key, _)| survey.damaged.contains(key));
         chosen.shuffle(&mut rand::rng());
         chosen.truncate((chosen.len() * percent as usize).div_ceil(100));
         chosen.extend(marked);
@@ -73,7 +80,8 @@ impl Store {
             Ok((key, length, read))
         });
         let (mut bad, mut archived) = (inventory.unreadable.clone(), inventory.archived.clone());
-        let mut verified = Verified { backups: inventory.manifests.len() as u64, ..Verified::default() };
+        let mut verified =
+            Verified { backups: inventory.manifests.len() as u64, ..Verified::default() };
         for (key, length, read) in reads.await? {
             if read == Read::Archived {
                 archived.insert(key);

@@ -2,7 +2,8 @@
 
 use std::io;
 
-/// Runs work that opens, renames or syncs files on a thread that may block. The runtime has very few of them.
+/// Runs work that opens, renames or syncs files on a thread that may block. The runtime has very
+/// few of them.
 ///
 /// # Errors
 /// Those of `work`.
@@ -12,7 +13,8 @@ pub async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await?
 }
 
-/// Runs work to its end even if the caller stops waiting, because it holds names of slots on its way.
+/// Runs work to its end even if the caller stops waiting, because it holds names of slots on its
+/// way.
 ///
 /// # Errors
 /// Those of `work`.

@@ -1,17 +1,20 @@
-//! Takes over a data directory of an older version, in which each chunk has a file of its own. No data is copied.
+//! Takes over a data directory of an older version, in which each chunk has a file of its own. No
+//! data is copied.
 //!
 //! Called at a start, before anything else reads the chunks. Must not know: the log, the cluster.
 //!
-//! A chunk's file **is** a slab of 256 slots, so it only gets a second name in `pool/`. Next to the older checkpoint of each
-//! replica a new one is written, with the maps. Last, the identity file gets the new version. Until then an older build can
-//! start here, and a start after a crash begins again. After that [`clean_up`] removes the old names.
+//! A chunk's file **is** a slab of 256 slots, so it only gets a second name in `pool/`. Next to the
+//! older checkpoint of each replica a new one is written, with the maps. Last, the identity file
+//! gets the new version. Until then an older build can start here, and a start after a crash begins
+//! again. After that [`clean_up`] removes the old names.
 //!
-//! Header of a chunk's file, two slots of 4096 bytes of which the newest valid one counts, little-endian: magic "SPLCHUNK" |
-//! version u32, 1 | chunk index u32 | volume u64 | generation u64 | 0, up to byte 48 | one bit for each block that is there, 512
-//! bytes | crc32c u32.
+//! Header of a chunk's file, two slots of 4096 bytes of which the newest valid one counts,
+//! little-endian: magic "SPLCHUNK" | version u32, 1 | chunk index u32 | volume u64 | generation
+//! u64 | 0, up to byte 48 | one bit for each block that is there, 512 bytes | crc32c u32.
 //!
-//! File `adoption`, there while a snapshot is put in place: magic "SPLCSADO" | version u32, 1 | meta length u32, bytes | count u32,
-//! (volume u64, index u32)* of chunks that are still in `incoming/` | crc32c u32.
+//! File `adoption`, there while a snapshot is put in place: magic "SPLCSADO" | version u32, 1 |
+//! meta length u32, bytes | count u32, (volume u64, index u32)* of chunks that are still in
+//! `incoming/` | crc32c u32.
 
 use crate::replica::registry::directories::{self, Places};
 use crate::state_machine::checkpoint::{Meta, checked, take_chunk, take_count};
@@ -101,10 +104,15 @@ fn take_replica(
                 }
                 map
             }
-            // Builds that wrote version 1 removed files before the checkpoint that no longer names them.
+            // Builds that wrote version 1 removed files before the checkpoint that no longer names
+            // them.
             Err(error) if error.kind() == io::ErrorKind::NotFound && version == 1 => continue,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                tracing::error!(chunk = %id, %copyset, "chunk file is missing, the whole chunk counts as damaged");
+                tracing::error!(
+                    chunk = %id,
+                    %copyset,
+                    "chunk file is missing, the whole chunk counts as damaged"
+                );
                 lost()
             }
             Err(error) => return Err(error).with_context(|| format!("path={}", file.display())),
@@ -116,8 +124,12 @@ fn take_replica(
     Ok(meta.save(dir, copyset, level)?)
 }
 
-/// Returns the checkpoint with its version, the chunks that it names, and those that are still in `incoming/`.
-fn load(dir: &Path, copyset: CopysetId) -> Result<(Meta, u32, Vec<ChunkId>, BTreeSet<ChunkId>), String> {
+/// Returns the checkpoint with its version, the chunks that it names, and those that are still in
+/// `incoming/`.
+fn load(
+    dir: &Path,
+    copyset: CopysetId,
+) -> Result<(Meta, u32, Vec<ChunkId>, BTreeSet<ChunkId>), String> {
     let read = |name: &str| fs::read(dir.join(name));
     match read(ADOPTION) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -155,7 +167,10 @@ fn read_map(file: &File, id: ChunkId, first: u32) -> io::Result<Map> {
         // A new file, which was never written.
         None if headers == [0; 2 * HEADER_BYTES] => return Ok(Map::default()),
         None => {
-            tracing::error!(chunk = %id, "chunk file has no valid header, reads of blocks without data are refused");
+            tracing::error!(
+                chunk = %id,
+                "chunk file has no valid header, reads of blocks without data are refused"
+            );
             vec![0xFF; CHUNK_BLOCKS as usize / 8]
         }
     };
@@ -171,7 +186,9 @@ fn read_map(file: &File, id: ChunkId, first: u32) -> io::Result<Map> {
 
 /// Returns the generation of a valid header, and its bits.
 fn decode_header(header: &[u8], id: ChunkId) -> Option<(u64, &[u8])> {
-    let u32_at = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
+    let u32_at = |at: usize| {
+        u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
+    };
     let u64_at = |at: usize| u64::from(u32_at(at)) | u64::from(u32_at(at + 4)) << 32;
     let is_valid = header[..8] == *CHUNK_MAGIC
         && u32_at(8) == CHUNK_VERSION
@@ -198,10 +215,13 @@ pub fn clean_up(data_dir: &Path) -> io::Result<()> {
     let (copysets, pool) = (data_dir.join("copysets"), data_dir.join("pool"));
     for (copyset, number) in Places::read(&copysets)?.replicas {
         let dir = copysets.join(directories::replica(copyset, number));
-        for part in [CHUNKS, INCOMING].map(|part| dir.join(part)).iter().filter(|part| part.is_dir()) {
+        for part in
+            [CHUNKS, INCOMING].map(|part| dir.join(part)).iter().filter(|part| part.is_dir())
+        {
             fs::remove_dir_all(part)?;
         }
-        for file in [META, ADOPTION].map(|file| dir.join(file)).iter().filter(|file| file.exists()) {
+        for file in [META, ADOPTION].map(|file| dir.join(file)).iter().filter(|file| file.exists())
+        {
             fs::remove_file(file)?;
         }
     }

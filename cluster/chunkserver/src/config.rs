@@ -1,8 +1,8 @@
-//! The chunkserver's settings: one TOML file. Unknown keys are refused. Flags override the file (see
-//! `main.rs`).
+//! The chunkserver's settings: one TOML file. Unknown keys are refused. Flags override the file
+//! (see `main.rs`).
 //!
-//! Used by `main.rs`, and by programs that run a chunkserver in their own process. Must not know: how settings
-//! are used.
+//! Used by `main.rs`, and by programs that run a chunkserver in their own process. Must not know:
+//! how settings are used.
 
 pub mod memory;
 
@@ -18,8 +18,8 @@ use std::time::Duration;
 
 /// Longest zone in bytes that the metadata server accepts.
 const ZONE_BYTES_MAX: usize = 255;
-/// Lowest limit for copying replicas. With less, copying a chunk would take longer than a disk can be without
-/// its peers.
+/// Lowest limit for copying replicas. With less, copying a chunk would take longer than a disk can
+/// be without its peers.
 const SNAPSHOT_RATE_MIN: u64 = 64 << 10;
 /// Least log between two checkpoints, because each checkpoint syncs many files.
 const CHECKPOINT_LOG_MIN: u64 = 64 << 10;
@@ -27,7 +27,8 @@ const CHECKPOINT_LOG_MIN: u64 = 64 << 10;
 const SPARE_CHUNKS_MAX: u64 = 1024;
 /// Longest silence before an election. Guests' writes wait that long.
 const ELECTION_MAX_MS: u64 = 3_600_000;
-/// Checksums take a 1024th of their data. The default cache has a seventh more, for their bookkeeping and for blocks.
+/// Checksums take a 1024th of their data. The default cache has a seventh more, for their
+/// bookkeeping and for blocks.
 const DISK_PER_CACHE: u64 = 896;
 /// It takes at most this part of the memory, because a host may have a dozen chunkservers.
 const MEMORY_PER_CACHE: u64 = 16;
@@ -42,12 +43,13 @@ const LOG_SEGMENT_MAX: u64 = 1 << 30;
 pub struct Config {
     /// The data directory. Each chunkserver has its own, and each disk should have one.
     pub data_dir: PathBuf,
-    /// Where gateways and other chunkservers connect (wire protocol), `address:port`; port 0 takes a free one.
+    /// Where gateways and other chunkservers connect (wire protocol), `address:port`; port 0 takes
+    /// a free one.
     pub listen: String,
     /// The `address:port` that others use to connect; empty: the address in `listen`.
     pub advertise: String,
-    /// Failure domain. Replicas of a copyset are in different zones. Empty: the zone with which the chunkserver
-    /// registered; for a new one that of the host's other disks, else the host's name.
+    /// Failure domain. Replicas of a copyset are in different zones. Empty: the zone with which the
+    /// chunkserver registered; for a new one that of the host's other disks, else the host's name.
     pub zone: String,
     /// Addresses (`host:port`) of the metadata servers, which are tried in turn.
     #[serde(deserialize_with = "address::servers")]
@@ -61,13 +63,16 @@ pub struct Config {
     pub capacity: String,
     /// Address at which `/metrics` is served, `address:port`; empty: not served.
     pub metrics_listen: String,
-    /// Chunks for which space is kept ready, so that a first write need not wait for the filesystem.
+    /// Chunks for which space is kept ready, so that a first write need not wait for the
+    /// filesystem.
     pub spare_chunks: u32,
-    /// Memory for checksums first and for blocks of snapshots second, such as `2G`; `0`: enough for the checksums of the whole disk, but
-    /// at most a sixteenth of the machine's memory, and half of this process's limit.
+    /// Memory for checksums first and for blocks of snapshots second, such as `2G`; `0`: enough for
+    /// the checksums of the whole disk, but at most a sixteenth of the machine's memory, and half
+    /// of this process's limit.
     #[serde(deserialize_with = "size::text")]
     pub cache: String,
-    /// Whether disk IO uses io_uring where the host allows it. Otherwise it uses a small pool of threads.
+    /// Whether disk IO uses io_uring where the host allows it. Otherwise it uses a small pool of
+    /// threads.
     pub io_uring: bool,
     /// Files of single chunks that are kept open, in a data directory of level 0.
     pub open_chunks: u32,
@@ -77,21 +82,23 @@ pub struct Config {
     /// How long a candidate waits before it stands again, milliseconds.
     #[serde(deserialize_with = "duration::in_millis")]
     pub election_min_ms: u64,
-    /// Silence after which a leader is replaced, milliseconds. Must be the same on all chunkservers of a
-    /// cluster; the first one that registers sets it for good.
+    /// Silence after which a leader is replaced, milliseconds. Must be the same on all chunkservers
+    /// of a cluster; the first one that registers sets it for good.
     #[serde(deserialize_with = "duration::in_millis")]
     pub election_max_ms: u64,
-    /// Log that a copyset may have after its last checkpoint, such as `64M`. With more, a new checkpoint is
-    /// made.
+    /// Log that a copyset may have after its last checkpoint, such as `64M`. With more, a new
+    /// checkpoint is made.
     #[serde(deserialize_with = "size::text")]
     pub checkpoint_log: String,
-    /// Size of one file of the log, such as `64M`. There are at least three. All of them are read at a start.
+    /// Size of one file of the log, such as `64M`. There are at least three. All of them are read
+    /// at a start.
     #[serde(deserialize_with = "size::text")]
     pub log_segment: String,
     /// Limit for copying replicas, bytes per second, such as `100M`.
     #[serde(deserialize_with = "size::text")]
     pub snapshot_rate: String,
-    /// Bytes per second that are read in the background to find damaged blocks, such as `8M`; `0`: none.
+    /// Bytes per second that are read in the background to find damaged blocks, such as `8M`; `0`:
+    /// none.
     #[serde(deserialize_with = "size::text")]
     pub scrub_rate: String,
 }
@@ -137,8 +144,12 @@ impl Config {
         );
         let listening = [("listen", Some(listen)), ("metrics_listen", self.metrics_listen()?)];
         address::check_distinct(&listening).map_err(Error::msg)?;
-        let is_plain = self.zone.len() <= ZONE_BYTES_MAX && !self.zone.chars().any(char::is_control);
-        ensure!(is_plain, "zone must have at most {ZONE_BYTES_MAX} bytes and no control characters");
+        let is_plain =
+            self.zone.len() <= ZONE_BYTES_MAX && !self.zone.chars().any(char::is_control);
+        ensure!(
+            is_plain,
+            "zone must have at most {ZONE_BYTES_MAX} bytes and no control characters"
+        );
         self.log_segment()?;
         let capacity = self.capacity()?;
         let rate = self.snapshot_rate()?;
@@ -157,7 +168,8 @@ impl Config {
         let times = [self.raft_heartbeat_ms, self.election_min_ms, self.election_max_ms];
         ensure!(
             times[0] > 0 && times.is_sorted_by(|shorter, longer| shorter < longer),
-            "times must be above 0 and grow in this order: raft_heartbeat_ms={} election_min_ms={} election_max_ms={}",
+            "times must be above 0 and grow in this order: raft_heartbeat_ms={} \
+             election_min_ms={} election_max_ms={}",
             times[0],
             times[1],
             times[2]
@@ -203,7 +215,8 @@ impl Config {
     /// # Errors
     /// If it is not a size, or too small.
     pub fn cache(&self, disk_bytes: u64, memory: Memory) -> anyhow::Result<u64> {
-        let most = (memory.machine / MEMORY_PER_CACHE).min(memory.limit.map_or(u64::MAX, |limit| limit / 2));
+        let most = (memory.machine / MEMORY_PER_CACHE)
+            .min(memory.limit.map_or(u64::MAX, |limit| limit / 2));
         match size("cache", &self.cache)? {
             0 => Ok((disk_bytes / DISK_PER_CACHE).min(most).max(CACHE_BYTES_MIN)),
             bytes => within("cache", bytes, CACHE_BYTES_MIN, u64::MAX).map(|()| bytes),
@@ -221,11 +234,12 @@ impl Config {
     /// Returns the size of one file of the log in bytes.
     ///
     /// # Errors
-    /// If it is not a size, or not a multiple of 4096 between 32 MiB and 1 GiB. An entry that writes a whole
-    /// chunk must fit into one file.
+    /// If it is not a size, or not a multiple of 4096 between 32 MiB and 1 GiB. An entry that
+    /// writes a whole chunk must fit into one file.
     pub fn log_segment(&self) -> anyhow::Result<u64> {
         let bytes = size("log_segment", &self.log_segment)?;
-        let fits = (LOG_SEGMENT_MIN..=LOG_SEGMENT_MAX).contains(&bytes) && bytes.is_multiple_of(4096);
+        let fits =
+            (LOG_SEGMENT_MIN..=LOG_SEGMENT_MAX).contains(&bytes) && bytes.is_multiple_of(4096);
         ensure!(
             fits,
             "value is out of range or no multiple of 4096: key=log_segment value={bytes} \
@@ -242,7 +256,8 @@ impl Config {
         size("snapshot_rate", &self.snapshot_rate)
     }
 
-    /// Returns how many bytes per second are read in the background to find damaged blocks; 0 means none.
+    /// Returns how many bytes per second are read in the background to find damaged blocks; 0 means
+    /// none.
     ///
     /// # Errors
     /// If it is not a size.
@@ -272,7 +287,8 @@ fn size(key: &str, text: &str) -> anyhow::Result<u64> {
     text.parse::<ByteSize>().map(|size| size.0).map_err(|error| anyhow::anyhow!("{key}: {error}"))
 }
 
-/// The least memory for the caches. With less, what one change needs could evict what another has just fetched.
+/// The least memory for the caches. With less, what one change needs could evict what another has
+/// just fetched.
 pub const CACHE_BYTES_MIN: u64 = 32 << 20;
 
 #[cfg(test)]
@@ -294,7 +310,8 @@ mod tests {
     #[test]
     fn the_default_cache_follows_disk_and_memory() {
         let mib = |gib: u64, limit| {
-            Config::default().cache(gib << 30, Memory { machine: 64 << 30, limit }).expect("valid") >> 20
+            Config::default().cache(gib << 30, Memory { machine: 64 << 30, limit }).expect("valid")
+                >> 20
         };
         assert_eq!(
             [mib(1, None), mib(1024, None), mib(16_384, None), mib(16_384, Some(2 << 30))],
@@ -336,7 +353,8 @@ mod tests {
         let config: Config = toml::from_str(text).expect("reads");
         assert_eq!((config.capacity().expect("a size"), config.election_max_ms), (4096, 1500));
         assert_eq!(config.log_segment().expect("a size"), 64 << 20);
-        let error = toml::from_str::<Config>("zone = \"z\"\ncapacity = \"lots\"").expect_err("refused");
+        let error =
+            toml::from_str::<Config>("zone = \"z\"\ncapacity = \"lots\"").expect_err("refused");
         assert!(error.to_string().contains("line 2"), "{error}");
     }
 }

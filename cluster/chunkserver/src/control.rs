@@ -1,4 +1,5 @@
-//! What a chunkserver tells the metadata server and its operator, and the orders that it gets. No request passes here.
+//! What a chunkserver tells the metadata server and its operator, and the orders that it gets. No
+//! request passes here.
 
 pub mod activity;
 pub mod heartbeat;

@@ -1,12 +1,13 @@
-//! The identity of a data directory: the uuid of its store, the id that the cluster gave it, and the lock that
-//! keeps a second process out.
+//! The identity of a data directory: the uuid of its store, the id that the cluster gave it, and
+//! the lock that keeps a second process out.
 //!
-//! Used at the start. Must not know: the network. If a directory is emptied, everything that its replicas
-//! promised is lost. So an emptied directory gets a new uuid, and with it a new id (`acked_is_durable`).
+//! Used at the start. Must not know: the network. If a directory is emptied, everything that its
+//! replicas promised is lost. So an emptied directory gets a new uuid, and with it a new id
+//! (`acked_is_durable`).
 //!
-//! Parts of the directory may be on disks of their own. Each part names the store to which it belongs. If a
-//! part is missing or belongs to another store, its disk is most likely not mounted. The chunkserver then does
-//! not start, and gives nothing up.
+//! Parts of the directory may be on disks of their own. Each part names the store to which it
+//! belongs. If a part is missing or belongs to another store, its disk is most likely not mounted.
+//! The chunkserver then does not start, and gives nothing up.
 
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
@@ -50,14 +51,15 @@ pub struct Identity {
     pub store_uuid: String,
     /// The id that the metadata server gave; 0 if it has not given one yet.
     pub chunkserver_id: u32,
-    /// The cluster to which the directory belongs, even before it has an id there; empty if it belongs to none
-    /// yet.
+    /// The cluster to which the directory belongs, even before it has an id there; empty if it
+    /// belongs to none yet.
     pub cluster_id: String,
-    /// The `election_max_ms` with which it registered; 0 if it has not registered yet, or in version 1.
+    /// The `election_max_ms` with which it registered; 0 if it has not registered yet, or in
+    /// version 1.
     #[serde(default)]
     pub election_max_ms: u64,
-    /// The uuid that the directory had before its log was found damaged; empty if there was none. Not in
-    /// versions 1 and 2.
+    /// The uuid that the directory had before its log was found damaged; empty if there was none.
+    /// Not in versions 1 and 2.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub replaces: String,
 }
@@ -75,22 +77,30 @@ impl DataDir {
     /// Locks the directory, and formats it if it is empty.
     ///
     /// # Errors
-    /// If another process uses it, if it was made by a newer version, if a part of it is missing or belongs to
-    /// another store, or if the disk fails.
+    /// If another process uses it, if it was made by a newer version, if a part of it is missing or
+    /// belongs to another store, or if the disk fails.
     pub fn open(path: &Path) -> anyhow::Result<Self> {
-        fs::create_dir_all(path).with_context(|| format!("could not create path={}", path.display()))?;
-        let lock = OpenOptions::new().create(true).truncate(false).write(true).open(path.join(LOCK))?;
+        fs::create_dir_all(path)
+            .with_context(|| format!("could not create path={}", path.display()))?;
+        let lock =
+            OpenOptions::new().create(true).truncate(false).write(true).open(path.join(LOCK))?;
         lock.try_lock().with_context(|| {
-            format!("data directory is in use by another chunkserver, stop it first: path={}", path.display())
+            format!(
+                "data directory is in use by another chunkserver, stop it first: path={}",
+                path.display()
+            )
         })?;
         let identity = match fs::read(path.join(IDENTITY)) {
-            Ok(bytes) => parse(&bytes).with_context(|| format!("path={}", path.join(IDENTITY).display()))?,
+            Ok(bytes) => {
+                parse(&bytes).with_context(|| format!("path={}", path.join(IDENTITY).display()))?
+            }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 check_empty(path)?;
                 format(path, "", "")?
             }
             Err(error) => {
-                return Err(error).with_context(|| format!("path={}", path.join(IDENTITY).display()));
+                return Err(error)
+                    .with_context(|| format!("path={}", path.join(IDENTITY).display()));
             }
         };
         let data = Self { path: path.to_owned(), _lock: lock, identity };
@@ -101,8 +111,8 @@ impl DataDir {
         Ok(data)
     }
 
-    /// Checks that every part exists and belongs to this store. In a directory of an older version, parts do
-    /// not name their store.
+    /// Checks that every part exists and belongs to this store. In a directory of an older version,
+    /// parts do not name their store.
     fn check_parts(&self) -> anyhow::Result<()> {
         let is_marked = self.is_marked();
         // This file is written at the first heartbeat. Before that, some parts may not exist yet.
@@ -111,7 +121,9 @@ impl DataDir {
             let found = match fs::read_to_string(part.join(STORE)) {
                 Ok(store) => Some(store.trim().to_owned()),
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-                Err(error) => return Err(error).with_context(|| format!("path={}", part.display())),
+                Err(error) => {
+                    return Err(error).with_context(|| format!("path={}", part.display()));
+                }
             };
             let is_ours = match &found {
                 Some(store) => *store == self.identity.store_uuid,
@@ -122,8 +134,9 @@ impl DataDir {
             };
             anyhow::ensure!(
                 is_ours,
-                "a part of the data directory is {}; is its disk mounted? If it is lost for good, empty data_dir, start again, and run \
-                 spline cluster rm {} --lost: path={} store={}",
+                "a part of the data directory is {}; is its disk mounted? If it is lost for good, \
+                 empty data_dir, start again, and run spline cluster rm {} --lost: path={} \
+                 store={}",
                 if found.is_some() { "another store's" } else { "missing" },
                 self.identity.chunkserver_id,
                 part.display(),
@@ -133,8 +146,8 @@ impl DataDir {
         Ok(())
     }
 
-    /// Checks that the directory's path still leads to this store. Another disk may have been mounted there
-    /// after this process started.
+    /// Checks that the directory's path still leads to this store. Another disk may have been
+    /// mounted there after this process started.
     ///
     /// # Errors
     /// What to do, if it does not.
@@ -153,8 +166,8 @@ impl DataDir {
         self.identity.format >= MARKED
     }
 
-    /// Makes the parts of a directory of an older version name their store. Called once it is known that they
-    /// belong together.
+    /// Makes the parts of a directory of an older version name their store. Called once it is known
+    /// that they belong together.
     ///
     /// # Errors
     /// If the disk fails.
@@ -181,8 +194,8 @@ impl DataDir {
     /// Returns the id, if the metadata server has given one for this election time.
     ///
     /// # Errors
-    /// If the id was given for another election time, because the lease reads of the other chunkservers rely on
-    /// it.
+    /// If the id was given for another election time, because the lease reads of the other
+    /// chunkservers rely on it.
     pub fn id(&self, election_max_ms: u64) -> anyhow::Result<Option<ChunkserverId>> {
         let Identity { chunkserver_id, election_max_ms: cluster, .. } = self.identity;
         if chunkserver_id == 0 || cluster == 0 {
@@ -190,14 +203,14 @@ impl DataDir {
         }
         anyhow::ensure!(
             cluster == election_max_ms,
-            "election_max_ms is not the one that the cluster was made with, set it to the cluster's: \
-             election_max_ms={election_max_ms} cluster={cluster}"
+            "election_max_ms is not the one that the cluster was made with, set it to the \
+             cluster's: election_max_ms={election_max_ms} cluster={cluster}"
         );
         Ok(Some(ChunkserverId::new(chunkserver_id)))
     }
 
-    /// Saves the id that the metadata server gave, and the election time that it agreed to. The cluster has
-    /// `level`.
+    /// Saves the id that the metadata server gave, and the election time that it agreed to. The
+    /// cluster has `level`.
     ///
     /// # Errors
     /// If the disk fails.
@@ -209,7 +222,8 @@ impl DataDir {
         level: Level,
     ) -> anyhow::Result<()> {
         if self.identity.chunkserver_id == 0 {
-            // The parts are marked before the id is saved, so every store with an id has marked parts.
+            // The parts are marked before the id is saved, so every store with an id has marked
+            // parts.
             mark_parts(&self.path, &self.identity.store_uuid)?;
             self.identity.format = VERSIONS.at(level);
         } else {
@@ -222,16 +236,16 @@ impl DataDir {
         save(&self.path, &self.identity)
     }
 
-    /// Moves everything in the directory to `quarantine-<unix time>` inside it, and formats it again for the
-    /// same cluster, with a new uuid. Peers then fill the replicas again.
+    /// Moves everything in the directory to `quarantine-<unix time>` inside it, and formats it
+    /// again for the same cluster, with a new uuid. Peers then fill the replicas again.
     ///
     /// # Errors
     /// If the disk fails.
     pub fn quarantine(&mut self) -> anyhow::Result<PathBuf> {
         let to = self.new_quarantine()?;
         fs::copy(self.path.join(IDENTITY), to.join(IDENTITY))?;
-        // The new identity is saved first. If the process dies before everything is moved, the next start sees
-        // that the parts belong to another store, and moves the rest.
+        // The new identity is saved first. If the process dies before everything is moved, the next
+        // start sees that the parts belong to another store, and moves the rest.
         self.identity = format(&self.path, &self.identity.cluster_id, &self.identity.store_uuid)?;
         self.set_aside(&to)?;
         Ok(to)
@@ -240,7 +254,8 @@ impl DataDir {
     fn new_quarantine(&self) -> anyhow::Result<PathBuf> {
         let seconds = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let to = self.path.join(format!("{QUARANTINE}{seconds}"));
-        fs::create_dir_all(&to).with_context(|| format!("could not create path={}", to.display()))?;
+        fs::create_dir_all(&to)
+            .with_context(|| format!("could not create path={}", to.display()))?;
         Ok(to)
     }
 
@@ -255,20 +270,25 @@ impl DataDir {
         Ok(())
     }
 
-    /// Completes a quarantine that was interrupted. The parts of a store without an id must be empty.
+    /// Completes a quarantine that was interrupted. The parts of a store without an id must be
+    /// empty.
     fn finish_quarantine(&self) -> anyhow::Result<()> {
         let is_older = |part: &PathBuf| {
-            let is_ours =
-                fs::read(part.join(STORE)).is_ok_and(|store| store == self.identity.store_uuid.as_bytes());
+            let is_ours = fs::read(part.join(STORE))
+                .is_ok_and(|store| store == self.identity.store_uuid.as_bytes());
             // The process may have died while it marked the part.
             let begun = part.join(format!("{STORE}.new"));
-            let has_more = |entry: fs::DirEntry| entry.path() != begun && !is_nobodys(&entry.file_name());
+            let has_more =
+                |entry: fs::DirEntry| entry.path() != begun && !is_nobodys(&entry.file_name());
             !is_ours && fs::read_dir(part).into_iter().flatten().flatten().any(has_more)
         };
-        if let Some(part) = PARTS.map(|part| self.path.join(part)).iter().find(|part| is_older(part)) {
+        if let Some(part) =
+            PARTS.map(|part| self.path.join(part)).iter().find(|part| is_older(part))
+        {
             anyhow::ensure!(
                 !self.identity.replaces.is_empty(),
-                "a part of the data directory is another store's; was the disk of data_dir mounted before: path={}",
+                "a part of the data directory is another store's; was the disk of data_dir \
+                 mounted before: path={}",
                 part.display()
             );
             self.set_aside(&self.new_quarantine()?)?;
@@ -277,10 +297,11 @@ impl DataDir {
     }
 }
 
-/// Moves a directory into `to`. If another disk is mounted there, moves its content to a new directory on that
-/// disk.
+/// Moves a directory into `to`. If another disk is mounted there, moves its content to a new
+/// directory on that disk.
 fn move_aside(from: &Path, to: &Path) -> anyhow::Result<()> {
-    let (name, quarantine) = (from.file_name().unwrap_or_default(), to.file_name().unwrap_or_default());
+    let (name, quarantine) =
+        (from.file_name().unwrap_or_default(), to.file_name().unwrap_or_default());
     let moved = fs::rename(from, to.join(name)).or_else(|error| {
         use std::io::ErrorKind::{CrossesDevices, ResourceBusy};
         if !matches!(error.kind(), ResourceBusy | CrossesDevices) || !from.is_dir() {
@@ -304,14 +325,15 @@ fn is_nobodys(name: &OsStr) -> bool {
     name == LOST_AND_FOUND || name.to_string_lossy().starts_with(QUARANTINE)
 }
 
-/// Whether a directory has nothing except what the filesystem itself made, or data that was set aside.
+/// Whether a directory has nothing except what the filesystem itself made, or data that was set
+/// aside.
 fn is_empty(dir: &Path) -> bool {
     let mut inside = fs::read_dir(dir).into_iter().flatten().flatten();
     inside.all(|entry| is_nobodys(&entry.file_name()))
 }
 
-/// Checks that a new data directory is empty. Empty directories in it are allowed, because other disks may be
-/// mounted there later.
+/// Checks that a new data directory is empty. Empty directories in it are allowed, because other
+/// disks may be mounted there later.
 fn check_empty(path: &Path) -> anyhow::Result<()> {
     for entry in fs::read_dir(path)? {
         let entry = entry?;
@@ -319,8 +341,8 @@ fn check_empty(path: &Path) -> anyhow::Result<()> {
         let is_known = name == LOCK || is_nobodys(&name);
         anyhow::ensure!(
             is_known || (entry.path().is_dir() && is_empty(&entry.path())),
-            "data directory has files but no {IDENTITY}; is its disk mounted, is data_dir right? Only an empty directory becomes a new \
-             store: path={}",
+            "data directory has files but no {IDENTITY}; is its disk mounted, is data_dir right? \
+             Only an empty directory becomes a new store: path={}",
             entry.path().display()
         );
     }
@@ -329,7 +351,8 @@ fn check_empty(path: &Path) -> anyhow::Result<()> {
 
 fn mark_parts(path: &Path, store_uuid: &str) -> anyhow::Result<()> {
     for part in PARTS.map(|part| path.join(part)) {
-        fs::create_dir_all(&part).with_context(|| format!("could not create path={}", part.display()))?;
+        fs::create_dir_all(&part)
+            .with_context(|| format!("could not create path={}", part.display()))?;
         replace_file(&part, STORE, store_uuid.as_bytes())
             .with_context(|| format!("path={}", part.display()))?;
     }
@@ -337,7 +360,8 @@ fn mark_parts(path: &Path, store_uuid: &str) -> anyhow::Result<()> {
 }
 
 fn format(path: &Path, cluster: &str, replaces: &str) -> anyhow::Result<Identity> {
-    let store_uuid = fs::read_to_string("/proc/sys/kernel/random/uuid").context("no random uuid")?;
+    let store_uuid =
+        fs::read_to_string("/proc/sys/kernel/random/uuid").context("no random uuid")?;
     let store_uuid = store_uuid.trim().to_owned();
     let identity = Identity {
         // The level of the cluster is not known yet.
@@ -362,11 +386,13 @@ fn parse(bytes: &[u8]) -> anyhow::Result<Identity> {
     struct Version {
         format: u32,
     }
-    // The version is read first, because a newer file may have fields that this build does not know.
+    // The version is read first, because a newer file may have fields that this build does not
+    // know.
     let Version { format } = serde_json::from_slice(bytes).context("identity file is damaged")?;
     anyhow::ensure!(
         VERSIONS.read(format).is_some(),
-        "data directory has a format of another version, use a chunkserver that knows it: format={format} known={VERSIONS:?}"
+        "data directory has a format of another version, use a chunkserver that knows it: \
+         format={format} known={VERSIONS:?}"
     );
     serde_json::from_slice(bytes).context("identity file is damaged")
 }
@@ -428,8 +454,11 @@ mod tests {
             assert!(refused().contains("is missing; is its disk mounted"), "{}", refused());
             fs::create_dir(&part).expect("the mount point");
             assert!(refused().contains(&format!("lost: path={}", part.display())));
-            fs::write(part.join(STORE), fs::read(dirs[1].path().join("raft").join(STORE)).expect("marked"))
-                .expect("writes");
+            fs::write(
+                part.join(STORE),
+                fs::read(dirs[1].path().join("raft").join(STORE)).expect("marked"),
+            )
+            .expect("writes");
             assert!(refused().contains("another store's"), "{}", refused());
             fs::remove_dir_all(&part).expect("removes");
             fs::rename(&away, &part).expect("it is mounted again");
@@ -449,7 +478,8 @@ mod tests {
         let make = |part: &str| fs::create_dir(dir.path().join(part)).expect("makes");
         make("pool");
         make("copysets");
-        let refused = DataDir::open(dir.path()).err().expect("its log is on another disk").to_string();
+        let refused =
+            DataDir::open(dir.path()).err().expect("its log is on another disk").to_string();
         assert!(refused.contains("raft"), "{refused}");
         make("raft");
         let refused = DataDir::open(dir.path()).err().expect("its disk is not mounted").to_string();

@@ -5,12 +5,14 @@
 pub enum Denial {
     /// The request is one of the other role.
     #[error(
-        "only gateways may read and change chunks, workers may read snapshots and fill clones, and only chunkservers may speak raft"
+        "only gateways may read and change chunks, workers may read snapshots and fill clones, \
+         and only chunkservers may speak raft"
     )]
     WrongRole,
     /// The sender has no replica of the copyset.
     #[error(
-        "the sender is not known as a member of the copyset; that is normal for some seconds after a replica has moved"
+        "the sender is not known as a member of the copyset; that is normal for some seconds \
+         after a replica has moved"
     )]
     ForeignGroup,
 }

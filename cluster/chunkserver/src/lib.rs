@@ -1,13 +1,16 @@
 //! The chunkserver: keeps replicas of chunks on one disk and serves them to gateways.
 //!
-//! Knows: chunks, copysets, the fence, the wire protocol, the raft adapter's traits, the metadata server's
-//! heartbeat. Must never know: guests, exports, volumes' names, openraft, how the metadata server decides.
+//! Knows: chunks, copysets, the fence, the wire protocol, the raft adapter's traits, the metadata
+//! server's heartbeat. Must never know: guests, exports, volumes' names, openraft, how the metadata
+//! server decides.
 //!
-//! A request passes [`service`] (the listener, rights) → [`replica`] (early refusal, proposals, leased reads, repair) → `spline_raft` →
-//! [`state_machine`] (the fence, checkpoints) → [`store`]. Not on that route: [`control`] (heartbeats and orders), [`data_dir`], and
-//! [`compat`], which converts old directories.
+//! A request passes [`service`] (the listener, rights) → [`replica`] (early refusal, proposals,
+//! leased reads, repair) → `spline_raft` → [`state_machine`] (the fence, checkpoints) → [`store`].
+//! Not on that route: [`control`] (heartbeats and orders), [`data_dir`], and [`compat`], which
+//! converts old directories.
 //!
-//! That whole route runs on the server's IO thread. Everything else runs on the runtime that starts the server.
+//! That whole route runs on the server's IO thread. Everything else runs on the runtime that starts
+//! the server.
 
 pub mod blocking;
 pub mod compat;
@@ -72,12 +75,12 @@ pub struct Chunkserver {
 }
 
 impl Chunkserver {
-    /// Starts on `config.data_dir`, and returns when it serves. Replicas found on disk serve at once, even if
-    /// no metadata server answers. Only a new directory waits for one, to get its id.
+    /// Starts on `config.data_dir`, and returns when it serves. Replicas found on disk serve at
+    /// once, even if no metadata server answers. Only a new directory waits for one, to get its id.
     ///
     /// # Errors
-    /// If the directory is in use, has an unknown version or can not be read, or if the listener or the log can
-    /// not be opened.
+    /// If the directory is in use, has an unknown version or can not be read, or if the listener or
+    /// the log can not be opened.
     pub fn start(config: Config, registry: &mut Registry) -> BoxFuture<'_, anyhow::Result<Self>> {
         // An `async fn` is compiled in each crate that awaits it, and with it most of this crate.
         Box::pin(Self::open(config, registry))
@@ -103,30 +106,44 @@ impl Chunkserver {
         let level = ClusterLevel::new(level);
         leads_here(
             advertise,
-            book.get(&host_of(ChunkserverId::new(data.identity.chunkserver_id))).map(|own| &own.socket),
+            book.get(&host_of(ChunkserverId::new(data.identity.chunkserver_id)))
+                .map(|own| &own.socket),
         )?;
-        let mut mds = MdsClient::new(config.mds.clone(), &data.identity.cluster_id, seen, &config.data_dir);
+        let mut mds =
+            MdsClient::new(config.mds.clone(), &data.identity.cluster_id, seen, &config.data_dir);
 
-        let (id, host) = open_log(&config, queue, &mut data, &level, advertise, &mut mds, registry).await?;
+        let (id, host) =
+            open_log(&config, queue, &mut data, &level, advertise, &mut mds, registry).await?;
         host.set_addresses(book.clone());
         let metrics = Arc::new(Metrics::register(registry));
         prepare(&config, &mut data, &host, level.get())?;
-        let disk = open_disk(&config, queue, &metrics, host.log_room(), open_chunks, level.clone())?;
+        let disk =
+            open_disk(&config, queue, &metrics, host.log_room(), open_chunks, level.clone())?;
         host.attach(Arc::new(LargeWrites::new(&disk.io, &metrics)));
-        let activity =
-            control::activity::Activity::new(id, host.log_room(), Arc::clone(&disk), &metrics, registry);
+        let activity = control::activity::Activity::new(
+            id,
+            host.log_room(),
+            Arc::clone(&disk),
+            &metrics,
+            registry,
+        );
         let identity = identity_of(&data);
         let server = Arc::new(ServerState::new(host.clone(), identity.clone()));
         server.book.store(Arc::new(book));
         let dir = config.data_dir.join("copysets");
-        let copysets = Copysets::new(host, disk, Arc::clone(&server), Arc::clone(&metrics), dir, id);
+        let copysets =
+            Copysets::new(host, disk, Arc::clone(&server), Arc::clone(&metrics), dir, id);
         copysets.claim_slots()?;
         copysets.start_found().await?;
         let copysets = Arc::new(copysets);
 
         let stop = CancellationToken::new();
         let tasks = TaskTracker::new();
-        tasks.spawn(activity.run(mds.leader(), data.identity.cluster_id.parse().ok(), stop.clone()));
+        tasks.spawn(activity.run(
+            mds.leader(),
+            data.identity.cluster_id.parse().ok(),
+            stop.clone(),
+        ));
         let trust = spline_trust::current();
         trust.register(registry);
         let follow = hosts::follow(mds.leader(), follower(advertise, &data.identity.cluster_id));
@@ -146,9 +163,13 @@ impl Chunkserver {
         let watchdog = control::watchdog::watch(queue.runtime().clone(), metrics.stalled.clone());
         tasks.spawn(stop.clone().run_until_cancelled_owned(watchdog));
         match Probe::new(&config.data_dir) {
-            Ok(probe) => drop(tasks.spawn(stop.clone().run_until_cancelled_owned(probe.run(queue.clone())))),
+            Ok(probe) => {
+                drop(tasks.spawn(stop.clone().run_until_cancelled_owned(probe.run(queue.clone()))))
+            }
             Err(error) => {
-                tracing::warn!(%error, "could not make a file to probe the disk, a hang shows only under load")
+                tracing::warn!(
+                    %error, "could not make a file to probe the disk, a hang shows only under load"
+                )
             }
         }
         let scrub = Scrub::new(Arc::clone(&copysets), Arc::clone(&metrics), config.scrub_rate()?);
@@ -194,8 +215,9 @@ impl Chunkserver {
         self.id
     }
 
-    /// Waits until this chunkserver can not continue because its disk has failed, and returns the reason. Its
-    /// replicas have then stopped for good. The process should end; the next start recovers what the log has.
+    /// Waits until this chunkserver can not continue because its disk has failed, and returns the
+    /// reason. Its replicas have then stopped for good. The process should end; the next start
+    /// recovers what the log has.
     pub async fn failed(&self) -> String {
         tokio::select! {
             why = self.copysets.host().failed() => format!("write-ahead log failed: {why}"),
@@ -228,13 +250,14 @@ impl Chunkserver {
     }
 }
 
-/// Checks the address that others are told. An address such as 0.0.0.0 does not lead here from other hosts. It
-/// is refused if others were told another one `before`, because they would lose this server. Otherwise there is
-/// only a warning, because the address works if the whole cluster runs on one host. The metadata server decides
-/// whether a directory without an id may start with it.
+/// Checks the address that others are told. An address such as 0.0.0.0 does not lead here from
+/// other hosts. It is refused if others were told another one `before`, because they would lose
+/// this server. Otherwise there is only a warning, because the address works if the whole cluster
+/// runs on one host. The metadata server decides whether a directory without an id may start with
+/// it.
 fn leads_here(told: SocketAddr, before: Option<&SocketAddr>) -> anyhow::Result<()> {
-    const WHY: &str = "other hosts can not reach this chunkserver by the address that they are told, set advertise to one of this \
-                       host's addresses";
+    const WHY: &str = "other hosts can not reach this chunkserver by the address that they are \
+                       told, set advertise to one of this host's addresses";
     if !told.ip().to_canonical().is_unspecified() && told.port() != 0 {
         return Ok(());
     }
@@ -243,8 +266,9 @@ fn leads_here(told: SocketAddr, before: Option<&SocketAddr>) -> anyhow::Result<(
     Ok(())
 }
 
-/// Opens the log under the directory's id. If the log is damaged before its end, this server may have lost
-/// promises. The whole directory is then set aside, and a new one starts under a new id, which the peers fill.
+/// Opens the log under the directory's id. If the log is damaged before its end, this server may
+/// have lost promises. The whole directory is then set aside, and a new one starts under a new id,
+/// which the peers fill.
 async fn open_log(
     config: &Config,
     queue: &DiskQueue,
@@ -260,7 +284,11 @@ async fn open_log(
         Err(error) if is_corrupt(&error) => {
             let to = data.quarantine()?;
             let to = to.display();
-            tracing::error!(%error, %to, "log is damaged: data was set aside, replicas will be copied from peers");
+            tracing::error!(
+                %error,
+                %to,
+                "log is damaged: data was set aside, replicas will be copied from peers"
+            );
         }
         Err(error) => return Err(error).context("could not open the log"),
     }
@@ -277,8 +305,8 @@ fn is_corrupt(error: &RaftError) -> bool {
     matches!(inner, Some(WalError::Corrupt { .. }))
 }
 
-/// Returns the directory's id. For a new directory, asks the metadata server until it gives one or refuses for
-/// good.
+/// Returns the directory's id. For a new directory, asks the metadata server until it gives one or
+/// refuses for good.
 async fn register(
     config: &Config,
     data: &mut DataDir,
@@ -293,9 +321,11 @@ async fn register(
     loop {
         data.is_still_there()?;
         let registered = async {
-            let registered =
-                mds.register(&address.to_string(), &config.zone, &data.identity, election_max_ms).await?;
-            // Before the id is saved, so that this directory never serves without the cluster's policy.
+            let registered = mds
+                .register(&address.to_string(), &config.zone, &data.identity, election_max_ms)
+                .await?;
+            // Before the id is saved, so that this directory never serves without the cluster's
+            // policy.
             hosts::follow_once(&mds.leader(), &follower(address, &registered.cluster)).await?;
             Ok(registered)
         };
@@ -303,9 +333,14 @@ async fn register(
             Ok(Registered { id, cluster, level: told }) => {
                 data.is_still_there()?;
                 if told > level.get() {
-                    // Saved first, as with heartbeats, so that no older build starts here afterwards. The first
-                    // heartbeat brings the address book.
-                    control::heartbeat::address_book::save(&config.data_dir, mds.seen(), told, &[])?;
+                    // Saved first, as with heartbeats, so that no older build starts here
+                    // afterwards. The first heartbeat brings the address book.
+                    control::heartbeat::address_book::save(
+                        &config.data_dir,
+                        mds.seen(),
+                        told,
+                        &[],
+                    )?;
                     level.raise(told);
                 }
                 data.registered(id, &cluster, election_max_ms, level.get())?;
@@ -314,7 +349,9 @@ async fn register(
             }
             Err(error @ MdsError::Refused(_)) => return Err(error.into()),
             Err(error) => {
-                tracing::warn!(%error, mds = ?config.mds, "new data directory waits for a metadata server");
+                tracing::warn!(
+                    %error, mds = ?config.mds, "new data directory waits for a metadata server"
+                );
             }
         }
         tokio::time::sleep(REGISTER_PAUSE).await;
@@ -374,24 +411,36 @@ fn open_disk(
 ) -> anyhow::Result<Arc<Disk>> {
     let dir = config.data_dir.join("pool");
     let claim = move || Claim { later: log.growth(), now: log.missing() };
-    let limits =
-        Limits { spare_chunks: config.spare_chunks, capacity: config.capacity()?, files: open_chunks };
+    let limits = Limits {
+        spare_chunks: config.spare_chunks,
+        capacity: config.capacity()?,
+        files: open_chunks,
+    };
     let slabs = Slabs::open(&dir, limits, level.clone(), claim);
-    let slabs = slabs.with_context(|| format!("could not open the slabs: path={}", dir.display()))?;
+    let slabs =
+        slabs.with_context(|| format!("could not open the slabs: path={}", dir.display()))?;
 
-    let cache = config.cache(store::slabs::disk_bytes(&dir)?, config::memory::Memory::of_this_process())?;
+    let cache =
+        config.cache(store::slabs::disk_bytes(&dir)?, config::memory::Memory::of_this_process())?;
     let io = SlotIo::start(slabs, queue.clone(), cache);
-    let io = io.with_context(|| format!("could not open the checksum log: path={}", dir.display()))?;
+    let io =
+        io.with_context(|| format!("could not open the checksum log: path={}", dir.display()))?;
     Ok(Disk::new(io, metrics.checksum_errors.clone(), level))
 }
 
 /// Brings a directory of an older version to this one.
-fn prepare(config: &Config, data: &mut DataDir, host: &RaftHost, level: Level) -> anyhow::Result<()> {
+fn prepare(
+    config: &Config,
+    data: &mut DataDir,
+    host: &RaftHost,
+    level: Level,
+) -> anyhow::Result<()> {
     let dir = &config.data_dir;
     if !data.is_marked() {
         anyhow::ensure!(
             are_there(&dir.join("copysets"), host)?,
-            "the log has records of replicas but no replica exists; is the disk of copysets mounted: data_dir={}",
+            "the log has records of replicas but no replica exists; is the disk of copysets \
+             mounted: data_dir={}",
             dir.display()
         );
         data.mark()?;
@@ -412,7 +461,8 @@ mod tests {
         let at = |text: &str| text.parse::<SocketAddr>().expect("an address");
         leads_here(at("10.0.0.1:6800"), None).expect("leads here");
         for text in ["0.0.0.0:6800", "[::]:6800", "10.0.0.1:0"] {
-            let refused = leads_here(at(text), Some(&at("10.0.0.1:6800"))).expect_err(text).to_string();
+            let refused =
+                leads_here(at(text), Some(&at("10.0.0.1:6800"))).expect_err(text).to_string();
             assert!(refused.contains("set advertise") && refused.ends_with(text), "{refused}");
         }
         leads_here(at("0.0.0.0:6800"), Some(&at("0.0.0.0:6800"))).expect("it serves already");

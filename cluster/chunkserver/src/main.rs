@@ -1,4 +1,5 @@
-//! `spline-chunkserver`: a chunkserver as a process. A thin shell around [`spline_chunkserver::Chunkserver`].
+//! `spline-chunkserver`: a chunkserver as a process. A thin shell around
+//! [`spline_chunkserver::Chunkserver`].
 
 use clap::Parser;
 use prometheus_client::registry::Registry;
@@ -42,7 +43,9 @@ struct Flags {
     metrics_listen: Option<String>,
 }
 
-const EXAMPLE: &str = "Example:\n  spline-chunkserver --data-dir /data/disk0 --listen 10.0.0.1:6800 --zone rack1 --mds 10.0.0.1:6700";
+const EXAMPLE: &str = "Example:\n  \
+                       spline-chunkserver --data-dir /data/disk0 --listen 10.0.0.1:6800 --zone \
+                       rack1 --mds 10.0.0.1:6700";
 
 /// How long a shutdown may take. The next start replays the log in any case.
 const STOP_LIMIT: Duration = Duration::from_secs(15);
@@ -84,7 +87,9 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         config.check()?;
         open_files::chunks(config.open_chunks).map(drop)
     };
-    let Some(mut config) = flags.common.start("chunkserver", overrides, check)? else { return Ok(()) };
+    let Some(mut config) = flags.common.start("chunkserver", overrides, check)? else {
+        return Ok(());
+    };
     memory::keep_freed();
     let stop = signals::Stop::install()?;
     config.mds = HostDir::new(&config.trust_dir).servers_or(config.mds);
@@ -94,8 +99,10 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         local_tls: config.local_tls,
     })?);
     // For what is not on the IO path. The chunkserver starts a thread for that.
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(2).build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .max_blocking_threads(2)
+        .build()?;
     let mut registry = Registry::default();
     let scrapers = config.metrics_listen()?.map(metrics::listen).transpose()?;
     let stop = {
@@ -123,7 +130,10 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     });
     match &failed {
         Some(why) => {
-            tracing::error!(why, "chunkserver can not continue and ends: check the disk, then start it again")
+            tracing::error!(
+                why,
+                "chunkserver can not continue and ends: check the disk, then start it again"
+            )
         }
         None => tracing::info!("stopping"),
     }

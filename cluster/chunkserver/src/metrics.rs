@@ -126,15 +126,31 @@ impl Metrics {
         };
         let registry = registry.sub_registry_with_prefix("spline_chunkserver");
         let m = &metrics;
-        registry.register("requests", "chunk requests by operation and outcome", m.requests.clone());
-        registry.register("request_seconds", "time to answer chunk requests", m.request_seconds.clone());
+        registry.register(
+            "requests",
+            "chunk requests by operation and outcome",
+            m.requests.clone(),
+        );
+        registry.register(
+            "request_seconds",
+            "time to answer chunk requests",
+            m.request_seconds.clone(),
+        );
         registry.register(
             "request_bytes",
             "bytes of data in chunk requests and answers",
             m.request_bytes.clone(),
         );
-        registry.register("apply_seconds", "time to apply a batch of log entries", m.apply_seconds.clone());
-        registry.register("checkpoint_seconds", "time of copyset checkpoints", m.checkpoint_seconds.clone());
+        registry.register(
+            "apply_seconds",
+            "time to apply a batch of log entries",
+            m.apply_seconds.clone(),
+        );
+        registry.register(
+            "checkpoint_seconds",
+            "time of copyset checkpoints",
+            m.checkpoint_seconds.clone(),
+        );
         registry.register(
             "written_once_bytes",
             "bytes of large writes that were not written to the log first",
@@ -142,20 +158,44 @@ impl Metrics {
         );
         registry.register("checksum_errors", "damaged blocks found", m.checksum_errors.clone());
         registry.register("scrubbed_bytes", "bytes checked by scrubbing", m.scrubbed.clone());
-        registry.register("differing_chunks", "chunks that differ between replicas", m.differing.clone());
-        registry.register("blocks_mended", "damaged blocks written again from a peer", m.repaired.clone());
-        registry.register("lost_chunks", "chunks with parts missing at a start", m.lost_chunks.clone());
+        registry.register(
+            "differing_chunks",
+            "chunks that differ between replicas",
+            m.differing.clone(),
+        );
+        registry.register(
+            "blocks_mended",
+            "damaged blocks written again from a peer",
+            m.repaired.clone(),
+        );
+        registry.register(
+            "lost_chunks",
+            "chunks with parts missing at a start",
+            m.lost_chunks.clone(),
+        );
         registry.register("fenced", "logged commands refused by the fence", m.fenced.clone());
         registry.register("seals", "snapshots sealed for their first read", m.seals.clone());
         registry.register("rollbacks", "rollbacks carried out by replicas", m.rollbacks.clone());
         registry.register("copysets", "replicas on this server", m.copysets.clone());
         registry.register("relays", "connections relayed to other chunkservers", m.relays.clone());
         registry.register("leaders", "replicas on this server that lead", m.leaders.clone());
-        registry.register("pool_files", "space ready for use, in chunks of 16 MiB", m.pool_files.clone());
-        registry.register("chunk_files", "space in use, in chunks of 16 MiB", m.chunk_files.clone());
+        registry.register(
+            "pool_files",
+            "space ready for use, in chunks of 16 MiB",
+            m.pool_files.clone(),
+        );
+        registry.register(
+            "chunk_files",
+            "space in use, in chunks of 16 MiB",
+            m.chunk_files.clone(),
+        );
         registry.register("open_chunks", "chunks with checksums in memory", m.open_chunks.clone());
         registry.register("full", "1 while no more chunks fit", m.full.clone());
-        registry.register("heartbeat_failures", "heartbeats without answer", m.heartbeat_failures.clone());
+        registry.register(
+            "heartbeat_failures",
+            "heartbeats without answer",
+            m.heartbeat_failures.clone(),
+        );
         registry.register(
             "refused_connections",
             "connections refused because they were for another server",
@@ -166,7 +206,11 @@ impl Metrics {
             "chunk requests and raft messages by transport",
             m.frames.clone(),
         );
-        registry.register("denied_requests", "requests that their sender may not make", m.denied.clone());
+        registry.register(
+            "denied_requests",
+            "requests that their sender may not make",
+            m.denied.clone(),
+        );
         // Each series starts at 0, so that its first event shows as an increase.
         let _ = (
             [true, false].map(|is_tls| m.frames(is_tls)),
@@ -195,7 +239,9 @@ impl Metrics {
     pub fn answered(&self, op: ChunkOp, result: Result<(), Fault>, took: Duration) {
         let op = Text(op.name());
         let outcome = Text(result.err().map_or("done", Fault::name));
-        self.request_seconds.get_or_create(&OpLabels { op: op.clone() }).observe(took.as_secs_f64());
+        self.request_seconds
+            .get_or_create(&OpLabels { op: op.clone() })
+            .observe(took.as_secs_f64());
         self.requests.get_or_create(&RequestLabels { op, outcome }).inc();
     }
 }

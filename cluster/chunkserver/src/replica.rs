@@ -1,4 +1,5 @@
-//! The replicas on this disk: their registry, the requests to one of them, and how they are checked and repaired.
+//! The replicas on this disk: their registry, the requests to one of them, and how they are checked
+//! and repaired.
 
 pub mod copyset;
 pub mod leader_transfer;

@@ -1,8 +1,8 @@
 //! The wire listener: chunk requests from gateways, raft messages from peers.
 //!
-//! [`Service::run`] accepts connections from start to shutdown. Must not know: what a request means.
-//! Invariants: `bounded` (connections, and requests per connection), `guest_cannot_crash_us` (a request that
-//! can not be decoded is refused, or the connection is closed).
+//! [`Service::run`] accepts connections from start to shutdown. Must not know: what a request
+//! means. Invariants: `bounded` (connections, and requests per connection), `guest_cannot_crash_us`
+//! (a request that can not be decoded is refused, or the connection is closed).
 
 pub mod rejected_peers;
 pub mod relay;
@@ -29,18 +29,19 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Most connections at once. Enough for the gateways and peers of a large cluster, and only a fraction of the
-/// file descriptors.
+/// Most connections at once. Enough for the gateways and peers of a large cluster, and only a
+/// fraction of the file descriptors.
 const CONNECTIONS: usize = 4096;
-/// Most chunk requests of one connection at once. Beyond that the reader waits, and so does the peer. All
-/// volumes of a gateway share one connection.
+/// Most chunk requests of one connection at once. Beyond that the reader waits, and so does the
+/// peer. All volumes of a gateway share one connection.
 const REQUESTS: usize = 4096;
 /// How long a new connection may take to say which versions it speaks.
 const GREETING: Duration = Duration::from_secs(5);
 /// Pause after a failed accept, most likely because the process has no file descriptors left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Lines a second in the log about refused requests. A replica that was removed asks for votes several times a second.
+/// Lines a second in the log about refused requests. A replica that was removed asks for votes
+/// several times a second.
 pub const DENIAL_LINES: u32 = 1;
 
 /// What a connection needs.
@@ -123,10 +124,13 @@ impl Service {
         let level = self.copysets.disk().level.get();
         let (peer, frames) = (stream.peer().clone(), self.metrics.frames(stream.is_tls()));
         let mut is_denied = false;
-        let judge = |from: &Identity| Rights::of(&self.trust, &peer, from).inspect_err(|_| is_denied = true);
+        let judge = |from: &Identity| {
+            Rights::of(&self.trust, &peer, from).inspect_err(|_| is_denied = true)
+        };
         let (sender, mut receiver, rights) =
             match spline_wire::accept_if(stream, &self.identity, level, GREETING, judge).await {
-                // The trust has counted and logged it. A new chunkserver is refused for a moment, which is no matter for the status.
+                // The trust has counted and logged it. A new chunkserver is refused for a moment,
+                // which is no matter for the status.
                 Err(_) if is_denied => return Ok(()),
                 accepted => accepted?,
             };
@@ -139,7 +143,8 @@ impl Service {
                 () = &mut stopped => break Ok(()),
                 Some(()) = running.next() => continue,
                 () = &mut withdrawn => {
-                    // The end of the connection tells the caller that their outcome is unknown, and it asks another replica.
+                    // The end of the connection tells the caller that their outcome is unknown, and
+                    // it asks another replica.
                     if !running.is_empty() {
                         sender.close();
                         break Ok(());
@@ -156,16 +161,27 @@ impl Service {
             }
             frames.inc();
             match frame.kind {
-                Kind::ChunkRequest => running.push(self.chunk_request(frame, &sender, &peer, rights)),
+                Kind::ChunkRequest => {
+                    running.push(self.chunk_request(frame, &sender, &peer, rights))
+                }
                 Kind::RaftRequest => self.copysets.host().handle_if(frame, &sender, |group| {
                     let copyset = CopysetId::new(group.0);
                     self.passes(rights.may_take_part(&self.copysets, copyset), &peer, copyset)
                 }),
                 Kind::Relay if running.is_empty() => {
                     let caller = (peer.address.ip(), rights);
-                    let relaying =
-                        relay::serve(&frame, (&sender, receiver), caller, &self.copysets, &self.metrics);
-                    return self.stop.run_until_cancelled(Box::pin(relaying)).await.unwrap_or(Ok(()));
+                    let relaying = relay::serve(
+                        &frame,
+                        (&sender, receiver),
+                        caller,
+                        &self.copysets,
+                        &self.metrics,
+                    );
+                    return self
+                        .stop
+                        .run_until_cancelled(Box::pin(relaying))
+                        .await
+                        .unwrap_or(Ok(()));
                 }
                 Kind::ChunkReply
                 | Kind::Relay
@@ -188,7 +204,8 @@ impl Service {
         let request = frame.request;
         let (reply, payload) = self.answer(frame, peer, rights).await;
         self.metrics.request_bytes.inc_by(payload.iter().map(Bytes::len).sum::<usize>() as u64);
-        let frame = Frame { kind: Kind::ChunkReply, request, meta: reply.encode(sender.level()), payload };
+        let frame =
+            Frame { kind: Kind::ChunkReply, request, meta: reply.encode(sender.level()), payload };
         // A peer that has disconnected needs no answer.
         let _ = sender.send(frame).await;
     }
@@ -203,7 +220,8 @@ impl Service {
             }
         };
         if !self.passes(rights.may_ask(&self.copysets, &command), peer, command.copyset) {
-            // As if there were no replica here: every build then asks elsewhere, and fails no guest.
+            // As if there were no replica here: every build then asks elsewhere, and fails no
+            // guest.
             return (Reply::failed(Fault::Unavailable(Unavailable::NotLeader)), Vec::new());
         }
         let copyset = self.copysets.get(command.copyset);
@@ -215,7 +233,11 @@ impl Service {
             }
             None => Err(Fault::Unavailable(Unavailable::NotLeader)),
         };
-        self.metrics.answered(command.op, result.as_ref().map(drop).map_err(|fault| *fault), start.elapsed());
+        self.metrics.answered(
+            command.op,
+            result.as_ref().map(drop).map_err(|fault| *fault),
+            start.elapsed(),
+        );
         match result {
             Ok(Outcome::Done) => (Reply::DONE, Vec::new()),
             Ok(Outcome::Data(data)) => (Reply::DONE, data),
@@ -228,7 +250,9 @@ impl Service {
             Err(fault) => {
                 if fault == Fault::Corrupt && command.op == ChunkOp::Read {
                     let (copyset, chunk) = (command.copyset, command.chunk);
-                    tracing::error!(%copyset, %chunk, "read refused, no replica with sound data was found");
+                    tracing::error!(
+                        %copyset, %chunk, "read refused, no replica with sound data was found"
+                    );
                 }
                 (Reply::failed(fault), Vec::new())
             }

@@ -1,9 +1,9 @@
 //! The replicated state of one copyset: its chunks and its fence. Only the log changes them.
 //!
 //! Called by raft. Must not know: who proposes, the network, the metadata server. Invariants:
-//! `replicas_identical` (every decision depends on the log alone; a full disk makes apply wait, and never
-//! changes an answer), `log_before_chunk` (a chunk changes only here, or when a damaged block is restored to what
-//! was applied before).
+//! `replicas_identical` (every decision depends on the log alone; a full disk makes apply wait, and
+//! never changes an answer), `log_before_chunk` (a chunk changes only here, or when a damaged block
+//! is restored to what was applied before).
 
 mod apply;
 pub mod blobs;
@@ -43,7 +43,8 @@ use transfer::{Sink, Source, Staged};
 
 /// How often to try again while the machine lacks something.
 const SHORT_RETRY: Duration = Duration::from_millis(500);
-/// Commands whose reads start together. What they read must stay in the cache until they are applied.
+/// Commands whose reads start together. What they read must stay in the cache until they are
+/// applied.
 const READ_AHEAD: usize = 64;
 
 /// What the files of a replica have. Its maps have claimed their slots.
@@ -68,15 +69,25 @@ impl Found {
             meta.maps.extend(map_file.maps.clone());
             let ages = map_file.ages.clone();
             if let Err(error) = meta.record(&mut map_file, &ages, dir, copyset, disk.level.get()) {
-                tracing::warn!(%copyset, %error, "could not rewrite the checkpoint; stop this server in order before going back to an older build");
+                tracing::warn!(
+                    %copyset,
+                    %error,
+                    "could not rewrite the checkpoint; stop this server in order before going back \
+                     to an older build"
+                );
             }
             (meta, map_file) = Meta::open(dir, copyset)?;
         }
 
         let mut arriving = Arriving::load(dir, copyset, meta.position)?;
-        // The process before may have died between a rename and its sync. Older files must not come back once their slots are used again.
+        // The process before may have died between a rename and its sync. Older files must not come
+        // back once their slots are used again.
         std::fs::File::open(dir)?.sync_all()?;
-        let maps = meta.maps.values_mut().chain(map_file.maps.values_mut()).chain(arriving.maps.values_mut());
+        let maps = meta
+            .maps
+            .values_mut()
+            .chain(map_file.maps.values_mut())
+            .chain(arriving.maps.values_mut());
         maps.for_each(|map| disk.slabs.claim(Arc::make_mut(map)));
         meta.maps.extend(map_file.maps.clone());
         Ok(Self { meta, arriving, map_file })
@@ -99,7 +110,8 @@ pub struct Shared {
     pub store: ChunkStore,
     /// The fence after the last applied entry. Only `apply` changes it.
     pub fence: RwLock<FenceTable>,
-    /// After a start, the log is applied again up to this index. `u64::MAX` until the index is known.
+    /// After a start, the log is applied again up to this index. `u64::MAX` until the index is
+    /// known.
     pub replay_until: AtomicU64,
     /// What a checksum mismatch means while the log is applied again.
     replay: Merge,
@@ -117,7 +129,8 @@ pub struct Shared {
     pub metrics: Arc<Metrics>,
     /// The last durable checkpoint, without its maps.
     durable: Mutex<Meta>,
-    /// Held on a blocking thread while the checkpoint on disk is replaced, by a checkpoint or by a snapshot.
+    /// Held on a blocking thread while the checkpoint on disk is replaced, by a checkpoint or by a
+    /// snapshot.
     recording: Mutex<MapFile>,
     incoming: Arc<tokio::sync::Mutex<Incoming>>,
     ages: Mutex<Ages>,
@@ -137,8 +150,8 @@ impl Shared {
         let incoming = Arc::new(Incoming::new(&store, arriving).into());
         let fence = RwLock::new(durable.fence.clone());
         let ages = map_file.ages.iter().map(|(id, age)| (*id, [*age; _]));
-        let is_same_boot =
-            !durable.boot.is_empty() && [boot_id(), checkpoint::plain_boot_id()].contains(&durable.boot);
+        let is_same_boot = !durable.boot.is_empty()
+            && [boot_id(), checkpoint::plain_boot_id()].contains(&durable.boot);
         let replay = if is_same_boot { Merge::Kept } else { Merge::Mixed };
         Self {
             copyset,
@@ -160,7 +173,8 @@ impl Shared {
         }
     }
 
-    /// Gives all space back. Nothing durable may name the chunks any more, and the state must not be used afterwards.
+    /// Gives all space back. Nothing durable may name the chunks any more, and the state must not
+    /// be used afterwards.
     ///
     /// # Errors
     /// If the file of arriving chunks is still there and can not be deleted.
@@ -218,11 +232,13 @@ impl Shared {
         *self.durable.lock().expect("no panic under the lock") = without_maps;
     }
 
-    /// Replaces the checkpoint's file. After a crash of the machine, slots may be torn until the whole log was applied again. A
-    /// checkpoint before that names no boot, or the next process would take torn blocks for damaged.
+    /// Replaces the checkpoint's file. After a crash of the machine, slots may be torn until the
+    /// whole log was applied again. A checkpoint before that names no boot, or the next process
+    /// would take torn blocks for damaged.
     fn save(&self, meta: &Meta, map_file: &mut MapFile, ages: &Newest) -> io::Result<()> {
         let until = self.replay_until.load(Ordering::Acquire);
-        let is_mixed = self.replay == Merge::Mixed && meta.position.is_none_or(|at| at.index < until);
+        let is_mixed =
+            self.replay == Merge::Mixed && meta.position.is_none_or(|at| at.index < until);
         let meta = if is_mixed { &Meta { boot: Bytes::new(), ..meta.clone() } } else { meta };
         meta.record(map_file, ages, &self.dir, self.copyset, self.level())
     }
@@ -266,7 +282,10 @@ impl StateMachine for CopysetMachine {
         Checkpoint { position, membership }
     }
 
-    fn apply(&mut self, batch: Vec<(LogPosition, LogCommand)>) -> BoxFuture<'_, io::Result<Vec<Answer>>> {
+    fn apply(
+        &mut self,
+        batch: Vec<(LogPosition, LogCommand)>,
+    ) -> BoxFuture<'_, io::Result<Vec<Answer>>> {
         Box::pin(async move {
             let start = Instant::now();
             if let Some((last, _)) = batch.last() {
@@ -309,7 +328,11 @@ impl StateMachine for CopysetMachine {
 
     fn begin_checkpoint(&mut self) -> Box<dyn CheckpointJob> {
         let fence = self.shared.fence.read().expect("no panic under the lock").clone();
-        Box::new(Job { unsynced: self.shared.store.unsynced(), fence, shared: Arc::clone(&self.shared) })
+        Box::new(Job {
+            unsynced: self.shared.store.unsynced(),
+            fence,
+            shared: Arc::clone(&self.shared),
+        })
     }
 
     fn snapshot_source(&self) -> io::Result<(Checkpoint, Box<dyn SnapshotSource>)> {
@@ -328,7 +351,8 @@ impl StateMachine for CopysetMachine {
     fn installed(&mut self, checkpoint: Checkpoint) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
             let staged = self.staged.lock().expect("no panic under the lock").take();
-            let staged = staged.ok_or_else(|| io::Error::other("no snapshot was received completely"))?;
+            let staged =
+                staged.ok_or_else(|| io::Error::other("no snapshot was received completely"))?;
             if staged.position != checkpoint.position {
                 let fence = staged.position;
                 let log = checkpoint.position;
@@ -386,8 +410,8 @@ impl CheckpointJob for Job {
     }
 }
 
-/// Work that can not be refused. Without an entry the replica would differ from the others; without checkpoints
-/// its log would never get shorter.
+/// Work that can not be refused. Without an entry the replica would differ from the others; without
+/// checkpoints its log would never get shorter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Work {
     /// A log entry.

@@ -2,9 +2,10 @@
 //!
 //! Called by the state machine and the copysets. Must never know: the log, the network, who asks.
 //!
-//! Modules in the order in which a write passes them: [`chunk_store`] (the chunks of one copyset) → [`chunk`] (its [`map`] says which slot
-//! has each part, its [`history`] for which snapshots) → [`slabs`] (which slots are free) → [`slot_io`] (write buffer, caches, flusher) →
-//! [`slab`] (the format of a file). [`waits`] logs when work waits because the machine lacks something.
+//! Modules in the order in which a write passes them: [`chunk_store`] (the chunks of one copyset) →
+//! [`chunk`] (its [`map`] says which slot has each part, its [`history`] for which snapshots) →
+//! [`slabs`] (which slots are free) → [`slot_io`] (write buffer, caches, flusher) → [`slab`] (the
+//! format of a file). [`waits`] logs when work waits because the machine lacks something.
 //!
 //! Invariants: `replicas_identical`.
 
@@ -34,7 +35,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use waits::Waits;
 
-/// Files that are kept open in reserve, for work that can not be refused. Only few replicas wait at a time.
+/// Files that are kept open in reserve, for work that can not be refused. Only few replicas wait at
+/// a time.
 const KEPT_FILES: usize = 8;
 
 /// Why the store could not do something.
@@ -101,7 +103,8 @@ pub struct Disk {
     checkpoints: AtomicUsize,
     /// Work that waits because the machine lacks something.
     pub waits: Waits,
-    /// Held while a checkpoint writes its files, so that checkpoints leave a blocking thread to other work.
+    /// Held while a checkpoint writes its files, so that checkpoints leave a blocking thread to
+    /// other work.
     pub recording: tokio::sync::Mutex<()>,
 }
 
@@ -139,10 +142,11 @@ impl Disk {
         Checkpointing(Arc::clone(self))
     }
 
-    /// Whether a checkpoint is being made and does not wait for disk space. It will then shorten the log,
-    /// however long it takes.
+    /// Whether a checkpoint is being made and does not wait for disk space. It will then shorten
+    /// the log, however long it takes.
     pub fn shortens_log(&self) -> bool {
-        let waits_for_room = Shortage::ALL.into_iter().any(|what| what.is_room() && self.waits.any(what));
+        let waits_for_room =
+            Shortage::ALL.into_iter().any(|what| what.is_room() && self.waits.any(what));
         self.checkpoints.load(Ordering::Relaxed) > 0 && !waits_for_room
     }
 

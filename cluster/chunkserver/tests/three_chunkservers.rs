@@ -1,5 +1,5 @@
-//! Three chunkservers with real logs and connections, and a simple metadata server that knows one copyset: IO,
-//! fencing, a lost server, damage, and a server whose log fails.
+//! Three chunkservers with real logs and connections, and a simple metadata server that knows one
+//! copyset: IO, fencing, a lost server, damage, and a server whose log fails.
 
 use bytes::Bytes;
 use prometheus_client::registry::Registry;
@@ -11,8 +11,8 @@ use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::cluster_server::{Cluster, ClusterServer};
 use spline_types::{
-    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Fault, FenceTag,
-    Level, Seq, Unavailable, VolumeId,
+    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Fault,
+    FenceTag, Level, Seq, Unavailable, VolumeId,
 };
 use spline_wire::chunk::{Reply, decode_extents, decode_request, encode_request};
 use spline_wire::{Caller, Frame, Greeting, Identity, Kind, Party};
@@ -36,14 +36,15 @@ const UNWANTED_BEATS: u32 = 35;
 struct State {
     ids: BTreeMap<String, u32>,
     addresses: BTreeMap<u32, String>,
-    /// The zones that registrations named, each with whether it was only a default, and those that heartbeats
-    /// named.
+    /// The zones that registrations named, each with whether it was only a default, and those that
+    /// heartbeats named.
     registered_zones: BTreeSet<(String, bool)>,
     zones: BTreeSet<String>,
     led: bool,
     reclaim: Option<u64>,
     reclaimed: bool,
-    /// Heartbeats since this metadata server was replaced by one of another cluster, which knows no copyset.
+    /// Heartbeats since this metadata server was replaced by one of another cluster, which knows no
+    /// copyset.
     replaced: Option<u32>,
     /// Chunkservers beyond the first members get a replica that joins.
     grows: bool,
@@ -99,8 +100,10 @@ impl Mds {
             let asked = Some(pb::Scrub { number, ..pb::Scrub::default() });
             self.state.lock().expect("test").scrub = asked;
             let ended = |state: &State| {
-                let done = state.scrubs.values().filter(|report| report.done && report.asked == asked);
-                Some(done.copied().collect::<Vec<_>>()).filter(|done| done.len() == self.members as usize)
+                let done =
+                    state.scrubs.values().filter(|report| report.done && report.asked == asked);
+                Some(done.copied().collect::<Vec<_>>())
+                    .filter(|done| done.len() == self.members as usize)
             };
             let reports = self.until("the check has ended", ended).await;
             if reports.iter().all(|report| report.uncompared_chunks == 0) {
@@ -113,7 +116,8 @@ impl Mds {
     async fn serve(&self, address: &str) -> (SocketAddr, tokio::task::JoinHandle<()>) {
         let listener = tokio::net::TcpListener::bind(address).await.expect("binds");
         let at = listener.local_addr().expect("bound");
-        let server = tonic::transport::Server::builder().add_service(ClusterServer::new(self.clone()));
+        let server =
+            tonic::transport::Server::builder().add_service(ClusterServer::new(self.clone()));
         let serving = server.serve_with_incoming(TcpIncoming::from(listener));
         (at, tokio::spawn(async move { serving.await.expect("serves") }))
     }
@@ -128,14 +132,20 @@ impl Cluster for Mds {
         let request = request.into_inner();
         let default = Config::default().election_max_ms;
         if request.election_max_ms != default {
-            return Err(Status::failed_precondition(format!("not the cluster's: cluster={default}")));
+            return Err(Status::failed_precondition(format!(
+                "not the cluster's: cluster={default}"
+            )));
         }
         let mut state = self.state.lock().expect("test");
         let next = state.ids.len() as u32 + 1;
         let id = *state.ids.entry(request.store_uuid).or_insert(next);
         state.registered_zones.insert((request.zone, request.keeps_zone));
         state.addresses.insert(id, request.address);
-        Ok(state.named(pb::RegisterReply { chunkserver_id: id, cluster_id: "test".into(), level: 0 }))
+        Ok(state.named(pb::RegisterReply {
+            chunkserver_id: id,
+            cluster_id: "test".into(),
+            level: 0,
+        }))
     }
 
     async fn heartbeat(
@@ -146,7 +156,8 @@ impl Cluster for Mds {
         let mut state = self.state.lock().expect("test");
         let leads = request.copysets.iter().any(|copyset| copyset.leader);
         state.led |= leads;
-        state.reclaimed |= request.copysets.iter().any(|copyset| !copyset.reclaimed_volumes.is_empty());
+        state.reclaimed |=
+            request.copysets.iter().any(|copyset| !copyset.reclaimed_volumes.is_empty());
         state.addresses.insert(request.chunkserver_id, request.address);
         state.zones.insert(request.zone);
         let mut reply = pb::HeartbeatReply { interval_ms: 50, ..pb::HeartbeatReply::default() };
@@ -165,14 +176,20 @@ impl Cluster for Mds {
             })
             .collect();
         if let Some(report) = request.copysets.first() {
-            assert_eq!(report.usage_from, 0, "this server is of a build that takes all usage for the whole");
-            state.memberships.extend(Some(report.members.clone()).filter(|members| !members.is_empty()));
+            assert_eq!(
+                report.usage_from, 0,
+                "this server is of a build that takes all usage for the whole"
+            );
+            state
+                .memberships
+                .extend(Some(report.members.clone()).filter(|members| !members.is_empty()));
             state.reports.insert(request.chunkserver_id, report.clone());
         }
         if let (true, Some(change)) = (leads, state.change.clone()) {
-            reply
-                .operators
-                .push(pb::Operator { copyset: COPYSET, change: Some(pb::operator::Change::Members(change)) });
+            reply.operators.push(pb::Operator {
+                copyset: COPYSET,
+                change: Some(pb::operator::Change::Members(change)),
+            });
         }
         if state.grows || state.ids.len() == self.members as usize {
             let assignment = pb::CopysetAssignment {
@@ -197,7 +214,10 @@ impl Cluster for Mds {
         Err(Status::unimplemented("not asked for here"))
     }
 
-    async fn scrub(&self, _: Request<pb::ScrubRequest>) -> Result<Response<pb::ScrubReply>, Status> {
+    async fn scrub(
+        &self,
+        _: Request<pb::ScrubRequest>,
+    ) -> Result<Response<pb::ScrubReply>, Status> {
         Err(Status::unimplemented("not asked for here"))
     }
 
@@ -215,11 +235,17 @@ impl Cluster for Mds {
         Err(Status::unimplemented("not asked for here"))
     }
 
-    async fn routes(&self, _: Request<pb::RoutesRequest>) -> Result<Response<pb::RoutesReply>, Status> {
+    async fn routes(
+        &self,
+        _: Request<pb::RoutesRequest>,
+    ) -> Result<Response<pb::RoutesReply>, Status> {
         Err(Status::unimplemented("not asked for here"))
     }
 
-    async fn status(&self, _: Request<pb::StatusRequest>) -> Result<Response<pb::StatusReply>, Status> {
+    async fn status(
+        &self,
+        _: Request<pb::StatusRequest>,
+    ) -> Result<Response<pb::StatusReply>, Status> {
         Err(Status::unimplemented("not asked for here"))
     }
 }
@@ -233,7 +259,10 @@ struct Client {
 impl Client {
     fn new(addresses: &[SocketAddr]) -> Self {
         Self {
-            callers: addresses.iter().map(|address| Caller::new(*address, Greeting::default())).collect(),
+            callers: addresses
+                .iter()
+                .map(|address| Caller::new(*address, Greeting::default()))
+                .collect(),
             seq: 0,
         }
     }
@@ -263,11 +292,18 @@ impl Client {
                     fence,
                     view: spline_types::View::PLAIN,
                 };
-                let payload =
-                    Some(Bytes::copy_from_slice(payload)).filter(|p| !p.is_empty()).into_iter().collect();
+                let payload = Some(Bytes::copy_from_slice(payload))
+                    .filter(|p| !p.is_empty())
+                    .into_iter()
+                    .collect();
                 let deadline = (Instant::now() + Duration::from_secs(2)).into();
                 let call = caller
-                    .call(Kind::ChunkRequest, |level| encode_request(&command, level), payload, deadline)
+                    .call(
+                        Kind::ChunkRequest,
+                        |level| encode_request(&command, level),
+                        payload,
+                        deadline,
+                    )
                     .await;
                 let Ok(frame) = call else { continue };
                 match Reply::decode(&frame.meta).expect("decodes").result {
@@ -319,7 +355,10 @@ async fn io_fencing_restart_and_a_lost_server() {
     let addresses: Vec<_> = servers.iter().map(Chunkserver::wire_address).collect();
     let mut client = Client::new(&addresses);
 
-    assert_eq!(client.ask(ChunkOp::Read, 1, 0, 8192, b"").await.expect("a hole reads"), vec![0; 8192]);
+    assert_eq!(
+        client.ask(ChunkOp::Read, 1, 0, 8192, b"").await.expect("a hole reads"),
+        vec![0; 8192]
+    );
     client.ask(ChunkOp::Write, 1, 100, 5, b"hello").await.expect("writes");
     client.ask(ChunkOp::Write, 1, 1 << 20, 300_000, &[7; 300_000]).await.expect("writes much");
     assert_eq!(client.ask(ChunkOp::Read, 1, 99, 7, b"").await.expect("reads"), &b"\0hello\0"[..]);
@@ -330,7 +369,8 @@ async fn io_fencing_restart_and_a_lost_server() {
         [(4096, false), (1_044_480, true)]
     );
 
-    // The metadata server of another cluster answers and does not name the replicas, which are kept.
+    // The metadata server of another cluster answers and does not name the replicas, which are
+    // kept.
     mds.state.lock().expect("test").replaced = Some(0);
     let end = Instant::now() + PATIENCE;
     while mds.state.lock().expect("test").replaced < Some(UNWANTED_BEATS * 3) {
@@ -345,8 +385,8 @@ async fn io_fencing_restart_and_a_lost_server() {
     assert_eq!(client.ask(ChunkOp::Write, 1, 0, 1, b"x").await, Err(Fault::Fenced));
     assert_eq!(client.ask(ChunkOp::Read, 1, 0, 1, b"").await, Err(Fault::Fenced));
 
-    // The metadata server goes away, and all chunkservers restart. They still serve everything that was
-    // acknowledged.
+    // The metadata server goes away, and all chunkservers restart. They still serve everything that
+    // was acknowledged.
     serving.abort();
     for server in servers.drain(..) {
         server.shutdown().await;
@@ -378,7 +418,11 @@ async fn io_fencing_restart_and_a_lost_server() {
     }
     let state = mds.state.lock().expect("test");
     assert_eq!(state.registered_zones, BTreeSet::from([("default".into(), true)]));
-    assert_eq!(state.zones, BTreeSet::from([String::new()]), "no zone is configured: it stays as registered");
+    assert_eq!(
+        state.zones,
+        BTreeSet::from([String::new()]),
+        "no zone is configured: it stays as registered"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -399,7 +443,8 @@ async fn members_change_at_once_and_a_half_done_change_is_completed_unasked() {
     mds.until("three vote", |state| state.memberships.contains(&vec![1, 2, 3]).then_some(())).await;
     assert!(state().memberships.iter().all(|members| members.len() != 2));
 
-    // Without 3, the voters 1 and 3 have no majority. So the change stops half way, and its leader ends there.
+    // Without 3, the voters 1 and 3 have no majority. So the change stops half way, and its leader
+    // ends there.
     servers.remove(2).shutdown().await;
     state().change = Some(pb::ChangeMembers { add: vec![], remove: vec![2] });
     mds.until("both have logged the first half", |state| {
@@ -431,8 +476,8 @@ async fn a_start_after_a_clean_stop_replays_nothing() {
     let (at, _serving) = mds.serve(&reserved()).await;
     let dir = tempfile::tempdir().expect("tempdir");
     let mut server = start(dir.path(), at, "127.0.0.1:0").await;
-    // A shutdown has a few seconds for its checkpoints. That may be too little while other tests use the disk;
-    // then try again.
+    // A shutdown has a few seconds for its checkpoints. That may be too little while other tests
+    // use the disk; then try again.
     for round in 1..=5 {
         let mut client = Client::new(&[server.wire_address()]);
         client.ask(ChunkOp::Write, 1, 0, 300_000, &[round; 300_000]).await.expect("writes");
@@ -452,8 +497,8 @@ async fn a_start_after_a_clean_stop_replays_nothing() {
     panic!("each start replayed what was written before a clean stop");
 }
 
-/// Lease reads rely on one election time. A chunkserver with another one does not start, whether it is new or
-/// not.
+/// Lease reads rely on one election time. A chunkserver with another one does not start, whether it
+/// is new or not.
 #[tokio::test(flavor = "multi_thread")]
 async fn another_election_time_than_the_clusters_ends_the_start() {
     let mds = Mds::new(1);
@@ -483,7 +528,8 @@ async fn another_election_time_than_the_clusters_ends_the_start() {
     assert!(refused.contains("election_max_ms=5000 cluster=1000"), "{refused}");
 }
 
-/// A missing slab is not a hole. Its replica serves nothing of the chunk until it has the data from the others.
+/// A missing slab is not a hole. Its replica serves nothing of the chunk until it has the data from
+/// the others.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_chunk_is_copied_from_the_peers() {
     let mds = Mds::new(3);
@@ -547,23 +593,29 @@ async fn a_lost_chunk_is_copied_from_the_peers() {
     }
 }
 
-/// Plays chunkserver 1 while it waits for a copy: it has applied nothing new, and has `old` in every block.
+/// Plays chunkserver 1 while it waits for a copy: it has applied nothing new, and has `old` in
+/// every block.
 async fn lag(listener: tokio::net::TcpListener, old: Bytes) {
     while let Ok((stream, _)) = listener.accept().await {
         let old = old.clone();
         tokio::spawn(async move {
-            let me = Identity { cluster: "test".into(), party: Party { id: 1, store: String::new() } };
-            let Ok((sender, mut receiver)) = spline_wire::accept(stream, &me, Level::FIRST, PATIENCE).await
+            let me =
+                Identity { cluster: "test".into(), party: Party { id: 1, store: String::new() } };
+            let Ok((sender, mut receiver)) =
+                spline_wire::accept(stream, &me, Level::FIRST, PATIENCE).await
             else {
                 return;
             };
-            while let Ok(Some(Frame { kind: Kind::ChunkRequest, request, meta, .. })) = receiver.next().await
+            while let Ok(Some(Frame { kind: Kind::ChunkRequest, request, meta, .. })) =
+                receiver.next().await
             {
                 let is_read = decode_request(&meta).expect("decodes").range.length() > 0;
-                let data = if is_read { old.clone() } else { Progress { applied: 1, begun: 1 }.encode() };
+                let data =
+                    if is_read { old.clone() } else { Progress { applied: 1, begun: 1 }.encode() };
                 let meta = Reply::DONE.encode(Level::FIRST);
-                let _ =
-                    sender.send(Frame { kind: Kind::ChunkReply, request, meta, payload: vec![data] }).await;
+                let _ = sender
+                    .send(Frame { kind: Kind::ChunkReply, request, meta, payload: vec![data] })
+                    .await;
             }
         });
     }
@@ -578,7 +630,9 @@ async fn find(dir: &std::path::Path, block: &[u8]) -> impl Fn(&[u8]) + use<> {
             let content = std::fs::read(&slab).unwrap_or_default();
             if let Some(at) = content.chunks_exact(block.len()).position(|found| found == block) {
                 let file = std::fs::File::options().write(true).open(slab).expect("opens");
-                return move |bytes: &[u8]| file.write_all_at(bytes, at as u64 * 4096).expect("writes");
+                return move |bytes: &[u8]| {
+                    file.write_all_at(bytes, at as u64 * 4096).expect("writes")
+                };
             }
         }
         assert!(Instant::now() < end, "the write is never applied");
@@ -589,7 +643,8 @@ async fn find(dir: &std::path::Path, block: &[u8]) -> impl Fn(&[u8]) + use<> {
 /// Blocks that end with their own crc32c, as ext4's extent blocks do.
 #[tokio::test(flavor = "multi_thread")]
 async fn versions_of_a_block_with_one_checksum_are_told_apart() {
-    let [old, new] = [1, 2].map(|byte| [&[byte; 4092][..], &crc32c(&[byte; 4092]).to_le_bytes()].concat());
+    let [old, new] =
+        [1, 2].map(|byte| [&[byte; 4092][..], &crc32c(&[byte; 4092]).to_le_bytes()].concat());
     assert_eq!(crc32c(&old), crc32c(&new));
     let mds = Mds::new(3);
     let (at, _serving) = mds.serve(&reserved()).await;
@@ -610,10 +665,14 @@ async fn versions_of_a_block_with_one_checksum_are_told_apart() {
     assert!(mds.differing().await > 0, "a disk has lost a write");
 
     servers.remove(0).shutdown().await;
-    tokio::spawn(lag(tokio::net::TcpListener::bind(addresses[0]).await.expect("binds"), old.into()));
+    tokio::spawn(lag(
+        tokio::net::TcpListener::bind(addresses[0]).await.expect("binds"),
+        old.into(),
+    ));
     let mut client = Client::new(&addresses[1..]);
     // One of the two leads. A busy machine may make the other lag for a moment too.
-    let (not_yet, end) = (Err(Fault::Unavailable(Unavailable::Overloaded)), Instant::now() + PATIENCE);
+    let (not_yet, end) =
+        (Err(Fault::Unavailable(Unavailable::Overloaded)), Instant::now() + PATIENCE);
     for disk in &disks[1..] {
         disk(b"rot");
         let read = loop {
@@ -627,7 +686,11 @@ async fn versions_of_a_block_with_one_checksum_are_told_apart() {
     }
 
     disks.iter().for_each(|disk| disk(b"rot"));
-    assert_eq!(client.ask(ChunkOp::Read, 1, 0, 4, b"").await, not_yet, "the one that lags may still help");
+    assert_eq!(
+        client.ask(ChunkOp::Read, 1, 0, 4, b"").await,
+        not_yet,
+        "the one that lags may still help"
+    );
     for server in servers {
         server.shutdown().await;
     }
@@ -639,10 +702,15 @@ async fn a_log_that_fails_ends_the_process() {
     let mds = Mds::new(1);
     let (at, _serving) = mds.serve(&reserved()).await;
     let dir = tempfile::tempdir().expect("tempdir");
-    // A write beyond the limit on file sizes fails. The signal for it must be ignored, or it would end the
-    // process.
+    // A write beyond the limit on file sizes fails. The signal for it must be ignored, or it would
+    // end the process.
     let mut process = std::process::Command::new("env")
-        .args(["--ignore-signal=XFSZ", env!("CARGO_BIN_EXE_spline-chunkserver"), "--listen", "127.0.0.1:0"])
+        .args([
+            "--ignore-signal=XFSZ",
+            env!("CARGO_BIN_EXE_spline-chunkserver"),
+            "--listen",
+            "127.0.0.1:0",
+        ])
         .args(["--zone", "rack7", "--mds", &at.to_string(), "--data-dir"])
         .arg(dir.path())
         .stdout(Stdio::null())
@@ -669,8 +737,10 @@ async fn a_log_that_fails_ends_the_process() {
     assert!(process.try_wait().expect("asks").is_none());
 
     let none = Rlimit { current: Some(0), maximum: Some(0) };
-    rustix::process::prlimit(Some(Pid::from_child(&process)), Resource::Fsize, none).expect("limits");
-    let writing = tokio::spawn(async move { client.ask(ChunkOp::Write, 1, 0, 4096, &[2; 4096]).await });
+    rustix::process::prlimit(Some(Pid::from_child(&process)), Resource::Fsize, none)
+        .expect("limits");
+    let writing =
+        tokio::spawn(async move { client.ask(ChunkOp::Write, 1, 0, 4096, &[2; 4096]).await });
     let status = loop {
         assert!(Instant::now() < end, "it runs on");
         match process.try_wait().expect("asks") {
@@ -682,7 +752,8 @@ async fn a_log_that_fails_ends_the_process() {
     let logs = logs.join().expect("reads").expect("text");
     assert_eq!(status.code(), Some(1), "{logs}");
     assert!(
-        logs.contains("spline-chunkserver: write-ahead log failed") && logs.contains("File too large"),
+        logs.contains("spline-chunkserver: write-ahead log failed")
+            && logs.contains("File too large"),
         "{logs}"
     );
 }

@@ -1,15 +1,18 @@
 //! Attempts and their fence tags. Called by `volume`. Must never know routes or sockets.
 //!
-//! `no_late_duplicate`: every attempt has a new seq. It also carries a floor: the lowest seq that the session still waits for in that
-//! copyset. A copyset refuses every seq below the highest floor that it has seen. An attempt that was given up without a definite answer
-//! is *abandoned*: it may still be applied later. Two rules make that harmless:
+//! `no_late_duplicate`: every attempt has a new seq. It also carries a floor: the lowest seq that
+//! the session still waits for in that copyset. A copyset refuses every seq below the highest floor
+//! that it has seen. An attempt that was given up without a definite answer is *abandoned*: it may
+//! still be applied later. Two rules make that harmless:
 //!
-//! 1. The next attempt of the same request starts only when the floor has passed the abandoned seq. Once the next attempt is applied, the
-//!    copyset refuses the abandoned one, which therefore can not overwrite writes that ran at the same time either.
-//! 2. A request is answered only when the floor has passed all its abandoned seqs. So whatever the guest sends afterwards carries a floor
-//!    that makes the copyset refuse them.
+//! 1. The next attempt of the same request starts only when the floor has passed the abandoned seq.
+//!    Once the next attempt is applied, the copyset refuses the abandoned one, which therefore can
+//!    not overwrite writes that ran at the same time either.
+//! 2. A request is answered only when the floor has passed all its abandoned seqs. So whatever the
+//!    guest sends afterwards carries a floor that makes the copyset refuse them.
 //!
-//! Both rules wait only for older attempts that are still running, and these have deadlines of their own.
+//! Both rules wait only for older attempts that are still running, and these have deadlines of
+//! their own.
 
 use spline_types::{CopysetId, Epoch, FenceTag, Seq};
 use std::collections::{HashMap, VecDeque};

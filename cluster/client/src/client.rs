@@ -1,5 +1,5 @@
-//! The client of one cluster: everything that all sessions of a process share. Called by the gateway's cluster engine. Must never know
-//! guests' requests.
+//! The client of one cluster: everything that all sessions of a process share. Called by the
+//! gateway's cluster engine. Must never know guests' requests.
 
 use crate::eras::follow::Followers;
 use crate::fencing::{Turns, Unfinished};
@@ -32,7 +32,8 @@ const RECOVERY_REPORTS_AT_ONCE: usize = 32;
 pub struct ClientConfig {
     /// Addresses of the metadata servers, `host:port`. They are asked in turn until one answers.
     pub mds: Vec<String>,
-    /// How long one attempt of a span may take before another replica is tried: twice the time of an election.
+    /// How long one attempt of a span may take before another replica is tried: twice the time of
+    /// an election.
     pub attempt_timeout: Duration,
     /// First pause after all replicas were tried. Each further pause is twice as long, with jitter.
     pub backoff_min: Duration,
@@ -40,8 +41,9 @@ pub struct ClientConfig {
     pub backoff_max: Duration,
     /// How long one metadata server may take to answer before the next is asked.
     pub mds_timeout: Duration,
-    /// File with the id of the cluster in which sessions are open, so that the next process refuses answers of another cluster. A second
-    /// file beside it, `….place`, tells this host's gateway from those of other hosts with the same id.
+    /// File with the id of the cluster in which sessions are open, so that the next process refuses
+    /// answers of another cluster. A second file beside it, `….place`, tells this host's gateway
+    /// from those of other hosts with the same id.
     pub cluster_file: Option<PathBuf>,
 }
 
@@ -105,8 +107,8 @@ impl ClusterClient {
         }
     }
 
-    /// The id of the cluster in which this process or the previous one opened sessions. `None` before the first session, and after
-    /// [`leave_cluster`](Self::leave_cluster).
+    /// The id of the cluster in which this process or the previous one opened sessions. `None`
+    /// before the first session, and after [`leave_cluster`](Self::leave_cluster).
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.shared.network.mds.cluster()
     }
@@ -116,17 +118,18 @@ impl ClusterClient {
         Arc::clone(&self.shared.network.mds.leader)
     }
 
-    /// Forgets the cluster's id. Called when no session is open and nobody waits to reopen one: the next session may belong to another
-    /// cluster.
+    /// Forgets the cluster's id. Called when no session is open and nobody waits to reopen one: the
+    /// next session may belong to another cluster.
     pub fn leave_cluster(&self) {
         self.shared.network.mds.leave_cluster();
     }
 
-    /// Opens a session of a volume for the gateway with this id. Also learns the routes of all the volume's copysets, so that
-    /// IO continues without the metadata server.
+    /// Opens a session of a volume for the gateway with this id. Also learns the routes of all the
+    /// volume's copysets, so that IO continues without the metadata server.
     ///
     /// # Errors
-    /// `NotFound`, `Replaced`, `Refused` (another gateway holds or held it: `Fault::Fenced`), `Unreachable`, `BadReply`.
+    /// `NotFound`, `Replaced`, `Refused` (another gateway holds or held it: `Fault::Fenced`),
+    /// `Unreachable`, `BadReply`.
     pub async fn open_session(
         &self,
         volume: &VolumeName,
@@ -138,8 +141,9 @@ impl ClusterClient {
         Ok(opened)
     }
 
-    /// Opens a session for the destination of a migration. `options.resumes` is the epoch at which it began to wait. The source can write
-    /// until [`VolumeClient::fence_off_source`] has returned.
+    /// Opens a session for the destination of a migration. `options.resumes` is the epoch at which
+    /// it began to wait. The source can write until [`VolumeClient::fence_off_source`] has
+    /// returned.
     ///
     /// # Errors
     /// As [`ClusterClient::wait_for`].
@@ -154,31 +158,43 @@ impl ClusterClient {
         Ok(opened)
     }
 
-    /// Renews the leases of a gateway's sessions. The answer names those that are lost. Describes them if the metadata was restored.
+    /// Renews the leases of a gateway's sessions. The answer names those that are lost. Describes
+    /// them if the metadata was restored.
     ///
     /// # Errors
     /// `Refused`, `Unreachable`, `BadReply`.
-    pub async fn renew(&self, gateway: &str, sessions: &[(VolumeId, Epoch)]) -> Result<Renewal, MetaError> {
+    pub async fn renew(
+        &self,
+        gateway: &str,
+        sessions: &[(VolumeId, Epoch)],
+    ) -> Result<Renewal, MetaError> {
         let (mut renewal, history) = self.shared.network.mds.renew(gateway, sessions).await?;
         renewal.sessions.retain(|renewed| self.recovery_reports().renewed(renewed, history));
         stream::iter(sessions.to_vec())
-            .for_each_concurrent(RECOVERY_REPORTS_AT_ONCE, |session| self.testify(gateway, session, history))
+            .for_each_concurrent(RECOVERY_REPORTS_AT_ONCE, |session| {
+                self.testify(gateway, session, history)
+            })
             .await;
         Ok(renewal)
     }
 
-    /// Describes a session to the metadata of `history`, unless that knows it. After a failure the next renewal tries again.
+    /// Describes a session to the metadata of `history`, unless that knows it. After a failure the
+    /// next renewal tries again.
     async fn testify(&self, gateway: &str, (volume, epoch): (VolumeId, Epoch), history: u64) {
         let Some(recovery_report) = self.recovery_reports().of((volume, epoch)) else { return };
         let Some(known) = recovery_report.owed_to(history) else { return };
         match self.shared.network.mds.testify(gateway, known).await {
             Ok(()) => {
-                tracing::info!(%volume, %epoch, "the metadata was restored, and has been told of this session")
+                tracing::info!(
+                    %volume, %epoch, "the metadata was restored, and has been told of this session"
+                )
             }
             // An older build does not want to know.
             Err(error) if error.fault() == Fault::Unsupported => {}
             Err(error) => {
-                return tracing::warn!(%volume, %error, "restored metadata can not be told of this session yet");
+                return tracing::warn!(
+                    %volume, %error, "restored metadata can not be told of this session yet"
+                );
             }
         }
         recovery_report.given_to(history);
@@ -192,8 +208,9 @@ impl ClusterClient {
         self.shared.network.mds.close(volume, epoch).await
     }
 
-    /// Allocates a segment, unless it is allocated already. Returns the copysets of its chunks, in order. Asks each metadata server once;
-    /// [`VolumeClient::allocate_segment`] retries according to the volume's policy.
+    /// Allocates a segment, unless it is allocated already. Returns the copysets of its chunks, in
+    /// order. Asks each metadata server once; [`VolumeClient::allocate_segment`] retries according
+    /// to the volume's policy.
     ///
     /// # Errors
     /// `Refused` (`Fault::Fenced`: the epoch is old; `Fault::NoSpace`), `Unreachable`, `BadReply`.
@@ -214,10 +231,20 @@ impl ClusterClient {
     }
 
     /// Returns a data path without a session.
-    pub(crate) fn data_path(&self, policy: OnUnavailable, layers: Arc<[Layer]>) -> Session<Transport> {
+    pub(crate) fn data_path(
+        &self,
+        policy: OnUnavailable,
+        layers: Arc<[Layer]>,
+    ) -> Session<Transport> {
         let Shared { config, network, routes, metrics, waits, .. } = &*self.shared;
-        let path =
-            Session::new(config.clone(), network.clone(), routes.clone(), metrics.clone(), policy, layers);
+        let path = Session::new(
+            config.clone(),
+            network.clone(),
+            routes.clone(),
+            metrics.clone(),
+            policy,
+            layers,
+        );
         Session { waits: waits.clone(), ..path }
     }
 
@@ -255,8 +282,9 @@ impl ClusterClient {
         &self.shared.turns
     }
 
-    /// Connects to the chunkservers that lead a session's copysets, so that its first requests need not wait for that. Takes `limit` at
-    /// most. Chunkservers that can not be reached by then are left to the requests.
+    /// Connects to the chunkservers that lead a session's copysets, so that its first requests need
+    /// not wait for that. Takes `limit` at most. Chunkservers that can not be reached by then are
+    /// left to the requests.
     pub async fn connect(&self, opened: &OpenedSession, limit: Duration) {
         let leaders = all_copysets(opened)
             .into_iter()
@@ -278,13 +306,16 @@ impl ClusterClient {
         }
     }
 
-    /// Requests the unknown routes among these. A failure is no error for the caller, because spans ask again.
+    /// Requests the unknown routes among these. A failure is no error for the caller, because spans
+    /// ask again.
     pub(crate) async fn learn_routes(&self, copysets: HashSet<CopysetId>) {
         let unknown = self.shared.routes.unknown(copysets);
         if !unknown.is_empty()
             && let Err(error) = self.shared.routes.learn(&*self.shared.network, &unknown).await
         {
-            tracing::warn!(%error, copysets = unknown.len(), "can not get routes of copysets, will ask again");
+            tracing::warn!(
+                %error, copysets = unknown.len(), "can not get routes of copysets, will ask again"
+            );
         }
     }
 }

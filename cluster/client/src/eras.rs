@@ -1,9 +1,10 @@
 //! The era of one session, and the hold of its answers during a cut of several volumes.
 //!
-//! [`follow`] brings the orders of the metadata server; `volume` reads the era for each attempt. Must never know: snapshots, other volumes.
+//! [`follow`] brings the orders of the metadata server; `volume` reads the era for each attempt.
+//! Must never know: snapshots, other volumes.
 //!
-//! `cut_is_a_point`: the moment at which the era rises is the cut. A hold begins before it, so no guest learns of anything behind the cut
-//! of this volume before all other volumes are cut too.
+//! `cut_is_a_point`: the moment at which the era rises is the cut. A hold begins before it, so no
+//! guest learns of anything behind the cut of this volume before all other volumes are cut too.
 
 pub(crate) mod follow;
 
@@ -47,7 +48,11 @@ struct Cut {
 
 impl Cut {
     fn hold_at(self, now: Instant) -> Hold {
-        if self.hold == Hold::Holding && now >= self.at + HOLD_LIMIT { Hold::Broken } else { self.hold }
+        if self.hold == Hold::Holding && now >= self.at + HOLD_LIMIT {
+            Hold::Broken
+        } else {
+            self.hold
+        }
     }
 
     /// The state after an order. Orders may come twice or late.
@@ -113,17 +118,22 @@ impl Eras {
         is_cut
     }
 
-    /// Waits until an answer that is complete now may be given, and returns how long it was held. A later cut does not hold it: it lies
-    /// before that one.
+    /// Waits until an answer that is complete now may be given, and returns how long it was held. A
+    /// later cut does not hold it: it lies before that one.
     pub(crate) async fn released(&self) -> Option<Duration> {
         if !self.may_hold.load(Ordering::SeqCst) {
             return None;
         }
         let (mut cuts, since) = (self.cut.subscribe(), Instant::now());
         let held = Some(*cuts.borrow()).filter(|cut| cut.hold_at(since) == Hold::Holding)?;
-        // Boxed, because every request has this future. It ends the same way with or without a release.
+        // Boxed, because every request has this future. It ends the same way with or without a
+        // release.
         drop(
-            Box::pin(tokio::time::timeout_at(held.at + HOLD_LIMIT, cuts.wait_for(|cut| *cut != held))).await,
+            Box::pin(tokio::time::timeout_at(
+                held.at + HOLD_LIMIT,
+                cuts.wait_for(|cut| *cut != held),
+            ))
+            .await,
         );
         Some(since.elapsed())
     }

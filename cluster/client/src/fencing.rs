@@ -1,9 +1,11 @@
-//! Shuts older sessions out of a volume, and checks whether this one was shut out. Once every copyset of the volume has logged an epoch,
-//! a gateway with an older session is refused everywhere, even if it can not reach the metadata server (`one_writer`).
+//! Shuts older sessions out of a volume, and checks whether this one was shut out. Once every
+//! copyset of the volume has logged an epoch, a gateway with an older session is refused
+//! everywhere, even if it can not reach the metadata server (`one_writer`).
 //!
-//! Called by the gateway's cluster engine, through [`VolumeClient`], before a session is served or in the background. There is no special
-//! command for this: a copyset that is asked for the status of a chunk logs the epoch of the call before it answers
-//! (`fence_before_serve`). Must never know: which sessions need it.
+//! Called by the gateway's cluster engine, through [`VolumeClient`], before a session is served or
+//! in the background. There is no special command for this: a copyset that is asked for the status
+//! of a chunk logs the epoch of the call before it answers (`fence_before_serve`). Must never know:
+//! which sessions need it.
 
 use crate::OpenedSession;
 use crate::layers::covers::TRUST;
@@ -13,8 +15,8 @@ use crate::volume::{Aim, Session, Span, VolumeClient};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use spline_types::limits::SEGMENT_CHUNKS;
 use spline_types::{
-    ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Fault, Invalid, SegmentIndex, Unavailable,
-    VolumeId,
+    ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Fault, Invalid, SegmentIndex,
+    Unavailable, VolumeId,
 };
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -22,19 +24,22 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// Copysets that log a session's epoch at the same time before it is served. Each writes a log entry, and those of one disk share its
-/// syncs.
+/// Copysets that log a session's epoch at the same time before it is served. Each writes a log
+/// entry, and those of one disk share its syncs.
 const PARALLEL: usize = 64;
 /// The same for a takeover, for which a guest waits: one round for all but the largest clusters.
 const PARALLEL_TAKEOVER: usize = 1024;
-/// After this time without an answer a copyset is put back and asked again later, so that the next can be asked. Long enough to give up
-/// on a hanging leader.
+/// After this time without an answer a copyset is put back and asked again later, so that the next
+/// can be asked. Long enough to give up on a hanging leader.
 const TURN: Duration = Duration::from_secs(2);
-/// Most volumes whose unfinished openings are remembered. If there are more, all are forgotten and start again.
+/// Most volumes whose unfinished openings are remembered. If there are more, all are forgotten and
+/// start again.
 const UNFINISHED_MAX: usize = 1024;
-/// As [`PARALLEL`], while the session is served. Fewer, because guests' requests wait for those log entries.
+/// As [`PARALLEL`], while the session is served. Fewer, because guests' requests wait for those log
+/// entries.
 const PARALLEL_BESIDE: usize = 8;
-/// Sessions that shut older ones out in the background at the same time. After an upgrade all sessions of a host need to.
+/// Sessions that shut older ones out in the background at the same time. After an upgrade all
+/// sessions of a host need to.
 const TURNS: usize = 4;
 /// Pause before such a session asks copysets again that did not answer.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -86,7 +91,8 @@ impl Places {
     }
 }
 
-/// The start of a segment's copysets that the rest only repeats. It spares a large volume millions of look-ups.
+/// The start of a segment's copysets that the rest only repeats. It spares a large volume millions
+/// of look-ups.
 pub(crate) fn turns(copysets: &[CopysetId]) -> &[CopysetId] {
     let period = (1..copysets.len()).find(|period| copysets.starts_with(&copysets[*period..]));
     &copysets[..period.unwrap_or(copysets.len())]
@@ -97,11 +103,15 @@ pub(crate) fn turns(copysets: &[CopysetId]) -> &[CopysetId] {
 pub(crate) struct Unfinished(Mutex<HashMap<VolumeId, (Epoch, HashSet<CopysetId>)>>);
 
 impl Unfinished {
-    /// Returns the copysets that need not log a session's epoch, because they have logged that of the previous one. This holds only if
-    /// the previous session was this client's and was never served: then they refuse every older session, and there is none in between.
+    /// Returns the copysets that need not log a session's epoch, because they have logged that of
+    /// the previous one. This holds only if the previous session was this client's and was never
+    /// served: then they refuse every older session, and there is none in between.
     fn take(&self, volume: VolumeId, epoch: Epoch) -> HashSet<CopysetId> {
         let before = self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&volume);
-        before.filter(|(known, _)| known.get() + 1 == epoch.get()).map(|(_, told)| told).unwrap_or_default()
+        before
+            .filter(|(known, _)| known.get() + 1 == epoch.get())
+            .map(|(_, told)| told)
+            .unwrap_or_default()
     }
 
     fn put(&self, volume: VolumeId, epoch: Epoch, told: HashSet<CopysetId>) {
@@ -133,23 +143,26 @@ pub enum NotFenced {
 }
 
 impl VolumeClient {
-    /// Makes the session's epoch durable in every copyset of the volume. When this returns `Ok`, no gateway with an older session can
-    /// read or write a chunk. Asks for `limit` at most. Copysets reached by then need not be asked again by the volume's next session, if
-    /// this client opens it.
+    /// Makes the session's epoch durable in every copyset of the volume. When this returns `Ok`, no
+    /// gateway with an older session can read or write a chunk. Asks for `limit` at most. Copysets
+    /// reached by then need not be asked again by the volume's next session, if this client opens
+    /// it.
     ///
     /// # Errors
     /// Why older sessions still can.
     pub async fn fence_off_older(&self, limit: Duration) -> Result<(), NotFenced> {
         let fenced = self.log_epoch(PARALLEL, limit).await;
         if fenced != Err(NotFenced::Lost) && !self.places.known(1).is_empty() {
-            // So long an older session may read a layer without asking a copyset. It may have one even if this session has none.
+            // So long an older session may read a layer without asking a copyset. It may have one
+            // even if this session has none.
             tokio::time::sleep(TRUST).await;
         }
         fenced
     }
 
-    /// As [`VolumeClient::fence_off_older`], for the source of a migration, whose guest has stopped. For 250 ms more, that gateway may
-    /// read a clone's block from its layer although this session has written it.
+    /// As [`VolumeClient::fence_off_older`], for the source of a migration, whose guest has
+    /// stopped. For 250 ms more, that gateway may read a clone's block from its layer although this
+    /// session has written it.
     ///
     /// # Errors
     /// Why the source may still write.
@@ -157,7 +170,8 @@ impl VolumeClient {
         self.log_epoch(PARALLEL_TAKEOVER, limit).await
     }
 
-    /// Finds the leader of each copyset, and connects to it. Logs nothing if this data path has no session.
+    /// Finds the leader of each copyset, and connects to it. Logs nothing if this data path has no
+    /// session.
     pub(crate) async fn find_leaders(&self) {
         let mut places = self.places.known(usize::MAX).into();
         // Requests find the others by themselves.
@@ -194,8 +208,8 @@ impl VolumeClient {
         Err(NotFenced::Silent(silent))
     }
 
-    /// As [`VolumeClient::fence_off_older`], but in the background while the session is served. Takes as long as there are copysets
-    /// without a majority, and ends with the session.
+    /// As [`VolumeClient::fence_off_older`], but in the background while the session is served.
+    /// Takes as long as there are copysets without a majority, and ends with the session.
     pub async fn fence_off_older_meanwhile(&self) {
         let (volume, epoch, begun) = (self.volume, self.epoch, Instant::now());
         let places = self.places.known(usize::MAX);
@@ -207,11 +221,18 @@ impl VolumeClient {
             fenced = self.session.fence_off_all(places, self.cluster.turns()) => fenced,
         };
         if fenced.is_ok() {
-            tracing::info!(%volume, %epoch, copysets, took = ?begun.elapsed(), "older sessions are shut out, beside what is served");
+            tracing::info!(
+                %volume,
+                %epoch,
+                copysets,
+                took = ?begun.elapsed(),
+                "older sessions are shut out, beside what is served"
+            );
         }
     }
 
-    /// Checks that no newer session served the volume when this was called. Asks a copyset, so the volume must have one.
+    /// Checks that no newer session served the volume when this was called. Asks a copyset, so the
+    /// volume must have one.
     ///
     /// # Errors
     /// `Fenced` if one did; otherwise as [`VolumeClient::execute`].
@@ -219,13 +240,15 @@ impl VolumeClient {
         self.session.prove(self.places.known(WITNESSES)).await
     }
 
-    /// As [`VolumeClient::prove`], for a volume without chunks. Asks the metadata server whether the session still belongs to `gateway`.
+    /// As [`VolumeClient::prove`], for a volume without chunks. Asks the metadata server whether
+    /// the session still belongs to `gateway`.
     ///
     /// # Errors
     /// As there.
     pub async fn prove_empty(&self, gateway: &str) -> Result<(), Fault> {
         let session = [(self.volume, self.epoch)];
-        let renewal = self.of_metadata("prove the session", || self.cluster.renew(gateway, &session)).await?;
+        let renewal =
+            self.of_metadata("prove the session", || self.cluster.renew(gateway, &session)).await?;
         if renewal.sessions.iter().any(|session| session.state.is_over()) {
             self.fence();
             return Err(Fault::Fenced);
@@ -235,8 +258,9 @@ impl VolumeClient {
 }
 
 impl<N: Network> Session<N> {
-    /// Makes copysets log the epoch, `parallel` at a time. Those that have are removed from `waiting`. Returns when all have, or when the
-    /// time is over. If some refuse instead of not answering, returns the last fault.
+    /// Makes copysets log the epoch, `parallel` at a time. Those that have are removed from
+    /// `waiting`. Returns when all have, or when the time is over. If some refuse instead of not
+    /// answering, returns the last fault.
     ///
     /// # Errors
     /// `Fenced` if there is a newer session.
@@ -270,12 +294,16 @@ impl<N: Network> Session<N> {
         Ok(last)
     }
 
-    /// As [`Session::fence_off`], until all copysets have logged the epoch. Those that do not answer delay neither the others nor other
-    /// sessions for long.
+    /// As [`Session::fence_off`], until all copysets have logged the epoch. Those that do not
+    /// answer delay neither the others nor other sessions for long.
     ///
     /// # Errors
     /// `Fenced` if there is a newer session, or if this one has ended.
-    pub(crate) async fn fence_off_all(&self, places: Vec<Place>, turns: &Turns) -> Result<(), Fault> {
+    pub(crate) async fn fence_off_all(
+        &self,
+        places: Vec<Place>,
+        turns: &Turns,
+    ) -> Result<(), Fault> {
         let (mut waiting, mut said) = (VecDeque::from(places), false);
         loop {
             let before = waiting.len();
@@ -287,12 +315,20 @@ impl<N: Network> Session<N> {
             self.metrics.fenced_copysets.inc_by((before - waiting.len()) as u64);
             let Some((_, chunk)) = waiting.front() else { return Ok(()) };
             if !std::mem::replace(&mut said, true) {
-                let named: Vec<_> =
-                    waiting.iter().take(NAMED_MAX).map(|(copyset, _)| copyset.to_string()).collect();
+                let named: Vec<_> = waiting
+                    .iter()
+                    .take(NAMED_MAX)
+                    .map(|(copyset, _)| copyset.to_string())
+                    .collect();
                 let fault = fault.map(tracing::field::display);
-                tracing::warn!(volume = %chunk.volume, silent = waiting.len(), copysets = named.join(","), fault,
-                    "copysets have not logged the new session yet, and a gateway that is cut off may still write to them; start their \
-                     chunkservers");
+                tracing::warn!(
+                    volume = %chunk.volume,
+                    silent = waiting.len(),
+                    copysets = named.join(","),
+                    fault,
+                    "copysets have not logged the new session yet, and a gateway that is cut off \
+                     may still write to them; start their chunkservers"
+                );
             }
             tokio::time::sleep(RETRY_AFTER).await;
         }

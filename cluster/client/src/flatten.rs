@@ -1,7 +1,9 @@
-//! Copies what a clone reads from its layers into the clone, chunk by chunk. Needs no session, so the clone may be in use.
+//! Copies what a clone reads from its layers into the clone, chunk by chunk. Needs no session, so
+//! the clone may be in use.
 //!
-//! Called by the worker. Must never know: tasks. Each `Fill` is true by itself, whatever the cover is when it arrives: zeros are sent only
-//! for ranges in which the layers have zeros. A chunk is filled to its end, because the clone may grow.
+//! Called by the worker. Must never know: tasks. Each `Fill` is true by itself, whatever the cover
+//! is when it arrives: zeros are sent only for ranges in which the layers have zeros. A chunk is
+//! filled to its end, because the clone may grow.
 
 use crate::client::ClusterClient;
 use crate::layers::{Layer, Look, Segments, is_zero};
@@ -41,13 +43,14 @@ impl Flattener {
         }
     }
 
-    /// The chunks that have a layer below them, in order. When all are filled, the clone needs no layer.
+    /// The chunks that have a layer below them, in order. When all are filled, the clone needs no
+    /// layer.
     pub fn chunks(&self) -> Vec<ChunkIndex> {
         self.session.layers.iter().take(1).flat_map(Layer::chunks).collect()
     }
 
-    /// Covers all blocks of one of these chunks, and returns the bytes of data that were sent. Waits while the cluster can not serve that.
-    /// May be dropped at any time.
+    /// Covers all blocks of one of these chunks, and returns the bytes of data that were sent.
+    /// Waits while the cluster can not serve that. May be dropped at any time.
     ///
     /// # Errors
     /// As the copysets return them: `NoSpace`, `Corrupt`, `Gone`.
@@ -66,14 +69,18 @@ impl<N: Network> Session<N> {
     pub(crate) async fn flatten(&self, copyset: CopysetId, chunk: ChunkId) -> Result<u64, Fault> {
         let whole = Span { copyset, chunk, op: ChunkOp::Fill, range: ChunkRange::whole() };
         let look = |op, range| {
-            self.look_through(&self.layers, Look { chunk: chunk.index, op, range, give_up_at: None })
+            self.look_through(
+                &self.layers,
+                Look { chunk: chunk.index, op, range, give_up_at: None },
+            )
         };
         let cover = self.cover(whole).await?;
         let is_open = |range| cover.gaps(range).next().is_some();
         if !is_open(whole.range) {
             return Ok(0);
         }
-        // If the guest has overwritten all that the layer has, the layer is not asked. It may be lost.
+        // If the guest has overwritten all that the layer has, the layer is not asked. It may be
+        // lost.
         let inside = self.layers.first().and_then(|layer| layer.place_of(chunk.index));
         let end = inside.map_or(0, |(_, inside)| inside.next_multiple_of(CHUNK_BLOCK_BYTES));
         if cover.gaps(whole.range).all(|gap| gap.offset() >= end)
@@ -112,14 +119,16 @@ fn steps(extents: &[Extent]) -> Vec<(ChunkRange, bool)> {
     for extent in extents {
         let end = at + extent.length as usize;
         if !extent.zero {
-            parts[at / CHUNK_PART_BYTES as usize..end.div_ceil(CHUNK_PART_BYTES as usize)].fill(true);
+            parts[at / CHUNK_PART_BYTES as usize..end.div_ceil(CHUNK_PART_BYTES as usize)]
+                .fill(true);
         }
         at = end;
     }
     runs(0, &parts)
 }
 
-/// Joins neighbouring parts, from the byte `at` on, that all have data or all have none. A run with data is an eighth long at most.
+/// Joins neighbouring parts, from the byte `at` on, that all have data or all have none. A run with
+/// data is an eighth long at most.
 fn runs(mut at: u32, parts: &[bool]) -> Vec<(ChunkRange, bool)> {
     let parts_max =
         |has_data| (if has_data { EIGHTH_BYTES } else { CHUNK_BYTES } / CHUNK_PART_BYTES) as usize;

@@ -1,10 +1,12 @@
 //! Reads through the layers below a clone, and fills blocks of which a write changes only a part.
 //!
-//! Called by `volume` for chunks that have a layer below them, and by `snapshot` and `flatten`. [`covers`] spares round trips, [`overlay`]
-//! joins answers. Must never know: where a layer comes from, routes, retries.
+//! Called by `volume` for chunks that have a layer below them, and by `snapshot` and `flatten`.
+//! [`covers`] spares round trips, [`overlay`] joins answers. Must never know: where a layer comes
+//! from, routes, retries.
 //!
-//! A session's layers never change. After a flatten they may vanish, so a layer that fails or does not answer is a reason to ask the clone
-//! again. A `Fill` carries nothing but what the layers show, so it may arrive at any time.
+//! A session's layers never change. After a flatten they may vanish, so a layer that fails or does
+//! not answer is a reason to ask the clone again. A `Fill` carries nothing but what the layers
+//! show, so it may arrive at any time.
 
 pub(crate) mod covers;
 mod overlay;
@@ -17,7 +19,8 @@ use overlay::{Own, between, padded, zeros};
 use spline_types::geometry::segment_of;
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BYTES, SEGMENT_CHUNKS};
 use spline_types::{
-    ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Cover, Era, Fault, Invalid, SegmentIndex, VolumeId,
+    ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Cover, Era, Fault, Invalid, SegmentIndex,
+    VolumeId,
 };
 use spline_wire::layered::take_cover;
 use std::collections::BTreeMap;
@@ -32,7 +35,8 @@ const UNCOVERED: Fault = Fault::Invalid(Invalid::Uncovered);
 /// A chunk beyond the largest volume. A cover in it marks its volume as a clone.
 const MARK: ChunkIndex = ChunkIndex::new(u32::MAX - 1);
 
-/// A snapshot or a backup that is read. It has zeros beyond its size and outside its segments, whatever lies below it.
+/// A snapshot or a backup that is read. It has zeros beyond its size and outside its segments,
+/// whatever lies below it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Layer {
     pub(crate) volume: VolumeId,
@@ -55,7 +59,9 @@ impl Segments {
 
     /// Each copyset at least once, with one of its chunks.
     pub(crate) fn places(&self) -> impl Iterator<Item = (CopysetId, ChunkIndex)> {
-        self.0.iter().flat_map(|(segment, copysets)| copysets.iter().copied().zip(chunks_of(*segment)))
+        self.0
+            .iter()
+            .flat_map(|(segment, copysets)| copysets.iter().copied().zip(chunks_of(*segment)))
     }
 }
 
@@ -64,7 +70,8 @@ fn chunks_of(segment: SegmentIndex) -> impl Iterator<Item = ChunkIndex> {
 }
 
 impl Layer {
-    /// The copyset of a chunk, and how many of its bytes lie inside the layer. `None` if the layer does not have the chunk.
+    /// The copyset of a chunk, and how many of its bytes lie inside the layer. `None` if the layer
+    /// does not have the chunk.
     pub(crate) fn place_of(&self, chunk: ChunkIndex) -> Option<(CopysetId, u32)> {
         let inside = self.size.saturating_sub(ChunkRange::whole().in_volume(chunk).offset());
         let copyset = self.segments.copyset_of(chunk).filter(|_| inside > 0)?;
@@ -73,7 +80,12 @@ impl Layer {
 
     /// The chunks that it has, in order.
     pub(crate) fn chunks(&self) -> impl Iterator<Item = ChunkIndex> {
-        self.segments.0.keys().copied().flat_map(chunks_of).filter(|chunk| self.place_of(*chunk).is_some())
+        self.segments
+            .0
+            .keys()
+            .copied()
+            .flat_map(chunks_of)
+            .filter(|chunk| self.place_of(*chunk).is_some())
     }
 }
 
@@ -82,7 +94,8 @@ pub(crate) fn is_layered(layers: &[Layer], chunk: ChunkIndex) -> bool {
     layers.first().is_some_and(|layer| layer.place_of(chunk).is_some())
 }
 
-/// Whether the first of `layers` is truly that of a clone, so that there are zeros wherever it has no chunk. A lost one names the clone.
+/// Whether the first of `layers` is truly that of a clone, so that there are zeros wherever it has
+/// no chunk. A lost one names the clone.
 fn is_known(layers: &[Layer], clone: VolumeId) -> bool {
     layers.first().is_some_and(|layer| layer.volume != clone)
 }
@@ -103,7 +116,11 @@ pub(crate) struct Look {
 
 impl<N: Network> Session<N> {
     /// Carries out a span of a clone's chunk that has a layer below it.
-    pub(crate) async fn execute_layered(&self, span: Span, payload: Vec<Bytes>) -> Result<SpanAnswer, Fault> {
+    pub(crate) async fn execute_layered(
+        &self,
+        span: Span,
+        payload: Vec<Bytes>,
+    ) -> Result<SpanAnswer, Fault> {
         let give_up_at = self.give_up_at(Instant::now());
         let look = Look { chunk: span.chunk.index, op: span.op, range: span.range, give_up_at };
         match span.op.modifies() {
@@ -125,7 +142,8 @@ impl<N: Network> Session<N> {
 
         let call = || self.call(span, Aim::Session { layered: false }, payload.clone(), give_up_at);
         let body = match call().await {
-            // The chunk was first written while a restore had lost the layer, and took it for larger.
+            // The chunk was first written while a restore had lost the layer, and took it for
+            // larger.
             Err(UNCOVERED) if is_known(&self.layers, span.chunk.volume) => {
                 self.fill(Span { range: ChunkRange::whole(), ..span }, None, give_up_at).await?;
                 call().await
@@ -135,14 +153,17 @@ impl<N: Network> Session<N> {
         answer_of(&span, body?).inspect_err(|fault| self.metrics.failed(*fault))
     }
 
-    /// Leaves a cover in the copyset of a write that makes none. Only covers tell restored metadata that a volume is a clone; without
-    /// any, it would come back with zeros for its layer. The cover takes no slot and needs no layer.
+    /// Leaves a cover in the copyset of a write that makes none. Only covers tell restored metadata
+    /// that a volume is a clone; without any, it would come back with zeros for its layer. The
+    /// cover takes no slot and needs no layer.
     async fn mark_clone(&self, write: Span, give_up_at: Option<Instant>) {
         // With a gap before it, no build takes it for the work of a flatten.
         let Some(range) = ChunkRange::new(CHUNK_BLOCK_BYTES, CHUNK_BLOCK_BYTES) else { return };
         let mark = Span { chunk: ChunkId { index: MARK, ..write.chunk }, range, ..write };
         // What hinders the mark also hinders the write, which then returns the fault.
-        if !self.covers.is_marked.load(Ordering::Acquire) && self.fill(mark, None, give_up_at).await.is_ok() {
+        if !self.covers.is_marked.load(Ordering::Acquire)
+            && self.fill(mark, None, give_up_at).await.is_ok()
+        {
             self.covers.is_marked.store(true, Ordering::Release);
         }
     }
@@ -165,14 +186,20 @@ impl<N: Network> Session<N> {
         }
     }
 
-    async fn change_clone(&self, span: Span, payload: Vec<Bytes>, look: Look) -> Result<Bytes, Fault> {
+    async fn change_clone(
+        &self,
+        span: Span,
+        payload: Vec<Bytes>,
+        look: Look,
+    ) -> Result<Bytes, Fault> {
         let _noted = self.covers.changing(span.chunk, span.range);
         let change = || self.call(span, Aim::CLONE, payload.clone(), look.give_up_at);
         match change().await {
             Err(UNCOVERED) => {}
             done => return done,
         }
-        let edges = partial_blocks(span.range).map(|range| self.fill_block(Span { range, ..span }, look));
+        let edges =
+            partial_blocks(span.range).map(|range| self.fill_block(Span { range, ..span }, look));
         let filled = try_join_all(edges).await;
         // Also after a failure: a flatten may have filled them.
         match (change().await, filled) {
@@ -213,7 +240,10 @@ impl<N: Network> Session<N> {
     async fn covered(&self, span: Span) {
         loop {
             tokio::time::sleep(LAYER_PATIENCE).await;
-            if Box::pin(self.cover(span)).await.is_ok_and(|cover| cover.gaps(span.range).next().is_none()) {
+            if Box::pin(self.cover(span))
+                .await
+                .is_ok_and(|cover| cover.gaps(span.range).next().is_none())
+            {
                 return;
             }
         }
@@ -236,16 +266,19 @@ impl<N: Network> Session<N> {
             let Some((span, era, below)) = found else { return Ok(zeros(op, range.length())) };
             let plain = match is_layered(below, chunk) {
                 true => None,
-                false => match self.call(span, Aim::snapshot(era, false), Vec::new(), give_up_at).await {
-                    // As in `execute_beside_layers`.
-                    Err(UNCOVERED) if is_known(below, span.chunk.volume) => None,
-                    body => Some(body?),
-                },
+                false => {
+                    match self.call(span, Aim::snapshot(era, false), Vec::new(), give_up_at).await {
+                        // As in `execute_beside_layers`.
+                        Err(UNCOVERED) if is_known(below, span.chunk.volume) => None,
+                        body => Some(body?),
+                    }
+                }
             };
             let answer = match plain {
                 Some(body) => answer_of(&span, body)?,
                 None => {
-                    let (look, aim) = (Look { range: span.range, ..look }, Aim::snapshot(era, true));
+                    let (look, aim) =
+                        (Look { range: span.range, ..look }, Aim::snapshot(era, true));
                     self.complete(self.own(span, aim, true, look).await?, below, look).await?
                 }
             };
@@ -254,10 +287,19 @@ impl<N: Network> Session<N> {
     }
 
     /// Returns what a chunk with a cover has of a span; `None` if it has nothing.
-    async fn own(&self, span: Span, aim: Aim, by_cache: bool, look: Look) -> Result<Option<Box<Own>>, Fault> {
+    async fn own(
+        &self,
+        span: Span,
+        aim: Aim,
+        by_cache: bool,
+        look: Look,
+    ) -> Result<Option<Box<Own>>, Fault> {
         let (known, now) = (self.covers.of(span.chunk), Instant::now());
         let is_live = aim == Aim::CLONE;
-        if by_cache && known.is_uncovered(span.range, now) && (!is_live || self.covers.is_trusted(now)) {
+        if by_cache
+            && known.is_uncovered(span.range, now)
+            && (!is_live || self.covers.is_trusted(now))
+        {
             self.metrics.cover_hits.inc();
             return Ok(None);
         }
@@ -269,12 +311,17 @@ impl<N: Network> Session<N> {
             self.covers.confirmed(now);
         }
         match cover.has_any(span.range) {
-            true => Ok(Some(Box::new(Own { answer: answer_of(&span, body)?, cover, range: span.range }))),
+            true => Ok(Some(Box::new(Own {
+                answer: answer_of(&span, body)?,
+                cover,
+                range: span.range,
+            }))),
             false => Ok(None),
         }
     }
 
-    /// Completes `own` from the layers below it. One request spans all gaps, so that a scattered cover costs no more round trips.
+    /// Completes `own` from the layers below it. One request spans all gaps, so that a scattered
+    /// cover costs no more round trips.
     async fn complete(
         &self,
         own: Option<Box<Own>>,
@@ -302,7 +349,8 @@ fn cover_of(span: &Span, body: &mut Bytes) -> Result<Cover, Fault> {
 
 /// The blocks of which a range has only a part: two at most.
 fn partial_blocks(range: ChunkRange) -> impl Iterator<Item = ChunkRange> {
-    let block = |at: u32| (!at.is_multiple_of(CHUNK_BLOCK_BYTES)).then_some(at - at % CHUNK_BLOCK_BYTES);
+    let block =
+        |at: u32| (!at.is_multiple_of(CHUNK_BLOCK_BYTES)).then_some(at - at % CHUNK_BLOCK_BYTES);
     let (first, last) = (block(range.offset()), block(range.end()));
     let starts = first.into_iter().chain(last.filter(|_| last != first));
     starts.filter_map(|start| ChunkRange::new(start, CHUNK_BLOCK_BYTES))

@@ -1,21 +1,25 @@
-//! The cluster client: sends spans of a volume to the copysets that hold their chunks, and retries according to the volume's policy until
-//! there is a definite answer.
+//! The cluster client: sends spans of a volume to the copysets that hold their chunks, and retries
+//! according to the volume's policy until there is a definite answer.
 //!
-//! Called by the gateway's cluster engine. Knows: where copysets are and who leads them, what a failed attempt proves, when and where to
-//! retry, how to talk to the metadata server.
-//! Must never know: guests, links, how a request was split, how chunks are stored, raft.
+//! Called by the gateway's cluster engine. Knows: where copysets are and who leads them, what a
+//! failed attempt proves, when and where to retry, how to talk to the metadata server. Must never
+//! know: guests, links, how a request was split, how chunks are stored, raft.
 //!
-//! Invariants to which it contributes: `no_late_duplicate` (`attempt`), `one_writer` (every command carries the session's epoch; a lost
-//! session returns nothing but `Fenced`), `complete_once` (one call, one return value), `bounded` (attempts and pauses have limits; the
-//! gateway limits the number of requests).
+//! Invariants to which it contributes: `no_late_duplicate` (`attempt`), `one_writer` (every command
+//! carries the session's epoch; a lost session returns nothing but `Fenced`), `complete_once` (one
+//! call, one return value), `bounded` (attempts and pauses have limits; the gateway limits the
+//! number of requests).
 //!
-//! Modules in the order of a request: [`client`] (opens sessions) → [`volume`] (one session; sends each span until it is answered) →
-//! `route` (which chunkserver) → `attempt` (fence tag) → `transport` → `retry` (judges the outcome). [`fencing`] shuts older sessions out,
-//! before the first span or in the background. [`meta`] has the types for calls to the metadata server, `metrics` counts.
-//! `recovery_report` keeps what restored metadata must be told. `waits` shows a caller which copysets hold it up.
+//! Modules in the order of a request: [`client`] (opens sessions) → [`volume`] (one session; sends
+//! each span until it is answered) → `route` (which chunkserver) → `attempt` (fence tag) →
+//! `transport` → `retry` (judges the outcome). [`fencing`] shuts older sessions out, before the
+//! first span or in the background. [`meta`] has the types for calls to the metadata server,
+//! `metrics` counts. `recovery_report` keeps what restored metadata must be told. `waits` shows a
+//! caller which copysets hold it up.
 //!
-//! `eras` cuts a session, `layers` reads through to what lies below a clone. [`snapshot`], [`flatten`] and [`writer`] serve the worker
-//! and the command line too; `renewal` keeps their leases. [`waiter`] reads a volume whose session another gateway has.
+//! `eras` cuts a session, `layers` reads through to what lies below a clone. [`snapshot`],
+//! [`flatten`] and [`writer`] serve the worker and the command line too; `renewal` keeps their
+//! leases. [`waiter`] reads a volume whose session another gateway has.
 
 pub mod client;
 pub mod fencing;

@@ -1,11 +1,11 @@
-//! Types for calls to the metadata server. Called by `client` and `route`. Must never know generated types, which are used only in
-//! `transport/mds.rs`.
+//! Types for calls to the metadata server. Called by `client` and `route`. Must never know
+//! generated types, which are used only in `transport/mds.rs`.
 
 use crate::layers::Layer;
 use spline_rpc::cluster_id::OtherCluster;
 use spline_types::{
-    ChunkserverId, CopysetId, Epoch, Era, Fault, Geometry, OnUnavailable, SegmentIndex, Unavailable,
-    VolumeId, VolumeLimits, VolumeName,
+    ChunkserverId, CopysetId, Epoch, Era, Fault, Geometry, OnUnavailable, SegmentIndex,
+    Unavailable, VolumeId, VolumeLimits, VolumeName,
 };
 use spline_wire::Party;
 use std::collections::HashMap;
@@ -43,7 +43,9 @@ pub enum MetaError {
         message: String,
     },
     /// No metadata server answered. Whether the last one carried the call out is unknown.
-    #[error("no metadata server answers; check that it runs and that the address is right: {tried}")]
+    #[error(
+        "no metadata server answers; check that it runs and that the address is right: {tried}"
+    )]
     Unreachable {
         /// Each address with its error.
         tried: String,
@@ -60,7 +62,8 @@ pub enum MetaError {
     },
     /// The answer is invalid.
     #[error(
-        "metadata server returned an invalid answer; check that both have the same version: {what} (mds={address})"
+        "metadata server returned an invalid answer; check that both have the same version: \
+         {what} (mds={address})"
     )]
     BadReply {
         /// Who said so.
@@ -84,7 +87,8 @@ impl MetaError {
     }
 }
 
-/// Conditions for opening a session. By default it is opened unless another gateway holds the volume.
+/// Conditions for opening a session. By default it is opened unless another gateway holds the
+/// volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct OpenOptions {
     /// Take the volume from another gateway even if its lease has not run out.
@@ -110,9 +114,11 @@ pub struct OpenedSession {
     pub geometry: Geometry,
     /// The session's number.
     pub epoch: Epoch,
-    /// The first session since which no other gateway has held the volume. Clients of any session since then may be served by this one.
+    /// The first session since which no other gateway has held the volume. Clients of any session
+    /// since then may be served by this one.
     pub run_since: Epoch,
-    /// The previous session was closed, or there was none, so nobody else can still write. False if the metadata server does not say.
+    /// The previous session was closed, or there was none, so nobody else can still write. False if
+    /// the metadata server does not say.
     pub given_back: bool,
     /// What happens to requests while the cluster can not serve them.
     pub on_unavailable: OnUnavailable,
@@ -151,7 +157,8 @@ pub(crate) struct OpenedSnapshot {
 pub struct Renewal {
     /// How long the sessions last from now.
     pub lease: Duration,
-    /// One for each session that was renewed. After a restore of the metadata, some may be missing for a while.
+    /// One for each session that was renewed. After a restore of the metadata, some may be missing
+    /// for a while.
     pub sessions: Vec<RenewedSession>,
 }
 

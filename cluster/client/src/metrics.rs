@@ -1,4 +1,5 @@
-//! The client's metrics. Their names are an interface for operators: a change needs a line in the changelog.
+//! The client's metrics. Their names are an interface for operators: a change needs a line in the
+//! changelog.
 
 use crate::retry::Reason;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -94,7 +95,11 @@ impl Metrics {
             "Spans that wait for an answer",
             metrics.inflight.clone(),
         );
-        registry.register("spline_client_faults", "Spans answered with a fault", metrics.faults.clone());
+        registry.register(
+            "spline_client_faults",
+            "Spans answered with a fault",
+            metrics.faults.clone(),
+        );
         registry.register(
             "spline_client_retries",
             "Attempts that were made again, by reason",
@@ -157,7 +162,8 @@ impl Metrics {
         Counted::new(&self.inflight)
     }
 
-    /// Counts a session that shuts older ones out in the background, until the returned guard is dropped.
+    /// Counts a session that shuts older ones out in the background, until the returned guard is
+    /// dropped.
     pub(crate) fn fencing(&self) -> Counted<'_> {
         Counted::new(&self.fencing)
     }

@@ -1,5 +1,6 @@
-//! Remembers what the metadata server has told about each open session, to tell it back after the metadata was restored from a backup.
-//! Nobody else knows where the unwritten chunks of newer segments belong.
+//! Remembers what the metadata server has told about each open session, to tell it back after the
+//! metadata was restored from a backup. Nobody else knows where the unwritten chunks of newer
+//! segments belong.
 //!
 //! Called by `client` and `volume`. Must never know: generated types.
 
@@ -35,7 +36,8 @@ impl RecoveryReports {
         lock(&self.0).get(&session)?.upgrade()
     }
 
-    /// Notes the result of a renewal in `history`. Returns false if it must be ignored, because its size and name come from a backup.
+    /// Notes the result of a renewal in `history`. Returns false if it must be ignored, because its
+    /// size and name come from a backup.
     pub(crate) fn renewed(&self, renewed: &RenewedSession, history: u64) -> bool {
         let (Some(recovery_report), SessionState::Alive { size, name, limits }) =
             (self.of((renewed.volume, renewed.epoch)), &renewed.state)

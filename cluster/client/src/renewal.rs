@@ -1,4 +1,5 @@
-//! Runs the renewals of one lease in the background. Called by `snapshot` and `writer`. Must never know what is leased.
+//! Runs the renewals of one lease in the background. Called by `snapshot` and `writer`. Must never
+//! know what is leased.
 
 use crate::transport::Transport;
 use crate::volume::Session;

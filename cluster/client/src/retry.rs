@@ -1,5 +1,5 @@
-//! The retry policy: what the outcome of an attempt proves, and what to do next. Pure; called by `volume`. Must never know sockets or
-//! clocks.
+//! The retry policy: what the outcome of an attempt proves, and what to do next. Pure; called by
+//! `volume`. Must never know sockets or clocks.
 
 use crate::client::ClientConfig;
 use bytes::Bytes;
@@ -49,7 +49,8 @@ impl Reason {
 pub(crate) enum Step {
     /// The span is finished.
     Finish(Result<Bytes, Fault>),
-    /// Ask the replica that is said to lead, or one that was not asked yet. Pause when all were asked.
+    /// Ask the replica that is said to lead, or one that was not asked yet. Pause when all were
+    /// asked.
     Elsewhere { reason: Reason, leader_hint: Option<ChunkserverId> },
     /// Pause, then ask the same replica.
     Later { reason: Reason },
@@ -59,8 +60,8 @@ pub(crate) enum Step {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Judgement {
     pub(crate) step: Step,
-    /// The attempt may have been carried out, or may still be. The request must not be answered while a later command could be overtaken
-    /// by it (`no_late_duplicate`).
+    /// The attempt may have been carried out, or may still be. The request must not be answered
+    /// while a later command could be overtaken by it (`no_late_duplicate`).
     pub(crate) abandoned: bool,
 }
 
@@ -71,13 +72,18 @@ pub(crate) fn judge(op: ChunkOp, outcome: Outcome) -> Judgement {
     let unless_read = op.modifies();
     let (step, abandoned) = match outcome {
         Ok(Answer { result: Err(Fault::Unavailable(why)), leader_hint }) => match why {
-            Unavailable::NotLeader => (Step::Elsewhere { reason: Reason::NotLeader, leader_hint }, false),
+            Unavailable::NotLeader => {
+                (Step::Elsewhere { reason: Reason::NotLeader, leader_hint }, false)
+            }
             Unavailable::Overloaded => (Step::Later { reason: Reason::Overloaded }, false),
             // The command was logged, and may still get a majority.
             Unavailable::Unreachable => (elsewhere(Reason::Unreachable), unless_read),
         },
-        // The cause of an internal error is unknown, so it is unknown whether the command was carried out.
-        Ok(Answer { result: Err(Fault::Internal), .. }) => (Step::Finish(Err(Fault::Internal)), unless_read),
+        // The cause of an internal error is unknown, so it is unknown whether the command was
+        // carried out.
+        Ok(Answer { result: Err(Fault::Internal), .. }) => {
+            (Step::Finish(Err(Fault::Internal)), unless_read)
+        }
         Ok(Answer { result, .. }) => (Step::Finish(result), false),
         Err(CallError::NotSent(_)) => (elsewhere(Reason::NotSent), false),
         Err(CallError::Lost(_)) => (elsewhere(Reason::Lost), unless_read),
@@ -86,7 +92,8 @@ pub(crate) fn judge(op: ChunkOp, outcome: Outcome) -> Judgement {
     Judgement { step, abandoned }
 }
 
-/// Growing pauses with jitter: half of each pause is fixed, half is random, so that many waiting spans do not retry at the same moment.
+/// Growing pauses with jitter: half of each pause is fixed, half is random, so that many waiting
+/// spans do not retry at the same moment.
 #[derive(Debug)]
 pub(crate) struct Backoff {
     step: Duration,
@@ -101,7 +108,8 @@ impl Backoff {
     /// Returns the next pause, at most the configured maximum.
     pub(crate) fn pause(&mut self, random: &mut impl rand::Rng) -> Duration {
         let step = self.step.min(self.max);
-        // A pause is then about a sixth of the wait so far, so a new leader is found soon after its election.
+        // A pause is then about a sixth of the wait so far, so a new leader is found soon after its
+        // election.
         self.step = (step + step / 6).min(self.max);
         step.mul_f64(random.random_range(0.5..=1.0))
     }

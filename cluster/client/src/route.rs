@@ -1,7 +1,9 @@
-//! Routes: the members of each copyset, its presumed leader, and their addresses. Called by `volume`. Must never know what is sent there.
+//! Routes: the members of each copyset, its presumed leader, and their addresses. Called by
+//! `volume`. Must never know what is sent there.
 //!
-//! The leader is learned from the answers of replicas. The metadata server is asked for members and addresses; its word on the leader
-//! counts only for copysets that no replica has answered for yet. It is asked in the background, so IO to known copysets does not need it.
+//! The leader is learned from the answers of replicas. The metadata server is asked for members and
+//! addresses; its word on the leader counts only for copysets that no replica has answered for yet.
+//! It is asked in the background, so IO to known copysets does not need it.
 
 use crate::meta::{MetaError, RouteUpdate};
 use crate::transport::Network;
@@ -13,7 +15,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Shortest time between two calls to the metadata server, so that many requests that fail together cause one call.
+/// Shortest time between two calls to the metadata server, so that many requests that fail together
+/// cause one call.
 const ASK_PAUSE: Duration = Duration::from_millis(100);
 
 /// The routes that a client knows.
@@ -48,7 +51,8 @@ struct Asking {
 }
 
 impl Table {
-    /// Returns the chunkserver to ask: the leader, or else a member that was not asked yet. `None` when all were asked, or none is known.
+    /// Returns the chunkserver to ask: the leader, or else a member that was not asked yet. `None`
+    /// when all were asked, or none is known.
     pub(crate) fn target(
         &self,
         copyset: CopysetId,
@@ -64,7 +68,8 @@ impl Table {
         trusted.chain(route.doubted).filter(fresh).find_map(address)
     }
 
-    /// Records the leader that a replica has named, or that has answered as leader. It may not be in the list of members yet.
+    /// Records the leader that a replica has named, or that has answered as leader. It may not be
+    /// in the list of members yet.
     pub(crate) fn believe(&mut self, copyset: CopysetId, leader: ChunkserverId) {
         let route = self.copysets.entry(copyset).or_default();
         route.leader = Some(leader);
@@ -73,7 +78,8 @@ impl Table {
         }
     }
 
-    /// Records that a chunkserver does not answer as leader. Does nothing if another one is presumed to lead by now.
+    /// Records that a chunkserver does not answer as leader. Does nothing if another one is
+    /// presumed to lead by now.
     pub(crate) fn doubt(&mut self, copyset: CopysetId, id: ChunkserverId) {
         if let Some(route) = self.copysets.get_mut(&copyset)
             && route.leader.is_none_or(|leader| leader == id)
@@ -87,12 +93,17 @@ impl Table {
     pub(crate) fn apply(&mut self, update: RouteUpdate) {
         self.addresses.extend(update.addresses);
         for (copyset, (members, leader)) in update.copysets {
-            let route = self.copysets.entry(copyset).or_insert_with(|| Route { leader, ..Route::default() });
-            // A member that has left the copyset no longer leads it, and asking it would cause a time-out.
-            route.leader = route.leader.filter(|leader| members.contains(leader)).or(match route.doubted {
-                None => leader,
-                Some(doubted) => leader.filter(|&leader| leader != doubted),
-            });
+            let route = self
+                .copysets
+                .entry(copyset)
+                .or_insert_with(|| Route { leader, ..Route::default() });
+            // A member that has left the copyset no longer leads it, and asking it would cause a
+            // time-out.
+            route.leader =
+                route.leader.filter(|leader| members.contains(leader)).or(match route.doubted {
+                    None => leader,
+                    Some(doubted) => leader.filter(|&leader| leader != doubted),
+                });
             route.doubted = route.doubted.filter(|doubted| members.contains(doubted));
             route.members = members;
         }
@@ -134,14 +145,16 @@ impl Routes {
     /// Returns the presumed leaders of at most `limit` copysets.
     pub(crate) fn leaders(&self, limit: usize) -> Vec<(CopysetId, ChunkserverId)> {
         let table = self.read();
-        let led = table.copysets.iter().filter_map(|(copyset, route)| Some((*copyset, route.leader?)));
+        let led =
+            table.copysets.iter().filter_map(|(copyset, route)| Some((*copyset, route.leader?)));
         led.take(limit).collect()
     }
 
     /// Returns the copysets whose members are not known.
     pub(crate) fn unknown(&self, copysets: HashSet<CopysetId>) -> Vec<CopysetId> {
         let table = self.read();
-        let known = |id: &CopysetId| table.copysets.get(id).is_some_and(|route| !route.members.is_empty());
+        let known =
+            |id: &CopysetId| table.copysets.get(id).is_some_and(|route| !route.members.is_empty());
         copysets.into_iter().filter(|id| !known(id)).collect()
     }
 
@@ -171,7 +184,9 @@ impl Routes {
             while let Some(wanted) = routes.take_wanted() {
                 let asked_at = Instant::now();
                 if let Err(error) = routes.learn(&*network, &wanted).await {
-                    tracing::debug!(%error, copysets = wanted.len(), "can not get routes of copysets");
+                    tracing::debug!(
+                        %error, copysets = wanted.len(), "can not get routes of copysets"
+                    );
                 }
                 tokio::time::sleep_until(asked_at + ASK_PAUSE).await;
             }

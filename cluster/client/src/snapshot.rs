@@ -1,7 +1,9 @@
-//! Reads a snapshot, through its layers. That needs no session, so any number of hosts may do it. A lease keeps the snapshot alive if it is
-//! deleted meanwhile; a reader that could not renew it gets `Gone`, never other data.
+//! Reads a snapshot, through its layers. That needs no session, so any number of hosts may do it. A
+//! lease keeps the snapshot alive if it is deleted meanwhile; a reader that could not renew it gets
+//! `Gone`, never other data.
 //!
-//! Called by the gateway, the worker and the command line. Must never know what is done with the data.
+//! Called by the gateway, the worker and the command line. Must never know what is done with the
+//! data.
 
 use crate::client::ClusterClient;
 use crate::layers::{Layer, Look, copysets_of};
@@ -14,8 +16,8 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use spline_types::geometry::chunk_ranges;
 use spline_types::limits::EIGHTH_BYTES;
 use spline_types::{
-    BlockOp, ByteRange, ChunkChanges, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Era, Extent,
-    Fault, Geometry, OnUnavailable, VolumeId, VolumeName,
+    BlockOp, ByteRange, ChunkChanges, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Era,
+    Extent, Fault, Geometry, OnUnavailable, VolumeId, VolumeName,
 };
 use spline_wire::layered::decode_changes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,7 +47,9 @@ struct Lease {
 
 impl std::fmt::Debug for SnapshotReader {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SnapshotReader").field("snapshot", &self.lease.snapshot).finish_non_exhaustive()
+        f.debug_struct("SnapshotReader")
+            .field("snapshot", &self.lease.snapshot)
+            .finish_non_exhaustive()
     }
 }
 
@@ -62,7 +66,11 @@ impl ClusterClient {
     ///
     /// # Errors
     /// As [`ClusterClient::open_snapshot`].
-    pub async fn open_snapshot_at(&self, volume: VolumeId, era: Era) -> Result<SnapshotReader, MetaError> {
+    pub async fn open_snapshot_at(
+        &self,
+        volume: VolumeId,
+        era: Era,
+    ) -> Result<SnapshotReader, MetaError> {
         self.reader(WhichSnapshot::Known(volume, era)).await
     }
 
@@ -85,7 +93,11 @@ impl Lease {
             match self.network.mds.keep_snapshot(self.snapshot, self.reader, false).await {
                 Ok(true) => {}
                 Ok(false) => {
-                    return tracing::warn!(%volume, %era, "snapshot was deleted while its lease could not be renewed; reads will fail");
+                    return tracing::warn!(
+                        %volume,
+                        %era,
+                        "snapshot was deleted while its lease could not be renewed; reads will fail"
+                    );
                 }
                 Err(error) => {
                     tracing::debug!(%volume, %era, %error, "lease of a snapshot can not be renewed")
@@ -119,7 +131,8 @@ impl SnapshotReader {
     /// Reads a range, of 32 MiB at most.
     ///
     /// # Errors
-    /// `Invalid` for a wrong range or a snapshot that is gone; otherwise as [`VolumeClient::execute`](crate::VolumeClient::execute).
+    /// `Invalid` for a wrong range or a snapshot that is gone; otherwise as
+    /// [`VolumeClient::execute`](crate::VolumeClient::execute).
     pub async fn read(&self, range: ByteRange) -> Result<Bytes, Fault> {
         self.geometry.check(BlockOp::Read, range)?;
         let parts = self.look(ChunkOp::Read, range).await?.into_iter().map(SpanAnswer::into_data);
@@ -137,20 +150,25 @@ impl SnapshotReader {
         self.geometry.check(BlockOp::Status, range)?;
         let mut all = Vec::new();
         for answer in self.look(ChunkOp::Status, range).await? {
-            answer.into_extents()?.into_iter().for_each(|extent| Extent::push_merged(&mut all, extent));
+            answer
+                .into_extents()?
+                .into_iter()
+                .for_each(|extent| Extent::push_merged(&mut all, extent));
         }
         Ok(all)
     }
 
     async fn look(&self, op: ChunkOp, range: ByteRange) -> Result<Vec<SpanAnswer>, Fault> {
         let (session, give_up_at) = (&self.session, self.session.give_up_at(Instant::now()));
-        let look =
-            |(chunk, range)| session.look_through(&session.layers, Look { chunk, op, range, give_up_at });
+        let look = |(chunk, range)| {
+            session.look_through(&session.layers, Look { chunk, op, range, give_up_at })
+        };
         stream::iter(chunk_ranges(range)).map(look).buffered(PARALLEL).try_collect().await
     }
 
-    /// Compares the snapshot with an older one of its volume, which need not exist any more. The list is sorted. A chunk that it lacks reads
-    /// as zeros, and may have had data before. Without `since`, all that is filled counts as changed.
+    /// Compares the snapshot with an older one of its volume, which need not exist any more. The
+    /// list is sorted. A chunk that it lacks reads as zeros, and may have had data before. Without
+    /// `since`, all that is filled counts as changed.
     ///
     /// # Errors
     /// As [`SnapshotReader::read`].
@@ -158,7 +176,8 @@ impl SnapshotReader {
         self.session.changes(since).await
     }
 
-    /// Fails waiting and later requests with `Fenced`. The lease runs out, so that another process can open the snapshot until then.
+    /// Fails waiting and later requests with `Fenced`. The lease runs out, so that another process
+    /// can open the snapshot until then.
     pub fn leave(&self) {
         self.session.fence.shut();
     }
@@ -185,19 +204,22 @@ impl<N: Network> Session<N> {
                 let Some((_, inside)) = layer.place_of(*index) else { return false };
                 let eighths = u8::MAX >> (u8::BITS - inside.div_ceil(EIGHTH_BYTES));
                 chunk.filled &= eighths;
-                chunk.changed = if since.is_some() { chunk.changed & eighths } else { chunk.filled };
+                chunk.changed =
+                    if since.is_some() { chunk.changed & eighths } else { chunk.filled };
                 true
             });
         }
         Ok(all.into_values().collect())
     }
 
-    /// The chunks of each layer, down to the last one that has a chunk which those above it lack. Deeper ones are not asked: after a
-    /// restore of the metadata, a flattened snapshot may name a layer that is long gone.
+    /// The chunks of each layer, down to the last one that has a chunk which those above it lack.
+    /// Deeper ones are not asked: after a restore of the metadata, a flattened snapshot may name a
+    /// layer that is long gone.
     async fn changes_by_layer(&self, since: Option<Era>) -> Result<Vec<Vec<ChunkChanges>>, Fault> {
         let (mut lists, mut listed) = (Vec::new(), BTreeSet::new());
         for (depth, layer) in self.layers.iter().enumerate() {
-            let is_inside = |index| self.layers[..depth].iter().all(|above| above.place_of(index).is_some());
+            let is_inside =
+                |index| self.layers[..depth].iter().all(|above| above.place_of(index).is_some());
             if !layer.chunks().any(|index| !listed.contains(&index) && is_inside(index)) {
                 break;
             }

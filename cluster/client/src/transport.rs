@@ -30,7 +30,10 @@ pub(crate) trait Network: Send + Sync + 'static {
     ) -> impl Future<Output = Outcome> + Send;
 
     /// Gets the routes of copysets.
-    fn routes(&self, copysets: &[CopysetId]) -> impl Future<Output = Result<RouteUpdate, MetaError>> + Send;
+    fn routes(
+        &self,
+        copysets: &[CopysetId],
+    ) -> impl Future<Output = Result<RouteUpdate, MetaError>> + Send;
 
     /// Reports the eras of sessions, and waits for orders.
     fn follow(

@@ -1,8 +1,8 @@
-//! The data path of one session: sends each span, attempt after attempt, until there is a definite answer. Called by the gateway's
-//! cluster engine. Must never know how a guest's request was split.
+//! The data path of one session: sends each span, attempt after attempt, until there is a definite
+//! answer. Called by the gateway's cluster engine. Must never know how a guest's request was split.
 //!
-//! A span ends in one of four ways: with an answer, with a fault that a retry can not repair, when the policy's time is over
-//! (`fail-after`), or when the session ends.
+//! A span ends in one of four ways: with an answer, with a fault that a retry can not repair, when
+//! the policy's time is over (`fail-after`), or when the session ends.
 
 use crate::attempt::Attempts;
 use crate::client::{ClientConfig, ClusterClient};
@@ -19,8 +19,8 @@ use crate::transport::{Network, Transport};
 use crate::waits::{Silent, Wait, Waits};
 use bytes::Bytes;
 use spline_types::{
-    ChunkCommand, ChunkId, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Era, Extent, Fault,
-    FenceTag, Invalid, OnUnavailable, SegmentIndex, Seq, Unavailable, View, VolumeId,
+    ChunkCommand, ChunkId, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Era, Extent,
+    Fault, FenceTag, Invalid, OnUnavailable, SegmentIndex, Seq, Unavailable, View, VolumeId,
 };
 use spline_wire::chunk::decode_extents;
 use std::net::SocketAddr;
@@ -32,10 +32,12 @@ use tokio::time::Instant;
 
 /// A span or request to the metadata server that waits this long is logged.
 const SLOW: Duration = Duration::from_secs(5);
-/// Longest attempt at a worker. Its store may be slow, so each attempt that runs out of time doubles the time of the next, up to this.
+/// Longest attempt at a worker. Its store may be slow, so each attempt that runs out of time
+/// doubles the time of the next, up to this.
 const WORKER_ATTEMPT_MAX: Duration = Duration::from_secs(64);
 /// The fence tag of commands that need no session.
-const NO_SESSION: FenceTag = FenceTag { epoch: Epoch::new(0), seq: Seq::new(0), floor: Seq::new(0) };
+const NO_SESSION: FenceTag =
+    FenceTag { epoch: Epoch::new(0), seq: Seq::new(0), floor: Seq::new(0) };
 
 /// The part of one request that lies in one chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -105,7 +107,10 @@ pub struct VolumeClient {
 impl std::fmt::Debug for VolumeClient {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (volume, epoch) = (self.volume, self.epoch);
-        f.debug_struct("VolumeClient").field("volume", &volume).field("epoch", &epoch).finish_non_exhaustive()
+        f.debug_struct("VolumeClient")
+            .field("volume", &volume)
+            .field("epoch", &epoch)
+            .finish_non_exhaustive()
     }
 }
 
@@ -127,30 +132,35 @@ impl VolumeClient {
         }
     }
 
-    /// Carries out one span. `payload` is the data of a write, with the length of the range, in any number of parts; otherwise it is
-    /// empty. While the cluster can not serve the span, waits as long as the volume's policy allows.
+    /// Carries out one span. `payload` is the data of a write, with the length of the range, in any
+    /// number of parts; otherwise it is empty. While the cluster can not serve the span, waits as
+    /// long as the volume's policy allows.
     ///
     /// # Errors
-    /// `Fenced` once the session is lost; `Unavailable` when the policy's time is over; any other fault as the copyset returned it. After
-    /// an error a write may have been carried out completely, partly or not at all.
+    /// `Fenced` once the session is lost; `Unavailable` when the policy's time is over; any other
+    /// fault as the copyset returned it. After an error a write may have been carried out
+    /// completely, partly or not at all.
     pub async fn execute(&self, span: Span, payload: Vec<Bytes>) -> Result<SpanAnswer, Fault> {
         self.session.execute(span, payload).await
     }
 
-    /// Lets the metadata server cut the volume, until the session ends. Called once, when no older session of this gateway answers
-    /// requests any more: what that one answered after a cut would be on the wrong side of it.
+    /// Lets the metadata server cut the volume, until the session ends. Called once, when no older
+    /// session of this gateway answers requests any more: what that one answered after a cut would
+    /// be on the wrong side of it.
     pub fn follow_eras(&self) {
         self.cluster.followers().add(&self.session);
     }
 
-    /// Waits while several volumes are being cut, a second at most. Must be called between the end of each request and its answer.
+    /// Waits while several volumes are being cut, a second at most. Must be called between the end
+    /// of each request and its answer.
     pub async fn released(&self) {
         if let Some(held) = self.session.eras.released().await {
             self.session.metrics.held_seconds.observe(held.as_secs_f64());
         }
     }
 
-    /// Allocates a segment. While no metadata server answers, waits as long as the volume's policy allows.
+    /// Allocates a segment. While no metadata server answers, waits as long as the volume's policy
+    /// allows.
     ///
     /// # Errors
     /// As [`VolumeClient::execute`]; `NoSpace` if the cluster is full.
@@ -162,9 +172,13 @@ impl VolumeClient {
         Ok(copysets)
     }
 
-    /// Calls the metadata server with `ask`. While none answers, waits as long as the volume's policy allows. `what` describes the call
-    /// in the log.
-    pub(crate) async fn of_metadata<T, A>(&self, what: &str, ask: impl Fn() -> A) -> Result<T, Fault>
+    /// Calls the metadata server with `ask`. While none answers, waits as long as the volume's
+    /// policy allows. `what` describes the call in the log.
+    pub(crate) async fn of_metadata<T, A>(
+        &self,
+        what: &str,
+        ask: impl Fn() -> A,
+    ) -> Result<T, Fault>
     where
         A: Future<Output = Result<T, MetaError>>,
     {
@@ -188,15 +202,21 @@ impl VolumeClient {
             }
             let waited = started.elapsed();
             if waited > SLOW && !std::mem::replace(&mut told, true) {
-                tracing::warn!(%error, %volume, ?waited,
-                    "requests wait for the metadata server to {what}; check that it runs and can be reached");
+                tracing::warn!(
+                    %error,
+                    %volume,
+                    ?waited,
+                    "requests wait for the metadata server to {what}; check that it runs and can \
+                     be reached"
+                );
             }
             let pause = backoff.pause(&mut rand::rng());
             session.fence.or_fenced(tokio::time::sleep_until(until(pause, give_up_at))).await?;
         }
     }
 
-    /// Ends the session, because it is lost: every waiting span fails with `Fenced`, and so does every later one.
+    /// Ends the session, because it is lost: every waiting span fails with `Fenced`, and so does
+    /// every later one.
     pub fn fence(&self) {
         self.session.fence.shut();
     }
@@ -286,7 +306,11 @@ impl<N: Network> Session<N> {
         }
     }
 
-    pub(crate) async fn execute(&self, span: Span, payload: Vec<Bytes>) -> Result<SpanAnswer, Fault> {
+    pub(crate) async fn execute(
+        &self,
+        span: Span,
+        payload: Vec<Bytes>,
+    ) -> Result<SpanAnswer, Fault> {
         if is_layered(&self.layers, span.chunk.index) {
             // Boxed: its state is large, and would be moved with the requests of all other volumes.
             return Box::pin(self.execute_layered(span, payload)).await;
@@ -300,7 +324,8 @@ impl<N: Network> Session<N> {
         answer_of(&span, body).inspect_err(|fault| self.metrics.failed(*fault))
     }
 
-    /// Sends a span to its copyset until there is an answer, or until `give_up_at`. Returns the answer's payload.
+    /// Sends a span to its copyset until there is an answer, or until `give_up_at`. Returns the
+    /// answer's payload.
     pub(crate) async fn call(
         &self,
         span: Span,
@@ -310,8 +335,11 @@ impl<N: Network> Session<N> {
     ) -> Result<Bytes, Fault> {
         let started = Instant::now();
         let inflight = self.metrics.enter();
-        let result =
-            self.fence.or_fenced(self.drive(span, aim, payload, started, give_up_at)).await.flatten();
+        let result = self
+            .fence
+            .or_fenced(self.drive(span, aim, payload, started, give_up_at))
+            .await
+            .flatten();
         if result == Err(Fault::Fenced) {
             self.fence.shut();
         }
@@ -373,9 +401,11 @@ impl<N: Network> Session<N> {
                     self.metrics.retried(reason);
                     progress.asked.push(server);
                     if matches!(reason, Reason::NotSent | Reason::Lost | Reason::Deadline) {
-                        // A server whose disk stalls closes its connections, so a lost one says nothing of the network.
+                        // A server whose disk stalls closes its connections, so a lost one says
+                        // nothing of the network.
                         let is_unreached = reason == Reason::NotSent;
-                        self.wait(&span, &mut progress).note(Silent { chunkserver: server, is_unreached });
+                        self.wait(&span, &mut progress)
+                            .note(Silent { chunkserver: server, is_unreached });
                     } else if let Some(wait) = &progress.wait {
                         wait.note_answer(server);
                     }
@@ -390,8 +420,14 @@ impl<N: Network> Session<N> {
                     if let Some(leader) = leader_hint.filter(|&leader| leader != server) {
                         self.routes.believe(span.copyset, leader);
                     }
-                    tracing::debug!(chunk = %span.chunk, copyset = %span.copyset, chunkserver = %server, %address,
-                        reason = reason.name(), "span tries another replica");
+                    tracing::debug!(
+                        chunk = %span.chunk,
+                        copyset = %span.copyset,
+                        chunkserver = %server,
+                        %address,
+                        reason = reason.name(),
+                        "span tries another replica"
+                    );
                 }
                 Step::Later { reason } => {
                     self.metrics.retried(reason);
@@ -416,9 +452,10 @@ impl<N: Network> Session<N> {
     ) -> Step {
         let &Span { copyset, chunk, op, range } = span;
         let (attempt, view) = match progress.aim {
-            Aim::Session { layered } => {
-                (Some(self.attempts.begin(copyset)), View { era: self.eras.now(), snapshot: false, layered })
-            }
+            Aim::Session { layered } => (
+                Some(self.attempts.begin(copyset)),
+                View { era: self.eras.now(), snapshot: false, layered },
+            ),
             Aim::Anybody(view) => (None, view),
         };
         let fence = attempt.as_ref().map_or(NO_SESSION, |attempt| attempt.fence);
@@ -445,7 +482,9 @@ impl<N: Network> Session<N> {
     fn wait<'a>(&self, span: &Span, progress: &'a mut Progress) -> &'a Wait {
         // A clone's request may be one for the chunk of its parent.
         let volume = self.volume.unwrap_or(span.chunk.volume);
-        progress.wait.get_or_insert_with(|| self.waits.begin(volume, Some(span.copyset), progress.started))
+        progress
+            .wait
+            .get_or_insert_with(|| self.waits.begin(volume, Some(span.copyset), progress.started))
     }
 
     /// Pauses. Afterwards all replicas may be asked again.
@@ -453,14 +492,28 @@ impl<N: Network> Session<N> {
         self.wait(span, progress);
         let waited = progress.started.elapsed();
         if waited > SLOW && !std::mem::replace(&mut progress.told, true) {
-            let (chunk, op, addresses) = (span.chunk, span.op.name(), self.routes.addresses(span.copyset));
+            let (chunk, op, addresses) =
+                (span.chunk, span.op.name(), self.routes.addresses(span.copyset));
             match span.copyset {
-                CopysetId::WORKERS => tracing::warn!(%chunk, op, ?waited, workers = %addresses,
-                    "span waits for a backup; check that a worker runs, that this host reaches it at its address, and that it reaches the \
-                     store"),
+                CopysetId::WORKERS => tracing::warn!(
+                    %chunk,
+                    op,
+                    ?waited,
+                    workers = %addresses,
+                    "span waits for a backup; check that a worker runs, that this host reaches it \
+                     at its address, and that it reaches the store"
+                ),
                 copyset => {
-                    tracing::warn!(%chunk, %copyset, op, ?waited, asked = ?progress.asked, members = %addresses,
-                    "span waits for its copyset; check that its chunkservers run, and that this host reaches them")
+                    tracing::warn!(
+                        %chunk,
+                        %copyset,
+                        op,
+                        ?waited,
+                        asked = ?progress.asked,
+                        members = %addresses,
+                        "span waits for its copyset; check that its chunkservers run, and that \
+                         this host reaches them"
+                    )
                 }
             }
         }
@@ -489,12 +542,19 @@ fn until(after: Duration, limit: Option<Instant>) -> Instant {
 pub(crate) fn answer_of(span: &Span, data: Bytes) -> Result<SpanAnswer, Fault> {
     let fits = |fine: bool, what: &str| {
         if !fine {
-            tracing::error!(chunk = %span.chunk, range = ?span.range, bytes = data.len(), "chunkserver returned an invalid answer: {what}");
+            tracing::error!(
+                chunk = %span.chunk,
+                range = ?span.range,
+                bytes = data.len(),
+                "chunkserver returned an invalid answer: {what}"
+            );
         }
         if fine { Ok(()) } else { Err(Fault::Internal) }
     };
     match span.op {
-        ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::Fill => Ok(SpanAnswer::Written),
+        ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::Fill => {
+            Ok(SpanAnswer::Written)
+        }
         ChunkOp::Cover | ChunkOp::Changes => Ok(SpanAnswer::Data(data)),
         ChunkOp::Read | ChunkOp::Peek => {
             fits(data.len() == span.range.length() as usize, "wrong number of bytes")?;

@@ -1,8 +1,9 @@
-//! Reads a volume whose session another gateway has, for the destination of a migration. Its reads have epoch 0: copysets answer them from
-//! the present data and log nothing, so the source is never fenced by them.
+//! Reads a volume whose session another gateway has, for the destination of a migration. Its reads
+//! have epoch 0: copysets answer them from the present data and log nothing, so the source is never
+//! fenced by them.
 //!
-//! Called by the gateway's cluster engine. It remembers only what can not change: layers, and the places of allocated segments. Must never
-//! know: when the takeover comes.
+//! Called by the gateway's cluster engine. It remembers only what can not change: layers, and the
+//! places of allocated segments. Must never know: when the takeover comes.
 
 use crate::client::{ClusterClient, all_copysets};
 use crate::meta::{MetaError, OpenOptions, OpenedSession};
@@ -14,7 +15,8 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
 
-/// Time between two searches for the leaders of the volume's copysets. Leaders seldom change, and a wrong one costs a round trip.
+/// Time between two searches for the leaders of the volume's copysets. Leaders seldom change, and a
+/// wrong one costs a round trip.
 const WARM_EVERY: Duration = Duration::from_secs(5);
 
 /// A gateway's wait for a volume. If it is dropped without [`Waiter::close`], its lease runs out.
@@ -35,7 +37,8 @@ impl ClusterClient {
     /// Begins to wait for a volume, or goes on waiting since the epoch `options.resumes`.
     ///
     /// # Errors
-    /// As [`ClusterClient::open_session`]; `Fault::Fenced` if a third gateway had the volume since, or the cluster's level is too old.
+    /// As [`ClusterClient::open_session`]; `Fault::Fenced` if a third gateway had the volume since,
+    /// or the cluster's level is too old.
     pub async fn wait_for(
         &self,
         name: &VolumeName,
@@ -61,7 +64,8 @@ impl ClusterClient {
 }
 
 impl Waiter {
-    /// The volume, with the size, limits, lease and segments of the last renewal. The epoch is the source's when the wait began.
+    /// The volume, with the size, limits, lease and segments of the last renewal. The epoch is the
+    /// source's when the wait began.
     pub fn known(&self) -> RwLockReadGuard<'_, OpenedSession> {
         self.known.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -71,7 +75,8 @@ impl Waiter {
         self.known().segments.get(&segment).cloned()
     }
 
-    /// Learns of all segments in a range that were allocated before the call. Needs the metadata server unless all are known.
+    /// Learns of all segments in a range that were allocated before the call. Needs the metadata
+    /// server unless all are known.
     ///
     /// # Errors
     /// As [`VolumeClient::execute`].
@@ -94,8 +99,8 @@ impl Waiter {
         self.client.execute(span, Vec::new()).await
     }
 
-    /// Renews the lease, and learns what has changed before the call. Callers at the same time share a round trip. Does nothing once the
-    /// wait is over.
+    /// Renews the lease, and learns what has changed before the call. Callers at the same time
+    /// share a round trip. Does nothing once the wait is over.
     ///
     /// # Errors
     /// As [`ClusterClient::wait_for`]. After `Fault::Fenced` the wait is over.
@@ -123,7 +128,9 @@ impl Waiter {
         })?;
         if !now.segments.is_empty() {
             cluster.learn_routes(all_copysets(&now)).await;
-            now.segments.iter().for_each(|(index, copysets)| self.client.places.add(*index, copysets));
+            now.segments
+                .iter()
+                .for_each(|(index, copysets)| self.client.places.add(*index, copysets));
             self.has_grown.notify_one();
         }
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
@@ -133,8 +140,8 @@ impl Waiter {
         Ok(())
     }
 
-    /// Keeps connections to the leaders of the volume's copysets, so that the takeover needs one round trip to each. Returns when the wait
-    /// is over.
+    /// Keeps connections to the leaders of the volume's copysets, so that the takeover needs one
+    /// round trip to each. Returns when the wait is over.
     pub async fn keep_warm(&self) {
         while !self.is_over() {
             self.client.find_leaders().await;
@@ -151,7 +158,8 @@ impl Waiter {
         self.client.is_fenced()
     }
 
-    /// Fails waiting and later requests with `Fenced`. The lease runs out, and protects the volume until the next process waits.
+    /// Fails waiting and later requests with `Fenced`. The lease runs out, and protects the volume
+    /// until the next process waits.
     pub fn leave(&self) {
         self.client.fence();
     }

@@ -1,5 +1,5 @@
-//! The requests that wait for the cluster. Filled by `volume`; read by the worker, and for the cluster's status. Must never know what is
-//! done about them.
+//! The requests that wait for the cluster. Filled by `volume`; read by the worker, and for the
+//! cluster's status. Must never know what is done about them.
 
 use spline_types::{ChunkserverId, CopysetId, VolumeId};
 use std::collections::HashSet;
@@ -47,14 +47,18 @@ pub struct VolumeWait {
 pub struct Waits(Arc<Mutex<Vec<Weak<Wait>>>>);
 
 impl Waits {
-    /// Runs `work`, and notes the waits of all its requests. Those of tasks that it spawns are not seen.
+    /// Runs `work`, and notes the waits of all its requests. Those of tasks that it spawns are not
+    /// seen.
     pub fn watch<F: Future>(&self, work: F) -> impl Future<Output = F::Output> + use<F> {
         WAITS.scope(self.clone(), work)
     }
 
     /// The copyset of each request that waits for one, and how long ago it began.
     pub fn all(&self) -> Vec<(CopysetId, Duration)> {
-        self.current().iter().filter_map(|wait| Some((wait.copyset?, wait.since.elapsed()))).collect()
+        self.current()
+            .iter()
+            .filter_map(|wait| Some((wait.copyset?, wait.since.elapsed())))
+            .collect()
     }
 
     /// The oldest request of each volume, the longest wait first.
@@ -74,7 +78,12 @@ impl Waits {
     }
 
     /// Notes a wait here, and for whoever [watches](Self::watch) this task.
-    pub(crate) fn begin(&self, volume: VolumeId, copyset: Option<CopysetId>, since: Instant) -> Arc<Wait> {
+    pub(crate) fn begin(
+        &self,
+        volume: VolumeId,
+        copyset: Option<CopysetId>,
+        since: Instant,
+    ) -> Arc<Wait> {
         let wait = Arc::new(Wait { volume, copyset, since, silent: Mutex::default() });
         self.add(&wait);
         // Usually nobody watches.

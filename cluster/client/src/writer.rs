@@ -1,4 +1,5 @@
-//! A session for a program that writes a volume without a gateway. It shuts older sessions out, renews its lease and follows eras by itself.
+//! A session for a program that writes a volume without a gateway. It shuts older sessions out,
+//! renews its lease and follows eras by itself.
 //!
 //! Called by the command line. Must never know where the data comes from.
 
@@ -11,8 +12,8 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use spline_types::geometry::{chunk_ranges, segment_of};
 use spline_types::{
-    BlockOp, ByteRange, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Fault, Geometry, Invalid,
-    SegmentIndex, Unavailable, VolumeId, VolumeName,
+    BlockOp, ByteRange, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Fault, Geometry,
+    Invalid, SegmentIndex, Unavailable, VolumeId, VolumeName,
 };
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,12 +21,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// Longest wait for the copysets to shut out a session that was not closed. Several elections take less.
+/// Longest wait for the copysets to shut out a session that was not closed. Several elections take
+/// less.
 const FENCE_LIMIT: Duration = Duration::from_secs(30);
 /// Spans of one call that run at the same time (`bounded`).
 const PARALLEL: usize = 16;
 
-/// The only writer of a volume. If it is dropped without [`VolumeWriter::close`], its lease runs out.
+/// The only writer of a volume. If it is dropped without [`VolumeWriter::close`], its lease runs
+/// out.
 #[derive(Debug)]
 pub struct VolumeWriter {
     client: VolumeClient,
@@ -38,16 +41,22 @@ pub struct VolumeWriter {
 }
 
 impl ClusterClient {
-    /// Opens a volume for writing. `holder` stands where a gateway's id does: it is shown to operators, and may take the volume from an
-    /// earlier holder of the same name.
+    /// Opens a volume for writing. `holder` stands where a gateway's id does: it is shown to
+    /// operators, and may take the volume from an earlier holder of the same name.
     ///
     /// # Errors
     /// As [`ClusterClient::open_session`].
-    pub async fn open_writer(&self, name: &VolumeName, holder: &str) -> Result<VolumeWriter, MetaError> {
+    pub async fn open_writer(
+        &self,
+        name: &VolumeName,
+        holder: &str,
+    ) -> Result<VolumeWriter, MetaError> {
         let opened = self.open_session(name, holder, OpenOptions::default()).await?;
         let client = self.session(&opened);
-        let _renewing =
-            Renewing::start(&client.session, renew(client.clone(), holder.to_owned(), opened.lease));
+        let _renewing = Renewing::start(
+            &client.session,
+            renew(client.clone(), holder.to_owned(), opened.lease),
+        );
         if !opened.given_back
             && let Err(why) = client.fence_off_older(FENCE_LIMIT).await
         {
@@ -55,10 +64,12 @@ impl ClusterClient {
                 NotFenced::Lost => (Fault::Fenced, "a gateway has opened the volume meanwhile"),
                 NotFenced::Silent(_) => (
                     Fault::Unavailable(Unavailable::Unreachable),
-                    "the volume's last session must be shut out, but copysets do not answer; see spline cluster status --copysets",
+                    "the volume's last session must be shut out, but copysets do not answer; see \
+                     spline cluster status --copysets",
                 ),
             };
-            let (address, message) = (self.config().mds.join(","), format!("{what}: volume={name}"));
+            let (address, message) =
+                (self.config().mds.join(","), format!("{what}: volume={name}"));
             return Err(MetaError::Refused { address, fault, message });
         }
         client.follow_eras();
@@ -80,7 +91,9 @@ async fn renew(client: VolumeClient, holder: String, lease: Duration) {
                 return client.fence();
             }
             Ok(_) => {}
-            Err(error) => tracing::debug!(volume = %client.volume, %error, "lease can not be renewed"),
+            Err(error) => {
+                tracing::debug!(volume = %client.volume, %error, "lease can not be renewed")
+            }
         }
     }
 }
@@ -93,7 +106,10 @@ impl VolumeWriter {
 
     /// Its size and block size.
     pub fn geometry(&self) -> Geometry {
-        Geometry { size: self.geometry.size.max(self.grown.load(Ordering::Relaxed)), ..self.geometry }
+        Geometry {
+            size: self.geometry.size.max(self.grown.load(Ordering::Relaxed)),
+            ..self.geometry
+        }
     }
 
     /// Takes note that the caller has resized the volume.
@@ -106,7 +122,8 @@ impl VolumeWriter {
     /// # Errors
     /// `Invalid` for a wrong range; otherwise as [`VolumeClient::execute`].
     pub async fn write(&self, offset: u64, data: Bytes) -> Result<(), Fault> {
-        let range = ByteRange::new(offset, data.len() as u64).ok_or(Fault::Invalid(Invalid::PastEnd))?;
+        let range =
+            ByteRange::new(offset, data.len() as u64).ok_or(Fault::Invalid(Invalid::PastEnd))?;
         self.geometry().check(BlockOp::Write, range)?;
         self.change(range, Some(data)).await
     }
@@ -123,9 +140,16 @@ impl VolumeWriter {
     /// Returns when all spans have ended, even if one fails (`no_late_duplicate`).
     async fn change(&self, range: ByteRange, mut data: Option<Bytes>) -> Result<(), Fault> {
         let spans = stream::iter(chunk_ranges(range)).map(|(index, range)| {
-            self.change_chunk(index, range, data.as_mut().map(|data| data.split_to(range.length() as usize)))
+            self.change_chunk(
+                index,
+                range,
+                data.as_mut().map(|data| data.split_to(range.length() as usize)),
+            )
         });
-        let done = spans.buffered(PARALLEL).fold(Ok(()), |all, one| std::future::ready(all.and(one))).await;
+        let done = spans
+            .buffered(PARALLEL)
+            .fold(Ok(()), |all, one| std::future::ready(all.and(one)))
+            .await;
         self.client.released().await;
         done
     }
@@ -145,7 +169,8 @@ impl VolumeWriter {
         let copyset = *copysets.get(place as usize).ok_or(Fault::Internal)?;
         drop(segments);
         let op = if data.is_some() { ChunkOp::Write } else { ChunkOp::Discard };
-        let span = Span { copyset, chunk: ChunkId { volume: self.client.volume, index }, op, range };
+        let span =
+            Span { copyset, chunk: ChunkId { volume: self.client.volume, index }, op, range };
         self.client.execute(span, Vec::from_iter(data)).await.map(drop)
     }
 

@@ -8,7 +8,8 @@ use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// Opens a file for reads and writes that bypass the page cache, if its file system allows that. Blocks.
+/// Opens a file for reads and writes that bypass the page cache, if its file system allows that.
+/// Blocks.
 ///
 /// # Errors
 /// If it can not be opened.
@@ -21,9 +22,10 @@ pub fn open_direct(path: &Path) -> io::Result<File> {
     }
 }
 
-/// Waits until the direct writes to a file have ended. A killed process leaves those of its io_uring running, and they must not land on
-/// top of its successor's.
+/// Waits until the direct writes to a file have ended. A killed process leaves those of its
+/// io_uring running, and they must not land on top of its successor's.
 pub fn wait_for_writes(file: &File) {
-    // ext4 and XFS wait for direct IO before they allocate, even if there is nothing to allocate and even if that then fails.
+    // ext4 and XFS wait for direct IO before they allocate, even if there is nothing to allocate
+    // and even if that then fails.
     let _ = fallocate(file, FallocateFlags::KEEP_SIZE, 0, ALIGNMENT as u64);
 }

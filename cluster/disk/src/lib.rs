@@ -1,10 +1,12 @@
-//! A server's IO thread, and the queue through which its tasks read, write and sync files without blocking.
+//! A server's IO thread, and the queue through which its tasks read, write and sync files without
+//! blocking.
 //!
 //! Knows: io_uring, direct IO, threads. Must never know: what the files contain.
 //!
-//! Modules in the order in which a request passes them: `queue` → `request` → `ring`, or `pool` where io_uring is forbidden. `thread`
-//! runs them. `aligned` has the memory that direct IO needs, `file` opens files for it. `timing` measures the disk, and `probe`
-//! gives it something to measure.
+//! Modules in the order in which a request passes them: `queue` → `request` → `ring`, or `pool`
+//! where io_uring is forbidden. `thread` runs them. `aligned` has the memory that direct IO needs,
+//! `file` opens files for it. `timing` measures the disk, and `probe` gives it something to
+//! measure.
 
 mod aligned;
 mod file;

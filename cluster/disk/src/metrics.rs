@@ -28,8 +28,16 @@ impl Metrics {
         registry.register("written_bytes", "bytes written to the disk", self.written_bytes.clone());
         registry.register("syncs", "syncs, apart from those of the log", self.syncs.clone());
         registry.register("errors", "reads, writes and syncs that failed", self.errors.clone());
-        registry.register("submissions", "system calls that submitted requests", self.submissions.clone());
-        registry.register("io_uring", "1 with io_uring, 0 with a pool of threads", self.io_uring.clone());
+        registry.register(
+            "submissions",
+            "system calls that submitted requests",
+            self.submissions.clone(),
+        );
+        registry.register(
+            "io_uring",
+            "1 with io_uring, 0 with a pool of threads",
+            self.io_uring.clone(),
+        );
         registry.register(
             "service_seconds",
             "busy time for each request, in the last second",

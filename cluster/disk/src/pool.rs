@@ -43,7 +43,10 @@ impl Lane {
                 .name("disk".into())
                 .spawn(move || std::iter::from_fn(next).for_each(execute))
         };
-        Ok(Self { threads: (0..threads).map(start).collect::<io::Result<_>>()?, requests: Some(requests) })
+        Ok(Self {
+            threads: (0..threads).map(start).collect::<io::Result<_>>()?,
+            requests: Some(requests),
+        })
     }
 
     async fn run(&self, mut waiting: UnboundedReceiver<Request>) {

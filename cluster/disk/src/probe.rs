@@ -25,7 +25,8 @@ impl Probe {
         Ok(Self(Arc::new(open(flags | OFlags::DIRECT).or_else(|_| open(flags))?.into())))
     }
 
-    /// Never returns. On another thread than that of `queue`, it also shows when that thread stands still.
+    /// Never returns. On another thread than that of `queue`, it also shows when that thread stands
+    /// still.
     pub async fn run(self, queue: DiskQueue) {
         let block = AlignedBuffer::zeroed(ALIGNMENT).freeze();
         loop {

@@ -1,4 +1,5 @@
-//! The handle through which tasks read, write and sync. It completes short transfers, whichever engine is behind it.
+//! The handle through which tasks read, write and sync. It completes short transfers, whichever
+//! engine is behind it.
 
 use crate::metrics::Metrics;
 use crate::request::{Operation, Request, Waiting};
@@ -14,7 +15,8 @@ use std::{fmt, io};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-/// Most syncs at once. Each occupies a thread, of the kernel or of the pool, and the log's write needs one too at times.
+/// Most syncs at once. Each occupies a thread, of the kernel or of the pool, and the log's write
+/// needs one too at times.
 pub(crate) const SYNCS: usize = 1;
 
 /// What a request does.
@@ -44,7 +46,8 @@ type Faults = dyn Fn(Access) -> BoxFuture<'static, io::Result<usize>> + Send + S
 
 /// The queue of an [`IoThread`](crate::IoThread). Clones share it, and may be used on any thread.
 ///
-/// For files that were opened for direct IO, offsets and lengths must be multiples of the disk's sectors.
+/// For files that were opened for direct IO, offsets and lengths must be multiples of the disk's
+/// sectors.
 #[derive(Clone)]
 pub struct DiskQueue {
     urgent: Lane,
@@ -91,7 +94,8 @@ impl DiskQueue {
         (queue, Waiting { urgent: urgent_waiting, others: others_waiting })
     }
 
-    /// Returns a handle for tests that asks `faults` before each request. It answers how many bytes to transfer, or fails, or waits.
+    /// Returns a handle for tests that asks `faults` before each request. It answers how many bytes
+    /// to transfer, or fails, or waits.
     #[must_use]
     pub fn with_faults<F>(&self, faults: impl Fn(Access) -> F + Send + Sync + 'static) -> Self
     where
@@ -105,7 +109,8 @@ impl DiskQueue {
         &self.runtime
     }
 
-    /// How fast the disk is. Reads and writes are overdue from the age `limit` on. Does not wait for the disk or the IO thread.
+    /// How fast the disk is. Reads and writes are overdue from the age `limit` on. Does not wait
+    /// for the disk or the IO thread.
     pub fn speed(&self, limit: Duration) -> DiskSpeed {
         let speed = lock(&self.timing).speed(limit, Instant::now());
         self.metrics.service_seconds.set(speed.recent.as_secs_f64());
@@ -162,7 +167,8 @@ impl DiskQueue {
         self.write_all(&self.others, file, at, data, true).await
     }
 
-    /// As [`DiskQueue::write_durable`], for a log, which writes one batch at a time. It passes the requests that wait.
+    /// As [`DiskQueue::write_durable`], for a log, which writes one batch at a time. It passes the
+    /// requests that wait.
     ///
     /// # Errors
     /// Those of the disk.
@@ -200,7 +206,13 @@ impl DiskQueue {
             let (bytes, timed) =
                 self.admit(Access { kind: AccessKind::Write, at, bytes: rest.len() }).await?;
             let (count, _) = self
-                .submit(lane, file, at, Operation::Write { data: rest.slice(..bytes), is_durable }, timed)
+                .submit(
+                    lane,
+                    file,
+                    at,
+                    Operation::Write { data: rest.slice(..bytes), is_durable },
+                    timed,
+                )
                 .await?;
             if count == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
@@ -233,7 +245,8 @@ impl DiskQueue {
         // A request that is not taken drops its sender.
         let _ = lane.send(Request { file: Arc::clone(file), at, operation, done, _timed });
 
-        let (result, buffer) = outcome.await.map_err(|_| io::Error::other("the IO thread has stopped"))?;
+        let (result, buffer) =
+            outcome.await.map_err(|_| io::Error::other("the IO thread has stopped"))?;
         self.metrics.errors.inc_by(result.is_err().into());
         Ok((result?, buffer))
     }

@@ -1,4 +1,5 @@
-//! One request to the disk. It owns its file and its memory, so a caller that stops waiting does no harm.
+//! One request to the disk. It owns its file and its memory, so a caller that stops waiting does no
+//! harm.
 
 use crate::AlignedBuffer;
 use crate::queue::Timed;
@@ -30,7 +31,8 @@ pub(crate) struct Request {
     pub(crate) _timed: Timed,
 }
 
-/// The requests that wait for an engine. Each has a caller that waits for it, and the callers have limits (`bounded`).
+/// The requests that wait for an engine. Each has a caller that waits for it, and the callers have
+/// limits (`bounded`).
 pub(crate) struct Waiting {
     /// Durable writes. They are the log's, for which every guest waits, so they pass the others.
     pub(crate) urgent: mpsc::UnboundedReceiver<Request>,
@@ -41,7 +43,8 @@ impl Request {
     /// Gives the caller the result.
     ///
     /// # Safety
-    /// After a read, the kernel must have written as many bytes to the spare memory of its buffer as `result` says.
+    /// After a read, the kernel must have written as many bytes to the spare memory of its buffer
+    /// as `result` says.
     pub(crate) unsafe fn complete(self, result: io::Result<usize>) {
         let mut buffer = AlignedBuffer::default();
         if let Operation::Read { into, .. } = self.operation {

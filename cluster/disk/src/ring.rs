@@ -1,5 +1,6 @@
-//! The engine that uses io_uring: one task, which the first request of a turn of the event loop wakes. By the time that it runs, the other
-//! tasks of that turn have added theirs, and one system call submits them all.
+//! The engine that uses io_uring: one task, which the first request of a turn of the event loop
+//! wakes. By the time that it runs, the other tasks of that turn have added theirs, and one system
+//! call submits them all.
 
 use crate::metrics::Metrics;
 use crate::request::{Operation, Request, Waiting};
@@ -14,17 +15,19 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Notify;
 
-/// Most requests in flight, apart from urgent ones. Beyond the depth of the device's queue, submitting could block the thread.
+/// Most requests in flight, apart from urgent ones. Beyond the depth of the device's queue,
+/// submitting could block the thread.
 const DEPTH: usize = 60;
 /// Entries of the ring, and so most requests in flight with the urgent ones.
 const ENTRIES: usize = 64;
-/// Most threads that the kernel starts for syncs, and for writes that must change the file system's metadata.
+/// Most threads that the kernel starts for syncs, and for writes that must change the file system's
+/// metadata.
 const KERNEL_WORKERS: u32 = crate::queue::SYNCS as u32 + 1;
 /// Pause while the kernel is short of memory.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// Wakes the ring's task when the thread returns from its poller. A completion interrupts that wait, and the poller would need a second
-/// system call to see it.
+/// Wakes the ring's task when the thread returns from its poller. A completion interrupts that
+/// wait, and the poller would need a second system call to see it.
 #[derive(Default)]
 pub(crate) struct Wakeup {
     is_busy: AtomicBool,
@@ -50,7 +53,8 @@ pub(crate) struct Ring {
 impl Ring {
     /// Fails if the kernel has no io_uring, one that is too old, or forbids it.
     pub(crate) fn new(metrics: Arc<Metrics>) -> io::Result<Self> {
-        // From Linux 5.19 on, completions can wait for the thread's next system call instead of interrupting it.
+        // From Linux 5.19 on, completions can wait for the thread's next system call instead of
+        // interrupting it.
         let ring = IoUring::builder().setup_coop_taskrun().build(ENTRIES as u32);
         let ring = ring.or_else(|_| IoUring::new(ENTRIES as u32))?;
 
@@ -69,12 +73,14 @@ impl Ring {
 
     /// Serves requests until the kernel accepts no more, and returns why.
     pub(crate) async fn run(mut self, mut waiting: Waiting, wakeup: Arc<Wakeup>) -> io::Error {
-        // SAFETY: the ring keeps its descriptor open, and is dropped after this function's variables.
-        let poller =
-            match unsafe { AsyncFd::register_with_interest(self.ring.as_raw_fd(), Interest::READABLE) } {
-                Ok(poller) => poller,
-                Err(error) => return error.into(),
-            };
+        // SAFETY: the ring keeps its descriptor open, and is dropped after this function's
+        // variables.
+        let poller = match unsafe {
+            AsyncFd::register_with_interest(self.ring.as_raw_fd(), Interest::READABLE)
+        } {
+            Ok(poller) => poller,
+            Err(error) => return error.into(),
+        };
         loop {
             self.reap();
             while !self.unused.is_empty()
@@ -122,7 +128,8 @@ impl Ring {
         let entry = entry(&mut request).user_data(number as u64);
         self.in_flight[number] = Some(request);
 
-        // SAFETY: file and memory belong to the request, which stays in `in_flight` until the kernel has completed it.
+        // SAFETY: file and memory belong to the request, which stays in `in_flight` until the
+        // kernel has completed it.
         let pushed = unsafe { self.ring.submission().push(&entry) };
         pushed.expect("the ring has an entry for each number");
     }
@@ -136,8 +143,11 @@ impl Ring {
 
             let result = completion.result();
             match usize::try_from(result).map_err(|_| Errno::from_raw_os_error(-result)) {
-                // A failed sync is never repeated: the second one could succeed although data is lost.
-                Err(Errno::AGAIN | Errno::INTR) if !matches!(request.operation, Operation::Sync) => {
+                // A failed sync is never repeated: the second one could succeed although data is
+                // lost.
+                Err(Errno::AGAIN | Errno::INTR)
+                    if !matches!(request.operation, Operation::Sync) =>
+                {
                     self.push(request)
                 }
                 // SAFETY: this is the kernel's result for the entry that was made from the request.
@@ -162,7 +172,10 @@ impl Drop for Ring {
 }
 
 fn is_transient(error: &io::Error) -> bool {
-    matches!(Errno::from_io_error(error), Some(Errno::INTR | Errno::AGAIN | Errno::BUSY | Errno::NOMEM))
+    matches!(
+        Errno::from_io_error(error),
+        Some(Errno::INTR | Errno::AGAIN | Errno::BUSY | Errno::NOMEM)
+    )
 }
 
 fn entry(request: &mut Request) -> squeue::Entry {

@@ -30,7 +30,8 @@ fn more_requests_than_the_ring_holds_are_all_carried_out() {
     with_each_engine(async |queue, file| {
         let data = pattern(300);
         let write = async |block: usize| {
-            let (at, bytes) = ((block * BLOCK) as u64, data.slice(block * BLOCK..(block + 1) * BLOCK));
+            let (at, bytes) =
+                ((block * BLOCK) as u64, data.slice(block * BLOCK..(block + 1) * BLOCK));
             match block % 3 {
                 0 => queue.write_urgent(&file, at, bytes).await,
                 _ => queue.write(&file, at, bytes).await,
@@ -48,9 +49,12 @@ fn short_transfers_are_completed() {
     with_each_engine(async |queue, file| {
         let short = queue.with_faults(|_| ready(Ok(BLOCK)));
         short.write(&file, BLOCK as u64, pattern(5)).await.expect("writes");
-        assert!(short.read(&file, BLOCK as u64, 5 * BLOCK).await.expect("reads").freeze() == pattern(5));
+        assert!(
+            short.read(&file, BLOCK as u64, 5 * BLOCK).await.expect("reads").freeze() == pattern(5)
+        );
 
-        let beyond = queue.read(&file, 0, 7 * BLOCK).await.map(drop).expect_err("the file ends before");
+        let beyond =
+            queue.read(&file, 0, 7 * BLOCK).await.map(drop).expect_err("the file ends before");
         assert_eq!(beyond.kind(), io::ErrorKind::UnexpectedEof);
     });
 }
@@ -58,12 +62,16 @@ fn short_transfers_are_completed() {
 #[test]
 fn errors_of_the_kernel_reach_the_caller() {
     with_each_engine(async |queue, _| {
-        let open = |path| Arc::new(File::options().read(true).write(true).open(path).expect("opens"));
+        let open =
+            |path| Arc::new(File::options().read(true).write(true).open(path).expect("opens"));
         let errno = |result: io::Result<()>| Errno::from_io_error(&result.expect_err("fails"));
 
         assert_eq!(errno(queue.write(&open("/dev/full"), 0, pattern(1)).await), Some(Errno::NOSPC));
         // Nothing is mapped at the lowest addresses.
-        assert_eq!(errno(queue.read(&open("/proc/self/mem"), 0, BLOCK).await.map(drop)), Some(Errno::IO));
+        assert_eq!(
+            errno(queue.read(&open("/proc/self/mem"), 0, BLOCK).await.map(drop)),
+            Some(Errno::IO)
+        );
         assert_eq!(errno(queue.sync(&open("/dev/full")).await), Some(Errno::INVAL));
     });
 }

@@ -1,4 +1,5 @@
-//! The IO thread: a runtime on which a server's connections, log and store run, so that a request never changes threads.
+//! The IO thread: a runtime on which a server's connections, log and store run, so that a request
+//! never changes threads.
 
 use crate::DiskQueue;
 use crate::pool::Pool;
@@ -11,7 +12,8 @@ use tokio::sync::oneshot;
 
 /// Threads for what the queue does not do, such as opening and renaming files.
 const BLOCKING_THREADS: usize = 2;
-/// Most tasks that run before the thread polls its sockets again. A round of writes takes more than the default of tokio.
+/// Most tasks that run before the thread polls its sockets again. A round of writes takes more than
+/// the default of tokio.
 const TASKS_PER_POLL: u32 = 256;
 
 /// What carries out the requests of a [`DiskQueue`].
@@ -66,8 +68,9 @@ impl IoThread {
         }
 
         let (stop, stopped) = oneshot::channel::<()>();
-        let thread =
-            std::thread::Builder::new().name(name.into()).spawn(move || drop(runtime.block_on(stopped)))?;
+        let thread = std::thread::Builder::new()
+            .name(name.into())
+            .spawn(move || drop(runtime.block_on(stopped)))?;
         Ok(Self { queue, stop: Some(stop), thread: Some(thread) })
     }
 
@@ -80,7 +83,8 @@ impl IoThread {
 impl Drop for IoThread {
     fn drop(&mut self) {
         self.stop = None;
-        let is_other = |thread: &JoinHandle<()>| thread.thread().id() != std::thread::current().id();
+        let is_other =
+            |thread: &JoinHandle<()>| thread.thread().id() != std::thread::current().id();
         if self.thread.take().filter(is_other).is_some_and(|thread| thread.join().is_err()) {
             tracing::error!("the IO thread has panicked");
         }
@@ -90,6 +94,10 @@ impl Drop for IoThread {
 fn warn_of_fallback(error: &io::Error) {
     static WARNED: Once = Once::new();
     WARNED.call_once(|| {
-        tracing::warn!(%error, "io_uring is not available, a slower pool of threads does the disk IO; see kernel.io_uring_disabled and the container's seccomp profile");
+        tracing::warn!(
+            %error,
+            "io_uring is not available, a slower pool of threads does the disk IO; see \
+             kernel.io_uring_disabled and the container's seccomp profile"
+        );
     });
 }

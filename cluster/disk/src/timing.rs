@@ -1,19 +1,23 @@
 //! How fast the disk is, including the requests that have not ended. Pure: callers pass the time.
 //!
-//! The measure is the *service time*: the time in which the disk had work, divided by the work that it did. Latency grows with the
-//! length of the queue, so it would make a busy disk look sick. The service time does not.
+//! The measure is the *service time*: the time in which the disk had work, divided by the work that
+//! it did. Latency grows with the length of the queue, so it would make a busy disk look sick. The
+//! service time does not.
 
 use crate::AccessKind;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// A request counts once more for each so many bytes. A rotating disk seeks in the time in which it transfers several times as many.
+/// A request counts once more for each so many bytes. A rotating disk seeks in the time in which it
+/// transfers several times as many.
 const BYTES_PER_UNIT: usize = 128 << 10;
 /// The shortest time over which a service time is taken.
 const PERIOD: Duration = Duration::from_secs(1);
-/// A request that others pass is blamed on so many of them at most. One that is stuck alone then shows after some seconds.
+/// A request that others pass is blamed on so many of them at most. One that is stuck alone then
+/// shows after some seconds.
 const PASSED_MAX: u64 = 1024;
-/// What a period with work leaves of the weight of earlier ones. The usual service time is thus that of about a minute of work.
+/// What a period with work leaves of the weight of earlier ones. The usual service time is thus
+/// that of about a minute of work.
 const DECAY: f64 = 63.0 / 64.0;
 /// A busy period that is so many times slower than usual is not learned from.
 const OUTLIER: u32 = 4;
@@ -32,11 +36,13 @@ pub struct DiskSpeed {
     pub is_busy: bool,
     /// The service time of the last minutes in which it was healthy.
     pub usual: Duration,
-    /// The service time since the oldest read or write began that has not ended; zero if there is none.
+    /// The service time since the oldest read or write began that has not ended; zero if there is
+    /// none.
     pub current: Duration,
     /// As `current`, for requests that are overdue.
     pub overdue: Duration,
-    /// For how long reads or writes have waited without one of their kind ending, or syncs beyond a minute.
+    /// For how long reads or writes have waited without one of their kind ending, or syncs beyond a
+    /// minute.
     pub silent_for: Duration,
 }
 
@@ -79,14 +85,16 @@ pub(crate) struct Timing {
     /// By [`AccessKind`].
     kinds: [Requests; 3],
     next: u64,
-    /// The period under way: its start, the time in which reads or writes were pending until `counted`, and the units that ended.
+    /// The period under way: its start, the time in which reads or writes were pending until
+    /// `counted`, and the units that ended.
     period_since: Instant,
     counted: Instant,
     busy: Duration,
     units: u64,
     /// The service time of the last period, and whether the disk was busy in it.
     recent: Option<(Duration, bool)>,
-    /// The busy time and the units of the healthy periods. Each request weighs the same, so the few slow ones of a start hide nothing.
+    /// The busy time and the units of the healthy periods. Each request weighs the same, so the few
+    /// slow ones of a start hide nothing.
     past: (Duration, f64),
 }
 
@@ -130,7 +138,8 @@ impl Timing {
         let worst = |limit| oldest().filter(|(age, _)| *age >= limit).map(|(_, time)| time).max();
         let usual = self.usual().unwrap_or_default();
         let (recent, is_busy) = self.recent.unwrap_or((usual, false));
-        let of_syncs = self.kinds[AccessKind::Sync as usize].silent_for(now).saturating_sub(SYNC_GRACE);
+        let of_syncs =
+            self.kinds[AccessKind::Sync as usize].silent_for(now).saturating_sub(SYNC_GRACE);
         DiskSpeed {
             recent,
             is_busy,
@@ -185,7 +194,8 @@ mod tests {
 
     /// A disk that ends one of `depth` reads in each `time`, for two seconds.
     fn serve(timing: &mut Timing, now: &mut Instant, depth: usize, time: Duration) -> DiskSpeed {
-        let mut queue = VecDeque::from_iter((0..depth).map(|_| timing.begin(AccessKind::Read, 4096, *now)));
+        let mut queue =
+            VecDeque::from_iter((0..depth).map(|_| timing.begin(AccessKind::Read, 4096, *now)));
         for _ in 0..2000 / time.as_millis() {
             *now += time;
             timing.end(queue.pop_front().expect("is full"), *now);
@@ -210,7 +220,8 @@ mod tests {
         let mut now = Instant::now();
         let mut timing = Timing::new(now);
         serve(&mut timing, &mut now, 1, MS);
-        let speed = (0..500).map(|_| serve(&mut timing, &mut now, 1, 100 * MS)).last().expect("has run");
+        let speed =
+            (0..500).map(|_| serve(&mut timing, &mut now, 1, 100 * MS)).last().expect("has run");
         assert_eq!((speed.recent, speed.is_busy, speed.usual), (100 * MS, true, MS));
     }
 

@@ -1,16 +1,20 @@
-//! Keeps the last report of each gateway and chunkserver for `spline top`, and knows whether somebody watches.
+//! Keeps the last report of each gateway and chunkserver for `spline top`, and knows whether
+//! somebody watches.
 //!
-//! Called by [`crate::service`]. Has no side effects: callers pass the time. Everything expires within seconds, so a change of leader
-//! needs no care. Must never know: what a report contains. Invariant: `bounded`.
+//! Called by [`crate::service`]. Has no side effects: callers pass the time. Everything expires
+//! within seconds, so a change of leader needs no care. Must never know: what a report contains.
+//! Invariant: `bounded`.
 
 use spline_rpc::activity::{OFTEN, RARELY};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Time in which every process reports, learns of a watcher, and reports again; with a margin for the calls.
+/// Time in which every process reports, learns of a watcher, and reports again; with a margin for
+/// the calls.
 const ROUND: Duration = RARELY.saturating_add(OFTEN).saturating_add(Duration::from_millis(500));
-/// A watcher counts for so long after its last look. `spline top` looks each second, scripts perhaps every ten.
+/// A watcher counts for so long after its last look. `spline top` looks each second, scripts
+/// perhaps every ten.
 const WATCHED_FOR: Duration = Duration::from_secs(15);
 /// Most processes of one kind with a report: ten times the hosts of a large cluster.
 const SENDERS_MAX: usize = 10_000;

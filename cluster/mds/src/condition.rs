@@ -1,4 +1,5 @@
-//! The condition of the cluster: what happens to writes, and the warnings. The status and the metrics show it.
+//! The condition of the cluster: what happens to writes, and the warnings. The status and the
+//! metrics show it.
 
 /// What happens to writes of the worst affected guests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,7 +37,8 @@ pub struct Warning {
     pub kind: &'static str,
     /// The problem and its remedy.
     pub text: String,
-    /// What it is about, without figures that change all the time. It is logged again when this changes.
+    /// What it is about, without figures that change all the time. It is logged again when this
+    /// changes.
     pub(crate) subject: String,
 }
 

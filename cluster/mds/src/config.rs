@@ -1,7 +1,7 @@
 //! Configuration of the metadata server: a TOML file. Unknown keys are refused.
 //!
-//! Called by `main`, and by programs that run an [`Mds`](crate::Mds) in their own process. Knows: the defaults, and the limits of the
-//! values. Must never know: flags, files.
+//! Called by `main`, and by programs that run an [`Mds`](crate::Mds) in their own process. Knows:
+//! the defaults, and the limits of the values. Must never know: flags, files.
 
 mod settings;
 
@@ -15,15 +15,16 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Most copysets of a cluster. A heartbeat lists those of one chunkserver, and must stay far below gRPC's limit of 4 MiB.
+/// Most copysets of a cluster. A heartbeat lists those of one chunkserver, and must stay far below
+/// gRPC's limit of 4 MiB.
 pub const COPYSETS_MAX: u32 = 10_000;
 /// Most replicas of a copyset. A write waits for a majority of them.
 pub const REPLICAS_MAX: u32 = 7;
 
 /// Highest value of `initial_chunkservers`: a cluster has no more chunkservers.
 const CHUNKSERVERS_MAX: u32 = 10_000;
-/// Highest value of `lease`, `heartbeat` and `down_after`: after a day of silence, a process must not count as alive. `rebuild_after` has
-/// no limit, so that rebuilding can be turned off.
+/// Highest value of `lease`, `heartbeat` and `down_after`: after a day of silence, a process must
+/// not count as alive. `rebuild_after` has no limit, so that rebuilding can be turned off.
 const SILENCE_MAX: Duration = Duration::from_hours(24);
 
 /// The configuration.
@@ -35,16 +36,20 @@ pub struct Config {
     /// Address of the gRPC services. Port 0 selects a free port.
     #[serde(deserialize_with = "address::required")]
     pub listen: SocketAddr,
-    /// Address at which other hosts reach this server, if that is not `listen`. Only needed with several metadata servers.
+    /// Address at which other hosts reach this server, if that is not `listen`. Only needed with
+    /// several metadata servers.
     #[serde(with = "address")]
     pub advertise: Option<SocketAddr>,
-    /// Other metadata servers, `host:port`. With an empty `data_dir`, this server joins their cluster instead of founding one.
+    /// Other metadata servers, `host:port`. With an empty `data_dir`, this server joins their
+    /// cluster instead of founding one.
     #[serde(deserialize_with = "address::servers")]
     pub join: Vec<String>,
-    /// Unix socket with the same services, for users of this host. Everybody may read; root and members of the group `spline-admin` may
-    /// make changes. Empty: no socket. The server also runs without it if it can not be created.
+    /// Unix socket with the same services, for users of this host. Everybody may read; root and
+    /// members of the group `spline-admin` may make changes. Empty: no socket. The server also runs
+    /// without it if it can not be created.
     pub admin_socket: PathBuf,
-    /// Directory of this host's key and certificate. A server that listens on loopback uses it only if it is not the default.
+    /// Directory of this host's key and certificate. A server that listens on loopback uses it only
+    /// if it is not the default.
     pub trust_dir: PathBuf,
     /// Speak TLS also to this host.
     pub local_tls: bool,
@@ -52,13 +57,15 @@ pub struct Config {
     pub copysets: u32,
     /// Replicas of each copyset, each in a zone and on a host of its own.
     pub replicas: u32,
-    /// Most other chunkservers with which one chunkserver shares copysets. With more, rebuilding is faster, but more combinations of failed
-    /// chunkservers lose data.
+    /// Most other chunkservers with which one chunkserver shares copysets. With more, rebuilding is
+    /// faster, but more combinations of failed chunkservers lose data.
     pub scatter_width: u32,
-    /// How many chunkservers must register before the copysets are created; 0 means `replicas`. Set it to the size of the cluster, so that
-    /// all chunkservers get copysets, not only the first ones.
+    /// How many chunkservers must register before the copysets are created; 0 means `replicas`. Set
+    /// it to the size of the cluster, so that all chunkservers get copysets, not only the first
+    /// ones.
     pub initial_chunkservers: u32,
-    /// The level that a new cluster gets with its first copysets, if its processes know it. A lower one lets older builds join later.
+    /// The level that a new cluster gets with its first copysets, if its processes know it. A lower
+    /// one lets older builds join later.
     pub initial_level: u32,
     /// If a gateway does not renew its session for this long, another gateway may take the volume.
     #[serde(with = "duration")]
@@ -84,7 +91,8 @@ pub struct Config {
     pub slow_factor: u32,
     /// A link between two servers is bad if it loses so many of a hundred packets.
     pub loss_percent: u32,
-    /// For so long a chunkserver leads nothing after its disk or its network was bad. The time doubles with each relapse.
+    /// For so long a chunkserver leads nothing after its disk or its network was bad. The time
+    /// doubles with each relapse.
     #[serde(with = "duration")]
     pub demote_for: Duration,
     /// Address on which metrics are served over HTTP. Absent or empty: no metrics.
@@ -94,7 +102,8 @@ pub struct Config {
 
 impl Default for Config {
     fn default() -> Self {
-        let Thresholds { stall_after, slow_above, slow_factor, loss_percent } = Thresholds::default();
+        let Thresholds { stall_after, slow_above, slow_factor, loss_percent } =
+            Thresholds::default();
         Self {
             data_dir: PathBuf::from("/var/lib/spline/mds"),
             listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 6700)),
@@ -135,7 +144,12 @@ impl Config {
         };
         within("copysets", self.copysets, 1, COPYSETS_MAX)?;
         within("replicas", self.replicas, 1, REPLICAS_MAX)?;
-        within("scatter_width", self.scatter_width, self.replicas.saturating_sub(1).max(1), 10_000)?;
+        within(
+            "scatter_width",
+            self.scatter_width,
+            self.replicas.saturating_sub(1).max(1),
+            10_000,
+        )?;
         within("operators_max", self.operators_max, 1, 1000)?;
         within("initial_chunkservers", self.initial_chunkservers, 0, CHUNKSERVERS_MAX)?;
         within("initial_level", self.initial_level, 0, Level::newest().get())?;
@@ -176,11 +190,15 @@ impl Config {
         }
         if self.rebuild_after < self.down_after {
             return Err(format!(
-                "rebuild_after must not be less than down_after: rebuild_after={:?} down_after={:?}",
+                "rebuild_after must not be less than down_after: rebuild_after={:?} \
+                 down_after={:?}",
                 self.rebuild_after, self.down_after
             ));
         }
-        address::check_distinct(&[("listen", Some(self.listen)), ("metrics_listen", self.metrics_listen)])
+        address::check_distinct(&[
+            ("listen", Some(self.listen)),
+            ("metrics_listen", self.metrics_listen),
+        ])
     }
 
     /// When disks and links count as bad.
@@ -209,7 +227,10 @@ mod tests {
         let text = serde_json::to_string(&config).expect("serialises");
         assert!(text.contains(r#""rebuild_after":"600s""#), "{text}");
         assert_eq!(serde_json::from_str::<Config>(&text).expect("parses"), config);
-        assert!(serde_json::from_str::<Config>(r#"{"copyset":1}"#).is_err(), "unknown keys are refused");
+        assert!(
+            serde_json::from_str::<Config>(r#"{"copyset":1}"#).is_err(),
+            "unknown keys are refused"
+        );
     }
 
     #[test]

@@ -1,13 +1,17 @@
-//! The metadata server: volumes, sessions, the places of chunks, and the schedulers that keep chunks replicated.
+//! The metadata server: volumes, sessions, the places of chunks, and the schedulers that keep
+//! chunks replicated.
 //!
-//! Knows: volumes and their segments, sessions and leases of gateways, chunkservers, copysets, placement, operators.
-//! Must never know: the data plane, chunk contents, how raft or a chunkserver works, what guests do with a volume.
+//! Knows: volumes and their segments, sessions and leases of gateways, chunkservers, copysets,
+//! placement, operators. Must never know: the data plane, chunk contents, how raft or a chunkserver
+//! works, what guests do with a volume.
 //!
-//! A request passes [`service`] (gRPC) → [`ops`] (what the leader does, with the [`scheduler`]) → [`storage`] (the log and the tables) →
-//! [`state`] (the rows, and the commands that change them). [`node`] is this server among the other metadata servers.
+//! A request passes [`service`] (gRPC) → [`ops`] (what the leader does, with the [`scheduler`]) →
+//! [`storage`] (the log and the tables) → [`state`] (the rows, and the commands that change them).
+//! [`node`] is this server among the other metadata servers.
 //!
-//! Invariants: `one_writer` (a session is a compare-and-swap of the volume's epoch in replicated state), `replicas_identical` (`apply` is
-//! deterministic), `bounded` (every list that a request can extend has a limit).
+//! Invariants: `one_writer` (a session is a compare-and-swap of the volume's epoch in replicated
+//! state), `replicas_identical` (`apply` is deterministic), `bounded` (every list that a request
+//! can extend has a limit).
 
 pub mod activity;
 pub mod clock;
@@ -60,11 +64,12 @@ pub struct Mds {
 }
 
 impl Mds {
-    /// Opens or creates the data directory. Returns when the services answer. Waits for the servers in `join` if the directory is empty.
+    /// Opens or creates the data directory. Returns when the services answer. Waits for the servers
+    /// in `join` if the directory is empty.
     ///
     /// # Errors
-    /// If a configured value is invalid or something can not be opened; if another process uses the directory; if the raft log is missing
-    /// although the tables exist.
+    /// If a configured value is invalid or something can not be opened; if another process uses the
+    /// directory; if the raft log is missing although the tables exist.
     pub fn start(config: Config, registry: &mut Registry) -> BoxFuture<'_, anyhow::Result<Self>> {
         // An `async fn` is compiled in each crate that awaits it, and with it most of this crate.
         Box::pin(Self::open(config, registry))
@@ -72,9 +77,9 @@ impl Mds {
 
     async fn open(config: Config, registry: &mut Registry) -> anyhow::Result<Self> {
         config.check().map_err(anyhow::Error::msg)?;
-        let listener = TcpListener::bind(config.listen)
-            .await
-            .with_context(|| format!("can not listen for metadata requests: listen={}", config.listen))?;
+        let listener = TcpListener::bind(config.listen).await.with_context(|| {
+            format!("can not listen for metadata requests: listen={}", config.listen)
+        })?;
         let address = listener.local_addr()?;
         let metrics = Metrics::new(registry);
         let advertised = config.advertise.unwrap_or(address);
@@ -98,27 +103,32 @@ impl Mds {
         ));
         hosts.start().await?;
         let missed = members.greet_all(&mut BTreeMap::new()).await;
-        if let Some(other) = missed.iter().find(|failure| matches!(failure, Failure::OtherCluster { .. }))
+        if let Some(other) =
+            missed.iter().find(|failure| matches!(failure, Failure::OtherCluster { .. }))
             && terms.meta_log.peek(|state| {
-                !state.cluster().is_empty() && state.members().is_empty() && state.copyset_count() == 0
+                !state.cluster().is_empty()
+                    && state.members().is_empty()
+                    && state.copyset_count() == 0
             })
         {
             host.shutdown().await;
             bail!(
-                "this server has founded a cluster of its own; to join the other one, empty data_dir: {other}"
+                "this server has founded a cluster of its own; to join the other one, empty \
+                 data_dir: {other}"
             );
         }
         let id = identity.cluster.parse().map_err(anyhow::Error::msg)?;
         let guard = service::listener::guard(address, group.clone(), registry);
-        let router =
-            Service::new(Arc::clone(&terms), Arc::clone(&members), Arc::clone(&hosts)).router(&id, guard);
+        let router = Service::new(Arc::clone(&terms), Arc::clone(&members), Arc::clone(&hosts))
+            .router(&id, guard);
         let peers = service::listener::Peers {
             host: host.clone(),
             identity: identity.on_the_wire(),
             members: Arc::clone(&members),
         };
         let (stop, stopped) = watch::channel(false);
-        let serving = tokio::spawn(service::listener::serve(listener, people, router, peers, stopped));
+        let serving =
+            tokio::spawn(service::listener::serve(listener, people, router, peers, stopped));
         let mut tasks = JoinSet::new();
         tasks.spawn(ops::snapshot::keep_tidy(Arc::clone(&terms)));
         tasks.spawn(ops::tasks::background::keep(Arc::clone(&terms)));
@@ -136,8 +146,9 @@ impl Mds {
         self.address
     }
 
-    /// Waits until this server fails, and returns the reason: its log or its tables can not be used any more, so it can neither change nor
-    /// read metadata. The process should exit. After a restart it recovers from the log.
+    /// Waits until this server fails, and returns the reason: its log or its tables can not be used
+    /// any more, so it can neither change nor read metadata. The process should exit. After a
+    /// restart it recovers from the log.
     pub async fn failed(&self) -> String {
         tokio::select! {
             // A failed log also stops the group, so check the log first: it is the cause.
@@ -152,7 +163,8 @@ impl Mds {
         Retired(self.members.dismissed().await.to_string())
     }
 
-    /// Lets another server lead, stops the services within a time limit, and closes the log and the tables.
+    /// Lets another server lead, stops the services within a time limit, and closes the log and the
+    /// tables.
     pub async fn shutdown(mut self) {
         self.tasks.shutdown().await;
         self.members.hand_over().await;
@@ -172,9 +184,16 @@ fn tell_without_effect(meta_log: &MetaLog, config: &Config) {
     let (cluster, defaults) = (in_effect.settings(), Config::default().settings());
     for (key, configured) in config.settings() {
         if configured != cluster[&key]
-            && (configured != defaults[&key] || meta_log.peek(|state| !state.settings().contains_key(&key)))
+            && (configured != defaults[&key]
+                || meta_log.peek(|state| !state.settings().contains_key(&key)))
         {
-            tracing::warn!(key, %configured, cluster = %cluster[&key], "configured value has no effect, the cluster has another one: change it with spline cluster set");
+            tracing::warn!(
+                key,
+                %configured,
+                cluster = %cluster[&key],
+                "configured value has no effect, the cluster has another one: change it with \
+                 spline cluster set"
+            );
         }
     }
 }
@@ -207,13 +226,17 @@ mod tests {
         };
         let mds = Mds::start(config(), &mut Registry::default()).await.expect("starts");
         assert!(tokio::time::timeout(2 * TICK, mds.failed()).await.is_err(), "all is well");
-        // A newer version may have written this to the log. It can not be applied, so the group stops.
-        let strange = LogCommand::new(Bytes::from_static(br#"{"v":999,"command":"x"}"#), Bytes::new());
+        // A newer version may have written this to the log. It can not be applied, so the group
+        // stops.
+        let strange =
+            LogCommand::new(Bytes::from_static(br#"{"v":999,"command":"x"}"#), Bytes::new());
         mds.group.propose(strange).await.expect_err("can not be applied");
-        let why = tokio::time::timeout(Duration::from_secs(30), mds.failed()).await.expect("is told");
+        let why =
+            tokio::time::timeout(Duration::from_secs(30), mds.failed()).await.expect("is told");
         assert!(why.starts_with("metadata group has stopped: ") && why.contains("999"), "{why}");
         mds.shutdown().await;
-        let refused = Mds::start(config(), &mut Registry::default()).await.err().expect("can not start");
+        let refused =
+            Mds::start(config(), &mut Registry::default()).await.err().expect("can not start");
         assert!(format!("{refused:#}").contains("999"), "{refused:#}");
     }
 }

@@ -17,7 +17,8 @@ use tokio::net::UnixStream;
 
 /// How long a shutdown may take after the log has failed, because the disk may hang.
 const END_LIMIT: Duration = Duration::from_secs(5);
-/// Exit status of a server whose directory must never serve again. The systemd unit does not restart it.
+/// Exit status of a server whose directory must never serve again. The systemd unit does not
+/// restart it.
 const RETIRED: u8 = 4;
 
 /// Metadata server of a Spline cluster: volumes, sessions, placement
@@ -52,11 +53,15 @@ struct Flags {
 /// Tasks that the program can carry out instead of serving.
 #[derive(Subcommand)]
 enum Deed {
-    /// Bring lost metadata back, as a group of one server. Start the server afterwards: it asks chunkservers and gateways what has happened
-    /// since the copy was made. Refused while a majority of the old servers answers
-    #[command(after_help = "Example:\n  spline-mds --config /etc/spline/mds.toml restore /backup/today")]
+    /// Bring lost metadata back, as a group of one server. Start the server afterwards: it asks
+    /// chunkservers and gateways what has happened since the copy was made. Refused while a
+    /// majority of the old servers answers
+    #[command(
+        after_help = "Example:\n  spline-mds --config /etc/spline/mds.toml restore /backup/today"
+    )]
     Restore {
-        /// A file from `spline mds backup`, or the data_dir of a stopped server; may be this server's data_dir
+        /// A file from `spline mds backup`, or the data_dir of a stopped server; may be this
+        /// server's data_dir
         #[arg(required_unless_present = "from_chunkservers")]
         copy: Option<PathBuf>,
         /// Take the catalogue that chunkservers keep. They must know this server's address
@@ -68,7 +73,8 @@ enum Deed {
     },
 }
 
-const EXAMPLE: &str = "Example:\n  spline-mds --data-dir /var/lib/spline/mds --listen 10.0.0.1:6700";
+const EXAMPLE: &str =
+    "Example:\n  spline-mds --data-dir /var/lib/spline/mds --listen 10.0.0.1:6700";
 
 impl Flags {
     fn apply_to(&self, config: &mut Config) {
@@ -79,7 +85,8 @@ impl Flags {
             config.join.clone_from(&self.join);
         }
         config.listen = self.listen.unwrap_or(config.listen);
-        config.metrics_listen = self.metrics_listen.map_or(config.metrics_listen, |Listen(address)| address);
+        config.metrics_listen =
+            self.metrics_listen.map_or(config.metrics_listen, |Listen(address)| address);
         config.copysets = self.copysets.unwrap_or(config.copysets);
         config.replicas = self.replicas.unwrap_or(config.replicas);
     }

@@ -1,7 +1,7 @@
 //! Metrics of the metadata server, all named `spline_mds_*`.
 //!
-//! Called by [`crate::storage::machine`] (applied commands), [`crate::service`] (requests) and [`crate::ops::chunkservers`] (gauges, on
-//! each tick).
+//! Called by [`crate::storage::machine`] (applied commands), [`crate::service`] (requests) and
+//! [`crate::ops::chunkservers`] (gauges, on each tick).
 
 pub mod heartbeats;
 pub mod hosts;
@@ -184,8 +184,16 @@ impl Metrics {
         mds.register("chunkservers", "Chunkservers, by state", m.chunkservers);
         mds.register("copysets", "Copysets, by state", m.copysets);
         mds.register("writes", "1 for what guests' writes do now", m.writes);
-        mds.register("warnings", "1 for each kind of warning that cluster status shows now", m.warnings);
-        mds.register("strangers", "Calls refused because they are meant for another cluster", m.strangers);
+        mds.register(
+            "warnings",
+            "1 for each kind of warning that cluster status shows now",
+            m.warnings,
+        );
+        mds.register(
+            "strangers",
+            "Calls refused because they are meant for another cluster",
+            m.strangers,
+        );
         mds.register("cluster_level", "The cluster's level", m.level);
         mds.register("leader", "1 while this server leads", m.leader);
         mds.register("members", "Metadata servers, by state; 0 unless this one leads", m.members);
@@ -208,7 +216,8 @@ impl Metrics {
         self.leader.set(counts.is_some().into());
 
         let MemberCounts { voters, answering, learners } = counts.unwrap_or_default();
-        for (state, count) in [("voters", voters), ("answering", answering), ("learners", learners)] {
+        for (state, count) in [("voters", voters), ("answering", answering), ("learners", learners)]
+        {
             self.members.get_or_create(&State { state }).set(count as i64);
         }
     }
@@ -237,7 +246,9 @@ impl Metrics {
         self.level.set(levels.level.get().into());
         let Condition { writes, warnings } = &levels.condition;
         for other in Writes::ALL {
-            self.writes.get_or_create(&State { state: other.name() }).set(i64::from(other == *writes));
+            self.writes
+                .get_or_create(&State { state: other.name() })
+                .set(i64::from(other == *writes));
         }
         for kind in Warning::KINDS {
             let is_shown = warnings.iter().any(|warning| warning.kind == kind);

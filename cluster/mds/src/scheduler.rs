@@ -1,13 +1,16 @@
 //! Schedulers: functions that compute operators from a view of the cluster.
 //!
-//! Called by [`crate::ops::chunkservers`] on each tick. They keep no state: operators in progress are part of the view, so a new leader
-//! continues where the old one stopped. Must never know: the log, the network, clocks.
+//! Called by [`crate::ops::chunkservers`] on each tick. They keep no state: operators in progress
+//! are part of the view, so a new leader continues where the old one stopped. Must never know: the
+//! log, the network, clocks.
 //!
-//! In this order: `cancel` ends changes, `recover` replaces lost and drained replicas, `replica` corrects the number, hosts and zones of
-//! members, `create` adds copysets, `balance` evens out disks, [`leaders`] spreads leadership. They read the [`view`], and order through
-//! `round`, which has the throttles and the safety rules. `load` counts what each chunkserver holds, `domains` keeps replicas apart.
-//! [`obstacle`] tells why a change has no place, [`leave`] whether chunkservers can be spared. [`memory`] adds to the view what a leader
-//! remembers of earlier rounds.
+//! In this order: `cancel` ends changes, `recover` replaces lost and drained replicas, `replica`
+//! corrects the number, hosts and zones of members, `create` adds copysets, `balance` evens out
+//! disks, [`leaders`] spreads leadership. They read the [`view`], and order through `round`, which
+//! has the throttles and the safety rules. `load` counts what each chunkserver holds, `domains`
+//! keeps replicas apart. [`obstacle`] tells why a change has no place, [`leave`] whether
+//! chunkservers can be spared. [`memory`] adds to the view what a leader remembers of earlier
+//! rounds.
 
 pub mod allocation;
 mod balance;
@@ -110,8 +113,10 @@ pub fn plan(view: &View, limits: Limits, random: &mut impl Rng) -> Plan {
     if recover::repair(&mut round) == round::Ordered::Throttled {
         cancel::balancing(&mut round);
     }
-    let is_whole =
-        view.copysets.iter().all(|copyset| view.is_whole(copyset) || view.is_beyond_repair(copyset));
+    let is_whole = view
+        .copysets
+        .iter()
+        .all(|copyset| view.is_whole(copyset) || view.is_beyond_repair(copyset));
     if view.is_managed {
         recover::drain(&mut round);
         replica::correct(&mut round);
@@ -120,12 +125,14 @@ pub fn plan(view: &View, limits: Limits, random: &mut impl Rng) -> Plan {
             balance::even_out(&mut round);
         }
     }
-    // Leaders rest while replicas move, or they would return to a replica that is about to be removed.
+    // Leaders rest while replicas move, or they would return to a replica that is about to be
+    // removed.
     let is_calm = is_whole && round.operators.is_empty() && round.changes == 0;
     if is_calm || view.is_rapid {
         leaders::spread(&mut round, view.is_rapid);
     }
-    let obstacles = round.obstacles.iter().map(|((reason, rule), count)| rule.tell(*reason, *count));
+    let obstacles =
+        round.obstacles.iter().map(|((reason, rule), count)| rule.tell(*reason, *count));
     Plan { obstacles: obstacles.collect(), operators: round.operators }
 }
 

@@ -1,8 +1,10 @@
-//! The gRPC server of `mds.proto`. Each of its services converts messages to typed calls, and their results to messages.
+//! The gRPC server of `mds.proto`. Each of its services converts messages to typed calls, and their
+//! results to messages.
 //!
-//! Called by tonic. One module for each service: `volumes`, `sessions`, `cluster`. This file has what they share: the router, and the
-//! counting and timing of requests. The generated types stop here. [`crate::state::refusal`] turns a refusal into a gRPC status.
-//! Must never know: how anything is decided.
+//! Called by tonic. One module for each service: `volumes`, `sessions`, `cluster`. This file has
+//! what they share: the router, and the counting and timing of requests. The generated types stop
+//! here. [`crate::state::refusal`] turns a refusal into a gRPC status. Must never know: how
+//! anything is decided.
 
 mod activity;
 mod audit;
@@ -36,7 +38,8 @@ use std::time::{Duration, Instant};
 use tonic::service::Routes;
 use tonic::{Response, Status};
 
-/// Most bytes of one request: a heartbeat names the usage of every volume in every copyset that its sender leads.
+/// Most bytes of one request: a heartbeat names the usage of every volume in every copyset that its
+/// sender leads.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
 
 /// Serves all services.
@@ -54,7 +57,8 @@ impl Service {
         Self { terms, members, hosts, board: activity::Board::default() }
     }
 
-    /// The term in which a request is served. If this server does not lead, the answer tells the caller of the others.
+    /// The term in which a request is served. If this server does not lead, the answer tells the
+    /// caller of the others.
     async fn term(&self) -> Result<Arc<Leadership>, Status> {
         self.terms.current().await.map_err(|refusal| match refusal.kind {
             RefusalKind::Unavailable => {
@@ -76,8 +80,8 @@ impl Service {
             tracing::warn!(
                 cluster = %other.answered,
                 expected = %other.expected,
-                "gateways or chunkservers of another cluster call this metadata server and are refused; is data_dir mounted, and \
-                 do they have the right address?"
+                "gateways or chunkservers of another cluster call this metadata server and are \
+                 refused; is data_dir mounted, and do they have the right address?"
             );
         });
         let layers = Layers { id, refused, callers, terms: Arc::clone(&self.terms) };
@@ -96,10 +100,10 @@ impl Service {
         let tasks = pb::tasks_server::TasksServer::new(self.clone());
         let backups = pb::backups_server::BackupsServer::new(self.clone());
         let schedules = pb::schedules_server::SchedulesServer::new(self.clone());
-        let workers =
-            pb::workers_server::WorkersServer::new(self.clone()).max_decoding_message_size(REQUEST_BYTES_MAX);
-        let cluster =
-            pb::cluster_server::ClusterServer::new(self).max_decoding_message_size(REQUEST_BYTES_MAX);
+        let workers = pb::workers_server::WorkersServer::new(self.clone())
+            .max_decoding_message_size(REQUEST_BYTES_MAX);
+        let cluster = pb::cluster_server::ClusterServer::new(self)
+            .max_decoding_message_size(REQUEST_BYTES_MAX);
         Routes::default()
             .add_service(layers.around(audit))
             .add_service(layers.around(members))
@@ -144,7 +148,8 @@ impl Service {
     }
 }
 
-/// What a call passes before its service: the check of the cluster, that of the caller, and the audit.
+/// What a call passes before its service: the check of the cluster, that of the caller, and the
+/// audit.
 struct Layers<'a> {
     id: &'a ClusterId,
     refused: Refused,

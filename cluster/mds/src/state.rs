@@ -1,10 +1,12 @@
 //! The metadata as a deterministic state machine: [`MetaState::apply`] carries out one [`Command`].
 //!
-//! Called by [`crate::storage::machine`] (apply), and read by the operations. Commands contain all times and choices, so that every replica
-//! and every replay has the same result (`replicas_identical`). A refused command changes nothing. Must never know: disk, network, clocks,
-//! randomness, raft.
+//! Called by [`crate::storage::machine`] (apply), and read by the operations. Commands contain all
+//! times and choices, so that every replica and every replay has the same result
+//! (`replicas_identical`). A refused command changes nothing. Must never know: disk, network,
+//! clocks, randomness, raft.
 //!
-//! Parts: [`record`] defines the rows, `rows` converts them to and from JSON, `volumes` and `copysets` carry out commands.
+//! Parts: [`record`] defines the rows, `rows` converts them to and from JSON, `volumes` and
+//! `copysets` carry out commands.
 
 pub mod audit;
 pub mod command;
@@ -31,8 +33,8 @@ use rows::Key;
 use spline_types::{ChunkserverId, CopysetId, Level, SegmentIndex, VolumeId, VolumeName};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How many ids, epochs and numbers are skipped after a restore, because they may have been assigned since the backup was made. A cluster
-/// needs years for so many.
+/// How many ids, epochs and numbers are skipped after a restore, because they may have been
+/// assigned since the backup was made. A cluster needs years for so many.
 const RESTORE_GAP: u64 = 1 << 20;
 
 /// Most volumes that a refusal names.
@@ -102,7 +104,14 @@ impl MetaState {
             Command::AllocateSegment { volume, epoch, index, copysets } => {
                 self.allocate_segment(*volume, *epoch, *index, copysets)
             }
-            Command::RegisterChunkserver { store_uuid, address, zone, election_max_ms, replaces, now_ms } => {
+            Command::RegisterChunkserver {
+                store_uuid,
+                address,
+                zone,
+                election_max_ms,
+                replaces,
+                now_ms,
+            } => {
                 self.one_election_time(address, *election_max_ms)?;
                 self.register_chunkserver(store_uuid, address, zone, replaces.as_deref(), *now_ms)
             }
@@ -110,10 +119,14 @@ impl MetaState {
                 self.adopt_chunkserver(*chunkserver, store_uuid, address, zone, *now_ms)
             }
             Command::LoseChunkserver { chunkserver } => self.lose_chunkserver(*chunkserver),
-            Command::MoveChunkserver { chunkserver, address } => self.move_chunkserver(*chunkserver, address),
+            Command::MoveChunkserver { chunkserver, address } => {
+                self.move_chunkserver(*chunkserver, address)
+            }
             Command::CreateCopysets { copysets } => self.add_copysets(0, copysets),
             Command::CopysetsReported { reports } => self.copysets_reported(reports),
-            Command::StartReplace { copyset, add, remove } => self.start_replace(*copyset, *add, *remove),
+            Command::StartReplace { copyset, add, remove } => {
+                self.start_replace(*copyset, *add, *remove)
+            }
             Command::Place(decision) => self.decide(decision),
             Command::AbortReplace { copyset, add } => self.abort_replace(*copyset, *add),
         }
@@ -129,13 +142,15 @@ impl MetaState {
         self.counters.level
     }
 
-    /// The level in whose formats the metadata is written. A new cluster starts at the oldest level, so that older gateways and
-    /// chunkservers can join. But it has no older metadata server to go back to, so its metadata need not wait for an upgrade.
+    /// The level in whose formats the metadata is written. A new cluster starts at the oldest
+    /// level, so that older gateways and chunkservers can join. But it has no older metadata server
+    /// to go back to, so its metadata need not wait for an upgrade.
     pub fn format_level(&self) -> Level {
         self.counters.level.max(self.counters.founded_at)
     }
 
-    /// Refuses `what`, such as "draining", while the metadata must stay readable for a build that does not know it.
+    /// Refuses `what`, such as "draining", while the metadata must stay readable for a build that
+    /// does not know it.
     ///
     /// # Errors
     /// `Precondition`, with the remedy.
@@ -143,8 +158,8 @@ impl MetaState {
         match self.format_level() >= Level::MANAGED {
             true => Ok(()),
             false => Err(Refusal::precondition(format!(
-                "{what} needs a newer level of the cluster: when all servers and gateways run this build, run `spline cluster upgrade`, \
-                 then try again: level={} needed={}",
+                "{what} needs a newer level of the cluster: when all servers and gateways run \
+                 this build, run `spline cluster upgrade`, then try again: level={} needed={}",
                 self.level(),
                 Level::MANAGED
             ))),
@@ -163,8 +178,9 @@ impl MetaState {
         let behind: Vec<&Volume> = self.behind(level).collect();
         if !behind.is_empty() && !force {
             return Err(Refusal::precondition(format!(
-                "gateways with open volumes do not know the next level, or have not reported it: install the new build there and reload \
-                 them, which reopens their volumes; --force ignores gateways that are gone for good: level={level} {}",
+                "gateways with open volumes do not know the next level, or have not reported it: \
+                 install the new build there and reload them, which reopens their volumes; \
+                 --force ignores gateways that are gone for good: level={level} {}",
                 named(&behind)
             )));
         }

@@ -25,7 +25,9 @@ impl Drop for Killed {
 fn address(lines: &Receiver<String>) -> String {
     let end = Instant::now() + PATIENCE;
     loop {
-        let line = lines.recv_timeout(end.saturating_duration_since(Instant::now())).expect("it gets ready");
+        let line = lines
+            .recv_timeout(end.saturating_duration_since(Instant::now()))
+            .expect("it gets ready");
         if let Some((_, address)) = line.split_once("ready: metadata on ") {
             return address.trim().to_owned();
         }
@@ -35,7 +37,8 @@ fn address(lines: &Receiver<String>) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_that_fails_ends_the_process() {
     let dir = tempfile::tempdir().expect("tempdir");
-    // Writes beyond the limit on file sizes fail. The signal must be ignored, because it would end the process.
+    // Writes beyond the limit on file sizes fail. The signal must be ignored, because it would end
+    // the process.
     let process = std::process::Command::new("env")
         .args([
             "--ignore-signal=XFSZ",
@@ -57,13 +60,17 @@ async fn a_log_that_fails_ends_the_process() {
     });
     let address = address(&lines);
     let mut volumes = VolumesClient::connect(format!("http://{address}")).await.expect("connects");
-    let create =
-        |name: &str| pb::CreateVolumeRequest { name: name.into(), size_bytes: 1 << 20, ..Default::default() };
+    let create = |name: &str| pb::CreateVolumeRequest {
+        name: name.into(),
+        size_bytes: 1 << 20,
+        ..Default::default()
+    };
     volumes.create(create("a")).await.expect("created");
     assert!(process.0.try_wait().expect("asks").is_none());
 
     let none = Rlimit { current: Some(0), maximum: Some(0) };
-    rustix::process::prlimit(Some(Pid::from_child(&process.0)), Resource::Fsize, none).expect("limits");
+    rustix::process::prlimit(Some(Pid::from_child(&process.0)), Resource::Fsize, none)
+        .expect("limits");
     let creating = tokio::spawn(async move { volumes.create(create("b")).await });
     let end = Instant::now() + PATIENCE;
     let status = loop {
@@ -73,9 +80,15 @@ async fn a_log_that_fails_ends_the_process() {
             None => tokio::time::sleep(Duration::from_millis(20)).await,
         }
     };
-    assert!(creating.await.expect("no panic").is_err(), "what was not logged must not be acknowledged");
+    assert!(
+        creating.await.expect("no panic").is_err(),
+        "what was not logged must not be acknowledged"
+    );
     let logs: Vec<String> = lines.iter().collect();
     let logs = logs.join("\n");
     assert_eq!(status.code(), Some(1), "{logs}");
-    assert!(logs.contains("spline-mds: write-ahead log failed") && logs.contains("File too large"), "{logs}");
+    assert!(
+        logs.contains("spline-mds: write-ahead log failed") && logs.contains("File too large"),
+        "{logs}"
+    );
 }

@@ -1,9 +1,10 @@
-//! Measures speed and cost of replication: three hosts in one process over loopback, with logs on the real
-//! disk.
+//! Measures speed and cost of replication: three hosts in one process over loopback, with logs on
+//! the real disk.
 //!
-//! `cargo run --release -p spline-raft --example raft_bench [-- DIR]`. For each number of groups and of
-//! proposals in flight it prints proposals per second, latency percentiles, and CPU time per proposal (all
-//! three replicas and the proposer together). Then it prints the idle cost of a hundred groups.
+//! `cargo run --release -p spline-raft --example raft_bench [-- DIR]`. For each number of groups
+//! and of proposals in flight it prints proposals per second, latency percentiles, and CPU time per
+//! proposal (all three replicas and the proposer together). Then it prints the idle cost of a
+//! hundred groups.
 
 use std::collections::HashMap;
 use std::io;
@@ -18,8 +19,8 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use spline_raft::{
-    Address, Answer, Checkpoint, CheckpointJob, Group, GroupId, HostId, LogCommand, LogPosition, NodeId,
-    RaftConfig, RaftHost, Role, SnapshotSink, SnapshotSource, StateMachine,
+    Address, Answer, Checkpoint, CheckpointJob, Group, GroupId, HostId, LogCommand, LogPosition,
+    NodeId, RaftConfig, RaftHost, Role, SnapshotSink, SnapshotSource, StateMachine,
 };
 use spline_types::Level;
 use spline_wire::Identity;
@@ -33,7 +34,10 @@ impl StateMachine for Counting {
     fn checkpoint(&self) -> Checkpoint {
         Checkpoint::default()
     }
-    fn apply(&mut self, batch: Vec<(LogPosition, LogCommand)>) -> BoxFuture<'_, io::Result<Vec<Answer>>> {
+    fn apply(
+        &mut self,
+        batch: Vec<(LogPosition, LogCommand)>,
+    ) -> BoxFuture<'_, io::Result<Vec<Answer>>> {
         Box::pin(async move { Ok(vec![Bytes::new(); batch.len()]) })
     }
     fn begin_checkpoint(&mut self) -> Box<dyn CheckpointJob> {
@@ -59,15 +63,21 @@ impl CheckpointJob for NoJob {
 /// User and system time of this process.
 fn cpu() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    let fields: Vec<u64> =
-        stat.rsplit(')').next().unwrap_or("").split_whitespace().map(|f| f.parse().unwrap_or(0)).collect();
+    let fields: Vec<u64> = stat
+        .rsplit(')')
+        .next()
+        .unwrap_or("")
+        .split_whitespace()
+        .map(|f| f.parse().unwrap_or(0))
+        .collect();
     // Fields 14 and 15 of proc(5), in ticks of 10 ms.
     Duration::from_millis((fields.get(11).unwrap_or(&0) + fields.get(12).unwrap_or(&0)) * 10)
 }
 
 async fn host(dir: PathBuf, id: u32) -> (RaftHost, SocketAddr) {
-    let host =
-        RaftHost::open(RaftConfig::new(dir, HostId(id)), &mut Registry::default()).await.expect("host opens");
+    let host = RaftHost::open(RaftConfig::new(dir, HostId(id)), &mut Registry::default())
+        .await
+        .expect("host opens");
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("loopback");
     let address = listener.local_addr().expect("bound");
     let serving = host.clone();
@@ -75,9 +85,13 @@ async fn host(dir: PathBuf, id: u32) -> (RaftHost, SocketAddr) {
         while let Ok((stream, _)) = listener.accept().await {
             let host = serving.clone();
             tokio::spawn(async move {
-                let accepted =
-                    spline_wire::accept(stream, &Identity::default(), Level::FIRST, Duration::from_secs(5))
-                        .await;
+                let accepted = spline_wire::accept(
+                    stream,
+                    &Identity::default(),
+                    Level::FIRST,
+                    Duration::from_secs(5),
+                )
+                .await;
                 let Ok((sender, mut receiver)) = accepted else { return };
                 while let Ok(Some(frame)) = receiver.next().await {
                     host.handle(frame, &sender).await;
@@ -95,8 +109,11 @@ async fn leaders(hosts: &[RaftHost], count: u32) -> Vec<Group> {
     for id in 0..count {
         let mut replicas = Vec::new();
         for (host, node) in hosts.iter().zip(&members) {
-            replicas
-                .push(host.start_group(GroupId(id), *node, Box::new(Counting)).await.expect("group starts"));
+            replicas.push(
+                host.start_group(GroupId(id), *node, Box::new(Counting))
+                    .await
+                    .expect("group starts"),
+            );
         }
         for replica in &replicas {
             replica.bootstrap(&members).await.expect("bootstrap");
@@ -105,7 +122,8 @@ async fn leaders(hosts: &[RaftHost], count: u32) -> Vec<Group> {
     }
     for replicas in groups {
         loop {
-            if let Some(leader) = replicas.iter().find(|group| group.status().role == Role::Leader) {
+            if let Some(leader) = replicas.iter().find(|group| group.status().role == Role::Leader)
+            {
                 leaders.push(leader.clone());
                 break;
             }
@@ -121,7 +139,8 @@ async fn measure(leaders: &[Group], in_flight: usize, bytes: usize, time: Durati
     let (cpu_before, begun) = (cpu(), Instant::now());
     let workers: Vec<_> = (0..in_flight)
         .map(|i| {
-            let (group, payload, done) = (leaders[i % leaders.len()].clone(), payload.clone(), done.clone());
+            let (group, payload, done) =
+                (leaders[i % leaders.len()].clone(), payload.clone(), done.clone());
             let all = leaders.to_vec();
             tokio::spawn(async move {
                 let mut latencies = Vec::new();
@@ -147,9 +166,11 @@ async fn measure(leaders: &[Group], in_flight: usize, bytes: usize, time: Durati
     latencies.sort_unstable();
     let (count, wall) = (done.load(Ordering::Relaxed), begun.elapsed());
     let spent = cpu() - cpu_before;
-    let percentile = |p: usize| latencies.get(latencies.len() * p / 100).map_or(0, Duration::as_micros);
+    let percentile =
+        |p: usize| latencies.get(latencies.len() * p / 100).map_or(0, Duration::as_micros);
     println!(
-        "groups={:<3} in_flight={in_flight:<3} bytes={bytes:<5} per_second={:<7.0} p50_us={:<6} p99_us={:<6} cpu_us={:.1}",
+        "groups={:<3} in_flight={in_flight:<3} bytes={bytes:<5} per_second={:<7.0} p50_us={:<6} \
+         p99_us={:<6} cpu_us={:.1}",
         leaders.len(),
         count as f64 / wall.as_secs_f64(),
         percentile(50),
@@ -193,7 +214,11 @@ async fn main() {
             let (cpu_before, begun) = (cpu(), Instant::now());
             tokio::time::sleep(Duration::from_secs(10)).await;
             let share = (cpu() - cpu_before).as_secs_f64() / begun.elapsed().as_secs_f64();
-            println!("idle groups={count} replicas={} cpu_percent_of_a_core={:.1}", count * 3, share * 100.0);
+            println!(
+                "idle groups={count} replicas={} cpu_percent_of_a_core={:.1}",
+                count * 3,
+                share * 100.0
+            );
         } else {
             for in_flight in [1, 32] {
                 measure(&leaders, in_flight, 4096, Duration::from_secs(4)).await;

@@ -1,5 +1,5 @@
-//! Compares appends per second of the write-ahead log with plain write + fdatasync of the same bytes,
-//! alternating in one run.
+//! Compares appends per second of the write-ahead log with plain write + fdatasync of the same
+//! bytes, alternating in one run.
 //!
 //! Usage: `cargo run --release -p spline-raft --example wal_bench -- [directory] [seconds per row]`
 
@@ -57,7 +57,11 @@ fn print(row: &Row) {
     );
 }
 
-fn row(name: String, started: (Instant, Duration), mut times: Vec<Duration>) -> anyhow::Result<Row> {
+fn row(
+    name: String,
+    started: (Instant, Duration),
+    mut times: Vec<Duration>,
+) -> anyhow::Result<Row> {
     let count = times.len().max(1);
     times.sort_unstable();
     Ok(Row {
@@ -78,14 +82,18 @@ fn cpu() -> anyhow::Result<Duration> {
     Ok(Duration::from_millis((ticks(11) + ticks(12)) * 1000 / per_second))
 }
 
-/// The baseline: one thread writes the payload and one more sector, as the log does, and makes each write
-/// durable.
+/// The baseline: one thread writes the payload and one more sector, as the log does, and makes each
+/// write durable.
 fn plain(base: &Path, time: Duration) -> anyhow::Result<Row> {
     const SIZE: u64 = 64 << 20;
     let path = base.join("plain");
     let direct = rustix::fs::OFlags::DIRECT.bits() as i32;
-    let file =
-        OpenOptions::new().create(true).truncate(false).write(true).custom_flags(direct).open(&path)?;
+    let file = OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .custom_flags(direct)
+        .open(&path)?;
     let zeros = AlignedBuffer::zeroed(1 << 20);
     for at in 0..SIZE >> 20 {
         file.write_all_at(zeros.as_ref(), at << 20)?;

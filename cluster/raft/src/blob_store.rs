@@ -1,12 +1,13 @@
-//! Large data of commands that lies outside of the log. The user stores it where it will stay, so it is written only once.
+//! Large data of commands that lies outside of the log. The user stores it where it will stay, so
+//! it is written only once.
 //!
-//! The log calls [`BlobStore`] when it writes an entry, and [`Blob`] when it reads one back. Both are the user's. Must not know:
-//! where the data lies, what a command means.
+//! The log calls [`BlobStore`] when it writes an entry, and [`Blob`] when it reads one back. Both
+//! are the user's. Must not know: where the data lies, what a command means.
 //!
-//! *data_before_record*: a record names a blob only after the blob is durable, so a torn blob has no name. As long as the log
-//! has the entry, the blob must not change: a leader that has just started may have to send an entry that it can not apply
-//! yet. The log's name for it ends when the record that ends the entry is durable. Earlier, a crash could bring the entry
-//! back.
+//! *data_before_record*: a record names a blob only after the blob is durable, so a torn blob has
+//! no name. As long as the log has the entry, the blob must not change: a leader that has just
+//! started may have to send an entry that it can not apply yet. The log's name for it ends when the
+//! record that ends the entry is durable. Earlier, a crash could bring the entry back.
 
 use std::any::Any;
 use std::fmt;
@@ -21,12 +22,13 @@ use crate::command::LogCommand;
 
 /// Stores the large data of commands.
 pub trait BlobStore: Send + Sync + 'static {
-    /// Returns the part of the command's payload that may lie outside of the log; `None` if it is too small. Decides by the
-    /// command alone.
+    /// Returns the part of the command's payload that may lie outside of the log; `None` if it is
+    /// too small. Decides by the command alone.
     fn blob(&self, command: &LogCommand) -> Option<Range<usize>>;
 
-    /// Stores these parts of some commands' payloads, and returns when they are durable. Returns `None` for those that must
-    /// stay in the log, for example because there is no room. Several calls run at the same time.
+    /// Stores these parts of some commands' payloads, and returns when they are durable. Returns
+    /// `None` for those that must stay in the log, for example because there is no room. Several
+    /// calls run at the same time.
     fn place<'a>(
         &'a self,
         parts: &'a [(&LogCommand, Range<usize>)],
@@ -54,7 +56,8 @@ pub trait Blob: Any + Send + Sync {
     fn end(&self);
 }
 
-/// Where a command's blob lies. All copies of a command share it. It is known once the command is durable in this host's log.
+/// Where a command's blob lies. All copies of a command share it. It is known once the command is
+/// durable in this host's log.
 #[derive(Clone, Default)]
 pub struct Apart(Option<Arc<Cell>>);
 
@@ -81,7 +84,8 @@ impl Apart {
         Apart(Some(Arc::new(Cell { range, token, blob: OnceLock::new() })))
     }
 
-    /// Returns which part of the payload lies outside of the log, and where. `None` if it is all in the log, or not yet known.
+    /// Returns which part of the payload lies outside of the log, and where. `None` if it is all in
+    /// the log, or not yet known.
     pub fn get(&self) -> Option<(&Range<usize>, &Arc<dyn Blob>)> {
         let cell = self.0.as_ref()?;
         Some((&cell.range, cell.blob.get()?.as_ref()?))

@@ -1,24 +1,26 @@
 //! Bundles: several small commands in one log entry.
 //!
-//! Tied by `rounds`, untied by the state machine's adapter. A log entry has fixed costs: a record, a place in
-//! two replication streams, a wake-up at each step. A bundle pays them once for all its commands, which are
-//! applied in order and answered one by one. Pure.
+//! Tied by `rounds`, untied by the state machine's adapter. A log entry has fixed costs: a record,
+//! a place in two replication streams, a wake-up at each step. A bundle pays them once for all its
+//! commands, which are applied in order and answered one by one. Pure.
 //!
-//! Layout, little-endian, in the entry's payload (its meta is empty): count u32 | per command: meta length u32,
-//! payload length u32 | per command: meta, payload. A changed layout needs a new kind of entry. Each host
-//! writes an entry's header in its own version, but passes the payload on unchanged.
+//! Layout, little-endian, in the entry's payload (its meta is empty): count u32 | per command: meta
+//! length u32, payload length u32 | per command: meta, payload. A changed layout needs a new kind
+//! of entry. Each host writes an entry's header in its own version, but passes the payload on
+//! unchanged.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::codec::{DecodeError, Reader};
 use crate::command::LogCommand;
 
-/// The longest command that is bundled, in bytes. Copying a longer one costs more than a log entry of its own.
+/// The longest command that is bundled, in bytes. Copying a longer one costs more than a log entry
+/// of its own.
 pub(crate) const COMMAND_BYTES_MAX: usize = 16 << 10;
 /// A bundle is full at this many bytes,
 pub(crate) const BYTES: usize = 64 << 10;
-/// or at this many commands. This is part of the format: readers refuse more, so raising it takes a new kind of
-/// entry.
+/// or at this many commands. This is part of the format: readers refuse more, so raising it takes a
+/// new kind of entry.
 pub(crate) const COMMANDS_MAX: usize = 64;
 
 /// Bytes that the two lengths of one command take.

@@ -1,7 +1,8 @@
 //! When the groups of a host make checkpoints, and how much of their logs they purge.
 //!
-//! Called by `ticker` all the time, by `host` at a shutdown, and by `group` for a user that needs disk space. `bounded`: what is
-//! kept for the receivers of snapshots has a limit for each group, and one for the whole log.
+//! Called by `ticker` all the time, by `host` at a shutdown, and by `group` for a user that needs
+//! disk space. `bounded`: what is kept for the receivers of snapshots has a limit for each group,
+//! and one for the whole log.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ use crate::types::LogId;
 const CHECKPOINTS_AT_ONCE: usize = 2;
 /// As above, while writes wait for the room that checkpoints free.
 pub(crate) const HURRIED_CHECKPOINTS: usize = 8;
-/// A group keeps at most the log of so many checkpoints for receivers of snapshots: 2 GiB by default.
+/// A group keeps at most the log of so many checkpoints for receivers of snapshots: 2 GiB by
+/// default.
 const KEPT_CHECKPOINTS: u64 = 32;
 
 /// What a group's log needs now.
@@ -31,7 +33,8 @@ enum Due {
     Checkpoint(Purge),
 }
 
-/// Returns the last entry that may be purged without outrunning a receiver of a snapshot, if they are within their limit.
+/// Returns the last entry that may be purged without outrunning a receiver of a snapshot, if they
+/// are within their limit.
 fn purgeable(member: &Member, checkpoint_log_bytes: u64) -> u64 {
     let lagging = |node: NodeId| {
         let raft = member.raft.borrow_watched();
@@ -55,23 +58,29 @@ fn due(host: &HostState, member: &Member, pinned: Option<u64>) -> Due {
         let is_long = member.log.bytes_since_checkpoint() >= host.checkpoint_log_bytes;
         // After a start the log may be long before any of it is applied.
         let is_due = is_long && member.has_unsaved();
-        return if is_due { Due::Checkpoint(Purge::Usual(host.checkpoint_log_bytes)) } else { Due::Nothing };
+        return if is_due {
+            Due::Checkpoint(Purge::Usual(host.checkpoint_log_bytes))
+        } else {
+            Due::Nothing
+        };
     };
     let raft = member.raft.borrow_watched();
     let covers = |id: &Option<LogId>| id.as_ref().is_some_and(|id| id.index >= pinned);
     match (covers(&raft.snapshot), covers(&raft.last_applied)) {
         (true, _) => Due::Purge(pinned),
         (false, true) => Due::Checkpoint(Purge::Upto(pinned)),
-        // The remaining entries will be applied soon, unless the log has no room for the entries that commit
-        // them.
+        // The remaining entries will be applied soon, unless the log has no room for the entries
+        // that commit them.
         (false, false) if host.wal.spare() => Due::Nothing,
         (false, false) => Due::Checkpoint(Purge::Upto(pinned)),
     }
 }
 
-/// Purges what a checkpoint covers and is beyond the group's limit, even if a slow follower still takes it.
+/// Purges what a checkpoint covers and is beyond the group's limit, even if a slow follower still
+/// takes it.
 fn cut_to_limit(host: &HostState, member: &Member) {
-    let beyond = member.log.purge_to_keep(host.checkpoint_log_bytes.saturating_mul(KEPT_CHECKPOINTS));
+    let beyond =
+        member.log.purge_to_keep(host.checkpoint_log_bytes.saturating_mul(KEPT_CHECKPOINTS));
     let covered = member.raft.borrow_watched().snapshot.map(|id| id.index);
     if let Some(index) = beyond.min(covered) {
         ask_to_purge(member, index);
@@ -99,7 +108,8 @@ pub(crate) fn start_checkpoints(
             Due::Purge(index) => {
                 // A leader purges only what its followers have, so it may have to be asked again.
                 ask_to_purge(member, index);
-                // A follower that crawls must not fill the log, or all writes here would wait for it.
+                // A follower that crawls must not fill the log, or all writes here would wait for
+                // it.
                 if host.wal.is_overgrown() {
                     member.receivers.give_up(index);
                 }
@@ -108,7 +118,9 @@ pub(crate) fn start_checkpoints(
             Due::Checkpoint(purge) => purge,
         };
         let is_allowed = HURRIED_CHECKPOINTS - permits.available_permits() < at_once;
-        let Some(permit) = permits.clone().try_acquire_owned().ok().filter(|_| is_allowed) else { break };
+        let Some(permit) = permits.clone().try_acquire_owned().ok().filter(|_| is_allowed) else {
+            break;
+        };
         if member.checkpointing.try_lock().is_err() {
             continue;
         }
@@ -123,13 +135,14 @@ pub(crate) fn start_checkpoints(
     !pinning.is_empty()
 }
 
-/// How much of the log is purged after a checkpoint. Followers that were away briefly catch up from what is
-/// kept, without a snapshot.
+/// How much of the log is purged after a checkpoint. Followers that were away briefly catch up from
+/// what is kept, without a snapshot.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Purge {
     /// Everything that the checkpoint covers.
     All,
-    /// For a group that makes checkpoints after this many bytes: half as many stay, and what receivers of snapshots need.
+    /// For a group that makes checkpoints after this many bytes: half as many stay, and what
+    /// receivers of snapshots need.
     Usual(u64),
     /// Up to this entry.
     Upto(u64),
@@ -192,7 +205,8 @@ mod tests {
     use crate::host::{RaftConfig, RaftHost};
     use crate::ticker::tests::{Nothing, until};
 
-    /// The state machine answers a write, and the core publishes only afterwards that it is applied. Here the core stands still meanwhile.
+    /// The state machine answers a write, and the core publishes only afterwards that it is
+    /// applied. Here the core stands still meanwhile.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_checkpoint_covers_a_write_that_was_just_answered() {
         let dir = tempfile::tempdir().expect("temporary directory");
@@ -210,14 +224,18 @@ mod tests {
         let saved = group.member.raft.borrow_watched().snapshot;
 
         let (machine, machine_held) = oneshot::channel::<()>();
-        let hold = raft.external_state_machine_request(|_| Box::pin(async { drop(machine_held.await) }));
+        let hold =
+            raft.external_state_machine_request(|_| Box::pin(async { drop(machine_held.await) }));
         hold.await.expect("is queued");
         let proposer = group.clone();
         let write = tokio::spawn(async move { proposer.propose(LogCommand::default()).await });
-        until("it is committed", &group, |group| group.member.raft.borrow_watched().local_committed > saved)
-            .await;
+        until("it is committed", &group, |group| {
+            group.member.raft.borrow_watched().local_committed > saved
+        })
+        .await;
 
-        let ((core, core_held), (entered, has_entered)) = (oneshot::channel::<()>(), oneshot::channel());
+        let ((core, core_held), (entered, has_entered)) =
+            (oneshot::channel::<()>(), oneshot::channel());
         let hold = raft.external_request(|_| {
             tokio::task::block_in_place(|| drop((entered.send(()), core_held.blocking_recv())));
         });

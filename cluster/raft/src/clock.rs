@@ -1,15 +1,16 @@
 //! The clock of leases and promises. It counts the time during which the machine is suspended.
 //!
 //! Everything that decides whether a lease or promise still holds reads this clock. std's `Instant`
-//! (CLOCK_MONOTONIC) stops during a suspension, while the peers keep running and elect another leader. tokio's
-//! timers stop too, so they only decide when to check again, never what holds.
+//! (CLOCK_MONOTONIC) stops during a suspension, while the peers keep running and elect another
+//! leader. tokio's timers stop too, so they only decide when to check again, never what holds.
 
 use std::ops::Add;
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// A moment of CLOCK_BOOTTIME (clock_getres(2)): the time since the machine started, including suspensions.
+/// A moment of CLOCK_BOOTTIME (clock_getres(2)): the time since the machine started, including
+/// suspensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Moment(Duration);
 
@@ -53,8 +54,14 @@ mod tests {
     #[test]
     fn moments_are_ordered_and_differences_never_negative() {
         let (first, later) = (Moment(Duration::from_secs(5)), Moment(Duration::from_secs(7)));
-        assert_eq!((later.since(first), first.since(later)), (Duration::from_secs(2), Duration::ZERO));
-        assert_eq!((first + Duration::from_secs(2), later.before(DAY)), (later, Moment(Duration::ZERO)));
+        assert_eq!(
+            (later.since(first), first.since(later)),
+            (Duration::from_secs(2), Duration::ZERO)
+        );
+        assert_eq!(
+            (first + Duration::from_secs(2), later.before(DAY)),
+            (later, Moment(Duration::ZERO))
+        );
         assert!(Moment::now() <= Moment::now() && (Moment::now() + DAY).elapsed().is_zero());
     }
 
@@ -66,8 +73,8 @@ mod tests {
         /// Set in the child process, whose clock is a day ahead.
         const IN_THE_FUTURE: &str = "SPLINE_TEST_IN_THE_FUTURE";
 
-        /// After a suspension of a day, CLOCK_BOOTTIME is a day ahead of CLOCK_MONOTONIC. A time namespace can
-        /// imitate that.
+        /// After a suspension of a day, CLOCK_BOOTTIME is a day ahead of CLOCK_MONOTONIC. A time
+        /// namespace can imitate that.
         #[test]
         fn a_suspension_counts() {
             if std::env::var_os(IN_THE_FUTURE).is_some() {
@@ -79,13 +86,18 @@ mod tests {
             let me = std::env::current_exe().expect("this program");
             unshare.args(["--time", "--boottime", &DAY.as_secs().to_string()]).arg(me);
             unshare.args(["--exact", "--nocapture", "clock::tests::system::a_suspension_counts"]);
-            let output =
-                unshare.env(IN_THE_FUTURE, "1").output().expect("unshare of util-linux 2.36 or newer");
+            let output = unshare
+                .env(IN_THE_FUTURE, "1")
+                .output()
+                .expect("unshare of util-linux 2.36 or newer");
             let text = String::from_utf8_lossy(&output.stdout);
             let moment = text.split("moment=").nth(1).and_then(|rest| rest.lines().next());
             let moment = moment.unwrap_or_else(|| panic!("it has said its time: {output:?}"));
             let moment = Duration::from_secs(moment.trim().parse().expect("a number"));
-            assert!(moment + Duration::from_secs(1) > before.0 + DAY, "{moment:?} after {before:?}");
+            assert!(
+                moment + Duration::from_secs(1) > before.0 + DAY,
+                "{moment:?} after {before:?}"
+            );
         }
     }
 }

@@ -1,13 +1,13 @@
-//! The crate's own encodings, used in the log, in checkpoints and between peers. Pure; openraft's serde is not
-//! used.
+//! The crate's own encodings, used in the log, in checkpoints and between peers. Pure; openraft's
+//! serde is not used.
 //!
-//! Called by `log_store`, `network`, `snapshot`. Every encoding starts with a version byte; an error names the
-//! version if it is unknown. All numbers are little-endian. Layouts:
+//! Called by `log_store`, `network`, `snapshot`. Every encoding starts with a version byte; an
+//! error names the version if it is unknown. All numbers are little-endian. Layouts:
 //!
 //! - leader: term u64 | node u64; position: leader | index u64; optional x: 0, or 1 followed by x.
 //! - vote record: version | leader | committed u8.
-//! - entry header: version | kind u8 | leader | (kind membership: sets). The log itself has the index. The
-//!   commands of a bundle are in its payload (`bundle`).
+//! - entry header: version | kind u8 | leader | (kind membership: sets). The log itself has the
+//!   index. The commands of a bundle are in its payload (`bundle`).
 //! - sets: configs u32 { count u32 | node u64 … } … | nodes u32 | node u64 …
 //! - membership record: version | optional position | sets.
 
@@ -35,8 +35,8 @@ const ENTRY: Versions = Versions::new(&[
     (1, Level::FIRST), // the first
 ]);
 
-/// Most members that a group may list. A length from outside is checked against it before anything is allocated
-/// (`bounded`).
+/// Most members that a group may list. A length from outside is checked against it before anything
+/// is allocated (`bounded`).
 const MEMBERS_MAX: u32 = 1024;
 
 const KIND_BLANK: u8 = 0;
@@ -88,7 +88,11 @@ impl Reader<'_> {
         }
     }
 
-    pub(crate) fn version(&mut self, what: &'static str, known: &Versions) -> Result<u32, DecodeError> {
+    pub(crate) fn version(
+        &mut self,
+        what: &'static str,
+        known: &Versions,
+    ) -> Result<u32, DecodeError> {
         let version = self.u8(what)?;
         known.read(version.into()).ok_or(DecodeError::Version { what, version })
     }
@@ -124,13 +128,15 @@ impl Reader<'_> {
         let mut configs = Vec::new();
         for _ in 0..self.count("configs")? {
             let count = self.count("voters")?;
-            configs.push((0..count).map(|_| self.u64("voter")).collect::<Result<BTreeSet<_>, _>>()?);
+            configs
+                .push((0..count).map(|_| self.u64("voter")).collect::<Result<BTreeSet<_>, _>>()?);
         }
         let count = self.count("nodes")?;
         let nodes = (0..count)
             .map(|_| Ok((self.u64("node")?, EmptyNode::new())))
             .collect::<Result<BTreeMap<_, _>, DecodeError>>()?;
-        // A checkpoint of an uninitialised group lists no members, which openraft's constructor would refuse.
+        // A checkpoint of an uninitialised group lists no members, which openraft's constructor
+        // would refuse.
         if configs.is_empty() && nodes.is_empty() {
             return Ok(Membership::default());
         }
@@ -238,7 +244,8 @@ pub(crate) fn stored(reader: &mut Reader<'_>) -> Result<StoredMembership, Decode
     Ok(StoredMembership::new(id, reader.sets()?))
 }
 
-/// Returns the index, the header and the command of a log entry. The command is empty if the entry has none.
+/// Returns the index, the header and the command of a log entry. The command is empty if the entry
+/// has none.
 pub(crate) fn encode_entry(entry: Entry, level: Level) -> (u64, Bytes, LogCommand) {
     let mut out = BytesMut::with_capacity(18);
     let kind = match &entry.payload {
@@ -262,7 +269,11 @@ pub(crate) fn encode_entry(entry: Entry, level: Level) -> (u64, Bytes, LogComman
 }
 
 /// Decodes what [`encode_entry`] returned.
-pub(crate) fn decode_entry(index: u64, header: &[u8], command: LogCommand) -> Result<Entry, DecodeError> {
+pub(crate) fn decode_entry(
+    index: u64,
+    header: &[u8],
+    command: LogCommand,
+) -> Result<Entry, DecodeError> {
     let mut reader = Reader(header);
     let version = reader.version("entry", &ENTRY)?;
     let kind = reader.u8("entry kind")?;
@@ -270,7 +281,9 @@ pub(crate) fn decode_entry(index: u64, header: &[u8], command: LogCommand) -> Re
     let payload = match kind {
         KIND_BLANK => EntryPayload::Blank,
         KIND_COMMAND => EntryPayload::Normal(Placed::from(command)),
-        KIND_BUNDLE if version >= 2 => EntryPayload::Normal(Placed { command, place: None, is_bundle: true }),
+        KIND_BUNDLE if version >= 2 => {
+            EntryPayload::Normal(Placed { command, place: None, is_bundle: true })
+        }
         KIND_MEMBERSHIP => EntryPayload::Membership(reader.sets()?),
         value => return Err(DecodeError::Value { what: "entry kind", value: value.into() }),
     };

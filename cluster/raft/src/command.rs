@@ -1,7 +1,7 @@
 //! The vocabulary of replication: hosts, replicas, groups, log positions, commands.
 //!
-//! Used by every module of the crate and by the crate's users. Knows no encoding and no openraft type, so that
-//! an upgrade of openraft changes nothing outside this crate.
+//! Used by every module of the crate and by the crate's users. Knows no encoding and no openraft
+//! type, so that an upgrade of openraft changes nothing outside this crate.
 
 use std::fmt;
 
@@ -9,8 +9,8 @@ use bytes::Bytes;
 
 use crate::blob_store::Apart;
 
-/// One process with a log of its own: a chunkserver's id, or the metadata server's number. It has at most one
-/// replica of a group.
+/// One process with a log of its own: a chunkserver's id, or the metadata server's number. It has
+/// at most one replica of a group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct HostId(pub u32);
 
@@ -20,14 +20,15 @@ impl fmt::Display for HostId {
     }
 }
 
-/// One replica of one group, as raft knows it: its host, and its number within the group. An id is never used
-/// again. A replica that was removed and later added again at the same host has an empty log, and must not be
-/// taken for the one that has voted.
+/// One replica of one group, as raft knows it: its host, and its number within the group. An id is
+/// never used again. A replica that was removed and later added again at the same host has an empty
+/// log, and must not be taken for the one that has voted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct NodeId(pub u64);
 
 impl NodeId {
-    /// The group's replica `number` at `host`. The replicas with which a group begins have number 0.
+    /// The group's replica `number` at `host`. The replicas with which a group begins have
+    /// number 0.
     pub const fn new(host: HostId, number: u32) -> NodeId {
         NodeId((number as u64) << 32 | host.0 as u64)
     }
@@ -52,8 +53,8 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// One raft group: a copyset, or the metadata server's own group. All groups of a host share the WAL and the
-/// connections to peers.
+/// One raft group: a copyset, or the metadata server's own group. All groups of a host share the
+/// WAL and the connections to peers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct GroupId(pub u32);
 
@@ -63,7 +64,8 @@ impl fmt::Display for GroupId {
     }
 }
 
-/// A place in a group's log: the term and node of the leader that proposed the entry, and the entry's index.
+/// A place in a group's log: the term and node of the leader that proposed the entry, and the
+/// entry's index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct LogPosition {
     /// Term of the proposing leader.
@@ -80,8 +82,8 @@ impl fmt::Display for LogPosition {
     }
 }
 
-/// A replicated command, opaque to this crate. `payload` is never copied: the connection, the log, the peers
-/// and `apply` share the same bytes.
+/// A replicated command, opaque to this crate. `payload` is never copied: the connection, the log,
+/// the peers and `apply` share the same bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogCommand {
     /// The user's own encoding of the command (at most 32 KiB).

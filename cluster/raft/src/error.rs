@@ -42,8 +42,8 @@ pub enum ProposeError {
     /// The replica has stopped.
     #[error("raft replica has stopped")]
     Stopped,
-    /// The log can not write its queue fast enough. The command was refused before anything was logged; try
-    /// again.
+    /// The log can not write its queue fast enough. The command was refused before anything was
+    /// logged; try again.
     #[error("the log can not keep up, try again")]
     Overloaded,
     /// The log has no room. The command was refused before anything was logged.

@@ -1,8 +1,8 @@
-//! One replica of one raft group, as its user sees it: proposals, status, members, checkpoints. [`reads`] has
-//! the linearizable reads.
+//! One replica of one raft group, as its user sees it: proposals, status, members, checkpoints.
+//! [`reads`] has the linearizable reads.
 //!
-//! Used by the chunkserver's copysets and by the metadata server. `acked_is_durable`: when a proposal is
-//! answered, a majority has it on disk.
+//! Used by the chunkserver's copysets and by the metadata server. `acked_is_durable`: when a
+//! proposal is answered, a majority has it on disk.
 
 mod reads;
 
@@ -28,8 +28,8 @@ use crate::rounds::Proposal;
 use crate::types::{position, proposer};
 use crate::wal::{Admitted, Wal};
 
-/// Longest wait for room in the log, well below the time that clients give one attempt. Usually a checkpoint
-/// frees room sooner.
+/// Longest wait for room in the log, well below the time that clients give one attempt. Usually a
+/// checkpoint frees room sooner.
 const ROOM_WAIT: Duration = Duration::from_secs(1);
 /// How long a transfer of leadership may take.
 const TRANSFER_LIMIT: Duration = Duration::from_secs(3);
@@ -68,7 +68,8 @@ pub struct GroupStatus {
     pub learners: Vec<NodeId>,
     /// Whether this membership is committed. An uncommitted change may still be undone.
     pub is_settled: bool,
-    /// Whether a change of voters is half done. `voters` are then the old and the new ones; [`Group::change_members`] ends that.
+    /// Whether a change of voters is half done. `voters` are then the old and the new ones;
+    /// [`Group::change_members`] ends that.
     pub is_joint: bool,
 }
 
@@ -77,7 +78,8 @@ pub struct GroupStatus {
 pub struct Progress {
     /// The member.
     pub node: NodeId,
-    /// Index of the last entry that it has acknowledged to this leader. `None` while it awaits a snapshot, or has not answered.
+    /// Index of the last entry that it has acknowledged to this leader. `None` while it awaits a
+    /// snapshot, or has not answered.
     pub matched: Option<u64>,
     /// Time since it last accepted a message of this leader.
     pub heard: Option<Duration>,
@@ -93,7 +95,10 @@ pub struct Group {
 
 impl std::fmt::Debug for Group {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Group").field("id", &self.member.id).field("status", &self.status()).finish()
+        f.debug_struct("Group")
+            .field("id", &self.member.id)
+            .field("status", &self.status())
+            .finish()
     }
 }
 
@@ -121,13 +126,15 @@ impl Group {
         self.member.node
     }
 
-    /// Writes the first membership. Every member may call this, with the same members. Returns `Ok` if the
-    /// group already has one.
+    /// Writes the first membership. Every member may call this, with the same members. Returns `Ok`
+    /// if the group already has one.
     ///
     /// # Errors
     /// `Refused` if this node is not among `members`.
     pub async fn bootstrap(&self, members: &[NodeId]) -> Result<(), RaftError> {
-        if self.member.log.vote().is_some() || self.member.raft.borrow_watched().last_log_index.is_some() {
+        if self.member.log.vote().is_some()
+            || self.member.raft.borrow_watched().last_log_index.is_some()
+        {
             return Ok(());
         }
         let nodes = members.iter().map(|node| (node.0, EmptyNode::new())).collect();
@@ -137,8 +144,8 @@ impl Group {
     /// Replicates a command and returns what `apply` returned on this replica.
     ///
     /// # Errors
-    /// `NotLeader`, `LogFull` and `Overloaded`: the command was certainly not logged. `Unknown`: it may still
-    /// commit.
+    /// `NotLeader`, `LogFull` and `Overloaded`: the command was certainly not logged. `Unknown`: it
+    /// may still commit.
     pub async fn propose(&self, command: LogCommand) -> Result<Answer, ProposeError> {
         let metrics = &self.member.metrics;
         metrics.proposals.inc();
@@ -171,7 +178,9 @@ impl Group {
     }
 
     async fn propose_once(&self, command: LogCommand) -> Result<Answer, Refusal> {
-        let Some(mut place) = self.places.take(&command).await else { return Err(self.no_room().into()) };
+        let Some(mut place) = self.places.take(&command).await else {
+            return Err(self.no_room().into());
+        };
         place.hold(self.room_for(&command).await?);
         let command = Placed { command, place: Some(place), is_bundle: false };
         let (proposer, outcome) = proposer();
@@ -191,8 +200,8 @@ impl Group {
         }
     }
 
-    /// Reserves room in the log. Usually there is some at once; otherwise this waits for a new segment or a
-    /// checkpoint.
+    /// Reserves room in the log. Usually there is some at once; otherwise this waits for a new
+    /// segment or a checkpoint.
     async fn room_for(&self, command: &LogCommand) -> Result<Admitted, ProposeError> {
         let bytes = command.bytes() as u64 + ENTRY_COST;
         if self.wal.poisoned() {
@@ -215,9 +224,9 @@ impl Group {
         }
     }
 
-    /// Makes openraft's leader hear from a majority. openraft knows nothing of our heartbeats, and its leader
-    /// refuses proposals if it has not heard from a majority for a while. All callers that wait share one
-    /// round. No round is made if there was one since `seen` was read.
+    /// Makes openraft's leader hear from a majority. openraft knows nothing of our heartbeats, and
+    /// its leader refuses proposals if it has not heard from a majority for a while. All callers
+    /// that wait share one round. No round is made if there was one since `seen` was read.
     async fn renew(&self, seen: u64) -> Result<(), ()> {
         let member = &self.member;
         let begun = Moment::now();
@@ -249,7 +258,8 @@ impl Group {
         self.member.leader().filter(|leader| *leader != self.member.node)
     }
 
-    /// Whether this replica refuses all proposals and reads because of its host's [symptom](crate::RaftHost::symptom).
+    /// Whether this replica refuses all proposals and reads because of its host's
+    /// [symptom](crate::RaftHost::symptom).
     pub fn is_withdrawn(&self) -> bool {
         self.member.is_withdrawn()
     }
@@ -259,7 +269,9 @@ impl Group {
         let is_withdrawn = self.is_withdrawn();
         let raft = self.member.raft.borrow_watched();
         let role = match raft.state {
-            _ if raft.running_state.is_err() || self.member.stopped.load(Ordering::Acquire) => Role::Stopped,
+            _ if raft.running_state.is_err() || self.member.stopped.load(Ordering::Acquire) => {
+                Role::Stopped
+            }
             ServerState::Leader if is_withdrawn => Role::Follower,
             ServerState::Leader => Role::Leader,
             ServerState::Follower => Role::Follower,
@@ -269,7 +281,8 @@ impl Group {
         };
         // A leader that was restarted names itself until a new one is elected.
         let leader = raft.current_leader.map(NodeId);
-        let leader = leader.filter(|leader| (*leader == self.member.node) == (role == Role::Leader));
+        let leader =
+            leader.filter(|leader| (*leader == self.member.node) == (role == Role::Leader));
         GroupStatus {
             role,
             leader,
@@ -286,7 +299,8 @@ impl Group {
     /// How far the other members are. Empty unless this replica leads.
     pub fn progress(&self) -> Vec<Progress> {
         let raft = self.member.raft.borrow_watched();
-        let others = raft.replication.iter().flatten().filter(|(node, _)| **node != self.member.node.0);
+        let others =
+            raft.replication.iter().flatten().filter(|(node, _)| **node != self.member.node.0);
         others
             .map(|(node, has)| Progress {
                 node: NodeId(*node),
@@ -296,12 +310,13 @@ impl Group {
             .collect()
     }
 
-    /// The members that the log can not bring up to date. They acknowledge nothing until they have a snapshot. Empty unless this
-    /// replica leads.
+    /// The members that the log can not bring up to date. They acknowledge nothing until they have
+    /// a snapshot. Empty unless this replica leads.
     pub fn awaiting_snapshot(&self) -> Vec<NodeId> {
         let purged = self.member.raft.borrow_watched().purged.map_or(0, |id| id.index);
         let awaits = |other: &Progress| {
-            other.matched.is_some_and(|has| has < purged) || self.member.receivers.is_sending_to(other.node)
+            other.matched.is_some_and(|has| has < purged)
+                || self.member.receivers.is_sending_to(other.node)
         };
         self.progress().into_iter().filter(awaits).map(|other| other.node).collect()
     }
@@ -336,7 +351,10 @@ impl Group {
     pub async fn add_learner(&self, node: NodeId) -> Result<(), RaftError> {
         self.member.has_grown.store(true, Ordering::Release);
         self.renew_for_change().await?;
-        self.member.replica.change(ChangeMembers::AddNodes([(node.0, EmptyNode::new())].into())).await
+        self.member
+            .replica
+            .change(ChangeMembers::AddNodes([(node.0, EmptyNode::new())].into()))
+            .await
     }
 
     /// Whether this replica's log names a member on `host`, with or without a vote.
@@ -351,10 +369,11 @@ impl Group {
         leads || self.member.promise.quiet_until().is_some()
     }
 
-    /// Adds and removes members. New members first become learners and catch up by log or snapshot; one joint
-    /// change then gives them their vote. Returns when all is done, and waits for a new member that can not be
-    /// reached. Parts that are already done are skipped. A change that an earlier leader left half done is completed
-    /// first. A leader that removes itself hands over afterwards.
+    /// Adds and removes members. New members first become learners and catch up by log or snapshot;
+    /// one joint change then gives them their vote. Returns when all is done, and waits for a new
+    /// member that can not be reached. Parts that are already done are skipped. A change that an
+    /// earlier leader left half done is completed first. A leader that removes itself hands over
+    /// afterwards.
     ///
     /// # Errors
     /// `NotLeader`; `Refused` if another change is under way or no member would be left.
@@ -373,7 +392,9 @@ impl Group {
             self.member.replica.add_learner(node.0).await?;
             let now = self.status();
             if !now.learners.contains(node) && !now.voters.contains(node) {
-                return Err(RaftError::Refused(format!("the new member was removed meanwhile, node={node}")));
+                return Err(RaftError::Refused(format!(
+                    "the new member was removed meanwhile, node={node}"
+                )));
             }
         }
         let now = self.status();
@@ -386,8 +407,13 @@ impl Group {
             self.renew_for_change().await?;
             self.member.replica.change(ChangeMembers::ReplaceAllVoters(voters)).await?;
         }
-        let left: BTreeSet<u64> =
-            self.status().learners.iter().filter(|node| remove.contains(node)).map(|node| node.0).collect();
+        let left: BTreeSet<u64> = self
+            .status()
+            .learners
+            .iter()
+            .filter(|node| remove.contains(node))
+            .map(|node| node.0)
+            .collect();
         if !left.is_empty() {
             self.renew_for_change().await?;
             self.member.replica.change(ChangeMembers::RemoveNodes(left)).await?;
@@ -398,8 +424,8 @@ impl Group {
     /// Hands leadership to another voter and waits until that one leads.
     ///
     /// # Errors
-    /// `NotLeader`; `Refused` if `to` has no vote or does not take over in time. In the second case an election
-    /// decides.
+    /// `NotLeader`; `Refused` if `to` has no vote or does not take over in time. In the second case
+    /// an election decides.
     pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), RaftError> {
         let status = self.status();
         if status.role != Role::Leader {
@@ -409,10 +435,12 @@ impl Group {
             return Ok(());
         }
         if !status.voters.contains(&to) {
-            return Err(RaftError::Refused(format!("leadership can only go to a voter, node={to}")));
+            return Err(RaftError::Refused(format!(
+                "leadership can only go to a voter, node={to}"
+            )));
         }
-        // From here on the followers may vote for `to` although this replica's lease still runs, so it must not
-        // read under that lease.
+        // From here on the followers may vote for `to` although this replica's lease still runs, so
+        // it must not read under that lease.
         self.member.acks.hand_over(status.term);
         self.member.replica.transfer(to.0).await?;
         let mut raft = self.member.raft.clone();
@@ -433,10 +461,13 @@ impl Group {
                     }
                     _ => {}
                 }
-                raft.changed().await.map_err(|_| RaftError::Stopped("replica stopped".to_owned()))?;
+                raft.changed()
+                    .await
+                    .map_err(|_| RaftError::Stopped("replica stopped".to_owned()))?;
             }
         };
-        let timeout = || RaftError::Refused(format!("leadership was not taken over in time, node={to}"));
+        let timeout =
+            || RaftError::Refused(format!("leadership was not taken over in time, node={to}"));
         tokio::time::timeout(TRANSFER_LIMIT, wait).await.unwrap_or_else(|_| Err(timeout()))
     }
 
@@ -448,7 +479,8 @@ impl Group {
         checkpoint(&self.member, Purge::All).await
     }
 
-    /// Makes a checkpoint now and keeps the log, so that a follower that is away needs no snapshot because of it.
+    /// Makes a checkpoint now and keeps the log, so that a follower that is away needs no snapshot
+    /// because of it.
     ///
     /// # Errors
     /// As [`Group::checkpoint`].
@@ -456,7 +488,8 @@ impl Group {
         checkpoint(&self.member, Purge::Usual(u64::MAX)).await
     }
 
-    /// Whether an entry of this replica's log has turned out to be damaged. The replica then stops, and must be replaced.
+    /// Whether an entry of this replica's log has turned out to be damaged. The replica then stops,
+    /// and must be replaced.
     pub fn is_damaged(&self) -> bool {
         self.member.log.is_damaged()
     }

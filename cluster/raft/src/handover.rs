@@ -1,7 +1,8 @@
 //! Hands over the leaderships of a host whose disk stalls, or which its peers reach badly.
 //!
-//! One task, started by `host`. It never waits for the disk or for a group: openraft saves a vote before it steps down, so on a disk
-//! that hangs it remains leader. [`Member::is_withdrawn`] therefore says outside of openraft that a replica serves nothing.
+//! One task, started by `host`. It never waits for the disk or for a group: openraft saves a vote
+//! before it steps down, so on a disk that hangs it remains leader. [`Member::is_withdrawn`]
+//! therefore says outside of openraft that a replica serves nothing.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -35,7 +36,8 @@ pub(crate) async fn run(host: Weak<HostState>) {
         }
 
         let own = suspicion(&host);
-        let is_suspect = own.stall.is_some() || (own.should_be_reached && host.peers.is_unreached(host.id));
+        let is_suspect =
+            own.stall.is_some() || (own.should_be_reached && host.peers.is_unreached(host.id));
         let peers = if is_suspect { ask_peers(&host).await } else { HashMap::new() };
         act(&host, &peers);
     }
@@ -53,8 +55,13 @@ fn suspicion(host: &HostState) -> Suspicion {
 
 /// Asks anew, because what the peers said a moment ago may be from before a stall that they share.
 async fn ask_peers(host: &HostState) -> HashMap<HostId, PeerHealth> {
-    let ask = |id| async move { Some((id, heartbeats::ask(&host.peers.peer(id), ASK_LIMIT).await?)) };
-    join_all(voter_hosts(host, &host.members()).into_iter().map(ask)).await.into_iter().flatten().collect()
+    let ask =
+        |id| async move { Some((id, heartbeats::ask(&host.peers.peer(id), ASK_LIMIT).await?)) };
+    join_all(voter_hosts(host, &host.members()).into_iter().map(ask))
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 /// Notes the symptom that the peers confirm, and hands over each group in which they do.
@@ -68,8 +75,9 @@ fn act(host: &HostState, peers: &HashMap<HostId, PeerHealth>) {
 
     let before = host.health.symptom();
     let lasting = before.filter(|symptom| *symptom == Symptom::Disk && own.stall.is_some());
-    let symptom =
-        host.health.note(lasting.or(verdicts.first().map(|(_, (symptom, _))| *symptom)), Moment::now());
+    let symptom = host
+        .health
+        .note(lasting.or(verdicts.first().map(|(_, (symptom, _))| *symptom)), Moment::now());
     let handed_over =
         verdicts.iter().filter(|(member, (_, better))| hand_over(member, better, peers)).count();
     host.metrics.handovers.inc_by(handed_over as u64);
@@ -80,11 +88,18 @@ fn act(host: &HostState, peers: &HashMap<HostId, PeerHealth>) {
     }
     match symptom {
         _ if symptom == before => {}
-        Some(Symptom::Disk) => tracing::warn!(handed_over, service_time = ?own.stall.unwrap_or_default(),
-            "the disk stalls while those of the peers do not, so others lead; check the disk and the kernel's log"),
+        Some(Symptom::Disk) => {
+            tracing::warn!(
+                handed_over,
+                service_time = ?own.stall.unwrap_or_default(),
+                "the disk stalls while those of the peers do not, so others lead; check the disk \
+                 and the kernel's log"
+            )
+        }
         Some(Symptom::Network) => tracing::warn!(
             handed_over,
-            "the peers reach this server badly, so others lead; check its network, the MTU and the firewall"
+            "the peers reach this server badly, so others lead; check its network, the MTU and \
+             the firewall"
         ),
         None => tracing::info!("disk and network keep up with those of the peers again"),
     }
@@ -99,10 +114,16 @@ fn verdict(
     let raft = member.raft.borrow_watched();
     let voters = raft.membership_config.voter_ids().map(NodeId);
     let others = Vec::from_iter(voters.filter_map(|node| Some((node, peers.get(&node.host())?))));
-    judge(own, &others, raft.membership_config.membership().get_joint_config(), &host.health.thresholds())
+    judge(
+        own,
+        &others,
+        raft.membership_config.membership().get_joint_config(),
+        &host.health.thresholds(),
+    )
 }
 
-/// Asks one of the `better` voters to take over, if this replica leads and one has caught up. Returns whether it did.
+/// Asks one of the `better` voters to take over, if this replica leads and one has caught up.
+/// Returns whether it did.
 fn hand_over(member: &Arc<Member>, better: &[NodeId], peers: &HashMap<HostId, PeerHealth>) -> bool {
     let raft = member.raft.borrow_watched().clone();
     if raft.state != ServerState::Leader || member.is_handing_over(raft.current_term) {

@@ -1,7 +1,8 @@
-//! Whether this host's disk or network is so much worse than its peers' that it should lead nothing.
+//! Whether this host's disk or network is so much worse than its peers' that it should lead
+//! nothing.
 //!
-//! `handover` decides with [`judge`], and notes the result in [`HostHealth`]. Peers tell each other their [`PeerHealth`] in the answers
-//! to heartbeats. Has no side effects.
+//! `handover` decides with [`judge`], and notes the result in [`HostHealth`]. Peers tell each other
+//! their [`PeerHealth`] in the answers to heartbeats. Has no side effects.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,9 +15,11 @@ use crate::clock::Moment;
 use crate::command::{HostId, NodeId};
 use crate::ticker::is_majority;
 
-/// A symptom counts for so long after it was last seen. Heartbeats to the metadata server then do not miss it.
+/// A symptom counts for so long after it was last seen. Heartbeats to the metadata server then do
+/// not miss it.
 const SYMPTOM_FOR: Duration = Duration::from_secs(3);
-/// After a start or a pause of this process, its peers need so long to find out that they reach it again.
+/// After a start or a pause of this process, its peers need so long to find out that they reach it
+/// again.
 const REACHED_AFTER: Duration = Duration::from_secs(3);
 
 /// When a disk or a link counts as bad.
@@ -120,8 +123,9 @@ impl HostHealth {
     /// Notes what was seen now. Returns the symptom that counts.
     pub(crate) fn note(&self, seen: Option<Symptom>, now: Moment) -> Option<Symptom> {
         let mut state = self.state();
-        state.symptom =
-            seen.map(|symptom| (symptom, now)).or(state.symptom.filter(|(_, at)| now < *at + SYMPTOM_FOR));
+        state.symptom = seen
+            .map(|symptom| (symptom, now))
+            .or(state.symptom.filter(|(_, at)| now < *at + SYMPTOM_FOR));
         self.is_sick.store(state.symptom.is_some(), Ordering::Release);
         state.symptom.map(|(symptom, _)| symptom)
     }
@@ -150,8 +154,9 @@ pub(crate) struct Suspicion {
     pub(crate) should_be_reached: bool,
 }
 
-/// Returns the symptom that a group's other voters confirm, and those voters. They must be a majority of each of `configs`: otherwise
-/// the group needs this host anyway, or the others are no better.
+/// Returns the symptom that a group's other voters confirm, and those voters. They must be a
+/// majority of each of `configs`: otherwise the group needs this host anyway, or the others are no
+/// better.
 pub(crate) fn judge(
     own: Suspicion,
     others: &[(NodeId, &PeerHealth)],
@@ -160,11 +165,14 @@ pub(crate) fn judge(
 ) -> Option<(Symptom, Vec<NodeId>)> {
     [Symptom::Disk, Symptom::Network].into_iter().find_map(|symptom| {
         let confirms = |peer: &PeerHealth| match symptom {
-            Symptom::Disk => own.stall.is_some_and(|time| thresholds.is_slow(time, peer.service_time)),
+            Symptom::Disk => {
+                own.stall.is_some_and(|time| thresholds.is_slow(time, peer.service_time))
+            }
             Symptom::Network => own.should_be_reached && peer.unreached.contains(&own.host),
         };
-        let better =
-            BTreeSet::from_iter(others.iter().filter(|(_, peer)| confirms(peer)).map(|(node, _)| node.0));
+        let better = BTreeSet::from_iter(
+            others.iter().filter(|(_, peer)| confirms(peer)).map(|(node, _)| node.0),
+        );
         (!better.is_empty() && is_majority(&better, configs))
             .then(|| (symptom, better.into_iter().map(NodeId).collect()))
     })
@@ -176,7 +184,8 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// Host 1 judges itself in a group of three. Each peer is its service time in ms, and whether it reaches host 1.
+    /// Host 1 judges itself in a group of three. Each peer is its service time in ms, and whether
+    /// it reaches host 1.
     fn verdict(stall: Option<u32>, peers: &[(u32, bool)]) -> Option<Symptom> {
         let health = |(ms, reaches): &(u32, bool)| PeerHealth {
             service_time: *ms * MS,
@@ -184,7 +193,8 @@ mod tests {
             is_demoted: false,
         };
         let peers = Vec::from_iter(peers.iter().map(health));
-        let own = Suspicion { host: HostId(1), stall: stall.map(|ms| ms * MS), should_be_reached: true };
+        let own =
+            Suspicion { host: HostId(1), stall: stall.map(|ms| ms * MS), should_be_reached: true };
         let others = Vec::from_iter((2..).map(NodeId).zip(&peers));
         judge(own, &others, &[[1, 2, 3].into()], &Thresholds::default()).map(|(symptom, _)| symptom)
     }

@@ -1,4 +1,5 @@
-//! All replicas of one data directory, and what they share: the WAL, the connections to the peers, the clock.
+//! All replicas of one data directory, and what they share: the WAL, the connections to the peers,
+//! the clock.
 //!
 //! Used by the chunkserver and the metadata server. A group's own state is in `member`.
 
@@ -46,21 +47,26 @@ use crate::ticker;
 use crate::types::TypeConfig;
 use crate::wal::{LogRoom, Wal, WalConfig, WalDone};
 
-/// A learner that is at most this many entries behind has caught up. It gets the rest during the joint change.
+/// A learner that is at most this many entries behind has caught up. It gets the rest during the
+/// joint change.
 pub(crate) const CAUGHT_UP_ENTRIES: u64 = 128;
-/// Proposals and messages that may wait for one replica. The senders' windows keep far below this (`bounded`).
+/// Proposals and messages that may wait for one replica. The senders' windows keep far below this
+/// (`bounded`).
 const QUEUE_MESSAGES: u64 = 8192;
-/// Steps of apply that may wait, each about a hundred bytes. The limit of the log's length lets far fewer
-/// commit.
+/// Steps of apply that may wait, each about a hundred bytes. The limit of the log's length lets far
+/// fewer commit.
 const APPLIES_MAX: u64 = 1 << 18;
 
 /// How long openraft's core may take to end after its state machine has failed.
 const CORE_LIMIT: Duration = Duration::from_secs(1);
-/// How long a shutdown may spend on checkpoints. Service managers do not wait much longer for a process to end.
+/// How long a shutdown may spend on checkpoints. Service managers do not wait much longer for a
+/// process to end.
 const CHECKPOINTS_LIMIT: Duration = Duration::from_secs(5);
-/// Checkpoints that a shutdown makes at once. Each syncs many files, but nothing else needs the disk any more.
+/// Checkpoints that a shutdown makes at once. Each syncs many files, but nothing else needs the
+/// disk any more.
 const CHECKPOINTS_AT_ONCE: usize = 8;
-/// If the log past the checkpoint is shorter than this, replaying it takes less time than making a checkpoint.
+/// If the log past the checkpoint is shorter than this, replaying it takes less time than making a
+/// checkpoint.
 const REPLAYED_SOON_BYTES: u64 = 64 << 10;
 
 /// How a host runs. The three timings must be the same on all hosts of a group.
@@ -78,7 +84,8 @@ pub struct RaftConfig {
     pub heartbeat: Duration,
     /// The shortest election timeout.
     pub election_min: Duration,
-    /// A silent leader is replaced after this time, and one whose connection has ended after half of it.
+    /// A silent leader is replaced after this time, and one whose connection has ended after half
+    /// of it.
     pub election_max: Duration,
     /// A group is checkpointed when its log since the last checkpoint has more bytes than this.
     pub checkpoint_log_bytes: u64,
@@ -109,8 +116,8 @@ impl RaftConfig {
     }
 }
 
-/// The raft host of a data directory. Clones share it. Dropping the last one stops the clock; `shutdown` stops
-/// the groups.
+/// The raft host of a data directory. Clones share it. Dropping the last one stops the clock;
+/// `shutdown` stops the groups.
 #[derive(Clone)]
 pub struct RaftHost(pub(crate) Arc<HostState>);
 
@@ -206,7 +213,8 @@ impl HostState {
 
         let (alive, machine_gone) = oneshot::channel();
         let started = Arc::new(AtomicBool::new(false));
-        let adapter = Adapter::new(id, machine, log.clone(), started.clone(), self.metrics.clone(), alive)?;
+        let adapter =
+            Adapter::new(id, machine, log.clone(), started.clone(), self.metrics.clone(), alive)?;
         let acks = Arc::<Acks>::default();
         let receivers = Arc::<Receivers>::default();
         let promise = Arc::new(Promise::new(self.timing.lease, log.vote()));
@@ -220,18 +228,27 @@ impl HostState {
         };
         let raft = Raft::new(node.0, self.openraft.clone(), network, log.clone(), adapter).await;
         let raft = raft.map_err(|fatal| match log.is_damaged() {
-            true => RaftError::Io(std::io::Error::new(std::io::ErrorKind::InvalidData, fatal.to_string())),
+            true => RaftError::Io(std::io::Error::new(
+                std::io::ErrorKind::InvalidData,
+                fatal.to_string(),
+            )),
             false => RaftError::Stopped(fatal.to_string()),
         })?;
-        // openraft's core answers this after it has published what it recovered. The group's first status must
-        // show the members.
+        // openraft's core answers this after it has published what it recovered. The group's first
+        // status must show the members.
         raft.is_initialized().await.map_err(|fatal| RaftError::Stopped(fatal.to_string()))?;
         started.store(true, Ordering::Release);
         Ok((raft, Parts { log, acks, receivers, promise, machine: machine_gone }))
     }
 
     /// Makes a running replica known to the peers and to the clock, and watches for its end.
-    pub(crate) fn enter(&self, id: GroupId, node: NodeId, replica: Arc<dyn Replica>, parts: Parts) -> Group {
+    pub(crate) fn enter(
+        &self,
+        id: GroupId,
+        node: NodeId,
+        replica: Arc<dyn Replica>,
+        parts: Parts,
+    ) -> Group {
         let Parts { log, acks, receivers, promise, machine } = parts;
         let core = replica.gone();
         let member = Arc::new(Member::new(self, id, node, replica, log, acks, receivers, promise));
@@ -254,7 +271,8 @@ async fn watch(
     };
     let Some(member) = member.upgrade().filter(|member| member.falls_silent()) else { return };
     if !core_is_gone {
-        // The core learns that its state machine has failed. It then ends by itself and logs the reason.
+        // The core learns that its state machine has failed. It then ends by itself and logs the
+        // reason.
         let _ = tokio::time::timeout(CORE_LIMIT, core).await;
     }
     member.ended().await;
@@ -267,8 +285,8 @@ fn openraft_config(config: &RaftConfig) -> Result<Config, RaftError> {
             "raft timings do not fit together, they must grow: {times:?}"
         )));
     }
-    // The longest election timeout is the core's lease. Without its ticks, the other two times only limit how long it waits for
-    // answers, so they are as long as it allows.
+    // The longest election timeout is the core's lease. Without its ticks, the other two times only
+    // limit how long it waits for answers, so they are as long as it allows.
     let lease = (Lease::Half.of(config.election_max).as_millis() as u64).max(3);
     let config = Config {
         cluster_name: "spline".to_owned(),
@@ -284,18 +302,20 @@ fn openraft_config(config: &RaftConfig) -> Result<Config, RaftError> {
         enable_tick: false,
         enable_elect: true,
         enable_pre_vote: Some(true),
-        // A restarted leader must be elected again. Otherwise entries that it had sent but not synced could get
-        // a second meaning in the same term.
+        // A restarted leader must be elected again. Otherwise entries that it had sent but not
+        // synced could get a second meaning in the same term.
         enable_leader_restore: Some(false),
         broadcast_submitted_on_append: Some(true),
         api_channel_size: Some(QUEUE_MESSAGES),
         notification_channel_size: Some(QUEUE_MESSAGES),
-        // A core that waits for space in this channel answers no requests, so the channel must hold all commits
-        // while apply waits for disk space.
+        // A core that waits for space in this channel answers no requests, so the channel must hold
+        // all commits while apply waits for disk space.
         state_machine_channel_size: Some(APPLIES_MAX),
         ..Config::default()
     };
-    config.validate().map_err(|e| RaftError::Refused(format!("raft timings do not fit together: {e}")))
+    config
+        .validate()
+        .map_err(|e| RaftError::Refused(format!("raft timings do not fit together: {e}")))
 }
 
 impl RaftHost {
@@ -314,14 +334,15 @@ impl RaftHost {
             election_min: config.election_min,
             lease: config.election_max,
         };
-        // Recovery reads the whole log and blocks. Nothing else runs on this host yet, but other hosts of the
-        // same process may.
+        // Recovery reads the whole log and blocks. Nothing else runs on this host yet, but other
+        // hosts of the same process may.
         let wal_config = WalConfig { level: config.level.clone(), ..config.wal.clone() };
         let wal = Wal::open(&config.dir, wal_config, metrics);
         let (wal, _recovered) = wal.map_err(std::io::Error::other)?;
         let metrics = Arc::new(Metrics::register(metrics));
         let share = places::share(config.wal.queue_bytes);
-        let runtime = config.wal.queue.as_ref().map_or_else(Handle::current, |queue| queue.runtime().clone());
+        let runtime =
+            config.wal.queue.as_ref().map_or_else(Handle::current, |queue| queue.runtime().clone());
         let state = Arc::new(HostState {
             id: config.host,
             timing,
@@ -346,7 +367,8 @@ impl RaftHost {
         Ok(RaftHost(state))
     }
 
-    /// From now on, the log leaves large data of commands to `blob_store`. Must be called before any group is started.
+    /// From now on, the log leaves large data of commands to `blob_store`. Must be called before
+    /// any group is started.
     pub fn attach(&self, blob_store: Arc<dyn BlobStore>) {
         self.0.wal.attach(blob_store);
     }
@@ -372,7 +394,9 @@ impl RaftHost {
             Ok(host.enter(id, node, Arc::new(raft), parts))
         });
         // An `async fn` is compiled in each crate that awaits it, and with it all of openraft.
-        Box::pin(async move { starting.await.map_err(|error| RaftError::Stopped(error.to_string()))? })
+        Box::pin(
+            async move { starting.await.map_err(|error| RaftError::Stopped(error.to_string()))? },
+        )
     }
 
     /// Stops the replica and deletes its log. The user deletes what its state machine has stored.
@@ -402,8 +426,8 @@ impl RaftHost {
         self.0.peers.lost()
     }
 
-    /// Whether there is a connection to the replica's host now. A host that stops answering loses its
-    /// connection within seconds.
+    /// Whether there is a connection to the replica's host now. A host that stops answering loses
+    /// its connection within seconds.
     pub fn is_connected(&self, node: NodeId) -> bool {
         self.0.peers.peer(node.host()).is_up()
     }
@@ -413,7 +437,8 @@ impl RaftHost {
         self.0.health.set_thresholds(thresholds);
     }
 
-    /// While a host is demoted, it stands last for election, and its peers hand over to it only if they must.
+    /// While a host is demoted, it stands last for election, and its peers hand over to it only if
+    /// they must.
     pub fn set_demoted(&self, is_demoted: bool) {
         self.0.health.is_demoted.store(is_demoted, Ordering::Relaxed);
     }
@@ -423,7 +448,8 @@ impl RaftHost {
         self.0.health.symptom()
     }
 
-    /// Returns when this host next gives up work because of its disk. The callers that wait here should then be sent elsewhere.
+    /// Returns when this host next gives up work because of its disk. The callers that wait here
+    /// should then be sent elsewhere.
     pub fn withdrawn(&self) -> impl Future<Output = ()> {
         self.0.health.withdrawn.notified()
     }
@@ -443,16 +469,21 @@ impl RaftHost {
         self.0.wal.group(id).is_some()
     }
 
-    /// Handles a `RaftRequest` frame from the process's wire listener. The reply goes to `replies`. Never waits
-    /// for a group.
+    /// Handles a `RaftRequest` frame from the process's wire listener. The reply goes to `replies`.
+    /// Never waits for a group.
     #[expect(clippy::unused_async, reason = "the caller must allow for back-pressure here")]
     pub async fn handle(&self, frame: Frame, replies: &FrameSender) {
         self.handle_if(frame, replies, |_| true);
     }
 
-    /// Like [`RaftHost::handle`], for a peer that may speak only in some groups. `may_speak` is asked for each group that the frame names
-    /// and that has a replica here.
-    pub fn handle_if(&self, frame: Frame, replies: &FrameSender, may_speak: impl Fn(GroupId) -> bool) {
+    /// Like [`RaftHost::handle`], for a peer that may speak only in some groups. `may_speak` is
+    /// asked for each group that the frame names and that has a replica here.
+    pub fn handle_if(
+        &self,
+        frame: Frame,
+        replies: &FrameSender,
+        may_speak: impl Fn(GroupId) -> bool,
+    ) {
         let number = frame.request;
         match Request::from_frame(frame) {
             Ok((_, Request::Beats(beats, lease))) => {
@@ -462,23 +493,26 @@ impl RaftHost {
                 // A full queue means that the peer does not read. It then gets no promise.
                 let _ = replies.try_send(reply.into_frame(number, replies.level()));
             }
-            Ok((to, request)) => match self.0.member(to.group).filter(|member| member.node == to.node) {
-                Some(_) if !may_speak(to.group) => {
-                    let reason = format!("the sender is not known as a member here: group={}", to.group);
-                    receive::refuse(number, reason, replies);
+            Ok((to, request)) => {
+                match self.0.member(to.group).filter(|member| member.node == to.node) {
+                    Some(_) if !may_speak(to.group) => {
+                        let reason =
+                            format!("the sender is not known as a member here: group={}", to.group);
+                        receive::refuse(number, reason, replies);
+                    }
+                    Some(member) => {
+                        receive::dispatch(member, request, number, replies.clone(), &self.0.intake);
+                    }
+                    None => {
+                        let To { group, node } = to;
+                        receive::refuse(
+                            number,
+                            format!("replica is not here: group={group} replica={node}"),
+                            replies,
+                        )
+                    }
                 }
-                Some(member) => {
-                    receive::dispatch(member, request, number, replies.clone(), &self.0.intake);
-                }
-                None => {
-                    let To { group, node } = to;
-                    receive::refuse(
-                        number,
-                        format!("replica is not here: group={group} replica={node}"),
-                        replies,
-                    )
-                }
-            },
+            }
             Err(error) => {
                 tracing::warn!(%error, "raft request could not be decoded");
                 receive::refuse(number, error.to_string(), replies);
@@ -496,15 +530,16 @@ impl RaftHost {
         self.0.wal.room()
     }
 
-    /// Waits until the WAL has failed, and returns the reason. All groups have then stopped for good, and the
-    /// process must end.
+    /// Waits until the WAL has failed, and returns the reason. All groups have then stopped for
+    /// good, and the process must end.
     pub async fn failed(&self) -> String {
         self.0.wal.failed().await
     }
 
-    /// Stops all groups and closes the WAL. Groups are first checkpointed for a limited time, so that the next
-    /// start has little to replay. Requests of peers are refused from the beginning, and groups that are led
-    /// here send no more heartbeats, so that the peers elect other leaders meanwhile.
+    /// Stops all groups and closes the WAL. Groups are first checkpointed for a limited time, so
+    /// that the next start has little to replay. Requests of peers are refused from the beginning,
+    /// and groups that are led here send no more heartbeats, so that the peers elect other leaders
+    /// meanwhile.
     pub async fn shutdown(&self) {
         let host = &self.0;
         let _one = host.changing.lock().await;
@@ -516,7 +551,10 @@ impl RaftHost {
             .map(|(_, member)| member)
             .collect();
         if tokio::time::timeout(CHECKPOINTS_LIMIT, host.checkpoint_all(&members)).await.is_err() {
-            tracing::warn!(limit = ?CHECKPOINTS_LIMIT, "checkpoints take too long, the next start replays the rest");
+            tracing::warn!(
+                limit = ?CHECKPOINTS_LIMIT,
+                "checkpoints take too long, the next start replays the rest"
+            );
         }
         futures_util::future::join_all(members.iter().map(|member| member.stop())).await;
         host.peers.close();

@@ -1,13 +1,13 @@
 //! One group's log in the shared WAL, behind openraft's storage traits.
 //!
-//! openraft calls this to append, truncate, purge and read entries and to save votes; the state machine's
-//! adapter calls `wait_durable`. Knows the WAL and the encoding of entries. Must never know what a command
-//! means.
+//! openraft calls this to append, truncate, purge and read entries and to save votes; the state
+//! machine's adapter calls `wait_durable`. Knows the WAL and the encoding of entries. Must never
+//! know what a command means.
 //!
-//! `log_before_chunk`: openraft passes a committed entry to `apply` as soon as the entry is *submitted* here.
-//! With `wait_durable` the adapter holds it back until this replica's own log has it on disk too, or with
-//! `hold_until_durable` its effects on files. `bounded`:
-//! every read is limited in bytes.
+//! `log_before_chunk`: openraft passes a committed entry to `apply` as soon as the entry is
+//! *submitted* here. With `wait_durable` the adapter holds it back until this replica's own log has
+//! it on disk too, or with `hold_until_durable` its effects on files. `bounded`: every read is
+//! limited in bytes.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -33,13 +33,14 @@ use crate::wal::{GroupLog, Wal, WalDone, WalEntry};
 
 /// Most bytes of one append message, and of one step of apply. A single larger entry goes alone.
 pub(crate) const READ_BYTES_MAX: u64 = 1 << 20;
-/// Entries from this size on may have data outside of the log, which stays as it is until they are purged. The user then needs a
-/// copy to change it.
+/// Entries from this size on may have data outside of the log, which stays as it is until they are
+/// purged. The user then needs a copy to change it.
 const LARGE_BYTES: usize = 64 << 10;
-/// How long after the last large entry the log lets go of it. While large entries keep coming, the usual checkpoints are enough.
+/// How long after the last large entry the log lets go of it. While large entries keep coming, the
+/// usual checkpoints are enough.
 const LARGE_REST: Duration = Duration::from_secs(2);
-/// Distance in bytes between two marks of the log's length. A purge that keeps a tail is exact to this
-/// distance.
+/// Distance in bytes between two marks of the log's length. A purge that keeps a tail is exact to
+/// this distance.
 const MARK_BYTES: u64 = 256 << 10;
 
 /// A group's log. Clones share it; readers are clones.
@@ -51,8 +52,8 @@ pub(crate) struct LogStore {
     tail: Arc<Tail>,
 }
 
-/// The state that the WAL's callbacks change. It holds no handle of the WAL: if the last handle were dropped on
-/// the WAL's own thread, nothing could wait for that thread to end.
+/// The state that the WAL's callbacks change. It holds no handle of the WAL: if the last handle
+/// were dropped on the WAL's own thread, nothing could wait for that thread to end.
 struct Tail {
     state: Mutex<State>,
     durable: Notify,
@@ -85,8 +86,8 @@ struct State {
 
 impl Tail {
     fn state(&self) -> MutexGuard<'_, State> {
-        // The state is plain data, so it stays readable after a panic under the lock, which would be a defect
-        // anyway.
+        // The state is plain data, so it stays readable after a panic under the lock, which would
+        // be a defect anyway.
         self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
@@ -98,10 +99,12 @@ impl Tail {
         }
         match outcome {
             Ok(()) => state.holds.retain(|(sequence, _)| *sequence > batch),
-            // What they keep in memory must never be written. Earlier batches get an outcome of their own.
-            Err(_) => {
-                state.holds.extract_if(.., |(sequence, _)| *sequence >= batch).for_each(std::mem::forget)
-            }
+            // What they keep in memory must never be written. Earlier batches get an outcome of
+            // their own.
+            Err(_) => state
+                .holds
+                .extract_if(.., |(sequence, _)| *sequence >= batch)
+                .for_each(std::mem::forget),
         }
         drop(state);
         self.durable.notify_waiters();
@@ -113,8 +116,11 @@ impl LogStore {
     pub(crate) fn open(wal: Wal, group: GroupId, level: ClusterLevel) -> io::Result<LogStore> {
         let found = wal.group(group).unwrap_or_default();
         let state = recover(&wal, group, &found)?;
-        let tail =
-            Arc::new(Tail { state: Mutex::new(state), durable: Notify::new(), uncached: AtomicU64::new(0) });
+        let tail = Arc::new(Tail {
+            state: Mutex::new(state),
+            durable: Notify::new(),
+            uncached: AtomicU64::new(0),
+        });
         Ok(LogStore { group, wal, level, tail })
     }
 
@@ -136,16 +142,26 @@ impl LogStore {
         }
     }
 
-    /// If entries up to `index` are not synced yet, keeps what `hold` returns until they are. Returns whether it keeps something.
+    /// If entries up to `index` are not synced yet, keeps what `hold` returns until they are.
+    /// Returns whether it keeps something.
     ///
-    /// It keeps nothing while their sync could depend on what is held: on a checkpoint that makes room, or on slots for large data.
-    pub(crate) fn hold_until_durable(&self, index: u64, hold: impl FnOnce() -> Option<Hold>) -> bool {
+    /// It keeps nothing while their sync could depend on what is held: on a checkpoint that makes
+    /// room, or on slots for large data.
+    pub(crate) fn hold_until_durable(
+        &self,
+        index: u64,
+        hold: impl FnOnce() -> Option<Hold>,
+    ) -> bool {
         let mut state = self.state();
         let awaited = state.unsynced.iter().rfind(|(first, _)| *first <= index);
-        let Some(((oldest, _), (_, batch))) = state.unsynced.front().copied().zip(awaited.copied()) else {
+        let Some(((oldest, _), (_, batch))) = state.unsynced.front().copied().zip(awaited.copied())
+        else {
             return false;
         };
-        if state.failed || !self.wal.spare() || state.large.is_some_and(|(large, _)| large >= oldest) {
+        if state.failed
+            || !self.wal.spare()
+            || state.large.is_some_and(|(large, _)| large >= oldest)
+        {
             return false;
         }
         hold().map(|hold| state.holds.push((batch, hold))).is_some()
@@ -174,7 +190,8 @@ impl LogStore {
         self.state().last
     }
 
-    /// Bytes in the log after the last checkpoint, which a restart would replay. As exact as the marks.
+    /// Bytes in the log after the last checkpoint, which a restart would replay. As exact as the
+    /// marks.
     pub(crate) fn bytes_since_checkpoint(&self) -> u64 {
         let state = self.state();
         state.appended.saturating_sub(state.checkpointed)
@@ -197,7 +214,8 @@ impl LogStore {
         state.checkpointed = state.checkpointed.max(at.unwrap_or(0));
     }
 
-    /// Bytes of the entries after `index`, as exact as the marks; `None` if some of them are purged.
+    /// Bytes of the entries after `index`, as exact as the marks; `None` if some of them are
+    /// purged.
     pub(crate) fn bytes_after(&self, index: u64) -> Option<u64> {
         let state = self.state();
         let next = state.marks.iter().find(|(mark, _)| *mark > index);
@@ -229,7 +247,8 @@ impl LogStore {
         self.tail.state()
     }
 
-    /// Reads entries of `range` up to `bytes`, but at least one. Disk reads run outside the runtime's threads.
+    /// Reads entries of `range` up to `bytes`, but at least one. Disk reads run outside the
+    /// runtime's threads.
     async fn read(&self, range: Range<u64>, bytes: u64) -> io::Result<Vec<Entry>> {
         if range.is_empty() {
             return Ok(Vec::new());
@@ -269,7 +288,8 @@ impl LogStore {
 
 fn recover(wal: &Wal, group: GroupId, found: &GroupLog) -> io::Result<State> {
     let vote = found.vote.as_ref().map(|bytes| codec::decode_vote(bytes)).transpose()?;
-    let purged = found.purged.as_ref().map(|(_, state)| codec::decode_position(state)).transpose()?;
+    let purged =
+        found.purged.as_ref().map(|(_, state)| codec::decode_position(state)).transpose()?;
     let mut last = purged;
     if !wal.has_all_blobs(group) {
         return Err(io::Error::new(
@@ -309,8 +329,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.read(start..end, READ_BYTES_MAX).await
     }
 
-    /// openraft reads committed entries through this to apply them. It reads in steps, so that a long log is
-    /// never in memory as a whole.
+    /// openraft reads committed entries through this to apply them. It reads in steps, so that a
+    /// long log is never in memory as a whole.
     async fn entries_stream<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: R,
@@ -346,7 +366,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        done(|done| self.wal.save_vote(self.group, codec::encode_vote(vote, self.level()), done)).await?;
+        done(|done| self.wal.save_vote(self.group, codec::encode_vote(vote, self.level()), done))
+            .await?;
         self.state().vote = Some(*vote);
         Ok(())
     }
@@ -411,7 +432,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             state.last = last;
         }
 
-        // A snapshot may be installed next. If a crash kept it beside the old entries, openraft would refuse to start.
+        // A snapshot may be installed next. If a crash kept it beside the old entries, openraft
+        // would refuse to start.
         done(|done| self.wal.truncate_after(self.group, index, done)).await
     }
 
@@ -462,9 +484,11 @@ mod tests {
     #[tokio::test]
     async fn a_truncation_ends_only_when_it_is_durable() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let config = WalConfig { segment_bytes: 4 << 20, spare_segments: 1, ..WalConfig::default() };
+        let config =
+            WalConfig { segment_bytes: 4 << 20, spare_segments: 1, ..WalConfig::default() };
         let (wal, _) = Wal::open(dir.path(), config, &mut Default::default()).expect("opens");
-        let mut log = LogStore::open(wal.clone(), GroupId(1), ClusterLevel::default()).expect("opens");
+        let mut log =
+            LogStore::open(wal.clone(), GroupId(1), ClusterLevel::default()).expect("opens");
 
         // The thread that writes the log stands still in this callback.
         let (entered, has_entered) = tokio::sync::oneshot::channel();

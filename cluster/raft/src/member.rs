@@ -1,7 +1,9 @@
-//! One replica as this host keeps it: the running openraft instance, its log, and its promise to the leader.
+//! One replica as this host keeps it: the running openraft instance, its log, and its promise to
+//! the leader.
 //!
-//! Used by `host`, `ticker`, `network::receive`, `group`. Votes pass through here, so that the [`Promise`] to
-//! the leader is kept. A leader that still hears from a majority withholds its own vote too.
+//! Used by `host`, `ticker`, `network::receive`, `group`. Votes pass through here, so that the
+//! [`Promise`] to the leader is kept. A leader that still hears from a majority withholds its own
+//! vote too.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -22,7 +24,9 @@ use crate::promise::{Lease, Promise};
 use crate::replica::Replica;
 use crate::rounds::{self, Proposal};
 use crate::snapshot::{Inbound, Receivers};
-use crate::types::{LeaderId, MetricsReceiver, TransferRequest, TypeConfig, VoteRequest, VoteResponse};
+use crate::types::{
+    LeaderId, MetricsReceiver, TransferRequest, TypeConfig, VoteRequest, VoteResponse,
+};
 
 /// The timing of elections and leases, the same on all nodes.
 #[derive(Clone, Copy, Debug)]
@@ -34,8 +38,9 @@ pub(crate) struct Timing {
 }
 
 impl Timing {
-    /// How long after the last acknowledged round a leader may read without asking. This is the followers'
-    /// promise, less a tenth because clocks run at different speeds, and a twentieth for scheduling.
+    /// How long after the last acknowledged round a leader may read without asking. This is the
+    /// followers' promise, less a tenth because clocks run at different speeds, and a twentieth for
+    /// scheduling.
     pub(crate) fn read_lease(&self) -> Duration {
         let promised = Lease::Half.of(self.lease);
         promised - promised / 10 - promised / 20
@@ -59,11 +64,11 @@ pub(crate) struct Member {
     pub(crate) promise: Arc<Promise>,
     /// Requests of peers that were accepted and are not answered yet.
     pub(crate) unanswered: AtomicU32,
-    /// Whether other voters were added in this run. The rule for a single voter, which needs no lease, then
-    /// never applies again.
+    /// Whether other voters were added in this run. The rule for a single voter, which needs no
+    /// lease, then never applies again.
     pub(crate) has_grown: AtomicBool,
-    /// Held during a round to the followers, so that waiting callers can share its result. The value is when a
-    /// round last failed.
+    /// Held during a round to the followers, so that waiting callers can share its result. The
+    /// value is when a round last failed.
     pub(crate) round: tokio::sync::Mutex<Option<Moment>>,
     /// Rounds that were made because openraft's leader had not heard from a majority for a lease.
     pub(crate) renewals: AtomicU64,
@@ -74,7 +79,10 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    #[expect(clippy::too_many_arguments, reason = "the parts that openraft shares are made before it starts")]
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "the parts that openraft shares are made before it starts"
+    )]
     pub(crate) fn new(
         host: &HostState,
         id: GroupId,
@@ -118,16 +126,17 @@ impl Member {
         self.acks.quorum(raft.vote.leader_id, self.node, configs, Moment::now())
     }
 
-    /// Whether this replica leads and was accepted by a majority within the last lease. openraft has such a
-    /// check before it votes, but does not know of heartbeats.
+    /// Whether this replica leads and was accepted by a majority within the last lease. openraft
+    /// has such a check before it votes, but does not know of heartbeats.
     fn leads(&self) -> bool {
         let raft = self.raft.borrow_watched();
         raft.state == ServerState::Leader
             && self.quorum_heard(&raft).is_some_and(|heard| heard.elapsed() < self.timing.lease)
     }
 
-    /// Answers a heartbeat: whether this replica follows `leader` and has everything that is committed.
-    /// `committed` is the index after the last committed entry. An answer of true is a promise.
+    /// Answers a heartbeat: whether this replica follows `leader` and has everything that is
+    /// committed. `committed` is the index after the last committed entry. An answer of true is a
+    /// promise.
     pub(crate) fn hears(&self, leader: LeaderId, lease: Lease, committed: u64) -> bool {
         if self.stopped.load(Ordering::Acquire) {
             return false;
@@ -145,7 +154,8 @@ impl Member {
         self.acks.is_handing_over(term)
     }
 
-    /// Whether this replica must not be asked anything, because its host is sick and it does not have to lead. Its core may hang.
+    /// Whether this replica must not be asked anything, because its host is sick and it does not
+    /// have to lead. Its core may hang.
     pub(crate) fn is_withdrawn(&self) -> bool {
         self.health.is_sick() && {
             let raft = self.raft.borrow_watched();
@@ -153,11 +163,12 @@ impl Member {
         }
     }
 
-    /// Handles a leader's request that this or another replica takes over. The leader has already stopped
-    /// reading under its lease.
+    /// Handles a leader's request that this or another replica takes over. The leader has already
+    /// stopped reading under its lease.
     pub(crate) async fn transfer(&self, request: TransferRequest) -> Result<(), String> {
         let leader = request.from_leader().leader_id;
-        // Noted before the core hears of it, because the core's requests for votes then name this leader.
+        // Noted before the core hears of it, because the core's requests for votes then name this
+        // leader.
         self.promise.handed_over(leader);
         self.replica.handle_transfer(request).await
     }
@@ -167,8 +178,8 @@ impl Member {
         format!("vote withheld while a leader has its lease, group={}", self.id)
     }
 
-    /// Whether `candidate` is the leader that this replica follows. The lease that would prevent the vote is
-    /// then the candidate's own.
+    /// Whether `candidate` is the leader that this replica follows. The lease that would prevent
+    /// the vote is then the candidate's own.
     fn is_own_lease(&self, candidate: NodeId) -> bool {
         self.raft.borrow_watched().current_leader == Some(candidate.0) && candidate != self.node
     }
@@ -176,11 +187,14 @@ impl Member {
     /// Whether `leader` is this replica's own leadership, which it has handed over.
     fn has_handed_over(&self, leader: LeaderId) -> bool {
         let vote = self.raft.borrow_watched().vote;
-        vote.leader_id == leader && leader.node_id == self.node.0 && self.is_handing_over(leader.term)
+        vote.leader_id == leader
+            && leader.node_id == self.node.0
+            && self.is_handing_over(leader.term)
     }
 
-    /// Passes a request for a vote to the core if no promise forbids it. `handed_over` is the leader in whose
-    /// name the vote is asked for. A lease of any other leader still prevents the vote.
+    /// Passes a request for a vote to the core if no promise forbids it. `handed_over` is the
+    /// leader in whose name the vote is asked for. A lease of any other leader still prevents the
+    /// vote.
     pub(crate) async fn vote(
         &self,
         mut request: VoteRequest,
@@ -192,13 +206,14 @@ impl Member {
         let followed = self.raft.borrow_watched().vote;
         let is_asked_for = followed.committed && handed_over == Some(followed.leader_id);
         let forced = is_asked_for || self.is_own_lease(candidate);
-        if (!from_here && self.leads()) || !self.promise.vote_begins(candidate, handed_over, forced) {
+        if (!from_here && self.leads()) || !self.promise.vote_begins(candidate, handed_over, forced)
+        {
             return Err(self.withheld());
         }
         request.leadership_transfer = forced;
         let answer = self.replica.vote(request).await;
-        // Not reached if this task is dropped before the answer. That is right, because the core may still
-        // grant the vote.
+        // Not reached if this task is dropped before the answer. That is right, because the core
+        // may still grant the vote.
         self.promise.vote_ended(forced);
         answer
     }
@@ -215,7 +230,11 @@ impl Member {
             };
             // This is only a forecast; the real vote compares the whole log position.
             if newer && request.last_log_id.map(|id| id.index) >= last {
-                return Ok(VoteResponse { vote: request.vote, vote_granted: true, last_log_id: None });
+                return Ok(VoteResponse {
+                    vote: request.vote,
+                    vote_granted: true,
+                    last_log_id: None,
+                });
             }
         }
         self.replica.pre_vote(request).await
@@ -225,19 +244,24 @@ impl Member {
         !self.stopped.load(Ordering::Acquire) && self.raft.borrow_watched().running_state.is_ok()
     }
 
-    /// Frees entries that are applied here and that all followers have. The next requests then get memory that is still in the
-    /// processor's cache.
+    /// Frees entries that are applied here and that all followers have. The next requests then get
+    /// memory that is still in the processor's cache.
     pub(crate) fn free_entries(&self) {
         let done = {
             let raft = self.raft.borrow_watched();
-            raft.replication.iter().flatten().map(|(_, has)| *has).fold(raft.last_applied, Option::min)
+            raft.replication
+                .iter()
+                .flatten()
+                .map(|(_, has)| *has)
+                .fold(raft.last_applied, Option::min)
         };
         if let Some(done) = done {
             self.log.uncache(done.index);
         }
     }
 
-    /// The last applied entry. openraft publishes that only after writes were answered and reads have seen them, so the adapter notes it too.
+    /// The last applied entry. openraft publishes that only after writes were answered and reads
+    /// have seen them, so the adapter notes it too.
     pub(crate) fn applied(&self) -> Option<u64> {
         let published = self.raft.borrow_watched().last_applied.map(|id| id.index);
         published.max(self.log.applied().map(|entry| entry.index))
@@ -256,9 +280,10 @@ impl Member {
         self.raft.borrow_watched().current_leader.map(NodeId)
     }
 
-    /// The core or the state machine has ended. The last state that the core published may still say that this
-    /// replica leads. From now on the replica therefore sends no heartbeats, reads under no lease, accepts no
-    /// heartbeats, and is reported as stopped. Returns false if it was stopped on purpose.
+    /// The core or the state machine has ended. The last state that the core published may still
+    /// say that this replica leads. From now on the replica therefore sends no heartbeats, reads
+    /// under no lease, accepts no heartbeats, and is reported as stopped. Returns false if it was
+    /// stopped on purpose.
     pub(crate) fn falls_silent(&self) -> bool {
         !self.stopped.swap(true, Ordering::AcqRel)
     }
@@ -268,7 +293,9 @@ impl Member {
         self.metrics.replicas_ended.inc();
         // A core that failed has logged the reason; a core that panicked could not.
         if self.raft.borrow_watched().running_state.is_ok() {
-            tracing::error!(group = %self.id, "replica has panicked; restart the process to recover it");
+            tracing::error!(
+                group = %self.id, "replica has panicked; restart the process to recover it"
+            );
         }
         self.replica.stop().await;
     }

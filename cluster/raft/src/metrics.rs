@@ -40,7 +40,8 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    /// A count that grows while this host reads or writes for clients, as a leader or as a follower.
+    /// A count that grows while this host reads or writes for clients, as a leader or as a
+    /// follower.
     pub(crate) fn client_requests(&self) -> u64 {
         self.applied.get() + self.reads_by_lease.get() + self.reads_by_round.get()
     }
@@ -53,10 +54,16 @@ impl Metrics {
         };
         let metrics = Metrics {
             proposals: counter("proposals", "Commands proposed here"),
-            proposals_refused: counter("proposals_refused", "Proposals that ended without an answer"),
+            proposals_refused: counter(
+                "proposals_refused",
+                "Proposals that ended without an answer",
+            ),
             log_waits: counter("log_waits", "Proposals that waited for room in the log"),
             applied: counter("applied", "Commands applied"),
-            replayed: counter("replayed", "Commands applied that were already in the log at the start"),
+            replayed: counter(
+                "replayed",
+                "Commands applied that were already in the log at the start",
+            ),
             reads_by_lease: counter("reads_by_lease", "Reads allowed by the leader lease alone"),
             reads_by_round: counter("reads_by_round", "Reads that needed a round to the followers"),
             reads_refused: counter("reads_refused", "Reads refused: not the leader, or no quorum"),
@@ -64,7 +71,10 @@ impl Metrics {
             appends_received: counter("appends_received", "Append messages received"),
             entries_sent: counter("entries_sent", "Log entries sent to followers"),
             elections: counter("elections", "Elections this host asked for, pre-votes included"),
-            votes_withheld: counter("votes_withheld", "Votes withheld while a leader had its lease"),
+            votes_withheld: counter(
+                "votes_withheld",
+                "Votes withheld while a leader had its lease",
+            ),
             beats_refused: counter(
                 "beats_refused",
                 "Heartbeats that a follower refused, sent again for their group alone",
@@ -74,7 +84,10 @@ impl Metrics {
                 "Requests of peers refused because too many wait or the log has no room",
             ),
             checkpoints: counter("checkpoints", "Checkpoints completed"),
-            snapshots_sent: counter("snapshots_sent", "Snapshots that their receiver has installed"),
+            snapshots_sent: counter(
+                "snapshots_sent",
+                "Snapshots that their receiver has installed",
+            ),
             proposals_paced: counter(
                 "proposals_paced",
                 "Proposals that waited because writes outrun the copy of a replica",
@@ -83,12 +96,18 @@ impl Metrics {
             snapshot_bytes_sent: counter("snapshot_bytes_sent", "Bytes of snapshot items sent"),
             snapshot_items_received: counter("snapshot_items_received", "Snapshot items received"),
             links_broken: counter("links_broken", "Connections to peers that broke"),
-            replicas_ended: counter("replicas_ended", "Replicas that ended before they were stopped"),
+            replicas_ended: counter(
+                "replicas_ended",
+                "Replicas that ended before they were stopped",
+            ),
             applied_early: counter(
                 "applied_early",
                 "Commands answered before this leader's own log had them",
             ),
-            handovers: counter("handovers", "Leaderships given up because of this host's disk or network"),
+            handovers: counter(
+                "handovers",
+                "Leaderships given up because of this host's disk or network",
+            ),
             peers_lost: Gauge::default(),
             sick: Gauge::default(),
             // 20 µs to 10 s.
@@ -105,7 +124,11 @@ impl Metrics {
             metrics.sick.clone(),
         );
         let sizes = metrics.round_proposals.clone();
-        registry.register("spline_raft_round_proposals", "Proposals gathered into one round", sizes);
+        registry.register(
+            "spline_raft_round_proposals",
+            "Proposals gathered into one round",
+            sizes,
+        );
         metrics
     }
 }

@@ -1,10 +1,11 @@
-//! The peers as openraft sees them: one client per group and peer. All clients of a peer share one connection.
+//! The peers as openraft sees them: one client per group and peer. All clients of a peer share one
+//! connection.
 //!
-//! openraft's replication, vote and snapshot tasks call this to send messages. [`peers`] has the connections,
-//! [`presence`] knows which peers are lost, [`stream`] sends the pipelined appends, [`heartbeats`] the heartbeats,
-//! `crate::snapshot` whole states. [`receive`] handles the requests that arrive. `bounded`: a stream has at
-//! most [`stream::WINDOW_MESSAGES`] unanswered messages, [`intake`] limits what is accepted from peers, and a
-//! silent connection is cut.
+//! openraft's replication, vote and snapshot tasks call this to send messages. [`peers`] has the
+//! connections, [`presence`] knows which peers are lost, [`stream`] sends the pipelined appends,
+//! [`heartbeats`] the heartbeats, `crate::snapshot` whole states. [`receive`] handles the requests
+//! that arrive. `bounded`: a stream has at most [`stream::WINDOW_MESSAGES`] unanswered messages,
+//! [`intake`] limits what is accepted from peers, and a silent connection is cut.
 
 pub(crate) mod acks;
 pub(crate) mod heartbeats;
@@ -36,15 +37,17 @@ use crate::command::{GroupId, NodeId};
 use crate::promise::Promise;
 use crate::snapshot;
 use crate::state_machine::adapter::SnapshotData;
-use crate::types::{AppendRequest, RpcError, TransferRequest, TypeConfig, Vote, VoteRequest, VoteResponse};
+use crate::types::{
+    AppendRequest, RpcError, TransferRequest, TypeConfig, Vote, VoteRequest, VoteResponse,
+};
 use acks::Acks;
 use peers::{Peer, Peers};
 
 /// Pause of a replication stream after errors.
 const BACKOFF: Duration = Duration::from_millis(100);
-/// How long a replication stream waits for a peer that is away before it reports an error. openraft tries again
-/// at once and logs two lines each time. It also purges no log that the stream may need before the stream has
-/// ended.
+/// How long a replication stream waits for a peer that is away before it reports an error. openraft
+/// tries again at once and logs two lines each time. It also purges no log that the stream may need
+/// before the stream has ended.
 const AWAY_LIMIT: Duration = Duration::from_secs(1);
 /// As above, for a snapshot. This is longer, because no log is kept for the peer meanwhile.
 const SNAPSHOT_AWAY_LIMIT: Duration = Duration::from_secs(10);
@@ -128,13 +131,17 @@ impl NetStreamAppend<TypeConfig> for Client {
         &'s mut self,
         input: S,
         _option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RpcError>>, RpcError>>
+    ) -> BoxFuture<
+        's,
+        Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RpcError>>, RpcError>,
+    >
     where
         S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            // openraft pauses between attempts only once it has requests to send, and here there are none yet.
-            // Without this wait it would try again at once for as long as the peer is away.
+            // openraft pauses between attempts only once it has requests to send, and here there
+            // are none yet. Without this wait it would try again at once for as long as the peer is
+            // away.
             let link = self.peer.link_within(AWAY_LIMIT).await.map_err(unreachable)?;
             let metrics = self.peers.metrics.clone();
             let answers = stream::run(self.to, self.acks.clone(), link, metrics, input);
@@ -153,13 +160,21 @@ impl NetStreamAppend<TypeConfig> for Client {
 }
 
 impl NetVote<TypeConfig> for Client {
-    async fn vote(&mut self, rpc: VoteRequest, option: RPCOption) -> Result<VoteResponse, RpcError> {
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest,
+        option: RPCOption,
+    ) -> Result<VoteResponse, RpcError> {
         // openraft says that a leader asked for this vote, but not which one.
         let handed_over = self.promise.released().filter(|_| rpc.leadership_transfer);
         self.ask_vote(Request::Vote { request: rpc, handed_over }, option.hard_ttl()).await
     }
 
-    async fn pre_vote(&mut self, rpc: VoteRequest, option: RPCOption) -> Result<VoteResponse, RpcError> {
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest,
+        option: RPCOption,
+    ) -> Result<VoteResponse, RpcError> {
         self.ask_vote(Request::PreVote(rpc), option.hard_ttl()).await
     }
 }
@@ -170,8 +185,8 @@ impl NetTransferLeader<TypeConfig> for Client {
         request: TransferRequest,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
-        // Noted again here, because only here the term is certain: the core may have lost and regained
-        // leadership since it was asked.
+        // Noted again here, because only here the term is certain: the core may have lost and
+        // regained leadership since it was asked.
         self.acks.hand_over(request.from_leader().leader_id.term);
         match self.call(Request::Transfer(request), option.hard_ttl()).await? {
             Reply::TransferTaken => Ok(Ok(())),
@@ -195,13 +210,21 @@ impl NetSnapshot<TypeConfig> for Client {
                 // It may hold disk space.
                 drop(snapshot);
                 self.peer.link_within(SNAPSHOT_AWAY_LIMIT).await.map_err(unreachable)?;
-                // The log after this snapshot may have been purged meanwhile. The next attempt has the newest one.
+                // The log after this snapshot may have been purged meanwhile. The next attempt has
+                // the newest one.
                 return Err(unreachable("peer was away"));
             };
             let metrics = &self.peers.metrics;
-            let sent =
-                snapshot::send(self.to, &link, vote, snapshot, &self.throttle, &self.receivers, metrics)
-                    .await;
+            let sent = snapshot::send(
+                self.to,
+                &link,
+                vote,
+                snapshot,
+                &self.throttle,
+                &self.receivers,
+                metrics,
+            )
+            .await;
             if sent.is_err() {
                 tokio::time::sleep(SNAPSHOT_PAUSE).await;
             }
@@ -289,7 +312,8 @@ mod tests {
             Role::Chunkserver,
             Arc::new(Metrics::register(&mut Registry::default())),
         ));
-        let address = Address { socket: listener.local_addr().expect("bound"), store: String::new() };
+        let address =
+            Address { socket: listener.local_addr().expect("bound"), store: String::new() };
         peers.set_addresses([(HostId(2), address)].into());
         let (promise, throttle) =
             (Arc::new(Promise::new(BACKOFF, None)), Arc::new(snapshot::Throttle::new(0)));
@@ -309,7 +333,9 @@ mod tests {
         let peer = async {
             let (stream, _) = listener.accept().await.expect("the client connects");
             let (sender, mut receiver) =
-                spline_wire::accept(stream, &Identity::default(), Level::FIRST, limit).await.expect("greets");
+                spline_wire::accept(stream, &Identity::default(), Level::FIRST, limit)
+                    .await
+                    .expect("greets");
             let mut named = Vec::new();
             while named.len() < 2 {
                 let frame = receiver.next().await.expect("sound").expect("open");
@@ -319,7 +345,12 @@ mod tests {
                     other => panic!("not a request for a vote: {other:?}"),
                 }
                 let granted = VoteResponse { vote, vote_granted: true, last_log_id: None };
-                assert!(sender.send(Reply::Voted(granted).into_frame(number, sender.level())).await.is_ok());
+                assert!(
+                    sender
+                        .send(Reply::Voted(granted).into_frame(number, sender.level()))
+                        .await
+                        .is_ok()
+                );
             }
             named
         };

@@ -1,9 +1,11 @@
-//! Limits how much of the log's queue this host's own proposals may take. A proposal takes its place before
-//! openraft sees it, and gives it back once the log has written it or when it is refused on the way.
+//! Limits how much of the log's queue this host's own proposals may take. A proposal takes its
+//! place before openraft sees it, and gives it back once the log has written it or when it is
+//! refused on the way.
 //!
-//! Called by `group` (takes places) and `log_store` (gives them back). The log must have room for every entry
-//! that openraft has accepted, because a refusal there ends the replica. A proposal that would overfill the
-//! queue therefore waits here. Requests from peers have a share of their own (`network::intake`). `bounded`.
+//! Called by `group` (takes places) and `log_store` (gives them back). The log must have room for
+//! every entry that openraft has accepted, because a refusal there ends the replica. A proposal
+//! that would overfill the queue therefore waits here. Requests from peers have a share of their
+//! own (`network::intake`). `bounded`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,16 +16,16 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::command::LogCommand;
 use crate::wal::Admitted;
 
-/// Bytes that an entry takes in the queue in addition to its command: record and entry headers, and its
-/// structure in memory.
+/// Bytes that an entry takes in the queue in addition to its command: record and entry headers, and
+/// its structure in memory.
 pub(crate) const ENTRY_COST: u64 = 128;
-/// Longest wait for a place. If the log needs longer than this to work through its queue, the caller should
-/// hear of it.
+/// Longest wait for a place. If the log needs longer than this to work through its queue, the
+/// caller should hear of it.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// The part of a log's queue that proposals may take: three eighths. Requests from peers may take as much
-/// again. The rest is for entries that need no place: votes, purges, membership changes, a new leader's first
-/// entry.
+/// The part of a log's queue that proposals may take: three eighths. Requests from peers may take
+/// as much again. The rest is for entries that need no place: votes, purges, membership changes, a
+/// new leader's first entry.
 pub(crate) fn share(queue_bytes: u64) -> u64 {
     queue_bytes / 8 * 3
 }
@@ -50,15 +52,16 @@ impl Places {
         Places { free: Arc::new(Semaphore::new(limit as usize)), limit }
     }
 
-    /// Takes a place for `command`, in the order of the calls. Returns `None` if there was none within
-    /// [`WAIT_MAX`].
+    /// Takes a place for `command`, in the order of the calls. Returns `None` if there was none
+    /// within [`WAIT_MAX`].
     pub(crate) async fn take(&self, command: &LogCommand) -> Option<Place> {
         let bytes = command.bytes() as u64 + ENTRY_COST;
         let bytes = u32::try_from(bytes).map_or(self.limit, |bytes| bytes.min(self.limit));
         if let Ok(place) = self.free.clone().try_acquire_many_owned(bytes) {
             return Some(place.into());
         }
-        let waited = tokio::time::timeout(WAIT_MAX, self.free.clone().acquire_many_owned(bytes)).await;
+        let waited =
+            tokio::time::timeout(WAIT_MAX, self.free.clone().acquire_many_owned(bytes)).await;
         // The semaphore is never closed.
         waited.ok()?.ok().map(Place::from)
     }

@@ -1,33 +1,36 @@
-//! What a replica has promised its leader: after it has heard from the leader, it votes for no other node until
-//! the lease ends.
+//! What a replica has promised its leader: after it has heard from the leader, it votes for no
+//! other node until the lease ends.
 //!
-//! Used by `member` (votes), `ticker` (own campaigns), `network::receive` (appends) and `network::heartbeats`
-//! (heartbeats). Leaders read under this promise, so it must hold in whatever order events happen. openraft
-//! keeps such a promise too, but only for messages that pass through its core, which heartbeats do not (see
-//! `network::heartbeats`).
+//! Used by `member` (votes), `ticker` (own campaigns), `network::receive` (appends) and
+//! `network::heartbeats` (heartbeats). Leaders read under this promise, so it must hold in whatever
+//! order events happen. openraft keeps such a promise too, but only for messages that pass through
+//! its core, which heartbeats do not (see `network::heartbeats`).
 //!
-//! From the moment a heartbeat is accepted until its lease ends, no vote for another candidate or for this node
-//! itself may become durable. A heartbeat is therefore accepted only if all of this holds under one lock:
+//! From the moment a heartbeat is accepted until its lease ends, no vote for another candidate or
+//! for this node itself may become durable. A heartbeat is therefore accepted only if all of this
+//! holds under one lock:
 //! - The vote on disk is the leader's: no later vote was given.
-//! - No request for a vote is in openraft's core. Such a request was let in after an earlier promise had ended,
-//!   and may still be granted.
-//! - No campaign of this node can be under way. An accepted append of the leader ends a campaign, if the core
-//!   got the append after it was asked to campaign. (The core takes its messages in order.)
+//! - No request for a vote is in openraft's core. Such a request was let in after an earlier
+//!   promise had ended, and may still be granted.
+//! - No campaign of this node can be under way. An accepted append of the leader ends a campaign,
+//!   if the core got the append after it was asked to campaign. (The core takes its messages in
+//!   order.)
 //!
-//! A leader that hands over its leadership has stopped reading under the promise before it says so, for the
-//! rest of its term. A vote asked for in its name is therefore free of the promise to that leader, however late
-//! the request comes, but not of a promise to another one. openraft's core is told to grant such a vote
-//! whatever its own lease says. If another leader has sent an append meanwhile, that append must not count as a
-//! promise, so it is not acknowledged.
+//! A leader that hands over its leadership has stopped reading under the promise before it says so,
+//! for the rest of its term. A vote asked for in its name is therefore free of the promise to that
+//! leader, however late the request comes, but not of a promise to another one. openraft's core is
+//! told to grant such a vote whatever its own lease says. If another leader has sent an append
+//! meanwhile, that append must not count as a promise, so it is not acknowledged.
 //!
-//! Each message of a leader says which [`Lease`] it relies on. Half of the lease is enough for this build, so a leader whose
-//! process has died can be replaced after that time. A leader that is only silent gets the whole time (see `ticker`). The core's
-//! own lease is the half. It can not protect a whole one, so an append that asks for that is not acknowledged if any vote or
-//! campaign may have followed it in the core.
+//! Each message of a leader says which [`Lease`] it relies on. Half of the lease is enough for this
+//! build, so a leader whose process has died can be replaced after that time. A leader that is only
+//! silent gets the whole time (see `ticker`). The core's own lease is the half. It can not protect
+//! a whole one, so an append that asks for that is not acknowledged if any vote or campaign may
+//! have followed it in the core.
 //!
-//! A restart forgets all of this. If the disk says that the replica follows a leader, it therefore starts as if
-//! it had heard from that leader just now. The leader itself may be elected again at any time, because the
-//! lease is its own.
+//! A restart forgets all of this. If the disk says that the replica follows a leader, it therefore
+//! starts as if it had heard from that leader just now. The leader itself may be elected again at
+//! any time, because the lease is its own.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -74,15 +77,15 @@ impl Promise {
         self.state().append_begins(lease)
     }
 
-    /// The core has accepted an append of `leader`. `begun` is from before the append went to the core;
-    /// `matched` says that the log continues ours. Returns false if `leader` must not be told, because the core
-    /// may have granted a forced vote to another candidate since.
+    /// The core has accepted an append of `leader`. `begun` is from before the append went to the
+    /// core; `matched` says that the log continues ours. Returns false if `leader` must not be
+    /// told, because the core may have granted a forced vote to another candidate since.
     pub(crate) fn accepted(&self, leader: LeaderId, matched: bool, begun: Begun) -> bool {
         self.state().accepted(leader, matched, begun, Moment::now())
     }
 
-    /// Handles a heartbeat of `leader`. Returns true if it renews the promise. `durable` reads the vote on
-    /// disk.
+    /// Handles a heartbeat of `leader`. Returns true if it renews the promise. `durable` reads the
+    /// vote on disk.
     pub(crate) fn beat(
         &self,
         leader: LeaderId,
@@ -101,16 +104,21 @@ impl Promise {
         self.state().withholds(candidate, Moment::now())
     }
 
-    /// Returns true if a request for a vote may go to the core. [`Promise::vote_ended`] must then follow the
-    /// core's answer, and only that. `handed_over` is the leader in whose name the vote is asked for. `forced`
-    /// says that the core ignores its own lease.
-    pub(crate) fn vote_begins(&self, candidate: NodeId, handed_over: Option<LeaderId>, forced: bool) -> bool {
+    /// Returns true if a request for a vote may go to the core. [`Promise::vote_ended`] must then
+    /// follow the core's answer, and only that. `handed_over` is the leader in whose name the vote
+    /// is asked for. `forced` says that the core ignores its own lease.
+    pub(crate) fn vote_begins(
+        &self,
+        candidate: NodeId,
+        handed_over: Option<LeaderId>,
+        forced: bool,
+    ) -> bool {
         self.state().vote_begins(candidate, handed_over, forced, Moment::now())
     }
 
-    /// `leader` has said that it hands over its leadership, to this replica or to another. Votes are no longer
-    /// withheld for its sake. This node still does not stand for election by itself, because the chosen replica
-    /// comes first.
+    /// `leader` has said that it hands over its leadership, to this replica or to another. Votes
+    /// are no longer withheld for its sake. This node still does not stand for election by itself,
+    /// because the chosen replica comes first.
     pub(crate) fn handed_over(&self, leader: LeaderId) {
         let mut state = self.state();
         // A message of an older leader may arrive late.
@@ -129,13 +137,14 @@ impl Promise {
         self.state().vote_ended(forced);
     }
 
-    /// Calls `ask`, which tells the core to stand for election, unless the promise forbids that. Returns
-    /// whether it was called.
+    /// Calls `ask`, which tells the core to stand for election, unless the promise forbids that.
+    /// Returns whether it was called.
     pub(crate) fn campaign(&self, me: NodeId, ask: impl FnOnce()) -> bool {
         let mut state = self.state();
         let may = state.campaign(me, Moment::now());
         if may {
-            // Called under the lock, so that an append that begins later is also later in the core's queue.
+            // Called under the lock, so that an append that begins later is also later in the
+            // core's queue.
             ask();
         }
         may
@@ -239,7 +248,8 @@ impl State {
                     && self.campaigns == begun.campaigns
             }
         };
-        // The answer to an older leader's message may come late. The promise to the newer leader stands.
+        // The answer to an older leader's message may come late. The promise to the newer leader
+        // stands.
         if self.leader.is_some_and(|newest| rank(newest) > rank(leader)) {
             return false;
         }

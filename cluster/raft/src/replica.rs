@@ -1,9 +1,10 @@
-//! One running openraft instance behind a trait without type parameters. `host` creates the instance. All later
-//! calls enter openraft here.
+//! One running openraft instance behind a trait without type parameters. `host` creates the
+//! instance. All later calls enter openraft here.
 //!
-//! Called by `member`, `group`, `rounds`, `network::receive`, `ticker`. openraft calls back into this crate at
-//! four places: [`log_store`](crate::log_store) to write and read the log, [`network`](crate::network) to reach
-//! the peers, [`state_machine::adapter`](crate::state_machine::adapter) to apply committed entries, and
+//! Called by `member`, `group`, `rounds`, `network::receive`, `ticker`. openraft calls back into
+//! this crate at four places: [`log_store`](crate::log_store) to write and read the log,
+//! [`network`](crate::network) to reach the peers,
+//! [`state_machine::adapter`](crate::state_machine::adapter) to apply committed entries, and
 //! [`Proposer`] with the outcome of a proposal.
 
 use std::collections::BTreeMap;
@@ -22,12 +23,12 @@ use crate::places::Placed;
 use crate::state_machine::SnapshotSink;
 use crate::state_machine::adapter::{Adapter, SnapshotData};
 use crate::types::{
-    AppendRequest, MetricsReceiver, Proposed, Proposer, SnapshotMeta, TransferRequest, TypeConfig, Vote,
-    VoteRequest, VoteResponse,
+    AppendRequest, MetricsReceiver, Proposed, Proposer, SnapshotMeta, TransferRequest, TypeConfig,
+    Vote, VoteRequest, VoteResponse,
 };
 
-/// What the rest of the crate needs from a running replica. Errors given as strings are for the log of the peer
-/// that asked.
+/// What the rest of the crate needs from a running replica. Errors given as strings are for the log
+/// of the peer that asked.
 pub(crate) trait Replica: Send + Sync {
     fn metrics(&self) -> MetricsReceiver;
     fn append(
@@ -37,16 +38,22 @@ pub(crate) trait Replica: Send + Sync {
     fn vote(&self, request: VoteRequest) -> BoxFuture<'_, Result<VoteResponse, String>>;
     fn pre_vote(&self, request: VoteRequest) -> BoxFuture<'_, Result<VoteResponse, String>>;
     fn handle_transfer(&self, request: TransferRequest) -> BoxFuture<'_, Result<(), String>>;
-    /// Hands a proposal to openraft and returns once it is queued there. The outcome goes to `proposer` later.
-    /// `Err`: the replica has stopped and nothing was queued.
-    fn propose(&self, command: Placed, proposer: Proposer<Proposed>) -> BoxFuture<'_, Result<(), ()>>;
-    /// Makes one round to a quorum, then waits until everything committed before is applied. `Err`: no
-    /// linearizable read is possible.
+    /// Hands a proposal to openraft and returns once it is queued there. The outcome goes to
+    /// `proposer` later. `Err`: the replica has stopped and nothing was queued.
+    fn propose(
+        &self,
+        command: Placed,
+        proposer: Proposer<Proposed>,
+    ) -> BoxFuture<'_, Result<(), ()>>;
+    /// Makes one round to a quorum, then waits until everything committed before is applied. `Err`:
+    /// no linearizable read is possible.
     fn read_round(&self, limit: Duration) -> BoxFuture<'_, Result<(), ()>>;
-    fn initialize(&self, members: BTreeMap<u64, EmptyNode>) -> BoxFuture<'_, Result<(), RaftError>>;
+    fn initialize(&self, members: BTreeMap<u64, EmptyNode>)
+    -> BoxFuture<'_, Result<(), RaftError>>;
     /// Adds a learner and waits until it has nearly caught up.
     fn add_learner(&self, node: u64) -> BoxFuture<'_, Result<(), RaftError>>;
-    fn change(&self, change: ChangeMembers<u64, EmptyNode>) -> BoxFuture<'_, Result<(), RaftError>>;
+    fn change(&self, change: ChangeMembers<u64, EmptyNode>)
+    -> BoxFuture<'_, Result<(), RaftError>>;
     fn elect(&self, pre_vote: bool) -> BoxFuture<'_, ()>;
     fn heartbeat(&self) -> BoxFuture<'_, ()>;
     fn transfer(&self, to: u64) -> BoxFuture<'_, Result<(), RaftError>>;
@@ -60,7 +67,8 @@ pub(crate) trait Replica: Send + Sync {
         sink: Box<dyn SnapshotSink>,
     ) -> BoxFuture<'_, Result<Vote, String>>;
     fn stop(&self) -> BoxFuture<'_, ()>;
-    /// Returns once openraft's core task has ended, whether it was stopped, has failed or has panicked.
+    /// Returns once openraft's core task has ended, whether it was stopped, has failed or has
+    /// panicked.
     fn gone(&self) -> BoxFuture<'static, ()>;
 }
 
@@ -95,7 +103,11 @@ impl Replica for Raft<TypeConfig, Adapter> {
         })
     }
 
-    fn propose(&self, command: Placed, proposer: Proposer<Proposed>) -> BoxFuture<'_, Result<(), ()>> {
+    fn propose(
+        &self,
+        command: Placed,
+        proposer: Proposer<Proposed>,
+    ) -> BoxFuture<'_, Result<(), ()>> {
         Box::pin(async move { self.client_write_ff(command, Some(proposer)).await.map_err(drop) })
     }
 
@@ -108,10 +120,14 @@ impl Replica for Raft<TypeConfig, Adapter> {
         })
     }
 
-    fn initialize(&self, members: BTreeMap<u64, EmptyNode>) -> BoxFuture<'_, Result<(), RaftError>> {
+    fn initialize(
+        &self,
+        members: BTreeMap<u64, EmptyNode>,
+    ) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
             match Raft::initialize(self, members).await {
-                // Another member was bootstrapped first and has already asked for a vote or sent its log.
+                // Another member was bootstrapped first and has already asked for a vote or sent
+                // its log.
                 Ok(()) | Err(OpenraftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
                 Err(error) => Err(RaftError::Refused(error.to_string())),
             }
@@ -122,17 +138,22 @@ impl Replica for Raft<TypeConfig, Adapter> {
         Box::pin(async move {
             let added = Raft::add_learner(self, node, EmptyNode::new(), true).await;
             let added = added.map_err(|e| RaftError::Refused(e.to_string()))?.log_id;
-            // openraft only counts entries. If the log is short, it is content with a learner that has not even its snapshot.
+            // openraft only counts entries. If the log is short, it is content with a learner that
+            // has not even its snapshot.
             let is_filled = |raft: &openraft::RaftMetrics<TypeConfig>| {
                 let has = raft.replication.as_ref().and_then(|peers| peers.get(&node));
                 has.is_none_or(|has| *has >= Some(added))
             };
-            let filled = self.wait(None).metrics(is_filled, "the learner has the entry that added it").await;
+            let filled =
+                self.wait(None).metrics(is_filled, "the learner has the entry that added it").await;
             filled.map(drop).map_err(|e| RaftError::Stopped(e.to_string()))
         })
     }
 
-    fn change(&self, change: ChangeMembers<u64, EmptyNode>) -> BoxFuture<'_, Result<(), RaftError>> {
+    fn change(
+        &self,
+        change: ChangeMembers<u64, EmptyNode>,
+    ) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
             let changed = self.change_membership(change, false).await;
             changed.map(drop).map_err(|e| RaftError::Refused(e.to_string()))
@@ -179,7 +200,8 @@ impl Replica for Raft<TypeConfig, Adapter> {
     ) -> BoxFuture<'_, Result<Vote, String>> {
         Box::pin(async move {
             let snapshot = Snapshot { meta, snapshot: SnapshotData::Sink(sink) };
-            let installed = self.install_full_snapshot(vote, snapshot).await.map_err(|e| e.to_string())?;
+            let installed =
+                self.install_full_snapshot(vote, snapshot).await.map_err(|e| e.to_string())?;
             Ok(installed.vote)
         })
     }
@@ -190,8 +212,8 @@ impl Replica for Raft<TypeConfig, Adapter> {
     }
 
     fn gone(&self) -> BoxFuture<'static, ()> {
-        // The core owns the sender, so the channel closes when the core ends. Unlike other channels this one
-        // does not change with every entry.
+        // The core owns the sender, so the channel closes when the core ends. Unlike other channels
+        // this one does not change with every entry.
         let mut changes = self.server_metrics();
         Box::pin(async move { while changes.changed().await.is_ok() {} })
     }

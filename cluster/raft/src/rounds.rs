@@ -1,13 +1,14 @@
 //! Gathers proposals into rounds: those that arrive while one round is under way form the next one.
 //!
-//! `group` sends every proposal through here, on its way to `replica`. A caller that writes one command at a
-//! time never waits here. A caller with many commands in flight saves work, because a whole round shares one
-//! log record, one message to each peer, one commit and one set of wake-ups per group, and one sync per host.
-//! For that reason all groups of a host start their rounds together. Must not know what a proposal means.
+//! `group` sends every proposal through here, on its way to `replica`. A caller that writes one
+//! command at a time never waits here. A caller with many commands in flight saves work, because a
+//! whole round shares one log record, one message to each peer, one commit and one set of wake-ups
+//! per group, and one sync per host. For that reason all groups of a host start their rounds
+//! together. Must not know what a proposal means.
 //!
-//! `bounded`: a group's queue has [`QUEUE`] places. Large proposals neither wait nor make others wait. A round
-//! that takes longer than [`ROUND_WAIT`] is not waited for, so that a group without a majority does not stop
-//! the other groups.
+//! `bounded`: a group's queue has [`QUEUE`] places. Large proposals neither wait nor make others
+//! wait. A round that takes longer than [`ROUND_WAIT`] is not waited for, so that a group without a
+//! majority does not stop the other groups.
 
 use std::iter::Peekable;
 use std::ops::RangeInclusive;
@@ -23,18 +24,18 @@ use crate::places::{Place, Placed};
 use crate::replica::Replica;
 use crate::types::{Proposed, Proposer};
 
-/// Proposals of one group that can wait for a round; further callers wait for a free place. A copyset accepts
-/// as many requests.
+/// Proposals of one group that can wait for a round; further callers wait for a free place. A
+/// copyset accepts as many requests.
 const QUEUE: usize = 2048;
-/// A proposal of more bytes, or a round that has gathered four times as many, starts at once. Waiting would save
-/// nothing and delay large writes.
+/// A proposal of more bytes, or a round that has gathered four times as many, starts at once.
+/// Waiting would save nothing and delay large writes.
 const SMALL_BYTES: usize = 64 << 10;
-/// A round waits half as long again as its group's previous one took, within these limits. The timer is exact to a
-/// millisecond.
+/// A round waits half as long again as its group's previous one took, within these limits. The
+/// timer is exact to a millisecond.
 const ROUND_WAIT: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_millis(6);
 
-/// After so many rounds of several proposals each, their callers are expected back. A burst of writes that ends with
-/// a lone one, as a journal's commit does, has fewer.
+/// After so many rounds of several proposals each, their callers are expected back. A burst of
+/// writes that ends with a lone one, as a journal's commit does, has fewer.
 const STEADY_ROUNDS: usize = 4;
 
 /// A command, and the sender for its outcome.
@@ -57,8 +58,8 @@ struct Aboard {
     proposals: usize,
 }
 
-/// When the last small proposal of a group ended, and how long it had taken. Each group has its own, so that a slow
-/// one does not make the others wait longer.
+/// When the last small proposal of a group ended, and how long it had taken. Each group has its
+/// own, so that a slow one does not make the others wait longer.
 #[derive(Default)]
 struct Pace(Mutex<Option<(Instant, Duration)>>);
 
@@ -73,10 +74,13 @@ impl Pace {
         (took * 3 / 2).clamp(*ROUND_WAIT.start(), *ROUND_WAIT.end())
     }
 
-    /// Whether a round has just ended that was slow enough for the timer to measure a wait for its callers.
+    /// Whether a round has just ended that was slow enough for the timer to measure a wait for its
+    /// callers.
     fn follows_slow_round(&self) -> bool {
         let last = *self.last();
-        last.is_some_and(|(ended, took)| took >= *ROUND_WAIT.start() && ended.elapsed() < self.wait() / 2)
+        last.is_some_and(|(ended, took)| {
+            took >= *ROUND_WAIT.start() && ended.elapsed() < self.wait() / 2
+        })
     }
 }
 
@@ -92,7 +96,12 @@ impl Seat {
     fn take(flight: &Arc<Flight>, pace: &Arc<Pace>) -> Seat {
         let mut aboard = flight.aboard();
         aboard.proposals += 1;
-        Seat { flight: flight.clone(), number: aboard.number, pace: pace.clone(), since: Instant::now() }
+        Seat {
+            flight: flight.clone(),
+            number: aboard.number,
+            pace: pace.clone(),
+            since: Instant::now(),
+        }
     }
 }
 
@@ -126,7 +135,8 @@ impl Flight {
         }
     }
 
-    /// Gives up the proposals that are under way, unless that was done since `number`: no later round waits for them.
+    /// Gives up the proposals that are under way, unless that was done since `number`: no later
+    /// round waits for them.
     fn abandon(&self, number: u64) {
         let mut aboard = self.aboard();
         if aboard.number == number && aboard.proposals > 0 {
@@ -136,8 +146,8 @@ impl Flight {
     }
 }
 
-/// Starts the task that gathers proposals for `replica`. It ends when the returned sender is dropped. All
-/// groups of a host share `flight`.
+/// Starts the task that gathers proposals for `replica`. It ends when the returned sender is
+/// dropped. All groups of a host share `flight`.
 pub(crate) fn start(
     replica: Arc<dyn Replica>,
     flight: Arc<Flight>,
@@ -167,8 +177,8 @@ async fn run(
             if proposal.command.is_bundle || proposal.command.bytes() <= SMALL_BYTES {
                 proposal.proposer.seat = Some(Seat::take(&flight, &pace));
             }
-            // The proposal enters openraft here. A replica that has stopped drops the proposer, and the callers
-            // see that.
+            // The proposal enters openraft here. A replica that has stopped drops the proposer, and
+            // the callers see that.
             let _ = replica.propose(proposal.command, proposal.proposer).await;
         }
     }
@@ -192,10 +202,14 @@ fn bundled(first: Proposal, rest: &mut Peekable<impl Iterator<Item = Proposal>>)
         commands.push(next.command.command);
         proposer.join(next.proposer);
     }
-    Proposal { command: Placed { command: bundle::tie(&commands), place, is_bundle: true }, proposer }
+    Proposal {
+        command: Placed { command: bundle::tie(&commands), place, is_bundle: true },
+        proposer,
+    }
 }
 
-/// Gathers the next round into `round`, with the `expected` callers of the one before. Returns false if all senders are gone.
+/// Gathers the next round into `round`, with the `expected` callers of the one before. Returns
+/// false if all senders are gone.
 async fn gather(
     round: &mut Vec<Proposal>,
     queue: &mut mpsc::Receiver<Proposal>,
@@ -206,7 +220,8 @@ async fn gather(
     if queue.recv_many(round, QUEUE).await == 0 {
         return false;
     }
-    // The proposals that arrived in the same read of a connection come from tasks that are ready to run by now.
+    // The proposals that arrived in the same read of a connection come from tasks that are ready to
+    // run by now.
     spline_wire::yield_to_ready().await;
 
     let (number, mut has_landed) = (flight.aboard().number, false);
@@ -223,7 +238,9 @@ async fn gather(
         // Without this wait the callers would take turns in two small rounds.
         if pace.follows_slow_round() {
             let wanted = (round.len() + expected) * 3 / 4;
-            while round.len() < wanted && has_room(round) && queue.recv_many(round, QUEUE).await > 0 {}
+            while round.len() < wanted && has_room(round) && queue.recv_many(round, QUEUE).await > 0
+            {
+            }
         }
     };
 
@@ -263,7 +280,11 @@ mod tests {
         let begun = Instant::now();
         sender.send(proposal(4096)).await.expect("there is room");
         assert!(gather(&mut round, &mut queue, &flight, &pace, 0).await);
-        assert_eq!((round.len(), begun.elapsed()), (1, Duration::ZERO), "nothing is under way: no wait");
+        assert_eq!(
+            (round.len(), begun.elapsed()),
+            (1, Duration::ZERO),
+            "nothing is under way: no wait"
+        );
 
         let seats = [Seat::take(&flight, &pace), Seat::take(&flight, &pace)];
         let mut next = Vec::new();
@@ -271,7 +292,10 @@ mod tests {
             let mut gathering = std::pin::pin!(gather(&mut next, &mut queue, &flight, &pace, 0));
             for _ in 0..3 {
                 sender.send(proposal(4096)).await.expect("there is room");
-                assert!(gathering.as_mut().now_or_never().is_none(), "the round before is under way");
+                assert!(
+                    gathering.as_mut().now_or_never().is_none(),
+                    "the round before is under way"
+                );
             }
             let [first, second] = seats;
             drop(first);
@@ -288,19 +312,22 @@ mod tests {
     async fn only_after_a_slow_round_the_next_one_waits_for_its_callers() {
         let (sender, mut queue) = mpsc::channel(QUEUE);
         let (flight, pace) = (Arc::<Flight>::default(), Arc::<Pace>::default());
-        // How long the round before took, what has gathered and what is on its way; then the size of the round and its wait.
+        // How long the round before took, what has gathered and what is on its way; then the size
+        // of the round and its wait.
         let cases = [(0, 2, 9, 2, 0), (2, 2, 9, 11, 0), (2, 2, 1, 3, 3), (100, 2, 0, 2, 6)];
         for (took, gathered, coming, size, waited) in cases {
             let seat = Seat::take(&flight, &pace);
             tokio::time::advance(Duration::from_millis(took)).await;
             drop(seat);
 
-            let send =
-                |count| (0..count).for_each(|_| sender.try_send(proposal(4096)).expect("there is room"));
+            let send = |count| {
+                (0..count).for_each(|_| sender.try_send(proposal(4096)).expect("there is room"))
+            };
             let (mut round, begun) = (Vec::new(), Instant::now());
             send(gathered);
             {
-                let mut gathering = std::pin::pin!(gather(&mut round, &mut queue, &flight, &pace, 10));
+                let mut gathering =
+                    std::pin::pin!(gather(&mut round, &mut queue, &flight, &pace, 10));
                 // The first poll only yields.
                 let has_ended = (0..2).any(|_| gathering.as_mut().now_or_never().is_some());
                 send(coming);
@@ -313,7 +340,19 @@ mod tests {
 
     #[test]
     fn small_proposals_in_a_row_become_bundles() {
-        let sizes = [4096, 512, 1 << 20, 4096, 32 << 10, 16 << 10, 16 << 10, 16 << 10, 16 << 10, 16 << 10, 1];
+        let sizes = [
+            4096,
+            512,
+            1 << 20,
+            4096,
+            32 << 10,
+            16 << 10,
+            16 << 10,
+            16 << 10,
+            16 << 10,
+            16 << 10,
+            1,
+        ];
         let mut round = sizes.map(proposal).into_iter().peekable();
         let mut entries = Vec::new();
         while let Some(first) = round.next() {
@@ -350,7 +389,8 @@ mod tests {
         let waited = begun.elapsed();
         assert!(waited <= 2 * *ROUND_WAIT.start(), "{waited:?}");
 
-        // The stuck proposal is abandoned: no later round waits for it, and its end changes nothing.
+        // The stuck proposal is abandoned: no later round waits for it, and its end changes
+        // nothing.
         round.clear();
         sender.send(proposal(4096)).await.expect("there is room");
         assert!(gather(&mut round, &mut queue, &flight, &pace, 0).await);

@@ -1,10 +1,11 @@
-//! Sends a whole state to a replica that the log can no longer bring up to date: in items, throttled,
-//! resumable.
+//! Sends a whole state to a replica that the log can no longer bring up to date: in items,
+//! throttled, resumable.
 //!
-//! Called by `network` ([`send`]) and by `network::receive` ([`Inbound`]). The user defines the contents. The
-//! receiver says which items it still needs, so an interrupted transfer continues where it ended. `bounded`:
-//! only a few items are in flight at once, all transfers of a host share one [`Throttle`], and a transfer is given
-//! up if its sender falls silent. [`Receivers`] makes transfers end although clients keep writing.
+//! Called by `network` ([`send`]) and by `network::receive` ([`Inbound`]). The user defines the
+//! contents. The receiver says which items it still needs, so an interrupted transfer continues
+//! where it ended. `bounded`: only a few items are in flight at once, all transfers of a host share
+//! one [`Throttle`], and a transfer is given up if its sender falls silent. [`Receivers`] makes
+//! transfers end although clients keep writing.
 
 mod receivers;
 mod throttle;
@@ -34,20 +35,22 @@ use crate::types::{RpcError, SnapshotMeta, TypeConfig, Vote};
 
 /// Items of one transfer that are in flight at once.
 const ITEMS_IN_FLIGHT: usize = 4;
-/// Longest wait for one item or for the list of needed items. The receiver writes to its disk meanwhile.
+/// Longest wait for one item or for the list of needed items. The receiver writes to its disk
+/// meanwhile.
 const ITEM_LIMIT: Duration = Duration::from_secs(30);
 /// Longest wait for the end, at which the receiver syncs everything.
 const FINISH_LIMIT: Duration = Duration::from_secs(120);
 
-/// A transfer is given up if its sender is silent for this long. Senders pause far shorter between two items,
-/// even if many transfers share the limit.
+/// A transfer is given up if its sender is silent for this long. Senders pause far shorter between
+/// two items, even if many transfers share the limit.
 const SILENCE_LIMIT: Duration = Duration::from_secs(120);
 
 /// Most bytes of a manifest that fit into one message.
 const MANIFEST_STEP: usize = 32 << 20;
 /// Most bytes of a manifest, which both sides keep in memory.
 const MANIFEST_BYTES_MAX: usize = 1 << 30;
-/// The front of a longer manifest is sent ahead, in items with this number. Builds that do not know it refuse them.
+/// The front of a longer manifest is sent ahead, in items with this number. Builds that do not know
+/// it refuse them.
 const MANIFEST_ITEM: u32 = u32::MAX;
 
 const REPLACED: &str = "this snapshot transfer was replaced by another one";
@@ -79,8 +82,11 @@ pub(crate) async fn send(
     let mut sending = receivers.begin(to.node, snapshot.meta.last_log_id.map_or(0, |id| id.index));
     let mut manifest = source.manifest().await.map_err(failed)?;
     while manifest.len() > MANIFEST_STEP {
-        let front =
-            Request::SnapshotItem { session, item: MANIFEST_ITEM, data: manifest.split_to(MANIFEST_STEP) };
+        let front = Request::SnapshotItem {
+            session,
+            item: MANIFEST_ITEM,
+            data: manifest.split_to(MANIFEST_STEP),
+        };
         written(Some(link.call(to, front, ITEM_LIMIT).await))?;
     }
     let begin = Request::SnapshotBegin { vote, session, meta: snapshot.meta, manifest };
@@ -91,7 +97,12 @@ pub(crate) async fn send(
     };
     tracing::info!(group = %to.group, to = %to.node, items = needed.len(), "sending a snapshot");
     if sending.needs(needed.len()) && !is_slow(link) {
-        tracing::warn!(group = %to.group, to = %to.node, "writes outrun the copy of a replica and are slowed down until it ends; raise snapshot_rate");
+        tracing::warn!(
+            group = %to.group,
+            to = %to.node,
+            "writes outrun the copy of a replica and are slowed down until it ends; raise \
+             snapshot_rate"
+        );
     }
     let mut on_the_way = FuturesUnordered::new();
     let mut taken = Duration::ZERO;
@@ -142,17 +153,18 @@ fn written(reply: Option<Result<Reply, String>>) -> Result<(), RpcError> {
     }
 }
 
-/// A number that tells transfers to one receiver apart. It is unique in this process, and a collision with
-/// another process is unlikely.
+/// A number that tells transfers to one receiver apart. It is unique in this process, and a
+/// collision with another process is unlikely.
 fn session_number(group: GroupId) -> u64 {
     use std::sync::atomic::{AtomicU64, Ordering};
     static NEXT: AtomicU64 = AtomicU64::new(0);
-    let clock = std::time::SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_micros() as u64);
+    let clock =
+        std::time::SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_micros() as u64);
     (clock << 12) ^ (u64::from(group.0) << 1) ^ NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
-/// The transfer that a replica is receiving, if any. A new transfer replaces it, except while it is being
-/// installed: both would write to the same place.
+/// The transfer that a replica is receiving, if any. A new transfer replaces it, except while it is
+/// being installed: both would write to the same place.
 #[derive(Default)]
 pub(crate) struct Inbound {
     slot: Mutex<Option<Transfer>>,
@@ -178,8 +190,9 @@ struct Transfer {
 }
 
 impl Inbound {
-    /// Gives up a transfer whose sender is silent, because the memory, files and disk space that it holds are
-    /// needed elsewhere. The next transfer may still use what was received. Does not wait.
+    /// Gives up a transfer whose sender is silent, because the memory, files and disk space that it
+    /// holds are needed elsewhere. The next transfer may still use what was received. Does not
+    /// wait.
     pub(crate) fn drop_silent(&self) {
         if let Ok(mut front) = self.front.try_lock() {
             front.take_if(|front| front.heard.elapsed() > SILENCE_LIMIT);
@@ -224,9 +237,11 @@ impl Inbound {
         }
     }
 
-    /// Returns the manifest that ends with `rest`. If two senders have displaced each other's fronts, the sink refuses it.
+    /// Returns the manifest that ends with `rest`. If two senders have displaced each other's
+    /// fronts, the sink refuses it.
     async fn whole(&self, session: u64, rest: Bytes) -> Bytes {
-        let Some(mut front) = self.front.lock().await.take_if(|front| front.session == session) else {
+        let Some(mut front) = self.front.lock().await.take_if(|front| front.session == session)
+        else {
             return rest;
         };
         front.bytes.extend_from_slice(&rest);
@@ -235,8 +250,10 @@ impl Inbound {
 
     async fn add_front(&self, session: u64, data: &[u8]) -> Reply {
         let mut front = self.front.lock().await;
-        let mut bytes =
-            front.take().filter(|front| front.session == session).map_or_else(Vec::new, |front| front.bytes);
+        let mut bytes = front
+            .take()
+            .filter(|front| front.session == session)
+            .map_or_else(Vec::new, |front| front.bytes);
         if bytes.len() + data.len() >= MANIFEST_BYTES_MAX {
             return Reply::Refused(format!(
                 "the manifest of the snapshot is too long: limit={MANIFEST_BYTES_MAX}"
@@ -277,7 +294,8 @@ impl Inbound {
         }
     }
 
-    /// Returns the slot, empty. The old sink is dropped first, because two sinks must not write to one place.
+    /// Returns the slot, empty. The old sink is dropped first, because two sinks must not write to
+    /// one place.
     async fn free(&self) -> Result<MutexGuard<'_, Option<Transfer>>, String> {
         let mut slot = self.slot.lock().await;
         drop(self.installing.try_lock().map_err(|_| INSTALLING)?);
@@ -285,8 +303,8 @@ impl Inbound {
         Ok(slot)
     }
 
-    /// Takes the transfer of `session` out of the slot to install it. No other transfer begins until the guard
-    /// is dropped.
+    /// Takes the transfer of `session` out of the slot to install it. No other transfer begins
+    /// until the guard is dropped.
     async fn take(&self, session: u64) -> Result<(Transfer, MutexGuard<'_, ()>), String> {
         let mut slot = self.slot.lock().await;
         let installing = self.installing.try_lock().map_err(|_| INSTALLING)?;

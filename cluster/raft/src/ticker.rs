@@ -1,15 +1,17 @@
-//! The clock of all groups of a host: heartbeats, elections, cutting silent connections, checkpoints.
+//! The clock of all groups of a host: heartbeats, elections, cutting silent connections,
+//! checkpoints.
 //!
-//! One task, started by `host`. openraft's own ticks are off, because a hundred groups would wake a hundred
-//! timers sixteen times a second, and their heartbeats would never share a message.
+//! One task, started by `host`. openraft's own ticks are off, because a hundred groups would wake a
+//! hundred timers sixteen times a second, and their heartbeats would never share a message.
 //!
-//! The task sleeps until something is due: the next heartbeat, the end of a follower's lease, the next check of
-//! a group without a leader.
+//! The task sleeps until something is due: the next heartbeat, the end of a follower's lease, the
+//! next check of a group without a leader.
 //!
-//! A replica asks for an election when its leader has been silent for a whole lease. If the connection to the leader has
-//! ended too, as after the death of its process, the replica asks as soon as its promise has ended; earlier the peers would
-//! refuse. The group's preferred node asks first, and only while a majority can be reached. After a start, a group whose
-//! last vote made this node the leader asks at once.
+//! A replica asks for an election when its leader has been silent for a whole lease. If the
+//! connection to the leader has ended too, as after the death of its process, the replica asks as
+//! soon as its promise has ended; earlier the peers would refuse. The group's preferred node asks
+//! first, and only while a majority can be reached. After a start, a group whose last vote made
+//! this node the leader asks at once.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, PoisonError, Weak};
@@ -130,8 +132,8 @@ impl Clock {
     }
 }
 
-/// Greets the members of all groups. Followers do this too, so that each member knows which others it can not
-/// reach. For example, a leader may be heard although clients could not reach it.
+/// Greets the members of all groups. Followers do this too, so that each member knows which others
+/// it can not reach. For example, a leader may be heard although clients could not reach it.
 fn greet_peers(host: &HostState, members: &[Arc<Member>]) {
     for peer in voter_hosts(host, members) {
         tokio::spawn(heartbeats::greet(host.peers.peer(peer), GREET_EVERY));
@@ -144,7 +146,12 @@ pub(crate) fn voter_hosts(host: &HostState, members: &[Arc<Member>]) -> BTreeSet
     let mut peers = BTreeSet::new();
     for member in members.iter().filter(|member| member.is_running()) {
         peers.extend(
-            member.raft.borrow_watched().membership_config.voter_ids().map(|node| NodeId(node).host()),
+            member
+                .raft
+                .borrow_watched()
+                .membership_config
+                .voter_ids()
+                .map(|node| NodeId(node).host()),
         );
     }
     peers.remove(&host.id);
@@ -180,8 +187,10 @@ fn look(member: &Member, now: Moment) -> Look {
         return Look::Later(given.until);
     }
     let voters: Vec<NodeId> = raft.membership_config.voter_ids().map(NodeId).collect();
-    // A voter whose removal is not committed may alone have that entry. The others can not win against its log, so it must stand.
-    let was_voter = raft.committed_membership_config.voter_ids().any(|voter| voter == member.node.0);
+    // A voter whose removal is not committed may alone have that entry. The others can not win
+    // against its log, so it must stand.
+    let was_voter =
+        raft.committed_membership_config.voter_ids().any(|voter| voter == member.node.0);
     match voters.contains(&member.node) || was_voter {
         true => Look::Voter { voters, candidate: raft.state == ServerState::Candidate },
         // Not initialised yet, but it will be soon.
@@ -203,19 +212,33 @@ fn add_followers(member: &Arc<Member>, followers: &mut Followers) -> bool {
         poke(member, member.replica.heartbeat());
         return true;
     }
-    let beat =
-        |node| Beat { to: To { group: member.id, node }, leader: member.node, term: leader.term, committed };
+    let beat = |node| Beat {
+        to: To { group: member.id, node },
+        leader: member.node,
+        term: leader.term,
+        committed,
+    };
     let peers = raft.membership_config.membership().nodes().map(|(node, _)| NodeId(*node));
     let mut any = false;
     for peer in peers.filter(|node| *node != member.node) {
-        followers.entry(peer.host()).or_default().push(Led { member: member.clone(), beat: beat(peer) });
+        followers
+            .entry(peer.host())
+            .or_default()
+            .push(Led { member: member.clone(), beat: beat(peer) });
         any = true;
     }
     any
 }
 
 /// Stands for election if it is time.
-fn stand(host: &HostState, member: &Member, now: Moment, due: Moment, voters: &[NodeId], candidate: bool) {
+fn stand(
+    host: &HostState,
+    member: &Member,
+    now: Moment,
+    due: Moment,
+    voters: &[NodeId],
+    candidate: bool,
+) {
     if voters == [member.node] {
         return stand_alone(member, now);
     }
@@ -225,8 +248,10 @@ fn stand(host: &HostState, member: &Member, now: Moment, due: Moment, voters: &[
         up.extend(peer.is_up().then_some(voter.0));
         peer.warm();
     }
-    let can_win =
-        is_majority(&up, member.raft.borrow_watched().membership_config.membership().get_joint_config());
+    let can_win = is_majority(
+        &up,
+        member.raft.borrow_watched().membership_config.membership().get_joint_config(),
+    );
     if now >= due && can_win && may_retry(member, now) {
         let pause = if candidate { member.timing.election_min } else { RETRY };
         set_retry(member, now + pause + RANK_STEP * rank(member.id, member.node, voters));
@@ -254,8 +279,8 @@ fn campaign(member: &Member, pre_vote: bool) {
     }
 }
 
-/// Runs `what` only if the group's core takes it at once. A stuck core must not stop the clock of all groups;
-/// it is asked again at the next heartbeat.
+/// Runs `what` only if the group's core takes it at once. A stuck core must not stop the clock of
+/// all groups; it is asked again at the next heartbeat.
 pub(crate) fn poke(member: &Member, what: impl Future<Output = ()>) {
     if tokio::task::unconstrained(what).now_or_never().is_none() {
         tracing::debug!(group = %member.id, "replica accepts nothing now");
@@ -271,22 +296,25 @@ fn set_retry(member: &Member, at: Moment) {
     *member.campaign_not_before.lock().unwrap_or_else(PoisonError::into_inner) = Some(at);
 }
 
-/// When this replica may stand for election: after the end of the lease that it knows of, in the group's order
-/// of preference. A host that should not lead stands only if no other has won by then: it may alone have the newest entries.
+/// When this replica may stand for election: after the end of the lease that it knows of, in the
+/// group's order of preference. A host that should not lead stands only if no other has won by
+/// then: it may alone have the newest entries.
 fn deadline(host: &HostState, member: &Member, voters: &[NodeId]) -> Moment {
-    let reluctance = if host.health.is_last_choice() { host.timing.election_min } else { Duration::ZERO };
+    let reluctance =
+        if host.health.is_last_choice() { host.timing.election_min } else { Duration::ZERO };
     let turn = |voters| reluctance + RANK_STEP * rank(member.id, member.node, voters);
     let Some(given) = member.promise.to_other(member.node) else {
         return member.started + turn(voters);
     };
-    let end = if host.peers.peer(given.leader.host()).is_up() { given.quiet_until } else { given.until };
+    let end =
+        if host.peers.peer(given.leader.host()).is_up() { given.quiet_until } else { given.until };
     // Nobody waits for the turn of the leader that is missed.
     let others: Vec<_> = voters.iter().copied().filter(|voter| *voter != given.leader).collect();
     end + LEASE_SLACK + turn(&others)
 }
 
-/// A node's place in the group's order of preference. Each group rotates the order, so that leaders spread
-/// over the hosts.
+/// A node's place in the group's order of preference. Each group rotates the order, so that leaders
+/// spread over the hosts.
 pub(crate) fn rank(group: GroupId, node: NodeId, voters: &[NodeId]) -> u32 {
     let mut sorted = voters.to_vec();
     sorted.sort_unstable();

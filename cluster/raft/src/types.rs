@@ -1,4 +1,5 @@
-//! openraft's type parameters and the aliases that the crate uses. No other file names openraft's defaults.
+//! openraft's type parameters and the aliases that the crate uses. No other file names openraft's
+//! defaults.
 
 use openraft::impls::{BoxedErrorSource, EmptyNode, InlineBatch, TokioRuntime, leader_id_adv};
 use openraft::raft::ClientWriteResult;
@@ -11,8 +12,8 @@ use crate::command::{Answer, LogPosition};
 use crate::places::Placed;
 use crate::rounds::Seat;
 
-/// This crate's openraft. A term may have several leaders (the greater node id wins), which settles split votes
-/// without another round.
+/// This crate's openraft. A term may have several leaders (the greater node id wins), which settles
+/// split votes without another round.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TypeConfig;
 
@@ -50,10 +51,12 @@ pub(crate) type VoteRequest = openraft::raft::VoteRequest<TypeConfig>;
 pub(crate) type VoteResponse = openraft::raft::VoteResponse<TypeConfig>;
 pub(crate) type TransferRequest = openraft::raft::TransferLeaderRequest<TypeConfig>;
 pub(crate) type RpcError = openraft::errors::RPCError<TypeConfig>;
-pub(crate) type MetricsReceiver = alias::WatchReceiverOf<TypeConfig, openraft::RaftMetrics<TypeConfig>>;
+pub(crate) type MetricsReceiver =
+    alias::WatchReceiverOf<TypeConfig, openraft::RaftMetrics<TypeConfig>>;
 
-/// Hands the outcome of an entry to the callers that proposed its commands. openraft calls it once the entry is
-/// applied or refused: a proposal leaves openraft here. A caller that is gone needs no answer.
+/// Hands the outcome of an entry to the callers that proposed its commands. openraft calls it once
+/// the entry is applied or refused: a proposal leaves openraft here. A caller that is gone needs no
+/// answer.
 pub(crate) struct Proposer<T> {
     /// One sender for each command of the entry.
     waiting: Vec<oneshot::Sender<Outcome<T>>>,
@@ -61,8 +64,8 @@ pub(crate) struct Proposer<T> {
     pub(crate) seat: Option<Seat>,
 }
 
-/// The outcome of an entry, shared by all callers that wait for it, and the number of the caller's command in
-/// the entry. The lock is needed only because openraft's outcomes are not `Sync`.
+/// The outcome of an entry, shared by all callers that wait for it, and the number of the caller's
+/// command in the entry. The lock is needed only because openraft's outcomes are not `Sync`.
 pub(crate) type Outcome<T> = (Arc<Mutex<T>>, usize);
 
 /// The outcome of a proposal as openraft reports it.

@@ -1,15 +1,18 @@
-//! The write-ahead log of a data directory, shared by all its raft groups. Records of all groups form one
-//! sequence of batches, and one sync makes a batch durable.
+//! The write-ahead log of a data directory, shared by all its raft groups. Records of all groups
+//! form one sequence of batches, and one sync makes a batch durable.
 //!
-//! Called by the log store of each group. Must not know: raft terms, the meaning of votes and commands.
+//! Called by the log store of each group. Must not know: raft terms, the meaning of votes and
+//! commands.
 //!
-//! The modules in the order in which a record passes them: `gate` (admits it before it is proposed, which matters on a full
-//! disk) → the handle below → `state` (readable from here on) → `pending_blobs` (an [`BlobStore`] stores its large data) → `queue` →
-//! `committer` → [`format`] → [`disk`]. `preparer` keeps segments ready. `reader` reads entries that are no longer in the
-//! cache. `recovery` rebuilds the state from the files. `room` tells other users of the disk what the log
-//! needs.
+//! The modules in the order in which a record passes them: `gate` (admits it before it is proposed,
+//! which matters on a full disk) → the handle below → `state` (readable from here on) →
+//! `pending_blobs` (an [`BlobStore`] stores its large data) → `queue` → `committer` → [`format`] →
+//! [`disk`]. `preparer` keeps segments ready. `reader` reads entries that are no longer in the
+//! cache. `recovery` rebuilds the state from the files. `room` tells other users of the disk what
+//! the log needs.
 //!
-//! Invariants: `acked_is_durable` (state, committer, recovery), `bounded` (every field of [`WalConfig`]).
+//! Invariants: `acked_is_durable` (state, committer, recovery), `bounded` (every field of
+//! [`WalConfig`]).
 
 mod cache;
 mod committer;
@@ -60,8 +63,8 @@ use state::{Found, Shared, State};
 /// The recovered log of each group.
 pub type Recovered = HashMap<GroupId, GroupLog>;
 
-/// Handle of an open log; cheap to clone. Dropping the last handle closes the log, after everything queued was
-/// written.
+/// Handle of an open log; cheap to clone. Dropping the last handle closes the log, after everything
+/// queued was written.
 #[derive(Clone)]
 pub struct Wal {
     open: Arc<Open>,
@@ -75,9 +78,13 @@ struct Open {
 }
 
 impl Wal {
-    /// Opens the log in `dir`, which is created if it does not exist, and recovers its groups. Blocks on the
-    /// disk.
-    pub fn open(dir: &Path, config: WalConfig, metrics: &mut Registry) -> Result<(Wal, Recovered), WalError> {
+    /// Opens the log in `dir`, which is created if it does not exist, and recovers its groups.
+    /// Blocks on the disk.
+    pub fn open(
+        dir: &Path,
+        config: WalConfig,
+        metrics: &mut Registry,
+    ) -> Result<(Wal, Recovered), WalError> {
         Wal::open_on(Arc::new(Directory::open(dir)?), config, metrics)
     }
 
@@ -89,8 +96,8 @@ impl Wal {
     ) -> Result<(Wal, Recovered), WalError> {
         config.check()?;
         let found = recovery::recover(disk.as_ref(), &config)?;
-        // Guests must not be able to guess this number, or their data could pass for a batch. std's hasher gets
-        // its keys from the system.
+        // Guests must not be able to guess this number, or their data could pass for a batch. std's
+        // hasher gets its keys from the system.
         let log = found.log.unwrap_or_else(|| RandomState::new().build_hasher().finish());
         let recovered = found.groups.iter().map(|(id, group)| (*id, group.view.log())).collect();
         let metrics = Metrics::new(metrics);
@@ -126,27 +133,31 @@ impl Wal {
         Ok((Wal { open: Arc::new(Open { shared, queue, preparer }) }, recovered))
     }
 
-    /// From now on, large data of commands goes to `blob_store`. Must be called before entries are appended or read. What the log
-    /// has named since before the start is claimed.
+    /// From now on, large data of commands goes to `blob_store`. Must be called before entries are
+    /// appended or read. What the log has named since before the start is claimed.
     pub fn attach(&self, blob_store: Arc<dyn BlobStore>) {
         let shared = &self.open.shared;
         shared.lock().groups.values().for_each(|group| group.view.claim(&*blob_store));
         // There is one blob store for the log's whole life.
         if shared.blob_store.set(blob_store.clone()).is_ok() {
             for _ in 0..pending_blobs::TASKS {
-                self.open.queue.runtime().spawn(pending_blobs::run(shared.clone(), blob_store.clone()));
+                self.open
+                    .queue
+                    .runtime()
+                    .spawn(pending_blobs::run(shared.clone(), blob_store.clone()));
             }
         }
     }
 
-    /// Queues entries and returns at once. They can be read from then on. `done` gets the outcome of the sync
-    /// that covers them. Entries must continue the group's log without a gap; otherwise `done` gets
-    /// `InvalidInput` and nothing is queued.
+    /// Queues entries and returns at once. They can be read from then on. `done` gets the outcome
+    /// of the sync that covers them. Entries must continue the group's log without a gap; otherwise
+    /// `done` gets `InvalidInput` and nothing is queued.
     pub fn append(&self, group: GroupId, mut entries: Vec<WalEntry>, done: WalDone) {
         let shared = &self.open.shared;
         if let Some(blob_store) = shared.blob_store.get() {
             for entry in &mut entries {
-                entry.command.apart = blob_store.blob(&entry.command).map(Apart::new).unwrap_or_default();
+                entry.command.apart =
+                    blob_store.blob(&entry.command).map(Apart::new).unwrap_or_default();
             }
         }
         let mut state = shared.lock();
@@ -173,9 +184,9 @@ impl Wal {
         self.control(group, Record::Truncate(index.map_or(0, |index| index + 1)), done);
     }
 
-    /// Removes entries up to and including `upto` and keeps `state` (at most 64 KiB) with that. After a
-    /// snapshot was installed, `upto` may be higher than the last entry. The purge becomes durable with the
-    /// next sync, so never later than anything queued after it.
+    /// Removes entries up to and including `upto` and keeps `state` (at most 64 KiB) with that.
+    /// After a snapshot was installed, `upto` may be higher than the last entry. The purge becomes
+    /// durable with the next sync, so never later than anything queued after it.
     pub fn purge(&self, group: GroupId, upto: u64, state: Bytes) {
         self.control(group, Record::Purge(upto, state), WalDone::Nobody);
     }
@@ -201,18 +212,29 @@ impl Wal {
         }
     }
 
-    /// Reads the entries of `range` that exist, in order, up to `max_bytes` but at least one. They come from
-    /// memory, or else from the disk, which blocks. A record whose crc is wrong is `InvalidData`.
-    pub fn read(&self, group: GroupId, range: Range<u64>, max_bytes: u64) -> io::Result<Vec<WalEntry>> {
+    /// Reads the entries of `range` that exist, in order, up to `max_bytes` but at least one. They
+    /// come from memory, or else from the disk, which blocks. A record whose crc is wrong is
+    /// `InvalidData`.
+    pub fn read(
+        &self,
+        group: GroupId,
+        range: Range<u64>,
+        max_bytes: u64,
+    ) -> io::Result<Vec<WalEntry>> {
         let found = self.open.shared.lock().find(group, range.start, range.end, max_bytes);
         let on_disk = found.iter().filter(|found| matches!(found, Found::OnDisk { .. })).count();
         self.open.shared.metrics.disk_reads.inc_by(on_disk as u64);
         reader::load(group, found)
     }
 
-    /// Like [`Wal::read`], but returns `None` instead of reading from the disk. For callers that must not
-    /// block.
-    pub fn read_cached(&self, group: GroupId, range: Range<u64>, max_bytes: u64) -> Option<Vec<WalEntry>> {
+    /// Like [`Wal::read`], but returns `None` instead of reading from the disk. For callers that
+    /// must not block.
+    pub fn read_cached(
+        &self,
+        group: GroupId,
+        range: Range<u64>,
+        max_bytes: u64,
+    ) -> Option<Vec<WalEntry>> {
         let found = self.open.shared.lock().find(group, range.start, range.end, max_bytes);
         let cached = |found| match found {
             Found::Cached(entry) => Some(entry),
@@ -221,12 +243,14 @@ impl Wal {
         found.into_iter().map(cached).collect()
     }
 
-    /// Frees the memory of the durable entries of `range`, because they will probably not be read again.
+    /// Frees the memory of the durable entries of `range`, because they will probably not be read
+    /// again.
     pub fn uncache(&self, group: GroupId, range: Range<u64>) {
         self.open.shared.lock().uncache(group, range);
     }
 
-    /// Whether the place of all data exists that lies outside of the log and that the group's entries name.
+    /// Whether the place of all data exists that lies outside of the log and that the group's
+    /// entries name.
     pub fn has_all_blobs(&self, group: GroupId) -> bool {
         let found = self.open.shared.lock().find(group, 0, u64::MAX, u64::MAX);
         found.iter().all(|found| match found {
@@ -235,7 +259,8 @@ impl Wal {
         })
     }
 
-    /// Returns what the log has of the group now, including queued records; `None` if it has nothing.
+    /// Returns what the log has of the group now, including queued records; `None` if it has
+    /// nothing.
     pub fn group(&self, group: GroupId) -> Option<GroupLog> {
         self.open.shared.lock().groups.get(&group).map(|owner| owner.view.log())
     }
@@ -247,7 +272,13 @@ impl Wal {
 
     /// Returns index and length in bytes of each of the group's entries, in order.
     pub fn lengths(&self, group: GroupId) -> Vec<(u64, u64)> {
-        self.open.shared.lock().groups.get(&group).map(|owner| owner.view.lengths()).unwrap_or_default()
+        self.open
+            .shared
+            .lock()
+            .groups
+            .get(&group)
+            .map(|owner| owner.view.lengths())
+            .unwrap_or_default()
     }
 
     /// The last entry of a group whose blob lies outside of the log.
@@ -255,28 +286,29 @@ impl Wal {
         self.open.shared.lock().groups.get(&group).and_then(|owner| owner.view.last_apart())
     }
 
-    /// While the log is longer than its limit or can not grow, returns the groups whose entries keep the oldest
-    /// segments in use, each with the last such entry. The caller makes checkpoints and purges up to there.
-    /// Empty otherwise.
+    /// While the log is longer than its limit or can not grow, returns the groups whose entries
+    /// keep the oldest segments in use, each with the last such entry. The caller makes checkpoints
+    /// and purges up to there. Empty otherwise.
     pub fn pinning(&self) -> Vec<(GroupId, u64)> {
         self.open.shared.lock().pinning(self.open.shared.config.limit_bytes)
     }
 
-    /// Whether the log can not grow, or has twice its limit. Entries that are only kept for others must then go.
+    /// Whether the log can not grow, or has twice its limit. Entries that are only kept for others
+    /// must then go.
     pub fn is_overgrown(&self) -> bool {
         let shared = &self.open.shared;
         let segments = &shared.lock().segments;
         segments.blocked || segments.live_bytes() > 2 * shared.config.limit_bytes
     }
 
-    /// Returns false if the log has failed, or if little is left of the last segment and no other can be made.
-    /// Writes then wait for checkpoints. Turns true again by itself.
+    /// Returns false if the log has failed, or if little is left of the last segment and no other
+    /// can be made. Writes then wait for checkpoints. Turns true again by itself.
     pub fn spare(&self) -> bool {
         self.open.shared.spare.load(Ordering::Relaxed)
     }
 
-    /// Asks for room before entries of `bytes` are proposed or accepted from a peer. `None` means that they
-    /// must wait or be refused.
+    /// Asks for room before entries of `bytes` are proposed or accepted from a peer. `None` means
+    /// that they must wait or be refused.
     pub fn admit(&self, bytes: u64) -> Option<Admitted> {
         self.open.shared.gate.admit(bytes)
     }
@@ -286,8 +318,8 @@ impl Wal {
         self.open.shared.gate.admit_within(bytes, patience).await
     }
 
-    /// Whether the log has had no room for so long that checkpoints will not help. Somebody must free disk
-    /// space.
+    /// Whether the log has had no room for so long that checkpoints will not help. Somebody must
+    /// free disk space.
     pub fn is_full(&self) -> bool {
         self.open.shared.is_full()
     }
@@ -302,8 +334,8 @@ impl Wal {
         LogRoom(self.open.shared.clone())
     }
 
-    /// True once a write or sync has failed. All appends fail from then on, and the process must give up its
-    /// leaderships.
+    /// True once a write or sync has failed. All appends fail from then on, and the process must
+    /// give up its leaderships.
     pub fn poisoned(&self) -> bool {
         self.open.shared.poisoned.load(Ordering::Acquire)
     }
@@ -315,7 +347,8 @@ impl Wal {
         cause.ok().and_then(|cause| cause.clone()).unwrap_or_default()
     }
 
-    /// Writes everything queued, and waits for that. Later appends fail. Calling it again does nothing. Blocks.
+    /// Writes everything queued, and waits for that. Later appends fail. Calling it again does
+    /// nothing. Blocks.
     pub fn close(&self) {
         self.open.begin_closing();
         self.open.join();

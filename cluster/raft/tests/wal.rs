@@ -1,5 +1,5 @@
-//! The write-ahead log through its public interface: against a model with crashes, against damage, against a
-//! failing disk.
+//! The write-ahead log through its public interface: against a model with crashes, against damage,
+//! against a failing disk.
 
 #[path = "wal/apart.rs"]
 mod apart;

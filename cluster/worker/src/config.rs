@@ -1,4 +1,5 @@
-//! The worker's settings: one TOML file. Unknown keys are refused. Flags override the file (see `main.rs`).
+//! The worker's settings: one TOML file. Unknown keys are refused. Flags override the file (see
+//! `main.rs`).
 //!
 //! Used by `main.rs` and by `spline dev`. Must not know how settings are used.
 
@@ -16,7 +17,8 @@ use std::path::PathBuf;
 const TASKS_MAX: u32 = 64;
 /// Lowest rate. At this rate one chunk takes four minutes.
 const RATE_MIN: ByteSize = ByteSize(64 << 10);
-/// Smallest cache: what was fetched for the largest read must still be there when that read is repeated.
+/// Smallest cache: what was fetched for the largest read must still be there when that read is
+/// repeated.
 const CACHE_MIN: ByteSize = ByteSize(2 * CHUNK_BYTES as u64);
 
 /// Settings of one worker.
@@ -26,7 +28,8 @@ pub struct Config {
     /// Addresses (`host:port`) of the metadata servers, which are tried in turn.
     #[serde(deserialize_with = "address::servers")]
     pub mds: Vec<String>,
-    /// Where gateways and other workers read backups; port 0 takes a free one. Empty: port 6720 of this host's address in the cluster.
+    /// Where gateways and other workers read backups; port 0 takes a free one. Empty: port 6720 of
+    /// this host's address in the cluster.
     #[serde(with = "address")]
     pub listen: Option<SocketAddr>,
     /// The address that others use to connect, if it is not the one in `listen`.
@@ -91,13 +94,17 @@ impl Config {
             !self.mds.is_empty(),
             "mds: no metadata server is given, write [\"10.0.0.1:6700\"] or use --mds"
         );
-        address::check_distinct(&[("listen", self.listen), ("metrics_listen", self.metrics_listen)])
-            .map_err(Error::msg)?;
+        address::check_distinct(&[
+            ("listen", self.listen),
+            ("metrics_listen", self.metrics_listen),
+        ])
+        .map_err(Error::msg)?;
         if let Some(told) = self.advertise.or(self.listen) {
             ensure!(
                 !told.ip().to_canonical().is_unspecified()
                     && self.advertise.is_none_or(|told| told.port() != 0),
-                "advertise: others can not connect to this address, name one of this host with its port: value={told}"
+                "advertise: others can not connect to this address, name one of this host with \
+                 its port: value={told}"
             );
         }
         ensure!(tasks <= TASKS_MAX, "tasks: write a number from 0 to {TASKS_MAX}: value={tasks}");
@@ -149,13 +156,20 @@ mod tests {
         let loaded = load("[keys.a]\naccess_key = 'A987654321'\nsecret_key = 'S987654321'")?;
         let printed = config::print(&loaded)?;
         assert!(
-            loaded.keys.stores.contains_key("a") && !format!("{printed}{loaded:?}").contains("987654321")
+            loaded.keys.stores.contains_key("a")
+                && !format!("{printed}{loaded:?}").contains("987654321")
         );
         load(&printed)?;
-        for line in
-            ["secret_key = 'S987654321", "secret_key = 987654321", "secrte = '987654321'", "S987654321"]
-        {
-            let said = format!("{:#}", load(&format!("[keys.a]\naccess_key = 'A'\n{line}")).expect_err(line));
+        for line in [
+            "secret_key = 'S987654321",
+            "secret_key = 987654321",
+            "secrte = '987654321'",
+            "S987654321",
+        ] {
+            let said = format!(
+                "{:#}",
+                load(&format!("[keys.a]\naccess_key = 'A'\n{line}")).expect_err(line)
+            );
             assert!(said.contains("line 3") && !said.contains("987654321"), "{said}");
         }
         Ok(())

@@ -1,14 +1,18 @@
-//! Backups as layers of restored volumes: finds out what a layer's id stands for, and answers requests for it.
+//! Backups as layers of restored volumes: finds out what a layer's id stands for, and answers
+//! requests for it.
 //!
-//! Called by the listener. A store or a metadata server that is away is latency: the caller asks again, here or at another worker. Only
-//! damage is an error. A layer that was opened needs no metadata server any more.
+//! Called by the listener. A store or a metadata server that is away is latency: the caller asks
+//! again, here or at another worker. Only damage is an error. A layer that was opened needs no
+//! metadata server any more.
 
 use crate::Shared;
 use crate::stores::Located;
 use bytes::Bytes;
 use spline_backup::{Cache, Error, Reader};
 use spline_types::limits::VOLUME_INFLIGHT_BYTES;
-use spline_types::{ByteSize, ChunkCommand, ChunkOp, CopysetId, Fault, Invalid, Unavailable, VolumeId};
+use spline_types::{
+    ByteSize, ChunkCommand, ChunkOp, CopysetId, Fault, Invalid, Unavailable, VolumeId,
+};
 use spline_wire::{chunk::encode_extents, layered::encode_changes};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,7 +22,8 @@ use tokio::time::Instant;
 
 /// Makes the caller try other workers, and then again.
 const AWAY: Fault = Fault::Unavailable(Unavailable::Unreachable);
-/// Bytes of requests under way for one layer: those of a volume, and their repetitions. A store that hangs holds up only its own layers.
+/// Bytes of requests under way for one layer: those of a volume, and their repetitions. A store
+/// that hangs holds up only its own layers.
 const ROOM_BYTES: usize = 2 * VOLUME_INFLIGHT_BYTES as usize;
 /// What the smallest request counts, because it may need a fetch of its own.
 const REQUEST_BYTES_MIN: u32 = 512 << 10;
@@ -28,7 +33,8 @@ pub(crate) const REQUEST_LIMIT: Duration = Duration::from_secs(300);
 const STALLED_AFTER: Duration = Duration::from_secs(10);
 /// Callers repeat a request sooner than this, unless they have given up.
 const REPEATED_WITHIN: Duration = Duration::from_secs(5);
-/// Time between two checks whether the open layers still exist. Until then one that has ended only costs memory.
+/// Time between two checks whether the open layers still exist. Until then one that has ended only
+/// costs memory.
 const CHECK_EVERY: Duration = Duration::from_secs(60);
 
 /// The layers that were asked for. They are at most those of the cluster.
@@ -78,12 +84,18 @@ impl Layers {
     }
 
     /// The payload of the answer to a command.
-    pub(crate) async fn answer(&self, shared: &Shared, command: ChunkCommand) -> Result<Bytes, Fault> {
+    pub(crate) async fn answer(
+        &self,
+        shared: &Shared,
+        command: ChunkCommand,
+    ) -> Result<Bytes, Fault> {
         if command.copyset != CopysetId::WORKERS {
             // A chunkserver once had this address.
             return Err(Fault::Unavailable(Unavailable::NotLeader));
         }
-        if command.view.layered || !matches!(command.op, ChunkOp::Read | ChunkOp::Status | ChunkOp::Changes) {
+        if command.view.layered
+            || !matches!(command.op, ChunkOp::Read | ChunkOp::Status | ChunkOp::Changes)
+        {
             return Err(Fault::Unsupported);
         }
         let id = command.chunk.volume;
@@ -123,13 +135,20 @@ impl Layers {
     /// The stores for which reads wait. Called about once a second.
     pub(crate) fn stalled_stores(&self) -> Vec<String> {
         let (known, now) = (self.known(), Instant::now());
-        let stalled = known
-            .values()
-            .filter(|layer| layer.unanswered.is_stalled(layer.room.available_permits() < ROOM_BYTES, now));
-        BTreeSet::from_iter(stalled.map(|layer| layer.source.store.name.clone())).into_iter().collect()
+        let stalled = known.values().filter(|layer| {
+            layer.unanswered.is_stalled(layer.room.available_permits() < ROOM_BYTES, now)
+        });
+        BTreeSet::from_iter(stalled.map(|layer| layer.source.store.name.clone()))
+            .into_iter()
+            .collect()
     }
 
-    async fn read(&self, shared: &Shared, layer: &Layer, command: ChunkCommand) -> Result<Bytes, Error> {
+    async fn read(
+        &self,
+        shared: &Shared,
+        layer: &Layer,
+        command: ChunkCommand,
+    ) -> Result<Bytes, Error> {
         let Located { store, backup } = &layer.source;
         let open = || async { shared.stores.open(store)?.reader(backup, &self.cache).await };
         let reader = layer.reader.get_or_try_init(open).await?;

@@ -1,11 +1,11 @@
-//! The worker: carries out long tasks, and is the only process that talks to backup stores. It keeps no state, so any number may run, and
-//! any of them may be killed at any time.
+//! The worker: carries out long tasks, and is the only process that talks to backup stores. It
+//! keeps no state, so any number may run, and any of them may be killed at any time.
 //!
-//! Knows: the cluster client, backup stores and their keys, the calls of the metadata server for workers.
-//! Must never know: guests, raft, how chunks are stored, when a task is due.
+//! Knows: the cluster client, backup stores and their keys, the calls of the metadata server for
+//! workers. Must never know: guests, raft, how chunks are stored, when a task is due.
 //!
-//! Modules in the order of a task: `service` (starts, stops and reports) → `tasks` → `pace`, `stores`.
-//! In the order of a restored volume's read: `listener` → `layers` → `stores`.
+//! Modules in the order of a task: `service` (starts, stops and reports) → `tasks` → `pace`,
+//! `stores`. In the order of a restored volume's read: `listener` → `layers` → `stores`.
 
 pub mod config;
 
@@ -67,8 +67,10 @@ impl Worker {
         let socket = TcpListener::bind(listen).await;
         let socket = socket.with_context(|| format!("can not listen: listen={listen}"))?;
         let address = socket.local_addr()?;
-        let client =
-            ClusterClient::new(ClientConfig { mds: config.mds, ..ClientConfig::default() }, registry);
+        let client = ClusterClient::new(
+            ClientConfig { mds: config.mds, ..ClientConfig::default() },
+            registry,
+        );
         let advertised = config.advertise.unwrap_or(address);
         spline_trust::current().register(registry);
         let shared = Arc::new(Shared {

@@ -1,6 +1,8 @@
-//! The wire listener: gateways and other workers read backups here, as they read snapshots at a chunkserver.
+//! The wire listener: gateways and other workers read backups here, as they read snapshots at a
+//! chunkserver.
 //!
-//! Must not know what a request means. Invariants: `bounded` (connections, and requests per connection), `guest_cannot_crash_us`.
+//! Must not know what a request means. Invariants: `bounded` (connections, and requests per
+//! connection), `guest_cannot_crash_us`.
 
 use crate::Shared;
 use bytes::Bytes;
@@ -60,10 +62,12 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener) {
 }
 
 async fn serve(shared: &Shared, stream: Stream) -> Result<(), WireError> {
-    // The ids of layers mean something else in each cluster, so nobody is let in before this one is known. Within it any worker will do.
+    // The ids of layers mean something else in each cluster, so nobody is let in before this one is
+    // known. Within it any worker will do.
     let Some(cluster) = shared.mds.cluster() else { return Ok(()) };
     let identity = Identity { cluster: cluster.to_string(), ..Identity::default() };
-    let (sender, mut receiver) = spline_wire::accept(stream, &identity, Level::SNAPSHOTS, GREETING).await?;
+    let (sender, mut receiver) =
+        spline_wire::accept(stream, &identity, Level::SNAPSHOTS, GREETING).await?;
     let mut running = FuturesUnordered::new();
     let ended = loop {
         let frame = tokio::select! {
@@ -77,7 +81,8 @@ async fn serve(shared: &Shared, stream: Stream) -> Result<(), WireError> {
             running.push(reply(shared, frame.request, frame.meta, &sender));
         }
     };
-    // A store may be slower than the caller's patience. Fetches go on without the caller, whose next attempt finds them in the cache.
+    // A store may be slower than the caller's patience. Fetches go on without the caller, whose
+    // next attempt finds them in the cache.
     drop(receiver);
     while running.next().await.is_some() {}
     ended
@@ -90,7 +95,12 @@ async fn reply(shared: &Shared, request: u64, meta: Bytes, sender: &FrameSender)
     };
     // A peer that has disconnected needs no answer.
     let _ = sender
-        .send(Frame { kind: Kind::ChunkReply, request, meta: reply.encode(sender.level()), payload })
+        .send(Frame {
+            kind: Kind::ChunkReply,
+            request,
+            meta: reply.encode(sender.level()),
+            payload,
+        })
         .await;
 }
 
@@ -109,8 +119,9 @@ async fn answer(shared: &Shared, meta: &[u8]) -> Result<Bytes, Fault> {
     result
 }
 
-/// Where to listen if the configuration does not say. On a host that has joined, the address from which it calls the metadata servers.
-/// Otherwise loopback: without a certificate, nothing may be offered to the network unasked.
+/// Where to listen if the configuration does not say. On a host that has joined, the address from
+/// which it calls the metadata servers. Otherwise loopback: without a certificate, nothing may be
+/// offered to the network unasked.
 pub(crate) async fn usual_address(
     has_joined: bool,
     mds: &[String],
@@ -155,7 +166,9 @@ mod tests {
     #[tokio::test]
     async fn only_a_host_that_has_joined_listens_to_others() {
         let at = async |has_joined, advertise: &str| {
-            usual_address(has_joined, &["127.0.0.1:6700".into()], advertise.parse().ok()).await.to_string()
+            usual_address(has_joined, &["127.0.0.1:6700".into()], advertise.parse().ok())
+                .await
+                .to_string()
         };
         assert_eq!(at(false, "192.0.2.1:6720").await, "127.0.0.1:6720");
         assert_eq!(at(true, "192.0.2.1:6720").await, "0.0.0.0:6720");

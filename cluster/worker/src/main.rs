@@ -12,7 +12,8 @@ use spline_worker::{Config, Worker};
 use std::net::SocketAddr;
 use std::process::ExitCode;
 
-/// Worker of a Spline cluster: flattens clones, makes backups and reads them. It keeps no state; run one or more
+/// Worker of a Spline cluster: flattens clones, makes backups and reads them. It keeps no state;
+/// run one or more
 #[derive(Parser)]
 #[command(name = "spline-worker", version, after_help = EXAMPLE)]
 struct Flags {
@@ -37,7 +38,8 @@ struct Flags {
 
 const EXAMPLE: &str = "Example:\n  spline-worker --listen 10.0.0.1:6720 --mds 10.0.0.1:6700";
 
-/// `100Mb` counts bytes, with a warning, because a server must start with the flags of an earlier release.
+/// `100Mb` counts bytes, with a warning, because a server must start with the flags of an earlier
+/// release.
 fn task_rate(text: &str) -> Result<ByteSize, String> {
     rate::parse(text).or_else(|why| {
         let size: ByteSize = text.parse().map_err(|_| why.clone())?;
@@ -62,7 +64,9 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         config.keys.file.clone_from(&flags.common.config);
         path::expand("trust_dir", &mut config.trust_dir)
     };
-    let Some(mut config) = flags.common.start("worker", overrides, Config::check)? else { return Ok(()) };
+    let Some(mut config) = flags.common.start("worker", overrides, Config::check)? else {
+        return Ok(());
+    };
     memory::keep_freed();
     let stop = signals::Stop::install()?;
     config.mds = HostDir::new(&config.trust_dir).servers_or(config.mds);

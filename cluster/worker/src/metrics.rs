@@ -1,6 +1,8 @@
 //! The worker's own metrics. The cluster client and the stores have theirs.
 
-use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram};
+use prometheus_client::metrics::{
+    counter::Counter, family::Family, gauge::Gauge, histogram::Histogram,
+};
 use prometheus_client::registry::Registry;
 use spline_process::metrics::latency_histogram;
 
@@ -36,13 +38,25 @@ impl Metrics {
             flattened_bytes: Counter::default(),
         };
         let registry = registry.sub_registry_with_prefix("spline_worker");
-        registry.register("connected", "Whether the metadata server answers", all.connected.clone());
+        registry.register(
+            "connected",
+            "Whether the metadata server answers",
+            all.connected.clone(),
+        );
         registry.register("running_tasks", "Tasks that run here", all.running.clone());
         registry.register("attempts", "Attempts of tasks that have ended", all.attempts.0.clone());
         registry.register("questions", "Answered questions about stores", all.questions.0.clone());
         registry.register("requests", "Answered requests for backups", all.requests.0.clone());
-        registry.register("request_seconds", "Time of a request for a backup", all.request_seconds.clone());
-        registry.register("flattened_bytes", "Bytes copied into clones", all.flattened_bytes.clone());
+        registry.register(
+            "request_seconds",
+            "Time of a request for a backup",
+            all.request_seconds.clone(),
+        );
+        registry.register(
+            "flattened_bytes",
+            "Bytes copied into clones",
+            all.flattened_bytes.clone(),
+        );
         all
     }
 }

@@ -1,4 +1,5 @@
-//! Limits the bytes per second that tasks copy, so that guests keep their share of disks and network.
+//! Limits the bytes per second that tasks copy, so that guests keep their share of disks and
+//! network.
 //!
 //! Called by the tasks. Must not know what is copied.
 
@@ -22,7 +23,8 @@ impl Pace {
         )
     }
 
-    /// Waits until all earlier bytes are paid for, then counts these. A wait that is dropped costs the others nothing.
+    /// Waits until all earlier bytes are paid for, then counts these. A wait that is dropped costs
+    /// the others nothing.
     pub(crate) async fn take(&self, bytes: u64) {
         let Some(bucket) = self.0.as_ref().filter(|_| bytes > 0) else { return };
         let mut bucket = bucket.lock().await;

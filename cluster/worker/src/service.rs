@@ -1,7 +1,9 @@
-//! Works for the metadata server: asks it for work, starts and stops attempts, and tells how far they are.
+//! Works for the metadata server: asks it for work, starts and stops attempts, and tells how far
+//! they are.
 //!
-//! Called by `Worker`. Generated types stop here and in the modules below. Attempts run on while the metadata server is away: if it has
-//! given their tasks to others meanwhile, they do no harm. It also cleans up after them, by questions.
+//! Called by `Worker`. Generated types stop here and in the modules below. Attempts run on while
+//! the metadata server is away: if it has given their tasks to others meanwhile, they do no harm.
+//! It also cleans up after them, by questions.
 
 mod attempt;
 mod mds;
@@ -44,7 +46,8 @@ pub(crate) async fn run(shared: Arc<Shared>, tasks: u32, stop: CancellationToken
     }
 }
 
-/// Follows the cluster's policy, and runs `listener` once there is one: a worker has no file from which it would know whom to refuse.
+/// Follows the cluster's policy, and runs `listener` once there is one: a worker has no file from
+/// which it would know whom to refuse.
 pub(crate) async fn under_policy(
     shared: Arc<Shared>,
     address: SocketAddr,
@@ -63,8 +66,10 @@ pub(crate) async fn under_policy(
 async fn serve(shared: &Arc<Shared>, work: &mut Work, tasks: u32) {
     let mut trouble = None;
     loop {
-        let report =
-            pb::PollWorkRequest { stalled_stores: shared.layers.stalled_stores(), ..work.report(tasks) };
+        let report = pb::PollWorkRequest {
+            stalled_stores: shared.layers.stalled_stores(),
+            ..work.report(tasks)
+        };
         shared.metrics.running.set(report.running.len() as i64);
         match shared.mds.poll(report).await {
             Ok(reply) => {
@@ -78,7 +83,10 @@ async fn serve(shared: &Arc<Shared>, work: &mut Work, tasks: u32) {
                 shared.metrics.connected.set(0);
                 let error = Some(mds::explain(&failure));
                 if error != trouble {
-                    tracing::warn!(error, "can not ask the metadata server for work, will try again");
+                    tracing::warn!(
+                        error,
+                        "can not ask the metadata server for work, will try again"
+                    );
                 }
                 trouble = error;
                 tokio::time::sleep(mds::PAUSE).await;

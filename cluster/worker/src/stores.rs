@@ -1,4 +1,5 @@
-//! Joins what the metadata server says about a store with the keys of this worker. Must not know what is done with a store.
+//! Joins what the metadata server says about a store with the keys of this worker. Must not know
+//! what is done with a store.
 
 use crate::config::{Config, KeyTable};
 use prometheus_client::registry::Registry;
@@ -47,14 +48,17 @@ impl Stores {
         if let Some(store) = open.get(place) {
             return Ok(store.clone());
         }
-        let location = Location::parse(&place.url, place.endpoint.as_deref(), place.region.as_deref())?;
+        let location =
+            Location::parse(&place.url, place.endpoint.as_deref(), place.region.as_deref())?;
         let (table, name) = (self.keys.clone(), place.name.clone());
         let keys = match location.needs_keys() {
             // A slip in the file must not stop a store that was set up before.
-            true => present_keys(&table, &name).or_else(|error| keys_in(&table, &name).map_err(|_| error))?,
+            true => present_keys(&table, &name)
+                .or_else(|error| keys_in(&table, &name).map_err(|_| error))?,
             false => Keys::default(),
         };
-        let store = Store::open_with(&location, keys, move || present_keys(&table, &name), &self.metrics)?;
+        let store =
+            Store::open_with(&location, keys, move || present_keys(&table, &name), &self.metrics)?;
         let store = if place.read_only { store.read_only() } else { store };
 
         if open.len() >= OPEN_MAX {
@@ -89,8 +93,8 @@ fn present_keys(at_start: &KeyTable, name: &str) -> Result<Keys, Error> {
 fn keys_in(table: &KeyTable, name: &str) -> Result<Keys, Error> {
     let mut keys = table.stores.get(name).cloned().ok_or_else(|| {
         Error::Refused(format!(
-            "the worker has no keys for this store; add [keys.{name}] with access_key and secret_key to worker.toml of every worker, \
-             and restart them: store={name}"
+            "the worker has no keys for this store; add [keys.{name}] with access_key and \
+             secret_key to worker.toml of every worker, and restart them: store={name}"
         ))
     })?;
     keys.check().map_err(|why| unreadable(anyhow::anyhow!("keys.{name}.{why}")))?;
@@ -98,15 +102,16 @@ fn keys_in(table: &KeyTable, name: &str) -> Result<Keys, Error> {
     if let Some(file) = &keys.ca_file {
         keys.ca_text = text::read(file).map_err(|error| {
             Error::Refused(format!(
-                "can not read the store's certificates, give a file in PEM form that the worker's user and service may read: \
-                 ca_file={} cause={error}",
+                "can not read the store's certificates, give a file in PEM form that the worker's \
+                 user and service may read: ca_file={} cause={error}",
                 file.display()
             ))
         })?;
     }
 
     let Some(file) = keys.keys_file.take() else { return Ok(keys) };
-    let KeysFile { access_key, secret_key, session_token } = config::load(Some(&file)).map_err(unreadable)?;
+    let KeysFile { access_key, secret_key, session_token } =
+        config::load(Some(&file)).map_err(unreadable)?;
     Ok(Keys { access_key: Some(access_key), secret_key: Some(secret_key), session_token, ..keys })
 }
 
@@ -121,7 +126,8 @@ mod tests {
         let (file, keys_file) = (dir.path().join("worker.toml"), dir.path().join("keys.toml"));
         let pair = "access_key = 'A'\nsecret_key = 'S'\n";
         fs::write(&file, format!("[keys.old]\n{pair}"))?;
-        let table = KeyTable { file: Some(file.clone()), ..config::load::<Config>(Some(&file))?.keys };
+        let table =
+            KeyTable { file: Some(file.clone()), ..config::load::<Config>(Some(&file))?.keys };
         let stores = Stores::new(table, &mut Registry::default());
         let open = |name: &str| {
             let endpoint = Some("http://127.0.0.1".into());
@@ -145,7 +151,10 @@ mod tests {
         for token in ["first", "second"] {
             fs::write(&keys_file, format!("{pair}session_token = '{token}'"))?;
             let keys = present_keys(&stores.keys, "new")?;
-            assert_eq!((keys.session_token.as_deref(), keys.proxy.as_deref()), (Some(token), Some("")));
+            assert_eq!(
+                (keys.session_token.as_deref(), keys.proxy.as_deref()),
+                (Some(token), Some(""))
+            );
         }
         open("new")?;
 

@@ -1,6 +1,7 @@
 //! Flattens a clone, or backs a snapshot up, at the worker's pace.
 //!
-//! Called by `service`. Must not know attempts: each function may be dropped at any time, and may run on two workers at once.
+//! Called by `service`. Must not know attempts: each function may be dropped at any time, and may
+//! run on two workers at once.
 
 use crate::Shared;
 use crate::pace::Pace;
@@ -24,7 +25,11 @@ pub(crate) struct Filled {
 }
 
 /// Fills all chunks. One that an earlier attempt has filled costs one request.
-pub(crate) async fn flatten(shared: &Shared, clone: &Flattener, filled: &Filled) -> Result<(), Fault> {
+pub(crate) async fn flatten(
+    shared: &Shared,
+    clone: &Flattener,
+    filled: &Filled,
+) -> Result<(), Fault> {
     let chunks = clone.chunks();
     filled.total.store(chunks.len() as u64 * u64::from(CHUNK_BYTES), Relaxed);
     let fill = |chunk| async move {

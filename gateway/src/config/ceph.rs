@@ -53,7 +53,8 @@ impl Ceph {
     /// # Errors
     /// A message that names the key, its value and what is allowed.
     pub(super) fn check(&self) -> Result<(), String> {
-        let refused = |why: String| Err(format!("[[ceph]] is refused: name={:?}: {why}", self.name));
+        let refused =
+            |why: String| Err(format!("[[ceph]] is refused: name={:?}: {why}", self.name));
         if !self.name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-')) {
             return refused("a name has only letters, digits, '_' and '-'".into());
         }

@@ -1,4 +1,5 @@
-//! `[[limit]]`: the limits of a local file or an RBD image, which have no entry in the metadata server.
+//! `[[limit]]`: the limits of a local file or an RBD image, which have no entry in the metadata
+//! server.
 
 use serde::{Deserialize, Serialize};
 use spline_process::config::{duration, rate};
@@ -23,7 +24,12 @@ pub struct Limit {
 
 impl Default for Limit {
     fn default() -> Self {
-        Self { volume: String::new(), iops: 0, bandwidth: ByteSize(0), burst: VolumeLimits::NONE.burst }
+        Self {
+            volume: String::new(),
+            iops: 0,
+            bandwidth: ByteSize(0),
+            burst: VolumeLimits::NONE.burst,
+        }
     }
 }
 
@@ -46,12 +52,16 @@ impl Limit {
     /// # Errors
     /// A message that names the volume, and says what to write.
     pub(super) fn check(&self) -> Result<(), String> {
-        let refused = |why: &str| Err(format!("[[limit]] is refused: volume={:?}: {why}", self.volume));
+        let refused =
+            |why: &str| Err(format!("[[limit]] is refused: volume={:?}: {why}", self.volume));
         match self.volume.parse::<VolumeName>() {
             Err(why) => refused(&why),
-            Ok(name) if !["file:/", "rbd:"].iter().any(|kind| name.as_str().starts_with(kind)) => refused(
-                "this section is for local files and RBD images, write file:/abs/path or rbd:pool/image; volumes of the cluster are limited with spline volume set",
-            ),
+            Ok(name) if !["file:/", "rbd:"].iter().any(|kind| name.as_str().starts_with(kind)) => {
+                refused(
+                    "this section is for local files and RBD images, write file:/abs/path or \
+                     rbd:pool/image; volumes of the cluster are limited with spline volume set",
+                )
+            }
             Ok(_) => self.limits().map(drop).or_else(|why| refused(&why)),
         }
     }

@@ -21,15 +21,22 @@ impl SharedFiles {
         path::check_absolute("shared_files.records", &self.records)?;
         let (path, records) = (self.path.display(), self.records.display());
         if self.path.starts_with(&self.records) {
-            return Err(format!("records need a directory of their own: path={path} records={records}"));
+            return Err(format!(
+                "records need a directory of their own: path={path} records={records}"
+            ));
         }
-        if before.iter().any(|other| other.path.starts_with(&self.path) || self.path.starts_with(&other.path))
+        if before
+            .iter()
+            .any(|other| other.path.starts_with(&self.path) || self.path.starts_with(&other.path))
         {
-            return Err(format!("two [[shared_files]] sections overlap, leave one out: path={path}"));
+            return Err(format!(
+                "two [[shared_files]] sections overlap, leave one out: path={path}"
+            ));
         }
         if before.iter().any(|other| other.records == self.records) {
             return Err(format!(
-                "two [[shared_files]] sections with one directory of records, give each its own: records={records}"
+                "two [[shared_files]] sections with one directory of records, give each its own: \
+                 records={records}"
             ));
         }
         Ok(())

@@ -1,7 +1,8 @@
-//! Buffers for the data of requests. They are page-aligned, so that disks can be read and written without a copy, and reused, so that
-//! requests cause no page faults.
+//! Buffers for the data of requests. They are page-aligned, so that disks can be read and written
+//! without a copy, and reused, so that requests cause no page faults.
 //!
-//! Called by links and the file engine. Invariant: `bounded` (the pool limits idle buffers, admission limits used ones).
+//! Called by links and the file engine. Invariant: `bounded` (the pool limits idle buffers,
+//! admission limits used ones).
 #![allow(unsafe_code)]
 
 use bytes::Bytes;
@@ -11,7 +12,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// Alignment of every buffer, bytes: a page, which is enough for direct IO on every disk.
 pub(crate) const ALIGNMENT: usize = 4096;
-/// Number of sizes that are kept for reuse: 4 KiB, 8 KiB, … 4 MiB. Larger buffers are rare and are returned to the system.
+/// Number of sizes that are kept for reuse: 4 KiB, 8 KiB, … 4 MiB. Larger buffers are rare and are
+/// returned to the system.
 const CLASSES: usize = 11;
 /// Most idle bytes of each size, enough for the small requests of two busy volumes.
 const IDLE_BYTES_PER_CLASS: usize = 8 << 20;
@@ -41,8 +43,8 @@ unsafe impl Sync for Block {}
 
 impl Block {
     fn new(capacity: usize) -> Self {
-        let layout =
-            Layout::from_size_align(capacity, ALIGNMENT).expect("capacities are far below isize::MAX");
+        let layout = Layout::from_size_align(capacity, ALIGNMENT)
+            .expect("capacities are far below isize::MAX");
         // SAFETY: the capacity is never 0: `BufferPool::take` rounds up to a page at least.
         let start = unsafe { alloc_zeroed(layout) };
         Self { start: NonNull::new(start).unwrap_or_else(|| handle_alloc_error(layout)), layout }
@@ -64,8 +66,13 @@ impl BufferPool {
     /// A buffer of `len` bytes.
     pub(crate) fn take(&self, len: usize) -> Buffer {
         let (class, capacity) = class_of(len);
-        let idle = self.0.get(class).and_then(|c| c.lock().unwrap_or_else(PoisonError::into_inner).pop());
-        Buffer { block: Some(idle.unwrap_or_else(|| Block::new(capacity))), len, pool: self.clone() }
+        let idle =
+            self.0.get(class).and_then(|c| c.lock().unwrap_or_else(PoisonError::into_inner).pop());
+        Buffer {
+            block: Some(idle.unwrap_or_else(|| Block::new(capacity))),
+            len,
+            pool: self.clone(),
+        }
     }
 
     fn put_back(&self, block: Block) {
@@ -92,7 +99,8 @@ impl Buffer {
 
     /// Its bytes.
     pub(crate) fn as_mut_slice(&mut self) -> &mut [u8] {
-        // SAFETY: the block holds at least `len` initialised bytes, and `&mut self` is the only access.
+        // SAFETY: the block holds at least `len` initialised bytes, and `&mut self` is the only
+        // access.
         unsafe { std::slice::from_raw_parts_mut(self.start(), self.len) }
     }
 

@@ -1,8 +1,9 @@
 //! The cluster engine: serves volumes whose chunks are replicated by copysets.
 //!
-//! Called by sessions. Knows: the session with the metadata server, which segments are allocated. Must not know:
-//! links, leaders, retries. Invariants: `one_writer` (a lost session fails every request), and IO continues without the
-//! metadata server: only new segments, opens and resizes wait for it.
+//! Called by sessions. Knows: the session with the metadata server, which segments are allocated.
+//! Must not know: links, leaders, retries. Invariants: `one_writer` (a lost session fails every
+//! request), and IO continues without the metadata server: only new segments, opens and resizes
+//! wait for it.
 
 pub(crate) mod fanout;
 mod fencing;
@@ -12,7 +13,9 @@ mod snapshot;
 pub(crate) mod split;
 mod waiter;
 
-use super::{Engine, EngineAnswer, EngineTraits, Legacy, OpenError, Passed, Standing, Turn, Wanted};
+use super::{
+    Engine, EngineAnswer, EngineTraits, Legacy, OpenError, Passed, Standing, Turn, Wanted,
+};
 use crate::config::Config;
 use bytes::Bytes;
 use fanout::Chunks;
@@ -36,9 +39,11 @@ use std::time::Duration;
 use tokio::sync::{OnceCell, watch};
 use tracing::{info, warn};
 
-/// Longest wait for the metadata server when a session is closed. If it does not answer, the lease runs out instead.
+/// Longest wait for the metadata server when a session is closed. If it does not answer, the lease
+/// runs out instead.
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
-/// Longest wait for connections to chunkservers before a session is taken over. Requests connect by themselves too.
+/// Longest wait for connections to chunkservers before a session is taken over. Requests connect by
+/// themselves too.
 const CONNECT_LIMIT: Duration = Duration::from_secs(1);
 
 /// Longest time for one attempt to allocate a new volume's first segment.
@@ -61,13 +66,18 @@ impl Cluster {
         registry: &mut prometheus_client::registry::Registry,
     ) -> Self {
         let cluster_file = Some(config.cluster_file());
-        let client = ClientConfig { mds: config.mds.clone(), cluster_file, ..ClientConfig::default() };
+        let client =
+            ClientConfig { mds: config.mds.clone(), cluster_file, ..ClientConfig::default() };
         let client = ClusterClient::new(client, registry);
         let leases = Leases::start(client.clone(), gateway.to_owned());
         Self { client, gateway: gateway.to_owned(), leases }
     }
 
-    pub(crate) async fn open(&self, name: &VolumeName, wanted: Wanted) -> Result<Arc<dyn Engine>, OpenError> {
+    pub(crate) async fn open(
+        &self,
+        name: &VolumeName,
+        wanted: Wanted,
+    ) -> Result<Arc<dyn Engine>, OpenError> {
         if name.snapshot().is_some() {
             return snapshot::open(&self.client, name, wanted.known).await;
         }
@@ -77,17 +87,23 @@ impl Cluster {
         match wanted.turn {
             Turn::Alone => self.open_alone(name, options).await,
             Turn::Wait => {
-                let waiter = self.client.wait_for(name, &self.gateway, options).await.map_err(refused)?;
+                let waiter =
+                    self.client.wait_for(name, &self.gateway, options).await.map_err(refused)?;
                 waiter::engine(waiter, resumes)
             }
             Turn::Take => self.take_over(name, options).await,
         }
     }
 
-    async fn take_over(&self, name: &VolumeName, options: OpenOptions) -> Result<Arc<dyn Engine>, OpenError> {
+    async fn take_over(
+        &self,
+        name: &VolumeName,
+        options: OpenOptions,
+    ) -> Result<Arc<dyn Engine>, OpenError> {
         let opened = self.client.take_over(name, &self.gateway, options).await.map_err(refused)?;
         let session = self.session(name, &opened)?;
-        let is_alone = !opened.given_back && fencing::fence_off_source(&session, options.force).await?;
+        let is_alone =
+            !opened.given_back && fencing::fence_off_source(&session, options.force).await?;
         Ok(self.engine(session, is_alone))
     }
 
@@ -97,15 +113,18 @@ impl Cluster {
         options: OpenOptions,
     ) -> Result<Arc<dyn Engine>, OpenError> {
         let OpenOptions { force, resumes, .. } = options;
-        let opened = self.client.open_session(name, &self.gateway, options).await.map_err(refused)?;
+        let opened =
+            self.client.open_session(name, &self.gateway, options).await.map_err(refused)?;
         let session = self.session(name, &opened)?;
-        let is_alone =
-            !opened.given_back && resumes.is_none() && fencing::fence_off_older(&session, force).await?;
+        let is_alone = !opened.given_back
+            && resumes.is_none()
+            && fencing::fence_off_older(&session, force).await?;
         Ok(self.engine(session, is_alone))
     }
 
-    /// Opens the successor of a session that another process of this gateway still serves. No chunkserver learns of the new session
-    /// before its first command. Connects to the chunkservers in advance.
+    /// Opens the successor of a session that another process of this gateway still serves. No
+    /// chunkserver learns of the new session before its first command. Connects to the chunkservers
+    /// in advance.
     pub(crate) async fn adopt(
         &self,
         name: &VolumeName,
@@ -120,7 +139,8 @@ impl Cluster {
             known: Some(volume_of(legacy.identity)?),
             newest: Some(legacy.epoch),
         };
-        let opened = self.client.open_session(name, &self.gateway, options).await.map_err(refused)?;
+        let opened =
+            self.client.open_session(name, &self.gateway, options).await.map_err(refused)?;
         self.client.connect(&opened, CONNECT_LIMIT).await;
         Ok(self.engine(self.session(name, &opened)?, false))
     }
@@ -155,9 +175,14 @@ impl Cluster {
     }
 
     /// Wraps a newly opened session, and renews its lease until it is dropped.
-    fn session(&self, name: &VolumeName, opened: &OpenedSession) -> Result<Arc<ClusterSession>, OpenError> {
+    fn session(
+        &self,
+        name: &VolumeName,
+        opened: &OpenedSession,
+    ) -> Result<Arc<ClusterSession>, OpenError> {
         let identity = identity_of(opened)?;
-        let session = ClusterSession::new(name.clone(), self.client.clone(), &self.gateway, opened, identity);
+        let session =
+            ClusterSession::new(name.clone(), self.client.clone(), &self.gateway, opened, identity);
         let session = Arc::new(session);
         self.leases.add(&session, opened.lease);
         Ok(session)
@@ -245,7 +270,8 @@ struct ClusterSession {
 /// A volume's name as the metadata server last reported it.
 struct Called {
     name: String,
-    /// Number of the renewal that reported it. The answer to an earlier renewal may arrive later, and must not replace it.
+    /// Number of the renewal that reported it. The answer to an earlier renewal may arrive later,
+    /// and must not replace it.
     renewal: u64,
 }
 
@@ -287,8 +313,9 @@ impl ClusterSession {
         self.segments.read().unwrap_or_else(PoisonError::into_inner).is_empty()
     }
 
-    /// Allocates a new volume's first segment as soon as possible. That takes no disk space. From then on a copyset can tell whether this
-    /// session is the newest; without one, the guest's reads would wait whenever the metadata server is away.
+    /// Allocates a new volume's first segment as soon as possible. That takes no disk space. From
+    /// then on a copyset can tell whether this session is the newest; without one, the guest's
+    /// reads would wait whenever the metadata server is away.
     async fn settle(&self) {
         while self.is_new() && !self.client.is_fenced() {
             // Short attempts, because an upgrade waits for running allocations.
@@ -296,7 +323,11 @@ impl ClusterSession {
                 Ok(Ok(_)) => info!(volume = %self.name, "new volume has its first segment"),
                 // The volume is served anyway: `confirm` asks the metadata server.
                 Ok(Err(fault)) => {
-                    return info!(volume = %self.name, %fault, "first segment of a new volume can not be allocated before the first write");
+                    return info!(
+                        volume = %self.name,
+                        %fault,
+                        "first segment of a new volume can not be allocated before the first write"
+                    );
                 }
                 Err(_) => tokio::time::sleep(SETTLE_PAUSE).await,
             }
@@ -327,31 +358,43 @@ impl ClusterSession {
         }
     }
 
-    /// Checks that the volume still has the name under which it was opened. Otherwise that name may belong to another volume.
+    /// Checks that the volume still has the name under which it was opened. Otherwise that name may
+    /// belong to another volume.
     fn is_called_so(&self) -> Result<(), OpenError> {
         let called = self.called.lock().unwrap_or_else(PoisonError::into_inner);
         match called.name == self.name.as_str() {
             true => Ok(()),
             false => Err(OpenError::Unavailable(format!(
-                "the volume served under this name has been renamed, end its exports first: volume={} name={}",
+                "the volume served under this name has been renamed, end its exports first: \
+                 volume={} name={}",
                 self.name, called.name
             ))),
         }
     }
 
-    /// Handles the report that a newer session exists. That is no loss if the newer one belongs to the next process of this gateway.
+    /// Handles the report that a newer session exists. That is no loss if the newer one belongs to
+    /// the next process of this gateway.
     fn outlived(&self) {
         if self.succession.has_heir() {
             return;
         }
-        warn!(volume = %self.name, epoch = %self.epoch(), "session is lost: another gateway has opened the volume, or it was deleted");
+        warn!(
+            volume = %self.name,
+            epoch = %self.epoch(),
+            "session is lost: another gateway has opened the volume, or it was deleted"
+        );
         self.lose();
     }
 
-    /// Handles the report that the destination of a migration has the volume. During an upgrade, the next process finds that out.
+    /// Handles the report that the destination of a migration has the volume. During an upgrade,
+    /// the next process finds that out.
     fn taken_over(&self) {
         if !self.succession.has_heir() {
-            info!(volume = %self.name, epoch = %self.epoch(), "volume was taken over by the destination of a migration");
+            info!(
+                volume = %self.name,
+                epoch = %self.epoch(),
+                "volume was taken over by the destination of a migration"
+            );
             self.lose();
         }
     }
@@ -382,14 +425,14 @@ impl Chunks for ClusterSession {
             let mut segments = self.segments.write().unwrap_or_else(PoisonError::into_inner);
             segments.insert(segment, Arc::clone(copysets));
         }
-        // Removed after the segment is inserted, so that a concurrent request finds one or the other. After a failure the next request
-        // tries again.
+        // Removed after the segment is inserted, so that a concurrent request finds one or the
+        // other. After a failure the next request tries again.
         self.allocating.lock().unwrap_or_else(PoisonError::into_inner).remove(&segment);
         allocated
     }
 
-    /// Asks a copyset of the volume, which works without the metadata server. Only a volume without segments must ask the metadata
-    /// server, which [`ClusterSession::settle`] avoids.
+    /// Asks a copyset of the volume, which works without the metadata server. Only a volume without
+    /// segments must ask the metadata server, which [`ClusterSession::settle`] avoids.
     async fn confirm(&self) -> Result<(), Fault> {
         if !self.is_new() {
             return self.client.prove().await;
@@ -407,7 +450,9 @@ impl Chunks for ClusterSession {
     ) -> Result<SpanAnswer, Fault> {
         let chunk = ChunkId { volume: self.id, index: span.chunk };
         let payload = if payload.is_empty() { Vec::new() } else { vec![payload] };
-        self.client.execute(spline_client::Span { copyset, chunk, op, range: span.range }, payload).await
+        self.client
+            .execute(spline_client::Span { copyset, chunk, op, range: span.range }, payload)
+            .await
     }
 }
 
@@ -417,7 +462,10 @@ impl Engine for ClusterEngine {
     }
 
     fn geometry(&self) -> Geometry {
-        Geometry { size: self.session.size.load(Ordering::Acquire), block_size: self.session.block_size }
+        Geometry {
+            size: self.session.size.load(Ordering::Acquire),
+            block_size: self.session.block_size,
+        }
     }
 
     fn traits(&self) -> EngineTraits {
@@ -491,7 +539,8 @@ impl Engine for ClusterEngine {
     fn release(&self) -> BoxFuture<'_, bool> {
         self.session.succession.leave();
         self.leases.remove(&self.session);
-        // Commands that are still on their way are refused by every copyset that knows the next session, and harmless elsewhere.
+        // Commands that are still on their way are refused by every copyset that knows the next
+        // session, and harmless elsewhere.
         self.session.client.fence();
         Box::pin(std::future::ready(true))
     }
@@ -509,10 +558,18 @@ impl Engine for ClusterEngine {
             match tokio::time::timeout(CLOSE_LIMIT, closed).await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => {
-                    warn!(volume = %self.session.name, %error, "session can not be closed, its lease will run out");
+                    warn!(
+                        volume = %self.session.name,
+                        %error,
+                        "session can not be closed, its lease will run out"
+                    );
                 }
                 Err(_) => {
-                    warn!(volume = %self.session.name, "session can not be closed, the metadata server does not answer; its lease will run out")
+                    warn!(
+                        volume = %self.session.name,
+                        "session can not be closed, the metadata server does not answer; its lease \
+                         will run out"
+                    )
                 }
             }
         })

@@ -1,7 +1,8 @@
 //! A doorbell: an eventfd through which another process or a library wakes a task.
 //!
-//! Used by the link's `ring`, whose doorbell nebd rings after it has added requests, and by the RBD engine. The eventfd is never read,
-//! because nebd could make the read block. Instead it is polled edge-triggered, so that each write to it is one event.
+//! Used by the link's `ring`, whose doorbell nebd rings after it has added requests, and by the RBD
+//! engine. The eventfd is never read, because nebd could make the read block. Instead it is polled
+//! edge-triggered, so that each write to it is one event.
 #![allow(unsafe_code)]
 
 use std::io;

@@ -1,10 +1,11 @@
 //! The file engine: serves volumes that are local raw files or block devices.
 //!
-//! Called by sessions. It opens and locks the file, and lends it to nebd, which then reads and writes it itself ([`lend`](Engine::lend)).
-//! For a nebd of an earlier build, which can not borrow, the engine carries out requests with blocking system calls. Must not know:
-//! links, the cluster.
+//! Called by sessions. It opens and locks the file, and lends it to nebd, which then reads and
+//! writes it itself ([`lend`](Engine::lend)). For a nebd of an earlier build, which can not borrow,
+//! the engine carries out requests with blocking system calls. Must not know: links, the cluster.
 //!
-//! A write is durable once a later flush is answered, or at once if it asked for that (FUA). The engine's traits say so.
+//! A write is durable once a later flush is answered, or at once if it asked for that (FUA). The
+//! engine's traits say so.
 
 mod handover;
 mod image_lock;
@@ -87,7 +88,8 @@ impl Engine for FileEngine {
         false
     }
 
-    /// A local file is locked, so nobody can take it. Whether its name now belongs to another file is not checked.
+    /// A local file is locked, so nobody can take it. Whether its name now belongs to another file
+    /// is not checked.
     fn prove(&self, _: bool) -> BoxFuture<'_, Result<(), OpenError>> {
         match &self.role {
             Role::Local => Box::pin(std::future::ready(Ok(()))),
@@ -126,15 +128,21 @@ impl Engine for FileEngine {
         let (file, waits) = (Arc::clone(&self.file), self.waits());
         Box::pin(async move {
             let hold = file.overlaps.hold(request.range, request.op.modifies()).await;
-            // Counted before the check, so that either `close` waits for this request, or the request sees that the engine is closed.
+            // Counted before the check, so that either `close` waits for this request, or the
+            // request sees that the engine is closed.
             let token = file.running.token();
             if file.running.is_closed() {
                 return Err(Fault::Fenced);
             }
-            // If the caller drops the request, it still runs, and keeps its range and its token until the kernel has finished it.
+            // If the caller drops the request, it still runs, and keeps its range and its token
+            // until the kernel has finished it.
             let carried_out = tokio::task::spawn_blocking(move || {
                 let _held = (hold, token);
-                if waits { file.carry_out_waiting(request) } else { file.carry_out(request, &payload) }
+                if waits {
+                    file.carry_out_waiting(request)
+                } else {
+                    file.carry_out(request, &payload)
+                }
             });
             carried_out.await.map_err(|_| Fault::Internal)?
         })
@@ -148,7 +156,9 @@ impl Engine for FileEngine {
         let (file, writes) = (Arc::clone(&self.file), writes && !self.traits.read_only);
         Box::pin(async move {
             let lent = tokio::task::spawn_blocking(move || file.lend(writes)).await;
-            lent.map_err(|error| OpenError::Internal(format!("can not lend a file: error={error}")))?
+            lent.map_err(|error| {
+                OpenError::Internal(format!("can not lend a file: error={error}"))
+            })?
         })
     }
 
@@ -183,10 +193,15 @@ impl Engine for FileEngine {
                 Role::Waits(_) => return,
             }
             let (file, path) = (&self.file.disk.buffered, self.file.path.display());
-            // Other holders of the descriptors no longer use them, so the next user may have the file at once.
+            // Other holders of the descriptors no longer use them, so the next user may have the
+            // file at once.
             image_lock::give_back(file.as_fd());
             if let Err(error) = flock(file, FlockOperation::Unlock) {
-                tracing::error!(%path, %error, "file can not be unlocked: it stays locked until this process has ended");
+                tracing::error!(
+                    %path,
+                    %error,
+                    "file can not be unlocked: it stays locked until this process has ended"
+                );
             }
         })
     }
@@ -200,24 +215,33 @@ impl File {
         match open::retried(self.lock_limit, || image_lock::begin_writing(file, shared)) {
             Ok(()) => Ok(()),
             Err(Errno::WOULDBLOCK) => Err(OpenError::Held(format!(
-                "a virtual machine or another program of QEMU uses the file: path={path}; stop it first, `fuser -v {path}` shows which"
+                "a virtual machine or another program of QEMU uses the file: path={path}; stop it \
+                 first, `fuser -v {path}` shows which"
             ))),
             Err(error) => {
-                tracing::warn!(%path, %error, "file can not be locked, a virtual machine could write it at the same time");
+                tracing::warn!(
+                    %path,
+                    %error,
+                    "file can not be locked, a virtual machine could write it at the same time"
+                );
                 Ok(())
             }
         }
     }
 
-    /// Checks the file's size, and reports growth to watchers. If the file has shrunk, the volume keeps its size, because guests can not
-    /// be told; the missing part reads as zeros. If the file has been deleted or replaced, only the log can tell. Blocks.
+    /// Checks the file's size, and reports growth to watchers. If the file has shrunk, the volume
+    /// keeps its size, because guests can not be told; the missing part reads as zeros. If the file
+    /// has been deleted or replaced, only the log can tell. Blocks.
     fn look_at_size(&self) {
         if !self.is_device && fstat(&self.disk.buffered).is_ok_and(|file| file.st_nlink == 0) {
-            let content = format!("/proc/{}/fd/{}", std::process::id(), self.disk.buffered.as_raw_fd());
+            let content =
+                format!("/proc/{}/fd/{}", std::process::id(), self.disk.buffered.as_raw_fd());
             tracing::error!(
-                path = %self.path.display(), content,
-                "file was deleted or replaced while it is exported, what guests write is lost when the export ends; stop the guests, copy \
-                 the content if you need it, end the export and start it again"
+                path = %self.path.display(),
+                content,
+                "file was deleted or replaced while it is exported, what guests write is lost when \
+                 the export ends; stop the guests, copy the content if you need it, end the export \
+                 and start it again"
             );
         }
         match open::geometry(&self.disk.buffered, self.is_device) {
@@ -229,13 +253,18 @@ impl File {
                     self.standing.send_modify(|known| known.size = known.size.max(size));
                 } else if before > size {
                     tracing::error!(
-                        path = %self.path.display(), size, volume_size = before,
-                        "file was truncated while it is exported, guests read zeros for the missing part; restore the size and that part"
+                        path = %self.path.display(),
+                        size,
+                        volume_size = before,
+                        "file was truncated while it is exported, guests read zeros for the \
+                         missing part; restore the size and that part"
                     );
                 }
             }
             Err(error) => {
-                tracing::debug!(path = %self.path.display(), %error, "size of a file can not be read")
+                tracing::debug!(
+                    path = %self.path.display(), %error, "size of a file can not be read"
+                )
             }
         }
     }

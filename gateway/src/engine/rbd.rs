@@ -1,9 +1,11 @@
 //! The RBD engine: serves volumes that are images of Ceph RBD, through the librbd of the host.
 //!
-//! Called by sessions. Knows: connections, locks, what is stored with an image. Must not know: links. A write is durable when it is
-//! answered, because the library's cache is off, unless the image's own options turn it on.
+//! Called by sessions. Knows: connections, locks, what is stored with an image. Must not know:
+//! links. A write is durable when it is answered, because the library's cache is off, unless the
+//! image's own options turn it on.
 //!
-//! - `name`: which image a volume is. `clients`: connections to a cluster. `client_file`: the connections of earlier processes.
+//! - `name`: which image a volume is. `clients`: connections to a cluster. `client_file`: the
+//!   connections of earlier processes.
 //! - `holder`: takes an image and gives it back; `record`: what it stores there.
 //! - `takeover`: gets an image from the source of a migration.
 //! - `volume`: serves requests. `blocking_calls`: threads for calls that may hang.
@@ -48,10 +50,11 @@ use volume::{Stage, Volume, usable};
 
 /// The prefix of these volumes' names.
 pub(crate) const PREFIX: &str = "rbd:";
-/// Smaller discards cost as much as writes, and often give no space back (Ceph's `rbd_discard_granularity_bytes`).
+/// Smaller discards cost as much as writes, and often give no space back (Ceph's
+/// `rbd_discard_granularity_bytes`).
 const DISCARD_BYTES: u32 = 64 << 10;
-/// Longest wait until an image is open, before nebd is told that Ceph does not answer. nebd tries again. Taking a dead client's lock takes
-/// one or two seconds.
+/// Longest wait until an image is open, before nebd is told that Ceph does not answer. nebd tries
+/// again. Taking a dead client's lock takes one or two seconds.
 const OPEN_LIMIT: Duration = Duration::from_secs(15);
 /// Longest wait until an image is given back. The call goes on, but nobody waits for it.
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
@@ -130,7 +133,8 @@ impl Images {
             }
             Some(other) => {
                 return Err(OpenError::Held(format!(
-                    "image is exported here by another name: volume={name} other={other}; use that name"
+                    "image is exported here by another name: volume={name} other={other}; use \
+                     that name"
                 )));
             }
             None => {}
@@ -150,8 +154,8 @@ impl Images {
 enum Purpose {
     Read,
     Write,
-    /// To read it while the source of a migration writes. librbd opens it read-only, and then neither watches it, nor takes its lock, nor
-    /// keeps its object map.
+    /// To read it while the source of a migration writes. librbd opens it read-only, and then
+    /// neither watches it, nor takes its lock, nor keeps its object map.
     Wait,
 }
 
@@ -170,12 +174,18 @@ struct Ready {
 
 impl Rbd {
     /// `id` is the gateway's stable name.
-    pub(crate) fn new(config: &Config, id: &str, buffers: BufferPool, registry: &mut Registry) -> Self {
+    pub(crate) fn new(
+        config: &Config,
+        id: &str,
+        buffers: BufferPool,
+        registry: &mut Registry,
+    ) -> Self {
         let known = Arc::new(Known::at(config.ceph_file()));
         let open = watch::Sender::new(0);
         let connections = Gauge::default();
         let cluster = |ceph: &Ceph| {
-            let clients = Arc::new(Clients::new(ceph, Arc::clone(&known), open.clone(), connections.clone()));
+            let clients =
+                Arc::new(Clients::new(ceph, Arc::clone(&known), open.clone(), connections.clone()));
             (ceph.name.clone(), Arc::new(Cluster { config: ceph.clone(), clients }))
         };
         let limits = config.limits.iter().filter_map(|limit| {
@@ -187,7 +197,11 @@ impl Rbd {
         let registry = registry.sub_registry_with_prefix("spline_gateway");
         registry.register("ceph_images", "Open RBD images", images.count.clone());
         let clusters: HashMap<_, _> = config.ceph.iter().map(cluster).collect();
-        registry.register("ceph_connections", "Connections to Ceph, a dozen threads each", connections);
+        registry.register(
+            "ceph_connections",
+            "Connections to Ceph, a dozen threads each",
+            connections,
+        );
         let shut_out = Counter::default();
         registry.register(
             "ceph_sources_shut_out",
@@ -206,11 +220,13 @@ impl Rbd {
         }
     }
 
-    /// Waits until every image is closed. Otherwise Ceph would take this process for alive for another half minute, and whoever changes an
-    /// image, for example by a snapshot, would wait for it.
+    /// Waits until every image is closed. Otherwise Ceph would take this process for alive for
+    /// another half minute, and whoever changes an image, for example by a snapshot, would wait for
+    /// it.
     pub(crate) async fn closed(&self) {
         // The sender lives as long as this.
-        let closed = timeout(CLOSE_LIMIT, self.open.subscribe().wait_for(|open| *open == 0)).await.is_ok();
+        let closed =
+            timeout(CLOSE_LIMIT, self.open.subscribe().wait_for(|open| *open == 0)).await.is_ok();
         if !closed {
             tracing::warn!(
                 images = *self.open.borrow(),
@@ -219,8 +235,8 @@ impl Rbd {
         }
     }
 
-    /// Whether a name means an image. Without Ceph in its config, a gateway serves volumes of the cluster that were named so before names
-    /// with this prefix had a meaning.
+    /// Whether a name means an image. Without Ceph in its config, a gateway serves volumes of the
+    /// cluster that were named so before names with this prefix had a meaning.
     pub(crate) fn serves(&self, name: &VolumeName, has_cluster: bool) -> bool {
         name.as_str().starts_with(PREFIX) && (!self.clusters.is_empty() || !has_cluster)
     }
@@ -231,18 +247,25 @@ impl Rbd {
         match self.clusters.get(&cluster) {
             Some(found) => Ok((Arc::clone(found), at)),
             None => Err(OpenError::NotFound(format!(
-                "this gateway has no such Ceph cluster, add a section [[ceph]] to its config: volume={name} name={cluster:?}"
+                "this gateway has no such Ceph cluster, add a section [[ceph]] to its config: \
+                 volume={name} name={cluster:?}"
             ))),
         }
     }
 
     /// Opens an image and takes its lock.
-    pub(crate) async fn open(&self, name: &VolumeName, wanted: Wanted) -> Result<Arc<dyn Engine>, OpenError> {
+    pub(crate) async fn open(
+        &self,
+        name: &VolumeName,
+        wanted: Wanted,
+    ) -> Result<Arc<dyn Engine>, OpenError> {
         let (cluster, at) = self.place(name)?;
-        let (holder, images, volume) = (Arc::clone(&self.holder), Arc::clone(&self.images), name.clone());
+        let (holder, images, volume) =
+            (Arc::clone(&self.holder), Arc::clone(&self.images), name.clone());
         let clients = Arc::clone(&cluster.clients);
         let work = {
-            let (cluster, at, opening) = (Arc::clone(&cluster), at.clone(), self.images.begin(name)?);
+            let (cluster, at, opening) =
+                (Arc::clone(&cluster), at.clone(), self.images.begin(name)?);
             move || {
                 let _opening = opening;
                 open(&cluster, &at, &volume, &holder, &images, &wanted)
@@ -254,7 +277,8 @@ impl Rbd {
                 holder.give_back(&opened, &volume, entry.identity, &record);
             }
         };
-        let ready = timeout(OPEN_LIMIT, apart(work, unwanted)).await.map_err(|_| silent(name))???;
+        let ready =
+            timeout(OPEN_LIMIT, apart(work, unwanted)).await.map_err(|_| silent(name))???;
         Ok(self.engine(name, at, &cluster.config, clients, ready, true))
     }
 
@@ -265,11 +289,13 @@ impl Rbd {
         legacy: &Legacy,
     ) -> Result<Arc<dyn Engine>, OpenError> {
         let (cluster, at) = self.place(name)?;
-        let (holder, images, volume) = (Arc::clone(&self.holder), Arc::clone(&self.images), name.clone());
+        let (holder, images, volume) =
+            (Arc::clone(&self.holder), Arc::clone(&self.images), name.clone());
         let clients = Arc::clone(&cluster.clients);
         let (identity, epoch) = (legacy.identity, legacy.epoch);
         let work = {
-            let (cluster, at, opening) = (Arc::clone(&cluster), at.clone(), self.images.begin(name)?);
+            let (cluster, at, opening) =
+                (Arc::clone(&cluster), at.clone(), self.images.begin(name)?);
             move || {
                 let _opening = opening;
                 let purpose = if epoch.get() == 0 { Purpose::Read } else { Purpose::Write };
@@ -277,8 +303,11 @@ impl Rbd {
                 if purpose == Purpose::Write {
                     let last = holder.last(&ready.opened, &volume)?;
                     let ours = last.filter(|last| last.epoch == epoch);
-                    let lost =
-                        || OpenError::Held(format!("another gateway has opened the image: volume={volume}"));
+                    let lost = || {
+                        OpenError::Held(format!(
+                            "another gateway has opened the image: volume={volume}"
+                        ))
+                    };
                     ready.record = Some(ours.ok_or_else(lost)?);
                     let failed = |error| refused(volume.as_str(), &error);
                     if !takeover::is_offered(&ready.opened, epoch).map_err(failed)? {
@@ -350,11 +379,13 @@ impl Rbd {
 
 fn silent(name: &VolumeName) -> OpenError {
     OpenError::Unavailable(format!(
-        "Ceph does not answer, or only some of its servers do: volume={name} limit={OPEN_LIMIT:?}; see ceph -s"
+        "Ceph does not answer, or only some of its servers do: volume={name} \
+         limit={OPEN_LIMIT:?}; see ceph -s"
     ))
 }
 
-/// Opens an image and takes its lock. If it can not be written and nobody wants to write, only opens it. Blocks.
+/// Opens an image and takes its lock. If it can not be written and nobody wants to write, only
+/// opens it. Blocks.
 fn open(
     cluster: &Cluster,
     at: &ImageName,
@@ -383,7 +414,8 @@ fn open(
         );
     }
     let taken = look(cluster, at, volume, images, wanted.known, Purpose::Write).and_then(|ready| {
-        let record = holder.take(&ready.opened, volume, ready.entry.identity, wanted, ready.without_lock)?;
+        let record =
+            holder.take(&ready.opened, volume, ready.entry.identity, wanted, ready.without_lock)?;
         Ok(Ready { record: Some(record), ..ready })
     });
     match taken {
@@ -402,8 +434,8 @@ fn migrate(
 ) -> Result<Ready, OpenError> {
     if ready.without_lock {
         return Err(OpenError::NotFound(format!(
-            "image has no exclusive lock, which a migration needs: volume={volume}; end its export, and turn it on with rbd feature \
-             enable {} exclusive-lock",
+            "image has no exclusive lock, which a migration needs: volume={volume}; end its \
+             export, and turn it on with rbd feature enable {} exclusive-lock",
             path(at)
         )));
     }
@@ -439,14 +471,16 @@ fn look(
     if without_lock && !cluster.config.without_lock.iter().any(|allowed| *allowed == path(at)) {
         let path = path(at);
         return Err(OpenError::NotFound(format!(
-            "image has no exclusive lock, so that two guests could write it: volume={volume}; turn it on with rbd feature enable {path} \
-             exclusive-lock, or accept that with without_lock = [\"{path}\"] in [[ceph]] of the gateway's config"
+            "image has no exclusive lock, so that two guests could write it: volume={volume}; \
+             turn it on with rbd feature enable {path} exclusive-lock, or accept that with \
+             without_lock = [\"{path}\"] in [[ceph]] of the gateway's config"
         )));
     }
     let length = image.size().map_err(failed)?;
     if !(1..=VOLUME_BYTES_MAX).contains(&usable(length)) {
         return Err(OpenError::NotFound(format!(
-            "image is empty or too large for a volume: volume={volume} bytes={length} limit={VOLUME_BYTES_MAX}"
+            "image is empty or too large for a volume: volume={volume} bytes={length} \
+             limit={VOLUME_BYTES_MAX}"
         )));
     }
     let volatile_cache = !read_only && image.is_cached().map_err(failed)?;
@@ -474,19 +508,24 @@ fn path(at: &ImageName) -> String {
     }
 }
 
-/// Identifies an image by the ids of cluster, pool and image, which are never used again. The highest bit tells it from other engines'.
+/// Identifies an image by the ids of cluster, pool and image, which are never used again. The
+/// highest bit tells it from other engines'.
 fn identity(opened: &Opened, at: &ImageName) -> Result<Identity, RbdError> {
     let (pool, id) = opened.image.id()?;
     let snapshot = at.snapshot.as_deref().unwrap_or_default();
-    let (high, low) =
-        (hash(opened.connection.client().fsid()), hash(&format!("{pool}/{}/{id}@{snapshot}", at.namespace)));
-    Identity::new(high | 1 << 63, low).ok_or(RbdError::Call { call: "rbd_get_id", errno: Errno::INVAL })
+    let (high, low) = (
+        hash(opened.connection.client().fsid()),
+        hash(&format!("{pool}/{}/{id}@{snapshot}", at.namespace)),
+    );
+    Identity::new(high | 1 << 63, low)
+        .ok_or(RbdError::Call { call: "rbd_get_id", errno: Errno::INVAL })
 }
 
 /// FNV-1a, 64 bits. It must stay the same in every version, because running nebds know the result.
 fn hash(text: &str) -> u64 {
-    text.bytes()
-        .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
+    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+    })
 }
 
 /// Serves an RBD image as a volume.
@@ -498,7 +537,8 @@ struct RbdEngine {
 }
 
 impl RbdEngine {
-    /// Waits for running requests and gives the image back. Returns false if this process may still take it.
+    /// Waits for running requests and gives the image back. Returns false if this process may still
+    /// take it.
     async fn end(&self) -> bool {
         let volume = &self.volume;
         let stage = volume.stage.send_replace(Stage::Ended);
@@ -506,8 +546,8 @@ impl RbdEngine {
         let mut entry = self.entry.lock().unwrap_or_else(PoisonError::into_inner).take();
         let opened = match stage {
             Stage::Serving(opened) => opened,
-            // An attempt to take the image gives it back when it sees that the session has ended. Until then nobody may open it here.
-            // A lost image may still be releasing its lock.
+            // An attempt to take the image gives it back when it sees that the session has ended.
+            // Until then nobody may open it here. A lost image may still be releasing its lock.
             Stage::Taking | Stage::Lost => {
                 let (taking, entry) = (volume.taking.clone(), entry.take());
                 let ended = tokio::spawn(async move {
@@ -528,7 +568,10 @@ impl RbdEngine {
         };
         let given_back = timeout(CLOSE_LIMIT, apart(give_back, drop)).await;
         if !matches!(given_back, Ok(Ok(()))) {
-            tracing::warn!(volume = %self.volume.name, "image is not given back yet, because Ceph does not answer");
+            tracing::warn!(
+                volume = %self.volume.name,
+                "image is not given back yet, because Ceph does not answer"
+            );
             return false;
         }
         true
@@ -559,7 +602,8 @@ impl Engine for RbdEngine {
     fn prove(&self, by_name: bool) -> BoxFuture<'_, Result<(), OpenError>> {
         let volume = Arc::clone(&self.volume);
         Box::pin(async move {
-            let again = |why: &str| OpenError::Unavailable(format!("{why}: volume={}", volume.name));
+            let again =
+                |why: &str| OpenError::Unavailable(format!("{why}: volume={}", volume.name));
             let opened = match volume.stage.borrow().clone() {
                 Stage::Serving(opened) => opened,
                 Stage::Lost => return Ok(()),
@@ -572,7 +616,8 @@ impl Engine for RbdEngine {
             let look = move || {
                 let _turn = turn;
                 let owner = if has_lock { opened.image.owner()? } else { None };
-                let is_ours = !has_lock || owner.is_some_and(|owner| owner.0 == opened.connection.address());
+                let is_ours =
+                    !has_lock || owner.is_some_and(|owner| owner.0 == opened.connection.address());
                 Ok::<_, RbdError>((is_ours && !asked.waits_in_vain(&opened), opened.image.name()?))
             };
             let found = timeout(PROVE_LIMIT, apart(look, drop)).await;
@@ -586,7 +631,8 @@ impl Engine for RbdEngine {
                     Ok(())
                 }
                 Ok((true, name)) if by_name && name != volume.at.image => Err(again(&format!(
-                    "the image served under this name has been renamed, end its exports first: name={name}"
+                    "the image served under this name has been renamed, end its exports first: \
+                     name={name}"
                 ))),
                 Ok((true, _)) => Ok(()),
             }
@@ -610,7 +656,8 @@ impl Engine for RbdEngine {
         Box::pin(Arc::clone(&self.volume).execute(request, payload))
     }
 
-    /// The next process opens the image, but can take the lock only after [`release`](Engine::release).
+    /// The next process opens the image, but can take the lock only after
+    /// [`release`](Engine::release).
     fn pass(&self) -> BoxFuture<'_, Result<Passed, OpenError>> {
         Box::pin(std::future::ready(Ok(Passed::default())))
     }

@@ -1,14 +1,14 @@
 //! A link whose requests and replies travel over its socket, data included.
 //!
-//! Run by [`link`](super) for a nebd of an earlier build, which has no ring. Reads requests, starts them, collects completed ones and
-//! writes the replies.
+//! Run by [`link`](super) for a nebd of an earlier build, which has no ring. Reads requests, starts
+//! them, collects completed ones and writes the replies.
 
 mod intake;
 mod outbox;
 
 use super::{
-    Breach, Ending, Links, Signal, WindsUp, data_of, fitting, next_signal, predecessors_ended, refuse_orders,
-    wind_up,
+    Breach, Ending, Links, Signal, WindsUp, data_of, fitting, next_signal, predecessors_ended,
+    refuse_orders, wind_up,
 };
 use crate::engine::EngineAnswer;
 use crate::metrics::Metrics;
@@ -43,7 +43,12 @@ pub(super) struct Link {
 }
 
 impl Link {
-    pub(super) fn new(stream: UnixStream, session: Arc<Session>, read_only: bool, links: &Links) -> Self {
+    pub(super) fn new(
+        stream: UnixStream,
+        session: Arc<Session>,
+        read_only: bool,
+        links: &Links,
+    ) -> Self {
         let (read, write) = stream.into_split();
         Self {
             intake: Intake::new(read, links.buffers.clone(), Held::new(&session.throttle)),
@@ -84,7 +89,8 @@ impl Link {
                 biased;
                 ending = poll_fn(|cx| self.poll_serve(cx)) => return ending,
                 signal = next_signal(membership) => match signal {
-                    // Unread requests are in the socket, so the link can not be handed over. The order is dropped.
+                    // Unread requests are in the socket, so the link can not be handed over. The
+                    // order is dropped.
                     Signal::End(Ending::Frozen(_)) => {}
                     Signal::End(ending) => return ending,
                     Signal::Resized(size) => self.outbox.push(&Header::bare(Message::Resized { size })),
@@ -100,7 +106,9 @@ impl Link {
             while let Poll::Ready(arrival) = self.intake.poll_next(cx, &self.session.admission) {
                 moved = true;
                 match arrival {
-                    Ok(Arrival::Request(request, payload, permit)) => self.start(request, payload, permit),
+                    Ok(Arrival::Request(request, payload, permit)) => {
+                        self.start(request, payload, permit)
+                    }
                     Ok(Arrival::Detach) => return Poll::Ready(Ending::Detached),
                     Ok(Arrival::Closed) => return Poll::Ready(Ending::Gone),
                     Err(error) => return Poll::Ready(self.broken(&error)),
@@ -128,7 +136,13 @@ impl Link {
             Err(fault) => Work::Refused(fault),
         };
         let metrics = Arc::clone(&self.metrics);
-        self.running.push(Running { request, work, permit: Some(permit), since: Instant::now(), metrics });
+        self.running.push(Running {
+            request,
+            work,
+            permit: Some(permit),
+            since: Instant::now(),
+            metrics,
+        });
     }
 
     /// Queues the replies to completed requests. Returns whether there were any.
@@ -136,7 +150,8 @@ impl Link {
         let mut any = false;
         while let Poll::Ready(Some(ended)) = self.running.poll_next_unpin(cx) {
             any = true;
-            // Fenced by the process that takes over from this one: the request is withdrawn, and nebd sends it again.
+            // Fenced by the process that takes over from this one: the request is withdrawn, and
+            // nebd sends it again.
             let withdrawn = ended.answer == Err(Fault::Fenced) && self.session.withdraws();
             let (op, bytes) = (ended.request.op, data_of(&ended.request).into());
             if withdrawn {
@@ -187,7 +202,9 @@ fn reply(outbox: &mut Outbox, ended: Ended) {
             let payload = Bytes::from(spline_link::extents::encode(&extents));
             outbox.push_reply(&done(payload.len()), [payload], permit);
         }
-        Err(fault) => outbox.push_reply(&Header::reply(request.id, Completion::Failed(fault), 0), [], permit),
+        Err(fault) => {
+            outbox.push_reply(&Header::reply(request.id, Completion::Failed(fault), 0), [], permit)
+        }
     }
 }
 

@@ -1,7 +1,9 @@
-//! The socket of a link with a ring. It carries frames in both directions, and descriptors of shared memory from nebd.
+//! The socket of a link with a ring. It carries frames in both directions, and descriptors of
+//! shared memory from nebd.
 //!
-//! Used by the link's `ring`. What nebd sends is not trusted: every field is checked before it is used. `bounded`: a read takes at most
-//! [`READ_BYTES`] and the descriptors of a few frames. Unsent frames are limited by [`UNSENT_MAX`].
+//! Used by the link's `ring`. What nebd sends is not trusted: every field is checked before it is
+//! used. `bounded`: a read takes at most [`READ_BYTES`] and the descriptors of a few frames. Unsent
+//! frames are limited by [`UNSENT_MAX`].
 
 use super::Breach;
 use crate::link::regions::REGIONS_MAX;
@@ -16,11 +18,12 @@ use tokio::net::UnixStream;
 
 /// Size of one read, bytes: more frames than usually arrive at once.
 const READ_BYTES: usize = 4096;
-/// Most bytes that wait for a nebd that does not read. Only sizes and farewells are sent here. Further frames are dropped: a nebd that
-/// has not read thousands of them reads none.
+/// Most bytes that wait for a nebd that does not read. Only sizes and farewells are sent here.
+/// Further frames are dropped: a nebd that has not read thousands of them reads none.
 const UNSENT_MAX: usize = 64 << 10;
 
-/// Most bytes that are read before their frames are processed: enough to announce every region that a link may have.
+/// Most bytes that are read before their frames are processed: enough to announce every region that
+/// a link may have.
 const UNREAD_MAX: usize = 2 * REGIONS_MAX * HEADER_BYTES;
 
 /// A message from nebd.
@@ -79,7 +82,8 @@ impl Control {
     fn understand(&mut self, message: Message) -> Result<Said, Breach> {
         match message {
             Message::Region { number, offset, length } => {
-                let file = self.fds.pop_front().ok_or_else(|| self.why_without_descriptor(number))?;
+                let file =
+                    self.fds.pop_front().ok_or_else(|| self.why_without_descriptor(number))?;
                 Ok(Said::Region(number, SharedMemory::map(file, offset, length)?))
             }
             Message::RegionGone { number } => Ok(Said::RegionGone(number)),
@@ -88,9 +92,13 @@ impl Control {
         }
     }
 
-    /// Finds out why the descriptor of a region is missing: nebd has sent none, or this process has reached its limit on open files.
+    /// Finds out why the descriptor of a region is missing: nebd has sent none, or this process has
+    /// reached its limit on open files.
     fn why_without_descriptor(&self, region: u32) -> Breach {
-        self.stream.as_fd().try_clone_to_owned().map_or_else(Breach::NoDescriptor, |_| Breach::Region(region))
+        self.stream
+            .as_fd()
+            .try_clone_to_owned()
+            .map_or_else(Breach::NoDescriptor, |_| Breach::Region(region))
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
@@ -151,7 +159,11 @@ impl Control {
     }
 }
 
-fn read(stream: &UnixStream, partial: &mut Vec<u8>, fds: &mut VecDeque<OwnedFd>) -> io::Result<usize> {
+fn read(
+    stream: &UnixStream,
+    partial: &mut Vec<u8>,
+    fds: &mut VecDeque<OwnedFd>,
+) -> io::Result<usize> {
     let mut bytes = [0; READ_BYTES];
     let mut came = Vec::new();
     let count = passing::receive(stream.as_fd(), &mut bytes, &mut came)?;
@@ -159,7 +171,10 @@ fn read(stream: &UnixStream, partial: &mut Vec<u8>, fds: &mut VecDeque<OwnedFd>)
     fds.extend(came);
     // A frame has one descriptor at most.
     if fds.len() > partial.len() / HEADER_BYTES + 1 {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "descriptors that belong to no frame"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "descriptors that belong to no frame",
+        ));
     }
     Ok(count)
 }
@@ -172,8 +187,9 @@ mod tests {
     async fn frames_that_nobody_looks_at_are_not_read_without_limit() {
         let (ours, theirs) = UnixStream::pair().expect("a pair");
         let mut control = Control::new(ours);
-        let frames =
-            Header::bare(Message::RegionGone { number: 1 }).encode().repeat(READ_BYTES / HEADER_BYTES);
+        let frames = Header::bare(Message::RegionGone { number: 1 })
+            .encode()
+            .repeat(READ_BYTES / HEADER_BYTES);
         let mut sent = 0;
         let mut refused = None;
         // A socket holds less than all of it.

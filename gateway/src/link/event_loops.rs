@@ -1,5 +1,5 @@
-//! The threads on which links are served. A link, its requests and their connections to the chunkservers stay on one thread, so no request
-//! wakes a second one.
+//! The threads on which links are served. A link, its requests and their connections to the
+//! chunkservers stay on one thread, so no request wakes a second one.
 //!
 //! Used wherever a link begins. Must not know: what a link does.
 
@@ -52,8 +52,13 @@ impl EventLoops {
         Ok(Self(loops))
     }
 
-    /// Runs a link as one of `tasks`, on the thread that has the fewest. It must register its sockets there.
-    pub(crate) fn spawn(&self, tasks: &TaskTracker, link: impl Future<Output = ()> + Send + 'static) {
+    /// Runs a link as one of `tasks`, on the thread that has the fewest. It must register its
+    /// sockets there.
+    pub(crate) fn spawn(
+        &self,
+        tasks: &TaskTracker,
+        link: impl Future<Output = ()> + Send + 'static,
+    ) {
         let Some(thread) = self.0.iter().min_by_key(|thread| Arc::strong_count(thread)) else {
             return drop(tasks.spawn(link));
         };
@@ -66,8 +71,8 @@ impl EventLoops {
     }
 }
 
-/// Keeps a timer set. tokio interrupts its own poller whenever a new timer is the earliest, which would cost each lone request two system
-/// calls and a context switch.
+/// Keeps a timer set. tokio interrupts its own poller whenever a new timer is the earliest, which
+/// would cost each lone request two system calls and a context switch.
 async fn tick() {
     loop {
         tokio::time::sleep(TICK).await;

@@ -1,4 +1,5 @@
-//! The start of a link: reads nebd's hello, joins or opens the volume's session, and sends the welcome.
+//! The start of a link: reads nebd's hello, joins or opens the volume's session, and sends the
+//! welcome.
 //!
 //! Called by the link. What nebd sends is not trusted.
 
@@ -11,8 +12,9 @@ use spline_link::hello::{HELLO_BYTES_MAX, HELLO_FIXED_BYTES, HELLO_VERSIONS_BYTE
 use spline_link::ring::shared::RING_FDS;
 use spline_link::ring::{GatewayRing, Position, RingFds};
 use spline_link::{
-    Accepted, FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED, FEATURE_WAITS,
-    Hello, LinkError, LinkVersion, Loan, Mode, Refusal, Refused, Shown, VolumeTraits, Welcome, passing,
+    Accepted, FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED,
+    FEATURE_WAITS, Hello, LinkError, LinkVersion, Loan, Mode, Refusal, Refused, Shown,
+    VolumeTraits, Welcome, passing,
 };
 use spline_types::limits::REQUEST_BYTES_MAX;
 use std::io;
@@ -25,8 +27,8 @@ use tracing::warn;
 
 /// Longest wait for a hello, and for nebd to read the welcome. Both processes are on one host.
 const HELLO_LIMIT: Duration = Duration::from_secs(5);
-/// Longest wait for the disk operations of a killed nebd to end before another one gets its file. nebd waits longer than this for a
-/// welcome.
+/// Longest wait for the disk operations of a killed nebd to end before another one gets its file.
+/// nebd waits longer than this for a welcome.
 const SETTLE_LIMIT: Duration = Duration::from_secs(20);
 
 /// How requests reach the gateway.
@@ -46,8 +48,13 @@ pub(super) struct Greeted {
     pub(super) carrier: Carrier,
 }
 
-/// Reads the hello, joins or opens the session, and sends the welcome. Returns `None` if there is no link to serve.
-pub(super) async fn greet(stream: &mut UnixStream, socket: &Arc<OwnedFd>, links: &Links) -> Option<Greeted> {
+/// Reads the hello, joins or opens the session, and sends the welcome. Returns `None` if there is
+/// no link to serve.
+pub(super) async fn greet(
+    stream: &mut UnixStream,
+    socket: &Arc<OwnedFd>,
+    links: &Links,
+) -> Option<Greeted> {
     let (hello, mut fds) = match tokio::time::timeout(HELLO_LIMIT, read_hello(stream)).await {
         Ok(Ok(hello)) => hello,
         Ok(Err(HelloError::Closed)) => return None,
@@ -73,7 +80,11 @@ pub(super) async fn greet(stream: &mut UnixStream, socket: &Arc<OwnedFd>, links:
             let holds = version >= LinkVersion::V5 && hello.features & FEATURE_HOLDS != 0;
             let shown = holds.then(|| Shown::of(std::mem::take(&mut fds))).flatten();
             if holds && shown.is_none() {
-                warn!(volume = %hello.volume, "hello contains no file, or this process has no file descriptor left; nebd will try again");
+                warn!(
+                    volume = %hello.volume,
+                    "hello contains no file, or this process has no file descriptor left; nebd \
+                     will try again"
+                );
                 return None;
             }
             let carrier = carrier(&hello, version, fds);
@@ -85,16 +96,18 @@ pub(super) async fn greet(stream: &mut UnixStream, socket: &Arc<OwnedFd>, links:
             };
             let caller = Caller { instance: hello.instance, access, socket, ring };
             match join(&hello, shown.as_ref(), caller, links).await {
-                Ok(mut membership) => match lend(&mut membership, &hello, version, access, shown).await {
-                    Ok(None) => Ok((membership, version, carrier, None)),
-                    Ok(Some(lent)) => Ok((membership, version, Carrier::Lent, Some(lent))),
-                    Err(refused) => {
-                        let session = Arc::clone(&membership.session);
-                        drop(membership);
-                        links.registry.link_left(session, None);
-                        Err(refused)
+                Ok(mut membership) => {
+                    match lend(&mut membership, &hello, version, access, shown).await {
+                        Ok(None) => Ok((membership, version, carrier, None)),
+                        Ok(Some(lent)) => Ok((membership, version, Carrier::Lent, Some(lent))),
+                        Err(refused) => {
+                            let session = Arc::clone(&membership.session);
+                            drop(membership);
+                            links.registry.link_left(session, None);
+                            Err(refused)
+                        }
                     }
-                },
+                }
                 Err(refused) => Err(refused),
             }
         }
@@ -149,8 +162,9 @@ impl Lent {
     }
 }
 
-/// Lends the volume's file, if it has one and nebd can borrow. Returns `None` otherwise. First waits for the requests of earlier links,
-/// and for operations that a killed nebd has left in the kernel.
+/// Lends the volume's file, if it has one and nebd can borrow. Returns `None` otherwise. First
+/// waits for the requests of earlier links, and for operations that a killed nebd has left in the
+/// kernel.
 async fn lend(
     membership: &mut Membership,
     hello: &Hello,
@@ -160,14 +174,17 @@ async fn lend(
 ) -> Result<Option<Lent>, Refused> {
     let session = Arc::clone(&membership.session);
     let later = |text: String| Refused { refusal: Refusal::Unavailable, text };
-    let borrows = version >= LinkVersion::V5 && hello.features & FEATURE_LEND != 0 && session.engine.lends();
+    let borrows =
+        version >= LinkVersion::V5 && hello.features & FEATURE_LEND != 0 && session.engine.lends();
     if borrows || shown.is_some() {
         membership.lent();
         match predecessors_ended(membership).await {
             Ok(()) => {}
             // A nebd that is refused keeps its file. Only a link can recall it.
             Err(Ending::Lost) if shown.is_some() => {}
-            Err(Ending::Lost) => return Err(later("the file has just gone to another gateway".to_owned())),
+            Err(Ending::Lost) => {
+                return Err(later("the file has just gone to another gateway".to_owned()));
+            }
             Err(_) => return Err(later("this gateway is stopping; try again".to_owned())),
         }
     }
@@ -186,7 +203,8 @@ async fn lend(
     }
     if !session.loans.settled(hello.instance, SETTLE_LIMIT).await {
         return Err(later(format!(
-            "another process of this host has borrowed the volume's file but has no link, or its disk does not answer: volume={}; stop that process",
+            "another process of this host has borrowed the volume's file but has no link, or its \
+             disk does not answer: volume={}; stop that process",
             hello.volume
         )));
     }
@@ -196,8 +214,10 @@ async fn lend(
         return Ok(None);
     }
     let loan = session.engine.lend(!hello.read_only).await.map_err(refused)?;
-    let watch =
-        loan.watch.try_clone().map_err(|error| later(format!("no file descriptor left: error={error}")))?;
+    let watch = loan
+        .watch
+        .try_clone()
+        .map_err(|error| later(format!("no file descriptor left: error={error}")))?;
     session.loans.begin(hello.instance, watch).then_some(Some(Lent::Now(loan))).ok_or_else(too_many)
 }
 
@@ -216,19 +236,27 @@ async fn send(stream: &mut UnixStream, welcome: &Welcome) -> bool {
     matches!(tokio::time::timeout(HELLO_LIMIT, stream.write_all(&bytes)).await, Ok(Ok(())))
 }
 
-/// Uses the ring that came with the hello, if it is valid and both sides support it. Otherwise requests travel over the socket.
+/// Uses the ring that came with the hello, if it is valid and both sides support it. Otherwise
+/// requests travel over the socket.
 fn carrier(hello: &Hello, version: LinkVersion, fds: Vec<OwnedFd>) -> Carrier {
     if hello.features & FEATURE_RING == 0 || version < LinkVersion::V4 {
         return Carrier::Socket;
     }
     let Ok([memory, to_gateway, to_nebd]) = <[OwnedFd; RING_FDS]>::try_from(fds) else {
-        warn!(volume = %hello.volume, "hello offers a ring but contains none, requests travel over the socket");
+        warn!(
+            volume = %hello.volume,
+            "hello offers a ring but contains none, requests travel over the socket"
+        );
         return Carrier::Socket;
     };
     match GatewayRing::adopt(RingFds { memory, to_gateway, to_nebd }, Position::default()) {
         Ok((ring, doorbell)) => Carrier::Ring(Box::new(ring), doorbell),
         Err(error) => {
-            warn!(volume = %hello.volume, %error, "ring can not be used, requests travel over the socket");
+            warn!(
+                volume = %hello.volume,
+                %error,
+                "ring can not be used, requests travel over the socket"
+            );
             Carrier::Socket
         }
     }
@@ -252,7 +280,8 @@ async fn join(
         true => Turn::Wait,
         false => Turn::Alone,
     };
-    let wanted = Wanted { read_only, force, resumes, known, kept, gives_way: shown.is_some(), turn };
+    let wanted =
+        Wanted { read_only, force, resumes, known, kept, gives_way: shown.is_some(), turn };
     links.registry.join(&hello.volume, wanted, caller).await.map_err(refused)
 }
 
@@ -267,7 +296,12 @@ fn refused(error: OpenError) -> Refused {
     Refused { refusal, text: error.to_string() }
 }
 
-fn accepted(membership: &Membership, version: LinkVersion, read_only: bool, lent: bool) -> Accepted {
+fn accepted(
+    membership: &Membership,
+    version: LinkVersion,
+    read_only: bool,
+    lent: bool,
+) -> Accepted {
     let session = &membership.session;
     let traits = session.engine.traits();
     let waits = if session.engine.waits() { FEATURE_WAITS } else { 0 };
@@ -307,7 +341,8 @@ enum HelloError {
     Contract(#[from] LinkError),
 }
 
-/// Reads a hello and not a byte more, because requests may follow it at once. Also returns the descriptors that came with it.
+/// Reads a hello and not a byte more, because requests may follow it at once. Also returns the
+/// descriptors that came with it.
 async fn read_hello(stream: &UnixStream) -> Result<(Hello, Vec<OwnedFd>), HelloError> {
     let mut bytes = [0; HELLO_BYTES_MAX];
     let mut fds = Vec::new();
@@ -324,7 +359,9 @@ async fn read_hello(stream: &UnixStream) -> Result<(Hello, Vec<OwnedFd>), HelloE
                 _ => have += read,
             }
             if fds.len() > RING_FDS {
-                return Err(LinkError::Mismatch { field: "descriptors", value: fds.len() as u64 }.into());
+                return Err(
+                    LinkError::Mismatch { field: "descriptors", value: fds.len() as u64 }.into()
+                );
             }
         }
         if let Some((hello, _)) = Hello::decode(&bytes[..have])? {
@@ -332,7 +369,8 @@ async fn read_hello(stream: &UnixStream) -> Result<(Hello, Vec<OwnedFd>), HelloE
         }
         want = match have {
             ..HELLO_FIXED_BYTES => HELLO_FIXED_BYTES,
-            // The fixed part has arrived. It contains the length of the name, and `decode` has checked that it fits.
+            // The fixed part has arrived. It contains the length of the name, and `decode` has
+            // checked that it fits.
             _ => HELLO_FIXED_BYTES + usize::from(u16::from_le_bytes([bytes[18], bytes[19]])),
         };
     }

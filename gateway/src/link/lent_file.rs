@@ -1,8 +1,9 @@
 //! A link whose nebd has borrowed the volume's file. It carries no requests, only notifications.
 //!
-//! Run by [`link`](super). The gateway reports new sizes and recalls the file; nebd reports what it has done. If the link ends without a
-//! farewell, nebd still uses the file. If nebd was killed, the kernel may still carry out its last operations. The session's
-//! [loans](crate::session::Loans) keep track of both.
+//! Run by [`link`](super). The gateway reports new sizes and recalls the file; nebd reports what it
+//! has done. If the link ends without a farewell, nebd still uses the file. If nebd was killed, the
+//! kernel may still carry out its last operations. The session's [loans](crate::session::Loans)
+//! keep track of both.
 
 use super::{Breach, Ending, FAREWELL_LIMIT, Links, Signal, next_signal, refuse_orders};
 use crate::session::Membership;
@@ -50,7 +51,8 @@ impl LentLink {
         let session = Arc::clone(&membership.session);
         let volume = &session.name;
         if !session.engine.lends() {
-            // `lend_files` was switched off after nebd borrowed the file, or the file goes to another host.
+            // `lend_files` was switched off after nebd borrowed the file, or the file goes to
+            // another host.
             self.say(Message::Recall).await;
         }
         let ending = loop {
@@ -77,7 +79,8 @@ impl LentLink {
             }
         };
         refuse_orders(&mut membership);
-        // A gateway that ends, or passes the volume on, does not recall the file, so the guest notices nothing.
+        // A gateway that ends, or passes the volume on, does not recall the file, so the guest
+        // notices nothing.
         let is_closed = matches!(ending, Ending::Leaving)
             && !links.registry.is_leaving()
             && !session.passing.load(Ordering::Acquire);
@@ -93,18 +96,21 @@ impl LentLink {
         matches!(ending, Ending::Detached).then_some(socket)
     }
 
-    /// Recalls the file, and waits until nebd has closed the link. nebd closes the file before that.
+    /// Recalls the file, and waits until nebd has closed the link. nebd closes the file before
+    /// that.
     async fn recall(&mut self, limit: Duration) {
         self.say(Message::Recall).await;
         // A nebd that ends at this moment says farewell instead, and has closed the file too.
-        let closed =
-            async { while !matches!(self.next().await, Ok(Said::Closed | Said::Detach) | Err(_)) {} };
+        let closed = async {
+            while !matches!(self.next().await, Ok(Said::Closed | Said::Detach) | Err(_)) {}
+        };
         if tokio::time::timeout(limit, closed).await.is_err() {
             warn!("nebd has not returned a file in time, the file stays locked");
         }
     }
 
-    /// Sends a message. If nebd does not read it in time, it is dropped: that nebd will reconnect, or is dead.
+    /// Sends a message. If nebd does not read it in time, it is dropped: that nebd will reconnect,
+    /// or is dead.
     async fn say(&mut self, message: Message) {
         let frame = Header::bare(message).encode();
         let _ = tokio::time::timeout(FAREWELL_LIMIT, self.stream.write_all(&frame)).await;

@@ -1,7 +1,8 @@
 //! The unix socket on which links are accepted.
 //!
-//! Called by the gateway. Knows: whether systemd made the socket, whether another gateway uses it, who may connect (owner and group).
-//! Must not know: what is sent over a link. Invariant: `bounded` (the number of links is limited).
+//! Called by the gateway. Knows: whether systemd made the socket, whether another gateway uses it,
+//! who may connect (owner and group). Must not know: what is sent over a link. Invariant: `bounded`
+//! (the number of links is limited).
 
 use crate::link::{self, Links};
 use anyhow::Context;
@@ -22,14 +23,16 @@ use tracing::{info, warn};
 const LINKS_MAX: usize = 4096;
 /// Owner and group may connect. A process that can connect can read and write every volume.
 const SOCKET_MODE: u32 = 0o660;
-/// Pause after a failed accept. Usually the process has reached its limit on open files, which passes when a link ends.
+/// Pause after a failed accept. Usually the process has reached its limit on open files, which
+/// passes when a link ends.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A listening socket. Removes its file when dropped, unless systemd made the socket.
 pub(crate) struct Listener {
     listener: UnixListener,
     path: PathBuf,
-    /// systemd made the socket, and keeps it open when this gateway ends. nebds then wait in its backlog for the next gateway.
+    /// systemd made the socket, and keeps it open when this gateway ends. nebds then wait in its
+    /// backlog for the next gateway.
     is_systemds: bool,
     /// The lock of the socket. The kernel releases it when the process ends, however that happens.
     lock: OwnedFd,
@@ -46,7 +49,8 @@ pub(crate) struct PassedListener {
 }
 
 impl Listener {
-    /// Returns what another process needs to listen on the same socket. This one keeps listening too.
+    /// Returns what another process needs to listen on the same socket. This one keeps listening
+    /// too.
     pub(crate) fn pass(&self) -> io::Result<PassedListener> {
         let (socket, lock) = (self.listener.as_fd().try_clone_to_owned()?, self.lock.try_clone()?);
         Ok(PassedListener { socket, lock, is_systemds: self.is_systemds })
@@ -65,8 +69,8 @@ impl Listener {
         Ok(Self { listener, path: path.to_owned(), is_systemds, lock, is_awaited: true })
     }
 
-    /// Uses the socket that systemd has made for this process, or binds a new one. The file of a dead gateway's socket is replaced; a
-    /// socket on which somebody listens is left alone.
+    /// Uses the socket that systemd has made for this process, or binds a new one. The file of a
+    /// dead gateway's socket is replaced; a socket on which somebody listens is left alone.
     pub(crate) fn bind(path: &Path) -> anyhow::Result<Self> {
         let (lock, is_awaited) = hold(path)?;
         let (listener, is_systemds) = match activation::take_unix_listener(path)? {
@@ -89,8 +93,8 @@ impl Listener {
         self.is_awaited
     }
 
-    /// Accepts links until `leaving`. Each link runs as a task of `tasks`. After `passed`, the links and the socket's file belong to
-    /// another process.
+    /// Accepts links until `leaving`. Each link runs as a task of `tasks`. After `passed`, the
+    /// links and the socket's file belong to another process.
     pub(crate) async fn run(
         self,
         links: Arc<Links>,
@@ -140,29 +144,36 @@ fn bind_anew(path: &Path) -> anyhow::Result<UnixListener> {
     let shown = path.display();
     match std::fs::symlink_metadata(path) {
         Ok(found) if found.file_type().is_socket() => {
-            // No gateway holds the lock, so none accepts here. But systemd listens before it starts a gateway.
+            // No gateway holds the lock, so none accepts here. But systemd listens before it starts
+            // a gateway.
             let taken = listening::is_listened_on(path);
-            if taken.with_context(|| format!("can not tell whether somebody listens: link_socket={shown}"))? {
+            if taken.with_context(|| {
+                format!("can not tell whether somebody listens: link_socket={shown}")
+            })? {
                 anyhow::bail!(
-                    "another process listens here already; if it is systemd, start the gateway with systemctl start spline-gateway, \
-                     or stop spline-gateway.socket first: link_socket={shown}"
+                    "another process listens here already; if it is systemd, start the gateway \
+                     with systemctl start spline-gateway, or stop spline-gateway.socket first: \
+                     link_socket={shown}"
                 );
             }
             info!(path = %shown, "socket of a gateway that has ended is replaced");
-            std::fs::remove_file(path).with_context(|| format!("can not remove a socket: path={shown}"))?;
+            std::fs::remove_file(path)
+                .with_context(|| format!("can not remove a socket: path={shown}"))?;
         }
         Ok(_) => anyhow::bail!("path exists and is not a socket: link_socket={shown}"),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error).with_context(|| format!("can not look at path={shown}")),
     }
-    let listener = listening::replace(path, SOCKET_MODE)
-        .with_context(|| format!("can not listen; check that the directory exists: link_socket={shown}"))?;
+    let listener = listening::replace(path, SOCKET_MODE).with_context(|| {
+        format!("can not listen; check that the directory exists: link_socket={shown}")
+    })?;
     listener.set_nonblocking(true)?;
     Ok(UnixListener::from_std(listener)?)
 }
 
-/// Takes the lock of the socket, so that two gateways that start at the same time do not remove each other's socket. The lock's file
-/// remains when a gateway ends. Also returns whether it existed before.
+/// Takes the lock of the socket, so that two gateways that start at the same time do not remove
+/// each other's socket. The lock's file remains when a gateway ends. Also returns whether it
+/// existed before.
 fn hold(path: &Path) -> anyhow::Result<(OwnedFd, bool)> {
     let mut lock_path = path.as_os_str().to_owned();
     lock_path.push(".lock");
@@ -173,7 +184,10 @@ fn hold(path: &Path) -> anyhow::Result<(OwnedFd, bool)> {
     let lock = open(&lock_path, flags, Mode::RUSR | Mode::WUSR)
         .with_context(|| format!("can not open the lock of the socket: path={shown}"))?;
     flock(&lock, FlockOperation::NonBlockingLockExclusive).with_context(|| {
-        format!("another gateway runs with link_socket={}; stop it or use another socket", path.display())
+        format!(
+            "another gateway runs with link_socket={}; stop it or use another socket",
+            path.display()
+        )
     })?;
     Ok((lock, was_there))
 }
@@ -198,7 +212,8 @@ mod tests {
         drop(new);
         assert!(!path.exists());
         let (socket, lock) = std::os::unix::net::UnixStream::pair().expect("opens");
-        let passed = PassedListener { socket: socket.into(), lock: lock.into(), is_systemds: false };
+        let passed =
+            PassedListener { socket: socket.into(), lock: lock.into(), is_systemds: false };
         assert!(Listener::adopt(&path, passed).is_err(), "this one does not listen");
     }
 
@@ -211,7 +226,10 @@ mod tests {
         drop(std::os::unix::net::UnixListener::bind(&path).expect("binds"));
         let listener = Listener::bind(&path).expect("replaces the stale one");
         assert!(listener.is_awaited(), "there was one before");
-        assert_eq!(std::fs::metadata(&path).expect("exists").permissions().mode() & 0o777, SOCKET_MODE);
+        assert_eq!(
+            std::fs::metadata(&path).expect("exists").permissions().mode() & 0o777,
+            SOCKET_MODE
+        );
         let refused = Listener::bind(&path).err().expect("one is enough");
         assert!(refused.to_string().contains("another gateway runs"), "{refused}");
         std::os::unix::net::UnixStream::connect(&path).expect("the first still listens");

@@ -1,7 +1,8 @@
 //! Memory that nebd shares over a link: its regions, and the data of requests in them.
 //!
-//! Made by the link. Knows: which memory is mapped. Must not know: requests, sockets. `guest_cannot_crash_us`: each piece of a request is
-//! checked against its region before it is used; memory that could vanish is only accessed by the kernel. `bounded`: at most
+//! Made by the link. Knows: which memory is mapped. Must not know: requests, sockets.
+//! `guest_cannot_crash_us`: each piece of a request is checked against its region before it is
+//! used; memory that could vanish is only accessed by the kernel. `bounded`: at most
 //! [`REGIONS_MAX`] regions for each link, [`REGIONS_IN_ALL_MAX`] for all links.
 
 use smallvec::SmallVec;
@@ -16,7 +17,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// Most regions of one link: the 509 of a guest, and as many old ones that requests still use.
 pub(crate) const REGIONS_MAX: usize = 1100;
 
-/// Most regions of all links of this process: half of the mappings that Linux allows a process by default (vm.max_map_count).
+/// Most regions of all links of this process: half of the mappings that Linux allows a process by
+/// default (vm.max_map_count).
 const REGIONS_IN_ALL_MAX: usize = 32_768;
 /// The current number of regions.
 static REGIONS: AtomicUsize = AtomicUsize::new(0);
@@ -45,7 +47,8 @@ pub(crate) struct Regions {
 }
 
 impl Regions {
-    /// Returns the table with one more region; `None` if the number was used before or there are too many regions.
+    /// Returns the table with one more region; `None` if the number was used before or there are
+    /// too many regions.
     pub(crate) fn with(&self, number: u32, memory: SharedMemory) -> Option<Self> {
         let is_new = self.list.last().is_none_or(|(last, _)| *last < number);
         if !is_new || self.list.len() >= REGIONS_MAX {
@@ -87,7 +90,11 @@ impl Regions {
 /// Logs that a request's memory has vanished, and returns the request's fault.
 pub(crate) fn vanished(volume: &dyn Display) -> Fault {
     let fault = Fault::Internal;
-    tracing::warn!(%volume, fault = fault.name(), "memory of a request has vanished: the process that shared it has truncated its file");
+    tracing::warn!(
+        %volume,
+        fault = fault.name(),
+        "memory of a request has vanished: the process that shared it has truncated its file"
+    );
     fault
 }
 
@@ -112,7 +119,8 @@ impl SharedData {
         let mut len = 0;
         for piece in pieces {
             let outside = NotShared(*piece);
-            let memory = regions.find(piece.region).map(|at| &regions.list[at].1.0).ok_or(outside)?;
+            let memory =
+                regions.find(piece.region).map(|at| &regions.list[at].1.0).ok_or(outside)?;
             memory.pointer(piece.offset, piece.length as usize).ok_or(outside)?;
             len += piece.length as usize;
         }
@@ -131,7 +139,8 @@ impl SharedData {
     pub(crate) fn copy_out(&self, into: &mut [u8]) -> Result<(), Vanished> {
         let mut rest = into;
         for piece in &self.pieces {
-            let (part, behind) = rest.split_at_mut_checked(piece.length as usize).ok_or(Vanished)?;
+            let (part, behind) =
+                rest.split_at_mut_checked(piece.length as usize).ok_or(Vanished)?;
             self.memory(piece)?.read(piece.offset, part)?;
             rest = behind;
         }
@@ -172,7 +181,8 @@ mod tests {
     fn regions() -> Arc<Regions> {
         let memory = |length| SharedMemory::create("region", length).expect("creates");
         let regions = Regions::default().with(3, memory(8192)).expect("new");
-        let regions = regions.with(7, memory(4096)).expect("new").with(9, memory(100)).expect("new");
+        let regions =
+            regions.with(7, memory(4096)).expect("new").with(9, memory(100)).expect("new");
         Arc::new(regions)
     }
 
@@ -193,21 +203,28 @@ mod tests {
         data.copy_out(&mut back).expect("there");
         assert_eq!(back, bytes);
         let mut middle = [0; 50];
-        SharedData::new(&regions, &[piece(3, 10, 50)]).expect("there").copy_out(&mut middle).expect("there");
+        SharedData::new(&regions, &[piece(3, 10, 50)])
+            .expect("there")
+            .copy_out(&mut middle)
+            .expect("there");
         assert_eq!(middle, bytes[96..146]);
     }
 
     #[test]
     fn pieces_outside_are_refused_and_numbers_are_used_once() {
         let regions = regions();
-        for outside in [piece(4, 0, 1), piece(7, 4096, 1), piece(7, u64::MAX, 2), piece(9, 0, 101)] {
+        for outside in [piece(4, 0, 1), piece(7, 4096, 1), piece(7, u64::MAX, 2), piece(9, 0, 101)]
+        {
             assert_eq!(SharedData::new(&regions, &[outside]).err(), Some(NotShared(outside)));
         }
         let memory = || SharedMemory::create("region", 10).expect("creates");
         assert!(regions.with(9, memory()).is_none() && regions.with(8, memory()).is_none());
         let fewer = regions.without(7).expect("is there");
         assert!(
-            !fewer.has(7) && fewer.has(9) && fewer.without(7).is_none() && fewer.with(7, memory()).is_none()
+            !fewer.has(7)
+                && fewer.has(9)
+                && fewer.without(7).is_none()
+                && fewer.with(7, memory()).is_none()
         );
         assert_eq!(fewer.iter().map(|(number, _)| number).collect::<Vec<_>>(), [3, 9]);
     }

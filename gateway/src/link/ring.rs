@@ -1,13 +1,16 @@
-//! A link whose requests travel in a ring of shared memory, and their data in memory that nebd shares.
+//! A link whose requests travel in a ring of shared memory, and their data in memory that nebd
+//! shares.
 //!
-//! Run by [`link`](super). In each turn the link takes new requests from the ring, starts them, collects completed ones and publishes
-//! their answers. Then it waits for the doorbell, for a frame, or for a reason to end. Data is copied between nebd's memory and the
-//! gateway's. [`handover`] hands the link over to another process of this gateway.
+//! Run by [`link`](super). In each turn the link takes new requests from the ring, starts them,
+//! collects completed ones and publishes their answers. Then it waits for the doorbell, for a
+//! frame, or for a reason to end. Data is copied between nebd's memory and the gateway's.
+//! [`handover`] hands the link over to another process of this gateway.
 //!
-//! `complete_once`: a request is answered when its ticket leaves the table. `guest_cannot_crash_us`: what nebd wrote is checked by the
-//! ring and by [`shared`](crate::link::regions). `bounded`: each request needs a permit; without one it stays in the ring. nebd's memory is
-//! touched only while the link, or the process that resumes it, holds the request: before the next link is served, the requests of this
-//! one must have ended.
+//! `complete_once`: a request is answered when its ticket leaves the table.
+//! `guest_cannot_crash_us`: what nebd wrote is checked by the ring and by
+//! [`shared`](crate::link::regions). `bounded`: each request needs a permit; without one it stays
+//! in the ring. nebd's memory is touched only while the link, or the process that resumes it, holds
+//! the request: before the next link is served, the requests of this one must have ended.
 
 mod handover;
 mod requests;
@@ -41,12 +44,14 @@ use tracing::{info, warn};
 
 /// Most turns before the link yields to the other tasks of its thread.
 const TURNS_MAX: usize = 32;
-/// Longest time before it yields. Engines that find the data in the page cache copy it during a turn.
+/// Longest time before it yields. Engines that find the data in the page cache copy it during a
+/// turn.
 const TURNS_TIME: Duration = Duration::from_millis(1);
 /// Most requests taken in one turn, so that completed ones are answered soon.
 const TAKES_PER_TURN: usize = 128;
 
-/// The ticket of a completed request, and its result: bytes of extents, or why it was not carried out.
+/// The ticket of a completed request, and its result: bytes of extents, or why it was not carried
+/// out.
 type Answer = (u32, Result<u32, NotDone>);
 
 pub(super) struct RingLink {
@@ -211,7 +216,9 @@ impl RingLink {
                 Said::Region(number, memory) => {
                     self.regions.with(number, memory).ok_or(Breach::Region(number))
                 }
-                Said::RegionGone(number) => self.regions.without(number).ok_or(Breach::Region(number)),
+                Said::RegionGone(number) => {
+                    self.regions.without(number).ok_or(Breach::Region(number))
+                }
                 Said::Detach => return Ok(Some(Ending::Detached)),
                 Said::Closed => return Ok(Some(Ending::Gone)),
             };
@@ -220,7 +227,8 @@ impl RingLink {
         Ok(None)
     }
 
-    /// Takes requests from the ring and starts them, as long as there are permits. Returns whether it took any.
+    /// Takes requests from the ring and starts them, as long as there are permits. Returns whether
+    /// it took any.
     fn take(&mut self, cx: &mut Context<'_>) -> Result<bool, Breach> {
         let now = Instant::now();
         self.held.look();
@@ -255,7 +263,8 @@ impl RingLink {
         }
         while let Some(request) = self.ring.pop(&mut self.pieces)? {
             if self.pieces.iter().any(|piece| !self.regions.has(piece.region)) {
-                // nebd announces a region before the first request that uses it, but the runtime may report the ring first.
+                // nebd announces a region before the first request that uses it, but the runtime
+                // may report the ring first.
                 self.control.read_now()?;
                 self.over = self.hear(cx)?;
             }
@@ -295,25 +304,34 @@ impl RingLink {
         Ok(any)
     }
 
-    fn answer(&mut self, ticket: u32, result: Result<u32, NotDone>, now: Instant) -> Result<(), Breach> {
+    fn answer(
+        &mut self,
+        ticket: u32,
+        result: Result<u32, NotDone>,
+        now: Instant,
+    ) -> Result<(), Breach> {
         let Some(ongoing) = self.requests.remove(ticket) else {
             tracing::error!(ticket, "engine completed an unknown request");
             return Ok(());
         };
         let result = match result {
-            // Fenced by the process that takes over from this one: the request is withdrawn, and nebd sends it again.
+            // Fenced by the process that takes over from this one: the request is withdrawn, and
+            // nebd sends it again.
             Err(NotDone::Fault(Fault::Fenced)) if self.session.withdraws() => None,
             Err(NotDone::Left) => None,
             Err(NotDone::Fault(fault)) => Some(Err(fault)),
             Ok(payload) => Some(Ok(payload)),
         };
         let request = ongoing.request;
-        let (bytes, took) = (super::data_of(&request).into(), now.saturating_duration_since(ongoing.since));
+        let (bytes, took) =
+            (super::data_of(&request).into(), now.saturating_duration_since(ongoing.since));
         match result {
             None => self.metrics.dropped(request.op, bytes),
             // nebd has disconnected and its memory is gone, so no guest sees this error.
             Some(Err(_)) if self.deaf => self.metrics.dropped(request.op, bytes),
-            Some(result) => self.metrics.ended(&self.session.counts, request.op, bytes, result.err(), took),
+            Some(result) => {
+                self.metrics.ended(&self.session.counts, request.op, bytes, result.err(), took)
+            }
         }
         if self.deaf {
             return Ok(());

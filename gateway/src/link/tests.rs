@@ -1,5 +1,5 @@
-//! Links over real sockets: through a whole gateway with the file engine, and with a gated engine, whose requests end when the test says
-//! so.
+//! Links over real sockets: through a whole gateway with the file engine, and with a gated engine,
+//! whose requests end when the test says so.
 
 mod failures;
 mod lending;
@@ -14,11 +14,12 @@ use crate::session::registry::SessionLimits;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use spline_link::{
-    HEADER_BYTES, Header, Hello, Identity, InstanceId, Message, Mode, Refusal, VersionRange, Welcome,
+    HEADER_BYTES, Header, Hello, Identity, InstanceId, Message, Mode, Refusal, VersionRange,
+    Welcome,
 };
 use spline_types::{
-    BlockOp, BlockSize, ByteRange, Completion, Epoch, Extent, Geometry, Invalid, OnUnavailable, RequestId,
-    VolumeLimits, VolumeName,
+    BlockOp, BlockSize, ByteRange, Completion, Epoch, Extent, Geometry, Invalid, OnUnavailable,
+    RequestId, VolumeLimits, VolumeName,
 };
 use std::path::Path;
 use std::sync::Mutex;
@@ -84,7 +85,10 @@ impl Nebd {
                 assert_eq!(used, bytes.len(), "nothing comes before a request");
                 return (Self { stream }, welcome);
             }
-            assert!(stream.read_buf(&mut bytes).await.expect("reads") > 0, "closed without a welcome");
+            assert!(
+                stream.read_buf(&mut bytes).await.expect("reads") > 0,
+                "closed without a welcome"
+            );
         }
     }
 
@@ -123,7 +127,9 @@ impl Nebd {
     ) -> (Completion, Vec<u8>) {
         self.request(id, op, offset, length, payload).await;
         match self.next().await {
-            Some((Message::Reply { id: answered, completion }, payload)) if answered.get() == id => {
+            Some((Message::Reply { id: answered, completion }, payload))
+                if answered.get() == id =>
+            {
                 (completion, payload)
             }
             other => panic!("answered with {other:?}"),
@@ -168,7 +174,8 @@ async fn connect(gateway: &Gateway) -> UnixStream {
 async fn a_file_is_served() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let (gateway, volume) = file_gateway(dir.path(), |_| {}).await;
-    let (mut nebd, welcome) = Nebd::hello(connect(&gateway).await, &volume, 1, Mode::Open, false).await;
+    let (mut nebd, welcome) =
+        Nebd::hello(connect(&gateway).await, &volume, 1, Mode::Open, false).await;
     let Welcome::Accepted(accepted) = welcome else { panic!("{welcome:?}") };
     assert_eq!((accepted.geometry.size, accepted.traits.volatile_cache), (SIZE, true));
     let data: Vec<u8> = (0..300_000u32).map(|n| (n / 7) as u8).collect();
@@ -177,8 +184,14 @@ async fn a_file_is_served() {
     assert_eq!(nebd.ask(2, BlockOp::Flush, 0, 0, &[]).await, nothing);
     let (completion, read) = nebd.ask(3, BlockOp::Read, 4096, 300_000, &[]).await;
     assert!(completion == Completion::Done(()) && read == data);
-    assert_eq!(nebd.ask(4, BlockOp::WriteZeroes { no_hole: false, fast: true }, 0, 8192, &[]).await, nothing);
-    assert_eq!(nebd.ask(5, BlockOp::Read, 8000, 192, &[]).await, (Completion::Done(()), vec![0; 192]));
+    assert_eq!(
+        nebd.ask(4, BlockOp::WriteZeroes { no_hole: false, fast: true }, 0, 8192, &[]).await,
+        nothing
+    );
+    assert_eq!(
+        nebd.ask(5, BlockOp::Read, 8000, 192, &[]).await,
+        (Completion::Done(()), vec![0; 192])
+    );
     let (_, extents) = nebd.ask(6, BlockOp::Status, SIZE - 4096, 4096, &[]).await;
     let hole = Extent { length: 4096, hole: true, zero: true };
     assert_eq!(spline_link::extents::decode(&extents, 4096), Ok(vec![hole]));
@@ -209,11 +222,13 @@ async fn every_request_of_a_burst_is_answered_once() {
             burst.extend_from_slice(&[id as u8 + 1; 4096]);
         }
         if id == 99 {
-            // Reads are sent after the writes are answered, because overlapping requests may run in any order.
+            // Reads are sent after the writes are answered, because overlapping requests may run in
+            // any order.
             nebd.stream.write_all(&std::mem::take(&mut burst)).await.expect("sends");
             let mut ids: Vec<u64> = Vec::new();
             for _ in 0..100 {
-                let Some((Message::Reply { id, completion: Completion::Done(()) }, _)) = nebd.next().await
+                let Some((Message::Reply { id, completion: Completion::Done(()) }, _)) =
+                    nebd.next().await
                 else {
                     panic!()
                 };
@@ -226,13 +241,17 @@ async fn every_request_of_a_burst_is_answered_once() {
     nebd.stream.write_all(&burst).await.expect("sends");
     let mut seen = [false; 500];
     for _ in 100..500 {
-        let Some((Message::Reply { id, completion: Completion::Done(()) }, payload)) = nebd.next().await
+        let Some((Message::Reply { id, completion: Completion::Done(()) }, payload)) =
+            nebd.next().await
         else {
             panic!()
         };
         let id = id.get();
         assert!(!std::mem::replace(&mut seen[id as usize], true), "answered twice: id={id}");
-        assert!(payload.len() == 4096 && payload.iter().all(|byte| *byte == (id % 100) as u8 + 1), "id={id}");
+        assert!(
+            payload.len() == 4096 && payload.iter().all(|byte| *byte == (id % 100) as u8 + 1),
+            "id={id}"
+        );
     }
     gateway.shutdown().await;
 }
@@ -242,7 +261,8 @@ async fn what_breaks_the_contract_cuts_only_its_own_link() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let (gateway, volume) = file_gateway(dir.path(), |_| {}).await;
     let mut good = Nebd::open(connect(&gateway).await, &volume, 1, Mode::Open).await;
-    for bytes in [&b"GET / HTTP/1.1\r\nHost: somewhere.example\r\n\r\n"[..], &[0; 300], &[0xff; 32]] {
+    for bytes in [&b"GET / HTTP/1.1\r\nHost: somewhere.example\r\n\r\n"[..], &[0; 300], &[0xff; 32]]
+    {
         let mut stream = connect(&gateway).await;
         stream.write_all(bytes).await.expect("sends");
         assert_eq!(stream.read(&mut [0; 16]).await.unwrap_or(0), 0, "cut without a word");
@@ -253,9 +273,14 @@ async fn what_breaks_the_contract_cuts_only_its_own_link() {
     let mut half = Nebd::open(connect(&gateway).await, &volume, 3, Mode::Open).await;
     half.request(1, BlockOp::Write, 0, 1 << 20, &[]).await;
     drop(half);
-    for (name, refusal) in [("file:/etc/passwd", Refusal::NotFound), ("no-such-volume", Refusal::NotFound)] {
+    for (name, refusal) in
+        [("file:/etc/passwd", Refusal::NotFound), ("no-such-volume", Refusal::NotFound)]
+    {
         let (_, welcome) = Nebd::hello(connect(&gateway).await, name, 4, Mode::Open, false).await;
-        assert!(matches!(&welcome, Welcome::Refused(refused) if refused.refusal == refusal), "{welcome:?}");
+        assert!(
+            matches!(&welcome, Welcome::Refused(refused) if refused.refusal == refusal),
+            "{welcome:?}"
+        );
     }
     assert_eq!(good.ask(1, BlockOp::Read, 0, 512, &[]).await, (Completion::Done(()), vec![0; 512]));
     gateway.shutdown().await;
@@ -329,7 +354,11 @@ impl Engine for Gated {
         self.limits.subscribe()
     }
 
-    fn execute(&self, request: BlockRequest, _: Bytes) -> BoxFuture<'static, Result<EngineAnswer, Fault>> {
+    fn execute(
+        &self,
+        request: BlockRequest,
+        _: Bytes,
+    ) -> BoxFuture<'static, Result<EngineAnswer, Fault>> {
         let (log, gate, id) = (Arc::clone(&self.log), Arc::clone(&self.gate), request.id.get());
         Box::pin(async move {
             log.lock().expect("unpoisoned").push(("start", id));
@@ -341,7 +370,9 @@ impl Engine for Gated {
                 return Err(Fault::Fenced);
             }
             Ok(match request.op {
-                BlockOp::Read => EngineAnswer::Data(vec![vec![7; request.range.length() as usize].into()]),
+                BlockOp::Read => {
+                    EngineAnswer::Data(vec![vec![7; request.range.length() as usize].into()])
+                }
                 _ => EngineAnswer::Done,
             })
         })
@@ -355,7 +386,11 @@ impl Engine for Gated {
 struct One(Arc<Gated>);
 
 impl Opener for One {
-    fn open<'a>(&'a self, _: &'a VolumeName, _: Wanted) -> BoxFuture<'a, Result<Arc<dyn Engine>, OpenError>> {
+    fn open<'a>(
+        &'a self,
+        _: &'a VolumeName,
+        _: Wanted,
+    ) -> BoxFuture<'a, Result<Arc<dyn Engine>, OpenError>> {
         let (log, gate) = (Arc::clone(&self.0.log), Arc::clone(&self.0.gate));
         let (over, proofs) = (Arc::clone(&self.0.over), Arc::clone(&self.0.proofs));
         let (renamed, away) = (Arc::clone(&self.0.renamed), Arc::clone(&self.0.away));
@@ -369,7 +404,8 @@ impl Opener for One {
                 log.lock().expect("unpoisoned").push(("away", 0));
                 return Err(OpenError::Unavailable("away".to_owned()));
             }
-            let engine = Gated { epoch, log, gate, standing, over, renamed, proofs, away, size, limits };
+            let engine =
+                Gated { epoch, log, gate, standing, over, renamed, proofs, away, size, limits };
             Ok(Arc::new(engine) as Arc<dyn Engine>)
         })
     }
@@ -401,14 +437,16 @@ impl Bench {
         let (renamed, away) = (Arc::default(), Arc::default());
         let size = Arc::new(AtomicU64::new(SIZE));
         let limits = watch::Sender::new(VolumeLimits::NONE);
-        let engine = Gated { epoch, log, gate, standing, over, renamed, proofs, away, size, limits };
+        let engine =
+            Gated { epoch, log, gate, standing, over, renamed, proofs, away, size, limits };
         let engine = Arc::new(engine);
         let mut page = prometheus_client::registry::Registry::default();
         let metrics = Arc::new(Metrics::new(&mut page));
         let leaving = CancellationToken::new();
         let limits = SessionLimits { requests, bytes: 64 << 20, grace };
         let opener = Box::new(One(Arc::clone(&engine)));
-        let registry = Arc::new(Registry::new(opener, limits, Arc::clone(&metrics), leaving.clone()));
+        let registry =
+            Arc::new(Registry::new(opener, limits, Arc::clone(&metrics), leaving.clone()));
         let drain_limit = Duration::from_millis(200);
         let links = Arc::new(Links {
             registry,
@@ -437,7 +475,13 @@ impl Bench {
     }
 
     fn proofs_asked(&self) -> usize {
-        self.engine.log.lock().expect("unpoisoned").iter().filter(|(what, _)| *what == "prove").count()
+        self.engine
+            .log
+            .lock()
+            .expect("unpoisoned")
+            .iter()
+            .filter(|(what, _)| *what == "prove")
+            .count()
     }
 
     async fn until(&self, what: impl Fn(&[(&'static str, u64)]) -> bool) {
@@ -504,7 +548,9 @@ async fn a_link_that_knows_another_volume_by_the_name_is_refused() {
         let (ours, theirs) = UnixStream::pair().expect("a pair");
         tokio::spawn(serve(theirs, Arc::clone(&bench.links)));
         match Nebd::knowing(ours, "volume", 2, (mode, Identity::new(0, known)), false).await.1 {
-            Welcome::Accepted(accepted) => assert!(fits && accepted.identity == gated_volume(), "{mode:?}"),
+            Welcome::Accepted(accepted) => {
+                assert!(fits && accepted.identity == gated_volume(), "{mode:?}")
+            }
             Welcome::Refused(refused) => {
                 assert!(!fits && refused.refusal == Refusal::Replaced, "{refused:?}");
                 assert!(refused.text.contains("identity=11 known=12"), "{refused:?}");
@@ -517,7 +563,8 @@ async fn a_link_that_knows_another_volume_by_the_name_is_refused() {
         let (ours, theirs) = UnixStream::pair().expect("a pair");
         tokio::spawn(serve(theirs, Arc::clone(&bench.links)));
         let welcome = Nebd::knowing(ours, "volume", 3, (Mode::Open, known), false).await.1;
-        let refused = matches!(&welcome, Welcome::Refused(why) if why.refusal == Refusal::Unavailable);
+        let refused =
+            matches!(&welcome, Welcome::Refused(why) if why.refusal == Refusal::Unavailable);
         assert_eq!(refused, !fits, "{welcome:?}");
     }
     assert_eq!(first.ask(1000, BlockOp::Flush, 0, 0, &[]).await.0, Completion::Done(()));
@@ -572,7 +619,9 @@ async fn an_older_nebd_is_told_which_versions_there_are() {
         .expect("sends");
     let mut bytes = Vec::new();
     while ours.read_buf(&mut bytes).await.unwrap_or(0) > 0 {}
-    let Some((Welcome::Refused(refused), _)) = Welcome::decode(&bytes).expect("a welcome") else { panic!() };
+    let Some((Welcome::Refused(refused), _)) = Welcome::decode(&bytes).expect("a welcome") else {
+        panic!()
+    };
     assert_eq!(refused.refusal, Refusal::Version);
     assert!(refused.text.contains("theirs_max=1 ours_min=3"), "{refused:?}");
 }
@@ -609,7 +658,11 @@ async fn a_gateway_that_leaves_answers_what_ends_and_withdraws_the_rest() {
     assert_eq!(nebd.next().await, Some((Message::Leaving, Vec::new())));
     assert_eq!(nebd.next().await, None);
     bench.links.registry.close_all().await;
-    assert_eq!(bench.log().last(), Some(&("close", 0)), "nebds wait for the cluster that they know");
+    assert_eq!(
+        bench.log().last(),
+        Some(&("close", 0)),
+        "nebds wait for the cluster that they know"
+    );
     assert!(bench.links.registry.sessions().is_empty());
 }
 
@@ -652,7 +705,8 @@ async fn a_session_ends_with_its_last_link() {
 #[tokio::test]
 async fn a_nebd_that_detaches_and_takes_nothing_does_not_keep_its_link() {
     let dir = tempfile::tempdir().expect("temporary directory");
-    let (gateway, volume) = file_gateway(dir.path(), |config| config.session_grace = Duration::ZERO).await;
+    let (gateway, volume) =
+        file_gateway(dir.path(), |config| config.session_grace = Duration::ZERO).await;
     let mut nebd = Nebd::open(connect(&gateway).await, &volume, 1, Mode::Open).await;
     // More than a socket holds.
     for id in 0..4 {

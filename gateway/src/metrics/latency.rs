@@ -1,6 +1,7 @@
 //! A latency histogram without a lock, because every request of every link is counted here.
 //!
-//! Called by [`Metrics`](super::Metrics). Has the same buckets as all latencies of Spline ([`latency_histogram`]: 10 µs to 10 s).
+//! Called by [`Metrics`](super::Metrics). Has the same buckets as all latencies of Spline
+//! ([`latency_histogram`]: 10 µs to 10 s).
 
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::histogram::exponential_buckets_range;
@@ -23,7 +24,8 @@ pub(super) struct Latency(Arc<Buckets>);
 struct Buckets {
     /// Upper bounds in nanoseconds, ascending.
     bounds: [u64; BOUNDS],
-    /// Latencies up to each bound and above the one before. The last number counts those above all bounds.
+    /// Latencies up to each bound and above the one before. The last number counts those above all
+    /// bounds.
     counts: [AtomicU64; LATENCIES],
     /// Sum in nanoseconds, enough for five centuries.
     sum: AtomicU64,
@@ -121,14 +123,18 @@ mod tests {
     fn a_nebd_counts_by_the_same_bounds() {
         let ours = Latency::default().0.bounds;
         let theirs = spline_link::counts::LATENCY_BOUNDS;
-        assert!(ours.iter().zip(theirs).all(|(ours, theirs)| ours.abs_diff(theirs) <= 1), "{ours:?}");
+        assert!(
+            ours.iter().zip(theirs).all(|(ours, theirs)| ours.abs_diff(theirs) <= 1),
+            "{ours:?}"
+        );
     }
 
     /// Encodes in the same way as the library's histogram, which has a lock.
     #[test]
     fn what_is_shown_is_what_the_locked_one_shows() {
         let (ours, theirs) = (Latency::default(), spline_process::metrics::latency_histogram());
-        for micros in [0, 1, 9, 10, 11, 21, 22, 1_000, 999_999, 10_000_000, 10_000_001, 60_000_000] {
+        for micros in [0, 1, 9, 10, 11, 21, 22, 1_000, 999_999, 10_000_000, 10_000_001, 60_000_000]
+        {
             ours.observe(Duration::from_micros(micros));
             theirs.observe(Duration::from_micros(micros).as_secs_f64());
         }
@@ -138,7 +144,9 @@ mod tests {
             encode(&mut text, &registry).expect("encodes");
             let lines = text.lines().filter(|line| !line.contains("_sum"));
             // Bounds are whole nanoseconds here.
-            lines.map(|line| line.rsplit(' ').next().unwrap_or_default().to_owned()).collect::<Vec<_>>()
+            lines
+                .map(|line| line.rsplit(' ').next().unwrap_or_default().to_owned())
+                .collect::<Vec<_>>()
         };
         let mut text = String::new();
         let mut registry = Registry::default();
@@ -147,7 +155,10 @@ mod tests {
         // Prometheus computes no quantile without it.
         assert!(text.contains("le=\"+Inf\"} 12\n"), "{text}");
         let ours_shown = shown(&|registry| registry.register("latency", "it", ours.clone()));
-        assert_eq!(ours_shown, shown(&|registry| registry.register("latency", "it", theirs.clone())));
+        assert_eq!(
+            ours_shown,
+            shown(&|registry| registry.register("latency", "it", theirs.clone()))
+        );
         assert!(ours_shown.contains(&"12".to_owned()), "{ours_shown:?}");
         assert_eq!(ours.0.sum.load(Ordering::Relaxed), 81_001_074_000);
     }

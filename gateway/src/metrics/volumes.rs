@@ -1,8 +1,9 @@
-//! Metrics of each volume: how long requests take, and which errors guests get. Errors are also logged.
+//! Metrics of each volume: how long requests take, and which errors guests get. Errors are also
+//! logged.
 //!
-//! Called by [`Metrics`](super::Metrics). A session holds the counters of its volume, so that a request needs no lookup. A volume is
-//! shown as long as somebody holds its counters, and [`KEPT`] longer. `bounded`: at most [`LABELLED_MAX`] volumes have labels of their
-//! own.
+//! Called by [`Metrics`](super::Metrics). A session holds the counters of its volume, so that a
+//! request needs no lookup. A volume is shown as long as somebody holds its counters, and [`KEPT`]
+//! longer. `bounded`: at most [`LABELLED_MAX`] volumes have labels of their own.
 
 mod limits;
 pub(crate) mod load;
@@ -20,11 +21,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// Most volumes with labels of their own. One takes about 70 lines or 7 KB of the metrics page, so all take 4 MB, which a scraper can
-/// still read. Further volumes are counted together.
+/// Most volumes with labels of their own. One takes about 70 lines or 7 KB of the metrics page, so
+/// all take 4 MB, which a scraper can still read. Further volumes are counted together.
 const LABELLED_MAX: usize = 512;
-/// How long a volume is shown after it is closed. A guest's last errors often come milliseconds before that, and a scraper reads the page
-/// about once a minute.
+/// How long a volume is shown after it is closed. A guest's last errors often come milliseconds
+/// before that, and a scraper reads the page about once a minute.
 const KEPT: Duration = Duration::from_secs(600);
 /// The label of all volumes without one of their own. No volume can have this name.
 const OTHERS: &str = "(others)";
@@ -97,14 +98,21 @@ impl VolumeMetrics {
     }
 
     fn failed(&self, op: BlockOp, fault: Fault, count: u64) {
-        if count == 0 || matches!((op, fault), (BlockOp::WriteZeroes { fast: true, .. }, Fault::Unsupported))
+        if count == 0
+            || matches!((op, fault), (BlockOp::WriteZeroes { fast: true, .. }, Fault::Unsupported))
         {
             // The client asked for an error if zeroing is not faster than writing.
             return;
         }
         self.counts.faults[fault.place()].fetch_add(count, Ordering::Relaxed);
-        // The log limits equal lines to one a minute. Another field, such as the operation, would make each line different.
-        tracing::warn!(volume = %self.name, fault = fault.name(), remedy = fault.remedy(), "requests of a guest fail");
+        // The log limits equal lines to one a minute. Another field, such as the operation, would
+        // make each line different.
+        tracing::warn!(
+            volume = %self.name,
+            fault = fault.name(),
+            remedy = fault.remedy(),
+            "requests of a guest fail"
+        );
     }
 }
 
@@ -135,7 +143,8 @@ pub(super) struct Volumes {
 }
 
 impl Volumes {
-    /// Returns the counters of a volume: the existing ones if they are still held or shown, otherwise new ones.
+    /// Returns the counters of a volume: the existing ones if they are still held or shown,
+    /// otherwise new ones.
     pub(super) fn of(&self, name: &VolumeName) -> Arc<VolumeMetrics> {
         let mut labelled = lock(&self.labelled);
         let known = labelled.get(name);
@@ -198,7 +207,9 @@ impl EncodeMetric for Latencies {
             for (op, latency) in
                 BlockOp::ALL.iter().zip(&counts.latency).filter(|(_, latency)| !latency.is_empty())
             {
-                latency.encode(encoder.encode_family(&[("volume", volume.as_str()), ("op", op.name())])?)?;
+                latency.encode(
+                    encoder.encode_family(&[("volume", volume.as_str()), ("op", op.name())])?,
+                )?;
             }
         }
         Ok(())
@@ -209,7 +220,8 @@ impl EncodeMetric for Latencies {
     }
 }
 
-/// Faults by volume. Faults that have not occurred are shown as 0, because an alert on an increase needs an earlier value.
+/// Faults by volume. Faults that have not occurred are shown as 0, because an alert on an increase
+/// needs an earlier value.
 #[derive(Debug)]
 struct Faults(Volumes);
 
@@ -220,7 +232,9 @@ impl EncodeMetric for Faults {
                 let count = count.load(Ordering::Relaxed);
                 if count > 0 || volume != OTHERS {
                     let labels = [("volume", volume.as_str()), ("fault", fault.name())];
-                    encoder.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&count, None)?;
+                    encoder
+                        .encode_family(&labels)?
+                        .encode_counter::<NoLabelSet, _, u64>(&count, None)?;
                 }
             }
         }
@@ -344,7 +358,10 @@ pub(crate) mod tests {
         }
         let shown = page(&volumes);
         assert_eq!(shown.matches("fault=\"no_space\"} 1\n").count(), LABELLED_MAX);
-        assert!(shown.contains("volume_faults_total{volume=\"(others)\",fault=\"no_space\"} 2\n"), "{shown}");
+        assert!(
+            shown.contains("volume_faults_total{volume=\"(others)\",fault=\"no_space\"} 2\n"),
+            "{shown}"
+        );
         held.remove(0);
         volumes.of(&name("late")).ended(BlockOp::Write, Some(Fault::NoSpace), Duration::ZERO);
         assert!(!lock(&volumes.labelled).contains_key(&name("v0")), "the place is free again");

@@ -1,7 +1,7 @@
 //! Reports what the cluster's volumes do to the metadata server, for `spline top`.
 //!
-//! Started by the gateway. Takes differences of the counters that the metrics have anyway. A gateway without an open volume of the cluster
-//! makes no call. Must not know: links, requests.
+//! Started by the gateway. Takes differences of the counters that the metrics have anyway. A
+//! gateway without an open volume of the cluster makes no call. Must not know: links, requests.
 
 use crate::metrics::Metrics;
 use crate::metrics::volumes::load::Sample;
@@ -24,7 +24,8 @@ pub(crate) async fn report(
     let (mut meter, mut since, mut pause) = (Meter::default(), Instant::now(), OFTEN);
     loop {
         tokio::time::sleep(pause).await;
-        let (samples, now) = (metrics.samples(|name| registry.engines().is_of_cluster(name)), Instant::now());
+        let (samples, now) =
+            (metrics.samples(|name| registry.engines().is_of_cluster(name)), Instant::now());
         let volumes = meter.measure(samples, now - since);
         since = now;
         pause = match registry.engines().cluster_id().and_then(|id| id.parse().ok()) {
@@ -41,18 +42,24 @@ pub(crate) async fn report(
     }
 }
 
-/// The previous sample of each volume, and for how long it had waited by then. Closed volumes are kept as long as their counters.
+/// The previous sample of each volume, and for how long it had waited by then. Closed volumes are
+/// kept as long as their counters.
 #[derive(Default)]
 struct Meter(HashMap<String, (Sample, Duration)>);
 
 impl Meter {
     /// What the open volumes have done in the `period` since the previous call.
-    fn measure(&mut self, samples: Vec<(String, Sample)>, period: Duration) -> Vec<pb::VolumeActivity> {
+    fn measure(
+        &mut self,
+        samples: Vec<(String, Sample)>,
+        period: Duration,
+    ) -> Vec<pb::VolumeActivity> {
         let (mut previous, mut open) = (std::mem::take(&mut self.0), Vec::new());
         for (name, now) in samples {
             let (before, waited) = previous.remove(&name).unwrap_or_default();
-            let waits =
-                before.inflight > Some(0) && now.inflight > Some(0) && before.latencies == now.latencies;
+            let waits = before.inflight > Some(0)
+                && now.inflight > Some(0)
+                && before.latencies == now.latencies;
             let waited = if waits { waited + period } else { Duration::ZERO };
             if let Some(inflight) = now.inflight {
                 let (name, waiting_ms) = (name.clone(), waited.as_millis() as u64);
@@ -105,7 +112,8 @@ fn p99(latencies: &[u64; LATENCIES]) -> Option<u64> {
 mod tests {
     use super::*;
 
-    /// Measures two seconds, at whose end a volume has done `writes` of 4 KiB and 0.8 ms since it was first opened.
+    /// Measures two seconds, at whose end a volume has done `writes` of 4 KiB and 0.8 ms since it
+    /// was first opened.
     fn after(meter: &mut Meter, writes: u64, inflight: Option<u64>) -> Option<pb::VolumeActivity> {
         let (requests, bytes, nanoseconds) = ([0, writes], [0, writes * 4096], writes * 800_000);
         let mut sample = Sample { requests, bytes, nanoseconds, inflight, ..Sample::default() };
@@ -127,8 +135,9 @@ mod tests {
     #[test]
     fn a_volume_waits_while_requests_are_in_flight_and_none_ends() {
         let mut meter = Meter::default();
-        let waited = [(1, 0), (1, 4), (1, 4), (1, 4), (2, 4)]
-            .map(|(writes, inflight)| after(&mut meter, writes, Some(inflight)).expect("open").waiting_ms);
+        let waited = [(1, 0), (1, 4), (1, 4), (1, 4), (2, 4)].map(|(writes, inflight)| {
+            after(&mut meter, writes, Some(inflight)).expect("open").waiting_ms
+        });
         assert_eq!(waited, [0, 0, 2000, 4000, 0]);
     }
 }

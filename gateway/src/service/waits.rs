@@ -1,4 +1,5 @@
-//! Tells the metadata server what guests wait for, and which chunkservers are reached only through a relay. `spline cluster status` shows it.
+//! Tells the metadata server what guests wait for, and which chunkservers are reached only through
+//! a relay. `spline cluster status` shows it.
 //!
 //! Started by the gateway. A gateway that has nothing to tell makes no call.
 
@@ -18,10 +19,10 @@ pub(crate) async fn report(gateway: String, client: ClusterClient) {
     loop {
         tokio::time::sleep(PERIOD).await;
         let waits = client.waits().by_volume().into_iter().take_while(|wait| wait.time >= WAIT_MIN);
-        let relayed = client
-            .relayed()
-            .into_iter()
-            .map(|(target, relay)| pb::Relayed { chunkserver_id: target.get(), relay_id: relay.get() });
+        let relayed = client.relayed().into_iter().map(|(target, relay)| pb::Relayed {
+            chunkserver_id: target.get(),
+            relay_id: relay.get(),
+        });
         let report = pb::GatewayWaits {
             gateway: gateway.clone(),
             waits: waits.take(NAMED_MAX).map(wait).collect(),

@@ -1,7 +1,8 @@
 //! Notifies systemd's watchdog as long as the gateway makes progress.
 //!
-//! Started by the gateway. A hanging gateway would block its guests' requests for ever. So systemd kills it after the limit, and nebds
-//! send their requests again to the next one. Must not know: what a request is.
+//! Started by the gateway. A hanging gateway would block its guests' requests for ever. So systemd
+//! kills it after the limit, and nebds send their requests again to the next one. Must not know:
+//! what a request is.
 
 use crate::session::Order;
 use crate::session::registry::Registry;
@@ -15,7 +16,8 @@ use tracing::{info, warn};
 /// Notifies `watchdog` until `gone`, as often as it needs and as long as there is [`progress`].
 pub(crate) async fn feed(watchdog: Watchdog, registry: Arc<Registry>, gone: CancellationToken) {
     info!(limit = ?watchdog.limit(), "systemd's watchdog is active");
-    // The first tick comes after one period, because systemd does not listen yet to a process that is still taking over.
+    // The first tick comes after one period, because systemd does not listen yet to a process that
+    // is still taking over.
     let mut ticks = interval_at(Instant::now() + watchdog.period(), watchdog.period());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -25,14 +27,19 @@ pub(crate) async fn feed(watchdog: Watchdog, registry: Arc<Registry>, gone: Canc
         }
         match timeout(watchdog.period(), progress(&registry)).await {
             Ok(()) => watchdog.feed(),
-            Err(_) => warn!(period = ?watchdog.period(), "no progress, systemd's watchdog is not notified"),
+            Err(_) => {
+                warn!(
+                    period = ?watchdog.period(), "no progress, systemd's watchdog is not notified"
+                )
+            }
         }
     }
 }
 
-/// Returns when everything that a request needs has run since the call, and hangs if a part of it hangs. This function defines progress:
-/// the runtime runs new tasks, and each link's task answers. Requests that wait for the cluster or a disk do not count, because another
-/// gateway could not answer them sooner.
+/// Returns when everything that a request needs has run since the call, and hangs if a part of it
+/// hangs. This function defines progress: the runtime runs new tasks, and each link's task answers.
+/// Requests that wait for the cluster or a disk do not count, because another gateway could not
+/// answer them sooner.
 pub(crate) async fn progress(registry: &Registry) {
     let _ = tokio::spawn(async {}).await;
     for session in registry.sessions() {

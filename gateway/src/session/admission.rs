@@ -1,8 +1,8 @@
-//! Limits a volume's requests in flight, by number and bytes. A request's permit is taken before its data is read, and dropped after its
-//! answer is sent.
+//! Limits a volume's requests in flight, by number and bytes. A request's permit is taken before
+//! its data is read, and dropped after its answer is sent.
 //!
-//! Called by links for every request. Taking and returning a permit costs one atomic operation each; a lock is only taken while somebody
-//! waits. Invariant: `bounded`.
+//! Called by links for every request. Taking and returning a permit costs one atomic operation
+//! each; a lock is only taken while somebody waits. Invariant: `bounded`.
 
 use futures_util::future::BoxFuture;
 use std::collections::VecDeque;
@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 
-/// Requests and bytes in flight are stored in one number: the bytes in the lower bits, the requests above them.
+/// Requests and bytes in flight are stored in one number: the bytes in the lower bits, the requests
+/// above them.
 const BYTES_BITS: u32 = 40;
 const ONE_REQUEST: u64 = 1 << BYTES_BITS;
 
@@ -59,13 +60,15 @@ impl Limits {
         granted
     }
 
-    /// Grants permits to waiting requests. No wakeup is lost: a returned permit is subtracted before `waiting` is read, and a request
-    /// sets `waiting` before it tries to take a permit, so one of the two sees the other.
+    /// Grants permits to waiting requests. No wakeup is lost: a returned permit is subtracted
+    /// before `waiting` is read, and a request sets `waiting` before it tries to take a permit, so
+    /// one of the two sees the other.
     fn grant(self: &Arc<Self>) {
         let mut granted = Vec::new();
         let mut queue = self.queue();
         while let Some(first) = queue.front() {
-            // Skips requests that no longer wait. Checked only once: if one is dropped after this, it returns its permit.
+            // Skips requests that no longer wait. Checked only once: if one is dropped after this,
+            // it returns its permit.
             let gone = first.ready.is_closed();
             if !gone && !self.take(first.bytes) {
                 break;
@@ -82,7 +85,8 @@ impl Limits {
 }
 
 impl Admission {
-    /// Allows `requests_max` requests with `bytes_max` bytes of data in total. A checked config is far below what can be counted.
+    /// Allows `requests_max` requests with `bytes_max` bytes of data in total. A checked config is
+    /// far below what can be counted.
     pub(crate) fn new(requests_max: usize, bytes_max: u64) -> Self {
         Self(Arc::new(Limits {
             requests_max: (requests_max as u64).min(u64::MAX / ONE_REQUEST),
@@ -99,7 +103,8 @@ impl Admission {
         (first_come && self.0.take(bytes)).then(|| Permit { limits: Arc::clone(&self.0), bytes })
     }
 
-    /// Waits for a permit. `bytes` must not exceed the limit on bytes, which the checks of config and request ensure.
+    /// Waits for a permit. `bytes` must not exceed the limit on bytes, which the checks of config
+    /// and request ensure.
     pub(crate) fn acquire(&self, bytes: u32) -> BoxFuture<'static, Permit> {
         let limits = Arc::clone(&self.0);
         Box::pin(async move {
@@ -115,7 +120,8 @@ impl Admission {
         (inflight / ONE_REQUEST, inflight % ONE_REQUEST)
     }
 
-    /// Returns a function that tells the requests in flight, or `None` once these limits and all permits are dropped.
+    /// Returns a function that tells the requests in flight, or `None` once these limits and all
+    /// permits are dropped.
     pub(crate) fn probe(&self) -> impl Fn() -> Option<u64> + use<> {
         let limits = Arc::downgrade(&self.0);
         move || limits.upgrade().map(|limits| Self(limits).inflight().0)
@@ -194,7 +200,8 @@ mod tests {
                             Some(permit) => permit,
                             None => block_on(admission.acquire(bytes)),
                         };
-                        let used = now.fetch_add(u64::from(bytes), Ordering::SeqCst) + u64::from(bytes);
+                        let used =
+                            now.fetch_add(u64::from(bytes), Ordering::SeqCst) + u64::from(bytes);
                         assert!(used <= 100, "{used}");
                         now.fetch_sub(u64::from(bytes), Ordering::SeqCst);
                         drop(permit);
@@ -233,7 +240,9 @@ mod tests {
     fn block_on_briefly(admission: &Admission) -> Permit {
         let since = std::time::Instant::now();
         loop {
-            if let Some(permit) = admission.try_acquire(1).or_else(|| admission.acquire(1).now_or_never()) {
+            if let Some(permit) =
+                admission.try_acquire(1).or_else(|| admission.acquire(1).now_or_never())
+            {
                 return permit;
             }
             assert!(since.elapsed() < std::time::Duration::from_secs(20), "a permit was lost");

@@ -18,8 +18,8 @@ pub(crate) struct Facts {
 /// Tells a link to stop, so that another process can continue it.
 #[derive(Debug)]
 pub(crate) struct Freeze {
-    /// How long running requests may take before they are withdrawn and sent again. An engine without sessions ignores this limit: the
-    /// requests end first, however long that takes.
+    /// How long running requests may take before they are withdrawn and sent again. An engine
+    /// without sessions ignores this limit: the requests end first, however long that takes.
     pub(crate) drain_limit: Duration,
     /// Receives the link.
     pub(crate) reply: oneshot::Sender<Frozen>,

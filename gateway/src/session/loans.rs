@@ -1,7 +1,9 @@
-//! Keeps track of the nebds that have borrowed a volume's file, and of operations that they have left in the kernel.
+//! Keeps track of the nebds that have borrowed a volume's file, and of operations that they have
+//! left in the kernel.
 //!
-//! Used by lent links, which may end and begin again while a nebd keeps the file. `no_late_duplicate`: a killed nebd may have left writes
-//! in the kernel. They must end before another nebd gets the file; the pipe of each loan tells when they have ([`spline_link::loan`]).
+//! Used by lent links, which may end and begin again while a nebd keeps the file.
+//! `no_late_duplicate`: a killed nebd may have left writes in the kernel. They must end before
+//! another nebd gets the file; the pipe of each loan tells when they have ([`spline_link::loan`]).
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use spline_link::InstanceId;
@@ -46,8 +48,9 @@ impl Loans {
     /// Adds a borrower with a link. Returns false if there are too many.
     pub(crate) fn begin(&self, instance: InstanceId, watch: OwnedFd) -> bool {
         let mut borrowers = self.borrowers();
-        borrowers
-            .retain(|borrower| borrower.instance != instance && (borrower.is_here || !borrower.has_ended()));
+        borrowers.retain(|borrower| {
+            borrower.instance != instance && (borrower.is_here || !borrower.has_ended())
+        });
         let has_room = borrowers.len() < BORROWERS_MAX;
         if has_room {
             borrowers.push(Borrower { instance, watch, is_here: true, load: (0, 0) });
@@ -58,20 +61,28 @@ impl Loans {
     /// Returns all borrowers, for the next process of this gateway.
     pub(crate) fn all(&self) -> Vec<(InstanceId, OwnedFd)> {
         let borrowers = self.borrowers();
-        // Left out if this process has no descriptor left. The next process then takes the borrower for a new one.
-        borrowers.iter().filter_map(|one| Some((one.instance, one.watch.try_clone().ok()?))).collect()
+        // Left out if this process has no descriptor left. The next process then takes the borrower
+        // for a new one.
+        borrowers
+            .iter()
+            .filter_map(|one| Some((one.instance, one.watch.try_clone().ok()?)))
+            .collect()
     }
 
     /// Records a borrower's running requests and their bytes.
     pub(crate) fn loaded(&self, instance: InstanceId, load: (u32, u64)) {
-        if let Some(borrower) = self.borrowers().iter_mut().find(|borrower| borrower.instance == instance) {
+        if let Some(borrower) =
+            self.borrowers().iter_mut().find(|borrower| borrower.instance == instance)
+        {
             borrower.load = load;
         }
     }
 
     /// Notes that a borrower's link has ended. The borrower may reconnect, or be dead.
     pub(crate) fn left(&self, instance: InstanceId) {
-        if let Some(borrower) = self.borrowers().iter_mut().find(|borrower| borrower.instance == instance) {
+        if let Some(borrower) =
+            self.borrowers().iter_mut().find(|borrower| borrower.instance == instance)
+        {
             (borrower.is_here, borrower.load) = (false, (0, 0));
         }
     }
@@ -81,8 +92,8 @@ impl Loans {
         self.borrowers().retain(|borrower| borrower.instance != instance);
     }
 
-    /// Waits until no operation runs of borrowers without a link, apart from `instance`. Returns false if that takes longer than `limit`:
-    /// then one of them may still write.
+    /// Waits until no operation runs of borrowers without a link, apart from `instance`. Returns
+    /// false if that takes longer than `limit`: then one of them may still write.
     pub(crate) async fn settled(&self, instance: InstanceId, limit: Duration) -> bool {
         let give_up_at = Instant::now() + limit;
         loop {
@@ -106,8 +117,9 @@ impl Loans {
     /// The number of borrowers with a link, their running requests, and the bytes of these.
     pub(crate) fn load(&self) -> (usize, u32, u64) {
         let borrowers = self.borrowers();
-        let sum =
-            |(requests, bytes), borrower: &Borrower| (requests + borrower.load.0, bytes + borrower.load.1);
+        let sum = |(requests, bytes), borrower: &Borrower| {
+            (requests + borrower.load.0, bytes + borrower.load.1)
+        };
         let (requests, bytes) = borrowers.iter().fold((0, 0), sum);
         (borrowers.iter().filter(|borrower| borrower.is_here).count(), requests, bytes)
     }

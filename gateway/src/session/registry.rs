@@ -1,9 +1,10 @@
-//! Sessions by volume name. The first link of a volume opens its session, later links share it, and a grace period after the last link
-//! has ended it is closed.
+//! Sessions by volume name. The first link of a volume opens its session, later links share it, and
+//! a grace period after the last link has ended it is closed.
 //!
-//! Called by links, the service, the watchdog, upgrades and the gateway's shutdown. Each name has a slot. Its lock is held while the
-//! volume is opened or closed, so that a volume is never opened twice and a slow volume does not delay others. The lock is not held
-//! while the metadata server is asked about an open session, because links that resume the session need no answer.
+//! Called by links, the service, the watchdog, upgrades and the gateway's shutdown. Each name has a
+//! slot. Its lock is held while the volume is opened or closed, so that a volume is never opened
+//! twice and a slow volume does not delay others. The lock is not held while the metadata server is
+//! asked about an open session, because links that resume the session need no answer.
 
 mod hold;
 mod takeover;
@@ -28,15 +29,17 @@ use tracing::{error, info, warn};
 
 /// Most volumes in use at once, more than a host with a few hundred guests needs.
 const VOLUMES_MAX: usize = 4096;
-/// Longest wait for a session in doubt to be reopened when it ends, because a stopping gateway waits for it. After that its lease runs
-/// out.
+/// Longest wait for a session in doubt to be reopened when it ends, because a stopping gateway
+/// waits for it. After that its lease runs out.
 const SETTLE_LIMIT: Duration = Duration::from_secs(2);
 
-/// How long a new gateway waits for nebds of the previous one to reconnect. Each tries every half second.
+/// How long a new gateway waits for nebds of the previous one to reconnect. Each tries every half
+/// second.
 const RETURN_LIMIT: Duration = Duration::from_secs(1);
 /// How long after its start a file may still be locked by a nebd that has not reconnected yet.
 const YOUTH: Duration = Duration::from_secs(5);
-/// Longest wait for a killed process to close its links. The kernel first releases the memory of its guest.
+/// Longest wait for a killed process to close its links. The kernel first releases the memory of
+/// its guest.
 const EXIT_LIMIT: Duration = Duration::from_secs(1);
 /// How often this is checked.
 const EXIT_LOOK: Duration = Duration::from_millis(20);
@@ -47,12 +50,14 @@ type Slot = tokio::sync::Mutex<Option<Arc<Session>>>;
 #[derive(Default)]
 struct Slots {
     by_name: HashMap<VolumeName, Arc<Slot>>,
-    /// Set while no session may be opened or closed: the volumes as they were when that began. See [`Held`].
+    /// Set while no session may be opened or closed: the volumes as they were when that began. See
+    /// [`Held`].
     held: Option<Listed>,
-    /// The borrowers of each volume's file. Kept while any nebd has the file, even without a session.
+    /// The borrowers of each volume's file. Kept while any nebd has the file, even without a
+    /// session.
     loans: HashMap<VolumeName, Arc<Loans>>,
-    /// When a nebd last failed to reopen a volume that its guest already uses. Until it succeeds or gives up, no other nebd may begin to
-    /// write that volume.
+    /// When a nebd last failed to reopen a volume that its guest already uses. Until it succeeds or
+    /// gives up, no other nebd may begin to write that volume.
     wanted_back: HashMap<VolumeName, Instant>,
 }
 
@@ -109,7 +114,8 @@ pub(crate) struct Registry {
     slots: Mutex<Slots>,
     /// Notified when sessions may be opened and closed again.
     released: Notify,
-    /// From when on new writers are accepted; unset: always. Before that, nebds whose guests already use the volumes reconnect.
+    /// From when on new writers are accepted; unset: always. Before that, nebds whose guests
+    /// already use the volumes reconnect.
     newcomers_from: OnceLock<Instant>,
     graces: TaskTracker,
 }
@@ -126,8 +132,8 @@ impl Registry {
         Self { engines, limits, metrics, leaving, slots, released, newcomers_from, graces }
     }
 
-    /// Called at the start if nebds may be waiting for this gateway. New writers then wait until those nebds have reconnected, and are
-    /// refused if one of them has the volume.
+    /// Called at the start if nebds may be waiting for this gateway. New writers then wait until
+    /// those nebds have reconnected, and are refused if one of them has the volume.
     pub(crate) fn await_returning(&self) {
         // Set only once, at the start.
         let _ = self.newcomers_from.set(Instant::now() + RETURN_LIMIT);
@@ -165,7 +171,9 @@ impl Registry {
             return Ok(None);
         }
         if !slots.by_name.contains_key(name) && slots.by_name.len() >= VOLUMES_MAX {
-            return Err(OpenError::Unavailable(format!("too many volumes are open: limit={VOLUMES_MAX}")));
+            return Err(OpenError::Unavailable(format!(
+                "too many volumes are open: limit={VOLUMES_MAX}"
+            )));
         }
         Ok(Some(Arc::clone(slots.by_name.entry(name.clone()).or_default())))
     }
@@ -173,8 +181,10 @@ impl Registry {
     /// Removes a slot that is empty and that nobody else uses. The caller has released its lock.
     fn forget(&self, name: &VolumeName, slot: &Arc<Slot>) {
         let mut slots = self.slots();
-        // Two references remain: the table's and the caller's. Others must come through the table, which is locked.
-        let unused = Arc::strong_count(slot) <= 2 && slot.try_lock().is_ok_and(|session| session.is_none());
+        // Two references remain: the table's and the caller's. Others must come through the table,
+        // which is locked.
+        let unused =
+            Arc::strong_count(slot) <= 2 && slot.try_lock().is_ok_and(|session| session.is_none());
         if unused && slots.by_name.get(name).is_some_and(|known| Arc::ptr_eq(known, slot)) {
             slots.by_name.remove(name);
         }
@@ -198,7 +208,8 @@ impl Registry {
             wanted.turn = Turn::Alone;
         }
         let begins = begins_to_write(&wanted, caller.access);
-        // A borrowed file stays locked until its borrower has reconnected. A returning nebd may know another snapshot by this name.
+        // A borrowed file stays locked until its borrower has reconnected. A returning nebd may
+        // know another snapshot by this name.
         if begins || (wanted.resumes.is_none() && (is_snapshot || path_of(name).is_some())) {
             self.let_others_return().await;
         }
@@ -232,8 +243,9 @@ impl Registry {
         mut wanted: Wanted,
         caller: Caller<'_>,
     ) -> Result<Membership, OpenError> {
-        // Another gateway may have taken the volume without this one knowing it. A new link must not join a session that is over. A link
-        // that resumes continues its session, even if the metadata server does not answer.
+        // Another gateway may have taken the volume without this one knowing it. A new link must
+        // not join a session that is over. A link that resumes continues its session, even if the
+        // metadata server does not answer.
         if wanted.resumes.is_none() {
             prove(slot, wanted.known.is_none()).await?;
         }
@@ -250,11 +262,16 @@ impl Registry {
         }
         if let Some(open) = session.as_ref() {
             // A read-only session is replaced for a writer if nobody uses it any more.
-            let too_narrow = open.engine.traits().read_only && !wanted.read_only && open.links() == 0;
+            let too_narrow =
+                open.engine.traits().read_only && !wanted.read_only && open.links() == 0;
             if !open.is_over() && !too_narrow {
                 may_join(name, open.engine.as_ref(), &wanted)?;
                 // An export that has only waited so far has no claim against another writer.
-                one_writer(open, wanted.resumes.is_some() && wanted.turn == Turn::Alone, caller.access)?;
+                one_writer(
+                    open,
+                    wanted.resumes.is_some() && wanted.turn == Turn::Alone,
+                    caller.access,
+                )?;
                 begin_writing(open.engine.as_ref(), caller.access).await?;
                 self.goes_on(open, wanted.kept.is_some());
                 return Ok(open.join(caller));
@@ -262,16 +279,20 @@ impl Registry {
             self.end(open).await;
             *session = None;
         }
-        if begins_to_write(&wanted, caller.access) && self.slots().wanted_back().contains_key(name) {
+        if begins_to_write(&wanted, caller.access) && self.slots().wanted_back().contains_key(name)
+        {
             return Err(OpenError::Unavailable(format!(
-                "another process of this host uses the volume and is waiting to reopen it: volume={name}; stop that process, or use \
-                 --shared if the clients know of one another"
+                "another process of this host uses the volume and is waiting to reopen it: \
+                 volume={name}; stop that process, or use --shared if the clients know of one \
+                 another"
             )));
         }
         let (resumes, kept) = (wanted.resumes.is_some(), wanted.kept.is_some());
-        // Do not wait for the lock if a nebd that still has the file may reconnect, because that nebd needs this slot.
+        // Do not wait for the lock if a nebd that still has the file may reconnect, because that
+        // nebd needs this slot.
         let is_young = self.newcomers_from.get().is_some_and(|from| Instant::now() < *from + YOUTH);
-        let gives_way = wanted.gives_way || (resumes && is_young) || self.slots().loans_of(name).any();
+        let gives_way =
+            wanted.gives_way || (resumes && is_young) || self.slots().loans_of(name).any();
         let wanted = Wanted { gives_way, ..wanted };
         let engine = self.engines.open(name, wanted).await;
         if matches!(engine, Err(OpenError::Unavailable(_))) && resumes && caller.access.writes {
@@ -295,16 +316,30 @@ impl Registry {
 
     fn opened(&self, name: &VolumeName, engine: Arc<dyn Engine>) -> Arc<Session> {
         let traits = engine.traits();
-        info!(volume = %name, engine = engine.name(), epoch = %traits.epoch, read_only = traits.read_only, waits = engine.waits(), "session is open");
+        info!(
+            volume = %name,
+            engine = engine.name(),
+            epoch = %traits.epoch,
+            read_only = traits.read_only,
+            waits = engine.waits(),
+            "session is open"
+        );
         self.metrics.sessions.inc();
         let admission = Admission::new(self.limits.requests, self.limits.bytes);
         let counts = self.metrics.of_volume(name);
         let loans = self.slots().loans_of(name);
-        Arc::new(Session::new(name.clone(), engine, admission, counts, loans, self.leaving.child_token()))
+        Arc::new(Session::new(
+            name.clone(),
+            engine,
+            admission,
+            counts,
+            loans,
+            self.leaving.child_token(),
+        ))
     }
 
-    /// Called when a link is served. If the session was taken over from another process, the first link ends the pause. A nebd that has
-    /// borrowed the file (`kept`) had no pause.
+    /// Called when a link is served. If the session was taken over from another process, the first
+    /// link ends the pause. A nebd that has borrowed the file (`kept`) had no pause.
     fn goes_on(&self, session: &Session, kept: bool) {
         let paused = session.paused.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(since) = paused.filter(|_| !kept) {
@@ -322,15 +357,17 @@ impl Registry {
             // A borrower without a link still has the file and its lock.
             false if session.loans.any() => drop(session.engine.release().await),
             // The export goes on waiting with the next gateway.
-            false if session.engine.waits() && self.is_leaving() => drop(session.engine.release().await),
+            false if session.engine.waits() && self.is_leaving() => {
+                drop(session.engine.release().await)
+            }
             false => session.engine.close().await,
         }
         self.ended(session, lost);
         lost
     }
 
-    /// Ends a session in doubt and gives the volume back. The volume is reopened, which makes that session the newest, and then closed.
-    /// Returns whether another gateway has the volume.
+    /// Ends a session in doubt and gives the volume back. The volume is reopened, which makes that
+    /// session the newest, and then closed. Returns whether another gateway has the volume.
     async fn settle(&self, session: &Session) -> bool {
         session.engine.release().await;
         let opening = async {
@@ -349,8 +386,10 @@ impl Registry {
         // This session may still be the newest.
         session.engine.close().await;
         warn!(
-            volume = %session.name, error,
-            "volume may not be given back, because an upgrade failed shortly before; its lease will run out"
+            volume = %session.name,
+            error,
+            "volume may not be given back, because an upgrade failed shortly before; its lease \
+             will run out"
         );
         false
     }
@@ -366,8 +405,8 @@ impl Registry {
         }
     }
 
-    /// Called after a link has ended. Closes the session if no link joins within the grace period. If nebd has said that it ends, the
-    /// session is closed at once, and nebd waits for that.
+    /// Called after a link has ended. Closes the session if no link joins within the grace period.
+    /// If nebd has said that it ends, the session is closed at once, and nebd waits for that.
     pub(crate) fn link_left(self: &Arc<Self>, session: Arc<Session>, parted: Parted) {
         let Some(joined) = session.idle_since() else { return };
         let registry = Arc::clone(self);
@@ -391,13 +430,16 @@ impl Registry {
         let Some(slot) = self.slots().by_name.get(&session.name).cloned() else { return };
         let mut held = slot.lock().await;
         let mut has_left = false;
-        if held.as_ref().is_some_and(|now| Arc::ptr_eq(now, session)) && session.idle_since() == Some(joined)
+        if held.as_ref().is_some_and(|now| Arc::ptr_eq(now, session))
+            && session.idle_since() == Some(joined)
         {
             let lost = self.end(session).await;
             *held = None;
-            // nebd still waits for the cluster after it lost a volume, or if this gateway is stopping. The nebd of another volume tells
-            // nothing about the nebds that wait for the cluster.
-            has_left = !lost && !self.leaving.is_cancelled() && self.engines.is_of_cluster(&session.name);
+            // nebd still waits for the cluster after it lost a volume, or if this gateway is
+            // stopping. The nebd of another volume tells nothing about the nebds that wait for the
+            // cluster.
+            has_left =
+                !lost && !self.leaving.is_cancelled() && self.engines.is_of_cluster(&session.name);
         }
         drop(held);
         self.forget(&session.name, &slot);
@@ -406,16 +448,20 @@ impl Registry {
         }
     }
 
-    /// A nebd has ended. If it was the last one with a volume of the cluster, nothing depends on the cluster any more.
+    /// A nebd has ended. If it was the last one with a volume of the cluster, nothing depends on
+    /// the cluster any more.
     fn leave_cluster(&self) {
         // Checked under the lock, because every new link takes a slot first.
         let slots = self.slots();
-        if slots.held.is_none() && !slots.by_name.keys().any(|name| self.engines.is_of_cluster(name)) {
+        if slots.held.is_none()
+            && !slots.by_name.keys().any(|name| self.engines.is_of_cluster(name))
+        {
             self.engines.leave_cluster();
         }
     }
 
-    /// Closes a volume's session. Waits until its links have answered their requests and ended. Returns false if the volume is not open.
+    /// Closes a volume's session. Waits until its links have answered their requests and ended.
+    /// Returns false if the volume is not open.
     pub(crate) async fn close_volume(&self, name: &VolumeName) -> bool {
         let Some(slot) = self.slots().by_name.get(name).cloned() else { return false };
         let mut held = slot.lock().await;
@@ -465,7 +511,8 @@ fn begins_to_write(wanted: &Wanted, access: Access) -> bool {
     wanted.resumes.is_none() && access.writes && !access.shared
 }
 
-/// Waits briefly for other writers of the volume, which may just have been killed. If they are alive, the new link is refused later.
+/// Waits briefly for other writers of the volume, which may just have been killed. If they are
+/// alive, the new link is refused later.
 async fn let_others_go(slot: &Slot, access: Access) {
     let Some(open) = slot.lock().await.clone() else { return };
     let give_up_at = Instant::now() + EXIT_LIMIT;
@@ -474,9 +521,10 @@ async fn let_others_go(slot: &Slot, access: Access) {
     }
 }
 
-/// Checks that the session in a slot, if there is one, is still the newest. The slot is not locked meanwhile. A loss is seen later, under
-/// the lock. If another session is in the slot by then, it was opened after this call and needs no check. With `by_name`, nebd knows the
-/// volume only by its name, and must not get one that was renamed.
+/// Checks that the session in a slot, if there is one, is still the newest. The slot is not locked
+/// meanwhile. A loss is seen later, under the lock. If another session is in the slot by then, it
+/// was opened after this call and needs no check. With `by_name`, nebd knows the volume only by its
+/// name, and must not get one that was renamed.
 async fn prove(slot: &Slot, by_name: bool) -> Result<(), OpenError> {
     let open = slot.lock().await.clone();
     match open.filter(|open| !open.is_lost()) {
@@ -485,39 +533,53 @@ async fn prove(slot: &Slot, by_name: bool) -> Result<(), OpenError> {
     }
 }
 
-/// Refuses a link if the session belongs to another volume than the one that nebd knows, or if another gateway has held the volume since
-/// the session that nebd resumes (`no_late_duplicate`).
+/// Refuses a link if the session belongs to another volume than the one that nebd knows, or if
+/// another gateway has held the volume since the session that nebd resumes (`no_late_duplicate`).
 fn may_join(name: &VolumeName, engine: &dyn Engine, wanted: &Wanted) -> Result<(), OpenError> {
     let traits = engine.traits();
     if let Some(known) = wanted.known.filter(|known| *known != traits.identity) {
         return Err(replaced(name, traits.identity, known));
     }
     let since = traits.run_since;
-    // A reader has nothing that could overwrite newer data. An export that has waited knows the epoch of its source.
-    match wanted.resumes.filter(|_| !wanted.read_only && (wanted.turn == Turn::Alone || engine.waits())) {
+    // A reader has nothing that could overwrite newer data. An export that has waited knows the
+    // epoch of its source.
+    match wanted
+        .resumes
+        .filter(|_| !wanted.read_only && (wanted.turn == Turn::Alone || engine.waits()))
+    {
         Some(resumed) if resumed < since => Err(OpenError::Held(format!(
-            "another gateway has held the volume in the meantime, unanswered writes are not carried out: volume={name} \
-             resumed_epoch={resumed} run_since={since}"
+            "another gateway has held the volume in the meantime, unanswered writes are not \
+             carried out: volume={name} resumed_epoch={resumed} run_since={since}"
         ))),
         _ => Ok(()),
     }
 }
 
-/// Refuses a new link that would write a volume that another process of this host writes already: two guests that mount one volume
-/// destroy its file system. A link that resumes belongs to a guest that already uses the disk, and is served in any case.
+/// Refuses a new link that would write a volume that another process of this host writes already:
+/// two guests that mount one volume destroy its file system. A link that resumes belongs to a guest
+/// that already uses the disk, and is served in any case.
 pub(crate) fn one_writer(open: &Session, resumes: bool, access: Access) -> Result<(), OpenError> {
-    let Some(Access { process: Some(other), shared, .. }) = open.other_writer(access) else { return Ok(()) };
+    let Some(Access { process: Some(other), shared, .. }) = open.other_writer(access) else {
+        return Ok(());
+    };
     let volume = &open.name;
     if !resumes {
         return Err(OpenError::Held(format!(
-            "already exported for writing by process {other}: volume={volume}; add --read-only to look at it, stop that one, or use \
-             --shared if the clients know of one another, as those of a cluster file system do"
+            "already exported for writing by process {other}: volume={volume}; add --read-only to \
+             look at it, stop that one, or use --shared if the clients know of one another, as \
+             those of a cluster file system do"
         )));
     }
     // A file is lent to the other one only after this process has returned it.
     if !shared && !open.engine.lends() {
-        // This process had lost its gateway for a moment, and the other one began to write meanwhile.
-        error!(%volume, process = access.process, other, "two processes write one volume, stop one of them at once");
+        // This process had lost its gateway for a moment, and the other one began to write
+        // meanwhile.
+        error!(
+            %volume,
+            process = access.process,
+            other,
+            "two processes write one volume, stop one of them at once"
+        );
     }
     Ok(())
 }

@@ -1,10 +1,13 @@
 //! Keeps a volume within the limits that people have set for it ([`VolumeLimits`]).
 //!
-//! Each link hands its new requests to its [`Held`], and gets them back when they may go: at once, or when it is their turn. All links of a
-//! volume share one [`Throttle`]. Held requests are merely unanswered: they have no permit, no engine knows them, and a link that ends
-//! leaves them to the next one. A volume without limits pays with one look at a version number for each burst of requests.
+//! Each link hands its new requests to its [`Held`], and gets them back when they may go: at once,
+//! or when it is their turn. All links of a volume share one [`Throttle`]. Held requests are merely
+//! unanswered: they have no permit, no engine knows them, and a link that ends leaves them to the
+//! next one. A volume without limits pays with one look at a version number for each burst of
+//! requests.
 //!
-//! Must not know: how requests are carried out. `bounded`: a link holds no more requests than nebd may have unanswered.
+//! Must not know: how requests are carried out. `bounded`: a link holds no more requests than nebd
+//! may have unanswered.
 
 mod queue;
 
@@ -20,8 +23,8 @@ use tokio::sync::{mpsc, watch};
 /// Most clients of a link that are told apart, as many as a nebd may have.
 const CLIENTS_MAX: u16 = 1024;
 
-/// If several requests wait, those of this time go together, because the cluster writes neighbours in one round. Far less than the
-/// shortest burst, so the volume loses nothing.
+/// If several requests wait, those of this time go together, because the cluster writes neighbours
+/// in one round. Far less than the shortest burst, so the volume loses nothing.
 const TOGETHER: Duration = Duration::from_millis(10);
 
 /// The limits of one volume, and the requests that wait for them.
@@ -48,7 +51,10 @@ struct Ticket {
 
 impl Throttle {
     /// Follows `limits`, and counts in `counts` what was held back.
-    pub(crate) fn new(limits: watch::Receiver<VolumeLimits>, counts: Arc<VolumeMetrics>) -> Arc<Self> {
+    pub(crate) fn new(
+        limits: watch::Receiver<VolumeLimits>,
+        counts: Arc<VolumeMetrics>,
+    ) -> Arc<Self> {
         let state = State { queue: Queue::new(), links: 0, is_running: false };
         Arc::new(Self { limits, counts, state: Mutex::new(state) })
     }
@@ -57,7 +63,8 @@ impl Throttle {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether a request may go at once. Otherwise its ticket is sent to its link when its turn has come.
+    /// Whether a request may go at once. Otherwise its ticket is sent to its link when its turn has
+    /// come.
     fn pass(self: &Arc<Self>, client: Client, bytes: u32, ticket: Ticket) -> bool {
         let (limits, now) = (*self.limits.borrow(), ticket.since);
         let mut state = self.state();
@@ -142,8 +149,8 @@ impl<T> Held<T> {
         }
     }
 
-    /// Returns a new request if it may go at once, and holds it otherwise. `bytes` is the length of its data. A flush and a question about
-    /// allocation are never held.
+    /// Returns a new request if it may go at once, and holds it otherwise. `bytes` is the length of
+    /// its data. A flush and a question about allocation are never held.
     pub(crate) fn pass(&mut self, request: &BlockRequest, bytes: u32, it: T) -> Option<T> {
         if !self.is_limited || matches!(request.op, BlockOp::Flush | BlockOp::Status) {
             return Some(it);
@@ -158,7 +165,8 @@ impl<T> Held<T> {
         None
     }
 
-    /// Ready with a held request whose turn has come. Otherwise the task is woken when there is one.
+    /// Ready with a held request whose turn has come. Otherwise the task is woken when there is
+    /// one.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<T> {
         while self.is_limited || !self.waiting.is_empty() {
             let Some(number) = ready!(self.turns.poll_recv(cx)) else { break };
@@ -185,7 +193,8 @@ mod tests {
     fn throttle(limits: &str) -> (watch::Sender<VolumeLimits>, Arc<Throttle>) {
         let set = watch::Sender::new(limits.parse().expect(limits));
         let metrics = Metrics::new(&mut prometheus_client::registry::Registry::default());
-        let throttle = Throttle::new(set.subscribe(), metrics.of_volume(&"disk".parse().expect("a name")));
+        let throttle =
+            Throttle::new(set.subscribe(), metrics.of_volume(&"disk".parse().expect("a name")));
         (set, throttle)
     }
 
@@ -202,7 +211,8 @@ mod tests {
     /// How many of `count` requests pass at once.
     fn passing(held: &mut Held<u32>, count: u32) -> u32 {
         held.look();
-        (0..count).filter(|it| held.pass(&request(BlockOp::Write), 4096, *it).is_some()).count() as u32
+        (0..count).filter(|it| held.pass(&request(BlockOp::Write), 4096, *it).is_some()).count()
+            as u32
     }
 
     #[tokio::test]

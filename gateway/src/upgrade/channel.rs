@@ -1,14 +1,16 @@
-//! The socket between the old and the new process. It carries packets with descriptors; each arrives whole or not at all.
+//! The socket between the old and the new process. It carries packets with descriptors; each
+//! arrives whole or not at all.
 //!
-//! Called by both sides of an upgrade. Must not know the meaning of messages. `bounded`: packets and descriptors have limits; a packet
-//! beyond them ends the conversation.
+//! Called by both sides of an upgrade. Must not know the meaning of messages. `bounded`: packets
+//! and descriptors have limits; a packet beyond them ends the conversation.
 
 use super::protocol::{Message, MessageError, PACKET_BYTES_MAX};
 use super::version::StateVersion;
 use rustix::io::Errno;
 use rustix::net::{
-    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
+    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags,
+    SendAncillaryBuffer, SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recvmsg,
+    sendmsg, socketpair,
 };
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -20,7 +22,8 @@ use tokio::net::UnixStream;
 
 /// Most descriptors of one message: the limit of Linux (SCM_MAX_FD).
 pub(crate) const FDS_MAX: usize = 253;
-/// Longest wait for the other process to read a message. If it hangs, this one must give up, because guests wait.
+/// Longest wait for the other process to read a message. If it hangs, this one must give up,
+/// because guests wait.
 const SEND_LIMIT: Duration = Duration::from_secs(5);
 
 /// Why the conversation ended.
@@ -80,16 +83,22 @@ impl Channel {
     ///
     /// # Errors
     /// If the other side is gone.
-    pub(crate) async fn send(&self, message: &Message, fds: &[BorrowedFd<'_>]) -> Result<(), ChannelError> {
+    pub(crate) async fn send(
+        &self,
+        message: &Message,
+        fds: &[BorrowedFd<'_>],
+    ) -> Result<(), ChannelError> {
         let packet = message.encode();
-        let sending = self.socket.async_io(Interest::WRITABLE, || send(self.socket.as_fd(), &packet, fds));
+        let sending =
+            self.socket.async_io(Interest::WRITABLE, || send(self.socket.as_fd(), &packet, fds));
         match tokio::time::timeout(SEND_LIMIT, sending).await {
             Ok(sent) => sent.map_err(ended),
             Err(_) => Err(ended(io::ErrorKind::TimedOut.into())),
         }
     }
 
-    /// Sends a message only if that is possible at once. So afterwards it is certain whether it was sent.
+    /// Sends a message only if that is possible at once. So afterwards it is certain whether it was
+    /// sent.
     ///
     /// # Errors
     /// If the other side is gone, or has not read earlier messages.
@@ -103,8 +112,10 @@ impl Channel {
     /// If the other side is gone, or violates the protocol.
     pub(crate) async fn receive(&self) -> Result<(Message, Vec<OwnedFd>), ChannelError> {
         let mut packet = vec![0; PACKET_BYTES_MAX + 1];
-        let received =
-            self.socket.async_io(Interest::READABLE, || Ok(receive(self.socket.as_fd(), &mut packet)?)).await;
+        let received = self
+            .socket
+            .async_io(Interest::READABLE, || Ok(receive(self.socket.as_fd(), &mut packet)?))
+            .await;
         let (bytes, whole, fds) = received.map_err(ended)?;
         match bytes {
             0 => Err(ChannelError::Closed),
@@ -137,7 +148,10 @@ fn send(socket: BorrowedFd<'_>, packet: &[u8], fds: &[BorrowedFd<'_>]) -> io::Re
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FDS_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     if !fds.is_empty() && !control.push(SendAncillaryMessage::ScmRights(fds)) {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "too many descriptors for one message"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidInput,
+            "too many descriptors for one message",
+        ));
     }
     let flags = SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
     // A packet is sent whole or not at all.
@@ -145,7 +159,8 @@ fn send(socket: BorrowedFd<'_>, packet: &[u8], fds: &[BorrowedFd<'_>]) -> io::Re
     Ok(())
 }
 
-/// Returns the length of the packet, whether packet and descriptors are complete, and the descriptors.
+/// Returns the length of the packet, whether packet and descriptors are complete, and the
+/// descriptors.
 fn receive(socket: BorrowedFd<'_>, into: &mut [u8]) -> Result<(usize, bool, Vec<OwnedFd>), Errno> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FDS_MAX))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -181,7 +196,10 @@ mod tests {
         theirs.send(&Message::Proven, &[raw.as_fd()]).await.expect("sends");
         assert!(matches!(ours.hear().await, Err(ChannelError::Descriptors { .. })));
         rustix::net::send(&raw, b"hello?", SendFlags::empty()).expect("sends");
-        assert!(matches!(ours.hear().await, Err(ChannelError::Message(MessageError::Magic { bytes: 6 }))));
+        assert!(matches!(
+            ours.hear().await,
+            Err(ChannelError::Message(MessageError::Magic { bytes: 6 }))
+        ));
         rustix::net::send(&raw, &[b'S'; PACKET_BYTES_MAX + 9], SendFlags::empty()).expect("sends");
         assert!(matches!(ours.hear().await, Err(ChannelError::Large)));
         drop((raw, theirs));

@@ -1,7 +1,8 @@
-//! The new process, from the old one's point of view: started with one end of a channel, its log read, killed if the upgrade fails.
+//! The new process, from the old one's point of view: started with one end of a channel, its log
+//! read, killed if the upgrade fails.
 //!
-//! Called by the hand-over. Must not know the messages on the channel. A child is killed when it is dropped, so that a failed upgrade
-//! leaves no process behind.
+//! Called by the hand-over. Must not know the messages on the channel. A child is killed when it is
+//! dropped, so that a failed upgrade leaves no process behind.
 
 use super::launch::Launch;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -17,13 +18,15 @@ use tokio::process::{ChildStderr, Command};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// Environment variable with the number of the child's end of the channel. It is always the standard input, which every process has.
+/// Environment variable with the number of the child's end of the channel. It is always the
+/// standard input, which every process has.
 pub(crate) const VARIABLE: &str = "SPLINE_HANDOVER_FD";
 /// Number of last lines of a child's log that are kept, to report why it failed.
 const TAIL_LINES: usize = 4;
 /// Longest line that is kept, bytes.
 const LINE_BYTES_MAX: usize = 512;
-/// Longest wait for a child that has closed its end to exit, and for its last lines. Its own children may keep its log open.
+/// Longest wait for a child that has closed its end to exit, and for its last lines. Its own
+/// children may keep its log open.
 const LAST_WORDS: Duration = Duration::from_millis(300);
 /// Longest wait for a killed child to exit. One that hangs in the kernel is left to the kernel.
 const KILL_LIMIT: Duration = Duration::from_secs(5);
@@ -40,8 +43,8 @@ pub(crate) struct Child {
 type Tail = Arc<Mutex<VecDeque<String>>>;
 
 impl Child {
-    /// Starts `binary` with the arguments of `launch`, and `socket` as its standard input. Its standard error is copied to ours until it
-    /// gets a log of its own.
+    /// Starts `binary` with the arguments of `launch`, and `socket` as its standard input. Its
+    /// standard error is copied to ours until it gets a log of its own.
     ///
     /// # Errors
     /// If it can not be started.
@@ -75,8 +78,8 @@ impl Child {
         self.group = None;
     }
 
-    /// Gives the child a moment to exit by itself, kills it, and waits until it is gone. Returns its last lines, and its exit status if
-    /// it exited by itself.
+    /// Gives the child a moment to exit by itself, kills it, and waits until it is gone. Returns
+    /// its last lines, and its exit status if it exited by itself.
     pub(crate) async fn end(mut self) -> String {
         let ended = timeout(LAST_WORDS, self.process.wait()).await;
         self.kill();
@@ -108,7 +111,8 @@ impl Drop for Child {
     }
 }
 
-/// Copies a child's log to ours, and keeps its last lines. Ends when the child, and all others that have the pipe, have closed it.
+/// Copies a child's log to ours, and keeps its last lines. Ends when the child, and all others that
+/// have the pipe, have closed it.
 async fn relay(said: ChildStderr, tail: Tail) {
     let mut reader = BufReader::new(said);
     let mut line = Vec::new();
@@ -141,14 +145,16 @@ mod tests {
 
     fn shell(script: &str) -> (Channel, Child) {
         let (ours, theirs) = Channel::pair().expect("opens");
-        let launch = Launch { binary: "/bin/sh".into(), arguments: vec!["-c".into(), script.into()] };
+        let launch =
+            Launch { binary: "/bin/sh".into(), arguments: vec!["-c".into(), script.into()] };
         let child = Child::start(&launch.binary, &launch, theirs).expect("starts");
         (ours, child)
     }
 
     #[tokio::test]
     async fn why_a_child_ended_is_told() {
-        let script = "for n in 1 2 3 4 5; do echo line $n >&2; echo \"   1: frame\" >&2; done; exit 3";
+        let script =
+            "for n in 1 2 3 4 5; do echo line $n >&2; echo \"   1: frame\" >&2; done; exit 3";
         let (channel, child) = shell(script);
         assert!(channel.hear().await.is_err(), "its end of the channel is closed");
         assert_eq!(

@@ -1,5 +1,6 @@
-//! Decides whether a process ends because it is told to stop, or because another one replaces it. Whichever comes first wins: a stop
-//! cancels an upgrade that is not committed; after the commit, the stop is meant for the new process.
+//! Decides whether a process ends because it is told to stop, or because another one replaces it.
+//! Whichever comes first wins: a stop cancels an upgrade that is not committed; after the commit,
+//! the stop is meant for the new process.
 //!
 //! Called by the gateway and by the hand-over.
 
@@ -29,17 +30,21 @@ pub(crate) enum Outcome {
 }
 
 impl Course {
-    /// Called when this process is told to stop. Returns false if another process has replaced this one, or is about to.
+    /// Called when this process is told to stop. Returns false if another process has replaced this
+    /// one, or is about to.
     pub(crate) fn stops(&self) -> bool {
         *self.decided().get_or_insert(Way::Stops) == Way::Stops
     }
 
-    /// Commits an upgrade: `tell` sends the commit to the new process. Returns `None` if this process is stopping instead. If `tell`
-    /// fails, nothing is decided.
+    /// Commits an upgrade: `tell` sends the commit to the new process. Returns `None` if this
+    /// process is stopping instead. If `tell` fails, nothing is decided.
     ///
     /// # Errors
     /// Those of `tell`.
-    pub(crate) fn goes_over<E>(&self, tell: impl FnOnce() -> Result<(), E>) -> Result<Option<()>, E> {
+    pub(crate) fn goes_over<E>(
+        &self,
+        tell: impl FnOnce() -> Result<(), E>,
+    ) -> Result<Option<()>, E> {
         // A stop in the meantime waits for this lock.
         let mut decided = self.decided();
         if *decided == Some(Way::Stops) {
@@ -55,8 +60,9 @@ impl Course {
     }
 }
 
-/// Tells the process that has taken over to stop, and waits until it has ended, at most for `limit`. If this process ended first, a
-/// service manager that does not know the new main process yet would kill it.
+/// Tells the process that has taken over to stop, and waits until it has ended, at most for
+/// `limit`. If this process ended first, a service manager that does not know the new main process
+/// yet would kill it.
 ///
 /// # Errors
 /// If the process can not be signalled, for example because it has ended.

@@ -1,4 +1,5 @@
-//! How this process was started, so that the next one can be started in the same way, and which binaries an operator may choose.
+//! How this process was started, so that the next one can be started in the same way, and which
+//! binaries an operator may choose.
 //!
 //! Called by `main` and by the hand-over. Must not know what the next process does.
 
@@ -14,14 +15,16 @@ const STICKY: u32 = 0o1000;
 /// How a process was started.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Launch {
-    /// The path as it was given, made absolute. Symbolic links are kept: they may lead to another file by the time of an upgrade.
+    /// The path as it was given, made absolute. Symbolic links are kept: they may lead to another
+    /// file by the time of an upgrade.
     pub binary: PathBuf,
     /// The arguments, without the binary.
     pub arguments: Vec<OsString>,
 }
 
 impl Launch {
-    /// Returns how this process was started. Call this at the start, because relative paths depend on the current directory.
+    /// Returns how this process was started. Call this at the start, because relative paths depend
+    /// on the current directory.
     ///
     /// # Errors
     /// If the path can not be found out.
@@ -37,7 +40,8 @@ impl Launch {
     }
 }
 
-/// Finds the binary of a first argument: the argument itself if it is a path, or the file that the shell found for it.
+/// Finds the binary of a first argument: the argument itself if it is a path, or the file that the
+/// shell found for it.
 fn found(given: &OsStr, search: &OsStr) -> Option<PathBuf> {
     let path = Path::new(given);
     if path.components().count() > 1 {
@@ -46,8 +50,8 @@ fn found(given: &OsStr, search: &OsStr) -> Option<PathBuf> {
     std::env::split_paths(search).map(|dir| dir.join(path)).find(|path| path.is_file())
 }
 
-/// Checks that only root and this process's user can replace the binary. Otherwise whoever may request an upgrade could run any program
-/// as this user.
+/// Checks that only root and this process's user can replace the binary. Otherwise whoever may
+/// request an upgrade could run any program as this user.
 ///
 /// # Errors
 /// What is wrong, in one line.
@@ -56,18 +60,21 @@ pub(crate) fn check(binary: &Path) -> Result<(), String> {
     if !binary.is_absolute() {
         return Err(format!("path of the new binary is not absolute: binary={shown}"));
     }
-    let real =
-        binary.canonicalize().map_err(|error| format!("no such binary: binary={shown} error={error}"))?;
+    let real = binary
+        .canonicalize()
+        .map_err(|error| format!("no such binary: binary={shown} error={error}"))?;
     let user = rustix::process::geteuid().as_raw();
     for path in real.ancestors() {
         let found = path
             .symlink_metadata()
             .map_err(|error| format!("can not look at path={} error={error}", path.display()))?;
-        let open = found.mode() & WRITABLE_BY_OTHERS != 0 && !(found.is_dir() && found.mode() & STICKY != 0);
+        let open = found.mode() & WRITABLE_BY_OTHERS != 0
+            && !(found.is_dir() && found.mode() & STICKY != 0);
         if open || ![0, user].contains(&found.uid()) {
             return Err(format!(
-                "other users can replace the binary; it and all directories above it must belong to root or to the gateway's user, and \
-                 be writable by no one else: binary={shown} path={} uid={} mode={:o}",
+                "other users can replace the binary; it and all directories above it must belong \
+                 to root or to the gateway's user, and be writable by no one else: binary={shown} \
+                 path={} uid={} mode={:o}",
                 path.display(),
                 found.uid(),
                 found.mode() & 0o7777

@@ -1,4 +1,5 @@
-//! Sends links from the old process to the new one. The new one continues with their rings and sockets, so nebd does not even reconnect.
+//! Sends links from the old process to the new one. The new one continues with their rings and
+//! sockets, so nebd does not even reconnect.
 //!
 //! Called by both sides of an upgrade. Must not know how a link is served.
 
@@ -15,7 +16,8 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 use tracing::warn;
 
-/// Descriptors of a link, without those of its regions and those that it received but has not processed.
+/// Descriptors of a link, without those of its regions and those that it received but has not
+/// processed.
 const FDS_MIN: usize = 4;
 /// Most links that the new process accepts, as many as a gateway serves at most.
 const LINKS_MAX: usize = 4096;
@@ -69,9 +71,15 @@ impl Arriving {
             Ok(frozen) if self.links.len() < LINKS_MAX => {
                 self.links.insert(link, (session, frozen));
             }
-            Ok(_) => warn!(limit = LINKS_MAX, "too many links, one is closed and nebd will connect again"),
+            Ok(_) => warn!(
+                limit = LINKS_MAX,
+                "too many links, one is closed and nebd will connect again"
+            ),
             Err(error) => {
-                warn!(error = format!("{error:#}"), "link can not be resumed, nebd will connect again")
+                warn!(
+                    error = format!("{error:#}"),
+                    "link can not be resumed, nebd will connect again"
+                )
             }
         }
     }
@@ -89,7 +97,12 @@ impl Arriving {
             return;
         }
         frozen.regions.extend(regions.iter().zip(fds).map(
-            |(&RegionState { number, offset, length }, file)| FrozenRegion { number, offset, length, file },
+            |(&RegionState { number, offset, length }, file)| FrozenRegion {
+                number,
+                offset,
+                length,
+                file,
+            },
         ));
     }
 

@@ -1,5 +1,6 @@
-//! Tells the kernel which process to kill if memory runs out: the new one, as long as the old one serves. The kernel would choose the old
-//! one by itself, because it has more memory, including pages of guests that it has touched.
+//! Tells the kernel which process to kill if memory runs out: the new one, as long as the old one
+//! serves. The kernel would choose the old one by itself, because it has more memory, including
+//! pages of guests that it has touched.
 //!
 //! Called when the gateway starts. Must not know how an upgrade works.
 
@@ -7,7 +8,8 @@ use std::io;
 
 /// This process's score for the out-of-memory killer, -1000 to 1000 (proc_pid_oom_score_adj(5)).
 const SCORE: &str = "/proc/self/oom_score_adj";
-/// Counts as much as using all of the machine's memory, so this process is chosen before any other, including guests.
+/// Counts as much as using all of the machine's memory, so this process is chosen before any other,
+/// including guests.
 const MORE: i32 = 1000;
 /// The highest score.
 const SCORE_MAX: i32 = 1000;
@@ -24,7 +26,11 @@ impl Expendable {
         match before {
             Ok(before) => Some(Self { before }),
             Err(error) => {
-                tracing::warn!(%error, path = SCORE, "the kernel may kill the old process instead of this one if memory runs out");
+                tracing::warn!(
+                    %error,
+                    path = SCORE,
+                    "the kernel may kill the old process instead of this one if memory runs out"
+                );
                 None
             }
         }
@@ -35,7 +41,11 @@ impl Drop for Expendable {
     fn drop(&mut self) {
         // Restoring the initial score needs no capability.
         if let Err(error) = set(self.before) {
-            tracing::warn!(%error, path = SCORE, "the kernel will still kill this process first if memory runs out");
+            tracing::warn!(
+                %error,
+                path = SCORE,
+                "the kernel will still kill this process first if memory runs out"
+            );
         }
     }
 }

@@ -1,9 +1,10 @@
 //! The messages between the old and the new process of a gateway, and their encoding. Pure.
 //!
-//! Each message is one packet: a header of 12 bytes (magic, kind, version, length of the rest), then the fields, little-endian. Texts and
-//! lists begin with their length. Descriptors are sent with the packet. The other side is not trusted: lengths are checked before they
-//! are used, and a packet with missing or additional bytes is refused. `Hello` and `Refused` never change, so that any two versions can
-//! report that they do not fit.
+//! Each message is one packet: a header of 12 bytes (magic, kind, version, length of the rest),
+//! then the fields, little-endian. Texts and lists begin with their length. Descriptors are sent
+//! with the packet. The other side is not trusted: lengths are checked before they are used, and a
+//! packet with missing or additional bytes is refused. `Hello` and `Refused` never change, so that
+//! any two versions can report that they do not fit.
 
 mod fields;
 mod link;
@@ -20,7 +21,8 @@ use spline_types::{ChunkserverId, CopysetId, Epoch, VolumeName};
 pub(crate) const PACKET_BYTES_MAX: usize = 64 << 10;
 /// Most leaders in one packet.
 pub(crate) const LEADERS_MAX: usize = 4096;
-/// Most regions in one packet, because each has a descriptor. A link may have more; they are sent in several packets.
+/// Most regions in one packet, because each has a descriptor. A link may have more; they are sent
+/// in several packets.
 pub(crate) const PACKET_REGIONS_MAX: usize = 128;
 /// Longest reason, bytes: one line for a human.
 pub(crate) const REASON_BYTES_MAX: usize = 2048;
@@ -41,7 +43,8 @@ pub(crate) enum Message {
     Offer(Offer),
     /// New: its config fits, and it can reach the servers that it needs.
     Proven,
-    /// Old: its listening sockets. Descriptors: link socket, its lock, the log; then the other two sockets, if there are any.
+    /// Old: its listening sockets. Descriptors: link socket, its lock, the log; then the other two
+    /// sockets, if there are any.
     Sockets(Sockets),
     /// Old: the presumed leaders of copysets.
     Leaders(Vec<(CopysetId, ChunkserverId)>),
@@ -53,23 +56,27 @@ pub(crate) enum Message {
     Prepared { sessions: u32 },
     /// Old: the upgrade can not be undone any more. From now on the new process accepts links.
     Commit,
-    /// Old: no request of this session runs here any more, and the new process may serve it. The last request was taken at `stopped_ns`
-    /// of the monotonic clock.
+    /// Old: no request of this session runs here any more, and the new process may serve it. The
+    /// last request was taken at `stopped_ns` of the monotonic clock.
     Yours { session: u32, stopped_ns: u64 },
-    /// Old: a request of this session may still run, so it can not be handed over and must be reopened.
+    /// Old: a request of this session may still run, so it can not be handed over and must be
+    /// reopened.
     Kept { session: u32 },
     /// Old: all sessions have been handed over.
     Finish,
-    /// New: how many sessions and links it has taken over, and the longest time for which one of these links was not served.
+    /// New: how many sessions and links it has taken over, and the longest time for which one of
+    /// these links was not served.
     Taken { sessions: u32, links: u32, pause_ns: u64 },
     /// Old, last: the new process is the service's main process from now on.
     Main,
-    /// Old, before the session's `Yours`: a link that is handed over as it is. Descriptors: see [`LinkState`].
+    /// Old, before the session's `Yours`: a link that is handed over as it is. Descriptors: see
+    /// [`LinkState`].
     Link(LinkState),
-    /// Old, before the session's `Yours`: a nebd that has borrowed the session's file. Descriptor: the pipe that tells when none of its
-    /// operations runs any more. Since V2.
+    /// Old, before the session's `Yours`: a nebd that has borrowed the session's file. Descriptor:
+    /// the pipe that tells when none of its operations runs any more. Since V2.
     Loan { session: u32, instance: InstanceId },
-    /// Old, after the link's message: regions of the link's memory. Descriptors: a file for each region.
+    /// Old, after the link's message: regions of the link's memory. Descriptors: a file for each
+    /// region.
     Regions { link: u32, regions: Vec<RegionState> },
 }
 
@@ -189,7 +196,9 @@ impl Message {
                     out.text(text);
                 }
             }
-            Self::Sockets(sockets) => out.flags(&[sockets.is_systemds, sockets.admin, sockets.metrics]),
+            Self::Sockets(sockets) => {
+                out.flags(&[sockets.is_systemds, sockets.admin, sockets.metrics])
+            }
             Self::Leaders(leaders) => {
                 out.u32(leaders.len() as u32);
                 for (copyset, leader) in leaders {
@@ -247,7 +256,8 @@ impl Message {
     /// Why the packet is not a valid message.
     pub(crate) fn decode(packet: &[u8]) -> Result<Self, MessageError> {
         let bytes = packet.len();
-        let (header, rest) = packet.split_at_checked(HEADER_BYTES).ok_or(MessageError::Magic { bytes })?;
+        let (header, rest) =
+            packet.split_at_checked(HEADER_BYTES).ok_or(MessageError::Magic { bytes })?;
         let mut fields = Reader::new(0, header);
         if fields.array::<4>("magic")? != MAGIC {
             return Err(MessageError::Magic { bytes });
@@ -294,7 +304,11 @@ impl Message {
             11 => Self::Yours { session: fields.u32()?, stopped_ns: fields.u64()? },
             12 => Self::Kept { session: fields.u32()? },
             13 => Self::Finish,
-            14 => Self::Taken { sessions: fields.u32()?, links: fields.u32()?, pause_ns: fields.u64()? },
+            14 => Self::Taken {
+                sessions: fields.u32()?,
+                links: fields.u32()?,
+                pause_ns: fields.u64()?,
+            },
             15 => Self::Main,
             16 => Self::Link(link::read_link(fields)?),
             18 => Self::Loan { session: fields.u32()?, instance: InstanceId(fields.u64()?) },
@@ -304,12 +318,17 @@ impl Message {
     }
 }
 
-fn read_leaders(kind: u16, fields: &mut Reader<'_>) -> Result<Vec<(CopysetId, ChunkserverId)>, MessageError> {
+fn read_leaders(
+    kind: u16,
+    fields: &mut Reader<'_>,
+) -> Result<Vec<(CopysetId, ChunkserverId)>, MessageError> {
     let count = fields.u32()? as usize;
     if count > LEADERS_MAX {
         return Err(MessageError::Field { kind, field: "leaders" });
     }
-    (0..count).map(|_| Ok((CopysetId::new(fields.u32()?), ChunkserverId::new(fields.u32()?)))).collect()
+    (0..count)
+        .map(|_| Ok((CopysetId::new(fields.u32()?), ChunkserverId::new(fields.u32()?))))
+        .collect()
 }
 
 fn read_session(kind: u16, fields: &mut Reader<'_>) -> Result<SessionState, MessageError> {

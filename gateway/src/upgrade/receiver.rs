@@ -1,8 +1,8 @@
 //! The new process's side of an upgrade.
 //!
-//! Called when the gateway starts. Until the old process commits, nothing here disturbs it: sockets are held but not used, sessions are
-//! opened under epochs that no chunkserver learns of, and files are not touched. If something fails, the old process is told the reason,
-//! and this one ends.
+//! Called when the gateway starts. Until the old process commits, nothing here disturbs it: sockets
+//! are held but not used, sessions are opened under epochs that no chunkserver learns of, and files
+//! are not touched. If something fails, the old process is told the reason, and this one ends.
 
 use super::channel::{Channel, ChannelError};
 use super::links::{Arriving, nanoseconds};
@@ -30,7 +30,8 @@ use tracing::{info, warn};
 
 /// Sessions that are opened at the same time. Each costs the metadata server a log entry.
 const PARALLEL: usize = 16;
-/// Longest wait for all links to be served, which takes milliseconds. The old process waits a few seconds.
+/// Longest wait for all links to be served, which takes milliseconds. The old process waits a few
+/// seconds.
 const BEGIN_LIMIT: Duration = Duration::from_secs(1);
 /// Most sessions that this process accepts, as many as a registry holds at most.
 const SESSIONS_MAX: usize = 4096;
@@ -77,8 +78,8 @@ impl Predecessor {
 
     /// Opens the channel to the old process. Must be called in a runtime.
     pub(crate) fn channel(self) -> anyhow::Result<Successor> {
-        let channel =
-            Channel::over(self.socket).context("standard input is not a channel to another process")?;
+        let channel = Channel::over(self.socket)
+            .context("standard input is not a channel to another process")?;
         Ok(Successor { channel })
     }
 }
@@ -89,7 +90,8 @@ pub(crate) struct Successor {
 }
 
 impl Successor {
-    /// Proves that this process can serve, and prepares everything. Returns once the old process has committed.
+    /// Proves that this process can serve, and prepares everything. Returns once the old process
+    /// has committed.
     ///
     /// # Errors
     /// Why this process can not serve. The old one has been told.
@@ -129,8 +131,11 @@ impl Successor {
         let sockets = Sockets::new(told, fds, &offer, config)?;
         let states = self.sessions(registry).await?;
         let (reserved, arriving) = (open(registry, states).await?, Arriving::default());
-        let entering = Entering { reserved, arriving, beginning: Vec::new(), taken: Taken::default() };
-        self.channel.send(&Message::Prepared { sessions: entering.reserved.len() as u32 }, &[]).await?;
+        let entering =
+            Entering { reserved, arriving, beginning: Vec::new(), taken: Taken::default() };
+        self.channel
+            .send(&Message::Prepared { sessions: entering.reserved.len() as u32 }, &[])
+            .await?;
         match self.channel.hear().await? {
             Message::Commit => Ok((sockets, entering)),
             came => bail!(unexpected("commit", &came)),
@@ -153,7 +158,10 @@ impl Successor {
                 Message::Session(state) => states.push((state, Passed { file: fds.pop() })),
                 Message::Prepare { sessions } => {
                     let count = states.len();
-                    ensure!(sessions as usize == count, "sessions are missing: told={sessions} came={count}");
+                    ensure!(
+                        sessions as usize == count,
+                        "sessions are missing: told={sessions} came={count}"
+                    );
                     return Ok(states);
                 }
                 came => bail!(unexpected("session", &came)),
@@ -162,14 +170,23 @@ impl Successor {
         }
     }
 
-    /// Serves each session as soon as the old process lets go of it. Returns when that process has let go of all, or has ended. Links are
-    /// accepted meanwhile, and wait for their sessions.
-    pub(crate) async fn enter(&self, mut entering: Entering, links: &Arc<Links>, tasks: &TaskTracker) {
+    /// Serves each session as soon as the old process lets go of it. Returns when that process has
+    /// let go of all, or has ended. Links are accepted meanwhile, and wait for their sessions.
+    pub(crate) async fn enter(
+        &self,
+        mut entering: Entering,
+        links: &Arc<Links>,
+        tasks: &TaskTracker,
+    ) {
         if let Err(error) = self.enter_all(&mut entering, links, tasks).await {
-            warn!(%error, "the previous process ended in the middle of the upgrade; this one continues without it");
+            warn!(
+                %error,
+                "the previous process ended in the middle of the upgrade; this one continues \
+                 without it"
+            );
         }
-        // The other sessions may still have requests in the old process or in the kernel. They are reopened, and fenced or locked until
-        // then.
+        // The other sessions may still have requests in the old process or in the kernel. They are
+        // reopened, and fenced or locked until then.
         for (_, reserved) in entering.reserved.drain() {
             reserved.give_up(&links.registry).await;
         }
@@ -187,12 +204,19 @@ impl Successor {
             let (message, fds) = self.channel.receive().await?;
             match message {
                 Message::Link(state) => entering.arriving.link(state, fds),
-                Message::Regions { link, regions } => entering.arriving.regions(link, &regions, fds),
+                Message::Regions { link, regions } => {
+                    entering.arriving.regions(link, &regions, fds)
+                }
                 Message::Loan { session, instance } => entering.loan(session, instance, fds),
-                Message::Yours { session, stopped_ns } => entering.serve(session, stopped_ns, links, tasks),
+                Message::Yours { session, stopped_ns } => {
+                    entering.serve(session, stopped_ns, links, tasks)
+                }
                 Message::Kept { session } => {
                     if let Some(reserved) = entering.reserved.remove(&session) {
-                        warn!(volume = %reserved.session.name, "session can not be taken over, it is reopened");
+                        warn!(
+                            volume = %reserved.session.name,
+                            "session can not be taken over, it is reopened"
+                        );
                         reserved.give_up(&links.registry).await;
                     }
                 }
@@ -240,7 +264,8 @@ impl Entering {
         let frozen = self.arriving.take(number);
         let Some(reserved) = self.reserved.remove(&number) else { return };
         if frozen.is_empty() {
-            *reserved.session.paused.lock().unwrap_or_else(PoisonError::into_inner) = Some(stopped_ns);
+            *reserved.session.paused.lock().unwrap_or_else(PoisonError::into_inner) =
+                Some(stopped_ns);
         }
         // These links join before the session is released to others, so that new links find them.
         let resumed = frozen.into_iter().map(|frozen| {
@@ -295,8 +320,12 @@ impl Sockets {
             bound.with_context(|| format!("can not listen: admin_listen={wanted}"))
         };
         let admin = listener(admin, &offer.admin_listen, config.admin_listen, bind_admin)?;
-        let metrics =
-            listener(metrics, &offer.metrics_listen, config.metrics_listen, crate::metrics::bind_page)?;
+        let metrics = listener(
+            metrics,
+            &offer.metrics_listen,
+            config.metrics_listen,
+            crate::metrics::bind_page,
+        )?;
         Ok(Self { links, admin, metrics, log })
     }
 
@@ -308,7 +337,8 @@ impl Sockets {
     }
 }
 
-/// Returns the socket that was passed on if the config has the same address, and otherwise binds the address from the config.
+/// Returns the socket that was passed on if the config has the same address, and otherwise binds
+/// the address from the config.
 fn listener(
     passed: Option<OwnedFd>,
     offered: &str,
@@ -327,15 +357,22 @@ fn check(offer: &Offer, config: &Config) -> anyhow::Result<()> {
     StateVersion::from_raw(offer.version)?;
     let (id, link_socket) = (config.effective_id(), config.link_socket.display().to_string());
     let same = |key: &str, old: &str, new: &str| {
-        ensure!(old == new, "config has another {key}, which needs a restart: {key}={new} old={old}");
+        ensure!(
+            old == new,
+            "config has another {key}, which needs a restart: {key}={new} old={old}"
+        );
         Ok(())
     };
     same("id", &offer.id, &id)?;
     same("link_socket", &offer.link_socket, &link_socket)
 }
 
-/// Opens every session. One that another gateway has taken meanwhile is left out; its links end by themselves.
-async fn open(registry: &Arc<Registry>, states: Vec<(SessionState, Passed)>) -> anyhow::Result<Prepared> {
+/// Opens every session. One that another gateway has taken meanwhile is left out; its links end by
+/// themselves.
+async fn open(
+    registry: &Arc<Registry>,
+    states: Vec<(SessionState, Passed)>,
+) -> anyhow::Result<Prepared> {
     let opened: Vec<Option<(u32, Reserved)>> = stream::iter(states)
         .map(|(state, passed)| async move {
             let SessionState { number, name, epoch, identity, read_only, .. } = state;
@@ -343,12 +380,15 @@ async fn open(registry: &Arc<Registry>, states: Vec<(SessionState, Passed)>) -> 
             match registry.engines().adopt(&name, legacy).await {
                 Ok(engine) => Ok(Some((number, registry.reserve(&name, engine).await?))),
                 Err(error @ OpenError::Held(_)) => {
-                    warn!(volume = %name, %error, "session is lost to another gateway and is not taken over");
+                    warn!(
+                        volume = %name,
+                        %error,
+                        "session is lost to another gateway and is not taken over"
+                    );
                     Ok(None)
                 }
-                Err(error) => {
-                    Err(anyhow::Error::new(error).context(format!("can not open a volume: volume={name}")))
-                }
+                Err(error) => Err(anyhow::Error::new(error)
+                    .context(format!("can not open a volume: volume={name}"))),
             }
         })
         .buffer_unordered(PARALLEL)

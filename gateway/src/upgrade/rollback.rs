@@ -1,10 +1,13 @@
-//! Reopens sessions after a failed upgrade, if the new process may have opened them. This process keeps serving each session under its
-//! old epoch until it is reopened, a few at a time. The links then move to the reopened session, as they would have moved to the other
-//! process. Meanwhile only new links and unallocated segments wait, because they need the metadata server.
+//! Reopens sessions after a failed upgrade, if the new process may have opened them. This process
+//! keeps serving each session under its old epoch until it is reopened, a few at a time. The links
+//! then move to the reopened session, as they would have moved to the other process. Meanwhile only
+//! new links and unallocated segments wait, because they need the metadata server.
 //!
-//! Called by the hand-over. Must not know: the other process. `one_writer`, `fence_before_serve`: the other process never sent a command
-//! under the epoch that it got. Chunkservers learn of the reopened session's epoch from its first command, and then refuse late commands
-//! of the old one (`no_late_duplicate`). If a session ends before it is reopened, the registry gives the volume back.
+//! Called by the hand-over. Must not know: the other process. `one_writer`, `fence_before_serve`:
+//! the other process never sent a command under the epoch that it got. Chunkservers learn of the
+//! reopened session's epoch from its first command, and then refuse late commands of the old one
+//! (`no_late_duplicate`). If a session ends before it is reopened, the registry gives the volume
+//! back.
 
 use super::sender::stop;
 use crate::engine::{Engine, OpenError};
@@ -22,11 +25,11 @@ use tracing::{info, warn};
 
 /// Sessions that are reopened at the same time. Each costs the metadata server a log entry.
 const PARALLEL: usize = 16;
-/// Longest wait for one session to be reopened. It is longer than the time limits of all metadata servers together, which are asked one
-/// after the other (`ClientConfig::mds_timeout`).
+/// Longest wait for one session to be reopened. It is longer than the time limits of all metadata
+/// servers together, which are asked one after the other (`ClientConfig::mds_timeout`).
 const OPEN_LIMIT: Duration = Duration::from_secs(30);
-/// How long a session that could not be reopened keeps its turn, so that an unavailable metadata server is not asked more often for many
-/// sessions.
+/// How long a session that could not be reopened keeps its turn, so that an unavailable metadata
+/// server is not asked more often for many sessions.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// Reopens sessions.
@@ -35,7 +38,8 @@ pub(crate) struct Reopening {
     links: Arc<Links>,
     /// Runs the links of reopened sessions.
     tasks: TaskTracker,
-    /// Cancelled when this process must stop. Then no more sessions are reopened, and the registry gives the volumes back.
+    /// Cancelled when this process must stop. Then no more sessions are reopened, and the registry
+    /// gives the volumes back.
     leaving: CancellationToken,
     /// One task for each session.
     under_way: TaskTracker,
@@ -72,7 +76,12 @@ impl Reopening {
             let Err(error) = self.try_reopen(session).await else { return };
             if !std::mem::replace(&mut told, true) {
                 let epoch = session.engine.traits().epoch;
-                warn!(volume = %session.name, %epoch, %error, "session can not be reopened yet, it is still served");
+                warn!(
+                    volume = %session.name,
+                    %epoch,
+                    %error,
+                    "session can not be reopened yet, it is still served"
+                );
             }
             tokio::select! {
                 () = self.leaving.cancelled() => return,
@@ -90,8 +99,8 @@ impl Reopening {
         }
     }
 
-    /// Reopens a session, unless it has ended. Meanwhile the session is served, and links can join and close it without waiting for the
-    /// metadata server.
+    /// Reopens a session, unless it has ended. Meanwhile the session is served, and links can join
+    /// and close it without waiting for the metadata server.
     ///
     /// # Errors
     /// `Unavailable` if it may succeed later.
@@ -105,8 +114,9 @@ impl Reopening {
             }
         };
         let opened = timeout(OPEN_LIMIT, opening).await;
-        let opened = opened
-            .unwrap_or_else(|_| Err(OpenError::Unavailable("no metadata server answers in time".to_owned())));
+        let opened = opened.unwrap_or_else(|_| {
+            Err(OpenError::Unavailable("no metadata server answers in time".to_owned()))
+        });
         match opened {
             Ok(None) => {}
             Ok(Some(engine)) => match registry.hold_one(session).await {

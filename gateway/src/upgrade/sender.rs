@@ -1,7 +1,8 @@
 //! The old process's side of an upgrade.
 //!
-//! Called by the service. Knows: how the new process is started, what it is told, in which order sessions are handed over. Must not know:
-//! the parts of a link, what an engine passes on. `bounded`: every wait for the other process has a limit.
+//! Called by the service. Knows: how the new process is started, what it is told, in which order
+//! sessions are handed over. Must not know: the parts of a link, what an engine passes on.
+//! `bounded`: every wait for the other process has a limit.
 
 mod error;
 
@@ -33,16 +34,20 @@ use tokio::time::{timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
-/// How long running requests may take before they are withdrawn and sent again by nebd, which takes no longer than this.
+/// How long running requests may take before they are withdrawn and sent again by nebd, which takes
+/// no longer than this.
 const DRAIN_LIMIT: Duration = Duration::from_millis(50);
-/// Sessions that are handed over at the same time, so that one with slow requests does not delay the others.
+/// Sessions that are handed over at the same time, so that one with slow requests does not delay
+/// the others.
 const PARALLEL: usize = 32;
 /// Time that a link needs to end after the drain limit: a farewell and a few wakeups.
 pub(super) const LINK_END_MARGIN: Duration = Duration::from_secs(1);
-/// Longest wait for an engine to end requests that its links have abandoned. Only a hanging disk takes longer.
+/// Longest wait for an engine to end requests that its links have abandoned. Only a hanging disk
+/// takes longer.
 const RELEASE_LIMIT: Duration = Duration::from_secs(5);
-/// Longest wait for the new process to confirm that it serves all that was sent. It takes milliseconds. If the new process hangs, guests
-/// wait, and systemd can not start another gateway before this one ends.
+/// Longest wait for the new process to confirm that it serves all that was sent. It takes
+/// milliseconds. If the new process hangs, guests wait, and systemd can not start another gateway
+/// before this one ends.
 const TAKEN_LIMIT: Duration = Duration::from_secs(5);
 
 /// Everything that this process can pass on, and what it needs to do so.
@@ -58,7 +63,8 @@ pub(crate) struct HandOver {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) upgrade_limit: Duration,
     pub(crate) drain_limit: Duration,
-    /// Cancelled when this process must stop. An upgrade that is not committed yet is then given up.
+    /// Cancelled when this process must stop. An upgrade that is not committed yet is then given
+    /// up.
     pub(crate) leaving: CancellationToken,
     /// Cancelled at the commit: this process accepts no more connections.
     pub(crate) committed: CancellationToken,
@@ -104,11 +110,12 @@ pub(super) struct Offered {
 }
 
 impl HandOver {
-    /// Replaces this process by one that runs `binary`, or, without it, the path that this process was started with.
+    /// Replaces this process by one that runs `binary`, or, without it, the path that this process
+    /// was started with.
     ///
     /// # Errors
-    /// Why the upgrade failed. This process keeps serving, unless the error is [`Broken`](UpgradeError::Broken): then neither process can
-    /// serve.
+    /// Why the upgrade failed. This process keeps serving, unless the error is
+    /// [`Broken`](UpgradeError::Broken): then neither process can serve.
     pub(crate) async fn run(&self, binary: Option<PathBuf>) -> Result<Upgraded, UpgradeError> {
         let one = self.one.try_lock().ok().filter(|_| self.outcome.borrow().is_none());
         let Some(_one) = one else { return Err(self.refused(UpgradeError::Busy)) };
@@ -123,7 +130,11 @@ impl HandOver {
             }
             Err(broken @ UpgradeError::Broken { .. }) => {
                 self.metrics.upgrade_ended("broken");
-                error!(error = %broken, "upgrade failed after the commit, this process ends; the gateway must be started again");
+                error!(
+                    error = %broken,
+                    "upgrade failed after the commit, this process ends; the gateway must be \
+                     started again"
+                );
                 self.outcome.send_replace(Some(Outcome::Broken));
             }
             Err(failed) => {
@@ -140,9 +151,12 @@ impl HandOver {
         error
     }
 
-    /// Returns the binary to start. First waits until all sessions of a failed upgrade are reopened.
+    /// Returns the binary to start. First waits until all sessions of a failed upgrade are
+    /// reopened.
     async fn may_begin(&self, binary: Option<PathBuf>) -> Result<PathBuf, UpgradeError> {
-        timeout(self.upgrade_limit, self.reopening.ended()).await.map_err(|_| UpgradeError::Reopening)?;
+        timeout(self.upgrade_limit, self.reopening.ended())
+            .await
+            .map_err(|_| UpgradeError::Reopening)?;
         let Some(binary) = binary else { return Ok(self.launch.binary.clone()) };
         launch::check(&binary).map_err(UpgradeError::Binary)?;
         Ok(binary)
@@ -170,9 +184,11 @@ impl HandOver {
             let (phase, said) = (Phase::Preparation, child.end().await);
             return Err(UpgradeError::Failed { phase, why, binary: binary.to_owned(), said });
         }
-        // From here on this process never serves its sessions again. The slots stay locked, so that no link joins one.
+        // From here on this process never serves its sessions again. The slots stay locked, so that
+        // no link joins one.
         let given = ManuallyDrop::new(given);
-        // Sessions that were not offered are lost, about to end, or wait for their volume. Their nebds reconnect.
+        // Sessions that were not offered are lost, about to end, or wait for their volume. Their
+        // nebds reconnect.
         given
             .1
             .sessions
@@ -192,7 +208,8 @@ impl HandOver {
         }
     }
 
-    /// Runs a phase that can be given up. It ends if the time is over, or if this process is told to stop.
+    /// Runs a phase that can be given up. It ends if the time is over, or if this process is told
+    /// to stop.
     async fn within<T>(
         &self,
         phase: Phase,
@@ -242,8 +259,8 @@ impl HandOver {
         }
     }
 
-    /// Phase 2: sends sockets and sessions, which the new process opens. If that fails, this process keeps serving the sessions, and
-    /// reopens them.
+    /// Phase 2: sends sockets and sessions, which the new process opens. If that fails, this
+    /// process keeps serving the sessions, and reopens them.
     pub(super) async fn prepare(
         &self,
         channel: &Channel,
@@ -257,8 +274,8 @@ impl HandOver {
         let made_ready = self.within(Phase::Preparation, until, async {
             offer(&mut held, &mut offered).await?;
             self.describe(channel, &offered).await?;
-            // From here on the other process may have opened any of them, or may still open one: even after it is killed, its call can be
-            // on the way to the metadata server.
+            // From here on the other process may have opened any of them, or may still open one:
+            // even after it is killed, its call can be on the way to the metadata server.
             opening = true;
             channel.send(&Message::Prepare { sessions: offered.len() as u32 }, &[]).await?;
             match heard(channel, "prepared").await? {
@@ -278,10 +295,14 @@ impl HandOver {
     async fn describe(&self, channel: &Channel, offered: &[Offered]) -> Result<(), Why> {
         let Passing { links, admin, metrics } = &self.passing;
         let log = std::io::stderr();
-        let mut fds: Vec<BorrowedFd<'_>> = vec![links.socket.as_fd(), links.lock.as_fd(), log.as_fd()];
+        let mut fds: Vec<BorrowedFd<'_>> =
+            vec![links.socket.as_fd(), links.lock.as_fd(), log.as_fd()];
         fds.extend(admin.iter().chain(metrics).map(AsFd::as_fd));
-        let sockets =
-            Sockets { is_systemds: links.is_systemds, admin: admin.is_some(), metrics: metrics.is_some() };
+        let sockets = Sockets {
+            is_systemds: links.is_systemds,
+            admin: admin.is_some(),
+            metrics: metrics.is_some(),
+        };
         channel.send(&Message::Sockets(sockets), &fds).await?;
         channel.send(&Message::Leaders(self.registry.engines().leaders(LEADERS_MAX)), &[]).await?;
         for Offered { number, held, passed } in offered {
@@ -300,8 +321,9 @@ impl HandOver {
         Ok(())
     }
 
-    /// Takes the sessions back. With `opening`, the new process may have opened sessions of the cluster under a newer epoch, so these are
-    /// reopened. Other volumes stay with this process until it lets go of them.
+    /// Takes the sessions back. With `opening`, the new process may have opened sessions of the
+    /// cluster under a newer epoch, so these are reopened. Other volumes stay with this process
+    /// until it lets go of them.
     fn take_back(&self, offered: Vec<Offered>, held: Held, opening: bool) {
         // These were not offered to the new process.
         held.sessions.iter().for_each(|held| held.session.engine.keep());
@@ -332,8 +354,8 @@ impl HandOver {
         }
     }
 
-    /// Hands all sessions over, one by one. Returns how many sessions and links the new process has taken over, and the longest pause of
-    /// a link.
+    /// Hands all sessions over, one by one. Returns how many sessions and links the new process has
+    /// taken over, and the longest pause of a link.
     pub(super) async fn commit(
         &self,
         channel: &Channel,
@@ -347,7 +369,9 @@ impl HandOver {
         channel.send(&Message::Finish, &[]).await?;
         let taken = timeout(TAKEN_LIMIT, heard(channel, "taken")).await;
         let serves = match taken.map_err(|_| Why::Slow(TAKEN_LIMIT))?? {
-            Message::Taken { sessions, links, pause_ns } => (sessions, links, Duration::from_nanos(pause_ns)),
+            Message::Taken { sessions, links, pause_ns } => {
+                (sessions, links, Duration::from_nanos(pause_ns))
+            }
             came => return Err(unexpected("taken", &came)),
         };
         spline_process::ready::name_main(pid);
@@ -355,7 +379,8 @@ impl HandOver {
         Ok(serves)
     }
 
-    /// Ends a session's running requests and hands it over, with those links that can be handed over as they are.
+    /// Ends a session's running requests and hands it over, with those links that can be handed
+    /// over as they are.
     async fn pass(&self, channel: &Channel, offered: &Offered) -> Result<(), ChannelError> {
         let session = &offered.held.session;
         let stopped_ns = monotonic_ns();
@@ -363,7 +388,9 @@ impl HandOver {
         let message = match stop(session, self.drain_limit).await {
             Some(frozen) => {
                 for frozen in &frozen {
-                    debug!(volume = %session.name, withdrawn = frozen.withdrawn, "link is handed over");
+                    debug!(
+                        volume = %session.name, withdrawn = frozen.withdrawn, "link is handed over"
+                    );
                     let link = self.links.fetch_add(1, Ordering::Relaxed);
                     links::send(channel, number, link, frozen).await?;
                 }
@@ -377,7 +404,11 @@ impl HandOver {
                 Message::Yours { session: number, stopped_ns }
             }
             None => {
-                warn!(volume = %session.name, links = session.links(), "running requests do not end, the new process reopens the volume");
+                warn!(
+                    volume = %session.name,
+                    links = session.links(),
+                    "running requests do not end, the new process reopens the volume"
+                );
                 Message::Kept { session: number }
             }
         };
@@ -385,8 +416,8 @@ impl HandOver {
     }
 }
 
-/// Ends a session's running requests without giving the volume back. Returns the links that can be handed over as they are, or `None` if
-/// a request may still run. In that case all links end.
+/// Ends a session's running requests without giving the volume back. Returns the links that can be
+/// handed over as they are, or `None` if a request may still run. In that case all links end.
 pub(super) async fn stop(session: &Session, drain_limit: Duration) -> Option<Vec<Frozen>> {
     // From here on requests that can not be carried out are withdrawn.
     session.passing.store(true, Ordering::Release);
@@ -423,8 +454,13 @@ async fn offer(held: &mut Held, offered: &mut Vec<Offered>) -> Result<(), Why> {
         offered.push(Offered { number, held: session, passed: Passed::default() });
     }
     let passes = offered.iter_mut().map(|offered| async {
-        offered.passed =
-            offered.held.session.engine.pass().await.map_err(|error| Why::Ours(error.to_string()))?;
+        offered.passed = offered
+            .held
+            .session
+            .engine
+            .pass()
+            .await
+            .map_err(|error| Why::Ours(error.to_string()))?;
         Ok::<(), Why>(())
     });
     futures_util::future::try_join_all(passes).await.map(drop)

@@ -1,5 +1,5 @@
-//! Tests of a whole upgrade within one process: the real old side and the real new side at the two ends of a channel, with engines that
-//! only log the calls.
+//! Tests of a whole upgrade within one process: the real old side and the real new side at the two
+//! ends of a channel, with engines that only log the calls.
 
 mod reopening;
 
@@ -78,7 +78,11 @@ impl Engine for Remembering {
     fn standing(&self) -> watch::Receiver<Standing> {
         watch::Sender::new(Standing { size: 1 << 20, lost: false }).subscribe()
     }
-    fn execute(&self, _: BlockRequest, _: Bytes) -> BoxFuture<'static, Result<EngineAnswer, Fault>> {
+    fn execute(
+        &self,
+        _: BlockRequest,
+        _: Bytes,
+    ) -> BoxFuture<'static, Result<EngineAnswer, Fault>> {
         std::future::ready(Ok(EngineAnswer::Done)).boxed()
     }
     fn close(&self) -> BoxFuture<'_, ()> {
@@ -87,7 +91,8 @@ impl Engine for Remembering {
     }
     fn pass(&self) -> BoxFuture<'_, Result<Passed, OpenError>> {
         self.told("pass");
-        let file = (self.epoch == 0).then(|| std::fs::File::open("/dev/null").expect("opens").into());
+        let file =
+            (self.epoch == 0).then(|| std::fs::File::open("/dev/null").expect("opens").into());
         std::future::ready(Ok(Passed { file })).boxed()
     }
     fn keep(&self) {
@@ -160,10 +165,15 @@ impl Opener for Source {
         if let Some(refused) = self.refuses.clone() {
             return std::future::ready(Err(refused)).boxed();
         }
-        assert_eq!(legacy.passed.file.is_some(), legacy.epoch.get() == 0, "a file comes with its descriptor");
+        assert_eq!(
+            legacy.passed.file.is_some(),
+            legacy.epoch.get() == 0,
+            "a file comes with its descriptor"
+        );
         let epoch = legacy.epoch.get();
         let epoch = if epoch == 0 { 0 } else { epoch + 1 };
-        let engine = Remembering { name: name.clone(), epoch, releases: true, log: Arc::clone(&self.log) };
+        let engine =
+            Remembering { name: name.clone(), epoch, releases: true, log: Arc::clone(&self.log) };
         engine.told("adopt");
         std::future::ready(Ok(Arc::new(engine) as Arc<dyn Engine>)).boxed()
     }
@@ -182,11 +192,16 @@ impl Side {
     fn new(refuses: Option<OpenError>) -> Self {
         let log = Log::default();
         let metrics = Arc::new(Metrics::new(&mut prometheus_client::registry::Registry::default()));
-        let limits = SessionLimits { requests: 16, bytes: 1 << 20, grace: Duration::from_secs(600) };
+        let limits =
+            SessionLimits { requests: 16, bytes: 1 << 20, grace: Duration::from_secs(600) };
         let metadata: Arc<Metadata> = Arc::default();
         let source = Source { log: Arc::clone(&log), refuses, metadata: Arc::clone(&metadata) };
-        let registry =
-            Arc::new(Registry::new(Box::new(source), limits, Arc::clone(&metrics), CancellationToken::new()));
+        let registry = Arc::new(Registry::new(
+            Box::new(source),
+            limits,
+            Arc::clone(&metrics),
+            CancellationToken::new(),
+        ));
         let links = Arc::new(Links {
             loops: Default::default(),
             registry: Arc::clone(&registry),
@@ -200,7 +215,8 @@ impl Side {
     /// Serves a volume without links.
     async fn serve(&self, name: &str, epoch: u64, releases: bool) {
         let name: VolumeName = name.parse().expect("a name");
-        let engine = Remembering { name: name.clone(), epoch, releases, log: Arc::clone(&self.log) };
+        let engine =
+            Remembering { name: name.clone(), epoch, releases, log: Arc::clone(&self.log) };
         let reserved = self.registry.reserve(&name, Arc::new(engine)).await.expect("room");
         reserved.enter(&self.registry);
         assert_eq!(self.log().last(), Some(&format!("serve {name}@{epoch}")));
@@ -214,8 +230,10 @@ impl Side {
     /// Epochs of the volumes that can be joined, by name.
     fn served(&self) -> Vec<(String, u64)> {
         let sessions = self.registry.sessions();
-        let mut all: Vec<_> =
-            sessions.iter().map(|it| (it.name.to_string(), it.engine.traits().epoch.get())).collect();
+        let mut all: Vec<_> = sessions
+            .iter()
+            .map(|it| (it.name.to_string(), it.engine.traits().epoch.get()))
+            .collect();
         all.sort();
         all
     }
@@ -280,11 +298,24 @@ impl Lab {
             committed: CancellationToken::new(),
             course: Arc::default(),
             outcome: watch::Sender::new(None),
-            reopening: Reopening::new(Arc::clone(&old.links), TaskTracker::new(), CancellationToken::new()),
+            reopening: Reopening::new(
+                Arc::clone(&old.links),
+                TaskTracker::new(),
+                CancellationToken::new(),
+            ),
             one: tokio::sync::Mutex::default(),
             links: 0.into(),
         };
-        Self { old, new, hand_over, config, channel, socket: Some(socket), _listener: listener, _dir: dir }
+        Self {
+            old,
+            new,
+            hand_over,
+            config,
+            channel,
+            socket: Some(socket),
+            _listener: listener,
+            _dir: dir,
+        }
     }
 
     /// Runs the new process from beginning to end. Returns its refusal, if it refuses.
@@ -318,7 +349,11 @@ async fn sessions_go_over_and_are_never_closed() {
         assert_eq!(lab.new.served(), [], "nothing is served before the commit");
         let mut told = lab.new.log();
         told.sort();
-        assert_eq!(told, ["adopt disk@5", "adopt file:/a@0"], "chunkservers must not hear of it yet");
+        assert_eq!(
+            told,
+            ["adopt disk@5", "adopt file:/a@0"],
+            "chunkservers must not hear of it yet"
+        );
         lab.hand_over.decide(&lab.channel).expect("commits");
         let taken = lab.hand_over.commit(&lab.channel, &offered, 0).await.expect("commits");
         assert_eq!((taken.0, taken.1), (2, 0));
@@ -364,9 +399,14 @@ async fn a_new_one_that_can_not_open_a_volume_is_refused_and_the_old_one_goes_on
     assert!(why.to_string().contains("can not open a volume: volume="), "{why}");
     let mut told = lab.old.log();
     told.sort();
-    // The file's descriptor was only shared. The session of the cluster may have another epoch by now, which no chunkserver learns.
+    // The file's descriptor was only shared. The session of the cluster may have another epoch by
+    // now, which no chunkserver learns.
     assert_eq!(told, ["keep file:/a@0", "pass disk@4", "pass file:/a@0"]);
-    assert_eq!((lab.old.join("disk").await, lab.old.join("file:/a").await), (4, 0), "served as before");
+    assert_eq!(
+        (lab.old.join("disk").await, lab.old.join("file:/a").await),
+        (4, 0),
+        "served as before"
+    );
     assert!(lab.hand_over.run(Some("/bin/true".into())).now_or_never().is_none(), "waits for it");
     lab.old.metadata.away.store(false, Ordering::Release);
     lab.hand_over.reopening.ended().await;
@@ -414,7 +454,11 @@ async fn a_session_that_does_not_end_is_not_gone_on_with() {
     };
     let (ended, ()) = tokio::join!(lab.run_new(socket), old);
     ended.expect("takes over");
-    assert_eq!(lab.new.log(), ["adopt file:/a@0", "release file:/a@0"], "the lock is not given back");
+    assert_eq!(
+        lab.new.log(),
+        ["adopt file:/a@0", "release file:/a@0"],
+        "the lock is not given back"
+    );
     assert_eq!(lab.new.join("file:/a").await, 9, "is opened anew");
 }
 
@@ -422,14 +466,25 @@ async fn a_session_that_does_not_end_is_not_gone_on_with() {
 async fn an_old_one_that_dies_half_way_leaves_the_rest_to_be_opened_anew() {
     let mut lab = Lab::new(None);
     let socket = lab.socket.take().expect("once");
-    let (old, theirs) = (std::mem::replace(&mut lab.channel, Channel::pair().expect("opens").0), socket);
+    let (old, theirs) =
+        (std::mem::replace(&mut lab.channel, Channel::pair().expect("opens").0), socket);
     let state = |number, name: &str| {
         let (name, epoch) = (name.parse().expect("a name"), Epoch::new(4));
         let identity = Identity::new(0, 7).expect("an identity");
-        Message::Session(SessionState { number, name, epoch, identity, read_only: false, file: false })
+        Message::Session(SessionState {
+            number,
+            name,
+            epoch,
+            identity,
+            read_only: false,
+            file: false,
+        })
     };
     let scripted = async {
-        assert!(matches!(old.hear().await, Ok(Message::Hello { versions: VersionRange::OURS, .. })));
+        assert!(matches!(
+            old.hear().await,
+            Ok(Message::Hello { versions: VersionRange::OURS, .. })
+        ));
         let offer = super::protocol::Offer {
             version: 1,
             product: "0".into(),
@@ -444,7 +499,9 @@ async fn an_old_one_that_dies_half_way_leaves_the_rest_to_be_opened_anew() {
         let links = &lab.hand_over.passing.links;
         let log = std::io::stderr();
         let fds = [links.socket.as_fd(), links.lock.as_fd(), log.as_fd()];
-        old.send(&Message::Sockets(super::protocol::Sockets::default()), &fds).await.expect("sends");
+        old.send(&Message::Sockets(super::protocol::Sockets::default()), &fds)
+            .await
+            .expect("sends");
         for (number, name) in [(0, "a"), (1, "b")] {
             old.send(&state(number, name), &[]).await.expect("sends");
         }
@@ -471,7 +528,10 @@ async fn another_gateways_config_is_refused_before_anything_is_touched() {
     assert!(ended.is_err());
     let (phase, why) = refused.expect_err("is given up");
     assert_eq!(phase, Phase::Proof);
-    assert!(why.to_string().contains("config has another id") && why.to_string().contains("old=g"), "{why}");
+    assert!(
+        why.to_string().contains("config has another id") && why.to_string().contains("old=g"),
+        "{why}"
+    );
     assert_eq!(lab.old.log(), [] as [String; 0]);
     assert_eq!(lab.old.join("disk").await, 4, "served as before");
 }
@@ -494,19 +554,31 @@ async fn a_volume_whose_opening_hangs_is_named() {
     lab.old.serve("disk", 4, true).await;
     lab.old.serve("stuck", 4, true).await;
     let sessions = lab.old.registry.sessions();
-    let stuck = sessions.iter().find(|session| session.name.to_string() == "stuck").expect("is served");
+    let stuck =
+        sessions.iter().find(|session| session.name.to_string() == "stuck").expect("is served");
     let busy = lab.old.registry.hold_one(stuck).await.expect("is served");
     {
         let mut held = std::pin::pin!(lab.old.registry.hold(soon()));
         assert!((&mut held).now_or_never().is_none(), "waits for it");
         let listed = lab.old.registry.listed();
-        assert_eq!((listed.sessions.len(), listed.busy), (1, vec!["stuck".parse().expect("a name")]));
+        assert_eq!(
+            (listed.sessions.len(), listed.busy),
+            (1, vec!["stuck".parse().expect("a name")])
+        );
     }
-    let refused =
-        lab.hand_over.prepare(&lab.channel, Instant::now()).await.map(drop).expect_err("is given up");
+    let refused = lab
+        .hand_over
+        .prepare(&lab.channel, Instant::now())
+        .await
+        .map(drop)
+        .expect_err("is given up");
     assert!(refused.1.to_string().contains("volume=stuck"), "{}", refused.1);
     drop(busy);
-    assert_eq!((lab.old.join("disk").await, lab.old.join("stuck").await), (4, 4), "served as before");
+    assert_eq!(
+        (lab.old.join("disk").await, lab.old.join("stuck").await),
+        (4, 4),
+        "served as before"
+    );
 }
 
 #[tokio::test]

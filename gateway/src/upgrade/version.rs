@@ -1,4 +1,5 @@
-//! Versions of the state that one process of a gateway passes on to the next, and of the messages that contain it.
+//! Versions of the state that one process of a gateway passes on to the next, and of the messages
+//! that contain it.
 
 /// Every version, newest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -6,8 +7,8 @@
 pub(crate) enum StateVersion {
     /// Also lists the nebds that have borrowed a session's file.
     V2 = 2,
-    /// Sessions with name, epoch, identity and what their engine passes on. Links with a ring are handed over with their socket; other
-    /// links reconnect.
+    /// Sessions with name, epoch, identity and what their engine passes on. Links with a ring are
+    /// handed over with their socket; other links reconnect.
     V1 = 1,
 }
 
@@ -20,14 +21,15 @@ pub(crate) struct VersionRange {
 
 impl VersionRange {
     /// The versions that this build knows.
-    pub(crate) const OURS: Self = Self { min: StateVersion::V1 as u16, max: StateVersion::V2 as u16 };
+    pub(crate) const OURS: Self =
+        Self { min: StateVersion::V1 as u16, max: StateVersion::V2 as u16 };
 }
 
 /// The two sides have no common version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "state version is unknown, upgrade to a version between the two first, or restart: theirs_min={} theirs_max={} ours_min={} \
-     ours_max={}",
+    "state version is unknown, upgrade to a version between the two first, or restart: \
+     theirs_min={} theirs_max={} ours_min={} ours_max={}",
     .theirs.min, .theirs.max, VersionRange::OURS.min, VersionRange::OURS.max
 )]
 pub(crate) struct UnknownVersion {
@@ -69,7 +71,8 @@ mod tests {
         assert_eq!(StateVersion::choose(VersionRange { min: 1, max: 9 }), Ok(StateVersion::V2));
         assert_eq!(StateVersion::choose(VersionRange { min: 0, max: 1 }), Ok(StateVersion::V1));
         for (min, max) in [(3, 9), (0, 0), (9, 1)] {
-            let refused = StateVersion::choose(VersionRange { min, max }).expect_err("no common version");
+            let refused =
+                StateVersion::choose(VersionRange { min, max }).expect_err("no common version");
             assert!(refused.to_string().contains(&format!("theirs_max={max}")), "{refused}");
         }
         assert!(StateVersion::from_raw(7).is_err());

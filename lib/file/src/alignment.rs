@@ -22,7 +22,9 @@ impl Alignment {
     pub(crate) fn of(direct: Option<&OwnedFd>) -> Self {
         let page = Self { address: PAGE, length: PAGE };
         let Some(direct) = direct else { return page };
-        let Ok(known) = statx(direct, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN) else { return page };
+        let Ok(known) = statx(direct, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN) else {
+            return page;
+        };
         let told = StatxFlags::from_bits_retain(known.stx_mask).contains(StatxFlags::DIOALIGN);
         let address = known.stx_dio_mem_align as usize;
         let length = known.stx_dio_offset_align as usize;
@@ -33,7 +35,8 @@ impl Alignment {
         let is_whole = |bytes: u64| bytes.is_multiple_of(self.length as u64);
         is_whole(range.offset())
             && pieces.iter().all(|piece| {
-                piece.start.addr().is_multiple_of(self.address) && piece.length.is_multiple_of(self.length)
+                piece.start.addr().is_multiple_of(self.address)
+                    && piece.length.is_multiple_of(self.length)
             })
     }
 }

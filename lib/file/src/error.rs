@@ -16,8 +16,8 @@ pub enum DiskError {
     },
     /// An earlier sync has failed.
     #[error(
-        "a sync of this file has failed, so written data may be lost, and writes are refused; stop all users of the file, check its disk, \
-         then start again"
+        "a sync of this file has failed, so written data may be lost, and writes are refused; \
+         stop all users of the file, check its disk, then start again"
     )]
     Damaged,
 }

@@ -7,8 +7,9 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-/// Longest wait of a write for the writes that take the other way. They have ended by then, unless the disk hangs, or the system had no other
-/// thread: then the waiting thread is the one that has to notice their end.
+/// Longest wait of a write for the writes that take the other way. They have ended by then, unless
+/// the disk hangs, or the system had no other thread: then the waiting thread is the one that has
+/// to notice their end.
 const WAIT_LIMIT: Duration = Duration::from_secs(5);
 
 /// Device, inode, number of a block device.
@@ -20,7 +21,8 @@ static OPEN: Mutex<Vec<(Id, Weak<Inode>)>> = Mutex::new(Vec::new());
 /// The state of one file.
 #[derive(Debug, Default)]
 pub(crate) struct Inode {
-    /// A sync has failed. If the disk loses its cache, the kernel may report that to one of the threads only.
+    /// A sync has failed. If the disk loses its cache, the kernel may report that to one of the
+    /// threads only.
     pub(crate) is_damaged: AtomicBool,
     part_writes: Mutex<PartWrites>,
     changed: Condvar,
@@ -31,7 +33,8 @@ pub(crate) struct Inode {
 struct PartWrites {
     /// The number of running writes: past the page cache if positive, through it if negative.
     running: i32,
-    /// Threads that wait to begin one. No other write begins before them, so that none waits forever.
+    /// Threads that wait to begin one. No other write begins before them, so that none waits
+    /// forever.
     waiting: u32,
 }
 
@@ -40,7 +43,9 @@ pub(crate) fn of(stat: &Stat) -> Arc<Inode> {
     let id = (stat.st_dev, stat.st_ino, stat.st_rdev);
     let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
     open.retain(|(_, inode)| inode.strong_count() > 0);
-    if let Some(inode) = open.iter().find(|(known, _)| *known == id).and_then(|(_, inode)| inode.upgrade()) {
+    if let Some(inode) =
+        open.iter().find(|(known, _)| *known == id).and_then(|(_, inode)| inode.upgrade())
+    {
         return inode;
     }
     let inode = Arc::default();
@@ -50,8 +55,9 @@ pub(crate) fn of(stat: &Stat) -> Arc<Inode> {
 
 /// A running write of a part of a page.
 ///
-/// To write a part of a page through the page cache, the kernel first reads the whole page, and later writes all of it back. That would undo a
-/// direct write to another part of the page that runs at the same time. So all such writes take the same way at any time.
+/// To write a part of a page through the page cache, the kernel first reads the whole page, and
+/// later writes all of it back. That would undo a direct write to another part of the page that
+/// runs at the same time. So all such writes take the same way at any time.
 #[derive(Debug, Default)]
 pub struct PartWrite {
     /// `None` for a write of whole pages, which disturbs no other.
@@ -80,7 +86,11 @@ impl PartWrite {
                 Some(begun) => break begun,
                 None if left.is_zero() => break Self::default(),
                 None => {
-                    now = inode.changed.wait_timeout(now, left).unwrap_or_else(PoisonError::into_inner).0;
+                    now = inode
+                        .changed
+                        .wait_timeout(now, left)
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .0;
                 }
             }
         };
@@ -121,7 +131,8 @@ mod tests {
     #[test]
     fn writes_of_parts_of_pages_take_one_way_at_a_time() {
         let inode = Arc::new(Inode::default());
-        let direct = [(); 2].map(|()| PartWrite::begin(&inode, true).expect("no other way is taken"));
+        let direct =
+            [(); 2].map(|()| PartWrite::begin(&inode, true).expect("no other way is taken"));
         assert!(PartWrite::begin(&inode, false).is_none());
         let waiting = {
             let inode = Arc::clone(&inode);

@@ -1,11 +1,14 @@
-//! A local file or block device as a disk. Carries out guests' requests by system calls that may block.
+//! A local file or block device as a disk. Carries out guests' requests by system calls that may
+//! block.
 //!
-//! Used by nebd for a file that a gateway has lent, and by the gateway for nebds that cannot borrow files. Knows: descriptors, direct IO,
-//! and which operations a file system may lack. Must not know: paths, locks, links, guests.
+//! Used by nebd for a file that a gateway has lent, and by the gateway for nebds that cannot borrow
+//! files. Knows: descriptors, direct IO, and which operations a file system may lack. Must not
+//! know: paths, locks, links, guests.
 //!
-//! An answered write is durable once a later flush is answered, or at once if the request asked for that (FUA). `acked_is_durable`: after
-//! a failed sync the kernel forgets the data that it could not write, so a later sync would succeed although data is missing. Therefore a
-//! failed sync makes the disk [damaged](Disk::is_damaged), and it accepts no more writes.
+//! An answered write is durable once a later flush is answered, or at once if the request asked for
+//! that (FUA). `acked_is_durable`: after a failed sync the kernel forgets the data that it could
+//! not write, so a later sync would succeed although data is missing. Therefore a failed sync makes
+//! the disk [damaged](Disk::is_damaged), and it accepts no more writes.
 #![allow(unsafe_code)]
 
 mod alignment;
@@ -28,7 +31,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// Zeros for file systems that cannot zero a range themselves, written in pieces of this size.
 static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
-/// Most extents that one status request looks for; each costs two system calls. The client can ask for the rest.
+/// Most extents that one status request looks for; each costs two system calls. The client can ask
+/// for the rest.
 const EXTENTS_MAX: usize = 1024;
 /// Bytes of a page of the page cache.
 pub const PAGE_BYTES: u64 = 4096;
@@ -51,9 +55,11 @@ unsafe impl Send for RawPiece {}
 /// The result of a request.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Done {
-    /// Bytes read before the end of the file; the rest of the range reads as zeros. For other requests, the length of the range.
+    /// Bytes read before the end of the file; the rest of the range reads as zeros. For other
+    /// requests, the length of the range.
     pub moved: u64,
-    /// For a status request: the allocation of the range, from its start. It may cover less than the range.
+    /// For a status request: the allocation of the range, from its start. It may cover less than
+    /// the range.
     pub extents: Vec<Extent>,
 }
 
@@ -71,14 +77,16 @@ pub enum Buffer<'a> {
 /// An open file or block device.
 #[derive(Debug)]
 pub struct Disk {
-    /// First, so that it is dropped while the file is open. Afterwards a new file may get the same number, and would count as damaged.
+    /// First, so that it is dropped while the file is open. Afterwards a new file may get the same
+    /// number, and would count as damaged.
     inode: Arc<Inode>,
-    /// For IO through the page cache. If the disk may be written, the file's lock belongs to this open file.
+    /// For IO through the page cache. If the disk may be written, the file's lock belongs to this
+    /// open file.
     pub buffered: OwnedFd,
     /// For IO past the page cache, if that is wanted and the file system supports it.
     pub direct: Option<OwnedFd>,
-    /// Only for syncs, one at a time. The kernel reports lost data once for each open file, and nothing else may consume the report
-    /// that a flush, or a write that must be durable, needs.
+    /// Only for syncs, one at a time. The kernel reports lost data once for each open file, and
+    /// nothing else may consume the report that a flush, or a write that must be durable, needs.
     pub syncs: OwnedFd,
     is_device: bool,
     alignment: Alignment,
@@ -90,7 +98,8 @@ impl Disk {
     /// A disk made of three open files for the same file.
     ///
     /// # Errors
-    /// If the kernel does not report the kind of the file, or it is neither a regular file nor a block device.
+    /// If the kernel does not report the kind of the file, or it is neither a regular file nor a
+    /// block device.
     pub fn new(buffered: OwnedFd, direct: Option<OwnedFd>, syncs: OwnedFd) -> Result<Self, Errno> {
         let stat = fstat(&buffered)?;
         let is_device = match FileType::from_raw_mode(stat.st_mode) {
@@ -103,8 +112,8 @@ impl Disk {
         Ok(Self { buffered, direct, syncs, is_device, alignment, inode, syncing: Mutex::default() })
     }
 
-    /// Whether a sync of the file has failed since this process first opened it. Then writes and flushes must be refused
-    /// ([`DiskError::Damaged`]).
+    /// Whether a sync of the file has failed since this process first opened it. Then writes and
+    /// flushes must be refused ([`DiskError::Damaged`]).
     pub fn is_damaged(&self) -> bool {
         self.inode.is_damaged.load(Ordering::Acquire)
     }
@@ -119,19 +128,20 @@ impl Disk {
         self.direct.is_some() && self.alignment.fits(range, pieces)
     }
 
-    /// The file, if all data of a range is in the page cache and reads take it from there. False if the kernel cannot tell (before
-    /// Linux 6.5) or there are holes.
+    /// The file, if all data of a range is in the page cache and reads take it from there. False if
+    /// the kernel cannot tell (before Linux 6.5) or there are holes.
     pub fn cached(&self, range: ByteRange) -> Option<BorrowedFd<'_>> {
         let is_cached = self.direct.is_none()
             && cached_pages(self.buffered.as_fd(), range)
                 == range.end().div_ceil(PAGE_BYTES) - range.offset() / PAGE_BYTES
             && (self.is_device
-                || seek(&self.syncs, SeekFrom::Hole(range.offset())).is_ok_and(|hole| hole >= range.end()));
+                || seek(&self.syncs, SeekFrom::Hole(range.offset()))
+                    .is_ok_and(|hole| hole >= range.end()));
         is_cached.then(|| self.buffered.as_fd())
     }
 
-    /// Must be held during a write that is not made by [`carry_out`](Self::carry_out). `None` if the write cannot begin now; `carry_out`
-    /// waits until it can.
+    /// Must be held during a write that is not made by [`carry_out`](Self::carry_out). `None` if
+    /// the write cannot begin now; `carry_out` waits until it can.
     pub fn begin_write(&self, range: ByteRange, is_direct: bool) -> Option<PartWrite> {
         match covers_pages(range) {
             true => Some(PartWrite::default()),
@@ -180,8 +190,9 @@ impl Disk {
     /// Why not.
     ///
     /// # Safety
-    /// `pieces` must stay mapped until this returns, and no references to them may exist. For a read or write, their total length must be
-    /// that of the range; a read writes to them. Other requests do not use them.
+    /// `pieces` must stay mapped until this returns, and no references to them may exist. For a
+    /// read or write, their total length must be that of the range; a read writes to them. Other
+    /// requests do not use them.
     pub unsafe fn carry_out(
         &self,
         op: BlockOp,
@@ -195,7 +206,9 @@ impl Disk {
         let whole = Done { moved: range.length(), extents: Vec::new() };
         match op {
             // SAFETY: the caller's promise.
-            BlockOp::Read => unsafe { self.read(range, pieces) }.map(|moved| Done { moved, ..whole }),
+            BlockOp::Read => {
+                unsafe { self.read(range, pieces) }.map(|moved| Done { moved, ..whole })
+            }
             BlockOp::Write => {
                 // SAFETY: as above.
                 unsafe { self.write(range, fua, pieces) }?;
@@ -203,7 +216,9 @@ impl Disk {
             }
             BlockOp::Flush => self.sync().map(|()| whole),
             BlockOp::Discard => self.discard(range).map(|()| whole),
-            BlockOp::WriteZeroes { no_hole, fast } => self.zero(range, no_hole, fast).map(|()| whole),
+            BlockOp::WriteZeroes { no_hole, fast } => {
+                self.zero(range, no_hole, fast).map(|()| whole)
+            }
             // The page cache decides itself what it keeps, and direct reads do not use it.
             BlockOp::Cache => Ok(whole),
             BlockOp::Status => self.extents(range).map(|extents| Done { extents, ..whole }),
@@ -211,9 +226,10 @@ impl Disk {
         .and_then(|done| if fua && op.modifies() { self.sync().map(|()| done) } else { Ok(done) })
     }
 
-    /// Transfers the pieces from byte `moved` of the range on, with `step`, which gets a descriptor, an offset and the remaining pieces.
-    /// Stops when `step` transfers nothing more, and after one direct transfer: its rest may not be aligned. Returns the number of bytes
-    /// that are transferred by then.
+    /// Transfers the pieces from byte `moved` of the range on, with `step`, which gets a
+    /// descriptor, an offset and the remaining pieces. Stops when `step` transfers nothing more,
+    /// and after one direct transfer: its rest may not be aligned. Returns the number of bytes that
+    /// are transferred by then.
     fn transfer(
         &self,
         range: ByteRange,
@@ -252,7 +268,9 @@ impl Disk {
     unsafe fn read(&self, range: ByteRange, pieces: &[RawPiece]) -> Result<u64, DiskError> {
         let step = |fd: BorrowedFd<'_>, at: u64, rest: &[RawPiece]| {
             // SAFETY: the caller keeps the pieces mapped, and a RawPiece is laid out as an iovec.
-            unsafe { libc::preadv(fd.as_raw_fd(), rest.as_ptr().cast(), rest.len() as i32, at as i64) }
+            unsafe {
+                libc::preadv(fd.as_raw_fd(), rest.as_ptr().cast(), rest.len() as i32, at as i64)
+            }
         };
         let direct = match self.takes_direct(range, pieces) {
             true => self.transfer(range, pieces, (0, true), step),
@@ -264,7 +282,12 @@ impl Disk {
 
     /// # Safety
     /// Same as for [`carry_out`](Self::carry_out).
-    unsafe fn write(&self, range: ByteRange, durable: bool, pieces: &[RawPiece]) -> Result<(), DiskError> {
+    unsafe fn write(
+        &self,
+        range: ByteRange,
+        durable: bool,
+        pieces: &[RawPiece],
+    ) -> Result<(), DiskError> {
         let is_cached = Cell::new(false);
         let step = |fd: BorrowedFd<'_>, at: u64, rest: &[RawPiece]| {
             let cached = fd.as_raw_fd() == self.buffered.as_raw_fd();
@@ -272,7 +295,13 @@ impl Disk {
             let flags = write_flags(durable && !cached);
             // SAFETY: as in `read`.
             unsafe {
-                libc::pwritev2(fd.as_raw_fd(), rest.as_ptr().cast(), rest.len() as i32, at as i64, flags)
+                libc::pwritev2(
+                    fd.as_raw_fd(),
+                    rest.as_ptr().cast(),
+                    rest.len() as i32,
+                    at as i64,
+                    flags,
+                )
             }
         };
         let mut moved = Ok(0);
@@ -287,8 +316,11 @@ impl Disk {
             moved = self.transfer(range, pieces, (before, false), step);
         }
         let failed = match moved {
-            // If each write were synced on its own, it could consume the kernel's report of data that another write has lost.
-            Ok(moved) if moved == range.length() && durable && is_cached.get() => return self.sync(),
+            // If each write were synced on its own, it could consume the kernel's report of data
+            // that another write has lost.
+            Ok(moved) if moved == range.length() && durable && is_cached.get() => {
+                return self.sync();
+            }
             Ok(moved) if moved == range.length() => return Ok(()),
             Ok(_) => Errno::IO,
             Err(error) => error,
@@ -367,7 +399,8 @@ impl Disk {
         }
     }
 
-    /// Whether an error of fallocate means that the operation is never possible here. Devices refuse ranges that are not whole blocks.
+    /// Whether an error of fallocate means that the operation is never possible here. Devices
+    /// refuse ranges that are not whole blocks.
     fn can_not(&self, error: Errno) -> bool {
         matches!(error, Errno::OPNOTSUPP | Errno::NOSYS | Errno::NODEV)
             || (self.is_device && error == Errno::INVAL)
@@ -389,11 +422,15 @@ impl Disk {
             let data = find(SeekFrom::Data(at))?;
             Extent::push_merged(&mut list, Extent { length: data - at, hole: true, zero: true });
             if data < range.end() {
-                // The data may have been discarded meanwhile, so the search for a hole starts at the same offset.
+                // The data may have been discarded meanwhile, so the search for a hole starts at
+                // the same offset.
                 let hole = find(SeekFrom::Hole(data))?;
                 // If the file ends within a block, the whole block counts as data.
                 let hole = hole.next_multiple_of(BlockSize::B512.bytes().into()).min(range.end());
-                Extent::push_merged(&mut list, Extent { length: hole - data, hole: false, zero: false });
+                Extent::push_merged(
+                    &mut list,
+                    Extent { length: hole - data, hole: false, zero: false },
+                );
                 at = hole;
             } else {
                 at = data;
@@ -411,8 +448,9 @@ fn cached_pages(file: BorrowedFd<'_>, range: ByteRange) -> u64 {
     // Pages that are cached, dirty, under writeback, evicted, and recently evicted.
     let mut counts = [0u64; 5];
     // SAFETY: the kernel reads two numbers and writes five.
-    let result =
-        unsafe { libc::syscall(CACHESTAT, file.as_raw_fd(), asked.as_ptr(), counts.as_mut_ptr(), 0) };
+    let result = unsafe {
+        libc::syscall(CACHESTAT, file.as_raw_fd(), asked.as_ptr(), counts.as_mut_ptr(), 0)
+    };
     if result == 0 { counts[0] } else { 0 }
 }
 

@@ -11,7 +11,8 @@ fn reopened(file: &File, flags: rustix::fs::OFlags) -> OwnedFd {
         .expect("opens again")
 }
 
-/// Two disks: one that bypasses the page cache, if the file system supports that, and one that uses it.
+/// Two disks: one that bypasses the page cache, if the file system supports that, and one that uses
+/// it.
 fn disks(bytes: u64) -> Vec<(File, Disk)> {
     use rustix::fs::OFlags;
     let disk = |direct: bool| {
@@ -32,10 +33,12 @@ fn range(offset: u64, length: u64) -> ByteRange {
 fn what_lies_behind_the_end_does_not_count_as_read() {
     for (_, disk) in disks(1000) {
         let mut buffer = vec![9; 1024];
-        let done =
-            disk.serve(BlockOp::Read, range(0, 1024), false, Buffer::Into(&mut buffer)).expect("reads");
+        let done = disk
+            .serve(BlockOp::Read, range(0, 1024), false, Buffer::Into(&mut buffer))
+            .expect("reads");
         assert_eq!(done.moved, 1000);
-        // Direct IO may change the rest of the last sector, if the buffer happens to be aligned. Callers fill it with zeros.
+        // Direct IO may change the rest of the last sector, if the buffer happens to be aligned.
+        // Callers fill it with zeros.
         assert!(buffer[..1000].iter().all(|byte| *byte == 0));
     }
 }
@@ -43,9 +46,12 @@ fn what_lies_behind_the_end_does_not_count_as_read() {
 #[test]
 fn more_pieces_than_a_system_call_takes_are_moved() {
     for (file, disk) in disks(1 << 20) {
-        let mut memory: Vec<[u8; 3]> = (0..2500u32).map(|at| [at as u8, (at >> 8) as u8, 7]).collect();
-        let pieces: Vec<RawPiece> =
-            memory.iter_mut().map(|piece| RawPiece { start: piece.as_mut_ptr(), length: 3 }).collect();
+        let mut memory: Vec<[u8; 3]> =
+            (0..2500u32).map(|at| [at as u8, (at >> 8) as u8, 7]).collect();
+        let pieces: Vec<RawPiece> = memory
+            .iter_mut()
+            .map(|piece| RawPiece { start: piece.as_mut_ptr(), length: 3 })
+            .collect();
         // SAFETY: `memory` is there until the end, and is not looked at meanwhile.
         unsafe { disk.carry_out(BlockOp::Write, range(5, 7500), true, &pieces) }.expect("writes");
         let mut found = vec![0; 7500];
@@ -62,7 +68,8 @@ fn after_a_failed_sync_nothing_is_written_and_all_is_read() {
     let disk = Disk::new(file.into(), None, unsyncable).expect("a disk");
     let write = || disk.serve(BlockOp::Write, range(0, 3), false, Buffer::From(&[1; 3]));
     write().expect("writes");
-    let failed = disk.serve(BlockOp::Flush, ByteRange::EMPTY, false, Buffer::None).expect_err("cannot sync");
+    let failed =
+        disk.serve(BlockOp::Flush, ByteRange::EMPTY, false, Buffer::None).expect_err("cannot sync");
     assert_eq!((failed.fault(), disk.is_damaged()), (Fault::Internal, true));
     assert_eq!(write(), Err(DiskError::Damaged));
     let another = Disk::new(
@@ -85,17 +92,22 @@ fn has_cachestat() -> bool {
 fn only_data_that_is_all_in_the_page_cache_counts_as_cached() {
     let [(_, direct), (file, disk)] = <[_; 2]>::try_from(disks(1 << 20)).expect("two");
     let written = |disk: &Disk| {
-        disk.serve(BlockOp::Write, range(0, 65_536), true, Buffer::From(&[7; 65_536])).expect("writes");
+        disk.serve(BlockOp::Write, range(0, 65_536), true, Buffer::From(&[7; 65_536]))
+            .expect("writes");
     };
     let is_cached = |at, length| disk.cached(range(at, length)).is_some();
     written(&direct);
-    assert!(direct.cached(range(0, 4096)).is_none() || direct.direct.is_none(), "reads bypass the cache");
+    assert!(
+        direct.cached(range(0, 4096)).is_none() || direct.direct.is_none(),
+        "reads bypass the cache"
+    );
     assert!(!is_cached(0, 65_536), "nothing is there yet");
     written(&disk);
     assert_eq!((is_cached(0, 65_536), is_cached(4095, 2)), (has_cachestat(), has_cachestat()));
     assert!(!is_cached(4096, 65_536), "the end is missing");
     // This puts zeros into the cache, which are better told as a hole.
-    disk.serve(BlockOp::Read, range(0, 1 << 20), false, Buffer::Into(&mut vec![0; 1 << 20])).expect("reads");
+    disk.serve(BlockOp::Read, range(0, 1 << 20), false, Buffer::Into(&mut vec![0; 1 << 20]))
+        .expect("reads");
     assert!(!is_cached(0, 1 << 20));
     file.set_len(8192).expect("cuts");
     assert!(!is_cached(0, 65_536), "the file has become shorter");
@@ -123,7 +135,9 @@ proptest! {
             RawPiece { start: bytes[at - length..].as_ptr().cast_mut(), length: *length }
         }).collect();
         let rest: Vec<RawPiece> = behind(&pieces, skip).collect();
-        prop_assert_eq!(rest.iter().map(|piece| piece.length).sum::<usize>(), at.saturating_sub(skip));
+        prop_assert_eq!(
+            rest.iter().map(|piece| piece.length).sum::<usize>(), at.saturating_sub(skip)
+        );
         if let Some(first) = rest.first() {
             prop_assert_eq!(first.start.addr(), bytes[skip..].as_ptr().addr());
         }

@@ -1,4 +1,5 @@
-//! The kernel's interface for NBD devices: the generic netlink family `nbd`, version 1 (linux/nbd-netlink.h).
+//! The kernel's interface for NBD devices: the generic netlink family `nbd`, version 1
+//! (linux/nbd-netlink.h).
 
 use crate::{Device, DeviceError};
 use rustix::io::Errno;
@@ -74,14 +75,20 @@ impl Kernel {
     /// If it is not loaded, or this process may not use it.
     pub fn open() -> Result<Self, DeviceError> {
         let opened = || {
-            let socket =
-                socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(GENERIC))?;
+            let socket = socket_with(
+                AddressFamily::NETLINK,
+                SocketType::RAW,
+                SocketFlags::CLOEXEC,
+                Some(GENERIC),
+            )?;
             connect(&socket, &SocketAddrNetlink::new(0, 0))?;
             let mut message = Message::new(CONTROL, GET_FAMILY);
             message.attribute(FAMILY_NAME, b"nbd\0");
             let answer = message.exchange(&socket)?;
-            let family = answer.and_then(|answer| attribute(&answer, FAMILY_ID)).ok_or(Errno::NOENT)?;
-            let family = family.first_chunk().map(|bytes| u16::from_ne_bytes(*bytes)).ok_or(Errno::NOENT)?;
+            let family =
+                answer.and_then(|answer| attribute(&answer, FAMILY_ID)).ok_or(Errno::NOENT)?;
+            let family =
+                family.first_chunk().map(|bytes| u16::from_ne_bytes(*bytes)).ok_or(Errno::NOENT)?;
             Ok(Self { socket, family })
         };
         opened().map_err(|error| match error {
@@ -90,8 +97,8 @@ impl Kernel {
         })
     }
 
-    /// Connects a device to a socket, whose other end serves it. Requests wait for `dead_seconds` while no socket lives. `backend` names
-    /// the device for people and for later changes.
+    /// Connects a device to a socket, whose other end serves it. Requests wait for `dead_seconds`
+    /// while no socket lives. `backend` names the device for people and for later changes.
     ///
     /// # Errors
     /// [`DeviceError::Busy`] if it is connected already. The socket is of no use afterwards.
@@ -118,7 +125,12 @@ impl Kernel {
     ///
     /// # Errors
     /// If it is not connected, or has another name.
-    pub fn change(&self, device: Device, backend: &str, change: Change<'_>) -> Result<(), DeviceError> {
+    pub fn change(
+        &self,
+        device: Device,
+        backend: &str,
+        change: Change<'_>,
+    ) -> Result<(), DeviceError> {
         let mut message = self.message(RECONFIGURE, device);
         message.attribute(BACKEND_IDENTIFIER, &with_end(backend));
         match change {
@@ -144,7 +156,12 @@ impl Kernel {
         message
     }
 
-    fn carry_out(&self, what: &'static str, device: Device, message: &Message) -> Result<(), DeviceError> {
+    fn carry_out(
+        &self,
+        what: &'static str,
+        device: Device,
+        message: &Message,
+    ) -> Result<(), DeviceError> {
         message.exchange(&self.socket).map(drop).map_err(|error| match error {
             Errno::PERM => DeviceError::NotAllowed,
             Errno::BUSY => DeviceError::Busy(device),
@@ -194,7 +211,8 @@ impl Message {
         self.attribute(sockets, &items);
     }
 
-    /// Sends the message and waits for the acknowledgement. Returns the attributes of the answer before it, if there is one.
+    /// Sends the message and waits for the acknowledgement. Returns the attributes of the answer
+    /// before it, if there is one.
     fn exchange(&self, socket: &OwnedFd) -> Result<Option<Vec<u8>>, Errno> {
         let mut bytes = self.0.clone();
         let length = bytes.len() as u32;
@@ -213,7 +231,11 @@ impl Message {
                 rest = next;
                 if kind == ERROR {
                     let code = payload.first_chunk().map_or(0, |bytes| i32::from_ne_bytes(*bytes));
-                    return if code == 0 { Ok(answer) } else { Err(Errno::from_raw_os_error(-code)) };
+                    return if code == 0 {
+                        Ok(answer)
+                    } else {
+                        Err(Errno::from_raw_os_error(-code))
+                    };
                 }
                 answer = payload.get(4..).map(<[u8]>::to_vec);
             }
@@ -221,8 +243,8 @@ impl Message {
     }
 }
 
-/// Splits the first message, or attribute, from `bytes`: its type, its payload, and what follows. `header` is the length of its header,
-/// which begins with a length of `width` bytes.
+/// Splits the first message, or attribute, from `bytes`: its type, its payload, and what follows.
+/// `header` is the length of its header, which begins with a length of `width` bytes.
 fn split(bytes: &[u8], header: usize, width: usize) -> Option<(u16, &[u8], &[u8])> {
     let length = match width {
         4 => u32::from_ne_bytes(*bytes.first_chunk()?) as usize,
@@ -267,8 +289,12 @@ mod tests {
 
     #[test]
     fn the_kernel_s_directory_answers() {
-        let socket =
-            socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(GENERIC));
+        let socket = socket_with(
+            AddressFamily::NETLINK,
+            SocketType::RAW,
+            SocketFlags::CLOEXEC,
+            Some(GENERIC),
+        );
         let socket = socket.expect("opens");
         connect(&socket, &SocketAddrNetlink::new(0, 0)).expect("connects");
         let ask = |name: &[u8]| {

@@ -1,4 +1,5 @@
-//! Who uses a device. Disconnecting it would take their data away, and the kernel does not refuse that.
+//! Who uses a device. Disconnecting it would take their data away, and the kernel does not refuse
+//! that.
 
 use crate::Device;
 use rustix::fs::{Mode, OFlags, open};
@@ -47,9 +48,11 @@ fn parts(device: Device) -> Vec<(std::path::PathBuf, String)> {
     let inner = fs::read_dir(&own).into_iter().flatten().flatten().map(|entry| entry.path());
     let partitions = inner.filter(|path| path.join("partition").exists());
     let all = std::iter::once(own.clone()).chain(partitions);
-    all.filter_map(|path| Some((fs::read_to_string(path.join("dev")).ok()?.trim().to_owned(), path)))
-        .map(|(number, path)| (path, number))
-        .collect()
+    all.filter_map(|path| {
+        Some((fs::read_to_string(path.join("dev")).ok()?.trim().to_owned(), path))
+    })
+    .map(|(number, path)| (path, number))
+    .collect()
 }
 
 pub(crate) fn of(device: Device) -> Vec<User> {
@@ -58,7 +61,9 @@ pub(crate) fn of(device: Device) -> Vec<User> {
     let mut users = BTreeSet::new();
     for (path, _) in &parts {
         let holders = fs::read_dir(path.join("holders")).into_iter().flatten().flatten();
-        users.extend(holders.map(|holder| User::Holder(holder.file_name().to_string_lossy().into_owned())));
+        users.extend(
+            holders.map(|holder| User::Holder(holder.file_name().to_string_lossy().into_owned())),
+        );
     }
     let swaps = fs::read_to_string("/proc/swaps").unwrap_or_default();
     let mut swaps = swaps.lines().filter_map(|line| line.split_whitespace().next());
@@ -67,13 +72,15 @@ pub(crate) fn of(device: Device) -> Vec<User> {
     }
     // A mount may only be visible to some processes.
     for process in fs::read_dir("/proc").into_iter().flatten().flatten() {
-        let Some(pid) = process.file_name().to_str().and_then(|name| name.parse::<u32>().ok()) else {
+        let Some(pid) = process.file_name().to_str().and_then(|name| name.parse::<u32>().ok())
+        else {
             continue;
         };
         let mounts = fs::read_to_string(process.path().join("mountinfo")).unwrap_or_default();
         users.extend(mounted(&mounts, &numbers).map(User::Mount));
         let files = fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
-        if files.filter_map(|file| number_of(&file.path())).any(|number| numbers.contains(&*number)) {
+        if files.filter_map(|file| number_of(&file.path())).any(|number| numbers.contains(&*number))
+        {
             let name = fs::read_to_string(process.path().join("comm")).unwrap_or_default();
             users.insert(User::Process { name: name.trim_end().to_owned(), pid });
         }
@@ -111,8 +118,8 @@ mod tests {
 
     #[test]
     fn mounts_are_found_by_the_device_s_number() {
-        let mounts =
-            "24 1 254:0 / / rw - ext4 /dev/vda rw\n31 24 43:1 / /srv/my\\040data rw - ext4 /dev/nbd0p1 rw\n";
+        let mounts = "24 1 254:0 / / rw - ext4 /dev/vda rw\n31 24 43:1 / /srv/my\\040data rw - \
+                      ext4 /dev/nbd0p1 rw\n";
         let found: Vec<String> = mounted(mounts, &BTreeSet::from(["43:0", "43:1"])).collect();
         assert_eq!(found, ["/srv/my data"]);
         assert_eq!(mounted("", &BTreeSet::from(["43:0"])).count(), 0);

@@ -1,7 +1,9 @@
-//! Sockets that systemd listens on for this process: a `.socket` unit that belongs to its `.service`.
+//! Sockets that systemd listens on for this process: a `.socket` unit that belongs to its
+//! `.service`.
 //!
-//! Called before the process would bind the socket itself. systemd owns the socket and its file. Both exist before this process starts and
-//! after it ends, so that clients wait in the backlog meanwhile. Must not know: the protocol on a socket.
+//! Called before the process would bind the socket itself. systemd owns the socket and its file.
+//! Both exist before this process starts and after it ends, so that clients wait in the backlog
+//! meanwhile. Must not know: the protocol on a socket.
 
 #![allow(unsafe_code)]
 
@@ -16,8 +18,8 @@ use std::sync::Mutex;
 /// Sockets from systemd that nobody has taken yet; `None` until the first call.
 static PASSED: Mutex<Option<Vec<OwnedFd>>> = Mutex::new(None);
 
-/// Takes the unix socket at `path` on which systemd listens for this process (sd_listen_fds(3)). `None` if systemd has passed no sockets,
-/// or if it was taken already.
+/// Takes the unix socket at `path` on which systemd listens for this process (sd_listen_fds(3)).
+/// `None` if systemd has passed no sockets, or if it was taken already.
 ///
 /// # Errors
 /// If systemd's variables are malformed, or it has passed sockets but none that listens at `path`.
@@ -26,12 +28,15 @@ pub fn take_unix_listener(path: &Path) -> io::Result<Option<UnixListener>> {
     if passed.is_none() {
         *passed = Some(passed_by_systemd()?);
     }
-    let Some(sockets) = passed.as_mut().filter(|sockets| !sockets.is_empty()) else { return Ok(None) };
+    let Some(sockets) = passed.as_mut().filter(|sockets| !sockets.is_empty()) else {
+        return Ok(None);
+    };
     match sockets.iter().position(|socket| listens_at(socket, path)) {
         Some(at) => Ok(Some(UnixListener::from(sockets.swap_remove(at)))),
         None => {
             let message = format!(
-                "systemd listens elsewhere, let ListenStream= of the .socket unit name the same path: path={}",
+                "systemd listens elsewhere, let ListenStream= of the .socket unit name the same \
+                 path: path={}",
                 path.display()
             );
             Err(io::Error::new(io::ErrorKind::InvalidInput, message))
@@ -44,18 +49,22 @@ fn passed_by_systemd() -> io::Result<Vec<OwnedFd>> {
         return Ok(Vec::new());
     }
     let numbers = sd_notify::listen_fds()?;
-    // SAFETY: systemd opened these descriptors for this process (LISTEN_PID is checked, and that they are open, by setting
-    // close-on-exec on each), and nobody else takes them: this runs once, under the lock of `PASSED`.
+    // SAFETY: systemd opened these descriptors for this process (LISTEN_PID is checked, and that
+    // they are open, by setting close-on-exec on each), and nobody else takes them: this runs once,
+    // under the lock of `PASSED`.
     Ok(numbers.map(|number| unsafe { OwnedFd::from_raw_fd(number) }).collect())
 }
 
 fn listens_at(socket: &OwnedFd, path: &Path) -> bool {
     let is_unix = sockopt::socket_domain(socket) == Ok(AddressFamily::UNIX);
     let listens = sockopt::socket_acceptconn(socket) == Ok(true);
-    let address = getsockname(socket).ok().and_then(|address| SocketAddrUnix::try_from(address).ok());
+    let address =
+        getsockname(socket).ok().and_then(|address| SocketAddrUnix::try_from(address).ok());
     is_unix
         && listens
-        && address.is_some_and(|address| address.path_bytes() == Some(path.as_os_str().as_encoded_bytes()))
+        && address.is_some_and(|address| {
+            address.path_bytes() == Some(path.as_os_str().as_encoded_bytes())
+        })
 }
 
 #[cfg(test)]
@@ -78,6 +87,10 @@ mod tests {
 
     #[test]
     fn without_systemd_there_is_none() {
-        assert!(take_unix_listener(Path::new("/run/none.sock")).expect("nothing to misunderstand").is_none());
+        assert!(
+            take_unix_listener(Path::new("/run/none.sock"))
+                .expect("nothing to misunderstand")
+                .is_none()
+        );
     }
 }

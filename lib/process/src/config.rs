@@ -1,7 +1,7 @@
 //! Reads the TOML file of a process, and prints a config with every default.
 //!
-//! Called by each `main.rs` through [`CommonFlags`](crate::CommonFlags). Must not know the fields of any process: their types have
-//! `deny_unknown_fields` and `default` themselves.
+//! Called by each `main.rs` through [`CommonFlags`](crate::CommonFlags). Must not know the fields
+//! of any process: their types have `deny_unknown_fields` and `default` themselves.
 
 pub mod address;
 pub mod duration;
@@ -25,12 +25,14 @@ const SECRET_WORDS: [&str; 7] =
 /// Reads a config file; without a path, the defaults.
 ///
 /// # Errors
-/// If the file can not be read, is larger than 1 MiB, does not parse, or holds a key that `T` does not know
-/// (`T` must derive `serde(deny_unknown_fields)`); the message names the file and the line.
+/// If the file can not be read, is larger than 1 MiB, does not parse, or holds a key that `T` does
+/// not know (`T` must derive `serde(deny_unknown_fields)`); the message names the file and the
+/// line.
 pub fn load<T: DeserializeOwned + Default>(path: Option<&Path>) -> anyhow::Result<T> {
     let Some(path) = path else { return Ok(T::default()) };
     let shown = path.display();
-    let text = text::read(path).with_context(|| format!("can not read the config file: path={shown}"))?;
+    let text =
+        text::read(path).with_context(|| format!("can not read the config file: path={shown}"))?;
     for warning in rate::warnings(&text) {
         // At a start, logging is set up only later.
         match tracing::dispatcher::has_been_set() {
@@ -50,7 +52,8 @@ pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
         let before = &text[..error.span().map_or(0, |span| text.floor_char_boundary(span.start))];
         let number = 1 + before.matches('\n').count();
         let line = text.lines().nth(number - 1).unwrap_or_default();
-        let lookalike = text::lookalike(line).map(|clause| format!("; {clause}")).unwrap_or_default();
+        let lookalike =
+            text::lookalike(line).map(|clause| format!("; {clause}")).unwrap_or_default();
         let why = error.message().replace('\n', ", ").replace("a sequence", "a list in [ ]");
 
         let in_force = text.lines().filter(|line| !line.trim_start().starts_with('#'));
@@ -109,7 +112,8 @@ where
     }
 }
 
-/// The config as TOML, with every default. This is the output of `--print-config`, and a valid config file.
+/// The config as TOML, with every default. This is the output of `--print-config`, and a valid
+/// config file.
 ///
 /// # Errors
 /// If TOML can not represent the config, which is a defect of its type.
@@ -164,7 +168,10 @@ mod tests {
     #[test]
     fn a_huge_or_missing_file_is_refused() {
         let (dir, path) = write("#".repeat(text::BYTES_MAX as usize + 1));
-        assert!(format!("{:#}", load::<Example>(Some(&path)).expect_err("refused")).contains("too large"));
+        assert!(
+            format!("{:#}", load::<Example>(Some(&path)).expect_err("refused"))
+                .contains("too large")
+        );
         assert!(load::<Example>(Some(&dir.path().join("none"))).is_err());
     }
 
@@ -172,11 +179,16 @@ mod tests {
     fn files_of_all_editors_are_read_or_told_what_is_wrong() {
         let plain = "# größer\r\nlisten = \"a\"\r\n";
         let utf16 = |to_bytes: fn(u16) -> [u8; 2]| {
-            std::iter::once(0xfeff).chain(plain.encode_utf16()).flat_map(to_bytes).collect::<Vec<u8>>()
+            std::iter::once(0xfeff)
+                .chain(plain.encode_utf16())
+                .flat_map(to_bytes)
+                .collect::<Vec<u8>>()
         };
         let marked = [b"\xef\xbb\xbf", plain.as_bytes()].concat();
         let returns = plain.replace('\n', "").into_bytes();
-        for file in [plain.into(), marked, returns, utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
+        for file in
+            [plain.into(), marked, returns, utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)]
+        {
             let (_dir, path) = write(file);
             assert_eq!(load::<Example>(Some(&path)).expect("reads").listen, "a");
         }

@@ -1,7 +1,8 @@
-//! Environment variables. An empty variable counts as unset, so `SPLINE_MDS= spline …` and a unit's `Environment=SPLINE_MDS=` select the
-//! default.
+//! Environment variables. An empty variable counts as unset, so `SPLINE_MDS= spline …` and a unit's
+//! `Environment=SPLINE_MDS=` select the default.
 //!
-//! Called by each `main.rs` for its flags ([`parse`]), and by code that reads a variable itself ([`variable`]). Must not know any variable.
+//! Called by each `main.rs` for its flags ([`parse`]), and by code that reads a variable itself
+//! ([`variable`]). Must not know any variable.
 
 use clap::{Arg, Command, Parser};
 use std::ffi::{OsStr, OsString};
@@ -11,8 +12,9 @@ pub fn variable(name: &str) -> Option<OsString> {
     std::env::var_os(name).filter(|value| !value.is_empty())
 }
 
-/// Reads the flags of this process. Use it instead of [`Parser::parse`]: a flag with `env = "…"` gets its default if the variable is empty.
-/// Ends the process if a flag is wrong, and after `--help`.
+/// Reads the flags of this process. Use it instead of [`Parser::parse`]: a flag with `env = "…"`
+/// gets its default if the variable is empty. Ends the process if a flag is wrong, and after
+/// `--help`.
 pub fn parse<T: Parser>() -> T {
     parse_from(std::env::args_os()).unwrap_or_else(|error| error.exit())
 }
@@ -21,7 +23,9 @@ pub fn parse<T: Parser>() -> T {
 ///
 /// # Errors
 /// A wrong flag, or the help text if it was requested.
-pub fn parse_from<T: Parser>(arguments: impl IntoIterator<Item = OsString>) -> Result<T, clap::Error> {
+pub fn parse_from<T: Parser>(
+    arguments: impl IntoIterator<Item = OsString>,
+) -> Result<T, clap::Error> {
     let is_empty = |name: &OsStr| std::env::var_os(name).is_some_and(|value| value.is_empty());
     let mut command = without(T::command(), &is_empty);
     let matches = command.try_get_matches_from_mut(arguments)?;

@@ -11,7 +11,8 @@ use serde::de::DeserializeOwned;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// The exit code of a process. An error is printed in one sentence for people, whatever `RUST_BACKTRACE` says.
+/// The exit code of a process. An error is printed in one sentence for people, whatever
+/// `RUST_BACKTRACE` says.
 pub fn exit_code(process: &str, result: anyhow::Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -40,10 +41,11 @@ pub struct CommonFlags {
 }
 
 impl CommonFlags {
-    /// Loads the config file, applies the process's own flags with `overrides`, and validates the result with `check`. All errors that can
-    /// be found now are reported before the process touches a socket, another file or a peer. With `--print-config` it prints the result
-    /// and returns `None`, and the process has nothing else to do. Otherwise it sets up logging for `process`, and raises the limit on open
-    /// files.
+    /// Loads the config file, applies the process's own flags with `overrides`, and validates the
+    /// result with `check`. All errors that can be found now are reported before the process
+    /// touches a socket, another file or a peer. With `--print-config` it prints the result and
+    /// returns `None`, and the process has nothing else to do. Otherwise it sets up logging for
+    /// `process`, and raises the limit on open files.
     ///
     /// # Errors
     /// Those of [`config::load`], `overrides`, `check`, [`config::print`] and [`logs::init`].
@@ -57,9 +59,11 @@ impl CommonFlags {
         T: DeserializeOwned + Serialize + Default,
     {
         let mut loaded: T = config::load(self.config.as_deref())?;
-        overrides(&mut loaded).and_then(|()| check(&loaded)).with_context(|| match &self.config {
-            Some(path) => format!("config is refused: path={}", path.display()),
-            None => "config is refused".to_owned(),
+        overrides(&mut loaded).and_then(|()| check(&loaded)).with_context(|| {
+            match &self.config {
+                Some(path) => format!("config is refused: path={}", path.display()),
+                None => "config is refused".to_owned(),
+            }
         })?;
         if self.print_config {
             print!("{}", config::print(&loaded)?);
@@ -70,18 +74,20 @@ impl CommonFlags {
         Ok(Some(loaded))
     }
 
-    /// Writes the pid file under a temporary name, if one is wanted. [`ready::announce`] renames it later, in a process that may no longer
-    /// write files then.
+    /// Writes the pid file under a temporary name, if one is wanted. [`ready::announce`] renames it
+    /// later, in a process that may no longer write files then.
     ///
     /// # Errors
     /// If it can not be written.
     pub fn prepare_pid_file(&self) -> anyhow::Result<Option<PidFile>> {
         let Some(path) = &self.pid_file else { return Ok(None) };
         let file = PidFile::prepare(path);
-        file.map(Some).with_context(|| format!("can not write the pid file: path={}", path.display()))
+        file.map(Some)
+            .with_context(|| format!("can not write the pid file: path={}", path.display()))
     }
 
-    /// Reports that the process is ready; see [`ready::announce`]. Keep the result until the process ends.
+    /// Reports that the process is ready; see [`ready::announce`]. Keep the result until the
+    /// process ends.
     ///
     /// # Errors
     /// If the pid file can not be written.
@@ -97,7 +103,10 @@ mod tests {
     #[test]
     fn a_pid_file_that_can_not_be_written_is_named() {
         let flags = CommonFlags { pid_file: Some("/nowhere/pid".into()), ..CommonFlags::default() };
-        assert!(format!("{:#}", flags.prepare_pid_file().expect_err("nowhere")).contains("/nowhere/pid"));
+        assert!(
+            format!("{:#}", flags.prepare_pid_file().expect_err("nowhere"))
+                .contains("/nowhere/pid")
+        );
     }
 
     #[test]

@@ -1,14 +1,16 @@
-//! What all processes have in common: they read a config, write logs, serve metrics, report that they are ready, and stop on a signal.
+//! What all processes have in common: they read a config, write logs, serve metrics, report that
+//! they are ready, and stop on a signal.
 //!
 //! Called by the `main.rs` of each process. It has no async runtime, so that nebd can use it.
 //!
 //! Knows: TOML, clap, tracing, OpenMetrics text, signals, and systemd's protocols for services.
 //! Must never know: what the process does, the cluster, any wire format.
 //!
-//! Modules in the order in which a start uses them: [`environment`] → [`flags`] → [`config`] → [`logs`] → [`open_files`] → [`activation`] →
-//! [`listening`] → [`metrics`] → [`ready`] → [`watchdog`] → [`signals`]. A process that takes over from another one uses
-//! [`standard_streams`]. [`shortage`] explains errors of the system, [`memory`] configures the allocator, [`text`] decodes the files that
-//! people type.
+//! Modules in the order in which a start uses them: [`environment`] → [`flags`] → [`config`] →
+//! [`logs`] → [`open_files`] → [`activation`] → [`listening`] → [`metrics`] → [`ready`] →
+//! [`watchdog`] → [`signals`]. A process that takes over from another one uses
+//! [`standard_streams`]. [`shortage`] explains errors of the system, [`memory`] configures the
+//! allocator, [`text`] decodes the files that people type.
 
 #![deny(unsafe_code)]
 

@@ -1,6 +1,8 @@
-//! Unix sockets to listen on: finds out whether a socket is in use, replaces stale files, and opens the admin socket.
+//! Unix sockets to listen on: finds out whether a socket is in use, replaces stale files, and opens
+//! the admin socket.
 //!
-//! Called before a socket is bound whose file may be left from an earlier process. Must not know: the protocol on the socket.
+//! Called before a socket is bound whose file may be left from an earlier process. Must not know:
+//! the protocol on the socket.
 
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
@@ -15,8 +17,9 @@ use std::path::{Path, PathBuf};
 /// Anybody may connect: the kernel tells which user it is.
 const FOR_PEOPLE: u32 = 0o666;
 
-/// Whether the socket at `path` is in use: a process accepts connections there, or systemd does until it has started one. Never blocks,
-/// even if the queue of connections is full. The listening process sees a connection without data.
+/// Whether the socket at `path` is in use: a process accepts connections there, or systemd does
+/// until it has started one. Never blocks, even if the queue of connections is full. The listening
+/// process sees a connection without data.
 ///
 /// # Errors
 /// If it can not be determined, for example because this user may not connect.
@@ -31,8 +34,8 @@ pub fn is_listened_on(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Listens at `path`, and replaces a file that exists there. The socket is bound under another name first, so that nobody can connect
-/// before its mode is set.
+/// Listens at `path`, and replaces a file that exists there. The socket is bound under another name
+/// first, so that nobody can connect before its mode is set.
 ///
 /// # Errors
 /// Those of the file system.
@@ -47,13 +50,17 @@ pub fn replace(path: &Path, mode: u32) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-/// Sets the mode of a socket's file. Root binds in directories that other users write, so a link in the socket's place is not followed.
+/// Sets the mode of a socket's file. Root binds in directories that other users write, so a link in
+/// the socket's place is not followed.
 ///
 /// # Errors
 /// Those of the file system, or that the file is no socket.
 pub fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
-    let file =
-        File::from(rustix::fs::open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?);
+    let file = File::from(rustix::fs::open(
+        path,
+        OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?);
     if !file.metadata()?.file_type().is_socket() {
         return Err(io::Error::other(format!(
             "another process has replaced the socket: path={}",
@@ -65,9 +72,11 @@ pub fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
     std::fs::set_permissions(if held.exists() { &held } else { path }, Permissions::from_mode(mode))
 }
 
-/// Opens `admin_socket` of the config, by which users of this host reach this process; `None` if the path is empty. The process also runs
-/// without the socket if it can not be created, because another process has it or the directory belongs to another user. A stale socket
-/// file does no harm: clients that find nobody there use another address, and the next process replaces the file.
+/// Opens `admin_socket` of the config, by which users of this host reach this process; `None` if
+/// the path is empty. The process also runs without the socket if it can not be created, because
+/// another process has it or the directory belongs to another user. A stale socket file does no
+/// harm: clients that find nobody there use another address, and the next process replaces the
+/// file.
 pub fn for_people(path: &Path) -> Option<UnixListener> {
     let shown = path.display();
     if path.as_os_str().is_empty() {
@@ -79,7 +88,11 @@ pub fn for_people(path: &Path) -> Option<UnixListener> {
             tracing::info!(admin_socket = %shown, "no admin socket: its directory does not exist");
         }
         Err(error) => {
-            tracing::warn!(admin_socket = %shown, %error, "can not open the admin socket, set another admin_socket");
+            tracing::warn!(
+                admin_socket = %shown,
+                %error,
+                "can not open the admin socket, set another admin_socket"
+            );
         }
     }
     None
@@ -88,7 +101,9 @@ pub fn for_people(path: &Path) -> Option<UnixListener> {
 fn open(path: &Path) -> io::Result<UnixListener> {
     let refuse = |why| Err(io::Error::new(io::ErrorKind::AddrInUse, why));
     match std::fs::symlink_metadata(path) {
-        Ok(found) if !found.file_type().is_socket() => refuse("something that is not a socket is in the way"),
+        Ok(found) if !found.file_type().is_socket() => {
+            refuse("something that is not a socket is in the way")
+        }
         Ok(_) if is_listened_on(path)? => refuse("another process listens there"),
         _ => replace(path, FOR_PEOPLE),
     }
@@ -114,9 +129,15 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = dir.path().join("x.sock");
         assert!(for_people(Path::new("")).is_none(), "none is wanted");
-        assert!(for_people(&dir.path().join("none/x.sock")).is_none(), "there is no such directory");
+        assert!(
+            for_people(&dir.path().join("none/x.sock")).is_none(),
+            "there is no such directory"
+        );
         let first = for_people(&path).expect("is made");
-        assert_eq!(std::fs::metadata(&path).expect("is there").permissions().mode() & 0o777, FOR_PEOPLE);
+        assert_eq!(
+            std::fs::metadata(&path).expect("is there").permissions().mode() & 0o777,
+            FOR_PEOPLE
+        );
         assert!(for_people(&path).is_none(), "the first one serves on");
         std::os::unix::net::UnixStream::connect(&path).expect("somebody listens");
         drop(first);
@@ -139,7 +160,8 @@ mod tests {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let mut waiting = Vec::new();
         loop {
-            let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None).expect("a socket");
+            let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)
+                .expect("a socket");
             match connect(&socket, &SocketAddrUnix::new(&path).expect("a path")) {
                 Ok(()) => waiting.push(socket),
                 Err(full) => break assert_eq!(full, Errno::AGAIN),

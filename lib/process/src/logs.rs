@@ -1,17 +1,21 @@
-//! Logging: tracing events to stderr, filtered by `SPLINE_LOG` (or `RUST_LOG`), as text or as JSON lines.
+//! Logging: tracing events to stderr, filtered by `SPLINE_LOG` (or `RUST_LOG`), as text or as JSON
+//! lines.
 //!
 //! Called once by each process. ERROR means that an operator must act.
 //!
 //! # Messages that repeat
-//! Log each problem where it occurs, however often it occurs: the logger limits repetitions. It writes the first four messages of a kind,
-//! then one a minute with `repeated=COUNT`, and one more after a minute without any. Levels below INFO are not limited.
+//! Log each problem where it occurs, however often it occurs: the logger limits repetitions. It
+//! writes the first four messages of a kind, then one a minute with `repeated=COUNT`, and one more
+//! after a minute without any. Levels below INFO are not limited.
 //!
-//! Two messages are of one kind if they come from the same place in the source and concern the same thing. So put the thing in a field of
-//! its own, not in the text: `volume`, `copyset`, `chunkserver`, `peer`, `address`, `path` and others, see `NAMES` in `logs/sameness.rs`.
-//! In other fields, different numbers do not make a new kind, but different words do: another `error` is another kind. In messages of
-//! libraries, numbers never make a new kind.
+//! Two messages are of one kind if they come from the same place in the source and concern the same
+//! thing. So put the thing in a field of its own, not in the text: `volume`, `copyset`,
+//! `chunkserver`, `peer`, `address`, `path` and others, see `NAMES` in `logs/sameness.rs`. In other
+//! fields, different numbers do not make a new kind, but different words do: another `error` is
+//! another kind. In messages of libraries, numbers never make a new kind.
 //!
-//! The field `fault` marks failed requests, of which thousands may fail at once: the first is written, then one a minute.
+//! The field `fault` marks failed requests, of which thousands may fail at once: the first is
+//! written, then one a minute.
 //! ```
 //! # let (volume, fault) = ("disk0", "no space");
 //! tracing::warn!(volume, fault, "request failed, add disk space or delete volumes");
@@ -33,13 +37,14 @@ use std::time::Duration;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
-/// The default filter. The raft library logs every heartbeat at `info`, and the late messages of every election at `warn`.
+/// The default filter. The raft library logs every heartbeat at `info`, and the late messages of
+/// every election at `warn`.
 const DEFAULT: &str = "info,openraft=error";
 /// Recent messages of this process.
 static LIMITER: LazyLock<Arc<Limiter>> = LazyLock::new(Arc::default);
 
-/// Sets up logging of this process. The filter is `SPLINE_LOG`, else `RUST_LOG`, else `info` with `error` for the raft library; see
-/// [`completed`].
+/// Sets up logging of this process. The filter is `SPLINE_LOG`, else `RUST_LOG`, else `info` with
+/// `error` for the raft library; see [`completed`].
 ///
 /// # Errors
 /// If the filter does not parse, or logging is already set up.
@@ -60,8 +65,8 @@ pub fn init(process: &str, json: bool) -> anyhow::Result<()> {
     begin(process, result, &strange)
 }
 
-/// Like [`init`], but writes text to a file, and uses `default` if the environment has no filter. For a process whose terminal is used for
-/// its own output.
+/// Like [`init`], but writes text to a file, and uses `default` if the environment has no filter.
+/// For a process whose terminal is used for its own output.
 ///
 /// # Errors
 /// As [`init`], and if the file can not be opened.
@@ -70,7 +75,8 @@ pub fn init_to_file(process: &str, path: &Path, default: &str) -> anyhow::Result
     let file = file.with_context(|| format!("can not open the log: path={}", path.display()))?;
     let (filter, strange) = filter(default)?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false);
-    let builder = builder.map_event_format(|format| Limited::new(format, false, Arc::clone(&LIMITER)));
+    let builder =
+        builder.map_event_format(|format| Limited::new(format, false, Arc::clone(&LIMITER)));
     let result = builder.with_writer(Mutex::new(file)).try_init();
     LIMITER.allow_thread();
     begin(process, result, &strange)
@@ -92,15 +98,20 @@ fn filter(default: &str) -> anyhow::Result<(EnvFilter, Vec<String>)> {
     let written = written.map(|filter| filter.to_string_lossy().into_owned()).unwrap_or_default();
     let (filter, strange) = completed(&written, default);
     let filter = EnvFilter::try_new(filter);
-    Ok((filter.map_err(|e| anyhow::anyhow!("log filter is refused, see SPLINE_LOG: {e}"))?, strange))
+    Ok((
+        filter.map_err(|e| anyhow::anyhow!("log filter is refused, see SPLINE_LOG: {e}"))?,
+        strange,
+    ))
 }
 
-/// Completes a filter to what it probably means. A filter that only names parts of a program, such as `RUST_LOG=myapp=debug` for another
-/// program, would turn everything else off, errors included. So warnings are added to it. By the rules of filters, a single word that is
-/// not a level names a part of the program. It may also be a misspelt level, so such words are returned too. The raft library
-/// tells more than errors only if it is named, or at `debug`.
+/// Completes a filter to what it probably means. A filter that only names parts of a program, such
+/// as `RUST_LOG=myapp=debug` for another program, would turn everything else off, errors included.
+/// So warnings are added to it. By the rules of filters, a single word that is not a level names a
+/// part of the program. It may also be a misspelt level, so such words are returned too. The raft
+/// library tells more than errors only if it is named, or at `debug`.
 fn completed(written: &str, default: &str) -> (String, Vec<String>) {
-    let mut parts: Vec<String> = written.split(',').map(part).filter(|part| !part.is_empty()).collect();
+    let mut parts: Vec<String> =
+        written.split(',').map(part).filter(|part| !part.is_empty()).collect();
     if parts.is_empty() {
         return (default.to_owned(), Vec::new());
     }
@@ -110,7 +121,8 @@ fn completed(written: &str, default: &str) -> (String, Vec<String>) {
     if !parts.iter().any(is_level) {
         parts.insert(0, "warn".to_owned());
     }
-    let is_usual = |part: &String| matches!(part.parse(), Ok(LevelFilter::WARN | LevelFilter::INFO));
+    let is_usual =
+        |part: &String| matches!(part.parse(), Ok(LevelFilter::WARN | LevelFilter::INFO));
     if parts.iter().any(is_usual) && !parts.iter().any(|part| part.starts_with("openraft")) {
         parts.push("openraft=error".to_owned());
     }
@@ -143,8 +155,8 @@ fn begin(
     for word in strange {
         tracing::warn!(
             word,
-            "SPLINE_LOG or RUST_LOG contains a word that is not a level, so it is taken for a part of the program; levels are error, \
-             warn, info, debug and trace"
+            "SPLINE_LOG or RUST_LOG contains a word that is not a level, so it is taken for a \
+             part of the program; levels are error, warn, info, debug and trace"
         );
     }
     Ok(())
@@ -164,7 +176,10 @@ mod tests {
             ("warning", "warn,openraft=error"),
             ("Warning, openraft = WARNING", "warn,openraft=warn"),
             ("myapp=debug", "warn,myapp=debug,openraft=error"),
-            ("spline_gateway[{volume=a}]=debug", "warn,spline_gateway[{volume=a}]=debug,openraft=error"),
+            (
+                "spline_gateway[{volume=a}]=debug",
+                "warn,spline_gateway[{volume=a}]=debug,openraft=error",
+            ),
             ("error,myapp=debug", "error,myapp=debug"),
             ("myapp=debug,off", "myapp=debug,off"),
         ] {
@@ -176,7 +191,10 @@ mod tests {
     #[test]
     fn a_word_that_is_no_level_is_told() {
         let told = |written| completed(written, DEFAULT);
-        assert_eq!(told("verbose"), ("warn,verbose,openraft=error".to_owned(), vec!["verbose".to_owned()]));
+        assert_eq!(
+            told("verbose"),
+            ("warn,verbose,openraft=error".to_owned(), vec!["verbose".to_owned()])
+        );
         assert_eq!(
             told("info,verbose"),
             ("info,verbose,openraft=error".to_owned(), vec!["verbose".to_owned()])

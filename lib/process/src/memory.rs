@@ -11,8 +11,9 @@ const KEPT: libc::c_int = 128 << 20;
 #[cfg(target_env = "gnu")]
 const LARGEST: libc::c_int = 32 << 20;
 
-/// Keeps freed memory for the next request. By default glibc returns the memory of a request of 1 MiB to the kernel, which then
-/// has to clear 256 pages for the next one. That takes a quarter of the time of a large read.
+/// Keeps freed memory for the next request. By default glibc returns the memory of a request of 1
+/// MiB to the kernel, which then has to clear 256 pages for the next one. That takes a quarter of
+/// the time of a large read.
 pub fn keep_freed() {
     #[cfg(target_env = "gnu")]
     for (parameter, value) in [(libc::M_MMAP_THRESHOLD, LARGEST), (libc::M_TRIM_THRESHOLD, KEPT)] {

@@ -1,8 +1,9 @@
-//! The metrics endpoint: `GET /metrics` answers OpenMetrics text. One thread, one connection at a time.
+//! The metrics endpoint: `GET /metrics` answers OpenMetrics text. One thread, one connection at a
+//! time.
 //!
 //! Called by each `main.rs` with the registry that its parts have filled. Must not know any metric.
-//! Invariants: `bounded` (the size of a request, and the time for a request and its answer, are limited). A scraper that hangs delays only
-//! other scrapers.
+//! Invariants: `bounded` (the size of a request, and the time for a request and its answer, are
+//! limited). A scraper that hangs delays only other scrapers.
 
 pub mod http;
 
@@ -17,7 +18,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Time limit for a scraper to send its request, and again to receive the answer. Local scrapers need a millisecond.
+/// Time limit for a scraper to send its request, and again to receive the answer. Local scrapers
+/// need a millisecond.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Stack of the thread. Formatting needs little, and nebd should use only a few MiB of memory.
 const STACK_BYTES: usize = 256 << 10;
@@ -42,8 +44,8 @@ pub fn serve(listen: SocketAddr, registry: Registry) -> io::Result<Endpoint> {
     serve_on(TcpListener::bind(listen)?, registry)
 }
 
-/// Binds the address in `metrics_listen` of a process, for a later [`serve_on`]. An address that is in use is reported before the process
-/// is ready.
+/// Binds the address in `metrics_listen` of a process, for a later [`serve_on`]. An address that is
+/// in use is reported before the process is ready.
 ///
 /// # Errors
 /// If the address can not be listened on.
@@ -71,7 +73,8 @@ pub fn serve_on(listener: TcpListener, registry: Registry) -> io::Result<Endpoin
                 Ok(stream) => drop(http::answer(stream, &registry)),
                 Err(e) => {
                     tracing::warn!(error = %e, "metrics endpoint could not accept a connection");
-                    // Most likely there are no descriptors left. Do not spin until some are free again.
+                    // Most likely there are no descriptors left. Do not spin until some are free
+                    // again.
                     std::thread::sleep(Duration::from_millis(100));
                 }
             }
@@ -102,8 +105,8 @@ impl Endpoint {
 impl Drop for Endpoint {
     fn drop(&mut self) {
         self.stopping.store(true, Ordering::Release);
-        // Wakes the thread from accept without a connection, because this process may no longer be allowed to make one. If that fails, do
-        // not wait for the thread.
+        // Wakes the thread from accept without a connection, because this process may no longer be
+        // allowed to make one. If that fails, do not wait for the thread.
         let woken = rustix::net::shutdown(&self.socket, rustix::net::Shutdown::Both).is_ok();
         if let (true, Some(thread)) = (woken, self.thread.take()) {
             let _ = thread.join();
@@ -138,7 +141,10 @@ mod tests {
         let stream = TcpStream::connect(endpoint.address()).expect("connects");
         let answer = ask(stream, "GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n");
         assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
-        assert!(answer.contains("spline_example_total 7\n") && answer.ends_with("# EOF\n"), "{answer}");
+        assert!(
+            answer.contains("spline_example_total 7\n") && answer.ends_with("# EOF\n"),
+            "{answer}"
+        );
     }
 
     #[test]
@@ -154,7 +160,8 @@ mod tests {
         let endpoint = serve("127.0.0.1:0".parse().expect("address"), registry()).expect("serves");
         let address = endpoint.address();
         let _silent = TcpStream::connect(address).expect("connects");
-        let answer = ask(TcpStream::connect(address).expect("connects"), "GET /metrics HTTP/1.1\r\n\r\n");
+        let answer =
+            ask(TcpStream::connect(address).expect("connects"), "GET /metrics HTTP/1.1\r\n\r\n");
         assert!(answer.contains("200 OK"), "{answer}");
     }
 }

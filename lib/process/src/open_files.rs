@@ -1,7 +1,8 @@
-//! The limit on open files. Shells start processes with a low soft limit; every process raises its own to the hard limit.
+//! The limit on open files. Shells start processes with a low soft limit; every process raises its
+//! own to the hard limit.
 //!
-//! Called by [`crate::flags`], and by processes whose configuration says how many files they need. A higher limit costs nothing, and a
-//! missing descriptor can cost a guest its disk.
+//! Called by [`crate::flags`], and by processes whose configuration says how many files they need.
+//! A higher limit costs nothing, and a missing descriptor can cost a guest its disk.
 
 use rustix::io;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -16,13 +17,19 @@ pub(crate) fn raise() {
     }
 }
 
-/// Lets the process open `needed` files, even beyond the hard limit if it has the right to. Returns the new limit.
+/// Lets the process open `needed` files, even beyond the hard limit if it has the right to. Returns
+/// the new limit.
 pub fn allow(needed: u64) -> u64 {
     let is_enough = |limit: Option<u64>| limit.is_none_or(|limit| limit >= needed);
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if !is_enough(current) {
-        // Few processes may exceed the hard limit. The others get the hard limit, and the caller reports that it is too low.
-        let _ = if is_enough(maximum) { set(maximum) } else { set(Some(needed)).or_else(|_| set(maximum)) };
+        // Few processes may exceed the hard limit. The others get the hard limit, and the caller
+        // reports that it is too low.
+        let _ = if is_enough(maximum) {
+            set(maximum)
+        } else {
+            set(Some(needed)).or_else(|_| set(maximum))
+        };
     }
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
@@ -43,7 +50,11 @@ mod tests {
         assert_eq!(allow(100), 128);
         let allowed = allow(200);
         assert!(allowed >= 200, "{allowed}");
-        assert_eq!(Some(allowed), maximum.or(Some(u64::MAX)), "the soft limit is raised to the hard one");
+        assert_eq!(
+            Some(allowed),
+            maximum.or(Some(u64::MAX)),
+            "the soft limit is raised to the hard one"
+        );
         assert_eq!(allow(10), allowed);
     }
 }

@@ -8,7 +8,8 @@ use sd_notify::NotifyState;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// A pid file that is written under a temporary name. Dropping it removes the file, under either name.
+/// A pid file that is written under a temporary name. Dropping it removes the file, under either
+/// name.
 #[derive(Debug)]
 pub struct PidFile {
     path: PathBuf,
@@ -16,8 +17,8 @@ pub struct PidFile {
 }
 
 impl PidFile {
-    /// Writes the process id to a temporary file beside `path`. Only a rename is left to do, which also works in a process that may no
-    /// longer write files.
+    /// Writes the process id to a temporary file beside `path`. Only a rename is left to do, which
+    /// also works in a process that may no longer write files.
     ///
     /// # Errors
     /// If it can not be written.
@@ -48,15 +49,17 @@ impl Drop for PidFile {
     }
 }
 
-/// Proof that the process has been announced. Dropping it reports that the process stops, and removes the pid file.
+/// Proof that the process has been announced. Dropping it reports that the process stops, and
+/// removes the pid file.
 #[must_use = "dropping it says that the process stops"]
 #[derive(Debug)]
 pub struct Announced {
     _pid_file: Option<PidFile>,
 }
 
-/// Sends `READY=1` to systemd (if it started this process with a notify socket), logs that `what` is served, and renames the pid file to
-/// its final path. The rename is atomic, so nobody reads a partial number.
+/// Sends `READY=1` to systemd (if it started this process with a notify socket), logs that `what`
+/// is served, and renames the pid file to its final path. The rename is atomic, so nobody reads a
+/// partial number.
 ///
 /// # Errors
 /// If the pid file can not be renamed. An error of the notify socket is only logged.
@@ -70,8 +73,9 @@ pub fn announce(what: &str, pid_file: Option<PidFile>) -> io::Result<Announced> 
     Ok(Announced { _pid_file: pid_file })
 }
 
-/// The first messages to systemd. They include one for the watchdog: if this process replaces another one, systemd still counts the time
-/// since that one's last message, which may be long ago. This process may itself be replaced before its next message is due.
+/// The first messages to systemd. They include one for the watchdog: if this process replaces
+/// another one, systemd still counts the time since that one's last message, which may be long ago.
+/// This process may itself be replaced before its next message is due.
 fn first_words(watchdog: Option<Watchdog>) -> &'static [NotifyState<'static>] {
     match watchdog {
         Some(_) => &[NotifyState::Ready, NotifyState::Watchdog],
@@ -80,15 +84,17 @@ fn first_words(watchdog: Option<Watchdog>) -> &'static [NotifyState<'static>] {
 }
 
 impl Announced {
-    /// Leaves the service to another process: systemd is not told of a stop, and the other process keeps the pid file.
+    /// Leaves the service to another process: systemd is not told of a stop, and the other process
+    /// keeps the pid file.
     pub fn pass_on(self) {
         logs::ending();
         std::mem::forget(self);
     }
 }
 
-/// Tells systemd (if it started this process with a notify socket) that process `pid` is the main process of the service from now on.
-/// systemd accepts this only from the current main process, and only for a process of the same service.
+/// Tells systemd (if it started this process with a notify socket) that process `pid` is the main
+/// process of the service from now on. systemd accepts this only from the current main process, and
+/// only for a process of the same service.
 pub fn name_main(pid: u32) {
     notify(&[NotifyState::MainPid(pid)]);
 }
@@ -114,7 +120,8 @@ mod tests {
 
     #[test]
     fn a_watchdog_is_fed_from_the_first_word_on() {
-        let said = |watchdog| first_words(watchdog).iter().map(ToString::to_string).collect::<Vec<_>>();
+        let said =
+            |watchdog| first_words(watchdog).iter().map(ToString::to_string).collect::<Vec<_>>();
         assert_eq!(said(None), ["READY=1"]);
         assert_eq!(said(Watchdog::parse("1000000")), ["READY=1", "WATCHDOG=1"]);
     }

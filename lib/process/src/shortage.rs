@@ -1,7 +1,7 @@
 //! Recognises errors that mean that a resource of the machine has run out.
 //!
-//! Used by the logs, and by the chunkserver when the system refuses something. Each shortage has its own remedy, and only some end by
-//! themselves. Must never know: who needed the resource.
+//! Used by the logs, and by the chunkserver when the system refuses something. Each shortage has
+//! its own remedy, and only some end by themselves. Must never know: who needed the resource.
 
 use std::{fmt, io};
 
@@ -24,8 +24,13 @@ pub enum Shortage {
 
 impl Shortage {
     /// Every kind.
-    pub const ALL: [Shortage; 5] =
-        [Shortage::Space, Shortage::Quota, Shortage::OpenFiles, Shortage::Memory, Shortage::ReadOnly];
+    pub const ALL: [Shortage; 5] = [
+        Shortage::Space,
+        Shortage::Quota,
+        Shortage::OpenFiles,
+        Shortage::Memory,
+        Shortage::ReadOnly,
+    ];
 
     /// The shortage behind an error, if it is one.
     pub fn of(error: &io::Error) -> Option<Shortage> {
@@ -55,7 +60,9 @@ impl Shortage {
         match self {
             Shortage::Space => "free or add disk space",
             Shortage::Quota => "raise the quota of the data directory, or free space",
-            Shortage::OpenFiles => "raise the limit of open files: LimitNOFILE in the unit, or ulimit -n",
+            Shortage::OpenFiles => {
+                "raise the limit of open files: LimitNOFILE in the unit, or ulimit -n"
+            }
             Shortage::Memory => "free or add memory",
             Shortage::ReadOnly => {
                 "the file system is read-only: see the kernel's log, check the disk, mount it again"

@@ -1,4 +1,5 @@
-//! Waits for the signals that ask a process to end. A thread blocks in [`Stop::wait`]; an event loop polls the descriptor.
+//! Waits for the signals that ask a process to end. A thread blocks in [`Stop::wait`]; an event
+//! loop polls the descriptor.
 //!
 //! Called by each `main.rs`, before it starts anything that needs a clean stop.
 
@@ -8,16 +9,16 @@ use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 
-/// Receives SIGTERM, SIGINT and SIGHUP (sent when the terminal is closed). Its descriptor becomes readable at the first signal, and stays
-/// readable.
+/// Receives SIGTERM, SIGINT and SIGHUP (sent when the terminal is closed). Its descriptor becomes
+/// readable at the first signal, and stays readable.
 #[derive(Debug)]
 pub struct Stop {
     told: UnixStream,
 }
 
 impl Stop {
-    /// Replaces the default action of the signals, which is to end the process at once. SIGHUP stays ignored if it was: a process started
-    /// with nohup is meant to outlive its terminal.
+    /// Replaces the default action of the signals, which is to end the process at once. SIGHUP
+    /// stays ignored if it was: a process started with nohup is meant to outlive its terminal.
     ///
     /// # Errors
     /// If there is no descriptor left, or the system refuses the handler.
@@ -43,7 +44,8 @@ impl Stop {
         }
     }
 
-    /// The descriptor as a non-blocking socket for an async runtime. It is readable from the first signal on.
+    /// The descriptor as a non-blocking socket for an async runtime. It is readable from the first
+    /// signal on.
     ///
     /// # Errors
     /// Those of the system.
@@ -59,7 +61,8 @@ impl AsFd for Stop {
     }
 }
 
-/// Whether a process ignores a signal, according to its `/proc/PID/status`. The line is a bit mask; signal 1 is the lowest bit.
+/// Whether a process ignores a signal, according to its `/proc/PID/status`. The line is a bit mask;
+/// signal 1 is the lowest bit.
 fn ignores(status: &str, signal: i32) -> bool {
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
@@ -85,8 +88,7 @@ mod tests {
 
     #[test]
     fn what_is_ignored_is_known() {
-        let status =
-            "Name:\tx\nSigBlk:\t0000000000000001\nSigIgn:\t0000000000001001\nSigCgt:\t0000000000004002\n";
+        let status = "Name:\tx\nSigBlk:\t0000000000000001\nSigIgn:\t0000000000001001\nSigCgt:\t0000000000004002\n";
         assert!(ignores(status, SIGHUP) && !ignores(status, SIGINT) && !ignores(status, SIGTERM));
         assert!(!ignores("", SIGHUP));
     }

@@ -1,5 +1,5 @@
-//! Standard streams of a process that takes over from another one: it receives a descriptor as its standard input, and later redirects its
-//! log.
+//! Standard streams of a process that takes over from another one: it receives a descriptor as its
+//! standard input, and later redirects its log.
 //!
 //! Called by the new process of an upgrade. Must not know what the streams carry.
 #![allow(unsafe_code)]
@@ -28,8 +28,8 @@ pub fn replace_stderr(log: BorrowedFd<'_>) -> io::Result<()> {
 }
 
 fn replace(standard: RawFd, with: BorrowedFd<'_>) -> io::Result<()> {
-    // SAFETY: the standard library expects these descriptors to stay open. None is closed here: dup2 replaces the file behind the
-    // descriptor atomically.
+    // SAFETY: the standard library expects these descriptors to stay open. None is closed here:
+    // dup2 replaces the file behind the descriptor atomically.
     let mut standard = ManuallyDrop::new(unsafe { OwnedFd::from_raw_fd(standard) });
     Ok(rustix::io::dup2(with, &mut standard)?)
 }

@@ -1,13 +1,15 @@
 //! The one decoder of files that people type or paste: configs, tables, tokens and keys.
 //!
-//! Takes UTF-8, and UTF-16 with a byte order mark; any line ends; and any 8-bit encoding in comments. Errors name the line and never quote
-//! it, because it may be a secret. Must not know what a file means, except that `#` begins a comment.
+//! Takes UTF-8, and UTF-16 with a byte order mark; any line ends; and any 8-bit encoding in
+//! comments. Errors name the line and never quote it, because it may be a secret. Must not know
+//! what a file means, except that `#` begins a comment.
 
 use std::fs::File;
 use std::io::{self, BufRead, Read};
 use std::path::Path;
 
-/// Largest ordinary file, bytes. Real ones are far smaller, so this refuses a wrong path, such as a disk image, without reading it.
+/// Largest ordinary file, bytes. Real ones are far smaller, so this refuses a wrong path, such as a
+/// disk image, without reading it.
 pub const BYTES_MAX: u64 = 1 << 20;
 /// Quotes, plain and as word processors write them.
 const QUOTES: &str = "\"'“”„‟″‘’«»";
@@ -26,7 +28,10 @@ pub enum TextError {
     #[error("it is too large, is it the right file: limit={0}")]
     TooLarge(u64),
     /// The line with this number has null characters.
-    #[error("line {0} has null characters, as in UTF-16 without a byte order mark; save the file as UTF-8")]
+    #[error(
+        "line {0} has null characters, as in UTF-16 without a byte order mark; save the file as \
+         UTF-8"
+    )]
     Nulls(usize),
     /// The line with this number has characters that would have to be guessed.
     #[error("line {0} has characters in an unknown encoding; save the file as UTF-8")]
@@ -58,8 +63,8 @@ pub fn read(path: &Path) -> Result<String, TextError> {
     Text::read(path, BYTES_MAX)?.whole()
 }
 
-/// Reads up to the first line that is neither empty nor a comment, such as a token. Returns it without the quotes and invisible characters
-/// around it; empty if there is none.
+/// Reads up to the first line that is neither empty nor a comment, such as a token. Returns it
+/// without the quotes and invisible characters around it; empty if there is none.
 ///
 /// # Errors
 /// If the input can not be read, is too large, or is no text.
@@ -83,11 +88,16 @@ pub fn first_line(input: impl BufRead) -> Result<String, TextError> {
     Ok(String::new())
 }
 
-/// Names the first character of a line that looks like a plain one or like none, as a clause for an error message.
+/// Names the first character of a line that looks like a plain one or like none, as a clause for an
+/// error message.
 pub fn lookalike(line: &str) -> Option<String> {
-    let is_lookalike = |c: &char| [QUOTES, INVISIBLE, SPACES_AND_DASHES].iter().any(|all| all.contains(*c));
+    let is_lookalike =
+        |c: &char| [QUOTES, INVISIBLE, SPACES_AND_DASHES].iter().any(|all| all.contains(*c));
     let found = before_comment(line).chars().filter(|c| !c.is_ascii()).find(is_lookalike)?;
-    Some(format!("it has {found:?} (U+{:04X}), type plain quotes, spaces and hyphens", u32::from(found)))
+    Some(format!(
+        "it has {found:?} (U+{:04X}), type plain quotes, spaces and hyphens",
+        u32::from(found)
+    ))
 }
 
 impl Text {
@@ -98,7 +108,11 @@ impl Text {
     pub fn read(path: &Path, limit: u64) -> Result<Self, TextError> {
         let mut bytes = Vec::new();
         File::open(path)?.take(limit + 1).read_to_end(&mut bytes)?;
-        if bytes.len() as u64 > limit { Err(TextError::TooLarge(limit)) } else { Ok(Self::decode(&bytes)) }
+        if bytes.len() as u64 > limit {
+            Err(TextError::TooLarge(limit))
+        } else {
+            Ok(Self::decode(&bytes))
+        }
     }
 
     /// Decodes the content of a file.
@@ -129,7 +143,8 @@ impl Text {
         Ok(lines.collect::<Result<Vec<_>, _>>()?.join("\n"))
     }
 
-    /// The lines that are not empty, with their numbers, and without comments and the space around them.
+    /// The lines that are not empty, with their numbers, and without comments and the space around
+    /// them.
     pub fn entries(&self) -> impl Iterator<Item = (usize, Result<&str, TextError>)> {
         let is_space = |c: char| c.is_whitespace() || INVISIBLE.contains(c);
         let lines = self.0.iter().zip(1..).map(move |(line, number)| {
@@ -221,7 +236,8 @@ mod tests {
         for bytes in saved(text) {
             let decoded = Text::decode(&bytes);
             assert_eq!(decoded.whole().expect("readable"), text);
-            let entries: Vec<_> = decoded.entries().map(|(number, line)| (number, line.ok())).collect();
+            let entries: Vec<_> =
+                decoded.entries().map(|(number, line)| (number, line.ok())).collect();
             assert_eq!(entries, [(3, Some("a = 'b#c'"))]);
         }
     }
@@ -237,7 +253,10 @@ mod tests {
             let text = Text::decode(bytes);
             let error = text.whole().expect_err(said).to_string();
             assert!(error.starts_with(said) && !error.contains("secret"), "{error}");
-            assert_eq!(text.entries().filter_map(|(_, line)| line.ok()).collect::<Vec<_>>(), ["a", "b"]);
+            assert_eq!(
+                text.entries().filter_map(|(_, line)| line.ok()).collect::<Vec<_>>(),
+                ["a", "b"]
+            );
         }
     }
 
@@ -246,9 +265,13 @@ mod tests {
         for bytes in saved("# für host2\n\n \"spl1-a\" \n") {
             assert_eq!(first_line(&bytes[..]).expect("reads"), "spl1-a");
         }
-        let endless = io::BufReader::new("\u{200b}“spl1-a”\u{a0}\n".as_bytes().chain(io::repeat(b'x')));
+        let endless =
+            io::BufReader::new("\u{200b}“spl1-a”\u{a0}\n".as_bytes().chain(io::repeat(b'x')));
         assert_eq!(first_line(endless).expect("reads"), "spl1-a");
-        assert!(matches!(first_line(io::BufReader::new(io::repeat(b'x'))), Err(TextError::TooLarge(_))));
+        assert!(matches!(
+            first_line(io::BufReader::new(io::repeat(b'x'))),
+            Err(TextError::TooLarge(_))
+        ));
         assert_eq!(first_line(io::empty()).expect("reads"), "");
     }
 }

@@ -1,7 +1,9 @@
-//! systemd's watchdog (`WatchdogSec=`): systemd kills and restarts a process that does not report in time that it is working.
+//! systemd's watchdog (`WatchdogSec=`): systemd kills and restarts a process that does not report
+//! in time that it is working.
 //!
-//! Called first by [`crate::ready`], then by the code that can tell whether the process makes progress. This module has no thread and no
-//! timer: the caller reports, and only while work gets done. Must not know: what work.
+//! Called first by [`crate::ready`], then by the code that can tell whether the process makes
+//! progress. This module has no thread and no timer: the caller reports, and only while work gets
+//! done. Must not know: what work.
 
 use sd_notify::NotifyState;
 use std::time::Duration;
@@ -16,9 +18,9 @@ pub struct Watchdog {
 }
 
 impl Watchdog {
-    /// The watchdog that systemd has set for this service (`WATCHDOG_USEC`), if any. `WATCHDOG_PID` is ignored: it names the process that
-    /// systemd started, and another one may have replaced that. systemd itself ignores reports of processes that are not the service's main
-    /// process.
+    /// The watchdog that systemd has set for this service (`WATCHDOG_USEC`), if any. `WATCHDOG_PID`
+    /// is ignored: it names the process that systemd started, and another one may have replaced
+    /// that. systemd itself ignores reports of processes that are not the service's main process.
     pub fn of_environment() -> Option<Self> {
         Self::parse(&std::env::var("WATCHDOG_USEC").ok()?)
     }

@@ -1,7 +1,7 @@
 //! A connection to a Ceph cluster. Each costs more than a dozen threads, so images share it.
 //!
-//! The cluster fences clients, not images: if somebody breaks the lock of one image, every image that was opened through the same client
-//! fails from then on.
+//! The cluster fences clients, not images: if somebody breaks the lock of one image, every image
+//! that was opened through the same client fails from then on.
 #![allow(unsafe_code)]
 
 use crate::functions::{Functions, Handle};
@@ -31,24 +31,28 @@ pub struct Client {
     fsid: String,
 }
 
-// SAFETY: every function that gets the handle may be called from any thread, and from several at the same time.
+// SAFETY: every function that gets the handle may be called from any thread, and from several at
+// the same time.
 unsafe impl Send for Client {}
 // SAFETY: as above.
 unsafe impl Sync for Client {}
 
 impl Client {
-    /// Connects to a cluster. Blocks until a monitor answers, at most for Ceph's `client_mount_timeout`.
+    /// Connects to a cluster. Blocks until a monitor answers, at most for Ceph's
+    /// `client_mount_timeout`.
     ///
     /// # Errors
     /// If the library is missing, a setting is wrong, or no monitor accepts the client.
     pub fn connect(settings: &Settings) -> Result<Self, RbdError> {
         let functions = library::functions()?;
         let (cluster, user) = (text("ceph")?, text(&format!("client.{}", settings.user))?);
-        let file = settings.config_file.as_ref().map(|path| text(&path.to_string_lossy())).transpose()?;
+        let file =
+            settings.config_file.as_ref().map(|path| text(&path.to_string_lossy())).transpose()?;
         let mut rados = ptr::null_mut();
         // SAFETY: the texts outlive the call, which writes the handle.
-        let created =
-            unsafe { (functions.rados_create2)(&raw mut rados, cluster.as_ptr(), user.as_ptr(), 0) };
+        let created = unsafe {
+            (functions.rados_create2)(&raw mut rados, cluster.as_ptr(), user.as_ptr(), 0)
+        };
         checked("rados_create2", created.into())?;
         // From here on the handle is shut down if something fails.
         let mut client = Self { functions, rados, fsid: String::new() };
@@ -69,10 +73,12 @@ impl Client {
         checked("rados_connect", unsafe { (functions.rados_connect)(rados) }.into())?;
         let mut fsid = [0; FSID_BYTES];
         // SAFETY: writes at most so many bytes.
-        let got = unsafe { (functions.rados_cluster_fsid)(rados, fsid.as_mut_ptr().cast(), fsid.len()) };
+        let got =
+            unsafe { (functions.rados_cluster_fsid)(rados, fsid.as_mut_ptr().cast(), fsid.len()) };
         checked("rados_cluster_fsid", got.into())?;
-        client.fsid =
-            CStr::from_bytes_until_nul(&fsid).map(|id| id.to_string_lossy().into_owned()).unwrap_or_default();
+        client.fsid = CStr::from_bytes_until_nul(&fsid)
+            .map(|id| id.to_string_lossy().into_owned())
+            .unwrap_or_default();
         Ok(client)
     }
 
@@ -81,8 +87,8 @@ impl Client {
         &self.fsid
     }
 
-    /// Makes the cluster refuse everything that another client still does, also what is already on its way. That lasts for an hour, or as
-    /// long as the cluster's settings say.
+    /// Makes the cluster refuse everything that another client still does, also what is already on
+    /// its way. That lasts for an hour, or as long as the cluster's settings say.
     ///
     /// # Errors
     /// `ACCESS` or `PERM` if the user may not do that.

@@ -1,4 +1,5 @@
-//! The functions of librbd and librados that this crate calls, as they are declared in `librbd.h` and `librados.h` of Ceph 14 to 18.
+//! The functions of librbd and librados that this crate calls, as they are declared in `librbd.h`
+//! and `librados.h` of Ceph 14 to 18.
 
 use libc::{c_char, c_int, c_void, iovec, size_t, ssize_t};
 

@@ -21,7 +21,8 @@ use std::sync::Arc;
 const METADATA_BYTES_MAX: usize = 4096;
 /// Longest name or id of an image, bytes.
 const NAME_BYTES_MAX: usize = 4096;
-/// Most owners of a lock and watchers of an image that are listed. An exclusive lock has one owner, and few programs watch an image.
+/// Most owners of a lock and watchers of an image that are listed. An exclusive lock has one owner,
+/// and few programs watch an image.
 const CLIENTS_MAX: usize = 256;
 /// Most options of an image that are listed; Ceph 18 has 60.
 const OPTIONS_MAX: usize = 512;
@@ -94,19 +95,23 @@ impl Drop for Io {
 }
 
 impl Image {
-    /// Opens an image or a snapshot. With `read_only`, no right to write is needed, but changes of the image are not noticed.
+    /// Opens an image or a snapshot. With `read_only`, no right to write is needed, but changes of
+    /// the image are not noticed.
     ///
     /// # Errors
-    /// `NOENT` if there is no such pool, image or snapshot, `PERM` or `ACCESS` if the user may not open it.
+    /// `NOENT` if there is no such pool, image or snapshot, `PERM` or `ACCESS` if the user may not
+    /// open it.
     pub fn open(client: Arc<Client>, name: &ImageName, read_only: bool) -> Result<Self, RbdError> {
         let functions = client.functions;
-        let (pool, namespace, image) = (text(&name.pool)?, text(&name.namespace)?, text(&name.image)?);
+        let (pool, namespace, image) =
+            (text(&name.pool)?, text(&name.namespace)?, text(&name.image)?);
         let snapshot = name.snapshot.as_deref().map(text).transpose()?;
         let changed = eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC);
         let changed = changed.map_err(|errno| RbdError::Call { call: "eventfd", errno })?;
         let mut io = ptr::null_mut();
         // SAFETY: the client is connected, and the call writes the handle.
-        let created = unsafe { (functions.rados_ioctx_create)(client.rados, pool.as_ptr(), &raw mut io) };
+        let created =
+            unsafe { (functions.rados_ioctx_create)(client.rados, pool.as_ptr(), &raw mut io) };
         checked("rados_ioctx_create", created.into())?;
         let io = Io(functions, io);
         // SAFETY: nobody else uses the handle yet.
@@ -117,7 +122,8 @@ impl Image {
             true => ("rbd_open_read_only", functions.rbd_open_read_only),
             false => ("rbd_open", functions.rbd_open),
         };
-        // SAFETY: the texts outlive the call, which writes the handle. A null snapshot means the image itself.
+        // SAFETY: the texts outlive the call, which writes the handle. A null snapshot means the
+        // image itself.
         checked(call, unsafe { open(io.1, image.as_ptr(), &raw mut handle, snapshot) }.into())?;
         let io = std::mem::ManuallyDrop::new(io).1;
         // From here on the image is closed if something fails.
@@ -131,9 +137,11 @@ impl Image {
     fn watch(&mut self) -> Result<(), RbdError> {
         let mut number = 0;
         let argument = ptr::without_provenance_mut::<c_void>(self.changed.as_raw_fd() as usize);
-        // SAFETY: `tell` only uses the descriptor, which stays open until the image is no longer watched.
-        let watched =
-            unsafe { (self.functions.rbd_update_watch)(self.image, &raw mut number, tell, argument) };
+        // SAFETY: `tell` only uses the descriptor, which stays open until the image is no longer
+        // watched.
+        let watched = unsafe {
+            (self.functions.rbd_update_watch)(self.image, &raw mut number, tell, argument)
+        };
         checked("rbd_update_watch", watched.into())?;
         self.watch = Some(number);
         Ok(())
@@ -173,7 +181,8 @@ impl Image {
     pub fn id(&self) -> Result<(i64, String), RbdError> {
         let mut id = [0; NAME_BYTES_MAX];
         // SAFETY: writes at most so many bytes.
-        let got = unsafe { (self.functions.rbd_get_id)(self.image, id.as_mut_ptr().cast(), id.len()) };
+        let got =
+            unsafe { (self.functions.rbd_get_id)(self.image, id.as_mut_ptr().cast(), id.len()) };
         checked("rbd_get_id", got.into())?;
         // SAFETY: the handle is open.
         let pool = unsafe { (self.functions.rados_ioctx_get_id)(self.io) };
@@ -188,12 +197,14 @@ impl Image {
         let mut name = [0; NAME_BYTES_MAX];
         let mut length = name.len();
         // SAFETY: writes at most so many bytes.
-        let got =
-            unsafe { (self.functions.rbd_get_name)(self.image, name.as_mut_ptr().cast(), &raw mut length) };
+        let got = unsafe {
+            (self.functions.rbd_get_name)(self.image, name.as_mut_ptr().cast(), &raw mut length)
+        };
         checked("rbd_get_name", got.into()).map(|_| until_zero(&name))
     }
 
-    /// Takes the lock, and keeps it until [`unlock`](Self::unlock). The lock of a client that has died is taken from it.
+    /// Takes the lock, and keeps it until [`unlock`](Self::unlock). The lock of a client that has
+    /// died is taken from it.
     ///
     /// # Errors
     /// `ROFS` if a living client has it and does not let go.
@@ -209,7 +220,8 @@ impl Image {
     /// If it was lost before.
     pub fn unlock(&self) -> Result<(), RbdError> {
         // SAFETY: the image is open.
-        checked("rbd_lock_release", unsafe { (self.functions.rbd_lock_release)(self.image) }.into()).map(drop)
+        checked("rbd_lock_release", unsafe { (self.functions.rbd_lock_release)(self.image) }.into())
+            .map(drop)
     }
 
     /// The client that has the lock.
@@ -234,21 +246,24 @@ impl Image {
             Ok(_) => {}
         }
         // SAFETY: so many texts were written, which end with a zero.
-        let owner = (count > 0).then(|| unsafe { CStr::from_ptr(owners[0]) }.to_string_lossy().into_owned());
+        let owner = (count > 0)
+            .then(|| unsafe { CStr::from_ptr(owners[0]) }.to_string_lossy().into_owned());
         // SAFETY: they came from the call above.
         unsafe { (self.functions.rbd_lock_get_owners_cleanup)(owners.as_mut_ptr(), count) };
         Ok(owner.map(Owner))
     }
 
-    /// Takes the lock away from a client. The cluster carries out nothing more for that client, neither for this image nor for others, and
-    /// not even what is already on its way.
+    /// Takes the lock away from a client. The cluster carries out nothing more for that client,
+    /// neither for this image nor for others, and not even what is already on its way.
     ///
     /// # Errors
     /// `NOENT` if the client does not have the lock any more, `BUSY` if it is this one.
     pub fn break_lock(&self, owner: &Owner) -> Result<(), RbdError> {
         let address = text(&owner.0)?;
         // SAFETY: the text outlives the call.
-        let broken = unsafe { (self.functions.rbd_lock_break)(self.image, LOCK_EXCLUSIVE, address.as_ptr()) };
+        let broken = unsafe {
+            (self.functions.rbd_lock_break)(self.image, LOCK_EXCLUSIVE, address.as_ptr())
+        };
         checked("rbd_lock_break", broken.into()).map(drop)
     }
 
@@ -257,11 +272,13 @@ impl Image {
     /// # Errors
     /// If the cluster can not tell.
     pub fn watchers(&self) -> Result<Vec<Watcher>, RbdError> {
-        let mut watchers = [RawWatcher { address: ptr::null_mut(), client: 0, cookie: 0 }; CLIENTS_MAX];
+        let mut watchers =
+            [RawWatcher { address: ptr::null_mut(), client: 0, cookie: 0 }; CLIENTS_MAX];
         let mut count = watchers.len();
         // SAFETY: writes at most `count` watchers, and their number.
-        let got =
-            unsafe { (self.functions.rbd_watchers_list)(self.image, watchers.as_mut_ptr(), &raw mut count) };
+        let got = unsafe {
+            (self.functions.rbd_watchers_list)(self.image, watchers.as_mut_ptr(), &raw mut count)
+        };
         checked("rbd_watchers_list", got.into())?;
         let watcher = |raw: &RawWatcher| Watcher {
             // SAFETY: a text that ends with a zero.
@@ -274,7 +291,8 @@ impl Image {
         Ok(list)
     }
 
-    /// Whether a cache of the library may hold answered writes until the next flush. Pools and images can have options of their own.
+    /// Whether a cache of the library may hold answered writes until the next flush. Pools and
+    /// images can have options of their own.
     ///
     /// # Errors
     /// If the image's options can not be read.
@@ -329,12 +347,14 @@ impl Image {
     pub fn set_metadata(&self, key: &str, value: &str) -> Result<(), RbdError> {
         let (key, value) = (text(key)?, text(value)?);
         // SAFETY: the texts outlive the call.
-        let set = unsafe { (self.functions.rbd_metadata_set)(self.image, key.as_ptr(), value.as_ptr()) };
+        let set =
+            unsafe { (self.functions.rbd_metadata_set)(self.image, key.as_ptr(), value.as_ptr()) };
         checked("rbd_metadata_set", set.into()).map(drop)
     }
 
-    /// Starts to read from byte `from` on, as much as `memory` holds. `done` is called on a thread of the
-    /// library, where it must not block, and gets the memory back. Does not wait for the cluster.
+    /// Starts to read from byte `from` on, as much as `memory` holds. `done` is called on a thread
+    /// of the library, where it must not block, and gets the memory back. Does not wait for the
+    /// cluster.
     pub fn read<M: AsMut<[u8]> + Send + 'static>(
         &self,
         from: u64,
@@ -346,7 +366,8 @@ impl Image {
         let bytes = (*memory).as_mut();
         let piece = iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() };
         let done = Box::new(move |result| done(result, *memory));
-        // SAFETY: `done` owns the memory, and does not touch it before it is called. The library copies the list of pieces.
+        // SAFETY: `done` owns the memory, and does not touch it before it is called. The library
+        // copies the list of pieces.
         self.start(done, |functions, image, completion| unsafe {
             (functions.rbd_aio_readv)(image, &raw const piece, 1, from, completion)
         });
@@ -374,7 +395,12 @@ impl Image {
     }
 
     /// Starts a request without data. As [`read`](Self::read).
-    pub fn request(&self, op: Op, range: ByteRange, done: impl FnOnce(Result<u64, Errno>) + Send + 'static) {
+    pub fn request(
+        &self,
+        op: Op,
+        range: ByteRange,
+        done: impl FnOnce(Result<u64, Errno>) + Send + 'static,
+    ) {
         let (from, length) = (range.offset(), range.length());
         // SAFETY: no memory is involved.
         self.start(Box::new(done), |functions, image, completion| unsafe {
@@ -382,7 +408,14 @@ impl Image {
                 Op::Flush => (functions.rbd_aio_flush)(image, completion),
                 Op::WriteZeroes { allocated } => {
                     let flags = if allocated { ZERO_THICK } else { 0 };
-                    (functions.rbd_aio_write_zeroes)(image, from, length as size_t, completion, flags, 0)
+                    (functions.rbd_aio_write_zeroes)(
+                        image,
+                        from,
+                        length as size_t,
+                        completion,
+                        flags,
+                        0,
+                    )
                 }
             }
         });
@@ -394,8 +427,9 @@ impl Image {
         let mut completion = ptr::null_mut();
         let argument = Box::into_raw(Box::new(done));
         // SAFETY: `ended` gets the argument, once.
-        let created =
-            unsafe { (functions.rbd_aio_create_completion)(argument.cast(), ended, &raw mut completion) };
+        let created = unsafe {
+            (functions.rbd_aio_create_completion)(argument.cast(), ended, &raw mut completion)
+        };
         let result = match created {
             0.. => submit(functions, self.image, completion),
             failed => failed,
@@ -412,7 +446,8 @@ impl Image {
         }
     }
 
-    /// A counter (eventfd) that is raised when the image's size, name or snapshots may have changed, and when it is closed.
+    /// A counter (eventfd) that is raised when the image's size, name or snapshots may have
+    /// changed, and when it is closed.
     pub fn changed(&self) -> BorrowedFd<'_> {
         self.changed.as_fd()
     }
@@ -434,8 +469,8 @@ impl Drop for Image {
     }
 }
 
-/// Ceph lists an option as it was typed, and takes `True` or `1` for true. What is not certainly false counts as true, because a
-/// needless flush loses nothing.
+/// Ceph lists an option as it was typed, and takes `True` or `1` for true. What is not certainly
+/// false counts as true, because a needless flush loses nothing.
 fn is_false(value: &CStr) -> bool {
     value.to_bytes().eq_ignore_ascii_case(b"false") || value == c"0"
 }
@@ -449,7 +484,8 @@ fn until_zero(bytes: &[u8]) -> String {
 unsafe extern "C" fn ended(completion: Handle, argument: *mut c_void) {
     // Loaded, because there is a request.
     let Ok(functions) = library::functions() else { return };
-    // SAFETY: the library calls this once for each completion that it has accepted, with the argument from `start`.
+    // SAFETY: the library calls this once for each completion that it has accepted, with the
+    // argument from `start`.
     let (done, result) = unsafe {
         let result = (functions.rbd_aio_get_return_value)(completion) as i64;
         (functions.rbd_aio_release)(completion);

@@ -1,10 +1,12 @@
 //! Images of Ceph RBD, through the librbd that is installed on the host.
 //!
-//! Used by the gateway's engine for such images. The library is loaded when the first image is opened, so nothing of Ceph is needed to
-//! build Spline, or to run it without such images. Knows: calls of librbd and librados, and who owns which memory. Must not know: sessions,
-//! volumes, runtimes.
+//! Used by the gateway's engine for such images. The library is loaded when the first image is
+//! opened, so nothing of Ceph is needed to build Spline, or to run it without such images. Knows:
+//! calls of librbd and librados, and who owns which memory. Must not know: sessions, volumes,
+//! runtimes.
 //!
-//! Every call except those that start a request ([`Image::read`], [`Image::write`], [`Image::request`]) blocks, and waits for as long as the cluster does not answer: call them on
+//! Every call except those that start a request ([`Image::read`], [`Image::write`],
+//! [`Image::request`]) blocks, and waits for as long as the cluster does not answer: call them on
 //! threads of their own. An assertion that fails in librbd ends the process.
 
 mod client;

@@ -32,7 +32,8 @@ pub(crate) fn functions() -> Result<&'static Functions, NotLoaded> {
 
 fn load(library: &'static str) -> Result<Functions, NotLoaded> {
     let failed = |error: libloading::Error| NotLoaded { library, why: error.to_string() };
-    // Its symbols stay local, so that its OpenSSL and C++ runtime do not meet others in this process.
+    // Its symbols stay local, so that its OpenSSL and C++ runtime do not meet others in this
+    // process.
     // SAFETY: the initialisers of librbd have no conditions.
     let opened = unsafe { Library::open(Some(library), RTLD_NOW | RTLD_LOCAL) }.map_err(failed)?;
     let opened: ManuallyDrop<libloading::Library> = ManuallyDrop::new(opened.into());

@@ -1,7 +1,9 @@
-//! The access file: which client may read or write which volumes. People edit it, and so does `spline nbd client`.
+//! The access file: which client may read or write which volumes. People edit it, and so does
+//! `spline nbd client`.
 //!
-//! A client is known by the fingerprint of its certificate, not by a name in it. So a name that is added again does not let the old key
-//! in, and there is no list of revoked certificates. Pure except for [`Access::load`]. Must not know: exports, connections.
+//! A client is known by the fingerprint of its certificate, not by a name in it. So a name that is
+//! added again does not let the old key in, and there is no list of revoked certificates. Pure
+//! except for [`Access::load`]. Must not know: exports, connections.
 
 use anyhow::{Context, bail, ensure};
 use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
@@ -13,7 +15,8 @@ use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 
-/// Longest name of a client, bytes. It must fit into a certificate's common name of 64, after a prefix.
+/// Longest name of a client, bytes. It must fit into a certificate's common name of 64, after a
+/// prefix.
 const NAME_BYTES_MAX: usize = 48;
 /// Largest access file, bytes: room for a hundred thousand clients.
 const FILE_BYTES_MAX: u64 = 16 << 20;
@@ -58,7 +61,8 @@ checked_text!(
     ClientName,
     is_name,
     "a client's name",
-    format_args!("use 1 to {NAME_BYTES_MAX} letters, digits, '.', '_' and '-', starting with a letter or digit")
+    format_args!("use 1 to {NAME_BYTES_MAX} letters, digits, '.', '_' and '-', starting with a \
+                  letter or digit")
 );
 
 checked_text!(
@@ -100,7 +104,13 @@ impl Pattern {
 
 impl Fingerprint {
     pub(crate) fn of(certificate: &[u8]) -> Self {
-        Self(digest(&SHA256, certificate).as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
+        Self(
+            digest(&SHA256, certificate)
+                .as_ref()
+                .iter()
+                .map(|byte| format!("{byte:02x}"))
+                .collect(),
+        )
     }
 }
 
@@ -135,7 +145,11 @@ pub struct Grant {
 impl Grant {
     pub(crate) fn right(&self, volume: &str) -> Option<Right> {
         let names = |patterns: &[Pattern]| patterns.iter().any(|pattern| pattern.matches(volume));
-        if names(&self.write) { Some(Right::Write) } else { names(&self.read).then_some(Right::Read) }
+        if names(&self.write) {
+            Some(Right::Write)
+        } else {
+            names(&self.read).then_some(Right::Read)
+        }
     }
 }
 
@@ -160,7 +174,9 @@ impl Access {
     pub(crate) fn reload(&mut self, path: &Path) -> anyhow::Result<()> {
         let text = match Text::read(path, FILE_BYTES_MAX).and_then(|text| text.whole()) {
             Err(error) if error.is_not_found() => String::new(),
-            read => read.with_context(|| format!("can not read the access file: path={}", path.display()))?,
+            read => read.with_context(|| {
+                format!("can not read the access file: path={}", path.display())
+            })?,
         };
         if text != self.text {
             *self = Self::parse(text).with_context(|| {
@@ -171,7 +187,8 @@ impl Access {
     }
 
     fn parse(text: String) -> anyhow::Result<Self> {
-        let clients: BTreeMap<ClientName, Grant> = config::parse(&text).map_err(anyhow::Error::msg)?;
+        let clients: BTreeMap<ClientName, Grant> =
+            config::parse(&text).map_err(anyhow::Error::msg)?;
         // Otherwise a key would stay good after its client was removed.
         let mut owners = BTreeMap::new();
         for (name, grant) in &clients {
@@ -219,14 +236,18 @@ impl Access {
         if let Some(start) = lines.iter().position(|line| heading(line) == Some(&name.0)) {
             let body = lines[start + 1..].iter().take_while(|line| heading(line).is_none()).count();
             // Comments at its end are about the next section.
-            let comments =
-                lines[..=start + body].iter().rev().take_while(|line| line.trim().starts_with('#')).count();
+            let comments = lines[..=start + body]
+                .iter()
+                .rev()
+                .take_while(|line| line.trim().starts_with('#'))
+                .count();
             lines.drain(start..=start + body - comments);
         }
         let rest = Self::parse(lines.concat())?;
         ensure!(
             rest.clients.iter().eq(self.clients.iter().filter(|(other, _)| *other != name)),
-            "client is not written as a section [{name}], delete it from the access file with an editor"
+            "client is not written as a section [{name}], delete it from the access file with an \
+             editor"
         );
         Ok(rest)
     }

@@ -1,8 +1,10 @@
 //! Finds the NBD exports of this host in the status files of its nebds.
 //!
-//! Called by `options`. A client's text is only compared with what is found here, and never becomes a path. A nebd that was taken over
-//! can write anything into its file, so a file speaks only for the volume that it is named after. If it names another export's socket,
-//! the nebd there refuses the volume's name, unless an operator has given its export that very name. Must not know: rights.
+//! Called by `options`. A client's text is only compared with what is found here, and never becomes
+//! a path. A nebd that was taken over can write anything into its file, so a file speaks only for
+//! the volume that it is named after. If it names another export's socket, the nebd there refuses
+//! the volume's name, unless an operator has given its export that very name. Must not know:
+//! rights.
 
 use anyhow::Context;
 use serde::Deserialize;
@@ -29,9 +31,9 @@ pub(crate) fn find(runtime_dir: &Path) -> anyhow::Result<BTreeMap<String, PathBu
     let dir = runtime_dir.join("nebd");
     let entries = match std::fs::read_dir(&dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeMap::new()),
-        read => {
-            read.with_context(|| format!("can not list exports, see --runtime-dir: path={}", dir.display()))?
-        }
+        read => read.with_context(|| {
+            format!("can not list exports, see --runtime-dir: path={}", dir.display())
+        })?,
     };
     Ok(entries.filter_map(|entry| export(&entry.ok()?)).collect())
 }
@@ -86,8 +88,10 @@ mod tests {
             ("", "", "", "/h"),
         ] {
             let sockets = ["nbd://127.0.0.1:1".into(), format!("nbd+unix:///?socket={socket}")];
-            let status = serde_json::json!({ "volume": volume, "export": export, "sockets": sockets });
-            std::fs::write(dir.path().join(format!("nebd/{stem}.json")), status.to_string()).unwrap();
+            let status =
+                serde_json::json!({ "volume": volume, "export": export, "sockets": sockets });
+            std::fs::write(dir.path().join(format!("nebd/{stem}.json")), status.to_string())
+                .unwrap();
         }
         let expected = [("a/b".into(), "/run/a+b.sock".into()), ("c.vhost".into(), "/c".into())];
         assert_eq!(find(dir.path()).unwrap(), expected.into());

@@ -1,7 +1,9 @@
-//! The authority of NBD clients and servers. It has nothing to do with the cluster's, so neither accepts the other's certificates.
+//! The authority of NBD clients and servers. It has nothing to do with the cluster's, so neither
+//! accepts the other's certificates.
 //!
-//! Called by `spline nbd client add` and `spline nbd certify`; the server never has the authority's key. Certificates run from 1975 to
-//! 4096, so no clock locks a client out. Keys are ECDSA P-256, which all clients know. Must not know: where files lie.
+//! Called by `spline nbd client add` and `spline nbd certify`; the server never has the authority's
+//! key. Certificates run from 1975 to 4096, so no clock locks a client out. Keys are ECDSA P-256,
+//! which all clients know. Must not know: where files lie.
 
 use crate::access::{ClientName, Fingerprint};
 use anyhow::Context;
@@ -13,7 +15,8 @@ use rustls::pki_types::ServerName;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-/// The subject of every authority. It must not change: certificates of existing authorities name their issuer by it.
+/// The subject of every authority. It must not change: certificates of existing authorities name
+/// their issuer by it.
 const AUTHORITY: &str = "Spline NBD authority";
 
 /// An authority with its key.
@@ -53,12 +56,14 @@ impl Authority {
         })
     }
 
-    /// Makes the file of a server that clients reach by these names and addresses: its key, its certificate, the authority's.
+    /// Makes the file of a server that clients reach by these names and addresses: its key, its
+    /// certificate, the authority's.
     ///
     /// # Errors
     /// If a name is not valid.
     pub fn server(&self, names: &[String]) -> anyhow::Result<String> {
-        let (key, certificate) = self.issue("NBD server", names, ExtendedKeyUsagePurpose::ServerAuth)?;
+        let (key, certificate) =
+            self.issue("NBD server", names, ExtendedKeyUsagePurpose::ServerAuth)?;
         Ok(key + &certificate.pem() + &self.certificate)
     }
 
@@ -67,7 +72,8 @@ impl Authority {
     /// # Errors
     /// If the system has no random numbers.
     pub fn client(&self, name: &ClientName) -> anyhow::Result<ClientKeys> {
-        // GnuTLS may take the subject for a host's name. With blanks it is none, so no client can pose as a server.
+        // GnuTLS may take the subject for a host's name. With blanks it is none, so no client can
+        // pose as a server.
         let (key, certificate) =
             self.issue(&format!("NBD client {name}"), &[], ExtendedKeyUsagePurpose::ClientAuth)?;
         let files = [
@@ -78,7 +84,8 @@ impl Authority {
         Ok(ClientKeys { files, fingerprint: Fingerprint::of(certificate.der()) })
     }
 
-    /// Writes no key usage: if there is one, some versions of QEMU want keyEncipherment, which ECDSA does not have.
+    /// Writes no key usage: if there is one, some versions of QEMU want keyEncipherment, which
+    /// ECDSA does not have.
     fn issue(
         &self,
         subject: &str,
@@ -109,9 +116,9 @@ fn of_authority() -> CertificateParams {
 pub fn server_name(text: &str) -> Result<String, String> {
     match ServerName::try_from(text) {
         Ok(_) => Ok(text.to_owned()),
-        Err(_) => {
-            Err(format!("not a host's name or address: value={text:?}; write it without port and brackets"))
-        }
+        Err(_) => Err(format!(
+            "not a host's name or address: value={text:?}; write it without port and brackets"
+        )),
     }
 }
 
@@ -125,7 +132,10 @@ pub fn own_names() -> anyhow::Result<Vec<String>> {
     let addresses: BTreeSet<IpAddr> = interfaces
         .filter_map(|interface| {
             let address = interface.address?;
-            let v6 = address.as_sockaddr_in6().map(|v6| v6.ip()).filter(|ip| !ip.is_unicast_link_local());
+            let v6 = address
+                .as_sockaddr_in6()
+                .map(|v6| v6.ip())
+                .filter(|ip| !ip.is_unicast_link_local());
             v6.map(IpAddr::V6).or(address.as_sockaddr_in().map(|v4| v4.ip().into()))
         })
         .collect();

@@ -1,6 +1,8 @@
-//! Does what `spline-nbds.socket` does, on a host without systemd: starts a process for each connection, within the same limits.
+//! Does what `spline-nbds.socket` does, on a host without systemd: starts a process for each
+//! connection, within the same limits.
 //!
-//! Called by `main`. It reads nothing from clients, and their processes outlive it. Must not know: TLS, NBD.
+//! Called by `main`. It reads nothing from clients, and their processes outlive it. Must not know:
+//! TLS, NBD.
 
 use anyhow::Context;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -15,7 +17,8 @@ use std::time::Duration;
 
 /// How long a process that has ended may stay a zombie.
 const REAP_EVERY: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
-/// Pause after accepting failed. It fails when the host lacks memory or descriptors, which lasts a while.
+/// Pause after accepting failed. It fails when the host lacks memory or descriptors, which lasts a
+/// while.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// How many processes may run. `spline-nbds.socket` has the same numbers, and their reasons.
@@ -40,11 +43,16 @@ impl Limits {
     }
 }
 
-/// Runs `command` for each connection, which becomes its standard input, until a signal asks this process to end.
+/// Runs `command` for each connection, which becomes its standard input, until a signal asks this
+/// process to end.
 ///
 /// # Errors
 /// If it can not listen.
-pub fn run(address: SocketAddr, limits: Limits, command: impl Fn() -> Command) -> anyhow::Result<()> {
+pub fn run(
+    address: SocketAddr,
+    limits: Limits,
+    command: impl Fn() -> Command,
+) -> anyhow::Result<()> {
     let stop = Stop::install()?;
     let listener = TcpListener::bind(address)
         .with_context(|| format!("can not listen, see --listen: address={address}"))?;
@@ -52,7 +60,8 @@ pub fn run(address: SocketAddr, limits: Limits, command: impl Fn() -> Command) -
     let _announced = ready::announce(&format!("nbds://{}", listener.local_addr()?), None)?;
     let mut running: Vec<(IpAddr, Child)> = Vec::new();
     loop {
-        let mut watched = [PollFd::new(&stop, PollFlags::IN), PollFd::new(&listener, PollFlags::IN)];
+        let mut watched =
+            [PollFd::new(&stop, PollFlags::IN), PollFd::new(&listener, PollFlags::IN)];
         match poll(&mut watched, (!running.is_empty()).then_some(&REAP_EVERY)) {
             Ok(_) if !watched[0].revents().is_empty() => return Ok(()),
             Ok(_) | Err(Errno::INTR) => {}
@@ -61,7 +70,9 @@ pub fn run(address: SocketAddr, limits: Limits, command: impl Fn() -> Command) -
         running.retain_mut(|(_, child)| matches!(child.try_wait(), Ok(None)));
         let (socket, address) = match listener.accept() {
             Ok((socket, peer)) => (socket, peer.ip().to_canonical()),
-            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::ConnectionAborted) => {
+            Err(error)
+                if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::ConnectionAborted) =>
+            {
                 continue;
             }
             Err(error) => {

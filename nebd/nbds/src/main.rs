@@ -1,4 +1,5 @@
-//! The process `spline-nbds`: serves the client on its standard input, or listens and starts itself for each client.
+//! The process `spline-nbds`: serves the client on its standard input, or listens and starts itself
+//! for each client.
 
 use anyhow::Context;
 use clap::Parser;
@@ -14,9 +15,12 @@ const NAME: &str = "spline-nbds";
 
 /// Serves this host's NBD exports over TLS, to the clients of `spline nbd client add`
 #[derive(Parser, Debug)]
-#[command(name = NAME, version, after_help = "Examples:\n  systemctl enable --now spline-nbds.socket\n  spline-nbds --listen 0.0.0.0:10809")]
+#[command(name = NAME, version, after_help = "Examples:\n  \
+                                              systemctl enable --now spline-nbds.socket\n  \
+                                              spline-nbds --listen 0.0.0.0:10809")]
 struct Flags {
-    /// Listen here and start a process for each client [default: serve the one client on standard input]
+    /// Listen here and start a process for each client [default: serve the one client on standard
+    /// input]
     #[arg(long, value_name = "ADDRESS", value_parser = address::listen)]
     listen: Option<SocketAddr>,
     #[command(flatten)]

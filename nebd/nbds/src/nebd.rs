@@ -57,7 +57,8 @@ impl Nebd {
         Ok(())
     }
 
-    /// Waits until nebd has closed the connection, so that it no longer counts against `max_connections`.
+    /// Waits until nebd has closed the connection, so that it no longer counts against
+    /// `max_connections`.
     pub(crate) fn leave(mut self) {
         if self.ask(&Ask::bare(OPT_ABORT)).is_ok() {
             let _ = self.0.read(&mut [0]);

@@ -1,8 +1,9 @@
 //! The options of a known client, until it has chosen an export.
 //!
-//! Called by `session`. Each export has a nebd of its own, so an option that names one goes over a new connection, after what the client
-//! has agreed on so far. Invariants: unknown options never reach a nebd, and an export that is not granted looks like one that does not
-//! exist. Must not know: requests.
+//! Called by `session`. Each export has a nebd of its own, so an option that names one goes over a
+//! new connection, after what the client has agreed on so far. Invariants: unknown options never
+//! reach a nebd, and an export that is not granted looks like one that does not exist. Must not
+//! know: requests.
 
 use crate::access::Right;
 use crate::nebd::Nebd;
@@ -22,9 +23,11 @@ use std::time::Instant;
 const PADDING: [u8; 124] = [0; 124];
 /// Characters of a refused name that the journal shows: as many as a volume's name may have.
 const SHOWN_CHARS_MAX: usize = 255;
-/// Refused exports of one connection that the journal shows. A client that tries names must not fill it.
+/// Refused exports of one connection that the journal shows. A client that tries names must not
+/// fill it.
 const REFUSALS_LOGGED: u8 = 4;
-/// Asking all nebds about extended headers may take the time that is left, divided by this. One that hangs must not use it up.
+/// Asking all nebds about extended headers may take the time that is left, divided by this. One
+/// that hangs must not use it up.
 const PROBE_DIVISOR: u32 = 4;
 
 /// The export that a client has chosen.
@@ -47,8 +50,8 @@ struct Options<'a> {
     refusals: u8,
 }
 
-/// Answers options until the client chooses an export, or leaves. Only the deadline limits their number: a client that lists exports
-/// sends several for each.
+/// Answers options until the client chooses an export, or leaves. Only the deadline limits their
+/// number: a client that lists exports sends several for each.
 pub(crate) fn negotiate(
     client: &mut Client,
     rights: &mut Rights,
@@ -91,16 +94,19 @@ impl Options<'_> {
                 refusal(REP_ERR_INVALID, "option takes no data")
             }
             OPT_LIST => {
-                let entries = self
-                    .visible()?
-                    .map(|(volume, _)| Reply { kind: REP_SERVER, data: prefixed(volume.as_bytes()) });
+                let entries = self.visible()?.map(|(volume, _)| Reply {
+                    kind: REP_SERVER,
+                    data: prefixed(volume.as_bytes()),
+                });
                 entries.chain([Reply::ACK]).collect()
             }
             OPT_STRUCTURED_REPLY if self.style == Style::Extended => {
                 refusal(REP_ERR_EXT_HEADER_REQD, "extended headers are negotiated already")
             }
             OPT_STRUCTURED_REPLY => self.agree(Style::Structured),
-            OPT_EXTENDED_HEADERS if self.all_know_extended_headers()? => self.agree(Style::Extended),
+            OPT_EXTENDED_HEADERS if self.all_know_extended_headers()? => {
+                self.agree(Style::Extended)
+            }
             OPT_SET_META_CONTEXT => {
                 self.contexts = None;
                 let replies = self.about_export(ask)?;
@@ -124,18 +130,22 @@ impl Options<'_> {
         Ok(granted.filter(|(_, socket)| is_listened_on(socket).unwrap_or(false)))
     }
 
-    /// A client asks for them before it names its export, and a nebd of an earlier release may run for years. "No" is always safe.
+    /// A client asks for them before it names its export, and a nebd of an earlier release may run
+    /// for years. "No" is always safe.
     fn all_know_extended_headers(&mut self) -> anyhow::Result<bool> {
         let now = Instant::now();
         let deadline = now + self.deadline.saturating_duration_since(now) / PROBE_DIVISOR;
-        Ok(self
-            .visible()?
-            .all(|(_, socket)| Nebd::open(socket, Style::Extended, deadline).map(Nebd::leave).is_ok()))
+        Ok(self.visible()?.all(|(_, socket)| {
+            Nebd::open(socket, Style::Extended, deadline).map(Nebd::leave).is_ok()
+        }))
     }
 
     /// Returns size and flags. This option has no error reply.
     fn export_name(&mut self, name: &[u8]) -> anyhow::Result<[u8; 10]> {
-        ensure!(self.style != Style::Extended, "extended headers need NBD_OPT_GO, not NBD_OPT_EXPORT_NAME");
+        ensure!(
+            self.style != Style::Extended,
+            "extended headers need NBD_OPT_GO, not NBD_OPT_EXPORT_NAME"
+        );
         let go = Ask { option: OPT_GO, data: [&prefixed(name)[..], &0u16.to_be_bytes()].concat() };
         let found = self.about_export(&go)?.iter_mut().find_map(Reply::size_and_flags).copied();
         found.filter(|_| self.chosen.is_some()).context("it asks for an unknown export")
@@ -158,11 +168,15 @@ impl Options<'_> {
     }
 
     fn pass_on(&mut self, ask: &Ask, volume: &str, right: Right) -> anyhow::Result<Vec<Reply>> {
-        let socket =
-            self.exports.get(volume).context("it is not exported here, see `spline export start`")?;
-        let mut nebd =
-            Nebd::open(socket, self.style, self.deadline).with_context(|| format!("nebd at {socket:?}"))?;
-        if let Some(contexts) = self.contexts.as_ref().filter(|contexts| contexts.export() == Some(volume)) {
+        let socket = self
+            .exports
+            .get(volume)
+            .context("it is not exported here, see `spline export start`")?;
+        let mut nebd = Nebd::open(socket, self.style, self.deadline)
+            .with_context(|| format!("nebd at {socket:?}"))?;
+        if let Some(contexts) =
+            self.contexts.as_ref().filter(|contexts| contexts.export() == Some(volume))
+        {
             nebd.agree(contexts)?;
         }
         let mut replies = nebd.ask(ask)?;

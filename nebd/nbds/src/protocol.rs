@@ -1,6 +1,8 @@
-//! Options and their replies in NBD's handshake (proto.md, "Fixed newstyle negotiation"). Numbers have the specification's names.
+//! Options and their replies in NBD's handshake (proto.md, "Fixed newstyle negotiation"). Numbers
+//! have the specification's names.
 //!
-//! Used towards the client and towards nebd. `bounded`: no message is longer than [`DATA_BYTES_MAX`]. Must not know who may do what.
+//! Used towards the client and towards nebd. `bounded`: no message is longer than
+//! [`DATA_BYTES_MAX`]. Must not know who may do what.
 
 use anyhow::ensure;
 use std::io::{self, ErrorKind, Read, Write};
@@ -65,7 +67,9 @@ impl Ask {
     }
 
     pub(crate) fn write(&self, to: &mut impl Write) -> io::Result<()> {
-        to.write_all(&[&OPTION_MAGIC[..], &self.option.to_be_bytes(), &prefixed(&self.data)].concat())
+        to.write_all(
+            &[&OPTION_MAGIC[..], &self.option.to_be_bytes(), &prefixed(&self.data)].concat(),
+        )
     }
 
     /// The export's name with which INFO, GO and the options on contexts begin.
@@ -77,8 +81,13 @@ impl Ask {
     /// Sends the replies to this option at once.
     pub(crate) fn answer(&self, to: &mut impl Write, replies: &[Reply]) -> io::Result<()> {
         let encode = |reply: &Reply| {
-            [&REPLY_MAGIC[..], &self.option.to_be_bytes(), &reply.kind.to_be_bytes(), &prefixed(&reply.data)]
-                .concat()
+            [
+                &REPLY_MAGIC[..],
+                &self.option.to_be_bytes(),
+                &reply.kind.to_be_bytes(),
+                &prefixed(&reply.data),
+            ]
+            .concat()
         };
         to.write_all(&replies.iter().flat_map(encode).collect::<Vec<_>>())?;
         to.flush()
@@ -96,7 +105,10 @@ impl Reply {
     pub(crate) const ACK: Self = Self { kind: REP_ACK, data: Vec::new() };
 
     pub(crate) fn read(from: &mut impl Read, option: u32) -> anyhow::Result<Self> {
-        ensure!(array(from)? == REPLY_MAGIC && number(from)? == option, "not a reply: option={option}");
+        ensure!(
+            array(from)? == REPLY_MAGIC && number(from)? == option,
+            "not a reply: option={option}"
+        );
         Ok(Self { kind: number(from)?, data: data(from)? })
     }
 

@@ -1,13 +1,15 @@
 //! Makes a writable export read-only for one client.
 //!
-//! Called by `options` and `relay`. Pure. Invariant: nebd gets only whole headers that were checked. No allowed request has a payload, so
-//! nebd and this module can not disagree on where a request starts.
+//! Called by `options` and `relay`. Pure. Invariant: nebd gets only whole headers that were
+//! checked. No allowed request has a payload, so nebd and this module can not disagree on where a
+//! request starts.
 
 use crate::protocol::Style;
 use anyhow::ensure;
 
 const FLAG_READ_ONLY: u16 = 1 << 1;
-/// Transmission flags that promise nothing forbidden: HAS_FLAGS, SEND_FLUSH, SEND_FUA, ROTATIONAL, SEND_DF, CAN_MULTI_CONN, SEND_CACHE.
+/// Transmission flags that promise nothing forbidden: HAS_FLAGS, SEND_FLUSH, SEND_FUA, ROTATIONAL,
+/// SEND_DF, CAN_MULTI_CONN, SEND_CACHE.
 const FLAGS_KEPT: u16 = 1 | 1 << 2 | 1 << 3 | 1 << 4 | 1 << 7 | 1 << 8 | 1 << 10;
 /// READ, DISC, FLUSH, CACHE and BLOCK_STATUS.
 const COMMANDS: [u16; 5] = [0, 2, 3, 5, 7];
@@ -26,7 +28,8 @@ const fn header(style: Style) -> (u32, usize) {
     }
 }
 
-/// How many of these bytes, which start with a request, nebd may get. The rest is a part of a header.
+/// How many of these bytes, which start with a request, nebd may get. The rest is a part of a
+/// header.
 pub(crate) fn check(style: Style, bytes: &[u8]) -> anyhow::Result<usize> {
     let (magic, length) = header(style);
     for request in bytes.chunks_exact(length) {
@@ -51,7 +54,9 @@ mod tests {
 
     #[test]
     fn no_byte_of_a_forbidden_request_passes_wherever_the_stream_is_split() {
-        for (style, other) in [(Style::Simple, Style::Extended), (Style::Extended, Style::Structured)] {
+        for (style, other) in
+            [(Style::Simple, Style::Extended), (Style::Extended, Style::Structured)]
+        {
             let read = request(style, 0, 0);
             let changes = [(0, 1), (0, 4), (0, 6), (0, 8), (32, 0), (32, 7)]
                 .map(|(flags, command)| request(style, flags, command));

@@ -1,8 +1,10 @@
-//! Passes requests from the client to nebd and replies back, until one of them ends or the client's right is gone.
+//! Passes requests from the client to nebd and replies back, until one of them ends or the client's
+//! right is gone.
 //!
-//! Called by `session`. One system call moves everything that has come, so small requests share calls and TLS records. Nothing blocks: a
-//! direction that is stuck delays neither the other one nor the look at the rights. `bounded`: a direction reads only when it has passed on
-//! its previous batch. Must not know: what requests and replies mean.
+//! Called by `session`. One system call moves everything that has come, so small requests share
+//! calls and TLS records. Nothing blocks: a direction that is stuck delays neither the other one
+//! nor the look at the rights. `bounded`: a direction reads only when it has passed on its previous
+//! batch. Must not know: what requests and replies mean.
 
 use crate::access::Right;
 use crate::options::Chosen;
@@ -16,9 +18,11 @@ use std::io::{self, BufRead, ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::time::Instant;
 
-/// Most bytes of one read: 32 requests of 4 KiB fit, and the copies of a batch stay in the processor's cache.
+/// Most bytes of one read: 32 requests of 4 KiB fit, and the copies of a batch stay in the
+/// processor's cache.
 const BATCH_BYTES: usize = 256 << 10;
-/// Unsent bytes at which the client is no longer read either. Replies stay below it, but a client can also make TLS itself answer.
+/// Unsent bytes at which the client is no longer read either. Replies stay below it, but a client
+/// can also make TLS itself answer.
 const UNSENT_BYTES_MAX: usize = 2 * BATCH_BYTES;
 
 /// Bytes of NBD from and to the client.
@@ -87,22 +91,29 @@ impl Relay {
             if nebd.contains(PollFlags::IN) {
                 self.read_replies()?;
             }
-            while self.tls.wants_write() && unless_blocked(self.tls.write_tls(&mut self.client))?.is_some() {}
+            while self.tls.wants_write()
+                && unless_blocked(self.tls.write_tls(&mut self.client))?.is_some()
+            {}
         }
         Ok(())
     }
 
-    /// Waits until there is something to do, and returns what the client's socket and nebd's are ready for.
+    /// Waits until there is something to do, and returns what the client's socket and nebd's are
+    /// ready for.
     fn wait(&mut self, until: Instant) -> anyhow::Result<(PollFlags, PollFlags)> {
         let unsent = self.tls.process_new_packets()?.tls_bytes_to_write();
         let has_requests = self.written < self.allowed;
         let (mut client, mut nebd) = (PollFlags::empty(), PollFlags::empty());
-        client.set(PollFlags::IN, !has_requests && !self.client_has_ended && unsent < UNSENT_BYTES_MAX);
+        client.set(
+            PollFlags::IN,
+            !has_requests && !self.client_has_ended && unsent < UNSENT_BYTES_MAX,
+        );
         client.set(PollFlags::OUT, unsent > 0);
         nebd.set(PollFlags::IN, unsent == 0);
         nebd.set(PollFlags::OUT, has_requests);
         let mut watched = [PollFd::new(&self.client, client), PollFd::new(&self.export.nebd, nebd)];
-        // A nebd that has closed is reported even if nothing is asked, which would keep this loop busy.
+        // A nebd that has closed is reported even if nothing is asked, which would keep this loop
+        // busy.
         let count = if nebd.is_empty() { 1 } else { 2 };
         let left = Timespec::try_from(until.saturating_duration_since(Instant::now()))?;
         unless_blocked(poll(&mut watched[..count], Some(&left)).map_err(io::Error::from))?;
@@ -179,7 +190,9 @@ impl Relay {
 /// `None` if the call is to be made again later.
 fn unless_blocked<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
-        Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => Ok(None),
+        Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
+            Ok(None)
+        }
         result => result.map(Some),
     }
 }

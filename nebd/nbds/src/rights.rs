@@ -1,6 +1,7 @@
 //! The rights of this process's client, as the access file changes.
 //!
-//! Asked by `options` for each option, and by `relay` every [`LOOK_EVERY`]. Must not know: connections.
+//! Asked by `options` for each option, and by `relay` every [`LOOK_EVERY`]. Must not know:
+//! connections.
 
 use crate::access::{Access, ClientName, Fingerprint, Grant, Right};
 use anyhow::{Context, ensure};
@@ -9,8 +10,8 @@ use std::time::Duration;
 
 /// Time between two looks at the file.
 pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(300);
-/// Looks in a row at which a right must be missing, together well below a second. While an editor saves, the file is empty or gone for a
-/// moment, and that must cut nobody.
+/// Looks in a row at which a right must be missing, together well below a second. While an editor
+/// saves, the file is empty or gone for a moment, and that must cut nobody.
 const MISSES_MAX: u8 = 2;
 
 /// A client that the access file named when it connected.
@@ -52,14 +53,16 @@ impl Rights {
         Ok(self.access.owner(&self.certificate).context("it was removed from the access file")?.1)
     }
 
-    /// Fails once a right in use is gone. While the file has a mistake, its last valid content counts.
+    /// Fails once a right in use is gone. While the file has a mistake, its last valid content
+    /// counts.
     pub(crate) fn keep(&mut self, volume: &str, right: Right) -> anyhow::Result<()> {
         let mistake = self.access.reload(&self.path).err();
         if let Some(error) = mistake.as_ref().filter(|_| !self.is_broken) {
             tracing::error!("client keeps its rights for now: {error:#}");
         }
         self.is_broken = mistake.is_some();
-        let granted = self.access.owner(&self.certificate).and_then(|(_, grant)| grant.right(volume));
+        let granted =
+            self.access.owner(&self.certificate).and_then(|(_, grant)| grant.right(volume));
         self.misses = if granted >= Some(right) { 0 } else { self.misses + 1 };
         ensure!(self.misses < MISSES_MAX, "its right is gone: volume={volume} right={right}");
         Ok(())
@@ -75,8 +78,8 @@ mod tests {
         assert!(LOOK_EVERY * u32::from(MISSES_MAX) < Duration::from_secs(1));
         let dir = tempfile::tempdir().unwrap();
         let (path, certificate) = (dir.path().join("access"), Fingerprint::of(b"a"));
-        let [write, read] =
-            ["write", "read"].map(|key| format!("[a]\ncertificate = '{certificate}'\n{key} = ['v']"));
+        let [write, read] = ["write", "read"]
+            .map(|key| format!("[a]\ncertificate = '{certificate}'\n{key} = ['v']"));
         std::fs::write(&path, &write).unwrap();
         let mut rights = Rights::of(certificate, &path).unwrap();
         for text in ["", &write, "", &write, "[", "[", "[", &read] {

@@ -13,7 +13,8 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// Silence after which the kernel checks that the client's host is alive. Otherwise a dead host would keep its places for ever.
+/// Silence after which the kernel checks that the client's host is alive. Otherwise a dead host
+/// would keep its places for ever.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// Time between two checks.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(10);
@@ -51,7 +52,10 @@ impl Settings {
     pub fn pass_to(&self, command: &mut Command) {
         let Self { access, certificate, runtime_dir, handshake_seconds } = self;
         command.arg("--access").arg(access).arg("--certificate").arg(certificate);
-        command.arg("--runtime-dir").arg(runtime_dir).arg(format!("--handshake-seconds={handshake_seconds}"));
+        command
+            .arg("--runtime-dir")
+            .arg(runtime_dir)
+            .arg(format!("--handshake-seconds={handshake_seconds}"));
     }
 }
 
@@ -80,7 +84,11 @@ pub fn serve(socket: TcpStream, settings: &Settings) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn serve_known(mut client: tls::Client, mut rights: Rights, settings: &Settings) -> anyhow::Result<()> {
+fn serve_known(
+    mut client: tls::Client,
+    mut rights: Rights,
+    settings: &Settings,
+) -> anyhow::Result<()> {
     let Some(chosen) = options::negotiate(&mut client, &mut rights, &settings.runtime_dir)? else {
         client.close();
         tracing::info!("client has left without choosing an export");

@@ -1,6 +1,8 @@
-//! A socket with one deadline for all reads and writes. A timeout for each would let a client stay by sending a byte now and then.
+//! A socket with one deadline for all reads and writes. A timeout for each would let a client stay
+//! by sending a byte now and then.
 //!
-//! Used during the handshake. It reads no byte more than it is asked for. Must not know the protocol.
+//! Used during the handshake. It reads no byte more than it is asked for. Must not know the
+//! protocol.
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
@@ -32,7 +34,10 @@ impl<S: AsFd> Timed<S> {
             let left = Timespec::try_from(left).map_err(io::Error::other)?;
             poll(&mut [PollFd::new(&self.socket, ready)], Some(&left))?;
         }
-        Err(io::Error::new(ErrorKind::TimedOut, "the handshake took too long, see --handshake-seconds"))
+        Err(io::Error::new(
+            ErrorKind::TimedOut,
+            "the handshake took too long, see --handshake-seconds",
+        ))
     }
 }
 

@@ -1,7 +1,7 @@
 //! The start of a connection, up to the client's proof of its key (proto.md, "FORCEDTLS mode").
 //!
-//! Called by `session`. Invariant: nothing is read ahead, so whatever follows STARTTLS reaches TLS, and no plain text counts as the
-//! client's. Must not know: exports, rights.
+//! Called by `session`. Invariant: nothing is read ahead, so whatever follows STARTTLS reaches TLS,
+//! and no plain text counts as the client's. Must not know: exports, rights.
 
 use crate::access::Fingerprint;
 use crate::protocol::*;
@@ -57,7 +57,9 @@ fn config_of(pem: &[u8]) -> anyhow::Result<ServerConfig> {
     roots.add(certificates.next().context("the file lacks the authority's certificate")??)?;
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
     // The cheapest cipher first. It is as strong as the keys are.
-    provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+    provider
+        .cipher_suites
+        .sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     let provider = Arc::new(provider);
     let verifier =
         WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider)).build()?;
@@ -101,7 +103,9 @@ fn until_starttls(socket: &mut Timed<TcpStream>) -> anyhow::Result<bool> {
     for _ in 0..PLAIN_OPTIONS_MAX {
         let ask = Ask::read(socket)?;
         let replies = match ask.option {
-            OPT_STARTTLS if !ask.data.is_empty() => refusal(REP_ERR_INVALID, "option takes no data"),
+            OPT_STARTTLS if !ask.data.is_empty() => {
+                refusal(REP_ERR_INVALID, "option takes no data")
+            }
             OPT_STARTTLS | OPT_ABORT => vec![Reply::ACK],
             // This option has no error reply.
             OPT_EXPORT_NAME => bail!("it asks for an export in plain text"),

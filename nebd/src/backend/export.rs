@@ -1,7 +1,7 @@
 //! The export: what a guest is told of the volume, over either protocol.
 //!
-//! Used by the NBD handshake and transmission, and by the vhost-user device. Filled from the gateway's welcome. Must not know: sockets,
-//! requests.
+//! Used by the NBD handshake and transmission, and by the vhost-user device. Filled from the
+//! gateway's welcome. Must not know: sockets, requests.
 
 use spline_link::{Accepted, VolumeTraits};
 use spline_types::Geometry;

@@ -1,12 +1,16 @@
-//! A local file that the gateway has lent. This thread reads and writes it directly, with or without a gateway.
+//! A local file that the gateway has lent. This thread reads and writes it directly, with or
+//! without a gateway.
 //!
-//! Used by the event loop and by vhost workers; each has its own. [`uring`] is the fast way to the disk. [`threads`] do what io_uring
-//! cannot, and everything if the kernel does not offer io_uring. Must not know: NBD, virtio, sockets.
+//! Used by the event loop and by vhost workers; each has its own. [`uring`] is the fast way to the
+//! disk. [`threads`] do what io_uring cannot, and everything if the kernel does not offer io_uring.
+//! Must not know: NBD, virtio, sockets.
 //!
-//! `no_late_duplicate`: requests that use the same pages run one after the other if one of them changes the pages. A disconnected NBD
-//! client may leave a write under way; the next client's write to the same place must come after it. The page cache works on whole pages,
-//! so a small write through it could restore old bytes if it ran together with a direct write to the same page. `complete_once`: a
-//! request ends once. `bounded`: by the in-flight table, which holds the same requests.
+//! `no_late_duplicate`: requests that use the same pages run one after the other if one of them
+//! changes the pages. A disconnected NBD client may leave a write under way; the next client's
+//! write to the same place must come after it. The page cache works on whole pages, so a small
+//! write through it could restore old bytes if it ran together with a direct write to the same
+//! page. `complete_once`: a request ends once. `bounded`: by the in-flight table, which holds the
+//! same requests.
 
 mod requests;
 #[cfg(test)]
@@ -28,16 +32,18 @@ use std::sync::Arc;
 use threads::{Job, Threads};
 use uring::Ring;
 
-/// Requests that are submitted together. The disk starts on the first of a burst while the others are prepared.
+/// Requests that are submitted together. The disk starts on the first of a burst while the others
+/// are prepared.
 const BURST: usize = 8;
-/// Bytes after which completions are looked for. Data from the page cache is copied at once, and should be passed on while it is still in
-/// the processor's cache.
+/// Bytes after which completions are looked for. Data from the page cache is copied at once, and
+/// should be passed on while it is still in the processor's cache.
 const BURST_BYTES: u64 = 1 << 20;
-/// Longest write that this thread may copy into the page cache itself. A longer copy could hold up other requests when the disk does not
-/// keep up.
+/// Longest write that this thread may copy into the page cache itself. A longer copy could hold up
+/// other requests when the disk does not keep up.
 const COPIED_MAX: u64 = 64 << 10;
-/// Most such writes that this thread copies together, if nothing else is under way. Waking another thread would take longer. More writes
-/// are worth it: this thread can then receive requests and send replies meanwhile.
+/// Most such writes that this thread copies together, if nothing else is under way. Waking another
+/// thread would take longer. More writes are worth it: this thread can then receive requests and
+/// send replies meanwhile.
 const COPIED_TOGETHER: usize = 4;
 
 /// The end of a request.
@@ -68,8 +74,8 @@ pub struct Lent<K> {
     /// Number of requests that other threads carry out.
     helped: usize,
     damage_told: bool,
-    /// The flush that runs, and other flushes that end with it. Only one runs at a time, because the kernel reports lost data to only one
-    /// of them.
+    /// The flush that runs, and other flushes that end with it. Only one runs at a time, because
+    /// the kernel reports lost data to only one of them.
     syncing: Option<(u32, Vec<u32>)>,
     /// Flushes that came after that one had begun.
     late: Vec<u32>,
@@ -84,13 +90,20 @@ pub struct Lent<K> {
 }
 
 impl<K> Lent<K> {
-    /// Without a file. `ring` was made before this process confined itself; `None` if io_uring is not available.
+    /// Without a file. `ring` was made before this process confined itself; `None` if io_uring is
+    /// not available.
     ///
     /// # Errors
     /// If there is no descriptor left.
-    pub fn new(volume: String, ring: Option<Ring>, poller: &Poller, token: u64) -> io::Result<Self> {
+    pub fn new(
+        volume: String,
+        ring: Option<Ring>,
+        poller: &Poller,
+        token: u64,
+    ) -> io::Result<Self> {
         let threads = Threads::new()?;
-        // Edge-triggered: completions are looked for in every turn, so events only need to wake the thread.
+        // Edge-triggered: completions are looked for in every turn, so events only need to wake the
+        // thread.
         let flags = EventFlags::IN | EventFlags::ET;
         poller.add(threads.doorbell(), token, flags)?;
         if let Some(ring) = &ring {
@@ -138,12 +151,16 @@ impl<K> Lent<K> {
         if let Some(ring) = &mut self.ring
             && let Err(error) = ring.attach(&disk, alive.as_fd())
         {
-            tracing::warn!(volume = %self.volume, %error, "io_uring refuses the file, threads serve it");
+            tracing::warn!(
+                volume = %self.volume, %error, "io_uring refuses the file, threads serve it"
+            );
             self.ring = None;
         }
         let ring = self.ring.is_some();
         let direct = disk.direct.is_some();
-        tracing::info!(volume = %self.volume, ring, direct, "nebd reads and writes the volume's file directly");
+        tracing::info!(
+            volume = %self.volume, ring, direct, "nebd reads and writes the volume's file directly"
+        );
         self.damage_told = false;
         self.file = Some(Arc::new(File { disk, watch, _alive: alive }));
         Ok(())
@@ -175,7 +192,8 @@ impl<K> Lent<K> {
         self.flights.count() == 0 && self.ended.is_empty()
     }
 
-    /// Whether a request can begin now. If not, it must wait for another one that uses the same pages.
+    /// Whether a request can begin now. If not, it must wait for another one that uses the same
+    /// pages.
     pub fn may_begin(&self, request: &BlockRequest) -> bool {
         self.flights.may_take(request.op, request.range)
     }
@@ -185,8 +203,9 @@ impl<K> Lent<K> {
         self.file.as_ref()?.disk.cached(range)
     }
 
-    /// Begins a request for which [`may_begin`](Self::may_begin) is true. `pieces` is its memory, as long as the range of a read or
-    /// write; `keep` keeps that memory mapped. [`submit`](Self::submit) starts the request. Returns false if completions should be taken
+    /// Begins a request for which [`may_begin`](Self::may_begin) is true. `pieces` is its memory,
+    /// as long as the range of a read or write; `keep` keeps that memory mapped.
+    /// [`submit`](Self::submit) starts the request. Returns false if completions should be taken
     /// before more requests begin.
     pub fn begin(
         &mut self,
@@ -204,8 +223,15 @@ impl<K> Lent<K> {
         bytes < BURST_BYTES || !self.has_landed()
     }
 
-    fn prepare(&mut self, request: &BlockRequest, pieces: impl IntoIterator<Item = RawPiece>, keep: K) {
-        let Some(file) = &self.file else { return debug_assert!(false, "a request without a file") };
+    fn prepare(
+        &mut self,
+        request: &BlockRequest,
+        pieces: impl IntoIterator<Item = RawPiece>,
+        keep: K,
+    ) {
+        let Some(file) = &self.file else {
+            return debug_assert!(false, "a request without a file");
+        };
         if file.disk.is_damaged() && (request.op.modifies() || request.op == BlockOp::Flush) {
             return self.end(request.id, Err(DiskError::Damaged));
         }
@@ -241,7 +267,8 @@ impl<K> Lent<K> {
         let BlockRequest { op, range, .. } = flight.request;
         let direct = op.carries_data() && file.disk.takes_direct(range, &flight.pieces);
         if !direct {
-            // Of several durable writes through the page cache, the kernel tells only one that data was lost.
+            // Of several durable writes through the page cache, the kernel tells only one that data
+            // was lost.
             flight.sync_after();
         }
         let is_quick = op == BlockOp::Flush || (op.carries_data() && !range.is_empty());
@@ -252,7 +279,8 @@ impl<K> Lent<K> {
             });
         match &mut self.ring {
             Some(ring) if may_begin && ring.takes_more() => {
-                // SAFETY: the memory is the flight's, which stays until the kernel or a thread has ended it.
+                // SAFETY: the memory is the flight's, which stays until the kernel or a thread has
+                // ended it.
                 unsafe { ring.push(slot, flight, direct) };
             }
             _ => self.help(slot),
@@ -298,8 +326,11 @@ impl<K> Lent<K> {
         self.short = short;
         let Some(ring) = &mut self.ring else { return };
         let Err(error) = ring.submit() else { return };
-        // Threads take the requests that io_uring has not taken, and all later ones. io_uring may still finish the requests that it has.
-        tracing::error!(volume = %self.volume, %error, "io_uring failed, threads serve the file from now on");
+        // Threads take the requests that io_uring has not taken, and all later ones. io_uring may
+        // still finish the requests that it has.
+        tracing::error!(
+            volume = %self.volume, %error, "io_uring failed, threads serve the file from now on"
+        );
         ring.unsent().into_iter().for_each(|slot| self.help(slot));
     }
 
@@ -316,7 +347,9 @@ impl<K> Lent<K> {
         answers.extend(self.ring.iter_mut().flat_map(Ring::completions));
         for (slot, answer) in answers.drain(..) {
             let (Some(flight), Some(file)) = (self.flights.get(slot), &self.file) else {
-                tracing::error!(volume = %self.volume, slot, "io_uring completed an unknown operation");
+                tracing::error!(
+                    volume = %self.volume, slot, "io_uring completed an unknown operation"
+                );
                 continue;
             };
             match judge(flight, answer, &file.disk) {
@@ -350,7 +383,8 @@ impl<K> Lent<K> {
         }
     }
 
-    /// Ends a flush and all that waited for it. Flushes that came after it had begun need another sync.
+    /// Ends a flush and all that waited for it. Flushes that came after it had begun need another
+    /// sync.
     fn synced(&mut self, id: RequestId, others: Vec<u32>, result: Result<Done, DiskError>) {
         // The kernel may have reported the lost data to another thread of this process.
         let result = if self.is_damaged() { result.and(Err(DiskError::Damaged)) } else { result };
@@ -375,7 +409,8 @@ impl<K> Lent<K> {
 /// The meaning of the kernel's answer to an operation.
 enum Judged {
     Ended(Result<Done, DiskError>),
-    /// A thread repeats the whole operation: it was interrupted or incomplete, or needs another system call.
+    /// A thread repeats the whole operation: it was interrupted or incomplete, or needs another
+    /// system call.
     Again,
 }
 
@@ -389,8 +424,8 @@ fn judge<K>(flight: &Flight<K>, answer: i32, disk: &Disk) -> Judged {
     }
     let error = Errno::from_raw_os_error(-answer);
     let must_sync = op == BlockOp::Flush || (op == BlockOp::Write && fua);
-    // The kernel tried nothing, or the request itself is invalid. For a sync, any error except these two may be the only report of lost
-    // data.
+    // The kernel tried nothing, or the request itself is invalid. For a sync, any error except
+    // these two may be the only report of lost data.
     let harmless = matches!(error, Errno::INTR | Errno::CANCELED)
         || (op != BlockOp::Flush
             && matches!(error, Errno::AGAIN | Errno::INVAL | Errno::FAULT | Errno::NOMEM));

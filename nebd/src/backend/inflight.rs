@@ -1,10 +1,11 @@
 //! The in-flight table: nebd's unanswered requests. Pure.
 //!
-//! Used by `nbd::volume` and by each worker of a device, which have their own tables. Must not know: sockets, NBD, the link's encoding.
+//! Used by `nbd::volume` and by each worker of a device, which have their own tables. Must not
+//! know: sockets, NBD, the link's encoding.
 //!
-//! `complete_once`: completing a request removes its entry from the table and returns it; a second completion finds nothing.
-//! `replay_before_new`: requests are sent in the order in which they were admitted, and a lost link makes all sent requests unsent again.
-//! `bounded`: [`Limits`].
+//! `complete_once`: completing a request removes its entry from the table and returns it; a second
+//! completion finds nothing. `replay_before_new`: requests are sent in the order in which they were
+//! admitted, and a lost link makes all sent requests unsent again. `bounded`: [`Limits`].
 
 pub mod unflushed;
 
@@ -28,8 +29,8 @@ impl Limits {
     /// All requests that a volume may have in flight, whatever their data.
     pub const VOLUME: Self = Self { requests: VOLUME_INFLIGHT_REQUESTS, bytes: u64::MAX };
 
-    /// Whether a request with `more` bytes of data fits, given the requests and bytes that are there. Requests without data need no
-    /// bytes.
+    /// Whether a request with `more` bytes of data fits, given the requests and bytes that are
+    /// there. Requests without data need no bytes.
     fn admit(self, (requests, bytes): (usize, u64), more: u64) -> bool {
         requests == 0 || (requests < self.requests && (more == 0 || bytes + more <= self.bytes))
     }
@@ -40,7 +41,8 @@ impl Limits {
 pub struct Entry<C> {
     /// The request as it is sent to the gateway.
     pub request: BlockRequest,
-    /// The owner's part: whom to answer, and where the data is. A write's data is needed again for a replay.
+    /// The owner's part: whom to answer, and where the data is. A write's data is needed again for
+    /// a replay.
     pub context: C,
     /// When the guest made the request.
     pub started: Instant,
@@ -70,7 +72,8 @@ pub enum Outcome<C> {
     Unknown,
 }
 
-/// Low bits of a request's id, which are its place in the table. The bits above count up, apart from those that number the client.
+/// Low bits of a request's id, which are its place in the table. The bits above count up, apart
+/// from those that number the client.
 const PLACE_BITS: u32 = 12;
 /// Most requests that a table can hold.
 pub const PLACES_MAX: usize = 1 << PLACE_BITS;
@@ -79,12 +82,14 @@ fn place(id: RequestId) -> usize {
     (id.get() & (PLACES_MAX as u64 - 1)) as usize
 }
 
-/// The table. `C` is the owner's part of an entry. Once the table has been as full as it gets, it allocates no more memory.
+/// The table. `C` is the owner's part of an entry. Once the table has been as full as it gets, it
+/// allocates no more memory.
 #[derive(Debug)]
 pub struct Inflight<C> {
     places: Vec<Option<Entry<C>>>,
     free: Vec<u16>,
-    /// Ids in the order in which they were given out. Ids of completed requests are removed now and then.
+    /// Ids in the order in which they were given out. Ids of completed requests are removed now and
+    /// then.
     order: VecDeque<RequestId>,
     /// Ids in state `Waiting`, in the same order.
     waiting: VecDeque<RequestId>,
@@ -162,7 +167,14 @@ impl<C> Inflight<C> {
     }
 
     /// Adds a request, after all others. The caller has checked [`has_room`](Self::has_room).
-    pub fn admit(&mut self, op: BlockOp, range: ByteRange, fua: bool, context: C, now: Instant) -> RequestId {
+    pub fn admit(
+        &mut self,
+        op: BlockOp,
+        range: ByteRange,
+        fua: bool,
+        context: C,
+        now: Instant,
+    ) -> RequestId {
         self.admit_of(0, op, range, fua, context, now)
     }
 
@@ -228,7 +240,9 @@ impl<C> Inflight<C> {
     /// Records a completion from the link.
     pub fn complete(&mut self, id: RequestId, completion: &Completion) -> Outcome<C> {
         let entry = self.places.get_mut(place(id)).and_then(Option::as_mut);
-        let Some(entry) = entry.filter(|entry| entry.request.id == id && entry.state == State::Sent) else {
+        let Some(entry) =
+            entry.filter(|entry| entry.request.id == id && entry.state == State::Sent)
+        else {
             return Outcome::Unknown;
         };
         self.sent -= 1;
@@ -243,7 +257,8 @@ impl<C> Inflight<C> {
         }
     }
 
-    /// Makes all requests unsent after the link was lost, oldest first. Returns how many had been sent before.
+    /// Makes all requests unsent after the link was lost, oldest first. Returns how many had been
+    /// sent before.
     pub fn link_lost(&mut self) -> usize {
         let mut replays = 0;
         self.waiting.clear();
@@ -260,8 +275,8 @@ impl<C> Inflight<C> {
         replays
     }
 
-    /// Makes withdrawn requests unsent after another gateway process has taken the link over. They come before requests that were never
-    /// sent, oldest first. Returns how many there are.
+    /// Makes withdrawn requests unsent after another gateway process has taken the link over. They
+    /// come before requests that were never sent, oldest first. Returns how many there are.
     pub fn renew(&mut self) -> usize {
         let mut again = VecDeque::new();
         for id in &self.order {
@@ -272,14 +287,15 @@ impl<C> Inflight<C> {
             }
         }
         let replays = again.len();
-        // Requests are sent in their order, so every unsent request is newer than every withdrawn one.
+        // Requests are sent in their order, so every unsent request is newer than every withdrawn
+        // one.
         again.append(&mut self.waiting);
         self.waiting = again;
         replays
     }
 
-    /// Removes the oldest request, while the link is down, if it has waited since `cutoff` or longer. A request that had been sent has
-    /// waited since `down_since`.
+    /// Removes the oldest request, while the link is down, if it has waited since `cutoff` or
+    /// longer. A request that had been sent has waited since `down_since`.
     pub fn expire(&mut self, down_since: Instant, cutoff: Instant) -> Option<Entry<C>> {
         let oldest = self.first()?;
         if oldest.state != State::Waiting || oldest.started.max(down_since) > cutoff {

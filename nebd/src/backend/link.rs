@@ -1,12 +1,14 @@
-//! The link to the gateway: connects, says hello, decides what a lost link means, and reconnects for ever.
+//! The link to the gateway: connects, says hello, decides what a lost link means, and reconnects
+//! for ever.
 //!
-//! Used by the event loop and by vhost workers; each has its own link. Requests of NBD clients travel over it through
-//! [`nbd::ringed`](crate::frontend::nbd::ring_transport), those of guests through
-//! [`vhost::ringed`](crate::frontend::vhost::ring_transport). If the gateway has lent the volume's file, the link carries no requests
-//! ([`lent_file`]). Must not know: NBD, virtio, requests.
+//! Used by the event loop and by vhost workers; each has its own link. Requests of NBD clients
+//! travel over it through [`nbd::ringed`](crate::frontend::nbd::ring_transport), those of guests
+//! through [`vhost::ringed`](crate::frontend::vhost::ring_transport). If the gateway has lent the
+//! volume's file, the link carries no requests ([`lent_file`]). Must not know: NBD, virtio,
+//! requests.
 //!
-//! `replay_before_new`: when a link is lost, its owner makes the in-flight table send all unanswered requests again, oldest first, before
-//! new ones.
+//! `replay_before_new`: when a link is lost, its owner makes the in-flight table send all
+//! unanswered requests again, oldest first, before new ones.
 
 pub mod frames;
 pub mod lent_file;
@@ -24,8 +26,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use spline_link::ring::NebdRing;
 use spline_link::{
-    Accepted, FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_WAITS, Header, Hello,
-    LinkError, Loan, Message, Mode, Refusal, Refused, Shown, Welcome, passing,
+    Accepted, FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_WAITS, Header,
+    Hello, LinkError, Loan, Message, Mode, Refusal, Refused, Shown, Welcome, passing,
 };
 use spline_types::{Epoch, OnUnavailable, RequestId};
 use std::io;
@@ -37,21 +39,25 @@ use thiserror::Error;
 
 /// First wait after a failed attempt.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
-/// How long a gateway usually takes to restart. Until then the wait between attempts does not grow, because an attempt costs only a few
-/// system calls.
+/// How long a gateway usually takes to restart. Until then the wait between attempts does not grow,
+/// because an attempt costs only a few system calls.
 const RESTART_TIME: Duration = Duration::from_secs(2);
-/// A link lost sooner than this after its welcome counts as a failed attempt. Otherwise a gateway that accepts links but cannot serve
-/// them would be asked without pause.
+/// A link lost sooner than this after its welcome counts as a failed attempt. Otherwise a gateway
+/// that accepts links but cannot serve them would be asked without pause.
 const SETTLED: Duration = Duration::from_secs(1);
-/// Longest wait between attempts. A guest should not wait much longer than the gateway takes to start.
+/// Longest wait between attempts. A guest should not wait much longer than the gateway takes to
+/// start.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// Longest wait for a welcome. When a link resumes, the gateway first finishes the old link's requests and may have to ask for the lease.
+/// Longest wait for a welcome. When a link resumes, the gateway first finishes the old link's
+/// requests and may have to ask for the lease.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest wait for a gateway to close the link after it has announced that it leaves. Its own drain limit is 2 s.
+/// Longest wait for a gateway to close the link after it has announced that it leaves. Its own
+/// drain limit is 2 s.
 const LEAVING_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes of one read while a welcome is awaited: more than the largest welcome.
 const GREETING_BYTES: usize = 4096;
-/// Longest wait for the gateway to give the volume back. If it takes longer, the gateway still gives it back, or its lease runs out.
+/// Longest wait for the gateway to give the volume back. If it takes longer, the gateway still
+/// gives it back, or its lease runs out.
 const PARTING_LIMIT: Duration = Duration::from_secs(5);
 
 /// Why a link ended.
@@ -66,7 +72,8 @@ pub enum LinkDown {
     /// The gateway broke the link's protocol.
     #[error("gateway broke the link's protocol: {0}")]
     Contract(#[from] LinkError),
-    /// The gateway answered a request that it had not been sent, or gave an answer that does not fit the request.
+    /// The gateway answered a request that it had not been sent, or gave an answer that does not
+    /// fit the request.
     #[error("gateway gave a wrong answer: request={0}")]
     WrongAnswer(RequestId),
     /// The gateway sent no welcome, or did not close the link after it announced that it leaves.
@@ -76,7 +83,9 @@ pub enum LinkDown {
     #[error("gateway refuses the volume: {}", .0.text)]
     Refused(Refused),
     /// The gateway accepted no ring and lent no file, so requests have no way.
-    #[error("gateway did not accept the shared memory for requests, it may have no descriptors left")]
+    #[error(
+        "gateway did not accept the shared memory for requests, it may have no descriptors left"
+    )]
     NoRing,
     /// A newer session holds the volume.
     #[error("a newer session holds the volume")]
@@ -99,9 +108,20 @@ pub enum Next {
 
 #[derive(Debug)]
 enum State {
-    Down { retry_at: Instant },
-    Greeting { socket: OwnedFd, deadline: Instant, ring: Option<Box<NebdRing>>, asked: Option<Asked> },
-    Up { socket: OwnedFd, since: Instant, leaving: Option<Instant> },
+    Down {
+        retry_at: Instant,
+    },
+    Greeting {
+        socket: OwnedFd,
+        deadline: Instant,
+        ring: Option<Box<NebdRing>>,
+        asked: Option<Asked>,
+    },
+    Up {
+        socket: OwnedFd,
+        since: Instant,
+        leaving: Option<Instant>,
+    },
     Ended,
 }
 
@@ -156,14 +176,15 @@ pub struct Link {
     came: Vec<OwnedFd>,
     /// The file that the gateway has lent, until the owner takes it.
     loan: Option<Loan>,
-    /// Set while this thread has the volume's file: what each new gateway is shown. A gateway can then end the service of the volume only
-    /// by recalling the file.
+    /// Set while this thread has the volume's file: what each new gateway is shown. A gateway can
+    /// then end the service of the volume only by recalling the file.
     shown: Option<Shown>,
     /// The last logged reason for a failed attempt. Each reason is logged once.
     told: Option<String>,
     /// For the destination of a migration.
     takeover: Option<Arc<Takeover>>,
-    /// A link that waited was replaced without a pause. That is done once, so that a faulty gateway is not asked all the time.
+    /// A link that waited was replaced without a pause. That is done once, so that a faulty gateway
+    /// is not asked all the time.
     hurried: bool,
 }
 
@@ -176,7 +197,8 @@ impl Link {
             greeting: Vec::new(),
             window: Limits { requests: 1, bytes: 0 },
             on_unavailable: OnUnavailable::Wait,
-            // A known identity was learned over another link, from a gateway that served the volume.
+            // A known identity was learned over another link, from a gateway that served the
+            // volume.
             served: hello.identity.is_some(),
             backoff: BACKOFF_MIN,
             down_since: now,
@@ -225,8 +247,9 @@ impl Link {
         self.hello.read_only
     }
 
-    /// Reconnects after the volume was lost. The hello opens the volume anew instead of resuming, because no request is left to be
-    /// replayed. It still carries the volume's identity, because guests know that volume.
+    /// Reconnects after the volume was lost. The hello opens the volume anew instead of resuming,
+    /// because no request is left to be replayed. It still carries the volume's identity, because
+    /// guests know that volume.
     pub fn reopen(&mut self, now: Instant) {
         self.hello.mode = Mode::Open;
         self.hello.force = false;
@@ -261,7 +284,8 @@ impl Link {
         self.on_unavailable
     }
 
-    /// Since when requests have been waiting, and how long they may wait. `None` while the link is up, or if they may wait for ever.
+    /// Since when requests have been waiting, and how long they may wait. `None` while the link is
+    /// up, or if they may wait for ever.
     pub fn patience(&self) -> Option<(Instant, Duration)> {
         match (&self.state, self.on_unavailable) {
             (State::Down { .. } | State::Greeting { .. }, OnUnavailable::FailAfter(limit))
@@ -273,7 +297,8 @@ impl Link {
         }
     }
 
-    /// Acts on deadlines: connects again, or gives up on a silent gateway. `has_changes` tells whether a client waits for a change.
+    /// Acts on deadlines: connects again, or gives up on a silent gateway. `has_changes` tells
+    /// whether a client waits for a change.
     ///
     /// # Errors
     /// The link ended; the caller calls [`fail`](Self::fail).
@@ -309,8 +334,8 @@ impl Link {
                 let socket = socket::unix()?;
                 socket::connect(&socket, &self.path)?;
                 // The hello fits the socket's empty buffer.
-                let (_, ring) =
-                    self.say_hello(|hello, fds| passing::send(socket.as_fd(), &hello.encode(), fds))?;
+                let (_, ring) = self
+                    .say_hello(|hello, fds| passing::send(socket.as_fd(), &hello.encode(), fds))?;
                 (socket, ring, None)
             }
         };
@@ -334,13 +359,15 @@ impl Link {
         Ok((send(&self.hello, &fds)?, Some(Box::new(ring))))
     }
 
-    /// Handles an ask that did not reach the porter. If porter and standby were killed together, requests would wait for ever. Then this
-    /// process ends as if it had been killed with them, and the next nebd carries the requests out.
+    /// Handles an ask that did not reach the porter. If porter and standby were killed together,
+    /// requests would wait for ever. Then this process ends as if it had been killed with them, and
+    /// the next nebd carries the requests out.
     fn without_porter(&self, error: io::Error) -> io::Error {
         if error.kind() != io::ErrorKind::BrokenPipe {
             return error;
         }
-        let why = "nebd's porter and its standby were killed, so only a new nebd can reach the gateway";
+        let why =
+            "nebd's porter and its standby were killed, so only a new nebd can reach the gateway";
         if self.shown.is_none() {
             tracing::error!(volume = %self.hello.volume, "{why}; this one ends");
             std::process::exit(1);
@@ -370,15 +397,20 @@ impl Link {
                 self.greeting.extend_from_slice(&buffer[..count]);
                 Ok(count == 0)
             }
-            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
+                ) =>
+            {
                 Ok(false)
             }
             Err(error) => Err(error),
         }
     }
 
-    /// Reads the welcome. Returns it once it is complete, if the gateway accepts. The bytes that followed it are
-    /// [`left_over`](Self::left_over).
+    /// Reads the welcome. Returns it once it is complete, if the gateway accepts. The bytes that
+    /// followed it are [`left_over`](Self::left_over).
     ///
     /// # Errors
     /// The link ended; the caller calls [`fail`](Self::fail).
@@ -396,7 +428,11 @@ impl Link {
             Welcome::Refused(refused) => return Err(LinkDown::Refused(refused)),
         };
         if self.hello.identity.is_some_and(|known| known != accepted.identity) {
-            return Err(LinkError::Mismatch { field: "identity", value: accepted.identity.parts().1 }.into());
+            return Err(LinkError::Mismatch {
+                field: "identity",
+                value: accepted.identity.parts().1,
+            }
+            .into());
         }
         if let Some(takeover) = &self.takeover {
             takeover.welcomed(&accepted)?;
@@ -405,7 +441,8 @@ impl Link {
         Ok(Some(accepted))
     }
 
-    /// The ring of a link that has just come up; `None` if the gateway has lent the file. Must be taken once.
+    /// The ring of a link that has just come up; `None` if the gateway has lent the file. Must be
+    /// taken once.
     pub fn take_ring(&mut self) -> Option<Box<NebdRing>> {
         self.ring.take()
     }
@@ -447,11 +484,14 @@ impl Link {
         if let State::Greeting { socket, ring, .. } = state {
             self.ring = ring.filter(|_| with_ring);
             if with_ring && self.ring.is_none() {
-                return Err(LinkError::Mismatch { field: "features", value: accepted.features }.into());
+                return Err(
+                    LinkError::Mismatch { field: "features", value: accepted.features }.into()
+                );
             }
             self.state = State::Up { socket, since: now, leaving: None };
         }
-        self.window = Limits { requests: accepted.requests_max as usize, bytes: accepted.bytes_max };
+        self.window =
+            Limits { requests: accepted.requests_max as usize, bytes: accepted.bytes_max };
         self.on_unavailable = accepted.on_unavailable;
         (self.hello.mode, self.hello.identity) =
             (Mode::Resume { epoch: accepted.epoch }, Some(accepted.identity));
@@ -461,27 +501,33 @@ impl Link {
         self.served = true;
         self.told = None;
         tracing::info!(
-            epoch = %accepted.epoch, size = accepted.geometry.size, ring = with_ring, lent = self.loan.is_some(),
+            epoch = %accepted.epoch,
+            size = accepted.geometry.size,
+            ring = with_ring,
+            lent = self.loan.is_some(),
             "link to the gateway is up"
         );
         Ok(())
     }
 
-    /// Records that the gateway is leaving. It gets no more requests, answers what it can and closes the link.
+    /// Records that the gateway is leaving. It gets no more requests, answers what it can and
+    /// closes the link.
     pub fn gateway_leaves(&mut self, now: Instant) {
         if let State::Up { leaving, .. } = &mut self.state {
             leaving.get_or_insert(now + LEAVING_TIMEOUT);
         }
     }
 
-    /// Ends a link and decides what follows. If the link was up, the caller makes its in-flight table replay the `waiting` requests.
+    /// Ends a link and decides what follows. If the link was up, the caller makes its in-flight
+    /// table replay the `waiting` requests.
     pub fn fail(&mut self, why: &LinkDown, waiting: usize, now: Instant) -> Next {
         let up_since = match &self.state {
             State::Up { since, .. } => Some(*since),
             _ => None,
         };
         let was_up = up_since.is_some();
-        // The gateway ends the links of a waiting export to take the volume over, while the guest's first write waits.
+        // The gateway ends the links of a waiting export to take the volume over, while the guest's
+        // first write waits.
         let takes_over = was_up
             && self.hello.features & FEATURE_WAITS != 0
             && matches!(why, LinkDown::Closed | LinkDown::Io(_));
@@ -495,7 +541,10 @@ impl Link {
             self.down_since = now;
             match self.shown {
                 Some(_) => {
-                    tracing::info!(reason = %why, "link to the gateway lost, nebd keeps serving the volume's file");
+                    tracing::info!(
+                        reason = %why,
+                        "link to the gateway lost, nebd keeps serving the volume's file"
+                    );
                 }
                 None if takes_over || matches!(why, LinkDown::Lost | LinkDown::Recalled) => {
                     tracing::info!(reason = %why, waiting, "link to the gateway has ended");
@@ -508,7 +557,8 @@ impl Link {
         {
             self.backoff = BACKOFF_MIN;
             self.state = State::Down { retry_at: now };
-        } else if was_up || !matches!(why, LinkDown::Io(_)) || now > self.down_since + RESTART_TIME {
+        } else if was_up || !matches!(why, LinkDown::Io(_)) || now > self.down_since + RESTART_TIME
+        {
             self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
         }
         let next = self.judge(why);
@@ -528,12 +578,12 @@ impl Link {
             LinkDown::Lost => Next::Fenced,
             LinkDown::Refused(refused) => match refused.refusal {
                 Refusal::Held | Refusal::Replaced if !first => Next::Fenced,
-                Refusal::Held | Refusal::Replaced => {
-                    Next::GiveUp(match self.takeover.as_ref().and_then(|it| it.remedy(&refused.text)) {
+                Refusal::Held | Refusal::Replaced => Next::GiveUp(
+                    match self.takeover.as_ref().and_then(|it| it.remedy(&refused.text)) {
                         Some(remedy) => format!("{why}; {remedy}"),
                         None => why.to_string(),
-                    })
-                }
+                    },
+                ),
                 Refusal::NotFound | Refusal::Version | Refusal::Internal if first => {
                     Next::GiveUp(why.to_string())
                 }
@@ -553,32 +603,42 @@ impl Link {
         let path = self.path.display();
         match why {
             LinkDown::Refused(_) if self.shown.is_some() => tracing::error!(
-                %reason, gateway = %path,
-                "gateway no longer recognises the volume's file; nebd keeps serving it, and tries again"
+                %reason,
+                gateway = %path,
+                "gateway no longer recognises the volume's file; nebd keeps serving it, and tries \
+                 again"
             ),
             LinkDown::Refused(Refused { refusal: Refusal::Replaced, .. }) => tracing::error!(
                 %reason,
-                "the name now belongs to another volume, so requests fail; rename the volume back and reconnect, or \
-                 restart nebd to serve the other volume"
+                "the name now belongs to another volume, so requests fail; rename the volume back \
+                 and reconnect, or restart nebd to serve the other volume"
             ),
             _ if *next == Next::Fenced && waiting == 0 => tracing::info!(
                 %reason,
-                "another gateway has the volume now; no request has failed, but further reads and writes will"
+                "another gateway has the volume now; no request has failed, but further reads and \
+                 writes will"
             ),
             _ if *next == Next::Fenced => tracing::error!(
                 %reason,
-                "volume lost to another gateway, its clients' requests fail; end the other user of the volume, then reconnect"
+                "volume lost to another gateway, its clients' requests fail; end the other user of \
+                 the volume, then reconnect"
             ),
             LinkDown::Refused(_) | LinkDown::Contract(_) if self.served => {
-                tracing::error!(%reason, gateway = %path, "gateway refuses to serve the volume again, still trying");
+                tracing::error!(
+                    %reason,
+                    gateway = %path,
+                    "gateway refuses to serve the volume again, still trying"
+                );
             }
             _ => tracing::info!(%reason, gateway = %path, "waiting for the gateway"),
         }
         self.told = Some(reason);
     }
 
-    /// Ends the link for good. The caller has said goodbye ([`Message::Detach`](spline_link::Message::Detach)). The gateway closes the
-    /// link once it has given the volume back. Waiting for that ensures that the volume can be deleted as soon as this process has ended.
+    /// Ends the link for good. The caller has said goodbye
+    /// ([`Message::Detach`](spline_link::Message::Detach)). The gateway closes the link once it has
+    /// given the volume back. Waiting for that ensures that the volume can be deleted as soon as
+    /// this process has ended.
     pub fn end(&mut self) {
         if let State::Up { socket, .. } = std::mem::replace(&mut self.state, State::Ended)
             && let Err(error) = wait_for_end(&socket)

@@ -1,9 +1,11 @@
-//! The status file of an export, for `spline nbd ls` and `spline vhost ls`: `<runtime_dir>/nebd/<volume>.json` for NBD,
-//! `<runtime_dir>/nebd/<volume>.vhost.json` for vhost-user-blk, `<runtime_dir>/nebd/<volume>.nbdev.json` for `/dev/nbdX`.
+//! The status file of an export, for `spline nbd ls` and `spline vhost ls`:
+//! `<runtime_dir>/nebd/<volume>.json` for NBD, `<runtime_dir>/nebd/<volume>.vhost.json` for
+//! vhost-user-blk, `<runtime_dir>/nebd/<volume>.nbdev.json` for `/dev/nbdX`.
 //!
-//! Claimed before this process gives up its privileges ([`crate::frontend::resources`]), written once the volume is served, locked while
-//! the process lives, and removed when it ends. An empty file means that the export is not served yet or no longer. A file without a lock
-//! means that its process died. Must not know: the event loop.
+//! Claimed before this process gives up its privileges ([`crate::frontend::resources`]), written
+//! once the volume is served, locked while the process lives, and removed when it ends. An empty
+//! file means that the export is not served yet or no longer. A file without a lock means that its
+//! process died. Must not know: the event loop.
 
 use crate::backend::takeover::Takeover;
 use crate::config::Kind;
@@ -53,7 +55,8 @@ pub struct Status {
     pub volume: String,
     /// The export's name.
     pub export: String,
-    /// Where clients connect: NBD URIs, or the path of the vhost-user socket or of the block device.
+    /// Where clients connect: NBD URIs, or the path of the vhost-user socket or of the block
+    /// device.
     pub sockets: Vec<String>,
     /// Most queues of the device; vhost only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -80,7 +83,8 @@ pub struct Status {
 pub struct StatusFile {
     path: PathBuf,
     file: File,
-    /// Where this process serves its metrics. Known once the port is bound, and written with the rest.
+    /// Where this process serves its metrics. Known once the port is bound, and written with the
+    /// rest.
     pub metrics: Option<SocketAddr>,
     /// The current content; `None` before the file is written.
     told: Option<Status>,
@@ -89,11 +93,13 @@ pub struct StatusFile {
 }
 
 impl StatusFile {
-    /// The path of the status file of `volume`. Volume names contain no `+`, so the names of volumes with `/` stay distinct. So do the
-    /// NBD export of `a.vhost` and the device of `a`.
+    /// The path of the status file of `volume`. Volume names contain no `+`, so the names of
+    /// volumes with `/` stay distinct. So do the NBD export of `a.vhost` and the device of `a`.
     pub fn path(runtime_dir: &Path, kind: Kind, volume: &str) -> PathBuf {
         let ending = match kind {
-            Kind::Nbd if [".vhost", ".nbdev"].iter().any(|ending| volume.ends_with(ending)) => "+.json",
+            Kind::Nbd if [".vhost", ".nbdev"].iter().any(|ending| volume.ends_with(ending)) => {
+                "+.json"
+            }
             Kind::Nbd => ".json",
             Kind::Vhost => ".vhost.json",
             Kind::Device => ".nbdev.json",
@@ -107,8 +113,9 @@ impl StatusFile {
     /// If a living process has the file, and those of the file system.
     pub fn claim(runtime_dir: &Path, kind: Kind, volume: &str) -> anyhow::Result<Self> {
         let path = Self::path(runtime_dir, kind, volume);
-        Self::claim_path(&path)
-            .with_context(|| format!("take the status file, check runtime_dir: path={}", path.display()))
+        Self::claim_path(&path).with_context(|| {
+            format!("take the status file, check runtime_dir: path={}", path.display())
+        })
     }
 
     fn claim_path(path: &Path) -> anyhow::Result<Self> {
@@ -121,8 +128,8 @@ impl StatusFile {
         if !lock(&file)? {
             bail!(taken);
         }
-        // Only the holder of the new file's lock looks at the old file. So of two processes that start at the same time, only one takes
-        // it.
+        // Only the holder of the new file's lock looks at the old file. So of two processes that
+        // start at the same time, only one takes it.
         match open_plain(File::options().read(true), path) {
             Ok(old) if !lock(&old)? => {
                 let _ = std::fs::remove_file(&partial);
@@ -153,7 +160,8 @@ impl StatusFile {
         }
     }
 
-    /// Updates state and turn, if they have changed. The length of the file stays the same, so a reader always finds it whole.
+    /// Updates state and turn, if they have changed. The length of the file stays the same, so a
+    /// reader always finds it whole.
     pub fn tell(&mut self, state: State, turn: Turn) {
         if let Some(told) = self.told.take_if(|told| (told.state, told.turn) != (state, turn))
             && let Err(error) = self.publish(Status { state, turn, ..told })
@@ -170,7 +178,8 @@ impl StatusFile {
 
 impl Drop for StatusFile {
     fn drop(&mut self) {
-        // The file is emptied first. If the user may not remove it, it must not look like a dead process's file after a clean stop.
+        // The file is emptied first. If the user may not remove it, it must not look like a dead
+        // process's file after a clean stop.
         let _ = self.file.set_len(0);
         let ours = self.file.metadata().map(|file| (file.dev(), file.ino()));
         let found = std::fs::symlink_metadata(&self.path).map(|file| (file.dev(), file.ino()));
@@ -178,17 +187,22 @@ impl Drop for StatusFile {
             && ours == found
             && let Err(error) = crate::sandbox::porter::remove_file(&self.path)
         {
-            tracing::debug!(path = %self.path.display(), %error, "status file was not removed, it stays empty");
+            tracing::debug!(
+                path = %self.path.display(), %error, "status file was not removed, it stays empty"
+            );
         }
     }
 }
 
-/// Opens a file, unless its name leads to another one. Root starts nebds too, and the directory belongs to nebd's user.
+/// Opens a file, unless its name leads to another one. Root starts nebds too, and the directory
+/// belongs to nebd's user.
 pub(crate) fn open_plain(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
-    let strange = || io::Error::other(format!("{} is a link or no regular file, remove it", path.display()));
+    let strange =
+        || io::Error::other(format!("{} is a link or no regular file, remove it", path.display()));
     let opened = options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path);
-    let file =
-        opened.map_err(|error| if error.raw_os_error() == Some(libc::ELOOP) { strange() } else { error })?;
+    let file = opened.map_err(|error| {
+        if error.raw_os_error() == Some(libc::ELOOP) { strange() } else { error }
+    })?;
     let found = file.metadata()?;
     if found.is_file() && found.nlink() <= 1 { Ok(file) } else { Err(strange()) }
 }
@@ -230,12 +244,15 @@ mod tests {
         let path = dir.path().join("nebd/vm+disk0.json");
         assert_eq!(std::fs::read(&path).expect("reads"), b"", "nothing is served yet");
         file.publish(status()).expect("writes");
-        let read =
-            || -> Status { serde_json::from_slice(&std::fs::read(&path).expect("reads")).expect("parses") };
+        let read = || -> Status {
+            serde_json::from_slice(&std::fs::read(&path).expect("reads")).expect("parses")
+        };
         assert_eq!(read(), status());
-        for (state, turn) in
-            [(State::Waiting, Turn::Waiting), (State::Failing, Turn::Lost), (State::Serving, Turn::Serving)]
-        {
+        for (state, turn) in [
+            (State::Waiting, Turn::Waiting),
+            (State::Failing, Turn::Lost),
+            (State::Serving, Turn::Serving),
+        ] {
             file.tell(state, turn);
             assert_eq!(read(), Status { state, turn, ..status() });
         }
@@ -275,7 +292,8 @@ mod tests {
         let path = dir.path().join("nebd/a.json");
         let mut living = StatusFile::claim(dir.path(), Kind::Nbd, "a").expect("claims");
         living.publish(status()).expect("writes");
-        let refused = format!("{:#}", StatusFile::claim(dir.path(), Kind::Nbd, "a").expect_err("taken"));
+        let refused =
+            format!("{:#}", StatusFile::claim(dir.path(), Kind::Nbd, "a").expect_err("taken"));
         assert!(refused.contains("another nebd exports this volume"), "{refused}");
         assert!(!std::fs::read(&path).expect("reads").is_empty(), "a refused one leaves it alone");
         StatusFile::claim(dir.path(), Kind::Vhost, "a").expect("the other kind is another file");

@@ -1,9 +1,11 @@
-//! The right of an export with `migrate` to take its volume over. It is used once, by all links of the export together.
+//! The right of an export with `migrate` to take its volume over. It is used once, by all links of
+//! the export together.
 //!
-//! Made by [`crate::frontend::resources`], asked by each [`crate::backend::link`] before a hello and told of each welcome. A file beside
-//! the status file keeps the last welcome until nebd is stopped cleanly. `one_writer`: a nebd that is started again after a crash continues
-//! from there, and so cannot take the volume from a later holder. The file is not synced, because no guest outlives its host. Must not
-//! know: requests.
+//! Made by [`crate::frontend::resources`], asked by each [`crate::backend::link`] before a hello
+//! and told of each welcome. A file beside the status file keeps the last welcome until nebd is
+//! stopped cleanly. `one_writer`: a nebd that is started again after a crash continues from there,
+//! and so cannot take the volume from a later holder. The file is not synced, because no guest
+//! outlives its host. Must not know: requests.
 
 use crate::backend::status_file::open_plain;
 use crate::config::Known;
@@ -17,7 +19,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Version of the file, newest first. An empty file means that no gateway has accepted the export yet.
+/// Version of the file, newest first. An empty file means that no gateway has accepted the export
+/// yet.
 ///
 /// 1: [`Welcomed`] as JSON, filled up with spaces.
 const VERSION: u32 = 1;
@@ -47,7 +50,8 @@ impl Takeover {
         status_file.with_extension("turn")
     }
 
-    /// Continues what a killed nebd has left at `path`, or begins to wait. The caller has locked the status file.
+    /// Continues what a killed nebd has left at `path`, or begins to wait. The caller has locked
+    /// the status file.
     ///
     /// # Errors
     /// If the file cannot be made or understood.
@@ -127,25 +131,27 @@ impl Takeover {
             (Some(true), false) => tracing::info!(epoch, "export has taken the volume over"),
             (None, false) => tracing::warn!(
                 epoch,
-                "export does not wait, it has the volume at once: its gateway had the volume already, or is too old for --migrate \
-                 and must be upgraded"
+                "export does not wait, it has the volume at once: its gateway had the volume \
+                 already, or is too old for --migrate and must be upgraded"
             ),
             _ => {}
         }
         Ok(())
     }
 
-    /// What to do if the first hello of this process is refused, because the volume is held or was replaced.
+    /// What to do if the first hello of this process is refused, because the volume is held or was
+    /// replaced.
     pub fn remedy(&self, refusal: &str) -> Option<String> {
         match *self.last() {
             Some(_) => Some(format!(
-                "this export continues one that did not end cleanly, and the volume has moved on since; if its guest has ended, remove {} \
-                 to begin a new migration",
+                "this export continues one that did not end cleanly, and the volume has moved on \
+                 since; if its guest has ended, remove {} to begin a new migration",
                 self.path.display()
             )),
             // A gateway that knows of waiting never gives this advice to a destination.
             None if refusal.contains("--force") => Some(
-                "this host's gateway is too old for --migrate: upgrade it, and do not use --force".to_owned(),
+                "this host's gateway is too old for --migrate: upgrade it, and do not use --force"
+                    .to_owned(),
             ),
             None => None,
         }
@@ -164,7 +170,9 @@ impl Drop for Takeover {
             && let Err(error) =
                 self.file.set_len(0).and_then(|()| crate::sandbox::porter::remove_file(&self.path))
         {
-            tracing::debug!(path = %self.path.display(), %error, "record of the migration was not removed");
+            tracing::debug!(
+                path = %self.path.display(), %error, "record of the migration was not removed"
+            );
         }
     }
 }
@@ -214,7 +222,8 @@ mod tests {
     fn only_a_gateway_that_advises_force_is_called_old() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let takeover = Takeover::open(&dir.path().join("a.turn")).expect("opens");
-        let old = takeover.remedy("volume is open on another gateway, close it there, or use --force");
+        let old =
+            takeover.remedy("volume is open on another gateway, close it there, or use --force");
         assert!(old.expect("a remedy").contains("too old for --migrate"));
         assert_eq!(takeover.remedy("a migration needs a newer level of the cluster"), None);
     }
@@ -231,7 +240,9 @@ mod tests {
         assert_eq!(std::fs::read_to_string(&path).expect("reads"), format!("{golden:160}"));
         for bad in [&golden.replacen('1', "2", 1), "{"] {
             std::fs::write(&path, bad).expect("writes");
-            assert!(Takeover::open(&path).expect_err("refused").to_string().contains("remove the file"));
+            assert!(
+                Takeover::open(&path).expect_err("refused").to_string().contains("remove the file")
+            );
         }
     }
 }

@@ -68,11 +68,20 @@ fn exports_do_not_share_what_is_one_s_own() {
     assert_eq!(config(many.clone()).check().expect("distinct").len(), EXPORTS_MAX);
     refused(&config([many, vec![tcp("one-more", 0)]].concat()), "too many exports");
     refused(&config(vec![tcp("a", 1), tcp("a", 2)]), "volume is used twice");
-    refused(&config(vec![tcp("a", 1), tcp("b", 1)]), "listen_tcp and listen_tcp are the same address");
-    let vhost =
-        ExportConfig { volume: "b".into(), vhost_socket: Some("/x".into()), ..ExportConfig::default() };
+    refused(
+        &config(vec![tcp("a", 1), tcp("b", 1)]),
+        "listen_tcp and listen_tcp are the same address",
+    );
+    let vhost = ExportConfig {
+        volume: "b".into(),
+        vhost_socket: Some("/x".into()),
+        ..ExportConfig::default()
+    };
     refused(&config(vec![export(), vhost.clone()]), "socket is used twice");
-    refused(&config(vec![ExportConfig { listen_unix: Some("/x".into()), ..vhost }]), "socket is used twice");
+    refused(
+        &config(vec![ExportConfig { listen_unix: Some("/x".into()), ..vhost }]),
+        "socket is used twice",
+    );
 }
 
 #[test]
@@ -88,8 +97,12 @@ fn a_device_is_as_large_as_asked_for() {
     assert_eq!(vhost.serial, None, "it is made when the volume is known");
     assert_eq!((vhost.queues, vhost.queue_size_max), (16, 1024));
     assert!((1..=4).contains(&vhost.threads));
-    let small =
-        ExportConfig { vhost_queues: 1, serial: "S 1".into(), listen_unix: Some("/n".into()), ..device };
+    let small = ExportConfig {
+        vhost_queues: 1,
+        serial: "S 1".into(),
+        listen_unix: Some("/n".into()),
+        ..device
+    };
     let checked = one(small).expect("both");
     let vhost = checked.vhost.expect("a device");
     assert_eq!((vhost.threads, vhost.serial.as_deref()), (1, Some("S 1")));
@@ -107,8 +120,14 @@ fn nbd_clients_only_read_what_is_a_guests_disk_too() {
 
 #[test]
 fn the_file_is_read_as_documented() {
-    let text = "runtime_dir = \"/r\"\n[[export]]\nvolume = \"a\"\nlisten_unix = \"/a\"\n\
-                [[export]]\nvolume = \"b\"\nvhost_socket = \"/b\"\nvhost_threads = 1\n";
+    let text = "runtime_dir = \"/r\"\n\
+                [[export]]\n\
+                volume = \"a\"\n\
+                listen_unix = \"/a\"\n\
+                [[export]]\n\
+                volume = \"b\"\n\
+                vhost_socket = \"/b\"\n\
+                vhost_threads = 1\n";
     let dir = tempfile::tempdir().expect("temporary directory");
     let path = dir.path().join("nebd.toml");
     let read = |text: &str| {
@@ -120,7 +139,10 @@ fn the_file_is_read_as_documented() {
     // What is printed is a config file.
     let printed = spline_process::config::print(&config).expect("prints");
     assert_eq!(read(&printed).expect("reads"), config);
-    assert!(printed.contains("metrics_listen = \"\"") && printed.contains("listen_tcp = \"\""), "{printed}");
+    assert!(
+        printed.contains("metrics_listen = \"\"") && printed.contains("listen_tcp = \"\""),
+        "{printed}"
+    );
     assert!(read("[[export]]\nvolume = \"a\"\nlisten_unxi = \"/a\"\n").is_err());
     assert!(read("[[export]]\nforce = true\n").is_err(), "a flag only");
 }
@@ -134,7 +156,10 @@ fn only_the_one_writer_of_a_disk_migrates() {
         ("shared", ExportConfig { shared: true, ..good() }),
         ("read_only", ExportConfig { read_only: true, ..good() }),
         ("vhost_socket", ExportConfig { vhost_socket: Some("/v".into()), ..good() }),
-        ("nbd_device", ExportConfig { nbd_device: "/dev/nbd0".into(), listen_unix: None, ..good() }),
+        (
+            "nbd_device",
+            ExportConfig { nbd_device: "/dev/nbd0".into(), listen_unix: None, ..good() },
+        ),
     ] {
         let said = format!("{:#}", one(bad).expect_err(key));
         assert!(said.contains("migrate") && said.contains(key), "{said}");

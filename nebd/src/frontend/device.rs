@@ -1,9 +1,10 @@
 //! A volume as a block device of this host, `/dev/nbdX`: the kernel is nebd's only client.
 //!
-//! Two processes share the work. The [`supervisor`] keeps its privileges. It connects the device to a socket and resizes it, and starts
-//! nebd again if it dies. nebd serves the kernel on the other end of that socket and is confined like any other; it asks the supervisor for
-//! what only root may do ([`attachment`]), over a socket that it inherited as its standard input. An ask is one datagram of JSON, and so is
-//! the answer.
+//! Two processes share the work. The [`supervisor`] keeps its privileges. It connects the device to
+//! a socket and resizes it, and starts nebd again if it dies. nebd serves the kernel on the other
+//! end of that socket and is confined like any other; it asks the supervisor for what only root may
+//! do ([`attachment`]), over a socket that it inherited as its standard input. An ask is one
+//! datagram of JSON, and so is the answer.
 //!
 //! The device outlives both. While no nebd serves it, requests wait in the kernel.
 

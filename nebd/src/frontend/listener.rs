@@ -1,7 +1,8 @@
 //! Listening sockets for NBD clients and vhost-user front-ends: unix sockets and TCP.
 //!
-//! [`crate::frontend::resources`] binds them before this process gives up its privileges. The thread that serves the export opens them once
-//! the gateway has accepted the volume; clients cannot connect before. Must not know: the protocol.
+//! [`crate::frontend::resources`] binds them before this process gives up its privileges. The
+//! thread that serves the export opens them once the gateway has accepted the volume; clients
+//! cannot connect before. Must not know: the protocol.
 
 use anyhow::{Context, bail};
 use rustix::fs::Stat;
@@ -18,12 +19,14 @@ use std::time::Duration;
 
 /// Owner and group may connect, because QEMU usually runs as its own user.
 const SOCKET_MODE: u32 = 0o660;
-/// Pause after accepting a client failed. It fails when no descriptors are left, which lasts a while.
+/// Pause after accepting a client failed. It fails when no descriptors are left, which lasts a
+/// while.
 pub const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
 /// Connections that may wait to be accepted. nebd accepts fewer than this in one turn.
 const BACKLOG: i32 = 128;
-/// Silence after which the kernel checks that a TCP client's host is alive. Without the check, a client whose host has died would keep
-/// its place and its memory for ever. The kernel of a paused client still answers, so no guest loses its disk.
+/// Silence after which the kernel checks that a TCP client's host is alive. Without the check, a
+/// client whose host has died would keep its place and its memory for ever. The kernel of a paused
+/// client still answers, so no guest loses its disk.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// Time between two checks.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(10);
@@ -58,7 +61,11 @@ impl Drop for SocketFile {
         if self.is_ours()
             && let Err(error) = crate::sandbox::porter::remove_file(&self.path)
         {
-            tracing::debug!(path = %self.path.display(), %error, "socket file was not removed, the next start replaces it");
+            tracing::debug!(
+                path = %self.path.display(),
+                %error,
+                "socket file was not removed, the next start replaces it"
+            );
         }
     }
 }
@@ -69,7 +76,8 @@ fn identity(stat: &Stat) -> (u64, u64) {
 }
 
 impl Listener {
-    /// Binds `path`; nobody can connect before [`open`](Self::open). A socket file that nobody listens on is replaced.
+    /// Binds `path`; nobody can connect before [`open`](Self::open). A socket file that nobody
+    /// listens on is replaced.
     ///
     /// # Errors
     /// If another process listens there, the path is not a socket, or it cannot be bound.
@@ -93,7 +101,8 @@ impl Listener {
         SocketAddrUnix::new(path)
             .and_then(|address| net::bind(&socket, &address))
             .with_context(|| format!("listen on {}", path.display()))?;
-        let found = rustix::fs::lstat(path).with_context(|| format!("look at {}", path.display()))?;
+        let found =
+            rustix::fs::lstat(path).with_context(|| format!("look at {}", path.display()))?;
         let file = SocketFile { path: path.to_owned(), identity: identity(&found) };
         listening::set_mode(path, SOCKET_MODE)?;
         Ok(Self::Unix(socket.into(), file))
@@ -130,8 +139,8 @@ impl Listener {
         {
             tracing::warn!(
                 %address,
-                "plain NBD is open to other hosts: whoever reaches the port can use the volume, and nothing is encrypted; \
-                 for TLS see docs/guides/nbd-tls.md"
+                "plain NBD is open to other hosts: whoever reaches the port can use the volume, \
+                 and nothing is encrypted; for TLS see docs/guides/nbd-tls.md"
             );
         }
         net::listen(self.socket(), BACKLOG).with_context(|| format!("listen on {}", self.nbd_uri()))
@@ -184,7 +193,9 @@ impl Listener {
         match accepted {
             Ok(socket) => Ok(Some(socket)),
             Err(error) => match error.kind() {
-                ErrorKind::WouldBlock | ErrorKind::ConnectionAborted | ErrorKind::Interrupted => Ok(None),
+                ErrorKind::WouldBlock | ErrorKind::ConnectionAborted | ErrorKind::Interrupted => {
+                    Ok(None)
+                }
                 _ => Err(error),
             },
         }
@@ -198,8 +209,8 @@ fn keep_alive(socket: BorrowedFd<'_>) -> io::Result<()> {
     Ok(sockopt::set_socket_keepalive(socket, true)?)
 }
 
-/// Encodes a path as a value in a URI's query. Bytes that could end the value, or are not ASCII, are percent-encoded (RFC 3986, 2.1 and
-/// 3.4).
+/// Encodes a path as a value in a URI's query. Bytes that could end the value, or are not ASCII,
+/// are percent-encoded (RFC 3986, 2.1 and 3.4).
 fn percent_encode(path: &Path) -> String {
     let mut text = String::new();
     for byte in path.as_os_str().as_bytes() {
@@ -275,13 +286,14 @@ mod tests {
     fn a_client_whose_host_is_gone_is_noticed() {
         let listener = Listener::tcp("127.0.0.1:0".parse().expect("an address")).expect("binds");
         listener.open().expect("opens");
-        let _client = TcpStream::connect(listener.nbd_uri().trim_start_matches("nbd://")).expect("connects");
+        let _client =
+            TcpStream::connect(listener.nbd_uri().trim_start_matches("nbd://")).expect("connects");
         let accepted = listener.accept().expect("accepts").expect("a client");
         assert!(sockopt::socket_keepalive(&accepted).expect("asks"));
         // Two minutes at most, not the two hours that the kernel waits by itself.
         let silence = sockopt::tcp_keepidle(&accepted).expect("asks");
-        let probes =
-            sockopt::tcp_keepintvl(&accepted).expect("asks") * sockopt::tcp_keepcnt(&accepted).expect("asks");
+        let probes = sockopt::tcp_keepintvl(&accepted).expect("asks")
+            * sockopt::tcp_keepcnt(&accepted).expect("asks");
         assert!(silence + probes <= std::time::Duration::from_secs(120), "{silence:?} {probes:?}");
     }
 

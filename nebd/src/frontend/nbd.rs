@@ -1,13 +1,17 @@
-//! The NBD server: proto.md of NetworkBlockDevice/nbd, fixed newstyle, with its extension for extended headers, without TLS.
+//! The NBD server: proto.md of NetworkBlockDevice/nbd, fixed newstyle, with its extension for
+//! extended headers, without TLS.
 //!
-//! Started by `lib.rs`. Modules in the order in which a client's request meets them: [`event_loop`], one thread for all clients →
-//! [`connection`] → [`handshake`], then [`transmission`] → [`volume`] → [`ring_transport`] through [`carrier`], or `event_loop/file.rs` →
-//! back through [`reply`] and [`errno`]. [`receive`] and [`send_queue`] move the bytes between sockets and the [`area`], which holds the
-//! data of requests; both use [`vectored`]. Long reads of a file that is in the page cache go through [`pipes`] instead. [`budget`] bounds
-//! the memory of all clients together. [`long_request`] cuts requests of 4 GiB and more into pieces. [`protocol`] holds the numbers.
+//! Started by `lib.rs`. Modules in the order in which a client's request meets them:
+//! [`event_loop`], one thread for all clients → [`connection`] → [`handshake`], then
+//! [`transmission`] → [`volume`] → [`ring_transport`] through [`carrier`], or `event_loop/file.rs`
+//! → back through [`reply`] and [`errno`]. [`receive`] and [`send_queue`] move the bytes between
+//! sockets and the [`area`], which holds the data of requests; both use [`vectored`]. Long reads of
+//! a file that is in the page cache go through [`pipes`] instead. [`budget`] bounds the memory of
+//! all clients together. [`long_request`] cuts requests of 4 GiB and more into pieces. [`protocol`]
+//! holds the numbers.
 //!
-//! Must not know: the cluster. Handshake, transmission and reply are state machines over bytes and touch no socket
-//! (`guest_cannot_crash_us`).
+//! Must not know: the cluster. Handshake, transmission and reply are state machines over bytes and
+//! touch no socket (`guest_cannot_crash_us`).
 
 pub mod area;
 pub mod budget;

@@ -1,8 +1,9 @@
-//! What an export must have before nebd gives up its privileges: its sockets, its status files, and an io_uring for each thread, in case
-//! the gateway lends the volume's file.
+//! What an export must have before nebd gives up its privileges: its sockets, its status files, and
+//! an io_uring for each thread, in case the gateway lends the volume's file.
 //!
-//! Taken by `main` before [`crate::sandbox::confine`]. The threads that serve the export open the sockets and write the status files once
-//! the gateway has accepted the volume. Must not know: the protocols, the gateway.
+//! Taken by `main` before [`crate::sandbox::confine`]. The threads that serve the export open the
+//! sockets and write the status files once the gateway has accepted the volume. Must not know: the
+//! protocols, the gateway.
 
 use crate::backend::file::uring::Ring;
 use crate::backend::status_file::StatusFile;
@@ -60,7 +61,8 @@ impl Resources {
     pub fn take(export: &Checked) -> anyhow::Result<Self> {
         let volume = export.volume.as_str();
         let status = |kind| StatusFile::claim(&export.runtime_dir, kind, volume);
-        // Status files come first: if another nebd serves the same volume, its sockets must not be touched.
+        // Status files come first: if another nebd serves the same volume, its sockets must not be
+        // touched.
         let nbd_status = export.nbd.as_ref().map(|nbd| status(nbd.kind())).transpose()?;
         let vhost_status = export.vhost.as_ref().map(|_| status(Kind::Vhost)).transpose()?;
         let nbd = match (&export.nbd, nbd_status) {
@@ -101,16 +103,18 @@ impl Resources {
 
     /// The files that this process removes at its end.
     pub fn files(&self) -> impl Iterator<Item = &Path> {
-        let nbd = self
-            .nbd
-            .iter()
-            .flat_map(|nbd| nbd.listeners.iter().filter_map(Listener::path).chain([nbd.status.location()]));
+        let nbd = self.nbd.iter().flat_map(|nbd| {
+            nbd.listeners.iter().filter_map(Listener::path).chain([nbd.status.location()])
+        });
         let vhost = self
             .vhost
             .iter()
             .flat_map(|vhost| vhost.listener.path().into_iter().chain([vhost.status.location()]));
-        let takeovers =
-            self.nbd.iter().map(|nbd| &nbd.takeover).chain(self.vhost.iter().map(|vhost| &vhost.takeover));
+        let takeovers = self
+            .nbd
+            .iter()
+            .map(|nbd| &nbd.takeover)
+            .chain(self.vhost.iter().map(|vhost| &vhost.takeover));
         nbd.chain(vhost).chain(takeovers.flatten().map(|takeover| takeover.location()))
     }
 }
@@ -121,7 +125,8 @@ fn takeover(export: &Checked, status: &StatusFile) -> anyhow::Result<Option<Arc<
     if export.migrate {
         return Ok(Some(Arc::new(Takeover::open(&path)?)));
     }
-    // This export replaces any that was killed, whose record would only hinder the next migration. Usually there is none.
+    // This export replaces any that was killed, whose record would only hinder the next migration.
+    // Usually there is none.
     let _ = std::fs::remove_file(path);
     Ok(None)
 }

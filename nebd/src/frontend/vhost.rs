@@ -1,15 +1,19 @@
-//! The vhost-user-blk export: a guest's virtio disk (virtio 1.2, 5.2) over QEMU's vhost-user protocol.
+//! The vhost-user-blk export: a guest's virtio disk (virtio 1.2, 5.2) over QEMU's vhost-user
+//! protocol.
 //!
-//! Called by `lib.rs`. One thread, [`control`], speaks vhost-user with the front-end. Workers serve the queues: each has a group of them
-//! and a link of its own to the gateway, so that queues of different workers share no lock.
+//! Called by `lib.rs`. One thread, [`control`], speaks vhost-user with the front-end. Workers serve
+//! the queues: each has a group of them and a link of its own to the gateway, so that queues of
+//! different workers share no lock.
 //!
-//! Modules in the order in which a front-end meets them: [`control`] over [`connection`] and [`message`] → [`device`] with [`config`],
-//! [`serial`], [`memory`] and [`record`] → [`order`] → [`worker`]. In the order in which a request meets them: [`worker`] → [`queue`] →
-//! [`request`] → [`ring_transport`], which leads to the gateway, or [`lent`](crate::backend::file), which leads to the disk → back through
-//! [`status`].
+//! Modules in the order in which a front-end meets them: [`control`] over [`connection`] and
+//! [`message`] → [`device`] with [`config`], [`serial`], [`memory`] and [`record`] → [`order`] →
+//! [`worker`]. In the order in which a request meets them: [`worker`] → [`queue`] → [`request`] →
+//! [`ring_transport`], which leads to the gateway, or [`lent`](crate::backend::file), which leads
+//! to the disk → back through [`status`].
 //!
-//! Knows: vhost-user, virtqueues, guest memory. Must not know: NBD, the link's encoding beyond its frames, the cluster.
-//! `guest_cannot_crash_us`: bytes written by the guest are copied once, then checked, then used.
+//! Knows: vhost-user, virtqueues, guest memory. Must not know: NBD, the link's encoding beyond its
+//! frames, the cluster. `guest_cannot_crash_us`: bytes written by the guest are copied once, then
+//! checked, then used.
 
 pub mod config;
 pub mod connection;
@@ -94,7 +98,8 @@ pub(crate) fn spawn(
         serving: tell,
         serial,
     };
-    let thread = Builder::new().name("vhost".into()).spawn(move || serve(setup, workers, &mailboxes))?;
+    let thread =
+        Builder::new().name("vhost".into()).spawn(move || serve(setup, workers, &mailboxes))?;
     Ok(Nebd { stop, thread: Some(thread), serving })
 }
 
@@ -115,8 +120,8 @@ fn serve(
     }
     // A panic of control is caught, because the workers must end with it.
     let run = || started.and_then(|()| control::run(setup));
-    let result =
-        catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| Err(anyhow::anyhow!("control panicked")));
+    let result = catch_unwind(AssertUnwindSafe(run))
+        .unwrap_or_else(|_| Err(anyhow::anyhow!("control panicked")));
     mailboxes.iter().for_each(|orders| orders.put(Order::End));
     // `count` waits for every thread.
     let panicked = threads.into_iter().filter_map(|thread| thread.join().err()).count();

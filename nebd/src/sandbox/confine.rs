@@ -1,22 +1,26 @@
-//! Confinement: once this process has its sockets, it gives up its user, access to other files, other programs, and most of the kernel
-//! interface.
+//! Confinement: once this process has its sockets, it gives up its user, access to other files,
+//! other programs, and most of the kernel interface.
 //!
-//! Called by `main` after [`crate::frontend::resources`] are taken and before any other thread starts, because Landlock and seccomp bind
-//! the calling thread and the threads that it starts. A guest that compromises nebd finds the descriptors that nebd has, and little else.
-//! Must not know: exports, links.
+//! Called by `main` after [`crate::frontend::resources`] are taken and before any other thread
+//! starts, because Landlock and seccomp bind the calling thread and the threads that it starts. A
+//! guest that compromises nebd finds the descriptors that nebd has, and little else. Must not know:
+//! exports, links.
 //!
 //! There are three layers, each for what the others cannot do:
-//! - [`crate::sys::user`]: becomes another user, for good. Whatever the kernel denies that user is out of reach.
+//! - [`crate::sys::user`]: becomes another user, for good. Whatever the kernel denies that user is
+//!   out of reach.
 //! - Landlock: puts files out of reach, whatever the user may do.
-//! - [`seccomp`]: refuses to open, remove and rename files, also where there is no Landlock. It also refuses other programs and processes,
-//!   connections of any kind, new executable memory, and system calls that open much of the kernel.
+//! - [`seccomp`]: refuses to open, remove and rename files, also where there is no Landlock. It
+//!   also refuses other programs and processes, connections of any kind, new executable memory, and
+//!   system calls that open much of the kernel.
 //!
-//! The [`porter`](crate::sandbox::porter) has the same layers. It may still connect to unix sockets, fork, and remove files in the
-//! directories of nebd's files.
+//! The [`porter`](crate::sandbox::porter) has the same layers. It may still connect to unix
+//! sockets, fork, and remove files in the directories of nebd's files.
 //!
-//! Landlock and seccomp are best effort. nebd also runs on kernels without them; the log and `spline_nebd_confined` show whether it is
-//! confined. The new user may not be allowed to remove this process's files at its end. Then dead sockets and empty status files stay
-//! behind; readers skip them and the next start replaces them.
+//! Landlock and seccomp are best effort. nebd also runs on kernels without them; the log and
+//! `spline_nebd_confined` show whether it is confined. The new user may not be allowed to remove
+//! this process's files at its end. Then dead sockets and empty status files stay behind; readers
+//! skip them and the next start replaces them.
 
 pub mod seccomp;
 
@@ -42,7 +46,8 @@ const LANDLOCK: ABI = ABI::V6;
 pub struct Reach {
     /// Sockets and status files, which are removed at the end.
     pub removed: Vec<PathBuf>,
-    /// The pid file, which is renamed once within its directory, from the first path to the second, and removed at the end.
+    /// The pid file, which is renamed once within its directory, from the first path to the second,
+    /// and removed at the end.
     pub renamed: Option<(PathBuf, PathBuf)>,
 }
 
@@ -66,19 +71,28 @@ impl Confinement {
     /// Registers the metric `spline_nebd_confined`: 1 or 0 for each layer.
     pub fn register(self, registry: &mut Registry) {
         let layers = Family::<Layer, Gauge>::default();
-        for (by, is) in [("user", self.user), ("landlock", self.landlock), ("seccomp", self.seccomp)] {
+        for (by, is) in
+            [("user", self.user), ("landlock", self.landlock), ("seccomp", self.seccomp)]
+        {
             layers.get_or_create(&Layer { by }).set(is.into());
         }
-        registry.register("spline_nebd_confined", "1 for each layer that confines this process", layers);
+        registry.register(
+            "spline_nebd_confined",
+            "1 for each layer that confines this process",
+            layers,
+        );
     }
 }
 
-/// Becomes `user`, if one is given, and gives up what this process does not need, if `confine` is set.
+/// Becomes `user`, if one is given, and gives up what this process does not need, if `confine` is
+/// set.
 ///
 /// # Errors
-/// If the user does not exist, this process may not become it, or the new user could not write the pid file later.
+/// If the user does not exist, this process may not become it, or the new user could not write the
+/// pid file later.
 pub fn enter(user: Option<&str>, confine: bool, reach: &Reach) -> anyhow::Result<Confinement> {
-    // Before Linux 6.4, rustix reads this from /proc when it is first asked, which is out of reach later.
+    // Before Linux 6.4, rustix reads this from /proc when it is first asked, which is out of reach
+    // later.
     let _ = rustix::param::page_size();
     let mut confinement = Confinement::default();
     if let Some(name) = user {
@@ -97,7 +111,12 @@ pub fn enter(user: Option<&str>, confine: bool, reach: &Reach) -> anyhow::Result
         (false, _) => tracing::warn!(user, "not confined, because the config turns it off"),
         (true, true) => tracing::info!(user, landlock, seccomp, "confined"),
         (true, false) => {
-            tracing::info!(user, landlock, seccomp, "partly confined, this kernel does not support the rest");
+            tracing::info!(
+                user,
+                landlock,
+                seccomp,
+                "partly confined, this kernel does not support the rest"
+            );
         }
     }
     Ok(confinement)
@@ -118,7 +137,8 @@ type Places = BTreeMap<PathBuf, (PathFd, BitFlags<AccessFs>)>;
 
 fn places(reach: &Reach) -> Places {
     let removed = reach.removed.iter().map(|path| (path, AccessFs::RemoveFile.into()));
-    let renamed = reach.renamed.iter().map(|(_, path)| (path, AccessFs::RemoveFile | AccessFs::MakeReg));
+    let renamed =
+        reach.renamed.iter().map(|(_, path)| (path, AccessFs::RemoveFile | AccessFs::MakeReg));
     let mut places = Places::new();
     for (path, rights) in removed.chain(renamed) {
         let dir = directory(path);
@@ -128,7 +148,11 @@ fn places(reach: &Reach) -> Places {
             }
             // Files in it cannot be removed at the end; nothing else depends on it.
             Err(error) => {
-                tracing::debug!(path = %dir.display(), %error, "directory cannot be opened, files in it cannot be removed later")
+                tracing::debug!(
+                    path = %dir.display(),
+                    %error,
+                    "directory cannot be opened, files in it cannot be removed later"
+                )
             }
         }
     }
@@ -141,12 +165,20 @@ fn directory(path: &Path) -> &Path {
 
 /// Checks early whether the new user can remove and rename the files.
 fn check_places(user: &str, reach: &Reach) -> anyhow::Result<()> {
-    let may_write = |path: &Path| rustix::fs::access(directory(path), May::WRITE_OK | May::EXEC_OK).is_ok();
+    let may_write =
+        |path: &Path| rustix::fs::access(directory(path), May::WRITE_OK | May::EXEC_OK).is_ok();
     if let Some((_, path)) = reach.renamed.as_ref().filter(|(_, path)| !may_write(path)) {
-        anyhow::bail!("user may not write the pid file's directory: user={user} path={}", path.display());
+        anyhow::bail!(
+            "user may not write the pid file's directory: user={user} path={}",
+            path.display()
+        );
     }
     if let Some(path) = reach.removed.iter().find(|path| !may_write(path)) {
-        tracing::info!(user, path = %path.display(), "user may not remove this file, it stays when the process ends");
+        tracing::info!(
+            user,
+            path = %path.display(),
+            "user may not remove this file, it stays when the process ends"
+        );
     }
     Ok(())
 }

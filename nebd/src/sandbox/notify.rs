@@ -1,7 +1,9 @@
-//! Reports that nebd is ready, by systemd's notify socket and the pid file, although it is confined by then.
+//! Reports that nebd is ready, by systemd's notify socket and the pid file, although it is confined
+//! by then.
 //!
-//! Made by `main` before [`crate::sandbox::confine`]. systemd listens to the main process only, so nebd connects to it beforehand. A
-//! datagram socket can send to any other, so it is closed as soon as it has been used. The [`porter`] renames and removes the pid file.
+//! Made by `main` before [`crate::sandbox::confine`]. systemd listens to the main process only, so
+//! nebd connects to it beforehand. A datagram socket can send to any other, so it is closed as soon
+//! as it has been used. The [`porter`] renames and removes the pid file.
 
 use crate::sandbox::porter;
 use spline_process::environment;
@@ -63,7 +65,8 @@ impl Notifier {
 impl Drop for Notifier {
     fn drop(&mut self) {
         if let Some((from, to)) = &self.pid_file
-            && let Err(error) = porter::remove_file(if self.announced.is_some() { to } else { from })
+            && let Err(error) =
+                porter::remove_file(if self.announced.is_some() { to } else { from })
         {
             tracing::debug!(%error, "pid file was not removed");
         }

@@ -1,12 +1,15 @@
-//! The porter: a small process that connects to the gateway and removes files for a confined nebd, which can do neither.
+//! The porter: a small process that connects to the gateway and removes files for a confined nebd,
+//! which can do neither.
 //!
-//! Forked by `main` before any guest is served ([`process`]). It shares no memory with nebd and believes nothing that nebd says later. It
-//! holds each hello against the config ([`grant`]), says it to the gateway, reads the welcome, and only then gives nebd the connection
-//! ([`event_loop`]). A link has one hello, so nebd can use it for that volume only. No request passes the porter, and the gateway keeps no
-//! state for it. Must not know: guests, requests.
+//! Forked by `main` before any guest is served ([`process`]). It shares no memory with nebd and
+//! believes nothing that nebd says later. It holds each hello against the config ([`grant`]), says
+//! it to the gateway, reads the welcome, and only then gives nebd the connection ([`event_loop`]).
+//! A link has one hello, so nebd can use it for that volume only. No request passes the porter, and
+//! the gateway keeps no state for it. Must not know: guests, requests.
 //!
-//! This file is nebd's side. An ask is one packet: a byte for its kind, then its body. Its first descriptor is a socket for the answer,
-//! which is a byte for the outcome, a body, and the end of the stream. Both sides are always of one build, so there are no versions.
+//! This file is nebd's side. An ask is one packet: a byte for its kind, then its body. Its first
+//! descriptor is a socket for the answer, which is a byte for the outcome, a body, and the end of
+//! the stream. Both sides are always of one build, so there are no versions.
 
 pub mod event_loop;
 pub mod files;
@@ -24,8 +27,8 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-/// Asks for a link. The body is the hello, with its descriptors. The answer's body is what the gateway has sent, with its descriptors;
-/// the link's socket is the last one.
+/// Asks for a link. The body is the hello, with its descriptors. The answer's body is what the
+/// gateway has sent, with its descriptors; the link's socket is the last one.
 const LINK: u8 = 1;
 /// Asks to remove the file whose path is the body.
 const REMOVE: u8 = 2;
@@ -65,7 +68,8 @@ pub fn remove_file(path: &Path) -> io::Result<()> {
 }
 
 impl Porter {
-    /// Asks for a link, without waiting. Returns the socket from which to read the [`Answer`]; closing it gives the attempt up.
+    /// Asks for a link, without waiting. Returns the socket from which to read the [`Answer`];
+    /// closing it gives the attempt up.
     ///
     /// # Errors
     /// `BrokenPipe` if there is no porter any more.
@@ -83,7 +87,11 @@ impl Porter {
 
     fn ask(&self, kind: u8, body: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<UnixStream> {
         let (ours, theirs) = UnixStream::pair()?;
-        passing::send(self.0.as_fd(), &[&[kind], body].concat(), &[&[theirs.as_fd()], fds].concat())?;
+        passing::send(
+            self.0.as_fd(),
+            &[&[kind], body].concat(),
+            &[&[theirs.as_fd()], fds].concat(),
+        )?;
         Ok(ours)
     }
 
@@ -127,13 +135,18 @@ impl Answer {
                 self.bytes.extend_from_slice(&buffer[..count]);
                 Ok(count == 0)
             }
-            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => Ok(false),
+            Err(error)
+                if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) =>
+            {
+                Ok(false)
+            }
             Err(error) => Err(error),
         }
     }
 
-    /// Reads once from the socket of [`Porter::link`]. At its end, returns what the gateway has sent. The porter has closed its copies of
-    /// the descriptors by then, so the link and a lent file's lock end when nebd closes them, or dies.
+    /// Reads once from the socket of [`Porter::link`]. At its end, returns what the gateway has
+    /// sent. The porter has closed its copies of the descriptors by then, so the link and a lent
+    /// file's lock end when nebd closes them, or dies.
     ///
     /// # Errors
     /// Why the porter has no welcome.

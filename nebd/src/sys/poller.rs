@@ -1,4 +1,5 @@
-//! epoll. Used by the threads that own an instance, and by the link. Must not know: what is watched.
+//! epoll. Used by the threads that own an instance, and by the link. Must not know: what is
+//! watched.
 
 use rustix::event::Timespec;
 use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
@@ -26,7 +27,8 @@ impl Poller {
         Ok(Self { epoll: Arc::new(epoll::create(CreateFlags::CLOEXEC)?) })
     }
 
-    /// Watches `fd` for `flags`. Its events carry `token`. Closing the last copy of the descriptor ends it.
+    /// Watches `fd` for `flags`. Its events carry `token`. Closing the last copy of the descriptor
+    /// ends it.
     ///
     /// # Errors
     /// Those of epoll_ctl.
@@ -48,21 +50,30 @@ impl Poller {
         let _ = epoll::delete(&self.epoll, fd);
     }
 
-    /// Waits until something is ready or `timeout` has passed. The timeout is rounded up, so that a deadline is over after it. Fills
-    /// `ready` with tokens and flags.
+    /// Waits until something is ready or `timeout` has passed. The timeout is rounded up, so that a
+    /// deadline is over after it. Fills `ready` with tokens and flags.
     ///
     /// # Errors
     /// Those of epoll_wait, except an interruption.
-    pub fn wait(&self, ready: &mut Vec<(u64, EventFlags)>, timeout: Option<Duration>) -> io::Result<()> {
+    pub fn wait(
+        &self,
+        ready: &mut Vec<(u64, EventFlags)>,
+        timeout: Option<Duration>,
+    ) -> io::Result<()> {
         ready.clear();
         let timeout = timeout.map(|limit| {
             let limit = limit + Duration::from_micros(999);
-            Timespec { tv_sec: limit.as_secs().min(3600) as i64, tv_nsec: limit.subsec_nanos().into() }
+            Timespec {
+                tv_sec: limit.as_secs().min(3600) as i64,
+                tv_nsec: limit.subsec_nanos().into(),
+            }
         });
         let unset = Event { flags: EventFlags::empty(), data: EventData::new_u64(0) };
         let mut events = [unset; EVENTS_MAX];
         match epoll::wait(&self.epoll, &mut events[..], timeout.as_ref()) {
-            Ok(count) => ready.extend(events[..count].iter().map(|event| (event.data.u64(), event.flags))),
+            Ok(count) => {
+                ready.extend(events[..count].iter().map(|event| (event.data.u64(), event.flags)))
+            }
             Err(Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }

@@ -1,7 +1,8 @@
-//! What all sockets of streams need: a larger send buffer, and reads that continue a partial message.
+//! What all sockets of streams need: a larger send buffer, and reads that continue a partial
+//! message.
 //!
-//! Called by [`link`](crate::backend::link) and by the NBD server ([`nbd::receive`](crate::frontend::nbd::receive)). Must not know: what
-//! the bytes mean.
+//! Called by [`link`](crate::backend::link) and by the NBD server
+//! ([`nbd::receive`](crate::frontend::nbd::receive)). Must not know: what the bytes mean.
 
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
@@ -11,12 +12,14 @@ use std::path::Path;
 
 /// Reads from one socket before the others get their turn.
 pub const READS_PER_TURN: usize = 4;
-/// Send buffer that is asked for, bytes: a large request then takes few calls. The system may allow less.
+/// Send buffer that is asked for, bytes: a large request then takes few calls. The system may allow
+/// less.
 const SEND_BUFFER_BYTES: usize = 1 << 20;
 
 /// Asks for a larger send buffer. Without it everything works, in more calls.
 pub fn widen(socket: BorrowedFd<'_>) {
-    if let Err(error) = rustix::net::sockopt::set_socket_send_buffer_size(socket, SEND_BUFFER_BYTES) {
+    if let Err(error) = rustix::net::sockopt::set_socket_send_buffer_size(socket, SEND_BUFFER_BYTES)
+    {
         tracing::debug!(%error, "socket keeps its send buffer");
     }
 }
@@ -27,7 +30,8 @@ pub(crate) fn unix() -> io::Result<OwnedFd> {
     Ok(net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?)
 }
 
-/// Connects a link's socket, which never takes time. EAGAIN means that the gateway's backlog is full.
+/// Connects a link's socket, which never takes time. EAGAIN means that the gateway's backlog is
+/// full.
 pub(crate) fn connect(socket: &OwnedFd, gateway: &Path) -> io::Result<()> {
     net::connect(socket, &SocketAddrUnix::new(gateway)?)?;
     widen(socket.as_fd());
@@ -50,16 +54,24 @@ pub enum Received {
     Closed,
 }
 
-/// Reads new bytes behind `partial`, the incomplete message that the last read left over. Afterwards the front of `scratch` holds
-/// `partial` and the new bytes, and `partial` is empty.
+/// Reads new bytes behind `partial`, the incomplete message that the last read left over.
+/// Afterwards the front of `scratch` holds `partial` and the new bytes, and `partial` is empty.
 ///
 /// # Errors
 /// Those of read.
-pub fn read_after(socket: BorrowedFd<'_>, partial: &mut Vec<u8>, scratch: &mut [u8]) -> io::Result<Received> {
+pub fn read_after(
+    socket: BorrowedFd<'_>,
+    partial: &mut Vec<u8>,
+    scratch: &mut [u8],
+) -> io::Result<Received> {
     let kept = partial.len();
     let Some(free) = scratch.get_mut(kept..).filter(|free| !free.is_empty()) else {
-        // Left-overs are parts of one message header; a full buffer of them is a defect of the caller.
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "message header larger than the buffer"));
+        // Left-overs are parts of one message header; a full buffer of them is a defect of the
+        // caller.
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "message header larger than the buffer",
+        ));
     };
     let offered = free.len();
     match retry(|| Ok(rustix::io::read(socket, &mut *free)?)) {

@@ -1,7 +1,7 @@
 //! Becoming another user, for good.
 //!
-//! Called by [`confine`](crate::sandbox::confine). Uses the C library, because it changes all threads of a process and knows every source
-//! of user names that the machine has.
+//! Called by [`confine`](crate::sandbox::confine). Uses the C library, because it changes all
+//! threads of a process and knows every source of user names that the machine has.
 
 use anyhow::{Context, ensure};
 use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};
@@ -31,7 +31,8 @@ impl Account {
         let mut strings = vec![0; ACCOUNT_BYTES];
         let mut entry = MaybeUninit::<libc::passwd>::zeroed();
         let mut found = std::ptr::null_mut();
-        // SAFETY: name is a C string; entry and strings are writable, as long as said, and outlive what points into them.
+        // SAFETY: name is a C string; entry and strings are writable, as long as said, and outlive
+        // what points into them.
         let failed = unsafe {
             libc::getpwnam_r(
                 text.as_ptr(),
@@ -42,16 +43,18 @@ impl Account {
             )
         };
         if failed != 0 {
-            return Err(io::Error::from_raw_os_error(failed)).with_context(|| format!("look up user={name}"));
+            return Err(io::Error::from_raw_os_error(failed))
+                .with_context(|| format!("look up user={name}"));
         }
         ensure!(!found.is_null(), "no such user, create it or leave user out: user={name}");
-        // SAFETY: found is not null, so getpwnam_r has filled the entry; all zeros was a valid one before.
+        // SAFETY: found is not null, so getpwnam_r has filled the entry; all zeros was a valid one
+        // before.
         let (uid, gid) = unsafe { ((*found).pw_uid, (*found).pw_gid) };
         Ok(Self { name: text, uid, gid })
     }
 
-    /// Makes the user the owner of `files`. The user can then remove them in a directory like `/tmp`, and its group can connect to
-    /// sockets.
+    /// Makes the user the owner of `files`. The user can then remove them in a directory like
+    /// `/tmp`, and its group can connect to sockets.
     ///
     /// # Errors
     /// Those of the file system.
@@ -63,9 +66,11 @@ impl Account {
             // Symbolic links are not followed, because anybody may write to the directory.
             match std::os::unix::fs::lchown(file, Some(self.uid), Some(self.gid)) {
                 Err(error) if error.kind() != ErrorKind::PermissionDenied => {
-                    return Err(error).with_context(|| format!("change the owner of {}", file.display()));
+                    return Err(error)
+                        .with_context(|| format!("change the owner of {}", file.display()));
                 }
-                // A process that may not change the owner may not become another user either. That error, reported later, is clearer.
+                // A process that may not change the owner may not become another user either. That
+                // error, reported later, is clearer.
                 _ => {}
             }
         }
@@ -78,7 +83,8 @@ impl Account {
     /// If this process runs neither as root nor as that user.
     pub fn check(&self) -> anyhow::Result<()> {
         let name = CStr::to_string_lossy(&self.name);
-        let may_change = || capabilities(None).is_ok_and(|has| has.effective.contains(CapabilitySet::SETUID));
+        let may_change =
+            || capabilities(None).is_ok_and(|has| has.effective.contains(CapabilitySet::SETUID));
         ensure!(
             self.is_current() || rustix::process::geteuid().is_root() || may_change(),
             "only root can become another user, start as root or as that user: user={name}"
@@ -86,7 +92,8 @@ impl Account {
         Ok(())
     }
 
-    /// Makes this process run as the user, with the user's groups and no capabilities. There is no way back.
+    /// Makes this process run as the user, with the user's groups and no capabilities. There is no
+    /// way back.
     ///
     /// # Errors
     /// If this process runs neither as root nor as that user.
@@ -101,7 +108,8 @@ impl Account {
         check(unsafe { libc::initgroups(self.name.as_ptr(), self.gid) })
             .with_context(|| format!("take the groups of user={name}"))?;
         // SAFETY: setgid and setuid take numbers.
-        check(unsafe { libc::setgid(self.gid) }).with_context(|| format!("take the group of user={name}"))?;
+        check(unsafe { libc::setgid(self.gid) })
+            .with_context(|| format!("take the group of user={name}"))?;
         // SAFETY: as above.
         check(unsafe { libc::setuid(self.uid) }).with_context(|| format!("become user={name}"))?;
         self.give_up_capabilities()?;
@@ -111,14 +119,18 @@ impl Account {
         Ok(())
     }
 
-    /// The kernel takes them only from a process that was root. The unit of a device gives them to another user, for the supervisor.
+    /// The kernel takes them only from a process that was root. The unit of a device gives them to
+    /// another user, for the supervisor.
     fn give_up_capabilities(&self) -> anyhow::Result<()> {
         if self.uid == 0 || capabilities(None)?.permitted.is_empty() {
             return Ok(());
         }
         let none = CapabilitySet::empty();
-        set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })
-            .context("give up capabilities")
+        set_capabilities(
+            None,
+            CapabilitySets { effective: none, permitted: none, inheritable: none },
+        )
+        .context("give up capabilities")
     }
 
     fn is_current(&self) -> bool {

@@ -1,4 +1,5 @@
-//! Tests nebd between a real client's socket and a faulty gateway: what the client sees, and what the gateway gets.
+//! Tests nebd between a real client's socket and a faulty gateway: what the client sees, and what
+//! the gateway gets.
 
 use crate::client::{Client, request};
 use crate::gateway::{FakeGateway, Manner};
@@ -117,7 +118,9 @@ fn replay_before_new() {
     assert_eq!(answered, [(1, 0), (2, 0), (3, 0), (4, 0)], "complete_once");
     let control = gateway.lock();
     assert_eq!(control.links, [Mode::Open, Mode::Resume { epoch: Epoch::new(1) }]);
-    let on = |link| control.received.iter().filter(move |(at, _)| *at == link).map(|(_, request)| *request);
+    let on = |link| {
+        control.received.iter().filter(move |(at, _)| *at == link).map(|(_, request)| *request)
+    };
     let block = |request: BlockRequest| request.range.offset() / 4096;
     assert_eq!(on(0).map(block).collect::<Vec<_>>(), [1, 2, 3]);
     assert_eq!(on(1).map(block).collect::<Vec<_>>(), [1, 2, 3, 4]);
@@ -165,7 +168,12 @@ fn only_the_guest_writes_to_its_disk_unless_the_volume_is_shared() {
         let place = Place::new();
         place.gateway.listen();
         let vhost_socket = Some(place.nbd().with_extension("vhost"));
-        let own = ExportConfig { vhost_socket, vhost_threads: Some(1), shared, ..ExportConfig::default() };
+        let own = ExportConfig {
+            vhost_socket,
+            vhost_threads: Some(1),
+            shared,
+            ..ExportConfig::default()
+        };
         let mut parts = place.spawn_as(&mut Registry::default(), own);
         for part in &mut parts {
             part.wait_ready().expect("no error").expect("is ready");
@@ -214,7 +222,8 @@ fn fail_after_ends_the_wait_while_no_gateway_is_there() {
 
 #[test]
 fn a_refused_volume_ends_the_start_with_the_reason() {
-    for refusal in [Refusal::NotFound, Refusal::Held, Refusal::Replaced, Refusal::Version, Refusal::Internal]
+    for refusal in
+        [Refusal::NotFound, Refusal::Held, Refusal::Replaced, Refusal::Version, Refusal::Internal]
     {
         let place = Place::new();
         place.gateway.lock().refuse = Some(refusal);
@@ -239,7 +248,11 @@ fn clients_are_let_in_only_once_the_gateway_serves() {
     assert_eq!(uris, [format!("nbd+unix:///?socket={}", place.nbd().display())]);
     Client::connect(&place.nbd());
     assert!(!std::fs::read(place.status_file()).expect("is there").is_empty());
-    assert_eq!(place.gateway.lock().links.last(), Some(&Mode::Open), "it never had the volume before");
+    assert_eq!(
+        place.gateway.lock().links.last(),
+        Some(&Mode::Open),
+        "it never had the volume before"
+    );
 }
 
 #[test]
@@ -286,7 +299,8 @@ fn after_a_loss_only_clients_that_come_later_are_served() {
     place.gateway.lock().refuse = Some(Refusal::Held);
     place.gateway.listen();
     assert_eq!(old.reply(), (1, 108));
-    // While another gateway has the volume, nobody is served, and nebd does not try again by itself.
+    // While another gateway has the volume, nobody is served, and nebd does not try again by
+    // itself.
     let mut early = Client::connect(&place.nbd());
     early.send(CMD_READ, 2, 0, 512);
     assert_eq!(early.reply(), (2, 108));
@@ -359,7 +373,8 @@ fn a_client_that_never_reads_stalls_only_itself() {
     for cookie in 0..50 {
         assert_eq!(polite.read(cookie, 4096, 4096), vec![0; 4096]);
     }
-    let asked = place.gateway.lock().received.iter().filter(|(_, r)| r.range.length() == 8 << 20).count();
+    let asked =
+        place.gateway.lock().received.iter().filter(|(_, r)| r.range.length() == 8 << 20).count();
     assert!(asked < 20, "its unread replies hold it back: asked={asked}");
 }
 
@@ -427,7 +442,13 @@ fn greedy(place: &Place, count: usize) -> Client {
 }
 
 fn asked_for(place: &Place, length: u64) -> usize {
-    place.gateway.lock().received.iter().filter(|(_, request)| request.range.length() == length).count()
+    place
+        .gateway
+        .lock()
+        .received
+        .iter()
+        .filter(|(_, request)| request.range.length() == length)
+        .count()
 }
 
 fn page(registry: &Registry) -> String {
@@ -460,7 +481,8 @@ fn a_client_that_takes_nothing_is_not_cut_and_holds_up_nobody_s_small_requests()
     place.gateway.wait("both hold what they may", |control| control.received.len() == 8);
     let mut large = Client::connect(&place.nbd());
     large.send(CMD_READ, 9, 0, 32 << 20);
-    // A client's own share is enough for this, even after a large request that waits, and for as long as that takes.
+    // A client's own share is enough for this, even after a large request that waits, and for as
+    // long as that takes.
     let mut small = Client::connect(&place.nbd());
     let data = vec![7; 2 << 20];
     let mut rounds = 0;
@@ -506,7 +528,8 @@ fn a_client_that_must_read_first_does_not_hold_its_turn() {
     let _greedy = [greedy(&place, 4), greedy(&place, 3)];
     place.gateway.wait("both hold what they may", |control| control.received.len() == 7);
     let mut behind = Client::connect(&place.nbd());
-    // Sent together with the first request, so that it waits for memory before there is anything to read.
+    // Sent together with the first request, so that it waits for memory before there is anything to
+    // read.
     let both = [request(CMD_READ, 1, 0, 8 << 20), request(CMD_READ, 2, 0, 20 << 20)].concat();
     behind.stream.write_all(&both).expect("writes");
     place.gateway.wait("its first came", |control| control.received.len() == 8);

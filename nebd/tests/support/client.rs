@@ -26,7 +26,10 @@ impl Client {
     pub(crate) fn connect_structured(path: &Path) -> Self {
         let mut client = Self::knock(path);
         client.stream.write_all(&3u32.to_be_bytes()).expect("writes");
-        client.stream.write_all(b"IHAVEOPT\0\0\0\x08\0\0\0\0IHAVEOPT\0\0\0\x01\0\0\0\0").expect("writes");
+        client
+            .stream
+            .write_all(b"IHAVEOPT\0\0\0\x08\0\0\0\0IHAVEOPT\0\0\0\x01\0\0\0\0")
+            .expect("writes");
         // The acknowledgement of the first option, then size and flags.
         client.data(20 + 10);
         client
@@ -45,7 +48,8 @@ impl Client {
             match u16::from_be_bytes([head[6], head[7]]) {
                 REPLY_TYPE_OFFSET_DATA => covered += length - 8,
                 REPLY_TYPE_OFFSET_HOLE => {
-                    covered += u32::from_be_bytes(payload[8..].try_into().expect("four bytes")) as usize;
+                    covered +=
+                        u32::from_be_bytes(payload[8..].try_into().expect("four bytes")) as usize;
                 }
                 other => panic!("chunk of type {other}"),
             }

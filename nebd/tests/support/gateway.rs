@@ -1,16 +1,16 @@
-//! A gateway for tests. It speaks the link over a real unix socket and keeps the volume in memory. On a test's order it holds or
-//! withdraws answers, refuses hellos, lies, leaves or dies.
+//! A gateway for tests. It speaks the link over a real unix socket and keeps the volume in memory.
+//! On a test's order it holds or withdraws answers, refuses hellos, lies, leaves or dies.
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use spline_link::memory::SharedMemory;
 use spline_link::ring::{GatewayRing, Piece, Position, RingAnswer, RingFds};
 use spline_link::{
-    Accepted, FEATURE_RING, FEATURE_WAITS, HEADER_BYTES, Header, Hello, Identity, LinkVersion, Message, Mode,
-    Refusal, Refused, VolumeTraits, Welcome, extents, passing,
+    Accepted, FEATURE_RING, FEATURE_WAITS, HEADER_BYTES, Header, Hello, Identity, LinkVersion,
+    Message, Mode, Refusal, Refused, VolumeTraits, Welcome, extents, passing,
 };
 use spline_types::{
-    BlockOp, BlockRequest, BlockSize, ByteRange, Completion, Epoch, Extent, Fault, Geometry, OnUnavailable,
-    RequestId,
+    BlockOp, BlockRequest, BlockSize, ByteRange, Completion, Epoch, Extent, Fault, Geometry,
+    OnUnavailable, RequestId,
 };
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write};
@@ -148,8 +148,11 @@ impl FakeGateway {
     /// Waits until `holds` is true.
     pub(crate) fn wait(&self, what: &str, mut holds: impl FnMut(&Control) -> bool) {
         let guard = self.lock();
-        let (_guard, late) =
-            self.shared.1.wait_timeout_while(guard, PATIENCE, |control| !holds(control)).expect("no panic");
+        let (_guard, late) = self
+            .shared
+            .1
+            .wait_timeout_while(guard, PATIENCE, |control| !holds(control))
+            .expect("no panic");
         assert!(!late.timed_out(), "waited too long until {what}");
     }
 
@@ -185,17 +188,24 @@ impl FakeGateway {
         control.waiters.push(hello.features & FEATURE_WAITS != 0);
         control.epoch += 1;
         assert_eq!(hello.features & FEATURE_RING, FEATURE_RING);
-        let [memory, to_gateway, to_nebd] = <[OwnedFd; 3]>::try_from(fds).expect("a hello brings a ring");
+        let [memory, to_gateway, to_nebd] =
+            <[OwnedFd; 3]>::try_from(fds).expect("a hello brings a ring");
         let ring = RingFds { memory, to_gateway, to_nebd };
         let replaced = hello.identity.is_some_and(|known| known != control.identity);
         let welcome = match control.refuse.or(replaced.then_some(Refusal::Replaced)) {
-            Some(refusal) => Welcome::Refused(Refused { refusal, text: format!("refused as {refusal:?}") }),
+            Some(refusal) => {
+                Welcome::Refused(Refused { refusal, text: format!("refused as {refusal:?}") })
+            }
             None => Welcome::Accepted(Accepted {
                 version: LinkVersion::V4,
-                features: FEATURE_RING | if control.lets_wait { hello.features & FEATURE_WAITS } else { 0 },
+                features: FEATURE_RING
+                    | if control.lets_wait { hello.features & FEATURE_WAITS } else { 0 },
                 epoch: Epoch::new(control.epoch),
                 identity: control.identity,
-                geometry: Geometry { size: control.image.len() as u64, block_size: BlockSize::B4096 },
+                geometry: Geometry {
+                    size: control.image.len() as u64,
+                    block_size: BlockSize::B4096,
+                },
                 traits: VolumeTraits::default(),
                 on_unavailable: control.on_unavailable,
                 request_bytes_max: 32 << 20,
@@ -249,7 +259,12 @@ impl FakeGateway {
 }
 
 /// Receives bytes and descriptors within `wait_ms` (-1: no limit). `None` if the link has failed.
-fn receive(stream: &UnixStream, into: &mut [u8], fds: &mut Vec<OwnedFd>, wait_ms: i64) -> Option<usize> {
+fn receive(
+    stream: &UnixStream,
+    into: &mut [u8],
+    fds: &mut Vec<OwnedFd>,
+    wait_ms: i64,
+) -> Option<usize> {
     let timeout = Timespec { tv_sec: 0, tv_nsec: wait_ms.max(0) * 1_000_000 };
     let timeout = (wait_ms >= 0).then_some(&timeout);
     poll(&mut [PollFd::new(stream, PollFlags::IN)], timeout).ok()?;
@@ -278,10 +293,23 @@ impl Ringed {
             (fds.memory.try_clone().expect("clones"), fds.to_nebd.try_clone().expect("clones"));
         let bytes = rustix::fs::fstat(&memory).expect("stats").st_size as u64;
         let memory = SharedMemory::map(memory, 0, bytes).expect("maps");
-        let (ring, doorbell) = GatewayRing::adopt(fds, Position::default()).expect("a ring of ours");
+        let (ring, doorbell) =
+            GatewayRing::adopt(fds, Position::default()).expect("a ring of ours");
         let regions = BTreeMap::new();
         let (partial, fds, held) = (Vec::new(), Vec::new(), Vec::new());
-        Self { gateway, number, stream, ring, doorbell, to_nebd, memory, regions, partial, fds, held }
+        Self {
+            gateway,
+            number,
+            stream,
+            ring,
+            doorbell,
+            to_nebd,
+            memory,
+            regions,
+            partial,
+            fds,
+            held,
+        }
     }
 
     fn serve(mut self) {
@@ -304,8 +332,10 @@ impl Ringed {
             self.answer();
             self.ring.publish();
             if self.ring.sleep().expect("nebd keeps the contract") {
-                let mut either =
-                    [PollFd::new(&self.stream, PollFlags::IN), PollFd::new(&self.doorbell, PollFlags::IN)];
+                let mut either = [
+                    PollFd::new(&self.stream, PollFlags::IN),
+                    PollFd::new(&self.doorbell, PollFlags::IN),
+                ];
                 // The manner may change meanwhile.
                 let moment = Timespec { tv_sec: 0, tv_nsec: 5_000_000 };
                 poll(&mut either, Some(&moment)).expect("polls");
@@ -331,7 +361,8 @@ impl Ringed {
             let mut control = self.gateway.lock();
             match header.message {
                 Message::Region { number, offset, length } => {
-                    let memory = SharedMemory::map(self.fds.remove(0), offset, length).expect("maps");
+                    let memory =
+                        SharedMemory::map(self.fds.remove(0), offset, length).expect("maps");
                     assert!(memory.is_sealed());
                     let memory = Arc::new(memory);
                     control.regions.push(Arc::clone(&memory));
@@ -357,15 +388,21 @@ impl Ringed {
             self.held.reverse();
         }
         for (request, pieces) in std::mem::take(&mut self.held) {
-            let mut payload =
-                vec![0; if request.op == BlockOp::Write { request.range.length() } else { 0 } as usize];
+            let mut payload = vec![
+                0;
+                if request.op == BlockOp::Write { request.range.length() } else { 0 }
+                    as usize
+            ];
             let mut at = 0;
             for piece in pieces.iter().filter(|_| request.op == BlockOp::Write) {
                 let end = at + piece.length as usize;
-                self.regions[&piece.region].read(piece.offset, &mut payload[at..end]).expect("is there");
+                self.regions[&piece.region]
+                    .read(piece.offset, &mut payload[at..end])
+                    .expect("is there");
                 at = end;
             }
-            let Some((id, completion, data)) = self.gateway.answer(manner, &request, &payload) else {
+            let Some((id, completion, data)) = self.gateway.answer(manner, &request, &payload)
+            else {
                 self.held.push((request, pieces));
                 continue;
             };
@@ -385,7 +422,9 @@ impl Ringed {
                 continue;
             }
             let payload = if completion == Completion::Done(()) { payload } else { 0 };
-            self.ring.push(&RingAnswer { id, completion, payload }).expect("nebd keeps the contract");
+            self.ring
+                .push(&RingAnswer { id, completion, payload })
+                .expect("nebd keeps the contract");
             self.ring.publish();
             self.gateway.answered();
         }

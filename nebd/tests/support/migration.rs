@@ -14,8 +14,9 @@ use spline_nebd::turn::Turn;
 use spline_types::{Epoch, Fault};
 
 fn destination(place: &Place, registry: &mut Registry) -> anyhow::Result<Nebd> {
-    let mut nebd =
-        place.spawn_as(registry, ExportConfig { migrate: true, ..ExportConfig::default() }).remove(0);
+    let mut nebd = place
+        .spawn_as(registry, ExportConfig { migrate: true, ..ExportConfig::default() })
+        .remove(0);
     nebd.wait_ready().map(|_| nebd)
 }
 
@@ -28,7 +29,8 @@ fn an_export_waits_takes_over_and_loses_the_volume_for_good() {
     let nebd = destination(&place, &mut registry).expect("waits");
     let shows = |turn, name: &str| {
         let status: Status =
-            serde_json::from_slice(&std::fs::read(place.status_file()).expect("reads")).expect("parses");
+            serde_json::from_slice(&std::fs::read(place.status_file()).expect("reads"))
+                .expect("parses");
         assert_eq!(status.turn, turn);
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &registry).expect("encodes");

@@ -1,5 +1,5 @@
-//! Each operation of a client, in flight when its gateway disappears. The next gateway must carry out the same request once, and the
-//! client must get only one answer.
+//! Each operation of a client, in flight when its gateway disappears. The next gateway must carry
+//! out the same request once, and the client must get only one answer.
 
 use crate::cases::Place;
 use crate::client::{Client, request};
@@ -19,8 +19,18 @@ const EACH: [(u16, u16, BlockOp, bool); 11] = [
     (CMD_TRIM, CMD_FLAG_FUA, BlockOp::Discard, true),
     (CMD_WRITE_ZEROES, 0, BlockOp::WriteZeroes { no_hole: false, fast: false }, false),
     (CMD_WRITE_ZEROES, CMD_FLAG_FUA, BlockOp::WriteZeroes { no_hole: false, fast: false }, true),
-    (CMD_WRITE_ZEROES, CMD_FLAG_NO_HOLE, BlockOp::WriteZeroes { no_hole: true, fast: false }, false),
-    (CMD_WRITE_ZEROES, CMD_FLAG_FAST_ZERO, BlockOp::WriteZeroes { no_hole: false, fast: true }, false),
+    (
+        CMD_WRITE_ZEROES,
+        CMD_FLAG_NO_HOLE,
+        BlockOp::WriteZeroes { no_hole: true, fast: false },
+        false,
+    ),
+    (
+        CMD_WRITE_ZEROES,
+        CMD_FLAG_FAST_ZERO,
+        BlockOp::WriteZeroes { no_hole: false, fast: true },
+        false,
+    ),
     (CMD_CACHE, 0, BlockOp::Cache, false),
 ];
 
@@ -29,8 +39,8 @@ static IMAGE: [u8; 32 << 10] = [0xaa; 32 << 10];
 const WRITTEN: u8 = 0x55;
 const PLACE: std::ops::Range<usize> = 4608..14336;
 
-/// Sends each operation to a gateway that behaves as `manner` says and then disappears by `go`. After `links` more links everything must
-/// be carried out.
+/// Sends each operation to a gateway that behaves as `manner` says and then disappears by `go`.
+/// After `links` more links everything must be carried out.
 pub(crate) fn each_is_carried_out_once(manner: Manner, links: usize, go: impl Fn(&FakeGateway)) {
     let (place, _nebd) = Place::serving();
     let gateway = &place.gateway;

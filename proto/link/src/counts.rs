@@ -1,6 +1,8 @@
-//! Counts of what nebd has done with a lent file since its last report, for the gateway's metrics and status.
+//! Counts of what nebd has done with a lent file since its last report, for the gateway's metrics
+//! and status.
 //!
-//! Layout (912 bytes): requests in flight u32 | flags u32 | bytes in flight u64. Then for each operation, in the order of
+//! Layout (912 bytes): requests in flight u32 | flags u32 | bytes in flight u64. Then for each
+//! operation, in the order of
 //! [`BlockOp::place`]: bytes of successful requests u64 | nanoseconds of all requests u64 | requests by latency u32 × 20 | failed
 //! requests by fault u32 × 8, in the order of [`Fault::place`].
 
@@ -76,7 +78,9 @@ impl Counts {
         counts.nanoseconds = counts.nanoseconds.saturating_add(nanoseconds);
         // The counter may overflow if no gateway asks for years.
         let one_more = |count: &mut u32| *count = count.saturating_add(1);
-        one_more(&mut counts.latencies[LATENCY_BOUNDS.partition_point(|bound| *bound < nanoseconds)]);
+        one_more(
+            &mut counts.latencies[LATENCY_BOUNDS.partition_point(|bound| *bound < nanoseconds)],
+        );
         match fault {
             None => counts.bytes = counts.bytes.saturating_add(bytes),
             Some(fault) => one_more(&mut counts.faults[fault.place()]),
@@ -115,7 +119,9 @@ impl Counts {
                 bytes: u64_at(bytes, at),
                 nanoseconds: u64_at(bytes, at + 8),
                 latencies: std::array::from_fn(|index| u32_at(bytes, at + 16 + 4 * index)),
-                faults: std::array::from_fn(|index| u32_at(bytes, at + 16 + 4 * (LATENCIES + index))),
+                faults: std::array::from_fn(|index| {
+                    u32_at(bytes, at + 16 + 4 * (LATENCIES + index))
+                }),
             }
         };
         Ok(Self {
@@ -133,14 +139,16 @@ mod tests {
 
     #[test]
     fn golden_counts_v5() {
-        let mut counts = Counts { inflight: 3, inflight_bytes: 4096, is_damaged: true, ..Counts::default() };
+        let mut counts =
+            Counts { inflight: 3, inflight_bytes: 4096, is_damaged: true, ..Counts::default() };
         counts.add(BlockOp::Read, 512, Duration::from_nanos(10_000), None);
         counts.add(BlockOp::Read, 512, Duration::from_secs(11), Some(Fault::Internal));
         let bytes = counts.encode();
         assert_eq!(Counts::decode(&bytes), Ok(counts));
         assert_eq!(bytes.len(), 912);
         assert_eq!(bytes[..16], [3, 0, 0, 0, 1, 0, 0, 0, 0, 16, 0, 0, 0, 0, 0, 0]);
-        let set: Vec<_> = bytes.iter().enumerate().skip(16).filter(|(_, byte)| **byte != 0).collect();
+        let set: Vec<_> =
+            bytes.iter().enumerate().skip(16).filter(|(_, byte)| **byte != 0).collect();
         let nanoseconds = 11_000_010_000_u64.to_le_bytes();
         let expected: Vec<_> = [(17, &2)]
             .into_iter()

@@ -10,8 +10,8 @@ pub enum LinkError {
     Magic(u32),
     /// There is no version that both sides speak.
     #[error(
-        "no common link version: theirs_min={min} theirs_max={max} ours_min={ours_min} ours_max={ours_max}; \
-         upgrade the older of nebd and gateway"
+        "no common link version: theirs_min={min} theirs_max={max} ours_min={ours_min} \
+         ours_max={ours_max}; upgrade the older of nebd and gateway"
     )]
     Version {
         /// Oldest version of the other side.

@@ -1,7 +1,8 @@
-//! The payload of a status reply: extents of 12 bytes each, length u64 | flags u32 (bit 0 hole, bit 1 zero).
+//! The payload of a status reply: extents of 12 bytes each, length u64 | flags u32 (bit 0 hole, bit
+//! 1 zero).
 //!
-//! The list starts at the request's offset. It has at least one extent, but may cover less than the request asked for. The client can
-//! then ask for the rest.
+//! The list starts at the request's offset. It has at least one extent, but may cover less than the
+//! request asked for. The client can then ask for the rest.
 
 use crate::error::LinkError;
 use crate::fields::{u32_at, u64_at, within, zero};
@@ -9,7 +10,8 @@ use spline_types::Extent;
 
 /// Bytes of one extent.
 pub const EXTENT_BYTES: usize = 12;
-/// Most extents of one reply (96 KiB). The client gets the status of a more fragmented range in parts.
+/// Most extents of one reply (96 KiB). The client gets the status of a more fragmented range in
+/// parts.
 pub const EXTENTS_MAX: usize = 8192;
 
 const FLAG_HOLE: u32 = 1;
@@ -31,8 +33,8 @@ pub fn encode(extents: &[Extent]) -> Vec<u8> {
 /// Decodes the payload for a request of `asked` bytes.
 ///
 /// # Errors
-/// `Mismatch` if the payload is empty, is not a whole number of extents, contains an empty extent, or covers more than `asked`. `Limit`
-/// if there are too many extents.
+/// `Mismatch` if the payload is empty, is not a whole number of extents, contains an empty extent,
+/// or covers more than `asked`. `Limit` if there are too many extents.
 pub fn decode(bytes: &[u8], asked: u64) -> Result<Vec<Extent>, LinkError> {
     let count = bytes.len() / EXTENT_BYTES;
     if count == 0 || !bytes.len().is_multiple_of(EXTENT_BYTES) {

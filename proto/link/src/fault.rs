@@ -1,4 +1,5 @@
-//! Codes for the result of a request. 0 is success, `WITHDRAWN` is withdrawn, all others are faults.
+//! Codes for the result of a request. 0 is success, `WITHDRAWN` is withdrawn, all others are
+//! faults.
 
 use crate::error::LinkError;
 use spline_types::{Completion, Fault, Invalid, Unavailable};

@@ -1,4 +1,5 @@
-//! Little-endian fields at fixed places of a message. The caller has checked the length of the message.
+//! Little-endian fields at fixed places of a message. The caller has checked the length of the
+//! message.
 
 use crate::error::LinkError;
 

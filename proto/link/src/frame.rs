@@ -1,8 +1,9 @@
 //! Frames: the messages of both sides after the hello was accepted.
 //!
-//! Layout (48 bytes, then the payload): magic u32 | kind u8 | op u8 | flags u16 | request u64 | offset u64 |
-//! length u64 | payload u32 | status u16 | reserved u16 | reserved u64. Fields that a kind does not use are zero;
-//! `Resized` carries its size in `length`, `Region` and `RegionGone` their number in `request`, `Renewed` its epoch there.
+//! Layout (48 bytes, then the payload): magic u32 | kind u8 | op u8 | flags u16 | request u64 |
+//! offset u64 | length u64 | payload u32 | status u16 | reserved u16 | reserved u64. Fields that a
+//! kind does not use are zero; `Resized` carries its size in `length`, `Region` and `RegionGone`
+//! their number in `request`, `Renewed` its epoch there.
 
 use crate::counts::COUNTS_BYTES;
 use crate::error::LinkError;
@@ -35,14 +36,16 @@ const FLAG_FAST: u16 = 4;
 /// The content of a frame.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Message {
-    /// nebd: carry out this request. A write's payload is as long as its range; other requests have none.
+    /// nebd: carry out this request. A write's payload is as long as its range; other requests have
+    /// none.
     Request(BlockRequest),
-    /// Gateway: the result of a request. The payload is a successful read's data, or a successful status request's
-    /// [`extents`](crate::extents). Other replies have none.
+    /// Gateway: the result of a request. The payload is a successful read's data, or a successful
+    /// status request's [`extents`](crate::extents). Other replies have none.
     Reply {
         /// The request.
         id: RequestId,
-        /// The result. `Withdrawn` means that the request will not be answered on this link and must be replayed on the next.
+        /// The result. `Withdrawn` means that the request will not be answered on this link and
+        /// must be replayed on the next.
         completion: Completion,
     },
     /// Gateway: the volume has a new size.
@@ -56,7 +59,8 @@ pub enum Message {
     Lost,
     /// nebd: it ends for good. The session may be closed once all earlier requests are answered.
     Detach,
-    /// nebd: requests in the ring may name this memory from now on. Its descriptor comes with the frame. From V4 on.
+    /// nebd: requests in the ring may name this memory from now on. Its descriptor comes with the
+    /// frame. From V4 on.
     Region {
         /// The region's number, larger than any before on this link.
         number: u32,
@@ -70,15 +74,17 @@ pub enum Message {
         /// Which.
         number: u32,
     },
-    /// Gateway: another process has taken the link over, with a session of this epoch. Requests that it found unanswered were withdrawn,
-    /// and must be sent again on this link. From V4 on.
+    /// Gateway: another process has taken the link over, with a session of this epoch. Requests
+    /// that it found unanswered were withdrawn, and must be sent again on this link. From V4 on.
     Renewed {
         /// The epoch; 0 for engines without sessions.
         epoch: Epoch,
     },
-    /// Gateway: give the file back. nebd finishes its requests, closes the file, then the link. From V5 on.
+    /// Gateway: give the file back. nebd finishes its requests, closes the file, then the link.
+    /// From V5 on.
     Recall,
-    /// nebd: the [`Counts`](crate::Counts) of what was done with a lent file since the last such frame follow. From V5 on.
+    /// nebd: the [`Counts`](crate::Counts) of what was done with a lent file since the last such
+    /// frame follow. From V5 on.
     Counts,
 }
 
@@ -95,7 +101,8 @@ impl Header {
     /// The frame of a request. A write's payload must follow.
     pub const fn request(request: BlockRequest) -> Self {
         let payload = match request.op {
-            // A write's range is at most REQUEST_BYTES_MAX long; the request was checked when it was made.
+            // A write's range is at most REQUEST_BYTES_MAX long; the request was checked when it
+            // was made.
             BlockOp::Write => request.range.length() as u32,
             _ => 0,
         };
@@ -193,7 +200,9 @@ impl Header {
             KIND_COUNTS if payload as usize == COUNTS_BYTES => {
                 return Ok(Self { message: Message::Counts, payload });
             }
-            KIND_COUNTS => return Err(LinkError::Mismatch { field: "payload", value: payload.into() }),
+            KIND_COUNTS => {
+                return Err(LinkError::Mismatch { field: "payload", value: payload.into() });
+            }
             other => return Err(LinkError::Unknown { field: "kind", value: other.into() }),
         };
         if !matches!(message, Message::Request(_) | Message::Reply { .. }) {
@@ -205,7 +214,11 @@ impl Header {
 
 fn number(bytes: &[u8; HEADER_BYTES]) -> Result<u32, LinkError> {
     let raw = u64_at(bytes, 8);
-    u32::try_from(raw).map_err(|_| LinkError::Limit { field: "region", value: raw, limit: u32::MAX.into() })
+    u32::try_from(raw).map_err(|_| LinkError::Limit {
+        field: "region",
+        value: raw,
+        limit: u32::MAX.into(),
+    })
 }
 
 /// The codes of a request's operation and flags. Rings use the same codes.
@@ -249,7 +262,10 @@ pub(crate) fn decode_op(code: u8, flags: u16) -> Result<(BlockOp, bool), LinkErr
         2 => BlockOp::Write,
         3 => BlockOp::Flush,
         4 => BlockOp::Discard,
-        5 => BlockOp::WriteZeroes { no_hole: flags & FLAG_NO_HOLE != 0, fast: flags & FLAG_FAST != 0 },
+        5 => BlockOp::WriteZeroes {
+            no_hole: flags & FLAG_NO_HOLE != 0,
+            fast: flags & FLAG_FAST != 0,
+        },
         6 => BlockOp::Cache,
         7 => BlockOp::Status,
         other => return Err(LinkError::Unknown { field: "op", value: other.into() }),

@@ -1,9 +1,11 @@
-//! The first message of a link, from nebd: which volume it wants, and whether it resumes a lost link.
+//! The first message of a link, from nebd: which volume it wants, and whether it resumes a lost
+//! link.
 //!
-//! Layout (56 bytes, then the name): magic u32 | version_min u16 | version_max u16 | features u64 | mode u8 | flags u8 | name_len u16 |
-//! reserved u32 | instance u64 | epoch u64 (0 unless resumed) | identity u128 (0 unless known, never 0 if resumed) | name. A hello is
-//! read before both sides have agreed on a version. So magic and versions are at the same place in every version. The rest has the layout
-//! of `version_min`, which every gateway can read that shares a version with nebd.
+//! Layout (56 bytes, then the name): magic u32 | version_min u16 | version_max u16 | features u64 |
+//! mode u8 | flags u8 | name_len u16 | reserved u32 | instance u64 | epoch u64 (0 unless resumed) |
+//! identity u128 (0 unless known, never 0 if resumed) | name. A hello is read before both sides
+//! have agreed on a version. So magic and versions are at the same place in every version. The rest
+//! has the layout of `version_min`, which every gateway can read that shares a version with nebd.
 
 use crate::error::LinkError;
 use crate::fields::{put, u16_at, u32_at, u64_at, u128_at, within, zero};
@@ -25,12 +27,14 @@ pub const HELLO_BYTES_MAX: usize = HELLO_FIXED_BYTES + VOLUME_NAME_BYTES_MAX;
 const FLAG_READ_ONLY: u8 = 1;
 const FLAG_FORCE: u8 = 2;
 
-/// The random id of a link, made when it first connects. The gateway recognises a resumed link by it.
+/// The random id of a link, made when it first connects. The gateway recognises a resumed link by
+/// it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct InstanceId(pub u64);
 
-/// Identifies a volume independently of its name, because a name can move to another volume. It is known to the gateway's engine, has no
-/// meaning for nebd, and is the same on every gateway that serves the volume.
+/// Identifies a volume independently of its name, because a name can move to another volume. It is
+/// known to the gateway's engine, has no meaning for nebd, and is the same on every gateway that
+/// serves the volume.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Identity(pub NonZeroU128);
 
@@ -68,8 +72,9 @@ impl fmt::Display for Identity {
 pub enum Mode {
     /// The first link, or the first one since the volume was lost. Nothing is replayed.
     Open,
-    /// The link was lost, and unanswered requests will be replayed first. Refused if another gateway had the volume since the last
-    /// session that nebd was told of, because that gateway's writes are newer than the replayed ones (`no_late_duplicate`).
+    /// The link was lost, and unanswered requests will be replayed first. Refused if another
+    /// gateway had the volume since the last session that nebd was told of, because that gateway's
+    /// writes are newer than the replayed ones (`no_late_duplicate`).
     Resume {
         /// The epoch of that session; 0 for engines without sessions.
         epoch: Epoch,
@@ -81,20 +86,22 @@ pub enum Mode {
 pub struct Hello {
     /// Versions that nebd speaks.
     pub versions: VersionRange,
-    /// Optional features that nebd offers, one bit each, for example [`FEATURE_RING`](crate::version::FEATURE_RING). The gateway ignores
-    /// unknown bits; its welcome contains the subset to use.
+    /// Optional features that nebd offers, one bit each, for example
+    /// [`FEATURE_RING`](crate::version::FEATURE_RING). The gateway ignores unknown bits; its
+    /// welcome contains the subset to use.
     pub features: u64,
     /// First or resumed link.
     pub mode: Mode,
     /// nebd will not modify the volume.
     pub read_only: bool,
-    /// Take the volume from another gateway whose lease is still valid. Only allowed in a first link: a nebd that lost its volume must
-    /// not take it back.
+    /// Take the volume from another gateway whose lease is still valid. Only allowed in a first
+    /// link: a nebd that lost its volume must not take it back.
     pub force: bool,
     /// Identifies this link.
     pub instance: InstanceId,
-    /// The volume that nebd has served; `None` only before its first welcome. If the name now belongs to another volume, the gateway
-    /// refuses the hello as `Replaced`: replayed requests and everything that guests know belong to the original volume.
+    /// The volume that nebd has served; `None` only before its first welcome. If the name now
+    /// belongs to another volume, the gateway refuses the hello as `Replaced`: replayed requests
+    /// and everything that guests know belong to the original volume.
     pub identity: Option<Identity>,
     /// The volume's name.
     pub volume: VolumeName,
@@ -126,10 +133,12 @@ impl Hello {
         bytes
     }
 
-    /// Decodes a hello at the start of `bytes`; `None` means that more bytes are needed. The second value is the number of bytes used.
+    /// Decodes a hello at the start of `bytes`; `None` means that more bytes are needed. The second
+    /// value is the number of bytes used.
     ///
     /// # Errors
-    /// Any `LinkError`. `Version` is returned as soon as the versions are there; the gateway answers it with a refusal.
+    /// Any `LinkError`. `Version` is returned as soon as the versions are there; the gateway
+    /// answers it with a refusal.
     pub fn decode(bytes: &[u8]) -> Result<Option<(Self, usize)>, LinkError> {
         if bytes.len() >= 4 && u32_at(bytes, 0) != HELLO_MAGIC {
             return Err(LinkError::Magic(u32_at(bytes, 0)));
@@ -165,8 +174,8 @@ impl Hello {
         within("name_len", name_len.into(), VOLUME_NAME_BYTES_MAX as u64)?;
         let end = HELLO_FIXED_BYTES + usize::from(name_len);
         let Some(name) = bytes.get(HELLO_FIXED_BYTES..end) else { return Ok(None) };
-        let name =
-            std::str::from_utf8(name).map_err(|_| LinkError::Text("volume name is not UTF-8".to_owned()))?;
+        let name = std::str::from_utf8(name)
+            .map_err(|_| LinkError::Text("volume name is not UTF-8".to_owned()))?;
         let hello = Self {
             versions,
             features: u64_at(bytes, 8),

@@ -1,10 +1,11 @@
 //! The protocol between nebd and gateway, over one unix stream socket.
 //!
-//! Used by nebd's `link` and the gateway's `link`. Codecs are pure: bytes in, bytes out, without a clock or tokio. Four modules need the
-//! kernel: [`memory`], [`ring::shared`], [`passing`] and [`sender`].
+//! Used by nebd's `link` and the gateway's `link`. Codecs are pure: bytes in, bytes out, without a
+//! clock or tokio. Four modules need the kernel: [`memory`], [`ring::shared`], [`passing`] and
+//! [`sender`].
 //!
-//! A connection starts with one [`Hello`] from nebd and one [`Welcome`] from the gateway. If the hello was accepted, both sides then send
-//! frames, each a [`Header`] of 48 bytes and its payload:
+//! A connection starts with one [`Hello`] from nebd and one [`Welcome`] from the gateway. If the
+//! hello was accepted, both sides then send frames, each a [`Header`] of 48 bytes and its payload:
 //!
 //! | who | message | meaning |
 //! |---|---|---|
@@ -19,21 +20,27 @@
 //! | gateway | `Recall` | give the lent file back: finish its requests, close the file, then the link |
 //! | nebd | `Counts` | what was done with a lent file since the last report |
 //!
-//! If both sides support it, `Request` and `Reply` do not travel over the socket but in a [`ring`] in shared memory, and their data is in
-//! regions that nebd has shared. A nebd without a ring is served over the socket.
+//! If both sides support it, `Request` and `Reply` do not travel over the socket but in a [`ring`]
+//! in shared memory, and their data is in regions that nebd has shared. A nebd without a ring is
+//! served over the socket.
 //!
-//! A local file is not served but lent ([`loan`]). Its descriptors travel with the welcome, nebd reads and writes the file itself, and no
-//! `Request` is sent. When the link is lost, nebd keeps the file and shows it to the next gateway with its hello.
+//! A local file is not served but lent ([`loan`]). Its descriptors travel with the welcome, nebd
+//! reads and writes the file itself, and no `Request` is sent. When the link is lost, nebd keeps
+//! the file and shows it to the next gateway with its hello.
 //!
-//! A lost link does not end the session. nebd reconnects with `Mode::Resume` and replays its unanswered requests, oldest first, before
-//! new ones (`replay_before_new`). The hello names the last session that nebd was told of. If another gateway had the volume since, the
-//! hello is refused as `Held` (`no_late_duplicate`). The hello also names the volume by the identity from the first welcome. If the name
-//! now belongs to another volume, the hello is refused as `Replaced`. All integers are little-endian.
+//! A lost link does not end the session. nebd reconnects with `Mode::Resume` and replays its
+//! unanswered requests, oldest first, before new ones (`replay_before_new`). The hello names the
+//! last session that nebd was told of. If another gateway had the volume since, the hello is
+//! refused as `Held` (`no_late_duplicate`). The hello also names the volume by the identity from
+//! the first welcome. If the name now belongs to another volume, the hello is refused as
+//! `Replaced`. All integers are little-endian.
 //!
-//! Knows: versions, encodings, limits of messages. Must never know: NBD, vhost-user, the cluster, what runs at either end.
+//! Knows: versions, encodings, limits of messages. Must never know: NBD, vhost-user, the cluster,
+//! what runs at either end.
 //!
-//! Modules in the order in which a request meets them: [`version`] → [`hello`] → [`welcome`] → [`frame`] →
-//! [`ring`] → [`extents`], or [`loan`] → [`counts`]; [`fault`] and [`error`] serve all of them.
+//! Modules in the order in which a request meets them: [`version`] → [`hello`] → [`welcome`] →
+//! [`frame`] → [`ring`] → [`extents`], or [`loan`] → [`counts`]; [`fault`] and [`error`] serve all
+//! of them.
 
 pub mod counts;
 pub mod error;
@@ -60,7 +67,7 @@ pub use frame::{HEADER_BYTES, Header, Message};
 pub use hello::{Hello, Identity, InstanceId, Mode};
 pub use loan::{Loan, Shown};
 pub use version::{
-    FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED, FEATURE_WAITS, LinkVersion,
-    VersionRange,
+    FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED, FEATURE_WAITS,
+    LinkVersion, VersionRange,
 };
 pub use welcome::{Accepted, Refusal, Refused, VolumeTraits, Welcome};

@@ -1,9 +1,11 @@
-//! A lent file: the descriptors with which a gateway lets nebd read and write a local volume directly.
+//! A lent file: the descriptors with which a gateway lets nebd read and write a local volume
+//! directly.
 //!
-//! Made by the gateway's file engine, used by nebd. The file's lock belongs to the open file, not to a process, so nebd keeps it when the
-//! gateway is away. `no_late_duplicate`: a pipe tells the next gateway when a killed nebd has no operation under way any more. Only the
-//! borrower holds the writing end, and the kernel while an operation of the borrower is running. After that the reading end reports a
-//! hang-up.
+//! Made by the gateway's file engine, used by nebd. The file's lock belongs to the open file, not
+//! to a process, so nebd keeps it when the gateway is away. `no_late_duplicate`: a pipe tells the
+//! next gateway when a killed nebd has no operation under way any more. Only the borrower holds the
+//! writing end, and the kernel while an operation of the borrower is running. After that the
+//! reading end reports a hang-up.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -14,16 +16,18 @@ pub struct Loan {
     pub watch: OwnedFd,
     /// The writing end of the pipe. Nothing is ever written.
     pub alive: OwnedFd,
-    /// The file, for IO through the page cache. If the borrower may write, this open file holds the lock.
+    /// The file, for IO through the page cache. If the borrower may write, this open file holds the
+    /// lock.
     pub buffered: OwnedFd,
     /// The file, only for syncs.
     pub syncs: OwnedFd,
-    /// The file, for IO past the page cache, if the gateway wants that and the file system supports it.
+    /// The file, for IO past the page cache, if the gateway wants that and the file system supports
+    /// it.
     pub direct: Option<OwnedFd>,
 }
 
-/// The descriptors that a nebd with a lent file sends with its hello, in this order. There are no more than a ring has, because gateways
-/// of earlier versions refuse a hello with more.
+/// The descriptors that a nebd with a lent file sends with its hello, in this order. There are no
+/// more than a ring has, because gateways of earlier versions refuse a hello with more.
 #[derive(Debug)]
 pub struct Shown {
     /// [`Loan::watch`].
@@ -57,8 +61,9 @@ impl Shown {
         [&self.watch].into_iter().chain(&self.buffered).map(AsFd::as_fd).collect()
     }
 
-    /// From the descriptors that came with a hello. `None` if there are too few or too many, or the first one is not a pipe. The gateway
-    /// polls it while others wait, and polling other kinds of files may take any time.
+    /// From the descriptors that came with a hello. `None` if there are too few or too many, or the
+    /// first one is not a pipe. The gateway polls it while others wait, and polling other kinds of
+    /// files may take any time.
     pub fn of(fds: Vec<OwnedFd>) -> Option<Self> {
         let mut fds = fds.into_iter();
         let shown = Self { watch: fds.next()?, buffered: fds.next() };

@@ -1,11 +1,14 @@
 //! Memory that both sides of a link use: a mapped file.
 //!
-//! Used by [`ring`](crate::ring), by nebd for the area of its NBD clients, and by the gateway for the regions that nebd shares. The
-//! `unsafe` code of this crate is in this file. Must not know: what the memory contains.
+//! Used by [`ring`](crate::ring), by nebd for the area of its NBD clients, and by the gateway for
+//! the regions that nebd shares. The `unsafe` code of this crate is in this file. Must not know:
+//! what the memory contains.
 //!
-//! `guest_cannot_crash_us`: if a file is truncated while it is mapped, touching a page that has vanished ends the process. So this module
-//! touches bytes only if the file is sealed against truncation ([`SharedMemory::is_sealed`]). In other files it copies them by system
-//! calls, which return an error instead. Accesses are atomic or volatile, because the other side writes at the same time.
+//! `guest_cannot_crash_us`: if a file is truncated while it is mapped, touching a page that has
+//! vanished ends the process. So this module touches bytes only if the file is sealed against
+//! truncation ([`SharedMemory::is_sealed`]). In other files it copies them by system calls, which
+//! return an error instead. Accesses are atomic or volatile, because the other side writes at the
+//! same time.
 
 use rustix::fs::{FileType, MemfdFlags, SealFlags};
 use rustix::mm::{Advice, MapFlags, ProtFlags};
@@ -19,7 +22,9 @@ use thiserror::Error;
 #[derive(Debug, Error)]
 pub enum MemoryError {
     /// The range is empty, exceeds 64 bits, or extends past the end of the file.
-    #[error("range is not within the file: offset={offset:#x} length={length:#x} file_bytes={file:#x}")]
+    #[error(
+        "range is not within the file: offset={offset:#x} length={length:#x} file_bytes={file:#x}"
+    )]
     Range {
         /// Offset in the file, bytes.
         offset: u64,
@@ -54,7 +59,8 @@ pub struct SharedMemory {
     sealed: bool,
 }
 
-// SAFETY: the memory belongs to no thread, and every access to it is atomic, volatile or the kernel's.
+// SAFETY: the memory belongs to no thread, and every access to it is atomic, volatile or the
+// kernel's.
 unsafe impl Send for SharedMemory {}
 // SAFETY: as above.
 unsafe impl Sync for SharedMemory {}
@@ -73,7 +79,8 @@ impl SharedMemory {
         Self::map(fd, 0, length as u64)
     }
 
-    /// Maps `length` bytes from `offset` of a file that the other side has sent. Neither must be a multiple of a page.
+    /// Maps `length` bytes from `offset` of a file that the other side has sent. Neither must be a
+    /// multiple of a page.
     ///
     /// # Errors
     /// If the range is not within the file, or the kernel refuses.
@@ -90,7 +97,8 @@ impl SharedMemory {
         let page = page_bytes(fd.as_fd())?;
         let from = offset - offset % page.bytes;
         let lead = (offset - from) as usize;
-        let (Some(to), Ok(length)) = (end.checked_next_multiple_of(page.bytes), usize::try_from(length))
+        let (Some(to), Ok(length)) =
+            (end.checked_next_multiple_of(page.bytes), usize::try_from(length))
         else {
             return Err(outside);
         };
@@ -98,8 +106,9 @@ impl SharedMemory {
         let (protection, flags) =
             (ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED | MapFlags::NORESERVE);
         // SAFETY: a new mapping at an address that the kernel chooses replaces nothing.
-        let base = unsafe { rustix::mm::mmap(ptr::null_mut(), bytes, protection, flags, &fd, from) }
-            .map_err(io::Error::from)?;
+        let base =
+            unsafe { rustix::mm::mmap(ptr::null_mut(), bytes, protection, flags, &fd, from) }
+                .map_err(io::Error::from)?;
         let start = NonNull::new(base.cast::<u8>().wrapping_add(lead)).ok_or(MemoryError::Kind)?;
         // Touching a hole in huge pages fails if no huge page is free.
         let sealed = !page.huge && is_sealed(fd.as_fd());
@@ -129,8 +138,8 @@ impl SharedMemory {
         self.sealed
     }
 
-    /// The place of `length` bytes at `at`, if they are in the memory. Only for system calls, which return `EFAULT` for a page that has
-    /// vanished.
+    /// The place of `length` bytes at `at`, if they are in the memory. Only for system calls, which
+    /// return `EFAULT` for a page that has vanished.
     pub fn pointer(&self, at: u64, length: usize) -> Option<*mut u8> {
         let at = usize::try_from(at).ok()?;
         let end = at.checked_add(length)?;
@@ -187,10 +196,14 @@ impl SharedMemory {
         Ok(())
     }
 
-    /// The eight bytes at `8 * index`. The caller has checked that they are in the memory and that it is sealed.
+    /// The eight bytes at `8 * index`. The caller has checked that they are in the memory and that
+    /// it is sealed.
     pub(crate) fn cell(&self, index: usize) -> &AtomicU64 {
-        let place = self.pointer(8 * index as u64, 8).filter(|place| place.cast::<u64>().is_aligned());
-        let place = place.filter(|_| self.sealed).expect("a ring's cells lie in its memory, which is sealed");
+        let place =
+            self.pointer(8 * index as u64, 8).filter(|place| place.cast::<u64>().is_aligned());
+        let place = place
+            .filter(|_| self.sealed)
+            .expect("a ring's cells lie in its memory, which is sealed");
         // SAFETY: in bounds, aligned and kept; all accesses to them, by either side, are atomic.
         unsafe { AtomicU64::from_ptr(place.cast()) }
     }
@@ -213,7 +226,8 @@ unsafe fn copy_out(from: *const u8, into: &mut [u8]) {
     let (head, rest) = into.split_at_mut(lead);
     let (words, tail) = rest.as_chunks_mut::<{ size_of::<u64>() }>();
     let behind = lead + words.len() * size_of::<u64>();
-    // SAFETY: all places lie in the range; words are aligned, because `lead` makes them so. Volatile: each byte is read once.
+    // SAFETY: all places lie in the range; words are aligned, because `lead` makes them so.
+    // Volatile: each byte is read once.
     unsafe {
         for (index, byte) in head.iter_mut().enumerate() {
             *byte = from.add(index).read_volatile();
@@ -291,7 +305,8 @@ mod tests {
         let loose = SharedMemory::map(plain(20_000), 3, 10_000).expect("maps");
         assert!(!loose.is_sealed());
         for memory in [&sealed, &loose] {
-            for (at, length) in [(0, 0), (0, 1), (1, 7), (5, 8), (3, 4097), (9_999, 1), (0, 10_000)] {
+            for (at, length) in [(0, 0), (0, 1), (1, 7), (5, 8), (3, 4097), (9_999, 1), (0, 10_000)]
+            {
                 let bytes: Vec<u8> = (0..length).map(|i| (i * 7 + at) as u8).collect();
                 memory.write(at as u64, &bytes).expect("fits");
                 let mut back = vec![0; length];
@@ -318,7 +333,8 @@ mod tests {
     #[test]
     fn what_is_no_range_of_a_file_is_refused() {
         for (offset, length) in [(0, 0), (0, 8193), (8192, 1), (u64::MAX, 2)] {
-            let refused = SharedMemory::map(plain(8192), offset, length).expect_err("no such range");
+            let refused =
+                SharedMemory::map(plain(8192), offset, length).expect_err("no such range");
             assert!(refused.to_string().contains(&format!("offset={offset:#x}")), "{refused}");
         }
         let (socket, _) = std::os::unix::net::UnixStream::pair().expect("opens");

@@ -1,10 +1,11 @@
 //! Sends and receives bytes together with descriptors over a link's socket.
 //!
-//! Used by both sides. Unexpected descriptors are closed. `bounded`: at most [`FDS_MAX`] come with one call.
+//! Used by both sides. Unexpected descriptors are closed. `bounded`: at most [`FDS_MAX`] come with
+//! one call.
 
 use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags, recvmsg, sendmsg,
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -13,27 +14,36 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 /// Most descriptors of one call: enough for a ring or several regions. Linux allows 253.
 pub const FDS_MAX: usize = 32;
 
-/// Sends bytes, with the descriptors attached to the first one. Returns how many bytes the socket accepted. If it accepted any, all
-/// descriptors were sent.
+/// Sends bytes, with the descriptors attached to the first one. Returns how many bytes the socket
+/// accepted. If it accepted any, all descriptors were sent.
 ///
 /// # Errors
 /// Those of sendmsg(2); `WouldBlock` if there is no room.
 pub fn send(socket: BorrowedFd<'_>, bytes: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<usize> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FDS_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
-    if fds.len() > FDS_MAX || (!fds.is_empty() && !control.push(SendAncillaryMessage::ScmRights(fds))) {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "too many descriptors for one message"));
+    if fds.len() > FDS_MAX
+        || (!fds.is_empty() && !control.push(SendAncillaryMessage::ScmRights(fds)))
+    {
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidInput,
+            "too many descriptors for one message",
+        ));
     }
     let flags = SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
     Ok(sendmsg(socket, &[IoSlice::new(bytes)], &mut control, flags)?)
 }
 
-/// Reads bytes, and appends the descriptors that came with them to `fds`. At most [`FDS_MAX`] are accepted; more are closed. Returns 0 at
-/// the end of the stream.
+/// Reads bytes, and appends the descriptors that came with them to `fds`. At most [`FDS_MAX`] are
+/// accepted; more are closed. Returns 0 at the end of the stream.
 ///
 /// # Errors
 /// Those of recvmsg(2); `WouldBlock` if nothing has come.
-pub fn receive(socket: BorrowedFd<'_>, into: &mut [u8], fds: &mut Vec<OwnedFd>) -> io::Result<usize> {
+pub fn receive(
+    socket: BorrowedFd<'_>,
+    into: &mut [u8],
+    fds: &mut Vec<OwnedFd>,
+) -> io::Result<usize> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FDS_MAX))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::DONTWAIT;

@@ -1,21 +1,26 @@
 //! The ring of a link: requests and their completions in memory that nebd and the gateway share.
 //!
-//! Used by nebd's link ([`NebdEnd`]) and the gateway's ([`GatewayEnd`]), each by one thread or task. Pure: it only reads and writes
-//! cells. The results of `publish` and `sleep` tell the caller when to ring or wait for a doorbell. [`shared`] puts the ring into a memfd.
-//! Data is not in the ring: a request names [`Piece`]s of regions that both sides have mapped.
+//! Used by nebd's link ([`NebdEnd`]) and the gateway's ([`GatewayEnd`]), each by one thread or
+//! task. Pure: it only reads and writes cells. The results of `publish` and `sleep` tell the caller
+//! when to ring or wait for a doorbell. [`shared`] puts the ring into a memfd. Data is not in the
+//! ring: a request names [`Piece`]s of regions that both sides have mapped.
 //!
-//! Layout, in little-endian cells of eight bytes and lines of 64 bytes: cell 0 magic and version, cell 1 the number of places. Then
-//! follow, each in its own line, `submitted` (requests of nebd), `taken` (requests taken by the gateway), `answered` (completions of the
-//! gateway), `heard` (completions taken by nebd), `gateway_sleeps` and in the next cell `gateway_processor` (always 0; a nebd of an
-//! earlier build would move to the processor named here), `nebd_sleeps`. From byte 4096 on follow the requests, eight cells each (id | op
-//! u8, flags u8, zero u16, pieces u32 | offset | length | two pieces, or the number of the first one among the pieces), then the
-//! completions, two cells each (id | status u16, zero u16, payload u32), then the pieces, two cells each (region u32, length u32 |
-//! offset). Counters only grow. An entry's place is its number modulo the number of places.
+//! Layout, in little-endian cells of eight bytes and lines of 64 bytes: cell 0 magic and version,
+//! cell 1 the number of places. Then follow, each in its own line, `submitted` (requests of nebd),
+//! `taken` (requests taken by the gateway), `answered` (completions of the gateway), `heard`
+//! (completions taken by nebd), `gateway_sleeps` and in the next cell `gateway_processor` (always
+//! 0; a nebd of an earlier build would move to the processor named here), `nebd_sleeps`. From byte
+//! 4096 on follow the requests, eight cells each (id | op u8, flags u8, zero u16, pieces u32 |
+//! offset | length | two pieces, or the number of the first one among the pieces), then the
+//! completions, two cells each (id | status u16, zero u16, payload u32), then the pieces, two cells
+//! each (region u32, length u32 | offset). Counters only grow. An entry's place is its number
+//! modulo the number of places.
 //!
-//! `guest_cannot_crash_us`: every cell that the other side writes is read once, then checked, then used. Its counters are never trusted.
-//! `bounded`: at most [`ENTRIES`] requests are unanswered, and at most [`PIECES`] pieces not taken. Doorbells: a side that is about to sleep
-//! announces it first and then looks once more. A side that has published something then checks whether the other one sleeps. Fences in
-//! between ensure that at least one of them sees the other.
+//! `guest_cannot_crash_us`: every cell that the other side writes is read once, then checked, then
+//! used. Its counters are never trusted. `bounded`: at most [`ENTRIES`] requests are unanswered,
+//! and at most [`PIECES`] pieces not taken. Doorbells: a side that is about to sleep announces it
+//! first and then looks once more. A side that has published something then checks whether the
+//! other one sleeps. Fences in between ensure that at least one of them sees the other.
 
 mod entry;
 pub mod shared;
@@ -98,7 +103,9 @@ impl Places {
     }
 
     const fn piece_cell(self, number: u64) -> usize {
-        self.answer_cell(self.entries - 1) + ANSWER_CELLS + (number % self.pieces) as usize * PIECE_CELLS
+        self.answer_cell(self.entries - 1)
+            + ANSWER_CELLS
+            + (number % self.pieces) as usize * PIECE_CELLS
     }
 
     const fn packed(self) -> u64 {
@@ -168,7 +175,8 @@ impl<C: Cells> NebdEnd<C> {
             return Err(LinkError::Mismatch { field: "taken", value: taken });
         }
         if let Some(last) = taken.checked_sub(1) {
-            // This place was not reused since: otherwise more requests would be unanswered than there are places.
+            // This place was not reused since: otherwise more requests would be unanswered than
+            // there are places.
             self.pieces_taken = self.pieces_until[(last % self.places.entries) as usize];
         }
         Ok(self.pieces_fit(pieces))
@@ -178,8 +186,8 @@ impl<C: Cells> NebdEnd<C> {
         self.pieces + more as u64 - self.pieces_taken <= self.places.pieces
     }
 
-    /// Writes a request with at most [`PIECES_MAX`] pieces. The caller has checked [`has_room`](Self::has_room). The gateway sees the
-    /// request after [`publish`](Self::publish).
+    /// Writes a request with at most [`PIECES_MAX`] pieces. The caller has checked
+    /// [`has_room`](Self::has_room). The gateway sees the request after [`publish`](Self::publish).
     pub fn push(&mut self, request: &BlockRequest, pieces: &[Piece]) {
         let at = self.places.request_cell(self.submitted);
         let extra = pieces.len() > PIECES_INLINE;
@@ -207,7 +215,8 @@ impl<C: Cells> NebdEnd<C> {
         self.shown != self.submitted
     }
 
-    /// Shows written requests to the gateway. Returns true if the gateway sleeps and its doorbell must be rung.
+    /// Shows written requests to the gateway. Returns true if the gateway sleeps and its doorbell
+    /// must be rung.
     #[must_use]
     pub fn publish(&mut self) -> bool {
         if !self.has_to_publish() {
@@ -232,7 +241,8 @@ impl<C: Cells> NebdEnd<C> {
             return Ok(None);
         }
         let at = self.places.answer_cell(self.heard);
-        let cells = [0, 1].map(|index| u64::from_le(self.cells.load(at + index, Ordering::Relaxed)));
+        let cells =
+            [0, 1].map(|index| u64::from_le(self.cells.load(at + index, Ordering::Relaxed)));
         self.heard += 1;
         self.cells.store(CELL_HEARD, self.heard, Ordering::Release);
         entry::decode_answer(cells).map(Some)
@@ -251,7 +261,8 @@ impl<C: Cells> NebdEnd<C> {
         Ok(answered != self.heard)
     }
 
-    /// Announces that nebd is about to wait for its doorbell. Returns false if there is a completion and it must not.
+    /// Announces that nebd is about to wait for its doorbell. Returns false if there is a
+    /// completion and it must not.
     ///
     /// # Errors
     /// If the gateway's counter is impossible.
@@ -300,13 +311,22 @@ impl<C: Cells> GatewayEnd<C> {
         if packed != places.packed() {
             return Err(LinkError::Mismatch { field: "ring_places", value: packed });
         }
-        if position.answered > position.taken || position.taken - position.answered > places.entries {
+        if position.answered > position.taken || position.taken - position.answered > places.entries
+        {
             return Err(LinkError::Mismatch { field: "ring_position", value: position.answered });
         }
         // A gateway of an earlier build may have named a processor.
         cells.store(CELL_GATEWAY_PROCESSOR, 0, Ordering::Relaxed);
         let Position { taken, answered } = position;
-        Ok(Self { cells, places, position, shown: answered, submitted: taken, heard: 0, given_back: taken })
+        Ok(Self {
+            cells,
+            places,
+            position,
+            shown: answered,
+            submitted: taken,
+            heard: 0,
+            given_back: taken,
+        })
     }
 
     /// How far it has come.
@@ -323,8 +343,9 @@ impl<C: Cells> GatewayEnd<C> {
             return Ok(None);
         }
         let at = self.places.request_cell(self.position.taken);
-        let cells: [u64; SUBMISSION_CELLS] =
-            std::array::from_fn(|index| u64::from_le(self.cells.load(at + index, Ordering::Relaxed)));
+        let cells: [u64; SUBMISSION_CELLS] = std::array::from_fn(|index| {
+            u64::from_le(self.cells.load(at + index, Ordering::Relaxed))
+        });
         let (request, listed) = entry::decode(&cells)?;
         pieces.clear();
         match listed {
@@ -332,7 +353,8 @@ impl<C: Cells> GatewayEnd<C> {
             entry::Listed::From(first, count) => {
                 for number in 0..count as u64 {
                     let at = self.places.piece_cell(first.wrapping_add(number));
-                    let cells = [0, 1].map(|i| u64::from_le(self.cells.load(at + i, Ordering::Relaxed)));
+                    let cells =
+                        [0, 1].map(|i| u64::from_le(self.cells.load(at + i, Ordering::Relaxed)));
                     pieces.push(Piece::decode(cells));
                 }
             }
@@ -361,7 +383,8 @@ impl<C: Cells> GatewayEnd<C> {
     /// Writes a completion. nebd sees it after [`publish`](Self::publish).
     ///
     /// # Errors
-    /// If there is no room because nebd has taken too few completions. That cannot happen if nebd counts correctly.
+    /// If there is no room because nebd has taken too few completions. That cannot happen if nebd
+    /// counts correctly.
     pub fn push(&mut self, answer: &RingAnswer) -> Result<(), LinkError> {
         let answered = self.position.answered;
         if answered - self.heard >= self.places.entries {
@@ -379,7 +402,8 @@ impl<C: Cells> GatewayEnd<C> {
         Ok(())
     }
 
-    /// Frees the places of taken requests and shows completions to nebd. Returns true if nebd sleeps and its doorbell must be rung.
+    /// Frees the places of taken requests and shows completions to nebd. Returns true if nebd
+    /// sleeps and its doorbell must be rung.
     #[must_use]
     pub fn publish(&mut self) -> bool {
         if self.given_back != self.position.taken {
@@ -394,7 +418,8 @@ impl<C: Cells> GatewayEnd<C> {
         must_ring(&self.cells, CELL_NEBD_SLEEPS)
     }
 
-    /// Announces that the gateway is about to wait for its doorbell. Returns false if there is a request and it must not.
+    /// Announces that the gateway is about to wait for its doorbell. Returns false if there is a
+    /// request and it must not.
     ///
     /// # Errors
     /// If nebd's counter is impossible.
@@ -414,12 +439,14 @@ impl<C: Cells> GatewayEnd<C> {
     }
 }
 
-/// Whether the other side sleeps and its doorbell must be rung. Called after something was published.
+/// Whether the other side sleeps and its doorbell must be rung. Called after something was
+/// published.
 fn must_ring(cells: &impl Cells, flag: usize) -> bool {
     cells.fence();
     let sleeps = cells.load(flag, Ordering::Relaxed) != 0;
     if sleeps {
-        // One ring is enough for later entries too. If the other side goes to sleep again meanwhile, this ring wakes it.
+        // One ring is enough for later entries too. If the other side goes to sleep again
+        // meanwhile, this ring wakes it.
         cells.store(flag, 0, Ordering::Relaxed);
     }
     sleeps

@@ -1,8 +1,9 @@
 //! Which process a link belongs to, if another one has connected it.
 //!
-//! The kernel names the process that connected, and for a confined nebd that is its porter. So the porter binds its end to the abstract
-//! name `spline-nebd/PORTER/NEBD/NUMBER`. The name stays with the connection, also through an upgrade of the gateway, and gateways that
-//! do not know of it lose nothing but the right number in a message.
+//! The kernel names the process that connected, and for a confined nebd that is its porter. So the
+//! porter binds its end to the abstract name `spline-nebd/PORTER/NEBD/NUMBER`. The name stays with
+//! the connection, also through an upgrade of the gateway, and gateways that do not know of it lose
+//! nothing but the right number in a message.
 
 use rustix::net::{self, SocketAddrUnix};
 use std::io;
@@ -26,7 +27,8 @@ pub fn of(socket: BorrowedFd<'_>, peer: i32) -> i32 {
     named().unwrap_or(peer)
 }
 
-/// A porter that knows itself by another number is in another pid namespace, and its numbers mean nothing here.
+/// A porter that knows itself by another number is in another pid namespace, and its numbers mean
+/// nothing here.
 fn parse(name: &str, peer: i32) -> Option<i32> {
     name.strip_prefix(&format!("spline-nebd/{peer}/"))?.split_once('/')?.0.parse().ok()
 }

@@ -8,8 +8,8 @@ use crate::version::{LinkVersion, VersionRange};
 use crate::welcome::{Accepted, Refusal, Refused, VolumeTraits, Welcome};
 use proptest::prelude::*;
 use spline_types::{
-    BlockOp, BlockRequest, BlockSize, ByteRange, Completion, Epoch, Extent, Fault, Geometry, OnUnavailable,
-    RequestId,
+    BlockOp, BlockRequest, BlockSize, ByteRange, Completion, Epoch, Extent, Fault, Geometry,
+    OnUnavailable, RequestId,
 };
 use std::time::Duration;
 
@@ -72,7 +72,10 @@ fn a_hello_of_another_version_is_refused_before_the_rest_is_read() {
     for (min, max) in [(1u16, 1u16), (1, 3), (2, 2), (2, 3), (7, 8)] {
         let hello = Hello { versions: VersionRange { min, max }, ..hello() };
         let refused = Hello::decode(&hello.encode()[..8]).expect_err("another layout");
-        assert!(refused.to_string().contains(&format!("theirs_min={min} theirs_max={max}")), "{refused}");
+        assert!(
+            refused.to_string().contains(&format!("theirs_min={min} theirs_max={max}")),
+            "{refused}"
+        );
     }
 }
 
@@ -119,7 +122,8 @@ fn a_welcome_of_version_6_tells_the_smallest_discard() {
     assert_eq!((&bytes[4..6], &bytes[54..56]), (&[6, 0][..], &[16, 0][..]));
     assert_eq!(Welcome::decode(&bytes), Ok(Some((Welcome::Accepted(newest), bytes.len()))));
     // nebds of earlier builds accept only 0 there.
-    let older = Welcome::Accepted(Accepted { version: LinkVersion::V5, traits, ..accepted() }).encode();
+    let older =
+        Welcome::Accepted(Accepted { version: LinkVersion::V5, traits, ..accepted() }).encode();
     assert_eq!(older[54..56], [0, 0]);
 }
 
@@ -134,12 +138,16 @@ fn golden_frames_v3() {
     let tail = "0".repeat(20);
     assert_eq!(
         hex(&Header::request(zeroes).encode()),
-        format!("53504c4601050300090000000000000000100000000000000020000000000000000000000000{tail}")
+        format!(
+            "53504c4601050300090000000000000000100000000000000020000000000000000000000000{tail}"
+        )
     );
     let write = BlockRequest { op: BlockOp::Write, fua: false, ..zeroes };
     assert_eq!(
         hex(&Header::request(write).encode()),
-        format!("53504c4601020000090000000000000000100000000000000020000000000000002000000000{tail}")
+        format!(
+            "53504c4601020000090000000000000000100000000000000020000000000000002000000000{tail}"
+        )
     );
     let fenced = Header::reply(RequestId::new(9), Completion::Failed(Fault::Fenced), 0);
     assert_eq!(
@@ -158,12 +166,18 @@ fn golden_frames_v4() {
     let region = Header::bare(Message::Region { number: 7, offset: 4096, length: 1 << 20 });
     assert_eq!(
         hex(&region.encode()),
-        format!("53504c4607000000070000000000000000100000000000000000100000000000{}", "0".repeat(32))
+        format!(
+            "53504c4607000000070000000000000000100000000000000000100000000000{}",
+            "0".repeat(32)
+        )
     );
     let gone = Header::bare(Message::RegionGone { number: 7 });
     assert_eq!(hex(&gone.encode()), format!("53504c46080000000700000000000000{}", "0".repeat(64)));
     let renewed = Header::bare(Message::Renewed { epoch: Epoch::new(12) });
-    assert_eq!(hex(&renewed.encode()), format!("53504c46090000000c00000000000000{}", "0".repeat(64)));
+    assert_eq!(
+        hex(&renewed.encode()),
+        format!("53504c46090000000c00000000000000{}", "0".repeat(64))
+    );
     let mut too_many = gone.encode();
     too_many[12] = 1;
     assert!(Header::decode(&too_many).is_err(), "numbers have 32 bits");
@@ -183,8 +197,10 @@ fn golden_frames_v5() {
 
 #[test]
 fn golden_extents_v3() {
-    let list =
-        [Extent { length: 4096, hole: true, zero: true }, Extent { length: 1, hole: false, zero: false }];
+    let list = [
+        Extent { length: 4096, hole: true, zero: true },
+        Extent { length: 1, hole: false, zero: false },
+    ];
     assert_eq!(hex(&extents::encode(&list)), "001000000000000003000000010000000000000000000000");
 }
 
@@ -206,7 +222,8 @@ fn hostile_headers_are_refused() {
     };
     let good = Header::request(read).encode();
     assert!(Header::decode(&good).is_ok());
-    // (position, value): magic, kind, op, flags, offset overflow with length, payload of a read, status, reserved.
+    // (position, value): magic, kind, op, flags, offset overflow with length, payload of a read,
+    // status, reserved.
     for (at, value) in
         [(0, 0), (4, 99), (5, 99), (6, 8), (33, 1), (36, 1), (38, 1), (40, 1), (47, 1), (28, 1)]
     {
@@ -227,7 +244,10 @@ fn a_long_refusal_is_cut_at_a_character() {
     let text = "ä".repeat(1000);
     let bytes = Welcome::Refused(Refused { refusal: Refusal::Held, text }).encode();
     let (decoded, _) = Welcome::decode(&bytes).expect("decodes").expect("whole");
-    assert_eq!(decoded, Welcome::Refused(Refused { refusal: Refusal::Held, text: "ä".repeat(512) }));
+    assert_eq!(
+        decoded,
+        Welcome::Refused(Refused { refusal: Refusal::Held, text: "ä".repeat(512) })
+    );
 }
 
 fn block_op() -> impl Strategy<Value = BlockOp> {
@@ -236,19 +256,19 @@ fn block_op() -> impl Strategy<Value = BlockOp> {
         Just(BlockOp::Write),
         Just(BlockOp::Flush),
         Just(BlockOp::Discard),
-        (any::<bool>(), any::<bool>()).prop_map(|(no_hole, fast)| BlockOp::WriteZeroes { no_hole, fast }),
+        (any::<bool>(), any::<bool>())
+            .prop_map(|(no_hole, fast)| BlockOp::WriteZeroes { no_hole, fast }),
         Just(BlockOp::Cache),
         Just(BlockOp::Status),
     ]
 }
 
 fn message() -> impl Strategy<Value = Header> {
-    let request = (any::<u64>(), block_op(), 0u64..1 << 46, 0u64..=32 << 20, any::<bool>()).prop_map(
-        |(id, op, offset, length, fua)| {
+    let request = (any::<u64>(), block_op(), 0u64..1 << 46, 0u64..=32 << 20, any::<bool>())
+        .prop_map(|(id, op, offset, length, fua)| {
             let range = ByteRange::new(offset, length).expect("fits");
             Header::request(BlockRequest { id: RequestId::new(id), op, range, fua })
-        },
-    );
+        });
     let done = (any::<u64>(), 0u32..=32 << 20)
         .prop_map(|(id, payload)| Header::reply(RequestId::new(id), Completion::Done(()), payload));
     let failed = (any::<u64>(), 0u16..200).prop_map(|(id, code)| {
@@ -260,11 +280,8 @@ fn message() -> impl Strategy<Value = Header> {
         Just(Message::Leaving),
         Just(Message::Lost),
         Just(Message::Detach),
-        (any::<u32>(), any::<u64>(), any::<u64>()).prop_map(|(number, offset, length)| Message::Region {
-            number,
-            offset,
-            length
-        }),
+        (any::<u32>(), any::<u64>(), any::<u64>())
+            .prop_map(|(number, offset, length)| Message::Region { number, offset, length }),
         any::<u32>().prop_map(|number| Message::RegionGone { number }),
         any::<u64>().prop_map(|epoch| Message::Renewed { epoch: Epoch::new(epoch) }),
         Just(Message::Recall),

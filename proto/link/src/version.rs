@@ -1,4 +1,5 @@
-//! Versions of the link. nebd is rarely upgraded and the gateway often, so a gateway must keep speaking the versions of running nebds.
+//! Versions of the link. nebd is rarely upgraded and the gateway often, so a gateway must keep
+//! speaking the versions of running nebds.
 
 use crate::error::LinkError;
 
@@ -8,38 +9,46 @@ use crate::error::LinkError;
 pub enum LinkVersion {
     /// The welcome tells how small a discard may be to give space back. Otherwise the same as V5.
     V6 = 6,
-    /// A gateway may lend a local file instead of serving it ([`FEATURE_LEND`], [`FEATURE_HOLDS`]). The file's descriptors travel with
-    /// the welcome. New frames ask for the file back and report what was done with it. Otherwise the same as V4.
+    /// A gateway may lend a local file instead of serving it ([`FEATURE_LEND`], [`FEATURE_HOLDS`]).
+    /// The file's descriptors travel with the welcome. New frames ask for the file back and report
+    /// what was done with it. Otherwise the same as V4.
     V5 = 5,
-    /// A hello may offer [`FEATURE_RING`] and carry a ring's descriptors. New frames share and withdraw regions of memory, and tell nebd
-    /// the new epoch when another gateway process has taken the link over. Otherwise the same as V3.
+    /// A hello may offer [`FEATURE_RING`] and carry a ring's descriptors. New frames share and
+    /// withdraw regions of memory, and tell nebd the new epoch when another gateway process has
+    /// taken the link over. Otherwise the same as V3.
     V4 = 4,
-    /// The welcome tells the volume's identity, and a resuming nebd repeats it in its hello. A hello has 56 bytes, a welcome 80, a frame
-    /// 48 with its payload behind it on the socket, an extent 12. Versions 1 and 2 were never released and are not spoken: their hellos
-    /// had no identity, and those of version 1 no epoch, so that a replay could reach another volume.
+    /// The welcome tells the volume's identity, and a resuming nebd repeats it in its hello. A
+    /// hello has 56 bytes, a welcome 80, a frame 48 with its payload behind it on the socket, an
+    /// extent 12. Versions 1 and 2 were never released and are not spoken: their hellos had no
+    /// identity, and those of version 1 no epoch, so that a replay could reach another volume.
     V3 = 3,
 }
 
-/// Offered in a hello and accepted in a welcome: requests and completions travel in a ring, and all other frames over the socket.
+/// Offered in a hello and accepted in a welcome: requests and completions travel in a ring, and all
+/// other frames over the socket.
 pub const FEATURE_RING: u64 = 1;
 
-/// In a hello: others may write to the volume at the same time, and the clients of this nebd expect that.
+/// In a hello: others may write to the volume at the same time, and the clients of this nebd expect
+/// that.
 pub const FEATURE_SHARED: u64 = 2;
 
-/// In a hello: this nebd can use a lent file. In a welcome: it must do so, with the descriptors that came with the welcome or those that
-/// it has already ([`Loan`](crate::Loan)).
+/// In a hello: this nebd can use a lent file. In a welcome: it must do so, with the descriptors
+/// that came with the welcome or those that it has already ([`Loan`](crate::Loan)).
 pub const FEATURE_LEND: u64 = 4;
 
-/// In a hello: this nebd has the volume's file from an earlier link. [`Shown`](crate::Shown) travels with the hello instead of a ring.
+/// In a hello: this nebd has the volume's file from an earlier link. [`Shown`](crate::Shown)
+/// travels with the hello instead of a ring.
 pub const FEATURE_HOLDS: u64 = 8;
 
-/// In a hello: this export is the destination of a migration, and has not had the volume yet. In a welcome: it waits, and the epoch is
-/// that of the source's session. The gateway serves reads. At the first change it withdraws that request and ends the link; the next
-/// welcome lacks this bit. So nebd knows its own session before any of its writes is carried out (`no_late_duplicate`).
+/// In a hello: this export is the destination of a migration, and has not had the volume yet. In a
+/// welcome: it waits, and the epoch is that of the source's session. The gateway serves reads. At
+/// the first change it withdraws that request and ends the link; the next welcome lacks this bit.
+/// So nebd knows its own session before any of its writes is carried out (`no_late_duplicate`).
 pub const FEATURE_WAITS: u64 = 16;
 
-/// In a hello with [`FEATURE_WAITS`]: a client waits for a change. Only such a link makes a takeover, so that the source keeps the volume
-/// if the destination's guest has ended in the meantime.
+/// In a hello with [`FEATURE_WAITS`]: a client waits for a change. Only such a link makes a
+/// takeover, so that the source keeps the volume if the destination's guest has ended in the
+/// meantime.
 pub const FEATURE_CHANGES: u64 = 32;
 
 /// The versions that one side speaks, from the oldest to the newest.
@@ -103,7 +112,8 @@ mod tests {
         assert_eq!(LinkVersion::choose(VersionRange { min: 0, max: 3 }), Ok(LinkVersion::V3));
         assert_eq!(LinkVersion::choose(VersionRange { min: 3, max: 4 }), Ok(LinkVersion::V4));
         for (min, max) in [(7, 9), (2, 2), (1, 1), (0, 0), (9, 1)] {
-            let refused = LinkVersion::choose(VersionRange { min, max }).expect_err("no common version");
+            let refused =
+                LinkVersion::choose(VersionRange { min, max }).expect_err("no common version");
             assert!(refused.to_string().contains(&format!("theirs_min={min}")), "{refused}");
         }
     }

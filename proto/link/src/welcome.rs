@@ -1,9 +1,10 @@
 //! The gateway's answer to a hello: how the volume is served, or why it is not.
 //!
-//! Layout (64 bytes): magic u32 | version u16 | status u16 | features u64 | epoch u64 | size u64 | block_size u32 | flags u32 |
-//! fail_after_ms u32 (0 waits) | request_bytes_max u32 | requests_max u32 | text_len u16 | discard_shift u16 (0 before version 6) | bytes_max u64. Then follows the
-//! text of a refusal, or the identity u128 of an accepted volume. A refusal has the same layout in every version, because it may be about
-//! the version.
+//! Layout (64 bytes): magic u32 | version u16 | status u16 | features u64 | epoch u64 | size u64 |
+//! block_size u32 | flags u32 | fail_after_ms u32 (0 waits) | request_bytes_max u32 | requests_max
+//! u32 | text_len u16 | discard_shift u16 (0 before version 6) | bytes_max u64. Then follows the
+//! text of a refusal, or the identity u128 of an accepted volume. A refusal has the same layout in
+//! every version, because it may be about the version.
 
 use crate::error::LinkError;
 use crate::fields::{put, u16_at, u32_at, u64_at, u128_at, within, zero};
@@ -52,7 +53,8 @@ pub struct Accepted {
     pub geometry: Geometry,
     /// What the volume's engine can do.
     pub traits: VolumeTraits,
-    /// The volume's policy. nebd applies it while the link is down, the gateway while the link is up. In whole milliseconds.
+    /// The volume's policy. nebd applies it while the link is down, the gateway while the link is
+    /// up. In whole milliseconds.
     pub on_unavailable: OnUnavailable,
     /// Most data of one request, bytes.
     pub request_bytes_max: u32,
@@ -73,7 +75,8 @@ pub struct VolumeTraits {
     pub fast_zero: bool,
     /// Seeks are dear.
     pub rotational: bool,
-    /// The smallest aligned range, in bytes, whose discard gives space back: a power of two. 0: nothing special. From version 6 on.
+    /// The smallest aligned range, in bytes, whose discard gives space back: a power of two. 0:
+    /// nothing special. From version 6 on.
     pub discard_bytes: u32,
 }
 
@@ -82,15 +85,20 @@ pub struct VolumeTraits {
 pub enum Refusal {
     /// There is no common version. nebd gives up.
     Version,
-    /// There is no such volume, or its name is not allowed here. nebd gives up if it has not served the volume before.
+    /// There is no such volume, or its name is not allowed here. nebd gives up if it has not served
+    /// the volume before.
     NotFound,
-    /// Another gateway or nebd has the volume. nebd gives up if it has not served the volume before; otherwise its requests fail.
+    /// Another gateway or nebd has the volume. nebd gives up if it has not served the volume
+    /// before; otherwise its requests fail.
     Held,
-    /// The volume may be available later, because the gateway is starting or leaving, or the metadata server is away. nebd tries again.
+    /// The volume may be available later, because the gateway is starting or leaving, or the
+    /// metadata server is away. nebd tries again.
     Unavailable,
-    /// The gateway failed. nebd tries again if it has served the volume before, and gives up otherwise.
+    /// The gateway failed. nebd tries again if it has served the volume before, and gives up
+    /// otherwise.
     Internal,
-    /// The name now belongs to another volume than the one that nebd has served. nebd's requests fail. From version 3 on.
+    /// The name now belongs to another volume than the one that nebd has served. nebd's requests
+    /// fail. From version 3 on.
     Replaced,
 }
 
@@ -99,7 +107,8 @@ pub enum Refusal {
 pub struct Refused {
     /// What nebd acts on.
     pub refusal: Refusal,
-    /// One line for the log: in lower case, with values at the end, and with the next step. Cut at [`TEXT_BYTES_MAX`].
+    /// One line for the log: in lower case, with values at the end, and with the next step. Cut at
+    /// [`TEXT_BYTES_MAX`].
     pub text: String,
 }
 
@@ -140,7 +149,8 @@ impl Welcome {
         bytes
     }
 
-    /// Decodes a welcome at the start of `bytes`; `None` means that more bytes are needed. The second value is the number of bytes used.
+    /// Decodes a welcome at the start of `bytes`; `None` means that more bytes are needed. The
+    /// second value is the number of bytes used.
     ///
     /// # Errors
     /// Any `LinkError`.
@@ -155,7 +165,8 @@ impl Welcome {
         let text_len = u16_at(bytes, 52);
         if status == 0 {
             zero("text_len", text_len.into())?;
-            // Another version's welcome may be shorter, so the version is checked before waiting for more bytes.
+            // Another version's welcome may be shorter, so the version is checked before waiting
+            // for more bytes.
             let version = LinkVersion::from_raw(u16_at(bytes, 4))?;
             let Some(whole) = bytes.get(..WELCOME_ACCEPTED_BYTES) else { return Ok(None) };
             return Ok(Some((Self::Accepted(Accepted::decode(whole, version)?), whole.len())));
@@ -163,8 +174,8 @@ impl Welcome {
         within("text_len", text_len.into(), TEXT_BYTES_MAX as u64)?;
         let end = WELCOME_FIXED_BYTES + usize::from(text_len);
         let Some(text) = bytes.get(WELCOME_FIXED_BYTES..end) else { return Ok(None) };
-        let refusal =
-            Refusal::from_code(status).ok_or(LinkError::Unknown { field: "status", value: status.into() })?;
+        let refusal = Refusal::from_code(status)
+            .ok_or(LinkError::Unknown { field: "status", value: status.into() })?;
         let refused = Refused { refusal, text: String::from_utf8_lossy(text).into_owned() };
         Ok(Some((Self::Refused(refused), end)))
     }
@@ -182,7 +193,9 @@ impl Accepted {
         let fail_after_ms = match self.on_unavailable {
             OnUnavailable::Wait => 0,
             // 0 would mean "wait". Limits above 32 bits (49 days) become 49 days.
-            OnUnavailable::FailAfter(limit) => u32::try_from(limit.as_millis()).unwrap_or(u32::MAX).max(1),
+            OnUnavailable::FailAfter(limit) => {
+                u32::try_from(limit.as_millis()).unwrap_or(u32::MAX).max(1)
+            }
         };
         put(bytes, 4, &(self.version as u16).to_le_bytes());
         put(bytes, 8, &self.features.to_le_bytes());

@@ -1,6 +1,7 @@
 //! Identifies the caller: by the kernel on this host, by its certificate on another one.
 //!
-//! Called by the [`guard`](crate::guard). [`unix`] handles unix sockets, [`spline_trust::Gate`] TCP. Must not know which call it is.
+//! Called by the [`guard`](crate::guard). [`unix`] handles unix sockets, [`spline_trust::Gate`]
+//! TCP. Must not know which call it is.
 
 pub mod unix;
 mod who;
@@ -73,26 +74,32 @@ impl Caller {
     pub(crate) const fn address(&self) -> Option<IpAddr> {
         match self {
             Self::User { .. } | Self::Unknown => None,
-            Self::Certified(_, address) | Self::Plain(address) | Self::Nobody(address) => Some(*address),
+            Self::Certified(_, address) | Self::Plain(address) | Self::Nobody(address) => {
+                Some(*address)
+            }
         }
     }
 
-    /// `named` is believed from a certified host, root and this process's own user. `here` is this host. May block for ordinary users.
+    /// `named` is believed from a certified host, root and this process's own user. `here` is this
+    /// host. May block for ordinary users.
     pub(crate) fn who(&self, named: Option<String>, here: Option<Host>) -> Who {
         static OWN: OnceLock<String> = OnceLock::new();
         let (user, host) = match self {
             Self::User { uid, .. } if self.is_ordinary() => (Some(name_or_number(*uid)), here),
             Self::User { .. } if named.is_some() => (named, here),
             Self::User { uid: 0, .. } => (Some("root".to_owned()), here),
-            Self::User { uid, .. } => (Some(OWN.get_or_init(|| name_or_number(*uid)).clone()), here),
+            Self::User { uid, .. } => {
+                (Some(OWN.get_or_init(|| name_or_number(*uid)).clone()), here)
+            }
             Self::Certified(host, _) => (named, Some(host.clone())),
             Self::Unknown | Self::Plain(_) | Self::Nobody(_) => (None, None),
         };
         Who { user, host, address: self.address() }
     }
 
-    /// Whether the caller is in the group of admins, according to the kernel or the group file. With the file, new members need not log in
-    /// again. May block, because the file may be on the network.
+    /// Whether the caller is in the group of admins, according to the kernel or the group file.
+    /// With the file, new members need not log in again. May block, because the file may be on the
+    /// network.
     pub fn is_admin(&self) -> bool {
         let Self::User { uid, groups } = self else { return false };
         let Ok(Some(admins)) = Group::from_name(ADMINS) else { return false };
@@ -148,7 +155,8 @@ mod tests {
     #[test]
     fn a_name_is_not_believed_from_everybody() {
         let who = |caller: Caller| caller.who(Some("alice".into()), None);
-        let (user, there) = (|uid| Caller::User { uid, groups: Vec::new() }, IpAddr::from([192, 0, 2, 2]));
+        let (user, there) =
+            (|uid| Caller::User { uid, groups: Vec::new() }, IpAddr::from([192, 0, 2, 2]));
         assert_eq!(who(user(0)).to_string(), "alice@localhost");
         assert_eq!(who(user(54_321)).to_string(), "54321@localhost");
         for caller in [Caller::Plain(there), Caller::Nobody(there), Caller::Unknown] {

@@ -1,6 +1,8 @@
-//! The caller's end of a gRPC connection. The [`Trust`] decides whether it is encrypted, each time that it is made.
+//! The caller's end of a gRPC connection. The [`Trust`] decides whether it is encrypted, each time
+//! that it is made.
 //!
-//! Called by the [`Leader`](crate::leader::Leader) and the command line, which bring their own time limits.
+//! Called by the [`Leader`](crate::leader::Leader) and the command line, which bring their own time
+//! limits.
 
 use crate::fault::cause_of;
 use hyper_util::rt::TokioIo;
@@ -25,7 +27,8 @@ pub(crate) enum Way {
     Proven,
 }
 
-/// Connects to `host:port`, whose host must have `role`, or to the path of a socket. The channel connects again when it must.
+/// Connects to `host:port`, whose host must have `role`, or to the path of a socket. The channel
+/// connects again when it must.
 ///
 /// # Errors
 /// The cause, such as "connection refused", or why the server's certificate does not count.
@@ -58,10 +61,12 @@ pub(crate) async fn connect_by(
     tune: impl FnOnce(Endpoint) -> Endpoint,
 ) -> io::Result<Channel> {
     let is_path = address.starts_with('/');
-    let endpoint = Endpoint::from_shared(format!("{}{address}", if is_path { "unix:" } else { "http://" }));
-    let endpoint = tune(
-        endpoint.map_err(|error| io::Error::other(format!("not an address, write host:port: {error}")))?,
-    );
+    let endpoint =
+        Endpoint::from_shared(format!("{}{address}", if is_path { "unix:" } else { "http://" }));
+    let endpoint =
+        tune(endpoint.map_err(|error| {
+            io::Error::other(format!("not an address, write host:port: {error}"))
+        })?);
     if is_path {
         return endpoint.connect().await.map_err(cause);
     }
@@ -90,16 +95,21 @@ async fn dial(way: Way, trust: &Trust, address: SocketAddr, role: Role) -> io::R
         Way::Allowed => trust.connect(address, role).await?,
         Way::Proven => trust.connect_securely(address, role).await?,
     };
-    // Any user may take the port of a server that is down. People, also root, may call a cluster that another user runs.
-    let is_server =
-        !rustix::process::geteuid().is_root() && (trust.credentials().is_some() || trust.policy().is_some());
-    let must_prove = way == Way::Proven || (is_server && matches!(stream.peer().kind, PeerKind::Local(_)));
+    // Any user may take the port of a server that is down. People, also root, may call a cluster
+    // that another user runs.
+    let is_server = !rustix::process::geteuid().is_root()
+        && (trust.credentials().is_some() || trust.policy().is_some());
+    let must_prove =
+        way == Way::Proven || (is_server && matches!(stream.peer().kind, PeerKind::Local(_)));
     // A process of root beside a server of the user who has the host's key.
     let keeper = || Some(PeerKind::Local(trust.dir()?.path().metadata().ok()?.uid()));
     if !must_prove || stream.peer().is_proven() || keeper().as_ref() == Some(&stream.peer().kind) {
         return Ok(stream);
     }
-    Err(io::Error::other(format!("{} listens there; run all servers of a host as one user", stream.peer())))
+    Err(io::Error::other(format!(
+        "{} listens there; run all servers of a host as one user",
+        stream.peer()
+    )))
 }
 
 fn cause(error: tonic::transport::Error) -> io::Error {

@@ -1,10 +1,13 @@
-//! Names the cluster in calls to the metadata server, and in its answers. The cluster's id is sent as gRPC metadata.
+//! Names the cluster in calls to the metadata server, and in its answers. The cluster's id is sent
+//! as gRPC metadata.
 //!
-//! Called by the metadata server, which wraps its services in [`Named`], and by all its clients. A metadata server that starts on an empty
-//! directory is a new cluster. It answers at the address of the old one, but knows neither volumes nor chunks. A client that believed it
-//! would give up everything.
+//! Called by the metadata server, which wraps its services in [`Named`], and by all its clients. A
+//! metadata server that starts on an empty directory is a new cluster. It answers at the address of
+//! the old one, but knows neither volumes nor chunks. A client that believed it would give up
+//! everything.
 //!
-//! Builds from before this module send no id. Their calls are served, and their answers are accepted.
+//! Builds from before this module send no id. Their calls are served, and their answers are
+//! accepted.
 
 use std::fmt;
 use std::future::ready;
@@ -21,7 +24,8 @@ const KEY: &str = "spline-cluster-id";
 /// Longest id, bytes. The metadata server creates ids of 32 digits.
 const ID_BYTES_MAX: usize = 64;
 
-/// The id of a cluster. It is created when the metadata server starts for the first time, and never changes.
+/// The id of a cluster. It is created when the metadata server starts for the first time, and never
+/// changes.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct ClusterId(String);
 
@@ -62,7 +66,9 @@ impl FromStr for ClusterId {
 
     fn from_str(text: &str) -> Result<Self, String> {
         match text.len() {
-            1..=ID_BYTES_MAX if text.bytes().all(|byte| byte.is_ascii_graphic()) => Ok(Self(text.to_owned())),
+            1..=ID_BYTES_MAX if text.bytes().all(|byte| byte.is_ascii_graphic()) => {
+                Ok(Self(text.to_owned()))
+            }
             bytes => Err(format!("not the id of a cluster: bytes={bytes} limit={ID_BYTES_MAX}")),
         }
     }
@@ -77,8 +83,8 @@ impl fmt::Display for ClusterId {
 /// The metadata server that answered belongs to another cluster than expected.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "the metadata server that answers belongs to another cluster; is its data directory mounted, is the address right: \
-     cluster={answered} expected={expected}"
+    "the metadata server that answers belongs to another cluster; is its data directory mounted, \
+     is the address right: cluster={answered} expected={expected}"
 )]
 pub struct OtherCluster {
     /// The expected cluster.
@@ -90,7 +96,8 @@ pub struct OtherCluster {
 /// Called for each call that is refused.
 pub type Refused = Arc<dyn Fn(&OtherCluster) + Send + Sync>;
 
-/// A service of one cluster. Each of its answers names the cluster, errors too. It refuses calls that are meant for another one.
+/// A service of one cluster. Each of its answers names the cluster, errors too. It refuses calls
+/// that are meant for another one.
 #[derive(Clone)]
 pub struct Named<S> {
     inner: S,
@@ -164,17 +171,26 @@ mod tests {
         let mut metadata = MetadataMap::new();
         assert_eq!(ClusterId::named_in(&metadata), None);
         id("a1").attach(&mut metadata);
-        assert_eq!(metadata.get("spline-cluster-id").map(|value| value.as_bytes()), Some(&b"a1"[..]));
+        assert_eq!(
+            metadata.get("spline-cluster-id").map(|value| value.as_bytes()),
+            Some(&b"a1"[..])
+        );
         let named = ClusterId::named_in(&metadata);
         assert_eq!(named, Some(id("a1")));
         assert_eq!(id("a1").check(named.as_ref()), Ok(()));
         assert_eq!(id("a1").check(None), Ok(()), "a build that names nothing");
         let refused = id("b2").check(named.as_ref()).expect_err("another one").to_string();
-        assert!(refused.contains("data directory mounted") && refused.contains("cluster=a1 expected=b2"));
+        assert!(
+            refused.contains("data directory mounted")
+                && refused.contains("cluster=a1 expected=b2")
+        );
         let call = metadata.into_headers();
         assert_eq!(meant_for(&call, &id("a1")), Ok(()));
         let refused = meant_for(&call, &id("b2")).expect_err("meant for another one").to_string();
-        assert!(refused.ends_with("cluster=b2 expected=a1"), "the same words on both sides: {refused}");
+        assert!(
+            refused.ends_with("cluster=b2 expected=a1"),
+            "the same words on both sides: {refused}"
+        );
     }
 
     #[test]

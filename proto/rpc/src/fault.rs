@@ -3,7 +3,8 @@
 use spline_types::{Fault, Invalid, Unavailable};
 use tonic::{Code, Status};
 
-/// The fault that a status code stands for. Codes that Spline never sends are sorted by whether a retry may help.
+/// The fault that a status code stands for. Codes that Spline never sends are sorted by whether a
+/// retry may help.
 pub const fn fault_of(code: Code) -> Fault {
     match code {
         Code::InvalidArgument | Code::NotFound | Code::AlreadyExists | Code::OutOfRange => {
@@ -21,8 +22,9 @@ pub const fn fault_of(code: Code) -> Fault {
     }
 }
 
-/// The cause of a status as text, never empty. That is the text of the innermost error, such as "connection refused": the errors around
-/// it only say that a transport has failed. A server that does not know a call sends no text at all.
+/// The cause of a status as text, never empty. That is the text of the innermost error, such as
+/// "connection refused": the errors around it only say that a transport has failed. A server that
+/// does not know a call sends no text at all.
 pub fn cause_of(status: &Status) -> String {
     let mut text = status.message().to_owned();
     let mut next = std::error::Error::source(status);
@@ -32,10 +34,9 @@ pub fn cause_of(status: &Status) -> String {
     }
     match status.code() {
         _ if !text.is_empty() => text,
-        Code::Unimplemented => {
-            "another service of Spline answers there, or an older metadata server, set mds to its host:port"
-                .to_owned()
-        }
+        Code::Unimplemented => "another service of Spline answers there, or an older metadata \
+                                server, set mds to its host:port"
+            .to_owned(),
         code => code.to_string(),
     }
 }
@@ -60,7 +61,8 @@ mod tests {
     fn a_status_without_words_says_something() {
         assert_eq!(cause_of(&Status::internal("disk is gone")), "disk is gone");
         assert!(
-            cause_of(&Status::new(Code::Unimplemented, "")).contains("another service of Spline answers")
+            cause_of(&Status::new(Code::Unimplemented, ""))
+                .contains("another service of Spline answers")
         );
         assert!(!cause_of(&Status::new(Code::Internal, "")).is_empty());
     }

@@ -1,7 +1,9 @@
-//! Refuses calls that the caller may not make, before their bodies are read. No other code checks the roles of calls.
+//! Refuses calls that the caller may not make, before their bodies are read. No other code checks
+//! the roles of calls.
 //!
-//! Called by the servers, which wrap their services in [`Guarded`]. [`rights`](crate::rights) has the role that a call requires,
-//! [`caller`](crate::caller) identifies who makes it, and `judge` decides. Refusals are counted and logged.
+//! Called by the servers, which wrap their services in [`Guarded`]. [`rights`](crate::rights) has
+//! the role that a call requires, [`caller`](crate::caller) identifies who makes it, and `judge`
+//! decides. Refusals are counted and logged.
 
 mod judge;
 mod lines;
@@ -50,7 +52,8 @@ impl Guard {
         Self { trust: spline_trust::current(), refused, lines: Arc::default(), relay: None }
     }
 
-    /// The same guard, but it hands the calls of this host's users that it allows to `relay`, if that takes them.
+    /// The same guard, but it hands the calls of this host's users that it allows to `relay`, if
+    /// that takes them.
     #[must_use]
     pub fn relaying(&self, relay: Relay) -> Self {
         Self { relay: Some(Arc::new(relay)), ..self.clone() }
@@ -64,8 +67,9 @@ impl Guard {
         named: Option<String>,
     ) -> Result<Who, Status> {
         let (asking, here, policy) = (caller.clone(), self.trust.host(), self.trust.policy());
-        let decide =
-            move || judge::judge(&asking, right, policy.as_deref()).map(|()| asking.who(named, here));
+        let decide = move || {
+            judge::judge(&asking, right, policy.as_deref()).map(|()| asking.who(named, here))
+        };
         let decided = match caller.is_ordinary() {
             // Looking up users and groups may use the network.
             true => tokio::task::spawn_blocking(decide)
@@ -76,7 +80,8 @@ impl Guard {
         decided.inspect_err(|refusal| {
             self.refused.get_or_create(&[("call", right.call), ("caller", caller.kind())]).inc();
             let from = caller.address().unwrap_or(Ipv4Addr::LOCALHOST.into());
-            if self.lines.lock().unwrap_or_else(PoisonError::into_inner).admit(from, Instant::now()) {
+            if self.lines.lock().unwrap_or_else(PoisonError::into_inner).admit(from, Instant::now())
+            {
                 tracing::warn!(call = right.call, %from, why = refusal.message(), "call refused");
             }
         })

@@ -1,7 +1,8 @@
-//! Keeps the trust of a server's process up to date: reports to the metadata servers, takes their policy, and renews the host's key.
+//! Keeps the trust of a server's process up to date: reports to the metadata servers, takes their
+//! policy, and renews the host's key.
 //!
-//! Started by each server. With a certificate, it only talks to servers that prove to belong to the cluster. Must never know what a policy
-//! allows, or when a key is due.
+//! Started by each server. With a certificate, it only talks to servers that prove to belong to the
+//! cluster. Must never know what a policy allows, or when a key is due.
 
 mod renewal;
 
@@ -26,7 +27,8 @@ pub const COMMAND: &str = "spline";
 
 /// A server's process, as it reports itself.
 pub struct Process {
-    /// `gateway`, `chunkserver`, `worker` or `mds`. The last takes the policy from its own state, not from answers.
+    /// `gateway`, `chunkserver`, `worker` or `mds`. The last takes the policy from its own state,
+    /// not from answers.
     pub name: &'static str,
     /// The address at which other hosts reach it.
     pub listen: Option<SocketAddr>,
@@ -71,7 +73,8 @@ struct Follower<'a> {
 
 impl<'a> Follower<'a> {
     fn new(leader: &Leader, process: &'a Process) -> Self {
-        let [any, proven] = [Way::Allowed, Way::Proven].map(|way| leader.for_bulk(CALL_LIMIT).with_way(way));
+        let [any, proven] =
+            [Way::Allowed, Way::Proven].map(|way| leader.for_bulk(CALL_LIMIT).with_way(way));
         Self {
             process,
             trust: spline_trust::current(),
@@ -92,11 +95,15 @@ impl<'a> Follower<'a> {
             HostsClient::new(channel).follow(request).await
         });
         let answered = match asked.await {
-            Err(Failure::Refused { status, .. }) if status.code() == Code::Unimplemented => return Ok(()),
+            Err(Failure::Refused { status, .. }) if status.code() == Code::Unimplemented => {
+                return Ok(());
+            }
             answered => answered?,
         };
         if own.is_none() && self.trust.credentials().is_some() {
-            return Err(Failure::Unreachable { tried: "this host has just joined, and asks again".into() });
+            return Err(Failure::Unreachable {
+                tried: "this host has just joined, and asks again".into(),
+            });
         }
         let reply = answered.message;
         self.answering = answered.cluster;
@@ -105,7 +112,11 @@ impl<'a> Follower<'a> {
         let is_wanted = reply.send_policy && !has_sent && self.trust.policy().is_some();
         if !reply.policy.is_empty() && !is_wanted && self.process.name != Role::Mds.as_str() {
             self.unsaved = Some(Policy::decode(&reply.policy).map_err(|error| {
-                tracing::warn!(%error, mds = answered.address, "can not read the cluster's policy, upgrade this host");
+                tracing::warn!(
+                    %error,
+                    mds = answered.address,
+                    "can not read the cluster's policy, upgrade this host"
+                );
                 Failure::Unreachable { tried: format!("{}: {error}", answered.address) }
             })?);
         }
@@ -126,7 +137,9 @@ impl<'a> Follower<'a> {
         match blocking(move || trust.apply(policy)).await {
             Ok(()) => self.unsaved = None,
             Err(error) => {
-                tracing::warn!(%error, "could not keep the cluster's policy for the next start, trying again")
+                tracing::warn!(
+                    %error, "could not keep the cluster's policy for the next start, trying again"
+                )
             }
         }
     }
@@ -134,13 +147,17 @@ impl<'a> Follower<'a> {
     /// A host must find the others when the server at which it has joined is away.
     async fn keep_servers(&mut self) {
         let listed = self.proven.listed();
-        let Some(dir) = self.trust.dir().filter(|_| !listed.is_empty() && listed != self.servers).cloned()
+        let Some(dir) =
+            self.trust.dir().filter(|_| !listed.is_empty() && listed != self.servers).cloned()
         else {
             return;
         };
         self.servers.clone_from(&listed);
         if let Err(error) = blocking(move || dir.update_servers(&listed)).await {
-            tracing::warn!(%error, "can not keep the addresses of the metadata servers, list all of them in mds");
+            tracing::warn!(
+                %error,
+                "can not keep the addresses of the metadata servers, list all of them in mds"
+            );
         }
     }
 
@@ -170,7 +187,10 @@ impl<'a> Follower<'a> {
             revision: policy.as_ref().map_or(0, |policy| policy.revision),
             plain: plain.collect(),
             old: old.collect(),
-            policy: policy.filter(|_| self.sends_policy).map(|policy| policy.encode()).unwrap_or_default(),
+            policy: policy
+                .filter(|_| self.sends_policy)
+                .map(|policy| policy.encode())
+                .unwrap_or_default(),
         }
     }
 }
@@ -179,5 +199,7 @@ impl<'a> Follower<'a> {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, TrustError> + Send + 'static,
 ) -> Result<T, TrustError> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| TrustError::Failed(format!("finish: {error}")))?
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| TrustError::Failed(format!("finish: {error}")))?
 }

@@ -1,7 +1,8 @@
 //! Finds the metadata server that leads, for gateways, chunkservers and the command line.
 //!
-//! A call goes to the server that answered last, then to the others. Answers list all servers, so one configured address that answers is
-//! enough. While the servers elect a leader, the call is repeated. Must never know what a call means.
+//! A call goes to the server that answered last, then to the others. Answers list all servers, so
+//! one configured address that answers is enough. While the servers elect a leader, the call is
+//! repeated. Must never know what a call means.
 
 mod book;
 mod search;
@@ -30,7 +31,8 @@ const NOT_LEADER: &str = "spline-not-leader";
 const UNREACHED: &str = "spline-unreached";
 /// Longest wait for a connection to the only server. A running one answers sooner.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
-/// A server that is silent for so long counts as dead, if there are others. They replace a silent leader after the same time.
+/// A server that is silent for so long counts as dead, if there are others. They replace a silent
+/// leader after the same time.
 const SILENCE: Duration = Duration::from_millis(500);
 
 /// Lists the addresses of all servers in an answer.
@@ -62,7 +64,9 @@ pub fn servers_in(metadata: &MetadataMap) -> Vec<String> {
 
 /// The servers that the caller of a request has repeatedly failed to reach.
 pub fn unreached_in(metadata: &MetadataMap) -> Vec<String> {
-    book::addresses(metadata.get(UNREACHED).and_then(|value| value.to_str().ok()).unwrap_or_default())
+    book::addresses(
+        metadata.get(UNREACHED).and_then(|value| value.to_str().ok()).unwrap_or_default(),
+    )
 }
 
 /// Whether a call may be sent again although it may have been carried out.
@@ -135,7 +139,8 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// `addresses` are `host:port`, or paths of sockets. `limit` is the longest wait for one server's answer, and for an election.
+    /// `addresses` are `host:port`, or paths of sockets. `limit` is the longest wait for one
+    /// server's answer, and for an election.
     pub fn new(addresses: Vec<String>, limit: Duration) -> Self {
         Self {
             limit,
@@ -148,7 +153,8 @@ impl Leader {
         }
     }
 
-    /// Keeps the addresses that answers list in a file, for a start while no configured server runs.
+    /// Keeps the addresses that answers list in a file, for a start while no configured server
+    /// runs.
     #[must_use]
     pub fn remembering(self, file: PathBuf) -> Self {
         lock(&self.book).remember_in(file);
@@ -175,7 +181,8 @@ impl Leader {
         Self { way, ..self }
     }
 
-    /// A client with the same addresses, for large messages. It has connections of its own, and its pings may wait behind a message.
+    /// A client with the same addresses, for large messages. It has connections of its own, and its
+    /// pings may wait behind a message.
     #[must_use]
     pub fn for_bulk(&self, limit: Duration) -> Self {
         Self {
@@ -209,7 +216,8 @@ impl Leader {
             let request = search.request().map(|()| message.clone());
             // The deadline in the request has no effect on a server that does not respond at all.
             let sent = tokio::time::timeout(self.limit, send(channel, request));
-            match sent.await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time"))) {
+            match sent.await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")))
+            {
                 Ok(response) if search.accept(&address, response.metadata()) => {
                     let cluster = ClusterId::named_in(response.metadata());
                     return Ok(Answered { message: response.into_inner(), address, cluster });
@@ -246,9 +254,11 @@ impl Leader {
         };
         lock(&self.channels).insert(key, channel.clone());
         if repeat == Repeat::Never && has_others {
-            // The kernel also accepts connections for a process that hangs. Any answer shows that this one runs.
+            // The kernel also accepts connections for a process that hangs. Any answer shows that
+            // this one runs.
             let mut client = MembersClient::new(channel.clone());
-            let asked = tokio::time::timeout(self.limit, client.list(ListMembersRequest::default())).await;
+            let asked =
+                tokio::time::timeout(self.limit, client.list(ListMembersRequest::default())).await;
             if let Err(status) = asked.map_err(|_| "no answer in time")?
                 && is_passing(&status)
             {
@@ -263,10 +273,13 @@ impl Leader {
 async fn connect(address: &str, way: Way, silence: Option<Duration>) -> Result<Channel, String> {
     let limit = silence.unwrap_or(CONNECT_LIMIT);
     let tune = |endpoint: Endpoint| match silence {
-        Some(silence) => endpoint.http2_keep_alive_interval(silence / 5).keep_alive_timeout(silence * 4 / 5),
+        Some(silence) => {
+            endpoint.http2_keep_alive_interval(silence / 5).keep_alive_timeout(silence * 4 / 5)
+        }
         None => endpoint,
     };
-    // The channel also connects again by itself, and a handshake with a process that hangs would never end.
+    // The channel also connects again by itself, and a handshake with a process that hangs would
+    // never end.
     let made = channel::connect_by(way, spline_trust::current(), address, Role::Mds, |endpoint| {
         tune(endpoint).connect_timeout(limit)
     });
@@ -274,11 +287,13 @@ async fn connect(address: &str, way: Way, silence: Option<Duration>) -> Result<C
     made.map_err(|_| "no connection in time")?.map_err(|error| error.to_string())
 }
 
-/// Whether the server is gone, slow, or can not serve now. A status with a source comes from a broken connection on this side, and may have
-/// any code.
+/// Whether the server is gone, slow, or can not serve now. A status with a source comes from a
+/// broken connection on this side, and may have any code.
 pub fn is_passing(status: &Status) -> bool {
-    matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Aborted)
-        || std::error::Error::source(status).is_some()
+    matches!(
+        status.code(),
+        Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Aborted
+    ) || std::error::Error::source(status).is_some()
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -1,6 +1,7 @@
 //! Messages as bytes, for code that handles calls without knowing them.
 //!
-//! Called by the [`relay`](crate::relay), the [`guard`](crate::guard) and the [`stub`](crate::stub)s. On the wire, a single answer is a stream of one message.
+//! Called by the [`relay`](crate::relay), the [`guard`](crate::guard) and the
+//! [`stub`](crate::stub)s. On the wire, a single answer is a stream of one message.
 
 use prost::bytes::{Buf, BufMut, Bytes};
 use tonic::body::Body;
@@ -24,8 +25,8 @@ pub async fn send(
     call: &str,
     request: Request<Bytes>,
 ) -> Result<Response<Streaming<Bytes>>, Status> {
-    let path =
-        PathAndQuery::try_from(format!("/{call}")).map_err(|error| Status::from_error(error.into()))?;
+    let path = PathAndQuery::try_from(format!("/{call}"))
+        .map_err(|error| Status::from_error(error.into()))?;
     let mut client = tonic::client::Grpc::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
     client.ready().await.map_err(|error| Status::from_error(error.into()))?;
     client.server_streaming(request, path, Raw).await

@@ -1,6 +1,8 @@
-//! Passes the calls of this host's users on to the leading metadata server, with the user's name. Users can not read the host's key.
+//! Passes the calls of this host's users on to the leading metadata server, with the user's name.
+//! Users can not read the host's key.
 //!
-//! Called by the [`guard`](crate::guard) of a gateway or of a follower, after it has checked the user. Must never know what a call means.
+//! Called by the [`guard`](crate::guard) of a gateway or of a follower, after it has checked the
+//! user. Must never know what a call means.
 
 use crate::caller::{Caller, name_user};
 use crate::cluster_id::ClusterId;
@@ -20,11 +22,13 @@ use tonic::{Request, Response, Status};
 
 /// Longest wait for an answer. The slowest calls wait a minute for a backup store.
 const CALL_LIMIT: Duration = Duration::from_secs(70);
-/// Longest wait for an election. The reason of a failure should reach `spline`, which waits for 10 s.
+/// Longest wait for an election. The reason of a failure should reach `spline`, which waits for 10
+/// s.
 const ELECTION_LIMIT: Duration = Duration::from_secs(8);
 /// Longest request, bytes. Those of people hold names and settings.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
-/// Most calls that look, and most that change, at a time. Further ones wait. This bounds the memory that users can take from a gateway.
+/// Most calls that look, and most that change, at a time. Further ones wait. This bounds the memory
+/// that users can take from a gateway.
 const CALLS_MAX: usize = 32;
 
 /// The way from this host's users to the metadata servers.
@@ -34,7 +38,8 @@ pub struct Relay {
     changes: Lane,
 }
 
-/// Connections and places for one kind of calls. A user who does not read answers must not hold up admins, or the process's own calls.
+/// Connections and places for one kind of calls. A user who does not read answers must not hold up
+/// admins, or the process's own calls.
 struct Lane {
     leader: Leader,
     places: Arc<Semaphore>,
@@ -42,7 +47,10 @@ struct Lane {
 
 impl Relay {
     /// Passes calls on to the servers that `leader` knows, whenever `is_needed`.
-    pub fn new(leader: &Leader, is_needed: impl Fn(&Caller) -> bool + Send + Sync + 'static) -> Self {
+    pub fn new(
+        leader: &Leader,
+        is_needed: impl Fn(&Caller) -> bool + Send + Sync + 'static,
+    ) -> Self {
         let lane = || Lane {
             leader: leader.for_bulk(CALL_LIMIT).with_election_limit(ELECTION_LIMIT),
             places: Arc::new(Semaphore::new(CALLS_MAX)),
@@ -87,7 +95,8 @@ impl Relay {
     }
 }
 
-/// Of the caller's metadata only the cluster's id goes on. The answer lists no servers, because the caller could not use them.
+/// Of the caller's metadata only the cluster's id goes on. The answer lists no servers, because the
+/// caller could not use them.
 async fn ask(
     leader: &Leader,
     right: &Right,

@@ -1,7 +1,9 @@
-//! Looks up host names, anew for each connection, so that a server is found after its address has changed.
+//! Looks up host names, anew for each connection, so that a server is found after its address has
+//! changed.
 //!
-//! The system's resolver blocks, and may hang for minutes. So each name has at most one lookup at a time, on a thread that no runtime
-//! waits for. While lookups fail or are slow, the name's last addresses are used.
+//! The system's resolver blocks, and may hang for minutes. So each name has at most one lookup at a
+//! time, on a thread that no runtime waits for. While lookups fail or are slow, the name's last
+//! addresses are used.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,7 +14,8 @@ use tokio::sync::watch;
 
 /// Longest wait for the first addresses of a name. The system asks its next name server after 5 s.
 const FIRST_LIMIT: Duration = Duration::from_secs(15);
-/// Longest wait if there are earlier addresses. It leaves time to connect before a server counts as silent.
+/// Longest wait if there are earlier addresses. It leaves time to connect before a server counts as
+/// silent.
 const REFRESH_LIMIT: Duration = Duration::from_millis(200);
 /// Most names, and so most threads. They come from the configuration.
 const NAMES_MAX: usize = 1024;
@@ -31,7 +34,8 @@ struct Name {
 /// The addresses of `host:port`.
 ///
 /// # Errors
-/// If the name has never had an address in this process, and the resolver refuses or does not answer.
+/// If the name has never had an address in this process, and the resolver refuses or does not
+/// answer.
 pub async fn resolve(name: &str) -> io::Result<Vec<SocketAddr>> {
     match name.parse() {
         Ok(address) => Ok(vec![address]),
@@ -65,7 +69,9 @@ fn ask(
 ) -> io::Result<watch::Receiver<Name>> {
     let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
     if names.len() >= NAMES_MAX && !names.contains_key(name) {
-        return Err(io::Error::other(format!("too many host names, use IP addresses: limit={NAMES_MAX}")));
+        return Err(io::Error::other(format!(
+            "too many host names, use IP addresses: limit={NAMES_MAX}"
+        )));
     }
     let shared = names.entry(name.to_owned()).or_default().clone();
     let (receiver, mut was_asked) = (shared.subscribe(), false);
@@ -88,7 +94,8 @@ fn ask(
 fn finish(shared: &watch::Sender<Name>, found: io::Result<Vec<SocketAddr>>) {
     shared.send_modify(|state| {
         state.is_asked = false;
-        state.error = found.map(|addresses| state.addresses = addresses).err().map(|error| error.to_string());
+        state.error =
+            found.map(|addresses| state.addresses = addresses).err().map(|error| error.to_string());
     });
 }
 
@@ -105,7 +112,10 @@ mod tests {
     async fn a_name_follows_its_address_and_keeps_the_last_one_while_the_resolver_fails_or_hangs() {
         const NAME: &str = "moving.example:1";
         let refuse = |_: &str| Err(io::Error::other("no such name"));
-        assert_eq!(resolve_by(NAME, refuse).await.expect_err("unknown").to_string(), "no such name");
+        assert_eq!(
+            resolve_by(NAME, refuse).await.expect_err("unknown").to_string(),
+            "no such name"
+        );
         assert_eq!(resolve_by(NAME, |_| Ok(at(1))).await.expect("known"), at(1));
 
         ask(NAME, refuse).expect("asks").changed().await.expect("ends");

@@ -1,6 +1,7 @@
 //! The table of all calls, and who may make them.
 //!
-//! Called by the [`guard`](crate::guard). Has no side effects. A call that is not in the table is refused.
+//! Called by the [`guard`](crate::guard). Has no side effects. A call that is not in the table is
+//! refused.
 
 /// The role that a call requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -75,7 +76,11 @@ pub const RIGHTS: &[Right] = &[
     right("spline.mds.v1.Snapshots/CreateClone", Role::Admin, "create a clone"),
     right("spline.mds.v1.Eras/Follow", Role::Gateway, "take part in snapshots as a gateway"),
     right("spline.mds.v1.Eras/OpenSnapshot", Role::GatewayOrWorker, "open a snapshot for reading"),
-    right("spline.mds.v1.Eras/KeepSnapshot", Role::GatewayOrWorker, "keep a snapshot open for reading"),
+    right(
+        "spline.mds.v1.Eras/KeepSnapshot",
+        Role::GatewayOrWorker,
+        "keep a snapshot open for reading",
+    ),
     right("spline.mds.v1.Cluster/Status", Role::Reader, "look at the cluster"),
     right("spline.mds.v1.Cluster/Routes", Role::Reader, "look up where data lies"),
     right("spline.mds.v1.Cluster/Remove", Role::Admin, "give up a chunkserver"),
@@ -112,14 +117,26 @@ pub const RIGHTS: &[Right] = &[
     right("spline.mds.v1.Hosts/FetchKeys", Role::Mds, "fetch the authority's key"),
     right("spline.mds.v1.Recovery/Backup", Role::Admin, "back up the metadata"),
     right("spline.mds.v1.Recovery/AcceptLoss", Role::Admin, "accept a loss after a restore"),
-    right("spline.mds.v1.Recovery/Attend", Role::Chunkserver, "help to restore metadata as a chunkserver"),
+    right(
+        "spline.mds.v1.Recovery/Attend",
+        Role::Chunkserver,
+        "help to restore metadata as a chunkserver",
+    ),
     right("spline.mds.v1.Recovery/Testify", Role::Gateway, "help to restore metadata as a gateway"),
     right("spline.mds.v1.Sessions/Open", Role::Gateway, "open a volume as a gateway"),
     right("spline.mds.v1.Sessions/Renew", Role::Gateway, "keep volumes open as a gateway"),
     right("spline.mds.v1.Sessions/Close", Role::Gateway, "close a volume as a gateway"),
-    right("spline.mds.v1.Sessions/AllocateSegment", Role::Gateway, "take space for a volume as a gateway"),
+    right(
+        "spline.mds.v1.Sessions/AllocateSegment",
+        Role::Gateway,
+        "take space for a volume as a gateway",
+    ),
     right("spline.mds.v1.Sessions/Wait", Role::Gateway, "wait for a volume as a gateway"),
-    right("spline.mds.v1.Sessions/StopWaiting", Role::Gateway, "stop waiting for a volume as a gateway"),
+    right(
+        "spline.mds.v1.Sessions/StopWaiting",
+        Role::Gateway,
+        "stop waiting for a volume as a gateway",
+    ),
     right("spline.mds.v1.Sessions/TakeOver", Role::Gateway, "take a volume over as a gateway"),
     right("spline.mds.v1.Tasks/List", Role::Reader, "list tasks"),
     right("spline.mds.v1.Tasks/Get", Role::Reader, "look at a task"),

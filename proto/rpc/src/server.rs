@@ -1,6 +1,8 @@
-//! Serves gRPC on connections whose other end is known, and tells the [`guard`](crate::guard) who that is.
+//! Serves gRPC on connections whose other end is known, and tells the [`guard`](crate::guard) who
+//! that is.
 //!
-//! Called by the servers, with the connections of a [`Gate`] or a unix socket. Must never know what a call means.
+//! Called by the servers, with the connections of a [`Gate`] or a unix socket. Must never know what
+//! a call means.
 
 use crate::caller::Caller;
 use crate::guard::JOIN_BYTES_MAX;
@@ -51,7 +53,8 @@ pub fn incoming(gate: Gate) -> impl Stream<Item = Connection> + Send {
     })
 }
 
-/// Serves until `stop`, and until the calls in progress are answered. Connections without a certificate get little memory.
+/// Serves until `stop`, and until the calls in progress are answered. Connections without a
+/// certificate get little memory.
 ///
 /// # Errors
 /// Those of `server`.
@@ -85,11 +88,13 @@ where
             ),
         )
     };
-    let ((known, one), (strangers, other)) = (start(server, service.clone()), start(narrow, service));
+    let ((known, one), (strangers, other)) =
+        (start(server, service.clone()), start(narrow, service));
     let sort = async move {
         let mut incoming = pin!(futures_util::StreamExt::take_until(incoming, stop));
         while let Some(connection) = incoming.next().await {
-            let to = if matches!(connection.caller, Caller::Nobody(_)) { &strangers } else { &known };
+            let to =
+                if matches!(connection.caller, Caller::Nobody(_)) { &strangers } else { &known };
             if to.send(Ok(connection)).await.is_err() {
                 break;
             }
@@ -118,7 +123,11 @@ impl AsyncRead for Connection {
 }
 
 impl AsyncWrite for Connection {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.io.as_mut().poll_write(cx, bytes)
     }
 

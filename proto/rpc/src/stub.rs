@@ -1,7 +1,9 @@
-//! The typed client and server of each gRPC service, with the names that tonic's generator would give them.
+//! The typed client and server of each gRPC service, with the names that tonic's generator would
+//! give them.
 //!
-//! tonic's own stubs compile its whole machinery again for each pair of messages, in each crate that makes the call. These only encode and
-//! decode. All else is done on [bytes](crate::raw), and compiled once. `build.rs` calls [`service`] for each service.
+//! tonic's own stubs compile its whole machinery again for each pair of messages, in each crate
+//! that makes the call. These only encode and decode. All else is done on [bytes](crate::raw), and
+//! compiled once. `build.rs` calls [`service`] for each service.
 
 use crate::raw::Raw;
 use futures_util::future::BoxFuture;
@@ -40,7 +42,8 @@ impl Client {
         path: &'static str,
         request: Request<impl Message>,
     ) -> Result<Response<T>, Status> {
-        let (metadata, bytes, extensions) = self.unary_bytes(path, request.map(encode)).await?.into_parts();
+        let (metadata, bytes, extensions) =
+            self.unary_bytes(path, request.map(encode)).await?.into_parts();
         match decode(bytes) {
             Ok(message) => Ok(Response::from_parts(metadata, message, extensions)),
             // The metadata names the cluster that has answered.
@@ -54,8 +57,10 @@ impl Client {
         request: Request<impl Message>,
     ) -> Result<Response<Messages<T>>, Status> {
         self.ready().await?;
-        let answer =
-            self.0.server_streaming(request.map(encode), PathAndQuery::from_static(path), Raw).await?;
+        let answer = self
+            .0
+            .server_streaming(request.map(encode), PathAndQuery::from_static(path), Raw)
+            .await?;
         Ok(answer.map(|messages| messages.map(|bytes| decode(bytes?)).boxed()))
     }
 
@@ -67,7 +72,10 @@ impl Client {
     }
 
     async fn ready(&mut self) -> Result<(), Status> {
-        self.0.ready().await.map_err(|error| Status::unknown(format!("Service was not ready: {error}")))
+        self.0
+            .ready()
+            .await
+            .map_err(|error| Status::unknown(format!("Service was not ready: {error}")))
     }
 }
 
@@ -123,8 +131,11 @@ impl Incoming {
     }
 
     fn serve(self, handler: Handler) -> Served {
-        let mut server = tonic::server::Grpc::new(Raw).apply_max_message_size_config(self.bytes_max, None);
-        Box::pin(async move { Ok(server.server_streaming(tower::service_fn(handler), self.request).await) })
+        let mut server =
+            tonic::server::Grpc::new(Raw).apply_max_message_size_config(self.bytes_max, None);
+        Box::pin(async move {
+            Ok(server.server_streaming(tower::service_fn(handler), self.request).await)
+        })
     }
 }
 

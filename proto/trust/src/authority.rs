@@ -2,12 +2,15 @@
 //!
 //! Called by the metadata server. Must not know who deserves a certificate.
 //!
-//! Versions of the text: 1: the line `spline-authority 1`, then in PEM the key (P-256, PKCS #8) and its certificate.
+//! Versions of the text: 1: the line `spline-authority 1`, then in PEM the key (P-256, PKCS #8) and
+//! its certificate.
 
 use crate::text::blocks;
 use crate::{Certificate, Credentials, Fingerprint, Host, HostKey, PublicKey, TrustError, files};
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyUsagePurpose, date_time_ymd};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyUsagePurpose, date_time_ymd,
+};
 use std::path::Path;
 
 const HEADER: &str = "spline-authority 1";
@@ -104,10 +107,13 @@ impl Authority {
     }
 }
 
-/// The authority's name follows from its key: two authorities differ by name, and issuing needs no parser of certificates.
+/// The authority's name follows from its key: two authorities differ by name, and issuing needs no
+/// parser of certificates.
 fn own_params(key: &HostKey) -> Result<CertificateParams, TrustError> {
-    let mut params =
-        params(&format!("Spline authority {}", Fingerprint::of(key.public().as_bytes())), Vec::new())?;
+    let mut params = params(
+        &format!("Spline authority {}", Fingerprint::of(key.public().as_bytes())),
+        Vec::new(),
+    )?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     Ok(params)

@@ -9,7 +9,8 @@ use std::str::FromStr;
 use std::time::Duration;
 use webpki::{EndEntityCert, KeyUsage};
 
-/// Certificates are checked as of 1 January 4000. Ours run until 4096, so no clock keeps a host out, and one with a real end is refused.
+/// Certificates are checked as of 1 January 4000. Ours run until 4096, so no clock keeps a host
+/// out, and one with a real end is refused.
 const CHECKED_AT: Duration = Duration::from_secs(64_060_588_800);
 
 /// Names an authority: the first 128 bits of the SHA-256 of its certificate.
@@ -91,7 +92,8 @@ pub(crate) struct Verified {
     pub(crate) issuer: Fingerprint,
 }
 
-/// Checks that one of the authorities has itself issued the certificate to a host. There are no intermediate authorities.
+/// Checks that one of the authorities has itself issued the certificate to a host. There are no
+/// intermediate authorities.
 pub(crate) fn verify<'a, 'der: 'a>(
     certificate: &CertificateDer<'_>,
     authorities: impl Iterator<Item = &'a CertificateDer<'der>>,
@@ -105,7 +107,15 @@ pub(crate) fn verify<'a, 'der: 'a>(
             continue;
         }
         // Every host is client and server, so one usage stands for both.
-        match parsed.verify_for_usage(algorithms, &[anchor], &[], time, KeyUsage::client_auth(), None, None) {
+        match parsed.verify_for_usage(
+            algorithms,
+            &[anchor],
+            &[],
+            time,
+            KeyUsage::client_auth(),
+            None,
+            None,
+        ) {
             Ok(_) => {
                 let host = host_in(&parsed).ok_or(Refusal::NoHost)?;
                 return Ok(Verified { host, issuer: Fingerprint::of(authority) });

@@ -1,4 +1,5 @@
-//! Connects to a server. Whether TLS is used is decided before the first byte, and nothing that the server does changes it.
+//! Connects to a server. Whether TLS is used is decided before the first byte, and nothing that the
+//! server does changes it.
 //!
 //! Called by `wire`, `rpc` and `spline join`, which bring their own time limits.
 
@@ -18,16 +19,19 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 impl Trust {
-    /// Connects to a server whose host must have `role`. Speaks plain text within this host, without a certificate, and to a server that
-    /// the policy calls not ready. If the server refuses this host's certificate, the first read says so.
+    /// Connects to a server whose host must have `role`. Speaks plain text within this host,
+    /// without a certificate, and to a server that the policy calls not ready. If the server
+    /// refuses this host's certificate, the first read says so.
     ///
     /// # Errors
-    /// If there is no connection, or the handshake fails; `PermissionDenied` if a certificate is the reason.
+    /// If there is no connection, or the handshake fails; `PermissionDenied` if a certificate is
+    /// the reason.
     pub async fn connect(&self, address: SocketAddr, role: Role) -> io::Result<Stream> {
         self.dial(address, role, self.view().is_not_ready(address, SystemTime::now())).await
     }
 
-    /// Like [`connect`](Self::connect), but takes every server as ready. For fetching the policy, since the one at hand may be old.
+    /// Like [`connect`](Self::connect), but takes every server as ready. For fetching the policy,
+    /// since the one at hand may be old.
     ///
     /// # Errors
     /// As [`connect`](Self::connect).
@@ -52,7 +56,8 @@ impl Trust {
         Peer { address, kind: user.map_or(PeerKind::Plain, PeerKind::Local) }
     }
 
-    /// Speaks TLS with the server at `address` through a pipe. Whoever carries the pipe's bytes can neither read nor change them.
+    /// Speaks TLS with the server at `address` through a pipe. Whoever carries the pipe's bytes can
+    /// neither read nor change them.
     ///
     /// # Errors
     /// As [`connect`](Self::connect); also if this host has no certificate.
@@ -62,15 +67,24 @@ impl Trust {
         address: SocketAddr,
         role: Role,
     ) -> io::Result<Stream> {
-        let own =
-            self.view().credentials.clone().ok_or_else(|| io::Error::other("this host has not joined"))?;
+        let own = self
+            .view()
+            .credentials
+            .clone()
+            .ok_or_else(|| io::Error::other("this host has not joined"))?;
         self.secure(Carrier::Relayed(pipe), address, role, own).await
     }
 
-    async fn dial(&self, address: SocketAddr, role: Role, is_not_ready: bool) -> io::Result<Stream> {
+    async fn dial(
+        &self,
+        address: SocketAddr,
+        role: Role,
+        is_not_ready: bool,
+    ) -> io::Result<Stream> {
         let tcp = open(address).await?;
         let (here, there) = (tcp.local_addr()?, tcp.peer_addr()?);
-        let is_local = local::is_loop(here, there) || local::addresses().contains(&there.ip().to_canonical());
+        let is_local =
+            local::is_loop(here, there) || local::addresses().contains(&there.ip().to_canonical());
         let stays_plain = is_local && !self.has_local_tls();
         let view = self.view();
         let Some(own) = view.credentials.clone().filter(|_| !stays_plain && !is_not_ready) else {
@@ -106,17 +120,20 @@ impl Trust {
     }
 }
 
-/// Connects by TLS, without a certificate, to a metadata server of the token's cluster. The token's secret may be sent on the result.
+/// Connects by TLS, without a certificate, to a metadata server of the token's cluster. The token's
+/// secret may be sent on the result.
 ///
 /// # Errors
-/// If there is no connection; `PermissionDenied` if the server is not a metadata server of that cluster.
+/// If there is no connection; `PermissionDenied` if the server is not a metadata server of that
+/// cluster.
 pub async fn connect_to_join(address: SocketAddr, token: &Token) -> io::Result<Stream> {
     let check = Check::new(Anchor::Token(token.authority), Some(Role::Mds));
-    let made = handshake(Carrier::Tcp(open(address).await?), address, Role::Mds, &check, None).await;
+    let made =
+        handshake(Carrier::Tcp(open(address).await?), address, Role::Mds, &check, None).await;
     if check.refusal.get() == Some(&Refusal::Foreign) {
         let text = format!(
-            "server at {address} is of another cluster or authority than the token, which was not sent: check the address, or get a new \
-             token by `spline host add`"
+            "server at {address} is of another cluster or authority than the token, which was not \
+             sent: check the address, or get a new token by `spline host add`"
         );
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
     }
@@ -142,8 +159,10 @@ async fn handshake(
     };
     let config = check.client(own.map(|own| own.shown.clone())).map_err(io::Error::other)?;
     let name = ServerName::try_from(role.dns_name()).map_err(io::Error::other)?;
-    // Boxed, because its kilobytes would be part of the future of every request that may have to connect.
-    let made = Box::pin(TlsConnector::from(Arc::new(config)).connect(name, Socket::new(carrier))).await;
+    // Boxed, because its kilobytes would be part of the future of every request that may have to
+    // connect.
+    let made =
+        Box::pin(TlsConnector::from(Arc::new(config)).connect(name, Socket::new(carrier))).await;
     let tls = made.map_err(explain).map_err(|error| match check.refusal.get() {
         Some(refusal) => io::Error::new(
             io::ErrorKind::PermissionDenied,

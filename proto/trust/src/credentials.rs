@@ -1,6 +1,7 @@
 //! The key of a host, and what it needs beside the key to prove who it is.
 //!
-//! Versions of the text: 1: the line `spline-host 1`, then in PEM the key (P-256, PKCS #8), its certificate, and the authorities.
+//! Versions of the text: 1: the line `spline-host 1`, then in PEM the key (P-256, PKCS #8), its
+//! certificate, and the authorities.
 
 use crate::certificate::{Verified, verify};
 use crate::text::{blocks, hex_as_text};
@@ -13,7 +14,8 @@ use std::sync::Arc;
 
 const HEADER: &str = "spline-host 1";
 
-/// The public half of a [`HostKey`]: an uncompressed point of P-256. It is all that the authority gets.
+/// The public half of a [`HostKey`]: an uncompressed point of P-256. It is all that the authority
+/// gets.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PublicKey([u8; 65]);
 hex_as_text!(PublicKey, "a public key");
@@ -29,7 +31,8 @@ impl PublicKey {
     /// # Errors
     /// If the length is wrong.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, TrustError> {
-        let wrong = |_| TrustError::Invalid(format!("not a public key: bytes={} expected=65", bytes.len()));
+        let wrong =
+            |_| TrustError::Invalid(format!("not a public key: bytes={} expected=65", bytes.len()));
         bytes.try_into().map(Self).map_err(wrong)
     }
 }
@@ -103,7 +106,8 @@ pub struct Credentials {
     certificate: Certificate,
     authorities: Vec<Certificate>,
     verified: Verified,
-    /// What a handshake shows. It includes the issuer, of which a joining host knows only the fingerprint.
+    /// What a handshake shows. It includes the issuer, of which a joining host knows only the
+    /// fingerprint.
     pub(crate) shown: Arc<CertifiedKey>,
 }
 
@@ -119,7 +123,8 @@ impl Credentials {
     ) -> Result<Self, TrustError> {
         let verified = verify(certificate.der(), authorities.iter().map(Certificate::der))
             .map_err(|refusal| TrustError::Invalid(refusal.to_string()))?;
-        let issuer = authorities.iter().find(|authority| authority.fingerprint() == verified.issuer);
+        let issuer =
+            authorities.iter().find(|authority| authority.fingerprint() == verified.issuer);
         let shown = Arc::new(key.with_chain(std::iter::once(&certificate).chain(issuer))?);
         Ok(Self { key, certificate, authorities, verified, shown })
     }

@@ -1,4 +1,5 @@
-//! Errors of keys, certificates and their files. Why a connection is refused is a [`Refusal`](crate::Refusal).
+//! Errors of keys, certificates and their files. Why a connection is refused is a
+//! [`Refusal`](crate::Refusal).
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -55,9 +55,11 @@ pub(crate) fn replace_with_mode(
     mode: u32,
 ) -> Result<(), TrustError> {
     // Writers may overlap, as two gateways do in an upgrade.
-    let draft = path.with_added_extension(format!("{}.new", rustix::thread::gettid().as_raw_nonzero()));
+    let draft =
+        path.with_added_extension(format!("{}.new", rustix::thread::gettid().as_raw_nonzero()));
     let write = || {
-        // Root writes into the directory of another user, so it must not open a link that lies there.
+        // Root writes into the directory of another user, so it must not open a link that lies
+        // there.
         let _ = fs::remove_file(&draft);
         let mut file = create(&draft, owner, mode)?;
         file.write_all(bytes)?;

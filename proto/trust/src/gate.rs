@@ -1,7 +1,8 @@
 //! Accepts connections, and hands out those whose other end is known.
 //!
-//! Called by the accept loop of each server. Must not know what a peer may do. Each new connection takes a place in a [`room`], and an
-//! [`arrival`] identifies it in a task of its own, so a slow caller delays nobody.
+//! Called by the accept loop of each server. Must not know what a peer may do. Each new connection
+//! takes a place in a [`room`], and an [`arrival`] identifies it in a task of its own, so a slow
+//! caller delays nobody.
 
 mod arrival;
 mod room;
@@ -18,13 +19,16 @@ use tokio::task::JoinSet;
 
 /// Handshakes a second for unknown addresses and ordinary users: about a fifth of a core.
 const HANDSHAKES_PER_SECOND: u32 = 200;
-/// Connections that the kernel keeps until they are accepted. If there are more, a host of the cluster waits a second for its next try.
+/// Connections that the kernel keeps until they are accepted. If there are more, a host of the
+/// cluster waits a second for its next try.
 const BACKLOG: i32 = 4096;
-/// Most connections that have lost their place, but whose tasks have yet to run and close them. Then accepting waits for those.
+/// Most connections that have lost their place, but whose tasks have yet to run and close them.
+/// Then accepting waits for those.
 const LEAVING_MAX: usize = 64;
 /// Pause after a failed accept. Most likely no descriptor is left, and the loop must not spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// How long the list of this host's addresses is kept. Getting it for each connection of a flood would cost more than the connection.
+/// How long the list of this host's addresses is kept. Getting it for each connection of a flood
+/// would cost more than the connection.
 const ADDRESSES_AGE: Duration = Duration::from_secs(1);
 
 /// A listening socket. Dropping it closes the socket, and the connections that were not handed out.
@@ -44,14 +48,15 @@ pub struct Gate {
 }
 
 impl Gate {
-    /// Guards `listener`. If the kernel does not name the users of connections, all local callers count as this process's user: refusing
-    /// the cluster's own processes would stop the cluster.
+    /// Guards `listener`. If the kernel does not name the users of connections, all local callers
+    /// count as this process's user: refusing the cluster's own processes would stop the cluster.
     pub fn new(listener: TcpListener, trust: Trust) -> Self {
         let is_blind = local::never_tells();
         if is_blind {
             tracing::warn!(
-                "kernel does not tell who owns TCP connections, so every user of this host may change volumes; does the service's unit \
-                 forbid AF_NETLINK (restart it after a change), or does the kernel lack tcp_diag?"
+                "kernel does not tell who owns TCP connections, so every user of this host may \
+                 change volumes; does the service's unit forbid AF_NETLINK (restart it after a \
+                 change), or does the kernel lack tcp_diag?"
             );
         }
         // If this fails, the socket keeps the backlog that it has.
@@ -95,8 +100,10 @@ impl Gate {
     /// If the system fails to accept. Pause before the next call.
     pub async fn try_accept(&mut self) -> io::Result<(Stream, Peer)> {
         loop {
-            let placed: usize =
-                [&self.strangers, &self.hosts, &self.users, &self.own].map(Room::taken).iter().sum();
+            let placed: usize = [&self.strangers, &self.hosts, &self.users, &self.own]
+                .map(Room::taken)
+                .iter()
+                .sum();
             let has_room = self.arrivals.len() < placed + LEAVING_MAX;
             tokio::select! {
                 // Finished arrivals hold no place, so they must not pile up.
@@ -126,10 +133,14 @@ impl Gate {
             Source::Remote(address) if self.trust.knows(address) => (&mut self.hosts, false),
             Source::Remote(_) => (&mut self.strangers, true),
         };
-        let Some(place) = room.enter(source) else { return self.trust.refuse(Refusal::Crowded, there) };
+        let Some(place) = room.enter(source) else {
+            return self.trust.refuse(Refusal::Crowded, there);
+        };
         let handshakes = is_limited.then(|| Arc::clone(&self.handshakes));
-        self.arrivals
-            .spawn(Arrival { trust: self.trust.clone(), here, there, source, handshakes }.admit(tcp, place));
+        self.arrivals.spawn(
+            Arrival { trust: self.trust.clone(), here, there, source, handshakes }
+                .admit(tcp, place),
+        );
     }
 
     fn source(&mut self, here: SocketAddr, there: SocketAddr) -> Source {

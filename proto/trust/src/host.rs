@@ -1,4 +1,5 @@
-//! What a certificate says of a host: name, generation and roles, and how they are written as DNS names. Pure.
+//! What a certificate says of a host: name, generation and roles, and how they are written as DNS
+//! names. Pure.
 
 use crate::text::serde_as_text;
 use crate::{Policy, TrustError};
@@ -30,7 +31,8 @@ pub enum Role {
 
 impl Role {
     /// All roles.
-    pub const ALL: [Self; 5] = [Self::Gateway, Self::Chunkserver, Self::Mds, Self::Admin, Self::Worker];
+    pub const ALL: [Self; 5] =
+        [Self::Gateway, Self::Chunkserver, Self::Mds, Self::Admin, Self::Worker];
 
     /// The role as people type it.
     pub const fn as_str(self) -> &'static str {
@@ -102,7 +104,8 @@ impl FromStr for HostName {
         }
         if !text.split('.').all(is_label) {
             return Err(TrustError::Invalid(format!(
-                "not a host name: {text:?}; use 1 to {LABEL_BYTES_MAX} letters, digits, '_' and inner '-' between dots"
+                "not a host name: {text:?}; use 1 to {LABEL_BYTES_MAX} letters, digits, '_' and \
+                 inner '-' between dots"
             )));
         }
         Ok(Self(text.to_ascii_lowercase()))
@@ -110,8 +113,11 @@ impl FromStr for HostName {
 }
 serde_as_text!(HostName);
 
-/// Numbers the keys of a host. It takes the place of an end date: the policy names the lowest one that is accepted.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
+/// Numbers the keys of a host. It takes the place of an end date: the policy names the lowest one
+/// that is accepted.
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
+)]
 pub struct Generation(u64);
 
 impl Generation {
@@ -160,7 +166,8 @@ impl Host {
     /// Whether it has the role, or is a gateway's host that the policy lets run workers.
     pub fn may_act_as(&self, role: Role, policy: Option<&Policy>) -> bool {
         let workers = policy.and_then(|policy| policy.workers.as_ref());
-        let is_listed = || self.has(Role::Gateway) && workers.is_none_or(|all| all.contains(&self.name));
+        let is_listed =
+            || self.has(Role::Gateway) && workers.is_none_or(|all| all.contains(&self.name));
         self.has(role) || (role == Role::Worker && is_listed())
     }
 
@@ -170,12 +177,20 @@ impl Host {
         std::iter::once(own).chain(self.roles.iter().map(|role| role.dns_name())).collect()
     }
 
-    /// `None` unless exactly one host is named. Unknown names are skipped, so a later release may add roles.
+    /// `None` unless exactly one host is named. Unknown names are skipped, so a later release may
+    /// add roles.
     pub(crate) fn from_dns_names(names: &[&str]) -> Option<Self> {
         let mut hosts = names.iter().filter_map(|name| name.strip_suffix(HOST_SUFFIX));
         let (Some(host), None) = (hosts.next(), hosts.next()) else { return None };
         let (generation, name) = host.split_once('.')?;
-        let roles = Role::ALL.into_iter().filter(|role| names.contains(&role.dns_name().as_str())).collect();
-        Some(Self { name: name.parse().ok()?, generation: Generation(generation.parse().ok()?), roles })
+        let roles = Role::ALL
+            .into_iter()
+            .filter(|role| names.contains(&role.dns_name().as_str()))
+            .collect();
+        Some(Self {
+            name: name.parse().ok()?,
+            generation: Generation(generation.parse().ok()?),
+            roles,
+        })
     }
 }

@@ -1,7 +1,8 @@
 //! The directory in which a host keeps its credentials. All processes of the host share it. Blocks.
 //!
-//! `host.pem` has key, certificate and authorities, so one rename replaces them together. `next.key` is the key for which a certificate is
-//! being asked: after a crash the host asks again for the same key. `mds` lists the metadata servers; only that file is for all users to read.
+//! `host.pem` has key, certificate and authorities, so one rename replaces them together.
+//! `next.key` is the key for which a certificate is being asked: after a crash the host asks again
+//! for the same key. `mds` lists the metadata servers; only that file is for all users to read.
 
 use crate::files::{self, Owner};
 use crate::{Credentials, HostKey, TrustError};
@@ -71,7 +72,8 @@ impl HostDir {
         Ok(())
     }
 
-    /// The key for the next certificate. It stays the same until credentials are stored. Hold the lock.
+    /// The key for the next certificate. It stays the same until credentials are stored. Hold the
+    /// lock.
     ///
     /// # Errors
     /// If it can not be read or written.
@@ -105,7 +107,8 @@ impl HostDir {
         }
     }
 
-    /// Records the addresses of the metadata servers, so that nobody has to configure them after a join.
+    /// Records the addresses of the metadata servers, so that nobody has to configure them after a
+    /// join.
     ///
     /// # Errors
     /// If they can not be written.
@@ -114,12 +117,14 @@ impl HostDir {
         files::replace_with_mode(&self.0.join(SERVERS), lines.as_bytes(), self.prepare()?, 0o644)
     }
 
-    /// Replaces the recorded IP addresses. Host names stay, because they still lead to the cluster after its addresses have changed.
+    /// Replaces the recorded IP addresses. Host names stay, because they still lead to the cluster
+    /// after its addresses have changed.
     ///
     /// # Errors
     /// If they can not be written.
     pub fn update_servers(&self, addresses: &[String]) -> Result<(), TrustError> {
-        let names = self.servers().into_iter().filter(|server| server.parse::<SocketAddr>().is_err());
+        let names =
+            self.servers().into_iter().filter(|server| server.parse::<SocketAddr>().is_err());
         self.set_servers(&Vec::from_iter(names.chain(addresses.iter().cloned())))
     }
 
@@ -142,7 +147,8 @@ impl HostDir {
         self.0.join(CREDENTIALS)
     }
 
-    /// Creates the directory if there is none. For root, returns its owner, who is to get the files.
+    /// Creates the directory if there is none. For root, returns its owner, who is to get the
+    /// files.
     fn prepare(&self) -> Result<Option<Owner>, TrustError> {
         let is_root = rustix::process::geteuid().is_root();
         let parent = files::parent(&self.0);
@@ -169,10 +175,13 @@ fn owner_of(path: &Path) -> io::Result<Owner> {
     fs::metadata(path).map(|found| Owner { uid: found.uid(), gid: found.gid() })
 }
 
-/// Who runs the servers: the owner of the directory above, or if that is root, the units' user where it exists.
+/// Who runs the servers: the owner of the directory above, or if that is root, the units' user
+/// where it exists.
 fn servers_user(above: Owner) -> Owner {
     match nix::unistd::User::from_name(SERVICE_USER) {
-        Ok(Some(user)) if above.uid == 0 => Owner { uid: user.uid.as_raw(), gid: user.gid.as_raw() },
+        Ok(Some(user)) if above.uid == 0 => {
+            Owner { uid: user.uid.as_raw(), gid: user.gid.as_raw() }
+        }
         _ => above,
     }
 }

@@ -1,12 +1,15 @@
-//! Trust between hosts: certificates, the policy of a cluster, and connections whose other end is known.
+//! Trust between hosts: certificates, the policy of a cluster, and connections whose other end is
+//! known.
 //!
-//! Called by `wire` and `rpc` for each connection, by the metadata server to issue certificates, and by `spline join`. Never by nebd.
+//! Called by `wire` and `rpc` for each connection, by the metadata server to issue certificates,
+//! and by `spline join`. Never by nebd.
 //!
 //! Knows: TLS, X.509, the files of a host's keys, and how the kernel names the owner of a socket.
 //! Must never know: what is said on a connection, or which role may make which call.
 //!
-//! An [`Authority`] certifies a [`Host`], which keeps its [`Credentials`] in a [`HostDir`]. A process's [`Trust`] combines them with the
-//! cluster's [`Policy`]. [`Trust::connect`] and [`Gate::accept`] make a [`Stream`], whose other end is a [`Peer`].
+//! An [`Authority`] certifies a [`Host`], which keeps its [`Credentials`] in a [`HostDir`]. A
+//! process's [`Trust`] combines them with the cluster's [`Policy`]. [`Trust::connect`] and
+//! [`Gate::accept`] make a [`Stream`], whose other end is a [`Peer`].
 
 #![forbid(unsafe_code)]
 

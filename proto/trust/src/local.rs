@@ -1,6 +1,7 @@
 //! Finds the owner of the other end of a TCP connection, if it is on this host: sock_diag(7).
 //!
-//! Called by the gate, and for connections to this host. The kernel answers at once, so nothing here blocks.
+//! Called by the gate, and for connections to this host. The kernel answers at once, so nothing
+//! here blocks.
 
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
@@ -26,14 +27,17 @@ struct Found {
     inode: u32,
 }
 
-/// The user who owns the socket at `end` of a connection with `other`; `None` if there is none on this host. Only counts established
-/// sockets that a process still holds: what the kernel keeps of a closed one has no owner, which would read as root.
+/// The user who owns the socket at `end` of a connection with `other`; `None` if there is none on
+/// this host. Only counts established sockets that a process still holds: what the kernel keeps of
+/// a closed one has no owner, which would read as root.
 ///
 /// # Errors
 /// If the query fails.
 pub fn user_of(end: SocketAddr, other: SocketAddr) -> io::Result<Option<u32>> {
     let found = find(end, other)?;
-    Ok(found.filter(|socket| socket.state == ESTABLISHED && socket.inode != 0).map(|socket| socket.uid))
+    Ok(found
+        .filter(|socket| socket.state == ESTABLISHED && socket.inode != 0)
+        .map(|socket| socket.uid))
 }
 
 /// Checks that the kernel answers such queries.
@@ -46,11 +50,15 @@ pub fn tells() -> io::Result<()> {
     found.map(drop).ok_or_else(|| io::ErrorKind::Unsupported.into())
 }
 
-/// Whether the kernel never answers. A shortage of descriptors or memory passes, and must not make all users trusted.
+/// Whether the kernel never answers. A shortage of descriptors or memory passes, and must not make
+/// all users trusted.
 pub(crate) fn never_tells() -> bool {
     use rustix::io::Errno;
-    let passing = [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS, Errno::ADDRINUSE, Errno::AGAIN];
-    tells().is_err_and(|error| Errno::from_io_error(&error).is_none_or(|errno| !passing.contains(&errno)))
+    let passing =
+        [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS, Errno::ADDRINUSE, Errno::AGAIN];
+    tells().is_err_and(|error| {
+        Errno::from_io_error(&error).is_none_or(|errno| !passing.contains(&errno))
+    })
 }
 
 /// The user who listens at an address of this host.
@@ -83,15 +91,22 @@ pub(crate) fn is_loop(here: SocketAddr, there: SocketAddr) -> bool {
 
 fn find(end: SocketAddr, other: SocketAddr) -> io::Result<Option<Found>> {
     let flags = SocketFlags::CLOEXEC;
-    let kernel = socket_with(AddressFamily::NETLINK, SocketType::DGRAM, flags, Some(netlink::SOCK_DIAG))?;
+    let kernel =
+        socket_with(AddressFamily::NETLINK, SocketType::DGRAM, flags, Some(netlink::SOCK_DIAG))?;
     send(&kernel, &question(end, other), SendFlags::empty())?;
     let mut answer = [0; ANSWER_BYTES];
     // The details after it are cut off.
     let (length, _) = recv(&kernel, &mut answer[..], RecvFlags::DONTWAIT)?;
-    let field = |at: usize| u32::from_ne_bytes(std::array::from_fn(|byte| answer[HEADER_BYTES + at + byte]));
+    let field = |at: usize| {
+        u32::from_ne_bytes(std::array::from_fn(|byte| answer[HEADER_BYTES + at + byte]))
+    };
     // Any other message is an error: there is no such socket.
     let is_socket = length == ANSWER_BYTES && answer[4..6] == BY_FAMILY.to_ne_bytes();
-    Ok(is_socket.then(|| Found { state: answer[HEADER_BYTES + 1], uid: field(64), inode: field(68) }))
+    Ok(is_socket.then(|| Found {
+        state: answer[HEADER_BYTES + 1],
+        uid: field(64),
+        inode: field(68),
+    }))
 }
 
 /// The query for the TCP socket at `end` that is connected with `other`.
@@ -109,7 +124,9 @@ fn question(end: SocketAddr, other: SocketAddr) -> Vec<u8> {
     bytes.extend([end.port(), other.port()].map(u16::to_be_bytes).as_flattened());
     for address in [from, to] {
         match address {
-            IpAddr::V4(address) => bytes.extend([address.octets(), [0; 4], [0; 4], [0; 4]].as_flattened()),
+            IpAddr::V4(address) => {
+                bytes.extend([address.octets(), [0; 4], [0; 4], [0; 4]].as_flattened())
+            }
             IpAddr::V6(address) => bytes.extend(address.octets()),
         }
     }

@@ -52,7 +52,9 @@ impl FromStr for Network {
             (prefix <= bits).then_some(Self { address, prefix })
         };
         parse().ok_or_else(|| {
-            TrustError::Invalid(format!("not a network: {text:?}; write it like 10.0.0.0/24 or fd00::/64"))
+            TrustError::Invalid(format!(
+                "not a network: {text:?}; write it like 10.0.0.0/24 or fd00::/64"
+            ))
         })
     }
 }

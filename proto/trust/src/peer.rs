@@ -23,7 +23,8 @@ pub enum PeerKind {
     Certified(Host),
     /// Another host, in plain text, which the policy allows.
     Plain,
-    /// A caller without any right. It may join, or be told why it is refused. Its connection ends within seconds.
+    /// A caller without any right. It may join, or be told why it is refused. Its connection ends
+    /// within seconds.
     Nobody,
 }
 
@@ -33,7 +34,8 @@ impl Peer {
         if let PeerKind::Certified(host) = &self.kind { Some(host) } else { None }
     }
 
-    /// Whether it has the role. Root, this process's user and those who may speak plain text have all roles.
+    /// Whether it has the role. Root, this process's user and those who may speak plain text have
+    /// all roles.
     pub fn may_act_as(&self, role: Role) -> bool {
         match &self.kind {
             PeerKind::Local(uid) => is_privileged(*uid),
@@ -43,7 +45,8 @@ impl Peer {
         }
     }
 
-    /// Whether it certainly belongs to the cluster: it has a certificate, or is root or this process's user.
+    /// Whether it certainly belongs to the cluster: it has a certificate, or is root or this
+    /// process's user.
     pub fn is_proven(&self) -> bool {
         match &self.kind {
             PeerKind::Local(uid) => is_privileged(*uid),
@@ -56,7 +59,9 @@ impl Peer {
     pub fn why_not(&self, role: Role) -> String {
         let remedy = match &self.kind {
             PeerKind::Local(_) => "run it as root, or as the server's user".to_owned(),
-            PeerKind::Certified(_) => "its certificate lacks that role, see `spline host ls`".to_owned(),
+            PeerKind::Certified(_) => {
+                "its certificate lacks that role, see `spline host ls`".to_owned()
+            }
             PeerKind::Plain | PeerKind::Nobody => Refusal::Plain.to_string(),
         };
         format!("{self} may not act as {role}: {remedy}")

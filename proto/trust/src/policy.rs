@@ -1,7 +1,7 @@
 //! What the metadata servers tell every process about whom to accept. Pure.
 //!
-//! Versions: 1: JSON, `{"version": 1, "policy": {…}}`; a process's file also has `"issuer"`. Unknown fields are skipped.
-//! From level 4 on the policy also has `"workers"`.
+//! Versions: 1: JSON, `{"version": 1, "policy": {…}}`; a process's file also has `"issuer"`.
+//! Unknown fields are skipped. From level 4 on the policy also has `"workers"`.
 
 use crate::{Certificate, Fingerprint, Generation, Host, HostName, Network, TrustError};
 use serde::{Deserialize, Serialize};
@@ -31,7 +31,8 @@ pub struct Policy {
     pub revision: u64,
     /// One authority, or two while it is being replaced.
     pub authorities: Vec<Certificate>,
-    /// The lowest accepted generation of each host, also of removed ones. A host that is not listed has just joined, and is accepted.
+    /// The lowest accepted generation of each host, also of removed ones. A host that is not listed
+    /// has just joined, and is accepted.
     pub lowest: BTreeMap<HostName, Generation>,
     /// Who may speak plain text. Empty in a closed cluster.
     pub plain: Vec<Plain>,
@@ -41,7 +42,8 @@ pub struct Policy {
     pub known: BTreeSet<IpAddr>,
     /// The host of each chunkserver id.
     pub chunkservers: BTreeMap<u32, HostName>,
-    /// The hosts that have the role `worker`, which older certificates do not name. `None` before level 4: `gateway` includes it.
+    /// The hosts that have the role `worker`, which older certificates do not name. `None` before
+    /// level 4: `gateway` includes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub workers: Option<BTreeSet<HostName>>,
 }

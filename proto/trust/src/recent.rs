@@ -1,4 +1,5 @@
-//! Remembers what was seen in the last minutes, in bounded memory. Pure: the caller brings the time.
+//! Remembers what was seen in the last minutes, in bounded memory. Pure: the caller brings the
+//! time.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -21,7 +22,8 @@ impl<K: Ord + Clone> Recent<K> {
     pub(crate) fn note(&mut self, key: K, now: Instant) {
         self.0.insert(key, now);
         if self.0.len() > ENTRIES_MAX
-            && let Some(oldest) = self.0.iter().min_by_key(|(_, seen)| **seen).map(|(key, _)| key.clone())
+            && let Some(oldest) =
+                self.0.iter().min_by_key(|(_, seen)| **seen).map(|(key, _)| key.clone())
         {
             self.0.remove(&oldest);
         }

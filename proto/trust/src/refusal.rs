@@ -1,4 +1,5 @@
-//! Why a connection is refused: one closed list, and how a reason reaches the other side as a TLS alert. Pure.
+//! Why a connection is refused: one closed list, and how a reason reaches the other side as a TLS
+//! alert. Pure.
 
 use rustls::{AlertDescription, CertificateError};
 use std::io;
@@ -8,24 +9,32 @@ use std::io;
 pub enum Refusal {
     /// Plain text from a network that may not speak it.
     #[error(
-        "cluster is closed to hosts that have not joined: run `spline host add NAME` on a metadata server's host"
+        "cluster is closed to hosts that have not joined: run `spline host add NAME` on a \
+         metadata server's host"
     )]
     Plain,
     /// A certificate of an authority that is not trusted.
     #[error(
-        "certificate is of another cluster, or of an authority that was replaced: check the address, or let the host join again"
+        "certificate is of another cluster, or of an authority that was replaced: check the \
+         address, or let the host join again"
     )]
     Foreign,
     /// A certificate with an end date.
     #[error(
-        "certificate counts as expired, because it has an end date: get one by `spline host add` and `spline join`"
+        "certificate counts as expired, because it has an end date: get one by `spline host add` \
+         and `spline join`"
     )]
     Expired,
     /// A generation below the lowest accepted one.
-    #[error("certificate is revoked, because its host was removed or has a newer key: see `spline host ls`")]
+    #[error(
+        "certificate is revoked, because its host was removed or has a newer key: see `spline \
+         host ls`"
+    )]
     Revoked,
     /// A certificate that is not a host's.
-    #[error("certificate names no host of the cluster: get one by `spline host add` and `spline join`")]
+    #[error(
+        "certificate names no host of the cluster: get one by `spline host add` and `spline join`"
+    )]
     NoHost,
     /// The host lacks the role.
     #[error("host lacks the role for this: check the address, and the roles in `spline host ls`")]
@@ -38,7 +47,8 @@ pub enum Refusal {
     LocalUser,
     /// TLS to a server without a certificate.
     #[error(
-        "server has no certificate: run `spline join` on its host, and check that it may read its trust_dir"
+        "server has no certificate: run `spline join` on its host, and check that it may read its \
+         trust_dir"
     )]
     NotJoined,
     /// No version or cipher in common.
@@ -109,7 +119,8 @@ impl Refusal {
     }
 }
 
-/// The record with which a server without a certificate answers TLS: the fatal alert `unrecognized_name`.
+/// The record with which a server without a certificate answers TLS: the fatal alert
+/// `unrecognized_name`.
 pub(crate) const NOT_JOINED_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
 
 pub(crate) fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
@@ -129,5 +140,8 @@ pub(crate) fn explain(error: io::Error) -> io::Error {
         AlertDescription::ProtocolVersion => Refusal::Version,
         _ => return error,
     };
-    io::Error::new(io::ErrorKind::PermissionDenied, format!("the other side refuses this host: {refusal}"))
+    io::Error::new(
+        io::ErrorKind::PermissionDenied,
+        format!("the other side refuses this host: {refusal}"),
+    )
 }

@@ -1,6 +1,8 @@
-//! A connection, plain or encrypted, that ends when the trust no longer allows it. Must not know what is said on it.
+//! A connection, plain or encrypted, that ends when the trust no longer allows it. Must not know
+//! what is said on it.
 
-/// Implements `AsyncWrite`. `$pass` calls `$write`, which stands for each of the methods, with the writer below.
+/// Implements `AsyncWrite`. `$pass` calls `$write`, which stands for each of the methods, with the
+/// writer below.
 macro_rules! pass_writes {
     ($name:ty, |$this:ident, $cx:ident, $write:ident| $pass:expr) => {
         impl AsyncWrite for $name {
@@ -45,7 +47,8 @@ enum Transport {
     Tls(Box<Secure>),
 }
 
-/// A connection whose other end is known. The parts of a vectored write share TLS records. What was written may wait until a flush.
+/// A connection whose other end is known. The parts of a vectored write share TLS records. What was
+/// written may wait until a flush.
 pub struct Stream {
     transport: Transport,
     here: SocketAddr,
@@ -57,7 +60,13 @@ pub struct Stream {
 
 impl Stream {
     pub(crate) fn plain(tcp: TcpStream, here: SocketAddr, peer: Peer) -> Self {
-        Self { transport: Transport::Plain(tcp), here, peer, switch: Arc::default(), presence: None }
+        Self {
+            transport: Transport::Plain(tcp),
+            here,
+            peer,
+            switch: Arc::default(),
+            presence: None,
+        }
     }
 
     pub(crate) fn tls(tls: TlsStream<Socket>, here: SocketAddr, peer: Peer) -> Self {
@@ -99,10 +108,12 @@ impl Stream {
                 Transport::Tls(tls) => tls.peek().await,
             }
         });
-        std::future::poll_fn(|cx| self.switch.guard(Side::Read, cx, |cx| peeking.as_mut().poll(cx))).await
+        std::future::poll_fn(|cx| self.switch.guard(Side::Read, cx, |cx| peeking.as_mut().poll(cx)))
+            .await
     }
 
-    /// Halves for two tasks. Those of a plain stream share no lock. Shut the writing half down to tell the peer of the end.
+    /// Halves for two tasks. Those of a plain stream share no lock. Shut the writing half down to
+    /// tell the peer of the end.
     pub fn into_split(self) -> (ReadHalf, WriteHalf) {
         let (read, write): (Reader, Writer) = match self.transport {
             Transport::Plain(tcp) => {
@@ -134,7 +145,11 @@ impl std::fmt::Debug for Stream {
 }
 
 impl AsyncRead for Stream {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        to: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.switch.guard(Side::Read, cx, |cx| match &mut this.transport {
             Transport::Plain(tcp) => Pin::new(tcp).poll_read(cx, to),
@@ -143,9 +158,11 @@ impl AsyncRead for Stream {
     }
 }
 
-pass_writes!(Stream, |this, cx, write| this.switch.guard(Side::Write, cx, |cx| match &mut this.transport {
-    Transport::Plain(tcp) => write(Pin::new(tcp), cx),
-    Transport::Tls(tls) => write(Pin::new(tls), cx),
+pass_writes!(Stream, |this, cx, write| this.switch.guard(Side::Write, cx, |cx| {
+    match &mut this.transport {
+        Transport::Plain(tcp) => write(Pin::new(tcp), cx),
+        Transport::Tls(tls) => write(Pin::new(tls), cx),
+    }
 }));
 
 type Reader = Box<dyn AsyncRead + Send + Sync + Unpin>;
@@ -159,7 +176,11 @@ pub struct ReadHalf {
 }
 
 impl AsyncRead for ReadHalf {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        to: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.switch.guard(Side::Read, cx, |cx| Pin::new(&mut this.read).poll_read(cx, to))
     }

@@ -52,6 +52,8 @@ impl Switch {
     }
 
     fn check(&self) -> io::Result<()> {
-        self.end.get().map_or(Ok(()), |end| Err(io::Error::new(io::ErrorKind::ConnectionAborted, *end)))
+        self.end
+            .get()
+            .map_or(Ok(()), |end| Err(io::Error::new(io::ErrorKind::ConnectionAborted, *end)))
     }
 }

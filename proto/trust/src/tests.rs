@@ -33,7 +33,11 @@ async fn until(is_so: impl Fn() -> bool) {
 }
 
 fn host(name: &str, generation: u64, role: Role) -> Host {
-    Host { name: name.parse().unwrap(), generation: Generation::new(generation), roles: [role].into() }
+    Host {
+        name: name.parse().unwrap(),
+        generation: Generation::new(generation),
+        roles: [role].into(),
+    }
 }
 
 fn closed(revision: u64, authorities: &[&Authority]) -> Policy {
@@ -110,7 +114,8 @@ impl Node {
         assert_eq!(trust.refused(refusal), count);
     }
 
-    /// A connection that the gate takes for one from `address`, and on which `bytes` have been sent. Lets no task of the gate run.
+    /// A connection that the gate takes for one from `address`, and on which `bytes` have been
+    /// sent. Lets no task of the gate run.
     fn called_from(&mut self, address: IpAddr, bytes: &[u8]) -> TcpStream {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let mut caller = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
@@ -157,7 +162,8 @@ fn settings(dir: &TempDir) -> Settings {
 
 /// An authority, the gateway `client` and the metadata server `server`.
 async fn cluster() -> (Authority, Node, Node) {
-    let (authority, client, server) = (Authority::generate().unwrap(), Node::new().await, Node::new().await);
+    let (authority, client, server) =
+        (Authority::generate().unwrap(), Node::new().await, Node::new().await);
     client.join(&authority, &host("client", 1, Role::Gateway));
     server.join(&authority, &host("server", 1, Role::Mds));
     (authority, client, server)

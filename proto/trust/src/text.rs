@@ -1,4 +1,5 @@
-//! Values as text: hexadecimal digits, files of PEM blocks, and serde by way of `Display` and `FromStr`. Pure.
+//! Values as text: hexadecimal digits, files of PEM blocks, and serde by way of `Display` and
+//! `FromStr`. Pure.
 
 use crate::TrustError;
 use aws_lc_rs::digest::{SHA256, digest};
@@ -14,7 +15,9 @@ macro_rules! serde_as_text {
 
         impl<'de> serde::Deserialize<'de> for $name {
             fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-                <String as serde::Deserialize>::deserialize(from)?.parse().map_err(serde::de::Error::custom)
+                <String as serde::Deserialize>::deserialize(from)?
+                    .parse()
+                    .map_err(serde::de::Error::custom)
             }
         }
     };
@@ -43,7 +46,8 @@ macro_rules! hex_as_text {
 pub(crate) use {hex_as_text, serde_as_text};
 
 pub(crate) fn from_hex<const N: usize>(text: &str, what: &str) -> Result<[u8; N], TrustError> {
-    let wrong = || TrustError::Invalid(format!("not {what}: expected {} hexadecimal digits", 2 * N));
+    let wrong =
+        || TrustError::Invalid(format!("not {what}: expected {} hexadecimal digits", 2 * N));
     if text.len() != 2 * N {
         return Err(wrong());
     }

@@ -1,6 +1,8 @@
-//! The settings of TLS, and the check of the other side's certificate in a handshake: TLS 1.3 only, no resumption, no early data.
+//! The settings of TLS, and the check of the other side's certificate in a handshake: TLS 1.3 only,
+//! no resumption, no early data.
 //!
-//! Called by `connect` and the gate. Each handshake has its own [`Check`], which keeps what it has found.
+//! Called by `connect` and the gate. Each handshake has its own [`Check`], which keeps what it has
+//! found.
 
 use crate::certificate::{Verified, verify};
 use crate::view::View;
@@ -10,7 +12,9 @@ use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme};
+use rustls::{
+    ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme,
+};
 use std::sync::{Arc, LazyLock, OnceLock};
 
 pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> =
@@ -30,7 +34,8 @@ pub(crate) enum Anchor {
 pub(crate) struct Check {
     anchor: Anchor,
     role: Option<Role>,
-    /// Whose certificate was shown. It is proved only when the handshake has succeeded, or failed with `Revoked`.
+    /// Whose certificate was shown. It is proved only when the handshake has succeeded, or failed
+    /// with `Revoked`.
     pub(crate) shown: OnceLock<Verified>,
     pub(crate) refusal: OnceLock<Refusal>,
 }
@@ -40,7 +45,10 @@ impl Check {
         Arc::new(Self { anchor, role, shown: OnceLock::new(), refusal: OnceLock::new() })
     }
 
-    pub(crate) fn client(self: &Arc<Self>, own: Option<Arc<CertifiedKey>>) -> Result<ClientConfig, Error> {
+    pub(crate) fn client(
+        self: &Arc<Self>,
+        own: Option<Arc<CertifiedKey>>,
+    ) -> Result<ClientConfig, Error> {
         let builder = ClientConfig::builder_with_provider(PROVIDER.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .dangerous()
@@ -63,23 +71,30 @@ impl Check {
         Ok(config)
     }
 
-    fn certificate(&self, leaf: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> Result<(), Error> {
+    fn certificate(
+        &self,
+        leaf: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+    ) -> Result<(), Error> {
         let verified = match &self.anchor {
             Anchor::View(view) => verify(leaf, view.authorities().iter().map(Certificate::der)),
-            Anchor::Token(named) => {
-                verify(leaf, others.iter().find(|other| Fingerprint::of(other) == *named).into_iter())
-            }
+            Anchor::Token(named) => verify(
+                leaf,
+                others.iter().find(|other| Fingerprint::of(other) == *named).into_iter(),
+            ),
         };
         let verified = verified.map_err(|refusal| self.refuse(refusal))?;
         let host = &self.shown.get_or_init(|| verified).host;
-        let policy = if let Anchor::View(view) = &self.anchor { view.policy_of_keys() } else { None };
+        let policy =
+            if let Anchor::View(view) = &self.anchor { view.policy_of_keys() } else { None };
         if self.role.is_some_and(|role| !host.may_act_as(role, policy)) {
             return Err(self.refuse(Refusal::WrongRole));
         }
         Ok(())
     }
 
-    /// The generation is judged after the signature: anybody can show an old certificate, but only a copy of the key deserves an alarm.
+    /// The generation is judged after the signature: anybody can show an old certificate, but only
+    /// a copy of the key deserves an alarm.
     fn signature(
         &self,
         message: &[u8],

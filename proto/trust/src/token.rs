@@ -1,4 +1,5 @@
-//! The token with which a host joins. Must not know for which host it is, or how long it counts: the metadata server keeps that.
+//! The token with which a host joins. Must not know for which host it is, or how long it counts:
+//! the metadata server keeps that.
 //!
 //! Versions: 1: `spl1-`, the authority's fingerprint, `-`, the secret; each 32 hexadecimal digits.
 
@@ -48,7 +49,8 @@ impl Token {
     /// If the system has no random numbers.
     pub fn generate(authority: Fingerprint) -> Result<Self, TrustError> {
         let mut secret = [0; 16];
-        aws_lc_rs::rand::fill(&mut secret).map_err(|_| TrustError::Failed("get random numbers".into()))?;
+        aws_lc_rs::rand::fill(&mut secret)
+            .map_err(|_| TrustError::Failed("get random numbers".into()))?;
         Ok(Self { authority, secret: Secret(secret) })
     }
 }
@@ -69,7 +71,8 @@ impl FromStr for Token {
         };
         parse().ok_or_else(|| {
             TrustError::Invalid(format!(
-                "not a token: one starts with {PREFIX} and has 70 characters; copy it whole from `spline host add`"
+                "not a token: one starts with {PREFIX} and has 70 characters; copy it whole from \
+                 `spline host add`"
             ))
         })
     }

@@ -1,6 +1,7 @@
 //! The trust of a process: its host's credentials and the cluster's policy, both kept current.
 //!
-//! A thread looks for new credentials, and has [`watch`] judge the open connections. [`record`] keeps what was seen and refused.
+//! A thread looks for new credentials, and has [`watch`] judge the open connections. [`record`]
+//! keeps what was seen and refused.
 
 mod record;
 mod watch;
@@ -8,12 +9,15 @@ mod watch;
 pub use record::OldKey;
 
 use crate::view::View;
-use crate::{Certificate, Credentials, Fingerprint, Host, HostDir, Policy, TrustError, files, lock};
+use crate::{
+    Certificate, Credentials, Fingerprint, Host, HostDir, Policy, TrustError, files, lock,
+};
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock, Mutex, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
-/// Time between two looks at the host's directory and the open connections. A join takes effect within a second.
+/// Time between two looks at the host's directory and the open connections. A join takes effect
+/// within a second.
 const TICK: Duration = Duration::from_millis(500);
 
 static CURRENT: LazyLock<Mutex<Trust>> = LazyLock::new(|| Mutex::new(Trust::none()));
@@ -63,7 +67,8 @@ impl Trust {
         Self(Arc::default())
     }
 
-    /// Reads credentials and policy, as far as they exist. A user who may not read the credentials has none.
+    /// Reads credentials and policy, as far as they exist. A user who may not read the credentials
+    /// has none.
     ///
     /// # Errors
     /// If a file is damaged: going on without it could open a closed cluster.
@@ -78,15 +83,18 @@ impl Trust {
             (view.policy, view.issuer_then) = (Some(Arc::new(policy)), issuer);
         }
         let (dir, view) = (dir.map(HostDir::new), Mutex::new(view));
-        let trust = Self(Arc::new(Shared { dir, policy_file, local_tls, view, ..Shared::default() }));
+        let trust =
+            Self(Arc::new(Shared { dir, policy_file, local_tls, view, ..Shared::default() }));
         trust.reload().or_else(|error| if error.is_denied() { Ok(()) } else { Err(error) })?;
         let shared = Arc::downgrade(&trust.0);
-        let thread = std::thread::Builder::new().name("trust".into()).spawn(move || keep_current(&shared));
+        let thread =
+            std::thread::Builder::new().name("trust".into()).spawn(move || keep_current(&shared));
         thread.map_err(|error| TrustError::Failed(format!("start a thread: {error}")))?;
         Ok(trust)
     }
 
-    /// Takes new credentials from the host's directory now. If the file has gone, those at hand stay: there is no way back to plain text.
+    /// Takes new credentials from the host's directory now. If the file has gone, those at hand
+    /// stay: there is no way back to plain text.
     ///
     /// # Errors
     /// If the file can not be read, or is damaged. The credentials at hand stay.
@@ -105,17 +113,17 @@ impl Trust {
         Ok(())
     }
 
-    /// Follows `policy` from now on, unless a higher revision is known, and cuts the connections that it forbids. Blocks if it is new.
+    /// Follows `policy` from now on, unless a higher revision is known, and cuts the connections
+    /// that it forbids. Blocks if it is new.
     ///
     /// # Errors
     /// If its file can not be written. It counts nevertheless, and the next call writes again.
     pub fn apply(&self, policy: Policy) -> Result<(), TrustError> {
         let mut is_unsaved = lock(&self.0.is_unsaved);
         let before = self.view();
-        if before
-            .policy_of_keys()
-            .is_some_and(|known| known.cluster == policy.cluster && known.revision > policy.revision)
-        {
+        if before.policy_of_keys().is_some_and(|known| {
+            known.cluster == policy.cluster && known.revision > policy.revision
+        }) {
             return Ok(());
         }
         let (policy, issuer) = (Arc::new(policy), before.issuer());

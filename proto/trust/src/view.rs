@@ -1,4 +1,5 @@
-//! What follows from a host's credentials and the policy together: whom to trust, when to use TLS, which connections must end. Pure.
+//! What follows from a host's credentials and the policy together: whom to trust, when to use TLS,
+//! which connections must end. Pure.
 
 use crate::certificate::Verified;
 use crate::{Certificate, Credentials, Fingerprint, Policy, Refusal};
@@ -40,12 +41,13 @@ impl View {
         self.credentials.as_ref().map(|credentials| credentials.issuer())
     }
 
-    /// The policy, unless the host has since joined under an authority that it does not know. Such a policy would keep the host from the
-    /// servers that have the next one.
+    /// The policy, unless the host has since joined under an authority that it does not know. Such
+    /// a policy would keep the host from the servers that have the next one.
     pub(crate) fn policy_of_keys(&self) -> Option<&Policy> {
         self.policy.as_deref().filter(|policy| {
-            self.issuer()
-                .is_none_or(|issuer| Some(issuer) == self.issuer_then || has(&policy.authorities, issuer))
+            self.issuer().is_none_or(|issuer| {
+                Some(issuer) == self.issuer_then || has(&policy.authorities, issuer)
+            })
         })
     }
 
@@ -76,14 +78,16 @@ impl View {
 
     /// Whether the server is to be called in plain text although this host has a certificate.
     pub(crate) fn is_not_ready(&self, server: SocketAddr, now: SystemTime) -> bool {
-        self.policy
-            .as_ref()
-            .is_some_and(|policy| policy.not_ready.contains(&server) && policy.open_to(now).next().is_some())
+        self.policy.as_ref().is_some_and(|policy| {
+            policy.not_ready.contains(&server) && policy.open_to(now).next().is_some()
+        })
     }
 
     pub(crate) fn judge(&self, ground: &Ground, address: SocketAddr, now: SystemTime) -> Verdict {
         match (ground, &self.credentials) {
-            (Ground::PlainFrom, _) if !self.accepts_plain(address.ip(), now) => Verdict::Cut(Refusal::Plain),
+            (Ground::PlainFrom, _) if !self.accepts_plain(address.ip(), now) => {
+                Verdict::Cut(Refusal::Plain)
+            }
             (Ground::PlainTo, Some(_)) if !self.is_not_ready(address, now) => Verdict::Renew,
             (Ground::Tls { peer, own }, Some(current)) => match self.accepts(peer) {
                 Err(refusal) => Verdict::Cut(refusal),

@@ -2,10 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-/// Limits how much is taken per second. It counts in time: whatever is taken is paid with the time in which the rate allows as much.
+/// Limits how much is taken per second. It counts in time: whatever is taken is paid with the time
+/// in which the rate allows as much.
 ///
-/// Something may be taken as soon as everything before it is paid, however large it is. So large requests are never stuck, and the average
-/// is exact.
+/// Something may be taken as soon as everything before it is paid, however large it is. So large
+/// requests are never stuck, and the average is exact.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Bucket {
     per_second: u64,
@@ -48,7 +49,13 @@ mod tests {
     const BURST: Duration = Duration::from_millis(100);
 
     /// How much is taken in parts of `amount` by somebody who looks every `period` for `time`.
-    fn taken(bucket: &mut Bucket, amount: u64, start: Instant, period: Duration, time: Duration) -> u64 {
+    fn taken(
+        bucket: &mut Bucket,
+        amount: u64,
+        start: Instant,
+        period: Duration,
+        time: Duration,
+    ) -> u64 {
         let (mut now, mut taken) = (start, 0);
         while now < start + time {
             while bucket.ready_at() <= now {
@@ -75,7 +82,8 @@ mod tests {
     fn requests_larger_than_the_bucket_pass_and_are_paid_later() {
         let (start, mib) = (Instant::now(), 1 << 20);
         let mut bucket = Bucket::new(10 * mib, BURST, start);
-        let bytes = taken(&mut bucket, 32 * mib, start, Duration::from_millis(1), Duration::from_secs(32));
+        let bytes =
+            taken(&mut bucket, 32 * mib, start, Duration::from_millis(1), Duration::from_secs(32));
         assert_eq!(bytes, 320 * mib + 32 * mib, "the last one is not paid yet");
     }
 
@@ -83,7 +91,8 @@ mod tests {
     fn idle_time_is_kept_as_long_as_the_burst() {
         let start = Instant::now();
         let mut bucket = Bucket::new(100, Duration::from_secs(2), start);
-        let at_once = |bucket: &mut Bucket, now| taken(bucket, 1, now, BURST, Duration::from_nanos(1));
+        let at_once =
+            |bucket: &mut Bucket, now| taken(bucket, 1, now, BURST, Duration::from_nanos(1));
         assert_eq!(at_once(&mut bucket, start), 201, "it begins full");
         assert_eq!(at_once(&mut bucket, start), 0);
         assert_eq!(at_once(&mut bucket, start + Duration::from_secs(1)), 100);

@@ -31,14 +31,17 @@ pub enum ChunkOp {
     Discard,
     /// Report which parts are allocated.
     Status,
-    /// Read the bytes of this replica, even if they are old or it does not lead. For a peer that knows their checksum.
+    /// Read the bytes of this replica, even if they are old or it does not lead. For a peer that
+    /// knows their checksum.
     Peek,
-    /// Write those blocks of a clone that have no cover. The range has whole blocks; an empty payload stands for zeros. It changes nothing
-    /// that anybody reads, so it has neither session nor era.
+    /// Write those blocks of a clone that have no cover. The range has whole blocks; an empty
+    /// payload stands for zeros. It changes nothing that anybody reads, so it has neither session
+    /// nor era.
     Fill,
     /// Report the cover of a clone's chunk as it is now. Needs no session.
     Cover,
-    /// Report [`ChunkChanges`] for all chunks that a snapshot has in this copyset. The payload names the era of the base.
+    /// Report [`ChunkChanges`] for all chunks that a snapshot has in this copyset. The payload
+    /// names the era of the base.
     Changes,
 }
 
@@ -64,8 +67,9 @@ impl ChunkOp {
     }
 }
 
-/// Orders sessions (`one_writer`) and attempts (`no_late_duplicate`). The replicated state of the copyset decides: it refuses an epoch that
-/// is older than the newest one, and a seq below the highest floor of its epoch.
+/// Orders sessions (`one_writer`) and attempts (`no_late_duplicate`). The replicated state of the
+/// copyset decides: it refuses an epoch that is older than the newest one, and a seq below the
+/// highest floor of its epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FenceTag {
     /// The session's epoch.
@@ -76,7 +80,8 @@ pub struct FenceTag {
     pub floor: Seq,
 }
 
-/// One attempt to carry out one span, as it is sent to the copyset's leader. The payload is sent separately.
+/// One attempt to carry out one span, as it is sent to the copyset's leader. The payload is sent
+/// separately.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ChunkCommand {
     /// The copyset that holds the chunk.
@@ -109,7 +114,8 @@ impl View {
     pub const PLAIN: Self = Self { era: Era::FIRST, snapshot: false, layered: false };
 }
 
-/// How a chunk of a snapshot compares with an older snapshot, the base, which need not exist any more. One bit for each eighth.
+/// How a chunk of a snapshot compares with an older snapshot, the base, which need not exist any
+/// more. One bit for each eighth.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ChunkChanges {
     /// The chunk.

@@ -1,4 +1,5 @@
-//! The cover of a clone's chunk: which of its blocks are the clone's own. The others are read from the layer below.
+//! The cover of a clone's chunk: which of its blocks are the clone's own. The others are read from
+//! the layer below.
 
 use crate::ChunkRange;
 use crate::limits::{CHUNK_BLOCK_BYTES, CHUNK_BLOCKS};
@@ -6,7 +7,8 @@ use std::ops::Range;
 
 const WORDS: usize = (CHUNK_BLOCKS / u64::BITS) as usize;
 
-/// One bit for each 4 KiB block of a chunk, lowest bit first. A covered block is the clone's own, whether it has data or zeros.
+/// One bit for each 4 KiB block of a chunk, lowest bit first. A covered block is the clone's own,
+/// whether it has data or zeros.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Cover(pub [u64; WORDS]);
 
@@ -43,9 +45,11 @@ impl Cover {
     pub fn gaps(&self, range: ChunkRange) -> impl Iterator<Item = ChunkRange> + '_ {
         let mut blocks = Self::blocks_of(range);
         std::iter::from_fn(move || {
-            let start = (blocks.find(|block| !self.has(*block))? * CHUNK_BLOCK_BYTES).max(range.offset());
-            let end =
-                blocks.find(|block| self.has(*block)).map_or(range.end(), |block| block * CHUNK_BLOCK_BYTES);
+            let start =
+                (blocks.find(|block| !self.has(*block))? * CHUNK_BLOCK_BYTES).max(range.offset());
+            let end = blocks
+                .find(|block| self.has(*block))
+                .map_or(range.end(), |block| block * CHUNK_BLOCK_BYTES);
             ChunkRange::new(start, end - start)
         })
     }

@@ -1,4 +1,5 @@
-//! Durations as people write them, in the same form everywhere: in config files, flags and policies.
+//! Durations as people write them, in the same form everywhere: in config files, flags and
+//! policies.
 //!
 //! | written | means |
 //! |---|---|
@@ -8,8 +9,9 @@
 //! | `2h`, `2hr`, `2 hours`; `2d`, `2 days`; `1w`, `1 week` | hours; days; weeks |
 //! | `1.5h`, `1h30m`, `1h 30min` | 90 minutes; larger units come first |
 //!
-//! `10M` is refused, because it may mean minutes, months or mebibytes. So are durations that are not whole microseconds. A number without a
-//! unit is accepted only for settings whose name contains the unit ([`parse_counting`]).
+//! `10M` is refused, because it may mean minutes, months or mebibytes. So are durations that are
+//! not whole microseconds. A number without a unit is accepted only for settings whose name
+//! contains the unit ([`parse_counting`]).
 
 use crate::written::Number;
 use std::time::Duration;
@@ -38,7 +40,8 @@ pub fn parse(text: &str) -> Result<Duration, String> {
     read(text, None)
 }
 
-/// Like [`parse`], for a setting whose name contains the unit of a plain number: `handshake_seconds`, `election_max_ms`.
+/// Like [`parse`], for a setting whose name contains the unit of a plain number:
+/// `handshake_seconds`, `election_max_ms`.
 ///
 /// # Errors
 /// If the text is not a duration.
@@ -54,10 +57,12 @@ fn read(text: &str, alone: Option<u64>) -> Result<Duration, String> {
     let is_number = !trimmed.is_empty() && trimmed.bytes().all(|byte| byte.is_ascii_digit());
     Err(match is_number {
         true => format!(
-            "duration without a unit: value={text:?}; write {trimmed}s for seconds, {trimmed}ms for milliseconds"
+            "duration without a unit: value={text:?}; write {trimmed}s for seconds, {trimmed}ms \
+             for milliseconds"
         ),
         false => format!(
-            "not a duration: value={text:?}; write a number with ms, s, min, h or d, such as 300ms, 10s or 1h30min"
+            "not a duration: value={text:?}; write a number with ms, s, min, h or d, such as \
+             300ms, 10s or 1h30min"
         ),
     })
 }
@@ -66,14 +71,17 @@ fn micros(text: &str, alone: Option<u64>) -> Option<u128> {
     let (mut rest, mut total, mut unit_before) = (text.trim(), 0u128, None);
     loop {
         let (number, after) = Number::read(rest)?;
-        let (unit, after) = after.split_at(after.find(|c: char| !c.is_alphabetic()).unwrap_or(after.len()));
+        let (unit, after) =
+            after.split_at(after.find(|c: char| !c.is_alphabetic()).unwrap_or(after.len()));
         let unit = match unit {
             "" if unit_before.is_none() && after.is_empty() => match number.times(1)? {
                 0 => SECOND,
                 _ => alone?,
             },
             "M" => return None,
-            unit => UNITS.iter().find(|(names, _)| names.contains(&unit.to_lowercase().as_str()))?.1,
+            unit => {
+                UNITS.iter().find(|(names, _)| names.contains(&unit.to_lowercase().as_str()))?.1
+            }
         };
         if unit_before.is_some_and(|before| before <= unit) {
             return None;
@@ -86,14 +94,18 @@ fn micros(text: &str, alone: Option<u64>) -> Option<u128> {
     }
 }
 
-/// Writes a duration so that [`parse`] reads it exactly, to the microsecond. Minutes and longer units are written as seconds: gateways of
-/// an earlier release do not read `min`, and metadata servers do not read `m`. So they can use a config that a later release has printed.
+/// Writes a duration so that [`parse`] reads it exactly, to the microsecond. Minutes and longer
+/// units are written as seconds: gateways of an earlier release do not read `min`, and metadata
+/// servers do not read `m`. So they can use a config that a later release has printed.
 pub fn format(duration: Duration) -> String {
     let micros = duration.as_micros();
     let units = [("s", SECOND), ("ms", 1000), ("us", 1)];
     let (name, unit) = match micros {
         0 => ("s", SECOND),
-        _ => units.into_iter().find(|(_, unit)| micros.is_multiple_of((*unit).into())).unwrap_or(("us", 1)),
+        _ => units
+            .into_iter()
+            .find(|(_, unit)| micros.is_multiple_of((*unit).into()))
+            .unwrap_or(("us", 1)),
     };
     format!("{}{name}", micros / u128::from(unit))
 }
@@ -195,7 +207,8 @@ mod tests {
         {
             assert_eq!(format(Duration::from_micros(micros)), text);
         }
-        let micros = (0..64).flat_map(|shift| [1 << shift, u64::MAX >> shift]).map(Duration::from_micros);
+        let micros =
+            (0..64).flat_map(|shift| [1 << shift, u64::MAX >> shift]).map(Duration::from_micros);
         for duration in micros.chain([Duration::from_millis(u64::MAX)]) {
             assert_eq!(parse(&format(duration)), Ok(duration));
         }

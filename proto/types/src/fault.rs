@@ -1,6 +1,8 @@
-//! Why a request did not succeed. The list is closed, and tells the caller what to do, not what has failed inside.
+//! Why a request did not succeed. The list is closed, and tells the caller what to do, not what has
+//! failed inside.
 
-/// The closed list of faults. NBD, virtio, gRPC and the data plane each have one complete mapping of it, in a file of its own.
+/// The closed list of faults. NBD, virtio, gRPC and the data plane each have one complete mapping
+/// of it, in a file of its own.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
 pub enum Fault {
     /// The request itself is wrong. Do not retry.
@@ -15,7 +17,8 @@ pub enum Fault {
     Fenced,
     /// Every replica of the data is damaged. An operator must act.
     Corrupt,
-    /// The request may succeed later or elsewhere. The cluster client repeats it according to the volume's policy.
+    /// The request may succeed later or elsewhere. The cluster client repeats it according to the
+    /// volume's policy.
     Unavailable(Unavailable),
     /// A defect or an unexpected failure of Spline. An operator must act.
     Internal,
@@ -90,10 +93,13 @@ impl Fault {
         }
     }
 
-    /// Advice for an operator when guests get this fault: one line for logs, which also name the volume.
+    /// Advice for an operator when guests get this fault: one line for logs, which also name the
+    /// volume.
     pub const fn remedy(self) -> &'static str {
         match self {
-            Self::Invalid(Invalid::PastEnd) => "reconnect the client, it uses an old size of the volume",
+            Self::Invalid(Invalid::PastEnd) => {
+                "reconnect the client, it uses an old size of the volume"
+            }
             Self::Invalid(Invalid::TooLarge) => {
                 "make the client send smaller requests, it ignores the announced limit"
             }
@@ -110,13 +116,15 @@ impl Fault {
             Self::Unsupported => "do nothing, clients work without the operation",
             Self::ReadOnly => "mount it read-only in the guest, or export it for writing",
             Self::NoSpace => {
-                "add space or delete what is not needed: spline cluster status shows the cluster, df the disk of a file"
+                "add space or delete what is not needed: spline cluster status shows the cluster, \
+                 df the disk of a file"
             }
             Self::Fenced => {
                 "end the volume's exports on the other host, then reconnect the clients of this one"
             }
             Self::Corrupt => {
-                "start the chunkservers that are down, one may have a good copy; else restore a backup"
+                "start the chunkservers that are down, one may have a good copy; else restore a \
+                 backup"
             }
             Self::Unavailable(Unavailable::NotLeader | Unavailable::Unreachable) => {
                 "start the servers that are down: spline cluster status names them"
@@ -125,7 +133,8 @@ impl Fault {
                 "reduce the load or add chunkservers, the cluster does not keep up"
             }
             Self::Internal => {
-                "see the log before this line, then the logs of the chunkservers: they name the cause"
+                "see the log before this line, then the logs of the chunkservers: they name the \
+                 cause"
             }
         }
     }
@@ -169,7 +178,8 @@ mod tests {
     #[test]
     fn each_fault_has_a_remedy_of_one_short_line() {
         let invalid = [Invalid::PastEnd, Invalid::TooLarge, Invalid::Alignment, Invalid::Flags];
-        let unavailable = [Unavailable::NotLeader, Unavailable::Overloaded, Unavailable::Unreachable];
+        let unavailable =
+            [Unavailable::NotLeader, Unavailable::Overloaded, Unavailable::Unreachable];
         let plain = [
             Fault::Unsupported,
             Fault::ReadOnly,
@@ -178,8 +188,10 @@ mod tests {
             Fault::Corrupt,
             Fault::Internal,
         ];
-        let all =
-            plain.into_iter().chain(invalid.map(Fault::Invalid)).chain(unavailable.map(Fault::Unavailable));
+        let all = plain
+            .into_iter()
+            .chain(invalid.map(Fault::Invalid))
+            .chain(unavailable.map(Fault::Unavailable));
         for fault in all {
             let remedy = fault.remedy();
             assert!((20..120).contains(&remedy.len()), "{remedy}");

@@ -6,7 +6,8 @@ use crate::limits::{CHUNK_BYTES, REQUEST_BYTES_MAX, SEGMENT_CHUNKS};
 use crate::range::{ByteRange, ChunkRange};
 use crate::request::BlockOp;
 
-/// The block size that a volume announces to its guests. Clients should align to it, but requests of any alignment are served.
+/// The block size that a volume announces to its guests. Clients should align to it, but requests
+/// of any alignment are served.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BlockSize {
     /// 512 bytes.
@@ -44,11 +45,12 @@ pub struct Geometry {
 }
 
 impl Geometry {
-    /// Checks a request's range against the volume. Alignment is not checked, because every layer serves any alignment.
+    /// Checks a request's range against the volume. Alignment is not checked, because every layer
+    /// serves any alignment.
     ///
     /// # Errors
-    /// `Invalid::PastEnd` if the range does not lie inside the volume, `Invalid::TooLarge` if its data exceeds
-    /// [`REQUEST_BYTES_MAX`].
+    /// `Invalid::PastEnd` if the range does not lie inside the volume, `Invalid::TooLarge` if its
+    /// data exceeds [`REQUEST_BYTES_MAX`].
     pub fn check(&self, op: BlockOp, range: ByteRange) -> Result<(), Fault> {
         if range.end() > self.size {
             return Err(Fault::Invalid(Invalid::PastEnd));
@@ -75,7 +77,8 @@ pub const fn segment_of(chunk: ChunkIndex) -> (SegmentIndex, u32) {
     (SegmentIndex::new(chunk.get() / SEGMENT_CHUNKS), chunk.get() % SEGMENT_CHUNKS)
 }
 
-/// Splits `range` by chunk, in order. The parts together are exactly `range` (`split_is_a_partition`).
+/// Splits `range` by chunk, in order. The parts together are exactly `range`
+/// (`split_is_a_partition`).
 pub fn chunk_ranges(range: ByteRange) -> impl Iterator<Item = (ChunkIndex, ChunkRange)> {
     let mut at = range.offset();
     std::iter::from_fn(move || {
@@ -99,9 +102,15 @@ mod tests {
         let geometry = Geometry { size: 1 << 20, block_size: BlockSize::B512 };
         let at = |offset, length| ByteRange::new(offset, length).expect("fits");
         assert_eq!(geometry.check(BlockOp::Write, at((1 << 20) - 512, 512)), Ok(()));
-        assert_eq!(geometry.check(BlockOp::Write, at(1 << 20, 1)), Err(Fault::Invalid(Invalid::PastEnd)));
+        assert_eq!(
+            geometry.check(BlockOp::Write, at(1 << 20, 1)),
+            Err(Fault::Invalid(Invalid::PastEnd))
+        );
         let wide = Geometry { size: 1 << 40, block_size: BlockSize::B512 };
-        assert_eq!(wide.check(BlockOp::Read, at(0, (32 << 20) + 1)), Err(Fault::Invalid(Invalid::TooLarge)));
+        assert_eq!(
+            wide.check(BlockOp::Read, at(0, (32 << 20) + 1)),
+            Err(Fault::Invalid(Invalid::TooLarge))
+        );
         assert_eq!(wide.check(BlockOp::Discard, at(0, 1 << 40)), Ok(()));
     }
 

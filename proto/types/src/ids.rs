@@ -43,12 +43,14 @@ id! {
     CopysetId(u32)
 }
 id! {
-    /// One formatted data directory. A directory that lost its content gets a new id: the promises that a replica made under the old id are
-    /// lost with the data, so it must not vote under that id (`acked_is_durable`).
+    /// One formatted data directory. A directory that lost its content gets a new id: the promises
+    /// that a replica made under the old id are lost with the data, so it must not vote under that
+    /// id (`acked_is_durable`).
     ChunkserverId(u32)
 }
-/// One replica of a copyset: its chunkserver, and its number among the copyset's replicas. Numbers are never reused, so a replica that was
-/// removed and added again is not mistaken for the one that voted earlier. The first replicas of a copyset have number 0.
+/// One replica of a copyset: its chunkserver, and its number among the copyset's replicas. Numbers
+/// are never reused, so a replica that was removed and added again is not mistaken for the one that
+/// voted earlier. The first replicas of a copyset have number 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct ReplicaId(u64);
 
@@ -97,17 +99,19 @@ id! {
     SegmentIndex(u32)
 }
 id! {
-    /// Number of a volume's session. The newer session wins (`one_writer`). 0 means that there was none yet.
+    /// Number of a volume's session. The newer session wins (`one_writer`). 0 means that there was
+    /// none yet.
     Epoch(u64)
 }
 id! {
-    /// Number of an attempt within a session, from 1. Each attempt gets a new number, also if it repeats an earlier one
-    /// (`no_late_duplicate`).
+    /// Number of an attempt within a session, from 1. Each attempt gets a new number, also if it
+    /// repeats an earlier one (`no_late_duplicate`).
     Seq(u64)
 }
 id! {
-    /// Number that nebd gives to a request. Unique within a nebd process. Its upper 16 bits number the client, so that the gateway can
-    /// share a volume's limits among clients; they are 0 if there is only one.
+    /// Number that nebd gives to a request. Unique within a nebd process. Its upper 16 bits number
+    /// the client, so that the gateway can share a volume's limits among clients; they are 0 if
+    /// there is only one.
     RequestId(u64)
 }
 
@@ -126,7 +130,8 @@ impl RequestId {
 }
 
 id! {
-    /// The time between two snapshots of a volume. Snapshot 7 is the content at the end of era 7. 0 lies before all content.
+    /// The time between two snapshots of a volume. Snapshot 7 is the content at the end of era 7. 0
+    /// lies before all content.
     Era(u64)
 }
 

@@ -1,9 +1,11 @@
 //! The cluster's level, which decides in which version each format is written.
 //!
-//! A build knows its own level and older ones. It reads the formats of all, and writes those of the cluster's level. An
-//! operator raises the cluster's level once every process knows the next one. Until then, each process can return to the previous build.
+//! A build knows its own level and older ones. It reads the formats of all, and writes those of the
+//! cluster's level. An operator raises the cluster's level once every process knows the next one.
+//! Until then, each process can return to the previous build.
 //!
-//! Used by all code that writes a format for other processes or for later builds. Must never know: what a format looks like.
+//! Used by all code that writes a format for other processes or for later builds. Must never know:
+//! what a format looks like.
 
 use std::fmt;
 use std::sync::Arc;
@@ -42,7 +44,8 @@ impl Level {
         Self(Self::OWN.0 + u32::from(is_next_build()))
     }
 
-    /// The oldest level that this build knows. Data of older levels is read, and written again in this one.
+    /// The oldest level that this build knows. Data of older levels is read, and written again in
+    /// this one.
     pub fn oldest() -> Self {
         Self(u32::from(is_next_build()))
     }
@@ -56,13 +59,14 @@ impl Level {
         match self <= newest {
             true => Ok(()),
             false => Err(format!(
-                "the cluster's level is newer than this build, install the build that the other servers run: \
-                 level={self} known={oldest}-{newest}"
+                "the cluster's level is newer than this build, install the build that the other \
+                 servers run: level={self} known={oldest}-{newest}"
             )),
         }
     }
 
-    /// Checks that a build whose newest level is this one can take part in a cluster of level `cluster`.
+    /// Checks that a build whose newest level is this one can take part in a cluster of level
+    /// `cluster`.
     ///
     /// # Errors
     /// If it can not; the text says what to do.
@@ -70,8 +74,8 @@ impl Level {
         match self >= cluster {
             true => Ok(()),
             false => Err(format!(
-                "the caller's build is too old for the cluster, install the build that the other servers run on its host: level={cluster} \
-                 known={self}"
+                "the caller's build is too old for the cluster, install the build that the other \
+                 servers run on its host: level={cluster} known={self}"
             )),
         }
     }
@@ -83,8 +87,9 @@ impl fmt::Display for Level {
     }
 }
 
-/// Whether this process plays the next build, so that tests can upgrade to it. Such a process knows one more level, and one more version of
-/// each format, which differs only in its number. Optimised builds never do this.
+/// Whether this process plays the next build, so that tests can upgrade to it. Such a process knows
+/// one more level, and one more version of each format, which differs only in its number. Optimised
+/// builds never do this.
 fn is_next_build() -> bool {
     #[cfg(debug_assertions)]
     {
@@ -123,7 +128,8 @@ impl Default for ClusterLevel {
     }
 }
 
-/// The versions of a format, newest first, each with the first level at which it is written. All of them can be read.
+/// The versions of a format, newest first, each with the first level at which it is written. All of
+/// them can be read.
 #[derive(Clone, Copy)]
 pub struct Versions(&'static [(u32, Level)]);
 
@@ -134,7 +140,8 @@ impl Versions {
         Self(newest_first)
     }
 
-    /// The version to write at `level`. For a level older than this build knows, that is the version of the oldest level that it knows.
+    /// The version to write at `level`. For a level older than this build knows, that is the
+    /// version of the oldest level that it knows.
     pub fn at(&self, level: Level) -> u32 {
         if is_next_build() && level > Level::OWN {
             return self.0[0].0 + 1;
@@ -144,7 +151,8 @@ impl Versions {
         written.unwrap_or(&self.0[self.0.len() - 1]).0
     }
 
-    /// The version whose rules apply to data of version `found`. `None` if only a newer build can read it.
+    /// The version whose rules apply to data of version `found`. `None` if only a newer build can
+    /// read it.
     pub fn read(&self, found: u32) -> Option<u32> {
         let newest = self.0[0].0;
         let found = if is_next_build() && found == newest + 1 { newest } else { found };
@@ -162,12 +170,17 @@ impl fmt::Debug for Versions {
 mod tests {
     use super::*;
 
-    const VERSIONS: Versions = Versions::new(&[(4, Level::NAMED), (3, Level::FIRST), (2, Level::FIRST)]);
+    const VERSIONS: Versions =
+        Versions::new(&[(4, Level::NAMED), (3, Level::FIRST), (2, Level::FIRST)]);
 
     #[test]
     fn the_version_of_the_level_is_written_and_all_are_read() {
         assert_eq!((VERSIONS.at(Level::FIRST), VERSIONS.at(Level::NAMED)), (3, 4));
-        assert_eq!(VERSIONS.at(Level::new(2)), 4, "no build writes a version that it does not know");
+        assert_eq!(
+            VERSIONS.at(Level::new(2)),
+            4,
+            "no build writes a version that it does not know"
+        );
         assert_eq!(
             [1, 2, 3, 4, 5].map(|found| VERSIONS.read(found)),
             [None, Some(2), Some(3), Some(4), None]

@@ -1,10 +1,11 @@
 //! The vocabulary of Spline: one word per thing, units as types, no dependencies.
 //!
-//! Used by every crate. Contains ids, ranges, geometry, requests, completions, faults, the fence tag and limits.
-//! Must never know: how any of them is serialised, stored or sent.
+//! Used by every crate. Contains ids, ranges, geometry, requests, completions, faults, the fence
+//! tag and limits. Must never know: how any of them is serialised, stored or sent.
 //!
-//! Modules in the order in which a request meets them: [`request`] → [`geometry`] → [`range`] → [`chunk`] → [`fault`]. All of them use
-//! [`ids`], [`size`], [`duration`] and [`limits`]. [`level`] decides in which version each format is written.
+//! Modules in the order in which a request meets them: [`request`] → [`geometry`] → [`range`] →
+//! [`chunk`] → [`fault`]. All of them use [`ids`], [`size`], [`duration`] and [`limits`]. [`level`]
+//! decides in which version each format is written.
 
 pub mod bucket;
 pub mod chunk;
@@ -28,7 +29,8 @@ pub use cover::Cover;
 pub use fault::{Fault, Invalid, Unavailable};
 pub use geometry::{BlockSize, Geometry};
 pub use ids::{
-    ChunkIndex, ChunkserverId, CopysetId, Epoch, Era, ReplicaId, RequestId, SegmentIndex, Seq, VolumeId,
+    ChunkIndex, ChunkserverId, CopysetId, Epoch, Era, ReplicaId, RequestId, SegmentIndex, Seq,
+    VolumeId,
 };
 pub use level::{ClusterLevel, Level, Versions};
 pub use range::{ByteRange, ChunkRange, Extent};

@@ -1,4 +1,5 @@
-//! Limits and fixed sizes that several crates share, with the relations between them checked at compile time.
+//! Limits and fixed sizes that several crates share, with the relations between them checked at
+//! compile time.
 
 /// Bytes of a chunk.
 pub const CHUNK_BYTES: u32 = 16 << 20;
@@ -6,19 +7,23 @@ pub const CHUNK_BYTES: u32 = 16 << 20;
 pub const SEGMENT_CHUNKS: u32 = 64;
 /// Bytes of a segment.
 pub const SEGMENT_BYTES: u64 = CHUNK_BYTES as u64 * SEGMENT_CHUNKS as u64;
-/// Bytes of a checksummed block of a chunk. The chunkserver completes smaller writes to whole blocks.
+/// Bytes of a checksummed block of a chunk. The chunkserver completes smaller writes to whole
+/// blocks.
 pub const CHUNK_BLOCK_BYTES: u32 = 4096;
 /// Blocks of a chunk.
 pub const CHUNK_BLOCKS: u32 = CHUNK_BYTES / CHUNK_BLOCK_BYTES;
-/// Bytes of a part of a chunk. Chunkservers take disk space for a chunk in these steps, and give it back in them.
+/// Bytes of a part of a chunk. Chunkservers take disk space for a chunk in these steps, and give it
+/// back in them.
 pub const CHUNK_PART_BYTES: u32 = 64 << 10;
 /// Smallest volume, bytes.
 pub const VOLUME_BYTES_MIN: u64 = 1 << 20;
-/// Largest volume, bytes (64 TiB). Chunk indexes of such a volume fit in 32 bits with room to spare.
+/// Largest volume, bytes (64 TiB). Chunk indexes of such a volume fit in 32 bits with room to
+/// spare.
 pub const VOLUME_BYTES_MAX: u64 = 64 << 40;
 /// Most data of one request, bytes. NBD clients are told this limit; larger requests are refused.
 pub const REQUEST_BYTES_MAX: u32 = 32 << 20;
-/// Most requests of one volume in flight. Further requests wait until others have ended (`bounded`).
+/// Most requests of one volume in flight. Further requests wait until others have ended
+/// (`bounded`).
 pub const VOLUME_INFLIGHT_REQUESTS: usize = 1024;
 /// Most bytes of one volume in flight (`bounded`).
 pub const VOLUME_INFLIGHT_BYTES: u64 = 64 << 20;
@@ -27,7 +32,8 @@ pub const VOLUME_NAME_BYTES_MAX: usize = 255;
 
 const _: () = assert!(CHUNK_BYTES.is_multiple_of(CHUNK_BLOCK_BYTES));
 const _: () = assert!(
-    CHUNK_BYTES.is_multiple_of(CHUNK_PART_BYTES) && CHUNK_PART_BYTES.is_multiple_of(CHUNK_BLOCK_BYTES)
+    CHUNK_BYTES.is_multiple_of(CHUNK_PART_BYTES)
+        && CHUNK_PART_BYTES.is_multiple_of(CHUNK_BLOCK_BYTES)
 );
 const _: () = assert!(VOLUME_BYTES_MAX / CHUNK_BYTES as u64 <= u32::MAX as u64);
 const _: () = assert!(REQUEST_BYTES_MAX as u64 <= VOLUME_INFLIGHT_BYTES);

@@ -1,4 +1,5 @@
-//! Ranges of bytes in a volume or a chunk. The constructors refuse ranges that overflow, so the end of a range can always be computed.
+//! Ranges of bytes in a volume or a chunk. The constructors refuse ranges that overflow, so the end
+//! of a range can always be computed.
 
 use crate::ids::ChunkIndex;
 use crate::limits::CHUNK_BYTES;
@@ -93,8 +94,8 @@ impl ChunkRange {
     }
 }
 
-/// A run of bytes with the same allocation state, as in the answer to a status request. The extents of an answer follow each other without
-/// gaps, from the start of the requested range.
+/// A run of bytes with the same allocation state, as in the answer to a status request. The extents
+/// of an answer follow each other without gaps, from the start of the requested range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Extent {
     /// Length of the run in bytes.

@@ -13,7 +13,8 @@ pub enum BlockOp {
     Write,
     /// Make all writes durable that were answered before this request. The range is empty.
     Flush,
-    /// Free the range. On the cluster it reads as zeros afterwards; other engines may leave the old data or zeros.
+    /// Free the range. On the cluster it reads as zeros afterwards; other engines may leave the old
+    /// data or zeros.
     Discard,
     /// Make the range read as zeros.
     WriteZeroes {
@@ -97,6 +98,7 @@ pub enum Completion<T = ()> {
     Done(T),
     /// Not carried out, or only in part, for this reason.
     Failed(Fault),
-    /// The gateway process is leaving. The guest is told nothing, and the request is sent again to the next process.
+    /// The gateway process is leaving. The guest is told nothing, and the request is sent again to
+    /// the next process.
     Withdrawn,
 }

@@ -7,7 +7,8 @@
 //! | `1.5T` | 1536G |
 //! | `1.1G` | 1127M: a fraction is rounded up to the next smaller unit |
 //!
-//! Units are powers of 1024, however they are written: `GB` is never 1000³ bytes. There are K, M, G, T, P and E.
+//! Units are powers of 1024, however they are written: `GB` is never 1000³ bytes. There are K, M,
+//! G, T, P and E.
 
 use crate::written::Number;
 use std::fmt;
@@ -24,7 +25,10 @@ impl FromStr for ByteSize {
 
     fn from_str(text: &str) -> Result<Self, String> {
         bytes(text).map(Self).ok_or_else(|| {
-            format!("not a size: value={text:?}; write a number with K, M, G or T, such as 10G or 512MiB")
+            format!(
+                "not a size: value={text:?}; write a number with K, M, G or T, such as 10G or \
+                 512MiB"
+            )
         })
     }
 }
@@ -35,7 +39,8 @@ fn bytes(text: &str) -> Option<u64> {
     if matches!(unit.as_str(), "" | "B" | "BYTE" | "BYTES") {
         return number.times_exactly(1)?.try_into().ok();
     }
-    let letter = ["IB", "I", "B"].into_iter().find_map(|end| unit.strip_suffix(end)).unwrap_or(&unit);
+    let letter =
+        ["IB", "I", "B"].into_iter().find_map(|end| unit.strip_suffix(end)).unwrap_or(&unit);
     let (_, shift) = UNITS.iter().find(|(name, _)| *name == letter)?;
     u64::try_from(number.times(1024)?).ok()?.checked_mul(1 << (shift - 10))
 }

@@ -1,4 +1,5 @@
-//! Properties of a volume that people set: its name, and what it does while the cluster is unavailable.
+//! Properties of a volume that people set: its name, and what it does while the cluster is
+//! unavailable.
 
 use crate::duration;
 use crate::limits::VOLUME_NAME_BYTES_MAX;
@@ -6,9 +7,9 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// A valid volume name: 1 to 255 bytes of letters, digits, `.`, `_`, `-`, `:` and `/`. It starts with a letter or digit, and has no empty,
-/// `.` or `..` path parts, so that it is safe in logs, URIs and file names. `VOLUME@SNAPSHOT` names the read-only volume
-/// that a snapshot is.
+/// A valid volume name: 1 to 255 bytes of letters, digits, `.`, `_`, `-`, `:` and `/`. It starts
+/// with a letter or digit, and has no empty, `.` or `..` path parts, so that it is safe in logs,
+/// URIs and file names. `VOLUME@SNAPSHOT` names the read-only volume that a snapshot is.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct VolumeName(String);
 
@@ -37,7 +38,9 @@ impl FromStr for VolumeName {
             _ => text,
         };
         let allowed = |c: char| {
-            c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | ':' | '/') || (is_rbd && c == '@')
+            c.is_ascii_alphanumeric()
+                || matches!(c, '.' | '_' | '-' | ':' | '/')
+                || (is_rbd && c == '@')
         };
         let fits = !text.is_empty()
             && text.len() <= VOLUME_NAME_BYTES_MAX
@@ -49,8 +52,8 @@ impl FromStr for VolumeName {
         }
         let shown: String = text.chars().take(64).collect();
         Err(format!(
-            "not a volume name: value={shown:?}; use 1 to {VOLUME_NAME_BYTES_MAX} letters, digits, '.', '_', '-', ':' \
-             and '/', starting with a letter or digit"
+            "not a volume name: value={shown:?}; use 1 to {VOLUME_NAME_BYTES_MAX} letters, \
+             digits, '.', '_', '-', ':' and '/', starting with a letter or digit"
         ))
     }
 }
@@ -79,13 +82,15 @@ impl FromStr for SnapshotName {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '+' | ':');
+        let allowed =
+            |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '+' | ':');
         if (1..=Self::BYTES_MAX).contains(&text.len()) && text.chars().all(allowed) {
             return Ok(Self(text.to_owned()));
         }
         let shown: String = text.chars().take(64).collect();
         Err(format!(
-            "not a snapshot name: value={shown:?}; use 1 to {} letters, digits, '.', '_', '-', '+' and ':'",
+            "not a snapshot name: value={shown:?}; use 1 to {} letters, digits, '.', '_', '-', \
+             '+' and ':'",
             Self::BYTES_MAX
         ))
     }
@@ -97,7 +102,8 @@ impl fmt::Display for SnapshotName {
     }
 }
 
-/// What a request does while the cluster can not serve it. To the guest, this is a slow disk or a broken one.
+/// What a request does while the cluster can not serve it. To the guest, this is a slow disk or a
+/// broken one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum OnUnavailable {
     /// Wait until it can be served.
@@ -110,8 +116,8 @@ pub enum OnUnavailable {
 impl FromStr for OnUnavailable {
     type Err = String;
 
-    /// Parses `wait`, or `fail-after:DURATION` as [`duration`] reads it, in whole seconds from 1 to 86400. A number without a unit means
-    /// seconds.
+    /// Parses `wait`, or `fail-after:DURATION` as [`duration`] reads it, in whole seconds from 1
+    /// to 86400. A number without a unit means seconds.
     fn from_str(text: &str) -> Result<Self, String> {
         if text == "wait" {
             return Ok(Self::Wait);
@@ -123,8 +129,8 @@ impl FromStr for OnUnavailable {
                 Ok(Self::FailAfter(limit))
             }
             _ => Err(format!(
-                "not a policy: value={text:?}; write wait, or fail-after: with whole seconds up to a day, such as \
-                 fail-after:60"
+                "not a policy: value={text:?}; write wait, or fail-after: with whole seconds up \
+                 to a day, such as fail-after:60"
             )),
         }
     }
@@ -178,11 +184,19 @@ mod tests {
         for text in ["wait", "fail-after:30"] {
             assert_eq!(text.parse::<OnUnavailable>().expect("parses").to_string(), text);
         }
-        for (text, written) in [("fail-after:30s", "fail-after:30"), ("fail-after:10m", "fail-after:600")] {
+        for (text, written) in
+            [("fail-after:30s", "fail-after:30"), ("fail-after:10m", "fail-after:600")]
+        {
             assert_eq!(text.parse::<OnUnavailable>().expect("parses").to_string(), written);
         }
-        let bad =
-            ["fail-after", "fail-after:0", "fail-after:-1", "never", "fail-after:86401", "fail-after:1500ms"];
+        let bad = [
+            "fail-after",
+            "fail-after:0",
+            "fail-after:-1",
+            "never",
+            "fail-after:86401",
+            "fail-after:1500ms",
+        ];
         for bad in bad {
             assert!(bad.parse::<OnUnavailable>().is_err(), "{bad}");
         }

@@ -1,6 +1,7 @@
 //! What people allow a volume: requests and bytes per second.
 //!
-//! In flags, calls and the metadata, limits are text: `iops=500 bandwidth=104857600 burst=10s`. Empty text means no limits.
+//! In flags, calls and the metadata, limits are text: `iops=500 bandwidth=104857600 burst=10s`.
+//! Empty text means no limits.
 
 use crate::duration;
 use crate::size::ByteSize;
@@ -9,11 +10,14 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// With fewer requests per second, a guest with a full queue would wait for minutes, and its virtual machine could not be stopped.
+/// With fewer requests per second, a guest with a full queue would wait for minutes, and its
+/// virtual machine could not be stopped.
 const IOPS: RangeInclusive<u32> = 10..=10_000_000;
-/// From 1 MiB/s, so that the largest request (32 MiB) delays the next one by half a minute at most. Up to 1 TiB/s.
+/// From 1 MiB/s, so that the largest request (32 MiB) delays the next one by half a minute at most.
+/// Up to 1 TiB/s.
 const BANDWIDTH: RangeInclusive<ByteSize> = ByteSize(1 << 20)..=ByteSize(1 << 40);
-/// The shortest is also the default. It must be longer than timers are late, otherwise a volume would get less than its limits.
+/// The shortest is also the default. It must be longer than timers are late, otherwise a volume
+/// would get less than its limits.
 const BURST: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_hours(1);
 
 /// The limits of one volume. All of its clients share them.
@@ -54,7 +58,8 @@ impl VolumeLimits {
                 LimitChange::Burst(burst) => limits.burst = burst.unwrap_or(Self::NONE.burst),
             }
         }
-        let sets_burst = changes.0.iter().any(|change| matches!(change, LimitChange::Burst(Some(_))));
+        let sets_burst =
+            changes.0.iter().any(|change| matches!(change, LimitChange::Burst(Some(_))));
         match limits.is_limited() {
             true => Ok(limits),
             false if sets_burst => Err(format!(
@@ -128,9 +133,10 @@ impl LimitChange {
         };
         match fits {
             true => Ok(self),
-            false => {
-                Err(format!("limit is out of range: {self}; write {} from {allowed}, or none", self.name()))
-            }
+            false => Err(format!(
+                "limit is out of range: {self}; write {} from {allowed}, or none",
+                self.name()
+            )),
         }
     }
 }
@@ -139,12 +145,18 @@ impl FromStr for LimitChange {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        fn value<T>(text: &str, read: impl FnOnce(&str) -> Result<T, String>) -> Result<Option<T>, String> {
+        fn value<T>(
+            text: &str,
+            read: impl FnOnce(&str) -> Result<T, String>,
+        ) -> Result<Option<T>, String> {
             if text == "none" { Ok(None) } else { read(text).map(Some) }
         }
         let iops = |text: &str| {
             let wrong = |_| {
-                format!("not a number of requests per second: value={text:?}; write a number, such as 500")
+                format!(
+                    "not a number of requests per second: value={text:?}; write a number, such as \
+                     500"
+                )
             };
             text.parse::<u32>().map_err(wrong)
         };
@@ -154,7 +166,8 @@ impl FromStr for LimitChange {
             Some(("burst", time)) => Self::Burst(value(time, duration::parse)?),
             _ => {
                 return Err(format!(
-                    "not a limit: value={text:?}; write iops=500, bandwidth=100M or burst=10s, or iops=none to remove one"
+                    "not a limit: value={text:?}; write iops=500, bandwidth=100M or burst=10s, or \
+                     iops=none to remove one"
                 ));
             }
         };
@@ -245,9 +258,13 @@ mod tests {
 
     #[test]
     fn a_change_leaves_the_other_limits() {
-        let with = |before: &str, changes: &str| limits(before).with(&changes.parse().expect(changes));
+        let with =
+            |before: &str, changes: &str| limits(before).with(&changes.parse().expect(changes));
         assert_eq!(with("iops=500", "bandwidth=1M"), Ok(limits("iops=500 bandwidth=1M")));
-        assert_eq!(with("iops=500 bandwidth=1M burst=5s", "iops=none"), Ok(limits("bandwidth=1M burst=5s")));
+        assert_eq!(
+            with("iops=500 bandwidth=1M burst=5s", "iops=none"),
+            Ok(limits("bandwidth=1M burst=5s"))
+        );
         assert_eq!(with("iops=500 burst=5s", "burst=none"), Ok(limits("iops=500")));
         assert_eq!(
             with("iops=500 burst=5s", "iops=none"),

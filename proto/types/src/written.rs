@@ -14,7 +14,8 @@ pub(crate) struct Number {
 }
 
 impl Number {
-    /// Reads the number at the start of a text. Returns it and the rest of the text, without leading spaces.
+    /// Reads the number at the start of a text. Returns it and the rest of the text, without
+    /// leading spaces.
     pub(crate) fn read(text: &str) -> Option<(Self, &str)> {
         let digits_of = |text: &str| text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
         let text = text.strip_prefix('+').unwrap_or(text);
@@ -28,7 +29,10 @@ impl Number {
             return None;
         }
         let scale = 10u128.pow(fraction.len() as u32);
-        Some((Self { digits: whole * scale + fraction.parse::<u128>().ok()?, scale }, rest.trim_start()))
+        Some((
+            Self { digits: whole * scale + fraction.parse::<u128>().ok()?, scale },
+            rest.trim_start(),
+        ))
     }
 
     /// Multiplies the number by `parts`. Rounded up.

@@ -1,7 +1,9 @@
-//! Who may speak on the data plane: the [`Door`] of a server, and whether a chunkserver's id belongs to a host.
+//! Who may speak on the data plane: the [`Door`] of a server, and whether a chunkserver's id
+//! belongs to a host.
 //!
-//! Called by `connection`, and by the listeners of chunkserver and worker. Must never know frames or copysets.
-//! `bounded`: callers without a role get none of a server's connections, and only [`TOLD_MAX`] of them wait for the reason.
+//! Called by `connection`, and by the listeners of chunkserver and worker. Must never know frames
+//! or copysets. `bounded`: callers without a role get none of a server's connections, and only
+//! [`TOLD_MAX`] of them wait for the reason.
 
 use crate::connection::accept_if;
 use crate::greeting::Identity;
@@ -64,7 +66,8 @@ impl Door {
                     Err::<(), _>(peer.why_not(lacked.unwrap_or(Role::Gateway)))
                 };
                 // It always fails.
-                let _ = accept_if(stream, &Identity::default(), Level::FIRST, TELL_LIMIT, refuse).await;
+                let _ =
+                    accept_if(stream, &Identity::default(), Level::FIRST, TELL_LIMIT, refuse).await;
             });
         }
     }
@@ -75,7 +78,8 @@ pub fn role_of(caller: &Identity) -> Role {
     if caller.party.id == 0 { Role::Gateway } else { Role::Chunkserver }
 }
 
-/// Checks that chunkserver `id` belongs to the host in the peer's certificate, if it has shown one. Counts a refusal.
+/// Checks that chunkserver `id` belongs to the host in the peer's certificate, if it has shown one.
+/// Counts a refusal.
 ///
 /// # Errors
 /// The reason and the remedy, for the logs of both sides.
@@ -84,15 +88,28 @@ pub fn check_id(trust: &Trust, peer: &Peer, id: u32) -> Result<(), String> {
         .inspect_err(|_| trust.refuse(Refusal::WrongHost, peer.address))
 }
 
-/// Checks what the handshake has not, before anything is sent to a server that should have `role` and `id`.
-pub(crate) fn check_server(trust: &Trust, server: &Peer, role: Role, id: u32) -> Result<(), String> {
-    // Any user can take the port of a server that is down. Root can not tell, because it may call the servers of all users.
+/// Checks what the handshake has not, before anything is sent to a server that should have `role`
+/// and `id`.
+pub(crate) fn check_server(
+    trust: &Trust,
+    server: &Peer,
+    role: Role,
+    id: u32,
+) -> Result<(), String> {
+    // Any user can take the port of a server that is down. Root can not tell, because it may call
+    // the servers of all users.
     if !server.may_act_as(role) && !rustix::process::geteuid().is_root() {
         trust.refuse(Refusal::LocalUser, server.address);
-        return Err(format!("it belongs to {server}: run the servers and gateways of a host as one user"));
+        return Err(format!(
+            "it belongs to {server}: run the servers and gateways of a host as one user"
+        ));
     }
     // Without a policy no owner is known, and guests must not wait for a metadata server.
-    if role == Role::Chunkserver && trust.policy().is_some() { check_id(trust, server, id) } else { Ok(()) }
+    if role == Role::Chunkserver && trust.policy().is_some() {
+        check_id(trust, server, id)
+    } else {
+        Ok(())
+    }
 }
 
 /// Whether a caller would gain rights if its connection came from the relay's address.
@@ -109,12 +126,15 @@ fn owns(policy: &Policy, peer: &Peer, id: u32) -> Result<(), String> {
     match policy.chunkservers.get(&id) {
         Some(owner) if *owner == host.name => Ok(()),
         Some(owner) => Err(format!(
-            "chunkserver {id} belongs to host {owner}, not to {peer}; was a disk or an address changed: see `spline host ls`"
+            "chunkserver {id} belongs to host {owner}, not to {peer}; was a disk or an address \
+             changed: see `spline host ls`"
         )),
-        // A host that has just joined an open cluster. It could do the same without its certificate.
+        // A host that has just joined an open cluster. It could do the same without its
+        // certificate.
         None if is_open(policy, peer.address.ip()) => Ok(()),
         None => Err(format!(
-            "chunkserver {id} is not known to belong to {peer}; if it is new, a metadata server says so within seconds"
+            "chunkserver {id} is not known to belong to {peer}; if it is new, a metadata server \
+             says so within seconds"
         )),
     }
 }
@@ -126,7 +146,8 @@ mod tests {
 
     #[test]
     fn a_relay_in_an_open_network_would_lend_its_rights_only_to_a_caller_outside() {
-        let plain = vec![Plain { network: "192.0.2.0/24".parse().expect("a network"), until: None }];
+        let plain =
+            vec![Plain { network: "192.0.2.0/24".parse().expect("a network"), until: None }];
         let policy = Policy { plain, ..Policy::default() };
         let (open, closed) = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([198, 51, 100, 1]));
         let pairs = [(open, closed), (open, open), (closed, open), (closed, closed)];
@@ -139,12 +160,19 @@ mod tests {
     #[test]
     fn an_id_without_a_host_counts_only_where_plain_text_would() {
         let name = |text: &str| text.parse().expect("a name");
-        let host = Host { name: name("a"), generation: Generation::FIRST, roles: [Role::Chunkserver].into() };
+        let host = Host {
+            name: name("a"),
+            generation: Generation::FIRST,
+            roles: [Role::Chunkserver].into(),
+        };
         let peer = Peer { address: ([192, 0, 2, 1], 1).into(), kind: PeerKind::Certified(host) };
         let owned = |network: &str, until| {
             let plain = vec![Plain { network: network.parse().expect("a network"), until }];
-            let policy =
-                Policy { plain, chunkservers: [(1, name("a")), (2, name("b"))].into(), ..Policy::default() };
+            let policy = Policy {
+                plain,
+                chunkservers: [(1, name("a")), (2, name("b"))].into(),
+                ..Policy::default()
+            };
             [1, 2, 3].map(|id| owns(&policy, &peer, id).is_ok())
         };
         assert_eq!(owned("192.0.2.0/24", None), [true, false, true]);

@@ -1,10 +1,12 @@
-//! Calls: sends requests over one connection and matches the replies to them. The connection is opened by the first call, and again after a
-//! fault. Called by the cluster client and by chunkservers. Must never know the content of a request.
+//! Calls: sends requests over one connection and matches the replies to them. The connection is
+//! opened by the first call, and again after a fault. Called by the cluster client and by
+//! chunkservers. Must never know the content of a request.
 //!
-//! [`CallError`] tells the caller what it may conclude from a failed call. Only `NotSent` proves that the request was not carried out;
-//! `no_late_duplicate` relies on this.
+//! [`CallError`] tells the caller what it may conclude from a failed call. Only `NotSent` proves
+//! that the request was not carried out; `no_late_duplicate` relies on this.
 //!
-//! `link` is one connection, and ends it if the peer falls silent. `peer` makes connections: directly, or else by way of a relay.
+//! `link` is one connection, and ends it if the peer falls silent. `peer` makes connections:
+//! directly, or else by way of a relay.
 //!
 //! `bounded`: at most [`CALLS_MAX`] calls are unanswered, and each ends by its deadline.
 
@@ -23,11 +25,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Most unanswered calls on one connection. A volume has at most 1024 requests in flight, and a host has a few dozen volumes.
+/// Most unanswered calls on one connection. A volume has at most 1024 requests in flight, and a
+/// host has a few dozen volumes.
 pub const CALLS_MAX: usize = 65_536;
-/// A connection ends if calls wait on it and nothing arrives for so long, not even the answer to a ping.
+/// A connection ends if calls wait on it and nothing arrives for so long, not even the answer to a
+/// ping.
 const SILENCE_LIMIT: Duration = Duration::from_secs(3);
-/// The same for the calls of guests to chunkservers. It is more than TCP takes to repeat a lost packet.
+/// The same for the calls of guests to chunkservers. It is more than TCP takes to repeat a lost
+/// packet.
 const GUESTS_SILENCE_LIMIT: Duration = Duration::from_millis(400);
 
 /// Why a call has no reply, and whether the request may have been carried out.
@@ -49,7 +54,8 @@ pub enum CallError {
 pub struct Caller(Arc<Peer>);
 
 impl Caller {
-    /// Calls the chunkserver at `addr`, if it is the one that `greeting` names. Connects at the first call.
+    /// Calls the chunkserver at `addr`, if it is the one that `greeting` names. Connects at the
+    /// first call.
     pub fn new(addr: SocketAddr, greeting: Greeting) -> Self {
         Self(Peer::new(Server { addr, greeting }, Role::Chunkserver, SILENCE_LIMIT))
     }
@@ -65,7 +71,8 @@ impl Caller {
         self.0.state().relays = relays;
     }
 
-    /// The id of the chunkserver by way of which the peer is reached, once it is clear that there is no direct way.
+    /// The id of the chunkserver by way of which the peer is reached, once it is clear that there
+    /// is no direct way.
     pub fn relay(&self) -> Option<u32> {
         self.0.current().and(self.0.state().relayed_by)
     }
@@ -80,14 +87,16 @@ impl Caller {
         self.0.state().is_new()
     }
 
-    /// Connects now, if there is no connection, so that the next call need not wait. That call also reports a failure.
+    /// Connects now, if there is no connection, so that the next call need not wait. That call also
+    /// reports a failure.
     pub async fn connect(&self, deadline: Instant) {
         // The peer's state remembers the error.
         let _ = self.0.connected(deadline).await;
     }
 
-    /// Sends a request and waits for the reply until `deadline`. A call that is dropped may have been carried out, as after `Deadline`.
-    /// `meta` encodes for the newest level that both sides know.
+    /// Sends a request and waits for the reply until `deadline`. A call that is dropped may have
+    /// been carried out, as after `Deadline`. `meta` encodes for the newest level that both sides
+    /// know.
     ///
     /// # Errors
     /// [`CallError`]. Only `NotSent` proves that the request was not carried out.

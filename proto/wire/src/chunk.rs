@@ -1,18 +1,19 @@
-//! Encodes the meta of chunk requests and replies, and the payload of a status reply. Called by the cluster client and the chunkserver. Has
-//! no side effects. Must never know how frames are sent.
+//! Encodes the meta of chunk requests and replies, and the payload of a status reply. Called by the
+//! cluster client and the chunkserver. Has no side effects. Must never know how frames are sent.
 //!
-//! Request, 64 bytes little-endian: version u8 | op u8 | flags u16 | copyset u32 | volume u64 | chunk index u32 |
-//! offset u32 | length u32 | 0 u32 | epoch u64 | seq u64 | floor u64 | era u64. Flags: 1 snapshot, 2 layered. Version 1 has zeros for
-//! flags and era. From level 3 on, a read or a status with epoch 0 belongs to no session: it sees the present data and logs nothing.
-//! Reply, 8 bytes: version u8 | 0 u8 | fault u16 (0: done) | leader hint u32 (0: none).
-//! Extent, 8 bytes: length u32 | flags u32 (1: hole, 2: zero).
+//! Request, 64 bytes little-endian: version u8 | op u8 | flags u16 | copyset u32 | volume u64 |
+//! chunk index u32 | offset u32 | length u32 | 0 u32 | epoch u64 | seq u64 | floor u64 | era u64.
+//! Flags: 1 snapshot, 2 layered. Version 1 has zeros for flags and era. From level 3 on, a read or
+//! a status with epoch 0 belongs to no session: it sees the present data and logs nothing. Reply, 8
+//! bytes: version u8 | 0 u8 | fault u16 (0: done) | leader hint u32 (0: none). Extent, 8 bytes:
+//! length u32 | flags u32 (1: hole, 2: zero).
 
 use crate::fault;
 use bytes::{BufMut, Bytes, BytesMut};
 use spline_types::limits::CHUNK_BYTES;
 use spline_types::{
-    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Era, Extent,
-    Fault, FenceTag, Level, Seq, Versions, View, VolumeId,
+    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Era,
+    Extent, Fault, FenceTag, Level, Seq, Versions, View, VolumeId,
 };
 
 /// Versions of these encodings.
@@ -82,14 +83,16 @@ const fn op_of(number: u8) -> Option<ChunkOp> {
     })
 }
 
-/// The first level that has a command. The cluster has reached it, even if this process has not heard so yet.
+/// The first level that has a command. The cluster has reached it, even if this process has not
+/// heard so yet.
 pub fn level_of(command: &ChunkCommand) -> Level {
     let is_old = command.view == View::PLAIN
         && !matches!(command.op, ChunkOp::Fill | ChunkOp::Cover | ChunkOp::Changes);
     if is_old { Level::FIRST } else { Level::SNAPSHOTS }
 }
 
-/// Encodes a request's meta: [`REQUEST_BYTES`] bytes, in the version of `level`, or of [`level_of`] if that is newer.
+/// Encodes a request's meta: [`REQUEST_BYTES`] bytes, in the version of `level`, or of [`level_of`]
+/// if that is newer.
 pub fn encode_request(command: &ChunkCommand, level: Level) -> Bytes {
     let mut meta = BytesMut::with_capacity(REQUEST_BYTES);
     let (level, View { era, snapshot, layered }) = (level.max(level_of(command)), command.view);
@@ -112,10 +115,12 @@ pub fn encode_request(command: &ChunkCommand, level: Level) -> Bytes {
 /// Decodes a request's meta.
 ///
 /// # Errors
-/// `Length`, `Version`, or `Field`: unknown op, a range outside the chunk, a floor above the seq, or reserved bytes that are not zero.
+/// `Length`, `Version`, or `Field`: unknown op, a range outside the chunk, a floor above the seq,
+/// or reserved bytes that are not zero.
 pub fn decode_request(meta: &[u8]) -> Result<ChunkCommand, DecodeError> {
     check_version(meta)?;
-    let bytes: &[u8; REQUEST_BYTES] = meta.try_into().map_err(|_| DecodeError::Length(meta.len()))?;
+    let bytes: &[u8; REQUEST_BYTES] =
+        meta.try_into().map_err(|_| DecodeError::Length(meta.len()))?;
     let (offset, length) = (u32_at(bytes, 20), u32_at(bytes, 24));
     let bad = |field, value| DecodeError::Field { field, value };
     let flags = u16::from_le_bytes([bytes[2], bytes[3]]);
@@ -134,11 +139,18 @@ pub fn decode_request(meta: &[u8]) -> Result<ChunkCommand, DecodeError> {
     }
     Ok(ChunkCommand {
         copyset: CopysetId::new(u32_at(bytes, 4)),
-        chunk: ChunkId { volume: VolumeId::new(u64_at(bytes, 8)), index: ChunkIndex::new(u32_at(bytes, 16)) },
+        chunk: ChunkId {
+            volume: VolumeId::new(u64_at(bytes, 8)),
+            index: ChunkIndex::new(u32_at(bytes, 16)),
+        },
         op: op_of(bytes[1]).ok_or_else(|| bad("operation", bytes[1].into()))?,
         range: ChunkRange::new(offset, length)
             .ok_or_else(|| bad("range end", u64::from(offset) + u64::from(length)))?,
-        fence: FenceTag { epoch: Epoch::new(u64_at(bytes, 32)), seq: Seq::new(seq), floor: Seq::new(floor) },
+        fence: FenceTag {
+            epoch: Epoch::new(u64_at(bytes, 32)),
+            seq: Seq::new(seq),
+            floor: Seq::new(floor),
+        },
         view: View { era, snapshot: flags & SNAPSHOT != 0, layered: flags & LAYERED != 0 },
     })
 }
@@ -148,7 +160,8 @@ pub fn decode_request(meta: &[u8]) -> Result<ChunkCommand, DecodeError> {
 pub struct Reply {
     /// Whether the request was carried out, or why not.
     pub result: Result<(), Fault>,
-    /// The leader of the copyset, as far as this replica knows. Never id 0, which the metadata server does not assign.
+    /// The leader of the copyset, as far as this replica knows. Never id 0, which the metadata
+    /// server does not assign.
     pub leader_hint: Option<ChunkserverId>,
 }
 
@@ -180,7 +193,9 @@ impl Reply {
     /// `Length`, `Version`, or `Field` (unknown fault, reserved byte not zero).
     pub fn decode(meta: &[u8]) -> Result<Self, DecodeError> {
         check_version(meta)?;
-        let &[_, zero, a, b, c, d, e, f] = meta else { return Err(DecodeError::Length(meta.len())) };
+        let &[_, zero, a, b, c, d, e, f] = meta else {
+            return Err(DecodeError::Length(meta.len()));
+        };
         if zero != 0 {
             return Err(DecodeError::Field { field: "reserved byte", value: zero.into() });
         }
@@ -195,7 +210,8 @@ impl Reply {
     }
 }
 
-/// Encodes the extents of a part of one chunk. Lengths above 4 GiB can not occur there and are truncated.
+/// Encodes the extents of a part of one chunk. Lengths above 4 GiB can not occur there and are
+/// truncated.
 pub fn encode_extents(extents: &[Extent]) -> Bytes {
     let mut payload = BytesMut::with_capacity(extents.len() * EXTENT_BYTES);
     for extent in extents {
@@ -208,7 +224,8 @@ pub fn encode_extents(extents: &[Extent]) -> Bytes {
 /// Decodes the extents of a part of one chunk.
 ///
 /// # Errors
-/// `Length`, or `Field`: an empty extent, unknown flags, more bytes than a chunk has, or more than [`EXTENTS_MAX`] extents.
+/// `Length`, or `Field`: an empty extent, unknown flags, more bytes than a chunk has, or more than
+/// [`EXTENTS_MAX`] extents.
 pub fn decode_extents(payload: &[u8]) -> Result<Vec<Extent>, DecodeError> {
     let (entries, rest) = payload.as_chunks::<EXTENT_BYTES>();
     if !rest.is_empty() || entries.len() > EXTENTS_MAX {
@@ -234,7 +251,9 @@ pub fn decode_extents(payload: &[u8]) -> Result<Vec<Extent>, DecodeError> {
 fn check_version(meta: &[u8]) -> Result<(), DecodeError> {
     match meta.first() {
         None => Err(DecodeError::Length(0)),
-        Some(&version) if VERSIONS.read(version.into()).is_none() => Err(DecodeError::Version(version)),
+        Some(&version) if VERSIONS.read(version.into()).is_none() => {
+            Err(DecodeError::Version(version))
+        }
         Some(_) => Ok(()),
     }
 }

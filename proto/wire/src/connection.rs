@@ -1,8 +1,9 @@
-//! A connection: each side sends its versions and a greeting, then frames. Called by `call` and by the accept loops of the processes. Must
-//! never know what frames mean, except for pings, which it answers.
+//! A connection: each side sends its versions and a greeting, then frames. Called by `call` and by
+//! the accept loops of the processes. Must never know what frames mean, except for pings, which it
+//! answers.
 //!
-//! `bounded`: each connection has one read buffer of [`READ_BYTES`] and at most one payload of the largest size. [`Outbox`] limits the send
-//! queue.
+//! `bounded`: each connection has one read buffer of [`READ_BYTES`] and at most one payload of the
+//! largest size. [`Outbox`] limits the send queue.
 
 use crate::access::check_server;
 use crate::error::WireError;
@@ -25,7 +26,8 @@ use tokio::net::TcpStream;
 pub const READ_BYTES: usize = 128 << 10;
 /// If less room than this is left, a new buffer is used, so that reads do not become small.
 const READ_ROOM_MIN: usize = 48 << 10;
-/// A payload of at least this length that has not arrived yet is read into its own buffer, without a copy.
+/// A payload of at least this length that has not arrived yet is read into its own buffer, without
+/// a copy.
 const OWN_BUFFER_BYTES_MIN: usize = 16 << 10;
 
 /// The payload of a probe: more than a jumbo frame, so that it is lost where large packets are.
@@ -41,13 +43,19 @@ pub trait Socket {
     /// Those of the system.
     fn halves(
         self,
-    ) -> io::Result<(impl AsyncRead + Send + Unpin + 'static, impl AsyncWrite + Send + Unpin + 'static)>;
+    ) -> io::Result<(
+        impl AsyncRead + Send + Unpin + 'static,
+        impl AsyncWrite + Send + Unpin + 'static,
+    )>;
 }
 
 impl Socket for Stream {
     fn halves(
         self,
-    ) -> io::Result<(impl AsyncRead + Send + Unpin + 'static, impl AsyncWrite + Send + Unpin + 'static)> {
+    ) -> io::Result<(
+        impl AsyncRead + Send + Unpin + 'static,
+        impl AsyncWrite + Send + Unpin + 'static,
+    )> {
         Ok(self.into_split())
     }
 }
@@ -55,13 +63,17 @@ impl Socket for Stream {
 impl Socket for TcpStream {
     fn halves(
         self,
-    ) -> io::Result<(impl AsyncRead + Send + Unpin + 'static, impl AsyncWrite + Send + Unpin + 'static)> {
+    ) -> io::Result<(
+        impl AsyncRead + Send + Unpin + 'static,
+        impl AsyncWrite + Send + Unpin + 'static,
+    )> {
         self.set_nodelay(true)?;
         Ok(self.into_split())
     }
 }
 
-/// Connects with the trust of this process to a server that has `role`, negotiates a version and greets it, all within `timeout`.
+/// Connects with the trust of this process to a server that has `role`, negotiates a version and
+/// greets it, all within `timeout`.
 ///
 /// # Errors
 /// `Io` and `Timeout` if there is no connection, and those of [`introduce`].
@@ -81,8 +93,9 @@ pub async fn connect(
 /// Negotiates a version with a server that has `role`, and greets it. Has no time limit of its own.
 ///
 /// # Errors
-/// `Impostor` if the server may not be the one that `greeting` names, `Refused` if it says that it is not, or refuses this process;
-/// `NotSpline` and `Versions` if it has no protocol or version in common with this build.
+/// `Impostor` if the server may not be the one that `greeting` names, `Refused` if it says that it
+/// is not, or refuses this process; `NotSpline` and `Versions` if it has no protocol or version in
+/// common with this build.
 pub async fn introduce(
     trust: &Trust,
     stream: Stream,
@@ -97,8 +110,8 @@ pub async fn introduce(
     greet(sender, receiver, greeting).await
 }
 
-/// Negotiates a version with a peer that has connected. Accepts it, within `timeout`, if it wants to speak with `me` and knows the
-/// cluster's `level`.
+/// Negotiates a version with a peer that has connected. Accepts it, within `timeout`, if it wants
+/// to speak with `me` and knows the cluster's `level`.
 ///
 /// # Errors
 /// As [`connect`]; `NotForUs` if the peer wants to speak with another process, or is too old.
@@ -108,10 +121,13 @@ pub async fn accept(
     level: Level,
     timeout: Duration,
 ) -> Result<(FrameSender, FrameReceiver), WireError> {
-    accept_if(stream, me, level, timeout, |_| Ok(())).await.map(|(sender, receiver, ())| (sender, receiver))
+    accept_if(stream, me, level, timeout, |_| Ok(()))
+        .await
+        .map(|(sender, receiver, ())| (sender, receiver))
 }
 
-/// Like [`accept`], if `judge` admits the identity that the peer claims. A peer of version 1 claims the default one.
+/// Like [`accept`], if `judge` admits the identity that the peer claims. A peer of version 1 claims
+/// the default one.
 ///
 /// # Errors
 /// As [`accept`]; `NotForUs` with the reason that `judge` gave, which the peer is told too.
@@ -152,7 +168,9 @@ pub(crate) async fn greet(
             Ok((sender, receiver))
         }
         Kind::Refusal => Err(refusal(&answer)),
-        kind => Err(WireError::Malformed { what: "first frame is no greeting", value: kind as u64 }),
+        kind => {
+            Err(WireError::Malformed { what: "first frame is no greeting", value: kind as u64 })
+        }
     }
 }
 
@@ -177,7 +195,9 @@ async fn let_in<T>(
     }
     let greeting = receiver.greeting().await?;
     // Judged first: the other reasons tell of this server.
-    match judge(&greeting.from).and_then(|verdict| greeting.is_for(me).and(is_new_enough).map(|()| verdict)) {
+    match judge(&greeting.from)
+        .and_then(|verdict| greeting.is_for(me).and(is_new_enough).map(|()| verdict))
+    {
         Ok(verdict) => {
             let answer = Greeting { from: me.clone(), to: greeting.from.party.clone() };
             say(sender, Kind::Greeting, answer.encode()).await?;
@@ -193,10 +213,14 @@ async fn let_in<T>(
 }
 
 pub(crate) async fn say(sender: &FrameSender, kind: Kind, meta: Bytes) -> Result<(), WireError> {
-    sender.send(Frame { kind, request: 0, meta, payload: Vec::new() }).await.map_err(|_| WireError::Truncated)
+    sender
+        .send(Frame { kind, request: 0, meta, payload: Vec::new() })
+        .await
+        .map_err(|_| WireError::Truncated)
 }
 
-/// Negotiates a version over the two halves of a stream and starts the writer task. Has no time limit of its own.
+/// Negotiates a version over the two halves of a stream and starts the writer task. Has no time
+/// limit of its own.
 ///
 /// # Errors
 /// `Io`, `NotSpline`, `Versions`.
@@ -227,8 +251,8 @@ pub async fn split(
     ))
 }
 
-/// Sends frames of one connection. Clones share it. When the last one is dropped, queued frames are still sent, then the write half is shut
-/// down.
+/// Sends frames of one connection. Clones share it. When the last one is dropped, queued frames are
+/// still sent, then the write half is shut down.
 #[derive(Clone, Debug)]
 pub struct FrameSender {
     outbox: Outbox,
@@ -236,8 +260,8 @@ pub struct FrameSender {
 }
 
 impl FrameSender {
-    /// Queues a frame. Waits while the queue is full. Cancel safe: the frame is queued as a whole or not at all. Only a reply proves that
-    /// the frame has arrived.
+    /// Queues a frame. Waits while the queue is full. Cancel safe: the frame is queued as a whole
+    /// or not at all. Only a reply proves that the frame has arrived.
     ///
     /// # Errors
     /// [`Closed`]: the frame was certainly not sent. A frame above the size limits is a defect of the caller: it is logged and refused as
@@ -250,18 +274,21 @@ impl FrameSender {
     /// Queues a frame if there is room now.
     ///
     /// # Errors
-    /// `Closed` (also for a frame above the size limits) or `Full`: the frame was certainly not sent.
+    /// `Closed` (also for a frame above the size limits) or `Full`: the frame was certainly not
+    /// sent.
     pub fn try_send(&self, frame: Frame) -> Result<(), TrySendError> {
         let header = self.header(&frame).ok_or(TrySendError::Closed)?;
         self.outbox.try_send(&header, frame.meta, frame.payload)
     }
 
-    /// Queues a ping that fills several packets. If there is no room, the missing answer says as much.
+    /// Queues a ping that fills several packets. If there is no room, the missing answer says as
+    /// much.
     pub fn probe(&self) {
         let _ = self.try_send(Frame::of(Kind::Ping, Bytes::from_static(&PROBE)));
     }
 
-    /// Waits a moment, and tells the peer that this side is alive. For a server that has enough requests, and so reads no pings either.
+    /// Waits a moment, and tells the peer that this side is alive. For a server that has enough
+    /// requests, and so reads no pings either.
     pub async fn keep_alive(&self) {
         tokio::time::sleep(ALIVE_EVERY).await;
         // A full queue has other signs of life.
@@ -292,7 +319,9 @@ impl FrameSender {
         let header = frame.header(self.version);
         if header.is_none() {
             let (meta, payload) = (frame.meta.len(), frame.payload_bytes());
-            tracing::error!(kind = ?frame.kind, meta, payload, "frame is longer than the limit, not sent");
+            tracing::error!(
+                kind = ?frame.kind, meta, payload, "frame is longer than the limit, not sent"
+            );
         }
         header
     }
@@ -313,7 +342,9 @@ pub struct FrameReceiver {
 
 impl std::fmt::Debug for FrameReceiver {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("FrameReceiver").field("buffered", &self.buffer.len()).finish_non_exhaustive()
+        f.debug_struct("FrameReceiver")
+            .field("buffered", &self.buffer.len())
+            .finish_non_exhaustive()
     }
 }
 
@@ -330,23 +361,31 @@ impl FrameReceiver {
         self.peer.as_ref()
     }
 
-    /// The next frame, with verified checksums; `None` if the peer has closed its side between two frames. Cancel safe. Pings are answered
-    /// here and not returned.
+    /// The next frame, with verified checksums; `None` if the peer has closed its side between two
+    /// frames. Cancel safe. Pings are answered here and not returned.
     ///
     /// # Errors
-    /// After `WireError::Payload`, `next` may be called again. After any other error, the connection must be dropped.
+    /// After `WireError::Payload`, `next` may be called again. After any other error, the
+    /// connection must be dropped.
     pub async fn next(&mut self) -> Result<Option<Frame>, WireError> {
         loop {
             let Some(frame) = self.next_any().await? else { return Ok(None) };
             if frame.kind != Kind::Ping {
                 return Ok(Some(frame));
             }
-            let payload = if frame.payload_bytes() <= PROBE.len() { frame.payload } else { Vec::new() };
-            self.send_back(Frame { kind: Kind::Pong, request: frame.request, meta: Bytes::new(), payload });
+            let payload =
+                if frame.payload_bytes() <= PROBE.len() { frame.payload } else { Vec::new() };
+            self.send_back(Frame {
+                kind: Kind::Pong,
+                request: frame.request,
+                meta: Bytes::new(),
+                payload,
+            });
         }
     }
 
-    /// What the kernel has counted of the segments that this side has sent. `None` unless this side has made the connection, directly.
+    /// What the kernel has counted of the segments that this side has sent. `None` unless this side
+    /// has made the connection, directly.
     pub fn segments(&self) -> Option<Segments> {
         tcp_info::segments(self.socket?)
     }
@@ -363,13 +402,17 @@ impl FrameReceiver {
         }
     }
 
-    /// Reads the first frame. Its header is judged alone, so that a peer that is not admitted yet gets no memory for a payload.
+    /// Reads the first frame. Its header is judged alone, so that a peer that is not admitted yet
+    /// gets no memory for a payload.
     async fn greeting(&mut self) -> Result<Greeting, WireError> {
         let mut header = [0; HEADER_BYTES];
         self.read.read_exact(&mut header).await?;
         let head = Head::parse(&header, self.version)?;
         if head.kind != Kind::Greeting || head.payload_bytes > 0 {
-            return Err(WireError::Malformed { what: "first frame is no greeting", value: head.kind as u64 });
+            return Err(WireError::Malformed {
+                what: "first frame is no greeting",
+                value: head.kind as u64,
+            });
         }
         self.buffer.extend_from_slice(&header);
         Greeting::decode(&self.next_any().await?.ok_or(WireError::Truncated)?.meta)
@@ -409,7 +452,8 @@ impl FrameReceiver {
         }
     }
 
-    /// Takes a frame from the buffer if it is complete, or starts to read a long payload into its own buffer.
+    /// Takes a frame from the buffer if it is complete, or starts to read a long payload into its
+    /// own buffer.
     fn take_buffered(&mut self) -> Result<Buffered, WireError> {
         let Some(header) = self.buffer.first_chunk::<HEADER_BYTES>() else {
             return Ok(Buffered::Needs(HEADER_BYTES));
@@ -419,8 +463,8 @@ impl FrameReceiver {
         let Some(meta) = self.buffer.get(HEADER_BYTES..payload_at) else {
             return Ok(Buffered::Needs(payload_at));
         };
-        // The header is verified before memory is allocated for the payload. If a short payload has not arrived yet, this waits for it
-        // first, so that the header is verified only once.
+        // The header is verified before memory is allocated for the payload. If a short payload has
+        // not arrived yet, this waits for it first, so that the header is verified only once.
         let whole = payload_at + head.payload_bytes;
         if self.buffer.len() < whole && head.payload_bytes < OWN_BUFFER_BYTES_MIN {
             return Ok(Buffered::Needs(whole));
@@ -440,8 +484,8 @@ impl FrameReceiver {
     }
 }
 
-/// Returns an empty buffer whose first `bytes` end at a multiple of 4096. The data of writes stands last in a payload, so a chunkserver
-/// can pass it to direct IO without a copy.
+/// Returns an empty buffer whose first `bytes` end at a multiple of 4096. The data of writes stands
+/// last in a payload, so a chunkserver can pass it to direct IO without a copy.
 fn ending_on_a_page(bytes: usize) -> BytesMut {
     const PAGE: usize = 4096;
     let mut buffer = BytesMut::with_capacity(bytes + PAGE);

@@ -1,6 +1,7 @@
 //! Why a connection ended.
 
-/// Why a connection could not be made, or has failed. Only after `Payload` can the connection still be used.
+/// Why a connection could not be made, or has failed. Only after `Payload` can the connection still
+/// be used.
 #[derive(thiserror::Error, Debug)]
 pub enum WireError {
     /// The socket failed, or could not be connected.
@@ -13,13 +14,17 @@ pub enum WireError {
         limit: std::time::Duration,
     },
     /// The peer does not speak this protocol.
-    #[error("peer does not speak spline's data protocol; is the address right: first_bytes={bytes:02x?}")]
+    #[error(
+        "peer does not speak spline's data protocol; is the address right: \
+         first_bytes={bytes:02x?}"
+    )]
     NotSpline {
         /// The first bytes from the peer.
         bytes: [u8; 8],
     },
     /// The two sides have no version in common.
-    #[error("no common protocol version; upgrade the older side: peer speaks {} to {}, this speaks {} to {}",
+    #[error("no common protocol version; upgrade the older side: peer speaks {} to {}, this speaks \
+             {} to {}",
         theirs.0, theirs.1, ours.0, ours.1)]
     Versions {
         /// Oldest and newest version of the peer.
@@ -35,8 +40,9 @@ pub enum WireError {
         /// Its value.
         value: u64,
     },
-    /// The payload does not match its checksum, but header and meta do. So the frame boundaries are still known, and `next` may be called
-    /// again. This happens if the sender's memory changed while it was being sent.
+    /// The payload does not match its checksum, but header and meta do. So the frame boundaries are
+    /// still known, and `next` may be called again. This happens if the sender's memory changed
+    /// while it was being sent.
     #[error("payload does not match its checksum: kind={kind:?} request={request}")]
     Payload {
         /// Kind of the damaged frame.
@@ -50,7 +56,8 @@ pub enum WireError {
         /// The reason, in the peer's words.
         reason: String,
     },
-    /// This process refused the peer, and told it so: the peer expected another process, is too old, or lacks the right.
+    /// This process refused the peer, and told it so: the peer expected another process, is too
+    /// old, or lacks the right.
     #[error("connection refused: {reason}")]
     NotForUs {
         /// The reason.

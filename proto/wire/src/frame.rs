@@ -1,8 +1,9 @@
-//! A frame has a 32-byte header, meta and payload. Called by `connection`. Has no side effects. Must never know sockets or the content of
-//! meta.
+//! A frame has a 32-byte header, meta and payload. Called by `connection`. Has no side effects.
+//! Must never know sockets or the content of meta.
 //!
-//! Header, little-endian: magic u32 | version u16 | kind u16 | request u64 | meta length u32 | payload length u32 |
-//! CRC-32C of the header (with this field zero) and meta u32 | CRC-32C of the payload u32.
+//! Header, little-endian: magic u32 | version u16 | kind u16 | request u64 | meta length u32 |
+//! payload length u32 | CRC-32C of the header (with this field zero) and meta u32 | CRC-32C of the
+//! payload u32.
 //!
 //! `bounded`: lengths are checked against their limits before anything is allocated for them.
 
@@ -32,11 +33,14 @@ pub enum Kind {
     RaftRequest = 3,
     /// The answer to a raft request.
     RaftReply = 4,
-    /// Checks that the peer is alive. The receiver's `connection` answers it and does not pass it on.
+    /// Checks that the peer is alive. The receiver's `connection` answers it and does not pass it
+    /// on.
     Ping = 5,
-    /// The answer to a ping, with its payload if that is short. Also a sign of life that nobody has asked for.
+    /// The answer to a ping, with its payload if that is short. Also a sign of life that nobody has
+    /// asked for.
     Pong = 6,
-    /// Identity of the sender, and the expected identity of the receiver. The first frame in each direction, from version 2 on.
+    /// Identity of the sender, and the expected identity of the receiver. The first frame in each
+    /// direction, from version 2 on.
     Greeting = 7,
     /// Sent instead of a greeting: the peer is refused and the connection ends.
     Refusal = 8,
@@ -62,12 +66,14 @@ impl Kind {
     }
 }
 
-/// One message. The payload may have several parts, which are sent without being joined. A received frame has at most one part.
+/// One message. The payload may have several parts, which are sent without being joined. A received
+/// frame has at most one part.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Frame {
     /// Its kind.
     pub kind: Kind,
-    /// Matches a reply to its request. Unique among the unanswered requests in one direction of a connection.
+    /// Matches a reply to its request. Unique among the unanswered requests in one direction of a
+    /// connection.
     pub request: u64,
     /// At most [`META_BYTES_MAX`] bytes.
     pub meta: Bytes,
@@ -98,7 +104,8 @@ impl Frame {
     /// The bytes of the header; `None` if meta or payload is above its limit.
     pub fn header(&self, version: u16) -> Option<[u8; HEADER_BYTES]> {
         let meta = u32::try_from(self.meta.len()).ok().filter(|&n| n <= META_BYTES_MAX)?;
-        let payload = u32::try_from(self.payload_bytes()).ok().filter(|&n| n <= PAYLOAD_BYTES_MAX)?;
+        let payload =
+            u32::try_from(self.payload_bytes()).ok().filter(|&n| n <= PAYLOAD_BYTES_MAX)?;
         let mut header = [0; HEADER_BYTES];
         header[0..4].copy_from_slice(&FRAME_MAGIC.to_le_bytes());
         header[4..6].copy_from_slice(&version.to_le_bytes());
@@ -106,14 +113,16 @@ impl Frame {
         header[8..16].copy_from_slice(&self.request.to_le_bytes());
         header[16..20].copy_from_slice(&meta.to_le_bytes());
         header[20..24].copy_from_slice(&payload.to_le_bytes());
-        header[28..32].copy_from_slice(&crc32c(self.payload.iter().map(Bytes::as_ref)).to_le_bytes());
+        header[28..32]
+            .copy_from_slice(&crc32c(self.payload.iter().map(Bytes::as_ref)).to_le_bytes());
         let crc = crc32c([&header[..], &self.meta]);
         header[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
         Some(header)
     }
 }
 
-/// A received header whose lengths are within their limits. Its checksum is not verified yet, because that needs the meta.
+/// A received header whose lengths are within their limits. Its checksum is not verified yet,
+/// because that needs the meta.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Head {
     /// Kind of the frame.
@@ -167,14 +176,18 @@ impl Head {
     /// Verifies the checksum of a header and its meta.
     ///
     /// # Errors
-    /// `Malformed` if it does not match. Then the frame boundaries are unknown, and the connection can not be used any more.
+    /// `Malformed` if it does not match. Then the frame boundaries are unknown, and the connection
+    /// can not be used any more.
     pub fn verify(header: &[u8; HEADER_BYTES], meta: &[u8]) -> Result<(), WireError> {
         let mut zeroed = *header;
         zeroed[CRC_AT..CRC_AT + 4].fill(0);
         let seen = crc32c([&zeroed[..], meta]);
         match header[CRC_AT..CRC_AT + 4] == seen.to_le_bytes() {
             true => Ok(()),
-            false => Err(WireError::Malformed { what: "checksum of header and meta", value: seen.into() }),
+            false => Err(WireError::Malformed {
+                what: "checksum of header and meta",
+                value: seen.into(),
+            }),
         }
     }
 }

@@ -1,11 +1,14 @@
-//! Greetings: the first frame of a connection in each direction, with the identity of its sender and the expected identity of the receiver.
-//! Called by `connection`, and by the processes, which supply their identity. Must never know the frames that follow.
+//! Greetings: the first frame of a connection in each direction, with the identity of its sender
+//! and the expected identity of the receiver. Called by `connection`, and by the processes, which
+//! supply their identity. Must never know the frames that follow.
 //!
-//! An address does not prove which process answers there: a disk may have been replaced, an address given to another host, or a
-//! configuration copied from another cluster. So each side names its cluster, itself, and the process that it expects. If that is another
-//! process, the receiver refuses the connection before anything else was sent.
+//! An address does not prove which process answers there: a disk may have been replaced, an address
+//! given to another host, or a configuration copied from another cluster. So each side names its
+//! cluster, itself, and the process that it expects. If that is another process, the receiver
+//! refuses the connection before anything else was sent.
 //!
-//! Meta of a greeting: cluster | from | to. A party: id u32 | store. A text: length u8 | bytes. Meta of a refusal: the reason.
+//! Meta of a greeting: cluster | from | to. A party: id u32 | store. A text: length u8 | bytes.
+//! Meta of a refusal: the reason.
 
 use crate::error::WireError;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -52,13 +55,17 @@ impl Greeting {
         let (from, to) = (&self.from, &self.to);
         if differ(&from.cluster, &me.cluster) {
             return Err(format!(
-                "it belongs to another cluster; are the addresses in its configuration right: cluster={} its_cluster={}",
+                "it belongs to another cluster; are the addresses in its configuration right: \
+                 cluster={} its_cluster={}",
                 me.cluster, from.cluster
             ));
         }
-        if differ(&to.store, &me.party.store) || (to.id != 0 && me.party.id != 0 && to.id != me.party.id) {
+        if differ(&to.store, &me.party.store)
+            || (to.id != 0 && me.party.id != 0 && to.id != me.party.id)
+        {
             return Err(format!(
-                "chunkserver {} is meant, and chunkserver {} is here; was a disk or an address changed: store={} meant={}",
+                "chunkserver {} is meant, and chunkserver {} is here; was a disk or an address \
+                 changed: store={} meant={}",
                 to.id, me.party.id, me.party.store, to.store
             ));
         }
@@ -122,11 +129,15 @@ mod tests {
 
     #[test]
     fn golden_bytes() {
-        let greeting = Greeting { from: identity("c1", 3, "s"), to: Party { id: 258, store: String::new() } };
+        let greeting =
+            Greeting { from: identity("c1", 3, "s"), to: Party { id: 258, store: String::new() } };
         let bytes = greeting.encode();
         assert_eq!(bytes[..], *b"\x02c1\x03\0\0\0\x01s\x02\x01\0\0\0");
         assert_eq!(Greeting::decode(&bytes).expect("reads"), greeting);
-        assert_eq!(Greeting::decode(b"\x02c1\x03\0\0\0\x01s\x02\x01\0\0\0more").expect("reads"), greeting);
+        assert_eq!(
+            Greeting::decode(b"\x02c1\x03\0\0\0\x01s\x02\x01\0\0\0more").expect("reads"),
+            greeting
+        );
         for end in 0..bytes.len() {
             assert!(Greeting::decode(&bytes[..end]).is_err(), "{end}");
         }
@@ -149,7 +160,10 @@ mod tests {
             "{refused}"
         );
         let refused = from("c1", 2, "old").is_for(&me).expect_err("the disk was replaced");
-        assert!(refused.contains("was a disk or an address changed: store=s2 meant=old"), "{refused}");
+        assert!(
+            refused.contains("was a disk or an address changed: store=s2 meant=old"),
+            "{refused}"
+        );
         assert!(from("c1", 4, "").is_for(&me).is_err(), "the address was another one's");
     }
 }

@@ -1,9 +1,12 @@
-//! Encodes the payloads that snapshots and clones add to chunk requests. They belong to version 2 of [`crate::chunk`]. Has no side effects.
+//! Encodes the payloads that snapshots and clones add to chunk requests. They belong to version 2
+//! of [`crate::chunk`]. Has no side effects.
 //!
-//! Cover: u8 0 (none), 1 (all), or 2 and 64 words u64. A successful answer to a layered read or status begins with the cover of the whole
-//! chunk. The usual payload follows, with zeros in the gaps, unless no block of the range is covered.
+//! Cover: u8 0 (none), 1 (all), or 2 and 64 words u64. A successful answer to a layered read or
+//! status begins with the cover of the whole chunk. The usual payload follows, with zeros in the
+//! gaps, unless no block of the range is covered.
 //!
-//! Changes: the request has the era u64 of the base. The answer has, for each chunk, index u32 | changed u8 | filled u8. Little-endian.
+//! Changes: the request has the era u64 of the base. The answer has, for each chunk, index u32 |
+//! changed u8 | filled u8. Little-endian.
 
 use crate::chunk::DecodeError;
 use bytes::{Buf, Bytes};
@@ -36,7 +39,8 @@ pub fn take_cover(body: &mut impl Buf) -> Result<Cover, DecodeError> {
     }
 }
 
-/// Encodes the answer to a request for changes. All chunks of the largest volume fit into one frame.
+/// Encodes the answer to a request for changes. All chunks of the largest volume fit into one
+/// frame.
 pub fn encode_changes(changes: &[ChunkChanges]) -> Bytes {
     let encode = |chunk: &ChunkChanges| {
         chunk.index.get().to_le_bytes().into_iter().chain([chunk.changed, chunk.filled])
@@ -66,15 +70,19 @@ mod tests {
     fn golden_bytes() {
         let mut some = Cover::NONE;
         some.0[0] = 0x0501;
-        for (cover, bytes) in
-            [(Cover::NONE, vec![0]), (Cover::ALL, vec![1]), (some, [&[2, 1, 5][..], &[0; 510]].concat())]
-        {
+        for (cover, bytes) in [
+            (Cover::NONE, vec![0]),
+            (Cover::ALL, vec![1]),
+            (some, [&[2, 1, 5][..], &[0; 510]].concat()),
+        ] {
             assert_eq!(encode_cover(&cover), bytes);
             assert_eq!(take_cover(&mut &bytes[..]), Ok(cover));
             assert!(take_cover(&mut &bytes[..bytes.len() - 1]).is_err());
         }
-        let (changes, bytes) =
-            ([ChunkChanges { index: ChunkIndex::new(258), changed: 3, filled: 4 }], [2, 1, 0, 0, 3, 4]);
+        let (changes, bytes) = (
+            [ChunkChanges { index: ChunkIndex::new(258), changed: 3, filled: 4 }],
+            [2, 1, 0, 0, 3, 4],
+        );
         assert_eq!(encode_changes(&changes), bytes[..]);
         assert_eq!(decode_changes(&bytes).unwrap(), changes);
         assert!(decode_changes(&bytes[1..]).is_err());

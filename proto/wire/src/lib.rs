@@ -1,14 +1,17 @@
-//! The data plane: frames over TCP or TLS between gateways and chunkservers, and among chunkservers for raft.
+//! The data plane: frames over TCP or TLS between gateways and chunkservers, and among chunkservers
+//! for raft.
 //!
 //! Called by the cluster client, raft and the chunkserver.
 //!
-//! Knows: the 32-byte frame header, checksums, version negotiation, the identities of both sides, how to send many queued frames with few
-//! system calls, which reply belongs to which call, and the encoding of chunk requests and replies.
-//! Must never know: routes, retries, sessions, raft messages, how chunks are stored.
+//! Knows: the 32-byte frame header, checksums, version negotiation, the identities of both sides,
+//! how to send many queued frames with few system calls, which reply belongs to which call, and the
+//! encoding of chunk requests and replies. Must never know: routes, retries, sessions, raft
+//! messages, how chunks are stored.
 //!
-//! Modules in the order in which a request meets them: [`chunk`] (its meta) → [`call`] → [`frame`] → [`outbox`] → [`connection`] →
-//! [`fault`] (on the way back). [`greeting`] identifies the two sides, [`version`] lists the changes between versions.
-//! [`access`] says who may connect. [`relay`] is the way to a chunkserver that can not be reached directly.
+//! Modules in the order in which a request meets them: [`chunk`] (its meta) → [`call`] → [`frame`]
+//! → [`outbox`] → [`connection`] → [`fault`] (on the way back). [`greeting`] identifies the two
+//! sides, [`version`] lists the changes between versions. [`access`] says who may connect.
+//! [`relay`] is the way to a chunkserver that can not be reached directly.
 
 pub mod access;
 pub mod call;

@@ -1,11 +1,12 @@
-//! The outbox: a bounded queue in front of the write half of a socket. One task owns the write half, and sends everything that is queued
-//! with as few vectored writes as possible. Called by `connection`. Must never know what the bytes mean.
+//! The outbox: a bounded queue in front of the write half of a socket. One task owns the write
+//! half, and sends everything that is queued with as few vectored writes as possible. Called by
+//! `connection`. Must never know what the bytes mean.
 //!
-//! `bounded`: senders wait, or are refused, while [`QUEUE_BYTES_MAX`] are queued. If the peer accepts no bytes for [`STALL_LIMIT`], the
-//! connection is closed.
+//! `bounded`: senders wait, or are refused, while [`QUEUE_BYTES_MAX`] are queued. If the peer
+//! accepts no bytes for [`STALL_LIMIT`], the connection is closed.
 //!
-//! Small pieces are copied into one buffer, large ones are queued by reference. The writer swaps its empty buffers for the full ones, so
-//! that no memory is allocated for a frame.
+//! Small pieces are copied into one buffer, large ones are queued by reference. The writer swaps
+//! its empty buffers for the full ones, so that no memory is allocated for a frame.
 
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -19,11 +20,14 @@ use tokio::sync::Notify;
 
 /// Most queued bytes: room for one frame of the largest size, and as much again for small ones.
 pub const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// How long a write may make no progress before the connection is closed. Healthy pauses are far shorter.
+/// How long a write may make no progress before the connection is closed. Healthy pauses are far
+/// shorter.
 pub const STALL_LIMIT: Duration = Duration::from_secs(10);
-/// Pieces up to this length are copied into the common buffer, which costs less than a separate slice in the system call.
+/// Pieces up to this length are copied into the common buffer, which costs less than a separate
+/// slice in the system call.
 const COPY_BYTES_MAX: usize = 1024;
-/// Most slices of one vectored write: enough for a quarter of a megabyte of 4 KiB frames, and far below IOV_MAX (1024).
+/// Most slices of one vectored write: enough for a quarter of a megabyte of 4 KiB frames, and far
+/// below IOV_MAX (1024).
 const SLICES_MAX: usize = 128;
 /// A buffer that has grown beyond this is freed after use.
 const KEEP_BYTES_MAX: usize = 1 << 20;
@@ -44,7 +48,8 @@ pub enum TrySendError {
     Full,
 }
 
-/// Handle to the queue. Clones share it. When the last one is dropped, queued messages are still sent, then the write half is shut down.
+/// Handle to the queue. Clones share it. When the last one is dropped, queued messages are still
+/// sent, then the write half is shut down.
 #[derive(Clone, Debug)]
 pub struct Outbox(Arc<Handle>);
 
@@ -123,8 +128,8 @@ impl Outbox {
         Self(Arc::new(Handle(shared)))
     }
 
-    /// Queues `head`, `meta` and `payload` as one message, without others in between. Waits while the queue is full. Cancel safe: the
-    /// message is queued as a whole or not at all.
+    /// Queues `head`, `meta` and `payload` as one message, without others in between. Waits while
+    /// the queue is full. Cancel safe: the message is queued as a whole or not at all.
     ///
     /// # Errors
     /// [`Closed`]: nothing was queued.
@@ -153,7 +158,12 @@ impl Outbox {
     ///
     /// # Errors
     /// `Closed` or `Full`: nothing was queued.
-    pub fn try_send(&self, head: &[u8], meta: Bytes, payload: Vec<Bytes>) -> Result<(), TrySendError> {
+    pub fn try_send(
+        &self,
+        head: &[u8],
+        meta: Bytes,
+        payload: Vec<Bytes>,
+    ) -> Result<(), TrySendError> {
         let bytes = message_bytes(head, &meta, &payload);
         let mut queue = self.0.0.lock();
         queue.room_for(bytes)?;
@@ -162,7 +172,8 @@ impl Outbox {
         Ok(())
     }
 
-    /// Accepts no more messages. Those that are queued are still sent, then the write half is shut down.
+    /// Accepts no more messages. Those that are queued are still sent, then the write half is shut
+    /// down.
     pub fn close(&self) {
         self.0.0.leave();
     }
@@ -229,7 +240,8 @@ impl Queue {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, Queue> {
-        // No code that can panic runs while the lock is held, so the queue is consistent even if the lock is poisoned.
+        // No code that can panic runs while the lock is held, so the queue is consistent even if
+        // the lock is poisoned.
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -247,7 +259,8 @@ impl Shared {
         }
     }
 
-    /// Subtracts `written` bytes from the queue and swaps the queued pieces into the empty `batch`. Returns `false` if no more will come.
+    /// Subtracts `written` bytes from the queue and swaps the queued pieces into the empty `batch`.
+    /// Returns `false` if no more will come.
     async fn next_batch(&self, mut written: usize, batch: &mut Batch) -> bool {
         loop {
             let (work, waiters) = {
@@ -307,8 +320,9 @@ async fn run(mut writer: impl AsyncWrite + Unpin, shared: Closing) {
             }
         };
     }
-    if let Err(error) =
-        tokio::time::timeout(STALL_LIMIT, writer.shutdown()).await.unwrap_or_else(|late| Err(late.into()))
+    if let Err(error) = tokio::time::timeout(STALL_LIMIT, writer.shutdown())
+        .await
+        .unwrap_or_else(|late| Err(late.into()))
     {
         tracing::debug!(%error, "connection did not shut down cleanly");
     }

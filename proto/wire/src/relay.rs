@@ -1,9 +1,11 @@
-//! A connection to a chunkserver by way of another one. Called by `call`, and by the chunkserver, which decides whom it relays to whom.
+//! A connection to a chunkserver by way of another one. Called by `call`, and by the chunkserver,
+//! which decides whom it relays to whom.
 //!
-//! The caller connects to the relay as usual, and sends a frame of kind `Relay` whose meta is the target's id (u32). The relay connects
-//! to the target, and answers with an empty frame of that kind, or with a refusal. From then on the payloads of such frames are the bytes
-//! of the caller's own connection to the target, TLS included. So the target knows the caller and not the relay, and the relay can
-//! neither read nor forge a request.
+//! The caller connects to the relay as usual, and sends a frame of kind `Relay` whose meta is the
+//! target's id (u32). The relay connects to the target, and answers with an empty frame of that
+//! kind, or with a refusal. From then on the payloads of such frames are the bytes of the caller's
+//! own connection to the target, TLS included. So the target knows the caller and not the relay,
+//! and the relay can neither read nor forge a request.
 
 use crate::access::{check_server, is_more_open};
 use crate::connection::{self, FrameReceiver, FrameSender, refusal, say};
@@ -44,7 +46,8 @@ pub(crate) async fn connect(
     let (trust, role) = (spline_trust::current(), Role::Chunkserver);
     let stream = trust.connect(relay.addr, role).await?;
     let is_plain = !stream.is_tls() && trust.is_plain_to(target.addr);
-    let (sender, mut receiver) = connection::introduce(&trust, stream, role, &relay.greeting).await?;
+    let (sender, mut receiver) =
+        connection::introduce(&trust, stream, role, &relay.greeting).await?;
     if sender.level() < Level::WORKERS {
         return Err(WireError::Refused { reason: "its build does not relay".to_owned() });
     }
@@ -65,8 +68,13 @@ pub(crate) async fn connect(
         let (sender, receiver) = connection::split(read, write).await?;
         return connection::greet(sender, receiver, &target.greeting).await;
     }
-    connection::introduce(&trust, trust.connect_over(near, target.addr, role).await?, role, &target.greeting)
-        .await
+    connection::introduce(
+        &trust,
+        trust.connect_over(near, target.addr, role).await?,
+        role,
+        &target.greeting,
+    )
+    .await
 }
 
 /// The id of the chunkserver that a request for a relay names.
@@ -74,10 +82,12 @@ pub fn target_of(request: &Frame) -> Option<u32> {
     Some(u32::from_le_bytes(*request.meta.first_chunk()?))
 }
 
-/// Answers a request for a relay with the `target`'s address, or with the reason for a refusal. Relays until either side ends.
+/// Answers a request for a relay with the `target`'s address, or with the reason for a refusal.
+/// Relays until either side ends.
 ///
-/// `limited` is the caller's address, unless it has all rights anyway. It must not gain those that the target gives to this host's
-/// address, so it has to speak TLS, and is refused if only this host is in an open network.
+/// `limited` is the caller's address, unless it has all rights anyway. It must not gain those that
+/// the target gives to this host's address, so it has to speak TLS, and is refused if only this
+/// host is in an open network.
 ///
 /// # Errors
 /// `NotForUs` if the caller does not begin with TLS although it must; those of both connections.
@@ -89,8 +99,9 @@ pub async fn serve(
 ) -> Result<(), WireError> {
     let connect = async {
         let made = timeout(CONNECT_LIMIT, TcpStream::connect(target?)).await;
-        let tcp =
-            made.unwrap_or_else(|late| Err(late.into())).and_then(|tcp| tcp.set_nodelay(true).map(|()| tcp));
+        let tcp = made
+            .unwrap_or_else(|late| Err(late.into()))
+            .and_then(|tcp| tcp.set_nodelay(true).map(|()| tcp));
         let (own, tcp) = tcp
             .and_then(|tcp| Ok((tcp.local_addr()?.ip(), tcp)))
             .map_err(|error| format!("the relay does not reach it either: {error}"))?;
@@ -123,7 +134,9 @@ async fn forward(
             let Some(frame) = next?.filter(|frame| frame.kind == Kind::Relay) else { break };
             let bytes = frame.into_payload();
             if std::mem::take(&mut needs_tls) && bytes.first() != Some(&TLS_HANDSHAKE) {
-                return Err(WireError::NotForUs { reason: "only TLS is relayed for other hosts".to_owned() });
+                return Err(WireError::NotForUs {
+                    reason: "only TLS is relayed for other hosts".to_owned(),
+                });
             }
             timeout(STALL_LIMIT, write.write_all(&bytes))
                 .await
@@ -138,7 +151,9 @@ async fn forward(
                 buffer.reserve(PIECE_BYTES);
             }
             let is_open = read.read_buf(&mut buffer).await? > 0;
-            if !is_open || sender.send(Frame::of(Kind::Relay, buffer.split().freeze())).await.is_err() {
+            if !is_open
+                || sender.send(Frame::of(Kind::Relay, buffer.split().freeze())).await.is_err()
+            {
                 return Ok(());
             }
         }

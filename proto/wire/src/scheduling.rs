@@ -3,7 +3,8 @@
 use std::future::poll_fn;
 use std::task::Poll;
 
-/// Lets the tasks run that are ready now. tokio's `yield_now` also polls all sockets, which is a system call.
+/// Lets the tasks run that are ready now. tokio's `yield_now` also polls all sockets, which is a
+/// system call.
 pub async fn yield_to_ready() {
     let mut has_yielded = false;
     let requeue = poll_fn(|cx| {

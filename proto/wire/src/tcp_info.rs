@@ -2,7 +2,8 @@
 
 use std::os::fd::RawFd;
 
-/// Places of `tcpi_total_retrans`, `tcpi_data_segs_out` and `tcpi_dsack_dups`, in steps of four bytes. Not all C libraries name them.
+/// Places of `tcpi_total_retrans`, `tcpi_data_segs_out` and `tcpi_dsack_dups`, in steps of four
+/// bytes. Not all C libraries name them.
 const RETRANSMITTED: usize = 25;
 const SENT: usize = 39;
 const DUPLICATES: usize = 54;
@@ -12,7 +13,8 @@ const DUPLICATES: usize = 54;
 pub struct Segments {
     /// All that were sent.
     pub sent: u32,
-    /// Those that were sent again, unless the peer has said since that it had them already. So this count can also fall.
+    /// Those that were sent again, unless the peer has said since that it had them already. So this
+    /// count can also fall.
     pub lost: u32,
 }
 
@@ -21,10 +23,18 @@ pub(crate) fn segments(socket: RawFd) -> Option<Segments> {
     let mut length = size_of_val(&info) as libc::socklen_t;
     // SAFETY: the kernel writes at most `length` bytes, and any bytes are valid numbers.
     let result = unsafe {
-        libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, info.as_mut_ptr().cast(), &mut length)
+        libc::getsockopt(
+            socket,
+            libc::IPPROTO_TCP,
+            libc::TCP_INFO,
+            info.as_mut_ptr().cast(),
+            &mut length,
+        )
     };
-    (result == 0)
-        .then(|| Segments { sent: info[SENT], lost: info[RETRANSMITTED].wrapping_sub(info[DUPLICATES]) })
+    (result == 0).then(|| Segments {
+        sent: info[SENT],
+        lost: info[RETRANSMITTED].wrapping_sub(info[DUPLICATES]),
+    })
 }
 
 #[cfg(test)]
@@ -43,7 +53,8 @@ mod tests {
 
         near.write_all(b"x").and_then(|()| far.read_exact(&mut [0])).expect("arrives");
         assert!(
-            segments(near.as_raw_fd()).is_some_and(|counts| counts.sent >= 1 && counts.lost < counts.sent)
+            segments(near.as_raw_fd())
+                .is_some_and(|counts| counts.sent >= 1 && counts.lost < counts.sent)
         );
     }
 }

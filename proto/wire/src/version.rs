@@ -1,10 +1,11 @@
 //! Versions of the data plane. Called by `connection`. Must never know the content of frames.
 //!
-//! Each side starts a connection with an 8-byte preface: magic `SPLW`, then the lowest and the highest version that it speaks, u16
-//! little-endian each. Both use the highest common version.
+//! Each side starts a connection with an 8-byte preface: magic `SPLW`, then the lowest and the
+//! highest version that it speaks, u16 little-endian each. Both use the highest common version.
 //!
-//! Each level of the cluster has a version, whose number is one higher. A build speaks the versions of the levels that it knows. Two
-//! processes use the newest version that both know, whatever the cluster's level is.
+//! Each level of the cluster has a version, whose number is one higher. A build speaks the versions
+//! of the levels that it knows. Two processes use the newest version that both know, whatever the
+//! cluster's level is.
 
 use crate::error::WireError;
 use spline_types::Level;
@@ -14,14 +15,16 @@ pub const PREFACE_MAGIC: [u8; 4] = *b"SPLW";
 /// Bytes of a preface.
 pub const PREFACE_BYTES: usize = 8;
 
-/// Versions of the data plane, oldest first. A change of the header or of a meta encoding needs a new version.
+/// Versions of the data plane, oldest first. A change of the header or of a meta encoding needs a
+/// new version.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(u16)]
 pub enum Version {
-    /// First version: 32-byte header, CRC-32C of header with meta and of payload, 64-byte chunk requests.
+    /// First version: 32-byte header, CRC-32C of header with meta and of payload, 64-byte chunk
+    /// requests.
     V1 = 1,
-    /// The first frame in each direction is a greeting, which identifies both sides. Raft messages name the replica that they are for.
-    /// Gateways may still use version 1.
+    /// The first frame in each direction is a greeting, which identifies both sides. Raft messages
+    /// name the replica that they are for. Gateways may still use version 1.
     V2 = 2,
     /// The frames of version 2. It belongs to a level that only changes the metadata.
     V3 = 3,

@@ -1,6 +1,8 @@
-//! Guests that keep sending requests while the gateway is replaced, and the longest time that they had to wait.
+//! Guests that keep sending requests while the gateway is replaced, and the longest time that they
+//! had to wait.
 //!
-//! Called by [`crate::upgrade`]. Failed requests are counted, and the guests continue. Must not know: what happens to the gateway.
+//! Called by [`crate::upgrade`]. Failed requests are counted, and the guests continue. Must not
+//! know: what happens to the gateway.
 
 use crate::guest;
 use anyhow::{Context, anyhow, ensure};
@@ -43,7 +45,8 @@ struct Told {
     stop: AtomicBool,
 }
 
-/// A guest that sends requests. Call [`finish`](Self::finish): dropping it leaves its thread running.
+/// A guest that sends requests. Call [`finish`](Self::finish): dropping it leaves its thread
+/// running.
 pub struct Asking {
     told: Arc<Told>,
     thread: JoinHandle<anyhow::Result<()>>,
@@ -117,8 +120,9 @@ impl Asker {
             Manner::Write { depth } => depth,
         };
         let disk = VirtioDisk::open(socket, guest::wish(depth * BLOCK))?;
-        let slots =
-            (0..depth).map(|slot| disk.slot(slot * BLOCK, &[BLOCK])).collect::<anyhow::Result<_>>()?;
+        let slots = (0..depth)
+            .map(|slot| disk.slot(slot * BLOCK, &[BLOCK]))
+            .collect::<anyhow::Result<_>>()?;
         let (blocks, random) = (span / BLOCK as u64, StdRng::seed_from_u64(0x5eed));
         Ok(Self { disk, slots, manner, blocks, random, told })
     }

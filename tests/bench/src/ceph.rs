@@ -1,7 +1,8 @@
-//! Compares three ways to an image of Ceph: fio's rbd engine, QEMU's rbd driver, and Spline. Each has an image of its own, because Spline and
-//! QEMU lock theirs.
+//! Compares three ways to an image of Ceph: fio's rbd engine, QEMU's rbd driver, and Spline. Each
+//! has an image of its own, because Spline and QEMU lock theirs.
 //!
-//! Called by `main`. The OSDs' time does not count: it is the same for all. That of the client does, because librbd runs in fio itself.
+//! Called by `main`. The OSDs' time does not count: it is the same for all. That of the client
+//! does, because librbd runs in fio itself.
 
 use crate::fio::{self, Figures, Workload};
 use crate::report::{self, Series};
@@ -38,7 +39,8 @@ enum Way {
 }
 
 impl Way {
-    /// Runs a workload. Returns the figures, and the processor time of client and server in seconds.
+    /// Runs a workload. Returns the figures, and the processor time of client and server in
+    /// seconds.
     fn run(&self, workload: &Workload, run: &Run) -> anyhow::Result<(Figures, f64)> {
         match self {
             Self::Fio { config, image } => {
@@ -71,11 +73,18 @@ pub fn section(workloads: &[Workload], run: &Run) -> anyhow::Result<String> {
         fio::fill_image(&config, image, &fill, run.span)?;
     }
     let image = format!("driver=rbd,pool=rbd,image=qemu,conf={config},cache.direct=on");
-    let daemon = StorageDaemon::start_on(rig.dir(), "qemu", &image, Serving { read_only: false, queues: 1 })?;
+    let daemon = StorageDaemon::start_on(
+        rig.dir(),
+        "qemu",
+        &image,
+        Serving { read_only: false, queues: 1 },
+    )?;
     let export = rig.export_to_guest("rbd:rbd/spline", Shown { read_only: false, queues: 1 })?;
     // This process is the client.
     let own = getpid().as_raw_nonzero().get().unsigned_abs();
-    let with = |servers: &[Option<u32>]| [own].into_iter().chain(servers.iter().copied().flatten()).collect();
+    let with = |servers: &[Option<u32>]| {
+        [own].into_iter().chain(servers.iter().copied().flatten()).collect()
+    };
     let ways = [
         ("fio's rbd engine", Way::Fio { config, image: "fio" }),
         (
@@ -84,12 +93,16 @@ pub fn section(workloads: &[Workload], run: &Run) -> anyhow::Result<String> {
         ),
         (
             "nebd + gateway",
-            Way::Guest { socket: export.socket.clone(), pids: with(&[export.nebd.id(), rig.gateway().id()]) },
+            Way::Guest {
+                socket: export.socket.clone(),
+                pids: with(&[export.nebd.id(), rig.gateway().id()]),
+            },
         ),
     ];
     let (mut text, mut compared) = (report::HEAD.to_owned(), report::AGAINST_HEAD.to_owned());
     for workload in workloads {
-        let mut rows: Vec<_> = ways.iter().map(|(name, _)| ((*name).to_owned(), Series::default())).collect();
+        let mut rows: Vec<_> =
+            ways.iter().map(|(name, _)| ((*name).to_owned(), Series::default())).collect();
         for round in 0..run.rounds {
             for step in 0..ways.len() {
                 // Each round starts with another one, so that none always runs first or last.
@@ -105,8 +118,10 @@ pub fn section(workloads: &[Workload], run: &Run) -> anyhow::Result<String> {
         compared += &report::against(workload.name, "librbd", &rows);
     }
     Ok(format!(
-        "{head}Three replicas on one disk, and an image for each way: fio's rbd engine; the driver of a guest with qemu-storage-daemon, which \
-         uses QEMU's rbd driver (cache.direct=on); the same driver with Spline. librbd's cache is off. CPU time is that of client and server, \
-         without the OSDs.\n{text}{compared}"
+        "{head}Three replicas on one disk, and an image for each way: fio's rbd engine; the \
+         driver of a guest with qemu-storage-daemon, which uses QEMU's rbd driver \
+         (cache.direct=on); the same driver with Spline. librbd's cache is off. CPU time is that \
+         of client and server, without the OSDs.\n\
+         {text}{compared}"
     ))
 }

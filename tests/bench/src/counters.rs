@@ -1,4 +1,5 @@
-//! What the kernel counts of the whole machine or of some processes: CPU time, system calls, context switches.
+//! What the kernel counts of the whole machine or of some processes: CPU time, system calls,
+//! context switches.
 
 use anyhow::{Context, ensure};
 use std::io::{BufRead, BufReader, Write};
@@ -13,7 +14,8 @@ pub struct Events {
     pub switches: f64,
 }
 
-/// Seconds for which any processor has worked since the machine started, with the kernel's threads and interrupts.
+/// Seconds for which any processor has worked since the machine started, with the kernel's threads
+/// and interrupts.
 ///
 /// # Errors
 /// If /proc/stat can not be parsed.
@@ -29,11 +31,15 @@ fn busy_ticks(stat: &str) -> Option<u64> {
     [1, 2, 3, 6, 7].into_iter().map(|at| fields.get(at)?.parse::<u64>().ok()).sum()
 }
 
-/// Counts the events of `pids` while `work` runs; without any, those of the whole machine. Counting slows system calls down.
+/// Counts the events of `pids` while `work` runs; without any, those of the whole machine. Counting
+/// slows system calls down.
 ///
 /// # Errors
 /// Those of `work`; if perf is missing or may not count.
-pub fn during<T>(pids: &[u32], work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<(T, Events)> {
+pub fn during<T>(
+    pids: &[u32],
+    work: impl FnOnce() -> anyhow::Result<T>,
+) -> anyhow::Result<(T, Events)> {
     let list = pids.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
     let whom = if pids.is_empty() { "--all-cpus".to_owned() } else { format!("--pid={list}") };
     // perf counts for as long as its command runs.
@@ -44,7 +50,8 @@ pub fn during<T>(pids: &[u32], work: impl FnOnce() -> anyhow::Result<T>) -> anyh
         .stderr(Stdio::piped())
         .spawn()
         .context("cannot start perf; install it with: apt install linux-perf")?;
-    let (mut input, output) = perf.stdin.take().zip(perf.stdout.take()).context("perf has no pipes")?;
+    let (mut input, output) =
+        perf.stdin.take().zip(perf.stdout.take()).context("perf has no pipes")?;
     // If this fails, perf has ended and says why.
     let _ = writeln!(input).and_then(|()| BufReader::new(output).read_line(&mut String::new()));
 
@@ -57,7 +64,8 @@ pub fn during<T>(pids: &[u32], work: impl FnOnce() -> anyhow::Result<T>) -> anyh
 }
 
 fn events(text: &str) -> Option<Events> {
-    let count = |event| text.lines().find(|line| line.contains(event))?.split(',').next()?.parse().ok();
+    let count =
+        |event| text.lines().find(|line| line.contains(event))?.split(',').next()?.parse().ok();
     Some(Events { calls: count("raw_syscalls")?, switches: count("context-switches")? })
 }
 

@@ -11,16 +11,18 @@ pub fn seconds(pids: &[u32]) -> anyhow::Result<f64> {
     let mut ticks = 0u64;
     for pid in pids {
         let Ok(stat) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else { continue };
-        ticks += of_stat(&stat).with_context(|| format!("unexpected /proc/{pid}/stat: value={stat:?}"))?;
+        ticks += of_stat(&stat)
+            .with_context(|| format!("unexpected /proc/{pid}/stat: value={stat:?}"))?;
     }
     Ok(ticks as f64 / ticks_per_second)
 }
 
-/// Running time of all threads of `pids` so far, in seconds. This is exact, while [`seconds`] counts ticks, and an idle process may never
-/// run for a whole tick.
+/// Running time of all threads of `pids` so far, in seconds. This is exact, while [`seconds`]
+/// counts ticks, and an idle process may never run for a whole tick.
 ///
 /// # Errors
-/// If a process has ended, or a /proc entry can not be parsed (Documentation/scheduler/sched-stats.rst, first field).
+/// If a process has ended, or a /proc entry can not be parsed
+/// (Documentation/scheduler/sched-stats.rst, first field).
 pub fn exact_seconds(pids: &[u32]) -> anyhow::Result<f64> {
     let mut nanoseconds = 0u64;
     for pid in pids {
@@ -29,7 +31,8 @@ pub fn exact_seconds(pids: &[u32]) -> anyhow::Result<f64> {
             // A thread may have ended meanwhile.
             let Ok(text) = std::fs::read_to_string(&path) else { continue };
             let ran = text.split(' ').next().and_then(|field| field.parse::<u64>().ok());
-            nanoseconds += ran.with_context(|| format!("unexpected {}: value={text:?}", path.display()))?;
+            nanoseconds +=
+                ran.with_context(|| format!("unexpected {}: value={text:?}", path.display()))?;
         }
     }
     Ok(nanoseconds as f64 / 1e9)
@@ -41,7 +44,8 @@ pub fn exact_seconds(pids: &[u32]) -> anyhow::Result<f64> {
 /// As [`seconds`].
 pub fn of_children() -> anyhow::Result<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat")?;
-    let ticks = sum_from(&stat, 13).with_context(|| format!("unexpected /proc/self/stat: value={stat:?}"))?;
+    let ticks = sum_from(&stat, 13)
+        .with_context(|| format!("unexpected /proc/self/stat: value={stat:?}"))?;
     Ok(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
 }
 
@@ -51,7 +55,8 @@ fn of_stat(stat: &str) -> Option<u64> {
 
 /// The sum of two fields, counted from the third field on.
 fn sum_from(stat: &str, first: usize) -> Option<u64> {
-    // The command name is in parentheses, and may contain spaces and parentheses. So count the fields after the last one.
+    // The command name is in parentheses, and may contain spaces and parentheses. So count the
+    // fields after the last one.
     let mut fields = stat.get(stat.rfind(')')? + 2..)?.split(' ').skip(first);
     Some(fields.next()?.parse::<u64>().ok()? + fields.next()?.parse::<u64>().ok()?)
 }

@@ -1,4 +1,5 @@
-//! How fast a chunkserver is drained to a new one, compared with a plain copy on the same disk, and what guests notice.
+//! How fast a chunkserver is drained to a new one, compared with a plain copy on the same disk, and
+//! what guests notice.
 //!
 //! Called by `main`.
 
@@ -10,10 +11,12 @@ use spline_harness::{Cluster, Export, Shape};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// As many as a chunkserver takes at once. Each move waits about a second for its order, so replicas should be large, as on a real disk.
+/// As many as a chunkserver takes at once. Each move waits about a second for its order, so
+/// replicas should be large, as on a real disk.
 const COPYSETS: u32 = 2;
 
-/// Guests are watched at least this long before the drain. The first seconds of writes have a third of the lasting p99.
+/// Guests are watched at least this long before the drain. The first seconds of writes have a third
+/// of the lasting p99.
 const WATCHED_MIN: Duration = Duration::from_secs(15);
 /// They run at the same time, on the volume that moves.
 const GUESTS: [Workload; 2] = [
@@ -36,18 +39,24 @@ struct Drained {
     p99: Vec<(f64, f64)>,
 }
 
-/// Drains `span` bytes in each case whose name contains `wanted`. Guests are `watched` before that. Returns a section of the report.
+/// Drains `span` bytes in each case whose name contains `wanted`. Guests are `watched` before that.
+/// Returns a section of the report.
 ///
 /// # Errors
 /// If a server does not start, a request fails, or the drain does not end.
 pub fn table(wanted: &str, span: u64, rounds: u32, watched: Duration) -> anyhow::Result<String> {
-    let mut speeds =
-        "\n| throttle, load | drain, MB/s | plain copy, MB/s | ratio |\n|---|---:|---:|---:|\n".to_owned();
-    let mut waits =
-        "\n| guest | p99 during the drain, µs | before, µs | ratio |\n|---|---:|---:|---:|\n".to_owned();
+    let mut speeds = "\n\
+                      | throttle, load | drain, MB/s | plain copy, MB/s | ratio |\n\
+                      |---|---:|---:|---:|\n"
+        .to_owned();
+    let mut waits = "\n\
+                     | guest | p99 during the drain, µs | before, µs | ratio |\n\
+                     |---|---:|---:|---:|\n"
+        .to_owned();
     for (name, config, guests) in CASES.into_iter().filter(|(name, ..)| name.contains(wanted)) {
-        let all =
-            (0..rounds).map(|_| drain(config, guests, span, watched)).collect::<anyhow::Result<Vec<_>>>()?;
+        let all = (0..rounds)
+            .map(|_| drain(config, guests, span, watched))
+            .collect::<anyhow::Result<Vec<_>>>()?;
         speeds += &row(name, all.iter().map(|round| round.speeds));
         for (at, guest) in guests.iter().enumerate() {
             waits += &row(guest.name, all.iter().map(|round| round.p99[at]));
@@ -57,11 +66,17 @@ pub fn table(wanted: &str, span: u64, rounds: u32, watched: Duration) -> anyhow:
 }
 
 fn row(name: &str, pairs: impl Iterator<Item = (f64, f64)>) -> String {
-    let (left, right, ratios): (Vec<_>, Vec<_>, Vec<_>) = pairs.map(|(a, b)| (a, b, a / b)).collect();
+    let (left, right, ratios): (Vec<_>, Vec<_>, Vec<_>) =
+        pairs.map(|(a, b)| (a, b, a / b)).collect();
     format!("| {name} | {:.0} | {:.0} | {:.2} |\n", median(&left), median(&right), median(&ratios))
 }
 
-fn drain(config: &'static str, guests: &[Workload], span: u64, watched: Duration) -> anyhow::Result<Drained> {
+fn drain(
+    config: &'static str,
+    guests: &[Workload],
+    span: u64,
+    watched: Duration,
+) -> anyhow::Result<Drained> {
     let mut cluster = Cluster::start_as(&Shape {
         default_times: true,
         copysets: Some(COPYSETS),
@@ -70,12 +85,21 @@ fn drain(config: &'static str, guests: &[Workload], span: u64, watched: Duration
     })?;
     cluster.create_volume("bench", &span.to_string())?;
     let export = cluster.export("bench", false)?;
-    fio::fill(&export.uri(), &Workload { name: "fill", rw: "write", block_bytes: 1 << 20, depth: 8 }, span)?;
-    let old = cluster.status()?.server(0).context("the first chunkserver is not listed")?.id.to_string();
+    fio::fill(
+        &export.uri(),
+        &Workload { name: "fill", rw: "write", block_bytes: 1 << 20, depth: 8 },
+        span,
+    )?;
+    let old =
+        cluster.status()?.server(0).context("the first chunkserver is not listed")?.id.to_string();
     let copy = floor::copy_mb_per_second(cluster.dir(), span.min(1 << 30))?;
     floor::uncache(cluster.dir())?;
     let before = beside(guests, &export, span, || {
-        std::thread::sleep(if guests.is_empty() { Duration::ZERO } else { watched.max(WATCHED_MIN) });
+        std::thread::sleep(if guests.is_empty() {
+            Duration::ZERO
+        } else {
+            watched.max(WATCHED_MIN)
+        });
         Ok(())
     })?;
     floor::uncache(cluster.dir())?;
@@ -100,7 +124,9 @@ fn beside(
 ) -> anyhow::Result<Vec<f64>> {
     let goes_on = AtomicBool::new(true);
     let run = |guest| {
-        load::run_while(&export.socket, &export.volume, guest, span, |_| goes_on.load(Ordering::Relaxed))
+        load::run_while(&export.socket, &export.volume, guest, span, |_| {
+            goes_on.load(Ordering::Relaxed)
+        })
     };
     std::thread::scope(|scope| {
         let threads: Vec<_> = guests.iter().map(|guest| scope.spawn(move || run(guest))).collect();

@@ -1,4 +1,5 @@
-//! Starts many volumes of one gateway, each with its own nebd and client, as on a host full of guests.
+//! Starts many volumes of one gateway, each with its own nebd and client, as on a host full of
+//! guests.
 //!
 //! Called by [`crate::upgrade`] and [`crate::idle`]. Must not know: what is measured.
 

@@ -25,13 +25,15 @@ pub fn table(kills: u32) -> anyhow::Result<String> {
     for _ in 0..kills {
         // The one that the client uses most, because others may lead only copysets without data.
         let proposals = || {
-            [0, 1, 2]
-                .map(|server| cluster.metric(server, "spline_raft_proposals_total").unwrap_or(0.0) as u64)
+            [0, 1, 2].map(|server| {
+                cluster.metric(server, "spline_raft_proposals_total").unwrap_or(0.0) as u64
+            })
         };
         let before = proposals();
         workload.wait_for_progress(PROGRESS)?;
         let after = proposals();
-        let leader = (0..3).max_by_key(|server| after[*server].saturating_sub(before[*server])).unwrap_or(0);
+        let leader =
+            (0..3).max_by_key(|server| after[*server].saturating_sub(before[*server])).unwrap_or(0);
         workload.take_waits();
         cluster.chunkservers[leader].kill9()?;
         workload.wait_for_progress(PROGRESS)?;
@@ -46,8 +48,13 @@ pub fn table(kills: u32) -> anyhow::Result<String> {
     }
     workload.finish()?;
     Ok(format!(
-        "\n## Death of a leader\n\nA client keeps 32 reads and writes of 4 KiB in flight. The chunkserver that leads most of them gets kill -9 and \
-         stays away.\n\n| kills | longest wait of a request, median | worst |\n|---:|---:|---:|\n| {kills} | {:.2} s | {:.2} s |\n",
+        "\n\
+         ## Death of a leader\n\n\
+         A client keeps 32 reads and writes of 4 KiB in flight. The chunkserver that leads most \
+         of them gets kill -9 and stays away.\n\n\
+         | kills | longest wait of a request, median | worst |\n\
+         |---:|---:|---:|\n\
+         | {kills} | {:.2} s | {:.2} s |\n",
         report::median(&stalls),
         stalls.iter().copied().fold(0.0, f64::max)
     ))

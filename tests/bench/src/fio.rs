@@ -1,7 +1,8 @@
-//! Runs fio once with an NBD URI, an image of Ceph or the arguments for another peer, and reads the figures from its JSON.
+//! Runs fio once with an NBD URI, an image of Ceph or the arguments for another peer, and reads the
+//! figures from its JSON.
 //!
-//! Called by `main`. Must not know which server it measures. fio's nbd engine answers `--fdatasync` with an error and a figure that looks
-//! real, so runs with a non-zero `error` field are refused.
+//! Called by `main`. Must not know which server it measures. fio's nbd engine answers `--fdatasync`
+//! with an error and a figure that looks real, so runs with a non-zero `error` field are refused.
 
 use anyhow::{Context, bail};
 use std::process::Command;
@@ -35,7 +36,8 @@ pub const WORKLOADS: [Workload; 8] = [
 /// The share of reads in a mixed workload, percent.
 pub const MIXED_READS: u32 = 70;
 
-/// The results of a run. The latencies of a mixed workload are those of its writes with fio, and of all requests otherwise.
+/// The results of a run. The latencies of a mixed workload are those of its writes with fio, and of
+/// all requests otherwise.
 #[derive(Clone, Copy, Debug)]
 pub struct Figures {
     /// Requests per second.
@@ -56,7 +58,12 @@ pub struct Figures {
 ///
 /// # Errors
 /// If fio is missing, fails, or reports an error of its job.
-pub fn run(uri: &str, workload: &Workload, span_bytes: u64, seconds: u32) -> anyhow::Result<Figures> {
+pub fn run(
+    uri: &str,
+    workload: &Workload,
+    span_bytes: u64,
+    seconds: u32,
+) -> anyhow::Result<Figures> {
     figures_of(
         command(uri, workload, span_bytes).arg("--time_based").arg(format!("--runtime={seconds}")),
         workload,
@@ -90,7 +97,12 @@ pub fn run_on_image(
 ///
 /// # Errors
 /// As [`run`].
-pub fn fill_image(config: &str, image: &str, workload: &Workload, span_bytes: u64) -> anyhow::Result<()> {
+pub fn fill_image(
+    config: &str,
+    image: &str,
+    workload: &Workload,
+    span_bytes: u64,
+) -> anyhow::Result<()> {
     job_of(&mut image_command(config, image, workload, span_bytes)).map(drop)
 }
 
@@ -105,7 +117,10 @@ pub fn run_on_peer(
     seconds: u32,
 ) -> anyhow::Result<Figures> {
     figures_of(
-        common(workload, span_bytes).args(arguments).arg("--time_based").arg(format!("--runtime={seconds}")),
+        common(workload, span_bytes)
+            .args(arguments)
+            .arg("--time_based")
+            .arg(format!("--runtime={seconds}")),
         workload,
     )
 }
@@ -130,7 +145,11 @@ pub fn each_second(
 ) -> anyhow::Result<Vec<f64>> {
     let dir = tempfile::tempdir()?;
     let mut command = command(uri, workload, span_bytes);
-    command.current_dir(dir.path()).args(["--write_iops_log=run", "--log_avg_msec=1000", "--time_based"]);
+    command.current_dir(dir.path()).args([
+        "--write_iops_log=run",
+        "--log_avg_msec=1000",
+        "--time_based",
+    ]);
     job_of(command.arg(format!("--runtime={seconds}")))?;
 
     let log = std::fs::read_to_string(dir.path().join("run_iops.1.log"))?;
@@ -164,7 +183,12 @@ pub struct Answer {
 ///
 /// # Errors
 /// As [`run`].
-pub fn answers(uri: &str, workload: &Workload, span_bytes: u64, seconds: u64) -> anyhow::Result<Vec<Answer>> {
+pub fn answers(
+    uri: &str,
+    workload: &Workload,
+    span_bytes: u64,
+    seconds: u64,
+) -> anyhow::Result<Vec<Answer>> {
     answers_of(command(uri, workload, span_bytes), seconds)
 }
 
@@ -241,20 +265,28 @@ fn job_of(command: &mut Command) -> anyhow::Result<serde_json::Value> {
     let output = command.output().context("cannot start fio; install it with: apt install fio")?;
     let text = String::from_utf8_lossy(&output.stdout);
     let json = text.find('{').map(|at| &text[at..]).unwrap_or_default();
-    let mut report: serde_json::Value = serde_json::from_str(json)
-        .with_context(|| format!("fio gave no JSON: stderr={}", String::from_utf8_lossy(&output.stderr)))?;
+    let mut report: serde_json::Value = serde_json::from_str(json).with_context(|| {
+        format!("fio gave no JSON: stderr={}", String::from_utf8_lossy(&output.stderr))
+    })?;
     let job = report["jobs"][0].take();
     if job["error"].as_i64() != Some(0) || !output.status.success() {
-        bail!("fio failed: error={} stderr={}", job["error"], String::from_utf8_lossy(&output.stderr));
+        bail!(
+            "fio failed: error={} stderr={}",
+            job["error"],
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
     Ok(job)
 }
 
 fn figures(job: &serde_json::Value, workload: &Workload) -> anyhow::Result<Figures> {
     let side = if workload.rw.contains("read") { &job["read"] } else { &job["write"] };
-    let number =
-        |value: &serde_json::Value, what: &str| value.as_f64().with_context(|| format!("fio gave no {what}"));
-    let both = |field| anyhow::Ok(number(&job["read"][field], field)? + number(&job["write"][field], field)?);
+    let number = |value: &serde_json::Value, what: &str| {
+        value.as_f64().with_context(|| format!("fio gave no {what}"))
+    };
+    let both = |field| {
+        anyhow::Ok(number(&job["read"][field], field)? + number(&job["write"][field], field)?)
+    };
     Ok(Figures {
         iops: both("iops")?,
         mean_us: number(&side["clat_ns"]["mean"], "mean latency")? / 1e3,

@@ -1,4 +1,5 @@
-//! Measures how long the disk itself needs for a durable 4 KiB write, and for a copy. No cluster can be faster.
+//! Measures how long the disk itself needs for a durable 4 KiB write, and for a copy. No cluster
+//! can be faster.
 
 use rustix::fs::{Advice, fadvise};
 use std::fs::File;
@@ -32,7 +33,8 @@ pub fn write_and_sync_us(dir: &Path) -> io::Result<f64> {
     Ok(crate::report::median(&times))
 }
 
-/// Speed at which a file of `bytes` that is not in the page cache is read, written to another one, and synced.
+/// Speed at which a file of `bytes` that is not in the page cache is read, written to another one,
+/// and synced.
 ///
 /// # Errors
 /// If the file system refuses an operation.

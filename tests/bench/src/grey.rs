@@ -1,7 +1,7 @@
 //! What a client feels when one of three servers has a grey failure, in our cluster and in Ceph.
 //!
-//! Called by `main`. Each server has a loop device of its own. Each of our runs has a new cluster, because leaders stay away from a
-//! chunkserver that was sick.
+//! Called by `main`. Each server has a loop device of its own. Each of our runs has a new cluster,
+//! because leaders stay away from a chunkserver that was sick.
 
 use crate::fio::{self, Answer, Workload};
 use crate::replicated::Run;
@@ -35,7 +35,8 @@ struct Felt {
     p99: f64,
 }
 
-/// Measures the faults whose name contains `wanted`. Each lasts `run.seconds` beyond the settling time. Returns a section of the report.
+/// Measures the faults whose name contains `wanted`. Each lasts `run.seconds` beyond the settling
+/// time. Returns a section of the report.
 ///
 /// # Errors
 /// If a server does not start, or a request fails.
@@ -44,13 +45,18 @@ pub fn section(wanted: &str, run: &Run) -> anyhow::Result<String> {
         .into_iter()
         .filter(|fault| *fault != Fault::PeersCut && fault.to_string().contains(wanted));
     let mut text = format!(
-        "\n## One sick server\n\n{}, while one of three servers has a fault for {} s.\n\n| fault | system | IOPS before | longest stall, s | \
-         worst | from 5 s on: requests / before | p99 / before |\n|---|---|---:|---:|---:|---:|---:|\n",
+        "\n\
+         ## One sick server\n\n\
+         {}, while one of three servers has a fault for {} s.\n\n\
+         | fault | system | IOPS before | longest stall, s | worst | from 5 s on: requests / \
+         before | p99 / before |\n\
+         |---|---|---:|---:|---:|---:|---:|\n",
         LOAD.name,
         SETTLING.as_secs() + u64::from(run.seconds)
     );
     for fault in faults {
-        let ours = (0..run.rounds).map(|_| of_ours(fault, run)).collect::<anyhow::Result<Vec<_>>>()?;
+        let ours =
+            (0..run.rounds).map(|_| of_ours(fault, run)).collect::<anyhow::Result<Vec<_>>>()?;
         text += &row(fault, "Spline", &ours);
         if OF_CEPH.contains(&fault) {
             text += &row(fault, "Ceph", &of_ceph(fault, run)?);
@@ -91,7 +97,8 @@ fn of_ours(fault: Fault, run: &Run) -> anyhow::Result<Felt> {
 }
 
 fn of_ceph(fault: Fault, run: &Run) -> anyhow::Result<Vec<Felt>> {
-    let disks = (0..3).map(|_| SmallDisk::mount_direct(4 << 30)).collect::<anyhow::Result<Vec<_>>>()?;
+    let disks =
+        (0..3).map(|_| SmallDisk::mount_direct(4 << 30)).collect::<anyhow::Result<Vec<_>>>()?;
     let mut ceph = Ceph::start_on(&Vec::from_iter(disks.iter().map(|disk| Some(disk.path()))))?;
     ceph.rbd(&["create", "bench", "--size", "1G"]).run()?;
     let pid = ceph.server(1).id().context("the OSD does not run")?;
@@ -112,7 +119,8 @@ fn of_ceph(fault: Fault, run: &Run) -> anyhow::Result<Vec<Felt>> {
     (0..run.rounds).map(round).collect()
 }
 
-/// Runs `load` for the seconds that it is given. Meanwhile `suffer` begins the fault, calls its argument, and ends the fault.
+/// Runs `load` for the seconds that it is given. Meanwhile `suffer` begins the fault, calls its
+/// argument, and ends the fault.
 fn felt(
     run: &Run,
     load: impl FnOnce(u64) -> anyhow::Result<Vec<Answer>> + Send,
@@ -124,7 +132,10 @@ fn felt(
         std::thread::sleep(BEFORE);
         let begun = SystemTime::now();
         suffer(&mut || std::thread::sleep(length))?;
-        anyhow::Ok((load.join().map_err(|_| anyhow!("the thread that runs fio has panicked"))??, begun))
+        anyhow::Ok((
+            load.join().map_err(|_| anyhow!("the thread that runs fio has panicked"))??,
+            begun,
+        ))
     })?;
 
     let (iops, p99) = figures(&answers, begun - (BEFORE - Duration::from_secs(1))..begun);
@@ -141,8 +152,14 @@ fn felt(
 /// The answers a second within a time, and their p99, which is infinite if there are none.
 fn figures(answers: &[Answer], time: Range<SystemTime>) -> (f64, f64) {
     let took = Vec::from_iter(
-        answers.iter().filter(|answer| time.contains(&answer.at)).map(|answer| answer.took.as_secs_f64()),
+        answers
+            .iter()
+            .filter(|answer| time.contains(&answer.at))
+            .map(|answer| answer.took.as_secs_f64()),
     );
     let seconds = time.end.duration_since(time.start).unwrap_or_default().as_secs_f64();
-    (took.len() as f64 / seconds, if took.is_empty() { f64::INFINITY } else { percentile(&took, 0.99) })
+    (
+        took.len() as f64 / seconds,
+        if took.is_empty() { f64::INFINITY } else { percentile(&took, 0.99) },
+    )
 }

@@ -1,7 +1,8 @@
-//! A load generator that acts as a guest: the driver of the `blkio` crate, with one virtqueue and a fixed number of requests in flight.
+//! A load generator that acts as a guest: the driver of the `blkio` crate, with one virtqueue and a
+//! fixed number of requests in flight.
 //!
-//! Called by `main` for vhost-user-blk exports of Spline and others. A request that is too long for one piece of the device is sent in
-//! several. Must not know which server it measures.
+//! Called by `main` for vhost-user-blk exports of Spline and others. A request that is too long for
+//! one piece of the device is sent in several. Must not know which server it measures.
 
 use crate::fio::{Figures, MIXED_READS, Workload};
 use crate::load::figures;
@@ -26,7 +27,12 @@ pub fn wish(memory: usize) -> Wish {
 ///
 /// # Errors
 /// Those of the device, and the first failed request.
-pub fn run(socket: &Path, workload: &Workload, span_bytes: u64, seconds: u32) -> anyhow::Result<Figures> {
+pub fn run(
+    socket: &Path,
+    workload: &Workload,
+    span_bytes: u64,
+    seconds: u32,
+) -> anyhow::Result<Figures> {
     let (block, depth) = (workload.block_bytes as usize, workload.depth as usize);
     let disk = VirtioDisk::open(socket, wish(block * depth))?;
     let blocks = span_bytes.min(disk.facts().size) / block as u64;
@@ -34,8 +40,9 @@ pub fn run(socket: &Path, workload: &Workload, span_bytes: u64, seconds: u32) ->
     let mut random = StdRng::seed_from_u64(0x5eed);
     let mut data = vec![0; block];
     random.fill(&mut data[..]);
-    let slots =
-        (0..depth).map(|slot| disk.slot(slot * block, &[block])).collect::<anyhow::Result<Vec<_>>>()?;
+    let slots = (0..depth)
+        .map(|slot| disk.slot(slot * block, &[block]))
+        .collect::<anyhow::Result<Vec<_>>>()?;
     (0..depth).try_for_each(|slot| disk.fill(slot * block, &data))?;
     let load = Load {
         disk,
@@ -128,7 +135,12 @@ impl Load {
             self.disk.reap(0, 1, PATIENCE, &mut answers)?;
             let now = Instant::now();
             for answer in &answers {
-                ensure!(answer.result == 0, "request failed: reads={}% error={}", self.reads, answer.result);
+                ensure!(
+                    answer.result == 0,
+                    "request failed: reads={}% error={}",
+                    self.reads,
+                    answer.result
+                );
                 latencies.push((now - self.begun[answer.tag]).as_secs_f64() * 1e6);
                 if now - started < length {
                     self.send(answer.tag);
@@ -142,8 +154,11 @@ impl Load {
 
     /// The device is notified when the next answers are read.
     fn send(&mut self, slot: usize) {
-        let block =
-            if self.is_random { self.random.random_range(0..self.blocks) } else { self.sent % self.blocks };
+        let block = if self.is_random {
+            self.random.random_range(0..self.blocks)
+        } else {
+            self.sent % self.blocks
+        };
         self.sent += 1;
         self.begun[slot] = Instant::now();
         if self.random.random_ratio(self.reads, 100) {

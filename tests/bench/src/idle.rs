@@ -1,4 +1,5 @@
-//! Measures a host full of idle guests: processor time, wake-ups and memory of the gateway and of the nebds.
+//! Measures a host full of idle guests: processor time, wake-ups and memory of the gateway and of
+//! the nebds.
 //!
 //! Called by `main`. Must not know: what a server does while it is idle.
 
@@ -16,17 +17,23 @@ const WATCHED: Duration = Duration::from_secs(20);
 /// Time for the effects of the start to end: nebds free memory, and threads of io_uring end.
 const SETTLE: Duration = Duration::from_secs(6);
 
-/// Measures `count` exports of one gateway, with the engines whose name contains `only`. Returns a table.
+/// Measures `count` exports of one gateway, with the engines whose name contains `only`. Returns a
+/// table.
 ///
 /// # Errors
 /// If a process does not start, or /proc can not be read.
 pub fn table(count: usize, only: &str) -> anyhow::Result<String> {
     let mut text = format!(
-        "\n## {count} exports at rest\n\nEach has a nebd and a client of its own, which is connected and asks for nothing, for {} s; a guest's disk has \
-         four queues, of which\nits guest runs one. CPU is of one processor. Memory is the gateway's, proportional, with {count} exports less that \
-         without, for each export:\nits own, and of what it shares with nebds (rings; guests' memory that it has touched). The kernel's own memory \
-         is not in it.\n\n\
-         | engine | exports | links | gateway CPU, % | wake-ups a second | own KiB an export | shared KiB an export | all nebds CPU, % | KiB a nebd |\n\
+        "\n\
+         ## {count} exports at rest\n\n\
+         Each has a nebd and a client of its own, which is connected and asks for nothing, for {} \
+         s; a guest's disk has four queues, of which\n\
+         its guest runs one. CPU is of one processor. Memory is the gateway's, proportional, with \
+         {count} exports less that without, for each export:\n\
+         its own, and of what it shares with nebds (rings; guests' memory that it has touched). \
+         The kernel's own memory is not in it.\n\n\
+         | engine | exports | links | gateway CPU, % | wake-ups a second | own KiB an export | \
+         shared KiB an export | all nebds CPU, % | KiB a nebd |\n\
          |---|---|---:|---:|---:|---:|---:|---:|---:|\n",
         WATCHED.as_secs()
     );
@@ -76,13 +83,15 @@ fn row(
     let each = |after: u64, before: u64| (after as f64 - before as f64) / nebds.len() as f64;
     let own = each(after.own_kib, before.own_kib);
     let shared = each(after.shared_kib, before.shared_kib);
-    let all: Vec<Memory> = nebds.iter().map(|nebd| Memory::of(*nebd)).collect::<anyhow::Result<_>>()?;
+    let all: Vec<Memory> =
+        nebds.iter().map(|nebd| Memory::of(*nebd)).collect::<anyhow::Result<_>>()?;
     let nebd = all.iter().map(|memory| memory.own_kib).sum::<u64>() / nebds.len() as u64;
     let mut text = String::new();
     // Writing to a String can not fail.
     let _ = writeln!(
         text,
-        "| {} | {exports} | {links} | {busy:.2} | {woken:.0} | {own:.0} | {shared:.0} | {nebds_busy:.2} | {nebd} |",
+        "| {} | {exports} | {links} | {busy:.2} | {woken:.0} | {own:.0} | {shared:.0} | \
+         {nebds_busy:.2} | {nebd} |",
         engine.name()
     );
     Ok(text)

@@ -1,4 +1,5 @@
-//! A real metadata server at the limits of a cluster: for each simulated chunkserver 100 copysets, and 1000 volumes of 10 GiB.
+//! A real metadata server at the limits of a cluster: for each simulated chunkserver 100 copysets,
+//! and 1000 volumes of 10 GiB.
 //!
 //! Called by `main`. Parts: `tables` makes the data directory, `chunkservers` sends the heartbeats.
 
@@ -25,7 +26,8 @@ const ALLOCATIONS: usize = 500;
 /// Figures, each with its name and unit.
 type Rows = Vec<(&'static str, f64)>;
 
-/// Measures a cluster of so many chunkservers. Heartbeats are `watched` in each round. Returns a section of the report.
+/// Measures a cluster of so many chunkservers. Heartbeats are `watched` in each round. Returns a
+/// section of the report.
 ///
 /// # Errors
 /// If the server does not start, refuses a call, or lists other volumes than it has.
@@ -59,7 +61,10 @@ pub fn table(servers: u32, rounds: u32, watched: Duration) -> anyhow::Result<Str
         all.push(parts.concat());
     }
     let mut text = format!(
-        "\n## A large cluster\n\n| {servers} chunkservers, {copysets} copysets, {volumes} volumes | median | worst |\n|---|---:|---:|\n"
+        "\n\
+         ## A large cluster\n\n\
+         | {servers} chunkservers, {copysets} copysets, {volumes} volumes | median | worst |\n\
+         |---|---:|---:|\n"
     );
     for (at, (name, _)) in all.first().into_iter().flatten().enumerate() {
         let values: Vec<f64> = all.iter().map(|rows| rows[at].1).collect();
@@ -88,7 +93,10 @@ fn allocations(opener: &mut Opener) -> anyhow::Result<Rows> {
         opener.allocate()?;
         times.push(ms_since(begun));
     }
-    Ok(vec![("allocation, p50, ms", median(&times)), ("allocation, p99, ms", percentile(&times, 0.99))])
+    Ok(vec![
+        ("allocation, p50, ms", median(&times)),
+        ("allocation, p99, ms", percentile(&times, 0.99)),
+    ])
 }
 
 fn ms_since(begun: Instant) -> f64 {
@@ -108,9 +116,13 @@ impl Server {
         let ports = ports::free(2)?;
         let (address, metrics, data_dir) = (ports[0].to_string(), ports[1], dir.join(name));
         let config = format!(
-            "data_dir = {data_dir:?}\nlisten = {address:?}\nmetrics_listen = \"{metrics}\"\nadmin_socket = \"\"\n"
+            "data_dir = {data_dir:?}\n\
+             listen = {address:?}\n\
+             metrics_listen = \"{metrics}\"\n\
+             admin_socket = \"\"\n"
         );
-        let mut server = Self { process: configured(dir, name, "spline-mds", &config)?, address, metrics };
+        let mut server =
+            Self { process: configured(dir, name, "spline-mds", &config)?, address, metrics };
         server.process.start()?;
         let mut info = server.spline(&["volume", "info", &tables::name(0)])?;
         wait_until("the metadata server to answer", START_LIMIT, || tool::run(&mut info).map(Some))
@@ -153,7 +165,10 @@ impl Server {
         wait_for_usage(fleet, copysets)?;
         Ok(vec![
             ("from kill -9 until a volume is opened and a segment allocated, s", serves),
-            ("from a new leader's first answer until it knows all usage, s", leads.elapsed().as_secs_f64()),
+            (
+                "from a new leader's first answer until it knows all usage, s",
+                leads.elapsed().as_secs_f64(),
+            ),
             ("heartbeats in that time, MB", fleet.take().sent as f64 / 1e6),
         ])
     }

@@ -1,9 +1,10 @@
-//! A chunkserver with 1 TiB of chunks: how long it takes to start, its memory at rest and under load, and what a checkpoint costs. Needs
-//! root.
+//! A chunkserver with 1 TiB of chunks: how long it takes to start, its memory at rest and under
+//! load, and what a checkpoint costs. Needs root.
 //!
-//! Writing so much would take hours. So the chunks are only entered into the checkpoints of a stopped chunkserver, and their slabs are
-//! sparse files. One block of each page of checksums can be read. The chunkserver is the only one of its cluster, so that nothing copies
-//! them, and it has a small file system of its own, so that it can not fill the machine's.
+//! Writing so much would take hours. So the chunks are only entered into the checkpoints of a
+//! stopped chunkserver, and their slabs are sparse files. One block of each page of checksums can
+//! be read. The chunkserver is the only one of its cluster, so that nothing copies them, and it has
+//! a small file system of its own, so that it can not fill the machine's.
 
 mod load;
 
@@ -90,15 +91,24 @@ impl Layout {
             let dir = data.join("copysets").join(copyset.get().to_string());
             let mut meta = Meta::load(&dir, copyset)?;
             for index in (number..self.slabs * SLAB_SLOTS / STEP).step_by(COPYSETS as usize) {
-                let (chunk, mut map) = (ChunkId { volume, index: ChunkIndex::new(index) }, Map::default());
-                (0..PARTS).for_each(|part| map.put(part, self.slot(index * STEP + part as u32), u16::MAX));
+                let (chunk, mut map) =
+                    (ChunkId { volume, index: ChunkIndex::new(index) }, Map::default());
+                (0..PARTS).for_each(|part| {
+                    map.put(part, self.slot(index * STEP + part as u32), u16::MAX)
+                });
 
-                for (part, slot) in map.slots().filter(|(_, slot)| Page::of(*slot).first_slot() == *slot) {
+                for (part, slot) in
+                    map.slots().filter(|(_, slot)| Page::of(*slot).first_slot() == *slot)
+                {
                     let slab = &slabs[slabs.partition_point(|slab| slab.first <= slot.0) - 1];
                     let sum = checksum::of_block(chunk, part as u32 * PART_BLOCKS, &ZERO_BLOCK);
                     let file = File::options().write(true).open(slab.path())?;
                     file.write_all_at(&sum.to_le_bytes(), slab.sums_at(slot))?;
-                    samples.push(Sample { copyset, chunk, offset: part as u32 * SLOT_BYTES as u32 });
+                    samples.push(Sample {
+                        copyset,
+                        chunk,
+                        offset: part as u32 * SLOT_BYTES as u32,
+                    });
                 }
                 meta.maps.insert(chunk.into(), Arc::new(map));
             }
@@ -134,21 +144,37 @@ impl Lab {
         let start = |name: &str, config: String| -> anyhow::Result<Process> {
             let file = dir.path().join(format!("{name}.toml"));
             fs::write(&file, config)?;
-            let mut process =
-                Process::new(name, binaries::find(name)?, vec!["--config".into(), file.into()], dir.path());
+            let mut process = Process::new(
+                name,
+                binaries::find(name)?,
+                vec!["--config".into(), file.into()],
+                dir.path(),
+            );
             process.start()?;
             Ok(process)
         };
         let (tables, link, data) =
             (dir.path().join("mds"), dir.path().join("link"), disk.path().join("data"));
         let of_mds = format!(
-            "data_dir = {tables:?}\nlisten = \"{mds}\"\nadmin_socket = \"\"\ncopysets = {COPYSETS}\nreplicas = 1\nheartbeat = \"200ms\"\n"
+            "data_dir = {tables:?}\n\
+             listen = \"{mds}\"\n\
+             admin_socket = \"\"\n\
+             copysets = {COPYSETS}\n\
+             replicas = 1\n\
+             heartbeat = \"200ms\"\n"
         );
         let of_gateway = format!(
-            "link_socket = {link:?}\nadmin_listen = \"{admin}\"\nadmin_socket = \"\"\nmds = [\"{mds}\"]\n"
+            "link_socket = {link:?}\n\
+             admin_listen = \"{admin}\"\n\
+             admin_socket = \"\"\n\
+             mds = [\"{mds}\"]\n"
         );
         let of_chunkserver = format!(
-            "data_dir = {data:?}\nlisten = \"{listen}\"\nmds = [\"{mds}\"]\nmetrics_listen = \"{metrics}\"\nscrub_rate = \"0\"\n\
+            "data_dir = {data:?}\n\
+             listen = \"{listen}\"\n\
+             mds = [\"{mds}\"]\n\
+             metrics_listen = \"{metrics}\"\n\
+             scrub_rate = \"0\"\n\
              cache = \"{CACHE_MIB}M\"\n"
         );
         let _others = [start("spline-mds", of_mds)?, start("spline-gateway", of_gateway)?];
@@ -172,7 +198,8 @@ impl Lab {
     /// A number that the kernel tells about the chunkserver.
     fn told(&self, file: &str, name: &str) -> anyhow::Result<f64> {
         let path = format!("/proc/{}/{file}", self.chunkserver.id().context("it does not run")?);
-        Ok(of_line(&fs::read_to_string(&path)?, name).with_context(|| format!("no {name} in {path}"))? as f64)
+        Ok(of_line(&fs::read_to_string(&path)?, name)
+            .with_context(|| format!("no {name} in {path}"))? as f64)
     }
 
     fn wait_until_it_leads(&self) -> anyhow::Result<()> {
@@ -192,7 +219,8 @@ impl Lab {
         Ok(begun.elapsed().as_secs_f64())
     }
 
-    /// Writes to one chunk, and waits for the checkpoint that follows a large write. Returns its seconds and bytes.
+    /// Writes to one chunk, and waits for the checkpoint that follows a large write. Returns its
+    /// seconds and bytes.
     fn checkpoint(&self, client: &mut Connection) -> anyhow::Result<(f64, f64)> {
         let made = || self.metric("checkpoint_seconds_count");
         let (before, seconds) = (made()?, self.metric("checkpoint_seconds_sum")?);
@@ -202,7 +230,10 @@ impl Lab {
         client.succeed(nbd::Kind::Write, MIB.into(), MIB, &vec![7; MIB as usize])?;
         let bytes = self.told("io", "write_bytes:")?;
         wait_until("a checkpoint", START_LIMIT, || Ok((made()? > before).then_some(())))?;
-        Ok((self.metric("checkpoint_seconds_sum")? - seconds, self.told("io", "write_bytes:")? - bytes))
+        Ok((
+            self.metric("checkpoint_seconds_sum")? - seconds,
+            self.told("io", "write_bytes:")? - bytes,
+        ))
     }
 }
 
@@ -218,7 +249,10 @@ fn row(layout: &Layout, rounds: u32) -> anyhow::Result<String> {
     let (seconds, bytes): (Vec<_>, Vec<_>) =
         (0..rounds).map(|_| lab.checkpoint(&mut client)).collect::<anyhow::Result<_>>()?;
     let chunks = lab.metric("chunk_files")?;
-    ensure!(chunks >= f64::from(layout.slabs * SLAB_SLOTS / STEP), "some data is gone: chunks={chunks}");
+    ensure!(
+        chunks >= f64::from(layout.slabs * SLAB_SLOTS / STEP),
+        "some data is gone: chunks={chunks}"
+    );
 
     let resting_mib = lab.told("status", "VmRSS:")? / 1024.0;
     let pages_before = lab.metric("checksum_page_writes_total")?;
@@ -241,10 +275,16 @@ fn row(layout: &Layout, rounds: u32) -> anyhow::Result<String> {
 /// Without root, or if the chunkserver does not take the directory.
 pub fn table(rounds: u32) -> anyhow::Result<String> {
     let mut text = format!(
-        "\n## A large disk\n\nOne chunkserver with {COPYSETS} copysets, on a loop device with sparse slabs. A start lasts until it leads all of \
-         them, with none of its\nfiles in memory. The checkpoint is that of one copyset, after 16 writes of 4 KiB and one of 1 MiB; its \
-         bytes are without theirs.\nThe load reads and writes one block of each page of checksums, with `cache = \"{CACHE_MIB}M\"`.\n\n\
-         | data at rest | start, s | resident, MiB | at most, with load | checkpoint, ms | its bytes, KiB | writes | pages written |\n\
+        "\n\
+         ## A large disk\n\n\
+         One chunkserver with {COPYSETS} copysets, on a loop device with sparse slabs. A start \
+         lasts until it leads all of them, with none of its\n\
+         files in memory. The checkpoint is that of one copyset, after 16 writes of 4 KiB and one \
+         of 1 MiB; its bytes are without theirs.\n\
+         The load reads and writes one block of each page of checksums, with `cache = \
+         \"{CACHE_MIB}M\"`.\n\n\
+         | data at rest | start, s | resident, MiB | at most, with load | checkpoint, ms | its \
+         bytes, KiB | writes | pages written |\n\
          |---|---:|---:|---:|---:|---:|---:|---:|\n"
     );
     for layout in &LAYOUTS {

@@ -1,16 +1,19 @@
-//! `make bench`: compares Spline with other servers, in alternating rounds. Clients are fio's nbd engine, an own load generator and the
-//! driver of a guest.
+//! `make bench`: compares Spline with other servers, in alternating rounds. Clients are fio's nbd
+//! engine, an own load generator and the driver of a guest.
 //!
-//! Knows: fio, /proc, the command lines of the other servers, medians and ratios. Must never know: how a server works inside.
-//! Only [`large_disk`] knows the files of a chunkserver, to give it more data than could be written, and only [`large_cluster`] the
-//! tables of a metadata server.
+//! Knows: fio, /proc, the command lines of the other servers, medians and ratios. Must never know:
+//! how a server works inside. Only [`large_disk`] knows the files of a chunkserver, to give it more
+//! data than could be written, and only [`large_cluster`] the tables of a metadata server.
 //!
-//! Modules: [`fio`], [`load`] and [`guest`] run one workload. [`rest`] measures an idle server, [`idle`] many idle guests. [`upgrade`]
-//! measures how long guests wait when the gateway is replaced, with [`asking`]. [`ceph`] compares ways to an image of Ceph, and [`replicated`] our
-//! cluster with it and other peers; [`counters`] and [`written`] count what that costs. [`exports`] starts many exports, [`peers`] the other
-//! servers. [`cpu`] reads processor times, [`floor`] measures the disk, [`report`] makes tables. `src/main.rs` uses all of them.
-//! [`metadata`] measures three metadata servers, [`drain`] the move of a disk, [`snapshots`] cuts and backups,
-//! [`migration`] the pause of a guest that moves, [`tls`] the cost of encryption, [`grey`] what one sick server costs.
+//! Modules: [`fio`], [`load`] and [`guest`] run one workload. [`rest`] measures an idle server,
+//! [`idle`] many idle guests. [`upgrade`] measures how long guests wait when the gateway is
+//! replaced, with [`asking`]. [`ceph`] compares ways to an image of Ceph, and [`replicated`] our
+//! cluster with it and other peers; [`counters`] and [`written`] count what that costs. [`exports`]
+//! starts many exports, [`peers`] the other servers. [`cpu`] reads processor times, [`floor`]
+//! measures the disk, [`report`] makes tables. `src/main.rs` uses all of them. [`metadata`]
+//! measures three metadata servers, [`drain`] the move of a disk, [`snapshots`] cuts and backups,
+//! [`migration`] the pause of a guest that moves, [`tls`] the cost of encryption, [`grey`] what one
+//! sick server costs.
 
 pub mod asking;
 pub mod ceph;

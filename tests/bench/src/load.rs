@@ -1,7 +1,9 @@
-//! The load generator for NBD: one connection, one thread, and a fixed number of requests in flight.
+//! The load generator for NBD: one connection, one thread, and a fixed number of requests in
+//! flight.
 //!
-//! Called by `main` in addition to fio, so that no result depends on the behaviour of one client. It sends the next request as soon as an
-//! answer arrives, so the number in flight is always the requested one. Must not know which server it measures.
+//! Called by `main` in addition to fio, so that no result depends on the behaviour of one client.
+//! It sends the next request as soon as an answer arrives, so the number in flight is always the
+//! requested one. Must not know which server it measures.
 
 use crate::fio::{Figures, Workload};
 use anyhow::{Context, ensure};
@@ -41,7 +43,11 @@ pub fn run_while(
 ) -> anyhow::Result<Figures> {
     let connection = Connection::open(socket, export, HANDSHAKE)?;
     let blocks = span_bytes.min(connection.size()) / u64::from(workload.block_bytes);
-    ensure!(blocks > 0, "the span holds no block: span={span_bytes} block={}", workload.block_bytes);
+    ensure!(
+        blocks > 0,
+        "the span holds no block: span={span_bytes} block={}",
+        workload.block_bytes
+    );
     let (sender, receiver) = connection.split()?;
     // A reader must not follow a writer beside it from block to block.
     let mut random = StdRng::seed_from_u64(0x5eed + u64::from(workload.rw.contains("read")));
@@ -99,8 +105,11 @@ impl Load {
     }
 
     fn send(&mut self, slot: usize) -> anyhow::Result<()> {
-        let block =
-            if self.is_random { self.random.random_range(0..self.blocks) } else { self.sent % self.blocks };
+        let block = if self.is_random {
+            self.random.random_range(0..self.blocks)
+        } else {
+            self.sent % self.blocks
+        };
         self.sent += 1;
         let offset = block * u64::from(self.block_bytes);
         let data: &[u8] = if self.kind == Kind::Write { &self.data } else { &[] };
@@ -122,8 +131,9 @@ impl Load {
 pub fn figures(mut latencies: Vec<f64>, elapsed: Duration) -> Figures {
     latencies.sort_by(f64::total_cmp);
     let count = latencies.len();
-    let at =
-        |share: f64| latencies.get(((count as f64 * share) as usize).min(count - 1)).copied().unwrap_or(0.0);
+    let at = |share: f64| {
+        latencies.get(((count as f64 * share) as usize).min(count - 1)).copied().unwrap_or(0.0)
+    };
     Figures {
         iops: count as f64 / elapsed.as_secs_f64(),
         mean_us: latencies.iter().sum::<f64>() / count as f64,

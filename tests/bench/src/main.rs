@@ -1,4 +1,5 @@
-//! `make bench`: measures Spline and other servers, and writes the tables of docs/reference/performance.md.
+//! `make bench`: measures Spline and other servers, and writes the tables of
+//! docs/reference/performance.md.
 
 use anyhow::Context;
 use clap::Parser;
@@ -7,8 +8,8 @@ use spline_bench::peers::Peer;
 use spline_bench::report::{self, Series};
 use spline_bench::rest::{self, Resting};
 use spline_bench::{
-    ceph, cpu, drain, failover, floor, grey, guest, idle, large_cluster, large_disk, load, metadata,
-    migration, nbd_tls, replicated, snapshots, tls, upgrade,
+    ceph, cpu, drain, failover, floor, grey, guest, idle, large_cluster, large_disk, load,
+    metadata, migration, nbd_tls, replicated, snapshots, tls, upgrade,
 };
 use spline_harness::storage_daemon::Serving;
 use spline_harness::vhost::Shown;
@@ -19,7 +20,8 @@ use std::time::Duration;
 
 /// Compares Spline with nbdkit and qemu-nbd in alternating rounds.
 #[derive(Parser, Debug)]
-#[command(after_help = "Example: spline-bench --rounds 5 --seconds 10 --out docs/reference/performance.md")]
+#[command(after_help = "Example: spline-bench --rounds 5 --seconds 10 --out \
+                        docs/reference/performance.md")]
 struct Args {
     /// Number of rounds. The tables contain medians.
     #[arg(long, default_value_t = 5)]
@@ -30,20 +32,22 @@ struct Args {
     /// Size of the used part of each volume. It is filled with data before the first round
     #[arg(long, default_value_t = 1 << 30)]
     span: u64,
-    /// Measure only this part: file, cluster, vhost (a guest's disk on a file), vhost-cluster, ceph (images of Ceph RBD), replicated (our
-    /// cluster beside Ceph and each --peer), sustained (minutes of random writes), failover (pauses when a leader is killed),
-    /// grey (one sick disk, link or host, beside Ceph; needs root),
-    /// upgrade (pauses of guests when the gateway is replaced), idle, large-disk (a chunkserver with 1 TiB), mds-failover (the leader of
-    /// the metadata is killed), idle-cluster, large-cluster (100,000 volumes), drain, cuts, layers (writes after a snapshot and reads of a
-    /// clone, beside Ceph), nbd-tls, backups, migration or tls (the cost of encryption; at most five rounds of a second)
+    /// Measure only this part: file, cluster, vhost (a guest's disk on a file), vhost-cluster, ceph
+    /// (images of Ceph RBD), replicated (our cluster beside Ceph and each --peer), sustained
+    /// (minutes of random writes), failover (pauses when a leader is killed), grey (one sick disk,
+    /// link or host, beside Ceph; needs root), upgrade (pauses of guests when the gateway is
+    /// replaced), idle, large-disk (a chunkserver with 1 TiB), mds-failover (the leader of the
+    /// metadata is killed), idle-cluster, large-cluster (100,000 volumes), drain, cuts, layers
+    /// (writes after a snapshot and reads of a clone, beside Ceph), nbd-tls, backups, migration or
+    /// tls (the cost of encryption; at most five rounds of a second)
     #[arg(long)]
     engine: Option<String>,
-    /// Measure only workloads whose name contains this, such as "4K randwrite". For upgrade and idle, only this engine: file or cluster.
-    /// For grey, only such faults
+    /// Measure only workloads whose name contains this, such as "4K randwrite". For upgrade and
+    /// idle, only this engine: file or cluster. For grey, only such faults
     #[arg(long, default_value = "")]
     workload: String,
-    /// Another system for the part replicated, such as 'Disk=--ioengine=libaio --direct=1 --filename=/dev/sdx'. Its first --span bytes are
-    /// overwritten. May be given several times
+    /// Another system for the part replicated, such as 'Disk=--ioengine=libaio --direct=1
+    /// --filename=/dev/sdx'. Its first --span bytes are overwritten. May be given several times
     #[arg(long = "peer", value_name = "NAME=FIO_ARGUMENTS")]
     peers: Vec<replicated::FioPeer>,
     /// Seconds of the part sustained
@@ -61,7 +65,8 @@ struct Args {
     /// Number of killed leaders of the metadata
     #[arg(long, default_value_t = 50)]
     kills: u32,
-    /// Number of simulated chunkservers of the large cluster. Each brings 100 copysets and 1000 volumes
+    /// Number of simulated chunkservers of the large cluster. Each brings 100 copysets and 1000
+    /// volumes
     #[arg(long, default_value_t = 100)]
     chunkservers: u32,
     /// File for the tables, which are also printed
@@ -123,8 +128,12 @@ impl Client {
     fn run(self, target: &Target, workload: &Workload, args: &Args) -> anyhow::Result<Figures> {
         match self {
             Self::Fio => fio::run(&target.uri, workload, args.span, args.seconds),
-            Self::Own if target.is_vhost => guest::run(&target.socket, workload, args.span, args.seconds),
-            Self::Own => load::run(&target.socket, &target.export, workload, args.span, args.seconds),
+            Self::Own if target.is_vhost => {
+                guest::run(&target.socket, workload, args.span, args.seconds)
+            }
+            Self::Own => {
+                load::run(&target.socket, &target.export, workload, args.span, args.seconds)
+            }
         }
         .with_context(|| format!("{} by {} on {}", workload.name, self.name(), target.name))
     }
@@ -133,8 +142,11 @@ impl Client {
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     let mut text = format!(
-        "# Performance\n\nWritten by `make bench BENCH='--rounds {} --seconds {}'` (span={} MiB). Medians over interleaved rounds of one run;\n\
-         ratios are taken round by round against the first row. CPU is user and system time of all server processes.\n\
+        "# Performance\n\n\
+         Written by `make bench BENCH='--rounds {} --seconds {}'` (span={} MiB). Medians over \
+         interleaved rounds of one run;\n\
+         ratios are taken round by round against the first row. CPU is user and system time of \
+         all server processes.\n\
          Absolute figures vary with the machine: compare the ratios.\n",
         args.rounds,
         args.seconds,
@@ -156,11 +168,16 @@ fn main() -> anyhow::Result<()> {
     if wanted("ceph") {
         let wanted = |workload: &&Workload| workload.name.contains(&args.workload);
         let workloads: Vec<Workload> = WORKLOADS.iter().filter(wanted).cloned().collect();
-        let run = ceph::Run { rounds: args.rounds as usize, seconds: args.seconds, span: args.span };
+        let run =
+            ceph::Run { rounds: args.rounds as usize, seconds: args.seconds, span: args.span };
         text += &ceph::section(&workloads, &run)?;
     }
     if wanted("replicated") {
-        let run = replicated::Run { rounds: args.rounds as usize, seconds: args.seconds, span: args.span };
+        let run = replicated::Run {
+            rounds: args.rounds as usize,
+            seconds: args.seconds,
+            span: args.span,
+        };
         text += &replicated::section(&args.workload, &args.peers, &run)?;
     }
     if wanted("sustained") {
@@ -171,7 +188,11 @@ fn main() -> anyhow::Result<()> {
         text += &failover::table(args.upgrades)?;
     }
     if wanted("grey") {
-        let run = replicated::Run { rounds: args.rounds as usize, seconds: args.seconds, span: args.span };
+        let run = replicated::Run {
+            rounds: args.rounds as usize,
+            seconds: args.seconds,
+            span: args.span,
+        };
         text += &grey::section(&args.workload, &run)?;
     }
     if wanted("upgrade") {
@@ -200,7 +221,11 @@ fn main() -> anyhow::Result<()> {
         text += &snapshots::cuts(args.upgrades)?;
     }
     if wanted("layers") {
-        let run = replicated::Run { rounds: args.rounds as usize, seconds: args.seconds, span: args.span };
+        let run = replicated::Run {
+            rounds: args.rounds as usize,
+            seconds: args.seconds,
+            span: args.span,
+        };
         text += &replicated::layers::section(&run)?;
     }
     if wanted("backups") {
@@ -210,7 +235,11 @@ fn main() -> anyhow::Result<()> {
         text += &migration::section(args.upgrades)?;
     }
     if wanted("tls") {
-        let run = replicated::Run { rounds: args.rounds as usize, seconds: args.seconds, span: args.span };
+        let run = replicated::Run {
+            rounds: args.rounds as usize,
+            seconds: args.seconds,
+            span: args.span,
+        };
         text += &tls::section(&args.workload, &run)?;
     }
     if wanted("nbd-tls") {
@@ -220,7 +249,8 @@ fn main() -> anyhow::Result<()> {
     std::fs::write(&args.out, text).with_context(|| format!("cannot write {}", args.out.display()))
 }
 
-/// nbdkit and a Spline server use the same file with the page cache, because nbdkit does not lock it. The others have their own files.
+/// nbdkit and a Spline server use the same file with the page cache, because nbdkit does not lock
+/// it. The others have their own files.
 fn file_engine(args: &Args) -> anyhow::Result<String> {
     let rig = Rig::file()?;
     let cached = Rig::file_with("file_io = \"buffered\"\n")?;
@@ -236,7 +266,11 @@ fn file_engine(args: &Args) -> anyhow::Result<String> {
     fill(args, &targets)?;
     let Measured { text, compared } = measure(args, &Client::ALL, &targets, rig.dir())?;
     Ok(format!(
-        "\n## File engine\n\nnbdkit serves from the page cache, as we do with `file_io = \"buffered\"`, from the same file; the others use direct IO.\n{text}{compared}"
+        "\n\
+         ## File engine\n\n\
+         nbdkit serves from the page cache, as we do with `file_io = \"buffered\"`, from the same \
+         file; the others use direct IO.\n\
+         {text}{compared}"
     ))
 }
 
@@ -248,7 +282,8 @@ fn pids_of(rig: &Rig, export: &Export) -> anyhow::Result<Vec<u32>> {
     Ok(pids)
 }
 
-/// Three replicas with separate logs on the same disk, once as separate processes and once in a single one.
+/// Three replicas with separate logs on the same disk, once as separate processes and once in a
+/// single one.
 fn cluster(args: &Args) -> anyhow::Result<String> {
     let cluster = Cluster::start()?;
     cluster.create_volume("bench", &args.span.to_string())?;
@@ -277,7 +312,11 @@ fn cluster(args: &Args) -> anyhow::Result<String> {
     fill(args, &targets)?;
     let Measured { text, .. } = measure(args, &Client::ALL, &targets, cluster.dir())?;
     Ok(format!(
-        "\n## Cluster\n\nThree chunkservers on one disk, three replicas; a write is answered after a majority synced its log.\n{text}"
+        "\n\
+         ## Cluster\n\n\
+         Three chunkservers on one disk, three replicas; a write is answered after a majority \
+         synced its log.\n\
+         {text}"
     ))
 }
 
@@ -291,10 +330,15 @@ fn vhost_on_a_file(args: &Args) -> anyhow::Result<String> {
     drop(nbd);
     let shown = Shown { read_only: false, queues: 1 };
     let ours = rig.export_to_guest(&volume, shown)?;
-    let daemon = StorageDaemon::start(rig.dir(), "daemon", &file, Serving { read_only: false, queues: 1 })?;
+    let daemon =
+        StorageDaemon::start(rig.dir(), "daemon", &file, Serving { read_only: false, queues: 1 })?;
     let nebd = ours.nebd.id().context("nebd does not run")?;
     let targets = [
-        Target::vhost("qemu-storage-daemon", &daemon.socket, daemon.process.id().into_iter().collect()),
+        Target::vhost(
+            "qemu-storage-daemon",
+            &daemon.socket,
+            daemon.process.id().into_iter().collect(),
+        ),
         Target::vhost(
             "nebd + gateway",
             &ours.socket,
@@ -307,8 +351,11 @@ fn vhost_on_a_file(args: &Args) -> anyhow::Result<String> {
         .map(|target| Resting { name: target.name, socket: &target.socket, pids: &target.pids })
         .collect();
     Ok(format!(
-        "\n## A guest's disk (vhost-user-blk), file engine\n\nThe `blkio` crate's driver, one virtqueue, on one file that both serve in turn: \
-         qemu-storage-daemon with cache.direct=on, aio=io_uring and an iothread.\n{text}{compared}{}",
+        "\n\
+         ## A guest's disk (vhost-user-blk), file engine\n\n\
+         The `blkio` crate's driver, one virtqueue, on one file that both serve in turn: \
+         qemu-storage-daemon with cache.direct=on, aio=io_uring and an iothread.\n\
+         {text}{compared}{}",
         rest::table(&resting)?
     ))
 }
@@ -330,7 +377,10 @@ fn vhost_on_a_cluster(args: &Args) -> anyhow::Result<String> {
     fill(args, &targets)?;
     let Measured { text, .. } = measure(args, &[Client::Own], &targets, cluster.dir())?;
     Ok(format!(
-        "\n## A guest's disk (vhost-user-blk), cluster\n\nOne volume of one cluster, over NBD and to a guest's driver.\n{text}"
+        "\n\
+         ## A guest's disk (vhost-user-blk), cluster\n\n\
+         One volume of one cluster, over NBD and to a guest's driver.\n\
+         {text}"
     ))
 }
 
@@ -351,7 +401,12 @@ struct Measured {
     compared: String,
 }
 
-fn measure(args: &Args, clients: &[Client], targets: &[Target], dir: &Path) -> anyhow::Result<Measured> {
+fn measure(
+    args: &Args,
+    clients: &[Client],
+    targets: &[Target],
+    dir: &Path,
+) -> anyhow::Result<Measured> {
     let (mut text, mut compared) = (report::HEAD.to_owned(), report::AGAINST_HEAD.to_owned());
     let mut floors = Vec::new();
     for workload in WORKLOADS.iter().filter(|workload| workload.name.contains(&args.workload)) {
@@ -365,7 +420,9 @@ fn measure(args: &Args, clients: &[Client], targets: &[Target], dir: &Path) -> a
     // Writing to a String can not fail.
     let _ = writeln!(
         text,
-        "\nA 4 KiB direct write and fdatasync on the same disk, median between the runs: {floor:.0} µs."
+        "\n\
+         A 4 KiB direct write and fdatasync on the same disk, median between the runs: {floor:.0} \
+         µs."
     );
     Ok(Measured { text, compared })
 }
@@ -379,7 +436,8 @@ fn rounds(
     dir: &Path,
     floors: &mut Vec<f64>,
 ) -> anyhow::Result<Vec<(String, Series)>> {
-    let mut rows: Vec<_> = targets.iter().map(|target| (target.name.to_owned(), Series::default())).collect();
+    let mut rows: Vec<_> =
+        targets.iter().map(|target| (target.name.to_owned(), Series::default())).collect();
     for round in 0..args.rounds as usize {
         floors.push(floor::write_and_sync_us(dir)?);
         for step in 0..targets.len() {

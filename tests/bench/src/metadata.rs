@@ -1,4 +1,5 @@
-//! A cluster with three metadata servers and default times: the death of their leader, and the cost of doing nothing.
+//! A cluster with three metadata servers and default times: the death of their leader, and the cost
+//! of doing nothing.
 //!
 //! Called by `main`.
 
@@ -37,14 +38,17 @@ pub fn failover(kills: u32) -> anyhow::Result<String> {
     let export = cluster.export("bench", false)?;
     let workload = Workload::start_with(DEPTH, &export.socket, "bench", History::new(BLOCKS), 1);
     workload.wait_for_progress(1000)?;
-    let mut opener =
-        Opener::new((0..SERVERS).map(|at| cluster.metadata_address(at).to_string()).collect(), "opened")?;
+    let mut opener = Opener::new(
+        (0..SERVERS).map(|at| cluster.metadata_address(at).to_string()).collect(),
+        "opened",
+    )?;
     opener.open()?;
     let mut rounds = Vec::new();
     for _ in 0..kills {
         let leader = cluster.metadata_leader()?;
         workload.take_waits();
-        // About as long as an election. The length varies, so that kills fall anywhere between two of raft's beats.
+        // About as long as an election. The length varies, so that kills fall anywhere between two
+        // of raft's beats.
         sleep(Duration::from_millis(rand::random_range(600..700)));
         let undisturbed = workload.longest_wait();
         workload.take_waits();
@@ -62,7 +66,10 @@ pub fn failover(kills: u32) -> anyhow::Result<String> {
     }
     workload.finish()?;
     let mut text = format!(
-        "\n## Death of the metadata's leader\n\n| {kills} kills | median, ms | worst, ms |\n|---|---:|---:|\n"
+        "\n\
+         ## Death of the metadata's leader\n\n\
+         | {kills} kills | median, ms | worst, ms |\n\
+         |---|---:|---:|\n"
     );
     let names = [
         "until a volume is opened",
@@ -86,13 +93,20 @@ pub fn idle(watched: Duration) -> anyhow::Result<String> {
     cluster.create_volume("bench", "1G")?;
     let export = cluster.export("bench", false)?;
     let mut groups: Vec<(&str, Vec<u32>)> = vec![
-        ("3 metadata servers", (0..SERVERS).filter_map(|at| cluster.metadata_server(at).id()).collect()),
+        (
+            "3 metadata servers",
+            (0..SERVERS).filter_map(|at| cluster.metadata_server(at).id()).collect(),
+        ),
         ("3 chunkservers", cluster.chunkservers.iter().filter_map(Process::id).collect()),
-        ("gateway and nebd", [&cluster.gateway, &export.nebd].into_iter().filter_map(Process::id).collect()),
+        (
+            "gateway and nebd",
+            [&cluster.gateway, &export.nebd].into_iter().filter_map(Process::id).collect(),
+        ),
     ];
     groups.push(("all", groups.iter().flat_map(|(_, pids)| pids.clone()).collect()));
     // Not the threads' own times: those of threads that end meanwhile would be missing.
-    let used = || groups.iter().map(|(_, pids)| cpu::seconds(pids)).collect::<anyhow::Result<Vec<_>>>();
+    let used =
+        || groups.iter().map(|(_, pids)| cpu::seconds(pids)).collect::<anyhow::Result<Vec<_>>>();
     sleep(SETTLING);
     let before = used()?;
     sleep(watched);
@@ -100,10 +114,14 @@ pub fn idle(watched: Duration) -> anyhow::Result<String> {
     cluster.wait_until_led()?;
     cluster.wait_for_metadata_group()?;
     let copysets = cluster.status()?.leaders.len();
-    let mut text =
-        format!("\n## A cluster at rest\n\n| {copysets} copysets | % of a processor |\n|---|---:|\n");
+    let mut text = format!(
+        "\n## A cluster at rest\n\n| {copysets} copysets | % of a processor |\n|---|---:|\n"
+    );
     for (at, (name, _)) in groups.iter().enumerate() {
-        text += &format!("| {name} | {:.2} |\n", 100.0 * (after[at] - before[at]) / watched.as_secs_f64());
+        text += &format!(
+            "| {name} | {:.2} |\n",
+            100.0 * (after[at] - before[at]) / watched.as_secs_f64()
+        );
     }
     Ok(text)
 }

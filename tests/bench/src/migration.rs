@@ -1,5 +1,5 @@
-//! The pause that a volume of the cluster adds to a live migration: first with a client that does only what QEMU does with a disk, then
-//! with QEMU.
+//! The pause that a volume of the cluster adds to a live migration: first with a client that does
+//! only what QEMU does with a disk, then with QEMU.
 //!
 //! Called by `main`. Must not know: how a takeover works.
 
@@ -22,7 +22,8 @@ const PRE_COPY: Duration = Duration::from_millis(200);
 /// Writes of each round whose median is the ordinary one.
 const ORDINARY_WRITES: usize = 5;
 
-/// Moves each kind of volume so many times, and a guest a third as often. Returns a section of the report.
+/// Moves each kind of volume so many times, and a guest a third as often. Returns a section of the
+/// report.
 ///
 /// # Errors
 /// If a server does not start, or a request fails.
@@ -36,9 +37,14 @@ pub fn section(moves: u32) -> anyhow::Result<String> {
     let cluster = Cluster::start_as(&shape)?.upgraded()?;
     let hosts = [Host::of(&cluster, "a", "")?, Host::of(&cluster, "b", "")?];
     let mut text = format!(
-        "\n## Live migration\n\nThree metadata servers, three chunkservers, {COPYSETS} copysets. The source's queue stops with {DEPTH} writes of 4 KiB in flight. Then the\n\
-         destination's queue starts, and its first write takes the volume over. The pause is the sum of both, less an ordinary write.\n\n\
-         | {moves} moves, ms | export | stop, median | worst | first write, median | worst | ordinary write, median | worst | pause, median | worst |\n\
+        "\n\
+         ## Live migration\n\n\
+         Three metadata servers, three chunkservers, {COPYSETS} copysets. The source's queue \
+         stops with {DEPTH} writes of 4 KiB in flight. Then the\n\
+         destination's queue starts, and its first write takes the volume over. The pause is the \
+         sum of both, less an ordinary write.\n\n\
+         | {moves} moves, ms | export | stop, median | worst | first write, median | worst | \
+         ordinary write, median | worst | pause, median | worst |\n\
          |---|---|---:|---:|---:|---:|---:|---:|---:|---:|\n"
     );
     let mut measure = |case: &str, volume: &str, segments: u64| {
@@ -59,7 +65,8 @@ pub fn section(moves: u32) -> anyhow::Result<String> {
     Ok(text + &downtime::table(&cluster, &hosts, moves.div_ceil(3))?)
 }
 
-/// Writes to so many segments, then moves the volume. Returns the columns of the table for each move.
+/// Writes to so many segments, then moves the volume. Returns the columns of the table for each
+/// move.
 fn pauses(
     hosts: &[Host; 2],
     way: Way,

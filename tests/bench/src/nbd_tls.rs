@@ -1,4 +1,5 @@
-//! What TLS costs an NBD client on loopback: `spline-nbds` against plain NBD over TCP, and against nbdkit with TLS.
+//! What TLS costs an NBD client on loopback: `spline-nbds` against plain NBD over TCP, and against
+//! nbdkit with TLS.
 //!
 //! Called by `main`. The client is the harness's, because fio's nbd engine takes no certificates.
 
@@ -39,8 +40,14 @@ pub fn section(rounds: u32) -> anyhow::Result<String> {
     let file = table(&Rig::file_with("file_io = \"buffered\"\n")?, rounds)?;
     let cluster = table(&crate::exports::Engine::Cluster.start()?, rounds)?;
     Ok(format!(
-        "\n## NBD over TLS\n\nOne connection on loopback, whose client encrypts on the same processors. CPU time is that of nebd and \
-         spline-nbds, or of nbdkit.\n\nA volume of a cluster:\n{cluster}\nA file in the page cache:\n{file}"
+        "\n\
+         ## NBD over TLS\n\n\
+         One connection on loopback, whose client encrypts on the same processors. CPU time is \
+         that of nebd and spline-nbds, or of nbdkit.\n\n\
+         A volume of a cluster:\n\
+         {cluster}\n\
+         A file in the page cache:\n\
+         {file}"
     ))
 }
 
@@ -49,9 +56,16 @@ fn table(rig: &Rig, rounds: u32) -> anyhow::Result<String> {
     let keys = server.add("bench", &["--write", "*"])?;
     server.start(&[])?;
     let export = server.serve(rig, "disk", SPAN, &format!("listen_tcp = \"{}\"", free[0]))?;
-    fio::fill(&export.uri(), &Workload { name: "fill", rw: "write", block_bytes: 1 << 20, depth: 8 }, SPAN)?;
-    let nbdkit =
-        export.volume.strip_prefix("file:").map(|file| nbdkit(file, free[1], &server, &keys)).transpose()?;
+    fio::fill(
+        &export.uri(),
+        &Workload { name: "fill", rw: "write", block_bytes: 1 << 20, depth: 8 },
+        SPAN,
+    )?;
+    let nbdkit = export
+        .volume
+        .strip_prefix("file:")
+        .map(|file| nbdkit(file, free[1], &server, &keys))
+        .transpose()?;
     let nebd = export.nebd.id();
     let mut ways = vec![
         Way { name: "nebd, plain TCP", address: free[0], has_tls: false, pids: vec![nebd] },
@@ -70,14 +84,20 @@ fn table(rig: &Rig, rounds: u32) -> anyhow::Result<String> {
     }));
     let mut text = report::HEAD.to_owned();
     for workload in WORKLOADS.iter().filter(|workload| workload.depth > 1) {
-        let mut rows: Vec<_> = ways.iter().map(|way| (way.name.to_owned(), Series::default())).collect();
+        let mut rows: Vec<_> =
+            ways.iter().map(|way| (way.name.to_owned(), Series::default())).collect();
         for round in 0..rounds as usize {
             for step in 0..ways.len() {
                 // Each round starts with another one, so that none always runs first or last.
                 let at = (round + step) % ways.len();
                 let (way, client) = (&ways[at], Client::connect(ways[at].address)?);
                 let (figures, cpu) = match way.has_tls {
-                    true => run(client.start_tls(&keys)?.go(&export.volume)?, way, workload, TIME / rounds)?,
+                    true => run(
+                        client.start_tls(&keys)?.go(&export.volume)?,
+                        way,
+                        workload,
+                        TIME / rounds,
+                    )?,
                     false => run(client.go(&export.volume)?, way, workload, TIME / rounds)?,
                 };
                 rows[at].1.push(figures, cpu);
@@ -93,7 +113,8 @@ fn nbdkit(file: &str, address: SocketAddr, server: &Nbds, keys: &Path) -> anyhow
     for name in ["server-cert.pem", "server-key.pem"] {
         std::fs::copy(server.dir.join("nbd/server.pem"), keys.join(name))?;
     }
-    let (port, certificates) = (address.port().to_string(), format!("--tls-certificates={}", keys.display()));
+    let (port, certificates) =
+        (address.port().to_string(), format!("--tls-certificates={}", keys.display()));
     let flags = [
         "-f",
         "-i",
@@ -106,7 +127,8 @@ fn nbdkit(file: &str, address: SocketAddr, server: &Nbds, keys: &Path) -> anyhow
         "file",
         file,
     ];
-    let mut process = Process::new("nbdkit", "nbdkit".into(), flags.map(Into::into).into(), &server.dir);
+    let mut process =
+        Process::new("nbdkit", "nbdkit".into(), flags.map(Into::into).into(), &server.dir);
     process.start()?;
     wait_until("nbdkit to listen", START_LIMIT, || {
         process.assert_running()?;
@@ -115,7 +137,8 @@ fn nbdkit(file: &str, address: SocketAddr, server: &Nbds, keys: &Path) -> anyhow
     Ok(process)
 }
 
-/// Sends the next request as soon as one is answered. Returns the figures, and the servers' processor time in seconds.
+/// Sends the next request as soon as one is answered. Returns the figures, and the servers'
+/// processor time in seconds.
 fn run(
     mut client: Client<impl Read + Write>,
     way: &Way,
@@ -128,14 +151,20 @@ fn run(
     let mut message = request(kind, 0, 0, bytes);
     message.resize(message.len() + bytes as usize - answer.len(), 0);
     random.fill(&mut message[..]);
-    let pids: Vec<u32> =
-        way.pids.iter().flatten().flat_map(|pid| [Some(*pid), newest_child(*pid)]).flatten().collect();
+    let pids: Vec<u32> = way
+        .pids
+        .iter()
+        .flatten()
+        .flat_map(|pid| [Some(*pid), newest_child(*pid)])
+        .flatten()
+        .collect();
     let (before, started) = (cpu::seconds(&pids)?, Instant::now());
     let (mut begun, mut latencies) = (Vec::new(), Vec::new());
     loop {
         while begun.len() - latencies.len() < workload.depth as usize && started.elapsed() < time {
             let cookie = begun.len() as u64;
-            let block = if workload.rw.starts_with("rand") { random.random_range(0..SPAN) } else { cookie };
+            let block =
+                if workload.rw.starts_with("rand") { random.random_range(0..SPAN) } else { cookie };
             let header = request(kind, cookie, block * u64::from(bytes) % SPAN, bytes);
             message[..header.len()].copy_from_slice(&header);
             begun.push(Instant::now());

@@ -1,4 +1,5 @@
-//! Opens a volume and allocates its segments as a gateway does, with the client by which gateways find the leader.
+//! Opens a volume and allocates its segments as a gateway does, with the client by which gateways
+//! find the leader.
 //!
 //! Called by [`crate::metadata`] and [`crate::large_cluster`].
 
@@ -33,7 +34,12 @@ impl Opener {
             newest_level: Level::newest().get(),
             ..Default::default()
         };
-        Ok(Self { runtime, leader: Leader::new(addresses, CALL_LIMIT), open, next: Default::default() })
+        Ok(Self {
+            runtime,
+            leader: Leader::new(addresses, CALL_LIMIT),
+            open,
+            next: Default::default(),
+        })
     }
 
     /// Opens a new session, as soon as a server leads.

@@ -39,7 +39,8 @@ impl Peer {
     fn start(mut command: Command, socket: &Path) -> anyhow::Result<Self> {
         let _ = std::fs::remove_file(socket);
         let name = command.get_program().to_string_lossy().into_owned();
-        let child = command.stdin(Stdio::null()).spawn().with_context(|| format!("cannot start {name}"))?;
+        let child =
+            command.stdin(Stdio::null()).spawn().with_context(|| format!("cannot start {name}"))?;
         let peer = Self {
             child,
             socket: socket.to_owned(),

@@ -1,7 +1,9 @@
-//! Compares our cluster with Ceph and with other peers: three replicas on the same disk, in alternating rounds, with fio as the client.
+//! Compares our cluster with Ceph and with other peers: three replicas on the same disk, in
+//! alternating rounds, with fio as the client.
 //!
-//! Called by `main`. No read comes from a cache: chunkservers use direct IO, and Ceph's OSDs are told to keep no data. CPU time is that of
-//! the whole machine, because clients, servers and the kernel share the work differently in each system.
+//! Called by `main`. No read comes from a cache: chunkservers use direct IO, and Ceph's OSDs are
+//! told to keep no data. CPU time is that of the whole machine, because clients, servers and the
+//! kernel share the work differently in each system.
 
 pub mod layers;
 pub mod sustained;
@@ -17,7 +19,8 @@ use std::str::FromStr;
 
 /// Replicas, chunkservers and OSDs.
 const REPLICAS: usize = 3;
-/// A new log fills its files with zeros until it has about this size, and then reuses them. That is no cost of a write.
+/// A new log fills its files with zeros until it has about this size, and then reuses them. That is
+/// no cost of a write.
 const GROWN_LOG_BYTES: u64 = 1280 << 20;
 /// Length of a run in which system calls are counted.
 const COUNTING_SECONDS: u32 = 2;
@@ -28,7 +31,8 @@ const FILL: Workload = Workload { name: "fill", rw: "write", block_bytes: 4 << 2
 pub const SMALL_WRITES: Workload =
     Workload { name: "4K randwrite, depth 32", rw: "randwrite", block_bytes: 4096, depth: 32 };
 /// Many small reads.
-pub const SMALL_READS: Workload = Workload { name: "4K randread, depth 32", rw: "randread", ..SMALL_WRITES };
+pub const SMALL_READS: Workload =
+    Workload { name: "4K randread, depth 32", rw: "randread", ..SMALL_WRITES };
 /// The workloads.
 pub const WORKLOADS: [Workload; 8] = [
     Workload { name: "1M write, depth 8", rw: "write", block_bytes: 1 << 20, depth: 8 },
@@ -63,11 +67,17 @@ impl FromStr for FioPeer {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let parts = text
-            .split_once('=')
-            .filter(|(name, rest)| !name.is_empty() && !name.starts_with('-') && rest.starts_with('-'));
-        let (name, arguments) = parts.ok_or("write a name and fio's arguments, such as 'Disk=--ioengine=libaio --direct=1 --filename=/dev/sdx'")?;
-        Ok(Self { name: name.into(), arguments: arguments.split_whitespace().map(String::from).collect() })
+        let parts = text.split_once('=').filter(|(name, rest)| {
+            !name.is_empty() && !name.starts_with('-') && rest.starts_with('-')
+        });
+        let (name, arguments) = parts.ok_or(
+            "write a name and fio's arguments, such as 'Disk=--ioengine=libaio --direct=1 \
+             --filename=/dev/sdx'",
+        )?;
+        Ok(Self {
+            name: name.into(),
+            arguments: arguments.split_whitespace().map(String::from).collect(),
+        })
     }
 }
 
@@ -102,8 +112,11 @@ impl Side {
             Self::Peer(_) | Self::Guest(_) => Vec::new(),
             Self::Ceph { cluster, .. } => cluster.pids(),
             Self::Ours { cluster, export } => {
-                let processes =
-                    cluster.chunkservers.iter().chain([&cluster.mds, &cluster.gateway, &export.nebd]);
+                let processes = cluster.chunkservers.iter().chain([
+                    &cluster.mds,
+                    &cluster.gateway,
+                    &export.nebd,
+                ]);
                 processes.filter_map(|process| process.id()).collect()
             }
         }
@@ -124,7 +137,9 @@ impl Side {
     fn run(&self, workload: &Workload, run: &Run) -> anyhow::Result<Figures> {
         match self {
             Self::Peer(peer) => fio::run_on_peer(&peer.arguments, workload, run.span, run.seconds),
-            Self::Ceph { config, .. } => fio::run_on_image(config, "bench", workload, run.span, run.seconds),
+            Self::Ceph { config, .. } => {
+                fio::run_on_image(config, "bench", workload, run.span, run.seconds)
+            }
             Self::Ours { export, .. } => fio::run(&export.uri(), workload, run.span, run.seconds),
             Self::Guest(export) => guest::run(&export.socket, workload, run.span, run.seconds),
         }
@@ -165,8 +180,15 @@ fn start(run: &Run) -> anyhow::Result<Vec<Side>> {
     let ceph = Ceph::start(REPLICAS)?;
     ceph.ceph(&["config", "set", "osd", "bluestore_default_buffered_read", "false"])?;
     let size = format!("{}B", run.span);
-    ceph.rbd(&["create", "--image-feature", "layering,exclusive-lock", "--size", &size, "rbd/bench"])
-        .run()?;
+    ceph.rbd(&[
+        "create",
+        "--image-feature",
+        "layering,exclusive-lock",
+        "--size",
+        &size,
+        "rbd/bench",
+    ])
+    .run()?;
 
     let (cluster, export) = start_ours(run)?;
     let sides = vec![
@@ -190,12 +212,14 @@ pub fn section(wanted: &str, peers: &[FioPeer], run: &Run) -> anyhow::Result<Str
         sides.push(Side::Guest(start_guest(cluster, run)?));
     }
 
-    let ratios: String = sides[..others].iter().map(|side| format!(" / {} |", side.name())).collect();
+    let ratios: String =
+        sides[..others].iter().map(|side| format!(" / {} |", side.name())).collect();
     let mut speed = format!(
         "| workload | system | IOPS |{ratios} p50 µs | p99.9 µs | CPU µs |\n|---|---|{}\n",
         "---:|".repeat(4 + others)
     );
-    let mut counts = "| workload | system | system calls | context switches | of the servers: calls | switches | bytes written |\n\
+    let mut counts = "| workload | system | system calls | context switches | of the servers: \
+                      calls | switches | bytes written |\n\
                       |---|---|---:|---:|---:|---:|---:|\n"
         .to_owned();
     for workload in WORKLOADS.iter().filter(|workload| workload.name.contains(wanted)) {
@@ -207,14 +231,24 @@ pub fn section(wanted: &str, peers: &[FioPeer], run: &Run) -> anyhow::Result<Str
     }
 
     Ok(format!(
-        "\n## Our cluster beside its peers\n\nThree replicas on one disk, uncached. The client is fio, and for a guest's disk the driver of the \
-         `blkio` crate. CPU is the time of the whole machine for one request.\n\n{speed}\nFor one request, in runs of their own: events of the whole \
-         machine and of the servers alone, and the bytes that reach the disk for each of the client's, per replica.\n\n{counts}"
+        "\n\
+         ## Our cluster beside its peers\n\n\
+         Three replicas on one disk, uncached. The client is fio, and for a guest's disk the \
+         driver of the `blkio` crate. CPU is the time of the whole machine for one request.\n\n\
+         {speed}\n\
+         For one request, in runs of their own: events of the whole machine and of the servers \
+         alone, and the bytes that reach the disk for each of the client's, per replica.\n\n\
+         {counts}"
     ))
 }
 
 /// Runs all rounds of a workload. Each side is compared with the first `others`, round by round.
-fn speed_rows(sides: &[Side], others: usize, workload: &Workload, run: &Run) -> anyhow::Result<String> {
+fn speed_rows(
+    sides: &[Side],
+    others: usize,
+    workload: &Workload,
+    run: &Run,
+) -> anyhow::Result<String> {
     let mut all = vec![Series::default(); sides.len()];
     for round in 0..run.rounds {
         // Each round starts with another one.
@@ -227,11 +261,13 @@ fn speed_rows(sides: &[Side], others: usize, workload: &Workload, run: &Run) -> 
 
     let mut text = String::new();
     for (side, series) in sides.iter().zip(&all) {
-        let ratio =
-            |other: &Series| format!(" {:.2} |", report::each(&series.iops, &other.iops, |a, b| a / b));
+        let ratio = |other: &Series| {
+            format!(" {:.2} |", report::each(&series.iops, &other.iops, |a, b| a / b))
+        };
         let ratios: String = all[..others].iter().map(ratio).collect();
         let [iops, p50, p999, cpu] =
-            [&series.iops, &series.p50_us, &series.p999_us, &series.cpu_us].map(|all| report::median(all));
+            [&series.iops, &series.p50_us, &series.p999_us, &series.cpu_us]
+                .map(|all| report::median(all));
         writeln!(
             text,
             "| {} | {} | {iops:.0} |{ratios} {p50:.0} | {p999:.0} | {cpu:.0} |",
@@ -250,13 +286,14 @@ fn count_row(side: &Side, workload: &Workload, run: &Run) -> anyhow::Result<Stri
             .map(|(figures, events)| (figures, Some(events))),
     };
     let ((Figures { requests, .. }, servers), machine) = counters::during(&[], of_servers)?;
-    let amplification =
-        (written::to_disks()? - before) / (requests * f64::from(workload.block_bytes) * REPLICAS as f64);
+    let amplification = (written::to_disks()? - before)
+        / (requests * f64::from(workload.block_bytes) * REPLICAS as f64);
 
     let cells = |events: counters::Events| {
         format!("{:.1} | {:.1}", events.calls / requests, events.switches / requests)
     };
-    let written = if workload.rw.ends_with("write") { format!("{amplification:.2}") } else { String::new() };
+    let written =
+        if workload.rw.ends_with("write") { format!("{amplification:.2}") } else { String::new() };
     Ok(format!(
         "| {} | {} | {} | {} | {written} |\n",
         workload.name,
@@ -272,8 +309,10 @@ mod tests {
 
     #[test]
     fn a_peer_is_a_name_and_arguments() {
-        let peer =
-            FioPeer { name: "A b".into(), arguments: vec!["--ioengine=null".into(), "--thread".into()] };
+        let peer = FioPeer {
+            name: "A b".into(),
+            arguments: vec!["--ioengine=null".into(), "--thread".into()],
+        };
         assert_eq!("A b=--ioengine=null  --thread".parse(), Ok(peer));
         for wrong in ["A", "A=", "=--thread", "--ioengine=null"] {
             assert!(wrong.parse::<FioPeer>().is_err(), "{wrong}");

@@ -43,7 +43,8 @@ pub fn median(values: &[f64]) -> f64 {
     }
 }
 
-/// The smallest value that is at least as large as this share of the values. 0 if there are no values.
+/// The smallest value that is at least as large as this share of the values. 0 if there are no
+/// values.
 pub fn percentile(values: &[f64], share: f64) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -52,11 +53,19 @@ pub fn percentile(values: &[f64], share: f64) -> f64 {
 }
 
 /// The header of a table of [`rows`].
-pub const HEAD: &str = "\n| workload | client | server | IOPS | MB/s | mean µs | p50 µs | p99 µs | CPU s per 1000 IO | IOPS ratio | CPU ratio |\n\
-    |---|---|---|---:|---:|---:|---:|---:|---:|---:|---:|\n";
+pub const HEAD: &str = "\n\
+                        | workload | client | server | IOPS | MB/s | mean µs | p50 µs | p99 µs | \
+                        CPU s per 1000 IO | IOPS ratio | CPU ratio |\n\
+                        |---|---|---|---:|---:|---:|---:|---:|---:|---:|---:|\n";
 
-/// One workload of one client, with a row for each server. Ratios are computed in each round, against the first server.
-pub fn rows(workload: &str, client: &str, block_bytes: u32, servers: &[(String, Series)]) -> String {
+/// One workload of one client, with a row for each server. Ratios are computed in each round,
+/// against the first server.
+pub fn rows(
+    workload: &str,
+    client: &str,
+    block_bytes: u32,
+    servers: &[(String, Series)],
+) -> String {
     let mut text = String::new();
     let Some((_, first)) = servers.first() else { return text };
     for (name, series) in servers {
@@ -64,7 +73,8 @@ pub fn rows(workload: &str, client: &str, block_bytes: u32, servers: &[(String, 
         // Writing to a String can not fail.
         let _ = writeln!(
             text,
-            "| {workload} | {client} | {name} | {iops:.0} | {:.0} | {:.0} | {:.0} | {:.0} | {:.4} | {:.2} | {:.2} |",
+            "| {workload} | {client} | {name} | {iops:.0} | {:.0} | {:.0} | {:.0} | {:.0} | {:.4} \
+             | {:.2} | {:.2} |",
             iops * f64::from(block_bytes) / 1e6,
             median(&series.mean_us),
             median(&series.p50_us),
@@ -78,10 +88,13 @@ pub fn rows(workload: &str, client: &str, block_bytes: u32, servers: &[(String, 
 }
 
 /// The header of a table of [`against`].
-pub const AGAINST_HEAD: &str = "\n| workload | client | against | IOPS ratio | CPU ratio | mean latency, µs more | ratio | p50, µs more | ratio | p99, µs more |\n\
-    |---|---|---|---:|---:|---:|---:|---:|---:|---:|\n";
+pub const AGAINST_HEAD: &str = "\n\
+                                | workload | client | against | IOPS ratio | CPU ratio | mean \
+                                latency, µs more | ratio | p50, µs more | ratio | p99, µs more |\n\
+                                |---|---|---|---:|---:|---:|---:|---:|---:|---:|\n";
 
-/// Compares the last server with each of the others, in a row each: medians of the ratios in each round.
+/// Compares the last server with each of the others, in a row each: medians of the ratios in each
+/// round.
 pub fn against(workload: &str, client: &str, servers: &[(String, Series)]) -> String {
     let mut text = String::new();
     let Some(((_, ours), others)) = servers.split_last() else { return text };
@@ -91,7 +104,8 @@ pub fn against(workload: &str, client: &str, servers: &[(String, Series)]) -> St
         // Writing to a String can not fail.
         let _ = writeln!(
             text,
-            "| {workload} | {client} | {name} | {:.2} | {:.2} | {:+.1} | {:.2} | {:+.1} | {:.2} | {:+.1} |",
+            "| {workload} | {client} | {name} | {:.2} | {:.2} | {:+.1} | {:.2} | {:+.1} | {:.2} | \
+             {:+.1} |",
             ratio(|series| &series.iops),
             ratio(|series| &series.cpu_us),
             more(|series| &series.mean_us),
@@ -157,11 +171,19 @@ mod tests {
 
     #[test]
     fn ratios_are_taken_round_by_round() {
-        let series =
-            |iops: &[f64]| Series { iops: iops.to_vec(), cpu_us: vec![1.0; iops.len()], ..Series::default() };
-        let rows =
-            [("a".to_owned(), series(&[10.0, 100.0, 10.0])), ("b".to_owned(), series(&[20.0, 50.0, 20.0]))];
+        let series = |iops: &[f64]| Series {
+            iops: iops.to_vec(),
+            cpu_us: vec![1.0; iops.len()],
+            ..Series::default()
+        };
+        let rows = [
+            ("a".to_owned(), series(&[10.0, 100.0, 10.0])),
+            ("b".to_owned(), series(&[20.0, 50.0, 20.0])),
+        ];
         let text = super::rows("w", "fio", 4096, &rows);
-        assert!(text.contains("| w | fio | b | 20 |") && text.contains("| 2.00 | 1.00 |"), "{text}");
+        assert!(
+            text.contains("| w | fio | b | 20 |") && text.contains("| 2.00 | 1.00 |"),
+            "{text}"
+        );
     }
 }

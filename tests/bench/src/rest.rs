@@ -1,4 +1,5 @@
-//! Measures a server without load: its memory, its wake-ups while the guest is idle, and the time until the first answer.
+//! Measures a server without load: its memory, its wake-ups while the guest is idle, and the time
+//! until the first answer.
 
 use crate::report::median;
 use crate::{cpu, guest};
@@ -28,10 +29,16 @@ pub struct Resting<'a> {
 /// Those of the devices, or of /proc.
 pub fn table(servers: &[Resting<'_>]) -> anyhow::Result<String> {
     let mut text = String::from(
-        "\n### At rest\n\nMemory is the PSS of the process that serves the guest, without the guest's own memory. Wake-ups are \
-         voluntary context\nswitches a second, of that process and of all server processes, while an idle guest is connected. \
-         CPU time is that of all\nserver processes. The first answer is the time from the driver's connection to its first 4 KiB read.\n\n| server | own memory, KiB | \
-         of it anonymous, KiB | wake-ups a second | of all processes | CPU ms a second | first answer, ms |\n\
+        "\n\
+         ### At rest\n\n\
+         Memory is the PSS of the process that serves the guest, without the guest's own memory. \
+         Wake-ups are voluntary context\n\
+         switches a second, of that process and of all server processes, while an idle guest is \
+         connected. CPU time is that of all\n\
+         server processes. The first answer is the time from the driver's connection to its first \
+         4 KiB read.\n\n\
+         | server | own memory, KiB | of it anonymous, KiB | wake-ups a second | of all processes \
+         | CPU ms a second | first answer, ms |\n\
          |---|---:|---:|---:|---:|---:|---:|\n",
     );
     for server in servers {
@@ -102,7 +109,8 @@ pub fn switches(pids: &[u32]) -> anyhow::Result<u64> {
         for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
             let path = thread?.path().join("status");
             let text = std::fs::read_to_string(&path)?;
-            sum += of_line(&text, "voluntary_ctxt_switches:").with_context(|| path.display().to_string())?;
+            sum += of_line(&text, "voluntary_ctxt_switches:")
+                .with_context(|| path.display().to_string())?;
         }
     }
     Ok(sum)

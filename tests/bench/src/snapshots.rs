@@ -1,6 +1,7 @@
 //! What a cut costs a guest that writes, and what an incremental backup reads and sends.
 //!
-//! Called by `main`. Writes after a snapshot and reads of a clone are measured beside Ceph, in [`crate::replicated`].
+//! Called by `main`. Writes after a snapshot and reads of a clone are measured beside Ceph, in
+//! [`crate::replicated`].
 
 use crate::asking::{Asking, Manner};
 use crate::cpu;
@@ -15,7 +16,8 @@ use spline_harness::vhost::Shown;
 use spline_harness::{Cluster, Shape, VhostExport, tool};
 use std::time::{Duration, Instant};
 
-/// Bytes that all guests write to together. Within a second each part is copied, so the next second is a quiet one.
+/// Bytes that all guests write to together. Within a second each part is copied, so the next second
+/// is a quiet one.
 const SPAN: u64 = 40 << 20;
 /// How long guests are watched, with a cut at the start or without one.
 const WATCHED: Duration = Duration::from_secs(1);
@@ -23,8 +25,12 @@ const GIB: u64 = 1 << 30;
 const SEGMENTS: u64 = 1024;
 
 fn start() -> anyhow::Result<Cluster> {
-    Cluster::start_as(&Shape { default_times: true, metadata_servers: Some(3), ..Shape::default() })?
-        .upgraded()
+    Cluster::start_as(&Shape {
+        default_times: true,
+        metadata_servers: Some(3),
+        ..Shape::default()
+    })?
+    .upgraded()
 }
 
 /// Cuts one volume and ten, so many times. Returns a section of the report.
@@ -33,7 +39,10 @@ fn start() -> anyhow::Result<Cluster> {
 /// If a server does not start, or a request fails.
 pub fn cuts(rounds: u32) -> anyhow::Result<String> {
     let mut text = format!(
-        "\n## Cuts\n\n| {rounds} cuts, ms | longest gap in a quiet second, median | worst | in a second with a cut, median | worst | command, median | worst |\n\
+        "\n\
+         ## Cuts\n\n\
+         | {rounds} cuts, ms | longest gap in a quiet second, median | worst | in a second with a \
+         cut, median | worst | command, median | worst |\n\
          |---|---:|---:|---:|---:|---:|---:|\n"
     );
     let cluster = start()?;
@@ -44,12 +53,19 @@ pub fn cuts(rounds: u32) -> anyhow::Result<String> {
         let mut guests = Vec::new();
         for name in (0..volumes).map(|number| format!("disk{number}of{volumes}")) {
             cluster.create_volume(&name, &SPAN.to_string())?;
-            let export =
-                VhostExport::start(cluster.dir(), &cluster.gateway_socket(), &name, Shown::default())?;
-            guests
-                .push((Asking::start(&export.socket, SPAN / volumes, Manner::Write { depth: 32 })?, export));
+            let export = VhostExport::start(
+                cluster.dir(),
+                &cluster.gateway_socket(),
+                &name,
+                Shown::default(),
+            )?;
+            guests.push((
+                Asking::start(&export.socket, SPAN / volumes, Manner::Write { depth: 32 })?,
+                export,
+            ));
         }
-        let longest = || guests.iter().map(|(guest, _)| guest.take_longest()).max().unwrap_or_default();
+        let longest =
+            || guests.iter().map(|(guest, _)| guest.take_longest()).max().unwrap_or_default();
         let mut times = Vec::new();
         for round in 0..rounds {
             let names: Vec<_> =
@@ -68,7 +84,8 @@ pub fn cuts(rounds: u32) -> anyhow::Result<String> {
         }
         text += &format!("| {case} |");
         for column in 0..3 {
-            let times: Vec<f64> = times.iter().map(|round| round[column].as_secs_f64() * 1e3).collect();
+            let times: Vec<f64> =
+                times.iter().map(|round| round[column].as_secs_f64() * 1e3).collect();
             text += &format!(" {:.0} | {:.0} |", median(&times), percentile(&times, 1.0));
         }
         text += "\n";
@@ -80,7 +97,8 @@ pub fn cuts(rounds: u32) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// Backs up a volume of 1 TiB to a directory, after changes of several kinds. Returns a section of the report.
+/// Backs up a volume of 1 TiB to a directory, after changes of several kinds. Returns a section of
+/// the report.
 ///
 /// # Errors
 /// If a server does not start, or a backup fails.
@@ -93,8 +111,14 @@ pub fn backups() -> anyhow::Result<String> {
     let export = cluster.export("bench", false)?;
     let mut client = Connection::open(&export.socket, "bench", START_LIMIT)?;
     let mut random = StdRng::seed_from_u64(0x5eed);
-    let mut text = "\n## Backups\n\n| written before the backup | MiB written | read | sent | seconds | worker's CPU seconds |\n|---|---:|---:|---:|---:|---:|\n".to_owned();
-    // Each with the number of writes, their length, and the blocks of a segment at which they may begin.
+    let mut text = "\n\
+                    ## Backups\n\n\
+                    | written before the backup | MiB written | read | sent | seconds | worker's \
+                    CPU seconds |\n\
+                    |---|---:|---:|---:|---:|---:|\n"
+        .to_owned();
+    // Each with the number of writes, their length, and the blocks of a segment at which they may
+    // begin.
     let cases = [
         ("2 MiB in each GiB, first backup", SEGMENTS, 2 << 20, 1),
         ("64 runs of 16 MiB, not aligned", 64, 16 << 20, 512),
@@ -115,10 +139,14 @@ pub fn backups() -> anyhow::Result<String> {
         let (before, begun) = (cpu::seconds(&pids)?, Instant::now());
         let told = cluster.spline(&["backup", "create", "bench", "--to", "store"])?;
         let (seconds, cpu) = (begun.elapsed().as_secs_f64(), cpu::seconds(&pids)? - before);
-        let bytes = |field: &str| told[field].as_u64().with_context(|| format!("no {field} in {told}"));
-        let [written, read, sent] = [writes * u64::from(length), bytes("read_bytes")?, bytes("sent_bytes")?]
-            .map(|bytes| bytes as f64 / f64::from(1 << 20));
-        text += &format!("| {case} | {written:.1} | {read:.1} | {sent:.1} | {seconds:.1} | {cpu:.1} |\n");
+        let bytes =
+            |field: &str| told[field].as_u64().with_context(|| format!("no {field} in {told}"));
+        let [written, read, sent] =
+            [writes * u64::from(length), bytes("read_bytes")?, bytes("sent_bytes")?]
+                .map(|bytes| bytes as f64 / f64::from(1 << 20));
+        text += &format!(
+            "| {case} | {written:.1} | {read:.1} | {sent:.1} | {seconds:.1} | {cpu:.1} |\n"
+        );
     }
     Ok(text)
 }

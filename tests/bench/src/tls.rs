@@ -1,6 +1,8 @@
-//! The cost of encryption: a cluster whose processes speak TLS, and one in plain text, in alternating rounds.
+//! The cost of encryption: a cluster whose processes speak TLS, and one in plain text, in
+//! alternating rounds.
 //!
-//! Called by `main`. The client is the load generator, which leaves more of the processors to the servers than fio does.
+//! Called by `main`. The client is the load generator, which leaves more of the processors to the
+//! servers than fio does.
 
 use crate::fio::{self, Workload};
 use crate::replicated::{Run, SMALL_WRITES, WORKLOADS, grow_logs};
@@ -10,7 +12,8 @@ use anyhow::{Context, ensure};
 use spline_fault::certified;
 use spline_harness::{Cluster, Export};
 
-/// Most rounds, seconds of a run, and bytes of a volume. With these the measurement takes less than two minutes.
+/// Most rounds, seconds of a run, and bytes of a volume. With these the measurement takes less than
+/// two minutes.
 const MOST: Run = Run { rounds: 5, seconds: 1, span: 256 << 20 };
 
 struct Side {
@@ -32,7 +35,8 @@ impl Side {
 
     fn measure(&self, workload: &Workload, run: &Run, series: &mut Series) -> anyhow::Result<()> {
         let Self { export, cluster } = self;
-        let processes = cluster.chunkservers.iter().chain([&cluster.mds, &cluster.gateway, &export.nebd]);
+        let processes =
+            cluster.chunkservers.iter().chain([&cluster.mds, &cluster.gateway, &export.nebd]);
         let pids: Vec<u32> = processes.filter_map(|process| process.id()).collect();
         let before = cpu::seconds(&pids)?;
         let figures = load::run(&export.socket, &export.volume, workload, run.span, run.seconds)?;
@@ -52,7 +56,8 @@ pub fn section(wanted: &str, run: &Run) -> anyhow::Result<String> {
         span: run.span.min(MOST.span),
     };
     let (secure, _keys) = certified::start(None)?;
-    let sides = [Side::filled(Cluster::start()?.upgraded()?, run.span)?, Side::filled(secure, run.span)?];
+    let sides =
+        [Side::filled(Cluster::start()?.upgraded()?, run.span)?, Side::filled(secure, run.span)?];
     let mut table = report::HEAD.to_owned();
     // The load generator does not mix reads and writes.
     let is_measured = |workload: &&Workload| {
@@ -67,7 +72,9 @@ pub fn section(wanted: &str, run: &Run) -> anyhow::Result<String> {
         // Each round starts with the other one.
         for at in (0..run.rounds).flat_map(|round| [round % 2, 1 - round % 2]) {
             let (name, series) = &mut rows[at];
-            sides[at].measure(workload, &run, series).with_context(|| format!("{} {name}", workload.name))?;
+            sides[at]
+                .measure(workload, &run, series)
+                .with_context(|| format!("{} {name}", workload.name))?;
         }
         table += &report::rows(workload.name, "load generator", workload.block_bytes, &rows);
     }
@@ -78,8 +85,13 @@ pub fn section(wanted: &str, run: &Run) -> anyhow::Result<String> {
         "the transports were mixed: frames={frames:?}"
     );
     Ok(format!(
-        "\n## TLS\n\nTwo clusters with three replicas on one disk, one of them with `local_tls = true`: {} rounds of {} s on {} MiB.\n{table}\n\
-         By `spline_chunkserver_received_frames_total`, the one received all its {plain} frames in plain text, the other all its {tls} by TLS.\n",
+        "\n\
+         ## TLS\n\n\
+         Two clusters with three replicas on one disk, one of them with `local_tls = true`: {} \
+         rounds of {} s on {} MiB.\n\
+         {table}\n\
+         By `spline_chunkserver_received_frames_total`, the one received all its {plain} frames \
+         in plain text, the other all its {tls} by TLS.\n",
         run.rounds,
         run.seconds,
         run.span >> 20

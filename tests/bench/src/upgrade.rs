@@ -1,6 +1,7 @@
 //! Measures how long clients wait for an answer when the gateway is upgraded, or killed.
 //!
-//! Called by `main`. Knows: `spline gateway upgrade`, kill -9, the metrics of nebd. Must not know: how an upgrade works.
+//! Called by `main`. Knows: `spline gateway upgrade`, kill -9, the metrics of nebd. Must not know:
+//! how an upgrade works.
 
 use crate::asking::{Asking, Manner};
 use crate::exports::{self, Disk, Engine};
@@ -18,7 +19,8 @@ const DEPTH: usize = 32;
 const SPAN: u64 = 32 << 20;
 /// Number of answers that shows that a guest is served.
 const PROGRESS: u64 = 100;
-/// Time after an event that still belongs to it: chunkservers hear of the new session, and the old process ends.
+/// Time after an event that still belongs to it: chunkservers hear of the new session, and the old
+/// process ends.
 const SETTLE: Duration = Duration::from_millis(300);
 /// How long guests are observed without an event in each round: about as long as an upgrade takes.
 const QUIET: Duration = Duration::from_millis(500);
@@ -49,17 +51,24 @@ struct Host {
     writer: Asking,
 }
 
-/// Measures `volumes` volumes in `rounds` of each kind, with the engines whose name contains `only`. Returns tables.
+/// Measures `volumes` volumes in `rounds` of each kind, with the engines whose name contains
+/// `only`. Returns tables.
 ///
 /// # Errors
 /// If a process does not start, or does not recover.
 pub fn table(volumes: usize, rounds: u32, only: &str) -> anyhow::Result<String> {
     let mut text = format!(
-        "\n## Upgrade and crash of the gateway\n\n{volumes} guests' disks (vhost-user-blk), a nebd each; one guest keeps {DEPTH} writes of 4 KiB in flight, \
-         one reads 4 KiB each millisecond,\nthe others are connected and idle. A gap is the longest time between two answers of a guest in one \
-         round; {rounds} rounds\nof each kind: nothing happens, `spline gateway upgrade` to a second copy of the binary and back, kill -9 with a \
-         new start after {} ms.\np99 of fewer than 100 rounds is the longest of all.\n\n\
-         | engine | event | prober's gap p50, ms | p99 | writer's gap p50 | p99 | errors | reconnects | replays | pause that the gateway counts p50 | p99 | command p50 |\n\
+        "\n\
+         ## Upgrade and crash of the gateway\n\n\
+         {volumes} guests' disks (vhost-user-blk), a nebd each; one guest keeps {DEPTH} writes of \
+         4 KiB in flight, one reads 4 KiB each millisecond,\n\
+         the others are connected and idle. A gap is the longest time between two answers of a \
+         guest in one round; {rounds} rounds\n\
+         of each kind: nothing happens, `spline gateway upgrade` to a second copy of the binary \
+         and back, kill -9 with a new start after {} ms.\n\
+         p99 of fewer than 100 rounds is the longest of all.\n\n\
+         | engine | event | prober's gap p50, ms | p99 | writer's gap p50 | p99 | errors | \
+         reconnects | replays | pause that the gateway counts p50 | p99 | command p50 |\n\
          |---|---|---:|---:|---:|---:|---:|---:|---:|---:|---:|---:|\n",
         RESTART.as_millis()
     );
@@ -133,8 +142,9 @@ impl Host {
         wait_until("all sessions", BACK_LIMIT, || {
             let status = self.rig.gateway_status()?;
             let open = status["sessions"].as_array().context("sessions")?.iter();
-            let served =
-                open.filter(|session| session["state"] == "serving" && session["links"] != 0).count();
+            let served = open
+                .filter(|session| session["state"] == "serving" && session["links"] != 0)
+                .count();
             Ok((served == self.disks.len()).then_some(()))
         })
     }
@@ -143,7 +153,8 @@ impl Host {
         let binaries = [copied(self.rig.dir())?, binaries::find("spline-gateway")?];
         self.rounds(rounds, |host, round, gaps| {
             let told = host.rig.upgrade(Some(&binaries[round as usize % binaries.len()]))?;
-            let number = |name: &str| told[name].as_f64().with_context(|| format!("no {name} in {told}"));
+            let number =
+                |name: &str| told[name].as_f64().with_context(|| format!("no {name} in {told}"));
             gaps.counted.push(number("pause_us")? / 1e3);
             gaps.took.push(number("took_ms")?);
             Ok(())
@@ -171,7 +182,8 @@ impl Gaps {
             [] => "| | ".to_owned(),
             _ => format!("| {:.1} | {:.1} ", median(values), percentile(values, 0.99)),
         };
-        let took = if self.took.is_empty() { String::new() } else { format!("{:.0}", median(&self.took)) };
+        let took =
+            if self.took.is_empty() { String::new() } else { format!("{:.0}", median(&self.took)) };
         let mut text = String::new();
         // Writing to a String can not fail.
         let _ = writeln!(

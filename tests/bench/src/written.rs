@@ -1,4 +1,5 @@
-//! Bytes that were written to the machine's disks, from /proc/diskstats (Documentation/admin-guide/iostats.rst, field 7).
+//! Bytes that were written to the machine's disks, from /proc/diskstats
+//! (Documentation/admin-guide/iostats.rst, field 7).
 
 use anyhow::Context;
 

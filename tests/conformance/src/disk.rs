@@ -91,7 +91,8 @@ pub trait Disk {
     /// Number of queues.
     fn queues(&self) -> usize;
 
-    /// Sends all requests, each to its queue, so that they are in flight together. Returns the results in the order of the requests.
+    /// Sends all requests, each to its queue, so that they are in flight together. Returns the
+    /// results in the order of the requests.
     ///
     /// # Errors
     /// If a request does not get exactly one answer.
@@ -133,7 +134,9 @@ pub trait Disk {
         let whats: Vec<String> = requests.iter().map(|(_, request)| brief(request)).collect();
         let answers = self.all(requests)?.into_iter().zip(whats);
         answers
-            .map(|(answer, what)| answer.map_err(|error| anyhow::anyhow!("failed: error={error} {what}")))
+            .map(|(answer, what)| {
+                answer.map_err(|error| anyhow::anyhow!("failed: error={error} {what}"))
+            })
             .collect()
     }
 

@@ -1,6 +1,7 @@
 //! A [`Raw`] client with extended headers.
 //!
-//! Called by the tests of that extension. Numbers and layouts are written again from its specification. Must never know: the server's code.
+//! Called by the tests of that extension. Numbers and layouts are written again from its
+//! specification. Must never know: the server's code.
 
 use crate::raw::{BASE_ALLOCATION, Chunk, Raw, chunk, cmd, context_data, opt, rep};
 use anyhow::{bail, ensure};
@@ -51,7 +52,12 @@ impl Extended {
     ///
     /// # Errors
     /// Those of the socket.
-    pub fn ask(&mut self, command: (u16, u16), range: (u64, u64), payload: &[u8]) -> anyhow::Result<()> {
+    pub fn ask(
+        &mut self,
+        command: (u16, u16),
+        range: (u64, u64),
+        payload: &[u8],
+    ) -> anyhow::Result<()> {
         (self.cookie, self.offset) = (self.cookie + 1, range.0);
         self.raw.send(&[&request(command, self.cookie, range), payload].concat())
     }
@@ -64,9 +70,17 @@ impl Extended {
         let head = self.raw.bytes(32)?;
         let [magic, flags, kind, cookie, offset, length] =
             [0..4, 4..6, 6..8, 8..16, 16..24, 24..32].map(|field| number(&head[field]));
-        ensure!((magic, cookie, offset) == (0x6e8a_278c, self.cookie, self.offset), "header={head:x?}");
+        ensure!(
+            (magic, cookie, offset) == (0x6e8a_278c, self.cookie, self.offset),
+            "header={head:x?}"
+        );
         ensure!(flags <= 1 && length <= (32 << 20) + 8, "header={head:x?}");
-        Ok(Chunk { done: flags == 1, kind: kind as u16, cookie, data: self.raw.bytes(length as usize)? })
+        Ok(Chunk {
+            done: flags == 1,
+            kind: kind as u16,
+            cookie,
+            data: self.raw.bytes(length as usize)?,
+        })
     }
 
     /// Sends a request whose reply is one chunk with this error number, or 0.
@@ -82,7 +96,10 @@ impl Extended {
     ) -> anyhow::Result<Chunk> {
         self.ask(command, range, payload)?;
         let chunk = self.chunk()?;
-        ensure!(chunk.done && chunk.errno() == errno, "command={command:?} range={range:?} {chunk:?}");
+        ensure!(
+            chunk.done && chunk.errno() == errno,
+            "command={command:?} range={range:?} {chunk:?}"
+        );
         Ok(chunk)
     }
 
@@ -97,7 +114,9 @@ impl Extended {
             let next = self.chunk()?;
             match (next.kind, next.data.strip_prefix(&(offset + all.len() as u64).to_be_bytes())) {
                 (chunk::OFFSET_DATA, Some(data)) => all.extend(data),
-                (chunk::OFFSET_HOLE, Some(size)) => all.resize(all.len() + number(size) as usize, 0),
+                (chunk::OFFSET_HOLE, Some(size)) => {
+                    all.resize(all.len() + number(size) as usize, 0)
+                }
                 _ => bail!("not the next part: {next:?}"),
             }
             if next.done {
@@ -116,6 +135,9 @@ impl Extended {
             kind == 6 && data.len() > 8 && data.len() as u64 == 8 + 16 * number(&data[4..8]),
             "{kind} {data:?}"
         );
-        Ok(data[8..].chunks(16).map(|extent| (number(&extent[..8]), number(&extent[8..]))).collect())
+        Ok(data[8..]
+            .chunks(16)
+            .map(|extent| (number(&extent[..8]), number(&extent[8..])))
+            .collect())
     }
 }

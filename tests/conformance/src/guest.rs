@@ -1,9 +1,10 @@
-//! A guest that can do everything wrong. It writes its memory and virtqueues itself. For valid messages it uses the front-end of the
-//! `vhost` crate, for invalid ones it sends raw bytes.
+//! A guest that can do everything wrong. It writes its memory and virtqueues itself. For valid
+//! messages it uses the front-end of the `vhost` crate, for invalid ones it sends raw bytes.
 //!
-//! Called by the tests of bad guests and bad messages. Numbers and layouts are written again from virtio 1.2 and QEMU's vhost-user page, so
-//! that this guest does not repeat mistakes of the device. Modules: [`memory`] → [`ring`] → [`message`] → [`stage`]. Must never know: the
-//! device's code.
+//! Called by the tests of bad guests and bad messages. Numbers and layouts are written again from
+//! virtio 1.2 and QEMU's vhost-user page, so that this guest does not repeat mistakes of the
+//! device. Modules: [`memory`] → [`ring`] → [`message`] → [`stage`]. Must never know: the device's
+//! code.
 
 pub mod memory;
 pub mod message;
@@ -160,8 +161,18 @@ impl Guest {
     pub fn silent(socket: &Path, setup: Setup) -> anyhow::Result<Self> {
         let raw = Raw::connect(socket)?;
         let frontend = Frontend::from_stream(raw.stream()?, u64::from(setup.queues));
-        let rings = (0..setup.queues).map(|queue| Ring::new(queue, setup.size)).collect::<Result<_, _>>()?;
-        Ok(Self { memory: Memory::new()?, rings, frontend, raw, inflight: None, setup, features: 0 })
+        let rings = (0..setup.queues)
+            .map(|queue| Ring::new(queue, setup.size))
+            .collect::<Result<_, _>>()?;
+        Ok(Self {
+            memory: Memory::new()?,
+            rings,
+            frontend,
+            raw,
+            inflight: None,
+            setup,
+            features: 0,
+        })
     }
 
     /// Connects and negotiates features.
@@ -192,7 +203,8 @@ impl Guest {
         Self::started(socket, Setup::default())
     }
 
-    /// Connects again with the same memory, rings and in-flight record, as QEMU does when its device has disappeared.
+    /// Connects again with the same memory, rings and in-flight record, as QEMU does when its
+    /// device has disappeared.
     ///
     /// # Errors
     /// If the device refuses.
@@ -214,7 +226,9 @@ impl Guest {
         let basic = feature::VERSION_1 | feature::PROTOCOL;
         ensure!(offered & basic == basic, "features={offered:#x}");
         let protocol = frontend.get_protocol_features().context("GET_PROTOCOL_FEATURES")?;
-        frontend.set_protocol_features(protocol & wanted_protocol()).context("SET_PROTOCOL_FEATURES")?;
+        frontend
+            .set_protocol_features(protocol & wanted_protocol())
+            .context("SET_PROTOCOL_FEATURES")?;
         frontend.set_hdr_flags(VhostUserHeaderFlag::NEED_REPLY);
         self.features = offered & (basic | self.setup.features);
         frontend.set_features(self.features).context("SET_FEATURES")?;
@@ -239,7 +253,8 @@ impl Guest {
             let (queues, size) = (self.setup.queues, self.setup.size);
             if self.inflight.is_none() {
                 let wish = VhostUserInflight::new(0, 0, queues, size);
-                self.inflight = Some(self.frontend.get_inflight_fd(&wish).context("GET_INFLIGHT_FD")?);
+                self.inflight =
+                    Some(self.frontend.get_inflight_fd(&wish).context("GET_INFLIGHT_FD")?);
             }
             if let Some((area, file)) = &self.inflight {
                 self.frontend.set_inflight_fd(area, file.as_raw_fd()).context("SET_INFLIGHT_FD")?;
@@ -297,7 +312,8 @@ impl Guest {
         Ok(Chain { head, pieces: places })
     }
 
-    /// Copies each piece to its own place in memory. The last byte that the device may write is set to [`UNANSWERED`].
+    /// Copies each piece to its own place in memory. The last byte that the device may write is set
+    /// to [`UNANSWERED`].
     ///
     /// # Errors
     /// If there is not enough memory.
@@ -357,7 +373,11 @@ impl Guest {
     /// If there is no answer, or one to another request.
     pub fn finish(&mut self, queue: usize, chain: &Chain) -> anyhow::Result<u8> {
         let (head, _) = self.used(queue)?;
-        ensure!(head == u32::from(chain.head), "answered another: head={head} wanted={}", chain.head);
+        ensure!(
+            head == u32::from(chain.head),
+            "answered another: head={head} wanted={}",
+            chain.head
+        );
         Ok(self.memory.read(chain.status(), 1)?[0])
     }
 
@@ -376,7 +396,10 @@ impl Guest {
     /// # Errors
     /// If it fails.
     pub fn write(&mut self, sector: u64, data: &[u8]) -> anyhow::Result<()> {
-        self.expect(&[Piece::Out(header(kind::OUT, sector)), Piece::Out(data.to_vec()), Piece::In(1)], OK)
+        self.expect(
+            &[Piece::Out(header(kind::OUT, sector)), Piece::Out(data.to_vec()), Piece::In(1)],
+            OK,
+        )
     }
 
     /// Reads data, which must succeed.
@@ -384,7 +407,8 @@ impl Guest {
     /// # Errors
     /// If it fails.
     pub fn read(&mut self, sector: u64, bytes: u32) -> anyhow::Result<Vec<u8>> {
-        let chain = self.ask(0, &[Piece::Out(header(kind::IN, sector)), Piece::In(bytes), Piece::In(1)])?;
+        let chain =
+            self.ask(0, &[Piece::Out(header(kind::IN, sector)), Piece::In(bytes), Piece::In(1)])?;
         let (_, written) = self.used(0)?;
         let status = self.memory.read(chain.status(), 1)?[0];
         ensure!(status == OK, "read failed: sector={sector} bytes={bytes} status={status}");
@@ -439,7 +463,8 @@ impl Guest {
     /// If it does not answer.
     pub fn config(&mut self, offset: u32, bytes: u32) -> anyhow::Result<Vec<u8>> {
         let room = vec![0; bytes as usize];
-        let (_, config) = self.frontend.get_config(offset, bytes, VhostUserConfigFlags::empty(), &room)?;
+        let (_, config) =
+            self.frontend.get_config(offset, bytes, VhostUserConfigFlags::empty(), &room)?;
         Ok(config)
     }
 
@@ -451,8 +476,13 @@ impl Guest {
         let (area, file) = self.inflight.as_ref().context("nothing is recorded")?;
         let each = area.mmap_size / u64::from(area.num_queues);
         let mut bytes = vec![0; each as usize];
-        std::os::unix::fs::FileExt::read_exact_at(file, &mut bytes, area.mmap_offset + queue as u64 * each)?;
-        // struct QueueRegionSplit: 16 bytes, then 16 for each descriptor. The first of these is its in-flight flag.
+        std::os::unix::fs::FileExt::read_exact_at(
+            file,
+            &mut bytes,
+            area.mmap_offset + queue as u64 * each,
+        )?;
+        // struct QueueRegionSplit: 16 bytes, then 16 for each descriptor. The first of these is its
+        // in-flight flag.
         let flags = bytes[16..].chunks_exact(16).take(usize::from(area.queue_size));
         Ok((0..).zip(flags).filter(|(_, state)| state[0] == 1).map(|(head, _)| head).collect())
     }

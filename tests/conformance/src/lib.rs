@@ -1,12 +1,15 @@
-//! Tests exports with clients of other projects. For NBD: nbdinfo, nbdcopy, qemu-img, qemu-io, fio and the `nbd` crate. For vhost-user-blk:
-//! the `blkio` crate, and the front-end of the `vhost` crate.
+//! Tests exports with clients of other projects. For NBD: nbdinfo, nbdcopy, qemu-img, qemu-io, fio
+//! and the `nbd` crate. For vhost-user-blk: the `blkio` crate, and the front-end of the `vhost`
+//! crate.
 //!
-//! One file for each behaviour. Those that NBD and vhost-user-blk share are in `tests/behaviours/`: each is written once for a [`disk`],
-//! and tested in every [`place`]. Those of NBD alone are in `tests/`.
+//! One file for each behaviour. Those that NBD and vhost-user-blk share are in `tests/behaviours/`:
+//! each is written once for a [`disk`], and tested in every [`place`]. Those of NBD alone are in
+//! `tests/`.
 //!
-//! One file for each kind of bad input. `tests/bad_input/` is for NBD: [`raw`] sends single bytes, and [`stage`] checks nebd meanwhile.
-//! `tests/bad_guest/` and `tests/bad_message/` are for vhost-user-blk: [`guest`] is driver and front-end, and [`guest::stage`] checks nebd.
-//! Must never know: how Spline works.
+//! One file for each kind of bad input. `tests/bad_input/` is for NBD: [`raw`] sends single bytes,
+//! and [`stage`] checks nebd meanwhile. `tests/bad_guest/` and `tests/bad_message/` are for
+//! vhost-user-blk: [`guest`] is driver and front-end, and [`guest::stage`] checks nebd. Must never
+//! know: how Spline works.
 
 pub mod disk;
 pub mod extended;
@@ -34,7 +37,8 @@ pub fn pattern(seed: u64, offset: u64, bytes: usize) -> Vec<u8> {
     out
 }
 
-/// Creates a sparse image. `parts` (offset, bytes) contain data, the rest are holes. Returns the number of data bytes.
+/// Creates a sparse image. `parts` (offset, bytes) contain data, the rest are holes. Returns the
+/// number of data bytes.
 ///
 /// # Errors
 /// Those of the file system.
@@ -61,7 +65,10 @@ pub fn same_content(a: &Path, b: &Path) -> anyhow::Result<()> {
         let length = (bytes - at).min(MIB) as usize;
         a.read_exact_at(&mut left[..length], at)?;
         b.read_exact_at(&mut right[..length], at)?;
-        ensure!(left[..length] == right[..length], "contents differ: within the MiB at offset={at}");
+        ensure!(
+            left[..length] == right[..length],
+            "contents differ: within the MiB at offset={at}"
+        );
         at += length as u64;
     }
     Ok(())

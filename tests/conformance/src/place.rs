@@ -1,5 +1,5 @@
-//! The places in which behaviours are tested: NBD and vhost-user-blk, with files and with a cluster. The vhost-user-blk export of
-//! qemu-storage-daemon shows that the tests are right.
+//! The places in which behaviours are tested: NBD and vhost-user-blk, with files and with a
+//! cluster. The vhost-user-blk export of qemu-storage-daemon shows that the tests are right.
 
 use crate::disk::Disk;
 use crate::disk::nbd::NbdDisk;
@@ -50,7 +50,11 @@ impl Place {
 
     /// qemu-storage-daemon, with files in `dir`.
     pub fn storage_daemon(dir: &Path) -> Self {
-        Self { front: Front::Vhost, ground: Ground::StorageDaemon(dir.to_owned()), disks: Cell::new(0) }
+        Self {
+            front: Front::Vhost,
+            ground: Ground::StorageDaemon(dir.to_owned()),
+            disks: Cell::new(0),
+        }
     }
 
     /// Creates and serves a disk of `bytes`.
@@ -79,13 +83,17 @@ impl Place {
                 let file = dir.join(format!("{name}.img"));
                 std::fs::File::create(&file)?.set_len(bytes)?;
                 let serving = Serving { read_only, queues: QUEUES };
-                return Ok(Served::StorageDaemon(StorageDaemon::start(dir, &name, &file, serving)?));
+                return Ok(Served::StorageDaemon(StorageDaemon::start(
+                    dir, &name, &file, serving,
+                )?));
             }
         };
         let volume = rig.create(&name, bytes)?;
         Ok(match self.front {
             Front::Nbd => Served::Nbd(rig.export(&volume, read_only)?),
-            Front::Vhost => Served::Vhost(rig.export_to_guest(&volume, Shown { read_only, queues: QUEUES })?),
+            Front::Vhost => {
+                Served::Vhost(rig.export_to_guest(&volume, Shown { read_only, queues: QUEUES })?)
+            }
         })
     }
 
@@ -126,7 +134,9 @@ impl Served {
         Ok(match self {
             Self::Nbd(export) => Box::new(NbdDisk::open(&export.socket, &export.volume, queues)?),
             Self::Vhost(export) => Box::new(GuestDisk::open(&export.socket, queues, read_only)?),
-            Self::StorageDaemon(daemon) => Box::new(GuestDisk::open(&daemon.socket, queues, read_only)?),
+            Self::StorageDaemon(daemon) => {
+                Box::new(GuestDisk::open(&daemon.socket, queues, read_only)?)
+            }
         })
     }
 
@@ -174,7 +184,12 @@ pub fn try_all(place: &Place, behaviours: &[Behaviour]) -> anyhow::Result<()> {
         failed.extend(outcome.err().map(|error| format!("{name}: {error:#}")));
     }
     if !failed.is_empty() {
-        bail!("{} of {} behaviours do not hold:\n{}", failed.len(), behaviours.len(), failed.join("\n"));
+        bail!(
+            "{} of {} behaviours do not hold:\n{}",
+            failed.len(),
+            behaviours.len(),
+            failed.join("\n")
+        );
     }
     Ok(())
 }

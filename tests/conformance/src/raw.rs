@@ -1,7 +1,8 @@
-//! An NBD client that sends exactly what a test tells it, valid or not, and returns every answer unchanged.
+//! An NBD client that sends exactly what a test tells it, valid or not, and returns every answer
+//! unchanged.
 //!
-//! Called by the tests of bad inputs. Numbers and layouts are written again from NBD proto.md, so that this client does not repeat mistakes
-//! of the server. Must never know: the server's code.
+//! Called by the tests of bad inputs. Numbers and layouts are written again from NBD proto.md, so
+//! that this client does not repeat mistakes of the server. Must never know: the server's code.
 
 use anyhow::{Context, bail, ensure};
 use spline_harness::Export;
@@ -308,13 +309,16 @@ impl Raw {
         }
     }
 
-    /// Sends bytes although the server may be closing the connection, and waits until it has closed it without sending anything.
+    /// Sends bytes although the server may be closing the connection, and waits until it has closed
+    /// it without sending anything.
     ///
     /// # Errors
     /// As [`Raw::closed`].
     pub fn cut_by(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
         match self.stream.write_all(bytes) {
-            Err(error) if !matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) => {
+            Err(error)
+                if !matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) =>
+            {
                 Err(error).context("sending")
             }
             _ => self.closed(),
@@ -356,7 +360,12 @@ impl Raw {
     ///
     /// # Errors
     /// If they differ.
-    pub fn expect(&mut self, name: u32, data: &[u8], kinds: &[u32]) -> anyhow::Result<Vec<OptionReply>> {
+    pub fn expect(
+        &mut self,
+        name: u32,
+        data: &[u8],
+        kinds: &[u32],
+    ) -> anyhow::Result<Vec<OptionReply>> {
         self.send(&option(name, data))?;
         self.expect_replies(name, kinds)
     }
@@ -381,7 +390,8 @@ impl Raw {
         let replies = self.replies(opt::GO)?;
         ensure!(replies.last().is_some_and(|reply| reply.kind == rep::ACK), "{replies:?}");
         let export = replies.iter().find_map(|reply| reply.data.strip_prefix(&[0, 0]));
-        let (size, flags) = export.and_then(|data| data.split_first_chunk()).context("no NBD_INFO_EXPORT")?;
+        let (size, flags) =
+            export.and_then(|data| data.split_first_chunk()).context("no NBD_INFO_EXPORT")?;
         Ok((u64::from_be_bytes(*size), u16::from_be_bytes(flags.try_into()?)))
     }
 
@@ -389,13 +399,18 @@ impl Raw {
     ///
     /// # Errors
     /// If the export is refused, or does not report its block sizes.
-    pub fn go_with_block_size(&mut self, name: &[u8], wanted: &[u16]) -> anyhow::Result<(u64, u16, u32)> {
+    pub fn go_with_block_size(
+        &mut self,
+        name: &[u8],
+        wanted: &[u16],
+    ) -> anyhow::Result<(u64, u16, u32)> {
         self.send(&option(opt::GO, &info_data(name, wanted)))?;
         let replies = self.replies(opt::GO)?;
         let said = |kind: u8| replies.iter().find_map(|reply| reply.data.strip_prefix(&[0, kind]));
         let (size, flags) =
             said(0).and_then(|data| data.split_first_chunk()).context("no NBD_INFO_EXPORT")?;
-        let preferred = said(3).and_then(|data| data.get(4..8)).context("no NBD_INFO_BLOCK_SIZE")?;
+        let preferred =
+            said(3).and_then(|data| data.get(4..8)).context("no NBD_INFO_BLOCK_SIZE")?;
         Ok((
             u64::from_be_bytes(*size),
             u16::from_be_bytes(flags.try_into()?),
@@ -445,7 +460,8 @@ impl Raw {
         Ok(Chunk { done: flags == 1, kind, cookie, data: self.bytes(length as usize)? })
     }
 
-    /// Sends a request and checks the error number of its simple reply. The caller must read the data of a successful read.
+    /// Sends a request and checks the error number of its simple reply. The caller must read the
+    /// data of a successful read.
     ///
     /// # Errors
     /// If it is another one.
@@ -460,7 +476,8 @@ impl Raw {
         let found = self.simple()?;
         ensure!(
             found == (cookie, wanted),
-            "command={command} flags={flags:#x} offset={offset} length={length} cookie={:#x} errno={} wanted={wanted}",
+            "command={command} flags={flags:#x} offset={offset} length={length} cookie={:#x} \
+             errno={} wanted={wanted}",
             found.0,
             found.1
         );

@@ -1,4 +1,5 @@
-//! The environment for bad inputs: a disk, and another client that must keep working. It also checks nebd's memory and sockets.
+//! The environment for bad inputs: a disk, and another client that must keep working. It also
+//! checks nebd's memory and sockets.
 //!
 //! Called by the tests of bad inputs. Must never know: what is bad about an input.
 
@@ -10,8 +11,8 @@ use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-/// Size of the disk in bytes: larger than the largest request, so that a request can be too long without exceeding the disk. The whole disk
-/// is a hole.
+/// Size of the disk in bytes: larger than the largest request, so that a request can be too long
+/// without exceeding the disk. The whole disk is a hole.
 pub const DISK: u64 = 64 * MIB;
 /// The part of the disk for the other client, at the end.
 const BYSTANDER: u64 = 64 << 10;
@@ -31,8 +32,8 @@ pub struct Stage {
     pub export: Export,
 }
 
-/// Runs a test with a disk. Afterwards checks that the other client has worked all the time, that all sockets of the test are closed, and
-/// that nebd has not grown.
+/// Runs a test with a disk. Afterwards checks that the other client has worked all the time, that
+/// all sockets of the test are closed, and that nebd has not grown.
 ///
 /// # Errors
 /// The failed check.
@@ -40,7 +41,8 @@ pub fn play(test: impl FnOnce(&Stage) -> anyhow::Result<()>) -> anyhow::Result<(
     play_on(&|rig| rig.serve("disk", DISK), GROWTH_KIB, test)
 }
 
-/// Like [`play`], but the gateway serves the disk itself, so that a test can delay requests by suspending it.
+/// Like [`play`], but the gateway serves the disk itself, so that a test can delay requests by
+/// suspending it.
 ///
 /// # Errors
 /// The failed check.
@@ -105,7 +107,10 @@ fn work(witness: &mut Raw, round: u64, read_only: bool) -> anyhow::Result<()> {
     }
     let data = pattern(round, place, 4096);
     witness.write(place, &data)?;
-    ensure!(witness.read(place, 4096)? == data, "read something else than was written: offset={place}");
+    ensure!(
+        witness.read(place, 4096)? == data,
+        "read something else than was written: offset={place}"
+    );
     Ok(())
 }
 
@@ -147,7 +152,8 @@ impl Stage {
     /// Number of nebd's open sockets.
     fn sockets(&self) -> anyhow::Result<usize> {
         let dir = format!("/proc/{}/fd", self.nebd_id()?);
-        let links = std::fs::read_dir(&dir)?.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
+        let links = std::fs::read_dir(&dir)?
+            .filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
         Ok(links.filter(|to| to.to_string_lossy().starts_with("socket:")).count())
     }
 
@@ -163,7 +169,8 @@ impl Stage {
     /// The highest memory use of nebd so far, KiB (VmHWM).
     fn peak_kib(&self) -> anyhow::Result<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.nebd_id()?))?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("no VmHWM")?;
+        let line =
+            status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("no VmHWM")?;
         Ok(line.trim().trim_end_matches(" kB").parse()?)
     }
 

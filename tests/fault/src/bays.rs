@@ -1,6 +1,8 @@
-//! The disks of a cluster's chunkservers, which a test swaps, replaces, unmounts and fills. Needs root.
+//! The disks of a cluster's chunkservers, which a test swaps, replaces, unmounts and fills. Needs
+//! root.
 //!
-//! One disk is small. A link leads to it, which is moved like the directories that stand for the other disks.
+//! One disk is small. A link leads to it, which is moved like the directories that stand for the
+//! other disks.
 
 use crate::failover::{replace_disk, wait_until_refilled};
 use crate::workload::RECOVERY_LIMIT;
@@ -46,7 +48,8 @@ impl Bays {
         if number == 0 { self.first_data_dir() } else { cluster.data_dir(number) }
     }
 
-    /// Puts an empty directory in place of a data directory, or only of its `part`. With `is_mounted`, undoes that.
+    /// Puts an empty directory in place of a data directory, or only of its `part`. With
+    /// `is_mounted`, undoes that.
     ///
     /// # Errors
     /// Those of the system.
@@ -85,8 +88,9 @@ impl Bays {
         cluster.wait_until_led()
     }
 
-    /// Gives the small disk room if the majority will need it without chunkserver `number`. A replica that has been away may need room
-    /// to catch up, and its copyset would rightly wait for that.
+    /// Gives the small disk room if the majority will need it without chunkserver `number`. A
+    /// replica that has been away may need room to catch up, and its copyset would rightly wait for
+    /// that.
     ///
     /// # Errors
     /// Those of the system.
@@ -114,8 +118,8 @@ impl Bays {
         wait_until_refilled(cluster, number, before)
     }
 
-    /// Fills the small disk as another program would. Then uses up the space that its chunkserver has kept ready, with ballast in `export`
-    /// from `offset` on, until a write is refused.
+    /// Fills the small disk as another program would. Then uses up the space that its chunkserver
+    /// has kept ready, with ballast in `export` from `offset` on, until a write is refused.
     ///
     /// # Errors
     /// If none is.
@@ -149,7 +153,10 @@ impl Bays {
             }
             cluster.wait_until_told()?;
             let servers = cluster.status()?.servers;
-            ensure!(!servers.iter().any(|server| server.full && server.state == "up"), "{servers:?}");
+            ensure!(
+                !servers.iter().any(|server| server.full && server.state == "up"),
+                "{servers:?}"
+            );
             Ok(Some(()))
         })?;
         // A chunkserver reports again only after it has taken in the answer to the report before.
@@ -161,7 +168,8 @@ impl Bays {
     }
 }
 
-/// Sends requests from another thread, so that a missing answer fails the test and does not hang it.
+/// Sends requests from another thread, so that a missing answer fails the test and does not hang
+/// it.
 fn in_time(
     what: &str,
     export: &Export,

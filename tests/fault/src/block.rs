@@ -3,7 +3,8 @@
 /// Bytes of a block.
 pub const BYTES: usize = 4096;
 
-/// The content of write number `version` to block `block`. Version 0 is a block that was never written.
+/// The content of write number `version` to block `block`. Version 0 is a block that was never
+/// written.
 pub fn fill(block: u64, version: u64) -> Vec<u8> {
     let mut out = Vec::with_capacity(BYTES);
     if version == 0 {
@@ -34,11 +35,14 @@ pub fn read(block: u64, bytes: &[u8]) -> Result<u64, String> {
         return Ok(version);
     }
     let place = bytes.iter().zip(&wanted).position(|(found, wanted)| found != wanted);
-    Err(format!("block holds what no write made: block={block} version={version} differs_at={place:?}"))
+    Err(format!(
+        "block holds what no write made: block={block} version={version} differs_at={place:?}"
+    ))
 }
 
 fn mix(block: u64, version: u64, word: u64) -> u64 {
-    let mut z = block.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ version.wrapping_mul(0xd134_2543_de82_ef95);
+    let mut z =
+        block.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ version.wrapping_mul(0xd134_2543_de82_ef95);
     z = z.wrapping_add(word.wrapping_mul(0xa076_1d64_78bd_642f));
     z = (z ^ (z >> 32)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z ^ (z >> 29)

@@ -1,6 +1,7 @@
 //! Creates builds of the gateway that fail during an upgrade, for the gateway under test.
 //!
-//! Called by tests of upgrades. The name of a build says how it fails; the program `broken_gateway` reads it.
+//! Called by tests of upgrades. The name of a build says how it fails; the program `broken_gateway`
+//! reads it.
 
 use crate::workload::RECOVERY_LIMIT;
 use anyhow::Context;
@@ -8,7 +9,8 @@ use spline_harness::{binaries, wait_until};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-/// Creates the build that fails as `name` says in `dir`, where no other user may write. `program` is the path of `broken_gateway`.
+/// Creates the build that fails as `name` says in `dir`, where no other user may write. `program`
+/// is the path of `broken_gateway`.
 ///
 /// # Errors
 /// Those of the system.
@@ -24,7 +26,8 @@ pub fn build(dir: &Path, program: &Path, name: &str) -> anyhow::Result<PathBuf> 
     Ok(path)
 }
 
-/// Waits until `build` has reached the message at which it waits. Returns the process id of the real gateway that it has started.
+/// Waits until `build` has reached the message at which it waits. Returns the process id of the
+/// real gateway that it has started.
 ///
 /// # Errors
 /// If it does not reach the message.

@@ -1,7 +1,7 @@
 //! A cluster on one machine whose processes are hosts of their own, and speak TLS with each other.
 //!
-//! The first chunkserver is on the metadata server's host. The others and the gateway are on hosts that have the names of their
-//! processes, and only the role that they need.
+//! The first chunkserver is on the metadata server's host. The others and the gateway are on hosts
+//! that have the names of their processes, and only the role that they need.
 
 use crate::operator::insist;
 use anyhow::Context;
@@ -22,14 +22,16 @@ impl Keys {
         self.0.path().join(host)
     }
 
-    /// Lets a host join with these roles, separated by commas. Returns the lines for the configs of its processes.
+    /// Lets a host join with these roles, separated by commas. Returns the lines for the configs of
+    /// its processes.
     ///
     /// # Errors
     /// Why that is refused.
     pub fn join(&self, cluster: &Cluster, host: &str, roles: &str) -> anyhow::Result<String> {
         let invited = insist(cluster, &["host", "add", host, "--only", roles])?;
         let token = invited[0]["token"].as_str().context("no token")?;
-        let mut join = cluster.command(&["join", &cluster.mds_address().to_string(), token, "--again"])?;
+        let mut join =
+            cluster.command(&["join", &cluster.mds_address().to_string(), token, "--again"])?;
         tool::run(join.env("SPLINE_TRUST_DIR", self.dir(host)))?;
         Ok(self.config(host))
     }
@@ -61,7 +63,8 @@ pub fn start(copysets: Option<u32>) -> anyhow::Result<(Cluster, Keys)> {
         keys.join(&cluster, "gateway", "gateway")?,
     ];
     let dir = cluster.dir().to_owned();
-    let mut processes: Vec<_> = cluster.chunkservers.iter_mut().chain([&mut cluster.gateway]).collect();
+    let mut processes: Vec<_> =
+        cluster.chunkservers.iter_mut().chain([&mut cluster.gateway]).collect();
     for (process, config) in processes.iter_mut().zip(joined) {
         process.kill9()?;
         let file = dir.join(format!("{}.toml", process.name()));
@@ -73,9 +76,12 @@ pub fn start(copysets: Option<u32>) -> anyhow::Result<(Cluster, Keys)> {
     Ok((cluster, keys))
 }
 
-/// Chunk requests and raft messages that the running chunkservers have received: without TLS, and with it.
+/// Chunk requests and raft messages that the running chunkservers have received: without TLS, and
+/// with it.
 pub fn frames(cluster: &Cluster) -> [f64; 2] {
     ["plain", "tls"].map(|way| {
-        cluster.metric_of_all(&format!("spline_chunkserver_received_frames_total{{transport=\"{way}\"}}"))
+        cluster.metric_of_all(&format!(
+            "spline_chunkserver_received_frames_total{{transport=\"{way}\"}}"
+        ))
     })
 }

@@ -1,5 +1,5 @@
-//! Two clients that verify their data while the servers of a cluster change: one needs only chunkservers, the other keeps allocating.
-//! Neither may get an error or lose its connection.
+//! Two clients that verify their data while the servers of a cluster change: one needs only
+//! chunkservers, the other keeps allocating. Neither may get an error or lose its connection.
 
 use crate::history::History;
 use crate::spread::{self, Spread, SpreadLoad};
@@ -32,9 +32,15 @@ impl Clients {
             cluster.create_volume(&name, &bytes.to_string())?;
             cluster.export(&name, false)
         };
-        let exports = [serve("steady", workload::EXPORT_BYTES)?, serve("spread", spread::EXPORT_BYTES)?];
-        let steady =
-            Workload::start_with(DEPTH, &exports[0].socket, &exports[0].volume, History::new(BLOCKS), seed);
+        let exports =
+            [serve("steady", workload::EXPORT_BYTES)?, serve("spread", spread::EXPORT_BYTES)?];
+        let steady = Workload::start_with(
+            DEPTH,
+            &exports[0].socket,
+            &exports[0].volume,
+            History::new(BLOCKS),
+            seed,
+        );
         let clients = Self { steady, spread: SpreadLoad::start(&exports[1], seed)?, exports };
         clients.go_on()?;
         Ok(clients)
@@ -76,8 +82,8 @@ impl Clients {
         self.io_goes_on()
     }
 
-    /// Ends the clients, checks all blocks and closes the volumes. The gateway is restarted before the new segments are read, so that it
-    /// must ask the metadata servers for them.
+    /// Ends the clients, checks all blocks and closes the volumes. The gateway is restarted before
+    /// the new segments are read, so that it must ask the metadata servers for them.
     ///
     /// # Errors
     /// The defect that a client has found.
@@ -96,7 +102,9 @@ impl Clients {
         self.steady.wait_for_progress(PROGRESS).context("after a restart of the gateway")?;
         self.steady.finish()?;
         spread.verify(&self.exports[1])?;
-        self.exports.iter_mut().try_for_each(|export| export.nebd.terminate(RECOVERY_LIMIT).map(drop))?;
+        self.exports
+            .iter_mut()
+            .try_for_each(|export| export.nebd.terminate(RECOVERY_LIMIT).map(drop))?;
         Ok(spread)
     }
 }

@@ -15,7 +15,11 @@ use std::path::PathBuf;
 ///
 /// # Errors
 /// Those of the system.
-pub fn find(cluster: &Cluster, chunkserver: usize, bytes: &[u8]) -> anyhow::Result<Option<(PathBuf, u64)>> {
+pub fn find(
+    cluster: &Cluster,
+    chunkserver: usize,
+    bytes: &[u8],
+) -> anyhow::Result<Option<(PathBuf, u64)>> {
     for slab in fs::read_dir(cluster.data_dir(chunkserver).join("pool"))? {
         let slab = slab?.path();
         let content = fs::read(&slab)?;
@@ -37,7 +41,8 @@ pub fn damage(cluster: &Cluster, chunkserver: usize, number: u64) -> anyhow::Res
     Ok(file.write_all_at(&[bytes[100] ^ 4], offset + 100)?)
 }
 
-/// Changes one bit in each copy of these blocks that a chunkserver has, and returns their number. It may be writing meanwhile.
+/// Changes one bit in each copy of these blocks that a chunkserver has, and returns their number.
+/// It may be writing meanwhile.
 ///
 /// # Errors
 /// Those of the system.
@@ -60,8 +65,8 @@ pub fn rot(cluster: &Cluster, chunkserver: usize, blocks: &[Vec<u8>]) -> anyhow:
     Ok(count)
 }
 
-/// Checks that all replicas are the same, and that no block was ever damaged. Clients would notice neither: they read from leaders, which
-/// repair what they find.
+/// Checks that all replicas are the same, and that no block was ever damaged. Clients would notice
+/// neither: they read from leaders, which repair what they find.
 ///
 /// # Errors
 /// What a check of all disks has found, or a chunkserver has logged.
@@ -69,15 +74,18 @@ pub fn check_all_sound(cluster: &mut Cluster) -> anyhow::Result<()> {
     check_sound_except(cluster, None)
 }
 
-/// As [`check_all_sound`], but the `rotten` chunkserver may have repaired blocks. So may others once they have installed a copy of a
-/// replica, because that brings its damaged blocks along, marked as such.
+/// As [`check_all_sound`], but the `rotten` chunkserver may have repaired blocks. So may others
+/// once they have installed a copy of a replica, because that brings its damaged blocks along,
+/// marked as such.
 ///
 /// # Errors
 /// As there.
 pub fn check_sound_except(cluster: &mut Cluster, rotten: Option<usize>) -> anyhow::Result<()> {
     cluster.wait_until_led()?;
     // A replica that is still catching up can not be compared yet.
-    wait_until("a check of all disks", RECOVERY_LIMIT, || cluster.spline(&["cluster", "scrub"]).map(Some))?;
+    wait_until("a check of all disks", RECOVERY_LIMIT, || {
+        cluster.spline(&["cluster", "scrub"]).map(Some)
+    })?;
     for (at, server) in cluster.chunkservers.iter().enumerate() {
         let log = server.log()?;
         let mut may_have_damage = Some(at) == rotten;

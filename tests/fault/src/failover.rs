@@ -9,8 +9,8 @@ use spline_harness::{Cluster, Export, wait_until};
 /// Enough answers for every chunk of the workload to be written again.
 const PROGRESS: u64 = 600;
 
-/// Starts chunkserver `number`, whose id was `before`, with a new disk. If the metadata server asks for that, declares the old disk lost.
-/// Waits until the chunkserver has another id.
+/// Starts chunkserver `number`, whose id was `before`, with a new disk. If the metadata server asks
+/// for that, declares the old disk lost. Waits until the chunkserver has another id.
 ///
 /// # Errors
 /// If it can not join.
@@ -28,7 +28,8 @@ pub fn replace_disk(cluster: &mut Cluster, number: usize, before: u64) -> anyhow
     })
 }
 
-/// Waits until chunkserver `number`, whose id was `before`, is a member of every copyset under another id, and the old one of none.
+/// Waits until chunkserver `number`, whose id was `before`, is a member of every copyset under
+/// another id, and the old one of none.
 ///
 /// # Errors
 /// If that takes too long.
@@ -37,14 +38,19 @@ pub fn wait_until_refilled(cluster: &Cluster, number: usize, before: u64) -> any
         let status = cluster.status()?;
         let now = status.server(number).map_or(0, |server| server.id);
         let refilled = |members: &Vec<u64>| members.contains(&now) && !members.contains(&before);
-        ensure!(now != before && status.members.iter().all(refilled), "id={now} {:?}", status.members);
+        ensure!(
+            now != before && status.members.iter().all(refilled),
+            "id={now} {:?}",
+            status.members
+        );
         Ok(Some(()))
     })
 }
 
-/// Makes chunkserver `number` lead every copyset. First kills a second one while everything is written again. Then kills the third one and
-/// starts the second one again. Now only `number` has the complete log, so no other can be elected. Returns the history and the number of
-/// the chunkserver that is still down.
+/// Makes chunkserver `number` lead every copyset. First kills a second one while everything is
+/// written again. Then kills the third one and starts the second one again. Now only `number` has
+/// the complete log, so no other can be elected. Returns the history and the number of the
+/// chunkserver that is still down.
 ///
 /// # Errors
 /// If acknowledged data is lost, or the chunkserver does not become the leader.
@@ -54,7 +60,8 @@ pub fn lead_alone(
     export: &Export,
     history: History,
 ) -> anyhow::Result<(History, usize)> {
-    let others: Vec<usize> = (0..cluster.chunkservers.len()).filter(|other| *other != number).collect();
+    let others: Vec<usize> =
+        (0..cluster.chunkservers.len()).filter(|other| *other != number).collect();
     cluster.chunkservers[others[0]].kill9()?;
     let workload = Workload::start(&export.socket, &export.volume, history, 77);
     workload.wait_for_progress(PROGRESS)?;
@@ -64,7 +71,11 @@ pub fn lead_alone(
     wait_until("one server to lead everything", RECOVERY_LIMIT, || {
         let status = cluster.status()?;
         let id = status.server(number).map(|server: &Server| server.id);
-        ensure!(status.leaders.iter().all(|leader| *leader == id), "wanted={id:?} {:?}", status.leaders);
+        ensure!(
+            status.leaders.iter().all(|leader| *leader == id),
+            "wanted={id:?} {:?}",
+            status.leaders
+        );
         Ok(Some(()))
     })?;
     Ok((history, others[1]))

@@ -1,7 +1,7 @@
 //! Grey failures: a disk, a link or a host that hangs or crawls, but does not die. Needs root.
 //!
-//! Called by tests and by the benchmark. A [`Site`] is a closed cluster with default times, in which each server has a host and a disk of
-//! its own.
+//! Called by tests and by the benchmark. A [`Site`] is a closed cluster with default times, in
+//! which each server has a host and a disk of its own.
 
 mod node;
 mod site;
@@ -72,7 +72,9 @@ impl Fault {
         Ok(Some(match self {
             Self::FileSystemHangs => DiskFault::Frozen(disk.freeze()?),
             Self::DeviceHangs => DiskFault::Throttled(Throttle::new(disk, pid, Rate::Bytes(2))?),
-            Self::DiskSlow(iops) => DiskFault::Throttled(Throttle::new(disk, pid, Rate::Requests(iops))?),
+            Self::DiskSlow(iops) => {
+                DiskFault::Throttled(Throttle::new(disk, pid, Rate::Requests(iops))?)
+            }
             _ => return Ok(None),
         }))
     }

@@ -1,7 +1,8 @@
-//! The workload of [`workload`](crate::workload) as a guest sends it: over virtqueues, with its data in its own memory.
+//! The workload of [`workload`](crate::workload) as a guest sends it: over virtqueues, with its
+//! data in its own memory.
 //!
-//! A guest's disk never reconnects, so a missing answer is a defect. So is an error, unless another gateway has the volume or a disk is
-//! full.
+//! A guest's disk never reconnects, so a missing answer is a defect. So is an error, unless another
+//! gateway has the volume or a disk is full.
 
 use crate::block;
 use crate::history::History;
@@ -84,7 +85,9 @@ impl GuestLoad {
     /// As there.
     pub fn end_of_tenure(self) -> anyhow::Result<History> {
         self.told.tenure.end(Instant::now());
-        wait_until("the session to be over", RECOVERY_LIMIT, || Ok(self.thread.is_finished().then_some(())))?;
+        wait_until("the session to be over", RECOVERY_LIMIT, || {
+            Ok(self.thread.is_finished().then_some(()))
+        })?;
         self.join()
     }
 
@@ -134,9 +137,14 @@ struct Runner {
 
 impl Runner {
     fn new(socket: PathBuf, history: History, seed: u64, told: Arc<Told>) -> anyhow::Result<Self> {
-        let wish = Wish { queues: 1, queue_size: 128, read_only: false, memory: DEPTH * block::BYTES };
+        let wish =
+            Wish { queues: 1, queue_size: 128, read_only: false, memory: DEPTH * block::BYTES };
         let disk = VirtioDisk::open(&socket, wish)?;
-        ensure!(disk.facts().size >= EXPORT_BYTES, "disk is too small: bytes={}", disk.facts().size);
+        ensure!(
+            disk.facts().size >= EXPORT_BYTES,
+            "disk is too small: bytes={}",
+            disk.facts().size
+        );
         let place = |at| disk.slot(at * block::BYTES, &[block::BYTES]);
         let places = (0..DEPTH).map(place).collect::<anyhow::Result<_>>()?;
         let random = StdRng::seed_from_u64(seed);
@@ -153,7 +161,11 @@ impl Runner {
             let gap = std::mem::replace(&mut last, Instant::now()).elapsed().as_micros() as u64;
             self.told.longest_gap.fetch_max(gap, Ordering::AcqRel);
             for answer in std::mem::take(&mut answers) {
-                ensure!(matches!(answer.result, 0 | EIO), "guest got an error: result={}", answer.result);
+                ensure!(
+                    matches!(answer.result, 0 | EIO),
+                    "guest got an error: result={}",
+                    answer.result
+                );
                 if answer.result != EIO || !self.found_no_room(answer.tag) {
                     if self.refused(answer.tag, answer.result == EIO)? {
                         is_over = true;
@@ -205,8 +217,10 @@ impl Runner {
 
     /// Ends a failed request if a full disk explains that. Returns whether it does.
     fn found_no_room(&mut self, slot: usize) -> bool {
-        let is_excused = |request: &mut Request| !request.is_read && self.told.room.excuses(request.sent);
-        let Some(request) = self.requests.get_mut(slot).and_then(|place| place.take_if(is_excused)) else {
+        let is_excused =
+            |request: &mut Request| !request.is_read && self.told.room.excuses(request.sent);
+        let Some(request) = self.requests.get_mut(slot).and_then(|place| place.take_if(is_excused))
+        else {
             return false;
         };
         self.history.refused(request.block);
@@ -214,7 +228,8 @@ impl Runner {
         true
     }
 
-    /// Whether an answer means that the session is lost. That request may have been carried out or not.
+    /// Whether an answer means that the session is lost. That request may have been carried out or
+    /// not.
     fn refused(&mut self, slot: usize, failed: bool) -> anyhow::Result<bool> {
         let place = self.requests.get_mut(slot).context("unknown tag")?;
         let request = place.context("answered twice: complete_once")?;

@@ -1,17 +1,21 @@
-//! The versions that each block may have: checks linearizability per block, including writes with an unknown result.
+//! The versions that each block may have: checks linearizability per block, including writes with
+//! an unknown result.
 //!
-//! Has no side effects. Each block has at most one request at a time, so its history is a sequence. A read must return the last
-//! acknowledged write, or a later one with an unknown result (`acked_is_durable`). Once a read has returned a version, or a later write is
-//! acknowledged, older versions must never return (`no_late_duplicate`).
+//! Has no side effects. Each block has at most one request at a time, so its history is a sequence.
+//! A read must return the last acknowledged write, or a later one with an unknown result
+//! (`acked_is_durable`). Once a read has returned a version, or a later write is acknowledged,
+//! older versions must never return (`no_late_duplicate`).
 
 /// The state of one block.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct Register {
     /// The newest write that is known to have been carried out; 0: none.
     known: u64,
-    /// Later writes that were never answered. Each may have been carried out or not, or may still be.
+    /// Later writes that were never answered. Each may have been carried out or not, or may still
+    /// be.
     unknown: Vec<u64>,
-    /// Writes that were answered with an error. Unlike those of an ended connection, they may still be carried out after a read.
+    /// Writes that were answered with an error. Unlike those of an ended connection, they may still
+    /// be carried out after a read.
     refused: Vec<u64>,
     /// Versions that are zeros, oldest first.
     zeroed: Vec<u64>,
@@ -97,7 +101,9 @@ impl History {
         let register = &mut self.registers[block];
         // Zeros do not tell their version. The oldest one that explains them rules out least.
         let zeros = || {
-            std::iter::once(0).chain(register.zeroed.iter().copied()).find(|zeros| register.may_have(*zeros))
+            std::iter::once(0)
+                .chain(register.zeroed.iter().copied())
+                .find(|zeros| register.may_have(*zeros))
         };
         let version = if version == 0 { zeros().unwrap_or(0) } else { version };
         if !register.may_have(version) {
@@ -108,10 +114,13 @@ impl History {
                 }
                 _ => "a write that a newer one had replaced",
             };
-            return Err(format!("block shows {what}: block={block} version={version} register={register:?}"));
+            return Err(format!(
+                "block shows {what}: block={block} version={version} register={register:?}"
+            ));
         }
-        // From now on, older versions must not return. A write with an unknown result can not arrive later either: its connection is
-        // closed, and the next one is served, so the write has ended.
+        // From now on, older versions must not return. A write with an unknown result can not
+        // arrive later either: its connection is closed, and the next one is served, so the write
+        // has ended.
         register.settle(version);
         Ok(())
     }

@@ -1,7 +1,8 @@
 //! Large writes, small writes into them, discards and reads, on an export whose nebd is not killed.
 //!
-//! Each lane is a thread with its own connection, blocks and history, and one request at a time. Its blocks lie on both sides of the border
-//! between two chunks. So some requests are split, and neighbouring lanes change one chunk at the same time.
+//! Each lane is a thread with its own connection, blocks and history, and one request at a time.
+//! Its blocks lie on both sides of the border between two chunks. So some requests are split, and
+//! neighbouring lanes change one chunk at the same time.
 
 use crate::block;
 use crate::history::History;
@@ -60,7 +61,8 @@ impl LargeLoad {
             let random = StdRng::seed_from_u64(seed.wrapping_add(number));
             threads.push(std::thread::spawn(move || {
                 // Callers that wait for progress only see that there is none.
-                lane.run(client, random, &told).inspect_err(|error| eprintln!("large workload: {error:#}"))
+                lane.run(client, random, &told)
+                    .inspect_err(|error| eprintln!("large workload: {error:#}"))
             }));
         }
         Ok(Self { told, threads })
@@ -105,7 +107,10 @@ impl LargeLoad {
         wait_until("the last large requests to be answered", RECOVERY_LIMIT, || {
             Ok(self.threads.iter().all(JoinHandle::is_finished).then_some(()))
         })?;
-        self.threads.into_iter().map(|lane| lane.join().map_err(|_| anyhow!("workload panicked"))?).collect()
+        self.threads
+            .into_iter()
+            .map(|lane| lane.join().map_err(|_| anyhow!("workload panicked"))?)
+            .collect()
     }
 }
 
@@ -125,7 +130,12 @@ impl Lane {
         self.read(&mut connect(export)?, 0..BLOCKS)
     }
 
-    fn run(mut self, mut client: Connection, mut random: StdRng, told: &Told) -> anyhow::Result<Self> {
+    fn run(
+        mut self,
+        mut client: Connection,
+        mut random: StdRng,
+        told: &Told,
+    ) -> anyhow::Result<Self> {
         let mut recent = 0..BLOCKS;
         while !told.stop.load(Ordering::Acquire) {
             let (kind, blocks) = choose(&mut random, &recent);
@@ -145,14 +155,18 @@ impl Lane {
 
     /// Offset and length of some blocks.
     fn place(&self, blocks: &Range<usize>) -> (u64, u32) {
-        ((self.first + blocks.start as u64) * block::BYTES as u64, (blocks.len() * block::BYTES) as u32)
+        (
+            (self.first + blocks.start as u64) * block::BYTES as u64,
+            (blocks.len() * block::BYTES) as u32,
+        )
     }
 
     fn read(&mut self, client: &mut Connection, blocks: Range<usize>) -> anyhow::Result<()> {
         let (offset, length) = self.place(&blocks);
         let data = client.succeed(Kind::Read, offset, length, &[])?;
         for (number, bytes) in blocks.zip(data.chunks_exact(block::BYTES)) {
-            let version = block::read(self.first + number as u64, bytes).map_err(anyhow::Error::msg)?;
+            let version =
+                block::read(self.first + number as u64, bytes).map_err(anyhow::Error::msg)?;
             self.history.read(number, version).map_err(anyhow::Error::msg)?;
         }
         Ok(())
@@ -168,9 +182,10 @@ impl Lane {
         let mut data = Vec::new();
         for number in blocks.clone() {
             match kind {
-                Kind::Write => {
-                    data.extend(block::fill(self.first + number as u64, self.history.begin_write(number)))
-                }
+                Kind::Write => data.extend(block::fill(
+                    self.first + number as u64,
+                    self.history.begin_write(number),
+                )),
                 _ => self.history.begin_zeroing(number),
             }
         }
@@ -190,10 +205,12 @@ impl Lane {
     }
 }
 
-/// The next request. `recent` are the blocks of the last large write, which the log most likely still has.
+/// The next request. `recent` are the blocks of the last large write, which the log most likely
+/// still has.
 fn choose(random: &mut StdRng, recent: &Range<usize>) -> (Kind, Range<usize>) {
     let from = |start: usize, length: usize| start..BLOCKS.min(start + length);
-    let whole = from(random.random_range(0..PARTS) * PART, random.random_range(1..=PARTS_MAX) * PART);
+    let whole =
+        from(random.random_range(0..PARTS) * PART, random.random_range(1..=PARTS_MAX) * PART);
     let ragged = from(random.random_range(0..BLOCKS), random.random_range(1..=PARTS_MAX * PART));
     let small = from(random.random_range(recent.clone()), random.random_range(1..=3));
     match random.random_range(0..100) {

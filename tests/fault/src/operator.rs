@@ -1,6 +1,7 @@
 //! What an operator does with `spline` when disks come and go, and what must be true afterwards.
 //!
-//! Chunkservers are named by their index in [`Cluster::chunkservers`], unless a parameter is called `id`.
+//! Chunkservers are named by their index in [`Cluster::chunkservers`], unless a parameter is called
+//! `id`.
 
 use crate::workload::RECOVERY_LIMIT;
 use anyhow::{Context, ensure};
@@ -12,7 +13,8 @@ use std::time::Duration;
 /// Time limit for all replicas of a disk to move, two at a time, on a busy machine.
 pub const MOVE_LIMIT: Duration = Duration::from_secs(240);
 
-/// Runs `spline` until it succeeds. A metadata server that has just begun to lead refuses much until the chunkservers have reported.
+/// Runs `spline` until it succeeds. A metadata server that has just begun to lead refuses much
+/// until the chunkservers have reported.
 ///
 /// # Errors
 /// Why it is refused.
@@ -27,7 +29,8 @@ pub fn insist(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<Value> {
 pub fn is_refused(cluster: &Cluster, arguments: &[&str], why: &str) -> anyhow::Result<()> {
     let output = wait_calmly("a command to be refused", RECOVERY_LIMIT, || {
         let output = cluster.command(arguments)?.output()?;
-        let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+        let said =
+            String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success() || said.contains(why), "wanted={why:?} said={said}");
         Ok(Some(output))
     })?;
@@ -50,7 +53,8 @@ pub fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-/// Waits until all chunkservers have reported again, and each copyset is healthy, with three members in three zones.
+/// Waits until all chunkservers have reported again, and each copyset is healthy, with three
+/// members in three zones.
 ///
 /// # Errors
 /// The first copyset that is not.
@@ -59,12 +63,14 @@ pub fn wait_until_healthy(cluster: &Cluster) -> anyhow::Result<()> {
     wait_calmly("all copysets to be healthy", MOVE_LIMIT, || {
         let status = cluster.spline(&["cluster", "status"])?;
         let zone = |id: &Value| {
-            list(&status["chunkservers"]).iter().find(|server| server["id"] == *id)?["zone"].as_str()
+            list(&status["chunkservers"]).iter().find(|server| server["id"] == *id)?["zone"]
+                .as_str()
         };
         for copyset in list(&status["copysets"]) {
             let members = list(&copyset["members"]);
             let zones: BTreeSet<_> = members.iter().filter_map(zone).collect();
-            let is_healthy = copyset["state"] == "healthy" && members.len() == 3 && zones.len() == 3;
+            let is_healthy =
+                copyset["state"] == "healthy" && members.len() == 3 && zones.len() == 3;
             ensure!(is_healthy, "{copyset} zones={zones:?} {}", status["warnings"]);
         }
         Ok(list(&status["copysets"]).first().map(drop))
@@ -105,9 +111,15 @@ pub fn pull_disk(cluster: &mut Cluster, at: usize) -> anyhow::Result<()> {
 /// # Errors
 /// If the command returns too early, or the chunkserver stays listed.
 pub fn retire(cluster: &mut Cluster, at: usize, id: u64) -> anyhow::Result<()> {
-    insist(cluster, &["cluster", "drain", &id.to_string(), "--wait", &format!("{}s", MOVE_LIMIT.as_secs())])?;
+    insist(
+        cluster,
+        &["cluster", "drain", &id.to_string(), "--wait", &format!("{}s", MOVE_LIMIT.as_secs())],
+    )?;
     let status = wait_calmly("the status", RECOVERY_LIMIT, || cluster.status().map(Some))?;
-    ensure!(status.replicas_of(id) == 0, "drained, but still a member: chunkserver={id} {status:?}");
+    ensure!(
+        status.replicas_of(id) == 0,
+        "drained, but still a member: chunkserver={id} {status:?}"
+    );
     pull_disk(cluster, at)?;
     forget(cluster, id)
 }
@@ -125,7 +137,8 @@ pub fn forget(cluster: &Cluster, id: u64) -> anyhow::Result<()> {
     })
 }
 
-/// Stops some chunkservers for maintenance, runs `meanwhile`, and puts them back into service. `what` names them for `spline`.
+/// Stops some chunkservers for maintenance, runs `meanwhile`, and puts them back into service.
+/// `what` names them for `spline`.
 ///
 /// # Errors
 /// If one still leads when it may be stopped.

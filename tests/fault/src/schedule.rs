@@ -1,8 +1,9 @@
 //! An endless sequence of random faults, determined by a seed.
 //!
-//! Called by the test that carries out the steps. Has no side effects. At most one chunkserver is away at a time, and not for long. So
-//! there is always a majority, except for some seconds while two disks are swapped, and every request is answered in the end. One disk
-//! is full at times, while other faults go on.
+//! Called by the test that carries out the steps. Has no side effects. At most one chunkserver is
+//! away at a time, and not for long. So there is always a majority, except for some seconds while
+//! two disks are swapped, and every request is answered in the end. One disk is full at times,
+//! while other faults go on.
 
 use crate::workload::Wait;
 use rand::rngs::StdRng;
@@ -43,8 +44,8 @@ pub enum Step {
     KillFrozenGateway(Duration),
     /// Every connection between nebds and the gateway is cut.
     CutLinks,
-    /// The gateway is cut off from the metadata server, and another gateway opens one of its volumes and uses it. At the end, the first
-    /// gateway has the volume again.
+    /// The gateway is cut off from the metadata server, and another gateway opens one of its
+    /// volumes and uses it. At the end, the first gateway has the volume again.
     TakeElsewhere(Taking),
     /// The metadata server is killed and started again.
     KillMetadataServer,
@@ -126,7 +127,8 @@ impl Step {
 /// A step and its time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Planned {
-    /// The number of answers that each client gets first; 0: the step follows the previous one at once.
+    /// The number of answers that each client gets first; 0: the step follows the previous one at
+    /// once.
     pub answers: u64,
     /// What happens then.
     pub step: Step,
@@ -138,8 +140,8 @@ impl fmt::Display for Planned {
     }
 }
 
-/// The cost of each step: the longest wait of a client that fell mostly between this step and the next one. If two steps happen at once,
-/// their common cost counts for the second one.
+/// The cost of each step: the longest wait of a client that fell mostly between this step and the
+/// next one. If two steps happen at once, their common cost counts for the second one.
 #[derive(Debug, Default)]
 pub struct Costs(Vec<(Instant, Step, Duration)>);
 
@@ -196,7 +198,11 @@ impl Schedule {
 
     fn step(&mut self) -> Step {
         match &mut self.full {
-            Some(0) => return self.away.map_or(Step::FreeDisk, |(number, _)| Step::StartChunkserver(number)),
+            Some(0) => {
+                return self
+                    .away
+                    .map_or(Step::FreeDisk, |(number, _)| Step::StartChunkserver(number));
+            }
             Some(left) => *left -= 1,
             None => {}
         }
@@ -226,7 +232,9 @@ impl Schedule {
         let number = self.random.random_range(0..CHUNKSERVERS);
         match self.random.random_range(0..13) {
             // A full disk has no room for the empty directory that stands for a missing one.
-            mistake @ 0..=2 if self.full.is_none() => Step::MistakeChunkserver(number, Mistake::ALL[mistake]),
+            mistake @ 0..=2 if self.full.is_none() => {
+                Step::MistakeChunkserver(number, Mistake::ALL[mistake])
+            }
             3..=4 => Step::ReplaceDisk(number),
             5 => Step::SwapDisks(number),
             6..=8 if self.full.is_none() => Step::FillDisk,

@@ -1,5 +1,6 @@
-//! A client that keeps needing the metadata servers: it writes to one new segment after the other. In between it reads and writes older
-//! segments, also chunks of them that were never written. If a segment is allocated twice, or forgotten, a block shows an old version.
+//! A client that keeps needing the metadata servers: it writes to one new segment after the other.
+//! In between it reads and writes older segments, also chunks of them that were never written. If a
+//! segment is allocated twice, or forgotten, a block shows an old version.
 
 use crate::block;
 use crate::history::History;
@@ -21,8 +22,8 @@ const SEGMENTS: usize = 4096;
 pub const EXPORT_BYTES: u64 = (SEGMENTS as u64) << 30;
 /// Blocks of a segment, each at the start of a chunk: one for each of its copysets.
 const BLOCKS: usize = 3;
-/// While nobody waits for segments, the time between two grows by this much with each. So a slow machine does not get ever more data to
-/// move, which would make it slower still.
+/// While nobody waits for segments, the time between two grows by this much with each. So a slow
+/// machine does not get ever more data to move, which would make it slower still.
 const PAUSE_STEP: Duration = Duration::from_millis(25);
 
 /// A running workload.
@@ -41,10 +42,13 @@ impl SpreadLoad {
     pub fn start(export: &Export, seed: u64) -> anyhow::Result<Self> {
         let client = Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?;
         let (segments, (hurry, hurried)) = (Arc::new(AtomicUsize::new(0)), channel());
-        let spread = Spread { history: History::new(SEGMENTS * BLOCKS), segments: Arc::clone(&segments) };
+        let spread =
+            Spread { history: History::new(SEGMENTS * BLOCKS), segments: Arc::clone(&segments) };
         let thread = std::thread::spawn(move || {
             // Callers that wait for progress only see that there is none.
-            spread.run(client, seed, &hurried).inspect_err(|error| eprintln!("spread workload: {error:#}"))
+            spread
+                .run(client, seed, &hurried)
+                .inspect_err(|error| eprintln!("spread workload: {error:#}"))
         });
         Ok(Self { segments, hurry, thread })
     }
@@ -74,7 +78,9 @@ impl SpreadLoad {
     /// The defect that the workload has found.
     pub fn finish(self) -> anyhow::Result<Spread> {
         drop(self.hurry);
-        wait_until("the last allocation", RECOVERY_LIMIT, || Ok(self.thread.is_finished().then_some(())))?;
+        wait_until("the last allocation", RECOVERY_LIMIT, || {
+            Ok(self.thread.is_finished().then_some(()))
+        })?;
         self.thread.join().map_err(|_| anyhow!("workload panicked"))?
     }
 }
@@ -96,7 +102,12 @@ impl Spread {
             .try_for_each(|number| self.read(&mut client, number))
     }
 
-    fn run(mut self, mut client: Connection, seed: u64, hurried: &Receiver<()>) -> anyhow::Result<Self> {
+    fn run(
+        mut self,
+        mut client: Connection,
+        seed: u64,
+        hurried: &Receiver<()>,
+    ) -> anyhow::Result<Self> {
         let mut random = StdRng::seed_from_u64(seed);
         for segment in 0..SEGMENTS {
             let end = (segment + 1) * BLOCKS;
@@ -105,7 +116,9 @@ impl Spread {
             let older = random.random_range(0..end);
             self.read(&mut client, older)?;
             self.write(&mut client, older)?;
-            if hurried.recv_timeout(PAUSE_STEP * segment as u32) == Err(RecvTimeoutError::Disconnected) {
+            if hurried.recv_timeout(PAUSE_STEP * segment as u32)
+                == Err(RecvTimeoutError::Disconnected)
+            {
                 return Ok(self);
             }
         }
@@ -121,8 +134,8 @@ impl Spread {
 
     fn read(&mut self, client: &mut Connection, number: usize) -> anyhow::Result<()> {
         let data = client.succeed(Kind::Read, offset(number), block::BYTES as u32, &[])?;
-        let checked =
-            block::read(number as u64, &data).and_then(|version| self.history.read(number, version));
+        let checked = block::read(number as u64, &data)
+            .and_then(|version| self.history.read(number, version));
         checked.map_err(|error| anyhow!("{error} segment={}", number / BLOCKS))
     }
 }

@@ -1,7 +1,9 @@
-//! Clients that write stamps into the cells of a volume, discard and read them, and keep its [`Timeline`].
+//! Clients that write stamps into the cells of a volume, discard and read them, and keep its
+//! [`Timeline`].
 //!
-//! Cells have three sizes, because the store treats each differently: a sector, a block, and a whole slot. Each sector or block
-//! ends in its own crc32c, as those of some file systems do. So all versions of a block have one checksum.
+//! Cells have three sizes, because the store treats each differently: a sector, a block, and a
+//! whole slot. Each sector or block ends in its own crc32c, as those of some file systems do. So
+//! all versions of a block have one checksum.
 
 use crate::block;
 use crate::timeline::Timeline;
@@ -53,7 +55,9 @@ pub fn content(stamp: u64, length: usize) -> Vec<u8> {
 
 fn crc32c(bytes: &[u8]) -> u32 {
     static TABLE: LazyLock<[u32; 256]> = LazyLock::new(|| {
-        std::array::from_fn(|byte| (0..8).fold(byte as u32, |sum, _| (sum >> 1) ^ ((sum & 1) * 0x82f6_3b78)))
+        std::array::from_fn(|byte| {
+            (0..8).fold(byte as u32, |sum, _| (sum >> 1) ^ ((sum & 1) * 0x82f6_3b78))
+        })
     });
     let table = &*TABLE;
     !bytes.iter().fold(u32::MAX, |sum, byte| (sum >> 8) ^ table[usize::from(sum as u8 ^ byte)])
@@ -111,7 +115,8 @@ impl Shared {
     }
 
     fn run(&self, lane: usize, mut client: Connection, mut random: StdRng) -> anyhow::Result<()> {
-        // At first all lanes write into the same blocks. In a new clone each of them must fill those.
+        // At first all lanes write into the same blocks. In a new clone each of them must fill
+        // those.
         let mut first = (0..CHUNKS / 2).map(|chunk| (chunk * CHUNK_CELLS + lane, Kind::Write));
         while !self.stop.load(SeqCst) {
             let kinds = [
@@ -128,7 +133,8 @@ impl Shared {
                 % (CELLS / LANES)
                 * LANES
                 + lane;
-            let (cell, kind) = first.next().unwrap_or((cell, kinds[random.random_range(0..kinds.len())]));
+            let (cell, kind) =
+                first.next().unwrap_or((cell, kinds[random.random_range(0..kinds.len())]));
             let (offset, length) = place(cell);
             let stamp = if kind == Kind::Write { NEXT_STAMP.fetch_add(1, SeqCst) } else { 0 };
             let data = if stamp == 0 { Vec::new() } else { content(stamp, length as usize) };
@@ -167,9 +173,13 @@ impl StampLoad {
     /// If it has not.
     pub fn start(export: &Export, timeline: Timeline, seed: u64) -> anyhow::Result<Self> {
         let (stop, may_be_fenced, answered) = Default::default();
-        let shared = Arc::new(Shared { timeline: Mutex::new(timeline), answered, stop, may_be_fenced });
+        let shared =
+            Arc::new(Shared { timeline: Mutex::new(timeline), answered, stop, may_be_fenced });
         let begun = Instant::now();
-        shared.timeline().point(&read_all(export)?, begun..=Instant::now()).map_err(anyhow::Error::msg)?;
+        shared
+            .timeline()
+            .point(&read_all(export)?, begun..=Instant::now())
+            .map_err(anyhow::Error::msg)?;
         let connect = |_| Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT);
         let clients = (0..LANES).map(connect).collect::<anyhow::Result<Vec<_>>>()?;
         let spawn = |(lane, client)| {
@@ -184,7 +194,8 @@ impl StampLoad {
         self.shared.timeline()
     }
 
-    /// Another gateway is about to open the volume: from now on, errors may say that the session is lost.
+    /// Another gateway is about to open the volume: from now on, errors may say that the session is
+    /// lost.
     pub fn threaten(&self) {
         self.shared.may_be_fenced.store(true, SeqCst);
     }
@@ -194,12 +205,16 @@ impl StampLoad {
     /// # Errors
     /// If they take too long, or a client has found a defect.
     pub fn wait_for_progress(&mut self, count: u64) -> anyhow::Result<()> {
-        let wanted =
-            self.shared.answered.each_ref().map(|answered| (answered, answered.load(SeqCst) + count));
+        let wanted = self
+            .shared
+            .answered
+            .each_ref()
+            .map(|answered| (answered, answered.load(SeqCst) + count));
         let has_failed = wait_until("requests to be answered", RECOVERY_LIMIT, || {
             let has_failed = self.lanes.iter().any(JoinHandle::is_finished);
-            Ok((has_failed || wanted.iter().all(|(answered, wanted)| answered.load(SeqCst) >= *wanted))
-                .then_some(has_failed))
+            Ok((has_failed
+                || wanted.iter().all(|(answered, wanted)| answered.load(SeqCst) >= *wanted))
+            .then_some(has_failed))
         })?;
         if has_failed { self.finish().and(Err(anyhow!("a client has ended"))) } else { Ok(()) }
     }
@@ -213,7 +228,9 @@ impl StampLoad {
         wait_until("the last answers", RECOVERY_LIMIT, || {
             Ok(self.lanes.iter().all(JoinHandle::is_finished).then_some(()))
         })?;
-        self.lanes.drain(..).try_for_each(|lane| lane.join().map_err(|_| anyhow!("a client panicked"))?)?;
+        self.lanes
+            .drain(..)
+            .try_for_each(|lane| lane.join().map_err(|_| anyhow!("a client panicked"))?)?;
         Ok(std::mem::replace(&mut self.timeline(), Timeline::new(&[], Instant::now())))
     }
 }

@@ -1,6 +1,7 @@
 //! Checks that a gateway stops to answer when another one serves the volume (`one_writer`).
 //!
-//! Has no side effects. The workload reports answers, and the test reports when another gateway opens the volume.
+//! Has no side effects. The workload reports answers, and the test reports when another gateway
+//! opens the volume.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
@@ -35,15 +36,17 @@ impl Tenure {
         self.set(State::Over(at));
     }
 
-    /// Checks the answer to a request that was sent at this time. `fenced` means that the answer was the error for a lost session. Returns
-    /// whether the session is lost.
+    /// Checks the answer to a request that was sent at this time. `fenced` means that the answer
+    /// was the error for a lost session. Returns whether the session is lost.
     ///
     /// # Errors
     /// If the gateway had to answer differently.
     pub fn judge(&self, sent: Instant, fenced: bool) -> Result<bool, String> {
         let state = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match (state, fenced) {
-            (State::Safe, true) => Err("session is over, though nobody else has opened the volume".into()),
+            (State::Safe, true) => {
+                Err("session is over, though nobody else has opened the volume".into())
+            }
             (State::Over(since), false) if sent > since => Err(format!(
                 "request was served although another gateway has the volume: sent_later={:?}",
                 sent - since

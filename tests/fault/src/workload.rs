@@ -1,7 +1,9 @@
-//! Random reads and writes of numbered blocks, 32 at a time, on an export whose processes may be killed.
+//! Random reads and writes of numbered blocks, 32 at a time, on an export whose processes may be
+//! killed.
 //!
-//! One thread owns the history and both halves of the connection. The test watches the number of answers. If nebd itself is killed, the
-//! connection ends: the result of unanswered requests is unknown, and a new connection continues.
+//! One thread owns the history and both halves of the connection. The test watches the number of
+//! answers. If nebd itself is killed, the connection ends: the result of unanswered requests is
+//! unknown, and a new connection continues.
 
 use crate::block;
 use crate::history::History;
@@ -24,9 +26,11 @@ use std::time::{Duration, Instant};
 pub const DEPTH: usize = 32;
 /// Blocks of the workload.
 pub const BLOCKS: usize = 512;
-/// Size that the export must have. The blocks are in groups of four, one MiB apart, and so in eight chunks.
+/// Size that the export must have. The blocks are in groups of four, one MiB apart, and so in eight
+/// chunks.
 pub const EXPORT_BYTES: u64 = (BLOCKS as u64 / 4) << 20;
-/// Time limit for a killed process and its clients to recover. This takes far less, but the machine may be slow.
+/// Time limit for a killed process and its clients to recover. This takes far less, but the machine
+/// may be slow.
 pub const RECOVERY_LIMIT: Duration = Duration::from_secs(90);
 
 /// NBD_ESHUTDOWN: the session is over.
@@ -79,7 +83,13 @@ impl Workload {
     }
 
     /// Like [`Workload::start`], with this many requests in flight.
-    pub fn start_with(depth: usize, socket: &Path, export: &str, history: History, seed: u64) -> Self {
+    pub fn start_with(
+        depth: usize,
+        socket: &Path,
+        export: &str,
+        history: History,
+        seed: u64,
+    ) -> Self {
         let told = Arc::new(Told::default());
         let runner = Runner {
             socket: socket.to_owned(),
@@ -126,19 +136,23 @@ impl Workload {
         self.told.nebd_may_die.store(true, Ordering::Release);
     }
 
-    /// Another gateway is about to open the volume: from now on, errors may say that the session is lost.
+    /// Another gateway is about to open the volume: from now on, errors may say that the session is
+    /// lost.
     pub fn threaten(&self) {
         self.told.tenure.threaten();
     }
 
-    /// Another gateway serves the volume from now on. Waits for the error that says so, and for the answers to all requests in flight.
-    /// Returns the history, in which these requests may have been carried out or not.
+    /// Another gateway serves the volume from now on. Waits for the error that says so, and for the
+    /// answers to all requests in flight. Returns the history, in which these requests may have
+    /// been carried out or not.
     ///
     /// # Errors
     /// If a later request is served, or another defect was found.
     pub fn end_of_tenure(self) -> anyhow::Result<History> {
         self.told.tenure.end(Instant::now());
-        wait_until("the session to be over", RECOVERY_LIMIT, || Ok(self.thread.is_finished().then_some(())))?;
+        wait_until("the session to be over", RECOVERY_LIMIT, || {
+            Ok(self.thread.is_finished().then_some(()))
+        })?;
         self.join()
     }
 
@@ -245,7 +259,11 @@ impl Runner {
         let connection = wait_until("a connection", RECOVERY_LIMIT, || {
             Connection::open(&self.socket, &self.export, RECOVERY_LIMIT).map(Some)
         })?;
-        ensure!(connection.size() >= EXPORT_BYTES, "export is too small: bytes={}", connection.size());
+        ensure!(
+            connection.size() >= EXPORT_BYTES,
+            "export is too small: bytes={}",
+            connection.size()
+        );
         let (mut sender, mut receiver) = connection.split()?;
         for slot in 0..self.slots.len() {
             if self.issue(&mut sender, slot).is_err() {
@@ -278,8 +296,10 @@ impl Runner {
 
     /// Ends a failed request if a full disk explains that. Returns whether it does.
     fn found_no_room(&mut self, slot: usize) -> bool {
-        let is_excused = |request: &mut Request| !request.is_read && self.told.room.excuses(request.sent);
-        let Some(request) = self.slots.get_mut(slot).and_then(|place| place.take_if(is_excused)) else {
+        let is_excused =
+            |request: &mut Request| !request.is_read && self.told.room.excuses(request.sent);
+        let Some(request) = self.slots.get_mut(slot).and_then(|place| place.take_if(is_excused))
+        else {
             return false;
         };
         self.history.refused(request.block);
@@ -287,7 +307,8 @@ impl Runner {
         true
     }
 
-    /// Whether an answer means that the session is lost. That request may have been carried out or not.
+    /// Whether an answer means that the session is lost. That request may have been carried out or
+    /// not.
     fn refused(&mut self, slot: usize, fenced: bool) -> anyhow::Result<bool> {
         let place = self.slots.get_mut(slot).context("unknown cookie")?;
         let request = place.context("answered twice: complete_once")?;

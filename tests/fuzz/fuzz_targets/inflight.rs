@@ -1,7 +1,9 @@
-//! The in-flight record of a queue, which a front-end returns to nebd. A record with arbitrary content is refused, or used within its
-//! bounds. A record that nebd keeps itself lists exactly the unanswered requests after every step, oldest first.
+//! The in-flight record of a queue, which a front-end returns to nebd. A record with arbitrary
+//! content is refused, or used within its bounds. A record that nebd keeps itself lists exactly the
+//! unanswered requests after every step, oldest first.
 //!
-//! The first byte of an input selects one of these two cases, the second the size of the queue. Then come bytes of the record, or steps.
+//! The first byte of an input selects one of these two cases, the second the size of the queue.
+//! Then come bytes of the record, or steps.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -61,7 +63,8 @@ fn own(fd: &OwnedFd, length: u64, size: u16, steps: &[u8]) {
     let mut record = record(fd, length, size);
     let mut heads = Vec::new();
     assert_eq!(record.recover(0, &mut heads), Ok(Recovered::Fresh));
-    // Unanswered requests, oldest first; those in a batch that the guest does not see yet; and what the guest has seen.
+    // Unanswered requests, oldest first; those in a batch that the guest does not see yet; and what
+    // the guest has seen.
     let (mut open, mut batch, mut used): (Vec<u16>, Vec<u16>, u16) = (Vec::new(), Vec::new(), 0);
     for step in steps {
         match step % 8 {
@@ -73,7 +76,8 @@ fn own(fd: &OwnedFd, length: u64, size: u16, steps: &[u8]) {
                 }
             }
             4 | 5 => {
-                let free: Vec<u16> = open.iter().copied().filter(|head| !batch.contains(head)).collect();
+                let free: Vec<u16> =
+                    open.iter().copied().filter(|head| !batch.contains(head)).collect();
                 if let Some(head) = free.get(usize::from(step / 8) % free.len().max(1)) {
                     record.batch(*head);
                     batch.push(*head);
@@ -85,7 +89,8 @@ fn own(fd: &OwnedFd, length: u64, size: u16, steps: &[u8]) {
                 batch.clear();
                 record.published(used);
             }
-            // The process ends before or after the guest has seen the batch, and the next process continues.
+            // The process ends before or after the guest has seen the batch, and the next process
+            // continues.
             _ => {
                 if step & 8 != 0 {
                     used = used.wrapping_add(batch.len() as u16);

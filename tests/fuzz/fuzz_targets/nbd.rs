@@ -1,8 +1,10 @@
-//! A client's connection to nebd with arbitrary bytes, from the greeting through handshake and requests to the replies. Accepted requests
-//! must be within the export, and have data of the announced length. The server's messages must form a valid session, with one answer to
-//! each request.
+//! A client's connection to nebd with arbitrary bytes, from the greeting through handshake and
+//! requests to the replies. Accepted requests must be within the export, and have data of the
+//! announced length. The server's messages must form a valid session, with one answer to each
+//! request.
 //!
-//! The first byte of an input selects the start of the session ([`opening`]), the second the size of the pieces in which the rest is sent.
+//! The first byte of an input selects the start of the session ([`opening`]), the second the size
+//! of the pieces in which the rest is sent.
 #![no_main]
 
 #[path = "nbd/replies.rs"]
@@ -13,11 +15,11 @@ use prometheus_client::registry::Registry;
 use replies::{Expected, Replies};
 use spline_nebd::backend::export::Export;
 use spline_nebd::backend::inflight::{Inflight, Limits, Outcome};
-use spline_nebd::metrics::Families;
 use spline_nebd::frontend::nbd::budget::Budget;
 use spline_nebd::frontend::nbd::connection::{Connection, ConnectionId, Cut};
 use spline_nebd::frontend::nbd::receive::SCRATCH_BYTES;
 use spline_nebd::frontend::nbd::volume::{Answer, Origin, Volume, area_for};
+use spline_nebd::metrics::Families;
 use spline_types::{BlockOp, BlockRequest, BlockSize, Completion, Extent, Fault, Geometry};
 use std::cell::RefCell;
 use std::io::{ErrorKind, Read, Write};
@@ -28,7 +30,8 @@ use std::time::{Duration, Instant};
 const SIZE: u64 = 16 << 30;
 /// Bytes that the gateway accepts at once: few, so that requests have to wait.
 const LIMITS: Limits = Limits { requests: 4, bytes: 1 << 20 };
-/// Reads up to this length get data, longer ones an error, because filling them would only cost time.
+/// Reads up to this length get data, longer ones an error, because filling them would only cost
+/// time.
 const DATA_MAX: u64 = 64 << 10;
 /// Bytes that are sent at once. They fit in the buffer of any socket.
 const PIECE_MAX: usize = 4096;
@@ -69,7 +72,8 @@ fn opening(start: u8) -> Vec<u8> {
             let contexts = b"\0\0\0\0\0\0\0\x01\0\0\0\x0fbase:allocation";
             let style = if start & 8 == 0 { 8 } else { 11 };
             // GO also requests the block sizes, so the client must respect them.
-            [flags, option(style, b""), option(10, contexts), option(7, b"\0\0\0\0\0\x01\0\x03")].concat()
+            [flags, option(style, b""), option(10, contexts), option(7, b"\0\0\0\0\0\x01\0\x03")]
+                .concat()
         }
     }
 }
@@ -85,7 +89,8 @@ fuzz_target!(|bytes: &[u8]| {
         let (ours, theirs) = UnixStream::pair().expect("socket pair");
         ours.set_nonblocking(true).expect("non-blocking");
         theirs.set_nonblocking(true).expect("non-blocking");
-        let connection = Connection::new(ConnectionId(16), ours.into(), volume.now, Duration::from_secs(10));
+        let connection =
+            Connection::new(ConnectionId(16), ours.into(), volume.now, Duration::from_secs(10));
         let no_zeroes = stream.get(3).is_some_and(|flags| flags & 2 != 0);
         let replies = Replies::new(SIZE, no_zeroes);
         let mut session = Session { connection, theirs, replies, volume, scratch };
@@ -150,7 +155,8 @@ impl Session<'_> {
         false
     }
 
-    /// Acts as the gateway: accepts requests and answers them, alternately with success and failure.
+    /// Acts as the gateway: accepts requests and answers them, alternately with success and
+    /// failure.
     fn answer(&mut self) -> Vec<Expected> {
         let mut requests: Vec<BlockRequest> = Vec::new();
         while let Some(entry) = self.volume.inflight.next_to_send(LIMITS) {
@@ -160,7 +166,8 @@ impl Session<'_> {
         }
         let mut expected = Vec::new();
         for request in requests {
-            let Outcome::Answer(entry) = self.volume.inflight.complete(request.id, &Completion::Done(()))
+            let Outcome::Answer(entry) =
+                self.volume.inflight.complete(request.id, &Completion::Done(()))
             else {
                 panic!("a sent request is answered once");
             };
@@ -169,7 +176,8 @@ impl Session<'_> {
             assert_eq!(request.range.offset(), ticket.range.offset() + ticket.done.length);
             assert!(request.range.end() <= ticket.range.end());
             let length = request.range.length();
-            let fails = request.id.get() % 5 == 0 || (request.op == BlockOp::Read && length > DATA_MAX);
+            let fails =
+                request.id.get() % 5 == 0 || (request.op == BlockOp::Read && length > DATA_MAX);
             // Every second read returns zeros, which may be sent as holes.
             let data = vec![
                 (request.id.get() % 2) as u8;

@@ -1,5 +1,5 @@
-//! Both ends of a ring in shared memory, which another process overwrites arbitrarily between their steps: errors are allowed, panics are
-//! not, and requests that the gateway accepts are consistent.
+//! Both ends of a ring in shared memory, which another process overwrites arbitrarily between their
+//! steps: errors are allowed, panics are not, and requests that the gateway accepts are consistent.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -26,9 +26,11 @@ impl Cells for Memory {
 
 fn request(seed: u64) -> (BlockRequest, Vec<Piece>) {
     let count = (seed % 9) as usize;
-    let pieces: Vec<Piece> =
-        (0..count).map(|i| Piece { region: i as u32, length: 512, offset: seed.rotate_left(i as u32) }).collect();
-    let (op, length) = if count == 0 { (BlockOp::Flush, 0) } else { (BlockOp::Write, 512 * count as u64) };
+    let pieces: Vec<Piece> = (0..count)
+        .map(|i| Piece { region: i as u32, length: 512, offset: seed.rotate_left(i as u32) })
+        .collect();
+    let (op, length) =
+        if count == 0 { (BlockOp::Flush, 0) } else { (BlockOp::Write, 512 * count as u64) };
     let range = ByteRange::new(seed >> 20, length).expect("fits");
     (BlockRequest { id: RequestId::new(seed), op, range, fua: false }, pieces)
 }

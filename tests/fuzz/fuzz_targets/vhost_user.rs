@@ -1,9 +1,10 @@
-//! vhost-user messages in any order, with arbitrary headers and payloads, and several kinds of descriptors. A device processes the decoded
-//! messages. Queues must start at the requested addresses, a queue has at most one worker, replies fit their requests, and no descriptor is
+//! vhost-user messages in any order, with arbitrary headers and payloads, and several kinds of
+//! descriptors. A device processes the decoded messages. Queues must start at the requested
+//! addresses, a queue has at most one worker, replies fit their requests, and no descriptor is
 //! leaked.
 //!
-//! A message in an input: the number of the request, the flags and the kinds of descriptors (a byte each), the length of the payload, the
-//! payload.
+//! A message in an input: the number of the request, the flags and the kinds of descriptors (a byte
+//! each), the length of the payload, the payload.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -43,7 +44,8 @@ fn export() -> Export {
 /// A descriptor of one of the kinds that a front-end may send.
 fn descriptor(kind: u8) -> OwnedFd {
     match kind % 4 {
-        0 => rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK).expect("eventfd"),
+        0 => rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
+            .expect("eventfd"),
         1 | 2 => {
             let fd = rustix::fs::memfd_create("memory", MemfdFlags::CLOEXEC).expect("memfd");
             rustix::fs::ftruncate(&fd, if kind % 4 == 1 { MEMORY } else { 4096 }).expect("grows");
@@ -53,7 +55,8 @@ fn descriptor(kind: u8) -> OwnedFd {
     }
 }
 
-/// Up to three descriptors. The two lowest bits of `choice` are their number, the others select their kinds.
+/// Up to three descriptors. The two lowest bits of `choice` are their number, the others select
+/// their kinds.
 fn descriptors(choice: u8) -> Vec<OwnedFd> {
     (0..usize::from(choice & 3)).map(|at| descriptor(choice >> (2 + 2 * at))).collect()
 }
@@ -121,7 +124,10 @@ impl Workers {
             match order {
                 Order::Start(start) => self.start(*start),
                 Order::Stop { queue } => {
-                    assert!(self.running.remove(&queue), "stopped, but never started: queue={queue}");
+                    assert!(
+                        self.running.remove(&queue),
+                        "stopped, but never started: queue={queue}"
+                    );
                     assert!(device.drained(queue, 7).is_some(), "queue={queue}");
                 }
                 Order::Abandon => {
@@ -132,7 +138,10 @@ impl Workers {
                 }
                 Order::Memory { memory, rings } => {
                     assert!(memory.regions().len() > 0 || rings.is_empty());
-                    assert!(rings.iter().all(|(queue, _)| self.running.contains(queue)), "{rings:?}");
+                    assert!(
+                        rings.iter().all(|(queue, _)| self.running.contains(queue)),
+                        "{rings:?}"
+                    );
                 }
                 Order::Doorbell { queue, .. } | Order::Enable { queue, .. } => {
                     assert!(self.running.contains(&queue), "queue={queue}");
@@ -152,7 +161,11 @@ impl Workers {
 
     fn start(&mut self, mut start: QueueStart) {
         assert!(!self.held, "started while something was abandoned");
-        assert!(start.queue < SHAPE.queues && self.running.insert(start.queue), "queue={}", start.queue);
+        assert!(
+            start.queue < SHAPE.queues && self.running.insert(start.queue),
+            "queue={}",
+            start.queue
+        );
         assert!(start.size.is_power_of_two() && start.size <= SHAPE.queue_size_max);
         let Ok(mut queue) = Queue::start(&mut start) else { return };
         let mut chain = Chain::default();

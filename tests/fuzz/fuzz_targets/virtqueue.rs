@@ -1,9 +1,11 @@
-//! A virtqueue in arbitrary guest memory: the input contains descriptors, rings and headers, and some of them change between two fetches.
-//! Accepted chains must be within the memory, requests must be within the export and as long as their data, and each head in use must have
-//! been fetched once.
+//! A virtqueue in arbitrary guest memory: the input contains descriptors, rings and headers, and
+//! some of them change between two fetches. Accepted chains must be within the memory, requests
+//! must be within the export and as long as their data, and each head in use must have been fetched
+//! once.
 //!
-//! The first byte of an input selects the negotiated features, the second the size of the queue, the third how many of the following bytes
-//! are changes to the memory. The rest is memory, from the descriptor table on.
+//! The first byte of an input selects the negotiated features, the second the size of the queue,
+//! the third how many of the following bytes are changes to the memory. The rest is memory, from
+//! the descriptor table on.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -11,7 +13,9 @@ use rustix::fs::MemfdFlags;
 use spline_nebd::backend::export::Export;
 use spline_nebd::frontend::vhost::memory::{GuestMemory, RegionPlace, Segment};
 use spline_nebd::frontend::vhost::order::QueueStart;
-use spline_nebd::frontend::vhost::queue::{Chain, FEATURE_EVENT_INDEX, FEATURE_INDIRECT, Queue, find_rings};
+use spline_nebd::frontend::vhost::queue::{
+    Chain, FEATURE_EVENT_INDEX, FEATURE_INDIRECT, Queue, find_rings,
+};
 use spline_nebd::frontend::vhost::request::{self, Wish};
 use spline_nebd::frontend::vhost::status::BlkStatus;
 use spline_types::{BlockOp, BlockSize, Geometry};
@@ -49,7 +53,8 @@ fn guest() -> Guest {
         offset: from,
     };
     let again: OwnedFd = fd.try_clone().expect("duplicates");
-    let memory = GuestMemory::map(vec![(place(0, FIRST), fd), (place(FIRST, BYTES), again)]).expect("maps");
+    let memory =
+        GuestMemory::map(vec![(place(0, FIRST), fd), (place(FIRST, BYTES), again)]).expect("maps");
     let export = Export {
         name: "disk0".into(),
         description: String::new(),
@@ -94,8 +99,8 @@ fn run(guest: &Guest, (features, size, step): (u8, u8, u8), rest: &[u8]) {
     put(&guest.memory, 0, &[0; BYTES as usize]);
     let (now, mut later) = rest.split_at(rest.len() - rest.len() * usize::from(step) / 512);
     put(&guest.memory, 0, now);
-    let rings =
-        find_rings(&guest.memory, size, (USER, USER + AVAILABLE, USER + USED), None).expect("in memory");
+    let rings = find_rings(&guest.memory, size, (USER, USER + AVAILABLE, USER + USED), None)
+        .expect("in memory");
     let mut start = QueueStart {
         queue: 0,
         size,
@@ -120,7 +125,11 @@ fn run(guest: &Guest, (features, size, step): (u8, u8, u8), rest: &[u8]) {
             Ok(false) if queue.listen() => continue,
             Ok(false) | Err(_) => break,
         }
-        assert!(chain.head < size && !open.contains(&chain.head), "head={} open={open:?}", chain.head);
+        assert!(
+            chain.head < size && !open.contains(&chain.head),
+            "head={} open={open:?}",
+            chain.head
+        );
         open.push(chain.head);
         assert!(
             open.iter().collect::<HashSet<_>>().len() == open.len()
@@ -147,7 +156,10 @@ fn answer(guest: &Guest, queue: &mut Queue, chain: &mut Chain, writethrough: boo
     let memory = Arc::clone(queue.memory());
     check(&memory, &chain.readable, chain.readable_bytes);
     check(&memory, &chain.writable, chain.writable_bytes);
-    let Ok((wish, status)) = request::understand(chain, &memory, &guest.export, writethrough) else { return };
+    let Ok((wish, status)) = request::understand(chain, &memory, &guest.export, writethrough)
+    else {
+        return;
+    };
     check(&memory, &[status], 1);
     check(&memory, &chain.readable, chain.readable_bytes);
     check(&memory, &chain.writable, chain.writable_bytes);

@@ -1,9 +1,11 @@
-//! Recovery of a write-ahead log from arbitrary segment files. Random bytes never have a valid checksum. So an input is a script
-//! ([`script`]), which writes segments, batches and records with valid checksums and then damages them.
+//! Recovery of a write-ahead log from arbitrary segment files. Random bytes never have a valid
+//! checksum. So an input is a script ([`script`]), which writes segments, batches and records with
+//! valid checksums and then damages them.
 //!
-//! Recovery returns a log or an error. All entries of a log must be readable, and it must accept a new entry. After it was opened again,
-//! everything must still be there (`acked_is_durable`). Everything that was found at first must also survive a crash between any two
-//! changes. An error must not change any byte.
+//! Recovery returns a log or an error. All entries of a log must be readable, and it must accept a
+//! new entry. After it was opened again, everything must still be there (`acked_is_durable`).
+//! Everything that was found at first must also survive a crash between any two changes. An error
+//! must not change any byte.
 #![no_main]
 
 #[path = "wal/memory.rs"]
@@ -23,7 +25,8 @@ use std::time::Duration;
 
 /// Size of a segment: the smallest one that is allowed.
 pub const SEGMENT_BYTES: u64 = 16 << 10;
-/// The crash comes before this many changes to files. Opening, appending and closing seldom need more.
+/// The crash comes before this many changes to files. Opening, appending and closing seldom need
+/// more.
 const CRASH_WITHIN: u8 = 12;
 
 /// The groups, and the entries that were read.
@@ -93,7 +96,8 @@ fuzz_target!(|bytes: &[u8]| {
     check_crash(memory.crashed(), &found_first);
 });
 
-/// Checks that a crash keeps everything that was found before it. Entries that were appended meanwhile may exist or not.
+/// Checks that a crash keeps everything that was found before it. Entries that were appended
+/// meanwhile may exist or not.
 fn check_crash(image: Image, found_first: &Found) {
     let (wal, recovered) = open(&Memory::new(image, 0))
         .unwrap_or_else(|error| panic!("opened before, but not after a crash: {error}"));
@@ -101,7 +105,10 @@ fn check_crash(image: Image, found_first: &Found) {
         let again = recovered.get(&GroupId(*group)).cloned().unwrap_or_default();
         assert_eq!((&again.vote, &again.purged), (&log.vote, &log.purged));
         let entries = entries(&wal, GroupId(*group), &again);
-        assert!(entries.starts_with(wanted) && entries.len() <= wanted.len() + 1, "{again:?} {log:?}");
+        assert!(
+            entries.starts_with(wanted) && entries.len() <= wanted.len() + 1,
+            "{again:?} {log:?}"
+        );
     }
 }
 
@@ -111,7 +118,8 @@ fn entries(wal: &Wal, group: GroupId, log: &GroupLog) -> Vec<WalEntry> {
     if let Some((upto, _)) = &log.purged {
         assert!(log.first > *upto, "{log:?}");
     }
-    let entries = wal.read(group, log.first..log.next, u64::MAX).expect("what was recovered is readable");
+    let entries =
+        wal.read(group, log.first..log.next, u64::MAX).expect("what was recovered is readable");
     assert!(entries.iter().map(|entry| entry.index).eq(log.first..log.next), "{log:?}");
     entries
 }

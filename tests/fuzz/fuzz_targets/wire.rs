@@ -1,4 +1,5 @@
-//! All decoders of data-plane messages: they return a value or an error, and the value encodes to the same value.
+//! All decoders of data-plane messages: they return a value or an error, and the value encodes to
+//! the same value.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -14,7 +15,8 @@ fuzz_target!(|bytes: &[u8]| {
     }
     if let Ok(command) = chunk::decode_request(bytes) {
         assert_eq!(
-            chunk::decode_request(&chunk::encode_request(&command, Level::NAMED)).expect("own bytes decode"),
+            chunk::decode_request(&chunk::encode_request(&command, Level::NAMED))
+                .expect("own bytes decode"),
             command
         );
     }

@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
 
-/// The binary `name` of this workspace, from the same build profile as the running test, or from the directory `SPLINE_BIN_DIR`. A missing
-/// binary is built. An existing one is used as it is, even if it is out of date; `make test` builds first.
+/// The binary `name` of this workspace, from the same build profile as the running test, or from
+/// the directory `SPLINE_BIN_DIR`. A missing binary is built. An existing one is used as it is,
+/// even if it is out of date; `make test` builds first.
 ///
 /// # Errors
 /// If it can not be built.

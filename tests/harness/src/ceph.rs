@@ -1,7 +1,8 @@
-//! A small Ceph cluster on loopback, from the packages of the distribution, for tests of RBD images.
+//! A small Ceph cluster on loopback, from the packages of the distribution, for tests of RBD
+//! images.
 //!
-//! Called by suites that test such images. It has one monitor and as many OSDs as replicas, with authentication, and the user `spline` with
-//! the rights that docs/guides/ceph-rbd.md names.
+//! Called by suites that test such images. It has one monitor and as many OSDs as replicas, with
+//! authentication, and the user `spline` with the rights that docs/guides/ceph-rbd.md names.
 
 use crate::ports;
 use crate::process::Process;
@@ -35,7 +36,8 @@ impl Ceph {
         Self::start_on(&vec![None; replicas])
     }
 
-    /// Like [`Ceph::start`], with one replica for each of `disks`: the directory that gets its OSD's data, or the cluster's own.
+    /// Like [`Ceph::start`], with one replica for each of `disks`: the directory that gets its
+    /// OSD's data, or the cluster's own.
     ///
     /// # Errors
     /// As [`Ceph::start`].
@@ -101,8 +103,9 @@ osd data = {dir}/osd.$id
             ("client.spline".into(), vec!["mon", "profile rbd", "osd", "profile rbd pool=rbd"]),
         ];
         users.extend(
-            (0..replicas)
-                .map(|osd| (format!("osd.{osd}"), vec!["mon", "allow profile osd", "osd", "allow *"])),
+            (0..replicas).map(|osd| {
+                (format!("osd.{osd}"), vec!["mon", "allow profile osd", "osd", "allow *"])
+            }),
         );
         for (user, rights) in users {
             let rights = rights.chunks(2).flat_map(|pair| ["--cap", pair[0], pair[1]]);
@@ -118,10 +121,13 @@ osd data = {dir}/osd.$id
         let (config, keyring) = (self.config(), self.keyring());
         let path = |path: &Path| path.as_os_str().to_owned();
         std::fs::create_dir(self.dir.path().join("mon"))?;
-        let monitor =
-            Tool::new("ceph-mon").args([OsString::from("-c"), path(&config)]).args(["-i", "a", "--mkfs"]);
+        let monitor = Tool::new("ceph-mon")
+            .args([OsString::from("-c"), path(&config)])
+            .args(["-i", "a", "--mkfs"]);
         let map = self.dir.path().join("monmap");
-        monitor.args([OsString::from("--keyring"), path(&keyring), "--monmap".into(), path(&map)]).run()?;
+        monitor
+            .args([OsString::from("--keyring"), path(&keyring), "--monmap".into(), path(&map)])
+            .run()?;
         self.spawn("mon", "ceph-mon", "a")?;
         for (osd, disk) in disks.iter().enumerate() {
             let (id, number) = (uuid()?, osd.to_string());
@@ -147,7 +153,8 @@ osd data = {dir}/osd.$id
     }
 
     fn spawn(&mut self, name: &str, binary: &str, id: &str) -> anyhow::Result<()> {
-        let arguments = [OsString::from("-f"), "-c".into(), self.config().into(), "-i".into(), id.into()];
+        let arguments =
+            [OsString::from("-f"), "-c".into(), self.config().into(), "-i".into(), id.into()];
         let mut process = Process::new(name, binary.into(), arguments.into(), self.dir.path());
         process.start()?;
         self.processes.push(process);
@@ -202,8 +209,10 @@ osd data = {dir}/osd.$id
     }
 
     fn log_tails(&self) -> String {
-        let tails =
-            self.processes.iter().map(|process| format!("---- {}\n{}", process.name(), process.log_tail()));
+        let tails = self
+            .processes
+            .iter()
+            .map(|process| format!("---- {}\n{}", process.name(), process.log_tail()));
         tails.collect::<Vec<_>>().join("\n")
     }
 }
@@ -228,7 +237,10 @@ pub fn install(packages: &[&str]) -> anyhow::Result<()> {
     if missing.is_empty() {
         return Ok(());
     }
-    ensure!(rustix::process::geteuid().is_root(), "only root can install packages: missing={missing:?}");
+    ensure!(
+        rustix::process::geteuid().is_root(),
+        "only root can install packages: missing={missing:?}"
+    );
     let mut command = Command::new("apt-get");
     command
         .env("DEBIAN_FRONTEND", "noninteractive")

@@ -1,5 +1,5 @@
-//! A cluster of real processes on loopback: one metadata server, three chunkservers, a gateway, and a nebd per export. It can get more
-//! chunkservers, and more [`metadata`] servers.
+//! A cluster of real processes on loopback: one metadata server, three chunkservers, a gateway, and
+//! a nebd per export. It can get more chunkservers, and more [`metadata`] servers.
 
 pub mod metadata;
 mod snapshots;
@@ -25,7 +25,8 @@ const COPYSETS: u32 = 6;
 /// Time limit for a process to become ready. The machine may be busy with other tests.
 pub const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// The running processes. Dropping it kills them. If the test has panicked, it also prints their logs.
+/// The running processes. Dropping it kills them. If the test has panicked, it also prints their
+/// logs.
 #[derive(Debug)]
 pub struct Cluster {
     /// The first metadata server. See [`Cluster::metadata_server`] for the others.
@@ -51,7 +52,8 @@ pub struct Cluster {
 pub struct Shape {
     /// Size of the log after which a copyset makes a checkpoint, such as `1M`; empty: the default.
     pub checkpoint_log: &'static str,
-    /// Other processes reach the chunkservers through proxies that can delay messages, see [`Cluster::hold`].
+    /// Other processes reach the chunkservers through proxies that can delay messages, see
+    /// [`Cluster::hold`].
     pub proxied: bool,
     /// Data directory of the first chunkserver, instead of one in the cluster's directory.
     pub first_data_dir: Option<PathBuf>,
@@ -63,11 +65,13 @@ pub struct Shape {
     pub chunkserver_config: &'static str,
     /// Further lines of the gateway's config.
     pub gateway_config: &'static str,
-    /// An archive of data directories (`mds`, `chunkserver1` to `chunkserver3`) with which the cluster starts.
+    /// An archive of data directories (`mds`, `chunkserver1` to `chunkserver3`) with which the
+    /// cluster starts.
     pub data: Option<PathBuf>,
     /// The lease of a session, such as `3s`; empty: the default.
     pub lease: &'static str,
-    /// The gateway reaches the metadata server through a proxy that can be cut, see [`Cluster::wire`].
+    /// The gateway reaches the metadata server through a proxy that can be cut, see
+    /// [`Cluster::wire`].
     pub wired: bool,
     /// The first chunkserver advertises an address where nobody listens.
     pub astray: bool,
@@ -79,7 +83,8 @@ pub struct Shape {
     pub partitioned: bool,
     /// Number of chunkservers, at most three; `None`: three.
     pub chunkservers: Option<usize>,
-    /// Directory with the binaries of another build, with which the first servers, the gateway and all nebds start.
+    /// Directory with the binaries of another build, with which the first servers, the gateway and
+    /// all nebds start.
     pub build: Option<PathBuf>,
 }
 
@@ -114,9 +119,13 @@ impl Cluster {
         for (at, listen) in addresses[1..=count].iter().enumerate() {
             let number = at + 1;
             let name = format!("chunkserver{number}");
-            let data_dir =
-                shape.first_data_dir.clone().filter(|_| at == 0).unwrap_or_else(|| root.join(&name));
-            let mut text = chunkserver_config(data_dir, number, *listen, metrics_addresses[at], mds_address)?;
+            let data_dir = shape
+                .first_data_dir
+                .clone()
+                .filter(|_| at == 0)
+                .unwrap_or_else(|| root.join(&name));
+            let mut text =
+                chunkserver_config(data_dir, number, *listen, metrics_addresses[at], mds_address)?;
             text += shape.chunkserver_config;
             let mut address = *listen;
             if shape.proxied {
@@ -159,7 +168,9 @@ impl Cluster {
             dir,
         };
         if let Some(build) = &shape.build {
-            let all = [&mut cluster.mds, &mut cluster.gateway].into_iter().chain(&mut cluster.chunkservers);
+            let all = [&mut cluster.mds, &mut cluster.gateway]
+                .into_iter()
+                .chain(&mut cluster.chunkservers);
             all.for_each(|process| process.install(build));
         }
         cluster.mds.start()?;
@@ -172,7 +183,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts one more chunkserver, in a zone of its own. Returns its index in [`Cluster::chunkservers`].
+    /// Starts one more chunkserver, in a zone of its own. Returns its index in
+    /// [`Cluster::chunkservers`].
     ///
     /// # Errors
     /// If it does not start.
@@ -182,8 +194,8 @@ impl Cluster {
         Ok(at)
     }
 
-    /// Starts one more chunkserver in the zone with this number (1 is `z1`), with `more` lines in its config. Waits until it is up, and
-    /// returns its index in [`Cluster::chunkservers`].
+    /// Starts one more chunkserver in the zone with this number (1 is `z1`), with `more` lines in
+    /// its config. Waits until it is up, and returns its index in [`Cluster::chunkservers`].
     ///
     /// # Errors
     /// If it does not join.
@@ -208,7 +220,8 @@ impl Cluster {
         })
     }
 
-    /// Writes the config of one more chunkserver, but does not start it. Returns its index in [`Cluster::chunkservers`].
+    /// Writes the config of one more chunkserver, but does not start it. Returns its index in
+    /// [`Cluster::chunkservers`].
     ///
     /// # Errors
     /// Those of the system.
@@ -220,8 +233,11 @@ impl Cluster {
     ) -> anyhow::Result<usize> {
         let (at, addresses) = (self.chunkservers.len(), ports::free(2)?);
         let data_dir = data_dir.unwrap_or_else(|| self.data_dir(at));
-        let text = chunkserver_config(data_dir, zone, addresses[0], addresses[1], self.mds_address())? + more;
-        let process = configured(self.dir(), &format!("chunkserver{}", at + 1), "spline-chunkserver", &text)?;
+        let text =
+            chunkserver_config(data_dir, zone, addresses[0], addresses[1], self.mds_address())?
+                + more;
+        let process =
+            configured(self.dir(), &format!("chunkserver{}", at + 1), "spline-chunkserver", &text)?;
         self.chunkservers.push(process);
         self.chunkserver_addresses.push(addresses[0]);
         self.metrics_addresses.push(addresses[1]);
@@ -247,7 +263,8 @@ impl Cluster {
         metrics::page(self.metrics_addresses[chunkserver])
     }
 
-    /// Address of the first metadata server that was not removed: the only one in the configs of gateways and chunkservers.
+    /// Address of the first metadata server that was not removed: the only one in the configs of
+    /// gateways and chunkservers.
     pub fn mds_address(&self) -> SocketAddr {
         self.seats.first()
     }
@@ -267,12 +284,14 @@ impl Cluster {
         &self.hold
     }
 
-    /// Controls the proxy between the gateway and the metadata server, in a cluster that is `wired`.
+    /// Controls the proxy between the gateway and the metadata server, in a cluster that is
+    /// `wired`.
     pub fn wire(&self) -> &Hold {
         &self.wire
     }
 
-    /// Waits until the lease of a volume's session has expired, so that another gateway may open the volume.
+    /// Waits until the lease of a volume's session has expired, so that another gateway may open
+    /// the volume.
     ///
     /// # Errors
     /// If the volume has no session, or its gateway keeps renewing it.
@@ -289,7 +308,8 @@ impl Cluster {
     /// # Errors
     /// If it does not start.
     pub fn second_gateway(&self) -> anyhow::Result<(Process, PathBuf)> {
-        let mut process = gateway(self.dir(), "gateway2", self.mds_address(), ports::free(1)?[0], "")?;
+        let mut process =
+            gateway(self.dir(), "gateway2", self.mds_address(), ports::free(1)?[0], "")?;
         process.start()?;
         let socket = self.dir().join("gateway2.sock");
         wait_until("the second gateway to listen", START_LIMIT, || {
@@ -299,7 +319,8 @@ impl Cluster {
         Ok((process, socket))
     }
 
-    /// Starts a metadata server of another cluster, which assigns the same ids. Returns it and its address.
+    /// Starts a metadata server of another cluster, which assigns the same ids. Returns it and its
+    /// address.
     ///
     /// # Errors
     /// If it does not start.
@@ -312,7 +333,8 @@ impl Cluster {
         Ok((process, address))
     }
 
-    /// Sum of a counter or gauge of one chunkserver, over all series whose name and labels start with `name`.
+    /// Sum of a counter or gauge of one chunkserver, over all series whose name and labels start
+    /// with `name`.
     ///
     /// # Errors
     /// If it does not answer.
@@ -322,7 +344,9 @@ impl Cluster {
 
     /// Like [`Cluster::metric`], over all chunkservers that answer.
     pub fn metric_of_all(&self, name: &str) -> f64 {
-        (0..self.chunkservers.len()).filter_map(|chunkserver| self.metric(chunkserver, name).ok()).sum()
+        (0..self.chunkservers.len())
+            .filter_map(|chunkserver| self.metric(chunkserver, name).ok())
+            .sum()
     }
 
     /// Runs `spline --json` with `arguments` and returns its output.
@@ -382,14 +406,21 @@ impl Cluster {
                     number: self.number_of(server["address"].as_str().unwrap_or_default()),
                     state: server["state"].as_str().unwrap_or_default().to_owned(),
                     full: server["full"].as_bool().unwrap_or(false),
-                    heard: Duration::from_millis(server["last_heartbeat_ms"].as_u64().unwrap_or(u64::MAX)),
+                    heard: Duration::from_millis(
+                        server["last_heartbeat_ms"].as_u64().unwrap_or(u64::MAX),
+                    ),
                     leaders: server["leaders"].as_u64().unwrap_or(0),
                 })
                 .collect(),
             leaders: copysets.clone().map(|copyset| copyset["leader"].as_u64()).collect(),
             members: copysets
                 .map(|copyset| {
-                    copyset["members"].as_array().into_iter().flatten().filter_map(Value::as_u64).collect()
+                    copyset["members"]
+                        .as_array()
+                        .into_iter()
+                        .flatten()
+                        .filter_map(Value::as_u64)
+                        .collect()
                 })
                 .collect(),
         })
@@ -399,7 +430,8 @@ impl Cluster {
         self.chunkserver_addresses.iter().position(|known| known.to_string() == address)
     }
 
-    /// Waits until every chunkserver has reported again, and so has the newest state of the metadata server.
+    /// Waits until every chunkserver has reported again, and so has the newest state of the
+    /// metadata server.
     ///
     /// # Errors
     /// If one has not.
@@ -461,8 +493,10 @@ impl Cluster {
 
     /// The ends of the logs of all servers and the gateway.
     pub fn logs(&self) -> String {
-        let all = [&self.gateway, &self.mds].into_iter().chain(&self.more_mds).chain(&self.chunkservers);
-        all.map(|process| format!("---- {} ----\n{}\n", process.name(), process.log_tail())).collect()
+        let all =
+            [&self.gateway, &self.mds].into_iter().chain(&self.more_mds).chain(&self.chunkservers);
+        all.map(|process| format!("---- {} ----\n{}\n", process.name(), process.log_tail()))
+            .collect()
     }
 }
 
@@ -512,11 +546,15 @@ pub struct Server {
 /// If there is no such binary, or the file can not be written.
 pub fn configured(dir: &Path, name: &str, binary: &str, text: &str) -> anyhow::Result<Process> {
     let file = dir.join(format!("{name}.toml"));
-    // A server that listens beyond loopback has keys, which must not land in the machine's own directory. An archive may bring them.
-    let has_keys = (!crate::network::ADDRESS.get().is_loopback() || dir.join("trust/host.pem").exists())
+    // A server that listens beyond loopback has keys, which must not land in the machine's own
+    // directory. An archive may bring them.
+    let has_keys = (!crate::network::ADDRESS.get().is_loopback()
+        || dir.join("trust/host.pem").exists())
         && !text.contains("trust_dir")
-        && ["spline-mds", "spline-chunkserver", "spline-gateway", "spline-worker"].contains(&binary);
-    let keys = if has_keys { format!("trust_dir = {:?}\n", dir.join("trust")) } else { String::new() };
+        && ["spline-mds", "spline-chunkserver", "spline-gateway", "spline-worker"]
+            .contains(&binary);
+    let keys =
+        if has_keys { format!("trust_dir = {:?}\n", dir.join("trust")) } else { String::new() };
     std::fs::write(&file, keys + text)?;
     Ok(Process::new(name, binaries::find(binary)?, vec!["--config".into(), file.into()], dir))
 }
@@ -529,8 +567,14 @@ fn chunkserver_config(
     mds: SocketAddr,
 ) -> anyhow::Result<String> {
     Ok(format!(
-        "data_dir = {:?}\nlisten = \"{listen}\"\nzone = \"z{zone}\"\nmds = [\"{mds}\"]\nspare_chunks = 2\nlog_segment = \"32M\"\n\
-         scrub_rate = \"0\"\nmetrics_listen = \"{metrics}\"\n",
+        "data_dir = {:?}\n\
+         listen = \"{listen}\"\n\
+         zone = \"z{zone}\"\n\
+         mds = [\"{mds}\"]\n\
+         spare_chunks = 2\n\
+         log_segment = \"32M\"\n\
+         scrub_rate = \"0\"\n\
+         metrics_listen = \"{metrics}\"\n",
         made(data_dir)?
     ))
 }
@@ -542,14 +586,21 @@ fn gateway(
     admin: SocketAddr,
     more: &str,
 ) -> anyhow::Result<Process> {
-    let (socket, people) = (root.join(format!("{name}.sock")), root.join(format!("{name}.admin.sock")));
+    let (socket, people) =
+        (root.join(format!("{name}.sock")), root.join(format!("{name}.admin.sock")));
     let text = format!(
-        "id = {name:?}\nlink_socket = {socket:?}\nadmin_listen = \"{admin}\"\nadmin_socket = {people:?}\nmds = [\"{mds}\"]\n{more}"
+        "id = {name:?}\n\
+         link_socket = {socket:?}\n\
+         admin_listen = \"{admin}\"\n\
+         admin_socket = {people:?}\n\
+         mds = [\"{mds}\"]\n\
+         {more}"
     );
     configured_gateway(root, name, &text)
 }
 
-/// As [`configured`], for a gateway. Its metrics get a free port unless `config` names one, because they have a default port.
+/// As [`configured`], for a gateway. Its metrics get a free port unless `config` names one, because
+/// they have a default port.
 pub(crate) fn configured_gateway(root: &Path, name: &str, config: &str) -> anyhow::Result<Process> {
     let metrics = if config.contains("metrics_listen") {
         String::new()

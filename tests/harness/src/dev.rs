@@ -80,7 +80,8 @@ impl Dev {
     pub fn pids(&self) -> anyhow::Result<Vec<u32>> {
         let mut pids = vec![self.child.id()];
         for thread in std::fs::read_dir(format!("/proc/{}/task", self.child.id()))? {
-            let children = std::fs::read_to_string(thread?.path().join("children")).unwrap_or_default();
+            let children =
+                std::fs::read_to_string(thread?.path().join("children")).unwrap_or_default();
             pids.extend(children.split_whitespace().filter_map(|pid| pid.parse::<u32>().ok()));
         }
         Ok(pids)

@@ -24,7 +24,12 @@ impl Export {
     ///
     /// # Errors
     /// Why it does not serve.
-    pub fn start(dir: &Path, gateway: &Path, volume: &str, read_only: bool) -> anyhow::Result<Self> {
+    pub fn start(
+        dir: &Path,
+        gateway: &Path,
+        volume: &str,
+        read_only: bool,
+    ) -> anyhow::Result<Self> {
         let mut export = Self::new(dir, "", gateway, volume, read_only)?;
         export.nebd.start()?;
         export.wait_until_serving()?;
@@ -81,8 +86,12 @@ impl Export {
         let name = format!("nebd-{}{read}{suffix}", volume.replace(['/', ':'], "_"));
         let socket = dir.join(format!("{name}.sock"));
         let text = format!(
-            "gateway_socket = {gateway:?}\nruntime_dir = {:?}\n\
-             [[export]]\nvolume = {volume:?}\nlisten_unix = {socket:?}\nread_only = {read_only}\n",
+            "gateway_socket = {gateway:?}\n\
+             runtime_dir = {:?}\n\
+             [[export]]\n\
+             volume = {volume:?}\n\
+             listen_unix = {socket:?}\n\
+             read_only = {read_only}\n",
             dir.join(format!("run-{name}"))
         );
         let nebd = configured(dir, &name, "spline-nebd", &text)?;

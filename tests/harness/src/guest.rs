@@ -1,7 +1,8 @@
 //! A Linux guest in QEMU. It runs `qemu/run-guest` with a script of the test.
 //!
-//! Test and script exchange lines: [`Guest::wait_for`] receives one, [`Guest::tell`] sends one. To show for how long its disk stalls, a
-//! script prints `beat` after each answered request; [`Guest::wait_for_beats`] and [`Guest::longest_gap`] evaluate that.
+//! Test and script exchange lines: [`Guest::wait_for`] receives one, [`Guest::tell`] sends one. To
+//! show for how long its disk stalls, a script prints `beat` after each answered request;
+//! [`Guest::wait_for_beats`] and [`Guest::longest_gap`] evaluate that.
 
 use crate::qmp::Qmp;
 use crate::{Tool, wait_until};
@@ -13,7 +14,8 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-/// Time limit for a line. An emulated guest boots in 10 s, but the machine may be busy with other tests.
+/// Time limit for a line. An emulated guest boots in 10 s, but the machine may be busy with other
+/// tests.
 pub const GUEST_LIMIT: Duration = Duration::from_secs(180);
 /// Time limit for run-guest to end.
 const END_LIMIT: Duration = Duration::from_secs(20);
@@ -71,7 +73,8 @@ pub enum Boots {
     Script,
     /// The file system on this disk. There is no script, only the console.
     Root(String),
-    /// The boot loader of the first disk, started by QEMU's BIOS. There is no script, only the console.
+    /// The boot loader of the first disk, started by QEMU's BIOS. There is no script, only the
+    /// console.
     FirstDisk,
 }
 
@@ -105,8 +108,8 @@ pub struct Guest {
     qmp: PathBuf,
 }
 
-/// Makes an image of `qemu/guest-image` unless it is there, and returns its path. That needs the network, so a test calls this before it
-/// starts a guest in a [namespace](crate::network).
+/// Makes an image of `qemu/guest-image` unless it is there, and returns its path. That needs the
+/// network, so a test calls this before it starts a guest in a [namespace](crate::network).
 ///
 /// # Errors
 /// Why it can not be made.
@@ -145,7 +148,10 @@ impl Guest {
                 command.arg(file("sh"))
             }
         };
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(std::fs::File::create(&errors)?);
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(std::fs::File::create(&errors)?);
         let mut child = command.spawn().context("can not start run-guest")?;
         let input = child.stdin.take().context("piped")?;
         let output = BufReader::new(child.stdout.take().context("piped")?);
@@ -161,14 +167,16 @@ impl Guest {
         Ok(Self { child, input, lines, said, last_beat, longest_gap, console, errors, qmp })
     }
 
-    /// Waits until the script prints a line that starts with `start`, and returns the rest of the line.
+    /// Waits until the script prints a line that starts with `start`, and returns the rest of the
+    /// line.
     ///
     /// # Errors
     /// If the guest ends before that, or the script reports an error.
     pub fn wait_for(&mut self, start: &str) -> anyhow::Result<String> {
         let deadline = Instant::now() + GUEST_LIMIT;
         loop {
-            let line = self.next_line(deadline).with_context(|| format!("waits for line={start:?}"))?;
+            let line =
+                self.next_line(deadline).with_context(|| format!("waits for line={start:?}"))?;
             if let Some(rest) = line.strip_prefix(start) {
                 return Ok(rest.trim().to_owned());
             }
@@ -183,8 +191,8 @@ impl Guest {
         writeln!(self.input, "{line}").with_context(|| self.shown("has ended"))
     }
 
-    /// Reads all lines that have arrived. Returns the longest time between two beats since the last call, including the time since the last
-    /// beat.
+    /// Reads all lines that have arrived. Returns the longest time between two beats since the last
+    /// call, including the time since the last beat.
     ///
     /// # Errors
     /// As [`Guest::wait_for`].
@@ -211,7 +219,8 @@ impl Guest {
         Ok(())
     }
 
-    /// Waits until the script has ended, and returns its output. The script must succeed, and the kernel must not report problems.
+    /// Waits until the script has ended, and returns its output. The script must succeed, and the
+    /// kernel must not report problems.
     ///
     /// # Errors
     /// The problem.
@@ -229,7 +238,8 @@ impl Guest {
             self.take(line)?;
         }
         let console = self.console()?;
-        let complaint = console.lines().find(|line| COMPLAINTS.iter().any(|word| line.contains(word)));
+        let complaint =
+            console.lines().find(|line| COMPLAINTS.iter().any(|word| line.contains(word)));
         ensure!(complaint.is_none(), self.shown(&format!("its kernel complained: {complaint:?}")));
         Ok(std::mem::take(&mut self.said))
     }
@@ -310,13 +320,20 @@ impl Guest {
     }
 
     pub(crate) fn shown(&self, what: &str) -> String {
-        let read =
-            |path: &Path| String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
+        let read = |path: &Path| {
+            String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
+        };
         let console = read(&self.console);
         let lines: Vec<&str> = console.lines().collect();
         let tail = lines[lines.len().saturating_sub(CONSOLE_TAIL_LINES)..].join("\n");
         format!(
-            "the guest {what}\n---- script ----\n{}\n---- run-guest ----\n{}\n---- console ----\n{tail}",
+            "the guest {what}\n\
+             ---- script ----\n\
+             {}\n\
+             ---- run-guest ----\n\
+             {}\n\
+             ---- console ----\n\
+             {tail}",
             self.said.join("\n"),
             read(&self.errors)
         )
@@ -325,7 +342,8 @@ impl Guest {
 
 impl Drop for Guest {
     fn drop(&mut self) {
-        // Use a signal that run-guest can catch, so that it also ends QEMU and removes its temporary files.
+        // Use a signal that run-guest can catch, so that it also ends QEMU and removes its
+        // temporary files.
         if let Some(pid) = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw)
             && let Ok(None) = self.child.try_wait()
         {

@@ -1,4 +1,5 @@
-//! One of several hosts that can serve the same volumes: a gateway in a directory of its own, and its exports.
+//! One of several hosts that can serve the same volumes: a gateway in a directory of its own, and
+//! its exports.
 //!
 //! Called by tests and benchmarks of migration. Must never know: which engine a volume has.
 
@@ -26,16 +27,22 @@ pub struct Host {
 }
 
 impl Host {
-    /// Starts a gateway with the id `name` in `root/name`. `config` has the lines that say what it serves, at least `mds`.
+    /// Starts a gateway with the id `name` in `root/name`. `config` has the lines that say what it
+    /// serves, at least `mds`.
     ///
     /// # Errors
     /// If it does not start.
     pub fn start(root: &Path, name: &str, config: &str) -> anyhow::Result<Self> {
-        let (dir, admin) = (root.join(name), SocketAddr::from(([127, 0, 0, 1], ports::free(1)?[0].port())));
+        let (dir, admin) =
+            (root.join(name), SocketAddr::from(([127, 0, 0, 1], ports::free(1)?[0].port())));
         std::fs::create_dir_all(&dir)?;
         let (socket, people) = (dir.join("gateway.sock"), dir.join("admin.sock"));
         let text = format!(
-            "id = {name:?}\nlink_socket = {socket:?}\nadmin_listen = \"{admin}\"\nadmin_socket = {people:?}\n{config}"
+            "id = {name:?}\n\
+             link_socket = {socket:?}\n\
+             admin_listen = \"{admin}\"\n\
+             admin_socket = {people:?}\n\
+             {config}"
         );
         let gateway = configured_gateway(&dir, &format!("gateway-{name}"), &text)?;
         let mut host = Self { gateway, admin, socket, dir };
@@ -51,13 +58,15 @@ impl Host {
         Self::start(cluster.dir(), name, &format!("mds = [\"{}\"]\n{more}", cluster.mds_address()))
     }
 
-    /// Lets the host `name` join a cluster. Call it in the cluster's namespace, before [`Host::of`] in the host's.
+    /// Lets the host `name` join a cluster. Call it in the cluster's namespace, before [`Host::of`]
+    /// in the host's.
     ///
     /// # Errors
     /// Why it has not joined.
     pub fn join(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
-        let invited =
-            wait_until("a token", START_LIMIT, || cluster.spline(&["host", "add", name]).map(Some))?;
+        let invited = wait_until("a token", START_LIMIT, || {
+            cluster.spline(&["host", "add", name]).map(Some)
+        })?;
         let token = invited[0]["token"].as_str().context("no token")?;
         let mut join = cluster.command(&["join", &cluster.mds_address().to_string(), token])?;
         tool::run(join.env("SPLINE_TRUST_DIR", cluster.dir().join(name).join("trust"))).map(drop)
@@ -107,7 +116,8 @@ impl Host {
         Ok(export)
     }
 
-    /// Starts an NBD export whose nebd has these `flags`, and waits until it serves. The volume's previous one here must have ended.
+    /// Starts an NBD export whose nebd has these `flags`, and waits until it serves. The volume's
+    /// previous one here must have ended.
     ///
     /// # Errors
     /// Why it does not serve.
@@ -130,7 +140,8 @@ impl Host {
         Ok(export)
     }
 
-    /// A nebd that was killed leaves its turn behind, and the next one would continue that migration.
+    /// A nebd that was killed leaves its turn behind, and the next one would continue that
+    /// migration.
     fn start_anew(&self, nebd: &mut Process) -> anyhow::Result<()> {
         let runtime_dir = self.dir.join(format!("run-{}", nebd.name()));
         if runtime_dir.exists() {

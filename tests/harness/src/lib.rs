@@ -1,18 +1,23 @@
-//! Runs real processes for tests: finds the binaries, starts a cluster on loopback in a temporary directory, kills, suspends and restarts
-//! its processes, waits for conditions, and prints logs when a test fails.
+//! Runs real processes for tests: finds the binaries, starts a cluster on loopback in a temporary
+//! directory, kills, suspends and restarts its processes, waits for conditions, and prints logs
+//! when a test fails.
 //!
-//! Called by tests/{conformance,fault,e2e,bench}. Knows: flags and config files of the processes, `spline --json`, and the NBD protocol,
-//! for which it has a small client. Must never know: the libraries of the processes.
+//! Called by tests/{conformance,fault,e2e,bench}. Knows: flags and config files of the processes,
+//! `spline --json`, and the NBD protocol, for which it has a small client. Must never know: the
+//! libraries of the processes.
 //!
-//! To start something: [`rig`] (a gateway with local files, or a cluster), [`cluster`], [`ceph`] (a Ceph cluster), [`dev`] (`spline dev`), [`export`] (a nebd for NBD
-//! clients), [`vhost`] (a nebd for a guest), [`storage_daemon`] (qemu-storage-daemon, for comparison), [`guest`] (a virtual machine,
-//! controlled by [`qmp`]), [`machine`] (a host with systemd), [`host`] (one of several gateways),
-//! [`network`] (namespaces for them), [`moving`] (a guest that migrates). They use [`process`], [`binaries`] and [`ports`].
+//! To start something: [`rig`] (a gateway with local files, or a cluster), [`cluster`], [`ceph`] (a
+//! Ceph cluster), [`dev`] (`spline dev`), [`export`] (a nebd for NBD clients), [`vhost`] (a nebd
+//! for a guest), [`storage_daemon`] (qemu-storage-daemon, for comparison), [`guest`] (a virtual
+//! machine, controlled by [`qmp`]), [`machine`] (a host with systemd), [`host`] (one of several
+//! gateways), [`network`] (namespaces for them), [`moving`] (a guest that migrates). They use
+//! [`process`], [`binaries`] and [`ports`].
 //!
-//! To act and measure: [`nbd`] and [`virtio`] send requests, [`tool`] runs programs of others, [`metrics`] reads metrics, [`proxy`] delays
-//! or cuts connections, [`partition`] cuts a server off,
-//! [`small_disk`] is a disk that can be filled or frozen, [`throttle`] slows it, [`wait`] waits for a condition, [`stalls`] collects how long clients
-//! waited. [`rounds`] reads `SPLINE_ROUNDS`, `SPLINE_SOAK_SECONDS` and `SPLINE_SEED`.
+//! To act and measure: [`nbd`] and [`virtio`] send requests, [`tool`] runs programs of others,
+//! [`metrics`] reads metrics, [`proxy`] delays or cuts connections, [`partition`] cuts a server
+//! off, [`small_disk`] is a disk that can be filled or frozen, [`throttle`] slows it, [`wait`]
+//! waits for a condition, [`stalls`] collects how long clients waited. [`rounds`] reads
+//! `SPLINE_ROUNDS`, `SPLINE_SOAK_SECONDS` and `SPLINE_SEED`.
 
 pub mod binaries;
 pub mod ceph;

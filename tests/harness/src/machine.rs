@@ -1,8 +1,11 @@
-//! A machine with a real systemd: Debian in a container (systemd-nspawn) that a test can boot, reboot and power off.
+//! A machine with a real systemd: Debian in a container (systemd-nspawn) that a test can boot,
+//! reboot and power off.
 //!
-//! Called by tests/e2e. Needs root. The machine has its own overlay over the file system from [`root`], and its own loopback network.
-//! Commands run in it by `nsenter`, and tests reach its unix sockets through `/proc`. Nothing remains after a test, even if it is killed:
-//! mounts and processes are in namespaces of a process that ends with the thread that started it. Must never know: what is installed in it.
+//! Called by tests/e2e. Needs root. The machine has its own overlay over the file system from
+//! [`root`], and its own loopback network. Commands run in it by `nsenter`, and tests reach its
+//! unix sockets through `/proc`. Nothing remains after a test, even if it is killed: mounts and
+//! processes are in namespaces of a process that ends with the thread that started it. Must never
+//! know: what is installed in it.
 
 mod root;
 
@@ -19,7 +22,8 @@ const LIFE_LIMIT: Duration = Duration::from_secs(90);
 /// Time limit for killed processes to leave their control group.
 const GROUP_LIMIT: Duration = Duration::from_secs(20);
 /// Hierarchies of control groups in which the container gets its own group.
-const HIERARCHIES: [&str; 3] = ["/sys/fs/cgroup/systemd", "/sys/fs/cgroup/unified", "/sys/fs/cgroup"];
+const HIERARCHIES: [&str; 3] =
+    ["/sys/fs/cgroup/systemd", "/sys/fs/cgroup/unified", "/sys/fs/cgroup"];
 /// Lines of the journal that are printed if a test fails.
 const JOURNAL_LINES: &str = "200";
 /// The memory hierarchy of version 1 control groups, if the system uses it.
@@ -35,7 +39,8 @@ for group; do
 done
 exec "$@"
 "#;
-/// Runs in its own mount namespace. $1 is the root, $2 the directory of the overlay. nspawn leaves files in /run.
+/// Runs in its own mount namespace. $1 is the root, $2 the directory of the overlay. nspawn leaves
+/// files in /run.
 const IN_OWN_NAMESPACE: &str = r#"
 mount -t tmpfs tmpfs /run
 mount -t overlay overlay -o "lowerdir=$1,upperdir=$2/upper,workdir=$2/work" "$2/merged"
@@ -101,7 +106,8 @@ impl Machine {
     /// If it does not boot.
     pub fn boot(&mut self) -> anyhow::Result<()> {
         ensure!(self.running.is_none(), "it is booted");
-        let console = File::options().create(true).append(true).open(self.dir.path().join("console"))?;
+        let console =
+            File::options().create(true).append(true).open(self.dir.path().join("console"))?;
         let groups = self.groups()?;
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", "sh", "-euc", IN_GROUPS, "sh"]).args(&groups);
@@ -165,7 +171,9 @@ impl Machine {
         let target = format!("--target={leader}");
         let spaces = ["--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup", "--root", "--wd"];
         command.arg(target).args(spaces).args(["--", program]);
-        command.env_clear().env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
+        command
+            .env_clear()
+            .env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
         command.stdin(Stdio::null());
         command
     }
@@ -210,7 +218,13 @@ impl Machine {
     ///
     /// # Errors
     /// If it does not get it within `limit`.
-    pub fn wait_for(&self, unit: &str, name: &str, value: &str, limit: Duration) -> anyhow::Result<()> {
+    pub fn wait_for(
+        &self,
+        unit: &str,
+        name: &str,
+        value: &str,
+        limit: Duration,
+    ) -> anyhow::Result<()> {
         wait_until(&format!("{unit} {name}={value}"), limit, || {
             let found = self.property(unit, name)?;
             ensure!(found == value, "unit={unit} {name}={found}");
@@ -218,8 +232,9 @@ impl Machine {
         })
     }
 
-    /// Limits the memory of a service's main process until the kernel kills it, which happens at its next allocation. If systemd itself
-    /// manages memory groups, the limit applies to the whole service, so its next process may be killed too.
+    /// Limits the memory of a service's main process until the kernel kills it, which happens at
+    /// its next allocation. If systemd itself manages memory groups, the limit applies to the whole
+    /// service, so its next process may be killed too.
     ///
     /// # Errors
     /// If the kernel has no memory control group, or the process survives.
@@ -229,7 +244,12 @@ impl Machine {
         match apart {
             true => self.starve_process(&process)?,
             false => {
-                self.systemctl(&["set-property", "--runtime", service, &format!("MemoryMax={STARVING}")])?;
+                self.systemctl(&[
+                    "set-property",
+                    "--runtime",
+                    service,
+                    &format!("MemoryMax={STARVING}"),
+                ])?;
             }
         }
         let killed = wait_until("the kernel to kill for want of memory", LIFE_LIMIT, || {
@@ -264,7 +284,8 @@ impl Machine {
         tool::run(command.arg(group.join("cgroup.procs"))).map(drop)
     }
 
-    /// A path in the machine, as the test can open it. Works for sockets too, until the machine is off.
+    /// A path in the machine, as the test can open it. Works for sockets too, until the machine is
+    /// off.
     pub fn path(&self, path: &str) -> PathBuf {
         let leader = self.leader();
         PathBuf::from(format!("/proc/{leader}/root{path}"))
@@ -286,7 +307,8 @@ impl Machine {
         // nsenter may be killed by the shutdown that it requests.
         let _ = self.command("systemctl").arg("poweroff").output();
         let mut running = self.running.take().context("it is off")?;
-        let ended = wait_until("the machine to be off", LIFE_LIMIT, || Ok(running.container.try_wait()?));
+        let ended =
+            wait_until("the machine to be off", LIFE_LIMIT, || Ok(running.container.try_wait()?));
         let killed = kill(&mut running.container);
         self.leave_groups();
         ended?;

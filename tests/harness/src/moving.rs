@@ -1,4 +1,5 @@
-//! A small guest that moves from one QEMU process to another, in the steps that libvirt takes. The caller can act between the steps.
+//! A small guest that moves from one QEMU process to another, in the steps that libvirt takes. The
+//! caller can act between the steps.
 //!
 //! Called by tests and benchmarks of migration. Must never know: who serves the disks.
 
@@ -11,8 +12,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Enough for Linux and fio. It is no multiple of 256 KiB: with such a size, QEMU 7.2 may miss pages that an emulated processor writes to
-/// during a migration, whatever the disks are.
+/// Enough for Linux and fio. It is no multiple of 256 KiB: with such a size, QEMU 7.2 may miss
+/// pages that an emulated processor writes to during a migration, whatever the disks are.
 const MEMORY_KIB: u64 = (192 << 10) + 8;
 const PAGE: usize = 4096;
 /// Bytes per second at which the pre-copy outlasts every time limit of a test.
@@ -77,8 +78,14 @@ impl Qemu {
         Self::start(dir, disks, script, Some(format!("tcp:{}", ports::free(1)?[0])))
     }
 
-    fn start(dir: &Path, disks: &[Disk], script: &str, incoming: Option<String>) -> anyhow::Result<Self> {
-        let disks = disks.iter().enumerate().flat_map(|(at, disk)| disk.arguments(&format!("moving{at}")));
+    fn start(
+        dir: &Path,
+        disks: &[Disk],
+        script: &str,
+        incoming: Option<String>,
+    ) -> anyhow::Result<Self> {
+        let disks =
+            disks.iter().enumerate().flat_map(|(at, disk)| disk.arguments(&format!("moving{at}")));
         let listen = incoming.iter().flat_map(|uri| ["-S".into(), "-incoming".into(), uri.clone()]);
         let machine = Machine {
             cpus: 1,
@@ -108,7 +115,8 @@ impl Qemu {
         self.wait_for_migration("pre-switchover")
     }
 
-    /// Sends the rest. Afterwards both processes have the whole guest, and one of them may [`Qemu::resume`] it.
+    /// Sends the rest. Afterwards both processes have the whole guest, and one of them may
+    /// [`Qemu::resume`] it.
     ///
     /// # Errors
     /// If the migration fails.
@@ -143,7 +151,8 @@ impl Qemu {
         self.execute("cont", json!({})).map(drop)
     }
 
-    /// Checks that both processes have the same memory of the stopped guest. A page differs if its writer has not marked it as dirty.
+    /// Checks that both processes have the same memory of the stopped guest. A page differs if its
+    /// writer has not marked it as dirty.
     ///
     /// # Errors
     /// The pages that differ.
@@ -165,7 +174,8 @@ impl Qemu {
 
     fn memory(&self) -> anyhow::Result<File> {
         let is_memory = |path: &PathBuf| {
-            path.read_link().is_ok_and(|name| name.to_string_lossy().starts_with("/memfd:memory-backend"))
+            path.read_link()
+                .is_ok_and(|name| name.to_string_lossy().starts_with("/memfd:memory-backend"))
         };
         let descriptors = std::fs::read_dir(format!("/proc/{}/fd", self.qmp.process()?))?;
         let path = descriptors.flatten().map(|entry| entry.path()).find(is_memory);
@@ -175,34 +185,47 @@ impl Qemu {
     fn migrate(&mut self, destination: &Self, speed: u64, pauses: bool) -> anyhow::Result<()> {
         let pause = json!({ "capability": "pause-before-switchover", "state": pauses });
         self.execute("migrate-set-capabilities", json!({ "capabilities": [pause] }))?;
-        // With a limit of 0, QEMU sends all memory once, stops the guest, and sends what is dirty. That ends on a busy machine too.
-        self.execute("migrate-set-parameters", json!({ "max-bandwidth": speed, "downtime-limit": 0 }))?;
+        // With a limit of 0, QEMU sends all memory once, stops the guest, and sends what is dirty.
+        // That ends on a busy machine too.
+        self.execute(
+            "migrate-set-parameters",
+            json!({ "max-bandwidth": speed, "downtime-limit": 0 }),
+        )?;
         self.execute("migrate", json!({ "uri": destination.incoming })).map(drop)
     }
 
     fn wait_for_arrival(&mut self, destination: &mut Self) -> anyhow::Result<Duration> {
-        self.wait_for_migration("completed").with_context(|| destination.guest.shown("has not arrived"))?;
+        self.wait_for_migration("completed")
+            .with_context(|| destination.guest.shown("has not arrived"))?;
         destination.wait_for_migration("completed")?;
         // The source sets its figures and its state a little later.
         wait_until("the source to be done", GUEST_LIMIT, || {
             Ok((self.execute("query-status", json!({}))?["status"] == "postmigrate").then_some(()))
         })?;
         let told = self.execute("query-migrate", json!({}))?;
-        told["downtime"].as_u64().map(Duration::from_millis).with_context(|| format!("no downtime: {told}"))
+        told["downtime"]
+            .as_u64()
+            .map(Duration::from_millis)
+            .with_context(|| format!("no downtime: {told}"))
     }
 
     fn wait_for_migration(&mut self, status: &str) -> anyhow::Result<()> {
-        let told = wait_until(&format!("the migration to be {status}"), GUEST_LIMIT, || {
-            match self.execute("query-migrate", json!({})) {
-                Ok(told) if told["status"] != status && told["status"] != "failed" => anyhow::bail!("{told}"),
-                ended => Ok(Some(ended)),
-            }
-        })??;
+        let told =
+            wait_until(&format!("the migration to be {status}"), GUEST_LIMIT, || {
+                match self.execute("query-migrate", json!({})) {
+                    Ok(told) if told["status"] != status && told["status"] != "failed" => {
+                        anyhow::bail!("{told}")
+                    }
+                    ended => Ok(Some(ended)),
+                }
+            })??;
         ensure!(told["status"] == status, self.guest.shown(&format!("does not move: {told}")));
         Ok(())
     }
 
     fn execute(&mut self, command: &str, arguments: Value) -> anyhow::Result<Value> {
-        self.qmp.execute(command, arguments).with_context(|| self.guest.shown(&format!("can not {command}")))
+        self.qmp
+            .execute(command, arguments)
+            .with_context(|| self.guest.shown(&format!("can not {command}")))
     }
 }

@@ -1,7 +1,8 @@
-//! A small NBD client for tests that keep many requests in flight: one half sends, the other receives.
+//! A small NBD client for tests that keep many requests in flight: one half sends, the other
+//! receives.
 //!
-//! Written from the specification (NBD proto.md) and separate from the client of the command line, so that neither hides the mistakes of
-//! the other.
+//! Written from the specification (NBD proto.md) and separate from the client of the command line,
+//! so that neither hides the mistakes of the other.
 
 use anyhow::{Context, bail, ensure};
 use std::io::{ErrorKind, Read, Write};
@@ -65,12 +66,14 @@ pub struct Reply {
 }
 
 impl Connection {
-    /// Connects and finishes the handshake with `NBD_OPT_GO`. `timeout` applies to the handshake only.
+    /// Connects and finishes the handshake with `NBD_OPT_GO`. `timeout` applies to the handshake
+    /// only.
     ///
     /// # Errors
     /// If the server refuses, or breaks the protocol.
     pub fn open(socket: &Path, export: &str, timeout: Duration) -> anyhow::Result<Self> {
-        let mut stream = UnixStream::connect(socket).with_context(|| socket.display().to_string())?;
+        let mut stream =
+            UnixStream::connect(socket).with_context(|| socket.display().to_string())?;
         stream.set_read_timeout(Some(timeout))?;
         let mut greeting = [0; 18];
         stream.read_exact(&mut greeting)?;
@@ -95,7 +98,9 @@ impl Connection {
                 (1, _) => break,
                 (3, [0, 0, bytes @ .., _, _]) => size = u64::from_be_bytes(bytes.try_into()?),
                 (3, _) => {}
-                (code, said) => bail!("refused: code={code:#x} said={}", String::from_utf8_lossy(said)),
+                (code, said) => {
+                    bail!("refused: code={code:#x} said={}", String::from_utf8_lossy(said))
+                }
             }
         }
         stream.set_read_timeout(None)?;
@@ -138,7 +143,8 @@ impl Connection {
         let mut receiver = Receiver(self.stream.try_clone()?);
         let reply = receiver.reply()?.context("connection ended")?;
         ensure!(reply.cookie == 77, "cookie={}", reply.cookie);
-        let mut out = vec![0; if kind == Kind::Read && reply.errno == 0 { length as usize } else { 0 }];
+        let mut out =
+            vec![0; if kind == Kind::Read && reply.errno == 0 { length as usize } else { 0 }];
         receiver.data(&mut out)?;
         Ok((reply.errno, out))
     }
@@ -147,9 +153,18 @@ impl Connection {
     ///
     /// # Errors
     /// Those of the connection, and if the reply has an error number.
-    pub fn succeed(&mut self, kind: Kind, offset: u64, length: u32, data: &[u8]) -> anyhow::Result<Vec<u8>> {
+    pub fn succeed(
+        &mut self,
+        kind: Kind,
+        offset: u64,
+        length: u32,
+        data: &[u8],
+    ) -> anyhow::Result<Vec<u8>> {
         let (errno, data) = self.call(kind, offset, length, data)?;
-        ensure!(errno == 0, "request failed: kind={kind:?} offset={offset} length={length} errno={errno}");
+        ensure!(
+            errno == 0,
+            "request failed: kind={kind:?} offset={offset} length={length} errno={errno}"
+        );
         Ok(data)
     }
 }
@@ -179,14 +194,20 @@ impl Sender {
 }
 
 impl Receiver {
-    /// The head of the next reply; `None` when the connection has ended, for example because the server was killed.
+    /// The head of the next reply; `None` when the connection has ended, for example because the
+    /// server was killed.
     ///
     /// # Errors
     /// If the server breaks the protocol.
     pub fn reply(&mut self) -> anyhow::Result<Option<Reply>> {
         let mut head = [0; 16];
         match self.0.read_exact(&mut head) {
-            Err(error) if matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) => {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset
+                ) =>
+            {
                 return Ok(None);
             }
             result => result?,

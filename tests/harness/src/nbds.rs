@@ -37,8 +37,12 @@ impl Nbds {
             format!("--certificate={shown}/nbd/server.pem"),
             format!("--runtime-dir={shown}"),
         ];
-        let process =
-            Process::new("nbds", binaries::find("spline-nbds")?, flags.map(Into::into).into(), &dir);
+        let process = Process::new(
+            "nbds",
+            binaries::find("spline-nbds")?,
+            flags.map(Into::into).into(),
+            &dir,
+        );
         Ok(Self { process, address, dir })
     }
 
@@ -83,21 +87,30 @@ impl Nbds {
     /// # Errors
     /// As [`Nbds::spline`].
     pub fn add(&self, name: &str, flags: &[&str]) -> anyhow::Result<PathBuf> {
-        Ok(serde_json::from_value(self.spline(&[&["client", "add", name], flags].concat())?["dir"].take())?)
+        Ok(serde_json::from_value(
+            self.spline(&[&["client", "add", name], flags].concat())?["dir"].take(),
+        )?)
     }
 
-    /// Creates a volume and exports it where this server finds it, with `more` lines in its `[[export]]`.
+    /// Creates a volume and exports it where this server finds it, with `more` lines in its
+    /// `[[export]]`.
     ///
     /// # Errors
     /// Why it is not served.
     pub fn serve(&self, rig: &Rig, name: &str, bytes: u64, more: &str) -> anyhow::Result<Export> {
         let (volume, socket) = (rig.create(name, bytes)?, self.dir.join(format!("{name}.sock")));
         let text = format!(
-            "gateway_socket = {:?}\nruntime_dir = {:?}\n[[export]]\nvolume = {volume:?}\nlisten_unix = {socket:?}\n{more}",
+            "gateway_socket = {:?}\n\
+             runtime_dir = {:?}\n\
+             [[export]]\n\
+             volume = {volume:?}\n\
+             listen_unix = {socket:?}\n\
+             {more}",
             rig.gateway_socket(),
             self.dir
         );
-        let mut export = Export { nebd: configured(&self.dir, name, "spline-nebd", &text)?, socket, volume };
+        let mut export =
+            Export { nebd: configured(&self.dir, name, "spline-nebd", &text)?, socket, volume };
         export.nebd.start()?;
         export.wait_until_serving()?;
         Ok(export)

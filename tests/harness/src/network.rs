@@ -1,7 +1,8 @@
-//! Network namespaces that are joined by a switch, and have no way to the machine's own network. Needs root.
+//! Network namespaces that are joined by a switch, and have no way to the machine's own network.
+//! Needs root.
 //!
-//! A thread enters one, and all that it starts or connects is in there. [`crate::ports`] then gives out ports of
-//! its address. A namespace has no name and ends with its last process.
+//! A thread enters one, and all that it starts or connects is in there. [`crate::ports`] then gives
+//! out ports of its address. A namespace has no name and ends with its last process.
 
 use crate::Tool;
 use anyhow::Context;
@@ -66,14 +67,15 @@ impl Namespace {
         self.address
     }
 
-    /// Drops the packets from other hosts that match a `rule` of nftables, until [`Namespace::pass_packets`] for this `table`.
+    /// Drops the packets from other hosts that match a `rule` of nftables, until
+    /// [`Namespace::pass_packets`] for this `table`.
     ///
     /// # Errors
     /// If nft is missing or fails.
     pub fn drop_packets(&self, table: &str, rule: &str) -> anyhow::Result<()> {
         self.nft(&format!(
-            "add table inet {table}; add chain inet {table} in {{ type filter hook input priority 0; }}; \
-             add rule inet {table} in iif eth0 {rule} drop"
+            "add table inet {table}; add chain inet {table} in {{ type filter hook input priority \
+             0; }}; add rule inet {table} in iif eth0 {rule} drop"
         ))
     }
 
@@ -91,11 +93,13 @@ impl Namespace {
 
     fn new(number: u8) -> anyhow::Result<Self> {
         let maker = std::thread::spawn(|| {
-            // SAFETY: only a table of descriptors is unsafe to unshare, and this thread keeps that of the process.
+            // SAFETY: only a table of descriptors is unsafe to unshare, and this thread keeps that
+            // of the process.
             unsafe { unshare_unsafe(UnshareFlags::NEWNET) }?;
             File::open(OF_THIS_THREAD)
         });
-        let file = maker.join().ok().context("panicked")?.context("a network namespace needs root")?;
+        let file =
+            maker.join().ok().context("panicked")?.context("a network namespace needs root")?;
         Ok(Self { file, address: Ipv4Addr::new(192, 0, 2, number) })
     }
 

@@ -1,7 +1,8 @@
-//! Cuts a server off from the network, in both directions. As with a failed switch, no connection ends: its data just does not arrive
-//! until the network is repaired.
+//! Cuts a server off from the network, in both directions. As with a failed switch, no connection
+//! ends: its data just does not arrive until the network is repaired.
 //!
-//! Called by [`crate::cluster`], which puts a proxy in front of each server of a group. Must not know: what the bytes mean.
+//! Called by [`crate::cluster`], which puts a proxy in front of each server of a group. Must not
+//! know: what the bytes mean.
 
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use std::io::{Read, Write};
@@ -37,7 +38,8 @@ impl Partition {
         let (address, partition) = (listener.local_addr()?, Arc::clone(self));
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
-                let (Ok(source), Ok(server)) = (client.peer_addr(), TcpStream::connect(target)) else {
+                let (Ok(source), Ok(server)) = (client.peer_addr(), TcpStream::connect(target))
+                else {
                     continue;
                 };
                 let (client, server) = (Arc::new(client), Arc::new(server));
@@ -82,11 +84,13 @@ impl Partition {
 /// Whether the connection from `source` to `proxy` was made by this child process.
 fn has_connection(process: u32, source: SocketAddr, proxy: SocketAddr) -> bool {
     let find = || {
-        let owner = pidfd_open(Pid::from_raw(process.try_into().ok()?)?, PidfdFlags::empty()).ok()?;
+        let owner =
+            pidfd_open(Pid::from_raw(process.try_into().ok()?)?, PidfdFlags::empty()).ok()?;
         std::fs::read_dir(format!("/proc/{process}/fd")).ok()?.flatten().find_map(|entry| {
             std::fs::read_link(entry.path()).ok()?.to_str()?.strip_prefix("socket:")?;
             let number = entry.file_name().to_str()?.parse().ok()?;
-            let socket = TcpStream::from(pidfd_getfd(&owner, number, PidfdGetfdFlags::empty()).ok()?);
+            let socket =
+                TcpStream::from(pidfd_getfd(&owner, number, PidfdGetfdFlags::empty()).ok()?);
             (socket.local_addr().ok()? == source && socket.peer_addr().ok()? == proxy).then_some(())
         })
     };

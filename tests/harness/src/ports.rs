@@ -1,7 +1,8 @@
 //! Free addresses: on loopback, or in the [namespace](crate::network) that the thread has entered.
 //!
-//! Tests run side by side, and a port looks free while its server is down. So each port stays bound to a socket that never listens, until
-//! the test's process ends. The kernel then gives it to nobody else, and lets a server with `SO_REUSEADDR` listen on it.
+//! Tests run side by side, and a port looks free while its server is down. So each port stays bound
+//! to a socket that never listens, until the test's process ends. The kernel then gives it to
+//! nobody else, and lets a server with `SO_REUSEADDR` listen on it.
 
 use crate::network::ADDRESS;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
@@ -22,8 +23,12 @@ pub fn free(count: usize) -> io::Result<Vec<SocketAddr>> {
 }
 
 fn reserve() -> io::Result<SocketAddr> {
-    let socket =
-        rustix::net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    let socket = rustix::net::socket_with(
+        AddressFamily::INET,
+        SocketType::STREAM,
+        SocketFlags::CLOEXEC,
+        None,
+    )?;
     rustix::net::bind(&socket, &SocketAddr::from((ADDRESS.get(), 0)))?;
     // Only now, so that the kernel has chosen a port that no other socket has.
     sockopt::set_socket_reuseaddr(&socket, true)?;

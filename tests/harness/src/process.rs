@@ -1,10 +1,11 @@
-//! A process under test, which can be started, killed, suspended, continued and restarted. Its log is kept.
+//! A process under test, which can be started, killed, suspended, continued and restarted. Its log
+//! is kept.
 
 use anyhow::{Context, bail};
 use rustix::io::Errno;
 use rustix::process::{
-    Pid, PidfdFlags, PidfdGetfdFlags, Signal, WaitOptions, getpid, kill_process, pidfd_getfd, pidfd_open,
-    set_child_subreaper, waitpid,
+    Pid, PidfdFlags, PidfdGetfdFlags, Signal, WaitOptions, getpid, kill_process, pidfd_getfd,
+    pidfd_open, set_child_subreaper, waitpid,
 };
 use std::ffi::OsString;
 use std::fs::File;
@@ -65,11 +66,19 @@ impl Process {
     /// A process that is not started yet. Its output is appended to `<dir>/<name>.log`.
     pub fn new(name: &str, binary: PathBuf, arguments: Vec<OsString>, dir: &Path) -> Self {
         let log = dir.join(format!("{name}.log"));
-        Self { name: name.to_owned(), binary, arguments, log, plays_next_build: false, running: None }
+        Self {
+            name: name.to_owned(),
+            binary,
+            arguments,
+            log,
+            plays_next_build: false,
+            running: None,
+        }
     }
 
-    /// Decides whether the process plays the next build when it is started: it then knows the cluster's next level, and one more version of
-    /// each format. Not possible with optimised builds.
+    /// Decides whether the process plays the next build when it is started: it then knows the
+    /// cluster's next level, and one more version of each format. Not possible with optimised
+    /// builds.
     pub fn play_next_build(&mut self, is_next: bool) {
         self.plays_next_build = is_next;
     }
@@ -115,13 +124,15 @@ impl Process {
         if self.plays_next_build {
             command.env("SPLINE_NEXT_BUILD", "1");
         }
-        let child =
-            command.spawn().with_context(|| format!("can not start: binary={}", self.binary.display()))?;
+        let child = command
+            .spawn()
+            .with_context(|| format!("can not start: binary={}", self.binary.display()))?;
         self.running = Some(Running::Child(child));
         Ok(())
     }
 
-    /// Makes this process adopt the descendants of its children when these end. [`follow`](Self::follow) needs that.
+    /// Makes this process adopt the descendants of its children when these end.
+    /// [`follow`](Self::follow) needs that.
     ///
     /// # Errors
     /// Those of the system.
@@ -129,15 +140,24 @@ impl Process {
         Ok(set_child_subreaper(Some(getpid()))?)
     }
 
-    /// Continues with the process `id`, which has replaced this one. Waits until the old process has ended.
+    /// Continues with the process `id`, which has replaced this one. Waits until the old process
+    /// has ended.
     ///
     /// # Errors
     /// If the old process has not ended within `limit`, or has failed.
     pub fn follow(&mut self, id: u32, limit: Duration) -> anyhow::Result<()> {
-        let before = self.running.as_mut().with_context(|| format!("does not run: process={}", self.name))?;
-        let status = crate::wait_until("the process that was replaced to end", limit, || before.try_wait())?;
+        let before = self
+            .running
+            .as_mut()
+            .with_context(|| format!("does not run: process={}", self.name))?;
+        let status =
+            crate::wait_until("the process that was replaced to end", limit, || before.try_wait())?;
         if !status.success() {
-            bail!("process that was replaced failed: process={} {status}\n{}", self.name, self.log_tail());
+            bail!(
+                "process that was replaced failed: process={} {status}\n{}",
+                self.name,
+                self.log_tail()
+            );
         }
         let pid = i32::try_from(id).ok().and_then(Pid::from_raw).context("no such process id")?;
         self.running = Some(Running::Follower(pid));
@@ -264,8 +284,9 @@ impl Process {
         Ok(status)
     }
 
-    /// Closes the connections that the process has accepted on the unix socket at `path`, as if a side had closed them. Both sides notice.
-    /// Also works while the process is suspended. Returns the number of connections.
+    /// Closes the connections that the process has accepted on the unix socket at `path`, as if a
+    /// side had closed them. Both sides notice. Also works while the process is suspended. Returns
+    /// the number of connections.
     ///
     /// # Errors
     /// If the process does not run, or the system does not allow access to its descriptors.
@@ -287,10 +308,12 @@ impl Process {
                 Err(Errno::BADF) => continue,
                 Err(error) => return Err(error).context("a descriptor of another process"),
             };
-            // A listening socket has a name too, but no peer. Sockets of other families have neither.
+            // A listening socket has a name too, but no peer. Sockets of other families have
+            // neither.
             let (Ok(local), Ok(_)) = (socket.local_addr(), socket.peer_addr()) else { continue };
             // The socket may have been bound under a longer name and renamed.
-            let is_there = |name: &Path| name.to_string_lossy().starts_with(&*path.to_string_lossy());
+            let is_there =
+                |name: &Path| name.to_string_lossy().starts_with(&*path.to_string_lossy());
             if local.as_pathname().is_some_and(is_there) {
                 socket.shutdown(Shutdown::Both)?;
                 cut += 1;

@@ -1,9 +1,11 @@
-//! TCP proxies between processes under test. They can delay data, like a message that is stuck in the network, or cut all connections, like
-//! a failed network.
+//! TCP proxies between processes under test. They can delay data, like a message that is stuck in
+//! the network, or cut all connections, like a failed network.
 //!
-//! Called by tests through [`crate::cluster`]. Must not know: what the bytes mean. A test names a sequence of bytes. The first connection
-//! on which they are sent is held from there on, in that direction only, until the test releases it. Other connections are not affected, so
-//! a sender that tries again over another one succeeds. Proxies that are cut close all connections and accept no new ones.
+//! Called by tests through [`crate::cluster`]. Must not know: what the bytes mean. A test names a
+//! sequence of bytes. The first connection on which they are sent is held from there on, in that
+//! direction only, until the test releases it. Other connections are not affected, so a sender that
+//! tries again over another one succeeds. Proxies that are cut close all connections and accept no
+//! new ones.
 
 use crate::wait_until;
 use std::io::{Read, Write};
@@ -45,7 +47,8 @@ impl Hold {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Holds the first connection on which `bytes` are sent to a server from now on. The bytes themselves are held too.
+    /// Holds the first connection on which `bytes` are sent to a server from now on. The bytes
+    /// themselves are held too.
     pub fn arm(&self, bytes: &[u8]) {
         *self.state() = State::Armed(bytes.to_vec());
     }
@@ -55,7 +58,9 @@ impl Hold {
     /// # Errors
     /// If none is held within `limit`.
     pub fn wait_until_held(&self, limit: Duration) -> anyhow::Result<()> {
-        wait_until("the bytes to be held back", limit, || Ok((*self.state() == State::Held).then_some(())))
+        wait_until("the bytes to be held back", limit, || {
+            Ok((*self.state() == State::Held).then_some(()))
+        })
     }
 
     /// Forwards the data that was held.
@@ -166,7 +171,8 @@ mod tests {
     #[test]
     fn only_the_connection_with_the_named_bytes_is_held() {
         let server = TcpListener::bind("127.0.0.1:0").expect("binds");
-        let (proxy, hold) = (TcpListener::bind("127.0.0.1:0").expect("binds"), Arc::new(Hold::default()));
+        let (proxy, hold) =
+            (TcpListener::bind("127.0.0.1:0").expect("binds"), Arc::new(Hold::default()));
         let at = proxy.local_addr().expect("bound");
         start(proxy, server.local_addr().expect("bound"), Arc::clone(&hold)).expect("starts");
         let connect = || {
@@ -195,7 +201,8 @@ mod tests {
     #[test]
     fn nothing_passes_while_it_is_cut() {
         let server = TcpListener::bind("127.0.0.1:0").expect("binds");
-        let (proxy, hold) = (TcpListener::bind("127.0.0.1:0").expect("binds"), Arc::new(Hold::default()));
+        let (proxy, hold) =
+            (TcpListener::bind("127.0.0.1:0").expect("binds"), Arc::new(Hold::default()));
         let at = proxy.local_addr().expect("bound");
         start(proxy, server.local_addr().expect("bound"), Arc::clone(&hold)).expect("starts");
         let flows = || {

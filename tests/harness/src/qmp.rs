@@ -1,4 +1,5 @@
-//! The part of QEMU's machine protocol that tests use (QEMU's manual, "QMP protocol specification").
+//! The part of QEMU's machine protocol that tests use (QEMU's manual, "QMP protocol
+//! specification").
 
 use anyhow::{Context, bail};
 use serde_json::{Value, json};
@@ -7,7 +8,8 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
-/// Time limit for an answer or an event. An emulated guest on a busy machine unplugs a disk within seconds.
+/// Time limit for an answer or an event. An emulated guest on a busy machine unplugs a disk within
+/// seconds.
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// A connection to a running QEMU.
@@ -39,11 +41,9 @@ impl Qmp {
     /// If QEMU refuses.
     pub fn plug_disk(&mut self, socket: &Path) -> anyhow::Result<()> {
         let address = json!({ "type": "unix", "data": { "path": socket } });
-        let backend =
-            json!({ "type": "socket", "data": { "addr": address, "server": false, "reconnect": 1 } });
+        let backend = json!({ "type": "socket", "data": { "addr": address, "server": false, "reconnect": 1 } });
         self.execute("chardev-add", json!({ "id": "second", "backend": backend }))?;
-        let device =
-            json!({ "driver": "vhost-user-blk-pci", "id": "plugged", "chardev": "second", "num-queues": 2 });
+        let device = json!({ "driver": "vhost-user-blk-pci", "id": "plugged", "chardev": "second", "num-queues": 2 });
         self.execute("device_add", device)?;
         Ok(())
     }
@@ -78,15 +78,17 @@ impl Qmp {
         }
     }
 
-    /// Waits for an event whose data contains `device`, such as `DEVICE_DELETED`. Events that have already arrived count.
+    /// Waits for an event whose data contains `device`, such as `DEVICE_DELETED`. Events that have
+    /// already arrived count.
     ///
     /// # Errors
     /// If it does not arrive.
     pub fn wait_for_event(&mut self, name: &str, device: &str) -> anyhow::Result<()> {
         let wanted = |event: &Value| event["event"] == name && event["data"]["device"] == device;
         while !self.events.iter().any(wanted) {
-            let event =
-                self.read().with_context(|| format!("waited in vain: event={name} device={device}"))?;
+            let event = self
+                .read()
+                .with_context(|| format!("waited in vain: event={name} device={device}"))?;
             self.events.push(event);
         }
         self.events.retain(|event| !wanted(event));

@@ -1,4 +1,5 @@
-//! A gateway for a test: one that serves local files or images of Ceph, or one with a whole cluster.
+//! A gateway for a test: one that serves local files or images of Ceph, or one with a whole
+//! cluster.
 
 use crate::ceph::Ceph;
 use crate::cluster::{Cluster, START_LIMIT, Shape, configured_gateway};
@@ -54,7 +55,8 @@ impl Rig {
         Self::file_below(None, more)
     }
 
-    /// Like [`Rig::file`], but without lending files to nebd: all requests pass through the gateway, so they wait if a test suspends it.
+    /// Like [`Rig::file`], but without lending files to nebd: all requests pass through the
+    /// gateway, so they wait if a test suspends it.
     ///
     /// # Errors
     /// If it does not start.
@@ -71,7 +73,12 @@ impl Rig {
         let socket = dir.path().join("gateway.sock");
         let (admin, people) = (ports::free(1)?[0], dir.path().join("admin.sock"));
         let text = format!(
-            "link_socket = {socket:?}\nadmin_listen = \"{admin}\"\nadmin_socket = {people:?}\nmds = []\nfile_roots = [{:?}]\n{more}",
+            "link_socket = {socket:?}\n\
+             admin_listen = \"{admin}\"\n\
+             admin_socket = {people:?}\n\
+             mds = []\n\
+             file_roots = [{:?}]\n\
+             {more}",
             root.unwrap_or(dir.path()).canonicalize()?
         );
         let mut gateway = configured_gateway(dir.path(), "gateway", &text)?;
@@ -127,7 +134,8 @@ impl Rig {
         Ok(Self::Cluster(Box::new(Cluster::start_as(shape)?)))
     }
 
-    /// Runs `test` with a gateway for files, then with a cluster. An error says which of them failed.
+    /// Runs `test` with a gateway for files, then with a cluster. An error says which of them
+    /// failed.
     ///
     /// # Errors
     /// The first failure.
@@ -200,7 +208,13 @@ impl Rig {
         shown: Shown,
         neighbour: &str,
     ) -> anyhow::Result<VhostExport> {
-        VhostExport::start_beside(self.dir(), &self.gateway_socket(), volume, shown, Some(neighbour))
+        VhostExport::start_beside(
+            self.dir(),
+            &self.gateway_socket(),
+            volume,
+            shown,
+            Some(neighbour),
+        )
     }
 
     /// The gateway.
@@ -236,8 +250,8 @@ impl Rig {
         serde_json::from_str(&text).with_context(|| format!("not json: {text:?}"))
     }
 
-    /// Runs `spline gateway upgrade`, to `binary` or else to the binary that is running. Afterwards, [`Rig::gateway`] is the new process.
-    /// Returns the output of the command.
+    /// Runs `spline gateway upgrade`, to `binary` or else to the binary that is running.
+    /// Afterwards, [`Rig::gateway`] is the new process. Returns the output of the command.
     ///
     /// # Errors
     /// Why the gateway was not upgraded.
@@ -259,14 +273,19 @@ impl Rig {
         Ok(Upgrading(std::thread::spawn(move || tool::run(&mut command))))
     }
 
-    /// Waits for the end of an upgrade. Afterwards, [`Rig::gateway`] is the new process. Returns the output of the command.
+    /// Waits for the end of an upgrade. Afterwards, [`Rig::gateway`] is the new process. Returns
+    /// the output of the command.
     ///
     /// # Errors
     /// Why the gateway was not upgraded.
     pub fn end_upgrade(&mut self, upgrading: Upgrading) -> anyhow::Result<Value> {
         let text = upgrading.0.join().map_err(|_| anyhow::anyhow!("panicked"))??;
-        let told: Value = serde_json::from_str(&text).with_context(|| format!("not json: {text:?}"))?;
-        let pid = told["pid"].as_u64().and_then(|pid| u32::try_from(pid).ok()).context("no process id")?;
+        let told: Value =
+            serde_json::from_str(&text).with_context(|| format!("not json: {text:?}"))?;
+        let pid = told["pid"]
+            .as_u64()
+            .and_then(|pid| u32::try_from(pid).ok())
+            .context("no process id")?;
         self.gateway_mut().follow(pid, START_LIMIT)?;
         Ok(told)
     }

@@ -1,4 +1,5 @@
-//! Reads from the environment how often a test is repeated, for how long it runs, and with which seed.
+//! Reads from the environment how often a test is repeated, for how long it runs, and with which
+//! seed.
 
 use anyhow::Context;
 use std::hash::{BuildHasher, RandomState};
@@ -26,7 +27,8 @@ pub fn seed() -> anyhow::Result<u64> {
     Ok(number("SPLINE_SEED")?.unwrap_or_else(|| RandomState::new().hash_one(0) >> 32))
 }
 
-/// A variable that is not a number is an error. If it were ignored, another run than the requested one would succeed.
+/// A variable that is not a number is an error. If it were ignored, another run than the requested
+/// one would succeed.
 fn number(variable: &str) -> anyhow::Result<Option<u64>> {
     let Some(text) = std::env::var_os(variable) else { return Ok(None) };
     let text = text.to_string_lossy();

@@ -21,7 +21,8 @@ pub enum FileSystem {
     Xfs,
 }
 
-/// A mounted file system. Dropping it unmounts it. All processes that use it must have ended by then.
+/// A mounted file system. Dropping it unmounts it. All processes that use it must have ended by
+/// then.
 #[derive(Debug)]
 pub struct SmallDisk {
     image: PathBuf,
@@ -34,7 +35,8 @@ impl SmallDisk {
     /// Creates an ext4 file system of `bytes` in a sparse file and mounts it.
     ///
     /// # Errors
-    /// Without root, loop devices or mkfs.ext4. The message says what is missing. The test must fail then, not pass.
+    /// Without root, loop devices or mkfs.ext4. The message says what is missing. The test must
+    /// fail then, not pass.
     pub fn mount(bytes: u64) -> anyhow::Result<Self> {
         Self::mount_as(bytes, FileSystem::Ext4, 512)
     }
@@ -43,7 +45,11 @@ impl SmallDisk {
     ///
     /// # Errors
     /// As [`SmallDisk::mount`].
-    pub fn mount_as(bytes: u64, file_system: FileSystem, sector_bytes: u32) -> anyhow::Result<Self> {
+    pub fn mount_as(
+        bytes: u64,
+        file_system: FileSystem,
+        sector_bytes: u32,
+    ) -> anyhow::Result<Self> {
         Self::mount_with(bytes, file_system, &format!("--sector-size={sector_bytes}"))
     }
 
@@ -55,7 +61,11 @@ impl SmallDisk {
         Self::mount_with(bytes, FileSystem::Ext4, "--direct-io=on")
     }
 
-    fn mount_with(bytes: u64, file_system: FileSystem, device_option: &str) -> anyhow::Result<Self> {
+    fn mount_with(
+        bytes: u64,
+        file_system: FileSystem,
+        device_option: &str,
+    ) -> anyhow::Result<Self> {
         ensure!(
             rustix::process::geteuid().is_root(),
             "this test mounts a file system on a loop device: run it as root"
@@ -70,11 +80,16 @@ impl SmallDisk {
             FileSystem::Ext4 => ("mkfs.ext4", &["-q", "-F", "-m", "0", "-E", "lazy_journal_init"]),
             FileSystem::Xfs => ("mkfs.xfs", &["-q"]),
         };
-        let device = tool::run(Command::new("losetup").args(["--find", "--show", device_option]).arg(&image))
-            .context("this test needs loop devices: modprobe loop, or a container that may use /dev/loop*")?;
+        let device = tool::run(
+            Command::new("losetup").args(["--find", "--show", device_option]).arg(&image),
+        )
+        .context(
+            "this test needs loop devices: modprobe loop, or a container that may use /dev/loop*",
+        )?;
         let made = tool::run(Command::new(mkfs).args(options).arg(device.trim()))
             .context("`make system-tools` installs mkfs");
-        let made = made.and_then(|_| tool::run(Command::new("mount").arg(device.trim()).arg(&mounted)));
+        let made =
+            made.and_then(|_| tool::run(Command::new("mount").arg(device.trim()).arg(&mounted)));
         // The kernel frees the device once it is unmounted.
         tool::run(Command::new("losetup").args(["--detach", device.trim()])).and(made)?;
         Ok(Self { image, mounted, _dir: dir })
@@ -100,9 +115,15 @@ impl SmallDisk {
     /// If a write fails for another reason than missing space.
     pub fn fill(&self) -> anyhow::Result<()> {
         let mut filler = File::options().create(true).append(true).open(self.filler())?;
-        // Much faster than writing. If it fails for another reason than missing space, so do the writes.
-        while fallocate(&filler, FallocateFlags::empty(), filler.metadata()?.len(), PIECE_BYTES as u64)
-            .is_ok()
+        // Much faster than writing. If it fails for another reason than missing space, so do the
+        // writes.
+        while fallocate(
+            &filler,
+            FallocateFlags::empty(),
+            filler.metadata()?.len(),
+            PIECE_BYTES as u64,
+        )
+        .is_ok()
         {}
         // Large pieces first, then small ones for the rest.
         for piece in [PIECE_BYTES, 4096] {
@@ -128,7 +149,8 @@ impl SmallDisk {
         Ok(())
     }
 
-    /// Makes the next reads come from the machine's disk. No process may use the file system meanwhile.
+    /// Makes the next reads come from the machine's disk. No process may use the file system
+    /// meanwhile.
     ///
     /// # Errors
     /// Those of the system.
@@ -137,7 +159,8 @@ impl SmallDisk {
         let image = File::open(&self.image)?;
         image.sync_all()?;
         fadvise(&image, 0, None, Advice::DontNeed)?;
-        tool::run(Command::new("mount").args(["-o", "loop"]).arg(&self.image).arg(&self.mounted)).map(drop)
+        tool::run(Command::new("mount").args(["-o", "loop"]).arg(&self.image).arg(&self.mounted))
+            .map(drop)
     }
 
     fn filler(&self) -> PathBuf {

@@ -1,4 +1,5 @@
-//! Collects the longest waits of clients for each kind of fault. They are only reported, because the machine may be slow.
+//! Collects the longest waits of clients for each kind of fault. They are only reported, because
+//! the machine may be slow.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -54,6 +55,9 @@ mod tests {
         stalls.add("gateway", Duration::from_millis(500));
         let text = stalls.to_string();
         let line = text.lines().nth(1).expect("a line");
-        assert_eq!(line.split_whitespace().collect::<Vec<_>>(), ["gateway", "2", "1.500", "s", "1.000", "s"]);
+        assert_eq!(
+            line.split_whitespace().collect::<Vec<_>>(),
+            ["gateway", "2", "1.500", "s", "1.000", "s"]
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! qemu-storage-daemon with a vhost-user-blk export of a file. Tests check that it passes them too, and benchmarks compare nebd with it.
+//! qemu-storage-daemon with a vhost-user-blk export of a file. Tests check that it passes them too,
+//! and benchmarks compare nebd with it.
 
 use crate::process::Process;
 use crate::{Tool, vhost, wait_until};
@@ -24,19 +25,22 @@ pub struct StorageDaemon {
 }
 
 impl StorageDaemon {
-    /// Starts a daemon in `dir` and waits until it listens. It serves `file` without the page cache, with io_uring and in its own thread.
-    /// It does not lock the file, so that others may use the file while this daemon is idle.
+    /// Starts a daemon in `dir` and waits until it listens. It serves `file` without the page
+    /// cache, with io_uring and in its own thread. It does not lock the file, so that others may
+    /// use the file while this daemon is idle.
     ///
     /// # Errors
     /// If it is not installed, or does not start.
     pub fn start(dir: &Path, name: &str, file: &Path, serving: Serving) -> anyhow::Result<Self> {
         let file = file.display();
-        let image =
-            format!("driver=file,filename={file},cache.direct=on,aio=io_uring,discard=unmap,locking=off");
+        let image = format!(
+            "driver=file,filename={file},cache.direct=on,aio=io_uring,discard=unmap,locking=off"
+        );
         Self::start_on(dir, name, &image, serving)
     }
 
-    /// As [`StorageDaemon::start`], on an image that is described like QEMU's `--blockdev`, without `node-name` and `read-only`.
+    /// As [`StorageDaemon::start`], on an image that is described like QEMU's `--blockdev`, without
+    /// `node-name` and `read-only`.
     ///
     /// # Errors
     /// If it is not installed, or does not start.
@@ -53,13 +57,15 @@ impl StorageDaemon {
             "iothread,id=thread".into(),
             "--export".into(),
             format!(
-                "type=vhost-user-blk,id=export,node-name=disk,addr.type=unix,addr.path={},writable={writable},num-queues={},iothread=thread",
+                "type=vhost-user-blk,id=export,node-name=disk,addr.type=unix,addr.path={},\
+                 writable={writable},num-queues={},iothread=thread",
                 socket.display(),
                 serving.queues
             ),
         ];
-        let binary =
-            PathBuf::from(Tool::new("sh").args(["-c", "command -v qemu-storage-daemon"]).run()?.trim());
+        let binary = PathBuf::from(
+            Tool::new("sh").args(["-c", "command -v qemu-storage-daemon"]).run()?.trim(),
+        );
         let mut process = Process::new(name, binary, arguments.map(OsString::from).to_vec(), dir);
         process.start()?;
         let mut daemon = Self { process, socket };

@@ -9,14 +9,18 @@ use std::process::Command;
 pub struct Tool(Command);
 
 impl Tool {
-    /// The program `name`. `make tools` and `make system-tools` install the programs that tests use.
+    /// The program `name`. `make tools` and `make system-tools` install the programs that tests
+    /// use.
     pub fn new(name: &str) -> Self {
         Self(Command::new(name))
     }
 
     /// Adds arguments.
     #[must_use]
-    pub fn args<I: IntoIterator<Item = S>, S: AsRef<std::ffi::OsStr>>(mut self, arguments: I) -> Self {
+    pub fn args<I: IntoIterator<Item = S>, S: AsRef<std::ffi::OsStr>>(
+        mut self,
+        arguments: I,
+    ) -> Self {
         self.0.args(arguments);
         self
     }
@@ -52,7 +56,8 @@ impl Tool {
     /// # Errors
     /// If it is not installed, or succeeds.
     pub fn fails(mut self) -> anyhow::Result<String> {
-        let output = self.0.output().with_context(|| format!("can not run {:?}, see make tools", self.0))?;
+        let output =
+            self.0.output().with_context(|| format!("can not run {:?}, see make tools", self.0))?;
         let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         if output.status.success() {
             bail!("should have failed: {:?}\n{said}", self.0);
@@ -66,10 +71,15 @@ impl Tool {
 /// # Errors
 /// If it can not be run, or fails. The message contains all output.
 pub fn run(command: &mut Command) -> anyhow::Result<String> {
-    let output = command.output().with_context(|| format!("can not run {command:?}, see make tools"))?;
+    let output =
+        command.output().with_context(|| format!("can not run {command:?}, see make tools"))?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     if !output.status.success() {
-        bail!("failed: {command:?} {}\n{text}{}", output.status, String::from_utf8_lossy(&output.stderr));
+        bail!(
+            "failed: {command:?} {}\n{text}{}",
+            output.status,
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
     Ok(text)
 }

@@ -83,7 +83,8 @@ impl VhostExport {
         shown: Shown,
         neighbour: Option<&str>,
     ) -> anyhow::Result<Self> {
-        let base = Path::new(volume.trim_start_matches("file:")).file_stem().context("a volume's name")?;
+        let base =
+            Path::new(volume.trim_start_matches("file:")).file_stem().context("a volume's name")?;
         let name = format!("nebd-vhost-{}", base.to_string_lossy());
         let socket = dir.join(format!("{name}.sock"));
         let neighbour = neighbour.map(|volume| Neighbour {
@@ -92,8 +93,14 @@ impl VhostExport {
         });
         let metrics = ports::free(1)?[0];
         let mut text = format!(
-            "gateway_socket = {gateway:?}\nmetrics_listen = \"{metrics}\"\nruntime_dir = {:?}\n[[export]]\nvolume = {volume:?}\n\
-             vhost_socket = {socket:?}\nvhost_queues = {}\nread_only = {}\n",
+            "gateway_socket = {gateway:?}\n\
+             metrics_listen = \"{metrics}\"\n\
+             runtime_dir = {:?}\n\
+             [[export]]\n\
+             volume = {volume:?}\n\
+             vhost_socket = {socket:?}\n\
+             vhost_queues = {}\n\
+             read_only = {}\n",
             dir.join(format!("run-{name}")),
             shown.queues,
             shown.read_only,
@@ -136,7 +143,8 @@ impl VhostExport {
     }
 }
 
-/// Checks that a device listens at `socket` and reports its features (vhost-user, `VHOST_USER_GET_FEATURES`).
+/// Checks that a device listens at `socket` and reports its features (vhost-user,
+/// `VHOST_USER_GET_FEATURES`).
 ///
 /// # Errors
 /// If nothing listens, or the answer is invalid.

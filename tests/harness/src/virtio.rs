@@ -1,7 +1,8 @@
-//! The virtio-blk driver of a guest: the `blkio` crate of another project, connected to a vhost-user socket.
+//! The virtio-blk driver of a guest: the `blkio` crate of another project, connected to a
+//! vhost-user socket.
 //!
-//! Called by conformance tests and the benchmark. Only this file dereferences pointers from `blkio`. Must never know: which process serves
-//! the socket.
+//! Called by conformance tests and the benchmark. Only this file dereferences pointers from
+//! `blkio`. Must never know: which process serves the socket.
 
 use anyhow::{Context, ensure};
 use blkio::{Blkio, Blkioq, Completion, MemoryRegion, ReqFlags, iovec};
@@ -48,7 +49,8 @@ pub struct Facts {
     pub volatile: bool,
 }
 
-/// A buffer in the memory for requests, in the pieces that the device sees. Must outlive the requests that use it.
+/// A buffer in the memory for requests, in the pieces that the device sees. Must outlive the
+/// requests that use it.
 #[derive(Debug)]
 pub struct Slot {
     pieces: Vec<iovec>,
@@ -107,7 +109,8 @@ impl VirtioDisk {
         let region = device.alloc_mem_region(wish.memory)?;
         device.map_mem_region(&region)?;
         // Open the same memory as a file.
-        let memory = File::options().read(true).write(true).open(format!("/proc/self/fd/{}", region.fd))?;
+        let memory =
+            File::options().read(true).write(true).open(format!("/proc/self/fd/{}", region.fd))?;
         Ok(Self { queues, device, region, memory, facts })
     }
 
@@ -140,7 +143,8 @@ impl VirtioDisk {
         Ok(self.memory.read_exact_at(bytes, at as u64)?)
     }
 
-    /// The memory from `at` on, in pieces of these lengths. Pieces that are too long for the device are divided.
+    /// The memory from `at` on, in pieces of these lengths. Pieces that are too long for the device
+    /// are divided.
     ///
     /// # Errors
     /// If the range exceeds the memory.
@@ -189,7 +193,8 @@ impl VirtioDisk {
         self.queues[queue].write_zeroes(offset, length, tag, flags);
     }
 
-    /// Notifies the device of new requests, waits for at least `least` answers, and adds them to `out`.
+    /// Notifies the device of new requests, waits for at least `least` answers, and adds them to
+    /// `out`.
     ///
     /// # Errors
     /// If they do not arrive within `limit`.

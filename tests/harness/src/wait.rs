@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 /// Interval at which a condition is checked.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// A look that starts a process takes longer. The pause grows with it, up to this, so that waiting tests leave the processors to others.
+/// A look that starts a process takes longer. The pause grows with it, up to this, so that waiting
+/// tests leave the processors to others.
 const PAUSE_MAX: Duration = Duration::from_millis(150);
 
 /// Waits until `condition` returns a value.

@@ -39,7 +39,8 @@ impl Graph {
             "cargo metadata failed: {}",
             String::from_utf8_lossy(&output.stderr)
         );
-        Self::parse(&serde_json::from_slice(&output.stdout)?).context("cargo metadata is not understood")
+        Self::parse(&serde_json::from_slice(&output.stdout)?)
+            .context("cargo metadata is not understood")
     }
 
     /// Parses the output of `cargo metadata --format-version=1`.

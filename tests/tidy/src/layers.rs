@@ -58,7 +58,8 @@ const NEVER: &[(&str, &[&str], &str)] = &[
 /// The only crate that may depend on openraft directly.
 const OPENRAFT_USER: &str = "spline-raft";
 
-/// Levels of the crates. A crate may only depend on lower levels. Crates in tests/ are above all others and not listed.
+/// Levels of the crates. A crate may only depend on lower levels. Crates in tests/ are above all
+/// others and not listed.
 const LEVELS: &[(&str, u8)] = &[
     ("spline-types", 0),
     ("spline-trust", 0),
@@ -90,11 +91,9 @@ pub fn check(graph: &Graph) -> Vec<String> {
     complaints.extend(openraft(graph));
     complaints.extend(levels(graph));
     if let Some(types) = graph.member("spline-types") {
-        complaints.extend(
-            graph
-                .direct(types)
-                .map(|found| format!("spline-types depends on {found}: the vocabulary depends on nothing")),
-        );
+        complaints.extend(graph.direct(types).map(|found| {
+            format!("spline-types depends on {found}: the vocabulary depends on nothing")
+        }));
     }
     complaints
 }
@@ -116,24 +115,29 @@ fn never(graph: &Graph) -> Vec<String> {
 }
 
 fn openraft(graph: &Graph) -> Vec<String> {
-    let members = graph.0.values().filter(|package| package.is_member && package.name != OPENRAFT_USER);
+    let members =
+        graph.0.values().filter(|package| package.is_member && package.name != OPENRAFT_USER);
     members
         .filter(|package| graph.direct(package).any(|found| matches("openraft*", found)))
         .map(|package| {
-            format!("{} depends on openraft: only {OPENRAFT_USER} may, its types spread", package.name)
+            format!(
+                "{} depends on openraft: only {OPENRAFT_USER} may, its types spread",
+                package.name
+            )
         })
         .collect()
 }
 
 fn levels(graph: &Graph) -> Vec<String> {
-    let level = |name: &str| LEVELS.iter().find(|(known, _)| *known == name).map(|(_, level)| *level);
+    let level =
+        |name: &str| LEVELS.iter().find(|(known, _)| *known == name).map(|(_, level)| *level);
     let mut complaints = Vec::new();
     for package in graph.0.values().filter(|package| package.is_member) {
         let Some(own) = level(&package.name) else { continue };
         for found in graph.direct(package) {
-            if level(found)
-                .is_some_and(|other| other > own || (other == own && package.name != STARTS_ITS_LEVEL))
-            {
+            if level(found).is_some_and(|other| {
+                other > own || (other == own && package.name != STARTS_ITS_LEVEL)
+            }) {
                 complaints.push(format!("{} depends on {found}: edges point down", package.name));
             }
         }

@@ -1,4 +1,5 @@
-//! Checks licences: every package must have one, and its expression (SPDX 2.3, annex D) must allow one from a short list.
+//! Checks licences: every package must have one, and its expression (SPDX 2.3, annex D) must allow
+//! one from a short list.
 
 use crate::graph::Graph;
 

@@ -1,18 +1,24 @@
-//! The layers inside the large crates. A module at the top of a crate imports only those after it, so these have no cycle.
+//! The layers inside the large crates. A module at the top of a crate imports only those after it,
+//! so these have no cycle.
 
 /// The source folder of each crate, and its modules from the highest to the lowest.
 const ORDERS: &[(&str, &str)] = &[
     ("cli/src/", "args commands transfer names exports mds gateway_admin reach service flags ui"),
     (
         "cluster/chunkserver/src/",
-        "control compat service replica data_dir state_machine store metrics denial config blocking",
+        "control compat service replica data_dir state_machine store metrics denial config \
+         blocking",
     ),
-    ("cluster/mds/src/", "service node ops scheduler storage metrics config condition state activity clock"),
+    (
+        "cluster/mds/src/",
+        "service node ops scheduler storage metrics config condition state activity clock",
+    ),
     ("gateway/src/", "gateway service upgrade link session engine metrics config clock"),
     ("nebd/src/", "frontend backend sandbox metrics config sys turn"),
 ];
 
-/// Returns complaints about the imports of one file. `path` is relative to the repository. Tests and comments may name anything.
+/// Returns complaints about the imports of one file. `path` is relative to the repository. Tests
+/// and comments may name anything.
 pub fn check(path: &str, text: &str) -> Vec<String> {
     let found = ORDERS.iter().find_map(|(dir, order)| Some((path.strip_prefix(dir)?, order)));
     let Some((inner, order)) = found else { return Vec::new() };
@@ -30,7 +36,8 @@ pub fn check(path: &str, text: &str) -> Vec<String> {
 
     let before_tests = text.lines().take_while(|line| !line.ends_with("mod tests {"));
     let code = (1..).zip(before_tests).filter(|(_, line)| !line.trim_start().starts_with("//"));
-    let imports = code.flat_map(|(number, line)| imported(line).map(move |module| (number, module)));
+    let imports =
+        code.flat_map(|(number, line)| imported(line).map(move |module| (number, module)));
     imports
         .filter(|(_, module)| !allowed.contains(module))
         .map(|(number, module)| {
@@ -39,10 +46,13 @@ pub fn check(path: &str, text: &str) -> Vec<String> {
         .collect()
 }
 
-/// What follows each `crate::` in a line. A group in braces counts as an empty name, which no order has.
+/// What follows each `crate::` in a line. A group in braces counts as an empty name, which no order
+/// has.
 fn imported(line: &str) -> impl Iterator<Item = &str> {
     let paths = line.split("crate::").skip(1);
-    paths.filter_map(|path| path.split(|letter: char| !letter.is_alphanumeric() && letter != '_').next())
+    paths.filter_map(|path| {
+        path.split(|letter: char| !letter.is_alphanumeric() && letter != '_').next()
+    })
 }
 
 #[cfg(test)]
@@ -53,7 +63,11 @@ mod tests {
     fn only_imports_that_point_up_are_found() {
         for (path, text, complaints) in [
             ("nebd/src/backend/link.rs", "use crate::sys::poller;\nuse crate::backend::file;", 0),
-            ("nebd/src/backend/link.rs", "//! [`crate::frontend`]\nmod tests {\nuse crate::frontend;", 0),
+            (
+                "nebd/src/backend/link.rs",
+                "//! [`crate::frontend`]\nmod tests {\nuse crate::frontend;",
+                0,
+            ),
             ("nebd/src/backend/tests.rs", "use crate::frontend::nbd;", 0),
             ("nebd/src/backend/link.rs", "use crate::frontend::nbd;", 1),
             ("nebd/src/backend.rs", "let stop = crate::Stopper::new();", 1),

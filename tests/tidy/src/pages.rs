@@ -1,9 +1,11 @@
-//! What pages (`*.md`) refer to: links to other pages and their headings, and names of files in the tree.
+//! What pages (`*.md`) refer to: links to other pages and their headings, and names of files in the
+//! tree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-/// Endings of names that are always those of files in the tree. Others, such as `gateway.toml`, may be installed or made at run time.
+/// Endings of names that are always those of files in the tree. Others, such as `gateway.toml`, may
+/// be installed or made at run time.
 const SOURCES: &[&str] = &[".rs", ".md", ".proto"];
 /// What other programs write or download: git ignores it.
 const NOT_IN_THE_TREE: &[&str] =
@@ -18,7 +20,8 @@ pub struct Tree {
 }
 
 impl Tree {
-    /// Reads the names below `root`, and all pages. Build output and hidden directories are left out.
+    /// Reads the names below `root`, and all pages. Build output and hidden directories are left
+    /// out.
     ///
     /// # Errors
     /// If a directory or page can not be read.
@@ -50,7 +53,8 @@ impl Tree {
             for (number, line) in prose(text) {
                 let links = links(line).filter_map(|link| self.judge_link(page, link));
                 let names = code(line).filter_map(|name| self.judge_name(name));
-                complaints.extend(links.chain(names).map(|what| format!("{page}:{number}: {what}")));
+                complaints
+                    .extend(links.chain(names).map(|what| format!("{page}:{number}: {what}")));
             }
         }
         complaints
@@ -132,8 +136,10 @@ fn headings(text: &str) -> BTreeSet<String> {
         if title == line || !title.starts_with(' ') {
             continue;
         }
-        let letters =
-            title.trim().chars().filter(|letter| letter.is_alphanumeric() || " -_".contains(*letter));
+        let letters = title
+            .trim()
+            .chars()
+            .filter(|letter| letter.is_alphanumeric() || " -_".contains(*letter));
         let name = letters.collect::<String>().to_lowercase().replace(' ', "-");
         let again = (1..).map(|count| format!("{name}-{count}"));
         let free = std::iter::once(name.clone()).chain(again).find(|name| !found.contains(name));
@@ -148,12 +154,20 @@ mod tests {
 
     fn complaints(text: &str) -> Vec<String> {
         let mut tree = Tree::default();
-        for path in ["docs", "docs/a.md", "docs/b.md", "nebd", "nebd/src/frontend/nbd/budget.rs", "README.md"]
-        {
+        for path in [
+            "docs",
+            "docs/a.md",
+            "docs/b.md",
+            "nebd",
+            "nebd/src/frontend/nbd/budget.rs",
+            "README.md",
+        ] {
             tree.paths.insert(path.into());
         }
-        tree.pages
-            .insert("docs/b.md".into(), "# The `nebd`, again\n## Same\n## Same\n```\n# code\n```\n".into());
+        tree.pages.insert(
+            "docs/b.md".into(),
+            "# The `nebd`, again\n## Same\n## Same\n```\n# code\n```\n".into(),
+        );
         tree.pages.insert("docs/a.md".into(), text.into());
         tree.check()
     }
@@ -161,10 +175,13 @@ mod tests {
     #[test]
     fn what_exists_is_found() {
         for text in [
-            "# Here\n[a](b.md) [`b`](../docs/b.md#the-nebd-again) [c](#here) [d](b.md#same-1) ![e](../README.md)",
+            "# Here\n\
+             [a](b.md) [`b`](../docs/b.md#the-nebd-again) [c](#here) [d](b.md#same-1) \
+             ![e](../README.md)",
             "`nebd/src/frontend/nbd/budget.rs`, `nbd/budget.rs`, `budget.rs`, `docs/`, `nebd`",
             "[web](https://example.org/none.md#none)",
-            "`/etc/spline/none.rs`, `none/none.toml`, `none.toml`, `nebd/*.rs`, `a [b](none.md)`, `target/debug/none`",
+            "`/etc/spline/none.rs`, `none/none.toml`, `none.toml`, `nebd/*.rs`, `a [b](none.md)`, \
+             `target/debug/none`",
             "```\n[a](none.md) `nebd/none.rs`\n```",
         ] {
             assert_eq!(complaints(text), Vec::<String>::new(), "{text}");

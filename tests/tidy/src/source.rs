@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 /// Most lines of a file. Aim for at most 300.
 pub const LINES_MAX: usize = 800;
 
-/// Words that code must not contain. Each is written in two parts, so that this file passes the check.
+/// Words that code must not contain. Each is written in two parts, so that this file passes the
+/// check.
 const BANNED: &[(&str, &str)] = &[
     (concat!("to", "do!("), "finish it or leave it out"),
     (concat!("unimple", "mented!("), "finish it or leave it out"),
@@ -51,8 +52,10 @@ const NOT_IN_STORE: &[&str] =
     &["spline_raft", "spline_wire", "spline_rpc", "openraft", "tonic", "std::net", "tokio::net"];
 const STORE: &str = "cluster/chunkserver/src/store";
 
-/// What only works as root, or starts a guest or Ceph. Continuous integration runs as root, and would not notice it in `make test`.
-const NEEDS_SYSTEM: &[&str] = &["SmallDisk::", "Namespace::", "Ceph::start", "Machine::new", "losetup"];
+/// What only works as root, or starts a guest or Ceph. Continuous integration runs as root, and
+/// would not notice it in `make test`.
+const NEEDS_SYSTEM: &[&str] =
+    &["SmallDisk::", "Namespace::", "Ceph::start", "Machine::new", "losetup"];
 /// The tests with real processes.
 const SUITES: &[&str] = &["tests/conformance/tests/", "tests/e2e/tests/", "tests/fault/tests/"];
 
@@ -79,14 +82,18 @@ pub fn check(path: &str, text: &str) -> Vec<String> {
     }
     if !GENERATED_TYPES.iter().any(|place| path.contains(place)) {
         for word in GENERATED.iter().filter(|word| text.contains(**word)) {
-            complain(format!("names generated types, which stop at service.rs and transport: {word}"));
+            complain(format!(
+                "names generated types, which stop at service.rs and transport: {word}"
+            ));
         }
     }
     let is_system = path.contains("/system/") || path.contains("/soak/");
     if !is_system && SUITES.iter().any(|suite| path.starts_with(suite)) {
         let ordinary = text.split("\nmod system {").next().unwrap_or(text);
         for word in NEEDS_SYSTEM.iter().filter(|word| ordinary.contains(**word)) {
-            complain(format!("`make test` runs without root, move this to a module named system: {word}"));
+            complain(format!(
+                "`make test` runs without root, move this to a module named system: {word}"
+            ));
         }
     }
     if path.starts_with(STORE) {

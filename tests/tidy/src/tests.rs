@@ -34,6 +34,10 @@ fn source_files_keep_the_rules() {
 #[test]
 fn links_and_names_of_files_resolve() {
     let tree = Tree::read(&root()).expect("reads");
-    assert!(tree.pages.contains_key("docs/install/single-host.md"), "found too few pages: {:?}", tree.pages.keys());
+    assert!(
+        tree.pages.contains_key("docs/install/single-host.md"),
+        "found too few pages: {:?}",
+        tree.pages.keys()
+    );
     none(tree.check());
 }

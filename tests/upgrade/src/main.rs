@@ -1,14 +1,18 @@
-//! Rehearses the rolling upgrade from the last released build to this one, and the way back, while clients verify their data. In each mixed
-//! state it kills leaders and replaces a disk, so that members change and replicas are copied from one build to the other.
+//! Rehearses the rolling upgrade from the last released build to this one, and the way back, while
+//! clients verify their data. In each mixed state it kills leaders and replaces a disk, so that
+//! members change and replicas are copied from one build to the other.
 //!
-//! Called by `make upgrade`, with the directory of the released binaries. It is a program, not a test of cargo, because it can not run
-//! without them. Knows: the harness, the procedure in the docs. Must never know: the libraries of the processes.
+//! Called by `make upgrade`, with the directory of the released binaries. It is a program, not a
+//! test of cargo, because it can not run without them. Knows: the harness, the procedure in the
+//! docs. Must never know: the libraries of the processes.
 
 use anyhow::{Context, ensure};
 use spline_fault::clients::Clients;
 use spline_fault::disk::check_all_sound;
 use spline_fault::failover::{replace_disk, wait_until_refilled};
-use spline_fault::operator::{insist, is_refused, maintain, pull_disk, retire, stop, wait_until_healthy};
+use spline_fault::operator::{
+    insist, is_refused, maintain, pull_disk, retire, stop, wait_until_healthy,
+};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::{Cluster, Process, Shape, Tool, binaries};
 use std::path::{Path, PathBuf};
@@ -32,9 +36,14 @@ struct Rehearsal<'a> {
 }
 
 fn main() -> anyhow::Result<()> {
-    let old =
-        PathBuf::from(std::env::args_os().nth(1).context("usage: spline-upgrade DIR, see make upgrade")?);
-    ensure!(old.join("spline-mds").is_file(), "no released build, run make released: dir={}", old.display());
+    let old = PathBuf::from(
+        std::env::args_os().nth(1).context("usage: spline-upgrade DIR, see make upgrade")?,
+    );
+    ensure!(
+        old.join("spline-mds").is_file(),
+        "no released build, run make released: dir={}",
+        old.display()
+    );
     let (old, new) = (old.canonicalize()?, binaries::find("spline")?.canonicalize()?);
     Process::adopt_orphans()?;
     // The usual level first: most faults show there too.
@@ -56,9 +65,16 @@ fn main() -> anyhow::Result<()> {
         let worker = (level > 0).then(|| old_worker(&cluster, &old)).transpose()?;
         let clients = Clients::start(&cluster, level)?;
         clients.steady.wait_for_progress(PURGED_AFTER)?;
-        let mut run =
-            Rehearsal { clients, worker, cluster, old: &old, new: new.parent().context("a directory")? };
-        run.there_and_back().and_then(|()| run.for_good(level)).with_context(|| run.cluster.logs())?;
+        let mut run = Rehearsal {
+            clients,
+            worker,
+            cluster,
+            old: &old,
+            new: new.parent().context("a directory")?,
+        };
+        run.there_and_back()
+            .and_then(|()| run.for_good(level))
+            .with_context(|| run.cluster.logs())?;
         run.clients.finish(&mut run.cluster)?;
         check_all_sound(&mut run.cluster)?;
     }
@@ -98,7 +114,8 @@ impl Rehearsal<'_> {
         let monthly = ["snapshot", "schedule", &self.clients.volumes()[0], "monthly keep 1"];
         is_refused(&self.cluster, &monthly, "spline cluster upgrade")?;
 
-        // Not in the reverse order, which would repeat the states. After a kill, the old build must also read the new one's log.
+        // Not in the reverse order, which would repeat the states. After a kill, the old build must
+        // also read the new one's log.
         self.cluster.mds.install(self.old);
         self.shake("back: old metadata server", 2)?;
         self.install_chunkserver(0, self.old)?;
@@ -136,7 +153,11 @@ impl Rehearsal<'_> {
             is_too_old(&mut cluster.chunkservers[0], builds, "newer")
         })?;
         let binary = self.old.join("spline-gateway");
-        is_refused(&self.cluster, &["gateway", "upgrade", "--binary", &binary.to_string_lossy()], "too old")?;
+        is_refused(
+            &self.cluster,
+            &["gateway", "upgrade", "--binary", &binary.to_string_lossy()],
+            "too old",
+        )?;
 
         println!("  a volume of the old build is cut while an old nebd serves it");
         insist(&self.cluster, &["snapshot", "create", &self.snapshot()])?;
@@ -175,7 +196,8 @@ impl Rehearsal<'_> {
 
     fn reload_gateway(&mut self, build: &Path) -> anyhow::Result<()> {
         let binary = build.join("spline-gateway");
-        let told = self.cluster.spline(&["gateway", "upgrade", "--binary", &binary.to_string_lossy()])?;
+        let told =
+            self.cluster.spline(&["gateway", "upgrade", "--binary", &binary.to_string_lossy()])?;
         self.cluster
             .gateway
             .follow(told["pid"].as_u64().context("a process id")?.try_into()?, RECOVERY_LIMIT)?;
@@ -183,7 +205,8 @@ impl Rehearsal<'_> {
         self.settle()
     }
 
-    /// Kills the first metadata server, the chunkserver that leads most, and the gateway. Then gives chunkserver `emptied` a new disk.
+    /// Kills the first metadata server, the chunkserver that leads most, and the gateway. Then
+    /// gives chunkserver `emptied` a new disk.
     fn shake(&mut self, state: &str, emptied: usize) -> anyhow::Result<()> {
         println!("  {state}");
         self.cluster.mds.restart()?;
@@ -213,7 +236,11 @@ impl Rehearsal<'_> {
 
     fn old_command_line_works(&self) -> anyhow::Result<()> {
         // It does not look for the leader.
-        let at = if self.cluster.metadata_servers().len() > 1 { self.cluster.metadata_leader()? } else { 0 };
+        let at = if self.cluster.metadata_servers().len() > 1 {
+            self.cluster.metadata_leader()?
+        } else {
+            0
+        };
         let spline = |arguments: &[&str]| {
             Tool::new("env")
                 .args([format!("SPLINE_GATEWAY_ADMIN={}", self.cluster.gateway_admin())])
@@ -236,7 +263,11 @@ fn is_too_old(process: &mut Process, (old, new): (&Path, &Path), why: &str) -> a
     process.install(old);
     process.start()?;
     let status = process.wait_for_end(RECOVERY_LIMIT)?;
-    ensure!(!status.success() && process.log()?[before..].contains(why), "{status}\n{}", process.log_tail());
+    ensure!(
+        !status.success() && process.log()?[before..].contains(why),
+        "{status}\n{}",
+        process.log_tail()
+    );
     process.install(new);
     Ok(())
 }

@@ -23,7 +23,8 @@ pub struct Wanted {
     // An empty one, from a script's variable, would match all.
     #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     cluster: Option<String>,
-    /// Only the newest one for each volume's name that is neither deleted nor known to be damaged or archived
+    /// Only the newest one for each volume's name that is neither deleted nor known to be damaged
+    /// or archived
     #[arg(long)]
     latest: bool,
 }
@@ -34,7 +35,10 @@ pub(super) async fn run(client: &MdsClient, wanted: Wanted, output: Output) -> a
     if wanted.latest {
         for it in found.iter().filter(|it| !it.deleted && !is_sound(it)) {
             let which = if is_damaged(it) { "a damaged" } else { "an archived" };
-            output.warn(&format!("{which} backup is left out: backup={} volume={}", it.id, it.volume));
+            output.warn(&format!(
+                "{which} backup is left out: backup={} volume={}",
+                it.id, it.volume
+            ));
         }
         found = latest(found);
         for it in take_namesakes(&mut found) {
@@ -45,7 +49,11 @@ pub(super) async fn run(client: &MdsClient, wanted: Wanted, output: Output) -> a
         }
     }
     output.print(&found, |found| list(found, unix_ms()))?;
-    ensure!(failures.is_empty(), "the list lacks the backups of some stores: {}", failures.join("; "));
+    ensure!(
+        failures.is_empty(),
+        "the list lacks the backups of some stores: {}",
+        failures.join("; ")
+    );
     Ok(())
 }
 
@@ -71,7 +79,8 @@ fn take_namesakes(all: &mut Vec<VolumeBackup>) -> Vec<VolumeBackup> {
     // A store keeps whole seconds. Within one, the higher id is the volume that was created later.
     all.sort_by_key(|it| std::cmp::Reverse((it.created_unix_ms, it.volume_id)));
     let mut names = BTreeSet::new();
-    let earlier = all.extract_if(.., |it| !names.insert((it.cluster.clone(), it.volume.clone()))).collect();
+    let earlier =
+        all.extract_if(.., |it| !names.insert((it.cluster.clone(), it.volume.clone()))).collect();
     all.reverse();
     earlier
 }
@@ -85,7 +94,8 @@ fn list(backups: &[VolumeBackup], now_ms: u64) -> String {
             [it.size_bytes, it.stored_bytes, it.own_bytes].map(|bytes| ByteSize(bytes).to_string());
         let name = if it.name.is_empty() { "-" } else { &it.name };
         let created = ago(now_ms.saturating_sub(it.created_unix_ms));
-        let mut row = vec![it.id.clone(), it.volume.clone(), name.into(), created, size, stored, own];
+        let mut row =
+            vec![it.id.clone(), it.volume.clone(), name.into(), created, size, stored, own];
         if it.unreadable {
             row[1..].fill("?".into());
         }
@@ -95,12 +105,18 @@ fn list(backups: &[VolumeBackup], now_ms: u64) -> String {
             (it.deleted, "deleted"),
             (it.scheduled, "scheduled"),
         ];
-        let notes = notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| note.to_owned());
+        let notes =
+            notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| note.to_owned());
         let notes: Vec<_> = notes.chain(it.pins.iter().map(|pin| format!("pin {pin}"))).collect();
-        row.extend([it.store.clone(), it.cluster.chars().take(CLUSTER_DIGITS).collect(), notes.join(", ")]);
+        row.extend([
+            it.store.clone(),
+            it.cluster.chars().take(CLUSTER_DIGITS).collect(),
+            notes.join(", "),
+        ]);
         row
     };
-    let header = ["id", "volume", "name", "created", "size", "stored", "added", "store", "cluster", "note"];
+    let header =
+        ["id", "volume", "name", "created", "size", "stored", "added", "store", "cluster", "note"];
     table(&header, &[4, 5, 6], backups.iter().map(row))
 }
 

@@ -57,8 +57,9 @@ pub(super) async fn run(client: &MdsClient, wanted: Wanted, output: Output) -> a
         Source::Name(name) => {
             let volume = name.as_str().split('@').next().and_then(|volume| volume.parse().ok());
             let listed = client.backups(wanted.store.clone(), volume).await;
-            let (backups, failures) = listed
-                .with_context(|| format!("{name} is not the id of a backup, and none can be listed"))?;
+            let (backups, failures) = listed.with_context(|| {
+                format!("{name} is not the id of a backup, and none can be listed")
+            })?;
             failures.iter().for_each(|failure| output.warn(failure));
             bail!(WrongUsage(advice(&wanted, name, &backups, unix_ms())));
         }
@@ -68,12 +69,14 @@ pub(super) async fn run(client: &MdsClient, wanted: Wanted, output: Output) -> a
     let mut restored = client.restore_backup(id, store.clone(), name, *lazy, *size).await?;
     if restored.archived {
         output.warn(&format!(
-            "backup {id} needs archived objects; {name} can not be read in full until the store has made them readable again"
+            "backup {id} needs archived objects; {name} can not be read in full until the store \
+             has made them readable again"
         ));
     }
     if restored.unpinned {
         output.warn(&format!(
-            "the store is read-only or full, and took no pin: let no other cluster delete backup {id} until {name} is flattened"
+            "the store is read-only or full, and took no pin: let no other cluster delete backup \
+             {id} until {name} is flattened"
         ));
     }
     if let Some(task) = restored.task {
@@ -93,13 +96,16 @@ pub(super) async fn run(client: &MdsClient, wanted: Wanted, output: Output) -> a
     })
 }
 
-/// Names the command that restores the newest sound one of a volume's `backups`, which are sorted by age.
+/// Names the command that restores the newest sound one of a volume's `backups`, which are sorted
+/// by age.
 fn advice(wanted: &Wanted, source: &VolumeName, backups: &[VolumeBackup], now_ms: u64) -> String {
     let name = source.as_str().split_once('@').map(|(_, name)| name);
-    let fits = |it: &&VolumeBackup| !it.deleted && is_sound(it) && name.is_none_or(|name| name == it.name);
+    let fits =
+        |it: &&VolumeBackup| !it.deleted && is_sound(it) && name.is_none_or(|name| name == it.name);
     let Some(newest) = backups.iter().rfind(fits) else {
         return format!(
-            "{source} is not the id of a backup, which has 16 hex digits, and has no sound backup; see `spline backup ls`"
+            "{source} is not the id of a backup, which has 16 hex digits, and has no sound \
+             backup; see `spline backup ls`"
         );
     };
 
@@ -110,8 +116,9 @@ fn advice(wanted: &Wanted, source: &VolumeName, backups: &[VolumeBackup], now_ms
         wanted.wait.then(|| " --wait".to_owned()),
     ];
     format!(
-        "a restore takes the id of a backup, which `spline backup ls` shows. The newest sound one of {source} was made {} by cluster {:.8}; \
-         to restore it, run: spline backup restore {} {}{}",
+        "a restore takes the id of a backup, which `spline backup ls` shows. The newest sound one \
+         of {source} was made {} by cluster {:.8}; to restore it, run: spline backup restore {} \
+         {}{}",
         ago(now_ms.saturating_sub(newest.created_unix_ms)),
         newest.cluster,
         newest.id,
@@ -133,11 +140,18 @@ mod tests {
 
     #[test]
     fn a_volume_in_place_of_an_id_leads_to_the_command_for_its_newest_sound_backup() {
-        let of =
-            |id: &str, name: &str| VolumeBackup { id: id.into(), name: name.into(), ..Default::default() };
+        let of = |id: &str, name: &str| VolumeBackup {
+            id: id.into(),
+            name: name.into(),
+            ..Default::default()
+        };
         let damaged = VolumeBackup { damaged_objects: 1, ..of("3", "") };
-        let backups =
-            [of("1", "monday"), of("2", ""), damaged, VolumeBackup { deleted: true, ..of("4", "") }];
+        let backups = [
+            of("1", "monday"),
+            of("2", ""),
+            damaged,
+            VolumeBackup { deleted: true, ..of("4", "") },
+        ];
         for (line, end) in [
             ("db new", "run: spline backup restore 2 new"),
             (

@@ -8,11 +8,12 @@ use serde_json::json;
 /// Commands on stores.
 #[derive(clap::Subcommand, Debug)]
 pub enum StoreCommand {
-    /// Add a store, after a worker has tested it. For S3, the worker.toml of every worker needs [keys.NAME] first.
-    /// Run it again after a swap of disks, or a change of rights
-    #[command(
-        after_help = "Examples:\n  spline backup store add offsite s3://backups/spline --endpoint https://s3.example.com\n  spline backup store add local /var/lib/spline/backups"
-    )]
+    /// Add a store, after a worker has tested it. For S3, the worker.toml of every worker needs
+    /// [keys.NAME] first. Run it again after a swap of disks, or a change of rights
+    #[command(after_help = "Examples:\n  \
+                      spline backup store add offsite s3://backups/spline --endpoint \
+                      https://s3.example.com\n  \
+                      spline backup store add local /var/lib/spline/backups")]
     Add {
         /// The store's name in this cluster
         name: String,
@@ -24,14 +25,16 @@ pub enum StoreCommand {
         /// The bucket's region, if the server wants one
         #[arg(long)]
         region: Option<String>,
-        /// Only list, verify and restore its backups, and write nothing to it. A store that refuses writes is added so anyway
+        /// Only list, verify and restore its backups, and write nothing to it. A store that refuses
+        /// writes is added so anyway
         #[arg(long)]
         read_only: bool,
     },
     /// List the stores
     #[command(alias = "list", after_help = "Example:\n  spline backup store ls")]
     Ls,
-    /// Forget a store. Its backups stay in it. Refused while a task, a schedule or a restored volume uses it
+    /// Forget a store. Its backups stay in it. Refused while a task, a schedule or a restored
+    /// volume uses it
     #[command(after_help = "Example:\n  spline backup store rm offsite")]
     Rm {
         /// The store's name
@@ -39,7 +42,11 @@ pub enum StoreCommand {
     },
 }
 
-pub(super) async fn run(client: &MdsClient, command: StoreCommand, output: Output) -> anyhow::Result<()> {
+pub(super) async fn run(
+    client: &MdsClient,
+    command: StoreCommand,
+    output: Output,
+) -> anyhow::Result<()> {
     match command {
         StoreCommand::Ls => output.print(&client.stores().await?, |stores| list(stores)),
         StoreCommand::Add { name, url, endpoint, region, read_only } => {
@@ -48,8 +55,11 @@ pub(super) async fn run(client: &MdsClient, command: StoreCommand, output: Outpu
         }
         StoreCommand::Rm { name } => {
             let existed = client.remove_store(name.clone()).await?;
-            let said = if existed { "is removed; its backups stay in it" } else { "does not exist" };
-            output.print(&json!({ "name": name, "existed": existed }), |_| format!("store {name} {said}"))
+            let said =
+                if existed { "is removed; its backups stay in it" } else { "does not exist" };
+            output.print(&json!({ "name": name, "existed": existed }), |_| {
+                format!("store {name} {said}")
+            })
         }
     }
 }
@@ -58,7 +68,8 @@ async fn add(client: &MdsClient, store: BackupStore, output: Output) -> anyhow::
     let (name, added) = (&store.name, client.add_store(store.clone()).await?);
     ensure!(
         added.read_only || !store.read_only,
-        "the metadata server does not know --read-only, and has the store as writable; remove it, and upgrade the cluster: store={name}"
+        "the metadata server does not know --read-only, and has the store as writable; remove it, \
+         and upgrade the cluster: store={name}"
     );
     added.warnings.iter().for_each(|warning| output.warn(warning));
 

@@ -10,14 +10,16 @@ use crate::ui::output::{Output, list, utc};
 /// Commands that say who may connect without a certificate.
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
-    /// Let only hosts that have joined connect. Refused, with names, if anybody has needed plain text in the last ten minutes
+    /// Let only hosts that have joined connect. Refused, with names, if anybody has needed plain
+    /// text in the last ten minutes
     #[command(after_help = "Example:\n  spline cluster close")]
     Close {
         /// Close it nevertheless. Hosts that have not joined are cut off, and their guests wait
         #[arg(long)]
         force: bool,
     },
-    /// Let other hosts connect in plain text. Anybody there may then read, change and delete every volume
+    /// Let other hosts connect in plain text. Anybody there may then read, change and delete every
+    /// volume
     #[command(after_help = "Example:\n  spline cluster open --for 1h 10.0.0.0/24")]
     Open {
         /// Networks or addresses, in place of those that are allowed now (default: all)
@@ -53,7 +55,8 @@ pub(crate) fn print_change<T: serde::Serialize>(
 ) -> anyhow::Result<()> {
     if !change.unconfirmed.is_empty() {
         output.warn(&format!(
-            "not confirmed by {}: a server that runs follows the old rules until it reaches a metadata server; check it, or stop it",
+            "not confirmed by {}: a server that runs follows the old rules until it reaches a \
+             metadata server; check it, or stop it",
             list(&change.unconfirmed)
         ));
     }
@@ -65,5 +68,8 @@ pub(crate) fn describe(plain: &Plain) -> String {
         return "the cluster is closed: only hosts that have joined can connect".into();
     }
     let end = plain.until_unix_ms.map_or_else(|| "`spline cluster close`".into(), utc);
-    format!("the cluster is open until {end}: anybody in {} may do everything", list(&plain.networks))
+    format!(
+        "the cluster is open until {end}: anybody in {} may do everything",
+        list(&plain.networks)
+    )
 }

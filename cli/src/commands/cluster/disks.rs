@@ -1,6 +1,7 @@
 //! `spline cluster drain`, `keep`, `rm`, `maintain` and `balance`.
 //!
-//! Called by [`super::run`]. The cluster does the work; these commands ask for it and watch. Must not know generated types.
+//! Called by [`super::run`]. The cluster does the work; these commands ask for it and watch. Must
+//! not know generated types.
 
 use crate::flags::value;
 use crate::mds::MdsClient;
@@ -16,13 +17,15 @@ use std::time::{Duration, Instant};
 const ASK_EVERY: Duration = Duration::from_millis(500);
 /// Least time between two lines of progress.
 const TELL_EVERY: Duration = Duration::from_secs(5);
-/// How long a command waits until a new metadata leader knows the chunkservers: several times the usual `down_after`.
+/// How long a command waits until a new metadata leader knows the chunkservers: several times the
+/// usual `down_after`.
 const KNOWN_LIMIT_S: u32 = 30;
 
 /// The chunkservers that a command is about.
 #[derive(Args, Debug)]
 pub struct Which {
-    /// A chunkserver's id, a host's name or IP address, or zone=NAME, as `cluster status` shows them
+    /// A chunkserver's id, a host's name or IP address, or zone=NAME, as `cluster status` shows
+    /// them
     what: String,
 }
 
@@ -30,14 +33,16 @@ pub struct Which {
 #[derive(Subcommand, Debug)]
 pub enum Command {
     /// Move all replicas off chunkservers, while guests go on. Run it again to see what is left
-    #[command(
-        after_help = "Examples:\n  spline cluster drain 4\n  spline cluster drain host4 --wait 2h\n  spline cluster drain zone=z2"
-    )]
+    #[command(after_help = "Examples:\n  \
+                            spline cluster drain 4\n  \
+                            spline cluster drain host4 --wait 2h\n  \
+                            spline cluster drain zone=z2")]
     Drain {
         /// The chunkservers.
         #[command(flatten)]
         which: Which,
-        /// Show progress until they are empty, at most for this time; then fail, while the drain goes on
+        /// Show progress until they are empty, at most for this time; then fail, while the drain
+        /// goes on
         #[arg(long, value_name = "DURATION", value_parser = value::seconds)]
         wait: Option<u32>,
     },
@@ -50,13 +55,17 @@ pub enum Command {
         /// The chunkservers.
         #[command(flatten)]
         which: Which,
-        /// Their data is lost: rebuild it on other chunkservers at once, and let a new disk use the address. If an old disk comes back,
-        /// its replicas that have not been rebuilt yet are used again
+        /// Their data is lost: rebuild it on other chunkservers at once, and let a new disk use the
+        /// address. If an old disk comes back, its replicas that have not been rebuilt yet are used
+        /// again
         #[arg(long)]
         lost: bool,
     },
-    /// Prepare chunkservers for a restart. Succeeds when they lead nothing and every copyset has a majority without them
-    #[command(after_help = "Example:\n  spline cluster maintain host4 --for 30m && ssh host4 reboot")]
+    /// Prepare chunkservers for a restart. Succeeds when they lead nothing and every copyset has a
+    /// majority without them
+    #[command(
+        after_help = "Example:\n  spline cluster maintain host4 --for 30m && ssh host4 reboot"
+    )]
     Maintain {
         /// The chunkservers.
         #[command(flatten)]
@@ -68,7 +77,8 @@ pub enum Command {
         #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = value::seconds)]
         wait: u32,
     },
-    /// Spread the leaders of copysets evenly, now. The cluster also does that by itself, slowly and roughly
+    /// Spread the leaders of copysets evenly, now. The cluster also does that by itself, slowly and
+    /// roughly
     #[command(after_help = "Example:\n  spline cluster balance --leaders")]
     Balance {
         /// Move leaders. Data is balanced without a command
@@ -99,12 +109,17 @@ pub async fn run(command: Command, mds: &[String], output: Output) -> anyhow::Re
                 disks = drained(&client, &which.what, seconds, output).await?;
             }
             let verdict = match left(&disks) {
-                None => format!("drained; to remove for good: spline cluster rm {}", quoted(&which.what)),
+                None => format!(
+                    "drained; to remove for good: spline cluster rm {}",
+                    quoted(&which.what)
+                ),
                 Some(left) => format!("draining: {left}"),
             };
             (disks, verdict)
         }
-        Command::Keep(which) => (client.mark_disks(Wish::Keep, &which.what).await?, "in normal use".into()),
+        Command::Keep(which) => {
+            (client.mark_disks(Wish::Keep, &which.what).await?, "in normal use".into())
+        }
         Command::Rm { which, lost: true } => (
             mark_when_known(&client, Wish::Lose, &which.what).await?,
             "given up; the replicas are rebuilt elsewhere".into(),
@@ -134,7 +149,10 @@ pub async fn run(command: Command, mds: &[String], output: Output) -> anyhow::Re
 }
 
 /// Repeats `look` until it succeeds. That also outlasts a change of the metadata leader.
-async fn until<T>(seconds: u32, mut look: impl AsyncFnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
+async fn until<T>(
+    seconds: u32,
+    mut look: impl AsyncFnMut() -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
     let start = Instant::now();
     loop {
         match look().await {
@@ -148,10 +166,11 @@ async fn until<T>(seconds: u32, mut look: impl AsyncFnMut() -> anyhow::Result<T>
 }
 
 async fn mark_when_known(client: &MdsClient, wish: Wish, what: &str) -> anyhow::Result<Disks> {
-    let is_known = |disks: Disks| disks.is_complete && !(disks.in_doubt && matches!(wish, Wish::Forget));
+    let is_known =
+        |disks: Disks| disks.is_complete && !(disks.in_doubt && matches!(wish, Wish::Forget));
     if !is_known(client.disks(Some(what), None).await?) {
-        let unknown =
-            "not all chunkservers and leaders of copysets have reported yet, see spline cluster status";
+        let unknown = "not all chunkservers and leaders of copysets have reported yet, see spline \
+                       cluster status";
         until(KNOWN_LIMIT_S, async || {
             is_known(client.disks(Some(what), None).await?).then_some(()).context(unknown)
         })
@@ -160,14 +179,20 @@ async fn mark_when_known(client: &MdsClient, wish: Wish, what: &str) -> anyhow::
     client.mark_disks(wish, what).await
 }
 
-async fn drained(client: &MdsClient, what: &str, seconds: u32, output: Output) -> anyhow::Result<Disks> {
+async fn drained(
+    client: &MdsClient,
+    what: &str,
+    seconds: u32,
+    output: Output,
+) -> anyhow::Result<Disks> {
     let mut told: Option<(Instant, String)> = None;
     let ended = until(seconds, async || {
         let disks = client.disks(Some(what), None).await?;
         let goes_on = disks.chunkservers.iter().all(|disk| disk.draining);
         let Some(left) = left(&disks).filter(|_| goes_on) else { return Ok(disks) };
         let line = [vec![left], disks.obstacles].concat().join("; ");
-        if !output.json && told.as_ref().is_none_or(|(at, last)| at.elapsed() >= TELL_EVERY && *last != line)
+        if !output.json
+            && told.as_ref().is_none_or(|(at, last)| at.elapsed() >= TELL_EVERY && *last != line)
         {
             eprintln!("{line}");
             told = Some((Instant::now(), line.clone()));
@@ -178,12 +203,18 @@ async fn drained(client: &MdsClient, what: &str, seconds: u32, output: Output) -
     match left(&disks) {
         None => Ok(disks),
         Some(left) => bail!(
-            "the drain was ended, or another chunkserver has joined there; run the command again to go on: {left}"
+            "the drain was ended, or another chunkserver has joined there; run the command again \
+             to go on: {left}"
         ),
     }
 }
 
-async fn maintain(client: &MdsClient, what: &str, seconds: u32, wait: u32) -> anyhow::Result<Disks> {
+async fn maintain(
+    client: &MdsClient,
+    what: &str,
+    seconds: u32,
+    wait: u32,
+) -> anyhow::Result<Disks> {
     client.mark_disks(Wish::Maintain(seconds), what).await?;
     let marked = Instant::now();
     let lasts = |disks: &Disks| disks.chunkservers.iter().all(|disk| disk.maintenance_left_ms > 0);
@@ -191,8 +222,9 @@ async fn maintain(client: &MdsClient, what: &str, seconds: u32, wait: u32) -> an
         let disks = client.disks(Some(what), Some(marked.elapsed())).await?;
         ensure!(
             disks.dependent == 0 || !lasts(&disks),
-            "{} copysets are still led there, or have no majority elsewhere that is up and caught up; see spline cluster status, then \
-             try again, or end the maintenance with spline cluster keep {}",
+            "{} copysets are still led there, or have no majority elsewhere that is up and caught \
+             up; see spline cluster status, then try again, or end the maintenance with spline \
+             cluster keep {}",
             disks.dependent,
             quoted(what)
         );
@@ -201,7 +233,8 @@ async fn maintain(client: &MdsClient, what: &str, seconds: u32, wait: u32) -> an
     let disks = spared.await.context("not safe to stop")?;
     ensure!(
         lasts(&disks),
-        "not safe to stop: the maintenance is over already, try again with more time: for={seconds}s"
+        "not safe to stop: the maintenance is over already, try again with more time: \
+         for={seconds}s"
     );
     Ok(disks)
 }
@@ -211,7 +244,9 @@ fn left(disks: &Disks) -> Option<String> {
     let replicas: u32 = disks.chunkservers.iter().map(|disk| disk.replicas).sum();
     let bytes = ByteSize(disks.chunkservers.iter().map(|disk| disk.bytes).sum());
     match replicas {
-        0 => disks.in_doubt.then(|| "the leaders of copysets have yet to confirm the end".to_owned()),
+        0 => {
+            disks.in_doubt.then(|| "the leaders of copysets have yet to confirm the end".to_owned())
+        }
         1 => Some(format!("1 replica with {bytes} left")),
         _ => Some(format!("{replicas} replicas with {bytes} left")),
     }
@@ -243,6 +278,7 @@ fn human(disks: &Disks, verdict: &str) -> String {
         &[0, 5, 6, 7],
         disks.chunkservers.iter().map(row),
     );
-    let obstacles: String = disks.obstacles.iter().map(|obstacle| format!("! {obstacle}\n")).collect();
+    let obstacles: String =
+        disks.obstacles.iter().map(|obstacle| format!("! {obstacle}\n")).collect();
     format!("{table}{obstacles}{verdict}\n")
 }

@@ -1,4 +1,5 @@
-//! `spline cluster scrub`: begins a check of all disks, shows how far it has come, and what it has found.
+//! `spline cluster scrub`: begins a check of all disks, shows how far it has come, and what it has
+//! found.
 //!
 //! Called by [`super::run`]. Must not know how a disk is checked.
 
@@ -47,7 +48,9 @@ async fn until_ended(number: u64, mds: &[String], output: Output) -> anyhow::Res
     loop {
         let asked = async { MdsClient::connect_at_home(mds, output).await?.scrub_status().await };
         match asked.await {
-            Ok(scrub) if scrub.number > number => bail!("another check was begun, which has ended this one"),
+            Ok(scrub) if scrub.number > number => {
+                bail!("another check was begun, which has ended this one")
+            }
             Ok(scrub) if scrub.number == number && !is_going_on(&scrub) => {
                 if shows {
                     eprint!("\r\x1b[K");
@@ -82,7 +85,8 @@ fn progress(scrub: &Scrub, elapsed: Duration) -> String {
     let (checked, total) = (sum(|server| server.checked_bytes), sum(|server| server.total_bytes));
     let still = |server: &ChunkserverScrub| {
         let rate = server.checked_bytes as f64 / elapsed.as_secs_f64();
-        (rate > 0.0).then(|| (server.total_bytes.saturating_sub(server.checked_bytes) as f64 / rate) as u64)
+        (rate > 0.0)
+            .then(|| (server.total_bytes.saturating_sub(server.checked_bytes) as f64 / rate) as u64)
     };
     let left = scrub.chunkservers.iter().filter_map(still).max();
     let left = left.map_or_else(String::new, |seconds| match seconds {
@@ -111,11 +115,15 @@ fn left(scrub: &Scrub) -> Vec<String> {
         }
         let damaged = server.damaged_blocks.saturating_sub(server.mended_blocks);
         if damaged > 0 {
-            left.push(format!("chunkserver {id} has damaged blocks that no other replica could repair, see its log: blocks={damaged}"));
+            left.push(format!(
+                "chunkserver {id} has damaged blocks that no other replica could repair, see its \
+                 log: blocks={damaged}"
+            ));
         }
         if server.differing_chunks > 0 {
             left.push(format!(
-                "other replicas of chunks on chunkserver {id} have other data, see its log: replicas={}",
+                "other replicas of chunks on chunkserver {id} have other data, see its log: \
+                 replicas={}",
                 server.differing_chunks
             ));
         }
@@ -124,7 +132,8 @@ fn left(scrub: &Scrub) -> Vec<String> {
     let uncompared: u64 = scrub.chunkservers.iter().map(|server| server.uncompared_chunks).sum();
     if uncompared > 0 {
         left.push(format!(
-            "some replicas could not be compared with the others, repeat the check later: replicas={uncompared}"
+            "some replicas could not be compared with the others, repeat the check later: \
+             replicas={uncompared}"
         ));
     }
     left
@@ -185,10 +194,16 @@ mod tests {
 
     #[test]
     fn the_slowest_chunkserver_decides_when_it_ends() {
-        let chunkservers =
-            vec![server(1, "checking", 4 << 30), server(2, "checking", 1 << 30), server(3, "waiting", 0)];
+        let chunkservers = vec![
+            server(1, "checking", 4 << 30),
+            server(2, "checking", 1 << 30),
+            server(3, "waiting", 0),
+        ];
         let mut scrub = Scrub { number: 1, chunkservers, ..Scrub::default() };
-        assert_eq!(progress(&scrub, Duration::from_secs(100)), "checked 5 GiB of 24 GiB, 11 min left");
+        assert_eq!(
+            progress(&scrub, Duration::from_secs(100)),
+            "checked 5 GiB of 24 GiB, 11 min left"
+        );
         assert!(is_going_on(&scrub));
         scrub.chunkservers = vec![server(1, "done", 8 << 30), server(2, "down", 0)];
         assert!(!is_going_on(&scrub));
@@ -196,7 +211,8 @@ mod tests {
 
     #[test]
     fn only_what_remains_is_reported() {
-        let repaired = ChunkserverScrub { damaged_blocks: 2, mended_blocks: 2, ..server(1, "done", 0) };
+        let repaired =
+            ChunkserverScrub { damaged_blocks: 2, mended_blocks: 2, ..server(1, "done", 0) };
         let damaged = ChunkserverScrub {
             damaged_blocks: 2,
             mended_blocks: 1,

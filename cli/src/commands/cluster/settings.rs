@@ -8,7 +8,12 @@ use std::collections::BTreeMap;
 ///
 /// # Errors
 /// Wrong usage; the metadata server's error, or that it does not answer.
-pub async fn run(settings: &[String], yes: bool, mds: &[String], output: Output) -> anyhow::Result<()> {
+pub async fn run(
+    settings: &[String],
+    yes: bool,
+    mds: &[String],
+    output: Output,
+) -> anyhow::Result<()> {
     let mut changes = BTreeMap::new();
     for setting in settings {
         let wrong = || {
@@ -20,13 +25,15 @@ pub async fn run(settings: &[String], yes: bool, mds: &[String], output: Output)
         anyhow::ensure!(changes.insert(key.to_owned(), value.to_owned()).is_none(), wrong());
     }
     let client = MdsClient::connect_at_home(mds, output).await?;
-    let replicas = |settings: &BTreeMap<String, String>| settings.get("replicas")?.parse::<u32>().ok();
+    let replicas =
+        |settings: &BTreeMap<String, String>| settings.get("replicas")?.parse::<u32>().ok();
     if !yes
         && let Some(wanted @ 1..) = replicas(&changes)
         && let Some(now) = replicas(&client.settings(BTreeMap::new()).await?)
     {
         let why = format!(
-            "this deletes copies of all data, add --yes if you want that: replicas={wanted} now={now}"
+            "this deletes copies of all data, add --yes if you want that: replicas={wanted} \
+             now={now}"
         );
         anyhow::ensure!(wanted >= now, WrongUsage(why));
     }

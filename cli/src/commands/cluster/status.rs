@@ -31,7 +31,8 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// Whether guests can write. An older metadata server does not report this, and is assumed to serve them.
+/// Whether guests can write. An older metadata server does not report this, and is assumed to serve
+/// them.
 fn serves(status: &ClusterStatus) -> bool {
     matches!(status.writes.as_str(), "" | "go_on")
 }
@@ -48,7 +49,11 @@ async fn healthy(mds: &[String], limit: Duration, output: Output) -> anyhow::Res
             },
             Err(error) => format!("{error:#}"),
         };
-        ensure!(Instant::now() < deadline, "cluster is not healthy: waited={}s {missing}", limit.as_secs());
+        ensure!(
+            Instant::now() < deadline,
+            "cluster is not healthy: waited={}s {missing}",
+            limit.as_secs()
+        );
         tokio::time::sleep(ASK_EVERY).await;
     }
 }
@@ -57,15 +62,21 @@ async fn healthy(mds: &[String], limit: Duration, output: Output) -> anyhow::Res
 fn missing(status: &ClusterStatus) -> Option<String> {
     let up = status.chunkservers.iter().filter(|server| server.state == "up").count();
     let total = status.copysets.len();
-    let healthy =
-        status.copysets.iter().filter(|copyset| copyset.state == "healthy" && !copyset.unproven).count();
+    let healthy = status
+        .copysets
+        .iter()
+        .filter(|copyset| copyset.state == "healthy" && !copyset.unproven)
+        .count();
     // Guests find the new leaders a moment after their election.
-    let is_settling =
-        status.warnings.iter().any(|warning| matches!(&*warning.kind, "recovering" | "guest_waits"));
+    let is_settling = status
+        .warnings
+        .iter()
+        .any(|warning| matches!(&*warning.kind, "recovering" | "guest_waits"));
     // Copysets are created once enough chunkservers have registered.
     let lacks = total == 0 || healthy < total || is_settling;
     lacks.then(|| {
-        let why: String = status.warnings.iter().map(|warning| format!("; {}", warning.text)).collect();
+        let why: String =
+            status.warnings.iter().map(|warning| format!("; {}", warning.text)).collect();
         format!("chunkservers_up={up} copysets={total} healthy={healthy}{why}")
     })
 }
@@ -74,7 +85,8 @@ fn count_healthy(status: &ClusterStatus) -> usize {
     status.copysets.iter().filter(|copyset| copyset.state == "healthy").count()
 }
 
-/// The cluster's level, and the newest one if the cluster is behind. Empty for a metadata server without levels.
+/// The cluster's level, and the newest one if the cluster is behind. Empty for a metadata server
+/// without levels.
 fn level(status: &ClusterStatus) -> String {
     match (status.level, status.newest_level) {
         (_, 0) => String::new(),
@@ -111,8 +123,8 @@ fn human(status: &ClusterStatus, all_copysets: bool) -> String {
     text.push('\n');
     text += &table(
         &[
-            "id", "state", "zone", "host", "address", "used", "capacity", "replicas", "leads", "heard",
-            "build",
+            "id", "state", "zone", "host", "address", "used", "capacity", "replicas", "leads",
+            "heard", "build",
         ],
         &[0, 5, 6, 7, 8, 9],
         status.chunkservers.iter().map(|server| {
@@ -131,8 +143,11 @@ fn human(status: &ClusterStatus, all_copysets: bool) -> String {
             ]
         }),
     );
-    let mut shown: Vec<&Copyset> =
-        status.copysets.iter().filter(|copyset| all_copysets || copyset.state != "healthy").collect();
+    let mut shown: Vec<&Copyset> = status
+        .copysets
+        .iter()
+        .filter(|copyset| all_copysets || copyset.state != "healthy")
+        .collect();
     let count = shown.len();
     if !all_copysets {
         shown.sort_by_key(|copyset| Reverse(copyset.state == "unavailable"));
@@ -160,11 +175,13 @@ fn state(server: &Chunkserver) -> String {
     });
     let maintenance = (server.maintenance_left_ms > 0)
         .then(|| format!("maintenance, {} left", span(server.maintenance_left_ms.div_ceil(1000))));
-    let plain =
-        (server.state != "up" || (drain.is_none() && maintenance.is_none())).then(|| server.state.clone());
+    let plain = (server.state != "up" || (drain.is_none() && maintenance.is_none()))
+        .then(|| server.state.clone());
     let lagging = (server.lagging > 0).then(|| "catching up".to_owned());
-    let health = (!matches!(server.health.as_str(), "" | "ok")).then(|| server.health.replace('_', " "));
-    let parts = [plain, health, drain, maintenance, lagging, server.full.then(|| "full".to_owned())];
+    let health =
+        (!matches!(server.health.as_str(), "" | "ok")).then(|| server.health.replace('_', " "));
+    let parts =
+        [plain, health, drain, maintenance, lagging, server.full.then(|| "full".to_owned())];
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
@@ -277,16 +294,22 @@ mod tests {
             ("", "", true),
         ] {
             status.writes = writes.into();
-            assert_eq!(human(&status, false).lines().next(), Some(format!("{first}{end}").as_str()));
+            assert_eq!(
+                human(&status, false).lines().next(),
+                Some(format!("{first}{end}").as_str())
+            );
             assert_eq!(serves(&status), is_served, "{writes}");
         }
         (status.level, status.newest_level) = (1, 2);
         assert!(human(&status, false).contains("version 0.1.0, level 1 of 2\n"));
         status.level = 2;
         assert!(human(&status, false).contains("version 0.1.0, level 2\n"));
-        status.warnings = vec![Warning { kind: "down".into(), text: "chunkserver 3 is down".into() }];
+        status.warnings =
+            vec![Warning { kind: "down".into(), text: "chunkserver 3 is down".into() }];
         assert_eq!(human(&status, false).lines().nth(1), Some("! chunkserver 3 is down"));
-        assert!(missing(&status).is_some_and(|missing| missing.ends_with("; chunkserver 3 is down")));
+        assert!(
+            missing(&status).is_some_and(|missing| missing.ends_with("; chunkserver 3 is down"))
+        );
     }
 
     #[test]
@@ -295,24 +318,30 @@ mod tests {
         status.copysets.retain(|copyset| copyset.state == "healthy");
         assert_eq!(missing(&status), None);
 
-        status.warnings = vec![Warning { kind: "guest_waits".into(), text: "volume a has waited".into() }];
+        status.warnings =
+            vec![Warning { kind: "guest_waits".into(), text: "volume a has waited".into() }];
         assert!(missing(&status).is_some_and(|missing| missing.ends_with("volume a has waited")));
     }
 
     #[test]
     fn ten_thousand_troubled_copysets_fit_on_a_screen_with_the_worst_first() {
         let mut status = status();
-        status.copysets = (1..=10_000).map(|id| Copyset { id, ..status.copysets[1].clone() }).collect();
+        status.copysets =
+            (1..=10_000).map(|id| Copyset { id, ..status.copysets[1].clone() }).collect();
         status.copysets[9000].state = "unavailable".into();
         let text = human(&status, false);
         assert!(text.lines().count() < 24 && text.contains("0 of 10,000 copysets"), "{text}");
-        assert!(text.contains("REASON\n   9001  unavailable") && text.contains("and 9,988 more"), "{text}");
+        assert!(
+            text.contains("REASON\n   9001  unavailable") && text.contains("and 9,988 more"),
+            "{text}"
+        );
         assert!(human(&status, true).lines().count() > 10_000);
     }
 
     #[test]
     fn a_chunkserver_shows_what_is_done_with_it_and_its_build() {
-        let mut server = Chunkserver { state: "up".into(), copysets: 212, ..Chunkserver::default() };
+        let mut server =
+            Chunkserver { state: "up".into(), copysets: 212, ..Chunkserver::default() };
         assert_eq!([state(&server), used(&server), build(&server, &status())], ["up", "-", "-"]);
         server.drain = Some(Left { bytes_left: 1 << 30, seconds_left: Some(4190) });
         (server.used_bytes, server.capacity_bytes, server.version, server.newest_level) =
@@ -323,8 +352,11 @@ mod tests {
         );
         (server.state, server.copysets, server.maintenance_left_ms) = ("down".into(), 0, 1_799_000);
         assert_eq!(state(&server), "down, drained, maintenance, 30 min left");
-        let hanging =
-            Chunkserver { state: "up".into(), health: "hanging_disk".into(), ..Chunkserver::default() };
+        let hanging = Chunkserver {
+            state: "up".into(),
+            health: "hanging_disk".into(),
+            ..Chunkserver::default()
+        };
         assert_eq!(state(&hanging), "up, hanging disk");
     }
 

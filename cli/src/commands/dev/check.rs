@@ -1,7 +1,8 @@
-//! `spline dev --check`: writes data through NBD, reads it back and verifies it, on a volume of its own.
+//! `spline dev --check`: writes data through NBD, reads it back and verifies it, on a volume of its
+//! own.
 //!
-//! Called by `dev`. Must not know how anything is started. Each check leaves data on the volume, which the next one verifies. That also
-//! tests a restart.
+//! Called by `dev`. Must not know how anything is started. Each check leaves data on the volume,
+//! which the next one verifies. That also tests a restart.
 
 use super::state::DevDir;
 use crate::exports::nbd_client::{NbdAddress, NbdClient};
@@ -14,11 +15,14 @@ use spline_types::ByteSize;
 use spline_types::limits::CHUNK_BYTES;
 use std::time::Duration;
 
-/// Longest time for one request. Requests wait for the cluster instead of failing, but a check must end.
+/// Longest time for one request. Requests wait for the cluster instead of failing, but a check must
+/// end.
 const REQUEST_LIMIT: Duration = Duration::from_secs(30);
-/// Offset and length of the data that a check leaves for the next one. It crosses from chunk 3 into chunk 4.
+/// Offset and length of the data that a check leaves for the next one. It crosses from chunk 3 into
+/// chunk 4.
 const KEPT: (u64, usize) = (4 * CHUNK_BYTES as u64 - (1 << 20), 2 << 20);
-/// Number and length of the scattered writes. Each goes to another chunk, whose three replicas take their full 16 MiB on the disk.
+/// Number and length of the scattered writes. Each goes to another chunk, whose three replicas take
+/// their full 16 MiB on the disk.
 const SCATTERED: (u64, usize) = (16, 256 << 10);
 /// Offset and length of the unaligned write: across the end of a chunk, at an odd byte.
 const UNALIGNED: (u64, usize) = (9 * CHUNK_BYTES as u64 - 1537, 4099);
@@ -33,8 +37,8 @@ struct Report {
     done: Vec<String>,
 }
 
-/// Returns the seed of the data that the last check has left on an existing `volume`. `checked` is remembered in
-/// [`State`](super::state::State).
+/// Returns the seed of the data that the last check has left on an existing `volume`. `checked` is
+/// remembered in [`State`](super::state::State).
 ///
 /// # Errors
 /// If the volume was not created by a check, because somebody's data would be overwritten.
@@ -43,14 +47,15 @@ pub fn left_on(volume: &Volume, checked: Option<u64>) -> anyhow::Result<Option<u
         Some(seed) if seed > volume.created_unix_ms => Ok(Some(seed)),
         Some(seed) if seed == volume.created_unix_ms => Ok(None),
         _ => bail!(
-            "the check would overwrite the volume {name}, which was not created by a check; rename it while spline dev runs, with \
-             spline volume rename {name} NEW-NAME",
+            "the check would overwrite the volume {name}, which was not created by a check; \
+             rename it while spline dev runs, with spline volume rename {name} NEW-NAME",
             name = volume.name
         ),
     }
 }
 
-/// Checks the export of `spec`, which listens at `address`, and prints the result. First verifies the data of an `earlier` check.
+/// Checks the export of `spec`, which listens at `address`, and prints the result. First verifies
+/// the data of an `earlier` check.
 ///
 /// # Errors
 /// Which data differs from what was written, or which request failed.
@@ -65,7 +70,8 @@ pub fn run(
     let seed = unix_ms();
     let mut done = Vec::new();
     if let Some(earlier) = earlier {
-        verify(&mut client, KEPT.0, &pattern(earlier, KEPT.0, KEPT.1)).context("data of the check before")?;
+        verify(&mut client, KEPT.0, &pattern(earlier, KEPT.0, KEPT.1))
+            .context("data of the check before")?;
         done.push(format!("found what the check before wrote: bytes={}", KEPT.1));
     }
     scattered(&mut client, seed, &mut done)?;
@@ -119,7 +125,8 @@ fn overlaps_others(at: u64, bytes: usize) -> bool {
         .any(|(start, length)| at < start + *length as u64 && *start < at + bytes as u64)
 }
 
-/// Writes an unaligned range across the end of a chunk, and verifies that its neighbours are unchanged.
+/// Writes an unaligned range across the end of a chunk, and verifies that its neighbours are
+/// unchanged.
 fn unaligned(client: &mut NbdClient, seed: u64, done: &mut Vec<String>) -> anyhow::Result<()> {
     let (at, bytes) = UNALIGNED;
     let around = (at - 512, bytes + 1024);
@@ -147,7 +154,8 @@ fn zeroed(client: &mut NbdClient, seed: u64, done: &mut Vec<String>) -> anyhow::
     Ok(())
 }
 
-/// Generates data that depends on seed and offset, so that data from another place or time is recognised.
+/// Generates data that depends on seed and offset, so that data from another place or time is
+/// recognised.
 fn pattern(seed: u64, offset: u64, bytes: usize) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes + 8);
     let mut word = offset;

@@ -1,5 +1,5 @@
-//! The nebd processes of `spline dev`. They are started, watched, and restarted if they die. Those that survived a crash of `spline dev`
-//! are kept.
+//! The nebd processes of `spline dev`. They are started, watched, and restarted if they die. Those
+//! that survived a crash of `spline dev` are kept.
 //!
 //! Called by `dev`. One thread owns all of them. Must not know what nebd does.
 
@@ -16,7 +16,8 @@ use std::time::{Duration, Instant};
 
 /// Time between two checks of the processes. One that has died is restarted within this time.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Shortest time between two starts of one process, so that one that dies at once does not use up a processor.
+/// Shortest time between two starts of one process, so that one that dies at once does not use up a
+/// processor.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 /// Longest wait for a process to exit by itself.
 const STOP_LIMIT: Duration = Duration::from_secs(10);
@@ -101,7 +102,8 @@ impl Exports {
     }
 }
 
-/// Stops all processes that still serve from `runtime_dir`, because their data is about to be deleted.
+/// Stops all processes that still serve from `runtime_dir`, because their data is about to be
+/// deleted.
 ///
 /// # Errors
 /// If one can not be ended.
@@ -116,13 +118,21 @@ pub fn end_left_behind(runtime_dir: &Path) -> anyhow::Result<()> {
 
 impl Export {
     fn start(spec: NebdSpec, limit: Duration) -> anyhow::Result<Self> {
-        let Listen::Nbd(address) = &spec.listen else { bail!("not an NBD export: volume={}", spec.volume) };
+        let Listen::Nbd(address) = &spec.listen else {
+            bail!("not an NBD export: volume={}", spec.volume)
+        };
         let kept = exports::serving(Kind::Nbd, &spec.volume, &spec.runtime_dir, limit)?;
         if let Some(kept) = kept
             && kept.nbd_addresses().any(|found| found == *address)
-            && NbdClient::connect(address, &spec.volume, limit).and_then(NbdClient::disconnect).is_ok()
+            && NbdClient::connect(address, &spec.volume, limit)
+                .and_then(NbdClient::disconnect)
+                .is_ok()
         {
-            tracing::info!(volume = spec.volume, pid = kept.pid, "kept the nebd process of an earlier start");
+            tracing::info!(
+                volume = spec.volume,
+                pid = kept.pid,
+                "kept the nebd process of an earlier start"
+            );
             return Ok(Self { process: Process::Kept(kept.pid), spec, started: Instant::now() });
         }
         let mut started = spec.spawn(Reach::ThisHost)?;
@@ -146,7 +156,11 @@ impl Export {
             tracing::info!(volume = self.spec.volume, "export was stopped");
             return false;
         }
-        tracing::error!(volume = self.spec.volume, pid = self.process.id(), "nebd died, it is restarted");
+        tracing::error!(
+            volume = self.spec.volume,
+            pid = self.process.id(),
+            "nebd died, it is restarted"
+        );
         self.started = Instant::now();
         match self.spec.spawn(Reach::ThisHost) {
             Ok(started) => self.process = Process::Ours(started.child),

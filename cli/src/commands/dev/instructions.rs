@@ -39,7 +39,13 @@ pub struct Facts {
 }
 
 /// Collects the facts.
-pub fn facts(dir: &DevDir, parts: &Parts, spec: &NebdSpec, next_volume: String, took: Duration) -> Facts {
+pub fn facts(
+    dir: &DevDir,
+    parts: &Parts,
+    spec: &NebdSpec,
+    next_volume: String,
+    took: Duration,
+) -> Facts {
     let state = dir.state();
     Facts {
         uri: spec.place(),
@@ -60,8 +66,10 @@ pub fn human(facts: &Facts) -> String {
     let Facts { uri, mds, gateway_admin, volume, next_volume, .. } = facts;
     let [gateway, runtime_dir] =
         [&facts.gateway, &facts.runtime_dir].map(|path| quoted(&path.to_string_lossy()));
-    let (path, spline) = found(std::env::current_exe().ok(), &std::env::var_os("PATH").unwrap_or_default());
-    let address = match files::socket(&facts.runtime_dir.join("nebd"), Kind::Nbd, next_volume, &[]) {
+    let (path, spline) =
+        found(std::env::current_exe().ok(), &std::env::var_os("PATH").unwrap_or_default());
+    let address = match files::socket(&facts.runtime_dir.join("nebd"), Kind::Nbd, next_volume, &[])
+    {
         Ok(_) => "",
         // The directory's path leaves no room for a socket.
         Err(_) => " --tcp 127.0.0.1:0",
@@ -77,10 +85,12 @@ Paste into another terminal:
   nbdinfo '{uri}'
   nbdcopy --progress IMAGE '{uri}'
   qemu-img convert -p -n -f qcow2 -O raw IMAGE '{uri}'
-  fio --name=try --ioengine=nbd --uri='{uri}' --rw=randrw --bs=4k --iodepth=32 --size=1G --time_based --runtime=10
+  fio --name=try --ioengine=nbd --uri='{uri}' --rw=randrw --bs=4k --iodepth=32 --size=1G \
+         --time_based --runtime=10
   qemu-system-x86_64 -m 1G -drive 'file={uri},format=raw,if=virtio,cache=none,discard=unmap'
 
-  export {path}SPLINE_MDS={mds} SPLINE_GATEWAY={gateway} SPLINE_GATEWAY_ADMIN={gateway_admin} SPLINE_RUNTIME_DIR={runtime_dir}
+  export {path}SPLINE_MDS={mds} SPLINE_GATEWAY={gateway} SPLINE_GATEWAY_ADMIN={gateway_admin} \
+         SPLINE_RUNTIME_DIR={runtime_dir}
   {spline} volume ls; {spline} cluster status; {spline} gateway status; {spline} nbd ls
   {spline} volume create {next_volume} 20G && {spline} nbd export {next_volume}{address}
 
@@ -90,14 +100,15 @@ Ctrl-C stops it; the next start finds the data.
     )
 }
 
-/// Returns what another terminal needs to run this program: an assignment to `PATH`, if a `PATH` like `search` does not lead here, and
-/// the command's name.
+/// Returns what another terminal needs to run this program: an assignment to `PATH`, if a `PATH`
+/// like `search` does not lead here, and the command's name.
 fn found(program: Option<PathBuf>, search: &OsStr) -> (String, String) {
     const NAME: &str = "spline";
     let Some(program) = program.and_then(|program| program.canonicalize().ok()) else {
         return (String::new(), NAME.into());
     };
-    let mut others = std::env::split_paths(search).map(|dir| dir.join(NAME)).filter(|file| file.is_file());
+    let mut others =
+        std::env::split_paths(search).map(|dir| dir.join(NAME)).filter(|file| file.is_file());
     if others.next().is_some_and(|first| first.canonicalize().is_ok_and(|first| first == program)) {
         return (String::new(), NAME.into());
     }
@@ -129,7 +140,10 @@ mod tests {
         let both = std::env::join_paths([&ours, &other]).expect("a list");
         assert_eq!(found(program(&ours), &both), (String::new(), "spline".into()));
         let (path, word) = found(program(&other), &both);
-        assert_eq!((path, word.as_str()), (format!("PATH={}:\"$PATH\" ", other.display()), "spline"));
+        assert_eq!(
+            (path, word.as_str()),
+            (format!("PATH={}:\"$PATH\" ", other.display()), "spline")
+        );
         let (path, _) = found(program(&ours), OsStr::new("/nowhere"));
         assert_eq!(path, format!("PATH='{}':\"$PATH\" ", ours.display()));
         assert_eq!(

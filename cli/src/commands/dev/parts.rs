@@ -1,4 +1,5 @@
-//! The parts that `spline dev` runs in its own process: metadata server, chunkservers, gateway, worker.
+//! The parts that `spline dev` runs in its own process: metadata server, chunkservers, gateway,
+//! worker.
 //!
 //! Called by `dev`. Knows the parts' configs. Must not know what the parts do.
 
@@ -68,8 +69,9 @@ impl Parts {
             "id": "dev", "link_socket": dir.gateway_socket(), "admin_listen": state.gateway, "admin_socket": "",
             "mds": [state.mds],
         });
-        let gateway =
-            Gateway::start(config(settings)?, &mut registry).await.context("can not start the gateway")?;
+        let gateway = Gateway::start(config(settings)?, &mut registry)
+            .await
+            .context("can not start the gateway")?;
         pages.serve(registry)?;
 
         let mut registry = Registry::default();
@@ -80,7 +82,8 @@ impl Parts {
             ..spline_process::config::load(dir.worker_config().as_deref())?
         };
         settings.keys.file = dir.worker_config();
-        let worker = Worker::start(settings, &mut registry).await.context("can not start the worker")?;
+        let worker =
+            Worker::start(settings, &mut registry).await.context("can not start the worker")?;
         pages.serve(registry)?;
         Ok(Self { mds, chunkservers, gateway, worker, metrics: pages.endpoints })
     }
@@ -92,11 +95,12 @@ impl Parts {
 
     /// Waits until a part fails, and returns which one and why.
     pub async fn failed(&self) -> String {
-        let mds: Wait<'_> = Box::pin(async { format!("metadata server: {}", self.mds.failed().await) });
+        let mds: Wait<'_> =
+            Box::pin(async { format!("metadata server: {}", self.mds.failed().await) });
         let chunkservers = self.chunkservers.iter().map(|chunkserver| -> Wait<'_> {
-            Box::pin(
-                async move { format!("chunkserver={}: {}", chunkserver.id(), chunkserver.failed().await) },
-            )
+            Box::pin(async move {
+                format!("chunkserver={}: {}", chunkserver.id(), chunkserver.failed().await)
+            })
         });
         let mut waits: Vec<_> = std::iter::once(mds).chain(chunkservers).collect();
         poll_fn(|context| {
@@ -135,7 +139,8 @@ async fn start_chunkservers(dir: &DevDir) -> anyhow::Result<Vec<(Chunkserver, Re
         starting.push(tokio::spawn(async move {
             let mut registry = Registry::default();
             let started = Chunkserver::start(config, &mut registry).await;
-            let started = started.with_context(|| format!("can not start a chunkserver: number={number}"));
+            let started =
+                started.with_context(|| format!("can not start a chunkserver: number={number}"));
             started.map(|chunkserver| (chunkserver, registry))
         }));
     }
@@ -146,13 +151,14 @@ async fn start_chunkservers(dir: &DevDir) -> anyhow::Result<Vec<(Chunkserver, Re
     Ok(started)
 }
 
-/// Reports the data of the chunkserver at an address as lost, if there was one. In `spline dev` there can be no disk that is only not
-/// mounted yet. The other chunkservers then fill the new one.
+/// Reports the data of the chunkserver at an address as lost, if there was one. In `spline dev`
+/// there can be no disk that is only not mounted yet. The other chunkservers then fill the new one.
 async fn give_up_lost(mds: SocketAddr, address: SocketAddr) {
     let give_up = async || {
         let mds = MdsClient::connect(&[mds.to_string()]).await?;
-        let is_lost =
-            |server: &crate::mds::Chunkserver| server.address == address.to_string() && server.state != "up";
+        let is_lost = |server: &crate::mds::Chunkserver| {
+            server.address == address.to_string() && server.state != "up"
+        };
         match mds.status().await?.chunkservers.into_iter().find(is_lost) {
             Some(lost) => mds.lose_chunkserver(lost.id).await.map(drop),
             None => Ok(()),
@@ -174,8 +180,10 @@ struct Pages<I> {
 impl<I: Iterator<Item = SocketAddr>> Pages<I> {
     fn serve(&mut self, registry: Registry) -> anyhow::Result<()> {
         let address = self.addresses.next().context("no address left for metrics")?;
-        self.endpoints
-            .push(metrics::serve(address, registry).with_context(|| format!("metrics: address={address}"))?);
+        self.endpoints.push(
+            metrics::serve(address, registry)
+                .with_context(|| format!("metrics: address={address}"))?,
+        );
         Ok(())
     }
 }
@@ -215,7 +223,10 @@ pub async fn wait_until_led(mds: &MdsClient, limit: Duration) -> anyhow::Result<
             return Ok(());
         }
         if Instant::now() > deadline {
-            bail!("cluster is not ready: chunkservers={up} copysets={} led={led}", status.copysets.len());
+            bail!(
+                "cluster is not ready: chunkservers={up} copysets={} led={led}",
+                status.copysets.len()
+            );
         }
         tokio::time::sleep(ASK_EVERY).await;
     }

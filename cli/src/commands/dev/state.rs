@@ -44,8 +44,8 @@ pub struct State {
     pub gateway: SocketAddr,
     /// Where the metrics of all parts are served: metadata server, chunkservers, gateway.
     pub metrics: [SocketAddr; CHUNKSERVERS + 2],
-    /// Seed of the data that the last check left on its volume, or, before the first check has ended, when that volume was created. Both
-    /// are milliseconds since 1970.
+    /// Seed of the data that the last check left on its volume, or, before the first check has
+    /// ended, when that volume was created. Both are milliseconds since 1970.
     pub checked: Option<u64>,
 }
 
@@ -63,7 +63,8 @@ impl DevDir {
     /// Opens the directory, or creates it. With `fresh`, first removes the data of earlier runs.
     ///
     /// # Errors
-    /// If another process uses the directory, if it does not belong to `spline dev`, was written by a newer version, or lacks data.
+    /// If another process uses the directory, if it does not belong to `spline dev`, was written by
+    /// a newer version, or lacks data.
     pub fn open(root: &Path, fresh: bool) -> anyhow::Result<Self> {
         let shown = root.display();
         std::fs::create_dir_all(root)
@@ -72,7 +73,8 @@ impl DevDir {
         let longest = root.join(GATEWAY_SOCKET).as_os_str().len();
         ensure!(
             longest <= SOCKET_PATH_BYTES_MAX,
-            "path is too long for the unix sockets in it, choose a shorter --dir: dir={} bytes={} limit={}",
+            "path is too long for the unix sockets in it, choose a shorter --dir: dir={} bytes={} \
+             limit={}",
             root.display(),
             root.as_os_str().len(),
             SOCKET_PATH_BYTES_MAX - (longest - root.as_os_str().len())
@@ -81,12 +83,14 @@ impl DevDir {
         let is_empty = std::fs::read_dir(&root)?.flatten().all(|entry| entry.file_name() == "lock");
         ensure!(
             is_ours || is_empty,
-            "directory contains other files, choose another with --dir, or delete it if it is left from spline dev: dir={shown}"
+            "directory contains other files, choose another with --dir, or delete it if it is \
+             left from spline dev: dir={shown}"
         );
         let lock = File::create(root.join("lock"))?;
         if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
             bail!(
-                "another spline dev runs in this directory, stop it or choose another with --dir: dir={shown}"
+                "another spline dev runs in this directory, stop it or choose another with --dir: \
+                 dir={shown}"
             );
         }
         if fresh {
@@ -95,7 +99,8 @@ impl DevDir {
         let mut state = match std::fs::read_to_string(root.join(STATE_FILE)) {
             Ok(text) => State::parse(&text).with_context(|| {
                 format!(
-                    "state file can not be used, start again without the old data with --fresh: dir={shown}"
+                    "state file can not be used, start again without the old data with --fresh: \
+                     dir={shown}"
                 )
             })?,
             Err(_) => State::new(),
@@ -179,7 +184,8 @@ impl DevDir {
 
 impl Drop for DevDir {
     fn drop(&mut self) {
-        // Closing the file is not enough: a child that was forked but has not called exec yet would keep the lock.
+        // Closing the file is not enough: a child that was forked but has not called exec yet would
+        // keep the lock.
         let _ = flock(&self.lock, FlockOperation::Unlock);
     }
 }
@@ -234,11 +240,13 @@ impl State {
     }
 }
 
-/// Binds a socket that never listens. The kernel then chooses its port for no other socket, but a part can listen on it.
+/// Binds a socket that never listens. The kernel then chooses its port for no other socket, but a
+/// part can listen on it.
 fn reserve(address: SocketAddr) -> std::io::Result<(OwnedFd, SocketAddr)> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-    // A remembered port may have connections of the last run in TIME_WAIT. A new one must not be shared with any socket.
+    // A remembered port may have connections of the last run in TIME_WAIT. A new one must not be
+    // shared with any socket.
     sockopt::set_socket_reuseaddr(&socket, address.port() != 0)?;
     net::bind(&socket, &address)?;
     sockopt::set_socket_reuseaddr(&socket, true)?;
@@ -252,8 +260,8 @@ fn write_state(root: &Path, state: &State) -> anyhow::Result<()> {
     Ok(std::fs::rename(partial, root.join(STATE_FILE))?)
 }
 
-/// Whether the directory belongs to `spline dev`: it has its state file, or its data if the state file is damaged. Other programs have a
-/// `state.json` too.
+/// Whether the directory belongs to `spline dev`: it has its state file, or its data if the state
+/// file is damaged. Other programs have a `state.json` too.
 fn is_ours(root: &Path) -> bool {
     let state = std::fs::read_to_string(root.join(STATE_FILE)).unwrap_or_default();
     let state = serde_json::from_str::<serde_json::Value>(&state).unwrap_or_default();
@@ -261,16 +269,18 @@ fn is_ours(root: &Path) -> bool {
         || root.join(MDS).is_dir() && root.join(DevDir::chunkserver(1)).is_dir()
 }
 
-/// Checks that no data is missing without which the cluster could never serve. One chunkserver may be missing, because the others fill it
-/// again.
+/// Checks that no data is missing without which the cluster could never serve. One chunkserver may
+/// be missing, because the others fill it again.
 fn check_whole(root: &Path) -> anyhow::Result<()> {
-    let has_data =
-        |part: &str| std::fs::read_dir(root.join(part)).is_ok_and(|mut files| files.next().is_some());
+    let has_data = |part: &str| {
+        std::fs::read_dir(root.join(part)).is_ok_and(|mut files| files.next().is_some())
+    };
     let chunkservers = (1..=CHUNKSERVERS).map(DevDir::chunkserver);
     let mut missing: Vec<String> = chunkservers.filter(|part| !has_data(part)).collect();
     let is_whole = match root.join(GATEWAY_CLUSTER).exists() {
         true => has_data(MDS) && missing.len() <= 1,
-        // No volume was opened yet. An interrupted first start leaves the metadata server's data, or none.
+        // No volume was opened yet. An interrupted first start leaves the metadata server's data,
+        // or none.
         false => has_data(MDS) || missing.len() == CHUNKSERVERS,
     };
     if !has_data(MDS) {
@@ -278,14 +288,16 @@ fn check_whole(root: &Path) -> anyhow::Result<()> {
     }
     ensure!(
         is_whole,
-        "data of the cluster is missing, restore it or start again with an empty cluster with --fresh: dir={} missing={}",
+        "data of the cluster is missing, restore it or start again with an empty cluster with \
+         --fresh: dir={} missing={}",
         root.display(),
         missing.join(",")
     );
     Ok(())
 }
 
-/// Stops all processes that serve from the directory, and removes the files of `spline dev`. Other files are kept.
+/// Stops all processes that serve from the directory, and removes the files of `spline dev`. Other
+/// files are kept.
 fn empty(root: &Path) -> anyhow::Result<()> {
     exports::end_left_behind(&root.join(RUNTIME_DIR))?;
     for entry in std::fs::read_dir(root)? {
@@ -317,7 +329,8 @@ mod tests {
         let root = temporary.path().join("dev");
         let first = DevDir::open(&root, false).expect("opens");
         assert!(
-            format!("{:#}", DevDir::open(&root, false).expect_err("locked")).contains("another spline dev")
+            format!("{:#}", DevDir::open(&root, false).expect_err("locked"))
+                .contains("another spline dev")
         );
         first.remember_check(7).expect("writes");
         let state = first.state().clone();
@@ -333,7 +346,8 @@ mod tests {
     fn a_fresh_start_removes_only_what_is_its_own() {
         let temporary = tempfile::tempdir().expect("temporary directory");
         let dir = DevDir::open(temporary.path(), false).expect("opens");
-        let data = [dir.data("mds").expect("makes"), dir.data("chunkserver3").expect("makes"), dir.log()];
+        let data =
+            [dir.data("mds").expect("makes"), dir.data("chunkserver3").expect("makes"), dir.log()];
         std::fs::write(&data[2], "").expect("writes");
         let kept = dir.root().join("my-image");
         std::fs::write(&kept, "precious").expect("writes");
@@ -378,7 +392,9 @@ mod tests {
             match open(false) {
                 Ok(()) => assert!(!is_refused, "{gone:?}"),
                 Err(said) => assert!(
-                    is_refused && said.contains("--fresh") && said.contains(&format!("missing={}", gone[0])),
+                    is_refused
+                        && said.contains("--fresh")
+                        && said.contains(&format!("missing={}", gone[0])),
                     "{said}"
                 ),
             }
@@ -388,7 +404,8 @@ mod tests {
     #[test]
     fn a_path_without_room_for_sockets_is_refused_at_once() {
         let temporary = tempfile::tempdir().expect("temporary directory");
-        let refused = DevDir::open(&temporary.path().join("d".repeat(100)), false).expect_err("too long");
+        let refused =
+            DevDir::open(&temporary.path().join("d".repeat(100)), false).expect_err("too long");
         assert!(refused.to_string().contains("choose a shorter --dir"), "{refused}");
     }
 
@@ -411,7 +428,10 @@ mod tests {
         // Another program's.
         std::fs::write(temporary.path().join(STATE_FILE), r#"{"version": 4}"#).expect("writes");
         assert!(DevDir::open(temporary.path(), true).is_err());
-        assert!(temporary.path().join("thesis.tex").is_file() && temporary.path().join(STATE_FILE).is_file());
+        assert!(
+            temporary.path().join("thesis.tex").is_file()
+                && temporary.path().join(STATE_FILE).is_file()
+        );
         let error = State::parse(r#"{"version": 2}"#).expect_err("refused");
         assert!(format!("{error:#}").contains("version=Some(2)"), "{error:#}");
     }

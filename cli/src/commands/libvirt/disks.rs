@@ -1,7 +1,8 @@
-//! The disks of a domain whose exports the hook runs. Their socket names the volume: `<runtime_dir>/nebd/libvirt:vm+web.sock`.
+//! The disks of a domain whose exports the hook runs. Their socket names the volume:
+//! `<runtime_dir>/nebd/libvirt:vm+web.sock`.
 //!
-//! Called by the hook and by `print`. Pure. Domains are defined with these paths, so they must not change, and must not depend on what
-//! else a host exports. Must not know how an export is started.
+//! Called by the hook and by `print`. Pure. Domains are defined with these paths, so they must not
+//! change, and must not depend on what else a host exports. Must not know how an export is started.
 
 use super::tags::{self, Tag};
 use crate::exports::nbd_client::NbdAddress;
@@ -15,7 +16,8 @@ use std::path::{Path, PathBuf};
 /// No volume's name begins like this, so no other export has such a socket.
 const PREFIX: &str = "libvirt:";
 const SUFFIX: &str = ".sock";
-/// Queues if the XML names none: all that nebd has, because QEMU then asks for one for each processor.
+/// Queues if the XML names none: all that nebd has, because QEMU then asks for one for each
+/// processor.
 const QUEUES_MAX: u16 = 16;
 
 /// A disk of a domain.
@@ -32,9 +34,12 @@ impl Disk {
     pub(super) fn listen(&self) -> Listen {
         let socket = self.socket.clone();
         match self.kind {
-            Kind::Vhost => {
-                Listen::Vhost(VhostDevice { socket, queues: self.queues, threads: None, serial: None })
-            }
+            Kind::Vhost => Listen::Vhost(VhostDevice {
+                socket,
+                queues: self.queues,
+                threads: None,
+                serial: None,
+            }),
             Kind::Nbd | Kind::Device => Listen::Nbd(NbdAddress::Unix(socket)),
         }
     }
@@ -46,15 +51,19 @@ pub(super) fn socket(volume: &str, runtime_dir: &Path) -> anyhow::Result<PathBuf
     let path = runtime_dir.join("nebd").join(format!("{PREFIX}{name}{SUFFIX}"));
     ensure!(
         path.as_os_str().len() <= SOCKET_PATH_BYTES_MAX,
-        "name is too long for the socket of the hook, give the volume a shorter one: limit={SOCKET_PATH_BYTES_MAX} path={}",
+        "name is too long for the socket of the hook, give the volume a shorter one: \
+         limit={SOCKET_PATH_BYTES_MAX} path={}",
         path.display()
     );
     Ok(path)
 }
 
 fn volume(socket: &Path, runtime_dir: &Path) -> Option<String> {
-    let name =
-        socket.strip_prefix(runtime_dir.join("nebd")).ok()?.to_str().filter(|name| !name.contains('/'))?;
+    let name = socket
+        .strip_prefix(runtime_dir.join("nebd"))
+        .ok()?
+        .to_str()
+        .filter(|name| !name.contains('/'))?;
     Some(name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?.replace('+', "/").replace("%2B", "+"))
 }
 
@@ -123,11 +132,17 @@ mod tests {
           </devices></domain>"#;
         let dir = Path::new("/r&");
         let disks = of_domain(xml, dir).expect("reads");
-        let found: Vec<_> =
-            disks.iter().map(|disk| (&*disk.volume, disk.kind, disk.read_only, disk.queues)).collect();
+        let found: Vec<_> = disks
+            .iter()
+            .map(|disk| (&*disk.volume, disk.kind, disk.read_only, disk.queues))
+            .collect();
         assert_eq!(
             found,
-            [("vm/a", Kind::Vhost, false, 2), ("iso", Kind::Nbd, true, 16), ("b", Kind::Nbd, false, 16)]
+            [
+                ("vm/a", Kind::Vhost, false, 2),
+                ("iso", Kind::Nbd, true, 16),
+                ("b", Kind::Nbd, false, 16)
+            ]
         );
         assert!(of_domain(&xml.replace("vm+a", "..+a"), dir).is_err());
         assert!(of_domain("<domain", dir).is_err());

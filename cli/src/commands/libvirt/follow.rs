@@ -1,7 +1,9 @@
-//! Waits for the end of an incoming migration, for which libvirt has no hook, and then takes the volumes over.
+//! Waits for the end of an incoming migration, for which libvirt has no hook, and then takes the
+//! volumes over.
 //!
-//! Runs as a process of its own, because it calls libvirt. Invariant: takes nothing while the source may still continue the guest. A
-//! guest that writes does not depend on this process. Must not know the domain's XML.
+//! Runs as a process of its own, because it calls libvirt. Invariant: takes nothing while the
+//! source may still continue the guest. A guest that writes does not depend on this process. Must
+//! not know the domain's XML.
 
 use crate::commands::vhost::qemu::output_of;
 use crate::exports::nebd::detached;
@@ -16,14 +18,16 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// Pause between two questions to libvirt. Short, because the guest can not move on before the takeover.
+/// Pause between two questions to libvirt. Short, because the guest can not move on before the
+/// takeover.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 /// Longest wait for an answer of libvirt, before it is asked again.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 /// Pause after a failed takeover: about the time that a gateway needs to restart.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Starts `spline libvirt follow`. It shares no pipe with the hook, so libvirt does not wait for it.
+/// Starts `spline libvirt follow`. It shares no pipe with the hook, so libvirt does not wait for
+/// it.
 pub(super) fn spawn(
     domain: &str,
     volumes: &[&str],
@@ -31,16 +35,22 @@ pub(super) fn spawn(
     runtime_dir: &Path,
     log: &Path,
 ) -> anyhow::Result<()> {
-    let log = File::create(log).with_context(|| format!("can not write the log: path={}", log.display()))?;
+    let log = File::create(log)
+        .with_context(|| format!("can not write the log: path={}", log.display()))?;
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["libvirt", "follow", "--admin", &at.admin.join(",")]);
-    command.arg("--runtime-dir").arg(std::path::absolute(runtime_dir)?).args(["--", domain]).args(volumes);
+    command
+        .arg("--runtime-dir")
+        .arg(std::path::absolute(runtime_dir)?)
+        .args(["--", domain])
+        .args(volumes);
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     detached::detach(&mut command);
     command.spawn().map(drop).context("can not start spline libvirt follow")
 }
 
-/// Returns when each volume is taken over, belongs to a third host, or is no longer exported. A migration has no time limit.
+/// Returns when each volume is taken over, belongs to a third host, or is no longer exported. A
+/// migration has no time limit.
 pub(super) async fn run(
     domain: &str,
     volumes: &[String],
@@ -78,7 +88,9 @@ pub(super) async fn run(
             tokio::time::sleep(ASK_EVERY).await;
         }
         left.retain(|volume| {
-            [Kind::Nbd, Kind::Vhost].iter().any(|kind| status::turn_path(runtime_dir, *kind, volume).exists())
+            [Kind::Nbd, Kind::Vhost]
+                .iter()
+                .any(|kind| status::turn_path(runtime_dir, *kind, volume).exists())
         });
     }
     outcome
@@ -94,7 +106,9 @@ fn state(domain: &str) -> Option<String> {
         "--domain",
         domain,
     ]);
-    output_of(&mut virsh, ANSWER_LIMIT).map(|said| said.trim().to_owned()).filter(|state| !state.is_empty())
+    output_of(&mut virsh, ANSWER_LIMIT)
+        .map(|said| said.trim().to_owned())
+        .filter(|state| !state.is_empty())
 }
 
 /// A guest that was paused before its migration counts as paused by the user once it has arrived.

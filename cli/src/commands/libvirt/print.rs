@@ -1,6 +1,7 @@
 //! `spline vhost xml` and `spline nbd xml`: a disk as an element of libvirt's domain XML.
 //!
-//! Called by `vhost` and `nbd`. Source: libvirt's "Domain XML format". Must not know how an export is started.
+//! Called by `vhost` and `nbd`. Source: libvirt's "Domain XML format". Must not know how an export
+//! is started.
 
 use super::disks;
 use crate::commands::export::RuntimeDir;
@@ -32,7 +33,8 @@ pub struct Wanted {
     /// Name of the disk in the domain
     #[arg(long, default_value = "vda", value_name = "NAME")]
     target: String,
-    /// Let libvirt's hook start and stop the export with the domain, on every host to which the domain migrates
+    /// Let libvirt's hook start and stop the export with the domain, on every host to which the
+    /// domain migrates
     #[arg(long)]
     hook: bool,
     #[command(flatten)]
@@ -59,7 +61,10 @@ impl Xml {
     fn text(&self) -> String {
         match &self.memory_backing {
             Some(memory) => {
-                format!("<!-- into <domain>, once -->\n{memory}<!-- into <devices> -->\n{}", self.disk)
+                format!(
+                    "<!-- into <domain>, once -->\n{memory}<!-- into <devices> -->\n{}",
+                    self.disk
+                )
             }
             None => self.disk.clone(),
         }
@@ -75,7 +80,10 @@ pub fn vhost(wanted: &Wanted, output: Output) -> anyhow::Result<()> {
         (wanted.for_hook()?.1, QUEUES)
     } else {
         let export = exports::find(Kind::Vhost, &wanted.volume, &wanted.dir.runtime_dir)?;
-        (export.unix_sockets().next().context("the status file names no socket")?, export.queues.unwrap_or(1))
+        (
+            export.unix_sockets().next().context("the status file names no socket")?,
+            export.queues.unwrap_or(1),
+        )
     };
     let disk = attach::Disk { volume: &wanted.volume, socket: &socket, queues }.xml(&wanted.target);
     output.print(&Xml { memory_backing: Some(attach::memory_xml()), disk }, Xml::text)
@@ -108,7 +116,9 @@ fn nbd_disk(
     libvirt: Option<Version>,
 ) -> String {
     let host = match address {
-        NbdAddress::Unix(path) => format!("transport='unix' socket='{}'", escape(&path.to_string_lossy())),
+        NbdAddress::Unix(path) => {
+            format!("transport='unix' socket='{}'", escape(&path.to_string_lossy()))
+        }
         NbdAddress::Tcp(address) => format!("name='{}' port='{}'", address.ip(), address.port()),
     };
     let reconnect = match libvirt >= Some(RECONNECT_SINCE) {
@@ -119,9 +129,14 @@ fn nbd_disk(
         (escape(name), escape(target), if read_only { "  <readonly/>\n" } else { "" });
     // libvirt may refuse to migrate a disk with another cache mode.
     format!(
-        "<disk type='network' device='disk'>\n  <driver name='qemu' type='raw' cache='none' discard='unmap'/>\n  \
-         <source protocol='nbd' name='{name}'>\n    <host {host}/>\n    {reconnect}\n  </source>\n  \
-         <target dev='{target}' bus='virtio'/>\n{read_only}</disk>\n"
+        "<disk type='network' device='disk'>\n  \
+         <driver name='qemu' type='raw' cache='none' discard='unmap'/>\n  \
+         <source protocol='nbd' name='{name}'>\n    \
+         <host {host}/>\n    \
+         {reconnect}\n  \
+         </source>\n  \
+         <target dev='{target}' bus='virtio'/>\n\
+         {read_only}</disk>\n"
     )
 }
 
@@ -131,10 +146,17 @@ mod tests {
 
     #[test]
     fn only_a_libvirt_that_knows_the_delay_gets_it() {
-        for (version, knows) in [("", false), ("9.0.0\n", false), ("9.2.0\n", true), ("10.0.0\n", true)] {
-            let xml = nbd_disk("a", &NbdAddress::Unix("/a".into()), false, "vda", qemu::numbers(version));
+        for (version, knows) in
+            [("", false), ("9.0.0\n", false), ("9.2.0\n", true), ("10.0.0\n", true)]
+        {
+            let xml =
+                nbd_disk("a", &NbdAddress::Unix("/a".into()), false, "vda", qemu::numbers(version));
             let tags = crate::commands::libvirt::tags::of(&xml).expect("reads");
-            assert_eq!(tags.iter().any(|tag| tag.path == ["disk", "source", "reconnect"]), knows, "{xml}");
+            assert_eq!(
+                tags.iter().any(|tag| tag.path == ["disk", "source", "reconnect"]),
+                knows,
+                "{xml}"
+            );
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Finds the elements of an XML document that libvirt has formatted.
 //!
-//! Called by the hook and by `disks`. Pure. libvirt has checked the document, writes no DTD, and escapes `<` and `>` in attributes. Must
-//! not know what the elements mean.
+//! Called by the hook and by `disks`. Pure. libvirt has checked the document, writes no DTD, and
+//! escapes `<` and `>` in attributes. Must not know what the elements mean.
 
 use anyhow::Context;
 
@@ -29,7 +29,9 @@ impl Tag<'_> {
             let (value, after) = quoted.split_once(quote)?;
             if key.trim() == name {
                 return Some(
-                    ENTITIES.iter().fold(value.to_owned(), |text, (from, to)| text.replace(from, to)),
+                    ENTITIES
+                        .iter()
+                        .fold(value.to_owned(), |text, (from, to)| text.replace(from, to)),
                 );
             }
             rest = after;

@@ -17,14 +17,15 @@ use std::path::{Path, PathBuf};
 /// The commands.
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
-    /// Write all metadata to a file, while the cluster works on. `spline-mds restore` reads it. The authority's key, a secret, goes to
-    /// FILE.key
+    /// Write all metadata to a file, while the cluster works on. `spline-mds restore` reads it. The
+    /// authority's key, a secret, goes to FILE.key
     #[command(after_help = "Example:\n  spline mds backup /backup/today")]
     Backup {
         /// An existing file is replaced once the new one is complete
         file: PathBuf,
     },
-    /// After a restore, stop waiting for chunkservers whose disks are lost. Names the volumes that this hurts
+    /// After a restore, stop waiting for chunkservers whose disks are lost. Names the volumes that
+    /// this hurts
     #[command(after_help = "Example:\n  spline mds accept-loss")]
     AcceptLoss {
         /// Do not ask. Without this flag and without a terminal, only the volumes are named
@@ -44,8 +45,11 @@ pub async fn run(command: BackupCommand, mds: &MdsClient, output: Output) -> any
             let loss = mds.accept_loss(yes).await?;
             output.print(&loss, describe)?;
             if !yes {
-                if output.json || !confirm::can_ask() || !confirm::confirmed("Go on without them?")? {
-                    bail!("nothing has changed; if those disks are lost for good, repeat with --yes");
+                if output.json || !confirm::can_ask() || !confirm::confirmed("Go on without them?")?
+                {
+                    bail!(
+                        "nothing has changed; if those disks are lost for good, repeat with --yes"
+                    );
                 }
                 ensure!(
                     mds.accept_loss(false).await? == loss,
@@ -70,13 +74,18 @@ async fn back_up(file: &Path, mds: &MdsClient, output: Output) -> anyhow::Result
         replace(&file.with_added_extension("key"), &keys, 0o600)
             .with_context(|| format!("can not write the authority's key: path={path}.key"))?;
     }
-    output.print(&serde_json::json!({ "path": path, "bytes": bytes.len(), "key_path": key_path }), |_| {
-        let key = match &key_path {
-            Some(path) => format!("wrote the authority's key to {path}; keep it secret"),
-            None => "got no key of an authority: the leader has none, or this host has not joined".into(),
-        };
-        format!("wrote {} bytes of metadata to {path}\n{key}", bytes.len())
-    })
+    output.print(
+        &serde_json::json!({ "path": path, "bytes": bytes.len(), "key_path": key_path }),
+        |_| {
+            let key = match &key_path {
+                Some(path) => format!("wrote the authority's key to {path}; keep it secret"),
+                None => "got no key of an authority: the leader has none, or this host has not \
+                         joined"
+                    .into(),
+            };
+            format!("wrote {} bytes of metadata to {path}\n{key}", bytes.len())
+        },
+    )
 }
 
 const ACCEPTED: &str = "the loss is accepted, volumes open again";
@@ -101,8 +110,10 @@ fn replace(path: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
     let mut partial = path.clone().into_os_string();
     partial.push(format!(".{}.new", std::process::id()));
     let mut file = File::options().write(true).create_new(true).mode(mode).open(&partial)?;
-    let written =
-        file.write_all(bytes).and_then(|()| file.sync_all()).and_then(|()| fs::rename(&partial, &path));
+    let written = file
+        .write_all(bytes)
+        .and_then(|()| file.sync_all())
+        .and_then(|()| fs::rename(&partial, &path));
     written.inspect_err(|_| _ = fs::remove_file(&partial))?;
     path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }

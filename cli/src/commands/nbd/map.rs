@@ -1,7 +1,8 @@
 //! `spline nbd map` and `unmap`: volumes as block devices of this host.
 //!
-//! Called by `nbd`. Each device has a nebd of its own, which systemd runs if it can ([`unit`]), or else this command starts. [`nbdtab`]
-//! reads the list of volumes to map at boot. Must not know: how the kernel is told, nebd's flags.
+//! Called by `nbd`. Each device has a nebd of its own, which systemd runs if it can ([`unit`]), or
+//! else this command starts. [`nbdtab`] reads the list of volumes to map at boot. Must not know:
+//! how the kernel is told, nebd's flags.
 
 pub mod nbdtab;
 mod unit;
@@ -74,7 +75,8 @@ pub struct Listed {
     size: u64,
 }
 
-/// Maps a volume, and waits until its device is there. A volume that is mapped already stays as it is.
+/// Maps a volume, and waits until its device is there. A volume that is mapped already stays as it
+/// is.
 ///
 /// # Errors
 /// Why not, with the remedy.
@@ -84,7 +86,8 @@ pub fn map(wanted: flags::Export, device: Option<Device>) -> anyhow::Result<Mapp
     Ok(Mapped::new(volume, device, export))
 }
 
-/// Maps all volumes of a tab. Under systemd it does not wait for them: the cluster may need longer than this host to start.
+/// Maps all volumes of a tab. Under systemd it does not wait for them: the cluster may need longer
+/// than this host to start.
 ///
 /// Prints the devices, and each line that can not be carried out.
 ///
@@ -106,15 +109,19 @@ pub fn map_all(wanted: MapAllFlags, output: Output) -> anyhow::Result<()> {
             runtime_dir: wanted.runtime_dir.clone(),
         };
         crate::transfer::warn_unless_raw(&row.volume, output);
-        let (device, export) = start(export, row.device, &named, false)
-            .with_context(|| format!("{}: line {}: volume={}", wanted.tab.display(), row.line, row.volume))?;
+        let (device, export) = start(export, row.device, &named, false).with_context(|| {
+            format!("{}: line {}: volume={}", wanted.tab.display(), row.line, row.volume)
+        })?;
         Ok(Mapped::new(row.volume, device, export))
     };
 
     let lines = rows.len();
-    let results = rows.into_iter().map(|row| row.and_then(map).inspect_err(|error| output.fail(error)));
+    let results =
+        rows.into_iter().map(|row| row.and_then(map).inspect_err(|error| output.fail(error)));
     let mapped: Vec<Mapped> = results.flatten().collect();
-    output.print(&mapped, |all| all.iter().map(|it| format!("{} {}\n", it.device, it.volume)).collect())?;
+    output.print(&mapped, |all| {
+        all.iter().map(|it| format!("{} {}\n", it.device, it.volume)).collect()
+    })?;
     ensure!(
         mapped.len() == lines,
         "not all lines are mapped, correct those above and run this again: mapped={} lines={lines}",
@@ -123,8 +130,8 @@ pub fn map_all(wanted: MapAllFlags, output: Output) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Starts a nebd for the volume's device, unless there is one. If none is named, it takes a free one that is not `reserved`. Returns the
-/// export if `waits` is set, or if it serves already.
+/// Starts a nebd for the volume's device, unless there is one. If none is named, it takes a free
+/// one that is not `reserved`. Returns the export if `waits` is set, or if it serves already.
 fn start(
     wanted: flags::Export,
     device: Option<Device>,
@@ -145,8 +152,13 @@ fn start(
     // Or it waits for the cluster.
     let there = there.or_else(|| unit::device_of(&wanted.volume));
     let is_used = |device: &Device| device.taken().is_some() || unit::is_used(*device);
-    if let Some(there) = there.filter(|there| device.is_some_and(|asked| asked != *there) && is_used(there)) {
-        bail!("volume is mapped to another device, unmap it first: volume={} device={there}", wanted.volume);
+    if let Some(there) =
+        there.filter(|there| device.is_some_and(|asked| asked != *there) && is_used(there))
+    {
+        bail!(
+            "volume is mapped to another device, unmap it first: volume={} device={there}",
+            wanted.volume
+        );
     }
     let device = match device.or(there) {
         Some(device) => device,
@@ -195,7 +207,8 @@ fn load_driver() -> anyhow::Result<()> {
 /// # Errors
 /// If it is used, and by whom. `force` unmaps it all the same.
 pub fn unmap(what: &str, force: bool, runtime_dir: &Path) -> anyhow::Result<Unmapped> {
-    let waiting = unit::device_of(what).or_else(|| what.parse().ok().filter(|device| unit::is_used(*device)));
+    let waiting =
+        unit::device_of(what).or_else(|| what.parse().ok().filter(|device| unit::is_used(*device)));
     if let Some(device) = waiting.filter(|device| device.taken().is_none()) {
         let volume = unit::volume_of(device).unwrap_or_default();
         unit::stop(device)?;
@@ -206,7 +219,8 @@ pub fn unmap(what: &str, force: bool, runtime_dir: &Path) -> anyhow::Result<Unma
     if !(force || users.is_empty()) {
         let users: Vec<String> = users.iter().map(ToString::to_string).collect();
         bail!(
-            "device is in use, end that first, or lose what is not written yet with --force: device={device} {}",
+            "device is in use, end that first, or lose what is not written yet with --force: \
+             device={device} {}",
             users.join(", ")
         );
     }
@@ -224,17 +238,18 @@ pub fn unmap(what: &str, force: bool, runtime_dir: &Path) -> anyhow::Result<Unma
         std::thread::sleep(crate::exports::nebd::LOOK_EVERY);
     }
     unit::stop(device)?;
-    // The device's processes end by themselves. None is killed here: nebd, which has no rights, could have written any process id into its
-    // status file.
-    for export in status::read_all(runtime_dir, Kind::Device)?.iter().filter(|export| export.volume == volume)
+    // The device's processes end by themselves. None is killed here: nebd, which has no rights,
+    // could have written any process id into its status file.
+    for export in
+        status::read_all(runtime_dir, Kind::Device)?.iter().filter(|export| export.volume == volume)
     {
         status::forget(export)?;
     }
     Ok(Unmapped { volume, device: device.to_string() })
 }
 
-/// Unmaps all devices that nobody uses. With `patience` it waits for the others, and unmaps one by force if it answers nothing for that
-/// long.
+/// Unmaps all devices that nobody uses. With `patience` it waits for the others, and unmaps one by
+/// force if it answers nothing for that long.
 ///
 /// # Errors
 /// The first device that stays, and why. The others are unmapped all the same.
@@ -244,7 +259,9 @@ pub fn unmap_all(patience: Option<Duration>, runtime_dir: &Path) -> anyhow::Resu
     let mut moved: BTreeMap<Device, (Instant, u64)> = BTreeMap::new();
     loop {
         let mut left = None;
-        for (device, _) in Device::all().iter().filter(|(_, taken)| volume(&taken.backend).is_some()) {
+        for (device, _) in
+            Device::all().iter().filter(|(_, taken)| volume(&taken.backend).is_some())
+        {
             let (answered, waiting) = device.progress();
             let last = moved.entry(*device).or_insert((Instant::now(), answered));
             if waiting == 0 || answered != last.1 {
@@ -272,7 +289,10 @@ fn find(what: &str, runtime_dir: &Path) -> anyhow::Result<(Device, String)> {
             .taken()
             .with_context(|| format!("device is not mapped, see spline nbd ls: device={device}"))?;
         let name = volume(&taken.backend).with_context(|| {
-            format!("device does not belong to Spline, use the program that connected it: device={device}")
+            format!(
+                "device does not belong to Spline, use the program that connected it: \
+                 device={device}"
+            )
         })?;
         let mut exports = status::read_all(runtime_dir, Kind::Device)?.into_iter();
         let volume = exports.find(|export| backend(&export.volume) == taken.backend);
@@ -280,7 +300,8 @@ fn find(what: &str, runtime_dir: &Path) -> anyhow::Result<(Device, String)> {
     }
     let device = Device::of_backend(&backend(what));
     Ok((
-        device.with_context(|| format!("volume is not mapped, see spline nbd ls: volume={what}"))?,
+        device
+            .with_context(|| format!("volume is not mapped, see spline nbd ls: volume={what}"))?,
         what.to_owned(),
     ))
 }
@@ -292,7 +313,8 @@ fn find(what: &str, runtime_dir: &Path) -> anyhow::Result<(Device, String)> {
 pub fn list(runtime_dir: &Path) -> anyhow::Result<Vec<Listed>> {
     let listed = status::read_all(runtime_dir, Kind::Device)?.into_iter().map(|status| {
         let device = status.sockets.first().cloned().unwrap_or_default();
-        let size = device.parse::<Device>().ok().and_then(Device::taken).map_or(0, |taken| taken.size);
+        let size =
+            device.parse::<Device>().ok().and_then(Device::taken).map_or(0, |taken| taken.size);
         Listed { status, device, size }
     });
     Ok(listed.collect())

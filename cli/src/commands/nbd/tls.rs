@@ -1,6 +1,7 @@
 //! `spline nbd client …` and `spline nbd certify`: who may use this host's exports over TLS.
 //!
-//! Called by `nbd`. It only changes files, and needs no cluster. Must not know: TLS, the syntax of the access file.
+//! Called by `nbd`. It only changes files, and needs no cluster. Must not know: TLS, the syntax of
+//! the access file.
 
 mod files;
 
@@ -18,13 +19,15 @@ use std::path::PathBuf;
 /// Commands on the clients of `spline-nbds`.
 #[derive(Subcommand, Debug)]
 pub enum ClientCommand {
-    /// Make a client's key and certificate, and grant it volumes. The first one also makes the authority and this host's certificate
+    /// Make a client's key and certificate, and grant it volumes. The first one also makes the
+    /// authority and this host's certificate
     #[command(after_help = "Example:\n  spline nbd client add web1 --write 'web1-*' --read golden")]
     Add(Add),
     /// List the clients and their rights. Fails if the access file has a mistake
     #[command(after_help = "Example:\n  spline nbd client ls")]
     Ls(ConfigDir),
-    /// Remove a client. Its connections to this host end within a second, and its key is never accepted again
+    /// Remove a client. Its connections to this host end within a second, and its key is never
+    /// accepted again
     #[command(after_help = "Example:\n  spline nbd client rm web1")]
     Rm {
         /// The client
@@ -103,25 +106,31 @@ impl Certified {
 /// If the client exists already or does not exist, or a file can not be used.
 pub fn client(command: ClientCommand, output: Output) -> anyhow::Result<()> {
     match command {
-        ClientCommand::Add(wanted) => output.print(&add(wanted, output)?, |Added { client, dir, server }| {
-            let server = server.as_ref().map(Certified::line).unwrap_or_default();
-            format!(
-                "{server}client added, move its directory to it: client={} dir={}",
-                client.client,
-                dir.display()
-            )
-        }),
+        ClientCommand::Add(wanted) => {
+            output.print(&add(wanted, output)?, |Added { client, dir, server }| {
+                let server = server.as_ref().map(Certified::line).unwrap_or_default();
+                format!(
+                    "{server}client added, move its directory to it: client={} dir={}",
+                    client.client,
+                    dir.display()
+                )
+            })
+        }
         ClientCommand::Ls(dir) => {
             let clients = Access::load(&dir.access())?.clients().clone();
             let clients: Vec<_> =
                 clients.into_iter().map(|(client, grant)| Client { client, grant }).collect();
             output.print(&clients, |clients| {
-                output::table(&["client", "write", "read", "certificate"], &[], clients.iter().map(row))
+                output::table(
+                    &["client", "write", "read", "certificate"],
+                    &[],
+                    clients.iter().map(row),
+                )
             })
         }
-        ClientCommand::Rm { name, dir } => {
-            output.print(&remove(name, &dir)?, |removed| format!("client removed: client={}", removed.client))
-        }
+        ClientCommand::Rm { name, dir } => output.print(&remove(name, &dir)?, |removed| {
+            format!("client removed: client={}", removed.client)
+        }),
     }
 }
 
@@ -168,7 +177,10 @@ fn add(Add { name, write, read, out, dir }: Add, output: Output) -> anyhow::Resu
     // Last, so that a command that fails grants nothing.
     files::replace(&dir.access(), access.text(), files::PUBLIC)?;
     if grant.write.is_empty() && grant.read.is_empty() {
-        output.warn(&format!("the client has no volumes yet, name them in {}", dir.access().display()));
+        output.warn(&format!(
+            "the client has no volumes yet, name them in {}",
+            dir.access().display()
+        ));
     }
     Ok(Added { client: Client { client: name, grant }, dir: out, server })
 }
@@ -177,7 +189,9 @@ fn remove(client: ClientName, dir: &ConfigDir) -> anyhow::Result<Client> {
     let _lock = dir.lock()?;
     let access = Access::load(&dir.access())?;
     let Some(grant) = access.clients().get(&client).cloned() else {
-        bail!(Refused::NotFound(format!("no such client, see `spline nbd client ls`: client={client}")));
+        bail!(Refused::NotFound(format!(
+            "no such client, see `spline nbd client ls`: client={client}"
+        )));
     };
     files::replace(&dir.access(), access.without(&client)?.text(), files::PUBLIC)?;
     Ok(Client { client, grant })

@@ -1,4 +1,5 @@
-//! A terminal that is used as a whole screen, with single keys. It is put back as it was on every way out but SIGKILL.
+//! A terminal that is used as a whole screen, with single keys. It is put back as it was on every
+//! way out but SIGKILL.
 //!
 //! Called by `spline top`. Must not know what is shown.
 
@@ -56,7 +57,11 @@ impl Terminal {
         terminal.enter()?;
         // A thread, because making the input non-blocking would do that to the shell's too.
         std::thread::Builder::new().name("keys".into()).spawn(move || {
-            io::stdin().lock().bytes().map_while(Result::ok).try_for_each(|key| pressed.blocking_send(key))
+            io::stdin()
+                .lock()
+                .bytes()
+                .map_while(Result::ok)
+                .try_for_each(|key| pressed.blocking_send(key))
         })?;
         Ok(terminal)
     }
@@ -74,7 +79,8 @@ impl Terminal {
 
     /// Replaces the screen by one line for each of its rows.
     pub(super) fn draw(&self, lines: &[String]) -> anyhow::Result<()> {
-        let text: String = (1..).zip(lines).map(|(row, line)| format!("\x1b[{row}H\x1b[K{line}")).collect();
+        let text: String =
+            (1..).zip(lines).map(|(row, line)| format!("\x1b[{row}H\x1b[K{line}")).collect();
         output::write(text.as_bytes())
     }
 

@@ -1,6 +1,7 @@
 //! The text of `spline top`: a page of any length, or a screen of a given size.
 //!
-//! Called by `spline top`. Has no side effects. Figures have fixed widths, so that columns stay in place from one round to the next.
+//! Called by `spline top`. Has no side effects. Figures have fixed widths, so that columns stay in
+//! place from one round to the next.
 
 use super::terminal::Size;
 use super::{DiskOrder, Top};
@@ -18,22 +19,33 @@ const NAME_WIDTH_MIN: usize = 12;
 
 /// A single round.
 pub(super) fn page(activity: &Activity) -> String {
-    let text = [head(activity), volumes(&activity.volumes, usize::MAX), disks(&activity.disks)].join("\n");
+    let text =
+        [head(activity), volumes(&activity.volumes, usize::MAX), disks(&activity.disks)].join("\n");
     text.lines().map(|line| legible(line, usize::MAX) + "\n").collect()
 }
 
-/// One line for each row of the screen. Volumes and disks each get half of the room, and what the others leave.
-pub(super) fn screen(activity: &Activity, wanted: Top, trouble: Option<String>, size: Size) -> Vec<String> {
+/// One line for each row of the screen. Volumes and disks each get half of the room, and what the
+/// others leave.
+pub(super) fn screen(
+    activity: &Activity,
+    wanted: Top,
+    trouble: Option<String>,
+    size: Size,
+) -> Vec<String> {
     let (rows, columns) = (usize::from(size.rows), usize::from(size.columns));
     let head = head(activity) + &trouble.unwrap_or_default();
     // Each table has an empty line and a header. The keys have the last line.
     let room = rows.saturating_sub(head.lines().count() + 5);
-    let of_disks = activity.disks.len().min((room / 2).max(room.saturating_sub(activity.volumes.len())));
+    let of_disks =
+        activity.disks.len().min((room / 2).max(room.saturating_sub(activity.volumes.len())));
     let of_volumes = activity.volumes.len().min(room - of_disks);
     let name_width = columns.saturating_sub(FIGURES_WIDTH).max(NAME_WIDTH_MIN);
-    let text =
-        [head, volumes(&activity.volumes[..of_volumes], name_width), disks(&activity.disks[..of_disks])]
-            .join("\n");
+    let text = [
+        head,
+        volumes(&activity.volumes[..of_volumes], name_width),
+        disks(&activity.disks[..of_disks]),
+    ]
+    .join("\n");
     let lines = text.lines().chain(std::iter::repeat("")).take(rows.saturating_sub(1));
     lines.chain([keys(wanted).as_str()]).map(|line| legible(line, columns)).collect()
 }
@@ -61,8 +73,12 @@ fn head(activity: &Activity) -> String {
     let silent = &activity.silent_gateways;
     if !silent.is_empty() {
         let (named, rest) = silent.split_at(silent.len().min(NAMED_MAX));
-        let more = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
-        text += &format!("! no figures from gateways that are down or older: {}{more}\n", named.join(", "));
+        let more =
+            if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
+        text += &format!(
+            "! no figures from gateways that are down or older: {}{more}\n",
+            named.join(", ")
+        );
     }
     text
 }
@@ -87,7 +103,8 @@ fn volumes(volumes: &[Volume], name_width: usize) -> String {
             volume.gateway.clone(),
         ]
     };
-    let header = ["volume", "iops", "r-mb/s", "w-mb/s", "latency", "p99", "queue", "state", "gateway"];
+    let header =
+        ["volume", "iops", "r-mb/s", "w-mb/s", "latency", "p99", "queue", "state", "gateway"];
     table(&header, &[1, 2, 3, 4, 5, 6], volumes.iter().map(row))
 }
 
@@ -106,12 +123,14 @@ fn disks(disks: &[Disk]) -> String {
             disk.address.clone(),
         ]
     };
-    let header = ["disk", "sync", "slowest", "syncs/s", "w-mb/s", "used", "state", "zone", "address"];
+    let header =
+        ["disk", "sync", "slowest", "syncs/s", "w-mb/s", "used", "state", "zone", "address"];
     table(&header, &[0, 1, 2, 3, 4, 5], disks.iter().map(row))
 }
 
 fn keys(wanted: Top) -> String {
-    let key = |text: &str, is_on: bool| if is_on { format!("[{text}]") } else { format!(" {text} ") };
+    let key =
+        |text: &str, is_on: bool| if is_on { format!("[{text}]") } else { format!(" {text} ") };
     format!(
         "q quit   volumes:{}{}{}  disks:{}{}",
         key("i IOPS", wanted.sort == VolumeOrder::Iops),
@@ -147,7 +166,11 @@ fn shortened(name: &str, width: usize) -> String {
     if length <= width {
         return name.to_owned();
     }
-    name.chars().take(width / 2).chain(['~']).chain(name.chars().skip(length - (width - 1) / 2)).collect()
+    name.chars()
+        .take(width / 2)
+        .chain(['~'])
+        .chain(name.chars().skip(length - (width - 1) / 2))
+        .collect()
 }
 
 /// The start of a line, without control characters: names come from other processes.

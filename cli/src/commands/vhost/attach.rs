@@ -1,12 +1,13 @@
 //! What QEMU's command line and libvirt's domain XML need for a vhost-user-blk disk.
 //!
-//! Called by `vhost`. Pure. Must not know how an export is started. Sources: QEMU's manual, "vhost-user back ends" and
-//! `-chardev socket`; libvirt's "Domain XML format", disk type `vhostuser`.
+//! Called by `vhost`. Pure. Must not know how an export is started. Sources: QEMU's manual,
+//! "vhost-user back ends" and `-chardev socket`; libvirt's "Domain XML format", disk type
+//! `vhostuser`.
 
 use std::path::Path;
 
-/// Seconds between QEMU's attempts to reconnect: the smallest value of libvirt, which passes it on to QEMU in the form that its version
-/// understands.
+/// Seconds between QEMU's attempts to reconnect: the smallest value of libvirt, which passes it on
+/// to QEMU in the form that its version understands.
 const RECONNECT_SECONDS: u32 = 1;
 
 /// A disk to attach.
@@ -39,9 +40,13 @@ impl Disk<'_> {
         let (queues, target) = (self.queues, escape(target));
         let path = escape(&self.socket.to_string_lossy());
         format!(
-            "<disk type='vhostuser' device='disk'>\n  <driver name='qemu' type='raw' queues='{queues}'/>\n  \
-             <source type='unix' path='{path}'>\n    <reconnect enabled='yes' timeout='{RECONNECT_SECONDS}'/>\n  </source>\n  \
-             <target dev='{target}' bus='virtio'/>\n</disk>\n"
+            "<disk type='vhostuser' device='disk'>\n  \
+             <driver name='qemu' type='raw' queues='{queues}'/>\n  \
+             <source type='unix' path='{path}'>\n    \
+             <reconnect enabled='yes' timeout='{RECONNECT_SECONDS}'/>\n  \
+             </source>\n  \
+             <target dev='{target}' bus='virtio'/>\n\
+             </disk>\n"
         )
     }
 
@@ -54,13 +59,15 @@ impl Disk<'_> {
 
 /// QEMU's arguments for guest memory that another process can map; `SIZE` stands for the guest's.
 pub fn qemu_memory() -> Vec<String> {
-    let text = "-object memory-backend-memfd,id=memory,size=SIZE,share=on -machine memory-backend=memory";
+    let text =
+        "-object memory-backend-memfd,id=memory,size=SIZE,share=on -machine memory-backend=memory";
     text.split(' ').map(str::to_owned).collect()
 }
 
 /// libvirt's element of `<domain>` for the same.
 pub fn memory_xml() -> String {
-    "<memoryBacking>\n  <source type='memfd'/>\n  <access mode='shared'/>\n</memoryBacking>\n".into()
+    "<memoryBacking>\n  <source type='memfd'/>\n  <access mode='shared'/>\n</memoryBacking>\n"
+        .into()
 }
 
 /// Text as an XML attribute in single quotes.
@@ -93,7 +100,9 @@ mod tests {
         let xml = disk.xml("vdb");
         assert!(xml.contains("path='/run/&lt;&apos;&amp;.sock'"), "{xml}");
         assert!(
-            xml.contains("dev='vdb'") && xml.contains("queues='2'") && xml.contains("enabled='yes'"),
+            xml.contains("dev='vdb'")
+                && xml.contains("queues='2'")
+                && xml.contains("enabled='yes'"),
             "{xml}"
         );
     }

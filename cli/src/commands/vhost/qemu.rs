@@ -1,6 +1,7 @@
 //! Finds the version of this host's QEMU, because the option for reconnecting has changed.
 //!
-//! Called by `vhost`, and by `libvirt` to ask virsh. Sources: QEMU's lists of deprecated and of removed features.
+//! Called by `vhost`, and by `libvirt` to ask virsh. Sources: QEMU's lists of deprecated and of
+//! removed features.
 
 use std::io::Read;
 use std::process::{Command, Stdio};
@@ -22,8 +23,8 @@ pub fn installed() -> Option<Version> {
     programs.find_map(|program| version_of(Command::new(program).arg("--version"), LIMIT))
 }
 
-/// The option of `-chardev socket` for reconnecting after a second. Before 9.2 it was only available in seconds, since 10.2 only in
-/// milliseconds.
+/// The option of `-chardev socket` for reconnecting after a second. Before 9.2 it was only
+/// available in seconds, since 10.2 only in milliseconds.
 pub fn reconnect(version: Option<Version>) -> &'static str {
     match version {
         Some(version) if version >= (9, 2) => "reconnect-ms=1000",
@@ -37,7 +38,8 @@ fn version_of(command: &mut Command, limit: Duration) -> Option<Version> {
 
 /// The few lines that a program prints; `None` if it is missing, or has not ended after `limit`.
 pub fn output_of(command: &mut Command, limit: Duration) -> Option<String> {
-    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
+    let mut child =
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
     let deadline = Instant::now() + limit;
     // The output is short enough for the pipe's buffer.
     while matches!(child.try_wait(), Ok(None)) {
@@ -76,10 +78,13 @@ mod tests {
     fn each_version_gets_what_it_takes() {
         assert_eq!(said("echo 'QEMU emulator version 7.2.22 (Debian 1:7.2+dfsg-7)'"), Some((7, 2)));
         assert_eq!(said("echo 'QEMU emulator version 10.2.0-rc1'"), Some((10, 2)));
-        let options =
-            [(7, 2), (9, 1), (9, 2), (10, 1), (10, 2), (11, 0)].map(|version| reconnect(Some(version)));
+        let options = [(7, 2), (9, 1), (9, 2), (10, 1), (10, 2), (11, 0)]
+            .map(|version| reconnect(Some(version)));
         let (seconds, milliseconds) = ("reconnect=1", "reconnect-ms=1000");
-        assert_eq!(options, [seconds, seconds, milliseconds, milliseconds, milliseconds, milliseconds]);
+        assert_eq!(
+            options,
+            [seconds, seconds, milliseconds, milliseconds, milliseconds, milliseconds]
+        );
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! `spline volume ls`
 //!
-//! Called by [`super::run`]. People see each page when it arrives. Programs get one array, or nothing if a page fails.
+//! Called by [`super::run`]. People see each page when it arrives. Programs get one array, or
+//! nothing if a page fails.
 
 use crate::mds::{MdsClient, Volume};
 use crate::ui::output::{Output, table, write_part};
@@ -40,7 +41,8 @@ impl Pages {
         }
         let rows: Vec<_> = volumes.iter().map(row).collect();
         let titles: [String; TITLES.len()] = std::array::from_fn(|at| {
-            let width = rows.iter().map(|row| row[at].chars().count()).fold(self.widths[at], usize::max);
+            let width =
+                rows.iter().map(|row| row[at].chars().count()).fold(self.widths[at], usize::max);
             self.widths[at] = width;
             let title = TITLES[at];
             if RIGHT.contains(&at) { format!("{title:>width$}") } else { format!("{title:width$}") }

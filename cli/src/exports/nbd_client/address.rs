@@ -26,13 +26,17 @@ impl NbdAddress {
         let export = percent_encode(export.as_bytes());
         match self {
             Self::Unix(path) => {
-                format!("nbd+unix:///{export}{SOCKET}{}", percent_encode(path.as_os_str().as_bytes()))
+                format!(
+                    "nbd+unix:///{export}{SOCKET}{}",
+                    percent_encode(path.as_os_str().as_bytes())
+                )
             }
             Self::Tcp(address) => format!("nbd://{address}/{export}"),
         }
     }
 
-    /// The address in a URI as [`uri`](Self::uri) writes it, or as an older nebd does, which encodes nothing; `None` for others.
+    /// The address in a URI as [`uri`](Self::uri) writes it, or as an older nebd does, which
+    /// encodes nothing; `None` for others.
     pub fn of_uri(uri: &str) -> Option<Self> {
         if let Some(rest) = uri.strip_prefix("nbd+unix:///") {
             let (_, path) = rest.split_once(SOCKET)?;
@@ -57,7 +61,16 @@ fn percent_encode(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     for byte in bytes {
         match byte {
-            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' | b'/' | b':' | b'@' => {
+            b'A'..=b'Z'
+            | b'a'..=b'z'
+            | b'0'..=b'9'
+            | b'-'
+            | b'.'
+            | b'_'
+            | b'~'
+            | b'/'
+            | b':'
+            | b'@' => {
                 out.push(char::from(*byte));
             }
             byte => out.push_str(&format!("%{byte:02X}")),
@@ -94,7 +107,10 @@ mod tests {
     fn uris_are_encoded_and_read_back() {
         for (path, uri) in [
             ("/tmp/a b.sock", "nbd+unix:///disk0?socket=/tmp/a%20b.sock"),
-            ("/a?b#c&d=e%25,'\"/ä", "nbd+unix:///disk0?socket=/a%3Fb%23c%26d%3De%2525%2C%27%22/%C3%A4"),
+            (
+                "/a?b#c&d=e%25,'\"/ä",
+                "nbd+unix:///disk0?socket=/a%3Fb%23c%26d%3De%2525%2C%27%22/%C3%A4",
+            ),
         ] {
             let address = NbdAddress::Unix(path.into());
             assert_eq!(address.uri("disk0"), uri);

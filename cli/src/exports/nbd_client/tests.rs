@@ -50,7 +50,9 @@ fn a_write_travels_as_the_specification_says() {
 fn a_refused_export_is_an_error_with_the_servers_words() {
     let (ours, _server) = scripted(greeting(0x8000_0006, &[b"no such export"]));
     match NbdClient::handshake(Box::new(ours), "none").err() {
-        Some(NbdError::Refused { code: 0x8000_0006, message, .. }) => assert_eq!(message, "no such export"),
+        Some(NbdError::Refused { code: 0x8000_0006, message, .. }) => {
+            assert_eq!(message, "no such export")
+        }
         other => panic!("{other:?}"),
     }
 }
@@ -76,6 +78,9 @@ fn a_server_that_lies_is_refused() {
         greeting(REP_ACK, &[b"\0\0\0", b""]),
     ] {
         let (ours, _server) = scripted(say);
-        assert!(matches!(NbdClient::handshake(Box::new(ours), "").err(), Some(NbdError::Protocol { .. })));
+        assert!(matches!(
+            NbdClient::handshake(Box::new(ours), "").err(),
+            Some(NbdError::Protocol { .. })
+        ));
     }
 }

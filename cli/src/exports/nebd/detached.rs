@@ -1,8 +1,8 @@
 //! Detaches a long-running process from the program that starts it.
 //!
-//! Called when a nebd is started. Must not know nebd's flags. A nebd may run for months, so it must not inherit locks, pipes, limits or
-//! variables of the shell that happened to start it. It keeps settings that the caller may have chosen for it: user, priority and
-//! processors.
+//! Called when a nebd is started. Must not know nebd's flags. A nebd may run for months, so it must
+//! not inherit locks, pipes, limits or variables of the shell that happened to start it. It keeps
+//! settings that the caller may have chosen for it: user, priority and processors.
 #![allow(unsafe_code)]
 
 use rustix::fs::{Mode, OFlags};
@@ -13,9 +13,10 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 /// Variables that are passed on: for logging, and to find programs and libraries.
-const PASSED_ON: [&str; 5] = ["PATH", "LD_LIBRARY_PATH", "SPLINE_LOG", "RUST_LOG", "RUST_BACKTRACE"];
-/// Resource limits that could end or starve a process, and their new values; `None`: no limit. If this user may not raise a limit that
-/// far, it is raised as far as allowed.
+const PASSED_ON: [&str; 5] =
+    ["PATH", "LD_LIBRARY_PATH", "SPLINE_LOG", "RUST_LOG", "RUST_BACKTRACE"];
+/// Resource limits that could end or starve a process, and their new values; `None`: no limit. If
+/// this user may not raise a limit that far, it is raised as far as allowed.
 const LIMITS: [(Resource, Option<u64>); 6] = [
     (Resource::Cpu, None),
     (Resource::Fsize, None),
@@ -32,8 +33,9 @@ const SIGNAL_MAX: libc::c_int = 64;
 /// The kernel's `struct sigaction`: handler (SIG_DFL is zero), flags, restorer, mask.
 const DEFAULT: [u64; 4] = [0; 4];
 
-/// Makes `command` run in a session of its own, in `/`, with default signals, limits and file modes, a minimal environment, and no
-/// descriptors except its standard streams, which the caller sets.
+/// Makes `command` run in a session of its own, in `/`, with default signals, limits and file
+/// modes, a minimal environment, and no descriptors except its standard streams, which the caller
+/// sets.
 pub fn detach(command: &mut Command) {
     command.env_clear().current_dir("/");
     command.envs(PASSED_ON.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
@@ -51,8 +53,8 @@ fn cut_off() -> io::Result<()> {
     }
     spare();
     for signal in 1..=SIGNAL_MAX {
-        // Calls the kernel directly, because the C library reserves two signals. For signals whose action can not be changed the call
-        // fails, which is ignored.
+        // Calls the kernel directly, because the C library reserves two signals. For signals whose
+        // action can not be changed the call fails, which is ignored.
         // SAFETY: all zeros is the kernel's `sigaction` for SIG_DFL, which installs no code.
         unsafe { libc::syscall(libc::SYS_rt_sigaction, signal, &DEFAULT, 0, size_of::<u64>()) };
     }
@@ -69,22 +71,29 @@ fn loosen(resource: Resource, wanted: Option<u64>) {
     }
 }
 
-/// Resets a raised score for the out-of-memory killer: a build or a login session may be killed first, a disk must not. If this is not
-/// permitted, the score stays.
+/// Resets a raised score for the out-of-memory killer: a build or a login session may be killed
+/// first, a disk must not. If this is not permitted, the score stays.
 fn spare() {
-    let Ok(file) = rustix::fs::open(OOM_SCORE, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()) else { return };
+    let Ok(file) = rustix::fs::open(OOM_SCORE, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())
+    else {
+        return;
+    };
     let mut score = [0; 8];
-    let is_raised = rustix::io::read(&file, &mut score).is_ok() && (b'1'..=b'9').contains(&score[0]);
+    let is_raised =
+        rustix::io::read(&file, &mut score).is_ok() && (b'1'..=b'9').contains(&score[0]);
     if is_raised {
         let _ = rustix::io::pwrite(&file, b"0", 0);
     }
 }
 
-/// Marks every descriptor except the standard streams as close-on-exec. They can not be closed now, because Rust's library still needs
-/// one.
+/// Marks every descriptor except the standard streams as close-on-exec. They can not be closed now,
+/// because Rust's library still needs one.
 fn close_at_exec() -> io::Result<()> {
     // SAFETY: takes numbers and changes flags of descriptors.
-    if unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC) } == 0 {
+    if unsafe {
+        libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC)
+    } == 0
+    {
         return Ok(());
     }
     // Before Linux 5.11: one by one, up to the highest number that is likely to be used.
@@ -107,12 +116,16 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let inherited = File::create(dir.path().join("lock")).expect("creates");
         fcntl_setfd(&inherited, FdFlags::empty()).expect("is passed on from now on");
-        let script = "ls -l /proc/$$/fd; pwd; umask; cat /proc/$$/stat; env; ulimit -t; echo oom $(cat /proc/$$/oom_score_adj); exec cat /proc/self/status";
+        let script = "ls -l /proc/$$/fd; pwd; umask; cat /proc/$$/stat; env; ulimit -t; echo oom \
+                      $(cat /proc/$$/oom_score_adj); exec cat /proc/self/status";
         let mut command = Command::new("/bin/sh");
         command.args(["-c", script]).env("SURPRISE", "1").stdin(std::process::Stdio::null());
         // Who runs this may not be allowed to take back what its own caller has raised.
-        let lowest =
-            if std::fs::write("/proc/self/oom_score_adj", "0").is_ok() { "oom 0" } else { "oom 900" };
+        let lowest = if std::fs::write("/proc/self/oom_score_adj", "0").is_ok() {
+            "oom 0"
+        } else {
+            "oom 900"
+        };
         let raise = || std::fs::write("/proc/self/oom_score_adj", "900");
         // SAFETY: opens and writes a file, whose short path needs no allocation.
         unsafe { command.pre_exec(raise) };
@@ -120,9 +133,14 @@ mod tests {
         let said = command.output().expect("runs");
         let text = String::from_utf8_lossy(&said.stdout);
         assert!(said.status.success() && !text.contains(&*dir.path().to_string_lossy()), "{text}");
-        for line in
-            ["/", "0022", "unlimited", "SigBlk:\t0000000000000000", "SigIgn:\t0000000000000000", lowest]
-        {
+        for line in [
+            "/",
+            "0022",
+            "unlimited",
+            "SigBlk:\t0000000000000000",
+            "SigIgn:\t0000000000000000",
+            lowest,
+        ] {
             assert!(text.lines().any(|found| found == line), "lacks {line:?}: {text}");
         }
         assert!(!text.contains("SURPRISE") && text.contains("\nPATH="), "{text}");

@@ -1,9 +1,11 @@
-//! The names of an export's files in the runtime directory: `<runtime_dir>/nebd/<volume>.sock` and `.log`; for a vhost-user-blk device
-//! `.vhost.sock` and `.vhost.log`; for a block device of this host `.nbdev.log`. For a local file the path is used: `file:/srv/a.img` has
-//! `srv+a.img.sock`. Guests are configured with these names, so they must not change.
+//! The names of an export's files in the runtime directory: `<runtime_dir>/nebd/<volume>.sock` and
+//! `.log`; for a vhost-user-blk device `.vhost.sock` and `.vhost.log`; for a block device of this
+//! host `.nbdev.log`. For a local file the path is used: `file:/srv/a.img` has `srv+a.img.sock`.
+//! Guests are configured with these names, so they must not change.
 //!
-//! Called when an export is started. Pure. Invariant: no two exports share a file. If two names would be the same, the later one gets a
-//! digest. So does a name that is too long. Volume names contain no `+` before an `@`, and no `/` after it.
+//! Called when an export is started. Pure. Invariant: no two exports share a file. If two names
+//! would be the same, the later one gets a digest. So does a name that is too long. Volume names
+//! contain no `+` before an `@`, and no `/` after it.
 
 use super::status::{ExportStatus, Kind};
 use crate::flags::value::NAME_BYTES_MAX;
@@ -24,11 +26,17 @@ pub fn log(dir: &Path, kind: Kind, volume: &str, exports: &[ExportStatus]) -> Pa
     dir.join(if is_taken { name(kind, volume, "log", NAME_BYTES_MAX, true) } else { own })
 }
 
-/// Returns the default socket of an export, given all existing exports. A dead export keeps its socket, because its guest waits there.
+/// Returns the default socket of an export, given all existing exports. A dead export keeps its
+/// socket, because its guest waits there.
 ///
 /// # Errors
 /// If the directory's path is too long for any socket in it.
-pub fn socket(dir: &Path, kind: Kind, volume: &str, exports: &[ExportStatus]) -> anyhow::Result<PathBuf> {
+pub fn socket(
+    dir: &Path,
+    kind: Kind,
+    volume: &str,
+    exports: &[ExportStatus],
+) -> anyhow::Result<PathBuf> {
     let room = SOCKET_PATH_BYTES_MAX.saturating_sub(dir.as_os_str().as_bytes().len() + 1);
     let mut path = dir.join(name(kind, volume, "sock", room, false));
     if others(kind, volume, exports).any(|other| other.listens_at(&path)) {
@@ -36,7 +44,8 @@ pub fn socket(dir: &Path, kind: Kind, volume: &str, exports: &[ExportStatus]) ->
     }
     ensure!(
         path.as_os_str().as_bytes().len() <= SOCKET_PATH_BYTES_MAX,
-        "path is too long for a unix socket, choose a shorter one with --socket: limit={SOCKET_PATH_BYTES_MAX} path={}",
+        "path is too long for a unix socket, choose a shorter one with --socket: \
+         limit={SOCKET_PATH_BYTES_MAX} path={}",
         path.display()
     );
     Ok(path)
@@ -65,7 +74,8 @@ fn name(kind: Kind, volume: &str, ending: &str, room: usize, with_digest: bool) 
     name + &ending
 }
 
-/// A short name that suits files and units of systemd, and differs for different texts. Most names stay as they are.
+/// A short name that suits files and units of systemd, and differs for different texts. Most names
+/// stay as they are.
 pub fn plain(text: &str) -> String {
     let suits = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     let name: String =
@@ -75,8 +85,9 @@ pub fn plain(text: &str) -> String {
 
 /// FNV-1a, 64 bits. It must stay the same in every version, and need not resist attacks.
 fn digest(text: &str) -> u64 {
-    text.bytes()
-        .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
+    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+    })
 }
 
 #[cfg(test)]
@@ -93,8 +104,7 @@ mod tests {
             Kind::Nbd => NbdAddress::Unix(socket.to_owned()).uri(volume),
             Kind::Vhost | Kind::Device => socket.display().to_string(),
         };
-        let status =
-            serde_json::json!({"kind": kind, "pid": 1, "volume": volume, "sockets": [place], "version": "1"});
+        let status = serde_json::json!({"kind": kind, "pid": 1, "volume": volume, "sockets": [place], "version": "1"});
         serde_json::from_value(status).expect("a status")
     }
 
@@ -110,13 +120,21 @@ mod tests {
             let found = socket(Path::new(DIR), kind, volume, &[]).expect("fits");
             assert_eq!(found, Path::new(DIR).join(name), "{volume}");
         }
-        assert_eq!(log(Path::new(DIR), Kind::Vhost, "disk0", &[]), Path::new(DIR).join("disk0.vhost.log"));
+        assert_eq!(
+            log(Path::new(DIR), Kind::Vhost, "disk0", &[]),
+            Path::new(DIR).join("disk0.vhost.log")
+        );
     }
 
     #[test]
     fn no_two_exports_share_a_file() {
         let dir = Path::new(DIR);
-        let long = ["x".repeat(200), "x".repeat(201), "x".repeat(200) + "/y", "x".repeat(VOLUME_BYTES_MAX)];
+        let long = [
+            "x".repeat(200),
+            "x".repeat(201),
+            "x".repeat(200) + "/y",
+            "x".repeat(VOLUME_BYTES_MAX),
+        ];
         let long_file = format!("file:/{}", long[0]);
         let short = ["x", "file:/x", "a/b", "a", "a.vhost", "a@b", "a@b.vhost"];
         let volumes: Vec<&str> =
@@ -126,14 +144,22 @@ mod tests {
             let (mut there, mut files) = (Vec::new(), HashSet::new());
             for volume in order {
                 for kind in [Kind::Nbd, Kind::Vhost] {
-                    let (socket, log) =
-                        (socket(dir, kind, volume, &there).expect("fits"), log(dir, kind, volume, &there));
+                    let (socket, log) = (
+                        socket(dir, kind, volume, &there).expect("fits"),
+                        log(dir, kind, volume, &there),
+                    );
                     assert!(socket.as_os_str().len() <= SOCKET_PATH_BYTES_MAX, "{socket:?}");
-                    assert!(log.file_name().is_some_and(|name| name.len() <= NAME_BYTES_MAX), "{log:?}");
+                    assert!(
+                        log.file_name().is_some_and(|name| name.len() <= NAME_BYTES_MAX),
+                        "{log:?}"
+                    );
                     there.push(listening(kind, volume, &socket));
                     // What an export has is its own again.
                     assert_eq!(super::socket(dir, kind, volume, &there).expect("fits"), socket);
-                    assert!(files.insert(socket) && files.insert(log), "shared: {volume} {files:?}");
+                    assert!(
+                        files.insert(socket) && files.insert(log),
+                        "shared: {volume} {files:?}"
+                    );
                 }
             }
         }

@@ -1,6 +1,7 @@
 //! Finds the last error in the log of a nebd that does not serve, as one sentence.
 //!
-//! Called while waiting for a nebd. Pure, except that it reads the log. Must not know why a nebd may end.
+//! Called while waiting for a nebd. Pure, except that it reads the log. Must not know why a nebd
+//! may end.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -9,7 +10,8 @@ use std::path::Path;
 /// How much of the log's end is read, bytes: far more than an error with all its causes.
 const TAIL_BYTES: u64 = 16 << 10;
 
-/// Returns the error that was written to the log at `path` after its first `start` bytes; empty if there is none.
+/// Returns the error that was written to the log at `path` after its first `start` bytes; empty if
+/// there is none.
 pub fn of(path: &Path, start: u64) -> String {
     sentence(&tail(path, start))
 }
@@ -26,7 +28,8 @@ pub fn tail(path: &Path, start: u64) -> String {
     }
 }
 
-/// Returns the error with which a process ended, followed by its causes, or else the message of the last line.
+/// Returns the error with which a process ended, followed by its causes, or else the message of the
+/// last line.
 fn sentence(log: &str) -> String {
     let mut lines = log.lines().skip_while(|line| !line.starts_with("Error: "));
     let Some(error) = lines.next() else {
@@ -34,13 +37,16 @@ fn sentence(log: &str) -> String {
         return message(last).to_owned();
     };
     let causes = lines.take_while(|line| !line.starts_with("Stack backtrace:"));
-    let causes =
-        causes.map(|line| unnumbered(line.trim())).filter(|line| !line.is_empty() && *line != "Caused by:");
-    let parts: Vec<&str> = std::iter::once(error.trim_start_matches("Error: ")).chain(causes).collect();
+    let causes = causes
+        .map(|line| unnumbered(line.trim()))
+        .filter(|line| !line.is_empty() && *line != "Caused by:");
+    let parts: Vec<&str> =
+        std::iter::once(error.trim_start_matches("Error: ")).chain(causes).collect();
     parts.join(": ")
 }
 
-/// A line of the log without its time, level and origin: `2026-01-01T00:00:00Z  INFO spline_nebd::backend::link: message`.
+/// A line of the log without its time, level and origin: `2026-01-01T00:00:00Z INFO
+/// spline_nebd::backend::link: message`.
 fn message(line: &str) -> &str {
     let is_logged = line
         .split_whitespace()
@@ -66,8 +72,10 @@ mod tests {
 
     #[test]
     fn an_error_is_one_sentence_whatever_stands_behind_it() {
-        let info = "2026-12-18T05:53:29.910576Z  INFO spline_process::logs: started process=\"nebd\" pid=1\n";
-        let error = "Error: take the file: path=/a\n\nCaused by:\n    0: it is taken\n    1: really\n";
+        let info = "2026-12-18T05:53:29.910576Z  INFO spline_process::logs: started \
+                    process=\"nebd\" pid=1\n";
+        let error =
+            "Error: take the file: path=/a\n\nCaused by:\n    0: it is taken\n    1: really\n";
         let trace = "\nStack backtrace:\n   0: anyhow::kind\n             at /root/x.rs:10:14\n";
         for log in [format!("{info}{error}{trace}"), format!("{info}{error}")] {
             assert_eq!(sentence(&log), "take the file: path=/a: it is taken: really");
@@ -75,7 +83,10 @@ mod tests {
         let single = "Error: no such volume: volume=a\n\nCaused by:\n    none there\n";
         assert_eq!(sentence(single), "no such volume: volume=a: none there");
         assert_eq!(sentence(info), "started process=\"nebd\" pid=1");
-        assert_eq!(sentence("spline-nebd: no such user: user=x\n\n"), "spline-nebd: no such user: user=x");
+        assert_eq!(
+            sentence("spline-nebd: no such user: user=x\n\n"),
+            "spline-nebd: no such user: user=x"
+        );
         assert_eq!(sentence(""), "");
     }
 

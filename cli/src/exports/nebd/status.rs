@@ -1,7 +1,9 @@
-//! Reads the status files of nebd processes, in `<runtime_dir>/nebd/`: `<name>.json`, `<name>.vhost.json` or `<name>.nbdev.json`.
+//! Reads the status files of nebd processes, in `<runtime_dir>/nebd/`: `<name>.json`,
+//! `<name>.vhost.json` or `<name>.nbdev.json`.
 //!
-//! Called by `exports`, `nbd`, `vhost` and `dev`. The files are not trusted: one that can not be parsed is skipped with a warning. An
-//! empty one is skipped silently, because its export does not serve yet, or no longer.
+//! Called by `exports`, `nbd`, `vhost` and `dev`. The files are not trusted: one that can not be
+//! parsed is skipped with a warning. An empty one is skipped silently, because its export does not
+//! serve yet, or no longer.
 
 use crate::exports::nbd_client::NbdAddress;
 use anyhow::Context;
@@ -66,11 +68,12 @@ pub struct ExportStatus {
     /// Address of the metrics page of the export's process.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics: Option<SocketAddr>,
-    /// `serving`; `waiting` if clients wait for the gateway, which is stopped or does not answer; `failing` if another gateway has the
-    /// volume; `dead` if the process has died.
+    /// `serving`; `waiting` if clients wait for the gateway, which is stopped or does not answer;
+    /// `failing` if another gateway has the volume; `dead` if the process has died.
     #[serde(default = "serving")]
     pub state: String,
-    /// `waiting` on the destination of a migration, `serving`, or `lost`; `None` if an older nebd does not report this.
+    /// `waiting` on the destination of a migration, `serving`, or `lost`; `None` if an older nebd
+    /// does not report this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub turn: Option<String>,
     /// Its version.
@@ -130,7 +133,8 @@ pub fn read_every(runtime_dir: &Path) -> anyhow::Result<Vec<ExportStatus>> {
         .concat())
 }
 
-/// Reads all status files of a kind, sorted by volume name. If the directory does not exist, there are no exports.
+/// Reads all status files of a kind, sorted by volume name. If the directory does not exist, there
+/// are no exports.
 ///
 /// # Errors
 /// If the directory exists but can not be read.
@@ -138,7 +142,9 @@ pub fn read_all(runtime_dir: &Path, kind: Kind) -> anyhow::Result<Vec<ExportStat
     let dir = runtime_dir.join("nebd");
     let entries = match std::fs::read_dir(&dir) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        result => result.with_context(|| format!("can not read status files: path={}", dir.display()))?,
+        result => {
+            result.with_context(|| format!("can not read status files: path={}", dir.display()))?
+        }
     };
     let mut found = Vec::new();
     for entry in entries {
@@ -199,13 +205,14 @@ pub fn forget_turn(runtime_dir: &Path, kind: Kind, volume: &str) -> anyhow::Resu
     let path = turn_path(runtime_dir, kind, volume);
     match std::fs::remove_file(&path) {
         Err(error) if matches!(error.kind(), NotFound | InvalidFilename) => Ok(()),
-        outcome => {
-            outcome.with_context(|| format!("can not remove the turn of an export: path={}", path.display()))
-        }
+        outcome => outcome.with_context(|| {
+            format!("can not remove the turn of an export: path={}", path.display())
+        }),
     }
 }
 
-/// Whether a nebd has locked the status file of an export that does not serve yet, because it waits for its gateway or for the volume.
+/// Whether a nebd has locked the status file of an export that does not serve yet, because it waits
+/// for its gateway or for the volume.
 pub fn is_starting(runtime_dir: &Path, kind: Kind, volume: &str) -> bool {
     open(&path(runtime_dir, kind, volume))
         .is_ok_and(|file| file.metadata().is_ok_and(|status| status.len() == 0) && is_locked(&file))
@@ -221,7 +228,9 @@ pub fn forget(export: &ExportStatus) -> std::io::Result<()> {
         Ok(_) => std::fs::remove_file(&export.file),
         Err(error) => Err(error),
     };
-    removed.or_else(|error| if error.kind() == std::io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    removed.or_else(
+        |error| if error.kind() == std::io::ErrorKind::NotFound { Ok(()) } else { Err(error) },
+    )
 }
 
 /// Every nebd may write to the directory, so this follows no link and waits for no pipe.
@@ -230,7 +239,8 @@ fn open(path: &Path) -> std::io::Result<File> {
     Ok(rustix::fs::open(path, flags, Mode::empty())?.into())
 }
 
-/// Whether the kernel confirms that the process which the file names has locked it. A block device's file names its supervisor instead.
+/// Whether the kernel confirms that the process which the file names has locked it. A block
+/// device's file names its supervisor instead.
 pub fn names_its_holder(export: &ExportStatus) -> bool {
     let Ok(file) = export.file.symlink_metadata() else { return false };
     // Without the device, for which btrfs and overlayfs have two numbers.
@@ -239,11 +249,13 @@ pub fn names_its_holder(export: &ExportStatus) -> bool {
         let fields: Vec<_> = line.split_whitespace().collect();
         matches!(fields[..], [_, "FLOCK", _, "WRITE", holder, at, ..] if holder == pid && at.ends_with(&inode))
     };
-    (0..LOCK_SEARCHES)
-        .any(|_| std::fs::read_to_string("/proc/locks").is_ok_and(|locks| locks.lines().any(is_its_lock)))
+    (0..LOCK_SEARCHES).any(|_| {
+        std::fs::read_to_string("/proc/locks").is_ok_and(|locks| locks.lines().any(is_its_lock))
+    })
 }
 
-/// Whether the nebd that wrote the file is running. Its process id is not enough, because ids are reused.
+/// Whether the nebd that wrote the file is running. Its process id is not enough, because ids are
+/// reused.
 fn is_locked(file: &File) -> bool {
     flock(file, FlockOperation::NonBlockingLockShared) == Err(rustix::io::Errno::WOULDBLOCK)
 }
@@ -278,7 +290,10 @@ mod tests {
             found.iter().map(|e| (e.volume.as_str(), e.alive)).collect::<Vec<_>>(),
             [("a", false), ("b", true), ("d", false)]
         );
-        assert_eq!(found.iter().map(|e| e.state.as_str()).collect::<Vec<_>>(), ["dead", "serving", "dead"]);
+        assert_eq!(
+            found.iter().map(|e| e.state.as_str()).collect::<Vec<_>>(),
+            ["dead", "serving", "dead"]
+        );
         let devices = read_all(dir.path(), Kind::Vhost).expect("reads");
         assert_eq!(devices.iter().map(|e| e.volume.as_str()).collect::<Vec<_>>(), ["a"]);
     }

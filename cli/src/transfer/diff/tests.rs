@@ -8,7 +8,8 @@ const GOLDEN_1: &[u8] = b"rbd diff v1\nf\x01\0\0\0at\x02\0\0\0bcs\0\0\x40\0\0\0\
     w\0\x10\0\0\0\0\0\0\x03\0\0\0\0\0\0\0xyz\
     z\0\0\x10\0\0\0\0\0\0\0\x30\0\0\0\0\0e";
 /// With a `p` that announces too much, and an unknown record.
-const GOLDEN_2: &[u8] = b"rbd diff v2\nf\x05\0\0\0\0\0\0\0\x01\0\0\0at\x06\0\0\0\0\0\0\0\x02\0\0\0bc\
+const GOLDEN_2: &[u8] =
+    b"rbd diff v2\nf\x05\0\0\0\0\0\0\0\x01\0\0\0at\x06\0\0\0\0\0\0\0\x02\0\0\0bc\
     p\x08\0\0\0\0\0\0\0\x01s\x08\0\0\0\0\0\0\0\0\0\x40\0\0\0\0\0\
     w\x13\0\0\0\0\0\0\0\0\x10\0\0\0\0\0\0\x03\0\0\0\0\0\0\0xyz?\x02\0\0\0\0\0\0\0ee\
     z\x10\0\0\0\0\0\0\0\0\0\x10\0\0\0\0\0\0\0\x30\0\0\0\0\0e";
@@ -24,8 +25,9 @@ fn parse(bytes: &[u8]) -> anyhow::Result<(Header, Vec<Piece>)> {
 }
 
 fn written((header, pieces): &(Header, Vec<Piece>)) -> Vec<u8> {
-    let records =
-        pieces.iter().flat_map(|piece| [encode(piece), piece.data.clone().unwrap_or_default().into()]);
+    let records = pieces
+        .iter()
+        .flat_map(|piece| [encode(piece), piece.data.clone().unwrap_or_default().into()]);
     [header.encode()].into_iter().chain(records).chain([vec![END]]).collect::<Vec<_>>().concat()
 }
 
@@ -45,8 +47,11 @@ fn golden_bytes() {
 
 #[test]
 fn long_records_come_in_pieces_and_empty_ones_not_at_all() {
-    let records =
-        vec![Piece::zeros(7..7), Piece::data(9, "".into()), Piece::data(5, vec![1; 2 << 20].into())];
+    let records = vec![
+        Piece::zeros(7..7),
+        Piece::data(9, "".into()),
+        Piece::data(5, vec![1; 2 << 20].into()),
+    ];
     let (_, pieces) = parse(&written(&(example().0, records))).expect("reads");
     let ranges: Vec<_> = pieces.into_iter().map(|piece| piece.range).collect();
     assert_eq!(ranges, [5..1 << 20, 1 << 20..2 << 20, 2 << 20..(2 << 20) + 5]);

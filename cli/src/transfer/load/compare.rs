@@ -9,8 +9,8 @@ use crate::transfer::source::Source;
 use futures_util::TryStreamExt;
 use spline_client::SnapshotReader;
 
-/// Compares size and content. Of a diff whose first snapshot, the `base`, is gone, only what its records name.
-/// Where records overlap, a difference may be missed.
+/// Compares size and content. Of a diff whose first snapshot, the `base`, is gone, only what its
+/// records name. Where records overlap, a difference may be missed.
 pub(super) async fn agrees(
     reader: &SnapshotReader,
     base: Option<&SnapshotReader>,
@@ -45,17 +45,22 @@ pub(super) async fn agrees(
     Ok(match is_whole {
         _ if suspect.is_some() => false,
         true => {
-            size == image.size() && first_difference(&image, &Piece::zeros(reached..size)).await?.is_none()
+            size == image.size()
+                && first_difference(&image, &Piece::zeros(reached..size)).await?.is_none()
         }
         false => size <= image.size(),
     })
 }
 
 /// The offset of the first byte of a piece that the image does not have.
-pub(super) async fn first_difference(image: &Image<'_>, piece: &Piece) -> anyhow::Result<Option<u64>> {
+pub(super) async fn first_difference(
+    image: &Image<'_>,
+    piece: &Piece,
+) -> anyhow::Result<Option<u64>> {
     let within = |found: Piece| {
         let (has, wanted) = (found.part(&found.range), piece.part(&found.range));
-        let at = if has == wanted { None } else { has.iter().zip(&wanted).position(|(a, b)| a != b) };
+        let at =
+            if has == wanted { None } else { has.iter().zip(&wanted).position(|(a, b)| a != b) };
         at.map(|at| found.range.start + at as u64)
     };
     if piece.data.is_some() {

@@ -1,8 +1,10 @@
 //! Decides whether a diff may be applied to a volume. Changes nothing.
 //!
-//! It may if every byte in which the volume differs from the diff's first snapshot is one that the diff itself writes there. So a run that was
-//! interrupted or killed needs to leave no note, and what a guest has written since is never taken for its work. The bytes that differ are
-//! counted first; then the diff is read until it has explained them all. An earlier run wrote in order, so few pieces up to there are missing.
+//! It may if every byte in which the volume differs from the diff's first snapshot is one that the
+//! diff itself writes there. So a run that was interrupted or killed needs to leave no note, and
+//! what a guest has written since is never taken for its work. The bytes that differ are counted
+//! first; then the diff is read until it has explained them all. An earlier run wrote in order, so
+//! few pieces up to there are missing.
 
 use super::compare::first_difference;
 use super::target::PIECES_AT_ONCE;
@@ -15,15 +17,17 @@ use spline_types::limits::CHUNK_BLOCK_BYTES;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Most data that is kept for later: what was under way, and as much that later records have overwritten.
+/// Most data that is kept for later: what was under way, and as much that later records have
+/// overwritten.
 const MISSING_BYTES_MAX: u64 = 2 * PIECES_AT_ONCE as u64 * PIECE_BYTES;
 /// Most pieces that are kept. Each further one is compared with them all.
 const MISSING_MAX: usize = 4096;
-/// Most ranges that are told apart, in about 32 MiB. Beyond that the lowest gaps count no more, which at worst refuses the diff.
+/// Most ranges that are told apart, in about 32 MiB. Beyond that the lowest gaps count no more,
+/// which at worst refuses the diff.
 const COUNTED_MAX: usize = 1 << 20;
 
-/// Reads the source as far as the volume has it. Returns the pieces up to there that are still to be written, or `None` if the volume has
-/// other changes.
+/// Reads the source as far as the volume has it. Returns the pieces up to there that are still to
+/// be written, or `None` if the volume has other changes.
 pub(super) async fn catch_up(
     base: &SnapshotReader,
     now: &SnapshotReader,
@@ -41,7 +45,9 @@ pub(super) async fn catch_up(
     }
     let (mut missing, mut kept_bytes) = (Vec::<Piece>::new(), 0);
     while missing.is_empty()
-        || (account.unexplained > 0 && missing.len() < MISSING_MAX && kept_bytes < MISSING_BYTES_MAX)
+        || (account.unexplained > 0
+            && missing.len() < MISSING_MAX
+            && kept_bytes < MISSING_BYTES_MAX)
     {
         let Some(piece) = source.next().await? else { break };
         let mut parts = now.read_beside(Some(&base), changed.within(piece.range.clone()));
@@ -78,7 +84,8 @@ impl Account {
                 .map(|(offset, _)| offset);
             for end in others.chain([block.end]) {
                 for new in self.claim(start..end) {
-                    self.unexplained = self.unexplained.saturating_sub(changed_bytes(before, now, new));
+                    self.unexplained =
+                        self.unexplained.saturating_sub(changed_bytes(before, now, new));
                 }
                 start = end + 1;
             }
@@ -100,7 +107,8 @@ impl Account {
         }
         self.counted.insert(merged.start, merged.end);
         if self.counted.len() > COUNTED_MAX
-            && let (Some((start, _)), Some((_, end))) = (self.counted.pop_first(), self.counted.pop_first())
+            && let (Some((start, _)), Some((_, end))) =
+                (self.counted.pop_first(), self.counted.pop_first())
         {
             self.counted.insert(start, end);
         }
@@ -108,13 +116,18 @@ impl Account {
     }
 }
 
-fn changed_blocks(before: &Piece, now: &Piece, range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+fn changed_blocks(
+    before: &Piece,
+    now: &Piece,
+    range: Range<u64>,
+) -> impl Iterator<Item = Range<u64>> {
     steps(range, CHUNK_BLOCK_BYTES).filter(|block| before.part(block) != now.part(block))
 }
 
 fn changed_bytes(before: &Piece, now: &Piece, range: Range<u64>) -> u64 {
-    let count =
-        |block| before.part(&block).iter().zip(&now.part(&block)).filter(|(a, b)| a != b).count() as u64;
+    let count = |block| {
+        before.part(&block).iter().zip(&now.part(&block)).filter(|(a, b)| a != b).count() as u64
+    };
     changed_blocks(before, now, range).map(count).sum()
 }
 

@@ -1,4 +1,5 @@
-//! The volume that is loaded: its session, and many pieces under way, of which those that overlap keep their order.
+//! The volume that is loaded: its session, and many pieces under way, of which those that overlap
+//! keep their order.
 //!
 //! Called by `load`. Must not know where pieces come from.
 
@@ -16,7 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-/// Pieces from the oldest that is under way to the newest: enough for two chunks, which have different leaders.
+/// Pieces from the oldest that is under way to the newest: enough for two chunks, which have
+/// different leaders.
 pub(super) const PIECES_AT_ONCE: usize = 32;
 /// Longest wait for writes under way after a failure or Ctrl-C. An election takes less.
 const SETTLE_LIMIT: Duration = Duration::from_secs(5);
@@ -25,7 +27,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// How the holder of a session begins if it is this command.
 const HOLDER: &str = "load:";
 
-/// Refuses a volume that is open. If another load has it, waits until that renews its lease, or turns out to be dead.
+/// Refuses a volume that is open. If another load has it, waits until that renews its lease, or
+/// turns out to be dead.
 pub(super) async fn until_free(cluster: &Cluster, name: &VolumeName) -> anyhow::Result<()> {
     let mut left_ms = u64::MAX;
     while let Some(session) = cluster.mds.get(name).await?.session {
@@ -60,7 +63,11 @@ pub(super) struct Target<'a> {
 
 impl<'a> Target<'a> {
     pub(super) async fn open(cluster: &'a Cluster, name: &'a VolumeName) -> anyhow::Result<Self> {
-        let holder = format!("{HOLDER}{}:{}", rustix::system::uname().nodename().to_string_lossy(), unique());
+        let holder = format!(
+            "{HOLDER}{}:{}",
+            rustix::system::uname().nodename().to_string_lossy(),
+            unique()
+        );
         let writer = Arc::new(cluster.data.open_writer(name, &holder).await.map_err(refusal)?);
         let zeros_from = writer.geometry().size;
         Ok(Self {
@@ -99,7 +106,8 @@ impl<'a> Target<'a> {
         let mut runs = piece.runs(CHUNK_PART_BYTES, None);
         runs.retain(|run| run.data.is_some() || run.range.start < self.zeros_from);
         (self.zeros_from, self.is_untouched) = (self.zeros_from.max(piece.range.end), false);
-        self.under_way.push_back((piece.range, tokio::spawn(write_runs(Arc::clone(&self.writer), runs))));
+        self.under_way
+            .push_back((piece.range, tokio::spawn(write_runs(Arc::clone(&self.writer), runs))));
         Ok(())
     }
 
@@ -121,13 +129,17 @@ impl<'a> Target<'a> {
             "{name} has appeared during the load, and may lack a part of it; delete it first"
         );
         self.is_untouched = false;
-        self.check_held().await.with_context(|| format!("{name} may have writes of others; delete it first"))
+        self.check_held()
+            .await
+            .with_context(|| format!("{name} may have writes of others; delete it first"))
     }
 
-    /// Gives the volume back, and returns how much was written. While writes are under way the session is left to run out instead, so that
-    /// the next one shuts them out (`no_late_duplicate`).
+    /// Gives the volume back, and returns how much was written. While writes are under way the
+    /// session is left to run out instead, so that the next one shuts them out
+    /// (`no_late_duplicate`).
     pub(super) async fn close(self) -> anyhow::Result<ByteSize> {
-        let ended = futures_util::future::join_all(self.under_way.into_iter().map(|(_, task)| task));
+        let ended =
+            futures_util::future::join_all(self.under_way.into_iter().map(|(_, task)| task));
         tokio::time::timeout(SETTLE_LIMIT, ended)
             .await
             .context("writes are not answered, see spline cluster status")?;
@@ -139,7 +151,10 @@ impl<'a> Target<'a> {
         let session = self.cluster.mds.get(self.name).await?.session;
         ensure!(
             session.is_some_and(|session| session.gateway == self.holder),
-            Refused::InUse(format!("somebody has taken the volume during the load: volume={}", self.name))
+            Refused::InUse(format!(
+                "somebody has taken the volume during the load: volume={}",
+                self.name
+            ))
         );
         Ok(())
     }
@@ -147,8 +162,11 @@ impl<'a> Target<'a> {
     async fn grow(&mut self, image_bytes: u64) -> anyhow::Result<()> {
         let geometry = self.writer.geometry();
         if image_bytes > geometry.size {
-            let volume =
-                self.cluster.mds.resize(self.name, volume_size(image_bytes, geometry.block_size)).await?;
+            let volume = self
+                .cluster
+                .mds
+                .resize(self.name, volume_size(image_bytes, geometry.block_size))
+                .await?;
             self.writer.grown_to(volume.size_bytes);
             self.is_untouched = false;
         }
@@ -172,9 +190,13 @@ async fn write_runs(writer: Arc<VolumeWriter>, runs: Vec<Piece>) -> Result<u64, 
     let mut bytes = 0;
     for Piece { range, data } in runs {
         match data {
-            Some(data) => writer.write(range.start, data).await.map(|()| bytes += length(&range))?,
+            Some(data) => {
+                writer.write(range.start, data).await.map(|()| bytes += length(&range))?
+            }
             None => {
-                writer.discard(ByteRange::new(range.start, length(&range)).ok_or(Fault::Internal)?).await?
+                writer
+                    .discard(ByteRange::new(range.start, length(&range)).ok_or(Fault::Internal)?)
+                    .await?
             }
         }
     }

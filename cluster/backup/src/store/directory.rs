@@ -1,6 +1,7 @@
 //! A store in a directory: a file for each object.
 //!
-//! Only `prepare` makes the top folder. Where it is missing, the file system is not mounted: that is an error, and no empty store.
+//! Only `prepare` makes the top folder. Where it is missing, the file system is not mounted: that
+//! is an error, and no empty store.
 
 use super::{Activity, Answer, Backend, Item, OBJECT_BYTES_MAX, aside};
 use crate::key::{ROOT, is_plain};
@@ -15,9 +16,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::Semaphore;
 
-/// Most threads that work in one directory. One that hangs in the kernel can not be ended, so it counts until it returns.
+/// Most threads that work in one directory. One that hangs in the kernel can not be ended, so it
+/// counts until it returns.
 const THREADS_MAX: usize = 32;
-/// And in all directories. The rest of tokio's 512 are left for hashing, packing and looking up names.
+/// And in all directories. The rest of tokio's 512 are left for hashing, packing and looking up
+/// names.
 const ALL_THREADS_MAX: usize = 384;
 /// Most folders in a listed name. Keys have two; a link may lead in a circle.
 const DEPTH_MAX: usize = 4;
@@ -42,7 +45,9 @@ impl Directory {
         let threads = {
             let mut each = EACH.lock().unwrap_or_else(PoisonError::into_inner);
             each.retain(|_, threads| Arc::strong_count(threads) > 1);
-            each.entry(self.0.clone()).or_insert_with(|| Arc::new(Semaphore::new(THREADS_MAX))).clone()
+            each.entry(self.0.clone())
+                .or_insert_with(|| Arc::new(Semaphore::new(THREADS_MAX)))
+                .clone()
         };
 
         let permits = (threads.acquire_owned().await, ALL.acquire().await);
@@ -65,7 +70,8 @@ impl Directory {
             let is_mounted = || {
                 fs::metadata(&top).map_err(|error| match error.kind() {
                     ErrorKind::NotFound => Error::Unavailable(format!(
-                        "{} is missing, mount the store's directory on each worker's host, or for a new disk run `spline backup store add` again",
+                        "{} is missing, mount the store's directory on each worker's host, or for \
+                         a new disk run `spline backup store add` again",
                         top.display()
                     )),
                     _ => judge(Access::Read, &top, &error),
@@ -83,24 +89,27 @@ impl Directory {
     }
 }
 
-/// What is not known to last is repeated, such as a stale handle of NFS, or a file that a client of SMB holds open.
+/// What is not known to last is repeated, such as a stale handle of NFS, or a file that a client of
+/// SMB holds open.
 fn judge(access: Access, path: &Path, error: &io::Error) -> Error {
     let (kind, remedy): (fn(String) -> Error, _) = match error.kind() {
         ErrorKind::ReadOnlyFilesystem => (
             Error::ReadOnly,
-            "can not write to the backup directory; mount it read-write, and under systemd add it to `ReadWritePaths=` with \
-             `systemctl edit spline-worker`",
+            "can not write to the backup directory; mount it read-write, and under systemd add it \
+             to `ReadWritePaths=` with `systemctl edit spline-worker`",
         ),
         ErrorKind::PermissionDenied if access == Access::Write => (
             Error::ReadOnly,
             "can not write to the backup directory, let the worker's user and service write to it",
         ),
-        ErrorKind::PermissionDenied => {
-            (Error::Refused, "can not use the backup directory, let the worker's user and service read it")
-        }
+        ErrorKind::PermissionDenied => (
+            Error::Refused,
+            "can not use the backup directory, let the worker's user and service read it",
+        ),
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => (
             Error::Full,
-            "the backup directory is full, make room in it with `spline backup rm` and `spline backup sweep`",
+            "the backup directory is full, make room in it with `spline backup rm` and `spline \
+             backup sweep`",
         ),
         _ => return Error::Unavailable(format!("{}: {error}", path.display())),
     };
@@ -119,10 +128,13 @@ fn make_folder(path: &Path) -> io::Result<()> {
     unless(ErrorKind::AlreadyExists, fs::DirBuilder::new().mode(0o770).create(path)).map(drop)
 }
 
-/// SMB and many file systems in user space can not sync a folder. Their servers decide when a name is durable.
+/// SMB and many file systems in user space can not sync a folder. Their servers decide when a name
+/// is durable.
 fn if_supported(sync: io::Result<()>) -> io::Result<()> {
     match sync {
-        Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Ok(()),
+        Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => {
+            Ok(())
+        }
         other => other,
     }
 }
@@ -145,7 +157,8 @@ fn read(path: &Path) -> io::Result<Option<Bytes>> {
 }
 
 fn write(top: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let folders: Vec<_> = path.ancestors().skip(1).take_while(|folder| folder.starts_with(top)).collect();
+    let folders: Vec<_> =
+        path.ancestors().skip(1).take_while(|folder| folder.starts_with(top)).collect();
     folders.iter().rev().skip(1).try_for_each(|folder| make_folder(folder))?;
 
     let partial = path.with_file_name(format!(".{:016x}.part", rand::random::<u64>()));
@@ -175,7 +188,8 @@ fn entries(folder: &Path, activity: &Activity) -> io::Result<Vec<(String, fs::Me
         let Ok(name) = entry.file_name().into_string() else { continue };
         match unless(ErrorKind::NotFound, fs::metadata(entry.path())) {
             Ok(metadata) => found.extend(metadata.map(|metadata| (name, metadata))),
-            // Keys have no other characters before their first dash. The rest is somebody else's, who may keep it locked.
+            // Keys have no other characters before their first dash. The rest is somebody else's,
+            // who may keep it locked.
             Err(error) if name.split('-').next().is_some_and(is_plain) => return Err(error),
             Err(_) => (),
         }
@@ -201,7 +215,8 @@ impl Backend for Directory {
         Box::pin(self.on_thread(prepare))
     }
 
-    /// Disks that take turns may have the same device and inode, but their top folders were not made at the same time.
+    /// Disks that take turns may have the same device and inode, but their top folders were not
+    /// made at the same time.
     fn medium(&self) -> Answer<'_, Option<u64>> {
         self.run(Access::Read, ROOT, |top, _, _| {
             let top = fs::metadata(top)?;
@@ -231,8 +246,13 @@ impl Backend for Directory {
     fn remove<'a>(&'a self, key: &'a str) -> Answer<'a, ()> {
         self.run(Access::Write, key, |top, path, _| {
             unless(ErrorKind::NotFound, fs::remove_file(path))?;
-            // Ends at the first folder that is not empty. A write that loses its folder by this is repeated.
-            let _ = path.ancestors().skip(1).take_while(|folder| *folder != top).try_for_each(fs::remove_dir);
+            // Ends at the first folder that is not empty. A write that loses its folder by this is
+            // repeated.
+            let _ = path
+                .ancestors()
+                .skip(1)
+                .take_while(|folder| *folder != top)
+                .try_for_each(fs::remove_dir);
             Ok(())
         })
     }
@@ -252,7 +272,8 @@ impl Backend for Directory {
                         });
                         continue;
                     }
-                    // FAT may show short names in capitals. Folders such as `@eaDir` may be closed, or huge.
+                    // FAT may show short names in capitals. Folders such as `@eaDir` may be closed,
+                    // or huge.
                     let name = name.to_ascii_lowercase();
                     if is_plain(&name) && folder.matches('/').count() < DEPTH_MAX {
                         folders.push(format!("{folder}{name}/"));

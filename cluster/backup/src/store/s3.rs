@@ -1,6 +1,8 @@
-//! A store in S3. It uses only what every server has: PUT, GET, HEAD and DELETE of one object, and ListObjectsV2.
+//! A store in S3. It uses only what every server has: PUT, GET, HEAD and DELETE of one object, and
+//! ListObjectsV2.
 //!
-//! Proxies and load balancers answer too, with any status. So an answer counts only if it has the form that S3 gives it.
+//! Proxies and load balancers answer too, with any status. So an answer counts only if it has the
+//! form that S3 gives it.
 
 mod client;
 mod failure;
@@ -83,7 +85,9 @@ impl S3 {
             let renewed = self.renew(Some(current.client.clone())).await;
             let error = renewed.map(|client| current.client = client).err();
             if let Some(error) = error.as_ref().filter(|_| error != current.error) {
-                tracing::warn!(store = %self.bucket, %error, "the store keeps its earlier settings");
+                tracing::warn!(
+                    store = %self.bucket, %error, "the store keeps its earlier settings"
+                );
             }
             current.error = error;
         }
@@ -91,13 +95,18 @@ impl S3 {
     }
 
     /// Sends a request. `read` says what the reply means, or `None` if it is a failure.
-    async fn ask<T>(&self, request: Request<'_>, read: impl FnOnce(&Reply) -> Option<T>) -> Result<T> {
+    async fn ask<T>(
+        &self,
+        request: Request<'_>,
+        read: impl FnOnce(&Reply) -> Option<T>,
+    ) -> Result<T> {
         let client = self.client().await;
         let reply = client.send(&request).await?;
         read(&reply).ok_or_else(|| client.failure(&request, &reply))
     }
 
-    /// Buckets with Object Lock demand a checksum. Some servers refuse it, each in other words, so only a try without it tells.
+    /// Buckets with Object Lock demand a checksum. Some servers refuse it, each in other words, so
+    /// only a try without it tells.
     async fn write(&self, key: &str, bytes: Bytes) -> Result<()> {
         let client = self.client().await;
         let has_checksum = !self.refuses_checksums.load(Relaxed);
@@ -105,8 +114,9 @@ impl S3 {
         let mut reply = client.send(&request).await?;
 
         if failure::may_be_about_checksum(&reply) {
-            let other =
-                client.send(&Request::Put { key, bytes: &bytes, has_checksum: !has_checksum }).await?;
+            let other = client
+                .send(&Request::Put { key, bytes: &bytes, has_checksum: !has_checksum })
+                .await?;
             if other.is_of_object() {
                 self.refuses_checksums.store(has_checksum, Relaxed);
             }
@@ -118,7 +128,8 @@ impl S3 {
         if !reply.is_of_object() {
             return Err(client.failure(&request, &reply));
         }
-        self.is_versioned.store(reply.header("x-amz-version-id").is_some_and(|id| id != "null"), Relaxed);
+        self.is_versioned
+            .store(reply.header("x-amz-version-id").is_some_and(|id| id != "null"), Relaxed);
         Ok(())
     }
 
@@ -138,7 +149,8 @@ impl S3 {
         }
     }
 
-    /// Repeats a few times by itself, so that one failed page does not restart a listing of hundreds.
+    /// Repeats a few times by itself, so that one failed page does not restart a listing of
+    /// hundreds.
     async fn page(&self, prefix: &str, is_shallow: bool, token: Option<&str>) -> Result<Page> {
         let mut tries = 0;
         loop {
@@ -165,15 +177,16 @@ impl Backend for S3 {
         })
     }
 
-    /// The signature has the body's SHA-256, but not every server compares it. SeaweedFS 4.18 ignores `x-amz-checksum-sha256` as well.
+    /// The signature has the body's SHA-256, but not every server compares it. SeaweedFS 4.18
+    /// ignores `x-amz-checksum-sha256` as well.
     fn may_alter(&self) -> bool {
         self.bucket.endpoint.starts_with("http://")
     }
 
     fn warnings(&self) -> Vec<String> {
         let warning = format!(
-            "the bucket has versioning, so deleted backups give no space back; add a lifecycle rule that expires noncurrent \
-             versions and delete markers: bucket={}",
+            "the bucket has versioning, so deleted backups give no space back; add a lifecycle \
+             rule that expires noncurrent versions and delete markers: bucket={}",
             self.bucket.name
         );
         self.is_versioned.load(Relaxed).then_some(warning).into_iter().collect()
@@ -184,13 +197,16 @@ impl Backend for S3 {
     }
 
     fn get<'a>(&'a self, key: &'a str) -> Answer<'a, Option<Bytes>> {
-        Box::pin(self.ask(Request::Get(key), |reply| match reply.is_of_object() && reply.is_framed() {
-            true => Some(Some(reply.body.clone())),
-            false => reply.is_no_such_key().then_some(None),
+        Box::pin(self.ask(Request::Get(key), |reply| {
+            match reply.is_of_object() && reply.is_framed() {
+                true => Some(Some(reply.body.clone())),
+                false => reply.is_no_such_key().then_some(None),
+            }
         }))
     }
 
-    /// The reply to HEAD has no body, which would tell who says "not found", or why it is refused. The reply to GET has one.
+    /// The reply to HEAD has no body, which would tell who says "not found", or why it is refused.
+    /// The reply to GET has one.
     fn length<'a>(&'a self, key: &'a str) -> Answer<'a, Option<u64>> {
         Box::pin(async move {
             let reply = self.client().await.send(&Request::Head(key)).await?;
@@ -202,7 +218,8 @@ impl Backend for S3 {
         })
     }
 
-    /// S3 answers 204. A few servers answer 200, as any web server may, so then the object must be gone.
+    /// S3 answers 204. A few servers answer 200, as any web server may, so then the object must be
+    /// gone.
     fn remove<'a>(&'a self, key: &'a str) -> Answer<'a, ()> {
         Box::pin(async move {
             let is_sure = self.ask(Request::Delete(key), |reply| match reply.status {
@@ -212,7 +229,9 @@ impl Backend for S3 {
             });
             match is_sure.await? || self.length(key).await?.is_none() {
                 true => Ok(()),
-                false => Err(Error::Unavailable(format!("it still shows {key}, which was just deleted"))),
+                false => {
+                    Err(Error::Unavailable(format!("it still shows {key}, which was just deleted")))
+                }
             }
         })
     }

@@ -8,7 +8,8 @@ use tokio::time::sleep;
 const EIGHTH: usize = 2 << 20;
 const MBIT: usize = 125_000;
 
-/// A store whose objects are all eighths, behind a line that transfers share evenly. Buffers hide the progress of uploads.
+/// A store whose objects are all eighths, behind a line that transfers share evenly. Buffers hide
+/// the progress of uploads.
 #[derive(Default)]
 struct Line {
     bytes_per_second: AtomicUsize,
@@ -28,7 +29,8 @@ impl Drop for Transfer<'_> {
 
 impl Line {
     fn open(mbit: usize, latency: Duration) -> (Arc<Self>, Store) {
-        let line = Arc::new(Self { bytes_per_second: (mbit * MBIT).into(), latency, ..Self::default() });
+        let line =
+            Arc::new(Self { bytes_per_second: (mbit * MBIT).into(), latency, ..Self::default() });
         (line.clone(), Store::new(line, "far-away", &Metrics::default()))
     }
 
@@ -42,8 +44,9 @@ impl Line {
         sleep(self.latency).await;
         while bytes > 0 {
             sleep(Duration::from_millis(250)).await;
-            bytes =
-                bytes.saturating_sub(self.bytes_per_second.load(Relaxed) / 4 / self.transfers.load(Relaxed));
+            bytes = bytes.saturating_sub(
+                self.bytes_per_second.load(Relaxed) / 4 / self.transfers.load(Relaxed),
+            );
             if is_seen {
                 Activity::current().note();
             }
@@ -163,7 +166,10 @@ async fn every_request_to_a_store_that_hangs_ends_and_names_it() {
         let Some(Error::Unavailable(text)) = error else { panic!("{error:?}") };
         assert!(text.contains("store=far-away") && text.contains("stood still"), "{text}");
     }
-    assert_eq!((silence, start.elapsed().as_secs(), store.silent_for()), (100, 120, Duration::ZERO));
+    assert_eq!(
+        (silence, start.elapsed().as_secs(), store.silent_for()),
+        (100, 120, Duration::ZERO)
+    );
 
     line.hangs.store(false, Relaxed);
     assert!(four_backups(&store, 4).await.iter().all(Result::is_ok));

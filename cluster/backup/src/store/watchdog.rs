@@ -1,4 +1,5 @@
-//! Ends requests that stand still. One that moves may take any time, because lines and listings have any speed and length.
+//! Ends requests that stand still. One that moves may take any time, because lines and listings
+//! have any speed and length.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

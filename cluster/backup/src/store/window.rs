@@ -1,6 +1,8 @@
-//! Limits the bytes that all tasks have under way in one direction to one store, to what its line carries in a few seconds.
+//! Limits the bytes that all tasks have under way in one direction to one store, to what its line
+//! carries in a few seconds.
 //!
-//! More would not be faster. It would only make each transfer longer, and with them the reads of guests, which share the line.
+//! More would not be faster. It would only make each transfer longer, and with them the reads of
+//! guests, which share the line.
 
 use crate::{Error, Result};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -22,14 +24,16 @@ pub(super) struct Window {
     /// Held by the first in the queue, so that transfers start in the order in which they came.
     first: tokio::sync::Mutex<()>,
     freed: Notify,
-    /// Ends the wait of the queue. Else each transfer would find out by itself that the store is away, one after the other.
+    /// Ends the wait of the queue. Else each transfer would find out by itself that the store is
+    /// away, one after the other.
     outage: watch::Sender<Option<Error>>,
 }
 
 struct State {
     size: usize,
     used: usize,
-    /// Whether the last that asked for room got none. Only then does a fast transfer say something about the size.
+    /// Whether the last that asked for room got none. Only then does a fast transfer say something
+    /// about the size.
     is_full: bool,
     last_success: Instant,
 }
@@ -75,7 +79,8 @@ impl Drop for Room<'_> {
 
 impl Window {
     pub(super) fn new() -> Self {
-        let state = State { size: START_BYTES, used: 0, is_full: false, last_success: Instant::now() };
+        let state =
+            State { size: START_BYTES, used: 0, is_full: false, last_success: Instant::now() };
         Self {
             state: Mutex::new(state),
             first: tokio::sync::Mutex::default(),
@@ -89,7 +94,11 @@ impl Window {
     }
 
     /// Carries a transfer out when there is room for it.
-    pub(super) async fn run<T>(&self, bytes: usize, transfer: impl Future<Output = Result<T>>) -> Result<T> {
+    pub(super) async fn run<T>(
+        &self,
+        bytes: usize,
+        transfer: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         let mut outage = self.outage.subscribe();
         let mut room = tokio::select! {
             biased;

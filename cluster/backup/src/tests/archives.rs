@@ -11,7 +11,13 @@ fn archive(world: &World, keys: &[String], class: &'static str) {
 
 /// For each backup: whether it is archived, and its damaged objects.
 async fn notes(store: &Store) -> Vec<(bool, u64)> {
-    store.list_all().await.unwrap().iter().map(|listed| (listed.archived, listed.damaged_objects)).collect()
+    store
+        .list_all()
+        .await
+        .unwrap()
+        .iter()
+        .map(|listed| (listed.archived, listed.damaged_objects))
+        .collect()
 }
 
 #[tokio::test]
@@ -25,9 +31,15 @@ async fn the_backup_after_a_sweep_sends_archived_data_again() {
         archive(&world, &world.keys("d/")[1..], class);
 
         let swept = sweep(&store).await.unwrap();
-        assert_eq!((swept.archived_objects, swept.damaged_objects, swept.is_blocked), (2, 0, false));
+        assert_eq!(
+            (swept.archived_objects, swept.damaged_objects, swept.is_blocked),
+            (2, 0, false)
+        );
         let verified = verify(&store, 100).await;
-        assert_eq!((verified.objects, verified.archived_objects, verified.damaged_objects), (1, 2, 0));
+        assert_eq!(
+            (verified.objects, verified.archived_objects, verified.damaged_objects),
+            (1, 2, 0)
+        );
         assert!(matches!(second.restore(&store).await, Err(Error::Archived(_))));
 
         assert_eq!(volume.cut(&[]).save(&store).await.info.own_bytes, 3 + 4);

@@ -48,8 +48,10 @@ async fn a_base_is_neither_newer_nor_larger() {
     assert_eq!(second.save(&store).await.base, Some(first.id()));
     volume.size = 3 * EIGHTH;
     assert_eq!(volume.cut(&[]).save(&store).await.base, Some(first.id()));
-    let full =
-        store.back_up(&Job { full: true, ..volume.job(1) }, &volume, &Progress::default()).await.unwrap();
+    let full = store
+        .back_up(&Job { full: true, ..volume.job(1) }, &volume, &Progress::default())
+        .await
+        .unwrap();
     assert_eq!((full.base, full.info.own_bytes), (None, full.info.stored_bytes));
 }
 
@@ -133,8 +135,13 @@ async fn backups_of_all_clusters_are_listed_with_their_pins() {
     store.delete(&own.backup()).await.unwrap();
     assert!(matches!(store.pin(&own.backup(), "vm3").await, Err(Error::NotFound(_))));
     assert!(matches!(store.unpin(&own.backup(), "../b").await, Err(Error::Invalid(_))));
-    let listed: Vec<_> =
-        store.list_all().await.unwrap().into_iter().map(|one| (one.backup, one.deleted, one.pins)).collect();
+    let listed: Vec<_> = store
+        .list_all()
+        .await
+        .unwrap()
+        .into_iter()
+        .map(|one| (one.backup, one.deleted, one.pins))
+        .collect();
     assert_eq!(listed, [(own.backup(), true, vec!["vm2".into()]), (foreign.backup, false, vec![])]);
     store.unpin(&own.backup(), "vm2").await.unwrap();
     assert_eq!(sweep(&store).await.unwrap().removed_objects, 3);
@@ -147,7 +154,14 @@ async fn the_backups_of_a_volume_are_limited() {
     for id in 2..2 + VOLUME_BACKUPS_MAX {
         store.put(&format!("{FOLDER}b/{id:016x}-1-{id}"), &"manifest".into()).await.unwrap();
     }
-    assert!(Volume::new(1 << 30).attempt(&store, 1).await.unwrap_err().to_string().ends_with("limit=500"));
+    assert!(
+        Volume::new(1 << 30)
+            .attempt(&store, 1)
+            .await
+            .unwrap_err()
+            .to_string()
+            .ends_with("limit=500")
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -165,14 +179,19 @@ async fn readers_share_a_fetch_and_forget_the_oldest() {
     gate.close();
     assert_eq!(reads.await.unwrap().concat(), content(255, 20));
     assert_eq!(world.state().requests, 2, "a list and an eighth");
-    let extents = reader.extents(range(1, 8 * EIGHTH)).into_iter().map(|extent| (extent.length, extent.hole));
-    assert_eq!(extents.collect::<Vec<_>>(), [(4 * EIGHTH - 1, false), (4 * EIGHTH, true), (1, false)]);
+    let extents =
+        reader.extents(range(1, 8 * EIGHTH)).into_iter().map(|extent| (extent.length, extent.hole));
+    assert_eq!(
+        extents.collect::<Vec<_>>(),
+        [(4 * EIGHTH - 1, false), (4 * EIGHTH, true), (1, false)]
+    );
     assert_eq!(reader.read(range(EIGHTH - 2, 4)).await.unwrap()[..], [0, 0, 255, 254]);
     assert_eq!(reader.read(range(u64::MAX - 2, 2)).await.unwrap()[..], [0, 0]);
 
     // Room for two eighths, and for no list.
     let reader = store.reader(&snapshot.backup(), &Cache::new(2300)).await.unwrap();
-    for (eighth, is_fetched) in [(0, true), (1, true), (0, false), (2, true), (0, false), (1, true)] {
+    for (eighth, is_fetched) in [(0, true), (1, true), (0, false), (2, true), (0, false), (1, true)]
+    {
         world.state().requests = 0;
         reader.read(range(eighth * EIGHTH, 1)).await.unwrap();
         assert_eq!(world.state().requests, 1 + usize::from(is_fetched), "{eighth}");

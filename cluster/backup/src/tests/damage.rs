@@ -21,7 +21,8 @@ pub(super) fn rot(world: &World, key: &str) {
 async fn damage_is_found_and_not_inherited() {
     for (folder, is_lost) in [("d/", false), ("d/", true), ("s/", false), ("s/", true)] {
         let (world, mut volume) = (World::default(), Volume::new(2 << 30));
-        let (store, first, second) = (world.store(), volume.cut(&[(0, 1), (1, 2)]), volume.cut(&[(512, 3)]));
+        let (store, first, second) =
+            (world.store(), volume.cut(&[(0, 1), (1, 2)]), volume.cut(&[(512, 3)]));
         first.save(&store).await;
         second.save(&store).await;
         let key = &world.keys(folder)[0];
@@ -35,7 +36,9 @@ async fn damage_is_found_and_not_inherited() {
             rot(&world, key);
             assert_eq!(verify(&store, 100).await.hurt, [first.id(), second.id()]);
         }
-        assert!(matches!(second.restore(&store).await, Err(Error::Damaged(text)) if text.contains(key)));
+        assert!(
+            matches!(second.restore(&store).await, Err(Error::Damaged(text)) if text.contains(key))
+        );
         assert_eq!(volume.cut(&[]).save(&store).await.base, Some(second.id()));
         let damage: Vec<_> =
             store.list_all().await.unwrap().iter().map(|listed| listed.damaged_objects).collect();
@@ -99,7 +102,8 @@ async fn an_object_that_is_back_after_the_listings_is_not_damaged() {
 #[tokio::test]
 async fn nothing_is_swept_while_listings_contradict_each_other() {
     let (world, mut volume) = (World::default(), Volume::new(1 << 30));
-    let (store, first, second) = (world.store(), volume.cut(&[(0, 1), (1, 2)]), volume.cut(&[(1, 3)]));
+    let (store, first, second) =
+        (world.store(), volume.cut(&[(0, 1), (1, 2)]), volume.cut(&[(1, 3)]));
     assert_eq!(verify(&store, 100).await.backups, 0);
     first.save(&store).await;
     second.save(&store).await;
@@ -110,7 +114,9 @@ async fn nothing_is_swept_while_listings_contradict_each_other() {
     let keys = world.keys("");
     for folder in ["b/", "p/", ""] {
         world.state().blank_folder = Some(format!("{FOLDER}{folder}"));
-        assert!(matches!(sweep(&store).await, Err(Error::Unavailable(text)) if text.contains("contradict")));
+        assert!(
+            matches!(sweep(&store).await, Err(Error::Unavailable(text)) if text.contains("contradict"))
+        );
         assert_eq!(world.keys(""), keys);
     }
 }
@@ -122,7 +128,10 @@ async fn a_part_is_verified_and_what_was_put_back_counts_again() {
     Volume::new(1 << 30).cut(&[(0, 1), (1, 2), (2, 3), (3, 4)]).save(&store).await;
     assert_eq!((verify(&store, 1).await.objects, verify(&store, 50).await.objects), (1, 2));
     rot(&world, &world.keys("d/")[0]);
-    assert_eq!((verify(&store, 100).await.damaged_objects, verify(&store, 0).await.damaged_objects), (1, 1));
+    assert_eq!(
+        (verify(&store, 100).await.damaged_objects, verify(&store, 0).await.damaged_objects),
+        (1, 1)
+    );
     rot(&world, &world.keys("d/")[0]);
     assert_eq!(verify(&store, 0).await.damaged_objects, 0);
     assert!(world.keys("x/").is_empty());

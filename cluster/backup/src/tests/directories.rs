@@ -21,8 +21,9 @@ async fn files_of_others_stop_nothing_and_stay() {
     let manifest = manifest.to_str().unwrap();
 
     let names = format!(
-        "Thumbs.db|desktop.ini|.DS_Store|._{manifest}|.nfs0001|Icon\r|{manifest} (copy)|@eaDir/{manifest}@SynoEAStream|\
-         #recycle/{manifest}|lost+found/1|System Volume Information/a"
+        "Thumbs.db|desktop.ini|.DS_Store|._{manifest}|.nfs0001|Icon\r|{manifest} \
+         (copy)|@eaDir/{manifest}@SynoEAStream|#recycle/{manifest}|lost+found/1|System Volume \
+         Information/a"
     );
     let places = ["../..", "..", "", "b", "x", "p", "a", "d", &format!("d/{}", first.id())]
         .map(|place| folder.join(place));

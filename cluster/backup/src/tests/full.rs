@@ -62,7 +62,9 @@ async fn the_mark_is_written_as_soon_as_it_fits_and_a_pin_holds() {
     world.state().pinned.insert("clone".into(), first.id());
     fill(&world, 1);
 
-    assert!(matches!(store.delete(&first.backup()).await, Err(Error::Full(text)) if text.contains("clone")));
+    assert!(
+        matches!(store.delete(&first.backup()).await, Err(Error::Full(text)) if text.contains("clone"))
+    );
     store.delete(&second.backup()).await.unwrap();
     assert_eq!(world.keys("x/"), [format!("{FOLDER}x/{}", second.id())]);
 }
@@ -102,7 +104,9 @@ async fn nothing_is_swept_while_a_pinned_backup_lacks_its_manifest() {
     store.delete(&third.backup()).await.unwrap();
     store.remove(&world.keys("b/")[1]).await.unwrap();
 
-    assert!(matches!(sweep(&store).await, Err(Error::Unavailable(text)) if text.contains("-clone")));
+    assert!(
+        matches!(sweep(&store).await, Err(Error::Unavailable(text)) if text.contains("-clone"))
+    );
 }
 
 #[tokio::test]

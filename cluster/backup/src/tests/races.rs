@@ -1,4 +1,5 @@
-//! `backup_restores`: in random schedules with faults, and with two calls that are stopped at each pair of their requests.
+//! `backup_restores`: in random schedules with faults, and with two calls that are stopped at each
+//! pair of their requests.
 
 use super::simulated::{LONG, World, sweep};
 use super::volume::{Volume, family, range};
@@ -13,7 +14,9 @@ use tokio::time::{sleep, timeout};
 /// What faults and deletions may cause. Damage is not among it.
 fn excuse<T>(result: Result<T>) -> Option<T> {
     result
-        .inspect_err(|error| assert!(matches!(error, Error::Unavailable(_) | Error::NotFound(_)), "{error}"))
+        .inspect_err(|error| {
+            assert!(matches!(error, Error::Unavailable(_) | Error::NotFound(_)), "{error}")
+        })
         .ok()
 }
 
@@ -33,7 +36,8 @@ async fn lazy_clone(world: World, store: Store, snapshot: Volume, user: String) 
 
 /// Returns the names of what has succeeded.
 async fn random_schedule(seed: u64) -> Vec<&'static str> {
-    let (world, mut dice, mut calls) = (World::default(), StdRng::seed_from_u64(seed), JoinSet::new());
+    let (world, mut dice, mut calls) =
+        (World::default(), StdRng::seed_from_u64(seed), JoinSet::new());
     let (mut volume, mut snapshots) = (Volume::new(3 << 30), Vec::new());
     for round in 0..16usize {
         let mut eighth = || dice.random_range(0..3) * 512 + dice.random_range(6..9);
@@ -43,7 +47,8 @@ async fn random_schedule(seed: u64) -> Vec<&'static str> {
         world.watch(&snapshot);
         for number in 1..=dice.random_range(1..=3) {
             let (store, snapshot) = (world.faulty(dice.random()), snapshot.clone());
-            let [start, life] = [1500, 8000].map(|most| Duration::from_millis(dice.random_range(0..most)));
+            let [start, life] =
+                [1500, 8000].map(|most| Duration::from_millis(dice.random_range(0..most)));
             calls.spawn(async move {
                 sleep(start).await;
                 let outcome = excuse(timeout(life, snapshot.attempt(&store, number)).await.ok()?)?;
@@ -55,8 +60,10 @@ async fn random_schedule(seed: u64) -> Vec<&'static str> {
         for step in 0..4 {
             sleep(Duration::from_millis(dice.random_range(0..1500))).await;
             let (world, store) = (world.clone(), world.faulty(dice.random()));
-            let (some, kind) =
-                (snapshots[round.saturating_sub(dice.random_range(0..4))].clone(), dice.random_range(0..9));
+            let (some, kind) = (
+                snapshots[round.saturating_sub(dice.random_range(0..4))].clone(),
+                dice.random_range(0..9),
+            );
             calls.spawn(async move {
                 match kind {
                     0..3 => excuse(store.delete(&some.backup()).await).map(|_| "deleted"),
@@ -118,7 +125,8 @@ async fn two_snapshots() -> (World, Volume, Volume) {
     (world, base, next)
 }
 
-/// For each pair of places: `first` runs to its place, `second` to its own, `first` ends, `second` ends.
+/// For each pair of places: `first` runs to its place, `second` to its own, `first` ends, `second`
+/// ends.
 async fn interleave(
     start: &World,
     first: impl AsyncFn(&World, &Store),
@@ -130,7 +138,8 @@ async fn interleave(
             let ((a, a_gate), (b, b_gate)) =
                 (world.stopping(first_requests), world.stopping(second_requests));
             let (mut a, mut b) = (pin!(first(&world, &a)), pin!(second(&world, &b)));
-            let has_ended = (timeout(LONG, &mut a).await.is_ok(), timeout(LONG, &mut b).await.is_ok());
+            let has_ended =
+                (timeout(LONG, &mut a).await.is_ok(), timeout(LONG, &mut b).await.is_ok());
             a_gate.close();
             b_gate.close();
             if !has_ended.0 {
@@ -177,8 +186,10 @@ async fn a_backup_pins_its_base_at_each_step_of_a_deletion_without_a_mark() {
     start.state().no_room_for = Some("/x/");
     for requests in 0.. {
         let world = start.copy();
-        let ((a, a_gate), (b, b_gate)) = (world.stopping(requests), world.stopping(UNTIL_BASE_IS_OPEN));
-        let (mut deletion, mut backup) = (pin!(remove_unmarked(&a, &base)), pin!(next.attempt(&b, 1)));
+        let ((a, a_gate), (b, b_gate)) =
+            (world.stopping(requests), world.stopping(UNTIL_BASE_IS_OPEN));
+        let (mut deletion, mut backup) =
+            (pin!(remove_unmarked(&a, &base)), pin!(next.attempt(&b, 1)));
         if timeout(LONG, &mut deletion).await.is_ok() {
             break;
         }
@@ -221,7 +232,8 @@ async fn a_pin_holds_or_is_refused_at_each_step_of_a_sweep() {
         pin(world, store).await;
         store.delete(&base.backup()).await.unwrap();
     };
-    interleave(&world, pin_and_delete, async |_, store| sweep(store).await.map(drop).unwrap()).await;
+    interleave(&world, pin_and_delete, async |_, store| sweep(store).await.map(drop).unwrap())
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -251,7 +263,10 @@ async fn an_earlier_attempt_with_another_base_may_end_first() {
     let (start, base, next) = two_snapshots().await;
     let progress = Progress::default();
     for is_first_full in [false, true] {
-        let jobs = [Job { full: is_first_full, ..next.job(1) }, Job { full: !is_first_full, ..next.job(2) }];
+        let jobs = [
+            Job { full: is_first_full, ..next.job(1) },
+            Job { full: !is_first_full, ..next.job(2) },
+        ];
         for requests in 0.. {
             let world = start.copy();
             let (store, (slow, gate)) = (world.store(), world.stopping(requests));

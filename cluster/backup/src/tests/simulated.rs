@@ -1,4 +1,5 @@
-//! A store in memory, on tokio's paused clock. It checks `backup_restores` after each request that could break it.
+//! A store in memory, on tokio's paused clock. It checks `backup_restores` after each request that
+//! could break it.
 
 use super::volume::{Volume, content, family};
 use crate::key::{Key, Object};
@@ -40,7 +41,8 @@ pub(super) struct State {
     /// Nor one whose key contains this.
     pub(super) no_room_for: Option<&'static str>,
     pub(super) is_read_only: bool,
-    /// Objects in other storage classes. Only those in `GLACIER_IR` can be read, and the `warm` ones.
+    /// Objects in other storage classes. Only those in `GLACIER_IR` can be read, and the `warm`
+    /// ones.
     pub(super) classes: BTreeMap<String, &'static str>,
     pub(super) warm: Vec<String>,
     /// How late the store's clock is.
@@ -63,7 +65,9 @@ impl State {
 
     fn change(&mut self, key: &str, bytes: Option<Bytes>) {
         let before = match bytes.clone() {
-            Some(bytes) => self.objects.insert(key.into(), (bytes, SystemTime::now() - self.clock_lag)),
+            Some(bytes) => {
+                self.objects.insert(key.into(), (bytes, SystemTime::now() - self.clock_lag))
+            }
             None => self.objects.remove(key),
         };
         // Any other new object harms no backup that was whole.
@@ -72,7 +76,10 @@ impl State {
         }
     }
 
-    fn below<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a String, &'a (Bytes, SystemTime))> {
+    fn below<'a>(
+        &'a self,
+        prefix: &'a str,
+    ) -> impl Iterator<Item = (&'a String, &'a (Bytes, SystemTime))> {
         self.objects.range(prefix.to_owned()..).take_while(move |(key, _)| key.starts_with(prefix))
     }
 
@@ -102,7 +109,8 @@ impl State {
                 let key = Object::List(segment.writer, index);
                 for (eighth, entry) in format::decode_list(key, get(key)).unwrap() {
                     let data =
-                        format::unpack(get(Object::Data(entry.writer, index, eighth)), &entry).unwrap();
+                        format::unpack(get(Object::Data(entry.writer, index, eighth)), &entry)
+                            .unwrap();
                     assert_eq!(data, content(data[0], data[0].into()));
                     found.push((u64::from(index.get()) * 512 + u64::from(eighth), data[0]));
                 }
@@ -149,7 +157,8 @@ impl World {
         (self.connect(None, Some(gate.clone())), gate)
     }
 
-    /// A client whose requests are slow, fail, are carried out late and twice, and are answered with lies.
+    /// A client whose requests are slow, fail, are carried out late and twice, and are answered
+    /// with lies.
     pub(super) fn faulty(&self, seed: u64) -> Store {
         self.connect(Some(seed), None)
     }
@@ -165,7 +174,8 @@ struct Client {
     world: World,
     dice: Option<Mutex<StdRng>>,
     gate: Option<Arc<Semaphore>>,
-    /// A client hears one lie about a key at most. Nothing helps against a store that keeps to its lie.
+    /// A client hears one lie about a key at most. Nothing helps against a store that keeps to its
+    /// lie.
     lied: Mutex<BTreeSet<String>>,
 }
 
@@ -185,12 +195,16 @@ impl Client {
     /// The way of a request or of its answer.
     async fn travel(&self) -> Result<()> {
         if self.dice.is_some() {
-            sleep(Duration::from_millis(self.roll(if self.once_in(80) { 4000 } else { 5 }) as u64)).await;
+            sleep(Duration::from_millis(self.roll(if self.once_in(80) { 4000 } else { 5 }) as u64))
+                .await;
         }
         if self.once_in(25) { Err(Error::Unavailable("lost".into())) } else { Ok(()) }
     }
 
-    fn request<'a, T: Send + 'a>(&'a self, work: impl FnOnce(&mut State) -> T + Send + 'a) -> Answer<'a, T> {
+    fn request<'a, T: Send + 'a>(
+        &'a self,
+        work: impl FnOnce(&mut State) -> T + Send + 'a,
+    ) -> Answer<'a, T> {
         Box::pin(async move {
             if let Some(gate) = &self.gate
                 && let Ok(permit) = gate.acquire().await
@@ -241,7 +255,9 @@ impl Backend for Client {
 
     fn get<'a>(&'a self, key: &'a str) -> Answer<'a, Option<Bytes>> {
         let is_warm = self.world.state().warm.iter().any(|warm| warm == key);
-        if !is_warm && self.world.state().classes.get(key).is_some_and(|class| *class != "GLACIER_IR") {
+        if !is_warm
+            && self.world.state().classes.get(key).is_some_and(|class| *class != "GLACIER_IR")
+        {
             return Box::pin(async { Err(Error::Archived("archived".into())) });
         }
         self.request(move |state| {
@@ -284,7 +300,8 @@ impl Backend for Client {
             if !items.is_empty() && self.once_in(3) {
                 // In two pages, of different times.
                 let next = items.split_off(self.roll(items.len())).remove(0).name;
-                items.extend(self.request(page).await?.into_iter().filter(|item| item.name >= next));
+                items
+                    .extend(self.request(page).await?.into_iter().filter(|item| item.name >= next));
             }
             if !items.is_empty() && self.lies(folder) {
                 items.remove(self.roll(items.len()));
@@ -295,8 +312,9 @@ impl Backend for Client {
 
     fn folders<'a>(&'a self, folder: &'a str) -> Answer<'a, Vec<String>> {
         self.request(move |state| {
-            let names =
-                state.below(folder).filter_map(|(key, _)| Some(key[folder.len()..].split_once('/')?.0));
+            let names = state
+                .below(folder)
+                .filter_map(|(key, _)| Some(key[folder.len()..].split_once('/')?.0));
             names.collect::<BTreeSet<_>>().into_iter().map(String::from).collect()
         })
     }

@@ -10,8 +10,12 @@ use std::path::Path;
 use std::time::SystemTime;
 
 pub(super) fn open(path: &Path) -> Store {
-    Store::open(&Location::parse(path.to_str().unwrap(), None, None).unwrap(), None, &Metrics::default())
-        .unwrap()
+    Store::open(
+        &Location::parse(path.to_str().unwrap(), None, None).unwrap(),
+        None,
+        &Metrics::default(),
+    )
+    .unwrap()
 }
 
 /// Less than a chunk, which calls all of the chunk filled.
@@ -38,10 +42,13 @@ async fn a_directory_keeps_a_backup_and_gives_its_space_back() {
     store.probe().await.unwrap();
     let mut data = vec![7u8; 5 << 20];
     rand::fill(&mut data[..2 << 20]);
-    let outcome = store.back_up(&job, &Image(data.clone().into()), &Progress::default()).await.unwrap();
+    let outcome =
+        store.back_up(&job, &Image(data.clone().into()), &Progress::default()).await.unwrap();
     assert_eq!((outcome.read_bytes, outcome.sent_bytes >> 20), (5 << 20, 2));
-    let reader =
-        open(dir.path()).reader(&store.find(job.backup.id).await.unwrap(), &Cache::new(0)).await.unwrap();
+    let reader = open(dir.path())
+        .reader(&store.find(job.backup.id).await.unwrap(), &Cache::new(0))
+        .await
+        .unwrap();
     assert!(reader.read(range(3, (5 << 20) - 3)).await.unwrap() == data[3..]);
 
     let folder = dir.path().join(FOLDER);
@@ -50,7 +57,8 @@ async fn a_directory_keeps_a_backup_and_gives_its_space_back() {
     }
     store.delete(&job.backup).await.unwrap();
     assert_eq!(sweep(&store).await.unwrap().removed_bytes, outcome.sent_bytes);
-    let mut left: Vec<_> = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    let mut left: Vec<_> =
+        fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     left.sort();
     assert_eq!(left, ["notes.txt", "x"]);
 }
@@ -69,7 +77,10 @@ async fn a_directory_that_is_not_mounted_is_no_empty_store() {
         store.delete(&snapshot.backup()).await.err(),
         reader.read(range(0, 1)).await.err(),
     ] {
-        assert!(matches!(&error, Some(Error::Unavailable(text)) if text.contains("mount")), "{error:?}");
+        assert!(
+            matches!(&error, Some(Error::Unavailable(text)) if text.contains("mount")),
+            "{error:?}"
+        );
     }
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
     fs::rename(elsewhere.path().join("spline1"), dir.path().join("spline1")).unwrap();

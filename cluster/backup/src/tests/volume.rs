@@ -3,13 +3,16 @@
 use crate::{BackupId, BackupRef, Cache, Family, Job, Outcome, Progress, Result, Source, Store};
 use bytes::Bytes;
 use spline_types::limits::EIGHTH_BYTES;
-use spline_types::{BlockSize, ByteRange, ChunkChanges, ChunkIndex, Era, Fault, Geometry, VolumeId};
+use spline_types::{
+    BlockSize, ByteRange, ChunkChanges, ChunkIndex, Era, Fault, Geometry, VolumeId,
+};
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 pub(super) const EIGHTH: u64 = EIGHTH_BYTES as u64;
 
-/// Counts down from the stamp, and goes on with zeros. So it costs next to nothing to make and to hash.
+/// Counts down from the stamp, and goes on with zeros. So it costs next to nothing to make and to
+/// hash.
 pub(super) fn content(stamp: u8, length: u64) -> Bytes {
     static ALL: LazyLock<Bytes> =
         LazyLock::new(|| [(1..=255).rev().collect(), vec![0; EIGHTH as usize]].concat().into());
@@ -28,7 +31,8 @@ pub(super) fn family() -> Family {
 pub(super) struct Volume {
     pub(super) size: u64,
     pub(super) era: u64,
-    /// The stamp of each eighth that is filled, and the era of its last change. A discard leaves no trace.
+    /// The stamp of each eighth that is filled, and the era of its last change. A discard leaves no
+    /// trace.
     pub(super) eighths: BTreeMap<u64, (u8, u64)>,
 }
 
@@ -114,7 +118,8 @@ impl Source for Volume {
         let mut chunks = BTreeMap::new();
         for (eighth, (_, era)) in &self.eighths {
             let index = ChunkIndex::new((eighth / 8) as u32);
-            let chunk = chunks.entry(index).or_insert(ChunkChanges { index, changed: 0, filled: 0 });
+            let chunk =
+                chunks.entry(index).or_insert(ChunkChanges { index, changed: 0, filled: 0 });
             chunk.filled |= 1 << (eighth % 8);
             chunk.changed |= u8::from(Some(Era::new(*era)) > since) << (eighth % 8);
         }

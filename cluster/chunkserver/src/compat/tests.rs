@@ -46,7 +46,8 @@ fn sealed(parts: &[&[u8]]) -> Vec<u8> {
 
 /// A checkpoint of version 2 at entry 3, which names these chunks.
 fn meta(chunks: &[ChunkId]) -> Vec<u8> {
-    let position = [&[1][..], &1u64.to_le_bytes(), &2u64.to_le_bytes(), &3u64.to_le_bytes()].concat();
+    let position =
+        [&[1][..], &1u64.to_le_bytes(), &2u64.to_le_bytes(), &3u64.to_le_bytes()].concat();
     let ids: Vec<u8> = chunks
         .iter()
         .flat_map(|id| [&id.volume.get().to_le_bytes()[..], &id.index.get().to_le_bytes()].concat())
@@ -55,7 +56,8 @@ fn meta(chunks: &[ChunkId]) -> Vec<u8> {
     sealed(&[b"SPLCSMET\x02\0\0\0\x05\0\0\0", &position, &[0; 12], &count, &ids, &[0; 4]])
 }
 
-/// A directory with three chunks: one in its place, one whose file is missing, and one that is still in `incoming/`.
+/// A directory with three chunks: one in its place, one whose file is missing, and one that is
+/// still in `incoming/`.
 fn older(dir: &Path) -> PathBuf {
     let replica = dir.join("copysets/5");
     for part in ["chunks", "incoming"] {
@@ -91,8 +93,10 @@ fn chunks_lie_where_they_lay() {
     for _ in 0..2 {
         clean_up(dir.path()).expect("cleans up");
         let names = |dir: &Path| {
-            let mut names: Vec<_> =
-                fs::read_dir(dir).expect("lists").map(|entry| entry.expect("entry").file_name()).collect();
+            let mut names: Vec<_> = fs::read_dir(dir)
+                .expect("lists")
+                .map(|entry| entry.expect("entry").file_name())
+                .collect();
             names.sort();
             names
         };

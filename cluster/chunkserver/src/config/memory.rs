@@ -26,8 +26,9 @@ impl Memory {
 
 fn limit(root: &Path, groups: &str) -> Option<u64> {
     let group = Path::new(groups.lines().find_map(|line| line.strip_prefix("0::/"))?);
-    let limit =
-        |group: &Path| fs::read_to_string(root.join(group).join("memory.max")).ok()?.trim().parse().ok();
+    let limit = |group: &Path| {
+        fs::read_to_string(root.join(group).join("memory.max")).ok()?.trim().parse().ok()
+    };
     group.ancestors().filter_map(limit).min()
 }
 

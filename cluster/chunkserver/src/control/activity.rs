@@ -1,7 +1,8 @@
-//! Tells how fast and how full this disk is: to the metadata server for `spline top`, and as metrics.
+//! Tells how fast and how full this disk is: to the metadata server for `spline top`, and as
+//! metrics.
 //!
-//! [`Activity::run`] loops from start to shutdown. It is apart from the heartbeat, which writes files and so waits for a disk that hangs.
-//! Must not know: copysets, orders.
+//! [`Activity::run`] loops from start to shutdown. It is apart from the heartbeat, which writes
+//! files and so waits for a disk that hangs. Must not know: copysets, orders.
 
 use crate::metrics::Metrics;
 use crate::store::Disk;
@@ -66,13 +67,15 @@ impl Activity {
         let reporting = async {
             // What the start has written belongs to no period.
             self.log.take_syncs();
-            let (mut since, mut bypassed, mut pause) = (Instant::now(), self.written_once.get(), OFTEN);
+            let (mut since, mut bypassed, mut pause) =
+                (Instant::now(), self.written_once.get(), OFTEN);
             loop {
                 let usage = self.disk.slabs.usage();
                 self.used.set(usage.used.try_into().unwrap_or(i64::MAX));
                 self.capacity.set(usage.capacity.try_into().unwrap_or(i64::MAX));
                 tokio::time::sleep(pause).await;
-                let (syncs, total, now) = (self.log.take_syncs(), self.written_once.get(), Instant::now());
+                let (syncs, total, now) =
+                    (self.log.take_syncs(), self.written_once.get(), Instant::now());
                 let report = figures(self.id, syncs, total - bypassed, since, now);
                 (since, bypassed) = (now, total);
                 pause = report_disk(&mds, cluster.as_ref(), report).await;
@@ -83,7 +86,13 @@ impl Activity {
 }
 
 /// The report of a period in which `bypassed` bytes were written outside of the log.
-fn figures(id: ChunkserverId, syncs: Syncs, bypassed: u64, since: Instant, now: Instant) -> pb::DiskActivity {
+fn figures(
+    id: ChunkserverId,
+    syncs: Syncs,
+    bypassed: u64,
+    since: Instant,
+    now: Instant,
+) -> pb::DiskActivity {
     let seconds = (now - since).as_secs_f64();
     let micros = |time: Duration| time.as_micros() as u64;
     let running = syncs.running_since.map(|since| micros(now - since));
@@ -107,7 +116,8 @@ mod tests {
             let it = figures(ChunkserverId::new(1), syncs, 1000, since, since + ms(2000));
             (it.sync_us, it.slowest_sync_us, it.write_bytes_per_second)
         };
-        let busy = Syncs { count: 4, bytes: 3000, time: ms(8), slowest: ms(5), running_since: None };
+        let busy =
+            Syncs { count: 4, bytes: 3000, time: ms(8), slowest: ms(5), running_since: None };
         assert_eq!(told(busy), (Some(2000), Some(5000), 2000));
         assert_eq!(told(Syncs::default()), (None, None, 500));
         let hung = Syncs { running_since: Some(since), ..Syncs::default() };

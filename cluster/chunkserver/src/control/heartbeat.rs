@@ -1,8 +1,9 @@
 //! The heartbeat: reports to the metadata server, and carries out the orders that come back.
 //!
-//! [`Heartbeat::run`] loops from start to shutdown. [`messages`] has the reports and orders, [`transport`] sends them,
-//! [`address_book`] stores what the metadata server has told, [`usage`] keeps reports short. Must not know: generated types, chunk files.
-//! Replicas serve without it. While no metadata server answers, no replica is created, moved or deleted.
+//! [`Heartbeat::run`] loops from start to shutdown. [`messages`] has the reports and orders,
+//! [`transport`] sends them, [`address_book`] stores what the metadata server has told, [`usage`]
+//! keeps reports short. Must not know: generated types, chunk files. Replicas serve without it.
+//! While no metadata server answers, no replica is created, moved or deleted.
 
 pub mod address_book;
 mod eras;
@@ -38,18 +39,21 @@ use transport::{MdsClient, MdsError};
 use usage::{Reported, Usage};
 
 /// The allowed interval between heartbeats. The metadata server chooses one.
-const INTERVAL: std::ops::RangeInclusive<Duration> = Duration::from_millis(50)..=Duration::from_secs(10);
-/// The pause after a heartbeat that nobody answered grows by this much each time, up to the interval. Usually a new metadata leader is
-/// being elected, and it knows nothing of this server before its report.
+const INTERVAL: std::ops::RangeInclusive<Duration> =
+    Duration::from_millis(50)..=Duration::from_secs(10);
+/// The pause after a heartbeat that nobody answered grows by this much each time, up to the
+/// interval. Usually a new metadata leader is being elected, and it knows nothing of this server
+/// before its report.
 const RETRY_STEP: Duration = Duration::from_millis(50);
-/// A removed replica is deleted once it has heard from no leader for this long. A leader that still talks to it relies on it.
+/// A removed replica is deleted once it has heard from no leader for this long. A leader that still
+/// talks to it relies on it.
 const UNHEARD_FOR: Duration = Duration::from_secs(10);
 /// How often the revision of the metadata is saved if nothing else has changed.
 const KEEP_EVERY: Duration = Duration::from_secs(10);
 /// Copysets of which checkpoints are made at once on a full disk.
 const RELIEVED_AT_ONCE: usize = 4;
-/// A member without a vote is removed if so many heartbeats in a row do not name it. A single answer may be older than the
-/// order that added it.
+/// A member without a vote is removed if so many heartbeats in a row do not name it. A single
+/// answer may be older than the order that added it.
 const FORSAKEN_BEATS: u32 = 5;
 
 /// The heartbeat of one chunkserver.
@@ -94,7 +98,8 @@ enum Work {
 /// State that is kept between heartbeats.
 #[derive(Default)]
 struct Memory {
-    /// Copysets with a change under way. The metadata server repeats its orders until it sees them done.
+    /// Copysets with a change under way. The metadata server repeats its orders until it sees them
+    /// done.
     busy: Arc<Mutex<HashSet<(CopysetId, Work)>>>,
     /// Deleted volumes whose removal was ordered. It is reported when it is done.
     reclaims: BTreeMap<CopysetId, BTreeSet<VolumeId>>,
@@ -103,7 +108,8 @@ struct Memory {
     removed: HashMap<CopysetId, Instant>,
     /// Replicas that should be here but do not run.
     absent: BTreeMap<CopysetId, (ReplicaId, Standing)>,
-    /// For members without a vote of copysets that are led here: how many heartbeats in a row did not name them.
+    /// For members without a vote of copysets that are led here: how many heartbeats in a row did
+    /// not name them.
     forsaken: HashMap<(CopysetId, NodeId), u32>,
     /// The copyset that was last relieved.
     relieved: Option<CopysetId>,
@@ -118,7 +124,8 @@ struct Memory {
     was_answered: bool,
     /// Heartbeats in a row that have failed.
     failures: u32,
-    /// Ends the pause when a change of members, leader or snapshots is done, because the next change or a user waits for that report.
+    /// Ends the pause when a change of members, leader or snapshots is done, because the next
+    /// change or a user waits for that report.
     changed: Arc<Notify>,
 }
 
@@ -179,7 +186,8 @@ impl Heartbeat {
         }
     }
 
-    /// Reports until `stop`, while orders wait for the disk. Other orders are ignored; they are repeated.
+    /// Reports until `stop`, while orders wait for the disk. Other orders are ignored; they are
+    /// repeated.
     async fn keep_reporting(
         &self,
         mds: &mut MdsClient,
@@ -209,8 +217,8 @@ impl Heartbeat {
             MdsError::OtherCluster { .. } => tracing::warn!(
                 %error,
                 data_dir = %self.data_dir.display(),
-                "orders of another cluster's metadata server are ignored, replicas keep serving; if their own cluster is gone for \
-                 good, empty data_dir to join the other one"
+                "orders of another cluster's metadata server are ignored, replicas keep serving; \
+                 if their own cluster is gone for good, empty data_dir to join the other one"
             ),
             MdsError::Refused(_) => {
                 tracing::warn!(%error, "no orders from the metadata server, replicas keep serving")
@@ -284,13 +292,15 @@ impl Heartbeat {
         }
         if (is_older || orders.digests.book != had.book) && orders.book != memory.book {
             let places = orders.book.clone();
-            let book = tokio::task::spawn_blocking(move || resolve(&places)).await.unwrap_or_default();
+            let book =
+                tokio::task::spawn_blocking(move || resolve(&places)).await.unwrap_or_default();
             self.server.book.store(Arc::new(book.clone()));
             self.copysets.host().set_addresses(book);
             memory.book = orders.book;
             memory.kept = None;
         }
-        // The level is saved before anything is written in its versions, so that no older build starts here afterwards.
+        // The level is saved before anything is written in its versions, so that no older build
+        // starts here afterwards.
         let level = &self.copysets.disk().level;
         if orders.level > level.get() {
             memory.kept = None;
@@ -309,7 +319,9 @@ impl Heartbeat {
                     }
                     memory.kept = Some((seen, Instant::now()));
                 }
-                Err(error) => tracing::warn!(%error, "could not save what the metadata server has told"),
+                Err(error) => {
+                    tracing::warn!(%error, "could not save what the metadata server has told")
+                }
             }
         }
         self.scrub.ask(orders.scrub);
@@ -325,7 +337,11 @@ impl Heartbeat {
             if let Err(error) =
                 self.copysets.let_go(id, replica, orders.removed.contains(&(id, replica))).await
             {
-                tracing::error!(copyset = %id, error = format!("{error:#}"), "could not delete a replica whose log is damaged");
+                tracing::error!(
+                    copyset = %id,
+                    error = format!("{error:#}"),
+                    "could not delete a replica whose log is damaged"
+                );
             }
         }
         self.drop_forsaken(memory, &orders.operators);
@@ -362,15 +378,20 @@ impl Heartbeat {
         let Assignment { id, replica, joins, .. } = *assignment;
         let copyset = match self.copysets.get(id) {
             Some(copyset) if copyset.group().node() == node_of(replica) => copyset,
-            // Another replica of this copyset is here. If the assigned one joins, the other is removed first. If the
-            // assigned one is a member already, it was here and is lost.
+            // Another replica of this copyset is here. If the assigned one joins, the other is
+            // removed first. If the assigned one is a member already, it was here and is lost.
             Some(_) if joins => return,
             Some(_) => {
                 memory.absent.insert(id, (replica, Standing::Lost));
                 return;
             }
             // The previous replica is being deleted.
-            None if memory.busy.lock().expect("no panic under the lock").contains(&(id, Work::Members)) => {
+            None if memory
+                .busy
+                .lock()
+                .expect("no panic under the lock")
+                .contains(&(id, Work::Members)) =>
+            {
                 return;
             }
             None => match self.create(assignment).await {
@@ -382,7 +403,9 @@ impl Heartbeat {
                 Err(error) => {
                     let error = format!("{error:#}");
                     memory.absent.insert(id, (replica, Standing::Stopped));
-                    return tracing::error!(copyset = %id, error, "assigned replica could not be created");
+                    return tracing::error!(
+                        copyset = %id, error, "assigned replica could not be created"
+                    );
                 }
             },
         };
@@ -396,9 +419,13 @@ impl Heartbeat {
         }
     }
 
-    /// Creates an empty replica if its id was never here, and if it is being added or is one of the copyset's first replicas.
-    /// Any other missing replica has lost what it had promised. It is reported as lost, and then replaced under another id.
-    async fn create(&self, assignment: &Assignment) -> anyhow::Result<Result<Arc<Copyset>, Standing>> {
+    /// Creates an empty replica if its id was never here, and if it is being added or is one of the
+    /// copyset's first replicas. Any other missing replica has lost what it had promised. It is
+    /// reported as lost, and then replaced under another id.
+    async fn create(
+        &self,
+        assignment: &Assignment,
+    ) -> anyhow::Result<Result<Arc<Copyset>, Standing>> {
         let Assignment { id, replica, joins, .. } = *assignment;
         match self.copysets.standing(id, replica) {
             Standing::New if joins || replica.number() == 0 => {
@@ -414,8 +441,8 @@ impl Heartbeat {
         }
     }
 
-    /// Deletes replicas that are no longer members. A replica that no order names is kept, because the metadata server may
-    /// not know it.
+    /// Deletes replicas that are no longer members. A replica that no order names is kept, because
+    /// the metadata server may not know it.
     fn remove(&self, memory: &mut Memory, removed: &[(CopysetId, ReplicaId)]) {
         let now = Instant::now();
         memory.removed.retain(|id, _| removed.iter().any(|(removed, _)| removed == id));
@@ -435,9 +462,15 @@ impl Heartbeat {
             let busy = Arc::clone(&memory.busy);
             self.tasks.spawn(async move {
                 match copysets.remove(id).await {
-                    Ok(()) => tracing::info!(copyset = %id, %replica, "replica deleted, it is no longer a member"),
+                    Ok(()) => tracing::info!(
+                        copyset = %id, %replica, "replica deleted, it is no longer a member"
+                    ),
                     Err(error) => {
-                        tracing::error!(copyset = %id, error = format!("{error:#}"), "could not delete a replica");
+                        tracing::error!(
+                            copyset = %id,
+                            error = format!("{error:#}"),
+                            "could not delete a replica"
+                        );
                     }
                 }
                 busy.lock().expect("no panic under the lock").remove(&(id, Work::Members));
@@ -445,8 +478,9 @@ impl Heartbeat {
         }
     }
 
-    /// Removes members without a vote that no order adds any more: the replacement was given up, perhaps while another
-    /// replica led. Completes changes of voters that such a leader left half done.
+    /// Removes members without a vote that no order adds any more: the replacement was given up,
+    /// perhaps while another replica led. Completes changes of voters that such a leader left half
+    /// done.
     fn drop_forsaken(&self, memory: &mut Memory, operators: &[Operator]) {
         let mut forsaken = HashMap::new();
         for (id, copyset) in self.copysets.all() {
@@ -455,9 +489,13 @@ impl Heartbeat {
                 continue;
             }
             if status.is_joint {
-                self.change(memory, id, Work::Members, "complete a change", |group: Group| async move {
-                    group.change_members(&[], &[]).await
-                });
+                self.change(
+                    memory,
+                    id,
+                    Work::Members,
+                    "complete a change",
+                    |group: Group| async move { group.change_members(&[], &[]).await },
+                );
                 continue;
             }
             let is_ordered = |learner: &NodeId| {
@@ -480,14 +518,21 @@ impl Heartbeat {
                 continue;
             }
             let group = copyset.group().clone();
-            // Runs beside other changes of the copyset, because a change that adds such a member waits until it is removed.
+            // Runs beside other changes of the copyset, because a change that adds such a member
+            // waits until it is removed.
             self.tasks.spawn(async move {
                 match group.change_members(&[], &due).await {
                     Ok(()) => {
-                        tracing::info!(copyset = %id, learners = ?due, "unneeded members without a vote removed");
+                        tracing::info!(
+                            copyset = %id,
+                            learners = ?due,
+                            "unneeded members without a vote removed"
+                        );
                     }
                     Err(error) => {
-                        tracing::warn!(copyset = %id, %error, "members without a vote could not be removed yet");
+                        tracing::warn!(
+                            copyset = %id, %error, "members without a vote could not be removed yet"
+                        );
                     }
                 }
             });
@@ -498,7 +543,8 @@ impl Heartbeat {
     fn operate(&self, memory: &Memory, operator: Operator) {
         match operator {
             Operator::ChangeMembers { copyset, add, remove } => {
-                let [add, remove] = [add, remove].map(|ids| ids.into_iter().map(node_of).collect::<Vec<_>>());
+                let [add, remove] =
+                    [add, remove].map(|ids| ids.into_iter().map(node_of).collect::<Vec<_>>());
                 self.change(
                     memory,
                     copyset,
@@ -515,11 +561,16 @@ impl Heartbeat {
                     "transfer leader",
                     move |group: Group| async move {
                         let status = group.status();
-                        let member =
-                            status.voters.into_iter().filter(|voter| chunkserver_of(*voter) == to).max();
+                        let member = status
+                            .voters
+                            .into_iter()
+                            .filter(|voter| chunkserver_of(*voter) == to)
+                            .max();
                         match member {
                             Some(member) => group.transfer_leadership(member).await,
-                            None => Err(RaftError::Refused(format!("no member there: chunkserver={to}"))),
+                            None => Err(RaftError::Refused(format!(
+                                "no member there: chunkserver={to}"
+                            ))),
                         }
                     },
                 );
@@ -529,14 +580,17 @@ impl Heartbeat {
 
     fn reclaim(&self, memory: &Memory, id: CopysetId, volume: VolumeId) {
         let Some(copyset) = self.copysets.get(id) else { return };
-        let gone = copyset.shared().fence.read().expect("no panic under the lock").is_deleted(volume);
+        let gone =
+            copyset.shared().fence.read().expect("no panic under the lock").is_deleted(volume);
         if gone || !memory.busy.lock().expect("no panic under the lock").insert((id, Work::Space)) {
             return;
         }
         let busy = Arc::clone(&memory.busy);
         self.tasks.spawn(async move {
             if let Err(fault) = copyset.propose(Command::DeleteVolume(volume), Bytes::new()).await {
-                tracing::info!(copyset = %id, %volume, %fault, "could not remove a deleted volume yet");
+                tracing::info!(
+                    copyset = %id, %volume, %fault, "could not remove a deleted volume yet"
+                );
             }
             busy.lock().expect("no panic under the lock").remove(&(id, Work::Space));
         });
@@ -563,7 +617,9 @@ impl Heartbeat {
             let outcome = work(copyset.group().clone()).await;
             match &outcome {
                 Ok(()) => tracing::info!(copyset = %id, what, "copyset changed"),
-                Err(error) => tracing::warn!(copyset = %id, what, %error, "copyset could not be changed yet"),
+                Err(error) => {
+                    tracing::warn!(copyset = %id, what, %error, "copyset could not be changed yet")
+                }
             }
             busy.lock().expect("no panic under the lock").remove(&(id, kind));
             if outcome.is_ok() && kind == Work::Members {
@@ -572,7 +628,8 @@ impl Heartbeat {
         });
     }
 
-    /// If an entry here waits for disk space, clients of this leader wait too. So a replica that has room is asked to lead.
+    /// If an entry here waits for disk space, clients of this leader wait too. So a replica that
+    /// has room is asked to lead.
     fn step_aside(&self, memory: &Memory) {
         let full = self.server.full.load_full();
         for (id, copyset) in self.copysets.all() {
@@ -582,21 +639,29 @@ impl Heartbeat {
             if copyset.group().status().role == Role::Leader {
                 let me = self.id;
                 let full = Arc::clone(&full);
-                self.change(memory, id, Work::Space, "step aside, the disk is full", move |_| async move {
-                    copyset.hand_on_for_room(|id| id != me && !full.contains(&id)).await
-                });
+                self.change(
+                    memory,
+                    id,
+                    Work::Space,
+                    "step aside, the disk is full",
+                    move |_| async move {
+                        copyset.hand_on_for_room(|id| id != me && !full.contains(&id)).await
+                    },
+                );
             }
         }
     }
 
-    /// Makes checkpoints of some copysets, in turn, if changes wait for slots that only checkpoints free.
+    /// Makes checkpoints of some copysets, in turn, if changes wait for slots that only checkpoints
+    /// free.
     fn relieve(&self, memory: &mut Memory) {
         self.copysets.disk().keep_files();
         if !self.copysets.disk().slabs.needs_checkpoints() {
             return;
         }
         let all = self.copysets.all();
-        let after = |(id, _): &&(CopysetId, Arc<Copyset>)| memory.relieved.is_none_or(|last| *id > last);
+        let after =
+            |(id, _): &&(CopysetId, Arc<Copyset>)| memory.relieved.is_none_or(|last| *id > last);
         let (later, before): (Vec<_>, Vec<_>) = all.iter().partition(after);
         let next: Vec<_> =
             later.into_iter().chain(before).map(|(id, _)| *id).take(RELIEVED_AT_ONCE).collect();
@@ -619,7 +684,8 @@ fn retry_after(error: &MdsError, failures: u32, interval: Duration) -> Duration 
 
 fn report_of(id: CopysetId, copyset: &Copyset, memory: &Memory) -> CopysetReport {
     let status = copyset.group().status();
-    let index = |position: Option<spline_raft::LogPosition>| position.map_or(0, |position| position.index);
+    let index =
+        |position: Option<spline_raft::LogPosition>| position.map_or(0, |position| position.index);
     let mut report = CopysetReport {
         id,
         replica: ReplicaId::from_raw(copyset.group().node().0),
@@ -632,7 +698,9 @@ fn report_of(id: CopysetId, copyset: &Copyset, memory: &Memory) -> CopysetReport
         ..CopysetReport::default()
     };
     if report.leader {
-        let ids = |nodes: Vec<NodeId>| nodes.into_iter().map(|node| ReplicaId::from_raw(node.0)).collect();
+        let ids = |nodes: Vec<NodeId>| {
+            nodes.into_iter().map(|node| ReplicaId::from_raw(node.0)).collect()
+        };
         let shared = copyset.shared();
         if status.is_settled && !status.is_joint {
             report.members = ids(status.voters);
@@ -657,8 +725,8 @@ mod tests {
     #[test]
     fn an_unanswered_heartbeat_is_repeated_soon_and_a_refused_one_is_not() {
         let (interval, silence) = (Duration::from_secs(1), MdsError::Unavailable(String::new()));
-        let pauses =
-            [1, 2, 5, u32::MAX].map(|failures| retry_after(&silence, failures, interval).as_millis());
+        let pauses = [1, 2, 5, u32::MAX]
+            .map(|failures| retry_after(&silence, failures, interval).as_millis());
         assert_eq!(pauses, [50, 100, 250, 1000]);
         assert_eq!(retry_after(&MdsError::Refused(String::new()), 1, interval), interval);
     }

@@ -1,7 +1,9 @@
-//! Helps to get lost metadata back: keeps a [`catalogue`] of it, and tells a restored metadata server what the replicas here hold.
+//! Helps to get lost metadata back: keeps a [`catalogue`] of it, and tells a restored metadata
+//! server what the replicas here hold.
 //!
-//! [`RecoveryReporter::run`] loops from start to shutdown, beside the heartbeat, because its messages may be large. [`transport`] sends
-//! them. It changes no replica. Must not know: generated types, what a catalogue contains.
+//! [`RecoveryReporter::run`] loops from start to shutdown, beside the heartbeat, because its
+//! messages may be large. [`transport`] sends them. It changes no replica. Must not know: generated
+//! types, what a catalogue contains.
 
 pub mod catalogue;
 pub mod transport;
@@ -126,7 +128,10 @@ impl RecoveryReporter {
             if let Some(catalogue) = next.keep.take() {
                 let (dir, revision) = (self.data_dir.clone(), catalogue.revision);
                 if let Ok(Err(error)) = spawn_blocking(move || catalogue.save(&dir)).await {
-                    tracing::warn!(%error, "could not keep the catalogue of the metadata, will try with the next one");
+                    tracing::warn!(
+                        %error,
+                        "could not keep the catalogue of the metadata, will try with the next one"
+                    );
                 }
                 kept = revision;
             }
@@ -134,8 +139,8 @@ impl RecoveryReporter {
             if next.census != question.census {
                 told.clear();
             }
-            let is_new =
-                next.census != question.census || (question.copysets.is_empty() && !next.copysets.is_empty());
+            let is_new = next.census != question.census
+                || (question.copysets.is_empty() && !next.copysets.is_empty());
             let is_busy = next.census != 0 && (is_new || has_more || next.wants_catalogue);
             question = next;
             tokio::time::sleep(if is_busy { BUSY_PAUSE } else { PAUSE }).await;
@@ -147,7 +152,8 @@ impl RecoveryReporter {
         spawn_blocking(move || Catalogue::load(&dir)).await.unwrap_or_default()
     }
 
-    /// Adds addresses to the book. Heartbeats bring none until the census ends, which may need them for an election.
+    /// Adds addresses to the book. Heartbeats bring none until the census ends, which may need them
+    /// for an election.
     async fn learn(&self, places: Vec<Place>) {
         if places.is_empty() {
             return;
@@ -181,16 +187,21 @@ impl RecoveryReporter {
         for (id, copyset) in &all {
             // The first entry is written before the first election.
             let status = copyset.group().status();
-            let is_blank = status.last_log.into_iter().chain(status.applied).all(|last| last.index == 0);
+            let is_blank =
+                status.last_log.into_iter().chain(status.applied).all(|last| last.index == 0);
             holdings.replicas.push((*id, copyset.group().node(), is_blank));
         }
         holdings.replicas.extend(
-            self.copysets.unlogged().into_iter().map(|(id, replica)| (id, NodeId(replica.get()), false)),
+            self.copysets
+                .unlogged()
+                .into_iter()
+                .map(|(id, replica)| (id, NodeId(replica.get()), false)),
         );
         let wanted: Vec<_> = all.iter().filter(|(id, _)| question.copysets.contains(id)).collect();
-        let leases =
-            futures_util::future::join_all(wanted.iter().map(|(_, copyset)| copyset.group().read_lease()))
-                .await;
+        let leases = futures_util::future::join_all(
+            wanted.iter().map(|(_, copyset)| copyset.group().read_lease()),
+        )
+        .await;
         for ((id, copyset), lease) in wanted.into_iter().zip(leases) {
             if holdings.inventories.len() == INVENTORIES_MAX {
                 break;
@@ -201,12 +212,21 @@ impl RecoveryReporter {
                 Err(_) => {
                     let is_led = status.role != Role::Leader && copyset.group().is_in_touch();
                     let has_applied = status.applied.is_some_and(|applied| applied.index > 0);
-                    !is_led && has_applied && told.insert(*id, status.applied) != Some(status.applied)
+                    !is_led
+                        && has_applied
+                        && told.insert(*id, status.applied) != Some(status.applied)
                 }
             };
             if is_due {
-                // A lease that has ended meanwhile does no harm: the replica has all that was acknowledged when the census began.
-                holdings.inventories.push(inventory(*id, copyset, status, lease.is_ok(), &question.volumes));
+                // A lease that has ended meanwhile does no harm: the replica has all that was
+                // acknowledged when the census began.
+                holdings.inventories.push(inventory(
+                    *id,
+                    copyset,
+                    status,
+                    lease.is_ok(),
+                    &question.volumes,
+                ));
                 tokio::task::yield_now().await;
             }
         }
@@ -226,7 +246,11 @@ fn inventory(
     for key in store.keys().into_iter().filter(|key| is_wanted(&key.chunk.volume)) {
         let map = store.get(key).map(|chunk| chunk.map());
         let cover = map.as_ref().and_then(|map| map.history.cover.as_deref());
-        volumes.entry(key.chunk.volume).or_default().add(key.chunk.index.get(), cover, key.is_kept());
+        volumes.entry(key.chunk.volume).or_default().add(
+            key.chunk.index.get(),
+            cover,
+            key.is_kept(),
+        );
     }
     let fence = copyset.shared().fence.read().expect("no panic under the lock");
     for (volume, mark) in fence.marks().iter().filter(|(volume, _)| is_wanted(volume)) {
@@ -251,7 +275,10 @@ mod tests {
         stored.add(1, Some(&Cover::ALL), true);
         stored.add(2, Some(&Cover::ALL), false);
         stored.add(3, None, false);
-        assert_eq!((stored.chunks, stored.covers_end, stored.whole), ([(0, 15)].into(), 3, [(0, 4)].into()));
+        assert_eq!(
+            (stored.chunks, stored.covers_end, stored.whole),
+            ([(0, 15)].into(), 3, [(0, 4)].into())
+        );
     }
 
     #[test]

@@ -1,6 +1,8 @@
-//! Reports when the IO thread stands still. Even a call of io_uring can block, for example on a frozen file system.
+//! Reports when the IO thread stands still. Even a call of io_uring can block, for example on a
+//! frozen file system.
 //!
-//! Runs on another thread. It only reports: the followers elect new leaders by their timeouts. Must not know: what the thread does.
+//! Runs on another thread. It only reports: the followers elect new leaders by their timeouts. Must
+//! not know: what the thread does.
 
 use prometheus_client::metrics::gauge::Gauge;
 use std::sync::atomic::AtomicU64;
@@ -26,7 +28,8 @@ pub async fn watch(io: Handle, stalled: Gauge<f64, AtomicU64>) {
             stalled.set(asked.elapsed().as_secs_f64());
             if !std::mem::replace(&mut is_reported, true) {
                 tracing::error!(
-                    "the IO thread stands still, this server answers no requests; check the disk and the kernel's log"
+                    "the IO thread stands still, this server answers no requests; check the disk \
+                     and the kernel's log"
                 );
             }
         }

@@ -1,9 +1,9 @@
 //! One copyset's replica: accepts chunk requests, proposes changes, reads under a lease.
 //!
-//! The service calls this for every chunk request, the heartbeat for reports. Must not know: frames, the
-//! metadata server. Invariants: `acked_is_durable` (a change is answered after its entry was applied),
-//! `fence_before_serve` (a read with a newer epoch first makes that epoch durable through the log; a write has
-//! its epoch in its own entry), `bounded`.
+//! The service calls this for every chunk request, the heartbeat for reports. Must not know:
+//! frames, the metadata server. Invariants: `acked_is_durable` (a change is answered after its
+//! entry was applied), `fence_before_serve` (a read with a newer epoch first makes that epoch
+//! durable through the log; a write has its epoch in its own entry), `bounded`.
 
 mod eras;
 pub mod reads;
@@ -19,7 +19,9 @@ use crate::store::{MapId, Reservation, StoreError};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use spline_raft::{Group, GroupStatus, HostId, NodeId, ProposeError, RaftError, Role};
-use spline_types::{ChunkCommand, ChunkOp, ChunkserverId, Extent, Fault, Invalid, ReplicaId, Unavailable};
+use spline_types::{
+    ChunkCommand, ChunkOp, ChunkserverId, Extent, Fault, Invalid, ReplicaId, Unavailable,
+};
 use std::sync::{Arc, RwLockReadGuard};
 use std::time::Instant;
 use tokio::sync::Semaphore;
@@ -40,7 +42,8 @@ pub enum Outcome {
     Data(Vec<Bytes>),
     /// The allocation, for a status request.
     Extents(Vec<Extent>),
-    /// The encoded cover of a clone's chunk, and the data or encoded extents, if any block of the range is covered.
+    /// The encoded cover of a clone's chunk, and the data or encoded extents, if any block of the
+    /// range is covered.
     Covered(Bytes, Vec<Bytes>),
 }
 
@@ -54,9 +57,11 @@ pub struct Copyset {
     told: ArcSwap<Vec<ReplicaId>>,
     /// Held while an epoch or a seal is logged, so that many reads log it only once.
     fencing: tokio::sync::Mutex<()>,
-    /// Replicas that were asked to lead because a block is damaged here. Held while leadership is handed over.
+    /// Replicas that were asked to lead because a block is damaged here. Held while leadership is
+    /// handed over.
     asked_for_data: tokio::sync::Mutex<Asked>,
-    /// Replicas that were asked to lead because the disk is full here. Held while leadership is handed over.
+    /// Replicas that were asked to lead because the disk is full here. Held while leadership is
+    /// handed over.
     asked_for_room: tokio::sync::Mutex<Asked>,
 }
 
@@ -66,9 +71,9 @@ impl Copyset {
         let filling = repair::fill_lost(Arc::clone(&shared), group.clone(), Arc::clone(&server));
         let freeing = eras::free_space(Arc::clone(&shared), group.clone(), Arc::clone(&server));
         let stop = shared.stop.clone();
-        tokio::spawn(
-            async move { stop.run_until_cancelled(futures_util::future::join(filling, freeing)).await },
-        );
+        tokio::spawn(async move {
+            stop.run_until_cancelled(futures_util::future::join(filling, freeing)).await
+        });
         Self {
             shared,
             group,
@@ -98,8 +103,9 @@ impl Copyset {
         }
     }
 
-    /// Whether `peer` has a replica of this copyset. The log knows that without a metadata server. But an empty replica has no log yet,
-    /// and the log of one that lags may not name its leader, so the metadata server's word counts too.
+    /// Whether `peer` has a replica of this copyset. The log knows that without a metadata server.
+    /// But an empty replica has no log yet, and the log of one that lags may not name its leader,
+    /// so the metadata server's word counts too.
     pub fn is_shared_with(&self, peer: ChunkserverId) -> bool {
         self.told.load().iter().any(|member| member.chunkserver() == peer)
             || self.group.has_member_on(host_of(peer))
@@ -113,8 +119,8 @@ impl Copyset {
     /// Carries out one request.
     ///
     /// # Errors
-    /// `Invalid`; `Fenced`; `NoSpace`; `Unavailable`; `Corrupt` if the block is damaged here and probably on
-    /// the other replicas; `Internal` if the disk has failed.
+    /// `Invalid`; `Fenced`; `NoSpace`; `Unavailable`; `Corrupt` if the block is damaged here and
+    /// probably on the other replicas; `Internal` if the disk has failed.
     pub async fn execute(&self, command: ChunkCommand, payload: Bytes) -> Result<Outcome, Fault> {
         if !fits(&command, payload.len()) {
             return Err(Fault::Invalid(Invalid::Flags));
@@ -139,7 +145,9 @@ impl Copyset {
                 let hashes = Box::pin(self.hashes(repair::peeked(&command), parts)).await;
                 Ok(Outcome::Data(vec![hashes.map_err(fault_of_store)?.encode()]))
             }
-            ChunkOp::Peek if command.range.length() == 0 && command.range.offset() == repair::ASK_DIGEST => {
+            ChunkOp::Peek
+                if command.range.length() == 0 && command.range.offset() == repair::ASK_DIGEST =>
+            {
                 let looked = Box::pin(self.look(repair::peeked(&command)))
                     .await
                     .ok_or(Fault::Unavailable(Unavailable::Overloaded))?;
@@ -151,7 +159,8 @@ impl Copyset {
             // The peer that asked checks the data by how far this replica has applied the log.
             ChunkOp::Peek => {
                 let read =
-                    Box::pin(repair::read(&self.shared, repair::peeked(&command), command.range)).await;
+                    Box::pin(repair::read(&self.shared, repair::peeked(&command), command.range))
+                        .await;
                 read.map_err(fault_of_store)?
                     .map(|data| Outcome::Data(vec![data]))
                     .ok_or(Fault::Invalid(Invalid::Gone))
@@ -180,7 +189,12 @@ impl Copyset {
     ///
     /// # Errors
     /// If the peer tells none.
-    pub async fn hashes_of(&self, peer: NodeId, chunk: MapId, parts: Parts) -> Result<Hashes, Fault> {
+    pub async fn hashes_of(
+        &self,
+        peer: NodeId,
+        chunk: MapId,
+        parts: Parts,
+    ) -> Result<Hashes, Fault> {
         Hashes::there(&self.shared, &self.server, peer, chunk, parts).await
     }
 
@@ -236,8 +250,9 @@ impl Copyset {
         self.propose(Command::Chunk(command), payload).await.map(|()| Outcome::Done)
     }
 
-    /// Reserves space for the parts of the chunk that the command writes for the first time or must copy; `None` if there are none.
-    /// This happens before the command is logged, because every replica must carry out a logged entry.
+    /// Reserves space for the parts of the chunk that the command writes for the first time or must
+    /// copy; `None` if there are none. This happens before the command is logged, because every
+    /// replica must carry out a logged entry.
     fn reserve(&self, command: &ChunkCommand) -> Result<Option<Reservation>, Fault> {
         let store = &self.shared.store;
         let now = self.fence().eras_of(command.chunk.volume).moment(command.view.era);
@@ -264,7 +279,12 @@ impl Copyset {
             return false;
         }
         // A replica that is being added does not count: if its disk is full, it is given up.
-        self.group.status().voters.into_iter().map(chunkserver_of).any(|member| full.contains(&member))
+        self.group
+            .status()
+            .voters
+            .into_iter()
+            .map(chunkserver_of)
+            .any(|member| full.contains(&member))
     }
 
     async fn read(&self, command: ChunkCommand) -> Result<Outcome, Fault> {
@@ -275,8 +295,9 @@ impl Copyset {
                 Box::pin(self.seal(&command)).await?;
                 continue;
             }
-            let has_session =
-                !command.view.snapshot && command.op != ChunkOp::Cover && command.fence.epoch.get() > 0;
+            let has_session = !command.view.snapshot
+                && command.op != ChunkOp::Cover
+                && command.fence.epoch.get() > 0;
             if has_session && self.known_epoch(&command) < command.fence.epoch {
                 // The rare cases are boxed, so that the state of every request stays small.
                 Box::pin(self.log_epoch(&command)).await?;
@@ -299,40 +320,62 @@ impl Copyset {
     }
 
     /// Reads from this replica. Damaged blocks are repaired from the peers.
-    async fn read_repairing(&self, command: ChunkCommand) -> Result<Result<Outcome, Fault>, StoreError> {
+    async fn read_repairing(
+        &self,
+        command: ChunkCommand,
+    ) -> Result<Result<Outcome, Fault>, StoreError> {
         let mut outcome = reads::answer(&self.shared.store, &command).await;
         for _ in 0..REPAIRS {
             let Err(StoreError::Corrupt { chunk, block }) = outcome else { break };
             match Box::pin(self.repair(chunk, block)).await {
                 Ok(()) => outcome = Box::pin(reads::answer(&self.shared.store, &command)).await,
-                // A replica that lags could not lead in place of this one, and the data may not be lost.
-                Err(Unrepaired::NotYet) => return Ok(Err(Fault::Unavailable(Unavailable::Overloaded))),
+                // A replica that lags could not lead in place of this one, and the data may not be
+                // lost.
+                Err(Unrepaired::NotYet) => {
+                    return Ok(Err(Fault::Unavailable(Unavailable::Overloaded)));
+                }
                 Err(Unrepaired::NoSource) => break,
             }
         }
         outcome
     }
 
-    /// Returns the fault of a failed read. A damaged block is not served from here. A replica that was not
-    /// asked recently is asked to lead instead. Only if there is none left is the data reported as damaged.
+    /// Returns the fault of a failed read. A damaged block is not served from here. A replica that
+    /// was not asked recently is asked to lead instead. Only if there is none left is the data
+    /// reported as damaged.
     async fn read_failed(&self, command: &ChunkCommand, error: StoreError) -> Fault {
         if !matches!(error, StoreError::Corrupt { .. }) {
-            tracing::error!(copyset = %self.shared.copyset, chunk = %command.chunk, %error, "could not read a chunk");
+            tracing::error!(
+                copyset = %self.shared.copyset,
+                chunk = %command.chunk,
+                %error,
+                "could not read a chunk"
+            );
             return fault_of_store(error);
         }
         let mut asked = self.asked_for_data.lock().await;
-        // Several reads may fail together. The first of them has then handed over leadership already.
+        // Several reads may fail together. The first of them has then handed over leadership
+        // already.
         if self.group.status().role != Role::Leader {
             return Fault::Unavailable(Unavailable::NotLeader);
         }
-        let Some(next) = asked.next_new(self.successors(), Instant::now()) else { return Fault::Corrupt };
+        let Some(next) = asked.next_new(self.successors(), Instant::now()) else {
+            return Fault::Corrupt;
+        };
         let copyset = self.shared.copyset;
         match self.group.transfer_leadership(next).await {
             Ok(()) => {
-                tracing::warn!(%copyset, to = %next, "leadership handed over because a block is damaged here");
+                tracing::warn!(
+                    %copyset, to = %next, "leadership handed over because a block is damaged here"
+                );
             }
             Err(error) => {
-                tracing::warn!(%copyset, to = %next, %error, "a block is damaged here, but leadership could not be handed over");
+                tracing::warn!(
+                    %copyset,
+                    to = %next,
+                    %error,
+                    "a block is damaged here, but leadership could not be handed over"
+                );
             }
         }
         Fault::Unavailable(Unavailable::NotLeader)
@@ -342,17 +385,21 @@ impl Copyset {
     ///
     /// # Errors
     /// As [`Group::transfer_leadership`].
-    pub async fn hand_on_for_room(&self, has_room: impl Fn(ChunkserverId) -> bool) -> Result<(), RaftError> {
+    pub async fn hand_on_for_room(
+        &self,
+        has_room: impl Fn(ChunkserverId) -> bool,
+    ) -> Result<(), RaftError> {
         let mut asked = self.asked_for_room.lock().await;
-        let successors = self.successors().into_iter().filter(|node| has_room(chunkserver_of(*node)));
+        let successors =
+            self.successors().into_iter().filter(|node| has_room(chunkserver_of(*node)));
         match asked.next(successors, Instant::now()) {
             Some(next) => self.group.transfer_leadership(next).await,
             None => Ok(()),
         }
     }
 
-    /// Returns the voters that this leader can reach. A dead one would leave the copyset without a leader for a
-    /// while.
+    /// Returns the voters that this leader can reach. A dead one would leave the copyset without a
+    /// leader for a while.
     fn successors(&self) -> Vec<NodeId> {
         let GroupStatus { mut voters, leader, .. } = self.group.status();
         voters.retain(|voter| Some(*voter) != leader && self.server.host.is_connected(*voter));
@@ -397,7 +444,8 @@ pub fn host_of(id: ChunkserverId) -> HostId {
     HostId(id.get())
 }
 
-/// Only a lack of disk space becomes `NoSpace`. Any other shortage ends soon, or another server has enough.
+/// Only a lack of disk space becomes `NoSpace`. Any other shortage ends soon, or another server has
+/// enough.
 fn fault_of_store(error: StoreError) -> Fault {
     match error {
         StoreError::Short(shortage) if shortage.is_room() => Fault::NoSpace,
@@ -413,6 +461,8 @@ fn fault_of(error: ProposeError) -> Fault {
         ProposeError::Overloaded => Fault::Unavailable(Unavailable::Overloaded),
         ProposeError::LogFull => Fault::NoSpace,
         // The command may still be carried out, and `Unreachable` tells the client so.
-        ProposeError::Unknown | ProposeError::Stopped => Fault::Unavailable(Unavailable::Unreachable),
+        ProposeError::Unknown | ProposeError::Stopped => {
+            Fault::Unavailable(Unavailable::Unreachable)
+        }
     }
 }

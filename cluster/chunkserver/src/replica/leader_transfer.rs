@@ -1,15 +1,15 @@
-//! Chooses the replica to which a leader hands leadership: one that was never asked, or else the one asked
-//! longest ago.
+//! Chooses the replica to which a leader hands leadership: one that was never asked, or else the
+//! one asked longest ago.
 //!
-//! Used by the copyset, with one list for each reason to hand over. Pure: knows neither raft nor the clock.
-//! Invariants: `bounded` (one entry per recently asked candidate).
+//! Used by the copyset, with one list for each reason to hand over. Pure: knows neither raft nor
+//! the clock. Invariants: `bounded` (one entry per recently asked candidate).
 
 use spline_raft::NodeId;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// How long a candidate counts as recently asked. If leadership comes back within this time, that candidate
-/// could not help either.
+/// How long a candidate counts as recently asked. If leadership comes back within this time, that
+/// candidate could not help either.
 pub const LATELY: Duration = Duration::from_secs(30);
 
 /// The replicas that were asked to lead, and when.
@@ -17,9 +17,13 @@ pub const LATELY: Duration = Duration::from_secs(30);
 pub struct Asked(HashMap<NodeId, Instant>);
 
 impl Asked {
-    /// Returns the candidate that was never asked, or else the one asked longest ago. It counts as asked from
-    /// `now` on.
-    pub fn next(&mut self, candidates: impl IntoIterator<Item = NodeId>, now: Instant) -> Option<NodeId> {
+    /// Returns the candidate that was never asked, or else the one asked longest ago. It counts as
+    /// asked from `now` on.
+    pub fn next(
+        &mut self,
+        candidates: impl IntoIterator<Item = NodeId>,
+        now: Instant,
+    ) -> Option<NodeId> {
         self.0.retain(|_, at| now.saturating_duration_since(*at) < LATELY);
         let next = candidates.into_iter().min_by_key(|node| self.0.get(node).copied())?;
         self.0.insert(next, now);
@@ -27,9 +31,14 @@ impl Asked {
     }
 
     /// Like [`Asked::next`], but only returns a candidate that was not asked [`LATELY`].
-    pub fn next_new(&mut self, candidates: impl IntoIterator<Item = NodeId>, now: Instant) -> Option<NodeId> {
-        let is_new =
-            |node: &NodeId| self.0.get(node).is_none_or(|at| now.saturating_duration_since(*at) >= LATELY);
+    pub fn next_new(
+        &mut self,
+        candidates: impl IntoIterator<Item = NodeId>,
+        now: Instant,
+    ) -> Option<NodeId> {
+        let is_new = |node: &NodeId| {
+            self.0.get(node).is_none_or(|at| now.saturating_duration_since(*at) >= LATELY)
+        };
         let new: Vec<_> = candidates.into_iter().filter(is_new).collect();
         self.next(new, now)
     }

@@ -1,11 +1,11 @@
 //! The copysets of a data directory.
 //!
-//! The directory of a replica is `copysets/<id>/`, or `copysets/<id>.<number>/` if the replica was added later
-//! (see [`directories`]). It has the files `checkpoint` and `maps-<number>`, and while the replica is copied from a
-//! peer also `arriving`.
+//! The directory of a replica is `copysets/<id>/`, or `copysets/<id>.<number>/` if the replica was
+//! added later (see [`directories`]). It has the files `checkpoint` and `maps-<number>`, and while
+//! the replica is copied from a peer also `arriving`.
 //!
-//! Called by the service (look-up) and the heartbeat (create, remove). Must not know: frames, the metadata
-//! server.
+//! Called by the service (look-up) and the heartbeat (create, remove). Must not know: frames, the
+//! metadata server.
 
 pub(crate) mod directories;
 
@@ -40,8 +40,9 @@ pub enum Standing {
     Stopped,
     /// It was here, but its files are gone.
     Lost,
-    /// Its files are here, but its log is gone or damaged, and with it what the replica has promised. The files are kept
-    /// until another replica takes its place, because they may be the last copy.
+    /// Its files are here, but its log is gone or damaged, and with it what the replica has
+    /// promised. The files are kept until another replica takes its place, because they may be the
+    /// last copy.
     Unlogged,
 }
 
@@ -61,9 +62,11 @@ pub struct Copysets {
     running: RwLock<BTreeMap<CopysetId, Arc<Copyset>>>,
     /// What the files of replicas have that were not started yet.
     found: Mutex<BTreeMap<(CopysetId, u32), Found>>,
-    /// The slots of replicas that could not be started. Nobody else may use them as long as the files are there.
+    /// The slots of replicas that could not be started. Nobody else may use them as long as the
+    /// files are there.
     idle: Mutex<BTreeMap<(CopysetId, u32), Vec<Slot>>>,
-    /// Replicas that ran until their logs turned out to be damaged. They too keep their slots as long as the files are there.
+    /// Replicas that ran until their logs turned out to be damaged. They too keep their slots as
+    /// long as the files are there.
     retired: Mutex<BTreeMap<(CopysetId, ReplicaId), Arc<Shared>>>,
 }
 
@@ -93,7 +96,8 @@ impl Copysets {
         }
     }
 
-    /// Reads the files of the newest replica of each copyset, and claims their slots. Then the others can be used. Blocks.
+    /// Reads the files of the newest replica of each copyset, and claims their slots. Then the
+    /// others can be used. Blocks.
     ///
     /// # Errors
     /// If the directory can not be read.
@@ -106,13 +110,20 @@ impl Copysets {
         let all_known = AtomicBool::new(true);
         let load = |&(id, number): &(CopysetId, u32)| {
             if let Err(error) = self.load_found(id, number) {
-                tracing::error!(copyset = %id, number, %error, "files of a replica can not be read, its data is left alone");
+                tracing::error!(
+                    copyset = %id,
+                    number,
+                    %error,
+                    "files of a replica can not be read, its data is left alone"
+                );
                 all_known.store(false, Ordering::Relaxed);
             }
         };
         std::thread::scope(|scope| {
             replicas.chunks(replicas.len().div_ceil(LOADERS).max(1)).try_for_each(|share| {
-                std::thread::Builder::new().spawn_scoped(scope, || share.iter().for_each(load)).map(drop)
+                std::thread::Builder::new()
+                    .spawn_scoped(scope, || share.iter().for_each(load))
+                    .map(drop)
             })
         })?;
         self.disk.slabs.serve(all_known.into_inner());
@@ -128,9 +139,9 @@ impl Copysets {
         Ok(())
     }
 
-    /// Starts the newest replica of each copyset that is found on disk. A replica that can not be started is
-    /// logged and left alone. Files of older replicas are given back. So are logs without a replica, because
-    /// they would keep the log's oldest segments in use.
+    /// Starts the newest replica of each copyset that is found on disk. A replica that can not be
+    /// started is logged and left alone. Files of older replicas are given back. So are logs
+    /// without a replica, because they would keep the log's oldest segments in use.
     ///
     /// # Errors
     /// If the directory can not be read or written.
@@ -149,7 +160,12 @@ impl Copysets {
             if newest.get(&id) != Some(&number) {
                 self.clear_leftovers(id, replica).await?;
             } else if let Err(error) = self.start(id, replica).await {
-                tracing::error!(copyset = %id, number, error = format!("{error:#}"), "replica could not be started");
+                tracing::error!(
+                    copyset = %id,
+                    number,
+                    error = format!("{error:#}"),
+                    "replica could not be started"
+                );
             }
         }
         Ok(())
@@ -160,8 +176,8 @@ impl Copysets {
         let number = replica.number();
         let has_log = self.host.has_log(GroupId(id.get()));
         let gone = self.gone().get(&id).copied();
-        // The log names the copyset, not the replica. Before a replica is created, the log of the previous one
-        // is deleted.
+        // The log names the copyset, not the replica. Before a replica is created, the log of the
+        // previous one is deleted.
         let is_its_log = has_log && (number == 0 || gone == Some(number - 1));
         if self.unlogged.lock().expect("no panic under the lock").contains(&(id, replica)) {
             Standing::Unlogged
@@ -174,15 +190,17 @@ impl Copysets {
         }
     }
 
-    /// Creates and starts an empty replica that was never here. Files of earlier replicas of the copyset are
-    /// removed.
+    /// Creates and starts an empty replica that was never here. Files of earlier replicas of the
+    /// copyset are removed.
     ///
     /// # Errors
     /// If the disk fails or the group can not be started.
     pub async fn create(&self, id: CopysetId, replica: ReplicaId) -> anyhow::Result<Arc<Copyset>> {
         if let Some(before) = replica.number().checked_sub(1) {
             self.forget(id, before).await?;
-            for (_, number) in self.places().await?.replicas.into_iter().filter(|(other, _)| *other == id) {
+            for (_, number) in
+                self.places().await?.replicas.into_iter().filter(|(other, _)| *other == id)
+            {
                 self.clear_leftovers(id, ReplicaId::new(self.id, number)).await?;
             }
         }
@@ -204,7 +222,9 @@ impl Copysets {
     pub async fn forget(&self, id: CopysetId, number: u32) -> anyhow::Result<()> {
         self.bury(id, number).await?;
         let is_newer = |(other, newer): &(CopysetId, u32)| *other == id && *newer > number;
-        if self.host.has_log(GroupId(id.get())) && !self.places().await?.replicas.iter().any(is_newer) {
+        if self.host.has_log(GroupId(id.get()))
+            && !self.places().await?.replicas.iter().any(is_newer)
+        {
             self.host.remove_group(GroupId(id.get())).await?;
         }
         Ok(())
@@ -237,16 +257,24 @@ impl Copysets {
         Ok(())
     }
 
-    /// Stops replicas whose logs have turned out to be damaged. They are [`Standing::Unlogged`] from then on, and so are replaced.
+    /// Stops replicas whose logs have turned out to be damaged. They are [`Standing::Unlogged`]
+    /// from then on, and so are replaced.
     pub async fn retire_damaged(&self) {
-        for (id, copyset) in self.all().into_iter().filter(|(_, copyset)| copyset.group().is_damaged()) {
+        for (id, copyset) in
+            self.all().into_iter().filter(|(_, copyset)| copyset.group().is_damaged())
+        {
             let key = (id, ReplicaId::from_raw(copyset.group().node().0));
-            tracing::error!(copyset = %id, "replica stops: its log is damaged, it will be replaced");
+            tracing::error!(
+                copyset = %id, "replica stops: its log is damaged, it will be replaced"
+            );
             self.running.write().expect("no panic under the lock").remove(&id);
             copyset.shared().stop.cancel();
             copyset.group().shutdown().await;
             self.unlogged.lock().expect("no panic under the lock").insert(key);
-            self.retired.lock().expect("no panic under the lock").insert(key, Arc::clone(copyset.shared()));
+            self.retired
+                .lock()
+                .expect("no panic under the lock")
+                .insert(key, Arc::clone(copyset.shared()));
         }
     }
 
@@ -255,12 +283,18 @@ impl Copysets {
         self.unlogged.lock().expect("no panic under the lock").iter().copied().collect()
     }
 
-    /// Deletes such a replica if another one has taken its place. Until then, deletes only its log, and only if that keeps the log of all
-    /// others from getting shorter. A replica that never made a checkpoint is nothing without its log, and is then deleted too.
+    /// Deletes such a replica if another one has taken its place. Until then, deletes only its log,
+    /// and only if that keeps the log of all others from getting shorter. A replica that never made
+    /// a checkpoint is nothing without its log, and is then deleted too.
     ///
     /// # Errors
     /// If the disk fails.
-    pub async fn let_go(&self, id: CopysetId, replica: ReplicaId, is_replaced: bool) -> anyhow::Result<()> {
+    pub async fn let_go(
+        &self,
+        id: CopysetId,
+        replica: ReplicaId,
+        is_replaced: bool,
+    ) -> anyhow::Result<()> {
         let group = GroupId(id.get());
         if !(is_replaced || self.host.has_log(group) && self.host.is_overgrown()) {
             return Ok(());
@@ -328,9 +362,12 @@ impl Copysets {
                 self.forget(id, replica.number()).await?;
             }
             self.clear_leftovers(id, replica).await?;
-            anyhow::bail!("replica was being removed, its last files are deleted now: copyset={id}");
+            anyhow::bail!(
+                "replica was being removed, its last files are deleted now: copyset={id}"
+            );
         }
-        let known = self.found.lock().expect("no panic under the lock").remove(&(id, replica.number()));
+        let known =
+            self.found.lock().expect("no panic under the lock").remove(&(id, replica.number()));
         let found = match known {
             Some(found) => found,
             None => {
@@ -343,16 +380,28 @@ impl Copysets {
         if found.meta.position.is_some() && !self.host.has_log(GroupId(id.get())) {
             self.unlogged.lock().expect("no panic under the lock").insert((id, replica));
             anyhow::bail!(
-                "its log is gone, and with it what it has promised; it will be replaced: copyset={id}"
+                "its log is gone, and with it what it has promised; it will be replaced: \
+                 copyset={id}"
             );
         }
-        let shared = Arc::new(Shared::new(id, dir, found, Arc::clone(&self.disk), Arc::clone(&self.metrics)));
+        let shared = Arc::new(Shared::new(
+            id,
+            dir,
+            found,
+            Arc::clone(&self.disk),
+            Arc::clone(&self.metrics),
+        ));
         let machine = CopysetMachine::new(Arc::clone(&shared));
-        let group = match self.host.start_group(GroupId(id.get()), node_of(replica), Box::new(machine)).await
+        let group = match self
+            .host
+            .start_group(GroupId(id.get()), node_of(replica), Box::new(machine))
+            .await
         {
             Err(RaftError::Io(error)) if error.kind() == io::ErrorKind::InvalidData => {
                 self.unlogged.lock().expect("no panic under the lock").insert((id, replica));
-                anyhow::bail!("its log is damaged, it will be replaced: copyset={id} error={error}");
+                anyhow::bail!(
+                    "its log is damaged, it will be replaced: copyset={id} error={error}"
+                );
             }
             started => started?,
         };
@@ -369,8 +418,11 @@ impl Copysets {
     async fn clear_leftovers(&self, id: CopysetId, replica: ReplicaId) -> anyhow::Result<()> {
         let (dir, parent) = (self.path(id, replica), self.dir.clone());
         let removed =
-            blocking(move || fs::remove_dir_all(dir).and_then(|()| File::open(parent)?.sync_all())).await;
-        removed.with_context(|| format!("could not remove path={}", self.path(id, replica).display()))?;
+            blocking(move || fs::remove_dir_all(dir).and_then(|()| File::open(parent)?.sync_all()))
+                .await;
+        removed.with_context(|| {
+            format!("could not remove path={}", self.path(id, replica).display())
+        })?;
 
         self.disk.slabs.end_names(self.idle().remove(&(id, replica.number())).unwrap_or_default());
         self.unlogged.lock().expect("no panic under the lock").remove(&(id, replica));
@@ -390,8 +442,8 @@ impl Copysets {
     }
 }
 
-/// Whether there are replicas in the data directory's `copysets`, or none are expected because the log has no records of
-/// any.
+/// Whether there are replicas in the data directory's `copysets`, or none are expected because the
+/// log has no records of any.
 ///
 /// # Errors
 /// If the directory can not be read.

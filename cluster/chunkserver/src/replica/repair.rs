@@ -1,20 +1,22 @@
 //! Repairs damaged blocks with the data of the peers.
 //!
-//! The copyset calls this when a read finds damage, and at its start for chunks of which a slab is missing. Must
-//! not know: who reads, what a session is.
+//! The copyset calls this when a read finds damage, and at its start for chunks of which a slab is
+//! missing. Must not know: who reads, what a session is.
 //!
-//! A matching checksum does not prove that a peer has the right version of a block: all versions of a block that ends
-//! with its own crc32c have the same one. So a block is taken only from a peer that is in the same state as this replica
-//! (`replicas_identical`):
+//! A matching checksum does not prove that a peer has the right version of a block: all versions of
+//! a block that ends with its own crc32c have the same one. So a block is taken only from a peer
+//! that is in the same state as this replica (`replicas_identical`):
 //! - before the peer is asked, it has applied every entry that this replica had begun to apply;
 //! - when it has answered, it has begun no entry that this replica has not applied;
 //! - meanwhile no part of the block was written here.
 //!
-//! The checksum is a second test. It is not known if the block was damaged when a part of it was written, or if its slab is
-//! missing. If no peer passes that test but one has the very bytes that are here, it is the checksum that gets repaired.
+//! The checksum is a second test. It is not known if the block was damaged when a part of it was
+//! written, or if its slab is missing. If no peer passes that test but one has the very bytes that
+//! are here, it is the checksum that gets repaired.
 //!
-//! A map that snapshots keep is repaired from the peer's map with the same key. Where another map of the chunk has the same bytes
-//! already, its slot is shared again, so that a lost slab comes back in the space that it had.
+//! A map that snapshots keep is repaired from the peer's map with the same key. Where another map
+//! of the chunk has the same bytes already, its slot is shared again, so that a lost slab comes
+//! back in the space that it had.
 
 mod hashes;
 
@@ -32,8 +34,8 @@ use futures_util::stream::FuturesUnordered;
 use spline_raft::{Group, GroupStatus, NodeId};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BYTES};
 use spline_types::{
-    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, Epoch, Fault, FenceTag, Seq, Unavailable, View,
-    VolumeId,
+    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, Epoch, Fault, FenceTag, Seq,
+    Unavailable, View, VolumeId,
 };
 use spline_wire::chunk::{Reply, encode_request};
 use spline_wire::{Caller, Kind};
@@ -42,8 +44,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Longest wait for one peer, and for one of the two replicas to catch up with the other. Damage is rare, so
-/// each request makes a new connection.
+/// Longest wait for one peer, and for one of the two replicas to catch up with the other. Damage is
+/// rare, so each request makes a new connection.
 const PEEK_LIMIT: Duration = Duration::from_secs(1);
 /// Longest wait while other blocks of the copyset are repaired.
 const TURN_LIMIT: Duration = Duration::from_secs(5);
@@ -79,11 +81,13 @@ pub struct Progress {
 pub struct Peek {
     /// What was applied before the digest was taken, and begun after.
     pub progress: Progress,
-    /// As [`crate::store::Chunk::content_digest`], with the cover mixed in, and 0 if there is no chunk.
+    /// As [`crate::store::Chunk::content_digest`], with the cover mixed in, and 0 if there is no
+    /// chunk.
     pub digest: u64,
 }
 
-/// The offset in a peek without length that asks for [`Peek`] instead of only [`Progress`]. Older builds ignore it.
+/// The offset in a peek without length that asks for [`Peek`] instead of only [`Progress`]. Older
+/// builds ignore it.
 pub const ASK_DIGEST: u32 = 1;
 
 impl Peek {
@@ -125,11 +129,16 @@ pub fn peeked(&ChunkCommand { chunk, view, .. }: &ChunkCommand) -> MapId {
     if view.snapshot { MapId { chunk, until: view.era } } else { chunk.into() }
 }
 
-/// Reads for a peer, whatever the cover says. `None` if the map is not kept here, not yet or no longer.
+/// Reads for a peer, whatever the cover says. `None` if the map is not kept here, not yet or no
+/// longer.
 ///
 /// # Errors
 /// As [`Chunk::read`].
-pub async fn read(shared: &Arc<Shared>, key: MapId, range: ChunkRange) -> Result<Option<Bytes>, StoreError> {
+pub async fn read(
+    shared: &Arc<Shared>,
+    key: MapId,
+    range: ChunkRange,
+) -> Result<Option<Bytes>, StoreError> {
     let is_there = || !key.is_kept() || shared.store.has(key);
     let was_there = is_there();
     let data = shared.store.read(key, range).await?;
@@ -137,14 +146,21 @@ pub async fn read(shared: &Arc<Shared>, key: MapId, range: ChunkRange) -> Result
 }
 
 /// Asks a peer for the content of a chunk. `None` if it does not answer, or is an older build.
-pub async fn peek(shared: &Shared, server: &ServerState, peer: NodeId, chunk: MapId) -> Option<Peek> {
+pub async fn peek(
+    shared: &Shared,
+    server: &ServerState,
+    peer: NodeId,
+    chunk: MapId,
+) -> Option<Peek> {
     let answer = ask(shared, &server.caller(peer)?, chunk, ChunkRange::new(ASK_DIGEST, 0)?).await?;
     Peek::decode(&answer)
 }
 
 /// Whether a peer answers.
 pub async fn reaches(shared: &Shared, server: &ServerState, peer: NodeId) -> bool {
-    let Some((caller, nothing)) = server.caller(peer).zip(ChunkRange::new(0, 0)) else { return false };
+    let Some((caller, nothing)) = server.caller(peer).zip(ChunkRange::new(0, 0)) else {
+        return false;
+    };
     let chunk = ChunkId { volume: VolumeId::default(), index: ChunkIndex::default() }.into();
     ask(shared, &caller, chunk, nothing).await.is_some()
 }
@@ -152,14 +168,18 @@ pub async fn reaches(shared: &Shared, server: &ServerState, peer: NodeId) -> boo
 impl Progress {
     /// Returns the progress of this replica.
     pub fn of(shared: &Shared, status: &GroupStatus) -> Self {
-        let index =
-            |position: Option<spline_raft::LogPosition>| position.map_or(0, |position| position.index);
+        let index = |position: Option<spline_raft::LogPosition>| {
+            position.map_or(0, |position| position.index)
+        };
         let (applied, end) = (index(status.applied), index(status.last_log));
         let replay_until = shared.replay_until.load(Ordering::Acquire);
         // While the log is applied again, chunks may be newer than the last applied entry.
         let is_replaying = applied < replay_until && applied < end;
-        let begun =
-            shared.begun.load(Ordering::Acquire).max(if is_replaying { replay_until } else { applied });
+        let begun = shared.begun.load(Ordering::Acquire).max(if is_replaying {
+            replay_until
+        } else {
+            applied
+        });
         Self { applied, begun }
     }
 
@@ -188,22 +208,29 @@ pub async fn repair(
     id: MapId,
     block: u32,
 ) -> Result<(), Unrepaired> {
-    let _turn =
-        tokio::time::timeout(TURN_LIMIT, shared.repairing.lock()).await.map_err(|_| Unrepaired::NotYet)?;
+    let _turn = tokio::time::timeout(TURN_LIMIT, shared.repairing.lock())
+        .await
+        .map_err(|_| Unrepaired::NotYet)?;
     let Some(chunk) = shared.store.get(id) else { return Ok(()) };
 
     let damage = Damage { shared, group, chunk, block };
     damage.repair(server).await.unwrap_or_else(|error| {
-        tracing::error!(copyset = %shared.copyset, chunk = %id, block, %error, "could not repair a damaged block");
+        tracing::error!(
+            copyset = %shared.copyset,
+            chunk = %id,
+            block,
+            %error,
+            "could not repair a damaged block"
+        );
         Err(Unrepaired::NoSource)
     })
 }
 
-/// Restores the chunks of which a slab was missing at the start, one chunk of the server at a time. Ends after the
-/// last one.
+/// Restores the chunks of which a slab was missing at the start, one chunk of the server at a time.
+/// Ends after the last one.
 pub async fn fill_lost(shared: Arc<Shared>, group: Group, server: Arc<ServerState>) {
-    // Chunks that were deleted after the checkpoint are not lost. That is known once the log has been applied
-    // again.
+    // Chunks that were deleted after the checkpoint are not lost. That is known once the log has
+    // been applied again.
     while !shared.store.lost().is_empty() && !is_replayed(&shared, &group) {
         tokio::time::sleep(REPLAY_LOOK_EVERY).await;
     }
@@ -211,7 +238,9 @@ pub async fn fill_lost(shared: Arc<Shared>, group: Group, server: Arc<ServerStat
     shared.metrics.lost_chunks.inc_by(lost.len() as u64);
     if !lost.is_empty() {
         let copyset = shared.copyset;
-        tracing::error!(%copyset, chunks = lost.len(), "parts of chunks are missing, they are copied from peers");
+        tracing::error!(
+            %copyset, chunks = lost.len(), "parts of chunks are missing, they are copied from peers"
+        );
     }
     while !lost.is_empty() {
         let mut left = Vec::new();
@@ -266,11 +295,15 @@ impl Damage<'_> {
         let is_unknown = self.chunk.is_unknown(block).await?;
         let begun = self.progress().begun;
 
-        let peers = self.group.status().voters.into_iter().filter(|peer| *peer != self.group.node());
-        let mut answers: FuturesUnordered<_> = peers
-            .filter_map(|peer| Some((peer, server.caller(peer)?)))
-            .map(|(peer, caller)| async move { (peer, self.fetch(&caller, begun, is_unknown).await) })
-            .collect();
+        let peers =
+            self.group.status().voters.into_iter().filter(|peer| *peer != self.group.node());
+        let mut answers: FuturesUnordered<_> =
+            peers
+                .filter_map(|peer| Some((peer, server.caller(peer)?)))
+                .map(|(peer, caller)| async move {
+                    (peer, self.fetch(&caller, begun, is_unknown).await)
+                })
+                .collect();
         let (mut why, mut refused) = (Unrepaired::NoSource, Vec::new());
         while let Some((peer, answer)) = answers.next().await {
             match answer {
@@ -287,7 +320,9 @@ impl Damage<'_> {
         }
 
         // A peer that lags may yet have bytes that match the checksum.
-        for (peer, bytes) in refused.into_iter().filter(|_| !is_unknown && why == Unrepaired::NoSource) {
+        for (peer, bytes) in
+            refused.into_iter().filter(|_| !is_unknown && why == Unrepaired::NoSource)
+        {
             if self.chunk.repair(block, &bytes, Proof::Bytes).await? {
                 self.report(1, peer);
                 return Ok(Ok(()));
@@ -301,11 +336,19 @@ impl Damage<'_> {
     fn report(&self, blocks: usize, peer: NodeId) {
         self.shared.metrics.repaired.inc_by(blocks as u64);
         let (copyset, chunk, block) = (self.shared.copyset, self.chunk.key(), self.block);
-        tracing::warn!(%copyset, %chunk, block, blocks, from = %peer, "damaged blocks were repaired");
+        tracing::warn!(
+            %copyset, %chunk, block, blocks, from = %peer, "damaged blocks were repaired"
+        );
     }
 
-    /// Returns the block as a peer has it after the entry `begun`, with its neighbours if it `is_unknown`: the first block, and the bytes.
-    async fn fetch(&self, peer: &Caller, begun: u64, is_unknown: bool) -> Result<(u32, Bytes), Unrepaired> {
+    /// Returns the block as a peer has it after the entry `begun`, with its neighbours if it
+    /// `is_unknown`: the first block, and the bytes.
+    async fn fetch(
+        &self,
+        peer: &Caller,
+        begun: u64,
+        is_unknown: bool,
+    ) -> Result<(u32, Bytes), Unrepaired> {
         let peek = |offset, length| async move {
             ask(self.shared, peer, self.chunk.key(), ChunkRange::new(offset, length)?).await
         };
@@ -313,7 +356,8 @@ impl Damage<'_> {
         catch_up(begun, there).await?;
 
         let at = self.block * CHUNK_BLOCK_BYTES;
-        // The peer may have damage in another block of the piece. Then only this block is requested.
+        // The peer may have damage in another block of the piece. Then only this block is
+        // requested.
         let piece = is_unknown.then_some((at / PIECE_BYTES * PIECE_BYTES, PIECE_BYTES));
         for (offset, length) in piece.into_iter().chain([(at, CHUNK_BLOCK_BYTES)]) {
             let Some(bytes) = peek(offset, length).await else { continue };
@@ -324,7 +368,8 @@ impl Damage<'_> {
         Err(Unrepaired::NoSource)
     }
 
-    /// Writes what a peer has sent. Returns how many blocks were repaired, or 0 if the damaged one is not among them.
+    /// Writes what a peer has sent. Returns how many blocks were repaired, or 0 if the damaged one
+    /// is not among them.
     async fn store(&self, first: u32, bytes: Bytes, is_unknown: bool) -> Result<usize, StoreError> {
         if !is_unknown {
             return self.chunk.repair(self.block, &bytes, Proof::Checksum).await.map(usize::from);
@@ -353,7 +398,8 @@ async fn catch_up<F: Future<Output = Option<Progress>>>(
     Ok(())
 }
 
-/// Fills unknown blocks from `first` on, if possible with slots of the chunk's other maps. Returns how many.
+/// Fills unknown blocks from `first` on, if possible with slots of the chunk's other maps. Returns
+/// how many.
 async fn fill_sharing(
     shared: &Shared,
     chunk: &Chunk,
@@ -394,16 +440,31 @@ async fn call(
     limit: Duration,
 ) -> Result<Bytes, Fault> {
     let fence = FenceTag { epoch: Epoch::default(), seq: Seq::default(), floor: Seq::default() };
-    let view =
-        if key.is_kept() { View { era: key.until, snapshot: true, layered: false } } else { View::PLAIN };
-    let command =
-        ChunkCommand { copyset: shared.copyset, chunk: key.chunk, op: ChunkOp::Peek, range, fence, view };
+    let view = if key.is_kept() {
+        View { era: key.until, snapshot: true, layered: false }
+    } else {
+        View::PLAIN
+    };
+    let command = ChunkCommand {
+        copyset: shared.copyset,
+        chunk: key.chunk,
+        op: ChunkOp::Peek,
+        range,
+        fence,
+        view,
+    };
     let meta = move |level| encode_request(&command, level);
 
-    // The call runs to its end although another peer has answered first, because a peer logs connections that break off.
+    // The call runs to its end although another peer has answered first, because a peer logs
+    // connections that break off.
     let (caller, deadline) = (caller.clone(), Instant::now() + limit);
-    let called = tokio::spawn(async move { caller.call(Kind::ChunkRequest, meta, payload, deadline).await });
-    let frame = called.await.ok().and_then(Result::ok).ok_or(Fault::Unavailable(Unavailable::Unreachable))?;
+    let called =
+        tokio::spawn(async move { caller.call(Kind::ChunkRequest, meta, payload, deadline).await });
+    let frame = called
+        .await
+        .ok()
+        .and_then(Result::ok)
+        .ok_or(Fault::Unavailable(Unavailable::Unreachable))?;
     Reply::decode(&frame.meta).map_err(|_| Fault::Internal)?.result?;
     Ok(frame.into_payload())
 }

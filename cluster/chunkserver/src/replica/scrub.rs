@@ -1,10 +1,13 @@
-//! Scrubbing: reads every block from the disk and compares it with its checksum, repairs what is damaged, and compares the replicas.
+//! Scrubbing: reads every block from the disk and compares it with its checksum, repairs what is
+//! damaged, and compares the replicas.
 //!
-//! One task of the server. It checks all replicas again and again, slowly. If an operator asks for a check, that one comes first. Must not
-//! know: the metadata server, how a request of an operator arrives.
+//! One task of the server. It checks all replicas again and again, slowly. If an operator asks for
+//! a check, that one comes first. Must not know: the metadata server, how a request of an operator
+//! arrives.
 //!
-//! Every replica checks its own blocks. The leader also compares each chunk with the other replicas. What remains wrong is reported
-//! until a later check finds it sound. The maps that snapshots keep are checked like chunks, and a slot that they share is read once.
+//! Every replica checks its own blocks. The leader also compares each chunk with the other
+//! replicas. What remains wrong is reported until a later check finds it sound. The maps that
+//! snapshots keep are checked like chunks, and a slot that they share is read once.
 
 mod checked_slots;
 mod comparison;
@@ -35,7 +38,8 @@ use tokio_util::sync::CancellationToken;
 const PAUSE: Duration = Duration::from_secs(60);
 /// Pause after something could not be read at all.
 const RETRY: Duration = Duration::from_secs(1);
-/// Longest time for each comparison of a chunk with one replica. A chunk that is written all the time is left to the next check.
+/// Longest time for each comparison of a chunk with one replica. A chunk that is written all the
+/// time is left to the next check.
 const COMPARE_LIMIT: Duration = Duration::from_secs(5);
 /// Longest time that a check waits for replicas that still apply their logs again after a start.
 const REPLAY_LIMIT: Duration = Duration::from_secs(60);
@@ -72,7 +76,8 @@ pub struct Progress {
     pub repaired: u64,
     /// Other replicas of chunks, with other data than the one here.
     pub differing: u64,
-    /// Other replicas of chunks that could not be compared, because they did not answer or the chunk was written all the time.
+    /// Other replicas of chunks that could not be compared, because they did not answer or the
+    /// chunk was written all the time.
     pub uncompared: u64,
     /// Whether the check has ended.
     pub is_done: bool,
@@ -139,7 +144,14 @@ impl Scrub {
     /// Makes the scrubbing of these replicas.
     pub fn new(copysets: Arc<Copysets>, metrics: Arc<Metrics>, background: u64) -> Arc<Self> {
         let (wanted, progress) = (watch::Sender::default(), Mutex::default());
-        Arc::new(Self { copysets, metrics, background, wanted, progress, findings: Mutex::default() })
+        Arc::new(Self {
+            copysets,
+            metrics,
+            background,
+            wanted,
+            progress,
+            findings: Mutex::default(),
+        })
     }
 
     /// Asks for a check. It replaces an older one. Asking again for the same one does nothing.
@@ -203,11 +215,13 @@ impl Scrub {
             *self.lock() = Progress { wanted, total, ..Progress::default() };
             tracing::info!(bytes = total, "checking all blocks, as asked");
         }
-        // After a restart the background check begins elsewhere, so that every replica has its turn.
+        // After a restart the background check begins elsewhere, so that every replica has its
+        // turn.
         let first = if is_asked || all.is_empty() {
             0
         } else {
-            SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.subsec_micros() as usize) % all.len()
+            SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.subsec_micros() as usize)
+                % all.len()
         };
         let mut pass = Pass {
             rate: wanted.rate,
@@ -233,7 +247,9 @@ impl Scrub {
                 }
                 continue;
             }
-            for chunk in copyset.shared().store.keys().into_iter().filter(|key| is_wanted(key.chunk.volume)) {
+            for chunk in
+                copyset.shared().store.keys().into_iter().filter(|key| is_wanted(key.chunk.volume))
+            {
                 let Some(chunk) = copyset.shared().store.visit(chunk) else { continue };
                 let found = self.check_chunk(*id, copyset, &chunk, &mut pass).await;
                 self.findings().note(*id, chunk.key(), &found);
@@ -251,13 +267,15 @@ impl Scrub {
                 }
             }
         }
-        let exists =
-            |id, chunk| self.copysets.get(id).is_some_and(|copyset| copyset.shared().store.has(chunk));
+        let exists = |id, chunk| {
+            self.copysets.get(id).is_some_and(|copyset| copyset.shared().store.has(chunk))
+        };
         self.findings().end_check(is_full && pass.silent.is_empty(), exists);
         if is_asked {
             let mut progress = self.lock();
             progress.is_done = true;
-            let Progress { checked, unread, damaged, repaired, differing, uncompared, .. } = *progress;
+            let Progress { checked, unread, damaged, repaired, differing, uncompared, .. } =
+                *progress;
             tracing::info!(
                 checked,
                 unread,
@@ -289,7 +307,12 @@ impl Scrub {
             let bad = match chunk.verify(blocks).await {
                 Ok(bad) => bad,
                 Err(error) => {
-                    tracing::warn!(copyset = %id, chunk = %chunk.key(), %error, "a chunk can not be checked now");
+                    tracing::warn!(
+                        copyset = %id,
+                        chunk = %chunk.key(),
+                        %error,
+                        "a chunk can not be checked now"
+                    );
                     found.unread += bytes;
                     tokio::time::sleep(RETRY).await;
                     continue;
@@ -298,7 +321,9 @@ impl Scrub {
             for block in bad {
                 found.damaged += 1;
                 self.metrics.checksum_errors.inc();
-                tracing::error!(copyset = %id, chunk = %chunk.key(), block, "a block on the disk is damaged");
+                tracing::error!(
+                    copyset = %id, chunk = %chunk.key(), block, "a block on the disk is damaged"
+                );
                 pass.seen.doubt(block);
                 found.repaired += u64::from(copyset.repair(chunk.key(), block).await.is_ok());
             }
@@ -306,12 +331,14 @@ impl Scrub {
         // The usage counts whole parts.
         let all = parts * u64::from(CHUNK_PART_BYTES);
         found.checked = all.saturating_sub(found.unread);
-        (found.differing, found.uncompared) = self.compare(id, copyset, chunk.key(), read, pass).await;
+        (found.differing, found.uncompared) =
+            self.compare(id, copyset, chunk.key(), read, pass).await;
         found
     }
 
-    /// Compares a chunk with the other replicas. Returns how many have other data, and how many could not be compared. Only the leader
-    /// compares, and a former leader that has found a difference: nobody else can end its finding.
+    /// Compares a chunk with the other replicas. Returns how many have other data, and how many
+    /// could not be compared. Only the leader compares, and a former leader that has found a
+    /// difference: nobody else can end its finding.
     async fn compare(
         &self,
         id: CopysetId,
@@ -351,9 +378,13 @@ impl Scrub {
                 Ok(true) => {
                     differing += 1;
                     tracing::error!(
-                        copyset = %id, %chunk, %peer, by,
-                        "a chunk has other data on another replica, although both match their checksums: the replica that differs \
-                         from all others is wrong, have its chunkserver filled again"
+                        copyset = %id,
+                        %chunk,
+                        %peer,
+                        by,
+                        "a chunk has other data on another replica, although both match their \
+                         checksums: the replica that differs from all others is wrong, have its \
+                         chunkserver filled again"
                     );
                 }
                 Err(_) => {

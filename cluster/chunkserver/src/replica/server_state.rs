@@ -21,7 +21,8 @@ pub struct ServerState {
     pub identity: Identity,
     /// Held while a lost chunk is copied from a peer, so that only one is copied at a time.
     pub filling: tokio::sync::Mutex<()>,
-    /// Held during a checkpoint that frees space. A deletion reaches many copysets at once, and each checkpoint syncs.
+    /// Held during a checkpoint that frees space. A deletion reaches many copysets at once, and
+    /// each checkpoint syncs.
     pub freeing: tokio::sync::Mutex<()>,
 }
 

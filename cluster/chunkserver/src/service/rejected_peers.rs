@@ -1,15 +1,16 @@
-//! Connections that were refused because they were meant for another server. Each is logged once, and reported
-//! to the metadata server for a while.
+//! Connections that were refused because they were meant for another server. Each is logged once,
+//! and reported to the metadata server for a while.
 //!
-//! Written by the service, read by the heartbeat. Must not know: sockets, frames. `bounded`: only the newest
-//! [`KEPT`] are remembered.
+//! Written by the service, read by the heartbeat. Must not know: sockets, frames. `bounded`: only
+//! the newest [`KEPT`] are remembered.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// More entries would not tell more, because the cause is usually one wrong configuration or one moved disk.
+/// More entries would not tell more, because the cause is usually one wrong configuration or one
+/// moved disk.
 const KEPT: usize = 16;
 /// How long a refusal is reported. A process that was refused tries again within a second.
 const LATELY: Duration = Duration::from_secs(10);
@@ -32,7 +33,9 @@ impl RejectedPeers {
     /// Notes a connection that was refused at `now`. Returns whether it should be logged.
     pub fn came(&self, from: IpAddr, reason: &str, now: Instant) -> bool {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(same) = known.iter_mut().find(|known| known.from == from && known.reason == reason) {
+        if let Some(same) =
+            known.iter_mut().find(|known| known.from == from && known.reason == reason)
+        {
             same.last = now;
             let is_due = now.saturating_duration_since(same.told) >= REMIND_EVERY;
             same.told = if is_due { now } else { same.told };
@@ -48,7 +51,8 @@ impl RejectedPeers {
     /// Returns the recent refusals as text.
     pub fn lately(&self, now: Instant) -> Vec<String> {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let lately = known.iter().filter(|known| now.saturating_duration_since(known.last) < LATELY);
+        let lately =
+            known.iter().filter(|known| now.saturating_duration_since(known.last) < LATELY);
         lately.map(|known| format!("from {}: {}", known.from, known.reason)).collect()
     }
 }
@@ -66,7 +70,10 @@ mod tests {
         assert!(!strangers.came(from(1), "another cluster", start + LATELY));
         assert!(strangers.came(from(2), "another cluster", start));
         assert_eq!(strangers.lately(start + LATELY), ["from 10.0.0.1: another cluster"]);
-        assert!(strangers.came(from(1), "another cluster", start + REMIND_EVERY), "it is still there");
+        assert!(
+            strangers.came(from(1), "another cluster", start + REMIND_EVERY),
+            "it is still there"
+        );
         for last in 3..=200 {
             strangers.came(from(last), "another cluster", start);
         }

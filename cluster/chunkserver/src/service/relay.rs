@@ -1,6 +1,7 @@
 //! Relays the connection of a gateway or a worker to a chunkserver that it can not reach itself.
 //!
-//! Called by the service. The caller gains no rights: the target authenticates it as if it had connected directly. Invariants: `bounded`.
+//! Called by the service. The caller gains no rights: the target authenticates it as if it had
+//! connected directly. Invariants: `bounded`.
 
 use crate::metrics::Metrics;
 use crate::replica::copyset::host_of;
@@ -28,7 +29,8 @@ pub async fn serve(
         true => target(request, rights, copysets),
         false => Err(format!("it relays too many connections: limit={RELAYS_MAX}")),
     };
-    let ended = relay::serve(sender, receiver, target, (rights != Rights::All).then_some(caller)).await;
+    let ended =
+        relay::serve(sender, receiver, target, (rights != Rights::All).then_some(caller)).await;
     metrics.relays.dec();
     ended
 }
@@ -42,5 +44,7 @@ fn target(request: &Frame, rights: Rights, copysets: &Copysets) -> Result<Socket
     let is_peer = id.get() != server.identity.party.id
         && copysets.all().iter().any(|(_, copyset)| copyset.is_shared_with(id));
     let address = server.book.load().get(&host_of(id)).map(|address| address.socket);
-    address.filter(|_| is_peer).ok_or_else(|| format!("it shares no copyset with that one: chunkserver={id}"))
+    address
+        .filter(|_| is_peer)
+        .ok_or_else(|| format!("it shares no copyset with that one: chunkserver={id}"))
 }

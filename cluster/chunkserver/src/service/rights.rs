@@ -1,4 +1,5 @@
-//! What the other end of a connection may ask of this chunkserver. The service asks here for each frame.
+//! What the other end of a connection may ask of this chunkserver. The service asks here for each
+//! frame.
 //!
 //! Must not know: how a request is carried out.
 
@@ -15,13 +16,15 @@ pub const ROLES: &[Role] = &[Role::Gateway, Role::Chunkserver, Role::Worker];
 /// What an admitted peer may do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Rights {
-    /// Root, this server's user, or a host that may speak plain text. Nothing proves its id, so a check would only cost.
+    /// Root, this server's user, or a host that may speak plain text. Nothing proves its id, so a
+    /// check would only cost.
     All,
     /// Chunk requests.
     Gateway,
     /// Those of a backup and a flatten: it reads snapshots and fills clones.
     Worker,
-    /// Raft, and a look at a replica to repair or compare its own, in the copysets of which it is a member.
+    /// Raft, and a look at a replica to repair or compare its own, in the copysets of which it is a
+    /// member.
     Chunkserver(ChunkserverId),
 }
 
@@ -33,7 +36,9 @@ impl Rights {
     pub fn of(trust: &Trust, peer: &Peer, from: &Identity) -> Result<Self, String> {
         let role = match role_of(from) {
             // A worker greets as a gateway does.
-            Role::Gateway if !peer.may_act_as(Role::Gateway) && peer.may_act_as(Role::Worker) => Role::Worker,
+            Role::Gateway if !peer.may_act_as(Role::Gateway) && peer.may_act_as(Role::Worker) => {
+                Role::Worker
+            }
             role => role,
         };
         if !peer.may_act_as(role) {
@@ -80,7 +85,9 @@ impl Rights {
         match self {
             Self::All => Ok(()),
             Self::Gateway | Self::Worker => Err(Denial::WrongRole),
-            Self::Chunkserver(id) if copysets.get(copyset).is_some_and(|here| here.is_shared_with(id)) => {
+            Self::Chunkserver(id)
+                if copysets.get(copyset).is_some_and(|here| here.is_shared_with(id)) =>
+            {
                 Ok(())
             }
             Self::Chunkserver(_) => Err(Denial::ForeignGroup),

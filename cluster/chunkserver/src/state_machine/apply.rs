@@ -1,6 +1,7 @@
 //! What each command does to the fence and to the chunks.
 //!
-//! Called by the state machine, for one entry at a time. Must not know: checkpoints, raft snapshots.
+//! Called by the state machine, for one entry at a time. Must not know: checkpoints, raft
+//! snapshots.
 
 use super::{CopysetMachine, Shared, Work, patiently};
 use crate::state_machine::blobs;
@@ -18,7 +19,8 @@ use std::sync::atomic::Ordering;
 type Applied = io::Result<Result<(), Fault>>;
 
 impl CopysetMachine {
-    /// Reads what the changes of a batch need, all at once. One after the other, each would wait for the disk.
+    /// Reads what the changes of a batch need, all at once. One after the other, each would wait
+    /// for the disk.
     pub(super) async fn read_ahead(&self, batch: &[(LogPosition, LogCommand)]) {
         let mut misses = Vec::new();
         for (_, logged) in batch {
@@ -38,7 +40,9 @@ impl CopysetMachine {
         };
         match Command::decode(&logged.meta).map_err(invalid)? {
             Command::Chunk(command) => self.change(position.index, command, logged).await,
-            Command::Fence { volume, epoch } => Ok(self.fence(|fence| fence.advance(volume, epoch))),
+            Command::Fence { volume, epoch } => {
+                Ok(self.fence(|fence| fence.advance(volume, epoch)))
+            }
             Command::DeleteVolume(volume) => {
                 self.fence(|fence| fence.delete(volume));
                 self.shared.ages().forget(volume);
@@ -53,7 +57,9 @@ impl CopysetMachine {
                 let eras = decode_eras(&logged.payload).map_err(invalid)?;
                 // The fence comes first: a reader that misses a map must find its snapshot dead.
                 let living = self.fence(|fence| fence.narrow(volume, before, &eras));
-                self.free(move |shared| shared.store.drop_dead(volume, |era| living.newest_before(era)))
+                self.free(move |shared| {
+                    shared.store.drop_dead(volume, |era| living.newest_before(era))
+                })
             }
             Command::RollBack { volume, snapshot, epoch, era } => {
                 self.roll_back(position.index, volume, snapshot, epoch, era)
@@ -74,13 +80,19 @@ impl CopysetMachine {
             }
         };
         // A discard of a whole empty volume must not take memory.
-        if command.op != ChunkOp::Discard || command.view.layered || shared.store.has(command.chunk) {
+        if command.op != ChunkOp::Discard || command.view.layered || shared.store.has(command.chunk)
+        {
             shared.ages().note(command.chunk, command.range, index);
         }
         let replaying = index <= shared.replay_until.load(Ordering::Acquire);
         let merge = if replaying { shared.replay } else { Merge::Verified };
-        let change =
-            Change { command: &command, payload: &logged.payload, placed: placed(logged), now, merge };
+        let change = Change {
+            command: &command,
+            payload: &logged.payload,
+            placed: placed(logged),
+            now,
+            merge,
+        };
 
         let io = &shared.store.disk().io;
         let carry_out = || async {
@@ -90,7 +102,14 @@ impl CopysetMachine {
         patiently(shared, Work::Entry, carry_out).await
     }
 
-    fn roll_back(&self, index: u64, volume: VolumeId, snapshot: Era, epoch: Epoch, era: Era) -> Applied {
+    fn roll_back(
+        &self,
+        index: u64,
+        volume: VolumeId,
+        snapshot: Era,
+        epoch: Epoch,
+        era: Era,
+    ) -> Applied {
         let now = match self.fence(|fence| fence.begin_rollback(volume, snapshot, epoch, era)) {
             Ok(Some(now)) => now,
             other => return Ok(other.map(drop)),

@@ -1,14 +1,15 @@
-//! Large writes: their data goes to free slots before the log has the entry, and is not written again when the entry is applied.
+//! Large writes: their data goes to free slots before the log has the entry, and is not written
+//! again when the entry is applied.
 //!
-//! The log calls this when it writes an entry, and when it reads one back. The state machine takes the slots. Must not know:
-//! raft, who writes.
+//! The log calls this when it writes an entry, and when it reads one back. The state machine takes
+//! the slots. Must not know: raft, who writes.
 //!
-//! Only whole parts of a chunk go to slots, the rest stays in the log. The checksums of the blocks are in the log with the
-//! numbers of the slots. As long as the log names a slot, nobody changes it, because the log may have to send the entry to a
-//! replica that lags.
+//! Only whole parts of a chunk go to slots, the rest stays in the log. The checksums of the blocks
+//! are in the log with the numbers of the slots. As long as the log names a slot, nobody changes
+//! it, because the log may have to send the entry to a replica that lags.
 //!
-//! Token, little-endian: version u8 | chunk (volume u64, index u32) | first part u16 | part count u16 | slot u32 for each part |
-//! checksum u32 for each block.
+//! Token, little-endian: version u8 | chunk (volume u64, index u32) | first part u16 | part count
+//! u16 | slot u32 for each part | checksum u32 for each block.
 
 use crate::metrics::Metrics;
 use crate::state_machine::command::Command;
@@ -32,7 +33,8 @@ use std::sync::{Arc, Mutex};
 const VERSION: u8 = 1;
 const PART: usize = CHUNK_PART_BYTES as usize;
 const BLOCK: usize = CHUNK_BLOCK_BYTES as usize;
-/// Chunks of which it is known where the last large write ended. Guests seldom write more places in a row at once.
+/// Chunks of which it is known where the last large write ended. Guests seldom write more places in
+/// a row at once.
 const TRAILS_MAX: usize = 1024;
 
 /// Stores the data of large writes in slots.
@@ -103,7 +105,8 @@ impl BlobStore for LargeWrites {
             let slots = self.take_slots(chunk, first, range.len() / PART)?;
             let first_block = first as u32 * PART_BLOCKS;
             let blocks = (first_block..).zip(command.payload[range.clone()].chunks_exact(BLOCK));
-            let sums = blocks.map(|(block, bytes)| checksum::of_block(chunk, block, bytes)).collect();
+            let sums =
+                blocks.map(|(block, bytes)| checksum::of_block(chunk, block, bytes)).collect();
             let slabs = Arc::clone(&self.io.slabs);
             Some(Parts { slabs, chunk, first, slots, sums, is_ended: AtomicBool::default() })
         };
@@ -112,7 +115,10 @@ impl BlobStore for LargeWrites {
             self.write(&mut placed, parts).await;
             let bytes: usize = placed.iter().flatten().map(|parts| parts.slots.len() * PART).sum();
             self.metrics.written_once.inc_by(bytes as u64);
-            placed.into_iter().map(|parts| parts.map(|parts| Arc::new(parts) as Arc<dyn Blob>)).collect()
+            placed
+                .into_iter()
+                .map(|parts| parts.map(|parts| Arc::new(parts) as Arc<dyn Blob>))
+                .collect()
         })
     }
 
@@ -142,8 +148,9 @@ impl LargeWrites {
         let write = async |placed: &mut Option<Parts>, mut data: Bytes| {
             let Some(parts) = placed else { return };
             let runs = parts.slots.chunk_by(|slot, next| next.0 == slot.0 + 1);
-            let writes =
-                Vec::from_iter(runs.map(|run| self.io.write_slots(run[0], data.split_to(run.len() * PART))));
+            let writes = Vec::from_iter(
+                runs.map(|run| self.io.write_slots(run[0], data.split_to(run.len() * PART))),
+            );
 
             // All must have ended before their slots are given up.
             if let Some(error) = join_all(writes).await.into_iter().find_map(Result::err) {
@@ -154,7 +161,10 @@ impl LargeWrites {
         };
 
         let data = commands.iter().map(|(command, range)| command.payload.slice(range.clone()));
-        join_all(Vec::from_iter(placed.iter_mut().zip(data).map(|(placed, data)| write(placed, data)))).await;
+        join_all(Vec::from_iter(
+            placed.iter_mut().zip(data).map(|(placed, data)| write(placed, data)),
+        ))
+        .await;
     }
 }
 
@@ -176,15 +186,16 @@ impl Blob for Parts {
         let mut rest = data.as_mut();
         for run in self.slots.chunk_by(|slot, next| next.0 == slot.0 + 1) {
             let slab = self.slabs.find(run[0]).ok_or_else(damaged)?;
-            let into = rest.split_off_mut(..run.len() * PART).expect("there is a part for each slot");
+            let into =
+                rest.split_off_mut(..run.len() * PART).expect("there is a part for each slot");
             self.slabs.open_file(&slab)?.read_exact_at(into, slab.data_at(run[0]))?;
         }
 
         let data = data.freeze();
         let first = self.first as u32 * PART_BLOCKS;
         let mut blocks = (first..).zip(data.chunks_exact(BLOCK)).zip(&self.sums);
-        let is_sound =
-            blocks.all(|((block, bytes), sum)| checksum::of_block(self.chunk, block, bytes) == *sum);
+        let is_sound = blocks
+            .all(|((block, bytes), sum)| checksum::of_block(self.chunk, block, bytes) == *sum);
         if is_sound && !data.is_empty() { Ok(data) } else { Err(damaged()) }
     }
 
@@ -204,11 +215,13 @@ fn damaged() -> io::Error {
     )
 }
 
-/// Returns the chunk, the part of the payload that covers whole parts of the chunk, and the first of these parts.
+/// Returns the chunk, the part of the payload that covers whole parts of the chunk, and the first
+/// of these parts.
 fn whole_parts(command: &LogCommand) -> Option<(ChunkId, Range<usize>, usize)> {
     let Command::Chunk(chunk) = Command::decode(&command.meta).ok()? else { return None };
     let range = chunk.range;
-    if !matches!(chunk.op, ChunkOp::Write | ChunkOp::Fill) || range.length() as usize != command.payload.len()
+    if !matches!(chunk.op, ChunkOp::Write | ChunkOp::Fill)
+        || range.length() as usize != command.payload.len()
     {
         return None;
     }
@@ -218,7 +231,11 @@ fn whole_parts(command: &LogCommand) -> Option<(ChunkId, Range<usize>, usize)> {
     );
     let start = range.offset();
     (from < to).then(|| {
-        (chunk.chunk, (from - start) as usize..(to - start) as usize, (from / CHUNK_PART_BYTES) as usize)
+        (
+            chunk.chunk,
+            (from - start) as usize..(to - start) as usize,
+            (from / CHUNK_PART_BYTES) as usize,
+        )
     })
 }
 
@@ -227,7 +244,9 @@ fn decode(token: &[u8], slabs: &Arc<Slabs>) -> Result<Parts, String> {
     let short = |_| "token is too short".to_owned();
     let version = body.try_get_u8().map_err(short)?;
     if version != VERSION {
-        return Err(format!("unknown version of a token, upgrade this chunkserver: version={version}"));
+        return Err(format!(
+            "unknown version of a token, upgrade this chunkserver: version={version}"
+        ));
     }
     let volume = VolumeId::new(body.try_get_u64_le().map_err(short)?);
     let index = ChunkIndex::new(body.try_get_u32_le().map_err(short)?);
@@ -239,7 +258,14 @@ fn decode(token: &[u8], slabs: &Arc<Slabs>) -> Result<Parts, String> {
     let slots = (0..count).map(|_| Slot(body.get_u32_le())).collect();
     let sums = (0..count * PART_BLOCKS as usize).map(|_| body.get_u32_le()).collect();
     let chunk = ChunkId { volume, index };
-    Ok(Parts { slabs: Arc::clone(slabs), chunk, first, slots, sums, is_ended: AtomicBool::default() })
+    Ok(Parts {
+        slabs: Arc::clone(slabs),
+        chunk,
+        first,
+        slots,
+        sums,
+        is_ended: AtomicBool::default(),
+    })
 }
 
 const _: () = assert!(SLOT_BYTES == CHUNK_PART_BYTES as u64);

@@ -2,24 +2,27 @@
 //!
 //! Called by the state machine and the snapshot. Must not know: how chunks are stored.
 //!
-//! The file is written under a temporary name, synced, renamed over the old one, and the directory is synced. So after a
-//! crash there is either the old checkpoint or the new one, complete. Fence and maps are exactly those of the position,
-//! because an entry that is applied again must be judged as the first time (`replicas_identical`). The content of the slots
-//! may be newer.
+//! The file is written under a temporary name, synced, renamed over the old one, and the directory
+//! is synced. So after a crash there is either the old checkpoint or the new one, complete. Fence
+//! and maps are exactly those of the position, because an entry that is applied again must be
+//! judged as the first time (`replicas_identical`). The content of the slots may be newer.
 //!
-//! Bytes, little-endian: magic "SPLCSMET" | version u32 | copyset u32 | has position u8 | term u64 | node u64 | index u64 |
-//! membership length u32, bytes | fence | sections | crc32c u32.
+//! Bytes, little-endian: magic "SPLCSMET" | version u32 | copyset u32 | has position u8 | term
+//! u64 | node u64 | index u64 | membership length u32, bytes | fence | sections | crc32c u32.
 //!
 //! Fence: mark count u32, (volume u64, epoch u64, floor u64)* | deleted count u32, (volume u64)*.
 //!
-//! Sections: count u32, (tag u32, length u32, bytes)*. New content gets a new section. A reader must know every section with
-//! an even tag, and skips unknown ones with an odd tag. Tag 1: the boot id of the machine. Tag 2: the chunks, count u32,
-//! (volume u64, index u32, map as in [`crate::store::map`])*. Tag 4, instead of tag 2: the part of a
-//! [map file](super::checkpoint::map_file) that has the chunks, number u64 | bytes u64. A running replica writes tag 4.
-//! Before a kept map stands 0x80 u8 | its end u64. Tag 6, only if a volume was cut: count u32, (volume u64, era u64, first era that the
-//! list does not know u64, snapshot, epoch and era of the last rollback or zeros 3 x u64, count u32, (living snapshot u64)*)*.
+//! Sections: count u32, (tag u32, length u32, bytes)*. New content gets a new section. A reader
+//! must know every section with an even tag, and skips unknown ones with an odd tag. Tag 1: the
+//! boot id of the machine. Tag 2: the chunks, count u32, (volume u64, index u32, map as in
+//! [`crate::store::map`])*. Tag 4, instead of tag 2: the part of a [map
+//! file](super::checkpoint::map_file) that has the chunks, number u64 | bytes u64. A running
+//! replica writes tag 4. Before a kept map stands 0x80 u8 | its end u64. Tag 6, only if a volume
+//! was cut: count u32, (volume u64, era u64, first era that the list does not know u64, snapshot,
+//! epoch and era of the last rollback or zeros 3 x u64, count u32, (living snapshot u64)*)*.
 //!
-//! Versions 1 and 2 were written where each chunk had a file of its own. [`crate::compat`] reads them.
+//! Versions 1 and 2 were written where each chunk had a file of its own. [`crate::compat`] reads
+//! them.
 
 pub mod map_file;
 
@@ -70,7 +73,8 @@ pub struct Meta {
     pub fence: FenceTable,
     /// The chunks that existed.
     pub maps: Maps,
-    /// Boot id of the machine when the checkpoint was made. As long as it has not changed, no block is torn.
+    /// Boot id of the machine when the checkpoint was made. As long as it has not changed, no block
+    /// is torn.
     pub boot: Bytes,
 }
 
@@ -95,8 +99,9 @@ pub fn take_position(body: &mut &[u8]) -> Result<Option<LogPosition>, String> {
 
 /// Returns what a checkpoint names as the machine's boot; empty if that is not available.
 ///
-/// It has a suffix, so that builds without a write buffer take it for another boot. After a kill they expect a checksum to be at most one
-/// merge ahead of its block, and would take other blocks for damaged.
+/// It has a suffix, so that builds without a write buffer take it for another boot. After a kill
+/// they expect a checksum to be at most one merge ahead of its block, and would take other blocks
+/// for damaged.
 pub fn boot_id() -> Bytes {
     let plain = plain_boot_id();
     if plain.is_empty() { plain } else { [&plain[..], b"+buffered"].concat().into() }
@@ -159,7 +164,9 @@ impl Meta {
     pub fn decode(bytes: &[u8], copyset: CopysetId) -> Result<(Self, Prefix), String> {
         let (version, mut body) = checked(bytes, MAGIC, &VERSIONS)?;
         if version < MAPS {
-            return Err(format!("it has an older version and was not taken over: version={version}"));
+            return Err(format!(
+                "it has an older version and was not taken over: version={version}"
+            ));
         }
         let mut meta =
             Self::take_head(&mut body, copyset).map_err(|error| format!("bad content: {error}"))?;
@@ -167,19 +174,24 @@ impl Meta {
         Ok((meta, prefix))
     }
 
-    /// Decodes a file of an older version. Returns the version and the chunks that it names, without maps.
+    /// Decodes a file of an older version. Returns the version and the chunks that it names,
+    /// without maps.
     ///
     /// # Errors
     /// As [`Meta::decode`].
-    pub fn decode_older(bytes: &[u8], copyset: CopysetId) -> Result<(Self, u32, Vec<ChunkId>), String> {
+    pub fn decode_older(
+        bytes: &[u8],
+        copyset: CopysetId,
+    ) -> Result<(Self, u32, Vec<ChunkId>), String> {
         let (version, mut body) = checked(bytes, MAGIC, &VERSIONS)?;
         if version >= MAPS {
             return Err(format!("it has no older version: version={version}"));
         }
         let mut meta =
             Self::take_head(&mut body, copyset).map_err(|error| format!("bad content: {error}"))?;
-        let chunks =
-            (0..take_count(&mut body, 12)?).map(|_| take_chunk(&mut body)).collect::<Result<_, _>>()?;
+        let chunks = (0..take_count(&mut body, 12)?)
+            .map(|_| take_chunk(&mut body))
+            .collect::<Result<_, _>>()?;
         if version >= 2 {
             meta.take_sections(body).map_err(|error| format!("bad content: {error}"))?;
         }
@@ -225,7 +237,8 @@ impl Meta {
         Ok(prefix)
     }
 
-    /// Writes the file durably in `dir`, and the maps that have changed to `map_file`. May be called again after an error.
+    /// Writes the file durably in `dir`, and the maps that have changed to `map_file`. May be
+    /// called again after an error.
     ///
     /// # Errors
     /// If the disk fails or is full.
@@ -241,7 +254,11 @@ impl Meta {
         let section = [number, bytes].map(u64::to_le_bytes).concat();
         replace_file(dir, FILE_NAME, &self.encode_with((MAP_FILE, &section), copyset, level))?;
         if let Err(error) = map_file.remove_others(dir) {
-            tracing::warn!(%copyset, %error, "could not delete an old map file, the next checkpoint tries again");
+            tracing::warn!(
+                %copyset,
+                %error,
+                "could not delete an old map file, the next checkpoint tries again"
+            );
         }
         Ok(())
     }
@@ -271,23 +288,32 @@ impl Meta {
     pub fn open(dir: &Path, copyset: CopysetId) -> io::Result<(Self, MapFile)> {
         let path = dir.join(FILE_NAME);
         let (meta, prefix) = Self::decode(&fs::read(&path)?, copyset).map_err(|why| {
-            io::Error::new(io::ErrorKind::InvalidData, format!("checkpoint: {why} path={}", path.display()))
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("checkpoint: {why} path={}", path.display()),
+            )
         })?;
         Ok((meta, MapFile::load(dir, copyset, prefix)?))
     }
 }
 
-/// Checks a file that begins with `magic` and a version and ends with its crc32c. Returns the version and the
-/// bytes between it and the checksum.
+/// Checks a file that begins with `magic` and a version and ends with its crc32c. Returns the
+/// version and the bytes between it and the checksum.
 ///
 /// # Errors
 /// The reason, if it is not valid.
-pub fn checked<'a>(bytes: &'a [u8], magic: &[u8; 8], versions: &Versions) -> Result<(u32, &'a [u8]), String> {
+pub fn checked<'a>(
+    bytes: &'a [u8],
+    magic: &[u8; 8],
+    versions: &Versions,
+) -> Result<(u32, &'a [u8]), String> {
     let (sealed, crc) = bytes.split_last_chunk::<4>().ok_or("too short")?;
     let mut body = sealed.strip_prefix(magic).ok_or("no magic")?;
     let found = body.try_get_u32_le().map_err(|_| "too short")?;
     let Some(version) = versions.read(found) else {
-        return Err(format!("unknown version, upgrade this chunkserver: version={found} known={versions:?}"));
+        return Err(format!(
+            "unknown version, upgrade this chunkserver: version={found} known={versions:?}"
+        ));
     };
     if crc32c(sealed) != u32::from_le_bytes(*crc) {
         return Err("checksum does not match".into());
@@ -295,7 +321,8 @@ pub fn checked<'a>(bytes: &'a [u8], magic: &[u8; 8], versions: &Versions) -> Res
     Ok((version, body))
 }
 
-/// Replaces a file durably. After a crash it has either the old content or the new, complete. Blocks.
+/// Replaces a file durably. After a crash it has either the old content or the new, complete.
+/// Blocks.
 ///
 /// # Errors
 /// If the disk fails or is full.
@@ -344,9 +371,13 @@ pub fn take_fence(body: &mut &[u8]) -> Result<FenceTable, String> {
 pub fn put_eras(out: &mut Vec<u8>, fence: &FenceTable) {
     put_count(out, fence.eras().len());
     for (volume, Eras { era, living, rolled_back }) in fence.eras() {
-        [volume.get(), era.get(), living.before.get()].into_iter().for_each(|number| out.put_u64_le(number));
+        [volume.get(), era.get(), living.before.get()]
+            .into_iter()
+            .for_each(|number| out.put_u64_le(number));
         let (snapshot, epoch, began) = rolled_back.unwrap_or_default();
-        [snapshot.get(), epoch.get(), began.get()].into_iter().for_each(|number| out.put_u64_le(number));
+        [snapshot.get(), epoch.get(), began.get()]
+            .into_iter()
+            .for_each(|number| out.put_u64_le(number));
         put_count(out, living.eras.len());
         living.eras.iter().for_each(|era| out.put_u64_le(era.get()));
     }
@@ -359,7 +390,8 @@ pub fn put_eras(out: &mut Vec<u8>, fence: &FenceTable) {
 pub fn take_eras(body: &mut &[u8], fence: &mut FenceTable) -> Result<(), String> {
     for _ in 0..take_count(body, 52)? {
         let mut number = || body.try_get_u64_le().map_err(|_| "too short");
-        let (volume, era, before) = (VolumeId::new(number()?), Era::new(number()?), Era::new(number()?));
+        let (volume, era, before) =
+            (VolumeId::new(number()?), Era::new(number()?), Era::new(number()?));
         let rollback = (Era::new(number()?), Epoch::new(number()?), Era::new(number()?));
         let rolled_back = (rollback.2 >= Era::FIRST).then_some(rollback);
         let eras = (0..take_count(body, 8)?).map(|_| Era::new(body.get_u64_le())).collect();
@@ -403,8 +435,8 @@ pub fn put_count(out: &mut Vec<u8>, count: usize) {
     out.put_u32_le(u32::try_from(count).expect("a copyset has fewer than 2^32 of anything"));
 }
 
-/// Takes the number of elements that follow. Each has at least `bytes`, and so many bytes are then known to
-/// exist.
+/// Takes the number of elements that follow. Each has at least `bytes`, and so many bytes are then
+/// known to exist.
 ///
 /// # Errors
 /// If there are too few bytes.
@@ -477,12 +509,20 @@ mod tests {
     #[test]
     fn golden_bytes_of_older_versions() {
         let first = sealed(&[b"SPLCSMET\x01\0\0\0", &head(), &CHUNK]);
-        let second = sealed(&[b"SPLCSMET\x02\0\0\0", &head(), &CHUNK, b"\x01\0\0\0\x01\0\0\0\x04\0\0\0boot"]);
+        let second = sealed(&[
+            b"SPLCSMET\x02\0\0\0",
+            &head(),
+            &CHUNK,
+            b"\x01\0\0\0\x01\0\0\0\x04\0\0\0boot",
+        ]);
         let without_maps = Meta { maps: Maps::new(), ..meta() };
         for (bytes, version, boot) in [(first, 1, Bytes::new()), (second, 2, meta().boot)] {
             let expected = (Meta { boot, ..without_maps.clone() }, version, vec![ID]);
             assert_eq!(Meta::decode_older(&bytes, CopysetId::new(5)), Ok(expected));
-            assert!(Meta::decode(&bytes, CopysetId::new(5)).is_err_and(|why| why.contains("not taken over")));
+            assert!(
+                Meta::decode(&bytes, CopysetId::new(5))
+                    .is_err_and(|why| why.contains("not taken over"))
+            );
         }
     }
 
@@ -505,8 +545,10 @@ mod tests {
 
     #[test]
     fn golden_bytes_of_eras_and_kept_maps() {
-        let mut meta =
-            Meta { maps: [(MapId { chunk: ID, until: Era::new(4) }, Arc::default())].into(), ..meta() };
+        let mut meta = Meta {
+            maps: [(MapId { chunk: ID, until: Era::new(4) }, Arc::default())].into(),
+            ..meta()
+        };
         meta.fence.enter(ID.volume, Era::new(6));
         meta.fence.narrow(ID.volume, Era::new(5), &[Era::new(3)]);
         let golden = sealed(&[
@@ -547,7 +589,9 @@ mod tests {
         assert!(Meta::decode(&bytes, CopysetId::new(6)).is_err());
         let mut newer = bytes;
         newer[8] = 9;
-        assert!(Meta::decode(&newer, CopysetId::new(5)).is_err_and(|why| why.contains("version=9")));
+        assert!(
+            Meta::decode(&newer, CopysetId::new(5)).is_err_and(|why| why.contains("version=9"))
+        );
     }
 
     #[test]
@@ -557,7 +601,13 @@ mod tests {
         Meta::default().save(dir.path(), CopysetId::new(5), Level::FIRST).expect("saves again");
         assert_eq!(Meta::load(dir.path(), CopysetId::new(5)).expect("loads"), Meta::default());
         meta()
-            .record(&mut MapFile::default(), &Newest::new(), dir.path(), CopysetId::new(5), Level::FIRST)
+            .record(
+                &mut MapFile::default(),
+                &Newest::new(),
+                dir.path(),
+                CopysetId::new(5),
+                Level::FIRST,
+            )
             .expect("records");
         assert_eq!(Meta::load(dir.path(), CopysetId::new(5)).expect("loads"), meta());
         let bytes = fs::read(dir.path().join(FILE_NAME)).expect("reads");

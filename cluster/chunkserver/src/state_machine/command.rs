@@ -1,9 +1,11 @@
 //! The commands of a copyset and their answers, encoded for the log.
 //!
-//! The copyset encodes them, the state machine decodes them. Pure. Must not know: the log, chunk files.
+//! The copyset encodes them, the state machine decodes them. Pure. Must not know: the log, chunk
+//! files.
 //!
 //! Meta: version u8 | kind u8 | body. Little-endian.
-//! - Kind 1, chunk: the 64 bytes of `spline_wire::chunk`. The data of a write is the entry's payload.
+//! - Kind 1, chunk: the 64 bytes of `spline_wire::chunk`. The data of a write is the entry's
+//!   payload.
 //! - Kind 2, fence: volume u64 | epoch u64.
 //! - Kind 3, delete volume: volume u64.
 //! - Kind 4, seal: volume u64 | era u64.
@@ -72,7 +74,8 @@ pub enum Command {
 }
 
 impl Command {
-    /// The first level that has this command. The cluster has reached it, even if this server has not heard so yet.
+    /// The first level that has this command. The cluster has reached it, even if this server has
+    /// not heard so yet.
     fn level(&self) -> Level {
         match self {
             Self::Chunk(command) => spline_wire::chunk::level_of(command),
@@ -112,20 +115,23 @@ impl Command {
     pub fn decode(meta: &[u8]) -> Result<Self, String> {
         let (&[version, kind], mut body) = meta.split_first_chunk::<2>().ok_or("too short")?;
         if VERSIONS.read(version.into()).is_none() {
-            return Err(format!("unknown command version, upgrade this chunkserver: version={version}"));
+            return Err(format!(
+                "unknown command version, upgrade this chunkserver: version={version}"
+            ));
         }
         match (kind, body.len()) {
-            (CHUNK, _) => {
-                spline_wire::chunk::decode_request(body).map(Self::Chunk).map_err(|error| error.to_string())
-            }
+            (CHUNK, _) => spline_wire::chunk::decode_request(body)
+                .map(Self::Chunk)
+                .map_err(|error| error.to_string()),
             (FENCE, 16) => Ok(Self::Fence {
                 volume: VolumeId::new(body.get_u64_le()),
                 epoch: Epoch::new(body.get_u64_le()),
             }),
             (DELETE_VOLUME, 8) => Ok(Self::DeleteVolume(VolumeId::new(body.get_u64_le()))),
-            (SEAL, 16) => {
-                Ok(Self::Seal { volume: VolumeId::new(body.get_u64_le()), era: Era::new(body.get_u64_le()) })
-            }
+            (SEAL, 16) => Ok(Self::Seal {
+                volume: VolumeId::new(body.get_u64_le()),
+                era: Era::new(body.get_u64_le()),
+            }),
             (LIVING, 16) => Ok(Self::Living {
                 volume: VolumeId::new(body.get_u64_le()),
                 before: Era::new(body.get_u64_le()),
@@ -156,9 +162,11 @@ pub fn fits(command: &ChunkCommand, payload: usize) -> bool {
             is_whole && (payload == 0 || payload == range.length() as usize)
         }
         ChunkOp::Changes => view.snapshot && payload == size_of::<u64>(),
-        ChunkOp::Read | ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::Status | ChunkOp::Cover => {
-            payload == 0
-        }
+        ChunkOp::Read
+        | ChunkOp::WriteZeroes
+        | ChunkOp::Discard
+        | ChunkOp::Status
+        | ChunkOp::Cover => payload == 0,
         ChunkOp::Peek => payload == 0 || range.length() == 0,
     }
 }
@@ -193,7 +201,8 @@ pub fn encode_answer(result: Result<(), Fault>) -> Answer {
 /// # Errors
 /// The fault in the answer; `Internal` if the answer is not valid.
 pub fn decode_answer(answer: &[u8]) -> Result<(), Fault> {
-    let number = <[u8; 2]>::try_from(answer).map(u16::from_le_bytes).map_err(|_| Fault::Internal)?;
+    let number =
+        <[u8; 2]>::try_from(answer).map(u16::from_le_bytes).map_err(|_| Fault::Internal)?;
     match number {
         0 => Ok(()),
         number => Err(spline_wire::fault::fault_of(number).unwrap_or(Fault::Internal)),
@@ -212,7 +221,10 @@ mod tests {
         let meta = fence.encode(Bytes::new(), Level::FIRST).meta;
         assert_eq!(meta[..], [1, 2, 7, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0]);
         let delete = Command::DeleteVolume(volume);
-        assert_eq!(delete.encode(Bytes::new(), Level::FIRST).meta[..], [1, 3, 7, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(
+            delete.encode(Bytes::new(), Level::FIRST).meta[..],
+            [1, 3, 7, 0, 0, 0, 0, 0, 0, 0]
+        );
         let chunk = Command::Chunk(ChunkCommand {
             copyset: CopysetId::new(1),
             chunk: ChunkId { volume, index: ChunkIndex::new(2) },
@@ -222,7 +234,10 @@ mod tests {
             view: spline_types::View::PLAIN,
         });
         for command in [fence, delete, chunk] {
-            assert_eq!(Command::decode(&command.encode(Bytes::new(), Level::FIRST).meta), Ok(command));
+            assert_eq!(
+                Command::decode(&command.encode(Bytes::new(), Level::FIRST).meta),
+                Ok(command)
+            );
         }
         assert_eq!(chunk.encode(Bytes::new(), Level::FIRST).meta.len(), 66);
         assert_eq!(chunk.encode(Bytes::new(), Level::FIRST).meta[..2], [1, 1]);
@@ -237,8 +252,10 @@ mod tests {
             (Command::Living { volume, before: era }, 5, &[7, 9]),
             (back, 6, &[7, 2, 3, 9]),
         ] {
-            let golden: Vec<u8> =
-                [2, kind].into_iter().chain(numbers.iter().flat_map(|number| number.to_le_bytes())).collect();
+            let golden: Vec<u8> = [2, kind]
+                .into_iter()
+                .chain(numbers.iter().flat_map(|number| number.to_le_bytes()))
+                .collect();
             assert_eq!(command.encode(Bytes::new(), Level::MANAGED).meta, golden);
             assert_eq!(Command::decode(&golden), Ok(command));
         }

@@ -1,15 +1,18 @@
-//! The fence decides which commands come too late to be carried out. Pure; part of the replicated state.
+//! The fence decides which commands come too late to be carried out. Pure; part of the replicated
+//! state.
 //!
-//! Called by the state machine in `apply`, and by the copyset to refuse early. Must not know chunks or time.
-//! Invariants: `one_writer` (an epoch older than the newest one seen is refused), `no_late_duplicate` (a seq
-//! below the highest floor of its epoch is refused), `replicas_identical` (the answer depends on the log
-//! alone).
+//! Called by the state machine in `apply`, and by the copyset to refuse early. Must not know chunks
+//! or time. Invariants: `one_writer` (an epoch older than the newest one seen is refused),
+//! `no_late_duplicate` (a seq below the highest floor of its epoch is refused),
+//! `replicas_identical` (the answer depends on the log alone).
 
 pub mod eras;
 
 use crate::store::history::Moment;
 use eras::{Eras, Living};
-use spline_types::{ChunkCommand, ChunkOp, Epoch, Era, Fault, FenceTag, Invalid, Seq, Unavailable, VolumeId};
+use spline_types::{
+    ChunkCommand, ChunkOp, Epoch, Era, Fault, FenceTag, Invalid, Seq, Unavailable, VolumeId,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What the fence remembers of a volume.
@@ -21,8 +24,9 @@ pub struct Mark {
     pub floor: Seq,
 }
 
-/// The fence of one copyset: a mark and the eras of each volume, and the deleted volumes. Ids of deleted volumes are never
-/// used again. They are kept, so that a late command can not bring a chunk back.
+/// The fence of one copyset: a mark and the eras of each volume, and the deleted volumes. Ids of
+/// deleted volumes are never used again. They are kept, so that a late command can not bring a
+/// chunk back.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct FenceTable {
     marks: BTreeMap<VolumeId, Mark>,
@@ -42,7 +46,8 @@ impl FenceTable {
         self.eras.insert(volume, eras);
     }
 
-    /// Decides about a change of a chunk, and returns when it happens. A fill has no session and begins no era.
+    /// Decides about a change of a chunk, and returns when it happens. A fill has no session and
+    /// begins no era.
     ///
     /// # Errors
     /// As [`FenceTable::judge`].
@@ -65,7 +70,8 @@ impl FenceTable {
         now
     }
 
-    /// As [`Living::narrow`]; returns what lives afterwards. It begins no era, because the gateway may not have cut yet.
+    /// As [`Living::narrow`]; returns what lives afterwards. It begins no era, because the gateway
+    /// may not have cut yet.
     pub fn narrow(&mut self, volume: VolumeId, before: Era, eras: &[Era]) -> Living {
         if !self.is_deleted(volume) {
             self.eras.entry(volume).or_insert(Eras::UNCUT).living.narrow(before, eras);
@@ -73,7 +79,8 @@ impl FenceTable {
         self.eras_of(volume).living.clone()
     }
 
-    /// Decides about a rollback, and returns when it happens; `None` if it has happened or was overtaken.
+    /// Decides about a rollback, and returns when it happens; `None` if it has happened or was
+    /// overtaken.
     ///
     /// # Errors
     /// `Gone` if the snapshot is dead; `Flags` if it is not older than `era`.
@@ -98,14 +105,16 @@ impl FenceTable {
         Ok(Some(self.enter(volume, era)))
     }
 
-    /// Checks whether what a command needs still exists: its snapshot, its volume, or its session. Remembers nothing.
+    /// Checks whether what a command needs still exists: its snapshot, its volume, or its session.
+    /// Remembers nothing.
     ///
     /// # Errors
     /// `Gone` for a snapshot, else `Fenced`.
     pub fn check_view(&self, command: &ChunkCommand) -> Result<(), Fault> {
         let volume = command.chunk.volume;
         if command.view.snapshot {
-            let lives = !self.is_deleted(volume) && self.eras_of(volume).living.has(command.view.era);
+            let lives =
+                !self.is_deleted(volume) && self.eras_of(volume).living.has(command.view.era);
             return if lives { Ok(()) } else { Err(Fault::Invalid(Invalid::Gone)) };
         }
         let has_session = match command.op {
@@ -131,8 +140,9 @@ impl FenceTable {
     /// Decides about a command, and remembers its epoch and floor.
     ///
     /// # Errors
-    /// `Fenced` for an old epoch or a deleted volume. `Unavailable::Unreachable` for an abandoned attempt of
-    /// the current session. No caller waits for that attempt; if one did, it would have to try again.
+    /// `Fenced` for an old epoch or a deleted volume. `Unavailable::Unreachable` for an abandoned
+    /// attempt of the current session. No caller waits for that attempt; if one did, it would have
+    /// to try again.
     pub fn judge(&mut self, volume: VolumeId, tag: FenceTag) -> Result<(), Fault> {
         self.check_epoch(volume, tag.epoch)?;
         let mark = self.marks.entry(volume).or_default();
@@ -211,7 +221,10 @@ mod tests {
     fn a_new_session_starts_its_own_floor() {
         let (mut fence, volume) = (FenceTable::default(), VolumeId::new(1));
         assert_eq!(fence.judge(volume, tag(1, 9, 9)), Ok(()));
-        assert_eq!(fence.judge(volume, tag(1, 8, 1)), Err(Fault::Unavailable(Unavailable::Unreachable)));
+        assert_eq!(
+            fence.judge(volume, tag(1, 8, 1)),
+            Err(Fault::Unavailable(Unavailable::Unreachable))
+        );
         assert_eq!(fence.judge(volume, tag(2, 1, 1)), Ok(()));
         assert_eq!(fence.judge(volume, tag(1, 10, 10)), Err(Fault::Fenced));
         assert_eq!(fence.advance(volume, Epoch::new(3)), Ok(()));

@@ -1,4 +1,5 @@
-//! The state machine without raft: commands applied, checkpoints made, restarts, copies to another server.
+//! The state machine without raft: commands applied, checkpoints made, restarts, copies to another
+//! server.
 
 use super::*;
 use crate::state_machine::command::{Command, decode_answer};
@@ -9,8 +10,8 @@ use futures_util::FutureExt;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use spline_types::{
-    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ClusterLevel, Epoch, Fault, FenceTag, Seq,
-    Unavailable, VolumeId,
+    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ClusterLevel, Epoch, Fault, FenceTag,
+    Seq, Unavailable, VolumeId,
 };
 use std::path::Path;
 
@@ -44,7 +45,12 @@ impl Replica {
         Self { machine: CopysetMachine::new(Arc::clone(&shared)), shared, _running: running }
     }
 
-    async fn apply(&mut self, index: u64, command: Command, payload: &'static [u8]) -> Result<(), Fault> {
+    async fn apply(
+        &mut self,
+        index: u64,
+        command: Command,
+        payload: &'static [u8],
+    ) -> Result<(), Fault> {
         let entry = (at(index), command.encode(Bytes::from_static(payload), Level::FIRST));
         let answers = self.machine.apply(vec![entry]).await.expect("applies");
         decode_answer(&answers[0])
@@ -98,8 +104,8 @@ async fn replay_after_a_crash_judges_and_writes_as_the_first_time() {
     let mut replica = Replica::open(dir.path());
     assert_eq!(replica.machine.checkpoint().position, Some(at(1)));
     assert_eq!(replica.machine.checkpoint().membership[..], *b"members");
-    // If the fence of entry 3 had survived, entry 2 would be refused here, and this replica would differ from
-    // the others.
+    // If the fence of entry 3 had survived, entry 2 would be refused here, and this replica would
+    // differ from the others.
     assert_eq!(replica.apply(2, write(chunk(1, 0), 1, 6, 1, 3), b"two").await, Ok(()));
     assert_eq!(replica.apply(3, write(chunk(1, 0), 1, 8, 8, 4), b"8888").await, Ok(()));
     assert_eq!(replica.apply(4, write(chunk(1, 0), 1, 7, 1, 4), b"late").await, dead);
@@ -119,7 +125,8 @@ async fn a_deleted_volume_stays_deleted() {
     assert_eq!(replica.apply(5, write(chunk(2, 0), 3, 1, 1, 3), b"old").await, Err(Fault::Fenced));
 }
 
-/// Sends at most `limit` of the source's items to a sink of `to`. Returns how many items were requested.
+/// Sends at most `limit` of the source's items to a sink of `to`. Returns how many items were
+/// requested.
 async fn copy(from: &Replica, to: &mut Replica, limit: usize) -> usize {
     let (_, mut source) = from.machine.snapshot_source().expect("source");
     let mut sink = to.machine.snapshot_sink().expect("sink");
@@ -168,7 +175,10 @@ async fn a_replica_is_copied_and_an_interrupted_copy_goes_on() {
         assert_eq!(to.read(chunk(1, index), 6), b"hello\0");
     }
     assert_eq!(to.shared.store.present(), from.shared.store.present());
-    assert!(to.apply(3, write(chunk(1, 0), 2, 9, 1, 3), b"old").await.is_err(), "the fence came along");
+    assert!(
+        to.apply(3, write(chunk(1, 0), 2, 9, 1, 3), b"old").await.is_err(),
+        "the fence came along"
+    );
     assert_eq!(copy(&from, &mut to, 9).await, 0, "equal replicas exchange nothing");
 }
 
@@ -208,8 +218,8 @@ async fn old_entries_that_are_applied_while_a_copy_arrives_do_not_spoil_it() {
     assert!(!dirs[1].path().join(transfer::incoming::FILE_NAME).exists(), "nothing is left over");
 }
 
-/// Makes two replicas in `dirs`. Up to entry 2 they are equal in chunk 1 of volume 1; elsewhere they differ.
-/// The first one has a checkpoint at entry 6.
+/// Makes two replicas in `dirs`. Up to entry 2 they are equal in chunk 1 of volume 1; elsewhere
+/// they differ. The first one has a checkpoint at entry 6.
 async fn unequal(dirs: [&Path; 2]) -> [Replica; 2] {
     let [mut from, mut to] = dirs.map(Replica::open);
     for replica in [&mut from, &mut to] {
@@ -242,7 +252,10 @@ async fn a_snapshot_that_another_transfer_replaced_is_not_installed() {
     let (_, mut source) = from.machine.snapshot_source().expect("source");
     let mut next = to.machine.snapshot_sink().expect("sink");
     next.begin(source.manifest().await.expect("lists")).await.expect("begins");
-    to.machine.installed(from.machine.checkpoint()).await.expect_err("it guards its chunks no more");
+    to.machine
+        .installed(from.machine.checkpoint())
+        .await
+        .expect_err("it guards its chunks no more");
     drop(next);
     for _ in 0..2 {
         assert_eq!(to.shared.store.present(), present);
@@ -267,7 +280,8 @@ async fn a_snapshot_is_adopted_whole_or_not_at_all() {
         if is_saved {
             // The process dies before anything else happens.
             let Checkpoint { position, membership } = from.machine.checkpoint();
-            let meta = Meta { position, membership, fence: staged.fence.clone(), maps, boot: boot_id() };
+            let meta =
+                Meta { position, membership, fence: staged.fence.clone(), maps, boot: boot_id() };
             meta.save(dir, COPYSET, Level::FIRST).expect("saves");
         }
         drop(to);
@@ -349,7 +363,8 @@ async fn a_full_disk_makes_apply_wait_and_not_differ() {
         shared.store.remove(chunk(1, 0));
         shared.store.unsynced().release();
     };
-    let (applied, ()) = tokio::join!(replica.apply(2, write(chunk(1, 1), 1, 2, 1, 3), b"two"), freed);
+    let (applied, ()) =
+        tokio::join!(replica.apply(2, write(chunk(1, 1), 1, 2, 1, 3), b"two"), freed);
     assert_eq!(applied, Ok(()));
     assert_eq!(replica.read(chunk(1, 1), 3), b"two");
 }
@@ -439,7 +454,11 @@ async fn a_chunk_that_was_discarded_since_the_checkpoint_is_not_missed() {
         }
         if taken == 2 {
             replica.checkpoint(7).await;
-            assert_eq!(replica.shared.store.disk().slabs.usage().used, 0, "its space is of use to others");
+            assert_eq!(
+                replica.shared.store.disk().slabs.usage().used,
+                0,
+                "its space is of use to others"
+            );
         }
         drop(replica);
         replica = Replica::open(dir.path());
@@ -449,8 +468,8 @@ async fn a_chunk_that_was_discarded_since_the_checkpoint_is_not_missed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bit_that_flipped_is_found_though_the_log_is_applied_again() {
     use std::os::unix::fs::FileExt;
-    // The bit flips before a part of the block is written, after that, or before the first such write of the
-    // replay.
+    // The bit flips before a part of the block is written, after that, or before the first such
+    // write of the replay.
     for when in 0..3 {
         let dir = tempfile::tempdir().expect("tempdir");
         let mut replica = Replica::open(dir.path());
@@ -465,8 +484,11 @@ async fn a_bit_that_flipped_is_found_though_the_log_is_applied_again() {
             let file = std::fs::OpenOptions::new().write(true).open(&slab);
             file.expect("opens").write_all_at(&[4], at + 100).expect("flips");
         };
-        let parts =
-            [(3, write(ids[0], 1, 3, 1, 3)), (4, write(ids[1], 1, 4, 1, 3)), (5, write(ids[0], 1, 5, 1, 2))];
+        let parts = [
+            (3, write(ids[0], 1, 3, 1, 3)),
+            (4, write(ids[1], 1, 4, 1, 3)),
+            (5, write(ids[0], 1, 5, 1, 2)),
+        ];
         if when != 1 {
             flip();
         }
@@ -506,18 +528,30 @@ async fn a_bit_that_flipped_is_found_though_the_log_is_applied_again() {
 /// The runtime has a single thread. A write that blocked it would stop everything else.
 #[tokio::test]
 async fn a_write_that_is_held_up_holds_up_nobody_else() {
-    let (dir, (open, is_open)) = (tempfile::tempdir().expect("tempdir"), tokio::sync::watch::channel(true));
+    let (dir, (open, is_open)) =
+        (tempfile::tempdir().expect("tempdir"), tokio::sync::watch::channel(true));
     let gate = move |access: spline_disk::Access| {
         let mut is_open = is_open.clone();
-        async move { is_open.wait_for(|is_open| *is_open).await.map(|_| access.bytes).map_err(io::Error::other) }
+        async move {
+            is_open
+                .wait_for(|is_open| *is_open)
+                .await
+                .map(|_| access.bytes)
+                .map_err(io::Error::other)
+        }
     };
-    let running = Running::on(opened(&dir.path().join("pool"), 1, 0), |queue| queue.with_faults(gate));
+    let running =
+        Running::on(opened(&dir.path().join("pool"), 1, 0), |queue| queue.with_faults(gate));
     let mut replica = Replica::on(dir.path(), running);
     assert_eq!(replica.apply(1, write(chunk(1, 0), 1, 1, 1, 4096), &BLOCK).await, Ok(()));
     replica.checkpoint(1).await;
 
     open.send_replace(false);
-    assert_eq!(replica.apply(2, write(chunk(1, 1), 1, 2, 1, 4096), &BLOCK).await, Ok(()), "needs no disk");
+    assert_eq!(
+        replica.apply(2, write(chunk(1, 1), 1, 2, 1, 4096), &BLOCK).await,
+        Ok(()),
+        "needs no disk"
+    );
     let shared = Arc::clone(&replica.shared);
     let mut merging = Box::pin(replica.apply(3, write(chunk(1, 0), 1, 3, 1, 3), b"new"));
     assert!(merging.as_mut().now_or_never().is_none(), "it has to read the rest of its block");

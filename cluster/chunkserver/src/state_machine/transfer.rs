@@ -2,11 +2,13 @@
 //!
 //! Called by raft through the state machine. Must not know: the network, throttling.
 //!
-//! The manifest names every chunk with digests of its pieces, and their [ages](super::transfer::freshness). The receiver asks only for
-//! pieces that differ or are newer than its own, so an interrupted copy continues where it stopped. Arriving data is
-//! collected in [`super::transfer::incoming`], and replaces the old state at once when everything is durable.
-//! So old log entries that are applied meanwhile never touch new content. The fence comes with its position, which is
-//! compared with raft's. [`source`] sends, [`shared_slots`] sees to it that a slot is sent once, [`manifest`] has the formats.
+//! The manifest names every chunk with digests of its pieces, and their
+//! [ages](super::transfer::freshness). The receiver asks only for pieces that differ or are newer
+//! than its own, so an interrupted copy continues where it stopped. Arriving data is collected in
+//! [`super::transfer::incoming`], and replaces the old state at once when everything is durable. So
+//! old log entries that are applied meanwhile never touch new content. The fence comes with its
+//! position, which is compared with raft's. [`source`] sends, [`shared_slots`] sees to it that a
+//! slot is sent once, [`manifest`] has the formats.
 
 pub mod freshness;
 pub mod incoming;
@@ -48,11 +50,16 @@ pub struct Staged {
 }
 
 impl Staged {
-    /// Makes the snapshot durable and puts it in the place of the old state. May be called again after an error.
+    /// Makes the snapshot durable and puts it in the place of the old state. May be called again
+    /// after an error.
     ///
     /// # Errors
     /// If another transfer has begun since, or if the disk fails or is full.
-    pub async fn adopt(&self, shared: &Arc<Shared>, checkpoint: &Checkpoint) -> Result<(), StoreError> {
+    pub async fn adopt(
+        &self,
+        shared: &Arc<Shared>,
+        checkpoint: &Checkpoint,
+    ) -> Result<(), StoreError> {
         let mut incoming = shared.incoming().await;
         incoming.check(self.transfer)?;
         let maps = self.put_together(incoming.persist(&shared.store).await?)?;
@@ -60,7 +67,8 @@ impl Staged {
         let Checkpoint { position, membership } = checkpoint.clone();
         let meta = Meta { position, membership, fence: self.fence.clone(), maps, boot: boot_id() };
         let (to, ages) = (Arc::clone(shared), self.ages.clone());
-        let (meta, ages) = blocking(move || to.record_snapshot(&meta, &ages).map(|()| (meta, ages))).await?;
+        let (meta, ages) =
+            blocking(move || to.record_snapshot(&meta, &ages).map(|()| (meta, ages))).await?;
 
         let (mut chunks, mut shares) = (incoming.take(&shared.dir).await?, Vec::new());
         for (key, map) in meta.maps.iter().filter(|(key, _)| self.recipes.contains_key(key)) {
@@ -78,7 +86,8 @@ impl Staged {
         let shares: Vec<_> = maps.values().cloned().collect();
         for (number, (key, map)) in maps.iter_mut().enumerate() {
             if let Some(recipe) = self.recipes.get(key) {
-                let lacking = || invalid(format!("a snapshot lacks blocks of one of its maps: chunk={key}"));
+                let lacking =
+                    || invalid(format!("a snapshot lacks blocks of one of its maps: chunk={key}"));
                 *map = Arc::new(recipe.follow(&shares[..=number]).ok_or_else(lacking)?);
             }
         }
@@ -124,21 +133,27 @@ impl SnapshotSink for Sink {
     fn write(&mut self, item: u32, data: Bytes) -> BoxFuture<'_, io::Result<()>> {
         let shared = Arc::clone(&self.shared);
         let work = Arc::clone(&self.work);
-        Box::pin(to_completion(async move { work.lock().await.take_item(&shared, item, &data).await }))
+        Box::pin(to_completion(
+            async move { work.lock().await.take_item(&shared, item, &data).await },
+        ))
     }
 
     fn finish(self: Box<Self>) -> BoxFuture<'static, io::Result<()>> {
         Box::pin(to_completion(async move {
             let gathering = std::mem::take(&mut *self.work.lock().await);
             if let Some(id) = gathering.partial.keys().next() {
-                return Err(invalid(format!("snapshot ended before it was received completely: chunk={id}")));
+                return Err(invalid(format!(
+                    "snapshot ended before it was received completely: chunk={id}"
+                )));
             }
-            let Gathering { manifest: Manifest { position, fence, chunks }, transfer, .. } = gathering;
+            let Gathering { manifest: Manifest { position, fence, chunks }, transfer, .. } =
+                gathering;
             let ages = Ages::since(
                 index_of(position),
                 chunks.chunk_by(|one, next| one.id.chunk == next.id.chunk).filter_map(ages_of),
             );
-            let recipes = chunks.into_iter().filter_map(|entry| Some((entry.id, entry.recipe?))).collect();
+            let recipes =
+                chunks.into_iter().filter_map(|entry| Some((entry.id, entry.recipe?))).collect();
             self.shared.incoming().await.check(transfer)?;
             *self.staged.lock().expect("no panic under the lock") =
                 Some(Staged { position, fence, ages, transfer, recipes });
@@ -149,8 +164,12 @@ impl SnapshotSink for Sink {
 
 /// The ages of a chunk. Each of its entries tells those of its own pieces.
 fn ages_of(family: &[Entry]) -> Option<(ChunkId, Changed)> {
-    let newest = |one: Changed, other: Changed| std::array::from_fn(|piece| one[piece].max(other[piece]));
-    Some((family.first()?.id.chunk, family.iter().filter_map(|entry| entry.changed).reduce(newest)?))
+    let newest =
+        |one: Changed, other: Changed| std::array::from_fn(|piece| one[piece].max(other[piece]));
+    Some((
+        family.first()?.id.chunk,
+        family.iter().filter_map(|entry| entry.changed).reduce(newest)?,
+    ))
 }
 
 /// Compares the manifest with the chunks that are here, and returns the missing items.
@@ -170,18 +189,28 @@ async fn begin(shared: &Arc<Shared>, manifest: Manifest) -> io::Result<(Gatherin
         if missing != 0 {
             partial.insert(entry.id, missing);
             wanted.extend(
-                (0..PIECES).filter(|piece| (missing >> piece) & 1 == 1).map(|piece| number * PIECES + piece),
+                (0..PIECES)
+                    .filter(|piece| (missing >> piece) & 1 == 1)
+                    .map(|piece| number * PIECES + piece),
             );
         }
     }
-    incoming.keep_only(&manifest.chunks.iter().map(|entry| entry.id).collect::<BTreeSet<_>>(), &shared.store);
+    incoming.keep_only(
+        &manifest.chunks.iter().map(|entry| entry.id).collect::<BTreeSet<_>>(),
+        &shared.store,
+    );
     let transfer = incoming.begin(manifest.position, &shared.dir).await?;
     incoming.save(&shared.store, &shared.dir, shared.copyset).await?;
     Ok((Gathering { manifest, transfer, partial }, wanted))
 }
 
-/// Puts the most similar chunk that is here among the arriving ones. Returns one bit for each piece that it lacks.
-async fn prepare(shared: &Shared, incoming: &mut Incoming, entry: &Entry) -> Result<u32, StoreError> {
+/// Puts the most similar chunk that is here among the arriving ones. Returns one bit for each piece
+/// that it lacks.
+async fn prepare(
+    shared: &Shared,
+    incoming: &mut Incoming,
+    entry: &Entry,
+) -> Result<u32, StoreError> {
     let (store, applied) = (&shared.store, shared.ages().applied);
     let living = MapId::from(entry.id.chunk);
     let mut best = (store.chunk(entry.id, Arc::default()), entry.pieces);
@@ -189,7 +218,8 @@ async fn prepare(shared: &Shared, incoming: &mut Incoming, entry: &Entry) -> Res
     let arrived = incoming.get(entry.id).or(incoming.get(living)).cloned();
     let stored = store.get(entry.id).or_else(|| store.get(living));
     let mut outcome = Ok(());
-    for (chunk, index) in [(arrived.as_deref(), index_of(incoming.position())), (stored.as_deref(), applied)]
+    for (chunk, index) in
+        [(arrived.as_deref(), index_of(incoming.position())), (stored.as_deref(), applied)]
     {
         let Some(chunk) = chunk.filter(|_| best.1 != 0) else { continue };
         match usable(shared, entry, chunk, index).await {
@@ -204,7 +234,8 @@ async fn prepare(shared: &Shared, incoming: &mut Incoming, entry: &Entry) -> Res
     outcome.map(|()| best.1)
 }
 
-/// Returns those pieces of `chunk` that the entry has too, and one bit for each that is left. The chunk has all changes up to `index`.
+/// Returns those pieces of `chunk` that the entry has too, and one bit for each that is left. The
+/// chunk has all changes up to `index`.
 async fn usable(
     shared: &Shared,
     entry: &Entry,
@@ -214,7 +245,8 @@ async fn usable(
     let copy = Arc::new(chunk.excerpt(entry.id, entry.recipe.iter().flat_map(Recipe::borrowed)));
     // A kept map never changes.
     let index = if chunk.key().is_kept() { u64::MAX } else { index };
-    let wrong = entry.wrong_in(&copy, index).await.inspect_err(|_| shared.store.drop_spare(&copy))?;
+    let wrong =
+        entry.wrong_in(&copy, index).await.inspect_err(|_| shared.store.drop_spare(&copy))?;
     // Whatever stays here counts as up to date in the next transfer.
     for piece in (0..PIECES).filter(|piece| (wrong >> piece) & 1 == 1) {
         copy.give_up(piece * PIECE_BLOCKS..(piece + 1) * PIECE_BLOCKS);
@@ -229,8 +261,8 @@ impl Gathering {
         let id = entry.ok_or_else(|| invalid(format!("no such snapshot item: item={item}")))?.id;
         // An item that arrives twice is harmless.
         let Some(missing) = self.partial.get_mut(&id) else { return Ok(()) };
-        let (sums, data) =
-            decode_item(bytes, piece).map_err(|why| invalid(format!("snapshot item: {why} item={item}")))?;
+        let (sums, data) = decode_item(bytes, piece)
+            .map_err(|why| invalid(format!("snapshot item: {why} item={item}")))?;
         let mut incoming = shared.incoming().await;
         incoming.check(self.transfer)?;
         let Some(chunk) = incoming.get(id) else { return Ok(()) };

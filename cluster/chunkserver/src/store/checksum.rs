@@ -2,7 +2,8 @@
 //!
 //! Called by the store's other modules and by the snapshot. Pure. Must not know files.
 //!
-//! They find damage, but do not identify content: all versions of a block that ends with its own crc32c have one checksum.
+//! They find damage, but do not identify content: all versions of a block that ends with its own
+//! crc32c have one checksum.
 
 use super::map::Map;
 use crc_fast::{CrcAlgorithm, Digest};
@@ -19,9 +20,10 @@ pub fn crc32c(bytes: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(bytes)
 }
 
-/// Returns the checksum of a chunk's block: the crc32c of its 4096 bytes XOR that of its address. So a checksum that lies in a
-/// wrong place does not match. Nor do wrong bytes, unless they have the same crc32c, as blocks have that end with their own. The
-/// result is never 0, which stands for "not allocated", and never [`DAMAGED`].
+/// Returns the checksum of a chunk's block: the crc32c of its 4096 bytes XOR that of its address.
+/// So a checksum that lies in a wrong place does not match. Nor do wrong bytes, unless they have
+/// the same crc32c, as blocks have that end with their own. The result is never 0, which stands for
+/// "not allocated", and never [`DAMAGED`].
 pub fn of_block(id: ChunkId, block: u32, bytes: &[u8]) -> u32 {
     with_address(id, block, crc32c(bytes))
 }
@@ -40,7 +42,8 @@ fn with_address(id: ChunkId, block: u32, crc: u32) -> u32 {
     }
 }
 
-/// CRC-64/NVME of which blocks are there, and of their checksums. It does not depend on where they lie.
+/// CRC-64/NVME of which blocks are there, and of their checksums. It does not depend on where they
+/// lie.
 pub fn digest(map: &Map, table: &[u32]) -> u64 {
     let mut digest = Digest::new(CrcAlgorithm::Crc64Nvme);
     for word in map.words() {
@@ -54,8 +57,8 @@ pub fn digest(map: &Map, table: &[u32]) -> u64 {
     digest.finalize()
 }
 
-/// Returns a digest of the checksums of a chunk. Blocks of zeros count as if they were not there, because a replica may have filled a
-/// hole with them. 0 if there are no others, and only then.
+/// Returns a digest of the checksums of a chunk. Blocks of zeros count as if they were not there,
+/// because a replica may have filled a hole with them. 0 if there are no others, and only then.
 pub fn content_digest(id: ChunkId, map: &Map, table: &[u32]) -> u64 {
     static ZEROS: LazyLock<u32> = LazyLock::new(|| crc32c(&ZERO_BLOCK));
     let mut digest = Digest::new(CrcAlgorithm::Crc64Nvme);
@@ -70,7 +73,8 @@ pub fn content_digest(id: ChunkId, map: &Map, table: &[u32]) -> u64 {
     if is_empty { 0 } else { digest.finalize().max(1) }
 }
 
-/// Returns the crc32c of which of these blocks are there, and of their checksums. 0 if none is there, and only then.
+/// Returns the crc32c of which of these blocks are there, and of their checksums. 0 if none is
+/// there, and only then.
 pub fn piece_digest(map: &Map, table: &[u32], blocks: Range<u32>) -> u32 {
     let mut bytes = Vec::new();
     for block in blocks.filter(|block| map.has(*block)) {

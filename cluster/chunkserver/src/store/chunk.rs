@@ -1,24 +1,28 @@
 //! One chunk: where its blocks lie, their checksums, and what damage means.
 //!
-//! Called by [`super::chunk_store`]. [`writes`] changes content, [`reads`] reads it, [`copies`] shares slots. Must not know: which
-//! copyset it belongs to, what a log is.
+//! Called by [`super::chunk_store`]. [`writes`] changes content, [`reads`] reads it, [`copies`]
+//! shares slots. Must not know: which copyset it belongs to, what a log is.
 //!
-//! Blocks, checksums and the map change in memory. A checkpoint waits until the slabs have blocks and checksums, syncs them, and has the
-//! map as it was when the checkpoint began. After a crash the slots are therefore a mixture: any block written since the last checkpoint
-//! may be old, new or torn, with an old or a new checksum. The log is then applied again from that checkpoint on. The result does not
-//! depend on the mixture, because the last write of each byte is applied again; bytes without one are as the checkpoint left them. Only
-//! one operation reads old bytes: merging a part into a block (read-modify-write). If the old bytes do not match their checksum, the block
-//! is damaged. It is marked [`checksum::DAMAGED`], durably before its bytes change, until it is written whole or filled from a peer. So no
-//! reader ever gets its damaged bytes.
+//! Blocks, checksums and the map change in memory. A checkpoint waits until the slabs have blocks
+//! and checksums, syncs them, and has the map as it was when the checkpoint began. After a crash
+//! the slots are therefore a mixture: any block written since the last checkpoint may be old, new
+//! or torn, with an old or a new checksum. The log is then applied again from that checkpoint on.
+//! The result does not depend on the mixture, because the last write of each byte is applied again;
+//! bytes without one are as the checkpoint left them. Only one operation reads old bytes: merging a
+//! part into a block (read-modify-write). If the old bytes do not match their checksum, the block
+//! is damaged. It is marked [`checksum::DAMAGED`], durably before its bytes change, until it is
+//! written whole or filled from a peer. So no reader ever gets its damaged bytes.
 //!
-//! While the log is applied again, the meaning of a mismatch depends on the crash. After a crash of the machine it means nothing
-//! ([`Merge::Mixed`]). After a crash of the process alone, no block is torn ([`Merge::Kept`]). A merged block reaches its slot only after
-//! its checksum, so the stored checksum is that of the stored block or of a later version. Applying the merges again passes through that
-//! version. A block that does not match is therefore *doubtful* until a log entry makes it match or writes it whole. If none does, it is
-//! damaged.
+//! While the log is applied again, the meaning of a mismatch depends on the crash. After a crash of
+//! the machine it means nothing ([`Merge::Mixed`]). After a crash of the process alone, no block is
+//! torn ([`Merge::Kept`]). A merged block reaches its slot only after its checksum, so the stored
+//! checksum is that of the stored block or of a later version. Applying the merges again passes
+//! through that version. A block that does not match is therefore *doubtful* until a log entry
+//! makes it match or writes it whole. If none does, it is damaged.
 //!
-//! *one_name_to_change*: a slot that anything else names is never changed. The part gets another slot with a copy first.
-//! Repairing is no change: it writes what the checksum says. Invariants: `replicas_identical`.
+//! *one_name_to_change*: a slot that anything else names is never changed. The part gets another
+//! slot with a copy first. Repairing is no change: it writes what the checksum says. Invariants:
+//! `replicas_identical`.
 
 mod copies;
 mod reads;
@@ -45,9 +49,11 @@ const BLOCK: usize = CHUNK_BLOCK_BYTES as usize;
 /// What a checksum mismatch means when a part is merged into a block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Merge {
-    /// Nothing: the log is applied again after the machine crashed, and the slots may be any mixture of old and new.
+    /// Nothing: the log is applied again after the machine crashed, and the slots may be any
+    /// mixture of old and new.
     Mixed,
-    /// Damage, unless a later entry explains it: the log is applied again after only the process crashed.
+    /// Damage, unless a later entry explains it: the log is applied again after only the process
+    /// crashed.
     Kept,
     /// Damage.
     Verified,
@@ -82,7 +88,8 @@ struct State {
     summary: Option<Summary>,
     /// The block that [`Chunk::watch`] was last called for.
     watched: Option<u32>,
-    /// Blocks for which a peer's bytes are out of date: the watched one if it was written since, and damaged ones written in part.
+    /// Blocks for which a peer's bytes are out of date: the watched one if it was written since,
+    /// and damaged ones written in part.
     overlaid: BTreeSet<u32>,
     /// Blocks that match no checksum while the log is applied again after [`Merge::Kept`].
     doubtful: BTreeSet<u32>,
@@ -102,10 +109,20 @@ pub struct Chunk {
 
 impl Chunk {
     /// Makes a chunk from its map, whose slots have a name for it.
-    pub fn new(id: impl Into<MapId>, map: Arc<Map>, io: &Arc<SlotIo>, changes: &Arc<Changes>) -> Self {
+    pub fn new(
+        id: impl Into<MapId>,
+        map: Arc<Map>,
+        io: &Arc<SlotIo>,
+        changes: &Arc<Changes>,
+    ) -> Self {
         let MapId { chunk: id, until } = id.into();
-        let state =
-            State { map, summary: None, watched: None, overlaid: BTreeSet::new(), doubtful: BTreeSet::new() };
+        let state = State {
+            map,
+            summary: None,
+            watched: None,
+            overlaid: BTreeSet::new(),
+            doubtful: BTreeSet::new(),
+        };
         Self {
             id,
             until,
@@ -121,7 +138,8 @@ impl Chunk {
         self.id
     }
 
-    /// Tells reads under way that a slot is given up. Called under the exclusive lock, before the slot's name can end.
+    /// Tells reads under way that a slot is given up. Called under the exclusive lock, before the
+    /// slot's name can end.
     fn note_release(&self) {
         self.releases.fetch_add(1, Ordering::SeqCst);
     }
@@ -129,7 +147,9 @@ impl Chunk {
     /// Returns those of some blocks of one part that are there, from memory.
     fn stored(&self, map: &Map, blocks: &Range<u32>) -> Result<Vec<(u32, Stored)>, StoreError> {
         let there = || blocks.clone().filter(|block| map.has(*block));
-        let (Some(first), Some(last)) = (there().next(), there().next_back()) else { return Ok(Vec::new()) };
+        let (Some(first), Some(last)) = (there().next(), there().next_back()) else {
+            return Ok(Vec::new());
+        };
         let count = (last - first + 1) as usize;
 
         let stored = match map.place(part_of(first)) {
@@ -139,12 +159,14 @@ impl Chunk {
         Ok((first..).zip(stored).filter(|(block, _)| map.has(*block)).collect())
     }
 
-    /// Returns the checksums of some blocks, from memory. Those of blocks that are not there have no meaning.
+    /// Returns the checksums of some blocks, from memory. Those of blocks that are not there have
+    /// no meaning.
     fn sums(&self, map: &Map, blocks: Range<u32>) -> Result<Vec<u32>, StoreError> {
         let (mut sums, mut missed) = (Vec::with_capacity(blocks.len()), BTreeSet::new());
         for Run { blocks, start } in map.runs(blocks) {
             match start {
-                Start::At(slot, skip) => match self.io.sums(Address::new(slot, skip), blocks.len()) {
+                Start::At(slot, skip) => match self.io.sums(Address::new(slot, skip), blocks.len())
+                {
                     Ok(found) => sums.extend(found),
                     Err(_) => missed.extend(Address::new(slot, skip).pages(blocks.len())),
                 },
@@ -161,7 +183,10 @@ impl Chunk {
             let from = (blocks.start * CHUNK_BLOCK_BYTES).max(range.offset());
             let to = (blocks.end * CHUNK_BLOCK_BYTES).min(range.end());
             let hole = start == Start::Nowhere;
-            Extent::push_merged(&mut list, Extent { length: u64::from(to - from), hole, zero: hole });
+            Extent::push_merged(
+                &mut list,
+                Extent { length: u64::from(to - from), hole, zero: hole },
+            );
         }
         list
     }
@@ -226,24 +251,30 @@ impl Chunk {
         map.slots().map(|(_, slot)| slot).collect()
     }
 
-    /// Returns another chunk with the same content. Both name its slots, so each changes only its own copies.
+    /// Returns another chunk with the same content. Both name its slots, so each changes only its
+    /// own copies.
     pub fn fork(&self, id: MapId, changes: &Arc<Changes>) -> Self {
         let state = self.shared();
         self.io.slabs.add_names(state.map.slots().map(|(_, slot)| slot));
         Self::new(id, Arc::clone(&state.map), &self.io, changes)
     }
 
-    /// Whether there are blocks that match no checksum, and that a later log entry may still explain.
+    /// Whether there are blocks that match no checksum, and that a later log entry may still
+    /// explain.
     pub fn has_doubts(&self) -> bool {
         !self.shared().doubtful.is_empty()
     }
 
-    /// Marks all blocks that no entry has explained as damaged, and returns the pages with the marks. Called when the log has been applied
-    /// again.
+    /// Marks all blocks that no entry has explained as damaged, and returns the pages with the
+    /// marks. Called when the log has been applied again.
     pub fn end_doubts(&self) -> Vec<Page> {
         let (mut state, mut pages) = (self.exclusive(), Vec::new());
         for block in std::mem::take(&mut state.doubtful) {
-            tracing::error!(chunk = %self.id, block, "a part of the block was written, and the rest of it is damaged");
+            tracing::error!(
+                chunk = %self.id,
+                block,
+                "a part of the block was written, and the rest of it is damaged"
+            );
             pages.extend(self.mark_damaged(&mut state, block));
         }
         pages
@@ -272,8 +303,10 @@ impl Chunk {
                 let first = piece as u32 * PIECE_BLOCKS;
                 checksum::piece_digest(&state.map, &table, first..first + PIECE_BLOCKS)
             };
-            let summary =
-                Summary { digest: checksum::digest(&state.map, &table), pieces: std::array::from_fn(piece) };
+            let summary = Summary {
+                digest: checksum::digest(&state.map, &table),
+                pieces: std::array::from_fn(piece),
+            };
             Ok(*state.summary.insert(summary))
         };
         self.io.retry(summary).await
@@ -311,7 +344,8 @@ impl Chunk {
         self.io.retry(digest).await
     }
 
-    /// Starts to note whether `block` is written, and which unknown blocks are written in part. Called before a peer is asked for them.
+    /// Starts to note whether `block` is written, and which unknown blocks are written in part.
+    /// Called before a peer is asked for them.
     pub fn watch(&self, block: u32) {
         let mut state = self.exclusive();
         state.watched = Some(block);

@@ -1,12 +1,14 @@
 //! The chunks of one copyset.
 //!
-//! Called by the state machine (writes, one at a time) and the copyset (reads, many at once). Must not know: the log.
+//! Called by the state machine (writes, one at a time) and the copyset (reads, many at once). Must
+//! not know: the log.
 //!
-//! A chunk that does not exist reads as zeros. A chunk without blocks and cover does not exist. If a slab is missing at the start,
-//! the parts that were in it are lost: their blocks count as damaged until they are written or filled from a peer.
+//! A chunk that does not exist reads as zeros. A chunk without blocks and cover does not exist. If
+//! a slab is missing at the start, the parts that were in it are lost: their blocks count as
+//! damaged until they are written or filled from a peer.
 //!
-//! A chunk has a living map, and those that are kept for snapshots ([`snapshots`]). A logged change begins in [`apply`], a read in
-//! [`views`]. [`space`] counts slots.
+//! A chunk has a living map, and those that are kept for snapshots ([`snapshots`]). A logged change
+//! begins in [`apply`], a read in [`views`]. [`space`] counts slots.
 
 mod apply;
 mod snapshots;
@@ -60,7 +62,8 @@ pub struct Unsynced {
     pub maps: Maps,
 }
 
-/// A chunk that is looked at by work which goes through all chunks. The checksums that this reads leave memory when it is dropped.
+/// A chunk that is looked at by work which goes through all chunks. The checksums that this reads
+/// leave memory when it is dropped.
 pub struct Visit {
     chunk: Arc<Chunk>,
     io: Arc<SlotIo>,
@@ -83,8 +86,8 @@ impl Drop for Visit {
 }
 
 impl Unsynced {
-    /// Marks unexplained blocks as damaged. Called if the checkpoint covers all entries that are applied again after a
-    /// start.
+    /// Marks unexplained blocks as damaged. Called if the checkpoint covers all entries that are
+    /// applied again after a start.
     pub fn end_doubts(&mut self) {
         self.pages.extend(self.doubtful.iter().flat_map(|chunk| chunk.end_doubts()));
     }
@@ -97,7 +100,8 @@ impl Unsynced {
         self.disk.io.persist(&self.pages).await
     }
 
-    /// Ends the names of slots that only the checkpoint before had. Called once the new one, or a newer one, is durable.
+    /// Ends the names of slots that only the checkpoint before had. Called once the new one, or a
+    /// newer one, is durable.
     pub fn release(&self) {
         let left = std::mem::take(&mut *self.left.lock().expect("no panic under the lock"));
         self.disk.slabs.note_ending(0, left.len());
@@ -126,7 +130,8 @@ impl ChunkStore {
         Arc::new(Chunk::new(id, map, &self.disk.io, &self.changes))
     }
 
-    /// Returns a copy of a chunk that does not belong to the store, and does not change with it. No data is copied.
+    /// Returns a copy of a chunk that does not belong to the store, and does not change with it. No
+    /// data is copied.
     pub fn fork(&self, chunk: &Chunk, id: MapId) -> Arc<Chunk> {
         Arc::new(chunk.fork(id, &self.changes))
     }
@@ -177,7 +182,8 @@ impl ChunkStore {
         Ok(self.read_from(self.get(id).as_deref(), range, false).await?.concat().into())
     }
 
-    /// Reads a range of a chunk that was looked up before, without joining its pieces. If many guests may read it, it `is_hot`.
+    /// Reads a range of a chunk that was looked up before, without joining its pieces. If many
+    /// guests may read it, it `is_hot`.
     ///
     /// # Errors
     /// As [`Chunk::read`].
@@ -194,7 +200,12 @@ impl ChunkStore {
         };
         if let Err(StoreError::Corrupt { block, chunk: id }) = &read {
             self.disk.damaged.inc();
-            tracing::error!(chunk = %id, block, copyset = %self.copyset, "block is damaged, this replica does not serve it");
+            tracing::error!(
+                chunk = %id,
+                block,
+                copyset = %self.copyset,
+                "block is damaged, this replica does not serve it"
+            );
         }
         read
     }
@@ -203,7 +214,12 @@ impl ChunkStore {
     ///
     /// # Errors
     /// `Short`; `Io`.
-    pub async fn fill_unknown(&self, chunk: &Chunk, first: u32, bytes: &Bytes) -> Result<usize, StoreError> {
+    pub async fn fill_unknown(
+        &self,
+        chunk: &Chunk,
+        first: u32,
+        bytes: &Bytes,
+    ) -> Result<usize, StoreError> {
         let mut filled = 0;
         let fill = || {
             let _still = self.still();
@@ -251,11 +267,17 @@ impl ChunkStore {
         })
     }
 
-    /// Makes a range zeros and keeps its space allocated. The chunk is created if it does not exist.
+    /// Makes a range zeros and keeps its space allocated. The chunk is created if it does not
+    /// exist.
     ///
     /// # Errors
     /// As [`ChunkStore::write`].
-    pub fn write_zeroes(&self, id: ChunkId, range: ChunkRange, merge: Merge) -> Result<(), StoreError> {
+    pub fn write_zeroes(
+        &self,
+        id: ChunkId,
+        range: ChunkRange,
+        merge: Merge,
+    ) -> Result<(), StoreError> {
         let mut at = range.offset();
         while at < range.end() {
             let end = (at / ZEROS_STEP + 1) * ZEROS_STEP;
@@ -293,7 +315,8 @@ impl ChunkStore {
         self.leave(&chunk);
     }
 
-    /// Ends a chunk that the store no longer has. The names of its slots end after the next checkpoint.
+    /// Ends a chunk that the store no longer has. The names of its slots end after the next
+    /// checkpoint.
     fn leave(&self, chunk: &Chunk) {
         let slots = chunk.remove();
         self.disk.slabs.note_ending(slots.len(), 0);
@@ -315,14 +338,16 @@ impl ChunkStore {
     pub fn unsynced(&self) -> Unsynced {
         let _still = self.still();
         let left = std::mem::take(&mut *self.changes.left.lock().expect("no panic under the lock"));
-        let pages = std::mem::take(&mut *self.changes.pages.lock().expect("no panic under the lock"));
+        let pages =
+            std::mem::take(&mut *self.changes.pages.lock().expect("no panic under the lock"));
         let chunks = self.shared();
         let maps = chunks.iter().map(|(id, chunk)| (*id, chunk.map())).collect();
         let doubtful = chunks.values().filter(|chunk| chunk.has_doubts()).cloned().collect();
         Unsynced { disk: Arc::clone(&self.disk), doubtful, pages, left: Mutex::new(left), maps }
     }
 
-    /// Gives all space back. The store must not be used afterwards, and nothing durable may name its chunks.
+    /// Gives all space back. The store must not be used afterwards, and nothing durable may name
+    /// its chunks.
     pub fn destroy(&self) {
         self.replace(BTreeMap::new());
         self.unsynced().release();
@@ -333,7 +358,8 @@ impl ChunkStore {
         self.shared().get(&id.into()).cloned()
     }
 
-    /// Like [`ChunkStore::get`], for checks. They must not push the checksums that guests need out of memory.
+    /// Like [`ChunkStore::get`], for checks. They must not push the checksums that guests need out
+    /// of memory.
     pub fn visit(&self, id: impl Into<MapId>) -> Option<Visit> {
         let (chunk, io) = (self.get(id)?, Arc::clone(&self.disk.io));
         let mut cold: BTreeSet<_> = chunk.map().slots().map(|(_, slot)| Page::of(slot)).collect();
@@ -358,7 +384,12 @@ impl ChunkStore {
         let chunk = found.unwrap_or_else(|| self.chunk(id, Arc::default()));
         for Damaged(block) in change(&chunk)? {
             self.disk.damaged.inc();
-            tracing::error!(chunk = %id, block, copyset = %self.copyset, "a part of a damaged block was written, the block stays damaged");
+            tracing::error!(
+                chunk = %id,
+                block,
+                copyset = %self.copyset,
+                "a part of a damaged block was written, the block stays damaged"
+            );
         }
         if is_new && !chunk.is_empty() {
             self.exclusive().insert(id.into(), chunk);
@@ -378,7 +409,10 @@ impl ChunkStore {
 
     /// All maps of a volume, in order.
     fn of_volume(&self, volume: VolumeId) -> Vec<Arc<Chunk>> {
-        let first = MapId { chunk: ChunkId { volume, index: ChunkIndex::default() }, until: Era::default() };
+        let first = MapId {
+            chunk: ChunkId { volume, index: ChunkIndex::default() },
+            until: Era::default(),
+        };
         let chunks = self.shared();
         chunks
             .range(first..)

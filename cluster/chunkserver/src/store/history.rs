@@ -1,9 +1,12 @@
-//! What a map has beside its slots: since when it is valid, when its eighths were changed, and its cover. Also the names of maps.
+//! What a map has beside its slots: since when it is valid, when its eighths were changed, and its
+//! cover. Also the names of maps.
 //!
-//! Called by [`super::map`] and [`super::chunk_store`]. Pure. Must not know slots: all of this is equal on all replicas.
+//! Called by [`super::map`] and [`super::chunk_store`]. Pure. Must not know slots: all of this is
+//! equal on all replicas.
 //!
-//! Bytes, little-endian: flags u8 | with flag 1: first era u64, and an era u64 for each eighth | with flag 2: the cover,
-//! u8 0 (none), 1 (all), or 2 and 64 words u64. Without flag 1 all eras are 1.
+//! Bytes, little-endian: flags u8 | with flag 1: first era u64, and an era u64 for each eighth |
+//! with flag 2: the cover, u8 0 (none), 1 (all), or 2 and 64 words u64. Without flag 1 all eras
+//! are 1.
 
 use bytes::{Buf, BufMut};
 use spline_types::limits::EIGHTH_BYTES;
@@ -13,12 +16,14 @@ use std::fmt;
 const ERAS: u8 = 1;
 const COVER: u8 = 2;
 
-/// Names a map: the living one of a chunk, or one that is kept for snapshots. Those of a chunk are ordered by age.
+/// Names a map: the living one of a chunk, or one that is kept for snapshots. Those of a chunk are
+/// ordered by age.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct MapId {
     /// The chunk.
     pub chunk: ChunkId,
-    /// The era in which a change has ended the map. It serves the snapshots from [`History::since`] to the one before this.
+    /// The era in which a change has ended the map. It serves the snapshots from [`History::since`]
+    /// to the one before this.
     pub until: Era,
 }
 
@@ -59,7 +64,8 @@ pub struct Moment {
 pub struct History {
     /// The era of the map's last change. Older snapshots do not have this map.
     pub since: Era,
-    /// For each eighth, the last era in which it came to read otherwise; 0 if it reads as the layer below.
+    /// For each eighth, the last era in which it came to read otherwise; 0 if it reads as the layer
+    /// below.
     pub changed: [Era; 8],
     /// `None` counts as covered everywhere. A map with a cover stays when it is empty.
     pub cover: Option<Box<Cover>>,
@@ -69,7 +75,8 @@ impl History {
     /// That of a volume that was never cut and is no clone.
     pub const PLAIN: Self = Self { since: Era::FIRST, changed: [Era::FIRST; 8], cover: None };
 
-    /// That of a chunk which is made in `era`. Without a layer it may have existed before, so all of it counts as changed.
+    /// That of a chunk which is made in `era`. Without a layer it may have existed before, so all
+    /// of it counts as changed.
     pub fn new(era: Era, layered: bool) -> Self {
         let changed = [if layered { Era::default() } else { era }; 8];
         Self { since: era, changed, cover: layered.then(|| Box::new(Cover::NONE)) }
@@ -98,7 +105,8 @@ impl History {
     /// Returns [`History::changed`] after a range was changed in `era`.
     pub fn marked(&self, range: ChunkRange, era: Era) -> [Era; 8] {
         let mut changed = self.changed;
-        changed[(range.offset() / EIGHTH_BYTES) as usize..range.end().div_ceil(EIGHTH_BYTES) as usize]
+        changed
+            [(range.offset() / EIGHTH_BYTES) as usize..range.end().div_ceil(EIGHTH_BYTES) as usize]
             .fill(era);
         changed
     }
@@ -136,7 +144,9 @@ impl History {
         let short = |_| "map is too short".to_owned();
         let flags = body.try_get_u8().map_err(short)?;
         if flags & !(ERAS | COVER) != 0 {
-            return Err(format!("map has unknown content, upgrade this chunkserver: flags={flags}"));
+            return Err(format!(
+                "map has unknown content, upgrade this chunkserver: flags={flags}"
+            ));
         }
         let mut history = Self::PLAIN;
         if flags & ERAS != 0 {
@@ -148,8 +158,12 @@ impl History {
             history.cover = Some(Box::new(match body.try_get_u8().map_err(short)? {
                 0 => Cover::NONE,
                 1 => Cover::ALL,
-                2 if body.len() >= size_of::<Cover>() => Cover(std::array::from_fn(|_| body.get_u64_le())),
-                form => return Err(format!("cover is not valid: form={form} bytes={}", body.len())),
+                2 if body.len() >= size_of::<Cover>() => {
+                    Cover(std::array::from_fn(|_| body.get_u64_le()))
+                }
+                form => {
+                    return Err(format!("cover is not valid: form={form} bytes={}", body.len()));
+                }
             }));
         }
         Ok(history)

@@ -1,11 +1,11 @@
-//! The map of a chunk: for each of its 256 parts the slot that holds it, and which of its blocks are there.
-//! Blocks that are not there read as zeros.
+//! The map of a chunk: for each of its 256 parts the slot that holds it, and which of its blocks
+//! are there. Blocks that are not there read as zeros.
 //!
-//! Called by [`super::chunk`], and by the checkpoint, which has the maps of all chunks. Pure. Must not know
-//! files, or how many names a slot has.
+//! Called by [`super::chunk`], and by the checkpoint, which has the maps of all chunks. Pure. Must
+//! not know files, or how many names a slot has.
 //!
-//! Bytes, little-endian: its [`History`] | one bit for each part that has a slot, 32 bytes | for each of these, slot
-//! u32 and one bit for each block that is there, u16.
+//! Bytes, little-endian: its [`History`] | one bit for each part that has a slot, 32 bytes | for
+//! each of these, slot u32 and one bit for each block that is there, u16.
 
 use super::history::History;
 use bytes::{Buf, BufMut};
@@ -25,7 +25,8 @@ const LOST: u32 = u32::MAX - 1;
 /// Numbers from here on name no slot.
 pub const SLOTS_MAX: u32 = 0xFFFF_FF00;
 
-/// 64 KiB of disk that hold a part of a chunk. Slots are numbered across all slabs of a data directory.
+/// 64 KiB of disk that hold a part of a chunk. Slots are numbered across all slabs of a data
+/// directory.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Slot(pub u32);
 
@@ -188,7 +189,8 @@ impl Map {
         let cover = &self.history.covered().0;
         let eighths = self.blocks.chunks_exact(PARTS / 8).zip(cover.chunks_exact(cover.len() / 8));
         eighths.rev().fold(0, |bits, (parts, words)| {
-            let is_filled = parts.iter().any(|part| *part != 0) || words.iter().any(|word| *word != u64::MAX);
+            let is_filled =
+                parts.iter().any(|part| *part != 0) || words.iter().any(|word| *word != u64::MAX);
             bits << 1 | u8::from(is_filled)
         })
     }
@@ -223,7 +225,8 @@ impl Map {
 
     /// One bit for each block that is there, in words, for digests.
     pub fn words(&self) -> impl Iterator<Item = u64> + '_ {
-        let join = |parts: &[u16]| parts.iter().rev().fold(0, |word, part| word << 16 | u64::from(*part));
+        let join =
+            |parts: &[u16]| parts.iter().rev().fold(0, |word, part| word << 16 | u64::from(*part));
         self.blocks.chunks_exact(4).map(join)
     }
 

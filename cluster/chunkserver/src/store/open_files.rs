@@ -1,17 +1,19 @@
-//! Decides how many chunks are kept open: as many as configured, if the process may open that many files.
+//! Decides how many chunks are kept open: as many as configured, if the process may open that many
+//! files.
 //!
 //! Called at the start, before anything is opened. Must not know: chunks.
 
 use anyhow::ensure;
 use spline_process::open_files;
 
-/// Files other than chunks: connections of a few hundred gateways and peers, the log, files that a checkpoint
-/// opens.
+/// Files other than chunks: connections of a few hundred gateways and peers, the log, files that a
+/// checkpoint opens.
 const OTHERS: u64 = 1024;
 /// The lowest limit with which a chunkserver can run.
 const LEAST: u64 = 256;
 
-/// Raises the limit on open files if it is too low for `configured` chunks. Returns how many to keep open.
+/// Raises the limit on open files if it is too low for `configured` chunks. Returns how many to
+/// keep open.
 ///
 /// # Errors
 /// If the limit is too low to run at all and can not be raised.
@@ -24,7 +26,8 @@ pub fn chunks(configured: u32) -> anyhow::Result<usize> {
             limit,
             needed,
             open_chunks = chunks,
-            "fewer chunks are kept open than configured, raise the limit on open files (LimitNOFILE, ulimit -n)"
+            "fewer chunks are kept open than configured, raise the limit on open files \
+             (LimitNOFILE, ulimit -n)"
         );
     }
     Ok(chunks as usize)
@@ -34,8 +37,8 @@ pub fn chunks(configured: u32) -> anyhow::Result<usize> {
 fn share(configured: u32, limit: u64) -> anyhow::Result<u32> {
     ensure!(
         limit >= LEAST,
-        "process may open too few files, raise the limit (LimitNOFILE in the unit, ulimit -n): limit={limit} \
-         needed={} least={LEAST}",
+        "process may open too few files, raise the limit (LimitNOFILE in the unit, ulimit -n): \
+         limit={limit} needed={} least={LEAST}",
         u64::from(configured) + OTHERS
     );
     let left = limit - OTHERS.min(limit / 2);

@@ -1,8 +1,10 @@
 //! A slab: one file with many slots, and the checksums of their blocks.
 //!
-//! Called by [`super::slabs`], which has all slabs of a data directory. Must not know: chunks, maps.
+//! Called by [`super::slabs`], which has all slabs of a data directory. Must not know: chunks,
+//! maps.
 //!
-//! A slab that this build makes is named `slab-` and its first slot, hexadecimal. All numbers are little-endian.
+//! A slab that this build makes is named `slab-` and its first slot, hexadecimal. All numbers are
+//! little-endian.
 //!
 //! ```text
 //! 0        4096                       4096 + 64 for each slot, rounded up to 4096
@@ -10,9 +12,9 @@
 //! ```
 //! Header: magic "SPLNSLAB" | version u32 | first slot u32 | slots u32 | crc32c u32 of this.
 //!
-//! A file `chunk-` and its first slot was a chunk's own file in an older version of the data directory. It has 256
-//! slots, its checksums from byte 8192 on, and its slots from byte 24576 on. What is before them has no meaning any
-//! more.
+//! A file `chunk-` and its first slot was a chunk's own file in an older version of the data
+//! directory. It has 256 slots, its checksums from byte 8192 on, and its slots from byte 24576 on.
+//! What is before them has no meaning any more.
 
 use super::checksum::crc32c;
 use super::map::{PART_BLOCKS, SLOTS_MAX, Slot};
@@ -44,7 +46,8 @@ pub const SLOT_SUMS_BYTES: usize = PART_BLOCKS as usize * 4;
 /// Slots are counted in these steps: as many as a chunk has parts.
 pub const STEP: u32 = 256;
 
-/// Where an older version of the data directory has the checksums and the data of a chunk's own file.
+/// Where an older version of the data directory has the checksums and the data of a chunk's own
+/// file.
 const CHUNK_SUMS_AT: u64 = 8192;
 const CHUNK_DATA_AT: u64 = 24_576;
 
@@ -68,10 +71,12 @@ impl Kind {
 
     /// Returns kind and first slot of a file's name; `None` if it is no slab.
     pub fn parse(name: &str) -> Option<(Self, u32)> {
-        let (kind, number) =
-            Self::ALL.iter().find_map(|(kind, prefix)| Some((*kind, name.strip_prefix(prefix)?)))?;
+        let (kind, number) = Self::ALL
+            .iter()
+            .find_map(|(kind, prefix)| Some((*kind, name.strip_prefix(prefix)?)))?;
         let first = u32::from_str_radix(number, 16).ok()?;
-        (first < SLOTS_MAX && first.is_multiple_of(STEP) && kind.name(first) == name).then_some((kind, first))
+        (first < SLOTS_MAX && first.is_multiple_of(STEP) && kind.name(first) == name)
+            .then_some((kind, first))
     }
 }
 
@@ -88,7 +93,8 @@ pub struct Slab {
     file: ArcSwapOption<File>,
     /// The number of writes that have ended.
     writes: AtomicU64,
-    /// How many of them are durable. Held during a sync, so that those who wait meanwhile share the next one.
+    /// How many of them are durable. Held during a sync, so that those who wait meanwhile share the
+    /// next one.
     synced: Mutex<u64>,
     /// For each slot, the number of its names.
     names: Box<[AtomicU16]>,
@@ -111,7 +117,8 @@ impl Slab {
     /// Opens the slab at `path`.
     ///
     /// # Errors
-    /// If the file can not be read. `InvalidData` if its header is damaged, `Unsupported` if a newer build has made it.
+    /// If the file can not be read. `InvalidData` if its header is damaged, `Unsupported` if a
+    /// newer build has made it.
     pub fn open(path: &Path, kind: Kind, first: u32) -> io::Result<Self> {
         let file = File::options().read(true).write(true).open(path)?;
         spline_disk::wait_for_writes(&file);
@@ -123,8 +130,9 @@ impl Slab {
             Kind::Made => {
                 let mut header = [0; HEADER_BYTES + 4];
                 file.read_exact_at(&mut header, 0)?;
-                let invalid =
-                    |(kind, why)| io::Error::new(kind, format!("slab: {why} path={}", path.display()));
+                let invalid = |(kind, why)| {
+                    io::Error::new(kind, format!("slab: {why} path={}", path.display()))
+                };
                 decode_header(&header, first).map_err(invalid)?
             }
         };
@@ -137,7 +145,8 @@ impl Slab {
         Ok(slab)
     }
 
-    /// Writes the header of a new slab to `file`, in the version of `level`, and makes the file durable.
+    /// Writes the header of a new slab to `file`, in the version of `level`, and makes the file
+    /// durable.
     ///
     /// # Errors
     /// If the disk fails.
@@ -195,7 +204,8 @@ impl Slab {
         self.writes.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Waits for the turn to sync the file. Returns `None` if all writes that had ended before this call are durable by then.
+    /// Waits for the turn to sync the file. Returns `None` if all writes that had ended before this
+    /// call are durable by then.
     pub async fn begin_sync(&self) -> Option<Syncing<'_>> {
         let needed = self.writes.load(Ordering::Acquire);
         let synced = self.synced.lock().await;
@@ -254,14 +264,21 @@ fn encode_header(first: u32, slots: u32, level: Level) -> Vec<u8> {
 }
 
 /// Returns the number of slots.
-fn decode_header(header: &[u8; HEADER_BYTES + 4], expected: u32) -> Result<u32, (io::ErrorKind, String)> {
-    let number = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
+fn decode_header(
+    header: &[u8; HEADER_BYTES + 4],
+    expected: u32,
+) -> Result<u32, (io::ErrorKind, String)> {
+    let number = |at: usize| {
+        u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
+    };
     let (version, first, slots) = (number(8), number(12), number(16));
     if header[..8] != *MAGIC || number(HEADER_BYTES) != crc32c(&header[..HEADER_BYTES]) {
         return Err((io::ErrorKind::InvalidData, "header is damaged".into()));
     }
     if VERSIONS.read(version).is_none() {
-        let why = format!("unknown version, upgrade this chunkserver: version={version} known={VERSIONS:?}");
+        let why = format!(
+            "unknown version, upgrade this chunkserver: version={version} known={VERSIONS:?}"
+        );
         return Err((io::ErrorKind::Unsupported, why));
     }
     if first != expected || slots == 0 || !slots.is_multiple_of(STEP) || slots > SLOTS_MAX - first {
@@ -298,12 +315,19 @@ mod tests {
     fn places_and_names() {
         assert_eq!(Slab::bytes(16_384), 4096 + (1 << 20) + (1 << 30));
         let made = Slab::of(Path::new("slab-00000100"), Kind::Made, 256, 256);
-        assert_eq!((made.sums_at(Slot(257)), made.data_at(Slot(257))), (4096 + 64, 4096 + 16_384 + 65_536));
+        assert_eq!(
+            (made.sums_at(Slot(257)), made.data_at(Slot(257))),
+            (4096 + 64, 4096 + 16_384 + 65_536)
+        );
         let taken = Slab::of(Path::new("chunk-00000100"), Kind::Chunk, 256, 256);
-        assert_eq!((taken.sums_at(Slot(257)), taken.data_at(Slot(257))), (8192 + 64, 24_576 + 65_536));
+        assert_eq!(
+            (taken.sums_at(Slot(257)), taken.data_at(Slot(257))),
+            (8192 + 64, 24_576 + 65_536)
+        );
         assert_eq!(Kind::parse("slab-00000100"), Some((Kind::Made, 256)));
         assert_eq!(Kind::parse("chunk-00000100"), Some((Kind::Chunk, 256)));
-        for other in ["slab-100", "slab-00000101", "free-1", "slab-", "store_uuid", "slab-ffffff00"] {
+        for other in ["slab-100", "slab-00000101", "free-1", "slab-", "store_uuid", "slab-ffffff00"]
+        {
             assert_eq!(Kind::parse(other), None, "{other}");
         }
     }

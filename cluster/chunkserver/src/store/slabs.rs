@@ -1,16 +1,19 @@
 //! The slabs of a data directory, and which of their slots are free.
 //!
-//! Called by [`super::chunk`], which takes slots and gives them back. Must not know: chunks, copysets, the log.
-//! [`space`] decides which slots to take, [`preallocator`] makes slabs before they are needed, [`reservation`] refuses changes
-//! for which there is no room, [`files`] opens them.
+//! Called by [`super::chunk`], which takes slots and gives them back. Must not know: chunks,
+//! copysets, the log. [`space`] decides which slots to take, [`preallocator`] makes slabs before
+//! they are needed, [`reservation`] refuses changes for which there is no room, [`files`] opens
+//! them.
 //!
-//! *free_without_names*: a slot is free when nothing names it. Names are counted in memory. At a start everything
-//! that has names claims its slots, and only then does [`Slabs::serve`] let others have the rest. A name that a
-//! durable file has ends only when another file is durable that does not have it.
+//! *free_without_names*: a slot is free when nothing names it. Names are counted in memory. At a
+//! start everything that has names claims its slots, and only then does [`Slabs::serve`] let others
+//! have the rest. A name that a durable file has ends only when another file is durable that does
+//! not have it.
 //!
-//! Chunks come last. Space by which the log may still grow, and space for checkpoints, is left free. So data on a
-//! full disk can still be overwritten, discarded and deleted. If other programs fill the disk all the same, free slots are
-//! given back to the filesystem: whole slabs, or else holes in them ([`reclaim`]). Invariants: `bounded`.
+//! Chunks come last. Space by which the log may still grow, and space for checkpoints, is left
+//! free. So data on a full disk can still be overwritten, discarded and deleted. If other programs
+//! fill the disk all the same, free slots are given back to the filesystem: whole slabs, or else
+//! holes in them ([`reclaim`]). Invariants: `bounded`.
 
 mod blob_slots;
 mod files;
@@ -41,11 +44,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// How long a caller waits for the thread to make a slab, or to find that there is no room. Much longer than a busy
-/// disk needs, because a caller that gives up treats the disk as full.
+/// How long a caller waits for the thread to make a slab, or to find that there is no room. Much
+/// longer than a busy disk needs, because a caller that gives up treats the disk as full.
 const TAKE_WAIT: Duration = Duration::from_secs(30);
-/// Bytes that are left for writes that the peers accept before they hear that this disk is full: as much as a fast disk
-/// writes in two seconds, or this part of a small disk.
+/// Bytes that are left for writes that the peers accept before they hear that this disk is full: as
+/// much as a fast disk writes in two seconds, or this part of a small disk.
 const LATE_BYTES: u64 = 2 << 30;
 const LATE_SHARE: u64 = 64;
 /// With less free space than this, a checkpoint may fail.
@@ -55,7 +58,8 @@ const DISK_SHARE: u64 = 32;
 /// The least number of files of single chunks that may be open.
 const FILES_MIN: usize = 8;
 
-/// For measurements only: with a file of this name among the slabs, sparse ones stay sparse. Writes to them may find no room.
+/// For measurements only: with a file of this name among the slabs, sparse ones stay sparse. Writes
+/// to them may find no room.
 pub const SPARSE_MARK: &str = "sparse-for-tests";
 
 /// What the log on the same disk needs.
@@ -133,7 +137,8 @@ struct State {
     serves: bool,
     /// Slots that changes under way may need.
     promised: u64,
-    /// Free slots whose space was given back to the filesystem. Nobody gets them before they have it again.
+    /// Free slots whose space was given back to the filesystem. Nobody gets them before they have
+    /// it again.
     lent: Vec<Slot>,
     /// The first slots of slabs that did not get back all space that was lent before the start.
     incomplete: Vec<u32>,
@@ -174,8 +179,8 @@ impl From<Refused> for StoreError {
 }
 
 impl Slabs {
-    /// Opens the slabs in `dir`, and starts the thread that makes more. It ends when the result is dropped or stopped.
-    /// `claim` returns what the log needs now, which has priority over chunks.
+    /// Opens the slabs in `dir`, and starts the thread that makes more. It ends when the result is
+    /// dropped or stopped. `claim` returns what the log needs now, which has priority over chunks.
     ///
     /// # Errors
     /// If a slab can not be read.
@@ -197,7 +202,12 @@ impl Slabs {
                         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                             // As if it were missing: what it had is copied from the peers.
                             let aside = dir.join(format!("damaged-{name}"));
-                            tracing::error!(%error, to = %aside.display(), "a slab is damaged and is set aside, delete it when you have examined it");
+                            tracing::error!(
+                                %error,
+                                to = %aside.display(),
+                                "a slab is damaged and is set aside, delete it when you have \
+                                 examined it"
+                            );
                             fs::rename(&path, aside)?;
                             continue;
                         }
@@ -217,13 +227,15 @@ impl Slabs {
         let limit = if limits.capacity == 0 { u64::MAX } else { limits.capacity / SLOT_BYTES };
         let disk = disk_bytes(dir)?;
         let share = (disk / DISK_SHARE / SLOT_BYTES).min(limit);
-        let largest = u32::try_from(share).unwrap_or(u32::MAX).clamp(STEP, SLAB_SLOTS.1) / STEP * STEP;
+        let largest =
+            u32::try_from(share).unwrap_or(u32::MAX).clamp(STEP, SLAB_SLOTS.1) / STEP * STEP;
         let slabs = Arc::new(Self {
             copied: Counter::default(),
             dir: dir.to_owned(),
             spare: u64::from(limits.spare_chunks.max(1) * STEP),
             limit,
-            late: (disk / SLOT_BYTES).min(limit).min(LATE_SHARE * LATE_BYTES / SLOT_BYTES) / LATE_SHARE,
+            late: (disk / SLOT_BYTES).min(limit).min(LATE_SHARE * LATE_BYTES / SLOT_BYTES)
+                / LATE_SHARE,
             largest,
             level,
             claim: Box::new(claim),
@@ -266,8 +278,8 @@ impl Slabs {
         Ok(disk_bytes(&self.dir)?.min(self.limit.saturating_mul(SLOT_BYTES)))
     }
 
-    /// Names the slots of `map`, which a durable file has. Parts whose slab is missing are marked as lost. Must be called
-    /// before [`Slabs::serve`].
+    /// Names the slots of `map`, which a durable file has. Parts whose slab is missing are marked
+    /// as lost. Must be called before [`Slabs::serve`].
     pub fn claim(&self, map: &mut Map) {
         let named: Vec<_> = map.slots().collect();
         self.reserve_numbers(named.iter().map(|(_, slot)| *slot));
@@ -288,8 +300,8 @@ impl Slabs {
         }
     }
 
-    /// Gives all slots without a name to whoever asks. If not `all_known`, some file could not be read, and its slots must
-    /// not be touched: then only new slabs have free slots.
+    /// Gives all slots without a name to whoever asks. If not `all_known`, some file could not be
+    /// read, and its slots must not be touched: then only new slabs have free slots.
     pub fn serve(&self, all_known: bool) {
         let mut state = self.lock();
         if all_known {
@@ -304,7 +316,8 @@ impl Slabs {
         self.notify();
     }
 
-    /// Takes a free slot for `part` of a chunk, if possible `wanted`. It has one name. Returns `None` if none is free.
+    /// Takes a free slot for `part` of a chunk, if possible `wanted`. It has one name. Returns
+    /// `None` if none is free.
     pub fn take(&self, wanted: Option<Slot>, part: usize) -> Option<Slot> {
         let mut state = self.lock();
         let taken = state.space.take(wanted, part);
@@ -319,8 +332,8 @@ impl Slabs {
         taken
     }
 
-    /// Waits until `count` slots are free for a logged change. That can not be refused any more, so it may get some of the disk's last
-    /// space.
+    /// Waits until `count` slots are free for a logged change. That can not be refused any more, so
+    /// it may get some of the disk's last space.
     ///
     /// # Errors
     /// `Short` if no slab can be made now; `Io`.
@@ -341,8 +354,9 @@ impl Slabs {
         let _owed = Owed(self);
         self.changed.notify_all();
 
-        let is_pending =
-            |state: &State| state.space.free() < count && state.refusals == before && !state.stopping;
+        let is_pending = |state: &State| {
+            state.space.free() < count && state.refusals == before && !state.stopping
+        };
         let waiting = async {
             loop {
                 let refilled = self.refilled.notified();
@@ -371,7 +385,8 @@ impl Slabs {
 
     /// Ends a name of each of these slots. Those without another name are free.
     pub fn end_names(&self, slots: impl IntoIterator<Item = Slot>) {
-        let is_last = |slot: &Slot| self.find(*slot).expect("a slab with names stays").end_name(*slot);
+        let is_last =
+            |slot: &Slot| self.find(*slot).expect("a slab with names stays").end_name(*slot);
         let free: Vec<_> = slots.into_iter().filter(is_last).collect();
         if free.is_empty() {
             return;
@@ -459,8 +474,8 @@ impl Slabs {
     }
 }
 
-/// Returns the first slot that the slab after this one may have. Some numbers are left out between two slabs, so that
-/// neighbouring slots are always in one file.
+/// Returns the first slot that the slab after this one may have. Some numbers are left out between
+/// two slabs, so that neighbouring slots are always in one file.
 fn after(slab: &Slab) -> u32 {
     slab.first + slab.slots + STEP
 }

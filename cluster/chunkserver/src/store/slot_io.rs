@@ -1,11 +1,14 @@
-//! The content of the slots, blocks and checksums, in memory and on the disk. Nothing here blocks a thread.
+//! The content of the slots, blocks and checksums, in memory and on the disk. Nothing here blocks a
+//! thread.
 //!
-//! Called by [`super::chunk`] and for large writes. Must not know: chunks, maps, what a mismatch means.
+//! Called by [`super::chunk`] and for large writes. Must not know: chunks, maps, what a mismatch
+//! means.
 //!
-//! A change works on memory alone: blocks go to the [`write_buffer`], checksums to the [`checksum_cache`], and the [`flusher`] writes both
-//! later, checksums first to the [`checksum_log`]. If a change needs something that is not in memory, it changes nothing and names the
-//! [`Miss`]. [`SlotIo::retry`] fetches that, into the [`block_cache`] if it is a block, and calls it again. So no lock is held while the
-//! disk works. Invariants: `bounded`.
+//! A change works on memory alone: blocks go to the [`write_buffer`], checksums to the
+//! [`checksum_cache`], and the [`flusher`] writes both later, checksums first to the
+//! [`checksum_log`]. If a change needs something that is not in memory, it changes nothing and
+//! names the [`Miss`]. [`SlotIo::retry`] fetches that, into the [`block_cache`] if it is a block,
+//! and calls it again. So no lock is held while the disk works. Invariants: `bounded`.
 
 mod address;
 mod block_cache;
@@ -45,15 +48,18 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 use write_buffer::WriteBuffer;
 
 const BLOCK: usize = CHUNK_BLOCK_BYTES as usize;
-/// Changes wait while the write buffer has so many blocks: 16 MiB. It takes the flusher a fraction of a second.
+/// Changes wait while the write buffer has so many blocks: 16 MiB. It takes the flusher a fraction
+/// of a second.
 const BUFFER_BLOCKS: usize = 4096;
-/// From so much memory of changed checksums on, their pages are written early. Changes wait at twice as much.
+/// From so much memory of changed checksums on, their pages are written early. Changes wait at
+/// twice as much.
 const CHANGED_BYTES: usize = 48 << 20;
 /// Changes wait while so many checksums wait for the checksum log: 16 MiB.
 const UNLOGGED_MAX: usize = 1 << 20;
 /// The part of it that checksums leave to blocks.
 const BLOCK_BYTES_MIN: usize = 24 << 20;
-/// Most reads into the cache at once. Together they take a third of that, so they do not evict one another.
+/// Most reads into the cache at once. Together they take a third of that, so they do not evict one
+/// another.
 const FETCHES: usize = 64;
 /// Most slabs that a round syncs for one checkpoint.
 const ROUND_SLABS: usize = 16;
@@ -102,9 +108,11 @@ pub struct SlotIo {
 struct Memory {
     buffer: WriteBuffer,
     sums: ChecksumCache,
-    /// The checksums that were set since the last append to the checksum log, in order. `None` while there is no such log.
+    /// The checksums that were set since the last append to the checksum log, in order. `None`
+    /// while there is no such log.
     unlogged: Option<Vec<(Address, u32)>>,
-    /// [`CHANGED_BYTES`]. After a start it may be more for a while: the log also has the changes whose pages were written early.
+    /// [`CHANGED_BYTES`]. After a start it may be more for a while: the log also has the changes
+    /// whose pages were written early.
     changed_bytes: usize,
     blocks: BlockCache,
     barriers: Vec<Barrier>,
@@ -121,7 +129,8 @@ impl Memory {
     fn has_room(&self) -> bool {
         self.buffer.len() < BUFFER_BLOCKS
             && self.unlogged() < UNLOGGED_MAX
-            && self.sums.changes().bytes() <= self.changed_bytes + self.changed_bytes.min(CHANGED_BYTES)
+            && self.sums.changes().bytes()
+                <= self.changed_bytes + self.changed_bytes.min(CHANGED_BYTES)
     }
 
     /// Whether pages should be written only to free memory.
@@ -150,8 +159,8 @@ impl Memory {
 }
 
 impl SlotIo {
-    /// Starts the flusher on the thread of `queue`. It runs as long as that does. Checksums and cached blocks get `cache_bytes` of memory.
-    /// Blocks while it reads the checksum log.
+    /// Starts the flusher on the thread of `queue`. It runs as long as that does. Checksums and
+    /// cached blocks get `cache_bytes` of memory. Blocks while it reads the checksum log.
     ///
     /// # Errors
     /// If that log can not be opened, or is of a newer build.
@@ -188,7 +197,10 @@ impl SlotIo {
     ///
     /// # Errors
     /// Those of `work`; `Short` if the machine lacks something for what it misses; `Io`.
-    pub async fn retry<T>(&self, mut work: impl FnMut() -> Result<T, StoreError>) -> Result<T, StoreError> {
+    pub async fn retry<T>(
+        &self,
+        mut work: impl FnMut() -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
         loop {
             match work() {
                 // Boxed, so that the state of every request stays small.
@@ -205,7 +217,8 @@ impl SlotIo {
     pub async fn fetch(&self, miss: Miss) -> Result<(), StoreError> {
         match miss {
             Miss::Blocks(first, count) => {
-                let (blocks, sums) = join(self.load_blocks(first, count), self.load_page(first.page())).await;
+                let (blocks, sums) =
+                    join(self.load_blocks(first, count), self.load_page(first.page())).await;
                 blocks.and(sums)
             }
             Miss::Pages(pages) => {
@@ -236,7 +249,8 @@ impl SlotIo {
         memory.blocks.admits(first, limit)
     }
 
-    /// Removes blocks from the cache, so that they are next read from the disk. So are their checksums, if that has failed before.
+    /// Removes blocks from the cache, so that they are next read from the disk. So are their
+    /// checksums, if that has failed before.
     pub fn forget(&self, first: Address, count: usize) {
         let mut memory = self.memory();
         memory.blocks.forget(first, count);
@@ -261,17 +275,26 @@ impl SlotIo {
         self.memory().sums.get(first, count)
     }
 
-    /// Reads a run and its checksums, with one round trip to the disk. They may not match if it is written meanwhile. Returns `None` if the
-    /// disk can not read all of it.
+    /// Reads a run and its checksums, with one round trip to the disk. They may not match if it is
+    /// written meanwhile. Returns `None` if the disk can not read all of it.
     ///
     /// # Errors
     /// `Short`; `Io`.
-    pub async fn read(&self, first: Address, count: usize) -> Result<Option<(Bytes, Vec<u32>)>, StoreError> {
+    pub async fn read(
+        &self,
+        first: Address,
+        count: usize,
+    ) -> Result<Option<(Bytes, Vec<u32>)>, StoreError> {
         // Taken first: a block that is not in the buffer now is in its slot.
-        let buffered: Vec<_> =
-            self.memory().buffer.within(first, count).map(|(at, block)| (*at, block.clone())).collect();
+        let buffered: Vec<_> = self
+            .memory()
+            .buffer
+            .within(first, count)
+            .map(|(at, block)| (*at, block.clone()))
+            .collect();
         let sums = self.retry(|| {
-            self.sums(first, count).map_err(|_| StoreError::Missed(Miss::Pages(first.pages(count).collect())))
+            self.sums(first, count)
+                .map_err(|_| StoreError::Missed(Miss::Pages(first.pages(count).collect())))
         });
         if let (1, Some((_, block))) = (count, buffered.last()) {
             return Ok(Some((block.clone(), sums.await?)));
@@ -295,7 +318,8 @@ impl SlotIo {
         self.put_into(&mut self.memory(), first, data, sums);
     }
 
-    /// Like [`SlotIo::put`], for one block that reaches its slot only after its checksum is durable.
+    /// Like [`SlotIo::put`], for one block that reaches its slot only after its checksum is
+    /// durable.
     pub fn put_after_checksum(&self, at: Address, block: &Bytes, sum: u32) {
         let mut memory = self.memory();
         memory.buffer.write_checksum_first(at);
@@ -325,7 +349,8 @@ impl SlotIo {
         }
     }
 
-    /// Waits until the write buffer takes more. From half of it on, work in the background first lets a round pass.
+    /// Waits until the write buffer takes more. From half of it on, work in the background first
+    /// lets a round pass.
     ///
     /// # Errors
     /// `Short` if the flusher lacks something; `Io` if it has failed.
@@ -342,10 +367,12 @@ impl SlotIo {
         self.until(has_room).await
     }
 
-    /// Makes everything durable that was put so far into the slots of these pages, and their checksums.
+    /// Makes everything durable that was put so far into the slots of these pages, and their
+    /// checksums.
     ///
     /// # Errors
-    /// `Short` if the flusher lacks something; it may then be called again. `Io` if the disk has failed.
+    /// `Short` if the flusher lacks something; it may then be called again. `Io` if the disk has
+    /// failed.
     pub async fn persist(&self, pages: &BTreeSet<Page>) -> Result<(), StoreError> {
         // One append to the checksum log serves all pages.
         let at_once = if self.memory().unlogged.is_some() { usize::MAX } else { ROUND_PAGES };
@@ -366,7 +393,8 @@ impl SlotIo {
         self.barrier(Vec::new(), Vec::new()).await
     }
 
-    /// As [`SlotIo::flush`], with pages of checksums written early as when memory is short. For tests.
+    /// As [`SlotIo::flush`], with pages of checksums written early as when memory is short. For
+    /// tests.
     ///
     /// # Errors
     /// As [`SlotIo::persist`].
@@ -377,7 +405,8 @@ impl SlotIo {
         flushed
     }
 
-    /// Writes neighbouring slots durably, past the write buffer. Nobody else may have a name for them. Their checksums are not set.
+    /// Writes neighbouring slots durably, past the write buffer. Nobody else may have a name for
+    /// them. Their checksums are not set.
     ///
     /// # Errors
     /// `Short`. `Io`, which also stops the server.
@@ -448,7 +477,8 @@ impl SlotIo {
 
     /// The blocks for which the checksums leave room.
     fn block_limit(&self, memory: &Memory) -> usize {
-        self.cache_bytes.saturating_sub(memory.sums.len() * PAGE_COST).max(BLOCK_BYTES_MIN) / BLOCK_COST
+        self.cache_bytes.saturating_sub(memory.sums.len() * PAGE_COST).max(BLOCK_BYTES_MIN)
+            / BLOCK_COST
     }
 
     async fn load_blocks(&self, first: Address, count: usize) -> Result<(), StoreError> {
@@ -464,7 +494,9 @@ impl SlotIo {
 
         let mut blocks = Vec::with_capacity(count);
         if let Some(data) = self.read_slots(first, count).await?.map(AlignedBuffer::freeze) {
-            blocks.extend((0..count).map(|number| Some(data.slice(number * BLOCK..(number + 1) * BLOCK))));
+            blocks.extend(
+                (0..count).map(|number| Some(data.slice(number * BLOCK..(number + 1) * BLOCK))),
+            );
         }
         // One bad sector must not cost the other blocks of its run.
         for at in first.run(count).skip(blocks.len()) {
@@ -477,7 +509,8 @@ impl SlotIo {
         Ok(())
     }
 
-    /// While the disk can not read a page, the blocks count as damaged whose checksums are not in memory.
+    /// While the disk can not read a page, the blocks count as damaged whose checksums are not in
+    /// memory.
     async fn load_page(&self, page: Page) -> Result<(), StoreError> {
         let Some(ticket) = self.memory().sums.begin_load(page) else { return Ok(()) };
         let stored = self.read_page(page).await?;
@@ -488,12 +521,16 @@ impl SlotIo {
         Ok(())
     }
 
-    /// Returns a page as its table has it. `None` if the disk can not read it, or its slab is deleted.
+    /// Returns a page as its table has it. `None` if the disk can not read it, or its slab is
+    /// deleted.
     async fn read_page(&self, page: Page) -> Result<Option<Box<[u32; PAGE_SUMS]>>, StoreError> {
         let Some(slab) = self.slabs.find(page.first_slot()) else { return Ok(None) };
         self.metrics.page_reads.inc();
-        let Some(data) = self.read_file(&slab, slab.sums_at(page.first_slot()), BLOCK).await? else {
-            tracing::error!(path = %slab.path().display(), ?page, "the disk can not read checksums");
+        let Some(data) = self.read_file(&slab, slab.sums_at(page.first_slot()), BLOCK).await?
+        else {
+            tracing::error!(
+                path = %slab.path().display(), ?page, "the disk can not read checksums"
+            );
             return Ok(None);
         };
 
@@ -502,7 +539,11 @@ impl SlotIo {
     }
 
     /// `None` also if the slot was given up meanwhile, and its slab deleted.
-    async fn read_slots(&self, first: Address, count: usize) -> Result<Option<AlignedBuffer>, StoreError> {
+    async fn read_slots(
+        &self,
+        first: Address,
+        count: usize,
+    ) -> Result<Option<AlignedBuffer>, StoreError> {
         let Some(slab) = self.slabs.find(first.slot()) else { return Ok(None) };
         self.read_file(&slab, slab.block_at(first), count * BLOCK).await
     }
@@ -517,7 +558,10 @@ impl SlotIo {
         match self.queue.read(&self.slabs.file(slab).await?, at, bytes).await {
             // Direct IO passes on the disk's own word for a medium error.
             Err(error)
-                if matches!(Errno::from_io_error(&error), Some(Errno::IO | Errno::NODATA | Errno::ILSEQ)) =>
+                if matches!(
+                    Errno::from_io_error(&error),
+                    Some(Errno::IO | Errno::NODATA | Errno::ILSEQ)
+                ) =>
             {
                 Ok(None)
             }
@@ -537,14 +581,19 @@ impl SlotIo {
         let Some(syncing) = slab.begin_sync().await else { return Ok(()) };
         self.slabs.ensure_sound()?;
 
-        self.queue.sync(&self.slabs.file(&slab).await?).await.map_err(|error| self.fail(&slab, &error))?;
+        self.queue
+            .sync(&self.slabs.file(&slab).await?)
+            .await
+            .map_err(|error| self.fail(&slab, &error))?;
         syncing.succeeded();
         Ok(())
     }
 
-    /// Stops the server after a failed sync. All copysets share the slabs, and the kernel reports such a failure only once.
+    /// Stops the server after a failed sync. All copysets share the slabs, and the kernel reports
+    /// such a failure only once.
     fn fail(&self, slab: &Slab, error: &io::Error) -> StoreError {
-        let error = StoreError::Io(io::Error::other(format!("{error} path={}", slab.path().display())));
+        let error =
+            StoreError::Io(io::Error::other(format!("{error} path={}", slab.path().display())));
         self.slabs.fail(&error);
         self.progress.notify_waiters();
         error

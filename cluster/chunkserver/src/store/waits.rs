@@ -1,7 +1,8 @@
-//! Work that waits because the machine lacks something. The log says once when this begins and once when it
-//! ends, however many replicas wait.
+//! Work that waits because the machine lacks something. The log says once when this begins and once
+//! when it ends, however many replicas wait.
 //!
-//! Called by the state machine and the flusher, whose work can not be refused. Must not know: what it is.
+//! Called by the state machine and the flusher, whose work can not be refused. Must not know: what
+//! it is.
 
 use spline_process::shortage::Shortage;
 use std::sync::{Mutex, MutexGuard};
@@ -23,7 +24,9 @@ impl Waits {
         counts[shortage as usize] += 1;
         if counts[shortage as usize] == 1 {
             let remedy = shortage.remedy();
-            tracing::error!(what = %shortage, remedy, "the machine lacks something, replicas wait for it");
+            tracing::error!(
+                what = %shortage, remedy, "the machine lacks something, replicas wait for it"
+            );
         }
         Waiting { waits: self, shortage }
     }
@@ -55,7 +58,9 @@ impl Drop for Waiting<'_> {
         let mut counts = self.waits.counts();
         counts[self.shortage as usize] -= 1;
         if counts[self.shortage as usize] == 0 {
-            tracing::info!(what = %self.shortage, "the shortage is over, no replica waits any more");
+            tracing::info!(
+                what = %self.shortage, "the shortage is over, no replica waits any more"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Checks `free_without_names` from outside: collects who names which slot, without the store's own counts.
+//! Checks `free_without_names` from outside: collects who names which slot, without the store's own
+//! counts.
 
 use spline_chunkserver::state_machine::blobs::Parts;
 use spline_chunkserver::store::map::Slot;
@@ -37,7 +38,11 @@ impl Audit {
     fn name(&mut self, who: &str, slot: Slot, chunk: ChunkId, part: usize) {
         let held = *self.slots.entry(slot.0).or_insert(Some((chunk, part)));
         assert!(held.is_some(), "{who} names a free slot: {slot:?}");
-        assert_eq!(held, Some((chunk, part)), "{who} names a slot that was given out twice: {slot:?}");
+        assert_eq!(
+            held,
+            Some((chunk, part)),
+            "{who} names a slot that was given out twice: {slot:?}"
+        );
     }
 }
 

@@ -6,10 +6,12 @@ use rand::rngs::StdRng;
 use spline_chunkserver::state_machine::command::Command;
 use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART};
 use spline_types::{
-    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Fault, FenceTag, Seq, VolumeId,
+    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Fault, FenceTag, Seq,
+    VolumeId,
 };
 
-/// Changes stay in four parts, so that they often meet. These lie in two pieces of a raft snapshot, and in two eighths.
+/// Changes stay in four parts, so that they often meet. These lie in two pieces of a raft snapshot,
+/// and in two eighths.
 const START: u32 = 30 * PART;
 const BYTES: u32 = 4 * PART;
 
@@ -121,7 +123,8 @@ impl Change {
     pub(crate) fn after(&self, before: &[u8]) -> Bytes {
         let from = self.range.offset().saturating_sub(START) as usize;
         let to = BYTES.min(self.range.end() - START) as usize;
-        let new = if self.op == ChunkOp::Write { self.payload.clone() } else { zeros().slice(from..to) };
+        let new =
+            if self.op == ChunkOp::Write { self.payload.clone() } else { zeros().slice(from..to) };
         [&before[..from], &new, &before[to..]].concat().into()
     }
 }

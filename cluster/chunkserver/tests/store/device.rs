@@ -1,6 +1,7 @@
 //! ext4 on a block device that records its writes and flushes. Needs root.
 //!
-//! The device is a loop device over the file of [`crate::fuse`]. The kernel removes it and all mounts, however the test ends.
+//! The device is a loop device over the file of [`crate::fuse`]. The kernel removes it and all
+//! mounts, however the test ends.
 
 use crate::fuse;
 use crate::recording::{Image, Recording};
@@ -34,7 +35,10 @@ pub(crate) struct Device {
 impl Device {
     /// Returns the device, and the image of an empty filesystem.
     pub(crate) fn new() -> (Self, Image) {
-        assert!(rustix::process::geteuid().is_root(), "this test mounts filesystems: run it as root");
+        assert!(
+            rustix::process::geteuid().is_root(),
+            "this test mounts filesystems: run it as root"
+        );
         let recording = Arc::<Mutex<Recording>>::default();
         let (file, path) = attach(&fuse::open(BYTES, Arc::clone(&recording)));
         hide_mounts();
@@ -77,7 +81,8 @@ impl Drop for Device {
 
 /// Returns a loop device over `backing`, which lasts until it is closed, and its path.
 fn attach(backing: &File) -> (File, String) {
-    let control = File::open("/dev/loop-control").expect("this test needs loop devices: modprobe loop");
+    let control =
+        File::open("/dev/loop-control").expect("this test needs loop devices: modprobe loop");
     // `loop_config` in words. All is 0 but `fd` and `info.lo_flags`.
     let mut config = [0; 76];
     (config[0], config[15]) = (backing.as_raw_fd().cast_unsigned(), LO_FLAGS_AUTOCLEAR);
@@ -108,8 +113,9 @@ pub(crate) fn mount(source: &str, at: &Path, kind: &str, flags: libc::c_ulong, o
     let texts = [source.as_bytes(), at.as_os_str().as_bytes(), kind.as_bytes(), options.as_bytes()];
     let [source, at, kind, options] = texts.map(|text| CString::new(text).expect("has no zero"));
     // SAFETY: all strings end with a zero and outlive the call.
-    let done =
-        unsafe { libc::mount(source.as_ptr(), at.as_ptr(), kind.as_ptr(), flags, options.as_ptr().cast()) };
+    let done = unsafe {
+        libc::mount(source.as_ptr(), at.as_ptr(), kind.as_ptr(), flags, options.as_ptr().cast())
+    };
     check("mount", done);
 }
 

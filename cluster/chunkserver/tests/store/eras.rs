@@ -8,7 +8,9 @@ use bytes::Bytes;
 use spline_chunkserver::replica::copyset::{Copyset, Outcome};
 use spline_chunkserver::store::chunk::Proof;
 use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART};
-use spline_types::{ChunkCommand, ChunkOp, ChunkRange, ChunkserverId, Epoch, Era, Fault, Invalid, View};
+use spline_types::{
+    ChunkCommand, ChunkOp, ChunkRange, ChunkserverId, Epoch, Era, Fault, Invalid, View,
+};
 use spline_wire::layered::decode_changes;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
@@ -38,7 +40,10 @@ fn command(op: ChunkOp, view: View, at: u32) -> ChunkCommand {
 }
 
 async fn write(copyset: &Copyset, view: View, at: u32, byte: u8) -> Result<(), Fault> {
-    copyset.execute(command(ChunkOp::Write, view, at), vec![byte; BLOCK as usize].into()).await.map(drop)
+    copyset
+        .execute(command(ChunkOp::Write, view, at), vec![byte; BLOCK as usize].into())
+        .await
+        .map(drop)
 }
 
 async fn ask(copyset: &Copyset, command: ChunkCommand, payload: &[u8]) -> Result<Bytes, Fault> {
@@ -54,7 +59,8 @@ async fn read(copyset: &Copyset, view: View, at: u32) -> Result<u8, Fault> {
 
 /// The changed and the filled eighths of the only chunk.
 async fn changes(copyset: &Copyset, of: u64, base: u64) -> Result<(u8, u8), Fault> {
-    let answer = ask(copyset, command(ChunkOp::Changes, snapshot(of), 0), &base.to_le_bytes()).await?;
+    let answer =
+        ask(copyset, command(ChunkOp::Changes, snapshot(of), 0), &base.to_le_bytes()).await?;
     let chunk = decode_changes(&answer).expect("decodes")[0];
     Ok((chunk.changed, chunk.filled))
 }
@@ -83,7 +89,8 @@ fn no_late_write_gets_into_a_snapshot_that_was_read_or_compared() {
 fn space_comes_back_in_an_idle_copyset_and_the_snapshot_is_gone() {
     with_a_server(async |_, copyset| {
         let (store, volume, part) = (&copyset.shared().store, chunk(0).volume, u64::from(PART));
-        for (number, at, parts) in [(1, 0, 1), (1, PART, 2), (2, 0, 3), (2, BLOCK, 3), (2, PART, 4)] {
+        for (number, at, parts) in [(1, 0, 1), (1, PART, 2), (2, 0, 3), (2, BLOCK, 3), (2, PART, 4)]
+        {
             write(copyset, era(number), at, 1).await.expect("writes");
             assert_eq!(store.usage(), [(volume, parts * part)]);
         }
@@ -91,9 +98,15 @@ fn space_comes_back_in_an_idle_copyset_and_the_snapshot_is_gone() {
         until("free slots", async || store.disk().slabs.usage().used == 2 * part).await;
         assert_eq!(read(copyset, snapshot(1), 0).await, Err(GONE));
         assert_eq!(changes(copyset, 1, 0).await, Err(GONE));
-        assert_eq!(copyset.roll_back(volume, Era::FIRST, Epoch::new(2), Era::new(3)).await, Err(GONE));
+        assert_eq!(
+            copyset.roll_back(volume, Era::FIRST, Epoch::new(2), Era::new(3)).await,
+            Err(GONE)
+        );
         copyset
-            .propose(spline_chunkserver::state_machine::command::Command::DeleteVolume(volume), Bytes::new())
+            .propose(
+                spline_chunkserver::state_machine::command::Command::DeleteVolume(volume),
+                Bytes::new(),
+            )
             .await
             .expect("deletes");
         assert_eq!(read(copyset, snapshot(2), 0).await, Err(GONE));
@@ -123,7 +136,8 @@ fn a_full_disk_refuses_only_what_needs_a_copy() {
 fn a_full_disk_frees_a_deleted_snapshot_without_waiting_for_other_copysets() {
     with_a_server(async |server, copyset| {
         let slabs = &copyset.shared().store.disk().slabs;
-        let all = ChunkCommand { range: ChunkRange::whole(), ..command(ChunkOp::WriteZeroes, era(1), 0) };
+        let all =
+            ChunkCommand { range: ChunkRange::whole(), ..command(ChunkOp::WriteZeroes, era(1), 0) };
         copyset.execute(all, Bytes::new()).await.expect("writes");
         write(copyset, era(2), 0, 1).await.expect("takes the last room");
         until("a full disk", async || slabs.full()).await;
@@ -141,7 +155,8 @@ fn requests_that_lack_a_layer_or_do_not_fit_are_refused() {
     with_a_server(async |_, copyset| {
         write(copyset, View { layered: true, ..era(1) }, 0, 1).await.expect("writes");
         assert_eq!(read(copyset, era(1), 0).await, Ok(1));
-        let (uncovered, unfit) = (Fault::Invalid(Invalid::Uncovered), Fault::Invalid(Invalid::Flags));
+        let (uncovered, unfit) =
+            (Fault::Invalid(Invalid::Uncovered), Fault::Invalid(Invalid::Flags));
         for (op, view, at, fault) in [
             (ChunkOp::Read, era(1), BLOCK, uncovered),
             (ChunkOp::Status, era(1), BLOCK, uncovered),
@@ -162,7 +177,8 @@ fn damage_in_a_shared_slot_is_found_in_each_copy_and_can_be_repaired() {
     with_a_server(async |_, copyset| {
         let store = &copyset.shared().store;
         write(copyset, era(1), 0, 1).await.expect("writes");
-        let (part, slot) = store.get(chunk(0)).expect("exists").map().slots().next().expect("has one");
+        let (part, slot) =
+            store.get(chunk(0)).expect("exists").map().slots().next().expect("has one");
         let slab = store.disk().slabs.find(slot).expect("is there");
         store.disk().io.flush().await.expect("flushes");
         std::fs::File::options()
@@ -175,7 +191,9 @@ fn damage_in_a_shared_slot_is_found_in_each_copy_and_can_be_repaired() {
         write(copyset, era(3), BLOCK, 3).await.expect("copies the slot");
         let (block, maps) = (part as u32 * PART / BLOCK, store.keys());
         let is_damaged = |id: &_| {
-            !crate::wait(store.get(*id).expect("exists").verify(block..block + 2)).expect("reads").is_empty()
+            !crate::wait(store.get(*id).expect("exists").verify(block..block + 2))
+                .expect("reads")
+                .is_empty()
         };
         for (repaired, damaged) in [(maps[0], [true; 3]), (maps[2], [false, false, true])] {
             assert_eq!(maps.iter().map(is_damaged).collect::<Vec<_>>(), damaged);

@@ -34,9 +34,10 @@ pub(crate) fn open(bytes: u64, recording: Arc<Mutex<Recording>>) -> File {
     let path = point.path().to_owned();
     let (tell, told) = mpsc::channel();
     std::thread::spawn(move || {
-        // The connection must end with this thread. If the process is killed, other threads would otherwise wait for
-        // their disk for ever, and keep the connection open.
-        // SAFETY: only this thread's copies of the descriptors are closed, and it uses none of them.
+        // The connection must end with this thread. If the process is killed, other threads would
+        // otherwise wait for their disk for ever, and keep the connection open.
+        // SAFETY: only this thread's copies of the descriptors are closed, and it uses none of
+        // them.
         check("close_range", unsafe {
             libc::close_range(3, u32::MAX, libc::CLOSE_RANGE_UNSHARE.cast_signed())
         });
@@ -46,7 +47,8 @@ pub(crate) fn open(bytes: u64, recording: Arc<Mutex<Recording>>) -> File {
         let options = format!("fd={},rootmode={MODE:o},user_id=0,group_id=0", kernel.as_raw_fd());
         mount("recording", &path, "fuse", 0, &options);
         let thread = rustix::thread::gettid().as_raw_nonzero();
-        tell.send(format!("/proc/self/task/{thread}/root{}", path.display())).expect("is waited for");
+        tell.send(format!("/proc/self/task/{thread}/root{}", path.display()))
+            .expect("is waited for");
         serve(kernel, bytes, &recording);
     });
     File::options().read(true).write(true).open(told.recv().expect("is mounted")).expect("opens")
@@ -57,7 +59,11 @@ fn serve(mut kernel: File, bytes: u64, recording: &Mutex<Recording>) {
     loop {
         let length = match kernel.read(&mut request) {
             // The file was closed, and the filesystem has ended before it could say so.
-            Err(error) if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ECONNABORTED)) => return,
+            Err(error)
+                if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ECONNABORTED)) =>
+            {
+                return;
+            }
             length => length.expect("a request"),
         };
         let mut header = &request[4..];
@@ -79,8 +85,15 @@ fn serve(mut kernel: File, bytes: u64, recording: &Mutex<Recording>) {
 }
 
 /// Appends the body of the reply to `out`. Returns the number of the error, or 0.
-fn answer(opcode: u32, body: &[u8], bytes: u64, recording: &mut Recording, out: &mut Vec<u8>) -> i32 {
-    let put = |out: &mut Vec<u8>, words: &[u32]| words.iter().for_each(|word| out.put_u32_ne(*word));
+fn answer(
+    opcode: u32,
+    body: &[u8],
+    bytes: u64,
+    recording: &mut Recording,
+    out: &mut Vec<u8>,
+) -> i32 {
+    let put =
+        |out: &mut Vec<u8>, words: &[u32]| words.iter().for_each(|word| out.put_u32_ne(*word));
     let offset = || (&body[8..]).get_u64_ne() as usize;
     let size = || (&body[16..]).get_u32_ne();
     match opcode {

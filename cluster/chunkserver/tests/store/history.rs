@@ -65,14 +65,20 @@ impl History {
 
     /// Gives a replica the entries that it lacks, up to this one.
     pub(crate) async fn send(&self, replica: &mut Replica, upto: u64) {
-        replica.log(&self.changes[replica.logged as usize..upto.max(replica.logged) as usize]).await;
+        replica
+            .log(&self.changes[replica.logged as usize..upto.max(replica.logged) as usize])
+            .await;
     }
 
-    /// A leader must be able to send each entry as it was, whatever has happened to its parts since.
+    /// A leader must be able to send each entry as it was, whatever has happened to its parts
+    /// since.
     pub(crate) fn check_log(&self, replica: &Replica) {
         for entry in replica.entries().iter().filter(|entry| entry.header != STALE) {
             let index = entry.index as usize;
-            assert!(entry.command.payload == self.changes[index - 1].payload, "wrong entry: index={index}");
+            assert!(
+                entry.command.payload == self.changes[index - 1].payload,
+                "wrong entry: index={index}"
+            );
         }
     }
 
@@ -94,14 +100,22 @@ impl History {
         let found = crate::wait(chunk.read(window())).expect("a chunk reads").concat();
         assert!(found == state.content, "wrong data: chunk={id} index={index}");
         let digest = crate::wait(chunk.summary()).expect("sums up").digest;
-        assert_eq!(digest, *state.digest.get_or_init(|| digest), "digests differ: chunk={id} index={index}");
+        assert_eq!(
+            digest,
+            *state.digest.get_or_init(|| digest),
+            "digests differ: chunk={id} index={index}"
+        );
     }
 
-    /// Starts a replica after a power cut. It has acknowledged the entries up to `promised`, and its slots may have data of
-    /// those up to `newest`.
+    /// Starts a replica after a power cut. It has acknowledged the entries up to `promised`, and
+    /// its slots may have data of those up to `newest`.
     pub(crate) async fn recover(&self, dir: &Path, promised: u64, newest: u64, rng: &mut StdRng) {
         let mut replica = Replica::open(dir).await;
-        assert!(replica.logged >= promised, "entries are lost: last={} promised={promised}", replica.logged);
+        assert!(
+            replica.logged >= promised,
+            "entries are lost: last={} promised={promised}",
+            replica.logged
+        );
         self.check_log(&replica);
         if rng.random_ratio(1, 3) {
             // The process ends before it has applied its whole log again.

@@ -1,10 +1,13 @@
-//! The store and the log together: power cuts under a real ext4, and a random model of three replicas.
+//! The store and the log together: power cuts under a real ext4, and a random model of three
+//! replicas.
 //!
-//! Tests: [`model`], [`names`], [`eras`], and the power cuts in [`system`]. They write [`change`]s to a [`server`], which has raft, or
-//! to a [`replica`], for which the test plays raft. [`history`] checks the data of a replica, [`audit`] the names of slots.
-//! [`volume`] adds snapshots, rollbacks and a layer to the model and to the power cuts.
+//! Tests: [`model`], [`names`], [`eras`], and the power cuts in [`system`]. They write [`change`]s
+//! to a [`server`], which has raft, or to a [`replica`], for which the test plays raft. [`history`]
+//! checks the data of a replica, [`audit`] the names of slots. [`volume`] adds snapshots, rollbacks
+//! and a layer to the model and to the power cuts.
 //!
-//! A write on its way down: ext4 → [`device`] (a loop device) → [`fuse`] → [`recording`]. The product has no hooks for this.
+//! A write on its way down: ext4 → [`device`] (a loop device) → [`fuse`] → [`recording`]. The
+//! product has no hooks for this.
 
 mod audit;
 mod change;
@@ -29,8 +32,8 @@ use tokio::runtime::{Builder, Runtime};
 /// Long enough for the slowest machine. Only a failing test waits this long.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Makes the other tests wait. A program that one test starts holds all open files for a moment, so another test could
-/// neither unmount its disk nor lock its log again.
+/// Makes the other tests wait. A program that one test starts holds all open files for a moment, so
+/// another test could neither unmount its disk nor lock its log again.
 fn alone() -> MutexGuard<'static, ()> {
     static TURN: Mutex<()> = Mutex::new(());
     let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
@@ -38,7 +41,8 @@ fn alone() -> MutexGuard<'static, ()> {
     turn
 }
 
-/// Prints the seed. It repeats the choices of a test, but not the order in which threads reach the disk.
+/// Prints the seed. It repeats the choices of a test, but not the order in which threads reach the
+/// disk.
 fn seeded() -> StdRng {
     let seed = spline_harness::rounds::seed().expect("a seed");
     println!("SPLINE_SEED={seed}");
@@ -52,7 +56,8 @@ fn runtime() -> Runtime {
 /// Waits for a future, also inside a task.
 fn wait<T: Send>(future: impl Future<Output = T> + Send) -> T {
     static RUNTIME: LazyLock<Runtime> = LazyLock::new(runtime);
-    std::thread::scope(|scope| scope.spawn(|| RUNTIME.block_on(future)).join()).expect("does not panic")
+    std::thread::scope(|scope| scope.spawn(|| RUNTIME.block_on(future)).join())
+        .expect("does not panic")
 }
 
 /// Waits for a condition. It looks often, because each of many thousand starts waits here.
@@ -62,5 +67,7 @@ async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
             tokio::time::sleep(Duration::from_micros(100)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, waiting).await.unwrap_or_else(|_| panic!("waited in vain for {what}"));
+    tokio::time::timeout(PATIENCE, waiting)
+        .await
+        .unwrap_or_else(|_| panic!("waited in vain for {what}"));
 }

@@ -1,5 +1,6 @@
-//! Three replicas get the same changes. Each logs, truncates, applies, keeps maps, makes checkpoints, purges, restarts and
-//! takes raft snapshots at random times of its own. At the same entry they must have the same content and digests.
+//! Three replicas get the same changes. Each logs, truncates, applies, keeps maps, makes
+//! checkpoints, purges, restarts and takes raft snapshots at random times of its own. At the same
+//! entry they must have the same content and digests.
 
 use crate::change::{Change, Entry, chunk};
 use crate::history::{CHUNKS, History};
@@ -17,8 +18,9 @@ const KEPT_MAX: usize = 3;
 pub(crate) struct Model {
     history: History,
     pub(crate) replicas: Vec<Replica>,
-    /// For each replica the last entry of which its slots may have data. After a restart or a raft snapshot that is more
-    /// than it has applied, and its chunks are a mixture until it has caught up.
+    /// For each replica the last entry of which its slots may have data. After a restart or a raft
+    /// snapshot that is more than it has applied, and its chunks are a mixture until it has caught
+    /// up.
     pub(crate) newest: [u64; 3],
     installed: usize,
 }
@@ -131,7 +133,8 @@ impl Model {
         self.installed += 1;
     }
 
-    /// Brings all replicas to the last entry. Once nothing else has names, only the slots of their chunks may be in use.
+    /// Brings all replicas to the last entry. Once nothing else has names, only the slots of their
+    /// chunks may be in use.
     pub(crate) async fn finish(mut self) -> History {
         // One more entry overtakes all interrupted transfers.
         self.history.commit(Change::write(0, 1, 1));
@@ -146,7 +149,10 @@ impl Model {
             replica.checkpoint().await.expect("is durable");
             replica.purge(last);
             let needed: u64 = replica.shared.store.usage().iter().map(|(_, bytes)| bytes).sum();
-            until("slots without a name to be free", async || replica.slabs().usage().used == needed).await;
+            until("slots without a name to be free", async || {
+                replica.slabs().usage().used == needed
+            })
+            .await;
             replica.stop();
         }
         self.history
@@ -184,7 +190,9 @@ fn a_raft_snapshot_does_not_begin_before_the_deletion_of_a_clone() {
     runtime().block_on(async {
         let mut replica = Replica::open(dir.path()).await;
         let delete = Command::DeleteVolume(chunk(0).volume).into();
-        replica.log(&[to_clone(Change::write(0, 4096, 1)), to_clone(Change::write(0, 512, 2)), delete]).await;
+        replica
+            .log(&[to_clone(Change::write(0, 4096, 1)), to_clone(Change::write(0, 512, 2)), delete])
+            .await;
         replica.apply(1).await;
         replica.checkpoint().await.expect("is durable");
         replica.apply(3).await;

@@ -14,7 +14,8 @@ use spline_types::limits::CHUNK_PART_BYTES as PART;
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 
-/// Runs a test on a replica whose first entry has written a part. Log, chunk and checkpoint name its slot.
+/// Runs a test on a replica whose first entry has written a part. Log, chunk and checkpoint name
+/// its slot.
 fn with_a_part(test: impl AsyncFnOnce(Replica)) {
     let (_alone, dir) = (alone(), Replica::directory());
     runtime().block_on(async {
@@ -36,10 +37,13 @@ fn used(replica: &Replica) -> u64 {
 
 /// Returns a function that writes to the slot of the first entry, behind the back of the store.
 fn first_slot(replica: &Replica) -> impl Fn(u64, &[u8]) + use<> {
-    let slot = parts(&**replica.entries()[0].command.apart.get().expect("lies in a slot").1).slots[0];
+    let slot =
+        parts(&**replica.entries()[0].command.apart.get().expect("lies in a slot").1).slots[0];
     let slab = replica.slabs().find(slot).expect("is there");
-    let (file, start) =
-        (std::fs::File::options().write(true).open(slab.path()).expect("opens"), slab.data_at(slot));
+    let (file, start) = (
+        std::fs::File::options().write(true).open(slab.path()).expect("opens"),
+        slab.data_at(slot),
+    );
     move |at, bytes| file.write_all_at(bytes, start + at).expect("writes")
 }
 
@@ -54,7 +58,8 @@ fn a_checkpoint_frees_no_slot_before_its_file_is_replaced() {
     });
 }
 
-/// Power cuts seldom show this: the sync of the checkpoint's own file empties the disk's cache a moment later.
+/// Power cuts seldom show this: the sync of the checkpoint's own file empties the disk's cache a
+/// moment later.
 #[test]
 fn a_checkpoint_syncs_the_slabs_after_their_last_write() {
     with_a_part(async |mut replica| {
@@ -64,7 +69,8 @@ fn a_checkpoint_syncs_the_slabs_after_their_last_write() {
     });
 }
 
-/// Power cuts seldom show this either: the append to the checksum log follows at once, and empties the disk's cache.
+/// Power cuts seldom show this either: the append to the checksum log follows at once, and empties
+/// the disk's cache.
 #[test]
 fn a_fold_syncs_its_pages_before_the_checksum_log_forgets_their_changes() {
     with_a_part(async |mut replica| {
@@ -85,13 +91,16 @@ fn a_write_that_was_applied_early_reaches_no_slab_before_the_log_has_it() {
     with_a_part(async |mut replica| {
         replica.log(&[Change::write(0, 4096, 2)]).await;
         let entry = replica.entries().pop().expect("is logged");
-        let hold =
-            replica.machine.hold(&[(position(entry.index), entry.command)]).expect("a write can be held");
+        let hold = replica
+            .machine
+            .hold(&[(position(entry.index), entry.command)])
+            .expect("a write can be held");
         replica.apply(replica.logged).await;
 
         let last_access = replica.last_access.clone();
         let mut checkpoint = std::pin::pin!(replica.checkpoint());
-        let early = tokio::time::timeout(std::time::Duration::from_millis(300), &mut checkpoint).await;
+        let early =
+            tokio::time::timeout(std::time::Duration::from_millis(300), &mut checkpoint).await;
         assert!(
             early.is_err() && *last_access.borrow() != Some(AccessKind::Write),
             "the flusher has passed the log"
@@ -129,7 +138,10 @@ fn the_log_frees_no_slot_before_the_end_of_its_entry_is_durable() {
 fn a_flipped_bit_reaches_neither_a_guest_nor_a_follower() {
     with_a_part(async |replica| {
         first_slot(&replica)(5000, &[3]);
-        assert!(matches!(replica.read(0), Err(StoreError::Corrupt { .. })), "a guest gets damaged data");
+        assert!(
+            matches!(replica.read(0), Err(StoreError::Corrupt { .. })),
+            "a guest gets damaged data"
+        );
         let error = replica.wal.read(GROUP, 1..2, u64::MAX).err().map(|error| error.kind());
         assert_eq!(error, Some(ErrorKind::InvalidData), "a follower gets damaged data");
     });
@@ -146,7 +158,8 @@ fn an_interrupted_raft_snapshot_names_no_free_slot() {
         leader.checkpoint().await.expect("is durable");
         let (_, mut source) = leader.machine.snapshot_source().expect("a source");
         let mut sink = replica.machine.snapshot_sink().expect("a sink");
-        // The arriving chunk begins as a copy with the old slot. Then it and all others give that up.
+        // The arriving chunk begins as a copy with the old slot. Then it and all others give that
+        // up.
         for item in sink.begin(source.manifest().await.expect("lists")).await.expect("begins") {
             sink.write(item, source.read(item).await.expect("reads")).await.expect("writes");
         }
@@ -162,7 +175,9 @@ fn a_torn_block_is_no_damage_after_a_second_start_either() {
     with_a_part(async |mut replica| {
         let (write_slot, dir) = (first_slot(&replica), replica.shared.dir.clone());
         replica.purge(1);
-        for change in [Change::write(PART, 1, 2), Change::write(0, 1024, 3), Change::write(2048, 1024, 4)] {
+        for change in
+            [Change::write(PART, 1, 2), Change::write(0, 1024, 3), Change::write(2048, 1024, 4)]
+        {
             replica.log(&[change]).await;
         }
         replica.stop();
@@ -174,6 +189,9 @@ fn a_torn_block_is_no_damage_after_a_second_start_either() {
         replica.checkpoint().await.expect("is durable");
         let mut replica = replica.restart().await;
         replica.apply(4).await;
-        assert_eq!(replica.read(0).expect("reads")[..4096], [3, 1, 4, 1].map(|byte| [byte; 1024]).concat());
+        assert_eq!(
+            replica.read(0).expect("reads")[..4096],
+            [3, 1, 4, 1].map(|byte| [byte; 1024]).concat()
+        );
     });
 }

@@ -1,7 +1,7 @@
 //! What a disk was told to write and to flush, and what a power cut may leave of it.
 //!
-//! The disk has a cache. A flush makes all earlier writes durable. Each later one is kept, lost or torn, whatever happens to
-//! the others.
+//! The disk has a cache. A flush makes all earlier writes durable. Each later one is kept, lost or
+//! torn, whatever happens to the others.
 
 use bytes::Bytes;
 use rand::RngExt;
@@ -116,8 +116,10 @@ impl Recording {
 
     /// Returns a disk that a power cut at `point` may leave. Points must come in order.
     pub(crate) fn cut(&mut self, point: usize, rng: &mut StdRng) -> Image {
-        let flushed =
-            self.events[..point].iter().rposition(|event| matches!(event, Event::Flush)).unwrap_or(0);
+        let flushed = self.events[..point]
+            .iter()
+            .rposition(|event| matches!(event, Event::Flush))
+            .unwrap_or(0);
         for (at, data) in writes(&self.events[self.flushed..flushed]) {
             self.durable.write(at, data.clone());
         }
@@ -126,7 +128,8 @@ impl Recording {
         for (at, data) in writes(&self.events[flushed..point]) {
             match rng.random_range(0..3) {
                 0 => {}
-                // The superblock of ext4 has one checksum for two sectors. If it is torn, only e2fsck helps.
+                // The superblock of ext4 has one checksum for two sectors. If it is torn, only
+                // e2fsck helps.
                 1 if at >= PAGE => image.tear(at, data, rng),
                 _ => image.write(at, data.clone()),
             }

@@ -1,4 +1,5 @@
-//! A real log, store and state machine without raft. The test decides what is logged, applied, truncated and purged.
+//! A real log, store and state machine without raft. The test decides what is logged, applied,
+//! truncated and purged.
 
 use crate::audit::Audit;
 use crate::change::{Entry, chunk, window};
@@ -14,7 +15,9 @@ use spline_chunkserver::state_machine::{CopysetMachine, Found, Shared};
 use spline_chunkserver::store::{Chunk, Slabs, StoreError};
 use spline_disk::{AccessKind, IoThread};
 use spline_raft::wal::{Wal, WalDone, WalEntry};
-use spline_raft::{Checkpoint, CheckpointJob, GroupId, LogPosition, SnapshotSource, StateMachine, WalConfig};
+use spline_raft::{
+    Checkpoint, CheckpointJob, GroupId, LogPosition, SnapshotSource, StateMachine, WalConfig,
+};
 use spline_types::{CopysetId, Level};
 use std::io;
 use std::path::Path;
@@ -50,7 +53,8 @@ impl Replica {
         Meta::default().save(dir, COPYSET, Level::FIRST).expect("saves");
     }
 
-    /// Makes the directory of a replica whose power is never cut. It lies in memory, where syncs take no time.
+    /// Makes the directory of a replica whose power is never cut. It lies in memory, where syncs
+    /// take no time.
     pub(crate) fn directory() -> TempDir {
         let dir = tempfile::tempdir_in("/dev/shm").expect("tempdir");
         Self::create(dir.path());
@@ -61,7 +65,8 @@ impl Replica {
         let io = io_thread();
         // Without a cache, entries are read back from their slots.
         let config = WalConfig { cache_bytes: 0, ..short_log(&io) };
-        let (wal, _) = Wal::open(&dir.join("raft"), config, &mut Registry::default()).expect("the log opens");
+        let (wal, _) =
+            Wal::open(&dir.join("raft"), config, &mut Registry::default()).expect("the log opens");
         let (tell, last_access) = watch::channel(None);
         let queue = io.queue().with_faults(move |access| {
             tell.send_replace(Some(access.kind));
@@ -129,7 +134,11 @@ impl Replica {
     }
 
     /// Without a `header`, an entry has its expected answer there.
-    pub(crate) async fn append<E: Into<Entry> + Clone>(&self, changes: &[E], header: &'static [u8]) {
+    pub(crate) async fn append<E: Into<Entry> + Clone>(
+        &self,
+        changes: &[E],
+        header: &'static [u8],
+    ) {
         if changes.is_empty() {
             return;
         }
@@ -155,10 +164,12 @@ impl Replica {
     }
 
     pub(crate) async fn apply(&mut self, upto: u64) {
-        let entries = self.wal.read(GROUP, self.applied + 1..upto + 1, u64::MAX).expect("the log reads");
+        let entries =
+            self.wal.read(GROUP, self.applied + 1..upto + 1, u64::MAX).expect("the log reads");
         assert_eq!(entries.len() as u64, upto - self.applied, "the log lacks entries");
         let answers: Vec<_> = entries.iter().map(|entry| entry.header.clone()).collect();
-        let batch = entries.into_iter().map(|entry| (position(entry.index), entry.command)).collect();
+        let batch =
+            entries.into_iter().map(|entry| (position(entry.index), entry.command)).collect();
         assert_eq!(self.machine.apply(batch).await.expect("applies"), answers);
         self.applied = upto;
     }
@@ -167,7 +178,9 @@ impl Replica {
     pub(crate) fn source(&self) -> (Checkpoint, Box<dyn SnapshotSource>) {
         let applied = position(self.applied);
         match self.machine.exact_source(applied) {
-            Some(source) => (Checkpoint { position: Some(applied), membership: Bytes::new() }, source),
+            Some(source) => {
+                (Checkpoint { position: Some(applied), membership: Bytes::new() }, source)
+            }
             None => self.machine.snapshot_source().expect("a source"),
         }
     }
@@ -195,7 +208,10 @@ impl Replica {
         let meta = Meta::load(dir, COPYSET).expect("loads");
         audit.maps("the checkpoint", &meta.maps);
         audit.maps("a chunk", &self.shared.store.unsynced().maps);
-        audit.maps("an arriving chunk", &Arriving::load(dir, COPYSET, meta.position).expect("loads").maps);
+        audit.maps(
+            "an arriving chunk",
+            &Arriving::load(dir, COPYSET, meta.position).expect("loads").maps,
+        );
         for (_, chunk) in &self.kept {
             audit.maps("a kept map", &[(chunk.key(), chunk.map())].into());
         }

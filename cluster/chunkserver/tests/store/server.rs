@@ -1,7 +1,9 @@
-//! A chunkserver without a network: raft, log, slabs and copysets. It is the only member of its copysets.
+//! A chunkserver without a network: raft, log, slabs and copysets. It is the only member of its
+//! copysets.
 //!
-//! It starts with the calls of `Chunkserver::start`. That function itself allows no log below 96 MiB and reads all of it,
-//! which is too slow for thousands of starts. A short log also recycles its segments within a run.
+//! It starts with the calls of `Chunkserver::start`. That function itself allows no log below 96
+//! MiB and reads all of it, which is too slow for thousands of starts. A short log also recycles
+//! its segments within a run.
 
 use crate::audit::Audit;
 use crate::until;
@@ -44,23 +46,28 @@ pub(crate) fn short_log(io: &IoThread) -> WalConfig {
     }
 }
 
-/// Opens the slabs of a data directory. There is little room, so that a free slot is soon used again.
+/// Opens the slabs of a data directory. There is little room, so that a free slot is soon used
+/// again.
 pub(crate) fn open_disk(dir: &Path, queue: DiskQueue) -> (Arc<Disk>, Arc<Metrics>) {
     let metrics = Arc::new(Metrics::register(&mut Registry::default()));
     let limits = Limits { spare_chunks: 1, capacity: 32 << 20, files: 8 };
-    let slabs = Slabs::open(&dir.join("pool"), limits, ClusterLevel::new(slab_level()), Claim::default);
-    let io = SlotIo::start(slabs.expect("the slabs open"), queue, 0).expect("the checksum log opens");
+    let slabs =
+        Slabs::open(&dir.join("pool"), limits, ClusterLevel::new(slab_level()), Claim::default);
+    let io =
+        SlotIo::start(slabs.expect("the slabs open"), queue, 0).expect("the checksum log opens");
     (Disk::new(io, metrics.checksum_errors.clone(), ClusterLevel::default()), metrics)
 }
 
-/// Whether slabs are opened at the level before the checksum log. A log that exists is used all the same.
+/// Whether slabs are opened at the level before the checksum log. A log that exists is used all the
+/// same.
 pub(crate) static IS_BEFORE_CHECKSUM_LOG: AtomicBool = AtomicBool::new(false);
 
 fn slab_level() -> Level {
     if IS_BEFORE_CHECKSUM_LOG.load(Ordering::Relaxed) { Level::SNAPSHOTS } else { Level::newest() }
 }
 
-/// Makes the checkpoint in `dir` one of an earlier boot, because the boot id of this process can not change.
+/// Makes the checkpoint in `dir` one of an earlier boot, because the boot id of this process can
+/// not change.
 pub(crate) fn reboot(dir: &Path, copyset: CopysetId) {
     let (meta, mut map_file) = Meta::open(dir, copyset).expect("the checkpoint is whole");
     let mut meta = Meta { boot: Bytes::from_static(b"earlier"), ..meta };
@@ -99,15 +106,24 @@ impl Server {
 
     async fn open(dir: &Path) -> Self {
         let io = io_thread();
-        let config = RaftConfig { wal: short_log(&io), ..RaftConfig::new(dir.join("raft"), host_of(ID)) };
+        let config =
+            RaftConfig { wal: short_log(&io), ..RaftConfig::new(dir.join("raft"), host_of(ID)) };
         let host = RaftHost::open(config, &mut Registry::default()).await.expect("the log opens");
         let (disk, metrics) = open_disk(dir, io.queue().clone());
-        let blob_store =
-            Arc::new(Watched { real: LargeWrites::new(&disk.io, &metrics), named: Mutex::default() });
+        let blob_store = Arc::new(Watched {
+            real: LargeWrites::new(&disk.io, &metrics),
+            named: Mutex::default(),
+        });
         host.attach(blob_store.clone());
         let state = Arc::new(ServerState::new(host.clone(), Identity::default()));
-        let copysets =
-            Copysets::new(host, disk, Arc::clone(&state), Arc::clone(&metrics), dir.join("copysets"), ID);
+        let copysets = Copysets::new(
+            host,
+            disk,
+            Arc::clone(&state),
+            Arc::clone(&metrics),
+            dir.join("copysets"),
+            ID,
+        );
         copysets.claim_slots().expect("claims");
         // Also entries that are not applied again: a follower may still need them.
         for blob in blob_store.named() {
@@ -148,7 +164,8 @@ impl Server {
     }
 }
 
-/// The real blob store, and what the log has claimed from it at the start. The host does not show its log.
+/// The real blob store, and what the log has claimed from it at the start. The host does not show
+/// its log.
 struct Watched {
     real: LargeWrites,
     /// Weak, because holding them would keep their slots from being used again.

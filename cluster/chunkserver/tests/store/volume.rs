@@ -1,6 +1,8 @@
-//! The model of a volume with snapshots: random entries, and what each view must read after them. It has whole copies, and no maps.
+//! The model of a volume with snapshots: random entries, and what each view must read after them.
+//! It has whole copies, and no maps.
 //!
-//! A layer lies below its second chunk. From time to time the volume is deleted, and another one begins that was never cut.
+//! A layer lies below its second chunk. From time to time the volume is deleted, and another one
+//! begins that was never cut.
 
 use crate::change::{Change, Entry, window, zeros};
 use crate::replica::COPYSET;
@@ -13,7 +15,8 @@ use spline_chunkserver::state_machine::Shared;
 use spline_chunkserver::state_machine::command::{Command, encode_eras};
 use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART};
 use spline_types::{
-    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, Cover, Epoch, Era, Fault, Invalid, View, VolumeId,
+    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, Cover, Epoch, Era, Fault, Invalid,
+    View, VolumeId,
 };
 use spline_wire::layered::take_cover;
 use std::collections::BTreeMap;
@@ -22,8 +25,9 @@ use std::sync::LazyLock;
 
 const LAYERED: usize = 1;
 /// The window of the layer: three parts with data, and one of zeros.
-static LAYER: LazyLock<Bytes> =
-    LazyLock::new(|| (0..4 * PART).map(|at| if at < 3 * PART { (at % 241) as u8 } else { 0 }).collect());
+static LAYER: LazyLock<Bytes> = LazyLock::new(|| {
+    (0..4 * PART).map(|at| if at < 3 * PART { (at % 241) as u8 } else { 0 }).collect()
+});
 
 /// What a guest reads in the windows of both chunks, and the cover of the second.
 #[derive(Clone)]
@@ -78,8 +82,13 @@ impl Volume {
                 self.roll_back(self.living[rng.random_range(0..self.living.len())])
             }
             // An order that comes again.
-            8 => Command::RollBack { volume, snapshot: Era::default(), epoch: self.epoch, era: self.era() }
-                .into(),
+            8 => Command::RollBack {
+                volume,
+                snapshot: Era::default(),
+                epoch: self.epoch,
+                era: self.era(),
+            }
+            .into(),
             9..11 => Command::Seal { volume, era: self.cut() }.into(),
             11..16 => self.fill(rng),
             16..21 => {
@@ -104,8 +113,10 @@ impl Volume {
     /// The list may be old, name dead snapshots, or know of a cut that has not arrived yet.
     fn list(&mut self, rng: &mut StdRng) -> Entry {
         let before = Era::new((self.era().get() + 1).saturating_sub(rng.random_range(0..4)));
-        let eras: Vec<_> =
-            (1..before.get()).map(Era::new).filter(|era| *era == self.era() || rng.random()).collect();
+        let eras: Vec<_> = (1..before.get())
+            .map(Era::new)
+            .filter(|era| *era == self.era() || rng.random())
+            .collect();
         self.living.retain(|era| *era >= before || eras.contains(era));
         Entry { payload: encode_eras(&eras), ..Command::Living { volume: self.id, before }.into() }
     }
@@ -165,7 +176,8 @@ impl Volume {
         let fence = shared.fence.read().expect("test").clone();
         let eras = fence.eras_of(self.id);
         ensure!(
-            !fence.is_deleted(self.id) && (eras.era, fence.epoch(self.id)) == (self.era(), self.epoch),
+            !fence.is_deleted(self.id)
+                && (eras.era, fence.epoch(self.id)) == (self.era(), self.epoch),
             "wrong fence: {fence:?}"
         );
         ensure!(
@@ -193,11 +205,14 @@ impl Volume {
     fn reads(&self, shared: &Shared, snapshot: Option<Era>) -> anyhow::Result<bool> {
         let content = snapshot.map_or(&self.now, |era| &self.snapshots[&era]);
         let read = |number| {
-            let mut command = self.command(number, ChunkOp::Read, window(), snapshot.unwrap_or(Era::FIRST));
+            let mut command =
+                self.command(number, ChunkOp::Read, window(), snapshot.unwrap_or(Era::FIRST));
             command.view.snapshot = snapshot.is_some();
             crate::wait(reads::answer(&shared.store, &command))
         };
-        let Ok(Outcome::Covered(mut cover, data)) = read(LAYERED)? else { bail!("the answer has no cover") };
+        let Ok(Outcome::Covered(mut cover, data)) = read(LAYERED)? else {
+            bail!("the answer has no cover")
+        };
         let cover = take_cover(&mut cover)?;
         let mut data = if cover.has_any(window()) { data.concat() } else { zeros().to_vec() };
         for gap in cover.gaps(window()).map(in_window) {
@@ -214,7 +229,10 @@ impl Volume {
         for (base, old) in self.snapshots.range(..era).rev().take(8) {
             let changes = shared.store.changes(self.id, era, *base);
             for (number, eighth) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
-                let backed_up = match changes.iter().find(|chunk| chunk.index.get() as usize == number) {
+                let backed_up = match changes
+                    .iter()
+                    .find(|chunk| chunk.index.get() as usize == number)
+                {
                     Some(chunk) if (chunk.changed >> eighth) & 1 == 0 => old.data[number].clone(),
                     Some(chunk) if (chunk.filled >> eighth) & 1 == 1 => continue,
                     None if number == LAYERED => old.data[number].clone(),

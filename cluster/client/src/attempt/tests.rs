@@ -22,8 +22,8 @@ fn the_floor_is_the_oldest_attempt_of_the_copyset() {
 }
 
 proptest! {
-    /// Attempts never carry a floor above their own seq, floors never fall, and an attempt that is waited for is never
-    /// below a floor that was handed out.
+    /// Attempts never carry a floor above their own seq, floors never fall, and an attempt that is
+    /// waited for is never below a floor that was handed out.
     #[test]
     fn floors_only_rise_and_spare_the_living(steps in prop::collection::vec((any::<bool>(), any::<prop::sample::Index>()), 1..200)) {
         let (mut seq_table, mut live, mut highest) = (SeqTable::default(), BTreeSet::new(), Seq::new(0));

@@ -1,5 +1,6 @@
-//! Waits at the metadata server for cuts. One call names all sessions; it is answered when there is an order, or after a second. The next
-//! call tells that the order was carried out. A new session has calls of its own until that call names it, so no cut waits for a second.
+//! Waits at the metadata server for cuts. One call names all sessions; it is answered when there is
+//! an order, or after a second. The next call tells that the order was carried out. A new session
+//! has calls of its own until that call names it, so no cut waits for a second.
 //!
 //! Called by `volume`. Must never know: leases. A session that is lost learns so from its renewal.
 
@@ -19,7 +20,8 @@ const NEWCOMERS_MAX: usize = 32;
 const REPEAT_PAUSE: Duration = Duration::from_millis(10);
 /// The same while no metadata server answers: less than an election takes.
 const AWAY_PAUSE: Duration = Duration::from_millis(200);
-/// The same after a refusal. An older build knows no eras, but may be upgraded at any time, and a cut waits for five seconds.
+/// The same after a refusal. An older build knows no eras, but may be upgraded at any time, and a
+/// cut waits for five seconds.
 const REFUSED_PAUSE: Duration = Duration::from_secs(2);
 
 /// The sessions of one client that follow eras.
@@ -67,7 +69,8 @@ impl<N: Network> Followers<N> {
         let mut table = self.table();
         let alive = table.sessions.iter().filter_map(Weak::upgrade);
         let alive: Vec<_> = alive.filter(|session| !session.fence.is_shut()).collect();
-        *table = Table { sessions: alive.iter().map(Arc::downgrade).collect(), round: table.round + 1 };
+        *table =
+            Table { sessions: alive.iter().map(Arc::downgrade).collect(), round: table.round + 1 };
         (!alive.is_empty()).then_some(alive)
     }
 
@@ -80,13 +83,18 @@ impl<N: Network> Followers<N> {
 
     /// Makes one call and carries out its orders. Returns when the next one is due.
     async fn call(&self, sessions: &[Arc<Session<N>>]) {
-        let reports = || sessions.iter().map(|session| session.eras.report()).collect::<Vec<SessionEra>>();
+        let reports =
+            || sessions.iter().map(|session| session.eras.report()).collect::<Vec<SessionEra>>();
         let (begun, told) = (Instant::now(), reports());
         let pause = match self.network.follow(&told).await {
             Ok(orders) => {
-                let orders: HashMap<_, _> = orders.into_iter().map(|order| (order.session, order)).collect();
+                let orders: HashMap<_, _> =
+                    orders.into_iter().map(|order| (order.session, order)).collect();
                 for session in sessions {
-                    if orders.get(&session.eras.session).is_some_and(|order| session.eras.obey(*order)) {
+                    if orders
+                        .get(&session.eras.session)
+                        .is_some_and(|order| session.eras.obey(*order))
+                    {
                         session.metrics.cuts.inc();
                     }
                 }

@@ -34,19 +34,24 @@ async fn each_attempt_has_the_era_of_its_start() {
 #[tokio::test(start_paused = true)]
 async fn a_new_session_is_cut_at_once_and_then_shares_one_call() {
     let cluster = Arc::<Simulated>::default();
-    let (followers, sessions) = (Followers::new(cluster.clone()), [1, 2].map(|id| cluster.session(id, &[])));
+    let (followers, sessions) =
+        (Followers::new(cluster.clone()), [1, 2].map(|id| cluster.session(id, &[])));
     for session in &sessions {
         followers.add(session);
         sleep(MOMENT).await;
     }
-    for order in [state(2, 2, Hold::Holding), state(2, 2, Hold::Released), state(1, 9, Hold::None)] {
+    for order in [state(2, 2, Hold::Holding), state(2, 2, Hold::Released), state(1, 9, Hold::None)]
+    {
         cluster.orders.send_replace(vec![order]);
         sleep(MOMENT).await;
         assert!(cluster.state().reports.last().unwrap().contains(&order), "{order:?}");
     }
     cluster.state().reports.clear();
     sleep(Duration::from_secs(3)).await;
-    assert_eq!(cluster.state().reports.drain(..).map(|call| call.len()).collect::<Vec<_>>(), [2; 3]);
+    assert_eq!(
+        cluster.state().reports.drain(..).map(|call| call.len()).collect::<Vec<_>>(),
+        [2; 3]
+    );
 
     sessions.iter().for_each(|session| session.fence.shut());
     sleep(Duration::from_secs(3)).await;

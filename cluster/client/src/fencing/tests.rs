@@ -8,8 +8,9 @@ const LIMIT: Duration = Duration::from_secs(5);
 const VOLUME: VolumeId = VolumeId::new(1);
 
 fn places(copysets: impl IntoIterator<Item = u32>) -> Vec<Place> {
-    let place =
-        |copyset| (CopysetId::new(copyset), ChunkId { volume: VOLUME, index: ChunkIndex::new(copyset) });
+    let place = |copyset| {
+        (CopysetId::new(copyset), ChunkId { volume: VOLUME, index: ChunkIndex::new(copyset) })
+    };
     copysets.into_iter().map(place).collect()
 }
 
@@ -17,7 +18,8 @@ fn ids(copysets: impl IntoIterator<Item = u32>) -> HashSet<CopysetId> {
     copysets.into_iter().map(CopysetId::new).collect()
 }
 
-/// More copysets have no majority than are asked at the same time. The others are still asked, once each, and in time.
+/// More copysets have no majority than are asked at the same time. The others are still asked, once
+/// each, and in time.
 #[tokio::test(start_paused = true)]
 async fn copysets_that_are_silent_hold_up_nobody_else() {
     let session = session(OnUnavailable::Wait, [Does::Tells; 3]);
@@ -29,7 +31,8 @@ async fn copysets_that_are_silent_hold_up_nobody_else() {
     assert!(begun.elapsed() < LIMIT + Duration::from_millis(10), "{:?}", begun.elapsed());
     assert_eq!(waiting.iter().map(|(copyset, _)| *copyset).collect::<HashSet<_>>(), ids(silent));
     let asked = session.network.asked.lock().expect("whole").clone();
-    let once = |copyset: u32| asked.iter().filter(|asked| **asked == CopysetId::new(copyset)).count() == 1;
+    let once =
+        |copyset: u32| asked.iter().filter(|asked| **asked == CopysetId::new(copyset)).count() == 1;
     assert!({ well }.all(once));
 
     session.network.silent.lock().expect("whole").clear();
@@ -38,8 +41,9 @@ async fn copysets_that_are_silent_hold_up_nobody_else() {
     assert_eq!((waiting.len(), begun.elapsed()), (0, Duration::ZERO));
 }
 
-/// More copysets do not answer than are asked at the same time, for longer than a turn. The others are asked in the next turns. It takes
-/// 13 turns to ask all, and as many again for one whose turn ended too early.
+/// More copysets do not answer than are asked at the same time, for longer than a turn. The others
+/// are asked in the next turns. It takes 13 turns to ask all, and as many again for one whose turn
+/// ended too early.
 #[tokio::test(start_paused = true)]
 async fn beside_what_is_served_all_copysets_are_told_in_the_end() {
     let session = session(OnUnavailable::Wait, [Does::Tells; 3]);
@@ -61,7 +65,8 @@ async fn beside_what_is_served_all_copysets_are_told_in_the_end() {
 async fn a_newer_session_ends_it() {
     let fenced = Does::Says(Fault::Fenced, None);
     let session = session(OnUnavailable::Wait, [fenced; 3]);
-    let fencing = session.fence_off(&mut places(1..=3).into(), PARALLEL, Instant::now() + LIMIT).await;
+    let fencing =
+        session.fence_off(&mut places(1..=3).into(), PARALLEL, Instant::now() + LIMIT).await;
     assert_eq!(fencing, Err(Fault::Fenced));
     assert_eq!(session.fence_off_all(places(1..=3), &Turns::default()).await, Err(Fault::Fenced));
 }
@@ -113,7 +118,8 @@ fn a_copyset_is_known_by_one_of_its_chunks() {
     assert_eq!(places.known(2).len(), 2);
     let mut all = places.known(usize::MAX);
     all.sort_unstable_by_key(|(copyset, _)| *copyset);
-    let indexes: Vec<_> = all.iter().map(|(copyset, chunk)| (copyset.get(), chunk.index.get())).collect();
+    let indexes: Vec<_> =
+        all.iter().map(|(copyset, chunk)| (copyset.get(), chunk.index.get())).collect();
     assert_eq!(indexes, [(5, 0), (6, 1), (7, 129)]);
 }
 

@@ -1,12 +1,16 @@
-//! Remembers which blocks have no cover, so that a read of them goes straight to the layer below. Called by `layers`. Has no clock.
+//! Remembers which blocks have no cover, so that a read of them goes straight to the layer below.
+//! Called by `layers`. Has no clock.
 //!
-//! A `Fill` changes nothing that is read, and a snapshot never changes. So only changes of the clone can make an entry wrong:
+//! A `Fill` changes nothing that is read, and a snapshot never changes. So only changes of the
+//! clone can make an entry wrong:
 //!
-//! - Those of this session are noted before they are sent. An answer only adds to an entry, so an old one does not undo that. An entry
-//!   stays while a request holds it.
-//! - Those of a newer session begin [`TRUST`] after all copysets refuse this one. The clone's entries count only for that long after the
-//!   start of a request that was not refused (`one_writer`). The next process of an upgrade serves only after this session has ended.
-//!   The destination of a migration does not wait, because the guest of this session has stopped by then.
+//! - Those of this session are noted before they are sent. An answer only adds to an entry, so an
+//!   old one does not undo that. An entry stays while a request holds it.
+//! - Those of a newer session begin [`TRUST`] after all copysets refuse this one. The clone's
+//!   entries count only for that long after the start of a request that was not refused
+//!   (`one_writer`). The next process of an upgrade serves only after this session has ended. The
+//!   destination of a migration does not wait, because the guest of this session has stopped by
+//!   then.
 
 use spline_types::{ChunkId, ChunkRange, Cover};
 use std::collections::HashMap;
@@ -15,7 +19,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// See the module. A forced open waits so long, and a busy reader pays a second round trip so often.
+/// See the module. A forced open waits so long, and a busy reader pays a second round trip so
+/// often.
 pub(crate) const TRUST: Duration = Duration::from_millis(250);
 /// Most entries of a session, apart from those in use: 10 MB for 256 GiB of chunks.
 const ENTRIES_MAX: usize = 16_384;
@@ -102,7 +107,8 @@ mod tests {
     #[test]
     fn a_full_cache_does_not_forget_a_running_change() {
         let chunk = |index| ChunkId { volume: VolumeId::new(1), index: ChunkIndex::new(index) };
-        let (covers, now, range) = (Covers::default(), Instant::now(), ChunkRange::new(0, 1).unwrap());
+        let (covers, now, range) =
+            (Covers::default(), Instant::now(), ChunkRange::new(0, 1).unwrap());
         let _running: Vec<_> = (0..100).map(|index| covers.changing(chunk(index), range)).collect();
         (100..2 * ENTRIES_MAX as u32).for_each(|index| drop(covers.of(chunk(index))));
         assert!(lock(&covers.entries).len() <= ENTRIES_MAX);

@@ -50,7 +50,8 @@ impl Own {
     }
 }
 
-/// Extents that are read from front to back. The first of `rest` begins `at` this byte of the chunk.
+/// Extents that are read from front to back. The first of `rest` begins `at` this byte of the
+/// chunk.
 struct Extents<'a> {
     rest: &'a [Extent],
     at: u64,
@@ -92,7 +93,10 @@ pub(super) fn padded(answer: SpanAnswer, length: u32) -> SpanAnswer {
             SpanAnswer::Data(data.freeze())
         }
         SpanAnswer::Extents(mut extents) => {
-            Extent::push_merged(&mut extents, Extent { length: length.into(), hole: true, zero: true });
+            Extent::push_merged(
+                &mut extents,
+                Extent { length: length.into(), hole: true, zero: true },
+            );
             SpanAnswer::Extents(extents)
         }
         whole => whole,

@@ -25,7 +25,10 @@ impl Session<Simulated> {
     }
 
     async fn read(&self, offset: u32, length: u32) -> Result<Vec<u8>, Fault> {
-        self.execute(self.span(ChunkOp::Read, offset, length), Vec::new()).await?.into_data().map(Vec::from)
+        self.execute(self.span(ChunkOp::Read, offset, length), Vec::new())
+            .await?
+            .into_data()
+            .map(Vec::from)
     }
 
     /// Discards if `byte` is 0.
@@ -39,7 +42,11 @@ impl Session<Simulated> {
 
     /// As a worker does it, behind the back of this session.
     async fn flatten_over(&self, layers: &[Layer]) -> u64 {
-        self.network.session(0, layers).flatten(SET, self.span(ChunkOp::Fill, 0, 0).chunk).await.unwrap()
+        self.network
+            .session(0, layers)
+            .flatten(SET, self.span(ChunkOp::Fill, 0, 0).chunk)
+            .await
+            .unwrap()
     }
 }
 
@@ -57,11 +64,13 @@ async fn a_chain_is_its_model() {
         let (cluster, mut random) = (Arc::<Simulated>::default(), StdRng::seed_from_u64(seed));
         let (mut layers, mut model) = (Vec::new(), Vec::new());
         for volume in 1..=4 {
-            let (session, size) = (cluster.session(volume, &layers), (200 + 27 * volume as u32) * 512);
+            let (session, size) =
+                (cluster.session(volume, &layers), (200 + 27 * volume as u32) * 512);
             model.resize(size as usize, 0);
             for step in 0..20 {
                 let at = random.random_range(0..size);
-                let (length, byte) = (random.random_range(1..9000).min(size - at), random.random_range(0..4));
+                let (length, byte) =
+                    (random.random_range(1..9000).min(size - at), random.random_range(0..4));
                 session.write(at, length, byte).await.unwrap();
                 model[at as usize..][..length as usize].fill(byte);
                 if (volume, step) == (4, 10) {
@@ -75,14 +84,19 @@ async fn a_chain_is_its_model() {
                         "seed={seed} volume={volume} step={step}"
                     );
                 }
-                let status =
-                    session.execute(session.span(ChunkOp::Status, 0, size), Vec::new()).await.unwrap();
+                let status = session
+                    .execute(session.span(ChunkOp::Status, 0, size), Vec::new())
+                    .await
+                    .unwrap();
                 let zeros = status
                     .into_extents()
                     .unwrap()
                     .into_iter()
                     .flat_map(|it| vec![it.zero; it.length as usize / 512]);
-                assert!(zeros.eq(model.chunks(512).map(is_zero)), "seed={seed} volume={volume} step={step}");
+                assert!(
+                    zeros.eq(model.chunks(512).map(is_zero)),
+                    "seed={seed} volume={volume} step={step}"
+                );
             }
             // What lies behind the end of a layer must not show.
             session.write(size, 9000, 9).await.unwrap();
@@ -192,14 +206,22 @@ async fn a_flatten_sends_only_what_is_missing_and_never_false_zeros() {
 async fn changes_include_what_shows_through() {
     let list = |all: &[(u32, u8, u8)]| -> Vec<_> {
         all.iter()
-            .map(|&(index, changed, filled)| ChunkChanges { index: ChunkIndex::new(index), changed, filled })
+            .map(|&(index, changed, filled)| ChunkChanges {
+                index: ChunkIndex::new(index),
+                changed,
+                filled,
+            })
             .collect()
     };
     let cluster = Arc::<Simulated>::default();
     let parent = list(&[(0, 255, 255), (1, 255, 255), (2, 255, 255)]);
     cluster.state().changes.extend([(PARENT, parent), (CLONE, list(&[(3, 4, 6), (0, 1, 254)]))]);
-    let reader = cluster.session(0, &[layer(CLONE, 1 << 30, SET), layer(PARENT, (18 << 20) + 512, SET)]);
-    assert_eq!(reader.changes(Some(Era::FIRST)).await, Ok(list(&[(0, 1, 254), (1, 0, 3), (3, 4, 6)])));
+    let reader =
+        cluster.session(0, &[layer(CLONE, 1 << 30, SET), layer(PARENT, (18 << 20) + 512, SET)]);
+    assert_eq!(
+        reader.changes(Some(Era::FIRST)).await,
+        Ok(list(&[(0, 1, 254), (1, 0, 3), (3, 4, 6)]))
+    );
     assert_eq!(reader.changes(None).await, Ok(list(&[(0, 254, 254), (1, 3, 3), (3, 6, 6)])));
 }
 
@@ -215,8 +237,10 @@ async fn a_reader_without_a_session_never_trusts_the_cover_of_a_clone() {
 
 #[tokio::test(start_paused = true)]
 async fn changes_need_a_layer_only_if_a_chunk_of_it_may_show() {
-    let (cluster, own) =
-        (Arc::<Simulated>::default(), ChunkChanges { index: ChunkIndex::new(0), changed: 1, filled: 1 });
+    let (cluster, own) = (
+        Arc::<Simulated>::default(),
+        ChunkChanges { index: ChunkIndex::new(0), changed: 1, filled: 1 },
+    );
     cluster.state().changes.insert(CLONE, vec![own]);
     cluster.state().faults.insert(PARENT, GONE);
     for (size, wanted) in [(16 << 20, Ok(vec![own])), (17 << 20, Err(GONE))] {
@@ -264,7 +288,8 @@ async fn a_chunk_that_was_written_over_a_lost_layer_has_zeros_if_the_true_one_la
     };
     for (below, wanted) in [(CLONE, Err(UNCOVERED)), (PARENT, Ok(vec![2, 0]))] {
         let reader = cluster.session(0, &[layer(CLONE, 1 << 30, SET), without_chunks(below)]);
-        let snapshot = reader.look_through(&reader.layers, look).await.and_then(SpanAnswer::into_data);
+        let snapshot =
+            reader.look_through(&reader.layers, look).await.and_then(SpanAnswer::into_data);
         assert_eq!(snapshot.map(Vec::from), wanted);
         assert_eq!(cluster.session(CLONE, &[without_chunks(below)]).read(4095, 2).await, wanted);
     }

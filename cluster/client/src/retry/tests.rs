@@ -30,7 +30,11 @@ fn each_outcome_of_a_write_is_judged() {
         (Err(CallError::Deadline), elsewhere(Reason::Deadline, None), true),
         (said(Fault::Internal, None), Step::Finish(Err(Fault::Internal)), true),
     ] {
-        assert_eq!(judge(ChunkOp::Write, outcome.clone()), Judgement { step, abandoned }, "{outcome:?}");
+        assert_eq!(
+            judge(ChunkOp::Write, outcome.clone()),
+            Judgement { step, abandoned },
+            "{outcome:?}"
+        );
     }
 }
 

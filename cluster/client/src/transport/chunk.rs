@@ -1,4 +1,5 @@
-//! Connections to chunkservers, over which attempts are sent. Must never know what follows from an outcome.
+//! Connections to chunkservers, over which attempts are sent. Must never know what follows from an
+//! outcome.
 
 use crate::meta::RouteUpdate;
 use crate::retry::{Answer, Outcome};
@@ -15,14 +16,15 @@ use std::sync::{PoisonError, RwLock};
 use tokio::runtime::{self, Handle};
 use tokio::time::Instant;
 
-/// Most chunkserver addresses that are remembered, and most connections: far more than a cluster has. If there are more, all are forgotten and connected again,
-/// so that old addresses do not accumulate.
+/// Most chunkserver addresses that are remembered, and most connections: far more than a cluster
+/// has. If there are more, all are forgotten and connected again, so that old addresses do not
+/// accumulate.
 const ADDRESSES_MAX: usize = 16_384;
 /// Most chunkservers that are tried as relays to another.
 const RELAYS_MAX: usize = 4;
 
-/// Connections to the cluster's chunkservers, one to each for every runtime. So requests sent at the same time share a system call, and
-/// their answers arrive on the thread that waits for them.
+/// Connections to the cluster's chunkservers, one to each for every runtime. So requests sent at
+/// the same time share a system call, and their answers arrive on the thread that waits for them.
 #[derive(Debug, Default)]
 pub(super) struct Chunkservers {
     known: RwLock<Known>,
@@ -32,9 +34,11 @@ pub(super) struct Chunkservers {
 struct Known {
     /// By role too: a host that was accepted as a worker must get no request for a chunkserver.
     callers: HashMap<(SocketAddr, Role, runtime::Id), Caller>,
-    /// Which chunkserver is expected at each address, if the metadata server has said so: an address may now belong to another one.
+    /// Which chunkserver is expected at each address, if the metadata server has said so: an
+    /// address may now belong to another one.
     greetings: HashMap<SocketAddr, Greeting>,
-    /// For each chunkserver, others that share a copyset with it; those that were learned last come first.
+    /// For each chunkserver, others that share a copyset with it; those that were learned last come
+    /// first.
     relays: HashMap<SocketAddr, Vec<SocketAddr>>,
 }
 
@@ -46,7 +50,8 @@ impl Chunkservers {
         payload: Vec<Bytes>,
         deadline: Instant,
     ) -> Outcome {
-        let role = if command.copyset == CopysetId::WORKERS { Role::Worker } else { Role::Chunkserver };
+        let role =
+            if command.copyset == CopysetId::WORKERS { Role::Worker } else { Role::Chunkserver };
         let caller = self.ready_caller(to, role, deadline);
         let meta = |level| encode_request(command, level);
         let frame = caller.call(Kind::ChunkRequest, meta, payload, deadline).await?;
@@ -54,7 +59,12 @@ impl Chunkservers {
             .ok()
             .filter(|_| frame.kind == Kind::ChunkReply)
             .ok_or_else(|| {
-                tracing::error!(%to, kind = ?frame.kind, meta = ?frame.meta, "chunkserver returned an invalid answer; check that both have the same version");
+                tracing::error!(
+                    %to,
+                    kind = ?frame.kind,
+                    meta = ?frame.meta,
+                    "chunkserver returned an invalid answer; check that both have the same version"
+                );
                 CallError::Lost("reply could not be understood".into())
             })?;
         let result = reply.result.map(|()| frame.into_payload());
@@ -66,8 +76,8 @@ impl Chunkservers {
         self.caller(to, Role::Chunkserver).connect(deadline).await;
     }
 
-    /// Records which chunkserver the metadata server expects at each address. Connections to any other there are dropped. Also
-    /// notes which ones can relay to each other.
+    /// Records which chunkserver the metadata server expects at each address. Connections to any
+    /// other there are dropped. Also notes which ones can relay to each other.
     pub(super) fn know(&self, update: &RouteUpdate, cluster: Option<ClusterId>) {
         let cluster = cluster.map_or_else(String::new, |cluster| cluster.as_str().to_owned());
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
@@ -81,7 +91,8 @@ impl Chunkservers {
             known.callers.retain(|(other, ..), _| other != address);
         }
 
-        for (_, (members, _)) in update.copysets.iter().filter(|(copyset, _)| **copyset != CopysetId::WORKERS)
+        for (_, (members, _)) in
+            update.copysets.iter().filter(|(copyset, _)| **copyset != CopysetId::WORKERS)
         {
             known.note_copyset(&Vec::from_iter(
                 members.iter().filter_map(|id| update.addresses.get(id).copied()),
@@ -93,15 +104,17 @@ impl Chunkservers {
     /// The chunkservers that are reached only by way of another, each with that one.
     pub(super) fn relayed(&self) -> BTreeMap<ChunkserverId, ChunkserverId> {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
-        let pairs = known
-            .callers
-            .iter()
-            .filter_map(|((to, ..), caller)| Some((caller.relay()?, known.greetings.get(to)?.to.id)));
-        pairs.map(|(relay, target)| (ChunkserverId::new(target), ChunkserverId::new(relay))).collect()
+        let pairs = known.callers.iter().filter_map(|((to, ..), caller)| {
+            Some((caller.relay()?, known.greetings.get(to)?.to.id))
+        });
+        pairs
+            .map(|(relay, target)| (ChunkserverId::new(target), ChunkserverId::new(relay)))
+            .collect()
     }
 
-    /// Returns this runtime's caller. While that makes its first connection, one of another runtime does instead: those were connected in
-    /// advance for an upgrade or a takeover, during which guests wait.
+    /// Returns this runtime's caller. While that makes its first connection, one of another runtime
+    /// does instead: those were connected in advance for an upgrade or a takeover, during which
+    /// guests wait.
     fn ready_caller(&self, to: SocketAddr, role: Role, deadline: Instant) -> Caller {
         let own = self.caller(to, role);
         if !own.is_new() {
@@ -120,7 +133,9 @@ impl Chunkservers {
     fn caller(&self, to: SocketAddr, role: Role) -> Caller {
         let key = (to, role, Handle::current().id());
         // Only complete entries are added and removed, so poisoned maps are usable.
-        if let Some(caller) = self.known.read().unwrap_or_else(PoisonError::into_inner).callers.get(&key) {
+        if let Some(caller) =
+            self.known.read().unwrap_or_else(PoisonError::into_inner).callers.get(&key)
+        {
             return caller.clone();
         }
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
@@ -142,8 +157,9 @@ impl Known {
     }
 
     fn relays_to(&self, to: SocketAddr) -> Vec<Server> {
-        let server =
-            |addr: &SocketAddr| Some(Server { addr: *addr, greeting: self.greetings.get(addr)?.clone() });
+        let server = |addr: &SocketAddr| {
+            Some(Server { addr: *addr, greeting: self.greetings.get(addr)?.clone() })
+        };
         self.relays.get(&to).into_iter().flatten().filter_map(server).collect()
     }
 

@@ -1,4 +1,5 @@
-//! Calls of the metadata servers over gRPC. Generated types stop here. Must never know what the answers are used for.
+//! Calls of the metadata servers over gRPC. Generated types stop here. Must never know what the
+//! answers are used for.
 //!
 //! Answers of another cluster than that of this client's sessions are ignored ([`home`]).
 
@@ -25,8 +26,8 @@ use spline_rpc::mds::cluster_client::ClusterClient;
 use spline_rpc::mds::sessions_client::SessionsClient;
 use spline_types::limits::SEGMENT_CHUNKS;
 use spline_types::{
-    BlockSize, ChunkserverId, CopysetId, Epoch, Era, Fault, Geometry, Level, OnUnavailable, SegmentIndex,
-    Unavailable, VolumeId, VolumeLimits, VolumeName,
+    BlockSize, ChunkserverId, CopysetId, Epoch, Era, Fault, Geometry, Level, OnUnavailable,
+    SegmentIndex, Unavailable, VolumeId, VolumeLimits, VolumeName,
 };
 use spline_wire::Party;
 use std::collections::HashMap;
@@ -46,7 +47,8 @@ pub(crate) struct Mds {
     home: Home,
     place: Place,
     seen: Seen,
-    /// Whether the last session was closed successfully. If not, its nebd may reconnect and need it.
+    /// Whether the last session was closed successfully. If not, its nebd may reconnect and need
+    /// it.
     given_back: AtomicBool,
     metrics: Arc<Metrics>,
 }
@@ -67,7 +69,14 @@ impl Mds {
         let leader = Arc::new(leader);
         let home = Home::remembered(config.cluster_file.as_deref());
         let place = Place::beside(config.cluster_file.as_deref());
-        Self { leader, home, place, seen: Seen::default(), given_back: AtomicBool::new(true), metrics }
+        Self {
+            leader,
+            home,
+            place,
+            seen: Seen::default(),
+            given_back: AtomicBool::new(true),
+            metrics,
+        }
     }
 
     /// The cluster that has opened a session for this client, or for the previous process.
@@ -75,8 +84,8 @@ impl Mds {
         self.home.id()
     }
 
-    /// Forgets the cluster's id, because the last session has ended and nobody waits to reopen it. If that session could not be closed,
-    /// the id is kept.
+    /// Forgets the cluster's id, because the last session has ended and nobody waits to reopen it.
+    /// If that session could not be closed, the id is kept.
     pub(crate) fn leave_cluster(&self) {
         if self.given_back.load(Ordering::Acquire) {
             self.home.forget();
@@ -91,7 +100,8 @@ impl Mds {
     ) -> Result<OpenedSession, MetaError> {
         let request = self.opening(volume, gateway, options);
         let told = (request.history, request.revision);
-        // If the first answer is lost, a second call finds another session than `newest`, and would be refused as fenced.
+        // If the first answer is lost, a second call finds another session than `newest`, and would
+        // be refused as fenced.
         let repeat = if options.newest.is_some() { Repeat::Never } else { Repeat::Harmless };
         let (from, reply) = self
             .ask_as(repeat, "open", request, |channel, request| async move {
@@ -101,7 +111,12 @@ impl Mds {
         self.accept(&from, told, reply, opened)
     }
 
-    fn opening(&self, volume: &VolumeName, gateway: &str, options: OpenOptions) -> pb::OpenSessionRequest {
+    fn opening(
+        &self,
+        volume: &VolumeName,
+        gateway: &str,
+        options: OpenOptions,
+    ) -> pb::OpenSessionRequest {
         let OpenOptions { force, resumes, known, newest } = options;
         let (history, revision) = self.seen.newest(self.home.id().as_ref());
         pb::OpenSessionRequest {
@@ -118,7 +133,8 @@ impl Mds {
         }
     }
 
-    /// Checks and translates the description of a volume. From then on this client belongs to its cluster.
+    /// Checks and translates the description of a volume. From then on this client belongs to its
+    /// cluster.
     fn accept(
         &self,
         from: &Source,
@@ -127,9 +143,11 @@ impl Mds {
         translate: fn(pb::OpenSessionReply) -> Result<OpenedSession, String>,
     ) -> Result<OpenedSession, MetaError> {
         self.judge(from, told, (reply.history, reply.revision))?;
-        let opened =
-            translate(reply).map_err(|what| MetaError::BadReply { address: from.address.clone(), what })?;
-        self.home.settle(from.cluster.as_ref()).map_err(|other| self.home.refusal(&from.address, other))?;
+        let opened = translate(reply)
+            .map_err(|what| MetaError::BadReply { address: from.address.clone(), what })?;
+        self.home
+            .settle(from.cluster.as_ref())
+            .map_err(|other| self.home.refusal(&from.address, other))?;
         Ok(opened)
     }
 
@@ -142,12 +160,16 @@ impl Mds {
         let refs = asked.iter().map(|&(volume, epoch)| session_ref(volume, epoch)).collect();
         let (history, revision) = self.seen.newest(self.home.id().as_ref());
         let (gateway, place) = (gateway.into(), self.place.text());
-        let request = pb::RenewSessionsRequest { gateway, sessions: refs, place, history, revision };
+        let request =
+            pb::RenewSessionsRequest { gateway, sessions: refs, place, history, revision };
         let (from, reply) = self
-            .ask("renew", request, |channel, request| async move { sessions(channel).renew(request).await })
+            .ask("renew", request, |channel, request| async move {
+                sessions(channel).renew(request).await
+            })
             .await?;
         self.judge(&from, (history, revision), (reply.history, reply.revision))?;
-        // A session may have been opened while the metadata server was an older build that does not name its cluster.
+        // A session may have been opened while the metadata server was an older build that does not
+        // name its cluster.
         if reply.sessions.iter().any(|session| !session.lost) {
             self.home
                 .settle(from.cluster.as_ref())
@@ -172,7 +194,11 @@ impl Mds {
         ))
     }
 
-    pub(crate) async fn testify(&self, gateway: &str, session: OpenedSession) -> Result<(), MetaError> {
+    pub(crate) async fn testify(
+        &self,
+        gateway: &str,
+        session: OpenedSession,
+    ) -> Result<(), MetaError> {
         let segment = |(index, copysets): (&SegmentIndex, &Arc<[CopysetId]>)| pb::Segment {
             index: index.get(),
             copysets: copysets.iter().map(|id| id.get()).collect(),
@@ -211,8 +237,10 @@ impl Mds {
     pub(crate) async fn close(&self, volume: VolumeId, epoch: Epoch) -> Result<(), MetaError> {
         self.given_back.store(false, Ordering::Release);
         let request = pb::CloseSessionRequest { volume_id: volume.get(), epoch: epoch.get() };
-        self.ask("close", request, |channel, request| async move { sessions(channel).close(request).await })
-            .await?;
+        self.ask("close", request, |channel, request| async move {
+            sessions(channel).close(request).await
+        })
+        .await?;
         self.given_back.store(true, Ordering::Release);
         Ok(())
     }
@@ -223,8 +251,11 @@ impl Mds {
         epoch: Epoch,
         index: SegmentIndex,
     ) -> Result<Arc<[CopysetId]>, MetaError> {
-        let request =
-            pb::AllocateSegmentRequest { volume_id: volume.get(), epoch: epoch.get(), index: index.get() };
+        let request = pb::AllocateSegmentRequest {
+            volume_id: volume.get(),
+            epoch: epoch.get(),
+            index: index.get(),
+        };
         let (from, reply) = self
             .ask("allocate", request, |channel, request| async move {
                 sessions(channel).allocate_segment(request).await
@@ -242,7 +273,8 @@ impl Mds {
         let request = pb::RoutesRequest { copysets: copysets.iter().map(|id| id.get()).collect() };
         let (_, reply) = self
             .ask("routes", request, |channel, request| {
-                let client = ClusterClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+                let client =
+                    ClusterClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
                 async move { { client }.routes(request).await }
             })
             .await?;
@@ -250,11 +282,17 @@ impl Mds {
         for server in reply.chunkservers {
             match resolve(&server.address).await {
                 Some(address) => {
-                    update.parties.insert(address, Party { id: server.id, store: server.store_uuid });
+                    update
+                        .parties
+                        .insert(address, Party { id: server.id, store: server.store_uuid });
                     update.addresses.insert(ChunkserverId::new(server.id), address);
                 }
                 None => {
-                    tracing::warn!(chunkserver = server.id, address = %server.address, "can not resolve a chunkserver's address");
+                    tracing::warn!(
+                        chunkserver = server.id,
+                        address = %server.address,
+                        "can not resolve a chunkserver's address"
+                    );
                 }
             }
         }
@@ -268,10 +306,12 @@ impl Mds {
 
     /// Refuses an answer that is based on older data than the client had seen before the call.
     fn judge(&self, from: &Source, told: Revision, answered: Revision) -> Result<(), MetaError> {
-        self.seen.judge(from.cluster.as_ref(), told, answered).map_err(|message| MetaError::Refused {
-            address: from.address.clone(),
-            fault: Fault::Unavailable(Unavailable::Unreachable),
-            message,
+        self.seen.judge(from.cluster.as_ref(), told, answered).map_err(|message| {
+            MetaError::Refused {
+                address: from.address.clone(),
+                fault: Fault::Unavailable(Unavailable::Unreachable),
+                message,
+            }
         })
     }
 
@@ -299,19 +339,27 @@ impl Mds {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let cluster = self.home.id();
-        let asked = self.leader.ask(Call { cluster: cluster.as_ref(), repeat }, message, send).await;
+        let asked =
+            self.leader.ask(Call { cluster: cluster.as_ref(), repeat }, message, send).await;
         let (outcome, answer) = match asked {
-            Ok(Answered { message, address, cluster }) => ("ok", Ok((Source { address, cluster }, message))),
+            Ok(Answered { message, address, cluster }) => {
+                ("ok", Ok((Source { address, cluster }, message)))
+            }
             Err(Failure::Refused { address, status }) if is_passing(&status) => (
                 "unreachable",
                 Err(MetaError::Unreachable { tried: format!("{address}: {}", cause_of(&status)) }),
             ),
-            Err(Failure::Refused { address, status }) => ("refused", Err(refused(&address, &status))),
-            Err(Failure::Unreachable { tried }) => ("unreachable", Err(MetaError::Unreachable { tried })),
+            Err(Failure::Refused { address, status }) => {
+                ("refused", Err(refused(&address, &status)))
+            }
+            Err(Failure::Unreachable { tried }) => {
+                ("unreachable", Err(MetaError::Unreachable { tried }))
+            }
             Err(Failure::OtherCluster { address, other }) => {
                 let refusal = self.home.refusal(&address, other);
                 tracing::warn!(
-                    "answers of a metadata server are ignored, open volumes are still served: {refusal}"
+                    "answers of a metadata server are ignored, open volumes are still served: \
+                     {refusal}"
                 );
                 ("other_cluster", Err(refusal))
             }
@@ -358,7 +406,8 @@ fn opened(reply: pb::OpenSessionReply) -> Result<OpenedSession, String> {
 
 fn described(reply: pb::OpenSessionReply) -> Result<OpenedSession, String> {
     let volume = reply.volume.ok_or("no volume in the answer")?;
-    let (block_size, on_unavailable) = (block_size(volume.block_size)?, policy(&volume.on_unavailable)?);
+    let (block_size, on_unavailable) =
+        (block_size(volume.block_size)?, policy(&volume.on_unavailable)?);
     let segments: Result<HashMap<_, _>, String> = reply.segments.into_iter().map(segment).collect();
     Ok(OpenedSession {
         volume: VolumeId::new(volume.id),
@@ -385,7 +434,8 @@ fn policy(text: &str) -> Result<OnUnavailable, String> {
     if text.is_empty() { Ok(OnUnavailable::default()) } else { text.parse() }
 }
 
-/// A volume's limits. The volume is served without limits that this build can not read, because its guests must not wait for an upgrade.
+/// A volume's limits. The volume is served without limits that this build can not read, because its
+/// guests must not wait for an upgrade.
 fn limits(text: &str) -> VolumeLimits {
     text.parse().unwrap_or_else(|why| {
         tracing::warn!(%why, "volume has limits that this build does not know, upgrade it");
@@ -399,7 +449,9 @@ fn segment(segment: pb::Segment) -> Result<(SegmentIndex, Arc<[CopysetId]>), Str
         n if n == SEGMENT_CHUNKS as usize => {
             Ok((SegmentIndex::new(index), copysets.into_iter().map(CopysetId::new).collect()))
         }
-        n => Err(format!("wrong number of copysets: segment={index} copysets={n} expected={SEGMENT_CHUNKS}")),
+        n => Err(format!(
+            "wrong number of copysets: segment={index} copysets={n} expected={SEGMENT_CHUNKS}"
+        )),
     }
 }
 

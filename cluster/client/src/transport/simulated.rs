@@ -1,4 +1,5 @@
-//! A cluster in memory for tests with paused time: chunks with covers, workers, and a metadata server that orders cuts.
+//! A cluster in memory for tests with paused time: chunks with covers, workers, and a metadata
+//! server that orders cuts.
 
 use super::Network;
 use crate::eras::SessionEra;
@@ -10,8 +11,8 @@ use crate::volume::{Session, Span};
 use bytes::Bytes;
 use spline_types::limits::CHUNK_BYTES;
 use spline_types::{
-    ChunkChanges, ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Cover,
-    Epoch, Era, Extent, Fault, Invalid, OnUnavailable, VolumeId,
+    ChunkChanges, ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ChunkserverId, CopysetId,
+    Cover, Epoch, Era, Extent, Fault, Invalid, OnUnavailable, VolumeId,
 };
 use spline_wire::CallError;
 use spline_wire::chunk::encode_extents;
@@ -78,7 +79,8 @@ impl State {
         if let Some(fault) = self.faults.get(&volume) {
             return Err(*fault);
         }
-        let new = || (vec![0; CHUNK_BYTES as usize], if view.layered { Cover::NONE } else { Cover::ALL });
+        let new =
+            || (vec![0; CHUNK_BYTES as usize], if view.layered { Cover::NONE } else { Cover::ALL });
         let (data, cover) = self.chunks.entry(volume).or_insert_with(new);
         let data = &mut data[range.offset() as usize..range.end() as usize];
         let gaps: Vec<_> = cover.gaps(range).collect();
@@ -90,17 +92,23 @@ impl State {
                 payload = vec![0; data.len()];
             }
             for part in if op == ChunkOp::Fill { gaps } else { vec![range] } {
-                let part = (part.offset() - range.offset()) as usize..(part.end() - range.offset()) as usize;
+                let part = (part.offset() - range.offset()) as usize
+                    ..(part.end() - range.offset()) as usize;
                 data[part.clone()].copy_from_slice(&payload[part]);
             }
             cover.add(range);
             return Ok(Bytes::new());
         }
-        let extent =
-            |part: &[u8]| Extent { length: part.len() as u64, hole: is_zero(part), zero: is_zero(part) };
+        let extent = |part: &[u8]| Extent {
+            length: part.len() as u64,
+            hole: is_zero(part),
+            zero: is_zero(part),
+        };
         let body = match op {
             ChunkOp::Changes => encode_changes(&self.changes[&volume]),
-            _ if !view.layered && !gaps.is_empty() => return Err(Fault::Invalid(Invalid::Uncovered)),
+            _ if !view.layered && !gaps.is_empty() => {
+                return Err(Fault::Invalid(Invalid::Uncovered));
+            }
             ChunkOp::Read if cover.has_any(range) => Bytes::copy_from_slice(data),
             ChunkOp::Status if cover.has_any(range) => {
                 encode_extents(&data.chunks(512).map(extent).collect::<Vec<_>>())
@@ -138,7 +146,9 @@ impl Network for Simulated {
         let mut update = RouteUpdate::default();
         for (copyset, port) in [(SET, Some(1)), (CopysetId::WORKERS, self.state().worker)] {
             let id = port.map(|port| ChunkserverId::new(port.into()));
-            update.addresses.extend(id.zip(port.map(|port| SocketAddr::from(([127, 0, 0, 1], port)))));
+            update
+                .addresses
+                .extend(id.zip(port.map(|port| SocketAddr::from(([127, 0, 0, 1], port)))));
             update.copysets.insert(copyset, (Vec::from_iter(id), None));
         }
         Ok(update)
@@ -153,10 +163,14 @@ impl Network for Simulated {
                 message: String::new(),
             });
         }
-        let is_due =
-            |order: &SessionEra| sessions.iter().any(|it| it.session == order.session && it != order);
+        let is_due = |order: &SessionEra| {
+            sessions.iter().any(|it| it.session == order.session && it != order)
+        };
         let mut orders = self.orders.subscribe();
-        drop(timeout(Duration::from_secs(1), orders.wait_for(|orders| orders.iter().any(is_due))).await);
+        drop(
+            timeout(Duration::from_secs(1), orders.wait_for(|orders| orders.iter().any(is_due)))
+                .await,
+        );
         Ok(orders.borrow().iter().copied().filter(is_due).collect())
     }
 }

@@ -60,7 +60,8 @@ impl Network for Scripted {
         match does {
             Does::Serves => Ok(Answer { result: Ok(Bytes::new()), leader_hint: None }),
             Does::Tells => {
-                let extent = Extent { length: command.range.length().into(), hole: true, zero: true };
+                let extent =
+                    Extent { length: command.range.length().into(), hole: true, zero: true };
                 Ok(Answer { result: Ok(encode_extents(&[extent])), leader_hint: None })
             }
             Does::Stalls => {
@@ -85,7 +86,8 @@ impl Network for Scripted {
         }
         let ids = || (1..=3).map(ChunkserverId::new);
         let address = |id: ChunkserverId| (id, SocketAddr::from(([127, 0, 0, 1], id.get() as u16)));
-        let route = |&copyset: &CopysetId| (copyset, (ids().collect(), Some(ChunkserverId::new(1))));
+        let route =
+            |&copyset: &CopysetId| (copyset, (ids().collect(), Some(ChunkserverId::new(1))));
         Ok(RouteUpdate {
             addresses: ids().map(address).collect(),
             copysets: copysets.iter().map(route).collect(),
@@ -98,9 +100,16 @@ const NOT_LEADER: Fault = Fault::Unavailable(Unavailable::NotLeader);
 
 pub(crate) fn session(policy: OnUnavailable, does: [Does; 3]) -> Arc<Session<Scripted>> {
     let network = Scripted { does: Mutex::new((1..).zip(does).collect()), ..Scripted::default() };
-    let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
-    let path =
-        Session::new(Arc::default(), Arc::new(network), Arc::default(), metrics, policy, Arc::default());
+    let metrics =
+        Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
+    let path = Session::new(
+        Arc::default(),
+        Arc::new(network),
+        Arc::default(),
+        metrics,
+        policy,
+        Arc::default(),
+    );
     Arc::new(path.of(VolumeId::new(1), Epoch::new(4), Era::FIRST))
 }
 
@@ -147,7 +156,10 @@ async fn a_stalled_leader_is_left_after_its_deadline_and_its_attempt_is_dead_bef
     let started = Instant::now();
     assert_eq!(write(&session).await, Ok(SpanAnswer::Written));
     let took = started.elapsed();
-    assert!(took >= session.config.attempt_timeout && took < session.config.attempt_timeout * 2, "{took:?}");
+    assert!(
+        took >= session.config.attempt_timeout && took < session.config.attempt_timeout * 2,
+        "{took:?}"
+    );
     let seen = session.seen();
     assert_eq!(session.servers(), [1, 2]);
     assert!(seen[1].1.floor > seen[0].1.seq, "the retry kills the abandoned attempt: {seen:?}");
@@ -183,7 +195,8 @@ async fn known_copysets_are_served_without_the_metadata_server() {
 #[tokio::test(start_paused = true)]
 async fn fail_after_fails_past_its_time_and_not_before() {
     let limit = Duration::from_secs(7);
-    let session = session(OnUnavailable::FailAfter(limit), [Does::Refuses, Does::Stalls, Does::Loses]);
+    let session =
+        session(OnUnavailable::FailAfter(limit), [Does::Refuses, Does::Stalls, Does::Loses]);
     let started = Instant::now();
     assert_eq!(write(&session).await, Err(Fault::Unavailable(Unavailable::Unreachable)));
     let took = started.elapsed();
@@ -195,8 +208,10 @@ async fn fail_after_fails_past_its_time_and_not_before() {
 
 #[tokio::test(start_paused = true)]
 async fn a_fault_that_no_retry_repairs_is_answered_at_once() {
-    let session =
-        session(OnUnavailable::Wait, [Does::Says(Fault::NoSpace, None), Does::Serves, Does::Serves]);
+    let session = session(
+        OnUnavailable::Wait,
+        [Does::Says(Fault::NoSpace, None), Does::Serves, Does::Serves],
+    );
     assert_eq!(write(&session).await, Err(Fault::NoSpace));
     assert_eq!(session.seen().len(), 1);
 }
@@ -229,8 +244,9 @@ async fn one_refusal_by_a_newer_epoch_ends_the_session() {
     session.fence.shut_down().await;
 }
 
-/// no_late_duplicate: an older write that is still running keeps the floor down, so the retry of an abandoned write waits for it.
-/// Otherwise the abandoned write could be applied after the retry, and after writes that ran at the same time.
+/// no_late_duplicate: an older write that is still running keeps the floor down, so the retry of an
+/// abandoned write waits for it. Otherwise the abandoned write could be applied after the retry,
+/// and after writes that ran at the same time.
 #[tokio::test(start_paused = true)]
 async fn a_retry_waits_until_the_floor_has_passed_what_was_abandoned() {
     let session = session(OnUnavailable::Wait, [Does::Serves, Does::Serves, Does::Serves]);
@@ -258,8 +274,10 @@ async fn a_read_does_not_wait_for_older_attempts() {
     let session = session(OnUnavailable::Wait, [Does::Serves, Does::Serves, Does::Serves]);
     let _older = session.attempts.begin(SET);
     session.network.first.lock().expect("whole").push(Does::Loses);
-    let read = session
-        .execute(Span { range: ChunkRange::new(0, 0).expect("inside"), ..span(ChunkOp::Read) }, Vec::new());
+    let read = session.execute(
+        Span { range: ChunkRange::new(0, 0).expect("inside"), ..span(ChunkOp::Read) },
+        Vec::new(),
+    );
     assert_eq!(read.await, Ok(SpanAnswer::Data(Bytes::new())));
 }
 
@@ -270,12 +288,14 @@ async fn a_reply_of_the_wrong_length_is_not_taken_for_data() {
     assert_eq!(session.execute(span(ChunkOp::Status), Vec::new()).await, Err(Fault::Internal));
 }
 
-/// no_late_duplicate: if a write fails but may still be applied, the fault is returned only when the next write would make the copyset
-/// refuse it.
+/// no_late_duplicate: if a write fails but may still be applied, the fault is returned only when
+/// the next write would make the copyset refuse it.
 #[tokio::test(start_paused = true)]
 async fn a_fault_of_unknown_effect_is_answered_only_when_the_floor_has_passed_it() {
-    let session =
-        session(OnUnavailable::Wait, [Does::Says(Fault::Internal, None), Does::Serves, Does::Serves]);
+    let session = session(
+        OnUnavailable::Wait,
+        [Does::Says(Fault::Internal, None), Does::Serves, Does::Serves],
+    );
     let older = session.attempts.begin(SET);
     let writing = tokio::spawn({
         let session = session.clone();
@@ -323,7 +343,10 @@ async fn a_request_that_waits_for_the_metadata_server_is_told_of_once() {
         name: "disk".to_owned(),
         history: 0,
         volume: VolumeId::new(1),
-        geometry: spline_types::Geometry { size: 1 << 30, block_size: spline_types::BlockSize::B512 },
+        geometry: spline_types::Geometry {
+            size: 1 << 30,
+            block_size: spline_types::BlockSize::B512,
+        },
         epoch: Epoch::new(4),
         run_since: Epoch::new(4),
         given_back: true,
@@ -337,7 +360,8 @@ async fn a_request_that_waits_for_the_metadata_server_is_told_of_once() {
     let failed = volume.allocate_segment(SegmentIndex::new(3)).await;
     assert_eq!(failed, Err(Fault::Unavailable(Unavailable::Unreachable)));
     let lines = warnings.0.lock().expect("whole").clone();
-    let waits =
-        lines.iter().filter(|line| line.contains("wait for the metadata server to allocate segment 3"));
+    let waits = lines
+        .iter()
+        .filter(|line| line.contains("wait for the metadata server to allocate segment 3"));
     assert_eq!(waits.count(), 1, "{lines:?}");
 }

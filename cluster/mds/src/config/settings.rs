@@ -1,7 +1,7 @@
 //! The keys of the configuration that are about the cluster, not about one server.
 //!
-//! They are stored in the metadata by `spline cluster set`, and when a second server joins, so that they do not change with the leader.
-//! A stored value wins over the configuration.
+//! They are stored in the metadata by `spline cluster set`, and when a second server joins, so that
+//! they do not change with the leader. A stored value wins over the configuration.
 
 use super::Config;
 use crate::state::MetaState;
@@ -26,7 +26,8 @@ const KEYS: [&str; 14] = [
     "loss_percent",
     "demote_for",
 ];
-/// So many of them are known before level 4. A build fails to lead if one is stored that it does not know.
+/// So many of them are known before level 4. A build fails to lead if one is stored that it does
+/// not know.
 const OLDER_KEYS: usize = 9;
 
 /// Whether a setting may be stored in a cluster of this level.
@@ -49,7 +50,10 @@ impl Config {
     pub fn with(&self, settings: &Settings) -> Result<Self, String> {
         settings.iter().try_fold(self.clone(), |config, (key, text)| {
             if !KEYS.contains(&key.as_str()) {
-                return Err(format!("no such setting, use one of {}: key={key:?}", KEYS.join(", ")));
+                return Err(format!(
+                    "no such setting, use one of {}: key={key:?}",
+                    KEYS.join(", ")
+                ));
             }
             let mut all = serde_json::to_value(config).map_err(|error| error.to_string())?;
             all[key] = match all[key].is_number() {
@@ -73,7 +77,8 @@ impl Config {
         let (replicas, zones) = (self.replicas, zones.len());
         match state.copyset_count() > 0 && replicas > before.replicas && replicas as usize > zones {
             true => Err(format!(
-                "each replica needs a zone of its own, first start chunkservers in more zones: replicas={replicas} zones={zones}"
+                "each replica needs a zone of its own, first start chunkservers in more zones: \
+                 replicas={replicas} zones={zones}"
             )),
             false => Ok(()),
         }
@@ -84,7 +89,8 @@ impl Config {
     /// # Errors
     /// If a stored setting can not be read.
     pub fn in_effect(&self, state: &MetaState) -> Result<Self, String> {
-        // A changed file must not add or remove replicas. A copyset whose members are being changed may have more than it should.
+        // A changed file must not add or remove replicas. A copyset whose members are being changed
+        // may have more than it should.
         let replicas = state.copysets().map(|(_, copyset)| copyset.servers().len() as u32).min();
         Self { replicas: replicas.unwrap_or(self.replicas), ..self.clone() }.with(state.settings())
     }
@@ -99,7 +105,10 @@ mod tests {
     fn settings_go_from_one_server_to_another_and_wrong_ones_are_named() {
         let first = Config { replicas: 5, lease: Duration::from_millis(2500), ..Config::default() };
         let second = Config { data_dir: "/other".into(), ..Config::default() };
-        assert_eq!(second.with(&first.settings()), Ok(Config { data_dir: "/other".into(), ..first }));
+        assert_eq!(
+            second.with(&first.settings()),
+            Ok(Config { data_dir: "/other".into(), ..first })
+        );
         for (key, value, told) in [
             ("data_dir", "/", "no such setting"),
             ("replicas", "-1", "replicas=\"-1\""),

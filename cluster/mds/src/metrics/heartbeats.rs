@@ -18,7 +18,11 @@ impl Counts {
     pub fn new(registry: &mut Registry) -> Self {
         let counts = Self::default();
         let Self { rows, usage_pairs, listed } = counts.clone();
-        registry.register("spline_mds_heartbeat_rows", "Rows of the metadata looked at for heartbeats", rows);
+        registry.register(
+            "spline_mds_heartbeat_rows",
+            "Rows of the metadata looked at for heartbeats",
+            rows,
+        );
         registry.register(
             "spline_mds_usage_pairs",
             "Pairs of volume and copyset whose usage was received",

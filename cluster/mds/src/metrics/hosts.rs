@@ -30,13 +30,21 @@ impl Figures {
         let (mds, all) = (registry.sub_registry_with_prefix("spline_mds"), figures.clone());
         mds.register("hosts", "Hosts, by state; 0 unless this server leads", all.hosts);
         mds.register("certificates", "Certificates issued, by cause", all.certificates);
-        mds.register("host_refusals", "Refused tokens and chunkserver ids, by reason", all.refusals);
+        mds.register(
+            "host_refusals",
+            "Refused tokens and chunkserver ids, by reason",
+            all.refusals,
+        );
         mds.register(
             "oldest_key_seconds",
             "Age of the oldest key of a host; 0 unless this server leads",
             all.oldest_key,
         );
-        mds.register("authority_key", "1 if this server has the key of the newest authority", all.has_key);
+        mds.register(
+            "authority_key",
+            "1 if this server has the key of the newest authority",
+            all.has_key,
+        );
         figures
     }
 

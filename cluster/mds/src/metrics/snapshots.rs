@@ -28,11 +28,16 @@ impl Counts {
     /// Registers them.
     pub fn new(registry: &mut Registry) -> Self {
         let (snapshots, clones, readers, orders, attempts) = Default::default();
-        let counts = Self { snapshots, clones, readers, orders, attempts, seconds: latency_histogram() };
+        let counts =
+            Self { snapshots, clones, readers, orders, attempts, seconds: latency_histogram() };
         let c = counts.clone();
         registry.register("spline_mds_snapshots", "Snapshots, by state", c.snapshots);
         registry.register("spline_mds_clones", "Volumes that need a layer", c.clones);
-        registry.register("spline_mds_snapshot_readers", "Readers of snapshots with a live lease", c.readers);
+        registry.register(
+            "spline_mds_snapshot_readers",
+            "Readers of snapshots with a live lease",
+            c.readers,
+        );
         registry.register(
             "spline_mds_era_orders",
             "Pairs of copyset and volume with a list or a rollback to do",

@@ -28,9 +28,17 @@ impl Figures {
         mds.register("tasks", "Unfinished tasks, by kind and state", tasks);
         mds.register("task_attempts", "Attempts that have ended, by kind and outcome", attempts);
         mds.register("schedule_runs", "Cuts by schedules, by kind and outcome", runs);
-        mds.register("schedule_delay_seconds", "How long the most overdue schedule has been due", delay);
+        mds.register(
+            "schedule_delay_seconds",
+            "How long the most overdue schedule has been due",
+            delay,
+        );
         mds.register("backup_pins", "Restored volumes that still need their backups", pins);
-        mds.register("backup_chores", "Pins and unfinished backups that are still to be removed", chores);
+        mds.register(
+            "backup_chores",
+            "Pins and unfinished backups that are still to be removed",
+            chores,
+        );
         figures
     }
 
@@ -52,15 +60,23 @@ impl Figures {
                     .values()
                     .filter(|task| task.stage == stage && task.work.kind() == kind)
                     .count();
-                self.tasks.get_or_create(&[("kind", kind), ("state", stage.name())]).set(count as i64);
+                self.tasks
+                    .get_or_create(&[("kind", kind), ("state", stage.name())])
+                    .set(count as i64);
             }
         }
-        let delay_ms =
-            task_table.schedules.values().map(|schedule| now_ms.saturating_sub(schedule.due_ms())).max();
+        let delay_ms = task_table
+            .schedules
+            .values()
+            .map(|schedule| now_ms.saturating_sub(schedule.due_ms()))
+            .max();
         self.delay.set((delay_ms.unwrap_or(0) / 1000) as i64);
         self.workers.set(workers as i64);
         self.pins.set(task_table.pins.len() as i64);
-        let chores = task_table.chores.values().filter(|chore| !task_table.is_read_only(&chore.backup.store));
+        let chores = task_table
+            .chores
+            .values()
+            .filter(|chore| !task_table.is_read_only(&chore.backup.store));
         self.chores.set(chores.count() as i64);
     }
 

@@ -1,4 +1,5 @@
-//! Opens the data directory: the tables, the identity and the log. An empty one founds a cluster, or joins one.
+//! Opens the data directory: the tables, the identity and the log. An empty one founds a cluster,
+//! or joins one.
 //!
 //! Called by [`crate::Mds`] at its start. Must never know: the services.
 
@@ -37,14 +38,15 @@ const LEAD_LIMIT: Duration = Duration::from_secs(30);
 const LEAD_POLL: Duration = Duration::from_millis(5);
 /// Pause between two attempts to join.
 const JOIN_PAUSE: Duration = Duration::from_millis(500);
-/// How long a start tries to join. systemd holds back the gateway of this host meanwhile, and starts this server again afterwards.
+/// How long a start tries to join. systemd holds back the gateway of this host meanwhile, and
+/// starts this server again afterwards.
 const JOIN_LIMIT: Duration = Duration::from_secs(30);
 /// Bytes of a log segment: commands are small and few.
 const LOG_SEGMENT_BYTES: u64 = 8 << 20;
 /// Bytes of log after which a checkpoint is recorded. Checkpoints are cheap here.
 const CHECKPOINT_LOG_BYTES: u64 = 4 << 20;
-/// Raft's heartbeat, and its shortest and longest election timeout. Lease reads rely on all servers having the same, so only a new level
-/// may change them.
+/// Raft's heartbeat, and its shortest and longest election timeout. Lease reads rely on all servers
+/// having the same, so only a new level may change them.
 const TIMES: [Duration; 3] =
     [Duration::from_millis(100), Duration::from_millis(300), Duration::from_millis(500)];
 /// What helps if a part of the directory is missing.
@@ -59,7 +61,8 @@ pub(crate) struct Directory {
     pub(crate) identity: Identity,
 }
 
-/// Opens the directory and starts its replica. A server that never had others leads when this returns. Others reach it at `address`.
+/// Opens the directory and starts its replica. A server that never had others leads when this
+/// returns. Others reach it at `address`.
 pub(crate) async fn open(
     config: &Config,
     address: SocketAddr,
@@ -68,7 +71,9 @@ pub(crate) async fn open(
 ) -> anyhow::Result<Directory> {
     let (dir, shown) = (&config.data_dir, config.data_dir.display());
     // Before anything is made, because a restore needs an empty directory.
-    if config.join.is_empty() && [TABLES, identity::FILE].iter().all(|file| !dir.join(file).exists()) {
+    if config.join.is_empty()
+        && [TABLES, identity::FILE].iter().all(|file| !dir.join(file).exists())
+    {
         may_found(config, address)?;
     }
 
@@ -88,13 +93,20 @@ pub(crate) async fn open(
     drop(locked);
     let machine = Machine::load(Arc::clone(&store), metrics.apply.clone())?;
     let (state, level, is_new) = (machine.state(), machine.level(), machine.applied().is_none());
-    let (cluster, has_others) = state.read(|state| (state.cluster().to_owned(), !state.members().is_empty()));
-    ensure!(known.is_some() || !has_others, "{} is missing; {REMEDY}: data_dir={shown}", identity::FILE);
+    let (cluster, has_others) =
+        state.read(|state| (state.cluster().to_owned(), !state.members().is_empty()));
+    ensure!(
+        known.is_some() || !has_others,
+        "{} is missing; {REMEDY}: data_dir={shown}",
+        identity::FILE
+    );
     ensure!(
         !has_others || !address.ip().is_unspecified(),
-        "other metadata servers can not reach this one at its address, set advertise to one that they can: address={address}"
+        "other metadata servers can not reach this one at its address, set advertise to one that \
+         they can: address={address}"
     );
-    let identity = identify(config, address, known.unwrap_or_else(Identity::random), cluster).await?;
+    let identity =
+        identify(config, address, known.unwrap_or_else(Identity::random), cluster).await?;
     let node = node_of(identity.id.unwrap_or_default());
 
     let mut raft = RaftConfig::new(dir.join("raft"), node.host());
@@ -130,7 +142,8 @@ pub(crate) async fn open(
 pub(crate) fn lock(dir: &Path) -> anyhow::Result<File> {
     let what = || {
         format!(
-            "can not lock the directory; if a restore or a server uses it, wait for its end: data_dir={}",
+            "can not lock the directory; if a restore or a server uses it, wait for its end: \
+             data_dir={}",
             dir.display()
         )
     };
@@ -139,8 +152,8 @@ pub(crate) fn lock(dir: &Path) -> anyhow::Result<File> {
     Ok(directory)
 }
 
-/// Creates empty tables unless there are some. They get their name when they are whole, because redb can not open a file whose creation
-/// was interrupted.
+/// Creates empty tables unless there are some. They get their name when they are whole, because
+/// redb can not open a file whose creation was interrupted.
 fn create_tables(dir: &Path) -> std::io::Result<()> {
     if dir.join(TABLES).try_exists()? {
         return Ok(());
@@ -152,7 +165,8 @@ fn create_tables(dir: &Path) -> std::io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Completes the identity of a directory whose tables belong to `cluster`, which is empty for new ones.
+/// Completes the identity of a directory whose tables belong to `cluster`, which is empty for new
+/// ones.
 async fn identify(
     config: &Config,
     address: SocketAddr,
@@ -173,7 +187,8 @@ async fn identify(
             config.join.iter().filter(|other| **other != address.to_string()).cloned().collect();
         ensure!(
             !others.is_empty(),
-            "join names only this server; name another one, or remove join to found a cluster: join={address}"
+            "join names only this server; name another one, or remove join to found a cluster: \
+             join={address}"
         );
         // Saved first, so that a server that is killed now gets the same id again.
         identity.save(&config.data_dir)?;
@@ -183,7 +198,10 @@ async fn identify(
                 begun.elapsed() < JOIN_LIMIT && !matches!(failure, Failure::Refused { .. }),
                 "can not join: {failure}"
             );
-            tracing::warn!(%failure, "can not join yet; the first server of a new cluster must start without join");
+            tracing::warn!(
+                %failure,
+                "can not join yet; the first server of a new cluster must start without join"
+            );
             tokio::time::sleep(JOIN_PAUSE).await;
         }
     } else {
@@ -197,7 +215,8 @@ async fn identify(
     Ok(identity)
 }
 
-/// Refuses to found a second cluster on a host that has joined one: `spline` on this host would talk to the new one.
+/// Refuses to found a second cluster on a host that has joined one: `spline` on this host would
+/// talk to the new one.
 fn may_found(config: &Config, address: SocketAddr) -> anyhow::Result<()> {
     let dir = HostDir::new(&config.trust_dir);
     let takes_socket = config.admin_socket == Config::default().admin_socket;
@@ -211,14 +230,16 @@ fn may_found(config: &Config, address: SocketAddr) -> anyhow::Result<()> {
         (false, true) => format!("to add this server, set join = {others:?}"),
         (false, false) => {
             format!(
-                "to add this server, run spline host add {} --role mds and its line here, and set join = {others:?}",
+                "to add this server, run spline host add {} --role mds and its line here, and set \
+                 join = {others:?}",
                 host.name
             )
         }
     };
     bail!(
-        "data_dir is empty and join is not set, but this host belongs to a cluster, so no second one is founded: {join}; if the \
-         metadata is lost, run spline-mds restore; only to give that cluster up, empty trust_dir: host={} data_dir={} trust_dir={}",
+        "data_dir is empty and join is not set, but this host belongs to a cluster, so no second \
+         one is founded: {join}; if the metadata is lost, run spline-mds restore; only to give \
+         that cluster up, empty trust_dir: host={} data_dir={} trust_dir={}",
         host.name,
         config.data_dir.display(),
         dir.path().display()
@@ -231,7 +252,9 @@ async fn lead(group: &Group) -> anyhow::Result<()> {
     loop {
         match group.read_lease().await {
             Ok(_) => return Ok(()),
-            Err(ProposeError::Stopped) => bail!("the metadata group has stopped: {}", group.stopped().await),
+            Err(ProposeError::Stopped) => {
+                bail!("the metadata group has stopped: {}", group.stopped().await)
+            }
             Err(error) if start.elapsed() > LEAD_LIMIT => {
                 bail!("the metadata group has no leader: waited={LEAD_LIMIT:?} error={error}")
             }
@@ -256,15 +279,23 @@ mod tests {
             ..Config::default()
         };
         let name = "two".parse().expect("a name");
-        let host = spline_trust::Host { name, generation: Default::default(), roles: [Role::Gateway].into() };
-        let own = spline_trust::Authority::generate().and_then(|authority| authority.credentials(&host));
+        let host = spline_trust::Host {
+            name,
+            generation: Default::default(),
+            roles: [Role::Gateway].into(),
+        };
+        let own =
+            spline_trust::Authority::generate().and_then(|authority| authority.credentials(&host));
         let trust = HostDir::new(&config.trust_dir);
         trust.store(&own.expect("made")).expect("stored");
         trust.set_servers(&["one:6700".into()]).expect("stored");
 
-        let refused =
-            crate::Mds::start(config.clone(), &mut Registry::default()).await.err().expect("does not start");
-        let remedy = r#"spline host add two --role mds and its line here, and set join = ["one:6700"]"#;
+        let refused = crate::Mds::start(config.clone(), &mut Registry::default())
+            .await
+            .err()
+            .expect("does not start");
+        let remedy =
+            r#"spline host add two --role mds and its line here, and set join = ["one:6700"]"#;
         assert!(refused.to_string().contains(remedy), "{refused:#}");
         assert!(Identity::load(&config.data_dir).expect("reads").is_none(), "it can still join");
 
@@ -284,11 +315,18 @@ mod tests {
             admin_socket: "".into(),
             ..Config::default()
         };
-        let mut restoring =
-            std::pin::pin!(restore(Source::Chunkservers(crate::service::catalogues::serve), &config));
-        assert!(futures_util::FutureExt::now_or_never(&mut restoring).is_none(), "it waits for chunkservers");
-        let refused =
-            crate::Mds::start(config.clone(), &mut Registry::default()).await.err().expect("does not start");
+        let mut restoring = std::pin::pin!(restore(
+            Source::Chunkservers(crate::service::catalogues::serve),
+            &config
+        ));
+        assert!(
+            futures_util::FutureExt::now_or_never(&mut restoring).is_none(),
+            "it waits for chunkservers"
+        );
+        let refused = crate::Mds::start(config.clone(), &mut Registry::default())
+            .await
+            .err()
+            .expect("does not start");
         assert!(refused.to_string().contains("a restore"), "{refused:#}");
         assert!(!dir.path().join(TABLES).exists());
     }

@@ -1,7 +1,8 @@
 //! The metadata servers as a group: who they are, where they are, and who votes.
 //!
-//! Called by [`crate::service`] and [`crate::Mds`]. This file exchanges [`peer_info`]s with the others. `leader` has the work of the leader,
-//! which [`crate::storage::voters`] decides. [`status`] is what operators see, [`identity`] what the data directory says. Must never know:
+//! Called by [`crate::service`] and [`crate::Mds`]. This file exchanges [`peer_info`]s with the
+//! others. `leader` has the work of the leader, which [`crate::storage::voters`] decides.
+//! [`status`] is what operators see, [`identity`] what the data directory says. Must never know:
 //! volumes, chunkservers, generated types.
 
 pub mod identity;
@@ -48,7 +49,8 @@ pub struct Members {
     /// The leader that a gateway has last failed to reach, and when.
     unreached_leader: Mutex<Option<(MemberId, Instant)>>,
     dismissal: watch::Sender<Option<Dismissal>>,
-    /// Held from the check of a change until it is logged, so that two changes are not each judged alone.
+    /// Held from the check of a change until it is logged, so that two changes are not each judged
+    /// alone.
     changing: tokio::sync::Mutex<()>,
 }
 
@@ -112,16 +114,20 @@ impl Members {
         self.group.status().voters == [self.group.node()]
     }
 
-    /// Whether raft may talk to a server. It may once the two have exchanged cards, which show whether one runs on an old copy.
+    /// Whether raft may talk to a server. It may once the two have exchanged cards, which show
+    /// whether one runs on an old copy.
     pub fn has_met(&self, store: &str) -> bool {
-        self.dismissal.borrow().is_none() && self.cards().values().any(|(card, _)| card.store == store)
+        self.dismissal.borrow().is_none()
+            && self.cards().values().any(|(card, _)| card.store == store)
     }
 
     /// The other servers. A server that lags knows new ones only by their cards.
     fn book(&self) -> BTreeMap<MemberId, Address> {
         let roster = self.roster();
         let mut book: BTreeMap<_, _> = (roster.servers.iter())
-            .map(|(id, member)| (*id, Address { socket: member.address, store: member.store.clone() }))
+            .map(|(id, member)| {
+                (*id, Address { socket: member.address, store: member.store.clone() })
+            })
             .collect();
         let mut cards = self.cards();
         cards.retain(|id, _| !roster.has_removed(*id));
@@ -150,7 +156,8 @@ impl Members {
         all.into_iter().map(|(_, address)| address.to_string()).collect()
     }
 
-    /// Notes the servers that a gateway does not reach. If the leader is one of them, the next greeting tells it.
+    /// Notes the servers that a gateway does not reach. If the leader is one of them, the next
+    /// greeting tells it.
     pub fn note_unreached(&self, addresses: &[String]) {
         if addresses.is_empty() {
             return;
@@ -176,7 +183,9 @@ impl Members {
         let unreached = *self.unreached_leader.lock().unwrap_or_else(PoisonError::into_inner);
         PeerInfo {
             id: self.me(),
-            unreached_leader: unreached.filter(|(_, at)| at.elapsed() < CARD_LIFE).map(|(leader, _)| leader),
+            unreached_leader: unreached
+                .filter(|(_, at)| at.elapsed() < CARD_LIFE)
+                .map(|(leader, _)| leader),
             revision: Revision { history: history.max(self.identity.history), index },
             leads: self.group.status().role == Role::Leader,
             is_confirmed: self.terms.age.is_confirmed(),
@@ -192,7 +201,8 @@ impl Members {
     /// Takes the card of another server, and returns this one's.
     pub fn meet(&self, card: PeerInfo) -> PeerInfo {
         let own = self.card_for(card.id, &card.store);
-        // Read before the log's end: a server that has the only vote by then has all that the sender can have had.
+        // Read before the log's end: a server that has the only vote by then has all that the
+        // sender can have had.
         let is_alone = self.is_alone();
         let status = self.group.status();
         let index = [status.last_log, status.applied]
@@ -204,13 +214,16 @@ impl Members {
             self.dismissal.send_replace(Some(dismissal));
             return own;
         }
-        let is_another = self.roster().servers.get(&card.id).is_some_and(|member| member.store != card.store);
-        let is_peer =
-            card.id >= MemberId::FIRST && card.id != own.id && card.revision.history == own.revision.history;
+        let is_another =
+            self.roster().servers.get(&card.id).is_some_and(|member| member.store != card.store);
+        let is_peer = card.id >= MemberId::FIRST
+            && card.id != own.id
+            && card.revision.history == own.revision.history;
         if !is_peer || is_another || own.to.is_removed || card.to.store != own.store {
             return own;
         }
-        // If this server is elected, it has all of that leader's committed entries. So its data is no old copy either.
+        // If this server is elected, it has all of that leader's committed entries. So its data is
+        // no old copy either.
         if card.is_confirmed && card.leads {
             self.terms.age.confirm();
         }
@@ -228,7 +241,8 @@ impl Members {
         self.host.set_addresses(met.map(|(id, address)| (node_of(id).host(), address)).collect());
     }
 
-    /// Greets the other servers once. Returns why some did not answer. `peers` keeps the connections.
+    /// Greets the other servers once. Returns why some did not answer. `peers` keeps the
+    /// connections.
     pub async fn greet_all(&self, peers: &mut BTreeMap<String, Peer>) -> Vec<Failure> {
         let mut wanted: Vec<_> = self
             .book()
@@ -238,19 +252,29 @@ impl Members {
         // Servers that have moved find each other through `join`.
         let heard = self.cards().values().filter(|(_, came)| came.elapsed() < CARD_LIFE).count();
         if heard < wanted.len().max(1) {
-            let others =
-                self.terms.config.join.iter().filter(|address| **address != self.address.to_string());
-            wanted.extend(others.map(|address| (address.clone(), self.card_for(MemberId::default(), ""))));
+            let others = self
+                .terms
+                .config
+                .join
+                .iter()
+                .filter(|address| **address != self.address.to_string());
+            wanted.extend(
+                others.map(|address| (address.clone(), self.card_for(MemberId::default(), ""))),
+            );
         }
         for former in self.terms.meta_log.peek(|state| state.former_members(unix_ms()).to_vec()) {
-            if former != self.address && wanted.iter().all(|(address, _)| *address != former.to_string()) {
+            if former != self.address
+                && wanted.iter().all(|(address, _)| *address != former.to_string())
+            {
                 wanted.push((former.to_string(), self.card_for(MemberId::default(), "")));
             }
         }
         let addresses: BTreeSet<&String> = wanted.iter().map(|(address, _)| address).collect();
         *peers = addresses
             .into_iter()
-            .map(|address| (address.clone(), peers.remove(address).unwrap_or_else(|| Peer::new(address))))
+            .map(|address| {
+                (address.clone(), peers.remove(address).unwrap_or_else(|| Peer::new(address)))
+            })
             .collect();
         let cluster = self.identity.cluster.parse::<ClusterId>().ok();
         let (peers, cluster) = (&*peers, cluster.as_ref());

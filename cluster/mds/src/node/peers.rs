@@ -35,7 +35,11 @@ impl Peer {
     ///
     /// # Errors
     /// If no server of this cluster answers there.
-    pub async fn greet(&self, cluster: Option<&ClusterId>, card: PeerInfo) -> Result<PeerInfo, Failure> {
+    pub async fn greet(
+        &self,
+        cluster: Option<&ClusterId>,
+        card: PeerInfo,
+    ) -> Result<PeerInfo, Failure> {
         let call = Call { cluster, repeat: Repeat::Harmless };
         let asked = self.0.ask(call, message_of(card), |channel, request| async move {
             MembersClient::new(channel).greet(request).await
@@ -51,12 +55,18 @@ impl Peer {
 ///
 /// # Errors
 /// If the leader refuses, or is not found.
-pub async fn join(others: Vec<String>, identity: &mut Identity, address: SocketAddr) -> Result<(), Failure> {
+pub async fn join(
+    others: Vec<String>,
+    identity: &mut Identity,
+    address: SocketAddr,
+) -> Result<(), Failure> {
     let card = message_of(PeerInfo::of_outsider(identity.store.clone(), address));
     let call = Call { cluster: None, repeat: Repeat::Harmless };
     let leader = Leader::new(others, JOIN_LIMIT);
     let reply = leader
-        .ask(call, card, |channel, request| async move { MembersClient::new(channel).join(request).await })
+        .ask(call, card, |channel, request| async move {
+            MembersClient::new(channel).join(request).await
+        })
         .await?
         .message;
     (identity.id, identity.cluster, identity.history) =
@@ -91,7 +101,8 @@ pub(crate) fn card_of(card: pb::MemberCard) -> Result<PeerInfo, Refusal> {
             "store_uuid and version must have at most {TEXT_BYTES_MAX} printable bytes"
         )));
     }
-    let wrong = |_| Refusal::invalid(format!("address must be ip:port: address={:?}", card.address));
+    let wrong =
+        |_| Refusal::invalid(format!("address must be ip:port: address={:?}", card.address));
     Ok(PeerInfo {
         address: card.address.parse().map_err(wrong)?,
         id: MemberId(card.id),

@@ -1,7 +1,9 @@
-//! `spline-mds restore`: makes the data directory of a group of one, with a new history, from any copy of the metadata.
+//! `spline-mds restore`: makes the data directory of a group of one, with a new history, from any
+//! copy of the metadata.
 //!
-//! Only the tables are written. When the server starts on them, [`crate::ops::recovery`] brings them up to date. A restore that is
-//! interrupted leaves nothing that serves, and can be repeated. Must never know: raft, generated types.
+//! Only the tables are written. When the server starts on them, [`crate::ops::recovery`] brings
+//! them up to date. A restore that is interrupted leaves nothing that serves, and can be repeated.
+//! Must never know: raft, generated types.
 
 pub mod catalogues;
 mod keys;
@@ -27,26 +29,31 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 
 /// What an interrupted restore or a new file system leaves in a directory that counts as empty.
-const LEFT_OVER: [&str; 5] = [UNFINISHED, keyring::FILE, keyring::UNFINISHED, keys::SCRATCH, "lost+found"];
+const LEFT_OVER: [&str; 5] =
+    [UNFINISHED, keyring::FILE, keyring::UNFINISHED, keys::SCRATCH, "lost+found"];
 /// Longest wait for a connection to an old server. One that runs accepts sooner.
 const CONNECT_LIMIT: Duration = Duration::from_secs(1);
 
 /// Where the metadata comes from.
 #[derive(Clone, Copy, Debug)]
 pub enum Source<'a> {
-    /// A file from `spline mds backup`, or a data directory of any build, which may be the configured one.
+    /// A file from `spline mds backup`, or a data directory of any build, which may be the
+    /// configured one.
     Path(&'a Path),
     /// The catalogue that chunkservers keep, and the server that they send it to.
     Chunkservers(CatalogueServer),
 }
 
 /// Serves the calls of chunkservers during a restore, until it is dropped.
-pub type CatalogueServer = fn(TcpListener, Gathering) -> LocalBoxFuture<'static, anyhow::Result<()>>;
+pub type CatalogueServer =
+    fn(TcpListener, Gathering) -> LocalBoxFuture<'static, anyhow::Result<()>>;
 
-/// Restores to `config.data_dir`, which must be empty unless it is the source. Blocks while it reads and writes.
+/// Restores to `config.data_dir`, which must be empty unless it is the source. Blocks while it
+/// reads and writes.
 ///
 /// # Errors
-/// If the source can not be read or is in use, `data_dir` has other files, or the old group still works. Nothing has changed then.
+/// If the source can not be read or is in use, `data_dir` has other files, or the old group still
+/// works. Nothing has changed then.
 pub async fn restore(source: Source<'_>, config: &Config) -> anyhow::Result<()> {
     restore_with_key(source, None, config).await
 }
@@ -64,15 +71,20 @@ pub fn restore_with_key<'a>(
     Box::pin(restore_from(source, key, config))
 }
 
-async fn restore_from(source: Source<'_>, key: Option<&Path>, config: &Config) -> anyhow::Result<()> {
+async fn restore_from(
+    source: Source<'_>,
+    key: Option<&Path>,
+    config: &Config,
+) -> anyhow::Result<()> {
     let dir = &config.data_dir;
-    fs::create_dir_all(dir)
-        .with_context(|| format!("can not create the data directory: data_dir={}", dir.display()))?;
+    fs::create_dir_all(dir).with_context(|| {
+        format!("can not create the data directory: data_dir={}", dir.display())
+    })?;
     let _alone = data_dir::lock(dir)?;
-    let is_in_place =
-        matches!(source, Source::Path(path) if path.canonicalize().ok() == Some(dir.canonicalize()?));
-    let mut others =
-        fs::read_dir(dir)?.flatten().filter(|entry| LEFT_OVER.iter().all(|name| entry.file_name() != *name));
+    let is_in_place = matches!(source, Source::Path(path) if path.canonicalize().ok() == Some(dir.canonicalize()?));
+    let mut others = fs::read_dir(dir)?
+        .flatten()
+        .filter(|entry| LEFT_OVER.iter().all(|name| entry.file_name() != *name));
     ensure!(
         is_in_place || others.next().is_none(),
         "data_dir has something already, move it away first: path={}",
@@ -102,7 +114,8 @@ async fn restore_from(source: Source<'_>, key: Option<&Path>, config: &Config) -
                 spline_trust::current().apply(own.clone())?;
             }
             let state = catalogues::gather(listener, server).await?;
-            // Without any catalogue, the authorities are those that the chunkservers have just accepted.
+            // Without any catalogue, the authorities are those that the chunkservers have just
+            // accepted.
             own = own.or_else(|| keys::first_policy(state.cluster()));
             (state, None)
         }
@@ -114,26 +127,29 @@ async fn restore_from(source: Source<'_>, key: Option<&Path>, config: &Config) -
         spline_trust::current().apply(policy::of(&state))?;
         if state.register().newest().is_some_and(|newest| !keys.contains_key(&newest)) {
             tracing::warn!(
-                "the authority's key is missing, so no host can join or renew: copy a backup's key file to authority.key in data_dir, or \
-                 start the server and run spline authority replace"
+                "the authority's key is missing, so no host can join or renew: copy a backup's \
+                 key file to authority.key in data_dir, or start the server and run spline \
+                 authority replace"
             );
         }
     }
     require_dead(&state, config).await?;
     if !keys.is_empty() {
-        keyring::write(dir, &keys)
-            .with_context(|| format!("can not write the authority's key: data_dir={}", dir.display()))?;
+        keyring::write(dir, &keys).with_context(|| {
+            format!("can not write the authority's key: data_dir={}", dir.display())
+        })?;
     }
     if state.format_level() < Level::MANAGED {
         tracing::warn!(
-            "the copy is from before the cluster was upgraded: the previous build can not start on the restored data_dir, and no volume \
-             opens until the chunkservers run this build"
+            "the copy is from before the cluster was upgraded: the previous build can not start \
+             on the restored data_dir, and no volume opens until the chunkservers run this build"
         );
     }
     state.forget_members();
     state.begin_recovery(unix_ms());
-    install(&state, dir)
-        .with_context(|| format!("can not write the tables, repeat the restore: data_dir={}", dir.display()))
+    install(&state, dir).with_context(|| {
+        format!("can not write the tables, repeat the restore: data_dir={}", dir.display())
+    })
 }
 
 /// Reads the tables of a data directory. Works on a copy, because opening them writes.
@@ -162,8 +178,10 @@ async fn require_dead(state: &MetaState, config: &Config) -> anyhow::Result<()> 
         known.map(|address| address.to_string()).chain(config.join.iter().cloned()).collect();
     let cards = members::answering(&addresses, state.cluster()).await;
     let mut running: BTreeSet<_> = cards.iter().map(|card| card.address.to_string()).collect();
-    // A closed cluster gives no card to a host that it does not know. Then a port that is open must count.
-    for address in servers.values().map(|member| member.address).filter(|address| !address.ip().is_loopback())
+    // A closed cluster gives no card to a host that it does not know. Then a port that is open must
+    // count.
+    for address in
+        servers.values().map(|member| member.address).filter(|address| !address.ip().is_loopback())
     {
         if let Ok(Ok(_)) = tokio::time::timeout(CONNECT_LIMIT, TcpStream::connect(address)).await {
             running.insert(address.to_string());
@@ -172,18 +190,25 @@ async fn require_dead(state: &MetaState, config: &Config) -> anyhow::Result<()> 
     // The group may have changed since the copy was made, so a leader counts as a majority.
     ensure!(
         2 * running.len() <= servers.len() && cards.iter().all(|card| !card.leads),
-        "metadata servers of this cluster still answer, and may have a majority: to add this server to them, empty data_dir and set \
-         join; to restore nevertheless, stop them first: servers={}",
+        "metadata servers of this cluster still answer, and may have a majority: to add this \
+         server to them, empty data_dir and set join; to restore nevertheless, stop them first: \
+         servers={}",
         Vec::from_iter(running).join(",")
     );
     // A server of an older build has no card.
-    let is_taken =
-        TcpListener::bind(config.listen).await.is_err_and(|error| error.kind() == ErrorKind::AddrInUse);
-    ensure!(!is_taken, "a server runs at this one's address, stop it first: listen={}", config.listen);
+    let is_taken = TcpListener::bind(config.listen)
+        .await
+        .is_err_and(|error| error.kind() == ErrorKind::AddrInUse);
+    ensure!(
+        !is_taken,
+        "a server runs at this one's address, stop it first: listen={}",
+        config.listen
+    );
     Ok(())
 }
 
-/// Replaces the content of `dir`. The old tables go last: without their log they do not serve, but can be restored again.
+/// Replaces the content of `dir`. The old tables go last: without their log they do not serve, but
+/// can be restored again.
 fn install(state: &MetaState, dir: &Path) -> std::io::Result<()> {
     let (unfinished, log) = (dir.join(UNFINISHED), dir.join("raft"));
     remove(&unfinished)?;

@@ -1,7 +1,8 @@
 //! Writes the audit log, and the same to the journal.
 //!
-//! Work runs inside [`Call::run`]. The [`log`](crate::storage::log) then wraps each command that it proposes in the call's entry, so no
-//! operation has to think of it. [`Call::end`] logs the outcome, unless the last command has said it. Must never know: generated types.
+//! Work runs inside [`Call::run`]. The [`log`](crate::storage::log) then wraps each command that it
+//! proposes in the call's entry, so no operation has to think of it. [`Call::end`] logs the
+//! outcome, unless the last command has said it. Must never know: generated types.
 
 pub(crate) mod rate_limit;
 
@@ -13,14 +14,16 @@ use crate::storage::audit::{Call, LEVEL};
 use futures_util::FutureExt;
 use spline_rpc::caller::Who;
 
-/// Records the outcome of a call; without `context` only in the journal. Returns whether the log has it.
+/// Records the outcome of a call; without `context` only in the journal. Returns whether the log
+/// has it.
 pub(crate) async fn end(call: &Call, error: Option<&str>, context: Option<&Context>) -> bool {
     let (entry, logged) = call.finish(error);
     if logged.as_ref() == Some(&entry) {
         return true;
     }
     let Some(context) = context else { return false };
-    // Entries would let an old copy of the metadata catch up with the revision by which it is found out.
+    // Entries would let an old copy of the metadata catch up with the revision by which it is found
+    // out.
     let may_log = logged.is_some() || context.may_decide().now_or_never() == Some(Ok(()));
     may_log
         && context.meta_log.peek(MetaState::format_level) >= LEVEL
@@ -38,7 +41,9 @@ pub(crate) async fn scheduled<T>(
     let who = Who { user: Some("(schedule)".into()), ..Who::default() };
     let call = Call::new(&who, action, details.iter().copied().collect());
     let result = call.run(work).await;
-    if !end(&call, result.as_ref().err().map(|refusal| refusal.message.as_str()), Some(context)).await {
+    if !end(&call, result.as_ref().err().map(|refusal| refusal.message.as_str()), Some(context))
+        .await
+    {
         context.metrics.unaudited.inc();
     }
     result

@@ -1,11 +1,13 @@
-//! Operations on chunkservers: registration, heartbeats, creating the copysets, and the schedulers' tick.
+//! Operations on chunkservers: registration, heartbeats, creating the copysets, and the schedulers'
+//! tick.
 //!
-//! Called by [`crate::service`] and, for the tick, by [`crate::Mds`]. Reports update soft state. Facts that must survive this process are
-//! logged first: which chunkservers exist, which groups have had a leader, which replicas are being replaced. Must never know: generated
-//! types.
+//! Called by [`crate::service`] and, for the tick, by [`crate::Mds`]. Reports update soft state.
+//! Facts that must survive this process are logged first: which chunkservers exist, which groups
+//! have had a leader, which replicas are being replaced. Must never know: generated types.
 //!
-//! Parts: [`registration`] decides which chunkservers may join, [`orders`] answers heartbeats, [`upgrade`] raises the cluster's level,
-//! [`scrub`] follows a check of all disks, [`watch`] makes the status, [`crate::metrics::heartbeats`] has the metrics of heartbeats.
+//! Parts: [`registration`] decides which chunkservers may join, [`orders`] answers heartbeats,
+//! [`upgrade`] raises the cluster's level, [`scrub`] follows a check of all disks, [`watch`] makes
+//! the status, [`crate::metrics::heartbeats`] has the metrics of heartbeats.
 
 pub mod disks;
 pub mod orders;
@@ -76,12 +78,16 @@ impl Cluster {
         Self { context, forming, plans, watch, scrubs }
     }
 
-    /// Registers a store and returns its id. The same store always gets the same id. The caller calls [`Self::form_copysets`] once the host
-    /// of that id is recorded.
+    /// Registers a store and returns its id. The same store always gets the same id. The caller
+    /// calls [`Self::form_copysets`] once the host of that id is recorded.
     ///
     /// # Errors
     /// See [`admit`]; and `Precondition` if its election time differs from the cluster's.
-    pub async fn register(&self, asked: Registration, caller: Caller) -> Result<ChunkserverId, Refusal> {
+    pub async fn register(
+        &self,
+        asked: Registration,
+        caller: Caller,
+    ) -> Result<ChunkserverId, Refusal> {
         self.context.may_admit().await?;
         let admitted = self
             .context
@@ -93,7 +99,8 @@ impl Cluster {
                 self.context.topology().turned_away(&asked.address, text, Instant::now());
             }
         })?;
-        let Registration { store_uuid, address, election_max_ms, replaces, newest_level, .. } = asked;
+        let Registration { store_uuid, address, election_max_ms, replaces, newest_level, .. } =
+            asked;
         let command = Command::RegisterChunkserver {
             store_uuid,
             address: address.clone(),
@@ -116,14 +123,19 @@ impl Cluster {
         Ok(id)
     }
 
-    /// Stores a report and returns the orders for the chunkserver. Its address or zone may have changed. A chunkserver that was removed is
-    /// accepted again.
+    /// Stores a report and returns the orders for the chunkserver. Its address or zone may have
+    /// changed. A chunkserver that was removed is accepted again.
     ///
     /// # Errors
-    /// `NotFound` for an unknown id. `Precondition` if the id belongs to another store, or if the address is new and other hosts can not
-    /// reach it or another chunkserver may still use it.
-    pub async fn heartbeat(&self, from: Reporter, mut heartbeat: Heartbeat) -> Result<Orders, Refusal> {
-        let Reporter { id, ref store_uuid, ref address, ref zone, caller, seen, level, scrub, has } = from;
+    /// `NotFound` for an unknown id. `Precondition` if the id belongs to another store, or if the
+    /// address is new and other hosts can not reach it or another chunkserver may still use it.
+    pub async fn heartbeat(
+        &self,
+        from: Reporter,
+        mut heartbeat: Heartbeat,
+    ) -> Result<Orders, Refusal> {
+        let Reporter { id, ref store_uuid, ref address, ref zone, caller, seen, level, scrub, has } =
+            from;
         self.context.seen(seen)?;
         self.follow_level(level, heartbeat.newest_level).await?;
         let zone = zone.trim();
@@ -143,16 +155,25 @@ impl Cluster {
                     now_ms: unix_ms(),
                 };
                 self.context.meta_log.propose(command).await?;
-                tracing::warn!(%id, address, "chunkserver registered after the restored backup was made, and is added again");
-                return Err(Refusal::unavailable("the chunkserver was added again, repeat the report"));
+                tracing::warn!(
+                    %id,
+                    address,
+                    "chunkserver registered after the restored backup was made, and is added again"
+                );
+                return Err(Refusal::unavailable(
+                    "the chunkserver was added again, repeat the report",
+                ));
             }
             self.context.topology().unknown_came(id, address, Instant::now());
-            return Err(Refusal::not_found(format!("no such chunkserver, register first: id={id}")));
+            return Err(Refusal::not_found(format!(
+                "no such chunkserver, register first: id={id}"
+            )));
         };
         if !store_uuid.is_empty() && known.store_uuid != *store_uuid {
             self.context.topology().unknown_came(id, address, Instant::now());
             return Err(Refusal::precondition(format!(
-                "chunkserver {id} has another disk here; was this metadata server restored from an old backup: store={store_uuid} known={}",
+                "chunkserver {id} has another disk here; was this metadata server restored from \
+                 an old backup: store={store_uuid} known={}",
                 known.store_uuid
             )));
         }
@@ -169,7 +190,8 @@ impl Cluster {
         let kept = self.context.meta_log.peek(|state| kept_zone(state, &known));
         let zone = if zone.is_empty() { &kept } else { zone };
         // One that was removed because its disk hangs is not back yet.
-        let hangs = heartbeat.health.is_some_and(|health| demotions::hangs(&health, &self.context.config));
+        let hangs =
+            heartbeat.health.is_some_and(|health| demotions::hangs(&health, &self.context.config));
         if (zone != known.zone || known.gone) && !hangs {
             check_text("zone", zone)?;
             // The same values as at its registration, except for the zone.
@@ -184,12 +206,21 @@ impl Cluster {
             self.context.meta_log.propose(registered).await?;
             match known.gone {
                 true => {
-                    tracing::warn!(%id, "a removed chunkserver is back with its data: replicas not rebuilt elsewhere are used again")
+                    tracing::warn!(
+                        %id,
+                        "a removed chunkserver is back with its data: replicas not rebuilt \
+                         elsewhere are used again"
+                    )
                 }
-                false => tracing::info!(%id, zone, before = known.zone, "chunkserver has changed its zone"),
+                false => {
+                    tracing::info!(
+                        %id, zone, before = known.zone, "chunkserver has changed its zone"
+                    )
+                }
             }
         }
-        // Only a warning, because a metadata server in a container takes its own host for another one.
+        // Only a warning, because a metadata server in a container takes its own host for another
+        // one.
         heartbeat.misled = caller == Caller::Elsewhere && caller.is_reached_at(address).is_err();
         let counts = &self.context.metrics.heartbeats;
         let mut leading = Vec::new();
@@ -215,7 +246,8 @@ impl Cluster {
         Ok(Orders { scrub, ..orders })
     }
 
-    /// Removes a chunkserver whose disk an operator has declared lost. Returns in how many copysets it had a replica.
+    /// Removes a chunkserver whose disk an operator has declared lost. Returns in how many copysets
+    /// it had a replica.
     ///
     /// # Errors
     /// `NotFound`; `Precondition` while it is up, unless its disk hangs.
@@ -231,37 +263,43 @@ impl Cluster {
         let now = Instant::now();
         if self.context.topology().is_starting(now) {
             return Err(Refusal::unavailable(
-                "this metadata server has just started, and does not know yet which chunkservers are up: try again in some seconds",
+                "this metadata server has just started, and does not know yet which chunkservers \
+                 are up: try again in some seconds",
             ));
         }
         let silent_for = self.context.topology().silent_for(id, now);
         let hangs = self.context.topology().hangs_for(id, now).is_some();
         if !hangs && self.context.topology().is_up(id, now) {
             return Err(Refusal::precondition(format!(
-                "chunkserver {id} is up, so its disk is not lost; to replace it, stop it first: heard_ms_ago={}",
+                "chunkserver {id} is up, so its disk is not lost; to replace it, stop it first: \
+                 heard_ms_ago={}",
                 silent_for.as_millis()
             )));
         }
         if !is_gone {
             self.context.meta_log.propose(Command::LoseChunkserver { chunkserver: id }).await?;
-            tracing::warn!(%id, copysets, "chunkserver is removed, its replicas are rebuilt elsewhere");
+            tracing::warn!(
+                %id, copysets, "chunkserver is removed, its replicas are rebuilt elsewhere"
+            );
         }
         Ok(copysets)
     }
 
-    /// Makes all chunkservers check their disks: all data, or only that of a volume. Each reads at most `rate` bytes per second; 0: no
-    /// limit.
+    /// Makes all chunkservers check their disks: all data, or only that of a volume. Each reads at
+    /// most `rate` bytes per second; 0: no limit.
     ///
     /// # Errors
     /// `NotFound` for an unknown volume; `Invalid` for a rate with which it would take too long.
     pub async fn scrub(&self, volume: Option<&VolumeName>, rate: u64) -> Result<(), Refusal> {
         if (1..RATE_MIN).contains(&rate) {
             return Err(Refusal::invalid(format!(
-                "with this rate the check would take months, give at least 1M, or 0 for no limit: rate={rate}"
+                "with this rate the check would take months, give at least 1M, or 0 for no limit: \
+                 rate={rate}"
             )));
         }
         self.context.is_newest()?;
-        let look = |state: &MetaState| volume.map(|name| state.volume_named(name).map(|volume| volume.id));
+        let look =
+            |state: &MetaState| volume.map(|name| state.volume_named(name).map(|volume| volume.id));
         let found = self.context.meta_log.read(look).await?;
         if let (Some(name), Some(None)) = (volume, found) {
             return Err(no_such_volume(name));
@@ -280,7 +318,9 @@ impl Cluster {
     ///
     /// # Errors
     /// `Unavailable`.
-    pub async fn scrub_status(&self) -> Result<(scrub::Check, Vec<(ChunkserverId, Stage, Report)>), Refusal> {
+    pub async fn scrub_status(
+        &self,
+    ) -> Result<(scrub::Check, Vec<(ChunkserverId, Stage, Report)>), Refusal> {
         let now = Instant::now();
         let servers = |state: &MetaState| -> Vec<ChunkserverId> {
             state.chunkservers().filter(|server| !server.gone).map(|server| server.id).collect()
@@ -303,10 +343,11 @@ impl Cluster {
         self.scrubs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Logs what leaders have reported if the state does not contain it. If that fails, the report is still accepted, because it will be
-    /// repeated.
+    /// Logs what leaders have reported if the state does not contain it. If that fails, the report
+    /// is still accepted, because it will be repeated.
     async fn learn(&self, leading: &[ReplicaReport]) {
-        let commands = self.context.meta_log.peek(|state| news(state, &self.context.topology(), leading));
+        let commands =
+            self.context.meta_log.peek(|state| news(state, &self.context.topology(), leading));
         for command in commands {
             let name = command.name();
             if let Err(refusal) = self.context.meta_log.propose(command).await {
@@ -319,7 +360,15 @@ impl Cluster {
         let now = Instant::now();
         self.context.meta_log.peek(|state| {
             let topology = self.context.topology();
-            orders::orders(state, &topology, &self.transfers_in_flight(), id, has, &self.context.config, now)
+            orders::orders(
+                state,
+                &topology,
+                &self.transfers_in_flight(),
+                id,
+                has,
+                &self.context.config,
+                now,
+            )
         })
     }
 
@@ -376,14 +425,17 @@ fn news(state: &MetaState, topology: &Topology, leading: &[ReplicaReport]) -> Ve
         }
         // Reclaims are ordered in this sequence, so those that are done are among the first.
         let last = replica.reclaimed.iter().max();
-        for volume in state.deletions_in(replica.copyset).take_while(|volume| Some(volume) <= last) {
+        for volume in state.deletions_in(replica.copyset).take_while(|volume| Some(volume) <= last)
+        {
             if replica.reclaimed.contains(&volume) {
                 reclaimed.entry(volume).or_default().push(replica.copyset);
             }
         }
     }
-    let mut commands: Vec<Command> =
-        reclaimed.into_iter().map(|(volume, copysets)| Command::Reclaimed { volume, copysets }).collect();
+    let mut commands: Vec<Command> = reclaimed
+        .into_iter()
+        .map(|(volume, copysets)| Command::Reclaimed { volume, copysets })
+        .collect();
     if !reports.is_empty() {
         commands.push(Command::CopysetsReported { reports });
     }

@@ -1,7 +1,8 @@
 //! State that all operations share: the meta log, the soft state and the configuration.
 //!
-//! Locks are held briefly and never across an await. Code that needs several locks takes them in this order: state (in the meta log),
-//! topology, leases, transfers, worker registry, waiters, reports of hosts.
+//! Locks are held briefly and never across an await. Code that needs several locks takes them in
+//! this order: state (in the meta log), topology, leases, transfers, worker registry, waiters,
+//! reports of hosts.
 
 use crate::config::Config;
 use crate::metrics::Metrics;
@@ -23,13 +24,15 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Whether this server's data is the newest. That outlasts a term.
 #[derive(Debug, Default)]
 pub struct Age {
-    /// Set once a newer revision than this server's was seen, which proves that this server runs on an old copy.
+    /// Set once a newer revision than this server's was seen, which proves that this server runs on
+    /// an old copy.
     newer: OnceLock<Revision>,
     confirmed: AtomicBool,
 }
 
 impl Age {
-    /// Notes that half of the chunkservers knew nothing newer, as this server or its leader has heard.
+    /// Notes that half of the chunkservers knew nothing newer, as this server or its leader has
+    /// heard.
     pub fn confirm(&self) {
         self.confirmed.store(true, Ordering::Release);
     }
@@ -85,8 +88,8 @@ impl Context {
         }
     }
 
-    /// Compares the state with `revision`, which a caller has seen. If that is newer, this server runs on an old copy of the metadata, and
-    /// refuses all decisions from then on.
+    /// Compares the state with `revision`, which a caller has seen. If that is newer, this server
+    /// runs on an old copy of the metadata, and refuses all decisions from then on.
     ///
     /// # Errors
     /// `Unavailable`, with the remedy.
@@ -108,8 +111,9 @@ impl Context {
         self.age.newer.get().map_or(Ok(()), |newer| Err(outdated(*newer, self.meta_log.revision())))
     }
 
-    /// Waits until half of the chunkservers have reported, and none of them knew a newer state. Until then this server may run on an old
-    /// copy, so it assigns, changes and removes nothing. After `down_after`, one report is enough.
+    /// Waits until half of the chunkservers have reported, and none of them knew a newer state.
+    /// Until then this server may run on an old copy, so it assigns, changes and removes nothing.
+    /// After `down_after`, one report is enough.
     ///
     /// # Errors
     /// `Unavailable` if this is an old copy, or no chunkserver has reported.
@@ -117,13 +121,14 @@ impl Context {
         match self.wait_for_reports().await? {
             true => Ok(()),
             false => Err(Refusal::unavailable(
-                "no chunkserver has reported since this metadata server was started, so it can not tell whether its data is the \
-                 newest: start them",
+                "no chunkserver has reported since this metadata server was started, so it can \
+                 not tell whether its data is the newest: start them",
             )),
         }
     }
 
-    /// Like [`Context::may_decide`], for a chunkserver that registers. It may be the first one to report.
+    /// Like [`Context::may_decide`], for a chunkserver that registers. It may be the first one to
+    /// report.
     ///
     /// # Errors
     /// `Unavailable` if this is an old copy.
@@ -154,7 +159,10 @@ impl Context {
         self.meta_log.peek(|state| {
             let topology = self.topology();
             let servers = || state.chunkservers().filter(|server| !server.gone);
-            (servers().filter(|server| topology.server(server.id).is_some()).count(), servers().count())
+            (
+                servers().filter(|server| topology.server(server.id).is_some()).count(),
+                servers().count(),
+            )
         })
     }
 
@@ -195,12 +203,14 @@ impl Context {
     }
 }
 
-/// The refusal of a metadata server that runs on an old copy. It is `Unavailable`, so that callers try again: maybe the disk with the
-/// newest data is only not mounted. Any other refusal would reach guests as an error.
+/// The refusal of a metadata server that runs on an old copy. It is `Unavailable`, so that callers
+/// try again: maybe the disk with the newest data is only not mounted. Any other refusal would
+/// reach guests as an error.
 fn outdated(newer: Revision, own: Revision) -> Refusal {
     Refusal::unavailable(format!(
-        "this metadata server runs on an old copy of its data, and refuses all changes: start it on the newest data, or, if that is \
-         lost, stop it, run spline-mds restore, and start it again: seen={}.{} own={}.{}",
+        "this metadata server runs on an old copy of its data, and refuses all changes: start it \
+         on the newest data, or, if that is lost, stop it, run spline-mds restore, and start it \
+         again: seen={}.{} own={}.{}",
         newer.history, newer.index, own.history, own.index
     ))
 }

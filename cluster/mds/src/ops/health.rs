@@ -1,11 +1,13 @@
 //! The health of each copyset, and the condition of the whole cluster as guests experience it.
 //!
-//! Called by [`crate::service`] for `cluster status`, and by [`crate::ops::chunkservers`] for the gauges, which show the same, and before
-//! it creates copysets. Has no side effects: callers pass the time. Must never know: the log, the network, generated types.
+//! Called by [`crate::service`] for `cluster status`, and by [`crate::ops::chunkservers`] for the
+//! gauges, which show the same, and before it creates copysets. Has no side effects: callers pass
+//! the time. Must never know: the log, the network, generated types.
 //!
-//! Parts: [`survey`] looks at all copysets; `copysets` and `servers` make warnings of that, in the phrases of `words`; [`time_left`]
-//! reckons the time that copies take; [`changes`] logs. `tasks` warns of workers, tasks, backups and schedules, `hosts` of security,
-//! `stalls` of guests that wait and of sick disks and links.
+//! Parts: [`survey`] looks at all copysets; `copysets` and `servers` make warnings of that, in the
+//! phrases of `words`; [`time_left`] reckons the time that copies take; [`changes`] logs. `tasks`
+//! warns of workers, tasks, backups and schedules, `hosts` of security, `stalls` of guests that
+//! wait and of sick disks and links.
 
 pub mod changes;
 mod copysets;
@@ -53,7 +55,8 @@ impl Scene<'_> {
             .chunkserver(id)
             .map(|server| server.silent_since_ms)
             .filter(|since| *since > 0 && self.topology.server(id).is_none());
-        let logged = Duration::from_millis(logged.map_or(0, |since| self.now_ms.saturating_sub(since)));
+        let logged =
+            Duration::from_millis(logged.map_or(0, |since| self.now_ms.saturating_sub(since)));
         logged.max(self.topology.silent_for(id, self.now))
     }
 
@@ -80,7 +83,8 @@ impl Past {
     /// Adds a look.
     pub fn note(&mut self, scene: &Scene, survey: &Survey) {
         self.speeds.note(&survey.left, scene.now);
-        self.mixed_since = (servers::builds(scene).len() > 1).then(|| self.mixed_since.unwrap_or(scene.now));
+        self.mixed_since =
+            (servers::builds(scene).len() > 1).then(|| self.mixed_since.unwrap_or(scene.now));
     }
 }
 
@@ -90,10 +94,11 @@ pub fn condition(scene: &Scene, survey: &Survey, past: &Past) -> Condition {
     let mut condition = Condition::default();
     let total = state.copyset_count();
     if topology.is_outdated() {
-        let text = "this metadata server runs on an old copy of its data, and refuses all changes: start it on the newest data, or run \
-                    spline-mds restore; see its log";
+        let text = "this metadata server runs on an old copy of its data, and refuses all \
+                    changes: start it on the newest data, or run spline-mds restore; see its log";
         condition.warn(Writes::Unknown, "old_copy", text.to_owned());
-        // This server refuses the reports of its chunkservers, so all of them would seem to be down.
+        // This server refuses the reports of its chunkservers, so all of them would seem to be
+        // down.
         return condition;
     }
     if total == 0 {
@@ -115,18 +120,26 @@ pub fn condition(scene: &Scene, survey: &Survey, past: &Past) -> Condition {
     condition
 }
 
-/// Whether an address such as 0.0.0.0 stands for all addresses of a host: other hosts that use it reach only themselves. False for names.
+/// Whether an address such as 0.0.0.0 stands for all addresses of a host: other hosts that use it
+/// reach only themselves. False for names.
 pub fn is_unspecified(address: &str) -> bool {
     address.parse::<SocketAddr>().is_ok_and(|address| address.ip().to_canonical().is_unspecified())
 }
 
-/// The chunkservers that may hold the first copysets: they are up, and others can reach them at their address.
+/// The chunkservers that may hold the first copysets: they are up, and others can reach them at
+/// their address.
 pub fn sites(state: &MetaState, topology: &Topology, now: Instant) -> Vec<Site> {
     state
         .chunkservers()
         .zip(state.hosts_by_chunkserver().into_values())
-        .filter(|(server, _)| !server.gone && server.address.is_some() && topology.is_up(server.id, now))
-        .map(|(server, host)| Site { id: server.id, zone: server.zone.clone(), host: host.to_owned() })
+        .filter(|(server, _)| {
+            !server.gone && server.address.is_some() && topology.is_up(server.id, now)
+        })
+        .map(|(server, host)| Site {
+            id: server.id,
+            zone: server.zone.clone(),
+            host: host.to_owned(),
+        })
         .collect()
 }
 
@@ -154,11 +167,13 @@ impl fmt::Display for Lack {
         match self {
             Self::Chunkservers { up, needed } => write!(
                 f,
-                "{up} of {needed} chunkservers are up; start the others, or check in their logs why they do not register"
+                "{up} of {needed} chunkservers are up; start the others, or check in their logs \
+                 why they do not register"
             ),
             Self::Zones { zones, needed } => write!(
                 f,
-                "all chunkservers are in {} of {needed} zones ({}); set a zone of its own for each failure domain and restart them",
+                "all chunkservers are in {} of {needed} zones ({}); set a zone of its own for \
+                 each failure domain and restart them",
                 zones.len(),
                 zones.join(", ")
             ),

@@ -1,9 +1,11 @@
 //! Security between hosts: tokens, certificates, the authority, and the policy.
 //!
-//! Called by [`crate::service`] and [`crate::Mds`]. Decisions are in the [register](crate::state::hosts), so the next leader carries them
-//! on; [`reports`] belong to a term. `admin` serves operators, `certificates` and `policy_sync` serve hosts. `background` is what a server
-//! does unasked, as `plan` decides. [`keyring`] has the secrets, [`own_certificate`] this host's certificate, [`workers`] the role of
-//! workers. Locks: the reports come last. Must never know: generated types, how TLS works.
+//! Called by [`crate::service`] and [`crate::Mds`]. Decisions are in the
+//! [register](crate::state::hosts), so the next leader carries them on; [`reports`] belong to a
+//! term. `admin` serves operators, `certificates` and `policy_sync` serve hosts. `background` is
+//! what a server does unasked, as `plan` decides. [`keyring`] has the secrets, [`own_certificate`]
+//! this host's certificate, [`workers`] the role of workers. Locks: the reports come last. Must
+//! never know: generated types, how TLS works.
 
 mod admin;
 mod background;
@@ -91,7 +93,8 @@ impl Hosts {
     }
 }
 
-/// A certificate alone is not enough, because the thief of an old key makes any, and must not get the new key.
+/// A certificate alone is not enough, because the thief of an old key makes any, and must not get
+/// the new key.
 fn may_have_keys(state: &MetaState, who: &Who, role: Role) -> bool {
     let (Some(host), Some(from)) = (&who.host, who.address) else { return who.is_known() };
     let register = state.register();
@@ -111,25 +114,31 @@ async fn log(context: &Context, command: HostCommand) -> Result<(), Refusal> {
     context.meta_log.propose(Command::Hosts(Box::new(command))).await.map(drop)
 }
 
-/// The host for whose chunkservers a caller speaks. With `local_tls`, a caller that shows no certificate has none.
+/// The host for whose chunkservers a caller speaks. With `local_tls`, a caller that shows no
+/// certificate has none.
 fn host_of<'a>(context: &Context, who: &'a Who) -> Option<&'a spline_trust::HostName> {
-    who.host.as_ref().filter(|_| who.address.is_some() || !context.config.local_tls).map(|host| &host.name)
+    who.host
+        .as_ref()
+        .filter(|_| who.address.is_some() || !context.config.local_tls)
+        .map(|host| &host.name)
 }
 
-/// Refuses a host that speaks for the chunkserver of another one. Whoever may speak without a certificate may speak for all.
+/// Refuses a host that speaks for the chunkserver of another one. Whoever may speak without a
+/// certificate may speak for all.
 ///
 /// # Errors
 /// `Unavailable`, so that the chunkserver waits for the remedy.
 pub fn check_owner(context: &Context, who: &Who, id: ChunkserverId) -> Result<(), Refusal> {
     let Some(host) = host_of(context, who) else { return Ok(()) };
-    let other = context
-        .meta_log
-        .peek(|state| state.register().owners.get(&id.get()).filter(|owner| *owner != host).cloned());
+    let other = context.meta_log.peek(|state| {
+        state.register().owners.get(&id.get()).filter(|owner| *owner != host).cloned()
+    });
     other.map_or(Ok(()), |owner| {
         context.metrics.hosts.refused("owner");
         context.reports().note_misplaced(id, host, std::time::Instant::now());
         Err(Refusal::unavailable(format!(
-            "chunkserver {id} belongs to host {owner}, not to {host}: if its disk was moved, run spline host adopt {host} {id}"
+            "chunkserver {id} belongs to host {owner}, not to {host}: if its disk was moved, run \
+             spline host adopt {host} {id}"
         )))
     })
 }

@@ -1,7 +1,8 @@
-//! Terms: the times in which this server leads. Leases, reports and transfers belong to one term. The next one begins with none, and gives
-//! every session a full lease.
+//! Terms: the times in which this server leads. Leases, reports and transfers belong to one term.
+//! The next one begins with none, and gives every session a full lease.
 //!
-//! Called by [`crate::service`] for each request, and by the tasks of [`crate::Mds`]. Must never know: how a leader is elected.
+//! Called by [`crate::service`] for each request, and by the tasks of [`crate::Mds`]. Must never
+//! know: how a leader is elected.
 
 use crate::config::Config;
 use crate::metrics::Metrics;
@@ -20,8 +21,8 @@ use spline_types::Level;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A term also ends if the server could not serve for this long, because it was suspended or had no majority. Gateways and chunkservers
-/// were silent meanwhile, through no fault of theirs.
+/// A term also ends if the server could not serve for this long, because it was suspended or had no
+/// majority. Gateways and chunkservers were silent meanwhile, through no fault of theirs.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// The operations of one term, with their soft state.
@@ -114,7 +115,10 @@ impl Leaderships {
                 settings: state.settings().clone(),
                 checked: Instant::now(),
             });
-            tracing::info!(term = number, "this metadata server leads, and gives every session a full lease");
+            tracing::info!(
+                term = number,
+                "this metadata server leads, and gives every session a full lease"
+            );
             Ok(term)
         })
     }
@@ -132,7 +136,11 @@ impl Leaderships {
     async fn reach_oldest_level(&self) -> Result<(), Refusal> {
         let (level, oldest) = (self.meta_log.peek(MetaState::level), Level::oldest());
         if level < oldest {
-            tracing::info!(%level, now = %oldest, "raising the cluster's level: this build does not write the formats of the old one");
+            tracing::info!(
+                %level,
+                now = %oldest,
+                "raising the cluster's level: this build does not write the formats of the old one"
+            );
             if let Err(refusal) =
                 self.meta_log.propose(Command::RaiseLevel { level: oldest, force: false }).await
             {

@@ -1,10 +1,14 @@
-//! Recovery after a restore: asks chunkservers and gateways what has happened since the backup was made.
+//! Recovery after a restore: asks chunkservers and gateways what has happened since the backup was
+//! made.
 //!
-//! Until the first [`inventory`] ends, nothing is opened, created or ordered. Open volumes go on, and their gateways tell their segments. A
-//! gateway that does not, because it is old or cut off, may fill more chunks afterwards. So its volumes are counted once more when they
-//! are next opened. The log says whether a census is due; the answers are soft state. [`catalogue`] prepares for the loss of all backups.
+//! Until the first [`inventory`] ends, nothing is opened, created or ordered. Open volumes go on,
+//! and their gateways tell their segments. A gateway that does not, because it is old or cut off,
+//! may fill more chunks afterwards. So its volumes are counted once more when they are next opened.
+//! The log says whether a census is due; the answers are soft state. [`catalogue`] prepares for the
+//! loss of all backups.
 //!
-//! Called by [`crate::service`] and [`crate::ops::session`]. Locks: the round comes last. Must never know: generated types.
+//! Called by [`crate::service`] and [`crate::ops::session`]. Locks: the round comes last. Must
+//! never know: generated types.
 
 pub mod catalogue;
 pub mod inventory;
@@ -26,12 +30,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// Gateways get one lease to claim their volumes, but time for two renewals, and not so long that operators despair.
+/// Gateways get one lease to claim their volumes, but time for two renewals, and not so long that
+/// operators despair.
 const GRACE: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(30));
-/// How long an open waits for the census of its volume. Gateways give a call 3 s, and chunkservers ask for work each second.
+/// How long an open waits for the census of its volume. Gateways give a call 3 s, and chunkservers
+/// ask for work each second.
 const RECOUNT_PATIENCE: Duration = Duration::from_secs(2);
-/// An open relies on a census that began at most so long ago, because the volume's gateway may have written since. Enough for the
-/// census of a large cluster and the next attempt to open.
+/// An open relies on a census that began at most so long ago, because the volume's gateway may have
+/// written since. Enough for the census of a large cluster and the next attempt to open.
 const RECOUNT_LIFE: Duration = Duration::from_secs(10);
 /// Most ids that a warning names.
 const NAMED_MAX: usize = 8;
@@ -118,7 +124,9 @@ impl Recovery {
     pub fn amend(&self, state: &MetaState, mut condition: Condition) -> Condition {
         if state.is_recovering() {
             condition.writes = condition.writes.max(Writes::Unknown);
-            condition.warnings.retain(|warning| !matches!(warning.kind, "no_copysets" | "unknown_replicas"));
+            condition
+                .warnings
+                .retain(|warning| !matches!(warning.kind, "no_copysets" | "unknown_replicas"));
         }
         if let Some(text) = self.warning(state) {
             condition.warn(Writes::GoOn, "recovering", text);
@@ -130,21 +138,25 @@ impl Recovery {
     /// What the recovery waits for.
     fn warning(&self, state: &MetaState) -> Option<String> {
         let round = self.round(state);
-        let Missing { copysets, servers } = (round.number != 0).then(|| round.census.missing(state))?;
+        let Missing { copysets, servers } =
+            (round.number != 0).then(|| round.census.missing(state))?;
         let effect = match round.only.len() + round.next.len() {
             0 => "open volumes go on, everything else waits".to_owned(),
             count => format!("the first opening of {count} of the volumes waits"),
         };
         let awaited = match (copysets.is_empty(), servers.is_empty()) {
             (true, true) => {
-                return Some(format!("the metadata was restored; {effect} some seconds for the gateways"));
+                return Some(format!(
+                    "the metadata was restored; {effect} some seconds for the gateways"
+                ));
             }
             (true, false) => format!("chunkservers {}", named(&servers)),
             (false, _) => format!("the leaders of copysets {}", named(&copysets)),
         };
         Some(format!(
-            "the metadata was restored; {effect} for {awaited}: start all chunkservers, with this build, because older ones do not \
-             answer; if their disks are lost, run spline mds accept-loss"
+            "the metadata was restored; {effect} for {awaited}: start all chunkservers, with this \
+             build, because older ones do not answer; if their disks are lost, run spline mds \
+             accept-loss"
         ))
     }
 }
@@ -161,7 +173,11 @@ fn named(ids: &[impl Display]) -> String {
 ///
 /// # Errors
 /// `Unavailable`.
-pub async fn attend(context: &Arc<Context>, number: u64, holdings: Holdings) -> Result<Question, Refusal> {
+pub async fn attend(
+    context: &Arc<Context>,
+    number: u64,
+    holdings: Holdings,
+) -> Result<Question, Refusal> {
     context.is_newest()?;
     let census = context.meta_log.peek(|state| context.recovery.round(state).number);
     if census == 0 || census != number {
@@ -180,7 +196,8 @@ pub async fn attend(context: &Arc<Context>, number: u64, holdings: Holdings) -> 
             // A task of its own, because a large cluster takes longer than a call.
             tokio::spawn(conclude_complete(Arc::clone(context), census));
         }
-        let book = round.census.heard().values().filter(|_| state.is_recovering()).cloned().collect();
+        let book =
+            round.census.heard().values().filter(|_| state.is_recovering()).cloned().collect();
         Question { census, copysets, volumes: round.only.clone(), book }
     }))
 }
@@ -199,9 +216,9 @@ pub async fn claim(context: &Context, claims: Vec<Claim>) -> Result<(), Refusal>
     log(context, Step::Claims(claims)).await?;
     match is_early {
         false => Ok(()),
-        true => {
-            Err(Refusal::unavailable("the volume has copysets that the restored metadata does not know yet"))
-        }
+        true => Err(Refusal::unavailable(
+            "the volume has copysets that the restored metadata does not know yet",
+        )),
     }
 }
 
@@ -223,7 +240,8 @@ pub async fn recount(context: &Context, volume: VolumeId) -> Result<(), Refusal>
     why.map_or(Ok(()), |why| Err(Refusal::unavailable(why)))
 }
 
-/// Tells what it costs to end the census without those who have not answered, and does so if `is_confirmed`.
+/// Tells what it costs to end the census without those who have not answered, and does so if
+/// `is_confirmed`.
 ///
 /// # Errors
 /// `Precondition` if nobody is missing, or has had the time to answer.
@@ -232,7 +250,9 @@ pub async fn accept_loss(context: &Arc<Context>, is_confirmed: bool) -> Result<L
     let (number, loss) = context.meta_log.peek(|state| {
         let (round, left) = (context.recovery.round(state), grace_left(context, state));
         // A complete census ends with the next call of a chunkserver, unless there is none.
-        if round.number == 0 || (round.census.missing(state).is_empty() && !round.census.heard().is_empty()) {
+        if round.number == 0
+            || (round.census.missing(state).is_empty() && !round.census.heard().is_empty())
+        {
             return Err(Refusal::precondition(
                 "there is no loss to accept: no restore waits for chunkservers",
             ));
@@ -246,22 +266,31 @@ pub async fn accept_loss(context: &Arc<Context>, is_confirmed: bool) -> Result<L
         Ok((round.number, round.census.loss(state, &round.only)))
     })?;
     if is_confirmed {
-        tracing::warn!(missing = ?loss.missing, hurt = loss.hurt.len(), at_risk = loss.at_risk.len(), "an operator accepts a loss");
-        let (context, given_up) = (Arc::clone(context), Step::GiveUp(loss.missing.copysets.clone()));
+        tracing::warn!(
+            missing = ?loss.missing,
+            hurt = loss.hurt.len(),
+            at_risk = loss.at_risk.len(),
+            "an operator accepts a loss"
+        );
+        let (context, given_up) =
+            (Arc::clone(context), Step::GiveUp(loss.missing.copysets.clone()));
         let concluding = tokio::spawn(async move {
             let _alone = context.recovery.concluding.lock().await;
             conclude(&context, number, Some(given_up)).await
         });
-        concluding
-            .await
-            .map_err(|error| Refusal::internal(format!("the census has failed: error={error}")))??;
+        concluding.await.map_err(|error| {
+            Refusal::internal(format!("the census has failed: error={error}"))
+        })??;
     }
     Ok(loss)
 }
 
 fn grace_left(context: &Context, state: &MetaState) -> Duration {
-    let grace =
-        if state.is_recovering() { context.config.lease.clamp(GRACE.0, GRACE.1) } else { Duration::ZERO };
+    let grace = if state.is_recovering() {
+        context.config.lease.clamp(GRACE.0, GRACE.1)
+    } else {
+        Duration::ZERO
+    };
     grace.saturating_sub(context.recovery.since.elapsed())
 }
 
@@ -291,14 +320,19 @@ async fn conclude(context: &Context, number: u64, given_up: Option<Step>) -> Res
                 "the restored metadata is up to date"
             ),
             volumes => {
-                tracing::info!(volumes, "chunks are counted before the first opening after the restore")
+                tracing::info!(
+                    volumes,
+                    "chunks are counted before the first opening after the restore"
+                )
             }
         }
-        for volume in state.owners().filter(|volume| round.only.is_empty() && volume.has_lost_layer()) {
+        for volume in
+            state.owners().filter(|volume| round.only.is_empty() && volume.has_lost_layer())
+        {
             tracing::warn!(
                 volume = %volume.name,
-                "nobody knows what this clone was made from, so only its own blocks can be read; restore the newest catalogue.NUMBER of a \
-                 chunkserver to get the rest back"
+                "nobody knows what this clone was made from, so only its own blocks can be read; \
+                 restore the newest catalogue.NUMBER of a chunkserver to get the rest back"
             );
         }
         round.end();

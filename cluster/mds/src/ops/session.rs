@@ -1,8 +1,9 @@
-//! Operations on sessions for gateways: open, renew, close, and allocate segments on the first write.
+//! Operations on sessions for gateways: open, renew, close, and allocate segments on the first
+//! write.
 //!
-//! Called by [`crate::service`]. `one_writer`: a session is opened by a compare-and-swap of the volume's epoch, so two gateways that open
-//! at the same time get different epochs. The lease only decides which gateway may try. Renewals are not logged. Must never know: generated
-//! types.
+//! Called by [`crate::service`]. `one_writer`: a session is opened by a compare-and-swap of the
+//! volume's epoch, so two gateways that open at the same time get different epochs. The lease only
+//! decides which gateway may try. Renewals are not logged. Must never know: generated types.
 
 pub mod lease;
 mod takeover;
@@ -72,14 +73,16 @@ impl Sessions {
         Self { context, allocator: Arc::default() }
     }
 
-    /// Opens a session with the next epoch and a full lease. With `resumes`, the caller may send the unanswered requests of that session
-    /// again. With `known`, the volume must have that id. With `newest`, that session must still be the newest: so a call that is delayed
-    /// until another session was opened has no effect.
+    /// Opens a session with the next epoch and a full lease. With `resumes`, the caller may send
+    /// the unanswered requests of that session again. With `known`, the volume must have that id.
+    /// With `newest`, that session must still be the newest: so a call that is delayed until
+    /// another session was opened has no effect.
     ///
     /// # Errors
-    /// `Precondition` while another gateway's lease is valid or one waits, unless `force`; `Fenced` if another gateway had a session since
-    /// the resumed one, or if `newest` is not the newest; `Replaced` if the name belongs to another volume than `known`; `NotFound`;
-    /// `Invalid` for a bad gateway id.
+    /// `Precondition` while another gateway's lease is valid or one waits, unless `force`; `Fenced`
+    /// if another gateway had a session since the resumed one, or if `newest` is not the newest;
+    /// `Replaced` if the name belongs to another volume than `known`; `NotFound`; `Invalid` for a
+    /// bad gateway id.
     pub async fn open(
         &self,
         name: &VolumeName,
@@ -101,7 +104,8 @@ impl Sessions {
         .await
     }
 
-    /// The row of a volume that `check` has accepted. After a restore, its segments are counted first.
+    /// The row of a volume that `check` has accepted. After a restore, its segments are counted
+    /// first.
     async fn checked(
         &self,
         name: &VolumeName,
@@ -126,10 +130,13 @@ impl Sessions {
                 (volume, false) => recovery::recount(&self.context, volume.id).await?,
             }
         }
-        Err(Refusal::unavailable(format!("the volume's chunks are being counted, try again: name={name}")))
+        Err(Refusal::unavailable(format!(
+            "the volume's chunks are being counted, try again: name={name}"
+        )))
     }
 
-    /// Logs the next session of a volume that `check` accepts. With `resumes` it continues the run, whichever gateway opens it.
+    /// Logs the next session of a volume that `check` accepts. With `resumes` it continues the run,
+    /// whichever gateway opens it.
     async fn begin(
         &self,
         name: &VolumeName,
@@ -149,8 +156,9 @@ impl Sessions {
                 now_ms: unix_ms(),
             };
             match self.context.meta_log.propose(command).await {
-                // The previous session may have been closed since the check, because closing does not change the epoch. Then `given_back`
-                // is false without need, which does no harm.
+                // The previous session may have been closed since the check, because closing does
+                // not change the epoch. Then `given_back` is false without need, which does no
+                // harm.
                 Ok(Answer::Epoch(epoch)) => {
                     let given_back = volume.session.is_none() && !volume.lineage.taken && !is_old;
                     return self.opened(volume.id, epoch, given_back).await;
@@ -160,12 +168,15 @@ impl Sessions {
                 Err(refusal) => return Err(refusal),
             }
         }
-        Err(Refusal::unavailable(format!("other gateways are opening the volume, try again: name={name}")))
+        Err(Refusal::unavailable(format!(
+            "other gateways are opening the volume, try again: name={name}"
+        )))
     }
 
     /// Refuses while another gateway's lease is valid.
     fn may_open(&self, volume: &Volume, gateway: &Gateway, force: bool) -> Result<(), Refusal> {
-        let Some(session) = volume.session.as_ref().filter(|session| !session.gateway.is(gateway)) else {
+        let Some(session) = volume.session.as_ref().filter(|session| !session.gateway.is(gateway))
+        else {
             return Ok(());
         };
         let left = self.context.leases().left(volume.id, volume.epoch, Instant::now());
@@ -174,29 +185,42 @@ impl Sessions {
         }
         let twin = match session.gateway.id == gateway.id {
             true => {
-                " with the same id (of another host, which then needs an id of its own, or of this host before it was rebooted)"
+                " with the same id (of another host, which then needs an id of its own, or of this \
+                 host before it was rebooted)"
             }
             false => "",
         };
         Err(Refusal::precondition(format!(
-            "volume is open on another gateway{twin}, close it there, wait for its lease, or use --force: name={} gateway={} \
-             lease_left_ms={}",
+            "volume is open on another gateway{twin}, close it there, wait for its lease, or use \
+             --force: name={} gateway={} lease_left_ms={}",
             volume.name,
             session.gateway.id,
             left.as_millis()
         )))
     }
 
-    async fn opened(&self, id: VolumeId, epoch: Epoch, given_back: bool) -> Result<Opened, Refusal> {
+    async fn opened(
+        &self,
+        id: VolumeId,
+        epoch: Epoch,
+        given_back: bool,
+    ) -> Result<Opened, Refusal> {
         self.context.leases().grant(id, epoch, Instant::now());
-        // Read after the open: segments that are allocated later need this epoch, so the list is complete.
+        // Read after the open: segments that are allocated later need this epoch, so the list is
+        // complete.
         let opened = self.describe(id, epoch, None).await?;
         let volume = &opened.info.volume;
-        tracing::info!(volume = %volume.name, %epoch, gateway = volume.session.as_ref().map(|s| s.gateway.id.as_str()), "session opened");
+        tracing::info!(
+            volume = %volume.name,
+            %epoch,
+            gateway = volume.session.as_ref().map(|s| s.gateway.id.as_str()),
+            "session opened"
+        );
         Ok(Opened { given_back, ..opened })
     }
 
-    /// A volume as it is now. Segments and layers are left out if it has as many segments as the caller knows.
+    /// A volume as it is now. Segments and layers are left out if it has as many segments as the
+    /// caller knows.
     async fn describe(
         &self,
         id: VolumeId,
@@ -212,11 +236,13 @@ impl Sessions {
                 layers.extend(state.layers(volume).map(|layer| state.locate(layer)));
                 segments.extend(state.segments(id).map(|(index, of)| (index, of.clone())));
             }
-            // Another run may have begun since `epoch`. The gateway learns of that with its next call.
+            // Another run may have begun since `epoch`. The gateway learns of that with its next
+            // call.
             let run_since = volume.run_since().min(epoch);
             Some(Opened { info, layers, epoch, lease, run_since, given_back: false, segments })
         });
-        read.await?.ok_or_else(|| Refusal::not_found(format!("volume was deleted meanwhile: id={id}")))
+        read.await?
+            .ok_or_else(|| Refusal::not_found(format!("volume was deleted meanwhile: id={id}")))
     }
 
     /// Renews the leases of a gateway's sessions.
@@ -234,7 +260,10 @@ impl Sessions {
             let judge = |(id, epoch): &(VolumeId, Epoch)| match state.volume(*id) {
                 Some(volume)
                     if volume.epoch == *epoch
-                        && volume.session.as_ref().is_some_and(|session| session.gateway.is(gateway)) =>
+                        && volume
+                            .session
+                            .as_ref()
+                            .is_some_and(|session| session.gateway.is(gateway)) =>
                 {
                     Renewed::Alive(volume.size, volume.name.clone(), volume.limits)
                 }
@@ -252,7 +281,8 @@ impl Sessions {
             }
         }
         if judged.contains(&Renewed::Lost) {
-            // On an old copy of the metadata, newer sessions would seem to be lost, and their guests would get errors.
+            // On an old copy of the metadata, newer sessions would seem to be lost, and their
+            // guests would get errors.
             self.context.may_decide().await?;
         }
         Ok(judged)
@@ -272,8 +302,8 @@ impl Sessions {
     /// The copysets of a segment's chunks. Allocates the segment if necessary.
     ///
     /// # Errors
-    /// `Fenced` for an old epoch, `Invalid` past the end of the volume, `NoSpace` if every copyset is full, `Unavailable` if there are no
-    /// copysets yet.
+    /// `Fenced` for an old epoch, `Invalid` past the end of the volume, `NoSpace` if every copyset
+    /// is full, `Unavailable` if there are no copysets yet.
     pub async fn allocate(
         &self,
         id: VolumeId,
@@ -281,9 +311,9 @@ impl Sessions {
         index: SegmentIndex,
     ) -> Result<Vec<CopysetId>, Refusal> {
         self.context.may_decide().await?;
-        self.context
-            .meta_log
-            .peek(|state| restored::may_allocate(&self.context.recovery, state, (id, epoch), index))?;
+        self.context.meta_log.peek(|state| {
+            restored::may_allocate(&self.context.recovery, state, (id, epoch), index)
+        })?;
         let now = Instant::now();
         let needed = self.context.config.chunkservers_needed();
         let placed = self.context.meta_log.read(|state| match state.segment(id, index) {
@@ -320,31 +350,36 @@ pub(crate) fn check_gateway(gateway: &Gateway) -> Result<(), Refusal> {
     }
 }
 
-/// Refuses if the name belongs to another volume than the one that the caller knows, because its requests are meant for that one. The
-/// volume keeps its id, even if it is renamed while the session is being opened.
+/// Refuses if the name belongs to another volume than the one that the caller knows, because its
+/// requests are meant for that one. The volume keeps its id, even if it is renamed while the
+/// session is being opened.
 fn is_known(volume: &Volume, known: Option<VolumeId>) -> Result<(), Refusal> {
     match known {
         Some(known) if known != volume.id => Err(Refusal::replaced(format!(
-            "another volume has this name now, unanswered requests are not carried out: name={} volume_id={} known_id={known}",
+            "another volume has this name now, unanswered requests are not carried out: name={} \
+             volume_id={} known_id={known}",
             volume.name, volume.id
         ))),
         _ => Ok(()),
     }
 }
 
-/// The epoch, if the row can judge it. A restored row lacks the newest session if that never reached a copyset.
+/// The epoch, if the row can judge it. A restored row lacks the newest session if that never
+/// reached a copyset.
 fn on_record(state: &MetaState, volume: &Volume, epoch: Option<Epoch>) -> Option<Epoch> {
     epoch.filter(|epoch| !state.predates_restore(volume) || *epoch <= volume.epoch)
 }
 
-/// Refuses if another gateway had a session since the resumed one (`no_late_duplicate`): its writes are newer than the requests that would
-/// be sent again. This is checked before the command is logged. `apply` compares the epoch again on which the check is based.
+/// Refuses if another gateway had a session since the resumed one (`no_late_duplicate`): its writes
+/// are newer than the requests that would be sent again. This is checked before the command is
+/// logged. `apply` compares the epoch again on which the check is based.
 fn may_resume(volume: &Volume, resumes: Option<Epoch>) -> Result<(), Refusal> {
     let run = volume.run_since()..=volume.epoch;
     match resumes {
         Some(resumed) if !run.contains(&resumed) => Err(Refusal::fenced(format!(
-            "the volume was open on another gateway meanwhile or was rolled back, unanswered requests are not carried out: name={} \
-             resumed_epoch={resumed} epoch={} last_gateway={}",
+            "the volume was open on another gateway meanwhile or was rolled back, unanswered \
+             requests are not carried out: name={} resumed_epoch={resumed} epoch={} \
+             last_gateway={}",
             volume.name,
             volume.epoch,
             volume.run.as_ref().map_or("", |run| run.gateway.id.as_str())
@@ -353,7 +388,8 @@ fn may_resume(volume: &Volume, resumes: Option<Epoch>) -> Result<(), Refusal> {
     }
 }
 
-/// Refuses if the newest session is not the one that the caller knows. Checked before the command is logged, like [`may_resume`].
+/// Refuses if the newest session is not the one that the caller knows. Checked before the command
+/// is logged, like [`may_resume`].
 fn follows(volume: &Volume, newest: Option<Epoch>) -> Result<(), Refusal> {
     match newest {
         Some(known) if known != volume.epoch => Err(Refusal::fenced(format!(

@@ -1,11 +1,12 @@
 //! Operations on snapshots and clones.
 //!
-//! Called by [`crate::service`], and by schedules and tasks. What depends on time, gateways or readers is judged here; `apply` checks
-//! the rest. Must never know: generated types.
+//! Called by [`crate::service`], and by schedules and tasks. What depends on time, gateways or
+//! readers is judged here; `apply` checks the rest. Must never know: generated types.
 //!
-//! Parts: `cut` makes snapshots together with gateways, whose orders and answers meet on the `cut_coordinator`. `clone` makes clones,
-//! `list` shows snapshots, `readers` has the leases of those who read one. `cleanup` removes what nobody needs and gives orders to
-//! copysets. [`crate::metrics::snapshots`] has the metrics.
+//! Parts: `cut` makes snapshots together with gateways, whose orders and answers meet on the
+//! `cut_coordinator`. `clone` makes clones, `list` shows snapshots, `readers` has the leases of
+//! those who read one. `cleanup` removes what nobody needs and gives orders to copysets.
+//! [`crate::metrics::snapshots`] has the metrics.
 
 mod cleanup;
 mod clone;
@@ -53,14 +54,25 @@ impl Snapshots {
     pub fn new(context: Arc<Context>) -> Self {
         let (board, burying, unheld) = Default::default();
         let readers = Arc::new(Mutex::new(Readers::new(context.config.lease, Instant::now())));
-        Self { volumes: Volumes::new(Arc::clone(&context)), context, board, readers, burying, unheld }
+        Self {
+            volumes: Volumes::new(Arc::clone(&context)),
+            context,
+            board,
+            readers,
+            burying,
+            unheld,
+        }
     }
 
     /// Renames a snapshot. Succeeds also if only the new name exists, as after an earlier call.
     ///
     /// # Errors
     /// `NotFound`; `Exists` if both names do.
-    pub async fn rename(&self, name: &VolumeName, new_name: SnapshotName) -> Result<SnapshotInfo, Refusal> {
+    pub async fn rename(
+        &self,
+        name: &VolumeName,
+        new_name: SnapshotName,
+    ) -> Result<SnapshotInfo, Refusal> {
         self.context.may_decide().await?;
         let id = match (self.id_of(name).await, name.snapshot()) {
             (Err(missing), Some((volume, _))) if missing.kind == RefusalKind::NotFound => {
@@ -88,7 +100,9 @@ impl Snapshots {
         let mut needs: Vec<_> =
             self.context.meta_log.peek(|state| state.needs(id).take(NEEDS_NAMED_MAX).collect());
         needs.extend(
-            self.readers().is_read(id, Instant::now()).then(|| "an export or another reader".to_owned()),
+            self.readers()
+                .is_read(id, Instant::now())
+                .then(|| "an export or another reader".to_owned()),
         );
         Ok(Some(needs))
     }
@@ -172,13 +186,14 @@ pub(crate) fn if_found<T>(result: Result<T, Refusal>) -> Result<Option<T>, Refus
     }
 }
 
-/// Refuses a volume that may only seem to be closed, because its session is missing in restored metadata.
+/// Refuses a volume that may only seem to be closed, because its session is missing in restored
+/// metadata.
 fn require_heard(state: &MetaState, volume: &Volume, force: bool) -> Result<(), Refusal> {
     match volume.session.is_none() && restored::is_unheard(state, volume) && !force {
         false => Ok(()),
         true => Err(Refusal::in_use(format!(
-            "the restored metadata does not know whether a gateway still writes to the volume: export it once, or use --force if none \
-             does: name={}",
+            "the restored metadata does not know whether a gateway still writes to the volume: \
+             export it once, or use --force if none does: name={}",
             volume.name
         ))),
     }

@@ -1,11 +1,13 @@
-//! Operations on tasks, backups and schedules. Workers do the work; this decides what is to be done, and by whom.
+//! Operations on tasks, backups and schedules. Workers do the work; this decides what is to be
+//! done, and by whom.
 //!
-//! Called by [`crate::service`]. The rows are in [`crate::state::task_table`]. Must never know: generated types, the keys or the layout of a
-//! backup store.
+//! Called by [`crate::service`]. The rows are in [`crate::state::task_table`]. Must never know:
+//! generated types, the keys or the layout of a backup store.
 //!
-//! Parts: [`worker_registry`] knows the workers, [`work`] serves their calls, and [`relay`] asks stores through them. [`stores`],
-//! [`backups`], [`restores`] and `schedules` serve operators; `pins` keeps what restored volumes read. [`background`] is what the leader
-//! does unasked. [`crate::metrics::tasks`] has the metrics.
+//! Parts: [`worker_registry`] knows the workers, [`work`] serves their calls, and [`relay`] asks
+//! stores through them. [`stores`], [`backups`], [`restores`] and `schedules` serve operators;
+//! `pins` keeps what restored volumes read. [`background`] is what the leader does unasked.
+//! [`crate::metrics::tasks`] has the metrics.
 
 pub mod background;
 pub mod backups;
@@ -43,7 +45,8 @@ pub struct Tasks {
     news: Notify,
     /// Held from the choice of a task until it is taken, so that workers do not all try the same.
     choosing: tokio::sync::Mutex<()>,
-    /// Held from the last look at the other stores until a new one is logged, so that two names for one place do not pass each other.
+    /// Held from the last look at the other stores until a new one is logged, so that two names for
+    /// one place do not pass each other.
     adding: tokio::sync::Mutex<()>,
     /// The backups that are being deleted.
     deleting: Mutex<Vec<Weak<Address>>>,
@@ -86,8 +89,12 @@ impl Tasks {
     /// The open tasks, and perhaps the history, the oldest first.
     pub async fn list(&self, with_ended: bool) -> Result<Vec<(RowId, Task)>, Refusal> {
         let all = self.context.meta_log.read(|state| {
-            let tasks =
-                state.task_table().ended.iter().filter(|_| with_ended).chain(&state.task_table().open);
+            let tasks = state
+                .task_table()
+                .ended
+                .iter()
+                .filter(|_| with_ended)
+                .chain(&state.task_table().open);
             Vec::from_iter(tasks.map(|(id, task)| (*id, self.completed(state, *id, task))))
         });
         let mut all = all.await?;
@@ -121,14 +128,16 @@ impl Tasks {
         task
     }
 
-    /// Comes before everything that is logged: at a lower level, an older build must be able to read the log.
+    /// Comes before everything that is logged: at a lower level, an older build must be able to
+    /// read the log.
     async fn may_change(&self, what: &str) -> Result<(), Refusal> {
         self.context.meta_log.read(|state| state.require_snapshots(what)).await??;
         self.context.may_decide().await
     }
 
     async fn log(&self, change: TaskCommand) -> Outcome {
-        let answer = self.context.meta_log.propose(Command::TaskTable(change.into(), unix_ms())).await?;
+        let answer =
+            self.context.meta_log.propose(Command::TaskTable(change.into(), unix_ms())).await?;
         self.news.notify_waiters();
         Ok(answer)
     }

@@ -1,7 +1,7 @@
 //! Operations on volumes for operators and orchestrators: create, list, resize, rename, delete.
 //!
-//! Called by [`crate::service`]. Requests are checked before they are logged. `apply` checks names and epochs again, because only it knows
-//! the newest state. Must never know: generated types.
+//! Called by [`crate::service`]. Requests are checked before they are logged. `apply` checks names
+//! and epochs again, because only it knows the newest state. Must never know: generated types.
 
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
@@ -11,7 +11,9 @@ use crate::state::record::Volume;
 use crate::state::refusal::Refusal;
 use crate::state::snapshots::{Fate, NewVolume, PendingOrder, SnapshotCommand};
 use spline_types::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
-use spline_types::{BlockSize, Level, LimitChanges, OnUnavailable, VolumeId, VolumeLimits, VolumeName};
+use spline_types::{
+    BlockSize, Level, LimitChanges, OnUnavailable, VolumeId, VolumeLimits, VolumeName,
+};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -77,10 +79,12 @@ impl Volumes {
         Self { context }
     }
 
-    /// Creates a volume. A provisional one is deleted once nobody has held it for a lease, unless it was renamed.
+    /// Creates a volume. A provisional one is deleted once nobody has held it for a lease, unless
+    /// it was renamed.
     ///
     /// # Errors
-    /// `Invalid` for a bad name, size or block size, `Exists` if the name is in use, `Precondition` for limits at level 0.
+    /// `Invalid` for a bad name, size or block size, `Exists` if the name is in use, `Precondition`
+    /// for limits at level 0.
     pub async fn create(
         &self,
         name: VolumeName,
@@ -100,10 +104,18 @@ impl Volumes {
         let now_ms = unix_ms();
         let command = if provisional {
             self.context.meta_log.peek(|state| state.require_snapshots("an import"))?;
-            let new = NewVolume { name: name.clone(), size, block_size, on_unavailable, limits, now_ms };
+            let new =
+                NewVolume { name: name.clone(), size, block_size, on_unavailable, limits, now_ms };
             Command::Snapshots(SnapshotCommand::CreateProvisional(new))
         } else {
-            Command::CreateVolume { name: name.clone(), size, block_size, on_unavailable, limits, now_ms }
+            Command::CreateVolume {
+                name: name.clone(),
+                size,
+                block_size,
+                on_unavailable,
+                limits,
+                now_ms,
+            }
         };
         let answer = self.context.meta_log.propose(command).await?;
         tracing::info!(%name, size, ?answer, "volume created");
@@ -135,7 +147,9 @@ impl Volumes {
         let row = self.context.meta_log.read(|state| {
             let row = state.volume_named(name).map(|volume| VolumeInfo::of(state, volume));
             // A restored copy may only not know it yet.
-            row.ok_or_else(|| state.require_recovered().err().unwrap_or_else(|| no_such_volume(name)))
+            row.ok_or_else(|| {
+                state.require_recovered().err().unwrap_or_else(|| no_such_volume(name))
+            })
         });
         let row = row.await??;
         self.complete(vec![row]).pop().ok_or_else(|| no_such_volume(name))
@@ -146,7 +160,11 @@ impl Volumes {
     /// # Errors
     /// `NotFound`.
     pub async fn get_by_id(&self, id: VolumeId) -> Result<VolumeInfo, Refusal> {
-        let row = self.context.meta_log.read(|state| Some(VolumeInfo::of(state, state.volume(id)?))).await?;
+        let row = self
+            .context
+            .meta_log
+            .read(|state| Some(VolumeInfo::of(state, state.volume(id)?)))
+            .await?;
         self.complete(Vec::from_iter(row))
             .pop()
             .ok_or_else(|| Refusal::not_found(format!("volume was deleted meanwhile: id={id}")))
@@ -165,11 +183,16 @@ impl Volumes {
         self.get(name).await
     }
 
-    /// Changes the limits of a volume. The gateway that has it open learns of them with its next renewal.
+    /// Changes the limits of a volume. The gateway that has it open learns of them with its next
+    /// renewal.
     ///
     /// # Errors
     /// `Invalid` for a burst without a limit, `Precondition` at level 0.
-    pub async fn set_limits(&self, name: &VolumeName, changes: LimitChanges) -> Result<VolumeInfo, Refusal> {
+    pub async fn set_limits(
+        &self,
+        name: &VolumeName,
+        changes: LimitChanges,
+    ) -> Result<VolumeInfo, Refusal> {
         if changes.is_empty() {
             return Err(Refusal::invalid(format!(
                 "no limit is named, write one such as iops=500: name={name}"
@@ -189,8 +212,9 @@ impl Volumes {
         match level >= Level::NAMED {
             true => Ok(()),
             false => Err(Refusal::precondition(format!(
-                "volumes can have limits once older gateways are refused: when all servers and gateways run this build, run \
-                 `spline cluster upgrade`, then try again: level={level} needed={}",
+                "volumes can have limits once older gateways are refused: when all servers and \
+                 gateways run this build, run `spline cluster upgrade`, then try again: \
+                 level={level} needed={}",
                 Level::NAMED
             ))),
         }
@@ -199,8 +223,8 @@ impl Volumes {
     /// Renames a volume. A session that is opened at the same time continues under the old name.
     ///
     /// # Errors
-    /// `Invalid` for a bad name, `Exists` if the name is in use. `InUse` while the volume is open, see [`require_unused`], because
-    /// its exports know it by name.
+    /// `Invalid` for a bad name, `Exists` if the name is in use. `InUse` while the volume is open,
+    /// see [`require_unused`], because its exports know it by name.
     pub async fn rename(
         &self,
         name: &VolumeName,
@@ -223,16 +247,26 @@ impl Volumes {
     /// Deletes a volume. Its space is freed in the background.
     ///
     /// # Errors
-    /// `InUse` while it is open, see [`require_unused`]; or if it has snapshots, and they have no `fate`.
-    pub async fn delete(&self, name: &VolumeName, force: bool, fate: Option<Fate>) -> Result<(), Refusal> {
+    /// `InUse` while it is open, see [`require_unused`]; or if it has snapshots, and they have no
+    /// `fate`.
+    pub async fn delete(
+        &self,
+        name: &VolumeName,
+        force: bool,
+        fate: Option<Fate>,
+    ) -> Result<(), Refusal> {
         self.context.may_decide().await?;
         let info = self.get(name).await?;
         require_unused(&info, force)?;
         let volume = info.volume;
-        // Before that level there are no snapshots, and an older build may have to read the command.
-        let command = match fate.filter(|_| self.context.meta_log.peek(MetaState::level) >= Level::SNAPSHOTS)
+        // Before that level there are no snapshots, and an older build may have to read the
+        // command.
+        let command = match fate
+            .filter(|_| self.context.meta_log.peek(MetaState::level) >= Level::SNAPSHOTS)
         {
-            Some(fate) => Command::Snapshots(SnapshotCommand::DeleteVolume(volume.id, volume.epoch, fate)),
+            Some(fate) => {
+                Command::Snapshots(SnapshotCommand::DeleteVolume(volume.id, volume.epoch, fate))
+            }
             None => Command::DeleteVolume { volume: volume.id, epoch: volume.epoch },
         };
         let answer = self.context.meta_log.propose(command).await?;
@@ -267,12 +301,14 @@ pub fn no_such_volume(name: &VolumeName) -> Refusal {
 pub(crate) fn check_count(state: &MetaState) -> Result<(), Refusal> {
     match state.volume_count() < VOLUMES_MAX {
         true => Ok(()),
-        false => Err(Refusal::no_space(format!("too many volumes, delete some: limit={VOLUMES_MAX}"))),
+        false => {
+            Err(Refusal::no_space(format!("too many volumes, delete some: limit={VOLUMES_MAX}")))
+        }
     }
 }
 
-/// Checks a new name. Gateways would serve something else for a name with one of these prefixes. Volumes that already have such a name
-/// keep it.
+/// Checks a new name. Gateways would serve something else for a name with one of these prefixes.
+/// Volumes that already have such a name keep it.
 pub(crate) fn check_name(name: &VolumeName) -> Result<(), Refusal> {
     for (prefix, what) in [(FILE, "local files"), (RBD, "images of Ceph")] {
         if name.as_str().starts_with(prefix) {
@@ -296,7 +332,8 @@ pub(crate) fn check_name(name: &VolumeName) -> Result<(), Refusal> {
 pub fn check_size(size: u64, block_size: BlockSize) -> Result<(), Refusal> {
     if !(VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(&size) {
         return Err(Refusal::invalid(format!(
-            "size must be from 1 MiB to 64 TiB: size={size} min={VOLUME_BYTES_MIN} max={VOLUME_BYTES_MAX}"
+            "size must be from 1 MiB to 64 TiB: size={size} min={VOLUME_BYTES_MIN} \
+             max={VOLUME_BYTES_MAX}"
         )));
     }
     if !size.is_multiple_of(u64::from(block_size.bytes())) {
@@ -310,25 +347,30 @@ pub fn check_size(size: u64, block_size: BlockSize) -> Result<(), Refusal> {
 
 /// Refuses while a session is open or a gateway waits.
 ///
-/// Guests may still use a session whose lease has expired, because only the connection between its gateway
-/// and the metadata server may have failed. Only an operator can know that the host is gone for good, and uses `force` then.
+/// Guests may still use a session whose lease has expired, because only the connection between its
+/// gateway and the metadata server may have failed. Only an operator can know that the host is gone
+/// for good, and uses `force` then.
 pub(crate) fn require_unused(info: &VolumeInfo, force: bool) -> Result<(), Refusal> {
     if let Some(gateway) = &info.waiter {
         return Err(Refusal::in_use(format!(
-            "volume is in use by the destination of a migration, end its export there first: name={} gateway={gateway}",
+            "volume is in use by the destination of a migration, end its export there first: \
+             name={} gateway={gateway}",
             info.volume.name
         )));
     }
     let Some(session) = &info.volume.session else { return Ok(()) };
-    let (name, gateway, left) = (&info.volume.name, &session.gateway.id, info.lease_left.as_millis());
+    let (name, gateway, left) =
+        (&info.volume.name, &session.gateway.id, info.lease_left.as_millis());
     match (info.lease_left.is_zero(), force) {
         (true, true) => Ok(()),
         (false, _) => Err(Refusal::in_use(format!(
-            "volume is in use, end its exports there first: name={name} gateway={gateway} lease_left_ms={left}"
+            "volume is in use, end its exports there first: name={name} gateway={gateway} \
+             lease_left_ms={left}"
         ))),
         (true, false) => Err(Refusal::in_use(format!(
-            "volume is in use by a gateway that does not report, and its guests may still write: end its exports there first, or use \
-             --force if that host is gone for good: name={name} gateway={gateway}"
+            "volume is in use by a gateway that does not report, and its guests may still write: \
+             end its exports there first, or use --force if that host is gone for good: \
+             name={name} gateway={gateway}"
         ))),
     }
 }

@@ -1,8 +1,8 @@
 //! Decides which copysets get a new segment.
 //!
-//! Called by [`crate::ops::session`]. Looking at 10,000 copysets takes milliseconds, so a large cluster keeps a list of the emptiest ones
-//! for several segments. It is soft state, and is made again at once when a chunkserver or a copyset changes. Must never know: volumes, the
-//! log.
+//! Called by [`crate::ops::session`]. Looking at 10,000 copysets takes milliseconds, so a large
+//! cluster keeps a list of the emptiest ones for several segments. It is soft state, and is made
+//! again at once when a chunkserver or a copyset changes. Must never know: volumes, the log.
 
 use crate::scheduler::topology::Topology;
 use crate::state::MetaState;
@@ -15,12 +15,13 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A list serves one segment for so many copysets, so a segment costs about the same in a cluster of any size.
+/// A list serves one segment for so many copysets, so a segment costs about the same in a cluster
+/// of any size.
 const COPYSETS_PER_USE: usize = 100;
 /// Copysets in a list beyond those that its uses take, to leave a choice of leaders.
 const SPARE: usize = 32;
-/// Draining servers are avoided only if one of so many copysets is without them. Segments never move to other copysets, so a few would
-/// stay too large and too busy for good.
+/// Draining servers are avoided only if one of so many copysets is without them. Segments never
+/// move to other copysets, so a few would stay too large and too busy for good.
 const UNDRAINED_ONE_OF: usize = 10;
 /// Oldest list that is used. Leaders and capacities change with heartbeats.
 const AGE_MAX: Duration = Duration::from_secs(1);
@@ -51,7 +52,8 @@ struct Disk {
 }
 
 impl Allocator {
-    /// The copysets of a new segment, as its command contains them. The first copysets wait for `needed` chunkservers.
+    /// The copysets of a new segment, as its command contains them. The first copysets wait for
+    /// `needed` chunkservers.
     ///
     /// # Errors
     /// `Unavailable` if there are no copysets yet, `NoSpace` if each has a full member.
@@ -62,15 +64,18 @@ impl Allocator {
         needed: usize,
         now: Instant,
     ) -> Result<Vec<CopysetId>, Refusal> {
-        let disks: Disks = state.chunkservers().map(|row| (row.id, Disk::of(row, topology, now))).collect();
+        let disks: Disks =
+            state.chunkservers().map(|row| (row.id, Disk::of(row, topology, now))).collect();
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         kept.take_if(|list| !list.holds(state, &disks, now));
         let uses = state.copyset_count().div_ceil(COPYSETS_PER_USE);
-        kept.get_or_insert_with(|| Shortlist::new(state, topology, disks, uses, now)).place(state, needed)
+        kept.get_or_insert_with(|| Shortlist::new(state, topology, disks, uses, now))
+            .place(state, needed)
     }
 }
 
-/// Places `count` segments for one command. They come from one list, because the state counts none of them meanwhile.
+/// Places `count` segments for one command. They come from one list, because the state counts none
+/// of them meanwhile.
 ///
 /// # Errors
 /// As [`Allocator::place`].
@@ -101,7 +106,13 @@ impl Disk {
 }
 
 impl Shortlist {
-    fn new(state: &MetaState, topology: &Topology, disks: Disks, uses_left: usize, now: Instant) -> Self {
+    fn new(
+        state: &MetaState,
+        topology: &Topology,
+        disks: Disks,
+        uses_left: usize,
+        now: Instant,
+    ) -> Self {
         let mut slots = slots(state, topology, &disks, now);
         // The emptiest first, and equal ones at random.
         slots.sort_by_cached_key(|slot| {
@@ -122,7 +133,8 @@ impl Shortlist {
         match (self.take(), state.copyset_count()) {
             (Some(segment), _) => Ok(segment.written(state.format_level())),
             (None, 0) => Err(Refusal::unavailable(format!(
-                "the cluster has no copysets yet, start chunkservers in distinct zones: needed={needed}"
+                "the cluster has no copysets yet, start chunkservers in distinct zones: \
+                 needed={needed}"
             ))),
             (None, count) => Err(Refusal::no_space(format!(
                 "every copyset has a full member, add space: copysets={count}"
@@ -130,10 +142,12 @@ impl Shortlist {
         }
     }
 
-    /// Places a segment, and counts its chunks at once: the next one may come before its command is applied.
+    /// Places a segment, and counts its chunks at once: the next one may come before its command is
+    /// applied.
     fn take(&mut self) -> Option<Segment> {
         self.uses_left = self.uses_left.saturating_sub(1);
-        let segment = Segment::new(&place_chunks(&self.slots, SEGMENT_CHUNKS as usize, &mut rand::rng())?)?;
+        let segment =
+            Segment::new(&place_chunks(&self.slots, SEGMENT_CHUNKS as usize, &mut rand::rng())?)?;
         for (copyset, chunks) in segment.counts() {
             self.slots.iter_mut().find(|slot| slot.copyset == copyset)?.chunks += u64::from(chunks);
         }
@@ -152,7 +166,8 @@ enum Serves {
     Reported,
 }
 
-/// The copysets without a full member that serve most surely. Of these, those without a draining member if there are enough.
+/// The copysets without a full member that serve most surely. Of these, those without a draining
+/// member if there are enough.
 fn slots(state: &MetaState, topology: &Topology, disks: &Disks, now: Instant) -> Vec<Slot> {
     let shares = shares(state, topology);
     let judge = |(copyset, row): (CopysetId, &Copyset)| {
@@ -185,11 +200,13 @@ fn slots(state: &MetaState, topology: &Topology, disks: &Disks, now: Instant) ->
     judged.into_iter().map(|(.., slot)| slot).collect()
 }
 
-/// The bytes that each chunkserver has for one replica; not 0. One that has not reported is taken to have the median.
+/// The bytes that each chunkserver has for one replica; not 0. One that has not reported is taken
+/// to have the median.
 fn shares(state: &MetaState, topology: &Topology) -> BTreeMap<ChunkserverId, u64> {
     let share = |id| (id, topology.capacity(id) / state.copysets_of(id).count().max(1) as u64);
     let all: Vec<_> = state.chunkservers().map(|row| share(row.id)).collect();
-    let mut known: Vec<u64> = all.iter().map(|(_, share)| *share).filter(|share| *share > 0).collect();
+    let mut known: Vec<u64> =
+        all.iter().map(|(_, share)| *share).filter(|share| *share > 0).collect();
     known.sort_unstable();
     let median = known.get(known.len() / 2).copied().unwrap_or(1);
     all.into_iter().map(|(id, share)| (id, if share > 0 { share } else { median })).collect()
@@ -203,7 +220,8 @@ mod tests {
     use crate::state::rows::Key;
     use std::collections::BTreeSet;
 
-    /// Two chunkservers whose rows have these further fields. The first has the even ones of 1000 copysets.
+    /// Two chunkservers whose rows have these further fields. The first has the even ones of 1000
+    /// copysets.
     struct Lab {
         state: MetaState,
         topology: Topology,
@@ -224,7 +242,8 @@ mod tests {
                 (Key::Chunkserver(ChunkserverId::new(id)), row.into())
             });
             let copysets = copysets.map(|id| {
-                let row = format!(r#"{{"members":[{}],"led":true,"term":1,"index":1}}"#, id % 2 + 1);
+                let row =
+                    format!(r#"{{"members":[{}],"led":true,"term":1,"index":1}}"#, id % 2 + 1);
                 (Key::Copyset(CopysetId::new(id)), row.into())
             });
             let state = MetaState::from_rows(servers.chain(copysets)).expect("sound");
@@ -253,7 +272,9 @@ mod tests {
         }
 
         fn place(&self) -> Result<Vec<CopysetId>, RefusalKind> {
-            self.allocator.place(&self.state, &self.topology, 1, self.now).map_err(|refusal| refusal.kind)
+            self.allocator
+                .place(&self.state, &self.topology, 1, self.now)
+                .map_err(|refusal| refusal.kind)
         }
 
         /// The chunkservers that get the next segments. The last list has uses left.

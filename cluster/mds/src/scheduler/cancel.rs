@@ -1,4 +1,5 @@
-//! Ends changes that will not succeed, are no longer wanted, or are in the way. If one is still due, it is planned anew.
+//! Ends changes that will not succeed, are no longer wanted, or are in the way. If one is still
+//! due, it is planned anew.
 
 use super::round::Round;
 use super::view::Moving;
@@ -8,9 +9,11 @@ use crate::state::replicas::Reason;
 use spline_types::ChunkserverId;
 use std::time::Duration;
 
-/// A newcomer that has been down for this long is given up. That is enough for a restart, and its copyset lacks a replica meanwhile.
+/// A newcomer that has been down for this long is given up. That is enough for a restart, and its
+/// copyset lacks a replica meanwhile.
 const NEWCOMER_DOWN_LIMIT: Duration = Duration::from_secs(60);
-/// A change without progress for this long is given up. Even the slowest allowed copy sends a piece every few seconds.
+/// A change without progress for this long is given up. Even the slowest allowed copy sends a piece
+/// every few seconds.
 const STALL_LIMIT: Duration = Duration::from_secs(300);
 
 /// Why a change is cancelled.
@@ -90,5 +93,6 @@ fn cause(round: &Round, copyset: &CopysetView, change: &Moving) -> Option<Cause>
     let must_hand_over = change.remove == Some(leader)
         || copyset.out_of_reach.contains(&leader)
         || view.server_is(leader, |server| server.is_maintained);
-    (must_hand_over || !view.keeps_majority(copyset, &change.add, change.remove)).then_some(Cause::Unsafe)
+    (must_hand_over || !view.keeps_majority(copyset, &change.add, change.remove))
+        .then_some(Cause::Unsafe)
 }

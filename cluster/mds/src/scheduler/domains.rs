@@ -1,6 +1,7 @@
 //! Failure domains: which chunkservers may hold replicas of one copyset.
 //!
-//! Replicas lie in distinct zones. If the cluster has a host for each replica, they also lie on distinct hosts, and that comes first.
+//! Replicas lie in distinct zones. If the cluster has a host for each replica, they also lie on
+//! distinct hosts, and that comes first.
 
 use super::{ServerView, View};
 use crate::scheduler::topology::ServerState;
@@ -30,7 +31,10 @@ pub(super) struct Domains<'a> {
 
 impl<'a> Domains<'a> {
     pub(super) fn new(view: &'a View, replicas: usize) -> Self {
-        Self { view, by_host: has_enough(lasting(view).map(|server| server.host.as_str()), replicas) }
+        Self {
+            view,
+            by_host: has_enough(lasting(view).map(|server| server.host.as_str()), replicas),
+        }
     }
 
     /// The chunkservers with these ids.
@@ -53,7 +57,8 @@ impl<'a> Domains<'a> {
         self.view.servers.get(&id).map_or(Shared::NOTHING, |server| self.shared(server, &others))
     }
 
-    /// Whether the cluster has a chunkserver that is so placed towards `others`. It need not be up, or have room.
+    /// Whether the cluster has a chunkserver that is so placed towards `others`. It need not be up,
+    /// or have room.
     pub(super) fn has(self, others: &[&ServerView], is_so: impl Fn(Shared) -> bool) -> bool {
         lasting(self.view).any(|server| is_so(self.shared(server, others)))
     }

@@ -1,5 +1,6 @@
-//! Spreads leadership. A chunkserver that leads far more than its share hands over some of it, a few copysets at a time. One that is
-//! drained, demoted, maintained or out of the others' reach hands over all of it, whatever else is going on.
+//! Spreads leadership. A chunkserver that leads far more than its share hands over some of it, a
+//! few copysets at a time. One that is drained, demoted, maintained or out of the others' reach
+//! hands over all of it, whatever else is going on.
 
 use super::round::Round;
 use super::{CopysetView, Limits, Operator, View};
@@ -7,11 +8,14 @@ use spline_types::ChunkserverId;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Most transfers at the same time that nobody waits for. Each one delays the writes of its copyset for a round trip.
+/// Most transfers at the same time that nobody waits for. Each one delays the writes of its copyset
+/// for a round trip.
 pub const TRANSFERS_MAX: usize = 4;
-/// Most transfers at the same time if guests or an operator wait: all leaders of a usual chunkserver.
+/// Most transfers at the same time if guests or an operator wait: all leaders of a usual
+/// chunkserver.
 pub const RAPID_TRANSFERS_MAX: usize = 64;
-/// A chunkserver gets no work that can wait for this long after its start, because its replicas may still be catching up.
+/// A chunkserver gets no work that can wait for this long after its start, because its replicas may
+/// still be catching up.
 pub const SETTLE: Duration = Duration::from_secs(10);
 
 /// The most copysets that a chunkserver may lead without a transfer, if its share is `share`.
@@ -31,8 +35,12 @@ fn should_lead(view: &View, id: ChunkserverId) -> bool {
 fn shares(view: &View) -> BTreeMap<ChunkserverId, f64> {
     let mut shares = BTreeMap::new();
     for copyset in view.copysets.iter().filter(|copyset| copyset.leader.is_some()) {
-        let able =
-            || copyset.members.iter().filter(|id| view.server_is(**id, |server| server.takes_leaders()));
+        let able = || {
+            copyset
+                .members
+                .iter()
+                .filter(|id| view.server_is(**id, |server| server.takes_leaders()))
+        };
         let part = 1.0 / able().count() as f64;
         able().for_each(|member| *shares.entry(*member).or_insert(0.0) += part);
     }
@@ -50,10 +58,11 @@ fn transfer(round: &mut Round, copyset: &CopysetView, from: ChunkserverId, to: C
 /// The best member to take over from a leader that has to go.
 fn heir(round: &Round, copyset: &CopysetView, from: ChunkserverId) -> Option<ChunkserverId> {
     let view = round.view;
-    let others = copyset.members.iter().copied().filter(|id| *id != from && view.is_sound(copyset, *id));
+    let others =
+        copyset.members.iter().copied().filter(|id| *id != from && view.is_sound(copyset, *id));
     let is_fresh = |id| view.server_is(id, |server| server.up_for < SETTLE);
-    let best =
-        others.min_by_key(|id| (!should_lead(view, *id), is_fresh(*id), round.loads.of(*id).leads, *id));
+    let best = others
+        .min_by_key(|id| (!should_lead(view, *id), is_fresh(*id), round.loads.of(*id).leads, *id));
     best.filter(|_| round.transfers < RAPID_TRANSFERS_MAX)
 }
 
@@ -72,24 +81,29 @@ pub(super) fn evacuate(round: &mut Round) {
             || view.server_is(from, |server| server.is_maintained);
         // Two members that are drained or demoted must not hand over to each other for ever.
         if (must_go || view.server_is(from, |server| server.is_draining || server.is_demoted))
-            && let Some(to) = heir(round, copyset, from).filter(|to| must_go || should_lead(view, *to))
+            && let Some(to) =
+                heir(round, copyset, from).filter(|to| must_go || should_lead(view, *to))
         {
             transfer(round, copyset, from, to);
         }
     }
 }
 
-/// Orders transfers from chunkservers far above their share; if `is_rapid`, as long as one makes leadership more even.
+/// Orders transfers from chunkservers far above their share; if `is_rapid`, as long as one makes
+/// leadership more even.
 pub(super) fn spread(round: &mut Round, is_rapid: bool) {
     let view = round.view;
     let shares = shares(view);
     let share = |id: ChunkserverId| shares.get(&id).copied().unwrap_or(0.0);
-    let most = if is_rapid { RAPID_TRANSFERS_MAX } else { TRANSFERS_MAX.min(round.limits.operators_max) };
+    let most =
+        if is_rapid { RAPID_TRANSFERS_MAX } else { TRANSFERS_MAX.min(round.limits.operators_max) };
     for copyset in &view.copysets {
         if round.transfers >= most {
             break;
         }
-        let is_due = |from: &ChunkserverId| is_rapid || round.loads.of(*from).leads > tolerated(share(*from));
+        let is_due = |from: &ChunkserverId| {
+            is_rapid || round.loads.of(*from).leads > tolerated(share(*from))
+        };
         let Some(from) = round.idle_leader(copyset).filter(is_due) else { continue };
         let excess = |id| round.loads.of(id).leads as f64 - share(id);
         let is_fit = |id: &ChunkserverId| {
@@ -97,8 +111,12 @@ pub(super) fn spread(round: &mut Round, is_rapid: bool) {
                 && should_lead(view, *id)
                 && (is_rapid || view.server_is(*id, |server| server.up_for >= SETTLE))
         };
-        let to =
-            copyset.members.iter().copied().filter(is_fit).min_by(|a, b| excess(*a).total_cmp(&excess(*b)));
+        let to = copyset
+            .members
+            .iter()
+            .copied()
+            .filter(is_fit)
+            .min_by(|a, b| excess(*a).total_cmp(&excess(*b)));
         if let Some(to) = to.filter(|to| excess(from) - excess(*to) > 1.0 + ROUNDING) {
             transfer(round, copyset, from, to);
         }

@@ -1,4 +1,5 @@
-//! What each chunkserver holds when the changes under way have ended, and what it copies until then.
+//! What each chunkserver holds when the changes under way have ended, and what it copies until
+//! then.
 
 use super::{CopysetView, View};
 use crate::state::replicas::Reason;
@@ -14,7 +15,8 @@ pub(super) struct Load {
     pub(super) replicas: usize,
     /// Bytes of its replicas, and [`REPLICA_BYTES`] for each.
     pub(super) weight: u64,
-    /// Bytes of the copies that it takes. What has arrived counts twice, which only delays further copies to a disk that is nearly full.
+    /// Bytes of the copies that it takes. What has arrived counts twice, which only delays further
+    /// copies to a disk that is nearly full.
     pub(super) promised: u64,
     /// Copies that it takes.
     pub(super) takes: usize,
@@ -63,7 +65,8 @@ impl Loads {
         reason: Reason,
     ) {
         // An only member leaves with a second change.
-        let remove = remove.or(copyset.members.first().copied().filter(|_| reason != Reason::Replicas));
+        let remove =
+            remove.or(copyset.members.first().copied().filter(|_| reason != Reason::Replicas));
         self.hold(copyset, &copyset.members, -1);
         self.hold(copyset, &copyset.after(add, remove), 1);
         for id in add {
@@ -96,11 +99,18 @@ impl Loads {
     }
 
     /// By how much chunkservers would exceed `width` partners if `id` joined `members`.
-    pub(super) fn widening(&self, id: ChunkserverId, members: &[ChunkserverId], width: usize) -> usize {
-        let excess =
-            |of: &ChunkserverId| (self.shared.get(of).map_or(0, BTreeMap::len) + 1).saturating_sub(width);
-        let is_new =
-            |other: &&ChunkserverId| self.shared.get(&id).is_none_or(|shared| !shared.contains_key(other));
+    pub(super) fn widening(
+        &self,
+        id: ChunkserverId,
+        members: &[ChunkserverId],
+        width: usize,
+    ) -> usize {
+        let excess = |of: &ChunkserverId| {
+            (self.shared.get(of).map_or(0, BTreeMap::len) + 1).saturating_sub(width)
+        };
+        let is_new = |other: &&ChunkserverId| {
+            self.shared.get(&id).is_none_or(|shared| !shared.contains_key(other))
+        };
         members.iter().filter(is_new).map(|other| excess(other) + excess(&id)).sum()
     }
 }

@@ -1,6 +1,7 @@
 //! What a leader remembers between two rounds: transfers, and when each change last made progress.
 //!
-//! Called by the tick, which passes the time. This is soft state: a new leader plans transfers again, and gives each change its full time.
+//! Called by the tick, which passes the time. This is soft state: a new leader plans transfers
+//! again, and gives each change its full time.
 
 use super::{Cause, Operator, View};
 use spline_types::{ChunkserverId, CopysetId};
@@ -9,9 +10,11 @@ use std::time::{Duration, Instant};
 
 /// A transfer of leadership that has not happened after this time counts as failed.
 const TRANSFER_LIMIT: Duration = Duration::from_secs(10);
-/// How long a request for rapid balancing holds. Whoever waits for the result repeats it much more often.
+/// How long a request for rapid balancing holds. Whoever waits for the result repeats it much more
+/// often.
 const RAPID_FOR: Duration = Duration::from_secs(5);
-/// How long a copyset avoids a chunkserver to which its copy has stalled: time to try several others.
+/// How long a copyset avoids a chunkserver to which its copy has stalled: time to try several
+/// others.
 const AVOID_FOR: Duration = Duration::from_hours(1);
 
 #[derive(Clone, Copy, Debug)]
@@ -35,23 +38,30 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// Forgets what has ended, and adds the rest to the view. `copied` changes while the change of a copyset makes progress.
+    /// Forgets what has ended, and adds the rest to the view. `copied` changes while the change of
+    /// a copyset makes progress.
     pub fn complete(&mut self, view: &mut View, copied: impl Fn(CopysetId) -> u64, now: Instant) {
         let age = |since: Instant| now.saturating_duration_since(since);
         // Between the reports of the old and the new leader there seems to be none.
         self.transfers.retain(|id, transfer| {
             let leader = view.copyset(*id).and_then(|copyset| copyset.leader);
-            leader.is_none_or(|leader| leader == transfer.from) && age(transfer.since) < TRANSFER_LIMIT
+            leader.is_none_or(|leader| leader == transfer.from)
+                && age(transfer.since) < TRANSFER_LIMIT
         });
         self.progress.retain(|id, (done, _)| {
-            *done == copied(*id) && view.copyset(*id).is_some_and(|copyset| copyset.change.is_some())
+            *done == copied(*id)
+                && view.copyset(*id).is_some_and(|copyset| copyset.change.is_some())
         });
         self.stalls.retain(|(_, _, since)| age(*since) < AVOID_FOR);
         view.transfers = self.transfers();
         view.is_rapid = self.rapid_since.is_some_and(|since| age(since) < RAPID_FOR);
         for copyset in &mut view.copysets {
-            copyset.stalled_on =
-                self.stalls.iter().filter(|(id, ..)| *id == copyset.id).map(|(_, on, _)| *on).collect();
+            copyset.stalled_on = self
+                .stalls
+                .iter()
+                .filter(|(id, ..)| *id == copyset.id)
+                .map(|(_, on, _)| *on)
+                .collect();
             if let Some(change) = &mut copyset.change {
                 change.stalled_for =
                     age(self.progress.entry(copyset.id).or_insert((copied(copyset.id), now)).1);
@@ -64,12 +74,14 @@ impl Memory {
         match *operator {
             Operator::Transfer { copyset, to } => {
                 let from = view.copyset(copyset).and_then(|copyset| copyset.leader);
-                self.transfers.extend(from.map(|from| (copyset, Transfer { from, to, since: now })));
+                self.transfers
+                    .extend(from.map(|from| (copyset, Transfer { from, to, since: now })));
             }
             Operator::Cancel(id, Cause::Stalled) => {
                 let change = view.copyset(id).and_then(|copyset| copyset.change.as_ref());
-                self.stalls
-                    .extend(change.into_iter().flat_map(|change| &change.add).map(|on| (id, *on, now)));
+                self.stalls.extend(
+                    change.into_iter().flat_map(|change| &change.add).map(|on| (id, *on, now)),
+                );
             }
             _ => {}
         }

@@ -33,24 +33,33 @@ impl Rule {
         };
         let why = match self {
             Self::Zones => {
-                "each replica needs a zone of its own: start or add a chunkserver in a zone that the others do not use"
+                "each replica needs a zone of its own: start or add a chunkserver in a zone that \
+                 the others do not use"
             }
             Self::Hosts => {
-                "each replica needs a host of its own: start or add a chunkserver on a host and in a zone that the others do not use"
+                "each replica needs a host of its own: start or add a chunkserver on a host and in \
+                 a zone that the others do not use"
             }
             Self::Room => {
-                "no chunkserver on a free host and in a free zone has room: add space, or delete volumes"
+                "no chunkserver on a free host and in a free zone has room: add space, or delete \
+                 volumes"
             }
             Self::Majority => {
-                "no majority would be up and caught up: start the other chunkservers, or end their maintenance"
+                "no majority would be up and caught up: start the other chunkservers, or end their \
+                 maintenance"
             }
-            Self::BeyondRepair => "the majority is lost: bring back one of the disks that were given up",
+            Self::BeyondRepair => {
+                "the majority is lost: bring back one of the disks that were given up"
+            }
             Self::OldBuild => "the leader runs an older build: upgrade all chunkservers",
             Self::MassSilence => {
-                "several hosts and more than a fifth of the chunkservers are silent: repair the network, or give them up with spline \
-                 cluster rm WHAT --lost"
+                "several hosts and more than a fifth of the chunkservers are silent: repair the \
+                 network, or give them up with spline cluster rm WHAT --lost"
             }
         };
-        format!("{count} copyset{} can not {what}, because {why}", if count == 1 { "" } else { "s" })
+        format!(
+            "{count} copyset{} can not {what}, because {why}",
+            if count == 1 { "" } else { "s" }
+        )
     }
 }

@@ -1,4 +1,5 @@
-//! Replaces replicas that are lost, on a chunkserver that has been silent for long, or on one that is drained.
+//! Replaces replicas that are lost, on a chunkserver that has been silent for long, or on one that
+//! is drained.
 
 use super::load::Loads;
 use super::obstacle::Rule;
@@ -9,8 +10,9 @@ use crate::state::replicas::Reason;
 use spline_types::ChunkserverId;
 use std::collections::BTreeSet;
 
-/// Whether more than one host and more than a fifth of the chunkservers are silent. Rebuilding all that would flood the others, and
-/// probably in vain. Chunkservers that are away on purpose, or were rebuilt already, do not count.
+/// Whether more than one host and more than a fifth of the chunkservers are silent. Rebuilding all
+/// that would flood the others, and probably in vain. Chunkservers that are away on purpose, or
+/// were rebuilt already, do not count.
 pub(super) fn is_mass_silence(view: &View, loads: &Loads) -> bool {
     let silent = view.servers.iter().filter(|(id, server)| {
         server.state == ServerState::Down && !server.is_maintained && loads.of(**id).replicas > 0
@@ -38,7 +40,8 @@ pub(super) fn lost(round: &Round, copyset: &CopysetView) -> Vec<ChunkserverId> {
     copyset.members.iter().copied().filter(is_lost).collect()
 }
 
-/// Rebuilds lost replicas, first in the copysets that have lost most. Returns `Throttled` if some have to wait for their turn.
+/// Rebuilds lost replicas, first in the copysets that have lost most. Returns `Throttled` if some
+/// have to wait for their turn.
 pub(super) fn repair(round: &mut Round) -> Ordered {
     let mut due = Vec::new();
     for copyset in &round.view.copysets {
@@ -55,11 +58,18 @@ pub(super) fn repair(round: &mut Round) -> Ordered {
         let is_surplus = round.view.is_managed && copyset.members.len() > round.limits.replicas;
         // With two losses, maybe only one has a place.
         let has_heir = |id: &ChunkserverId| {
-            round.newcomer(copyset, &copyset.after(&[], Some(*id)), Some(*id), Reason::Repair).is_ok()
+            round
+                .newcomer(copyset, &copyset.after(&[], Some(*id)), Some(*id), Reason::Repair)
+                .is_ok()
         };
-        let remove =
-            lost.iter().copied().find(|id| lost.len() == 1 || has_heir(id)).or(lost.first().copied());
-        if round.place(copyset, usize::from(!is_surplus), remove, Reason::Repair) == Ordered::Throttled {
+        let remove = lost
+            .iter()
+            .copied()
+            .find(|id| lost.len() == 1 || has_heir(id))
+            .or(lost.first().copied());
+        if round.place(copyset, usize::from(!is_surplus), remove, Reason::Repair)
+            == Ordered::Throttled
+        {
             all = Ordered::Throttled;
         }
     }
@@ -70,9 +80,13 @@ pub(super) fn repair(round: &mut Round) -> Ordered {
 pub(super) fn drain(round: &mut Round) {
     let view = round.view;
     for copyset in &view.copysets {
-        let draining =
-            copyset.members.iter().copied().filter(|id| view.server_is(*id, |server| server.is_draining));
-        let remove = draining.min_by_key(|id| (view.takes_part(copyset, *id), copyset.leader == Some(*id)));
+        let draining = copyset
+            .members
+            .iter()
+            .copied()
+            .filter(|id| view.server_is(*id, |server| server.is_draining));
+        let remove =
+            draining.min_by_key(|id| (view.takes_part(copyset, *id), copyset.leader == Some(*id)));
         if remove.is_some() && lost(round, copyset).is_empty() {
             let count = usize::from(copyset.members.len() <= round.limits.replicas);
             round.place(copyset, count, remove, Reason::Drain);

@@ -28,16 +28,17 @@ pub(super) fn correct(round: &mut Round) {
             round.place(copyset, 0, least_needed(round, copyset, |_| true), Reason::Replicas);
         } else {
             let has_place = |id| {
-                domains
-                    .has(&domains.servers(&copyset.after(&[], Some(id))), |shared| shared == Shared::NOTHING)
+                domains.has(&domains.servers(&copyset.after(&[], Some(id))), |shared| {
+                    shared == Shared::NOTHING
+                })
             };
             round.place(copyset, 1, least_needed(round, copyset, has_place), Reason::Zone);
         }
     }
 }
 
-/// The member to remove: one of two on a host, else one of two in a zone. Among equals one that `can_go`, else one that is away, else the
-/// fullest.
+/// The member to remove: one of two on a host, else one of two in a zone. Among equals one that
+/// `can_go`, else one that is away, else the fullest.
 fn least_needed(
     round: &Round,
     copyset: &CopysetView,

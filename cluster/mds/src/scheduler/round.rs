@@ -1,4 +1,5 @@
-//! One round of the schedulers: what they have ordered so far, where a new replica goes, and the rules that every change must keep.
+//! One round of the schedulers: what they have ordered so far, where a new replica goes, and the
+//! rules that every change must keep.
 
 use super::domains::{Domains, Shared};
 use super::load::Loads;
@@ -8,8 +9,8 @@ use crate::state::replicas::Reason;
 use spline_types::{ChunkserverId, CopysetId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most copies that a chunkserver takes at once, and most that it gives. The second one uses the disk while the first begins or ends; more
-/// would only make each take longer.
+/// Most copies that a chunkserver takes at once, and most that it gives. The second one uses the
+/// disk while the first begins or ends; more would only make each take longer.
 pub(super) const COPIES_MAX: usize = 2;
 
 /// What became of a change that is due.
@@ -71,7 +72,9 @@ impl<'a> Round<'a> {
 
     /// How many more operators may start.
     pub(super) fn room(&self) -> usize {
-        self.limits.operators_max.saturating_sub(self.changes + self.transfers.min(leaders::TRANSFERS_MAX))
+        self.limits
+            .operators_max
+            .saturating_sub(self.changes + self.transfers.min(leaders::TRANSFERS_MAX))
     }
 
     /// How full a chunkserver is with `more` bytes.
@@ -119,7 +122,8 @@ impl<'a> Round<'a> {
         self.order(copyset, add, remove, reason)
     }
 
-    /// The best chunkserver to join `staying`. It may be busy: the change waits for it rather than take a doubtful one.
+    /// The best chunkserver to join `staying`. It may be busy: the change waits for it rather than
+    /// take a doubtful one.
     pub(super) fn newcomer(
         &self,
         copyset: &CopysetView,
@@ -131,37 +135,46 @@ impl<'a> Round<'a> {
         // A zone is used twice only to avoid using a host twice.
         let may_share_zone = !domains.has(&others, |shared| shared == Shared::NOTHING)
             && match reason {
-                Reason::Zone => remove.is_some_and(|id| domains.shared_by(id, &copyset.members).host),
+                Reason::Zone => {
+                    remove.is_some_and(|id| domains.shared_by(id, &copyset.members).host)
+                }
                 _ => domains.has(&others, |shared| !shared.zone),
             };
 
-        // A replica that is missing on a running chunkserver may be replaced there, and then gets the space of the lost one.
+        // A replica that is missing on a running chunkserver may be replaced there, and then gets
+        // the space of the lost one.
         let is_own = |id: &ChunkserverId| reason == Reason::Repair && copyset.missing.contains(id);
         let mut in_free_zones = (self.view.servers.iter())
-            .filter(|(id, server)| server.takes_replicas() && (is_own(id) || !copyset.members.contains(id)))
+            .filter(|(id, server)| {
+                server.takes_replicas() && (is_own(id) || !copyset.members.contains(id))
+            })
             .filter(|(_, server)| may_share_zone || !domains.shared(server, &others).zone)
             .peekable();
         in_free_zones.peek().ok_or(Rule::Zones)?;
-        let mut apart = in_free_zones.filter(|(_, server)| !domains.shared(server, &others).host).peekable();
+        let mut apart =
+            in_free_zones.filter(|(_, server)| !domains.shared(server, &others).host).peekable();
         apart.peek().ok_or(Rule::Hosts)?;
 
         let fits = |id: &ChunkserverId, copies| {
             is_own(id) || self.has_room(*id, copyset.bytes.saturating_mul(copies))
         };
-        let ranked = apart.filter(|(id, server)| !server.full && fits(id, 1)).map(|(id, server)| {
-            // Whom others can not reach, the leader may not reach either. A copy that has to be repeated needs up to twice the space.
-            let doubts = (server.missed_by, copyset.stalled_on.contains(id), !fits(id, 2));
-            let is_busy = self.loads.of(*id).takes >= COPIES_MAX;
-            let widening = self.loads.widening(*id, staying, self.limits.scatter_width);
-            // Only a repair is urgent enough to go to a worse place because that is idle.
-            let rank = (doubts, is_busy && reason == Reason::Repair, widening);
-            (rank, self.fill(*id, copyset.weight()), *id)
-        });
+        let ranked =
+            apart.filter(|(id, server)| !server.full && fits(id, 1)).map(|(id, server)| {
+                // Whom others can not reach, the leader may not reach either. A copy that has to be
+                // repeated needs up to twice the space.
+                let doubts = (server.missed_by, copyset.stalled_on.contains(id), !fits(id, 2));
+                let is_busy = self.loads.of(*id).takes >= COPIES_MAX;
+                let widening = self.loads.widening(*id, staying, self.limits.scatter_width);
+                // Only a repair is urgent enough to go to a worse place because that is idle.
+                let rank = (doubts, is_busy && reason == Reason::Repair, widening);
+                (rank, self.fill(*id, copyset.weight()), *id)
+            });
         let best = ranked.min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
         best.map(|(_, _, id)| id).ok_or(Rule::Room)
     }
 
-    /// Orders a change, if it is safe and the throttles allow it. If the leader's replica is to go, orders a transfer instead.
+    /// Orders a change, if it is safe and the throttles allow it. If the leader's replica is to go,
+    /// orders a transfer instead.
     pub(super) fn order(
         &mut self,
         copyset: &CopysetView,
@@ -170,7 +183,8 @@ impl<'a> Round<'a> {
         reason: Reason,
     ) -> Ordered {
         let view = self.view;
-        let Some(leader) = self.idle_leader(copyset).filter(|leader| !copyset.out_of_reach.contains(leader))
+        let Some(leader) =
+            self.idle_leader(copyset).filter(|leader| !copyset.out_of_reach.contains(leader))
         else {
             return Ordered::No;
         };
@@ -188,7 +202,11 @@ impl<'a> Round<'a> {
         if remove == Some(leader)
             || (reason != Reason::Repair && view.server_is(leader, |server| server.is_maintained))
         {
-            return if leaders::hand_over(self, copyset, leader) { Ordered::Yes } else { Ordered::No };
+            return if leaders::hand_over(self, copyset, leader) {
+                Ordered::Yes
+            } else {
+                Ordered::No
+            };
         }
         if self.loads.of(leader).gives + add.len() > COPIES_MAX {
             return Ordered::Throttled;

@@ -1,4 +1,5 @@
-//! Plays the cluster for the schedulers: operators take a random time, and every rule is checked when one starts.
+//! Plays the cluster for the schedulers: operators take a random time, and every rule is checked
+//! when one starts.
 
 use super::tests::{GIB, id, limits, moving, server};
 use super::*;
@@ -18,7 +19,8 @@ struct World {
 
 impl World {
     fn new(servers: u32, zones: u32, copysets: usize, replicas: usize, seed: u64) -> Self {
-        let limits = Limits { copysets, replicas, initial_chunkservers: servers as usize, ..limits() };
+        let limits =
+            Limits { copysets, replicas, initial_chunkservers: servers as usize, ..limits() };
         let view = View { is_managed: true, is_complete: true, ..View::default() };
         let mut world =
             Self { view, limits, random: StdRng::seed_from_u64(seed), copies: 0, copied_bytes: 0 };
@@ -27,7 +29,11 @@ impl World {
             .view
             .servers
             .iter()
-            .map(|(id, server)| Site { id: *id, zone: server.zone.clone(), host: server.host.clone() })
+            .map(|(id, server)| Site {
+                id: *id,
+                zone: server.zone.clone(),
+                host: server.host.clone(),
+            })
             .collect();
         let shape = Shape { copysets, replicas, scatter_width: limits.scatter_width };
         let members = plan_copysets(&sites, shape, &mut world.random).expect("enough zones");
@@ -46,7 +52,12 @@ impl World {
 
     fn join_on(&mut self, host: u32, zone: u32, gib: u64) {
         let host = format!("h{host}");
-        let new = ServerView { host, capacity: gib * GIB, free: gib * GIB, ..server(&format!("z{zone}")) };
+        let new = ServerView {
+            host,
+            capacity: gib * GIB,
+            free: gib * GIB,
+            ..server(&format!("z{zone}"))
+        };
         self.view.servers.insert(id(self.view.servers.len() as u32 + 1), new);
     }
 
@@ -78,7 +89,9 @@ impl World {
                 copyset.change = Some(view::Moving { add, remove, ..moving(0, 0, reason) });
             }
             Operator::Cancel(copyset, _) => self.view.copysets[at(copyset)].change = None,
-            Operator::Transfer { copyset, to } => assert!(self.view.transfers.insert(copyset, to).is_none()),
+            Operator::Transfer { copyset, to } => {
+                assert!(self.view.transfers.insert(copyset, to).is_none())
+            }
             Operator::NextFounder(_) => panic!("all have had a leader"),
         }
     }
@@ -115,12 +128,16 @@ impl World {
                 servers.map(|server| (&server.zone, &server.host)).unzip();
             assert_eq!([zones.len(), hosts.len()], [self.limits.replicas; 2], "{copyset:?}");
             assert_eq!(copyset.members.len(), self.limits.replicas);
-            assert!(copyset.members.iter().all(|id| self.view.servers[id].takes_replicas()), "{copyset:?}");
+            assert!(
+                copyset.members.iter().all(|id| self.view.servers[id].takes_replicas()),
+                "{copyset:?}"
+            );
         }
         std::mem::take(&mut self.copies)
     }
 
-    /// Runs until all is done and even. At most a twentieth more may be copied than has changed its place in the end.
+    /// Runs until all is done and even. At most a twentieth more may be copied than has changed its
+    /// place in the end.
     fn settle_directly(&mut self) {
         let before = self.view.copysets.clone();
         self.settle();
@@ -135,7 +152,9 @@ impl World {
 
     fn lose(&mut self, raw: u32) {
         self.server(raw).state = ServerState::Gone;
-        for copyset in self.view.copysets.iter_mut().filter(|copyset| copyset.leader == Some(id(raw))) {
+        for copyset in
+            self.view.copysets.iter_mut().filter(|copyset| copyset.leader == Some(id(raw)))
+        {
             copyset.leader = copyset.members.iter().copied().find(|member| *member != id(raw));
         }
     }
@@ -244,7 +263,10 @@ fn growth_keeps_the_scatter_width_nearly() {
         world.held(*id).flat_map(|copyset| &copyset.members).collect::<BTreeSet<_>>().len() - 1
     };
     let widths: Vec<usize> = world.view.servers.keys().map(width).collect();
-    assert!(widths.iter().all(|width| *width <= 16), "12 are configured, 22 are possible: {widths:?}");
+    assert!(
+        widths.iter().all(|width| *width <= 16),
+        "12 are configured, 22 are possible: {widths:?}"
+    );
 }
 
 #[test]

@@ -84,7 +84,10 @@ impl View {
 
     /// Puts each chunkserver on the host of its letter.
     fn on(mut self, hosts: &str) -> Self {
-        self.servers.values_mut().zip(hosts.chars()).for_each(|(server, host)| server.host = host.into());
+        self.servers
+            .values_mut()
+            .zip(hosts.chars())
+            .for_each(|(server, host)| server.host = host.into());
         self
     }
 
@@ -124,7 +127,11 @@ fn transfer(copyset: u32, to: u32) -> Operator {
 fn a_chunkserver_takes_two_copies_and_gives_two() {
     let mut view = view("abccc", 8);
     view.at(3).state = Gone;
-    assert_eq!(view.planned(), [change(1, &[4], 3, Repair), change(2, &[5], 3, Repair)], "1 gives all");
+    assert_eq!(
+        view.planned(),
+        [change(1, &[4], 3, Repair), change(2, &[5], 3, Repair)],
+        "1 gives all"
+    );
     view.copysets[4..].iter_mut().for_each(|copyset| copyset.leader = Some(id(2)));
     assert_eq!(view.planned().len(), 4);
     assert_eq!(view.under(Limits { operators_max: 3, ..limits() }).operators.len(), 3);
@@ -182,7 +189,10 @@ fn a_newcomer_must_be_up_have_room_and_lie_in_a_fitting_zone() {
 fn a_newcomer_gets_only_copysets_that_fit_together() {
     let mut view = view("abcc", 4);
     view.at(3).state = Gone;
-    view.copysets.iter_mut().zip([101, 60, 41, 40]).for_each(|(copyset, bytes)| copyset.bytes = bytes);
+    view.copysets
+        .iter_mut()
+        .zip([101, 60, 41, 40])
+        .for_each(|(copyset, bytes)| copyset.bytes = bytes);
     assert_eq!(view.planned(), [change(2, &[4], 3, Repair), change(4, &[4], 3, Repair)]);
     view.copysets[1].change = Some(moving(4, 3, Repair));
     assert_eq!(view.planned(), [change(4, &[4], 3, Repair)]);
@@ -255,7 +265,10 @@ fn balancing_gives_its_turn_to_a_repair() {
     let mut view = view("abcc", 3);
     view.copysets[..2].iter_mut().for_each(|copyset| copyset.change = Some(moving(4, 3, Balance)));
     view.copysets[2].missing = ids(&[2]);
-    assert_eq!(view.planned(), [1, 2].map(|raw| Operator::Cancel(CopysetId::new(raw), Cause::Repair)));
+    assert_eq!(
+        view.planned(),
+        [1, 2].map(|raw| Operator::Cancel(CopysetId::new(raw), Cause::Repair))
+    );
 }
 
 #[test]
@@ -337,7 +350,8 @@ fn hosts_come_before_zones_and_too_few_hosts_move_nothing() {
 
 #[test]
 fn drain_and_maintenance_count_hosts() {
-    let refusal = |view: &View, raw| leave::may_drain(view, &[id(raw)], limits()).err().unwrap_or_default();
+    let refusal =
+        |view: &View, raw| leave::may_drain(view, &[id(raw)], limits()).err().unwrap_or_default();
     assert!(refusal(&view("abcd", 1).on("xyzx"), 3).ends_with("hosts_left=2 replicas=3"));
     assert_eq!(refusal(&view("abcd", 1).on("xyzx"), 1), "");
     assert_eq!(refusal(&view("abcd", 1).on("xxxx"), 3), "", "one machine has only zones");
@@ -362,9 +376,14 @@ fn copysets_are_created_if_a_fifth_is_missing() {
             .map(|operator| if let Operator::Create(new) = operator { new.len() } else { 0 })
             .sum::<usize>()
     };
-    for (zones, existing, due) in
-        [("abc", 6, 0), ("abcd", 6, 2), ("abcd", 7, 0), ("abcde", 8, 2), ("abcccc", 6, 0), ("abcabc", 6, 6)]
-    {
+    for (zones, existing, due) in [
+        ("abc", 6, 0),
+        ("abcd", 6, 2),
+        ("abcd", 7, 0),
+        ("abcde", 8, 2),
+        ("abcccc", 6, 0),
+        ("abcabc", 6, 6),
+    ] {
         assert_eq!(created(&view(zones, existing)), due, "{zones} {existing}");
     }
     let mut view = view("abcdefghijkl", 6);
@@ -403,7 +422,11 @@ fn a_copyset_beyond_repair_holds_up_nothing_else() {
     assert!(view.under(limits()).obstacles.concat().contains("the majority is lost"));
     assert_eq!(leave::dependent(&view, &[id(2)], Duration::MAX), 0);
     (view.copysets[3].members, view.copysets[3].missing) = (ids(&[1, 2, 6]), ids(&[1]));
-    assert_eq!(view.planned(), [change(1, &[4], 3, Balance)], "a replica is lost on a disk that runs");
+    assert_eq!(
+        view.planned(),
+        [change(1, &[4], 3, Balance)],
+        "a replica is lost on a disk that runs"
+    );
 }
 
 #[test]
@@ -414,7 +437,9 @@ fn leadership_moves_only_when_far_from_fair_and_gently() {
     assert_eq!(view.planned(), [transfer(4, 3)]);
     view.transfers.clear();
     // 10 each is fair, 14 is tolerated.
-    view.copysets[14..].iter_mut().for_each(|copyset| copyset.leader = Some(id(2 + copyset.id.get() % 2)));
+    view.copysets[14..]
+        .iter_mut()
+        .for_each(|copyset| copyset.leader = Some(id(2 + copyset.id.get() % 2)));
     assert_eq!(view.planned(), []);
     assert!(!leaders::are_even(&view, limits()));
     assert_eq!(View { is_rapid: true, ..view }.planned().len(), 4);
@@ -439,7 +464,8 @@ fn a_chunkserver_out_of_reach_hands_over_whatever_else_is_going_on() {
 #[test]
 fn a_drain_needs_zones_and_room() {
     let mut view = view("abcc", 2);
-    let refusal = |view: &View, raw| leave::may_drain(view, &[id(raw)], limits()).err().unwrap_or_default();
+    let refusal =
+        |view: &View, raw| leave::may_drain(view, &[id(raw)], limits()).err().unwrap_or_default();
     assert_eq!(refusal(&view, 3), "");
     assert!(refusal(&view, 2).ends_with("zones_left=2 replicas=3"));
     view.copysets.iter_mut().for_each(|copyset| copyset.bytes = 48);

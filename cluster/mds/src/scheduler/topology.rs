@@ -1,11 +1,12 @@
-//! What chunkservers have reported. This is soft state in memory: after a restart it is complete again within a heartbeat.
+//! What chunkservers have reported. This is soft state in memory: after a restart it is complete
+//! again within a heartbeat.
 //!
-//! Called by [`crate::ops::chunkservers`], which passes the time. Has no side effects. Replicated state has the chunkservers and their
-//! copysets; this module knows which chunkservers are up, which ones lead, and how full they are. Must never know: the log, the network,
-//! generated types.
+//! Called by [`crate::ops::chunkservers`], which passes the time. Has no side effects. Replicated
+//! state has the chunkservers and their copysets; this module knows which chunkservers are up,
+//! which ones lead, and how full they are. Must never know: the log, the network, generated types.
 //!
-//! Parts: `report` has a heartbeat's content, `replicas` what follows from it for copysets, `pace` judges followers, `usage` sums bytes,
-//! `demotions` judges disks and networks.
+//! Parts: `report` has a heartbeat's content, `replicas` what follows from it for copysets, `pace`
+//! judges followers, `usage` sums bytes, `demotions` judges disks and networks.
 
 pub(crate) mod demotions;
 mod pace;
@@ -24,12 +25,15 @@ use spline_types::{ChunkserverId, CopysetId, Level, VolumeId};
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
-/// How long a chunkserver must have been up before reports count that others can not reach it. After a restart they find it much sooner.
+/// How long a chunkserver must have been up before reports count that others can not reach it.
+/// After a restart they find it much sooner.
 const MISSED_FOR: Duration = Duration::from_secs(3);
-/// How long the status mentions a process of another cluster. Such a process tries again each second.
+/// How long the status mentions a process of another cluster. Such a process tries again each
+/// second.
 const STRANGER_FOR: Duration = Duration::from_secs(30);
 
-/// How long a chunkserver counts as waiting after it tried to register. It tries again twice a second.
+/// How long a chunkserver counts as waiting after it tried to register. It tries again twice a
+/// second.
 const WAITING_FOR: Duration = Duration::from_secs(5);
 /// Most waiting or unknown chunkservers that are remembered, because the status names each.
 const WAITING_MAX: usize = 8;
@@ -82,8 +86,9 @@ pub struct Topology {
     copies: HashMap<CopysetId, replicas::Copies>,
     /// Changes for which the schedulers find no place.
     obstacles: Vec<String>,
-    /// Chunkservers that others can not reach: which ones report that, and when this server first heard from the chunkserver afterwards. A
-    /// chunkserver that has ended or restarts sends nothing after such a report, or only for a short time.
+    /// Chunkservers that others can not reach: which ones report that, and when this server first
+    /// heard from the chunkserver afterwards. A chunkserver that has ended or restarts sends
+    /// nothing after such a report, or only for a short time.
     missed: BTreeMap<ChunkserverId, BTreeMap<ChunkserverId, Option<Instant>>>,
     /// The last reported replicas of each chunkserver, sorted by copyset.
     held: HashMap<ChunkserverId, Vec<(CopysetId, Held)>>,
@@ -91,7 +96,8 @@ pub struct Topology {
     stranger: Option<Instant>,
     /// Chunkservers that tried to register and must try again, by address: when, and why.
     waiting: BTreeMap<String, (Instant, String)>,
-    /// Chunkservers whose reports were refused because the metadata does not know them: when, and their addresses.
+    /// Chunkservers whose reports were refused because the metadata does not know them: when, and
+    /// their addresses.
     unknown: BTreeMap<ChunkserverId, (Instant, String)>,
     /// This server runs on an old copy of the metadata.
     outdated: bool,
@@ -150,7 +156,8 @@ impl Topology {
         // A restart makes a chunkserver forget what it has found, but repairs nothing.
         if !heartbeat.unsound.is_complete {
             let (before, found) = (self.unsound(id), &mut heartbeat.unsound);
-            (found.blocks, found.chunks) = (found.blocks.max(before.blocks), found.chunks.max(before.chunks));
+            (found.blocks, found.chunks) =
+                (found.blocks.max(before.blocks), found.chunks.max(before.chunks));
         }
         self.report_lost(id, std::mem::take(&mut heartbeat.lost_peers), now);
         self.seen(id, now);
@@ -169,8 +176,11 @@ impl Topology {
             .servers
             .iter()
             .filter(|(other, server)| **other != id && now < server.last_seen + self.down_after);
-        let peers =
-            || others.filter_map(|(_, server)| Some(server.report.as_ref()?.health?.service_time)).collect();
+        let peers = || {
+            others
+                .filter_map(|(_, server)| Some(server.report.as_ref()?.health?.service_time))
+                .collect()
+        };
         self.demotions.judge((id, own), peers, config, now);
     }
 
@@ -225,7 +235,8 @@ impl Topology {
         self.servers.get(&id).map_or(Level::FIRST, |server| server.newest_level)
     }
 
-    /// Records the changes for which the schedulers find no place, each with the rule that forbids it.
+    /// Records the changes for which the schedulers find no place, each with the rule that forbids
+    /// it.
     pub fn set_obstacles(&mut self, obstacles: Vec<String>) {
         self.obstacles = obstacles;
     }
@@ -305,13 +316,15 @@ impl Topology {
         self.servers.get(&id)
     }
 
-    /// How long a chunkserver has been silent; since the start of this process, if it never reported.
+    /// How long a chunkserver has been silent; since the start of this process, if it never
+    /// reported.
     pub fn silent_for(&self, id: ChunkserverId, now: Instant) -> Duration {
         let since = self.servers.get(&id).map_or(self.started, |server| server.last_seen);
         now.saturating_duration_since(since)
     }
 
-    /// Whether this process started so recently that chunkservers may be up without having reported.
+    /// Whether this process started so recently that chunkservers may be up without having
+    /// reported.
     pub fn is_starting(&self, now: Instant) -> bool {
         self.running_for(now) < self.down_after
     }
@@ -362,16 +375,20 @@ impl Topology {
         by.filter(|from| self.misses(**from, id, now)).count()
     }
 
-    /// Whether several can not reach a chunkserver, and each of them is missed by fewer. Then the fault is at its end.
+    /// Whether several can not reach a chunkserver, and each of them is missed by fewer. Then the
+    /// fault is at its end.
     fn is_most_missed(&self, id: ChunkserverId, now: Instant) -> bool {
         let count = self.missed_by(id, now);
         let by = self.missed.get(&id).into_iter().flat_map(BTreeMap::keys);
         count > 1
-            && by.filter(|from| self.misses(**from, id, now)).all(|from| self.missed_by(*from, now) < count)
+            && by
+                .filter(|from| self.misses(**from, id, now))
+                .all(|from| self.missed_by(*from, now) < count)
     }
 
-    /// Whether a chunkserver takes no part in a copyset although it is up: the leader or most of `members` can not reach it. Needs a
-    /// majority, because a chunkserver that is itself cut off reports all others.
+    /// Whether a chunkserver takes no part in a copyset although it is up: the leader or most of
+    /// `members` can not reach it. Needs a majority, because a chunkserver that is itself cut off
+    /// reports all others.
     pub fn is_out_of_reach(
         &self,
         copyset: CopysetId,
@@ -382,17 +399,22 @@ impl Topology {
         if !self.missed.contains_key(&id) {
             return false;
         }
-        let by_leader =
-            self.leader(copyset, now).is_some_and(|leader| self.misses(leader.chunkserver, id, now));
-        by_leader || members.iter().filter(|from| self.misses(**from, id, now)).count() > members.len() / 2
+        let by_leader = self
+            .leader(copyset, now)
+            .is_some_and(|leader| self.misses(leader.chunkserver, id, now));
+        by_leader
+            || members.iter().filter(|from| self.misses(**from, id, now)).count()
+                > members.len() / 2
     }
 
-    /// Whether most of `members` say that they can not reach a chunkserver which has reported here since. This shows seconds before
-    /// [`Self::is_out_of_reach`], but also for a moment after a restart. That is enough to let another member lead, which does no harm.
+    /// Whether most of `members` say that they can not reach a chunkserver which has reported here
+    /// since. This shows seconds before [`Self::is_out_of_reach`], but also for a moment after a
+    /// restart. That is enough to let another member lead, which does no harm.
     pub fn is_suspected(&self, members: &[ChunkserverId], id: ChunkserverId, now: Instant) -> bool {
         let Some(by) = self.missed.get(&id) else { return false };
-        let misses =
-            |from: &&ChunkserverId| self.is_up(**from, now) && by.get(from).is_some_and(Option::is_some);
+        let misses = |from: &&ChunkserverId| {
+            self.is_up(**from, now) && by.get(from).is_some_and(Option::is_some)
+        };
         members.iter().filter(misses).count() > members.len() / 2
     }
 
@@ -417,7 +439,8 @@ impl Topology {
         self.leaders.get(&copyset).filter(|leader| self.is_up(leader.chunkserver, now))
     }
 
-    /// Whether a copyset's leader resigned so recently that the next one may lead without having reported.
+    /// Whether a copyset's leader resigned so recently that the next one may lead without having
+    /// reported.
     pub fn is_handed_over(&self, copyset: CopysetId, now: Instant) -> bool {
         (self.resigned.get(&copyset))
             .is_some_and(|since| now.saturating_duration_since(*since) < self.down_after)

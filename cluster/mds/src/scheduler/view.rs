@@ -118,13 +118,24 @@ impl ServerView {
         self.takes_replicas() && !self.is_demoted
     }
 
-    fn of(server: &Chunkserver, host: &str, topology: &Topology, now: Instant, now_ms: u64) -> Self {
+    fn of(
+        server: &Chunkserver,
+        host: &str,
+        topology: &Topology,
+        now: Instant,
+        now_ms: u64,
+    ) -> Self {
         let id = server.id;
-        // A new leader goes by the logged silence only when the chunkserver had the time to report to it.
-        let is_logged =
-            server.silent_since_ms > 0 && topology.server(id).is_none() && !topology.is_starting(now);
-        let logged =
-            Duration::from_millis(if is_logged { now_ms.saturating_sub(server.silent_since_ms) } else { 0 });
+        // A new leader goes by the logged silence only when the chunkserver had the time to report
+        // to it.
+        let is_logged = server.silent_since_ms > 0
+            && topology.server(id).is_none()
+            && !topology.is_starting(now);
+        let logged = Duration::from_millis(if is_logged {
+            now_ms.saturating_sub(server.silent_since_ms)
+        } else {
+            0
+        });
         let hangs_for = topology.hangs_for(id, now);
         Self {
             zone: server.zone.clone(),
@@ -148,7 +159,11 @@ impl ServerView {
 
 impl CopysetView {
     /// The members after a change.
-    pub fn after(&self, add: &[ChunkserverId], remove: Option<ChunkserverId>) -> Vec<ChunkserverId> {
+    pub fn after(
+        &self,
+        add: &[ChunkserverId],
+        remove: Option<ChunkserverId>,
+    ) -> Vec<ChunkserverId> {
         let staying = self.members.iter().filter(|id| Some(**id) != remove && !add.contains(id));
         staying.chain(add).copied().collect()
     }
@@ -192,14 +207,18 @@ impl CopysetView {
 }
 
 impl View {
-    /// Combines replicated state and reports at the time `now`, which is `now_ms` by the wall clock. Has no transfers and no stalls.
+    /// Combines replicated state and reports at the time `now`, which is `now_ms` by the wall
+    /// clock. Has no transfers and no stalls.
     pub fn of(state: &MetaState, topology: &Topology, now: Instant, now_ms: u64) -> Self {
-        let are_heard = state.chunkservers().all(|server| server.gone || has_reported(topology, server.id));
+        let are_heard =
+            state.chunkservers().all(|server| server.gone || has_reported(topology, server.id));
         Self {
             servers: state
                 .chunkservers()
                 .zip(state.hosts_by_chunkserver().into_values())
-                .map(|(server, host)| (server.id, ServerView::of(server, host, topology, now, now_ms)))
+                .map(|(server, host)| {
+                    (server.id, ServerView::of(server, host, topology, now, now_ms))
+                })
                 .collect(),
             copysets: state
                 .copysets()
@@ -234,7 +253,8 @@ impl View {
                 .any(|those| those.contains(&id))
     }
 
-    /// Whether a majority can rely on a member: it takes part, has caught up, and is not about to be stopped.
+    /// Whether a majority can rely on a member: it takes part, has caught up, and is not about to
+    /// be stopped.
     pub fn is_sound(&self, copyset: &CopysetView, id: ChunkserverId) -> bool {
         self.takes_part(copyset, id)
             && !copyset.lagging.contains(&id)
@@ -242,10 +262,12 @@ impl View {
             && self.server_is(id, |server| !server.is_maintained)
     }
 
-    /// Whether the majority of a copyset is lost. Waiting does not help it, so it must not hold up the others.
+    /// Whether the majority of a copyset is lost. Waiting does not help it, so it must not hold up
+    /// the others.
     pub fn is_beyond_repair(&self, copyset: &CopysetView) -> bool {
         let is_left = |id: &&ChunkserverId| {
-            !copyset.missing.contains(id) && self.server_is(**id, |server| server.state != ServerState::Gone)
+            !copyset.missing.contains(id)
+                && self.server_is(**id, |server| server.state != ServerState::Gone)
         };
         copyset.leader.is_none()
             && 2 * copyset.members.iter().filter(is_left).count() <= copyset.members.len()
@@ -256,7 +278,8 @@ impl View {
         copyset.leader.is_some() && copyset.members.iter().all(|id| self.takes_part(copyset, *id))
     }
 
-    /// Whether the sound members are a majority after a change. Newcomers only vote when they have caught up.
+    /// Whether the sound members are a majority after a change. Newcomers only vote when they have
+    /// caught up.
     pub fn keeps_majority(
         &self,
         copyset: &CopysetView,

@@ -1,4 +1,5 @@
-//! The service `Activity`: gateways and chunkservers report what they do, and `spline top` asks for the busiest.
+//! The service `Activity`: gateways and chunkservers report what they do, and `spline top` asks for
+//! the busiest.
 
 use super::Service;
 use super::cluster::legible;
@@ -27,7 +28,8 @@ pub(super) struct Board(Arc<Mutex<Posted>>);
 
 #[derive(Default)]
 struct Posted {
-    /// By id and host, because hosts that were copied from one image may have gateways with the same id.
+    /// By id and host, because hosts that were copied from one image may have gateways with the
+    /// same id.
     gateways: Reports<(String, Option<IpAddr>), pb::VolumesActivity>,
     disks: Reports<u32, pb::DiskActivity>,
     watchers: Watchers,
@@ -67,7 +69,8 @@ impl pb::activity_server::Activity for Service {
         let waits = context.meta_log.peek(|state| waits_of_older_build(state, &report));
         if !waits.is_empty() {
             let (gateway, host) = (legible(report.gateway.clone()), host_of(&who));
-            let report = GatewayReport { gateway, host, waits, relayed: Vec::new(), is_older: true };
+            let report =
+                GatewayReport { gateway, host, waits, relayed: Vec::new(), is_older: true };
             context.topology().report_gateway(report, Instant::now());
         }
 
@@ -107,11 +110,16 @@ impl pb::activity_server::Activity for Service {
         let (who, report) = (Who::of(&request), request.into_inner());
         let id = ChunkserverId::new(report.chunkserver_id);
         crate::ops::hosts::check_owner(&self.term().await?.context, &who, id)?;
-        self.post("activity.report_disk", |posted, now| posted.disks.put(report.chunkserver_id, report, now))
-            .await
+        self.post("activity.report_disk", |posted, now| {
+            posted.disks.put(report.chunkserver_id, report, now)
+        })
+        .await
     }
 
-    async fn top(&self, request: Request<pb::TopRequest>) -> Result<Response<pb::TopReply>, Status> {
+    async fn top(
+        &self,
+        request: Request<pb::TopRequest>,
+    ) -> Result<Response<pb::TopReply>, Status> {
         let asked = request.into_inner();
         let term = self.term().await?;
         self.serve("activity.top", async {
@@ -137,7 +145,10 @@ impl pb::activity_server::Activity for Service {
 }
 
 fn host_of(who: &Who) -> Option<String> {
-    who.host.as_ref().map(|host| host.name.to_string()).or(who.address.map(|address| address.to_string()))
+    who.host
+        .as_ref()
+        .map(|host| host.name.to_string())
+        .or(who.address.map(|address| address.to_string()))
 }
 
 /// The volumes that wait in a gateway whose build does not report waits by themselves.
@@ -145,7 +156,13 @@ fn waits_of_older_build(state: &MetaState, report: &pb::VolumesActivity) -> Vec<
     let wait = |told: &pb::VolumeActivity| {
         let time = Some(Duration::from_millis(told.waiting_ms)).filter(|time| *time >= WAIT_MIN)?;
         let volume = state.volume_named(&told.name.parse().ok()?)?;
-        let wait = VolumeWait { volume: volume.id, time, copyset: None, silent: None, is_unreached: false };
+        let wait = VolumeWait {
+            volume: volume.id,
+            time,
+            copyset: None,
+            silent: None,
+            is_unreached: false,
+        };
         (volume.session.as_ref()?.gateway.level < Level::WORKERS).then_some(wait)
     };
     report.volumes.iter().filter_map(wait).collect()
@@ -161,11 +178,14 @@ fn volume_wait(told: &pb::VolumeWait) -> VolumeWait {
     }
 }
 
-/// The sums of all volumes, and the first `limit` of them. Those that wait come first in every order: their figures are all 0.
+/// The sums of all volumes, and the first `limit` of them. Those that wait come first in every
+/// order: their figures are all 0.
 fn ranked(gateways: &[Arc<pb::VolumesActivity>], order: Order, limit: u32) -> pb::TopReply {
     type Row<'a> = (&'a String, &'a pb::VolumeActivity);
-    let mut rows: Vec<Row<'_>> =
-        gateways.iter().flat_map(|from| from.volumes.iter().map(|volume| (&from.gateway, volume))).collect();
+    let mut rows: Vec<Row<'_>> = gateways
+        .iter()
+        .flat_map(|from| from.volumes.iter().map(|volume| (&from.gateway, volume)))
+        .collect();
     let mut reply = pb::TopReply { open_volumes: rows.len() as u32, ..Default::default() };
     for (_, volume) in &rows {
         reply.iops += volume.iops;
@@ -176,7 +196,9 @@ fn ranked(gateways: &[Arc<pb::VolumesActivity>], order: Order, limit: u32) -> pb
     }
     let figure = |volume: &pb::VolumeActivity| match order {
         Order::Iops => volume.iops,
-        Order::Bandwidth => volume.read_bytes_per_second as f64 + volume.write_bytes_per_second as f64,
+        Order::Bandwidth => {
+            volume.read_bytes_per_second as f64 + volume.write_bytes_per_second as f64
+        }
         Order::Latency => volume.latency_us() as f64,
     };
     let compare = |(_, a): &Row<'_>, (_, b): &Row<'_>| {
@@ -254,10 +276,18 @@ mod tests {
             };
             Arc::new(pb::VolumesActivity { gateway: volume.name.clone(), volumes: vec![volume] })
         });
-        for (order, first) in [(Order::Iops, "many"), (Order::Bandwidth, "large"), (Order::Latency, "slow")] {
+        for (order, first) in
+            [(Order::Iops, "many"), (Order::Bandwidth, "large"), (Order::Latency, "slow")]
+        {
             let reply = ranked(&gateways, order, 2);
-            assert_eq!(reply.volumes.iter().map(|it| &it.gateway).collect::<Vec<_>>(), ["waits", first]);
-            assert_eq!((reply.open_volumes, reply.iops, reply.write_bytes_per_second), (4, 921.0, 811));
+            assert_eq!(
+                reply.volumes.iter().map(|it| &it.gateway).collect::<Vec<_>>(),
+                ["waits", first]
+            );
+            assert_eq!(
+                (reply.open_volumes, reply.iops, reply.write_bytes_per_second),
+                (4, 921.0, 811)
+            );
         }
         assert_eq!(
             [0, 4, u32::MAX].map(|limit| ranked(&gateways, Order::Iops, limit).volumes.len()),

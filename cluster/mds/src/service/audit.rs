@@ -1,4 +1,5 @@
-//! The service `Audit`, which reads the log. [`Audited`] is what writes it, for the calls in `actions`.
+//! The service `Audit`, which reads the log. [`Audited`] is what writes it, for the calls in
+//! `actions`.
 
 mod actions;
 mod layer;
@@ -13,7 +14,8 @@ use spline_rpc::mds as pb;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
-/// Entries that one call looks at. That takes a millisecond, and the longest ones stay below gRPC's limit of 4 MiB.
+/// Entries that one call looks at. That takes a millisecond, and the longest ones stay below gRPC's
+/// limit of 4 MiB.
 const PAGE_ENTRIES: usize = 1000;
 
 #[tonic::async_trait]
@@ -28,8 +30,9 @@ impl pb::audit_server::Audit for Service {
             let level = term.context.meta_log.peek(MetaState::format_level);
             if level < crate::storage::audit::LEVEL {
                 return Err(Refusal::precondition(format!(
-                    "until `spline cluster upgrade`, the audit log is only in the journals of the metadata servers, see \
-                     `journalctl -u spline-mds -g audit`: level={level} needed={}",
+                    "until `spline cluster upgrade`, the audit log is only in the journals of the \
+                     metadata servers, see `journalctl -u spline-mds -g audit`: level={level} \
+                     needed={}",
                     crate::storage::audit::LEVEL
                 )));
             }
@@ -45,7 +48,10 @@ fn rows(asked: &pb::ListAuditRequest, state: &MetaState) -> Vec<(u64, Arc<[u8]>)
     all.take_while(|(number, _)| *number > asked.after).take(PAGE_ENTRIES + 1).collect()
 }
 
-fn page(asked: &pb::ListAuditRequest, rows: &[(u64, Arc<[u8]>)]) -> Result<pb::ListAuditReply, Refusal> {
+fn page(
+    asked: &pb::ListAuditRequest,
+    rows: &[(u64, Arc<[u8]>)],
+) -> Result<pb::ListAuditReply, Refusal> {
     let mut entries = Vec::new();
     for (at, (number, row)) in rows.iter().enumerate() {
         if at == PAGE_ENTRIES || (asked.limit > 0 && entries.len() == asked.limit as usize) {
@@ -95,8 +101,11 @@ mod tests {
         let mut state = MetaState::default();
         for call in 1..=2500 {
             let details =
-                if [1, 500, 501, 1500, 1501].contains(&call) { "name=a@b" } else { "name=ab" }.into();
-            state.apply(&Command::Audit(Entry { call, details, ..Entry::default() }.into(), None)).unwrap();
+                if [1, 500, 501, 1500, 1501].contains(&call) { "name=a@b" } else { "name=ab" }
+                    .into();
+            state
+                .apply(&Command::Audit(Entry { call, details, ..Entry::default() }.into(), None))
+                .unwrap();
         }
         for limit in [0, 1, 2] {
             let mut asked = pb::ListAuditRequest {

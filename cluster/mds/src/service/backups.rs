@@ -1,4 +1,5 @@
-//! The service `Backups`: stores, and the backups of volumes in them. For the command line and orchestrators.
+//! The service `Backups`: stores, and the backups of volumes in them. For the command line and
+//! orchestrators.
 
 use super::tasks::{shown, shown_if_any};
 use super::{Service, name};
@@ -35,10 +36,9 @@ impl pb::backups_server::Backups for Service {
     ) -> Result<Response<pb::ListStoresReply>, Status> {
         let term = self.term().await?;
         self.serve("backups.list_stores", async {
-            let stores = term
-                .context
-                .meta_log
-                .read(|state| state.task_table().stores().map(|row| store(&row.location)).collect());
+            let stores = term.context.meta_log.read(|state| {
+                state.task_table().stores().map(|row| store(&row.location)).collect()
+            });
             Ok(pb::ListStoresReply { stores: stores.await? })
         })
         .await
@@ -65,8 +65,9 @@ impl pb::backups_server::Backups for Service {
         self.serve("backups.create", async {
             let source = name(&asked.source)?;
             let name = (!asked.name.is_empty()).then(|| asked.name.parse()).transpose();
-            let name =
-                name.map_err(|why| Refusal::invalid(format!("backups are named like snapshots: {why}")))?;
+            let name = name.map_err(|why| {
+                Refusal::invalid(format!("backups are named like snapshots: {why}"))
+            })?;
             let wanted = Wanted { source, store: asked.store, name, full: asked.full };
             let Ordered { address, task, existed } = term.tasks.back_up(&wanted).await?;
             let task = shown_if_any(&term, task).await?;
@@ -82,7 +83,8 @@ impl pb::backups_server::Backups for Service {
         let asked = request.into_inner();
         let term = self.term().await?;
         self.serve("backups.list", async {
-            let (backups, failures) = term.tasks.backups(&asked.store, &asked.volume, asked.partial).await?;
+            let (backups, failures) =
+                term.tasks.backups(&asked.store, &asked.volume, asked.partial).await?;
             let failures = failures.into_iter().map(|refusal| refusal.message).collect();
             Ok(pb::BackupList { backups: backups.into_iter().map(message).collect(), failures })
         })
@@ -112,7 +114,8 @@ impl pb::backups_server::Backups for Service {
         let asked = request.into_inner();
         let term = self.term().await?;
         self.serve("backups.restore", async {
-            let (name, size) = (name(&asked.volume)?, Some(asked.size_bytes).filter(|size| *size > 0));
+            let (name, size) =
+                (name(&asked.volume)?, Some(asked.size_bytes).filter(|size| *size > 0));
             if asked.unused {
                 term.tasks.require_unused(&asked.id, &name).await?;
             }
@@ -130,7 +133,10 @@ impl pb::backups_server::Backups for Service {
         .await
     }
 
-    async fn verify(&self, request: Request<pb::VerifyBackupsRequest>) -> Result<Response<pb::Task>, Status> {
+    async fn verify(
+        &self,
+        request: Request<pb::VerifyBackupsRequest>,
+    ) -> Result<Response<pb::Task>, Status> {
         let asked = request.into_inner();
         let term = self.term().await?;
         self.serve("backups.verify", async {
@@ -140,7 +146,10 @@ impl pb::backups_server::Backups for Service {
         .await
     }
 
-    async fn sweep(&self, request: Request<pb::SweepStoreRequest>) -> Result<Response<pb::Task>, Status> {
+    async fn sweep(
+        &self,
+        request: Request<pb::SweepStoreRequest>,
+    ) -> Result<Response<pb::Task>, Status> {
         let asked = request.into_inner();
         let term = self.term().await?;
         self.serve("backups.sweep", async {

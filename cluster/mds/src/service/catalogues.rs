@@ -1,5 +1,5 @@
-//! The server of `restore --from-chunkservers`. It takes catalogues, and tells all other callers to try again: if their calls were
-//! unknown here, guests would get errors.
+//! The server of `restore --from-chunkservers`. It takes catalogues, and tells all other callers to
+//! try again: if their calls were unknown here, guests would get errors.
 
 use super::recovery::{MESSAGE_BYTES_MAX, Pieces};
 use crate::node::restore::catalogues::Gathering;
@@ -22,14 +22,22 @@ use tonic::{Request, Response, Status};
 const CENSUS: u64 = 1;
 
 /// Serves until it is dropped.
-pub fn serve(listener: TcpListener, gathering: Gathering) -> LocalBoxFuture<'static, anyhow::Result<()>> {
-    let service =
-        pb::recovery_server::RecoveryServer::new(gathering).max_decoding_message_size(MESSAGE_BYTES_MAX);
+pub fn serve(
+    listener: TcpListener,
+    gathering: Gathering,
+) -> LocalBoxFuture<'static, anyhow::Result<()>> {
+    let service = pb::recovery_server::RecoveryServer::new(gathering)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX);
     let service = OnlyRecovery(Guarded::new(service, &Guard::new(&mut Registry::default())));
     let incoming = server::incoming(Gate::new(listener, spline_trust::current()));
     Box::pin(async move {
-        Ok(server::serve(tonic::transport::Server::builder(), service, incoming, std::future::pending())
-            .await?)
+        Ok(server::serve(
+            tonic::transport::Server::builder(),
+            service,
+            incoming,
+            std::future::pending(),
+        )
+        .await?)
     })
 }
 
@@ -63,7 +71,10 @@ impl<S: Service<http::Request<Body>, Response = http::Response<Body>>> Service<h
 impl pb::recovery_server::Recovery for Gathering {
     type BackupStream = Pieces;
 
-    async fn attend(&self, request: Request<pb::AttendRequest>) -> Result<Response<pb::AttendReply>, Status> {
+    async fn attend(
+        &self,
+        request: Request<pb::AttendRequest>,
+    ) -> Result<Response<pb::AttendReply>, Status> {
         let cluster = ClusterId::named_in(request.metadata()).ok_or_else(not_yet)?;
         let asked = request.into_inner();
         let from = ChunkserverId::new(asked.from.unwrap_or_default().id);
@@ -85,7 +96,10 @@ impl pb::recovery_server::Recovery for Gathering {
         Err(not_yet())
     }
 
-    async fn testify(&self, _: Request<pb::TestifyRequest>) -> Result<Response<pb::TestifyReply>, Status> {
+    async fn testify(
+        &self,
+        _: Request<pb::TestifyRequest>,
+    ) -> Result<Response<pb::TestifyReply>, Status> {
         Err(not_yet())
     }
 }

@@ -1,4 +1,5 @@
-//! The service `Cluster`: chunkservers register and report, clients look up routes, operators ask for the status and change the cluster.
+//! The service `Cluster`: chunkservers register and report, clients look up routes, operators ask
+//! for the status and change the cluster.
 
 mod status;
 
@@ -19,7 +20,8 @@ use spline_types::{ChunkserverId, CopysetId, Level, ReplicaId, VolumeId};
 use std::time::{Duration, Instant};
 use tonic::{Request, Response, Status};
 
-/// Most refused connections of a chunkserver that the status shows, and the longest text of each. More would not help an operator.
+/// Most refused connections of a chunkserver that the status shows, and the longest text of each.
+/// More would not help an operator.
 const REFUSALS_MAX: usize = 4;
 const REFUSAL_CHARS_MAX: usize = 400;
 
@@ -49,8 +51,9 @@ impl pb::cluster_server::Cluster for Service {
         };
         let term = self.term().await?;
         self.serve("cluster.register", async {
-            let is_named =
-                |store: &String| *store == asked.store_uuid || Some(store) == asked.replaces.as_ref();
+            let is_named = |store: &String| {
+                *store == asked.store_uuid || Some(store) == asked.replaces.as_ref()
+            };
             let named: Vec<_> = term.context.meta_log.peek(|state| {
                 state
                     .chunkservers()
@@ -97,7 +100,11 @@ impl pb::cluster_server::Cluster for Service {
                 newest_level: Level::new(asked.newest_level),
                 lost_peers: asked.lost_peers.into_iter().map(ChunkserverId::new).collect(),
                 refusals: asked.refusals.into_iter().take(REFUSALS_MAX).map(legible).collect(),
-                replicas: asked.copysets.into_iter().map(|copyset| replica_report(id, copyset)).collect(),
+                replicas: asked
+                    .copysets
+                    .into_iter()
+                    .map(|copyset| replica_report(id, copyset))
+                    .collect(),
             };
             let seen = Revision { history: asked.history, index: asked.revision };
             let from = Reporter {
@@ -129,7 +136,10 @@ impl pb::cluster_server::Cluster for Service {
         .await
     }
 
-    async fn routes(&self, request: Request<pb::RoutesRequest>) -> Result<Response<pb::RoutesReply>, Status> {
+    async fn routes(
+        &self,
+        request: Request<pb::RoutesRequest>,
+    ) -> Result<Response<pb::RoutesReply>, Status> {
         let asked = request.into_inner();
         let term = self.term().await?;
         self.serve("cluster.routes", async {
@@ -158,7 +168,8 @@ impl pb::cluster_server::Cluster for Service {
         self.serve("cluster.remove", async {
             if !asked.lost {
                 return Err(Refusal::invalid(
-                    "a chunkserver can only be removed if its disk is lost: if it is, confirm that with spline cluster rm ID --lost",
+                    "a chunkserver can only be removed if its disk is lost: if it is, confirm \
+                     that with spline cluster rm ID --lost",
                 ));
             }
             let copysets = term.cluster.lose(ChunkserverId::new(asked.chunkserver_id)).await?;
@@ -185,7 +196,10 @@ impl pb::cluster_server::Cluster for Service {
         .await
     }
 
-    async fn scrub(&self, request: Request<pb::ScrubRequest>) -> Result<Response<pb::ScrubReply>, Status> {
+    async fn scrub(
+        &self,
+        request: Request<pb::ScrubRequest>,
+    ) -> Result<Response<pb::ScrubReply>, Status> {
         let asked = request.into_inner();
         let term = self.term().await?;
         self.serve("cluster.scrub", async {
@@ -204,10 +218,16 @@ impl pb::cluster_server::Cluster for Service {
         _: Request<pb::ScrubStatusRequest>,
     ) -> Result<Response<pb::ScrubReply>, Status> {
         let term = self.term().await?;
-        self.serve("cluster.scrub_status", async { term.cluster.scrub_status().await.map(scrub_reply) }).await
+        self.serve("cluster.scrub_status", async {
+            term.cluster.scrub_status().await.map(scrub_reply)
+        })
+        .await
     }
 
-    async fn status(&self, _: Request<pb::StatusRequest>) -> Result<Response<pb::StatusReply>, Status> {
+    async fn status(
+        &self,
+        _: Request<pb::StatusRequest>,
+    ) -> Result<Response<pb::StatusReply>, Status> {
         let term = self.term().await?;
         self.serve("cluster.status", async { term.cluster.status().await.map(status::reply) }).await
     }
@@ -242,7 +262,10 @@ fn health(told: pb::ServerHealth) -> HealthReport {
         usual: Duration::from_micros(told.usual_service_us),
         is_busy: told.busy,
         silent_for: Duration::from_millis(told.silent_ms),
-        symptom: told.disk_stalls.then_some(Symptom::Disk).or(told.reached_badly.then_some(Symptom::Network)),
+        symptom: told
+            .disk_stalls
+            .then_some(Symptom::Disk)
+            .or(told.reached_badly.then_some(Symptom::Network)),
     }
 }
 
@@ -258,7 +281,11 @@ fn thresholds(
 }
 
 fn unsound(found: pb::Unsound) -> Unsound {
-    Unsound { blocks: found.damaged_blocks, chunks: found.differing_chunks, is_complete: found.complete }
+    Unsound {
+        blocks: found.damaged_blocks,
+        chunks: found.differing_chunks,
+        is_complete: found.complete,
+    }
 }
 
 fn scrub_reply((asked, servers): (Check, Vec<(ChunkserverId, Stage, Report)>)) -> pb::ScrubReply {
@@ -277,7 +304,10 @@ fn scrub_reply((asked, servers): (Check, Vec<(ChunkserverId, Stage, Report)>)) -
             done: report.is_done,
         }),
     };
-    pb::ScrubReply { asked: Some(check(asked)), chunkservers: servers.into_iter().map(server).collect() }
+    pb::ScrubReply {
+        asked: Some(check(asked)),
+        chunkservers: servers.into_iter().map(server).collect(),
+    }
 }
 
 fn raw(ids: &[ChunkserverId]) -> Vec<u32> {
@@ -291,8 +321,11 @@ pub(super) fn legible(text: String) -> String {
 
 fn replica_report(from: ChunkserverId, report: pb::CopysetReport) -> ReplicaReport {
     // An older build sends no replica id. All its replicas have number 0.
-    let replica =
-        if report.replica == 0 { ReplicaId::new(from, 0) } else { ReplicaId::from_raw(report.replica) };
+    let replica = if report.replica == 0 {
+        ReplicaId::new(from, 0)
+    } else {
+        ReplicaId::from_raw(report.replica)
+    };
     let ids = |raw: Vec<u64>| raw.into_iter().map(ReplicaId::from_raw).collect();
     ReplicaReport {
         copyset: CopysetId::new(report.id),
@@ -304,7 +337,11 @@ fn replica_report(from: ChunkserverId, report: pb::CopysetReport) -> ReplicaRepo
         applied: report.applied_index,
         members: ids(report.members),
         learners: ids(report.learners),
-        usage: report.usage.iter().map(|usage| (VolumeId::new(usage.volume_id), usage.bytes)).collect(),
+        usage: report
+            .usage
+            .iter()
+            .map(|usage| (VolumeId::new(usage.volume_id), usage.bytes))
+            .collect(),
         reclaimed: report.reclaimed_volumes.into_iter().map(VolumeId::new).collect(),
         stopped: report.stopped,
         usage_from: report.usage_from,
@@ -316,9 +353,11 @@ fn replica_report(from: ChunkserverId, report: pb::CopysetReport) -> ReplicaRepo
 }
 
 fn heartbeat_reply(orders: Orders) -> pb::HeartbeatReply {
-    let operator = |copyset: CopysetId, change| pb::Operator { copyset: copyset.get(), change: Some(change) };
+    let operator =
+        |copyset: CopysetId, change| pb::Operator { copyset: copyset.get(), change: Some(change) };
     let changes = orders.changes.iter().map(|MemberChange { copyset, add, remove }| {
-        let [add, remove] = [add, remove].map(|ids| ids.iter().map(|id| id.get()).collect::<Vec<_>>());
+        let [add, remove] =
+            [add, remove].map(|ids| ids.iter().map(|id| id.get()).collect::<Vec<_>>());
         let change = match (add.as_slice(), remove.as_slice()) {
             // Older builds understand this one.
             (&[add], &[remove]) => pb::operator::Change::Replace(pb::ReplacePeer { add, remove }),
@@ -329,10 +368,10 @@ fn heartbeat_reply(orders: Orders) -> pb::HeartbeatReply {
     let transfers = orders.transfers.iter().map(|(copyset, to)| {
         operator(*copyset, pb::operator::Change::Transfer(pb::TransferLeader { to: to.get() }))
     });
-    let removed = orders
-        .removed
-        .iter()
-        .map(|(copyset, replica)| pb::RemovedReplica { copyset: copyset.get(), replica: replica.get() });
+    let removed = orders.removed.iter().map(|(copyset, replica)| pb::RemovedReplica {
+        copyset: copyset.get(),
+        replica: replica.get(),
+    });
     pb::HeartbeatReply {
         interval_ms: millis(orders.interval),
         book_digest: orders.digests.book,
@@ -355,7 +394,10 @@ fn heartbeat_reply(orders: Orders) -> pb::HeartbeatReply {
         reclaims: orders
             .reclaims
             .into_iter()
-            .map(|(copyset, volume)| pb::Reclaim { copyset: copyset.get(), volume_id: volume.get() })
+            .map(|(copyset, volume)| pb::Reclaim {
+                copyset: copyset.get(),
+                volume_id: volume.get(),
+            })
             .collect(),
         full_chunkservers: raw(&orders.full),
         scrub: orders.scrub.map(check),
@@ -370,7 +412,12 @@ fn address(place: Place) -> pb::ChunkserverAddress {
 }
 
 /// The routes of the copysets in `wanted`, or of all if it is empty. Unknown copysets are left out.
-fn routes_reply(state: &MetaState, topology: &Topology, wanted: &[u32], now: Instant) -> pb::RoutesReply {
+fn routes_reply(
+    state: &MetaState,
+    topology: &Topology,
+    wanted: &[u32],
+    now: Instant,
+) -> pb::RoutesReply {
     let route = |id: CopysetId, members: &[ChunkserverId]| pb::Route {
         copyset: id.get(),
         members: raw(members),

@@ -15,8 +15,10 @@ impl pb::disks_server::Disks for Service {
         let term = self.term().await?;
         let asked = request.into_inner();
         let within = asked.heard_within_ms.map_or(Duration::MAX, Duration::from_millis);
-        self.serve("disks.look", async { term.cluster.disks(asked.what.as_deref(), within).await.map(reply) })
-            .await
+        self.serve("disks.look", async {
+            term.cluster.disks(asked.what.as_deref(), within).await.map(reply)
+        })
+        .await
     }
 
     async fn drain(&self, request: Request<pb::DisksRequest>) -> Reply {
@@ -37,8 +39,12 @@ impl pb::disks_server::Disks for Service {
 
     async fn maintain(&self, request: Request<pb::MaintainDisksRequest>) -> Reply {
         let asked = request.into_inner();
-        self.grant("disks.maintain", Wish::Maintain(Duration::from_secs(asked.seconds.into())), &asked.what)
-            .await
+        self.grant(
+            "disks.maintain",
+            Wish::Maintain(Duration::from_secs(asked.seconds.into())),
+            &asked.what,
+        )
+        .await
     }
 
     async fn balance_leaders(
@@ -46,7 +52,8 @@ impl pb::disks_server::Disks for Service {
         _: Request<pb::BalanceLeadersRequest>,
     ) -> Result<Response<pb::BalanceLeadersReply>, Status> {
         let term = self.term().await?;
-        let balance = async { Ok(pb::BalanceLeadersReply { even: term.cluster.balance_leaders().await? }) };
+        let balance =
+            async { Ok(pb::BalanceLeadersReply { even: term.cluster.balance_leaders().await? }) };
         self.serve("disks.balance_leaders", balance).await
     }
 }

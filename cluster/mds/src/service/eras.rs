@@ -1,4 +1,5 @@
-//! The service `Eras`: gateways take part in cuts, and readers keep snapshots. Also the messages for layers, and for orders to copysets.
+//! The service `Eras`: gateways take part in cuts, and readers keep snapshots. Also the messages
+//! for layers, and for orders to copysets.
 
 use super::sessions::segment;
 use super::snapshots::{id, snapshot};
@@ -52,7 +53,10 @@ impl pb::eras_server::Eras for Service {
         let asked = request.into_inner();
         let term = self.term().await?;
         self.serve("eras.keep_snapshot", async {
-            let id = asked.snapshot.map(id).ok_or_else(|| Refusal::invalid("name the snapshot to keep"))?;
+            let id = asked
+                .snapshot
+                .map(id)
+                .ok_or_else(|| Refusal::invalid("name the snapshot to keep"))?;
             let reader = Reader::Client(asked.reader);
             let kept = term.snapshots.keep(id, reader).await;
             if asked.done {
@@ -64,7 +68,11 @@ impl pb::eras_server::Eras for Service {
     }
 }
 
-fn opened(state: &MetaState, id: SnapshotId, lease_ms: u64) -> Result<pb::OpenSnapshotReply, Refusal> {
+fn opened(
+    state: &MetaState,
+    id: SnapshotId,
+    lease_ms: u64,
+) -> Result<pb::OpenSnapshotReply, Refusal> {
     let top = state.as_layer(id)?;
     let volume = state
         .owner(id.volume)
@@ -79,7 +87,10 @@ fn opened(state: &MetaState, id: SnapshotId, lease_ms: u64) -> Result<pb::OpenSn
 }
 
 /// The messages for layers.
-pub(super) fn layers<'a>(state: &MetaState, layers: impl Iterator<Item = &'a Layer>) -> Vec<pb::Layer> {
+pub(super) fn layers<'a>(
+    state: &MetaState,
+    layers: impl Iterator<Item = &'a Layer>,
+) -> Vec<pb::Layer> {
     layers.map(|of| layer(&state.locate(of))).collect()
 }
 
@@ -110,10 +121,17 @@ fn session_order(SessionEra { volume, epoch, era, hold }: SessionEra) -> pb::Ses
         Hold::Released => pb::Hold::Released,
         Hold::Broken => pb::Hold::Broken,
     };
-    pb::SessionEra { volume_id: volume.get(), epoch: epoch.get(), era: era.get(), hold: hold.into() }
+    pb::SessionEra {
+        volume_id: volume.get(),
+        epoch: epoch.get(),
+        era: era.get(),
+        hold: hold.into(),
+    }
 }
 
-pub(super) fn copyset_order((copyset, volume, order): (CopysetId, VolumeId, Order)) -> pb::EraOrder {
+pub(super) fn copyset_order(
+    (copyset, volume, order): (CopysetId, VolumeId, Order),
+) -> pb::EraOrder {
     let order = match order {
         Order::Living { before, eras } => pb::era_order::Order::Living(pb::LivingSnapshots {
             before: before.get(),

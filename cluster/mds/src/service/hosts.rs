@@ -1,4 +1,5 @@
-//! The service `Hosts`: operators manage hosts and the authority; hosts join, renew, and follow the policy.
+//! The service `Hosts`: operators manage hosts and the authority; hosts join, renew, and follow the
+//! policy.
 
 mod messages;
 
@@ -16,7 +17,8 @@ fn require_known<T>(request: &Request<T>) -> Result<(), Refusal> {
     match Who::of(request) {
         who if who.is_known() => Ok(()),
         who => Err(Refusal::precondition(format!(
-            "a caller in plain text may not change who is trusted; run this on the host of the leader, see spline mds status: caller={who}"
+            "a caller in plain text may not change who is trusted; run this on the host of the \
+             leader, see spline mds status: caller={who}"
         ))),
     }
 }
@@ -33,7 +35,8 @@ impl pb::hosts_server::Hosts for Service {
         self.serve("hosts.add", async {
             known?;
             let roles = parse_all::<Role>(&asked.roles)?.into_iter().collect();
-            let invited = self.hosts.add(context, parse_all(&asked.names)?, roles, asked.all).await?;
+            let invited =
+                self.hosts.add(context, parse_all(&asked.names)?, roles, asked.all).await?;
             Ok(pb::AddHostsReply {
                 tokens: invited.iter().map(messages::token).collect(),
                 mds: self.hosts.servers(),
@@ -42,7 +45,10 @@ impl pb::hosts_server::Hosts for Service {
         .await
     }
 
-    async fn list(&self, _: Request<pb::ListHostsRequest>) -> Result<Response<pb::ListHostsReply>, Status> {
+    async fn list(
+        &self,
+        _: Request<pb::ListHostsRequest>,
+    ) -> Result<Response<pb::ListHostsReply>, Status> {
         let context = &self.term().await?.context;
         self.serve("hosts.list", async {
             self.hosts.prepare(context).await?;
@@ -62,7 +68,8 @@ impl pb::hosts_server::Hosts for Service {
             let name: HostName = parse(&asked.name)?;
             if who.address.is_some() && who.host.is_some_and(|host| host.name == name) {
                 return Err(Refusal::precondition(format!(
-                    "a host can not remove itself, because it would not get the answer; run this on another host: host={name}"
+                    "a host can not remove itself, because it would not get the answer; run this \
+                     on another host: host={name}"
                 )));
             }
             let chunkservers = self.hosts.remove(context, name, asked.force).await?;
@@ -166,8 +173,10 @@ impl pb::hosts_server::Hosts for Service {
         let context = &self.term().await?.context;
         self.serve("hosts.join", async {
             let token = parse(&asked.token)?;
-            let certified =
-                self.hosts.join(context, &token, &messages::key(&asked.public_key)?, who.address).await?;
+            let certified = self
+                .hosts
+                .join(context, &token, &messages::key(&asked.public_key)?, who.address)
+                .await?;
             Ok(messages::certificate(&certified, self.hosts.servers()))
         })
         .await
@@ -181,13 +190,18 @@ impl pb::hosts_server::Hosts for Service {
         let context = &self.term().await?.context;
         self.serve("hosts.follow", async {
             let report = messages::report(&who, &asked)?;
-            let kept =
-                Some(&asked.policy).filter(|bytes| !bytes.is_empty()).map(|bytes| Policy::decode(bytes));
+            let kept = Some(&asked.policy)
+                .filter(|bytes| !bytes.is_empty())
+                .map(|bytes| Policy::decode(bytes));
             let kept = kept.transpose().map_err(|error| Refusal::invalid(error.to_string()))?;
             messages::note_sightings(&mut context.reports(), &asked);
             let orders = self.hosts.follow(context, &who, report, kept).await?;
             let policy = orders.policy.map(|policy| policy.encode()).unwrap_or_default();
-            Ok(pb::FollowPolicyReply { policy, renew: orders.renew, send_policy: orders.send_policy })
+            Ok(pb::FollowPolicyReply {
+                policy,
+                renew: orders.renew,
+                send_policy: orders.send_policy,
+            })
         })
         .await
     }

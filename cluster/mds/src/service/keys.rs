@@ -9,9 +9,11 @@ use spline_trust::Role;
 /// A caller that may not have keys only learns which there are.
 pub(super) fn reply(hosts: &Hosts, who: &Who, asked: &pb::FetchKeysRequest) -> pb::FetchKeysReply {
     let (may, keys) = (hosts.may_have_keys(who, Role::Mds), hosts.keyring.keys());
-    let given = keys.iter().filter(|(name, _)| may && asked.authorities.contains(&name.to_string()));
-    let given = given
-        .inspect(|(authority, _)| tracing::info!(%authority, to = %who, "the authority's key is passed on"));
+    let given =
+        keys.iter().filter(|(name, _)| may && asked.authorities.contains(&name.to_string()));
+    let given = given.inspect(
+        |(authority, _)| tracing::info!(%authority, to = %who, "the authority's key is passed on"),
+    );
     pb::FetchKeysReply {
         keys: given.map(|(name, authority)| (name.to_string(), authority.encode())).collect(),
         held: keys.keys().map(ToString::to_string).collect(),

@@ -1,4 +1,5 @@
-//! The port and the socket of a metadata server. Raft and gRPC share the port: the first byte of a connection tells which one it speaks.
+//! The port and the socket of a metadata server. Raft and gRPC share the port: the first byte of a
+//! connection tells which one it speaks.
 //!
 //! Started by [`crate::Mds`]. Must never know what a call or a raft message means.
 
@@ -37,7 +38,8 @@ pub(crate) struct Peers {
     pub(crate) members: Arc<Members>,
 }
 
-/// The guard of the server at `address`. Ordinary users can not call another host, so a follower does it for them.
+/// The guard of the server at `address`. Ordinary users can not call another host, so a follower
+/// does it for them.
 pub(crate) fn guard(address: SocketAddr, group: Group, registry: &mut Registry) -> Guard {
     let trust = spline_trust::current();
     // Its own answers list the others.
@@ -70,7 +72,8 @@ pub(crate) async fn serve(
         anyhow::Ok(server::serve(Server::builder(), routes.clone(), incoming, stop()).await?)
     };
     let (calls, incoming) = mpsc::channel(1);
-    let hosts = server::serve(Server::builder(), routes.clone(), ReceiverStream::new(incoming), stop());
+    let hosts =
+        server::serve(Server::builder(), routes.clone(), ReceiverStream::new(incoming), stop());
     let accepting = async {
         tokio::select! {
             () = accept(Gate::new(listener, spline_trust::current()), calls, Arc::new(peers)) => {}
@@ -122,7 +125,11 @@ async fn sort(
         "no card has come from this peer"
     );
     while let Some(frame) = receiver.next().await? {
-        anyhow::ensure!(frame.kind == Kind::RaftRequest, "not a message of raft: kind={:?}", frame.kind);
+        anyhow::ensure!(
+            frame.kind == Kind::RaftRequest,
+            "not a message of raft: kind={:?}",
+            frame.kind
+        );
         peers.host.handle(frame, &sender).await;
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! The service `Members`: metadata servers join and greet each other; operators list and remove them, and change settings.
+//! The service `Members`: metadata servers join and greet each other; operators list and remove
+//! them, and change settings.
 
 use super::{Service, millis};
 use crate::node::members::status::Server;
@@ -10,7 +11,10 @@ use tonic::{Request, Response, Status};
 
 #[tonic::async_trait]
 impl pb::members_server::Members for Service {
-    async fn join(&self, request: Request<pb::MemberCard>) -> Result<Response<pb::JoinReply>, Status> {
+    async fn join(
+        &self,
+        request: Request<pb::MemberCard>,
+    ) -> Result<Response<pb::JoinReply>, Status> {
         let term = self.term().await?;
         self.serve("members.join", async {
             let card = card_of(request.into_inner())?;
@@ -27,7 +31,10 @@ impl pb::members_server::Members for Service {
         .await
     }
 
-    async fn greet(&self, request: Request<pb::MemberCard>) -> Result<Response<pb::MemberCard>, Status> {
+    async fn greet(
+        &self,
+        request: Request<pb::MemberCard>,
+    ) -> Result<Response<pb::MemberCard>, Status> {
         Ok(Response::new(message_of(self.members.meet(card_of(request.into_inner())?))))
     }
 
@@ -67,8 +74,10 @@ impl pb::members_server::Members for Service {
     ) -> Result<Response<pb::ClusterSettings>, Status> {
         let term = self.term().await?;
         self.serve("members.set", async {
-            let all =
-                self.members.set(&term.context, request.into_inner().values.into_iter().collect()).await?;
+            let all = self
+                .members
+                .set(&term.context, request.into_inner().values.into_iter().collect())
+                .await?;
             Ok(pb::ClusterSettings { values: all.into_iter().collect() })
         })
         .await

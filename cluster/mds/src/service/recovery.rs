@@ -1,4 +1,5 @@
-//! The service `Recovery`: backups for operators, the catalogue for chunkservers, and what a restored server is told.
+//! The service `Recovery`: backups for operators, the catalogue for chunkservers, and what a
+//! restored server is told.
 
 use super::{Service, name};
 use crate::ops::chunkservers::orders::Place;
@@ -31,7 +32,10 @@ pub(super) type Pieces = BoxStream<'static, Result<pb::BackupPiece, Status>>;
 impl pb::recovery_server::Recovery for Service {
     type BackupStream = Pieces;
 
-    async fn backup(&self, request: Request<pb::BackupRequest>) -> Result<Response<Pieces>, Status> {
+    async fn backup(
+        &self,
+        request: Request<pb::BackupRequest>,
+    ) -> Result<Response<Pieces>, Status> {
         let term = self.term().await?;
         self.serve("recovery.backup", async {
             let all = catalogue::backup(&term.context).await?;
@@ -63,11 +67,15 @@ impl pb::recovery_server::Recovery for Service {
         .await
     }
 
-    async fn attend(&self, request: Request<pb::AttendRequest>) -> Result<Response<pb::AttendReply>, Status> {
+    async fn attend(
+        &self,
+        request: Request<pb::AttendRequest>,
+    ) -> Result<Response<pb::AttendReply>, Status> {
         let (who, asked) = (Who::of(&request), request.into_inner());
         let term = self.term().await?;
         self.serve("recovery.attend", async {
-            let from = place(asked.from.ok_or_else(|| Refusal::invalid("the call names no chunkserver"))?);
+            let from =
+                place(asked.from.ok_or_else(|| Refusal::invalid("the call names no chunkserver"))?);
             crate::ops::hosts::check_owner(&term.context, &who, from.id)?;
             let kept = asked.catalogue.unwrap_or_default();
             let newer = catalogue::newer(
@@ -124,10 +132,16 @@ impl pb::recovery_server::Recovery for Service {
 }
 
 /// Leaves out routes and addresses that only the backup knows: those that a gateway has are newer.
-pub(super) fn confirmed(context: &Context, state: &MetaState, mut reply: pb::RoutesReply) -> pb::RoutesReply {
+pub(super) fn confirmed(
+    context: &Context,
+    state: &MetaState,
+    mut reply: pb::RoutesReply,
+) -> pb::RoutesReply {
     context.recovery.meanwhile(state, |census| {
         reply.routes.retain(|route| census.has_answered(CopysetId::new(route.copyset)));
-        reply.chunkservers.retain(|server| census.heard().contains_key(&ChunkserverId::new(server.id)));
+        reply
+            .chunkservers
+            .retain(|server| census.heard().contains_key(&ChunkserverId::new(server.id)));
     });
     reply
 }
@@ -147,7 +161,12 @@ fn inventory(told: pb::Inventory) -> Inventory {
         (VolumeId::new(stored.id), Epoch::new(stored.epoch), chunks.collect())
     };
     Inventory {
-        group: Group { copyset: CopysetId::new(told.copyset), term: told.term, index: told.index, members },
+        group: Group {
+            copyset: CopysetId::new(told.copyset),
+            term: told.term,
+            index: told.index,
+            members,
+        },
         is_complete: told.complete,
         is_joint: told.joint,
         pasts: told.volumes.iter().filter_map(past).collect(),
@@ -182,10 +201,14 @@ fn covers(stored: &pb::StoredVolume) -> Option<Covered> {
 
 fn claim(asked: pb::TestifyRequest) -> Result<Claim, Refusal> {
     let volume = asked.volume.unwrap_or_default();
-    let gateway = Gateway { id: asked.gateway, place: asked.place, level: Level::new(asked.newest_level) };
+    let gateway =
+        Gateway { id: asked.gateway, place: asked.place, level: Level::new(asked.newest_level) };
     check_gateway(&gateway)?;
     let block_size = BlockSize::from_bytes(volume.block_size).ok_or_else(|| {
-        Refusal::invalid(format!("block size must be 512 or 4096: block_size={}", volume.block_size))
+        Refusal::invalid(format!(
+            "block size must be 512 or 4096: block_size={}",
+            volume.block_size
+        ))
     })?;
     check_size(volume.size_bytes, block_size)?;
     let turns = |pb::Segment { index, copysets }| {
@@ -199,11 +222,20 @@ fn claim(asked: pb::TestifyRequest) -> Result<Claim, Refusal> {
     let layer = |told: pb::Layer| {
         check_size(told.size_bytes, BlockSize::B512)?;
         let segments = told.segments.into_iter().map(turns).collect::<Result<_, Refusal>>()?;
-        Ok(ToldLayer { id: SnapshotId::new(told.volume_id, told.era), size: told.size_bytes, segments })
+        Ok(ToldLayer {
+            id: SnapshotId::new(told.volume_id, told.era),
+            size: told.size_bytes,
+            segments,
+        })
     };
     let testimony = Testimony {
         era: Era::new(asked.era),
-        layers: asked.layers.into_iter().take(LAYERS_MAX).map(layer).collect::<Result<_, Refusal>>()?,
+        layers: asked
+            .layers
+            .into_iter()
+            .take(LAYERS_MAX)
+            .map(layer)
+            .collect::<Result<_, Refusal>>()?,
         name: name(&volume.name)?,
         size: volume.size_bytes,
         block_size,

@@ -14,8 +14,12 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 impl Service {
-    /// As [`Service::term`], with the request's message. A follower first notes whether the gateway misses the leader.
-    async fn term_for_gateway<T>(&self, request: Request<T>) -> Result<(Arc<Leadership>, T), Status> {
+    /// As [`Service::term`], with the request's message. A follower first notes whether the gateway
+    /// misses the leader.
+    async fn term_for_gateway<T>(
+        &self,
+        request: Request<T>,
+    ) -> Result<(Arc<Leadership>, T), Status> {
         self.members.note_unreached(&unreached_in(request.metadata()));
         Ok((self.term().await?, request.into_inner()))
     }
@@ -43,7 +47,8 @@ impl pb::sessions_server::Sessions for Service {
     ) -> Result<Response<pb::OpenSessionReply>, Status> {
         let (term, asked) = self.term_for_gateway(request).await?;
         self.serve("sessions.wait", async {
-            let Opener { name, gateway, resumes, known } = Opener::of(&term, asked.open.unwrap_or_default())?;
+            let Opener { name, gateway, resumes, known } =
+                Opener::of(&term, asked.open.unwrap_or_default())?;
             let opened = term
                 .sessions
                 .wait(&name, &gateway, resumes, known, asked.waiter, asked.segments_known)
@@ -93,7 +98,11 @@ impl pb::sessions_server::Sessions for Service {
             let gateway = Gateway { id: asked.gateway, place: asked.place, level: Level::FIRST };
             let judged = term.sessions.renew(&gateway, &sessions).await?;
             let renewed = sessions.iter().zip(judged).filter_map(|((id, epoch), renewed)| {
-                let of = pb::RenewedSession { volume_id: id.get(), epoch: epoch.get(), ..Default::default() };
+                let of = pb::RenewedSession {
+                    volume_id: id.get(),
+                    epoch: epoch.get(),
+                    ..Default::default()
+                };
                 match renewed {
                     Renewed::Alive(size_bytes, name, limits) => {
                         let (name, limits) = (name.as_str().to_owned(), limits.to_string());
@@ -143,7 +152,10 @@ impl pb::sessions_server::Sessions for Service {
 }
 
 pub(super) fn segment(index: SegmentIndex, copysets: &[CopysetId]) -> pb::Segment {
-    pb::Segment { index: index.get(), copysets: copysets.iter().map(|copyset| copyset.get()).collect() }
+    pb::Segment {
+        index: index.get(),
+        copysets: copysets.iter().map(|copyset| copyset.get()).collect(),
+    }
 }
 
 /// Who asks for which volume.
@@ -159,7 +171,11 @@ impl Opener {
         term.context.seen(Revision { history: asked.history, index: asked.revision })?;
         Ok(Self {
             name: name(&asked.volume)?,
-            gateway: Gateway { id: asked.gateway, place: asked.place, level: Level::new(asked.newest_level) },
+            gateway: Gateway {
+                id: asked.gateway,
+                place: asked.place,
+                level: Level::new(asked.newest_level),
+            },
             resumes: asked.resumed_epoch.map(Epoch::new),
             known: asked.known_id.map(VolumeId::new),
         })
@@ -173,7 +189,11 @@ fn reply(term: &Leadership, opened: &Opened, level: Level) -> pb::OpenSessionRep
         volume: Some(volume(&opened.info)),
         epoch: opened.epoch.get(),
         lease_ms: millis(opened.lease),
-        segments: opened.segments.iter().map(|(index, of)| segment(*index, &of.written(level))).collect(),
+        segments: opened
+            .segments
+            .iter()
+            .map(|(index, of)| segment(*index, &of.written(level)))
+            .collect(),
         run_since: opened.run_since.get(),
         given_back: opened.given_back,
         history: now.history,

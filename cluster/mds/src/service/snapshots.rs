@@ -1,4 +1,5 @@
-//! The service `Snapshots`: snapshots, rollbacks and clones. For the command line and orchestrators.
+//! The service `Snapshots`: snapshots, rollbacks and clones. For the command line and
+//! orchestrators.
 
 use super::volumes::volume;
 use super::{Service, name};
@@ -36,8 +37,10 @@ impl pb::snapshots_server::Snapshots for Service {
         let term = self.term().await?;
         self.serve("snapshots.list", async {
             let of = (!asked.volume.is_empty()).then(|| name(&asked.volume)).transpose()?;
-            let (page, next) = term.snapshots.list(of.as_ref(), asked.hidden, asked.after.map(id)).await?;
-            let next = next.map(|id| pb::SnapshotRef { volume_id: id.volume.get(), era: id.era.get() });
+            let (page, next) =
+                term.snapshots.list(of.as_ref(), asked.hidden, asked.after.map(id)).await?;
+            let next =
+                next.map(|id| pb::SnapshotRef { volume_id: id.volume.get(), era: id.era.get() });
             Ok(pb::ListSnapshotsReply { snapshots: page.into_iter().map(snapshot).collect(), next })
         })
         .await
@@ -64,12 +67,18 @@ impl pb::snapshots_server::Snapshots for Service {
         let term = self.term().await?;
         self.serve("snapshots.delete", async {
             let needs = term.snapshots.delete(&name(&asked.name)?).await?;
-            Ok(pb::DeleteSnapshotReply { existed: needs.is_some(), needed_by: needs.unwrap_or_default() })
+            Ok(pb::DeleteSnapshotReply {
+                existed: needs.is_some(),
+                needed_by: needs.unwrap_or_default(),
+            })
         })
         .await
     }
 
-    async fn rollback(&self, request: Request<pb::RollbackRequest>) -> Result<Response<pb::Volume>, Status> {
+    async fn rollback(
+        &self,
+        request: Request<pb::RollbackRequest>,
+    ) -> Result<Response<pb::Volume>, Status> {
         let asked = request.into_inner();
         let term = self.term().await?;
         self.serve("snapshots.rollback", async {
@@ -86,8 +95,10 @@ impl pb::snapshots_server::Snapshots for Service {
         let term = self.term().await?;
         self.serve("snapshots.create_clone", async {
             let size = Some(asked.size_bytes).filter(|size| *size > 0);
-            let (clone, existed) =
-                term.snapshots.create_clone(&name(&asked.source)?, &name(&asked.name)?, size).await?;
+            let (clone, existed) = term
+                .snapshots
+                .create_clone(&name(&asked.source)?, &name(&asked.name)?, size)
+                .await?;
             Ok(pb::CreateCloneReply { volume: Some(volume(&clone)), existed })
         })
         .await

@@ -56,7 +56,10 @@ impl pb::tasks_server::Tasks for Service {
         self.serve("tasks.get", async { shown(&term, RowId(asked.id)).await }).await
     }
 
-    async fn cancel(&self, request: Request<pb::TaskRequest>) -> Result<Response<pb::Task>, Status> {
+    async fn cancel(
+        &self,
+        request: Request<pb::TaskRequest>,
+    ) -> Result<Response<pb::Task>, Status> {
         let asked = request.into_inner();
         let term = self.term().await?;
         self.serve("tasks.cancel", async {
@@ -76,11 +79,14 @@ impl pb::schedules_server::Schedules for Service {
         let asked = request.into_inner();
         let term = self.term().await?;
         self.serve("schedules.set", async {
-            let (volume, store) = (name(&asked.volume)?, asked.backups.then_some(asked.store.as_str()));
+            let (volume, store) =
+                (name(&asked.volume)?, asked.backups.then_some(asked.store.as_str()));
             let row = match asked.rule.trim().eq_ignore_ascii_case("off") {
                 true => term.tasks.unschedule(&volume, store).await.map(|()| None)?,
                 false => {
-                    term.tasks.schedule(&volume, store, asked.rule.parse().map_err(Refusal::invalid)?).await?
+                    term.tasks
+                        .schedule(&volume, store, asked.rule.parse().map_err(Refusal::invalid)?)
+                        .await?
                 }
             };
             Ok(pb::SetScheduleReply { schedule: row.as_ref().map(schedule) })
@@ -108,17 +114,34 @@ pub(super) async fn shown(term: &Leadership, id: RowId) -> Result<pb::Task, Refu
     Ok(task(term, id, term.tasks.get(id).await?))
 }
 
-pub(super) async fn shown_if_any(term: &Leadership, id: Option<RowId>) -> Result<Option<pb::Task>, Refusal> {
+pub(super) async fn shown_if_any(
+    term: &Leadership,
+    id: Option<RowId>,
+) -> Result<Option<pb::Task>, Refusal> {
     let Some(id) = id else { return Ok(None) };
     shown(term, id).await.map(Some)
 }
 
 fn task(term: &Leadership, id: RowId, task: Task) -> pb::Task {
     let Progress { done, total, read, sent } = task.progress;
-    let Findings { base, mismatch, objects, removed_bytes, damaged_objects, hurt, archived_objects } =
-        task.findings;
-    let outcome =
-        pb::TaskOutcome { base, mismatch, objects, removed_bytes, damaged_objects, hurt, archived_objects };
+    let Findings {
+        base,
+        mismatch,
+        objects,
+        removed_bytes,
+        damaged_objects,
+        hurt,
+        archived_objects,
+    } = task.findings;
+    let outcome = pb::TaskOutcome {
+        base,
+        mismatch,
+        objects,
+        removed_bytes,
+        damaged_objects,
+        hurt,
+        archived_objects,
+    };
     let attempt = Attempt { task: id, number: task.attempt };
     pb::Task {
         id: id.0,
@@ -139,7 +162,8 @@ fn task(term: &Leadership, id: RowId, task: Task) -> pb::Task {
         store: task.work.store().unwrap_or_default().to_owned(),
         backup: task.work.backup().map(|backup| backup.address.id.clone()).unwrap_or_default(),
         outcome: (task.stage == Stage::Done).then_some(outcome),
-        stalled: task.stage == Stage::Running && term.context.worker_registry().stall(attempt).is_some(),
+        stalled: task.stage == Stage::Running
+            && term.context.worker_registry().stall(attempt).is_some(),
     }
 }
 

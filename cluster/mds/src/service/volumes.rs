@@ -1,4 +1,5 @@
-//! The service `Volumes`: create, list, resize, rename and delete volumes. For the command line and orchestrators.
+//! The service `Volumes`: create, list, resize, rename and delete volumes. For the command line and
+//! orchestrators.
 
 use super::{Service, name};
 use crate::ops::volume::VolumeInfo;
@@ -55,10 +56,16 @@ impl pb::volumes_server::Volumes for Service {
         .await
     }
 
-    async fn get(&self, request: Request<pb::GetVolumeRequest>) -> Result<Response<pb::Volume>, Status> {
+    async fn get(
+        &self,
+        request: Request<pb::GetVolumeRequest>,
+    ) -> Result<Response<pb::Volume>, Status> {
         let asked = request.into_inner();
         let term = self.term().await?;
-        self.serve("volumes.get", async { Ok(volume(&term.volumes.get(&name(&asked.name)?).await?)) }).await
+        self.serve("volumes.get", async {
+            Ok(volume(&term.volumes.get(&name(&asked.name)?).await?))
+        })
+        .await
     }
 
     async fn resize(

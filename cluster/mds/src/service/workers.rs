@@ -9,7 +9,9 @@ use crate::ops::tasks::work::{Orders, Report};
 use crate::ops::tasks::worker_registry::{Stalls, Worker};
 use crate::state::MetaState;
 use crate::state::refusal::Refusal;
-use crate::state::task_table::{Address, Attempt, Ending, Findings, Location, Progress, RowId, Work};
+use crate::state::task_table::{
+    Address, Attempt, Ending, Findings, Location, Progress, RowId, Work,
+};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::store_question::Question as Asked;
 use spline_rpc::mds::task_order::Work as Told;
@@ -20,7 +22,8 @@ use tonic::{Request, Response, Status};
 
 /// Most hurt backups that a task's row names. `backup ls` shows all.
 const HURT_MAX: usize = 16;
-/// Most warnings of a test, and most stalled attempts and stores of a worker: as many as it can have.
+/// Most warnings of a test, and most stalled attempts and stores of a worker: as many as it can
+/// have.
 const NOTES_MAX: usize = 64;
 
 #[tonic::async_trait]
@@ -33,8 +36,11 @@ impl pb::workers_server::Workers for Service {
         let term = self.term().await?;
         self.serve("workers.poll", async {
             let Orders { begin, stop, questions } = term.tasks.poll(&report(asked)?).await?;
-            let stopped =
-                |Attempt { task, number }| pb::TaskAttempt { task: task.0, attempt: number, progress: None };
+            let stopped = |Attempt { task, number }| pb::TaskAttempt {
+                task: task.0,
+                attempt: number,
+                progress: None,
+            };
             Ok(pb::PollWorkReply {
                 orders: Vec::from_iter(term.context.meta_log.peek(|state| order(state, begin?))),
                 stop: stop.into_iter().map(stopped).collect(),
@@ -62,13 +68,17 @@ impl pb::workers_server::Workers for Service {
         .await
     }
 
-    async fn answer(&self, request: Request<pb::StoreAnswer>) -> Result<Response<pb::WorkReceipt>, Status> {
+    async fn answer(
+        &self,
+        request: Request<pb::StoreAnswer>,
+    ) -> Result<Response<pb::WorkReceipt>, Status> {
         let asked = request.into_inner();
         let term = self.term().await?;
         self.serve("workers.answer", async {
             let backups = asked.backups.into_iter().map(listed).collect();
             let segments = asked.segments.into_iter().map(SegmentIndex::new).collect();
-            let warnings = asked.warnings.iter().take(NOTES_MAX).map(|text| clipped(text)).collect();
+            let warnings =
+                asked.warnings.iter().take(NOTES_MAX).map(|text| clipped(text)).collect();
             let (unwritable, same_as) = (clipped(&asked.unwritable), asked.same_as);
             let reply = Reply {
                 backups,
@@ -93,8 +103,11 @@ impl pb::workers_server::Workers for Service {
         let asked = request.into_inner();
         let term = self.term().await?;
         self.serve("workers.find_layer", async {
-            let found =
-                term.context.meta_log.read(|state| layer(state, VolumeId::new(asked.volume_id))).await?;
+            let found = term
+                .context
+                .meta_log
+                .read(|state| layer(state, VolumeId::new(asked.volume_id)))
+                .await?;
             if found.is_err() {
                 // Guests get errors for a layer that is gone, so an old copy must not say that.
                 term.context.may_decide().await?;
@@ -107,14 +120,24 @@ impl pb::workers_server::Workers for Service {
 }
 
 /// Adds the living workers as the members of their copyset, if anybody may read from them.
-pub(super) fn with_workers(context: &Context, wanted: &[u32], mut reply: pb::RoutesReply) -> pb::RoutesReply {
+pub(super) fn with_workers(
+    context: &Context,
+    wanted: &[u32],
+    mut reply: pb::RoutesReply,
+) -> pb::RoutesReply {
     let copyset = CopysetId::WORKERS.get();
-    if wanted.contains(&copyset) || context.meta_log.peek(|state| !state.task_table().pins.is_empty()) {
+    if wanted.contains(&copyset)
+        || context.meta_log.peek(|state| !state.task_table().pins.is_empty())
+    {
         let mut members = Vec::new();
         for (seat, worker) in context.worker_registry().living(Instant::now()) {
             let (id, address) = (seat.get(), worker.address.to_string());
             members.push(id);
-            reply.chunkservers.push(pb::ChunkserverAddress { id, address, store_uuid: String::new() });
+            reply.chunkservers.push(pb::ChunkserverAddress {
+                id,
+                address,
+                store_uuid: String::new(),
+            });
         }
         if wanted.is_empty() || wanted.contains(&copyset) {
             reply.routes.push(pb::Route { copyset, members, leader: 0 });
@@ -124,7 +147,8 @@ pub(super) fn with_workers(context: &Context, wanted: &[u32], mut reply: pb::Rou
 }
 
 fn layer(state: &MetaState, id: VolumeId) -> Result<pb::FindLayerReply, Refusal> {
-    let gone = || Refusal::not_found(format!("no volume reads from this backup any more: layer={id}"));
+    let gone =
+        || Refusal::not_found(format!("no volume reads from this backup any more: layer={id}"));
     let backup = state.task_table().layer(id).ok_or_else(gone)?;
     Ok(pb::FindLayerReply {
         store: Some(store(state.task_table().store(&backup.store)?)),
@@ -134,20 +158,27 @@ fn layer(state: &MetaState, id: VolumeId) -> Result<pb::FindLayerReply, Refusal>
 
 fn report(asked: pb::PollWorkRequest) -> Result<Report, Refusal> {
     let pb::Worker { id, address, version, newest_level } = asked.worker.unwrap_or_default();
-    let Some(address) = address.parse::<SocketAddr>().ok().filter(|address| !address.ip().is_unspecified())
+    let Some(address) =
+        address.parse::<SocketAddr>().ok().filter(|address| !address.ip().is_unspecified())
     else {
         return Err(Refusal::invalid(format!(
             "a worker must name an IP address and port that gateways can reach: address={:?}",
             clipped(&address)
         )));
     };
-    let stalled = |told: &pb::TaskAttempt| Some((attempt(*told).0, clipped(asked.stalls.get(&told.task)?)));
+    let stalled =
+        |told: &pb::TaskAttempt| Some((attempt(*told).0, clipped(asked.stalls.get(&told.task)?)));
     let stalls = Stalls {
         attempts: asked.running.iter().filter_map(stalled).take(NOTES_MAX).collect(),
         stores: asked.stalled_stores.iter().take(NOTES_MAX).map(|name| clipped(name)).collect(),
     };
     Ok(Report {
-        worker: Worker { id, address, version: clipped(&version), newest_level: Level::new(newest_level) },
+        worker: Worker {
+            id,
+            address,
+            version: clipped(&version),
+            newest_level: Level::new(newest_level),
+        },
         running: asked.running.into_iter().map(attempt).collect(),
         answering: asked.answering,
         stalls,
@@ -159,13 +190,21 @@ fn report(asked: pb::PollWorkRequest) -> Result<Report, Refusal> {
 fn attempt(told: pb::TaskAttempt) -> (Attempt, Progress) {
     let pb::TaskProgress { done_bytes, total_bytes, read_bytes, sent_bytes } =
         told.progress.unwrap_or_default();
-    let progress = Progress { done: done_bytes, total: total_bytes, read: read_bytes, sent: sent_bytes };
+    let progress =
+        Progress { done: done_bytes, total: total_bytes, read: read_bytes, sent: sent_bytes };
     (Attempt { task: RowId(told.task), number: told.attempt }, progress)
 }
 
 fn findings(told: pb::TaskOutcome) -> Findings {
-    let pb::TaskOutcome { base, mismatch, objects, removed_bytes, damaged_objects, hurt, archived_objects } =
-        told;
+    let pb::TaskOutcome {
+        base,
+        mismatch,
+        objects,
+        removed_bytes,
+        damaged_objects,
+        hurt,
+        archived_objects,
+    } = told;
     let hurt = hurt.iter().take(HURT_MAX).map(|id| clipped(id)).collect();
     Findings {
         base: clipped(&base),
@@ -199,7 +238,11 @@ fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
                 copysets: segment.turns().iter().map(|copyset| copyset.get()).collect(),
             });
             let layers = super::eras::layers(state, state.layers(state.volume(id)?));
-            Told::Flatten(pb::FlattenWork { volume_id: id.get(), segments: segments.collect(), layers })
+            Told::Flatten(pb::FlattenWork {
+                volume_id: id.get(),
+                segments: segments.collect(),
+                layers,
+            })
         }
         Work::Backup(backup) => Told::Backup(pb::BackupWork {
             backup: Some(address(&backup.address)),
@@ -212,7 +255,8 @@ fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
         }),
         Work::Sweep { all_clusters, .. } => {
             let cluster = if all_clusters { "" } else { state.cluster() }.to_owned();
-            let running = task_table.backups().map(|(_, backup)| backup.address.id.clone()).collect();
+            let running =
+                task_table.backups().map(|(_, backup)| backup.address.id.clone()).collect();
             Told::Sweep(pb::SweepWork {
                 filter: Some(pb::BackupAddress { cluster, ..Default::default() }),
                 running,
@@ -229,7 +273,8 @@ fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
 
 fn question((id, location, question): (u64, Location, Question)) -> pb::StoreQuestion {
     let any = pb::BackupAddress::default();
-    let pin = |backup, user| pb::BackupPin { backup: Some(address(&backup)), user, optional: false };
+    let pin =
+        |backup, user| pb::BackupPin { backup: Some(address(&backup)), user, optional: false };
     let mut others = Vec::new();
     let asked = match question {
         Question::Test(stores) => {

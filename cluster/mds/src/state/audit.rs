@@ -1,7 +1,8 @@
 //! The rows of the audit log: the last [`ENTRIES_MAX`] calls of people.
 //!
-//! Called by [`super::MetaState::apply`]. A change and its entry are one command, so no crash leaves a change without an entry. Nothing
-//! is decided by entries, so they stay in memory as they lie on disk. Must never know: what an entry means.
+//! Called by [`super::MetaState::apply`]. A change and its entry are one command, so no crash
+//! leaves a change without an entry. Nothing is decided by entries, so they stay in memory as they
+//! lie on disk. Must never know: what an entry means.
 
 use super::MetaState;
 use super::rows::Key;
@@ -103,7 +104,11 @@ impl MetaState {
         let log = &mut self.audit;
         let next = log.rows.last_key_value().map_or(1, |(last, _)| last + 1);
         let number = log.numbers.get(&entry.call).copied().unwrap_or(next);
-        log.put(number, entry, &serde_json::to_vec(entry).expect("entries hold only what JSON can write"));
+        log.put(
+            number,
+            entry,
+            &serde_json::to_vec(entry).expect("entries hold only what JSON can write"),
+        );
         self.changed.insert(Key::Audit(number));
         if log.rows.len() > ENTRIES_MAX
             && let Some((oldest, (call, _))) = log.rows.pop_first()
@@ -132,7 +137,8 @@ mod tests {
     #[test]
     fn the_format_stays() {
         let row = r#"{"call":7,"ms":9,"user":"alice","host":"b","address":"10.0.0.2","action":"a.b","details":"c=d","end":{"failed":"no"}}"#;
-        let logged = format!(r#"{{"v":6,"command":{{"audit":[{row},{{"found":{{"cluster":"x"}}}}]}}}}"#);
+        let logged =
+            format!(r#"{{"v":6,"command":{{"audit":[{row},{{"found":{{"cluster":"x"}}}}]}}}}"#);
         let command = Command::decode(logged.as_bytes()).unwrap();
         assert_eq!(command.encode(Level::SNAPSHOTS), logged.as_bytes());
         let mut state = MetaState::default();
@@ -153,7 +159,8 @@ mod tests {
         let mut state = MetaState::default();
         state.apply(&command(70, End::Unknown, None)).unwrap();
         state.apply(&command(30, End::Unknown, None)).unwrap();
-        let mut state = MetaState::from_rows(state.keys().map(|key| (key, state.row(key).unwrap()))).unwrap();
+        let mut state =
+            MetaState::from_rows(state.keys().map(|key| (key, state.row(key).unwrap()))).unwrap();
         state.apply(&command(70, End::Ok, None)).unwrap();
         assert_eq!(ends(&state), [(2, End::Unknown), (1, End::Ok)]);
     }
@@ -161,7 +168,8 @@ mod tests {
     #[test]
     fn a_full_log_loses_its_oldest_entry_and_writes_two_rows() {
         let (mut state, most) = (MetaState::default(), ENTRIES_MAX as u64);
-        (1..=most).for_each(|call| state.audit.put(call, &Entry { call, ..Entry::default() }, b"{}"));
+        (1..=most)
+            .for_each(|call| state.audit.put(call, &Entry { call, ..Entry::default() }, b"{}"));
         state.apply(&command(0, End::Ok, None)).unwrap();
         assert_eq!(state.take_changed(), [Key::Audit(1), Key::Audit(most + 1)].into());
         assert_eq!(

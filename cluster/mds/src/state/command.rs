@@ -1,16 +1,16 @@
 //! Commands: every change of the metadata, as versioned JSON in the log, and the answers to them.
 //!
-//! Written by [`crate::storage::log`], read by [`crate::storage::machine`]. Decisions that depend on time, load or chance are made before
-//! the command is logged, and are part of it, so that `apply` is deterministic (`replicas_identical`). Must never know: how the state
-//! changes.
+//! Written by [`crate::storage::log`], read by [`crate::storage::machine`]. Decisions that depend
+//! on time, load or chance are made before the command is logged, and are part of it, so that
+//! `apply` is deterministic (`replicas_identical`). Must never know: how the state changes.
 
 use crate::state::json::{block_size, id, ids, text};
 use crate::state::record::Gateway;
 use crate::state::refusal::Refusal;
 use serde::{Deserialize, Serialize};
 use spline_types::{
-    BlockSize, ChunkserverId, CopysetId, Epoch, Level, LimitChanges, OnUnavailable, ReplicaId, SegmentIndex,
-    Versions, VolumeId, VolumeLimits, VolumeName,
+    BlockSize, ChunkserverId, CopysetId, Epoch, Level, LimitChanges, OnUnavailable, ReplicaId,
+    SegmentIndex, Versions, VolumeId, VolumeLimits, VolumeName,
 };
 
 /// Versions of the encoding. Unknown versions are refused.
@@ -19,15 +19,17 @@ const VERSIONS: Versions = Versions::new(&[
     (7, Level::WORKERS),
     // Snapshots, clones, tasks, backups and schedules.
     (6, Level::SNAPSHOTS),
-    // Metadata servers form a group with common settings. Replicas move for several reasons. Metadata is recovered from chunkservers.
+    // Metadata servers form a group with common settings. Replicas move for several reasons.
+    // Metadata is recovered from chunkservers.
     (5, Level::MANAGED),
     // Volumes have limits.
     (4, Level::NAMED),
-    // Members of copysets are replicas. A chunkserver can be declared lost, and name the store that it replaces. The metadata can be
-    // restored from a backup. The cluster has a level.
+    // Members of copysets are replicas. A chunkserver can be declared lost, and name the store that
+    // it replaces. The metadata can be restored from a backup. The cluster has a level.
     (3, Level::FIRST),
-    // An opened session may resume the previous one. Chunkservers register with their election time. The command to open a session may
-    // contain the gateway's place; readers that do not know it ignore it.
+    // An opened session may resume the previous one. Chunkservers register with their election
+    // time. The command to open a session may contain the gateway's place; readers that do not know
+    // it ignore it.
     (2, Level::FIRST),
     // The first.
     (1, Level::FIRST),
@@ -37,12 +39,14 @@ const VERSIONS: Versions = Versions::new(&[
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Command {
-    /// Sets the id of a new cluster; its first command. Returns `Done`, also if the cluster has an id already.
+    /// Sets the id of a new cluster; its first command. Returns `Done`, also if the cluster has an
+    /// id already.
     Found {
         /// Random text.
         cluster: String,
     },
-    /// Writes the metadata of a new cluster in the formats of this level. Not before version 5. Returns `Done`.
+    /// Writes the metadata of a new cluster in the formats of this level. Not before version 5.
+    /// Returns `Done`.
     FoundAt {
         /// The level of the founding build.
         #[serde(with = "id")]
@@ -54,12 +58,15 @@ pub enum Command {
     Hosts(Box<crate::state::hosts::HostCommand>),
     /// Changes snapshots or clones. Not before version 6.
     Snapshots(crate::state::snapshots::SnapshotCommand),
-    /// Changes tasks, backup stores or schedules, at this time in milliseconds since 1970. Not before version 6.
+    /// Changes tasks, backup stores or schedules, at this time in milliseconds since 1970. Not
+    /// before version 6.
     #[serde(rename = "agenda")]
     TaskTable(Box<crate::state::task_table::TaskCommand>, u64),
-    /// Writes an entry of the audit log, unless the change that comes with it is refused. Not before version 6. Returns what that does.
+    /// Writes an entry of the audit log, unless the change that comes with it is refused. Not
+    /// before version 6. Returns what that does.
     Audit(Box<crate::state::audit::Entry>, Option<Box<Command>>),
-    /// All processes know the next level, so formats are written in its versions from now on. Returns `Done`.
+    /// All processes know the next level, so formats are written in its versions from now on.
+    /// Returns `Done`.
     RaiseLevel {
         /// The next level.
         #[serde(with = "id")]
@@ -67,9 +74,11 @@ pub enum Command {
         /// Also if gateways may be too old for it that have not closed their volumes.
         force: bool,
     },
-    /// How older builds put a backup into use: skips the ids that may have been assigned since it was made. Returns `Done`.
+    /// How older builds put a backup into use: skips the ids that may have been assigned since it
+    /// was made. Returns `Done`.
     Restore {
-        /// Wall clock, milliseconds since 1970. Makes the ids differ if the same backup is restored twice.
+        /// Wall clock, milliseconds since 1970. Makes the ids differ if the same backup is restored
+        /// twice.
         now_ms: u64,
     },
     /// A step that brings restored metadata up to date. Not before version 5. Returns `Done`.
@@ -147,13 +156,15 @@ pub enum Command {
         /// The volume.
         #[serde(with = "id")]
         volume: VolumeId,
-        /// The epoch on which the decision was based. Refused if it has changed since (`one_writer`).
+        /// The epoch on which the decision was based. Refused if it has changed since
+        /// (`one_writer`).
         #[serde(with = "id")]
         epoch: Epoch,
         /// The gateway that opens it.
         #[serde(flatten)]
         gateway: Gateway,
-        /// The session resumes the previous one: no other gateway had the volume in between. Not in version 1.
+        /// The session resumes the previous one: no other gateway had the volume in between. Not in
+        /// version 1.
         #[serde(default)]
         resumes: bool,
         /// Wall clock, milliseconds since 1970.
@@ -179,7 +190,8 @@ pub enum Command {
         /// The segment.
         #[serde(with = "id")]
         index: SegmentIndex,
-        /// The proposed copysets of its 64 chunks. From version 5 on there may be fewer, which take turns.
+        /// The proposed copysets of its 64 chunks. From version 5 on there may be fewer, which take
+        /// turns.
         #[serde(with = "ids")]
         copysets: Vec<CopysetId>,
     },
@@ -191,17 +203,19 @@ pub enum Command {
         address: String,
         /// Its failure zone.
         zone: String,
-        /// How long its replicas wait for the leader before they start an election, and so the lease of a leader, in milliseconds. 0 in
-        /// version 1, which does not contain it.
+        /// How long its replicas wait for the leader before they start an election, and so the
+        /// lease of a leader, in milliseconds. 0 in version 1, which does not contain it.
         #[serde(default)]
         election_max_ms: u64,
-        /// The previous uuid of its directory, if that had a damaged log. The data of that store is lost.
+        /// The previous uuid of its directory, if that had a damaged log. The data of that store is
+        /// lost.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         replaces: Option<String>,
         /// Wall clock, milliseconds since 1970.
         now_ms: u64,
     },
-    /// Adds a chunkserver that registered after the backup was made that was restored. Returns `Done`.
+    /// Adds a chunkserver that registered after the backup was made that was restored. Returns
+    /// `Done`.
     AdoptChunkserver {
         /// The id that it has.
         #[serde(with = "id")]
@@ -340,7 +354,8 @@ impl Command {
             .map_err(|error| format!("not a metadata command: error={error}"))?;
         if VERSIONS.read(version.v).is_none() {
             return Err(format!(
-                "metadata command of an unknown version, a newer binary wrote it: version={} known={VERSIONS:?}",
+                "metadata command of an unknown version, a newer binary wrote it: version={} \
+                 known={VERSIONS:?}",
                 version.v
             ));
         }

@@ -17,7 +17,8 @@ impl MetaState {
         replaces: Option<&str>,
         now_ms: u64,
     ) -> Outcome {
-        let known = self.chunkservers.values().find(|server| server.store_uuid == store_uuid).map(|s| s.id);
+        let known =
+            self.chunkservers.values().find(|server| server.store_uuid == store_uuid).map(|s| s.id);
         let id = match known {
             Some(id) if self.has_forgotten(id) => return Err(forgotten(id)),
             Some(id) => id,
@@ -28,8 +29,10 @@ impl MetaState {
             }
         };
         self.leave_address(address, id);
-        let replaced = self.chunkservers.values().find(|server| Some(server.store_uuid.as_str()) == replaces);
-        if let Some(replaced) = replaced.map(|server| server.id).filter(|replaced| *replaced != id) {
+        let replaced =
+            self.chunkservers.values().find(|server| Some(server.store_uuid.as_str()) == replaces);
+        if let Some(replaced) = replaced.map(|server| server.id).filter(|replaced| *replaced != id)
+        {
             self.lose_chunkserver(replaced)?;
         }
         let server = self.chunkservers.entry(id).or_insert_with(|| Chunkserver {
@@ -40,7 +43,8 @@ impl MetaState {
         });
         server.address = Some(address.to_owned());
         server.zone = zone.to_owned();
-        // A store that was declared lost is back with its data, so the promises of its replicas are valid again.
+        // A store that was declared lost is back with its data, so the promises of its replicas are
+        // valid again.
         server.gone = false;
         self.changed.insert(Key::Chunkserver(id));
         Ok(Answer::Chunkserver(id))
@@ -54,8 +58,10 @@ impl MetaState {
         zone: &str,
         now_ms: u64,
     ) -> Outcome {
-        let is_known =
-            self.chunkservers.values().any(|server| server.id == id || server.store_uuid == store_uuid);
+        let is_known = self
+            .chunkservers
+            .values()
+            .any(|server| server.id == id || server.store_uuid == store_uuid);
         // Only after a restore can a chunkserver have an id that this state has not assigned.
         if is_known || self.counters.history == 0 || id.get() > self.counters.last_chunkserver {
             return Err(Refusal::conflict(format!(
@@ -86,17 +92,21 @@ impl MetaState {
         Ok(Answer::Done)
     }
 
-    /// Checks that all chunkservers have the same election time; the first one decides it. A lease read is only correct if no follower
-    /// gives up the leader before the lease ends.
-    pub(super) fn one_election_time(&mut self, address: &str, election_max_ms: u64) -> Result<(), Refusal> {
+    /// Checks that all chunkservers have the same election time; the first one decides it. A lease
+    /// read is only correct if no follower gives up the leader before the lease ends.
+    pub(super) fn one_election_time(
+        &mut self,
+        address: &str,
+        election_max_ms: u64,
+    ) -> Result<(), Refusal> {
         let cluster = &mut self.counters.election_max_ms;
         if *cluster == 0 && election_max_ms != 0 {
             *cluster = election_max_ms;
             self.changed.insert(Key::Counters);
         } else if election_max_ms != 0 && election_max_ms != *cluster {
             return Err(Refusal::precondition(format!(
-                "chunkserver has another election_max_ms than the cluster, set it to the cluster's: address={address} \
-                 election_max_ms={election_max_ms} cluster={cluster}"
+                "chunkserver has another election_max_ms than the cluster, set it to the \
+                 cluster's: address={address} election_max_ms={election_max_ms} cluster={cluster}"
             )));
         }
         Ok(())
@@ -114,8 +124,8 @@ impl MetaState {
         Ok(Answer::Done)
     }
 
-    /// Removes an address from all chunkservers except `id`. That does not declare any of them lost: an address does not identify a
-    /// chunkserver, and the previous disk may return.
+    /// Removes an address from all chunkservers except `id`. That does not declare any of them
+    /// lost: an address does not identify a chunkserver, and the previous disk may return.
     fn leave_address(&mut self, address: &str, id: ChunkserverId) {
         self.places.version += 1;
         for server in self.chunkservers.values_mut() {
@@ -128,7 +138,10 @@ impl MetaState {
 
     pub(super) fn add_copysets(&mut self, existing: usize, copysets: &[Members]) -> Outcome {
         if self.copysets.len() != existing {
-            return Err(Refusal::conflict(format!("copysets exist already: count={}", self.copysets.len())));
+            return Err(Refusal::conflict(format!(
+                "copysets exist already: count={}",
+                self.copysets.len()
+            )));
         }
         for member in copysets.iter().flat_map(|members| &members.0) {
             if self.chunkserver(*member).is_none() {
@@ -166,7 +179,8 @@ impl MetaState {
         let Some(mut copyset) = self.copysets.get(&id).cloned() else {
             return Err(Refusal::not_found(format!("no such copyset: copyset={id}")));
         };
-        let leaves = copyset.replicas.iter().copied().find(|replica| replica.chunkserver() == remove);
+        let leaves =
+            copyset.replicas.iter().copied().find(|replica| replica.chunkserver() == remove);
         let fits = copyset.led
             && copyset.change().is_none()
             && leaves.is_some()
@@ -174,11 +188,13 @@ impl MetaState {
             && newcomer_usable;
         let Some(leaves) = leaves.filter(|_| fits) else {
             return Err(Refusal::conflict(format!(
-                "the replacement does not fit the copyset any more: copyset={id} add={add} remove={remove}"
+                "the replacement does not fit the copyset any more: copyset={id} add={add} \
+                 remove={remove}"
             )));
         };
         copyset.last_number += 1;
-        copyset.replacing = Some(Replacing { add: ReplicaId::new(add, copyset.last_number), remove: leaves });
+        copyset.replacing =
+            Some(Replacing { add: ReplicaId::new(add, copyset.last_number), remove: leaves });
         self.put_copyset(id, copyset);
         Ok(Answer::Done)
     }
@@ -212,7 +228,8 @@ impl Copyset {
         self.clone().take(report)
     }
 
-    /// The chunkservers of the members, each once. While a replica is replaced on the same chunkserver, there are two on it.
+    /// The chunkservers of the members, each once. While a replica is replaced on the same
+    /// chunkserver, there are two on it.
     pub fn servers(&self) -> Vec<ChunkserverId> {
         let mut servers: Vec<ChunkserverId> = Vec::with_capacity(self.replicas.len());
         for server in self.replicas.iter().map(|replica| replica.chunkserver()) {
@@ -223,16 +240,16 @@ impl Copyset {
         servers
     }
 
-    /// All replicas that should exist now: the members, and those that are being added. A replica that is being removed stays a member
-    /// until a leader reports otherwise.
+    /// All replicas that should exist now: the members, and those that are being added. A replica
+    /// that is being removed stays a member until a leader reports otherwise.
     pub fn holders(&self) -> impl Iterator<Item = ReplicaId> {
         let added = self.changing.iter().flat_map(|change| change.add.iter().copied());
         let newcomers = added.chain(self.replacing.map(|replacing| replacing.add));
         self.replicas.iter().copied().chain(newcomers.filter(|add| !self.replicas.contains(add)))
     }
 
-    /// Whether a replica was a member and has been removed for good; its id is never used again. `learners` are those that the copyset's
-    /// leader has reported.
+    /// Whether a replica was a member and has been removed for good; its id is never used again.
+    /// `learners` are those that the copyset's leader has reported.
     pub fn has_removed(&self, replica: ReplicaId, learners: &[ReplicaId]) -> bool {
         let was_made = self.led && replica.number() <= self.last_number;
         was_made && !self.holders().any(|holder| holder == replica) && !learners.contains(&replica)

@@ -1,7 +1,8 @@
-//! The register of hosts: their certificates and tokens, the authorities, and who may speak plain text. It is one row, and has no secret.
+//! The register of hosts: their certificates and tokens, the authorities, and who may speak plain
+//! text. It is one row, and has no secret.
 //!
-//! Each change has the next revision, and the policy is a function of the register alone. `command` has the changes, `restored` what
-//! follows a restore.
+//! Each change has the next revision, and the policy is a function of the register alone. `command`
+//! has the changes, `restored` what follows a restore.
 
 mod command;
 mod restored;
@@ -12,13 +13,17 @@ pub use restored::{Later, Restored};
 use super::MetaState;
 use crate::state::refusal::Refusal;
 use serde::{Deserialize, Serialize};
-use spline_trust::{Certificate, Fingerprint, Generation, HostName, Network, PublicKey, Role, SecretHash};
+use spline_trust::{
+    Certificate, Fingerprint, Generation, HostName, Network, PublicKey, Role, SecretHash,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-/// Most hosts, removed ones included. Each change writes the whole register, about 500 bytes for a host.
+/// Most hosts, removed ones included. Each change writes the whole register, about 500 bytes for a
+/// host.
 pub const HOSTS_MAX: usize = 4096;
-/// Most addresses that are kept of one host. A process has two: where it listens, and where it calls from.
+/// Most addresses that are kept of one host. A process has two: where it listens, and where it
+/// calls from.
 pub const ADDRESSES_MAX: usize = 8;
 /// A key is renewed at this age: 30 days.
 const KEY_LIFE_MS: u64 = 30 * 24 * 3600 * 1000;
@@ -45,7 +50,8 @@ pub struct Register {
     pub owners: BTreeMap<u32, HostName>,
     /// Generations up to this one may have been issued to hosts that a restore has forgotten.
     pub floor: u64,
-    /// Set from a restore until the next replacement: there may be good certificates of which the register knows nothing.
+    /// Set from a restore until the next replacement: there may be good certificates of which the
+    /// register knows nothing.
     pub restored: Option<Restored>,
     /// `worker` is a role of its own, which `gateway` no longer includes. Not before version 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -222,10 +228,12 @@ impl Register {
         self.joined().flat_map(|(_, row)| &row.addresses).copied().collect()
     }
 
-    /// Whether a host is to get a new key. That includes one whose renewed certificate is not in use, because a thief may have it.
+    /// Whether a host is to get a new key. That includes one whose renewed certificate is not in
+    /// use, because a thief may have it.
     pub fn is_due(&self, row: &HostRow, now_ms: u64) -> bool {
         row.current.as_ref().is_some_and(|Issued { signing, .. }| {
-            let is_replaced = self.phase() == Some(Phase::Renewing) && Some(signing.issuer) != self.newest();
+            let is_replaced =
+                self.phase() == Some(Phase::Renewing) && Some(signing.issuer) != self.newest();
             // A time in the future comes from a wrong clock, and must not put the renewal off.
             row.is_ordered
                 || row.offered.is_some()
@@ -234,10 +242,13 @@ impl Register {
         })
     }
 
-    /// The host that has joined with the token of this hash and this key, and has no newer certificate.
+    /// The host that has joined with the token of this hash and this key, and has no newer
+    /// certificate.
     pub fn joined_with(&self, hash: SecretHash, key: &PublicKey) -> Option<&HostName> {
         let has = |row: &HostRow| {
-            row.invitation.as_ref().is_some_and(|invitation| invitation.hash == hash && invitation.is_used)
+            row.invitation
+                .as_ref()
+                .is_some_and(|invitation| invitation.hash == hash && invitation.is_used)
                 && row.current.as_ref().is_some_and(|current| current.is_for(key))
         };
         self.hosts.iter().find_map(|(name, row)| has(row).then_some(name))
@@ -258,15 +269,16 @@ impl Register {
         });
         let Some((name, row, invitation)) = found else {
             return Err(Refusal::denied(
-                "the token is unknown to this cluster, or was withdrawn: get a new one with spline host add",
+                "the token is unknown to this cluster, or was withdrawn: get a new one with \
+                 spline host add",
             ));
         };
         if invitation.is_used
             && row.current.as_ref().is_none_or(|current| current.signing.key.as_ref() != key)
         {
             return Err(Refusal::denied(format!(
-                "the token was used already: get a new one with spline host add {name}; if somebody else has used it, first run \
-                 spline host rm {name}"
+                "the token was used already: get a new one with spline host add {name}; if \
+                 somebody else has used it, first run spline host rm {name}"
             )));
         }
         match now_ms < invitation.expires_ms {

@@ -1,4 +1,5 @@
-//! How ids and names are written in JSON. `spline_types` does not define a serialisation, so this module does it for commands and tables.
+//! How ids and names are written in JSON. `spline_types` does not define a serialisation, so this
+//! module does it for commands and tables.
 //!
 //! Called by serde's derives (`#[serde(with = "…")]`). Must never know: what is written.
 
@@ -82,7 +83,10 @@ pub(crate) mod text {
     use std::fmt::Display;
     use std::str::FromStr;
 
-    pub(crate) fn serialize<T: Display, S: Serializer>(value: &T, to: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<T: Display, S: Serializer>(
+        value: &T,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
         to.collect_str(value)
     }
 
@@ -100,14 +104,19 @@ pub(crate) mod optional_text {
     use super::*;
     use std::str::FromStr;
 
-    pub(crate) fn serialize<T: ToString, S: Serializer>(value: &Option<T>, to: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<T: ToString, S: Serializer>(
+        value: &Option<T>,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
         value.as_ref().map(T::to_string).serialize(to)
     }
 
     pub(crate) fn deserialize<'a, T: FromStr<Err = String>, D: Deserializer<'a>>(
         from: D,
     ) -> Result<Option<T>, D::Error> {
-        Option::<String>::deserialize(from)?.map(|text| text.parse().map_err(D::Error::custom)).transpose()
+        Option::<String>::deserialize(from)?
+            .map(|text| text.parse().map_err(D::Error::custom))
+            .transpose()
     }
 }
 
@@ -122,8 +131,9 @@ pub(crate) mod block_size {
 
     pub(crate) fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<BlockSize, D::Error> {
         let bytes = u32::deserialize(from)?;
-        BlockSize::from_bytes(bytes)
-            .ok_or_else(|| D::Error::custom(format!("not a block size: value={bytes}; use 512 or 4096")))
+        BlockSize::from_bytes(bytes).ok_or_else(|| {
+            D::Error::custom(format!("not a block size: value={bytes}; use 512 or 4096"))
+        })
     }
 }
 

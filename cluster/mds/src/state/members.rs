@@ -1,4 +1,5 @@
-//! The metadata servers and their common settings: their rows, and the commands that change them. Raft keeps who votes.
+//! The metadata servers and their common settings: their rows, and the commands that change them.
+//! Raft keeps who votes.
 
 use super::MetaState;
 use super::rows::Key;
@@ -10,7 +11,8 @@ use std::net::SocketAddr;
 
 /// Most metadata servers: five that vote, and replacements for three of them.
 pub const MEMBERS_MAX: usize = 8;
-/// How long servers are looked for that a restore has replaced. Their addresses may get another use.
+/// How long servers are looked for that a restore has replaced. Their addresses may get another
+/// use.
 const FORMER_FOR_MS: u64 = 7 * 24 * 3600 * 1000;
 
 /// The id of a metadata server.
@@ -57,7 +59,9 @@ impl Roster {
 
     /// Whether a server has this address.
     pub fn is_at(&self, address: std::net::IpAddr) -> bool {
-        self.servers.values().any(|member| member.address.ip().to_canonical() == address.to_canonical())
+        self.servers
+            .values()
+            .any(|member| member.address.ip().to_canonical() == address.to_canonical())
     }
 
     /// The server with this directory.
@@ -98,8 +102,8 @@ impl MetaState {
         &self.counters.settings
     }
 
-    /// Where the servers were that a restore has replaced. Some may only have been cut off, and must be told to end. None once the restore
-    /// is a week old.
+    /// Where the servers were that a restore has replaced. Some may only have been cut off, and
+    /// must be told to end. None once the restore is a week old.
     pub fn former_members(&self, now_ms: u64) -> &[SocketAddr] {
         // The history is the time of the restore.
         let is_recent = now_ms.saturating_sub(self.history()) < FORMER_FOR_MS;
@@ -110,7 +114,8 @@ impl MetaState {
     pub fn forget_members(&mut self) {
         let roster = std::mem::take(&mut self.counters.members);
         if !roster.is_empty() {
-            self.counters.former_members = roster.servers.values().map(|member| member.address).collect();
+            self.counters.former_members =
+                roster.servers.values().map(|member| member.address).collect();
         }
         self.changed.insert(Key::Counters);
     }
@@ -126,9 +131,10 @@ impl MetaState {
             }
             MemberCommand::Join(store, address) => {
                 roster.last.0 += 1;
-                roster
-                    .servers
-                    .insert(roster.last, Member { store: store.clone(), address: *address, leaving: false });
+                roster.servers.insert(
+                    roster.last,
+                    Member { store: store.clone(), address: *address, leaving: false },
+                );
             }
             MemberCommand::Move(id, address) => {
                 roster.servers.entry(*id).and_modify(|member| member.address = *address);
@@ -179,7 +185,10 @@ mod tests {
             r#""3":{"store":"c","address":"127.0.0.1:3","leaving":false}}},"settings":{"lease":"5s"}"#
         );
         assert!(String::from_utf8_lossy(&row).contains(golden));
-        assert_eq!(MetaState::from_rows([(Key::Counters, row)]).expect("reads").members(), state.members());
+        assert_eq!(
+            MetaState::from_rows([(Key::Counters, row)]).expect("reads").members(),
+            state.members()
+        );
         assert_eq!(
             [0, 1, 2, 3, 4].map(|id| state.members().has_removed(MemberId(id))),
             [false, false, true, false, false]

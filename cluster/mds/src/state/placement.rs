@@ -1,7 +1,9 @@
-//! Decides where replicas and chunks are stored: which chunkservers form a copyset, and which copysets hold the chunks of a segment.
+//! Decides where replicas and chunks are stored: which chunkservers form a copyset, and which
+//! copysets hold the chunks of a segment.
 //!
-//! Called by [`crate::ops::chunkservers`] and [`crate::scheduler`] (to create copysets) and by [`crate::ops::session`] (for each segment).
-//! Has no side effects: callers pass the source of random numbers. Must never know: the state, the log, the network.
+//! Called by [`crate::ops::chunkservers`] and [`crate::scheduler`] (to create copysets) and by
+//! [`crate::ops::session`] (for each segment). Has no side effects: callers pass the source of
+//! random numbers. Must never know: the state, the log, the network.
 
 use rand::{Rng, RngExt};
 use spline_types::{ChunkserverId, CopysetId};
@@ -15,7 +17,8 @@ pub struct Site {
     pub id: ChunkserverId,
     /// Its failure zone. The replicas of a copyset are in different zones.
     pub zone: String,
-    /// Its host. The replicas of a copyset are on different hosts, if there are enough. That comes before the zones.
+    /// Its host. The replicas of a copyset are on different hosts, if there are enough. That comes
+    /// before the zones.
     pub host: String,
 }
 
@@ -31,21 +34,27 @@ pub struct Shape {
     pub copysets: usize,
     /// Members of each copyset.
     pub replicas: usize,
-    /// Most other chunkservers with which one chunkserver shares copysets. Exceeded only for a chunkserver that would otherwise get no
-    /// replicas.
+    /// Most other chunkservers with which one chunkserver shares copysets. Exceeded only for a
+    /// chunkserver that would otherwise get no replicas.
     pub scatter_width: usize,
 }
 
-/// Chooses the members of all copysets: in different zones and on different hosts, evenly distributed, and with limited scatter width. The
-/// first members are evenly distributed too, because they bootstrap their groups and lead them at first.
+/// Chooses the members of all copysets: in different zones and on different hosts, evenly
+/// distributed, and with limited scatter width. The first members are evenly distributed too,
+/// because they bootstrap their groups and lead them at first.
 ///
 /// Returns `None` if there are fewer zones than replicas.
-pub fn plan_copysets(sites: &[Site], shape: Shape, random: &mut impl Rng) -> Option<Vec<Vec<ChunkserverId>>> {
+pub fn plan_copysets(
+    sites: &[Site],
+    shape: Shape,
+    random: &mut impl Rng,
+) -> Option<Vec<Vec<ChunkserverId>>> {
     plan_more_copysets(sites, &vec![1; sites.len()], [], shape, random)
 }
 
-/// Like [`plan_copysets`], beside `existing` copysets, and in proportion to the weight of each site. What a chunkserver holds already only
-/// counts for its scatter width: new data goes to the new copysets, and must not crowd on the new disks.
+/// Like [`plan_copysets`], beside `existing` copysets, and in proportion to the weight of each
+/// site. What a chunkserver holds already only counts for its scatter width: new data goes to the
+/// new copysets, and must not crowd on the new disks.
 pub fn plan_more_copysets<'a>(
     sites: &[Site],
     weights: &[usize],
@@ -58,7 +67,8 @@ pub fn plan_more_copysets<'a>(
         return None;
     }
     let mut plan = Plan::new(sites, weights, shape, random);
-    let numbers: BTreeMap<ChunkserverId, usize> = sites.iter().map(|site| site.id).zip(0..).collect();
+    let numbers: BTreeMap<ChunkserverId, usize> =
+        sites.iter().map(|site| site.id).zip(0..).collect();
     for members in existing {
         plan.pair(members.iter().filter_map(|id| numbers.get(id).copied()).collect());
     }
@@ -67,10 +77,16 @@ pub fn plan_more_copysets<'a>(
     }
     let mut copysets = plan.copysets;
     spread_first_members(&mut copysets, sites.len());
-    Some(copysets.into_iter().map(|members| members.into_iter().map(|at| sites[at].id).collect()).collect())
+    Some(
+        copysets
+            .into_iter()
+            .map(|members| members.into_iter().map(|at| sites[at].id).collect())
+            .collect(),
+    )
 }
 
-/// The load of a replica on a site of weight 1. Large, so that little is lost when it is divided by a weight.
+/// The load of a replica on a site of weight 1. Large, so that little is lost when it is divided by
+/// a weight.
 const REPLICA_LOAD: usize = 1 << 16;
 
 /// The plan under construction. Chunkservers are numbered by their index in `sites`.
@@ -128,7 +144,8 @@ impl<'a> Plan<'a> {
             self.partners[*at].extend(members.iter().filter(|other| *other != at));
         }
         let is_apart = |at: usize| {
-            !self.shares_zone(members[at], &members[..at]) && !self.shares_host(members[at], &members[..at])
+            !self.shares_zone(members[at], &members[..at])
+                && !self.shares_host(members[at], &members[..at])
         };
         if members.len() == self.shape.replicas && (1..members.len()).all(is_apart) {
             members.sort_unstable();
@@ -144,8 +161,9 @@ impl<'a> Plan<'a> {
         self.by_host && others.iter().any(|other| self.sites[*other].host == self.sites[at].host)
     }
 
-    /// Completes a group around `first`: repeatedly adds the least loaded chunkserver of an unused host and zone. With `bounded`, respects
-    /// the scatter width. Without it, takes a used zone if the unused hosts have no other.
+    /// Completes a group around `first`: repeatedly adds the least loaded chunkserver of an unused
+    /// host and zone. With `bounded`, respects the scatter width. Without it, takes a used zone if
+    /// the unused hosts have no other.
     fn complete(&self, first: usize, bounded: bool) -> Option<Vec<usize>> {
         let mut members = vec![first];
         while members.len() < self.shape.replicas {
@@ -154,15 +172,18 @@ impl<'a> Plan<'a> {
                     && (!self.shares_zone(*at, &members) || (self.by_host && !bounded))
                     && (!bounded || members.iter().all(|member| self.may_pair(*member, *at)))
             };
-            let rank =
-                |at: &usize| (!bounded && self.shares_zone(*at, &members), self.load[*at], self.tie[*at]);
+            let rank = |at: &usize| {
+                (!bounded && self.shares_zone(*at, &members), self.load[*at], self.tie[*at])
+            };
             let next = (0..self.sites.len()).filter(fits).min_by_key(rank)?;
             members.push(next);
         }
         // A new chunkserver adds up to `replicas - 1` partners at once, so count them together.
         let within = |at: &usize| {
-            let new =
-                members.iter().filter(|other| *other != at && !self.partners[*at].contains(other)).count();
+            let new = members
+                .iter()
+                .filter(|other| *other != at && !self.partners[*at].contains(other))
+                .count();
             new == 0 || self.partners[*at].len() + new <= self.shape.scatter_width
         };
         (!bounded || members.iter().all(within)).then_some(members)
@@ -170,7 +191,8 @@ impl<'a> Plan<'a> {
 
     fn may_pair(&self, a: usize, b: usize) -> bool {
         let width = self.shape.scatter_width;
-        self.partners[a].contains(&b) || (self.partners[a].len() < width && self.partners[b].len() < width)
+        self.partners[a].contains(&b)
+            || (self.partners[a].len() < width && self.partners[b].len() < width)
     }
 
     /// The existing group with `first` whose members have the least load.
@@ -180,7 +202,8 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Rotates the members of each copyset, so that the one comes first that has been first least often.
+/// Rotates the members of each copyset, so that the one comes first that has been first least
+/// often.
 fn spread_first_members(copysets: &mut [Vec<usize>], sites: usize) {
     let mut firsts = vec![0usize; sites];
     for members in copysets {
@@ -190,8 +213,8 @@ fn spread_first_members(copysets: &mut [Vec<usize>], sites: usize) {
     }
 }
 
-/// Number of copysets that hold a segment. Few, because raft works per group and round, and writes to one busy region then share rounds.
-/// More than one, so that a busy region has several leaders.
+/// Number of copysets that hold a segment. Few, because raft works per group and round, and writes
+/// to one busy region then share rounds. More than one, so that a busy region has several leaders.
 pub const SEGMENT_COPYSETS: usize = 3;
 
 /// A copyset that may get new chunks.
@@ -201,14 +224,16 @@ pub struct Slot {
     pub copyset: CopysetId,
     /// Its leader, if known.
     pub leader: Option<ChunkserverId>,
-    /// Its share of new chunks compared with other copysets, for example the free bytes of its fullest member. Not 0.
+    /// Its share of new chunks compared with other copysets, for example the free bytes of its
+    /// fullest member. Not 0.
     pub weight: u64,
     /// Number of chunks that it holds already.
     pub chunks: u64,
 }
 
 impl Slot {
-    /// Compares how full two copysets are in relation to their weights, after `more` chunks are added to each.
+    /// Compares how full two copysets are in relation to their weights, after `more` chunks are
+    /// added to each.
     fn cmp_fill(&self, other: &Slot, more: [u64; 2]) -> Ordering {
         let left = u128::from(self.chunks + more[0]) * u128::from(other.weight.max(1));
         let right = u128::from(other.chunks + more[1]) * u128::from(self.weight.max(1));
@@ -216,28 +241,34 @@ impl Slot {
     }
 }
 
-/// Chooses the copysets of the `count` new chunks of a segment, in order. Takes [`SEGMENT_COPYSETS`] copysets with the fewest chunks for
-/// their weight, and prefers different leaders among those that are nearly as empty. Each gets the same share of the segment, because a
-/// busy region needs all its leaders. Over many segments, copysets fill in proportion to their weights, as far as equal shares allow.
-/// Neighbouring chunks are in different copysets.
+/// Chooses the copysets of the `count` new chunks of a segment, in order. Takes
+/// [`SEGMENT_COPYSETS`] copysets with the fewest chunks for their weight, and prefers different
+/// leaders among those that are nearly as empty. Each gets the same share of the segment, because a
+/// busy region needs all its leaders. Over many segments, copysets fill in proportion to their
+/// weights, as far as equal shares allow. Neighbouring chunks are in different copysets.
 ///
 /// Returns `None` if there are no slots.
 pub fn place_chunks(slots: &[Slot], count: usize, random: &mut impl Rng) -> Option<Vec<CopysetId>> {
     let share = count.div_ceil(SEGMENT_COPYSETS) as u64;
     let chosen = choose(slots, share, random);
-    (!chosen.is_empty()).then(|| chosen.iter().cycle().take(count).map(|slot| slot.copyset).collect())
+    (!chosen.is_empty())
+        .then(|| chosen.iter().cycle().take(count).map(|slot| slot.copyset).collect())
 }
 
-/// A copyset counts as nearly as empty if it is not fuller than the emptiest one with a `share` of the segment.
+/// A copyset counts as nearly as empty if it is not fuller than the emptiest one with a `share` of
+/// the segment.
 fn choose(slots: &[Slot], share: u64, random: &mut impl Rng) -> Vec<Slot> {
-    // Equal candidates are ordered at random, so that two small volumes do not start with the same copysets.
+    // Equal candidates are ordered at random, so that two small volumes do not start with the same
+    // copysets.
     let mut left: Vec<(Slot, u32)> = slots.iter().map(|slot| (*slot, random.random())).collect();
     left.sort_by(|(a, tie_a), (b, tie_b)| a.cmp_fill(b, [1, 1]).then(tie_a.cmp(tie_b)));
     let mut chosen: Vec<Slot> = Vec::with_capacity(SEGMENT_COPYSETS);
     while chosen.len() < SEGMENT_COPYSETS && !left.is_empty() {
         let emptiest = left[0].0;
-        let near = left.partition_point(|(slot, _)| slot.cmp_fill(&emptiest, [1, 1 + share]).is_le());
-        let is_new = |(slot, _): &(Slot, u32)| chosen.iter().all(|other| other.leader != slot.leader);
+        let near =
+            left.partition_point(|(slot, _)| slot.cmp_fill(&emptiest, [1, 1 + share]).is_le());
+        let is_new =
+            |(slot, _): &(Slot, u32)| chosen.iter().all(|other| other.leader != slot.leader);
         let at = left[..near].iter().position(is_new).unwrap_or(0);
         chosen.push(left.remove(at).0);
     }

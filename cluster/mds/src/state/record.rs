@@ -1,13 +1,14 @@
 //! The rows of the state: volumes, chunkservers, copysets and deletions.
 //!
-//! Called by [`crate::state`], and read by all code that uses the state. Their JSON form is the format of the tables, see
-//! [`crate::storage::tables::FORMATS`].
+//! Called by [`crate::state`], and read by all code that uses the state. Their JSON form is the
+//! format of the tables, see [`crate::storage::tables::FORMATS`].
 
 pub use super::segment::Segment;
 use crate::state::json::{block_size, id, ids, text};
 use serde::{Deserialize, Serialize};
 use spline_types::{
-    BlockSize, ChunkserverId, Epoch, Level, OnUnavailable, ReplicaId, VolumeId, VolumeLimits, VolumeName,
+    BlockSize, ChunkserverId, Epoch, Level, OnUnavailable, ReplicaId, VolumeId, VolumeLimits,
+    VolumeName,
 };
 use std::collections::BTreeMap;
 
@@ -20,8 +21,9 @@ pub struct Counters {
     pub last_volume: u64,
     /// The last assigned chunkserver id. Ids are never reused.
     pub last_chunkserver: u32,
-    /// The highest epoch of any volume, including deleted ones. The epochs of a new volume start above it, so that a session of another
-    /// volume with the same name is not mistaken for one of its own (`no_late_duplicate`).
+    /// The highest epoch of any volume, including deleted ones. The epochs of a new volume start
+    /// above it, so that a session of another volume with the same name is not mistaken for one of
+    /// its own (`no_late_duplicate`).
     #[serde(default)]
     pub last_epoch: u64,
     /// The common `election_max_ms` of all chunkservers; 0 before the first one has registered.
@@ -39,7 +41,8 @@ pub struct Counters {
     /// 0 before the first restore from a backup. Grows with each restore.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub history: u64,
-    /// New sessions get higher epochs than this. Other volumes may have had any lower epoch between the backup and its restore.
+    /// New sessions get higher epochs than this. Other volumes may have had any lower epoch between
+    /// the backup and its restore.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch_floor: u64,
     /// The last restore. Not before format 5.
@@ -51,7 +54,8 @@ pub struct Counters {
     /// The cluster's level.
     #[serde(default, with = "id", skip_serializing_if = "is_first")]
     pub level: Level,
-    /// The level of the build that founded the cluster, from format 5 on. See [`super::MetaState::format_level`].
+    /// The level of the build that founded the cluster, from format 5 on. See
+    /// [`super::MetaState::format_level`].
     #[serde(default, with = "id", skip_serializing_if = "is_first")]
     pub founded_at: Level,
 }
@@ -86,7 +90,8 @@ pub struct Volume {
     pub limits: VolumeLimits,
     /// When it was created. Wall clock, milliseconds since 1970.
     pub created_ms: u64,
-    /// Epoch of the newest session, open or closed. Before the first session, an epoch that no session has.
+    /// Epoch of the newest session, open or closed. Before the first session, an epoch that no
+    /// session has.
     #[serde(with = "id")]
     pub epoch: Epoch,
     /// The newest session, unless it was closed. Its lease may have expired.
@@ -120,7 +125,8 @@ pub struct Gateway {
     /// Its id.
     #[serde(rename = "gateway")]
     pub id: String,
-    /// Identifies its host; `None` for older builds. Hosts that were copied from one image may have gateways with the same id.
+    /// Identifies its host; `None` for older builds. Hosts that were copied from one image may have
+    /// gateways with the same id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub place: Option<String>,
     /// The newest level that its build knows.
@@ -129,7 +135,8 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Whether both are the same gateway, which may have restarted. Without a place, only the ids are compared.
+    /// Whether both are the same gateway, which may have restarted. Without a place, only the ids
+    /// are compared.
     pub fn is(&self, other: &Self) -> bool {
         let places = self.place.as_ref().zip(other.place.as_ref());
         self.id == other.id && places.is_none_or(|(own, others)| own == others)
@@ -143,8 +150,9 @@ impl From<&str> for Gateway {
     }
 }
 
-/// Consecutive sessions without one of another gateway in between. Each was opened by the gateway of the previous one, or resumed it.
-/// Unanswered requests to any of these sessions may be sent again (`no_late_duplicate`).
+/// Consecutive sessions without one of another gateway in between. Each was opened by the gateway
+/// of the previous one, or resumed it. Unanswered requests to any of these sessions may be sent
+/// again (`no_late_duplicate`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
     /// The gateway of the newest session.
@@ -177,14 +185,16 @@ pub struct Chunkserver {
     pub address: Option<String>,
     /// Its failure zone.
     pub zone: String,
-    /// Its data counts as lost, because an operator said so or its log was damaged. If the store returns after all, it is accepted again.
+    /// Its data counts as lost, because an operator said so or its log was damaged. If the store
+    /// returns after all, it is accepted again.
     pub gone: bool,
     /// When it first registered; wall clock, milliseconds since 1970.
     pub registered_ms: u64,
     /// Its replicas are moved away. This field and the following ones are not set before format 5.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub draining: bool,
-    /// Until then it leads nothing, and is not rebuilt if it is silent. Wall clock; 0: no maintenance.
+    /// Until then it leads nothing, and is not rebuilt if it is silent. Wall clock; 0: no
+    /// maintenance.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub maintained_until_ms: u64,
     /// When it was last heard, if it is down. Wall clock; 0: it is up.
@@ -193,7 +203,8 @@ pub struct Chunkserver {
     /// It had no room for another chunk when it last reported.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub full: bool,
-    /// An operator has removed it. The row only stays so that the store is refused if it calls again.
+    /// An operator has removed it. The row only stays so that the store is refused if it calls
+    /// again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub forgotten: bool,
 }
@@ -201,10 +212,12 @@ pub struct Chunkserver {
 /// A copyset.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copyset {
-    /// The raft voters that a leader reported last, or the initial ones. The first of these bootstraps the group.
+    /// The raft voters that a leader reported last, or the initial ones. The first of these
+    /// bootstraps the group.
     #[serde(with = "ids", rename = "members")]
     pub replicas: Vec<ReplicaId>,
-    /// The highest number of its replicas. Missing in formats 1 and 2, where all replicas have number 0.
+    /// The highest number of its replicas. Missing in formats 1 and 2, where all replicas have
+    /// number 0.
     #[serde(default)]
     pub last_number: u32,
     /// A leader has reported, so the group exists and must never be bootstrapped again.
@@ -213,12 +226,14 @@ pub struct Copyset {
     pub term: u64,
     /// Applied index of that report.
     pub index: u64,
-    /// The replacement in progress. Stored here so that a restarted metadata server still assigns the new replica.
+    /// The replacement in progress. Stored here so that a restarted metadata server still assigns
+    /// the new replica.
     pub replacing: Option<Replacing>,
     /// Takes the place of `replacing` from format 5 on. [`Copyset::change`] reads both.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub changing: Option<super::replicas::Change>,
-    /// Number of chunks, including deleted ones that are not removed yet. Not stored, but counted when the state is loaded.
+    /// Number of chunks, including deleted ones that are not removed yet. Not stored, but counted
+    /// when the state is loaded.
     #[serde(skip)]
     pub chunks: u64,
 }

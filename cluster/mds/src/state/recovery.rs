@@ -1,8 +1,9 @@
 //! Brings restored rows up to date with what chunkservers and gateways know.
 //!
-//! A segment never moves, so everything that anybody knows about it can be merged, in any order. Copysets know the chunks with data.
-//! The gateway of the newest session also knows where the others belong; without it they may go anywhere.
-//! `eras` does the same for snapshots, `layers` for clones.
+//! A segment never moves, so everything that anybody knows about it can be merged, in any order.
+//! Copysets know the chunks with data. The gateway of the newest session also knows where the
+//! others belong; without it they may go anywhere. `eras` does the same for snapshots, `layers` for
+//! clones.
 
 mod eras;
 mod layers;
@@ -17,21 +18,26 @@ use crate::state::placement::SEGMENT_COPYSETS;
 use crate::state::refusal::Refusal;
 use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES, SEGMENT_CHUNKS};
 use spline_types::{
-    BlockSize, ChunkserverId, CopysetId, Epoch, Level, OnUnavailable, SegmentIndex, VolumeId, VolumeLimits,
-    VolumeName,
+    BlockSize, ChunkserverId, CopysetId, Epoch, Level, OnUnavailable, SegmentIndex, VolumeId,
+    VolumeLimits, VolumeName,
 };
-pub use step::{Claim, Covers, Found, Group, Past, Restored, Rollback, Step, Testimony, ToldLayer, Writer};
+pub use step::{
+    Claim, Covers, Found, Group, Past, Restored, Rollback, Step, Testimony, ToldLayer, Writer,
+};
 
 impl MetaState {
-    /// Turns a backup into the first state of a new history. It has a log of its own, so this is no command.
+    /// Turns a backup into the first state of a new history. It has a log of its own, so this is no
+    /// command.
     pub fn begin_recovery(&mut self, now_ms: u64) {
         let unfinished = self.counters.restored.take().filter(|restored| restored.recovering);
-        let last_volume = unfinished.map_or(self.counters.last_volume, |restored| restored.last_volume);
-        self.counters.restored = Some(Restored { recovering: true, last_volume, ..Restored::default() });
+        let last_volume =
+            unfinished.map_or(self.counters.last_volume, |restored| restored.last_volume);
+        self.counters.restored =
+            Some(Restored { recovering: true, last_volume, ..Restored::default() });
         self.counters.founded_at = self.counters.founded_at.max(Level::MANAGED);
         for volume in self.volumes.values_mut() {
-            let is_unheard =
-                volume.writer == Some(Writer::Unheard) && volume.epoch.get() <= self.counters.epoch_floor;
+            let is_unheard = volume.writer == Some(Writer::Unheard)
+                && volume.epoch.get() <= self.counters.epoch_floor;
             volume.writer = (is_unheard || volume.session.is_some()).then_some(Writer::Unheard);
         }
         // An import may have ended since.
@@ -39,10 +45,12 @@ impl MetaState {
             self.change_volume(id, |volume| volume.lineage.provisional = false);
         }
         self.restore(now_ms);
-        // The log starts anew, so two restores of one backup must differ in their history, even within a minute.
+        // The log starts anew, so two restores of one backup must differ in their history, even
+        // within a minute.
         self.counters.history = self.counters.history.max(now_ms);
         // The rows of the task table must count as old even if the clock was set back.
-        self.counters.history = self.counters.history.max(self.task_table.last().0.div_ceil(IDS_PER_MS));
+        self.counters.history =
+            self.counters.history.max(self.task_table.last().0.div_ceil(IDS_PER_MS));
         for copyset in self.copysets.values_mut() {
             (copyset.replacing, copyset.changing) = (None, None);
         }
@@ -70,15 +78,17 @@ impl MetaState {
         match self.is_recovering() {
             false => Ok(()),
             true => Err(Refusal::unavailable(
-                "the metadata was restored and is being brought up to date, try again; spline cluster status tells what it waits for",
+                "the metadata was restored and is being brought up to date, try again; spline \
+                 cluster status tells what it waits for",
             )),
         }
     }
 
     /// Whether a volume was not opened since the last restore.
     pub fn predates_restore(&self, volume: &Volume) -> bool {
-        self.restored()
-            .is_some_and(|restored| restored.recovering || volume.epoch.get() <= self.counters.epoch_floor)
+        self.restored().is_some_and(|restored| {
+            restored.recovering || volume.epoch.get() <= self.counters.epoch_floor
+        })
     }
 
     /// Whether a renewal of this session tells something new.
@@ -91,7 +101,8 @@ impl MetaState {
             }
     }
 
-    /// Whether a testimony must be repeated, because it names a copyset that the census has yet to find. One that it never finds is lost.
+    /// Whether a testimony must be repeated, because it names a copyset that the census has yet to
+    /// find. One that it never finds is lost.
     pub fn is_early(&self, told: &Testimony) -> bool {
         self.is_recovering()
             && told
@@ -126,10 +137,16 @@ impl MetaState {
 
     pub(super) fn recover(&mut self, step: &Step, now_ms: u64) -> Outcome {
         match step {
-            Step::Servers(servers) => servers.iter().try_for_each(|server| self.recover_server(server))?,
+            Step::Servers(servers) => {
+                servers.iter().try_for_each(|server| self.recover_server(server))?
+            }
             Step::Groups(groups) => groups.iter().for_each(|group| self.recover_group(group)),
-            Step::Claims(claims) => claims.iter().try_for_each(|claim| self.claim(claim, now_ms))?,
-            Step::Found(found) => found.iter().try_for_each(|found| self.recover_data(found, now_ms))?,
+            Step::Claims(claims) => {
+                claims.iter().try_for_each(|claim| self.claim(claim, now_ms))?
+            }
+            Step::Found(found) => {
+                found.iter().try_for_each(|found| self.recover_data(found, now_ms))?
+            }
             Step::Deleted(volumes) => volumes.iter().for_each(|id| self.erase_volume(*id)),
             Step::Pasts(pasts) => pasts.iter().for_each(|past| self.recover_past(past, now_ms)),
             Step::Covers(covers) => covers.iter().for_each(|covers| self.recover_covers(covers)),
@@ -156,7 +173,10 @@ impl MetaState {
         self.counters.last_chunkserver = self.counters.last_chunkserver.max(server.id.get());
         self.chunkservers.entry(server.id).or_insert_with(|| server.clone());
         self.changed.insert(Key::Chunkserver(server.id));
-        server.address.iter().try_for_each(|address| self.move_chunkserver(server.id, address).map(drop))
+        server
+            .address
+            .iter()
+            .try_for_each(|address| self.move_chunkserver(server.id, address).map(drop))
     }
 
     fn recover_group(&mut self, group: &Group) {
@@ -197,7 +217,8 @@ impl MetaState {
 
     /// Whether a volume is newer than the backup, and nothing is known of it yet.
     fn is_unknown(&self, id: VolumeId) -> bool {
-        self.restored().is_some_and(|restored| restored.recovering && id.get() > restored.last_volume)
+        self.restored()
+            .is_some_and(|restored| restored.recovering && id.get() > restored.last_volume)
             && self.owner(id).is_none()
             && !self.deletions.contains_key(&id)
     }
@@ -238,7 +259,9 @@ impl MetaState {
                 return Ok(());
             }
             Some(volume) if self.predates_restore(volume) => volume.clone(),
-            None if self.is_recovering() && !self.deletions.contains_key(&id) => self.nameless(id, now_ms)?,
+            None if self.is_recovering() && !self.deletions.contains_key(&id) => {
+                self.nameless(id, now_ms)?
+            }
             _ => return Ok(()),
         };
         if volume.epoch < found.epoch {
@@ -256,7 +279,8 @@ impl MetaState {
             holders.retain(|(copyset, _)| self.copysets.contains_key(&CopysetId::new(*copyset)));
             let Some(segment) = merged(self.segment(id, index), &holders) else { continue };
             self.put_segment(id, index, segment);
-            let last = holders.iter().filter_map(|(_, chunks)| chunks.checked_ilog2()).max().unwrap_or(0);
+            let last =
+                holders.iter().filter_map(|(_, chunks)| chunks.checked_ilog2()).max().unwrap_or(0);
             if start + u64::from(last) * u64::from(CHUNK_BYTES) >= volume.size {
                 volume.size = start + SEGMENT_BYTES;
             }
@@ -286,10 +310,13 @@ impl MetaState {
     /// `found-ID`, with a further number if another volume has that name.
     fn found_name(&self, id: VolumeId) -> Result<VolumeName, Refusal> {
         let further = (2..=self.volumes.len() + 1).map(|number| format!("found-{id}-{number}"));
-        let mut names =
-            std::iter::once(format!("found-{id}")).chain(further).filter_map(|name| name.parse().ok());
+        let mut names = std::iter::once(format!("found-{id}"))
+            .chain(further)
+            .filter_map(|name| name.parse().ok());
         let free = names.find(|name| self.volume_named(name).is_none_or(|owner| owner.id == id));
-        free.ok_or_else(|| Refusal::internal(format!("no name is free for a volume that was found: id={id}")))
+        free.ok_or_else(|| {
+            Refusal::internal(format!("no name is free for a volume that was found: id={id}"))
+        })
     }
 
     fn put_recovered(&mut self, volume: Volume) {
@@ -304,7 +331,8 @@ impl MetaState {
         }
     }
 
-    /// Continues all ids far above the highest that was seen: some may have been assigned without leaving a trace.
+    /// Continues all ids far above the highest that was seen: some may have been assigned without
+    /// leaving a trace.
     fn skip_ids(&mut self, volume: u64, copyset: u32, number: u32) {
         let (counters, gap) = (&mut self.counters, RESTORE_GAP as u32);
         counters.last_volume = counters.last_volume.max(volume).saturating_add(RESTORE_GAP);
@@ -325,8 +353,9 @@ impl MetaState {
     }
 }
 
-/// The segment in which each chunk with data lies with its holder. Other chunks stay where `known` has them. Without that, they join the
-/// chunks of their turn, which is where placement had put them. `None` if nothing is known at all.
+/// The segment in which each chunk with data lies with its holder. Other chunks stay where `known`
+/// has them. Without that, they join the chunks of their turn, which is where placement had put
+/// them. `None` if nothing is known at all.
 fn merged(known: Option<&Segment>, holders: &[(u32, u64)]) -> Option<Segment> {
     let holder = |chunk: usize| {
         holders
@@ -335,7 +364,8 @@ fn merged(known: Option<&Segment>, holders: &[(u32, u64)]) -> Option<Segment> {
             .map(|(copyset, _)| CopysetId::new(*copyset))
     };
     let held: Vec<_> = (0..SEGMENT_CHUNKS as usize).map(holder).collect();
-    let of_turn = |turn| held.iter().skip(turn).step_by(SEGMENT_COPYSETS).chain(&held).find_map(|held| *held);
+    let of_turn =
+        |turn| held.iter().skip(turn).step_by(SEGMENT_COPYSETS).chain(&held).find_map(|held| *held);
     let turns = match known {
         Some(known) => known.turns().to_vec(),
         None => (0..SEGMENT_COPYSETS).map(of_turn).collect::<Option<_>>()?,

@@ -1,7 +1,8 @@
-//! Refusals: why the metadata server does not carry out a request. The kind tells the caller what to do, the message is for people.
+//! Refusals: why the metadata server does not carry out a request. The kind tells the caller what
+//! to do, the message is for people.
 //!
-//! Called by every module. Refusals from `apply` are part of its JSON answer. The gRPC code of each kind is defined here. Must never know:
-//! requests, replies.
+//! Called by every module. Refusals from `apply` are part of its JSON answer. The gRPC code of each
+//! kind is defined here. Must never know: requests, replies.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,6 +1,8 @@
-//! Carries out what schedulers and operators decide about the places of replicas, and keeps the index of these places.
+//! Carries out what schedulers and operators decide about the places of replicas, and keeps the
+//! index of these places.
 //!
-//! Called by [`MetaState::apply`]. The JSON of [`Decision`] and [`Change`] is part of version 5 of the commands and of the tables.
+//! Called by [`MetaState::apply`]. The JSON of [`Decision`] and [`Change`] is part of version 5 of
+//! the commands and of the tables.
 
 pub mod hosts;
 
@@ -95,7 +97,8 @@ pub enum Decision {
         /// The members of each.
         copysets: Vec<Members>,
     },
-    /// Lets the next member bootstrap a copyset that never had a leader. Raft allows that several do, with the same members.
+    /// Lets the next member bootstrap a copyset that never had a leader. Raft allows that several
+    /// do, with the same members.
     NextFounder(#[serde(with = "id")] CopysetId),
     /// Records who is silent and who is full.
     Observe(Vec<Observation>),
@@ -103,7 +106,8 @@ pub enum Decision {
     Drain(Members),
     /// Ends drain and maintenance.
     Keep(Members),
-    /// Lets chunkservers be away. Refused if a copyset has no majority without them and the others that may be away.
+    /// Lets chunkservers be away. Refused if a copyset has no majority without them and the others
+    /// that may be away.
     Maintain {
         /// The chunkservers.
         chunkservers: Members,
@@ -149,12 +153,16 @@ impl PartialEq for Places {
 
 impl MetaState {
     /// The copysets of which a chunkserver is a member or becomes one.
-    pub fn copysets_of(&self, server: ChunkserverId) -> impl Iterator<Item = (CopysetId, &Copyset)> {
+    pub fn copysets_of(
+        &self,
+        server: ChunkserverId,
+    ) -> impl Iterator<Item = (CopysetId, &Copyset)> {
         let held = self.places.held.get(&server).into_iter().flatten();
         held.filter_map(|id| Some((*id, self.copysets.get(id)?)))
     }
 
-    /// Grows when members, changes or addresses do. It begins anew when the state is loaded, so compare it only within one leadership.
+    /// Grows when members, changes or addresses do. It begins anew when the state is loaded, so
+    /// compare it only within one leadership.
     pub fn placement_version(&self) -> u64 {
         self.places.version
     }
@@ -178,10 +186,17 @@ impl MetaState {
     /// Stores the row of a copyset, and keeps the index.
     pub(super) fn put_copyset(&mut self, id: CopysetId, row: Copyset) {
         let held = &mut self.places.held;
-        for server in
-            self.copysets.get(&id).into_iter().flat_map(Copyset::holders).map(ReplicaId::chunkserver)
+        for server in self
+            .copysets
+            .get(&id)
+            .into_iter()
+            .flat_map(Copyset::holders)
+            .map(ReplicaId::chunkserver)
         {
-            if held.get_mut(&server).is_some_and(|copysets| copysets.remove(&id) && copysets.is_empty()) {
+            if held
+                .get_mut(&server)
+                .is_some_and(|copysets| copysets.remove(&id) && copysets.is_empty())
+            {
                 held.remove(&server);
             }
         }
@@ -200,14 +215,19 @@ impl MetaState {
             }
             Decision::CancelChange(id) => {
                 if let Some(row) = self.copysets.get(id)
-                    && row
-                        .change()
-                        .is_some_and(|change| !change.add.iter().any(|add| row.replicas.contains(add)))
+                    && row.change().is_some_and(|change| {
+                        !change.add.iter().any(|add| row.replicas.contains(add))
+                    })
                 {
-                    self.put_copyset(*id, Copyset { replacing: None, changing: None, ..row.clone() });
+                    self.put_copyset(
+                        *id,
+                        Copyset { replacing: None, changing: None, ..row.clone() },
+                    );
                 }
             }
-            Decision::AddCopysets { existing, copysets } => return self.add_copysets(*existing, copysets),
+            Decision::AddCopysets { existing, copysets } => {
+                return self.add_copysets(*existing, copysets);
+            }
             Decision::NextFounder(id) => {
                 if let Some(mut row) =
                     self.copysets.get(id).filter(|row| !row.led && row.replicas.len() > 1).cloned()
@@ -226,7 +246,9 @@ impl MetaState {
             }
             Decision::Drain(servers) => self.mark(&servers.0, |server| server.draining = true)?,
             Decision::Keep(servers) => {
-                self.mark(&servers.0, |server| (server.draining, server.maintained_until_ms) = (false, 0))?;
+                self.mark(&servers.0, |server| {
+                    (server.draining, server.maintained_until_ms) = (false, 0)
+                })?;
             }
             Decision::Maintain { chunkservers, now_ms, until_ms } => {
                 self.can_spare(&chunkservers.0, *now_ms)?;
@@ -277,7 +299,8 @@ impl MetaState {
         Ok(())
     }
 
-    /// Decided in the log, so that of two requests that together break a majority only the first passes.
+    /// Decided in the log, so that of two requests that together break a majority only the first
+    /// passes.
     fn can_spare(&self, servers: &[ChunkserverId], now_ms: u64) -> Result<(), Refusal> {
         let is_away = |id: &ChunkserverId| {
             servers.contains(id)
@@ -286,20 +309,25 @@ impl MetaState {
                     .is_none_or(|server| server.gone || server.maintained_until_ms > now_ms)
         };
         for (id, row) in servers.iter().flat_map(|server| self.copysets_of(*server)) {
-            let is_left = |id: &&ChunkserverId| self.chunkserver(**id).is_some_and(|server| !server.gone);
+            let is_left =
+                |id: &&ChunkserverId| self.chunkserver(**id).is_some_and(|server| !server.gone);
             if 2 * row.servers().iter().filter(is_left).count() <= row.servers().len() {
                 // It has no majority to lose.
                 continue;
             }
             let leaving = row.change().map(|change| change.remove).unwrap_or_default();
-            let next = row.holders().filter(|holder| !leaving.contains(holder)).map(ReplicaId::chunkserver);
+            let next = row
+                .holders()
+                .filter(|holder| !leaving.contains(holder))
+                .map(ReplicaId::chunkserver);
             for members in [row.servers(), next.collect()] {
                 let away: Vec<String> =
                     members.iter().filter(|id| is_away(id)).map(ToString::to_string).collect();
                 if 2 * away.len() >= members.len() {
                     return Err(Refusal::precondition(format!(
-                        "a copyset would have no majority: maintain one zone at a time, and end the last maintenance with spline \
-                         cluster keep: copyset={id} members={} away={}",
+                        "a copyset would have no majority: maintain one zone at a time, and end \
+                         the last maintenance with spline cluster keep: copyset={id} members={} \
+                         away={}",
                         members.len(),
                         away.join(",")
                     )));
@@ -312,18 +340,24 @@ impl MetaState {
     fn forget_chunkservers(&mut self, servers: &[ChunkserverId]) -> Result<(), Refusal> {
         if let Some((id, held)) = servers.iter().find_map(|id| self.places.held.get_key_value(id)) {
             return Err(Refusal::precondition(format!(
-                "chunkserver {id} still holds replicas: move them with spline cluster drain {id}, or, if its disk is lost, run spline \
-                 cluster rm {id} --lost: replicas={}",
+                "chunkserver {id} still holds replicas: move them with spline cluster drain {id}, \
+                 or, if its disk is lost, run spline cluster rm {id} --lost: replicas={}",
                 held.len()
             )));
         }
-        self.mark(servers, |server| (server.forgotten, server.gone, server.address) = (true, true, None))?;
+        self.mark(servers, |server| {
+            (server.forgotten, server.gone, server.address) = (true, true, None)
+        })?;
         self.places.version += 1;
         Ok(())
     }
 
     /// Changes the rows of all these chunkservers, or of none.
-    fn mark(&mut self, servers: &[ChunkserverId], change: impl Fn(&mut Chunkserver)) -> Result<(), Refusal> {
+    fn mark(
+        &mut self,
+        servers: &[ChunkserverId],
+        change: impl Fn(&mut Chunkserver),
+    ) -> Result<(), Refusal> {
         if let Some(id) = servers.iter().find(|id| self.chunkserver(**id).is_none()) {
             return Err(Refusal::not_found(format!("no such chunkserver: id={id}")));
         }
@@ -338,7 +372,8 @@ impl MetaState {
 /// The refusal for a chunkserver that calls after it was forgotten.
 pub fn forgotten(id: ChunkserverId) -> Refusal {
     Refusal::precondition(format!(
-        "chunkserver {id} was removed from the cluster: stop it; to use its disk again, empty its data_dir and start it"
+        "chunkserver {id} was removed from the cluster: stop it; to use its disk again, empty its \
+         data_dir and start it"
     ))
 }
 

@@ -1,7 +1,7 @@
 //! Converts the state to rows and back, for the tables and for snapshots.
 //!
-//! Called by [`crate::storage::tables`] and [`crate::storage::dump`]. Names and chunk counts are not stored: [`MetaState::from_rows`]
-//! computes them again.
+//! Called by [`crate::storage::tables`] and [`crate::storage::dump`]. Names and chunk counts are
+//! not stored: [`MetaState::from_rows`] computes them again.
 
 use super::MetaState;
 use super::record::{Chunkserver, Copyset, Counters, Deletion, Segment, Volume};
@@ -124,8 +124,9 @@ impl MetaState {
             Key::TaskTable(id) => self.put_task_row(id, read(key, row)?),
             Key::Segment(id, index) => {
                 let SegmentRow(turns) = read(key, row)?;
-                let segment = Segment::new(&turns)
-                    .ok_or_else(|| format!("damaged metadata row: key={key:?} copysets={}", turns.len()))?;
+                let segment = Segment::new(&turns).ok_or_else(|| {
+                    format!("damaged metadata row: key={key:?} copysets={}", turns.len())
+                })?;
                 self.segments.entry(id).or_default().insert(index, segment);
             }
             Key::Deletion(id) => {
@@ -155,10 +156,13 @@ impl MetaState {
         }
         let allocated = self.segments.values().flat_map(|of| of.values()).flat_map(Segment::counts);
         let deleted = self.deletions.values().flat_map(|deletion| &deletion.remaining);
-        let counts = allocated.chain(deleted.map(|(copyset, chunks)| (CopysetId::new(*copyset), *chunks)));
+        let counts =
+            allocated.chain(deleted.map(|(copyset, chunks)| (CopysetId::new(*copyset), *chunks)));
         for (copyset, chunks) in counts {
             let Some(copyset) = self.copysets.get_mut(&copyset) else {
-                return Err(format!("chunks lie in a copyset that does not exist: copyset={copyset}"));
+                return Err(format!(
+                    "chunks lie in a copyset that does not exist: copyset={copyset}"
+                ));
             };
             copyset.chunks += u64::from(chunks);
         }
@@ -171,7 +175,8 @@ fn write<T: Serialize>(row: &T) -> Vec<u8> {
 }
 
 fn read<T: DeserializeOwned>(key: Key, row: &[u8]) -> Result<T, String> {
-    serde_json::from_slice(row).map_err(|error| format!("damaged metadata row: key={key:?} error={error}"))
+    serde_json::from_slice(row)
+        .map_err(|error| format!("damaged metadata row: key={key:?} error={error}"))
 }
 
 #[cfg(test)]

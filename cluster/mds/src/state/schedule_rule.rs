@@ -1,8 +1,9 @@
-//! The rule of a schedule, such as `daily at 02:00 Europe/Berlin keep 7 daily 4 weekly`: when it runs, and what it keeps.
+//! The rule of a schedule, such as `daily at 02:00 Europe/Berlin keep 7 daily 4 weekly`: when it
+//! runs, and what it keeps.
 //!
-//! Called by [`crate::ops::tasks`]. Its text is part of the tables; `grammar` reads it. Times are milliseconds since 1970.
-//! Servers may have different rules for a time zone, so only the leader computes the times of a rule that names one.
-//! Must never know: what a schedule makes.
+//! Called by [`crate::ops::tasks`]. Its text is part of the tables; `grammar` reads it. Times are
+//! milliseconds since 1970. Servers may have different rules for a time zone, so only the leader
+//! computes the times of a rule that names one. Must never know: what a schedule makes.
 
 mod days;
 mod grammar;
@@ -39,7 +40,8 @@ enum Period {
 }
 
 impl Period {
-    const ALL: [Self; 6] = [Self::Last, Self::Hourly, Self::Daily, Self::Weekly, Self::Monthly, Self::Yearly];
+    const ALL: [Self; 6] =
+        [Self::Last, Self::Hourly, Self::Daily, Self::Weekly, Self::Monthly, Self::Yearly];
 
     const fn name(self) -> &'static str {
         match self {
@@ -85,7 +87,8 @@ pub struct Rule {
 }
 
 impl Rule {
-    /// The first run after `time`. In UTC if this server does not know the zone, because a run at another hour is better than none.
+    /// The first run after `time`. In UTC if this server does not know the zone, because a run at
+    /// another hour is better than none.
     pub fn next_after(&self, time: u64) -> u64 {
         let zone = self.zone().unwrap_or(TimeZone::UTC);
         match self.when {
@@ -109,17 +112,18 @@ impl Rule {
         self.keep.values().copied().map(usize::from).sum()
     }
 
-    /// Of things with their times, the oldest first, those that are not kept. Only periods that have one count, so the passing of time
-    /// alone expires nothing. The last one is always kept, and all are if this server does not know the zone.
+    /// Of things with their times, the oldest first, those that are not kept. Only periods that
+    /// have one count, so the passing of time alone expires nothing. The last one is always kept,
+    /// and all are if this server does not know the zone.
     pub fn expired<T>(&self, made: Vec<(u64, T)>) -> Vec<T> {
         let Ok(zone) = self.zone() else { return Vec::new() };
 
         let mut kept = BTreeSet::new();
         for (period, count) in &self.keep {
             let mut seen = BTreeSet::new();
-            let newest = (0..made.len())
-                .rev()
-                .filter(|index| period.of(made[*index].0, &zone).is_none_or(|number| seen.insert(number)));
+            let newest = (0..made.len()).rev().filter(|index| {
+                period.of(made[*index].0, &zone).is_none_or(|number| seen.insert(number))
+            });
             kept.extend(newest.take(usize::from(*count)));
         }
 
@@ -160,23 +164,27 @@ impl Rule {
         in_zone(time, &self.zone().unwrap_or(TimeZone::UTC)).strftime("%a %F %T %Z").to_string()
     }
 
-    /// Its time zone. The host's database comes first, because it follows changes of the law without a new build.
+    /// Its time zone. The host's database comes first, because it follows changes of the law
+    /// without a new build.
     pub(crate) fn zone(&self) -> Result<TimeZone, String> {
         let Some(name) = &self.zone else { return Ok(TimeZone::UTC) };
         jiff::tz::db().get(name).or_else(|_| TimeZoneDatabase::bundled().get(name)).map_err(|_| {
             format!(
-                "the leading metadata server does not know this time zone, take a name that `timedatectl list-timezones` prints, or \
-                 update tzdata there: zone={name:?}"
+                "the leading metadata server does not know this time zone, take a name that \
+                 `timedatectl list-timezones` prints, or update tzdata there: zone={name:?}"
             )
         })
     }
 }
 
-/// A time that a change of the clocks skips is late by that change. One that comes twice counts the first time.
+/// A time that a change of the clocks skips is late by that change. One that comes twice counts the
+/// first time.
 fn next_on_calendar(days: &Days, times: &BTreeSet<Time>, after: u64, zone: &TimeZone) -> u64 {
     let first_on = |date: Date| {
         let runs = times.iter().filter_map(|time| zone.to_timestamp(date.to_datetime(*time)).ok());
-        runs.filter_map(|run| u64::try_from(run.as_millisecond()).ok()).filter(|run| *run > after).min()
+        runs.filter_map(|run| u64::try_from(run.as_millisecond()).ok())
+            .filter(|run| *run > after)
+            .min()
     };
 
     // A skipped time of yesterday may fall on today.
@@ -185,7 +193,8 @@ fn next_on_calendar(days: &Days, times: &BTreeSet<Time>, after: u64, zone: &Time
     dates.filter(|date| days.contain(*date)).find_map(first_on).unwrap_or(u64::MAX)
 }
 
-/// The name of what a schedule makes at this time, such as `auto-20261225-020000`. In UTC, where no time comes twice.
+/// The name of what a schedule makes at this time, such as `auto-20261225-020000`. In UTC, where no
+/// time comes twice.
 pub fn name_at(time: u64) -> String {
     in_zone(time, &TimeZone::UTC).strftime("auto-%Y%m%d-%H%M%S").to_string()
 }
@@ -204,7 +213,8 @@ impl fmt::Display for Rule {
                 write!(f, "every {}{}", interval / length, &name[..1])?;
             }
             When::Calendar(days, times) => {
-                let times: Vec<_> = times.iter().map(|time| time.strftime("%H:%M").to_string()).collect();
+                let times: Vec<_> =
+                    times.iter().map(|time| time.strftime("%H:%M").to_string()).collect();
                 write!(f, "every {days} at {}", times.join(","))?;
             }
         }

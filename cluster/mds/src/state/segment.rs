@@ -1,7 +1,7 @@
 //! Where the chunks of a segment lie.
 //!
-//! Used by [`crate::state`]. A large cluster has a million segments, and in nearly all of them three copysets take turns. Only those are
-//! kept. Must never know: how copysets are chosen.
+//! Used by [`crate::state`]. A large cluster has a million segments, and in nearly all of them
+//! three copysets take turns. Only those are kept. Must never know: how copysets are chosen.
 
 use spline_types::limits::SEGMENT_CHUNKS;
 use spline_types::{CopysetId, Level};
@@ -55,7 +55,8 @@ impl Segment {
         self.copysets().collect()
     }
 
-    /// The list that rows and commands contain in the formats of `level`. Older builds expect all 64.
+    /// The list that rows and commands contain in the formats of `level`. Older builds expect
+    /// all 64.
     pub fn written(&self, level: Level) -> Vec<CopysetId> {
         if level >= Level::MANAGED { self.turns().to_vec() } else { self.to_vec() }
     }
@@ -77,8 +78,12 @@ mod tests {
 
     #[test]
     fn three_that_take_turns_need_sixteen_bytes() {
-        let all: Vec<_> = [7, 8, 9].into_iter().cycle().take(CHUNKS + 1).map(CopysetId::new).collect();
-        assert_eq!(Segment::new(&all[..CHUNKS]), Some(Segment(Turns::Few(3, [7, 8, 9].map(CopysetId::new)))));
+        let all: Vec<_> =
+            [7, 8, 9].into_iter().cycle().take(CHUNKS + 1).map(CopysetId::new).collect();
+        assert_eq!(
+            Segment::new(&all[..CHUNKS]),
+            Some(Segment(Turns::Few(3, [7, 8, 9].map(CopysetId::new))))
+        );
         assert_eq!(size_of::<Segment>(), 16);
         assert_eq!((Segment::new(&[]), Segment::new(&all)), (None, None));
     }

@@ -1,9 +1,11 @@
-//! Snapshots and clones in the state: their rows, and the indexes that spare ticks and heartbeats a look at all of them.
+//! Snapshots and clones in the state: their rows, and the indexes that spare ticks and heartbeats a
+//! look at all of them.
 //!
-//! Called by [`crate::state`]. Must never know: readers and gateways, which are soft state of [`crate::ops::snapshot`].
+//! Called by [`crate::state`]. Must never know: readers and gateways, which are soft state of
+//! [`crate::ops::snapshot`].
 //!
-//! Parts: `record` has the rows and `command` the commands. `cuts` makes and names snapshots, `clones` keeps layers, `deletion` deletes,
-//! `pending_orders` has what copysets must do.
+//! Parts: `record` has the rows and `command` the commands. `cuts` makes and names snapshots,
+//! `clones` keeps layers, `deletion` deletes, `pending_orders` has what copysets must do.
 
 mod clones;
 mod command;
@@ -14,7 +16,9 @@ mod record;
 
 pub use clones::Located;
 pub use command::{Cut, Done, Fate, NewClone, NewVolume, Part, SnapshotCommand, Turns};
-pub use record::{Layer, Lineage, Order, PendingOrder, SegmentSet, Snapshot, SnapshotId, Source, Stage};
+pub use record::{
+    Layer, Lineage, Order, PendingOrder, SegmentSet, Snapshot, SnapshotId, Source, Stage,
+};
 
 use super::MetaState;
 use super::record::Volume;
@@ -69,7 +73,9 @@ impl MetaState {
             SnapshotCommand::RollBack(id, epoch) => self.roll_back(*id, *epoch)?,
             SnapshotCommand::Done(done) => done.iter().for_each(|done| self.carried_out(done)),
             SnapshotCommand::Clone(clone) => return self.create_clone(clone).map(Answer::Volume),
-            SnapshotCommand::DeleteVolume(volume, epoch, fate) => self.delete_with(*volume, *epoch, *fate)?,
+            SnapshotCommand::DeleteVolume(volume, epoch, fate) => {
+                self.delete_with(*volume, *epoch, *fate)?
+            }
             SnapshotCommand::CreateProvisional(new) => {
                 return self
                     .add_volume(new, Lineage { provisional: true, ..Lineage::default() })
@@ -80,7 +86,8 @@ impl MetaState {
         Ok(Answer::Done)
     }
 
-    /// Refuses `what`, such as "a snapshot", while some process may not know eras, or the rows may be out of date.
+    /// Refuses `what`, such as "a snapshot", while some process may not know eras, or the rows may
+    /// be out of date.
     ///
     /// # Errors
     /// `Precondition`, with the remedy. `Unavailable` during a recovery.
@@ -89,8 +96,8 @@ impl MetaState {
         match self.level() >= Level::SNAPSHOTS {
             true => Ok(()),
             false => Err(Refusal::precondition(format!(
-                "{what} needs a newer level of the cluster: when all servers and gateways run this build, run `spline cluster upgrade`, \
-                 then try again: level={} needed={}",
+                "{what} needs a newer level of the cluster: when all servers and gateways run \
+                 this build, run `spline cluster upgrade`, then try again: level={} needed={}",
                 self.level(),
                 Level::SNAPSHOTS
             ))),
@@ -123,7 +130,10 @@ impl MetaState {
     }
 
     /// The snapshots of a volume in any stage, the oldest first.
-    pub fn snapshots_of(&self, volume: VolumeId) -> impl DoubleEndedIterator<Item = (SnapshotId, &Snapshot)> {
+    pub fn snapshots_of(
+        &self,
+        volume: VolumeId,
+    ) -> impl DoubleEndedIterator<Item = (SnapshotId, &Snapshot)> {
         self.snapshots(SnapshotId::all_of(volume))
     }
 
@@ -144,7 +154,8 @@ impl MetaState {
 
     /// Those of them that have this name.
     pub fn owners_named(&self, name: &VolumeName) -> BTreeSet<VolumeId> {
-        let retired = self.snapshots.retired_names.range(with_any_volume(name.clone()..=name.clone()));
+        let retired =
+            self.snapshots.retired_names.range(with_any_volume(name.clone()..=name.clone()));
         retired.map(|(_, id)| id).chain(self.names.get(name)).copied().collect()
     }
 
@@ -161,7 +172,12 @@ impl MetaState {
     /// The figures for gauges.
     pub fn tally(&self) -> Tally {
         let Snapshots { rows, listed, children, owed, .. } = &self.snapshots;
-        Tally { listed: *listed, hidden: rows.len() - listed, clones: children.len(), orders: owed.len() }
+        Tally {
+            listed: *listed,
+            hidden: rows.len() - listed,
+            clones: children.len(),
+            orders: owed.len(),
+        }
     }
 
     /// Adds or replaces the row of a snapshot.
@@ -176,7 +192,8 @@ impl MetaState {
         self.changed.insert(Key::Snapshot(id));
     }
 
-    /// Adds or replaces the row of a volume. Needed for every change of its name, its layer, or whether it is provisional or deleted.
+    /// Adds or replaces the row of a volume. Needed for every change of its name, its layer, or
+    /// whether it is provisional or deleted.
     pub(super) fn put_volume(&mut self, volume: Volume) {
         self.take_volume(volume.id);
         self.snapshots.index(&volume, true);
@@ -210,8 +227,9 @@ impl MetaState {
 
 impl Snapshots {
     pub(super) fn set(&mut self, id: SnapshotId, row: Option<Snapshot>) {
-        let count =
-            |row: &Option<Snapshot>| usize::from(row.as_ref().is_some_and(|row| row.stage == Stage::Listed));
+        let count = |row: &Option<Snapshot>| {
+            usize::from(row.as_ref().is_some_and(|row| row.stage == Stage::Listed))
+        };
         self.listed += count(&row);
         self.listed -= count(&match row {
             Some(row) => self.rows.insert(id, row),

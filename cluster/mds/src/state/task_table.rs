@@ -1,9 +1,11 @@
-//! The task table: tasks, backup stores, schedules, pins, and what is still to be cleared away in stores. One table has all of them.
+//! The task table: tasks, backup stores, schedules, pins, and what is still to be cleared away in
+//! stores. One table has all of them.
 //!
-//! Called by [`crate::state`]. Nothing of it is written before format 6. Must never know: which workers live, what a store contains.
+//! Called by [`crate::state`]. Nothing of it is written before format 6. Must never know: which
+//! workers live, what a store contains.
 //!
-//! Parts: `rows` has the rows and `command` the commands; `tasks`, `stores` and `schedules` carry them out; `cleanup` ends what has lost
-//! its purpose.
+//! Parts: `rows` has the rows and `command` the commands; `tasks`, `stores` and `schedules` carry
+//! them out; `cleanup` ends what has lost its purpose.
 
 mod cleanup;
 mod command;
@@ -14,8 +16,8 @@ mod tasks;
 
 pub use command::{Ending, TaskCommand};
 pub use rows::{
-    Address, Attempt, Backup, Chore, Findings, Location, Pin, Progress, RowId, Schedule, Stage, Store, Task,
-    Work,
+    Address, Attempt, Backup, Chore, Findings, Location, Pin, Progress, RowId, Schedule, Stage,
+    Store, Task, Work,
 };
 pub use schedules::RunResult;
 pub use tasks::Wish;
@@ -30,11 +32,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The row that holds the last id.
 const COUNTER: RowId = RowId(0);
-/// Most unfinished tasks, most schedules, and most pins. The leader looks at all of them twice a second.
+/// Most unfinished tasks, most schedules, and most pins. The leader looks at all of them twice a
+/// second.
 const ROWS_MAX: usize = 20_000;
 
-/// Ids for each step of the history, which counts milliseconds. Far more than are used, yet ids stay below 2^53, where readers of JSON
-/// begin to round.
+/// Ids for each step of the history, which counts milliseconds. Far more than are used, yet ids
+/// stay below 2^53, where readers of JSON begin to round.
 pub(super) const IDS_PER_MS: u64 = 1000;
 
 /// A row of the table.
@@ -72,7 +75,9 @@ impl TaskTable {
     /// A task in any stage.
     pub fn task(&self, id: RowId) -> Result<&Task, Refusal> {
         let task = self.open.get(&id).or_else(|| self.ended.get(&id));
-        task.ok_or_else(|| Refusal::not_found(format!("no such task, see `spline task ls`: task={id}")))
+        task.ok_or_else(|| {
+            Refusal::not_found(format!("no such task, see `spline task ls`: task={id}"))
+        })
     }
 
     /// The id of the newest row.
@@ -87,7 +92,8 @@ impl TaskTable {
 
     /// The ids of those, and of the ones that were given up and are not deleted yet.
     pub fn unsettled_backups(&self) -> BTreeSet<String> {
-        let given_up = self.chores.values().filter(|chore| chore.pin.is_none()).map(|chore| &chore.backup);
+        let given_up =
+            self.chores.values().filter(|chore| chore.pin.is_none()).map(|chore| &chore.backup);
         self.backups()
             .map(|(_, backup)| &backup.address)
             .chain(given_up)
@@ -109,7 +115,8 @@ impl TaskTable {
 
     pub(super) fn keys(&self) -> impl Iterator<Item = Key> {
         let ids = self.open.keys().chain(self.ended.keys()).chain(self.stores.keys());
-        let ids = ids.chain(self.schedules.keys()).chain(self.pins.keys()).chain(self.chores.keys());
+        let ids =
+            ids.chain(self.schedules.keys()).chain(self.pins.keys()).chain(self.chores.keys());
         ids.copied().chain(self.last.map(|_| COUNTER)).map(Key::TaskTable)
     }
 
@@ -136,7 +143,8 @@ impl MetaState {
         &self.task_table
     }
 
-    /// Rows up to this id are from before the last restore of the metadata. Later ones begin above the ids that the copy does not know.
+    /// Rows up to this id are from before the last restore of the metadata. Later ones begin above
+    /// the ids that the copy does not know.
     fn agenda_floor(&self) -> RowId {
         RowId(self.history() * IDS_PER_MS)
     }

@@ -49,8 +49,13 @@ fn register(store: u32, port: u32) -> Command {
 }
 
 fn report(raw: u32, term: u64, index: u64, voters: &[u32]) -> Command {
-    let report =
-        LeaderReport { copyset: copyset(raw), term, index, members: replicas(voters), learners: Vec::new() };
+    let report = LeaderReport {
+        copyset: copyset(raw),
+        term,
+        index,
+        members: replicas(voters),
+        learners: Vec::new(),
+    };
     Command::CopysetsReported { reports: vec![report] }
 }
 
@@ -70,7 +75,10 @@ fn any_command() -> impl Strategy<Value = Command> {
     let volume = || (0u64..8).prop_map(VolumeId::new);
     let epoch = || (0u64..6).prop_map(Epoch::new);
     let name = || (0u8..5).prop_map(|n| format!("v{n}").parse::<VolumeName>().expect("name"));
-    let lie = proptest::collection::vec((1..=COPYSETS + 1).prop_map(CopysetId::new), SEGMENT_CHUNKS as usize);
+    let lie = proptest::collection::vec(
+        (1..=COPYSETS + 1).prop_map(CopysetId::new),
+        SEGMENT_CHUNKS as usize,
+    );
     prop_oneof![
         3 => (0u8..5, 1u64..4).prop_map(|(name, segments)| create(name, segments)),
         1 => (volume(), 1u64..6).prop_map(|(volume, n)| Command::ResizeVolume { volume, size: n * SEGMENT_BYTES }),
@@ -125,9 +133,17 @@ impl Model {
                 let before = self.epochs.insert(*volume, *epoch);
                 prop_assert!(before.is_none_or(|before| before < *epoch), "epochs grow");
             }
-            (Command::AllocateSegment { volume, epoch, index, .. }, Ok(Answer::Segment(copysets))) => {
-                prop_assert_eq!(self.epochs.get(volume), Some(epoch), "only the newest session allocates");
-                let before = self.segments.entry((*volume, *index)).or_insert_with(|| copysets.clone());
+            (
+                Command::AllocateSegment { volume, epoch, index, .. },
+                Ok(Answer::Segment(copysets)),
+            ) => {
+                prop_assert_eq!(
+                    self.epochs.get(volume),
+                    Some(epoch),
+                    "only the newest session allocates"
+                );
+                let before =
+                    self.segments.entry((*volume, *index)).or_insert_with(|| copysets.clone());
                 prop_assert_eq!(&*before, copysets, "a chunk is allocated once");
             }
             (Command::DeleteVolume { volume, .. }, Ok(_)) => {
@@ -145,15 +161,30 @@ fn check(state: &MetaState, model: &Model) -> Result<(), TestCaseError> {
     prop_assert_eq!(state.names.len(), state.volumes.len());
     for ((volume, index), copysets) in &model.segments {
         let expected = (!model.deleted.contains(volume)).then_some(copysets.as_slice());
-        prop_assert_eq!(state.segment(*volume, *index).map(Segment::to_vec), expected.map(<[_]>::to_vec));
+        prop_assert_eq!(
+            state.segment(*volume, *index).map(Segment::to_vec),
+            expected.map(<[_]>::to_vec)
+        );
     }
     let live: u64 = state.volumes().map(|volume| u64::from(state.segment_count(volume.id))).sum();
-    let left: u64 =
-        state.deletions().flat_map(|(_, left)| left.remaining.values()).map(|n| u64::from(*n)).sum();
+    let left: u64 = state
+        .deletions()
+        .flat_map(|(_, left)| left.remaining.values())
+        .map(|n| u64::from(*n))
+        .sum();
     let held: u64 = state.copysets().map(|(_, copyset)| copyset.chunks).sum();
-    prop_assert_eq!(held, live * u64::from(SEGMENT_CHUNKS) + left, "no chunk is lost or counted twice");
-    let addresses: Vec<_> = state.chunkservers().filter_map(|server| server.address.as_ref()).collect();
-    prop_assert_eq!(addresses.iter().collect::<BTreeSet<_>>().len(), addresses.len(), "one id per address");
+    prop_assert_eq!(
+        held,
+        live * u64::from(SEGMENT_CHUNKS) + left,
+        "no chunk is lost or counted twice"
+    );
+    let addresses: Vec<_> =
+        state.chunkservers().filter_map(|server| server.address.as_ref()).collect();
+    prop_assert_eq!(
+        addresses.iter().collect::<BTreeSet<_>>().len(),
+        addresses.len(),
+        "one id per address"
+    );
     Ok(())
 }
 
@@ -260,7 +291,8 @@ fn a_replacement_lasts_until_a_leader_reports_it_done() {
     let newcomer = ReplicaId::new(server(4), 1);
     let with = |voters: &[u32]| [replicas(voters), vec![newcomer]].concat();
     let tell = |state: &mut MetaState, index, members| {
-        let report = LeaderReport { copyset: copyset(1), term: 1, index, members, learners: Vec::new() };
+        let report =
+            LeaderReport { copyset: copyset(1), term: 1, index, members, learners: Vec::new() };
         state.apply(&Command::CopysetsReported { reports: vec![report] }).expect("taken");
     };
     assert_eq!(row(&state).holders().collect::<Vec<_>>(), with(&[1, 2, 3]));
@@ -293,7 +325,13 @@ fn nothing_is_given_out_twice_after_a_restore() {
     let open = |state: &mut MetaState, id| {
         let volume = VolumeId::new(id);
         let epoch = state.volume(volume).expect("there").epoch;
-        state.apply(&Command::OpenSession { volume, epoch, gateway: "g".into(), resumes: false, now_ms: 1 })
+        state.apply(&Command::OpenSession {
+            volume,
+            epoch,
+            gateway: "g".into(),
+            resumes: false,
+            now_ms: 1,
+        })
     };
     open(&mut state, 1).expect("opened");
     let copy = state.clone();
@@ -316,14 +354,19 @@ fn nothing_is_given_out_twice_after_a_restore() {
     assert_ne!(new, lost, "another one's chunks have this id");
     assert_ne!(later.apply(&create(3, 1)), Ok(new), "nor does another copy give it out");
     let Ok(Answer::Epoch(epoch)) = open(&mut restored, 1) else { panic!("opens") };
-    assert!(epoch > state.volume(VolumeId::new(1)).expect("there").epoch, "older ones are shut out");
+    assert!(
+        epoch > state.volume(VolumeId::new(1)).expect("there").epoch,
+        "older ones are shut out"
+    );
     assert_eq!(open(&mut restored, 1), Ok(Answer::Epoch(epoch.next().expect("another"))));
 }
 
 #[test]
 fn a_copyset_row_of_format_2_is_read() {
-    let old = r#"{"members":[1,2,3],"led":true,"term":4,"index":9,"replacing":{"add":4,"remove":3}}"#;
-    let state = MetaState::from_rows(vec![(Key::Copyset(copyset(1)), old.into())]).expect("is read");
+    let old =
+        r#"{"members":[1,2,3],"led":true,"term":4,"index":9,"replacing":{"add":4,"remove":3}}"#;
+    let state =
+        MetaState::from_rows(vec![(Key::Copyset(copyset(1)), old.into())]).expect("is read");
     let row = state.copyset(copyset(1)).expect("there");
     assert_eq!((row.holders().collect::<Vec<_>>(), row.last_number), (replicas(&[1, 2, 3, 4]), 0));
 }
@@ -340,8 +383,13 @@ fn segments_are_judged() {
         copysets: vec![copyset(1); 64],
     };
     assert_eq!(kind(state.apply(&allocate(0, 0))), RefusalKind::Fenced, "nobody has it open");
-    let open =
-        Command::OpenSession { volume, epoch: Epoch::new(0), gateway: "g".into(), resumes: false, now_ms: 1 };
+    let open = Command::OpenSession {
+        volume,
+        epoch: Epoch::new(0),
+        gateway: "g".into(),
+        resumes: false,
+        now_ms: 1,
+    };
     assert_eq!(state.apply(&open), Ok(Answer::Epoch(Epoch::new(1))));
     assert_eq!(kind(state.apply(&open)), RefusalKind::Conflict, "the epoch has moved on");
     assert!(state.apply(&allocate(1, 1)).is_ok());
@@ -359,8 +407,9 @@ fn segments_are_judged() {
 #[test]
 fn rows_that_do_not_fit_each_other_are_refused() {
     let state = cluster();
-    let rows =
-        |state: &MetaState| state.keys().filter_map(|key| Some((key, state.row(key)?))).collect::<Vec<_>>();
+    let rows = |state: &MetaState| {
+        state.keys().filter_map(|key| Some((key, state.row(key)?))).collect::<Vec<_>>()
+    };
     let mut damaged = rows(&state);
     damaged.push((Key::Copyset(copyset(9)), b"{".to_vec()));
     assert!(MetaState::from_rows(damaged).expect_err("damaged").contains("Copyset"));
@@ -374,7 +423,8 @@ fn a_run_lasts_until_another_gateway_has_the_volume() {
     let mut state = cluster();
     state.apply(&create(1, 1)).expect("created");
     let volume = VolumeId::new(1);
-    // The gateway that opens, whether it resumes, whether it closes afterwards, and the epoch since which the run lasts.
+    // The gateway that opens, whether it resumes, whether it closes afterwards, and the epoch since
+    // which the run lasts.
     let steps = [
         ("g", false, true, 1),
         ("g", false, false, 1),
@@ -387,10 +437,13 @@ fn a_run_lasts_until_another_gateway_has_the_volume() {
     ];
     for (seen, (gateway, resumes, closes, since)) in (0u64..).zip(steps) {
         let epoch = Epoch::new(seen);
-        let open = Command::OpenSession { volume, epoch, gateway: gateway.into(), resumes, now_ms: 1 };
+        let open =
+            Command::OpenSession { volume, epoch, gateway: gateway.into(), resumes, now_ms: 1 };
         assert_eq!(state.apply(&open), Ok(Answer::Epoch(Epoch::new(seen + 1))));
         if closes {
-            state.apply(&Command::CloseSession { volume, epoch: Epoch::new(seen + 1) }).expect("closed");
+            state
+                .apply(&Command::CloseSession { volume, epoch: Epoch::new(seen + 1) })
+                .expect("closed");
         }
         let row = state.volume(volume).expect("there");
         assert_eq!(
@@ -407,10 +460,13 @@ fn gateways_of_one_id_on_two_hosts_are_two() {
     let mut state = cluster();
     state.apply(&create(1, 1)).expect("created");
     let volume = VolumeId::new(1);
-    let at =
-        |place: Option<&str>| Gateway { place: place.map(ToOwned::to_owned), ..Gateway::from("localhost") };
+    let at = |place: Option<&str>| Gateway {
+        place: place.map(ToOwned::to_owned),
+        ..Gateway::from("localhost")
+    };
     // Builds without a place are identified by their id.
-    let steps = [(Some("a"), 1), (Some("b"), 2), (Some("b"), 2), (None, 2), (Some("c"), 2), (Some("a"), 6)];
+    let steps =
+        [(Some("a"), 1), (Some("b"), 2), (Some("b"), 2), (None, 2), (Some("c"), 2), (Some("a"), 6)];
     for (seen, (place, since)) in (0u64..).zip(steps) {
         let (epoch, gateway) = (Epoch::new(seen), at(place));
         state
@@ -427,16 +483,23 @@ fn gateways_of_one_id_on_two_hosts_are_two() {
 #[test]
 fn a_volume_row_of_format_1_is_read() {
     let old = r#"{"id":1,"name":"v1","size":1073741824,"block_size":4096,"on_unavailable":"wait","created_ms":1,"epoch":3,"session":null}"#;
-    let mut state = MetaState::from_rows(vec![(Key::Volume(VolumeId::new(1)), old.into())]).expect("is read");
+    let mut state =
+        MetaState::from_rows(vec![(Key::Volume(VolumeId::new(1)), old.into())]).expect("is read");
     let volume = VolumeId::new(1);
     assert_eq!(state.volume(volume).expect("there").run_since(), Epoch::new(3));
-    let open =
-        Command::OpenSession { volume, epoch: Epoch::new(3), gateway: "g".into(), resumes: false, now_ms: 1 };
+    let open = Command::OpenSession {
+        volume,
+        epoch: Epoch::new(3),
+        gateway: "g".into(),
+        resumes: false,
+        now_ms: 1,
+    };
     state.apply(&open).expect("opened");
     let golden = r#"{"id":1,"name":"v1","size":1073741824,"block_size":4096,"on_unavailable":"wait","created_ms":1,"epoch":4,"session":{"gateway":"g","since_ms":1},"run":{"gateway":"g","since":4}}"#;
     let row = state.row(Key::Volume(volume)).expect("there");
     assert_eq!(String::from_utf8_lossy(&row), golden, "format 2");
-    let golden = r#"{"cluster":"","last_volume":0,"last_chunkserver":0,"last_epoch":4,"election_max_ms":0}"#;
+    let golden =
+        r#"{"cluster":"","last_volume":0,"last_chunkserver":0,"last_epoch":4,"election_max_ms":0}"#;
     let row = state.row(Key::Counters).expect("there");
     assert_eq!(String::from_utf8_lossy(&row), golden, "format 2");
     let old = r#"{"cluster":"c","last_volume":1,"last_chunkserver":3}"#;

@@ -8,8 +8,8 @@ use crate::state::command::{Answer, Outcome};
 use crate::state::refusal::Refusal;
 use spline_types::limits::SEGMENT_CHUNKS;
 use spline_types::{
-    BlockSize, CopysetId, Epoch, Geometry, LimitChanges, OnUnavailable, SegmentIndex, VolumeId, VolumeLimits,
-    VolumeName,
+    BlockSize, CopysetId, Epoch, Geometry, LimitChanges, OnUnavailable, SegmentIndex, VolumeId,
+    VolumeLimits, VolumeName,
 };
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -30,11 +30,16 @@ impl MetaState {
         limits: VolumeLimits,
         now_ms: u64,
     ) -> Outcome {
-        let new = NewVolume { name: name.clone(), size, block_size, on_unavailable, limits, now_ms };
+        let new =
+            NewVolume { name: name.clone(), size, block_size, on_unavailable, limits, now_ms };
         self.add_volume(&new, Lineage::default()).map(Answer::Volume)
     }
 
-    pub(super) fn add_volume(&mut self, new: &NewVolume, lineage: Lineage) -> Result<VolumeId, Refusal> {
+    pub(super) fn add_volume(
+        &mut self,
+        new: &NewVolume,
+        lineage: Lineage,
+    ) -> Result<VolumeId, Refusal> {
         let NewVolume { ref name, size, block_size, on_unavailable, limits, now_ms } = *new;
         self.name_is_free(name)?;
         let id = VolumeId::new(self.counters.last_volume + 1);
@@ -78,7 +83,9 @@ impl MetaState {
             self.name_is_free(name)?;
             self.may_rename(id, name)?;
         }
-        self.change_volume(id, |volume| (volume.name, volume.lineage.provisional) = (name.clone(), false));
+        self.change_volume(id, |volume| {
+            (volume.name, volume.lineage.provisional) = (name.clone(), false)
+        });
         Ok(Answer::Done)
     }
 
@@ -116,7 +123,8 @@ impl MetaState {
     }
 
     pub(super) fn put_deletion(&mut self, id: VolumeId, deletion: Deletion) {
-        self.unreclaimed.extend(deletion.remaining.keys().map(|copyset| (CopysetId::new(*copyset), id)));
+        self.unreclaimed
+            .extend(deletion.remaining.keys().map(|copyset| (CopysetId::new(*copyset), id)));
         self.deletions.insert(id, deletion);
     }
 
@@ -152,7 +160,8 @@ impl MetaState {
         resumes: bool,
         now_ms: u64,
     ) -> Outcome {
-        // `Unavailable` makes the gateway's guests wait. Any other refusal would reach them as an error.
+        // `Unavailable` makes the gateway's guests wait. Any other refusal would reach them as an
+        // error.
         gateway.level.is_enough_for(self.counters.level).map_err(Refusal::unavailable)?;
         self.require_no_rollback(id).map_err(Refusal::unavailable)?;
         let floor = Epoch::new(self.counters.epoch_floor);
@@ -205,7 +214,8 @@ impl MetaState {
         let segments = Geometry { size: volume.size, block_size: volume.block_size }.segments();
         if index.get() >= segments {
             return Err(Refusal::invalid(format!(
-                "segment lies past the end of the volume: name={} index={index} segments={segments}",
+                "segment lies past the end of the volume: name={} index={index} \
+                 segments={segments}",
                 volume.name
             )));
         }
@@ -218,7 +228,8 @@ impl MetaState {
                 "a segment needs 1 to {SEGMENT_CHUNKS} copysets: count={count}"
             )));
         };
-        if let Some(unknown) = copysets.iter().find(|copyset| !self.copysets.contains_key(copyset)) {
+        if let Some(unknown) = copysets.iter().find(|copyset| !self.copysets.contains_key(copyset))
+        {
             return Err(Refusal::internal(format!("no such copyset: copyset={unknown}")));
         }
         let answer = Answer::Segment(segment.to_vec());
@@ -251,7 +262,8 @@ impl MetaState {
             .volumes
             .get_mut(&id)
             .ok_or_else(|| Refusal::not_found(format!("no such volume: id={id}")))?;
-        // The row counts as changed even if the caller refuses the command. Writing an unchanged row is harmless.
+        // The row counts as changed even if the caller refuses the command. Writing an unchanged
+        // row is harmless.
         self.changed.insert(Key::Volume(id));
         Ok(volume)
     }
@@ -264,7 +276,8 @@ impl MetaState {
     }
 }
 
-/// The epoch of a volume without sessions: higher than all previous ones, or 0 if there never was a session.
+/// The epoch of a volume without sessions: higher than all previous ones, or 0 if there never was a
+/// session.
 const fn before_first(last_epoch: u64) -> u64 {
     match last_epoch {
         0 => 0,

@@ -50,7 +50,10 @@ impl Call {
     }
 
     /// Does the call's work. Tasks that it spawns do not belong to the call.
-    pub(crate) fn run<F: Future>(self: &Arc<Self>, work: F) -> impl Future<Output = F::Output> + use<F> {
+    pub(crate) fn run<F: Future>(
+        self: &Arc<Self>,
+        work: F,
+    ) -> impl Future<Output = F::Output> + use<F> {
         CALL.scope(Arc::clone(self), work)
     }
 
@@ -77,8 +80,8 @@ impl Drop for Call {
         if !progress.is_forgotten {
             let Entry { user, host, address, action, end, .. } = &progress.entry;
             let ((outcome, error), details) = (end.words(), progress.details.to_string());
-            let [user, host, address, details, error] =
-                [user, host, address, &details, error].map(|text| Some(text).filter(|text| !text.is_empty()));
+            let [user, host, address, details, error] = [user, host, address, &details, error]
+                .map(|text| Some(text).filter(|text| !text.is_empty()));
             tracing::info!(action, details, user, host, address, outcome, error, "audit");
         }
     }
@@ -93,7 +96,11 @@ pub(crate) fn note(key: &str, value: impl Display) {
 pub(crate) fn carry(command: Command, level: Level) -> Command {
     let entry = CALL.try_with(|call| {
         let progress = call.progress();
-        progress.entry(if concludes(&progress.entry.action, &command) { End::Ok } else { End::Unknown })
+        progress.entry(if concludes(&progress.entry.action, &command) {
+            End::Ok
+        } else {
+            End::Unknown
+        })
     });
     match entry {
         Ok(entry) if level >= LEVEL && !matches!(command, Command::Audit(..)) => {
@@ -110,7 +117,8 @@ pub(crate) fn carried(command: Command) {
     }
 }
 
-/// Whether an action is done with this command. That saves a second sync where calls are many, or a guest waits.
+/// Whether an action is done with this command. That saves a second sync where calls are many, or a
+/// guest waits.
 fn concludes(action: &str, command: &Command) -> bool {
     matches!(
         (action, command),

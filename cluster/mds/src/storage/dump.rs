@@ -1,7 +1,8 @@
 //! The metadata in one piece, for backups and raft's snapshots.
 //!
-//! Rows are copied as the tables have them, from one read transaction, so commands do not wait. Both directions block, for up to seconds:
-//! call them outside the runtime's threads. Must never know: the meaning of rows, where a dump goes.
+//! Rows are copied as the tables have them, from one read transaction, so commands do not wait.
+//! Both directions block, for up to seconds: call them outside the runtime's threads. Must never
+//! know: the meaning of rows, where a dump goes.
 //!
 //! | part | content; numbers are little-endian |
 //! |---|---|
@@ -72,12 +73,15 @@ pub fn read(dump: &[u8]) -> io::Result<(MetaState, Option<LogPosition>)> {
 /// What lies between version and checksum, if both are right.
 fn checked(dump: &[u8]) -> io::Result<&[u8]> {
     let Some(mut rest) = dump.strip_prefix(MAGIC) else {
-        return Err(invalid("not a backup of Spline's metadata, `spline mds backup` makes one".to_owned()));
+        return Err(invalid(
+            "not a backup of Spline's metadata, `spline mds backup` makes one".to_owned(),
+        ));
     };
     let version = rest.try_get_u32_le().map_err(|_| damaged(dump))?;
     if VERSIONS.read(version).is_none() {
         return Err(invalid(format!(
-            "metadata of an unknown version, use the newer build that wrote it: version={version} known={VERSIONS:?}"
+            "metadata of an unknown version, use the newer build that wrote it: version={version} \
+             known={VERSIONS:?}"
         )));
     }
     let (content, sum) = rest.split_last_chunk().ok_or_else(|| damaged(dump))?;
@@ -128,7 +132,10 @@ fn take_key(rest: &mut &[u8]) -> io::Result<Key> {
     Ok(match rest.try_get_u8()? {
         0 => Key::Counters,
         1 => Key::Volume(VolumeId::new(rest.try_get_u64_le()?)),
-        2 => Key::Segment(VolumeId::new(rest.try_get_u64_le()?), SegmentIndex::new(rest.try_get_u32_le()?)),
+        2 => Key::Segment(
+            VolumeId::new(rest.try_get_u64_le()?),
+            SegmentIndex::new(rest.try_get_u32_le()?),
+        ),
         3 => Key::Deletion(VolumeId::new(rest.try_get_u64_le()?)),
         4 => Key::Chunkserver(ChunkserverId::new(rest.try_get_u32_le()?)),
         5 => Key::Copyset(CopysetId::new(rest.try_get_u32_le()?)),
@@ -189,7 +196,10 @@ mod tests {
     fn a_dump_has_the_tables_of_one_moment() {
         let (state, store, _dir) = filled();
         let empty_meanwhile = |_: &Key| store.replace(&MetaState::default(), None).is_ok();
-        assert_eq!(read(&store.dump(empty_meanwhile).expect("dumps")).expect("reads"), (state, Some(AT)));
+        assert_eq!(
+            read(&store.dump(empty_meanwhile).expect("dumps")).expect("reads"),
+            (state, Some(AT))
+        );
         let (state, applied) = read(&store.dump(|_| true).expect("dumps")).expect("reads");
         assert_eq!((state.volume_count(), applied), (0, None));
     }
@@ -197,8 +207,7 @@ mod tests {
     #[test]
     fn golden_bytes() {
         let golden =
-            b"SPLINEMD\x01\0\0\0\x05\0\0\0\x01\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\
-            \x02\x07\0\0\0\0\0\0\0\x05\0\0\0\x03\0\0\0[9]";
+            b"SPLINEMD\x01\0\0\0\x05\0\0\0\x01\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x02\x07\0\0\0\0\0\0\0\x05\0\0\0\x03\0\0\0[9]";
         assert_eq!(filled().1.dump(|key| *key == SEGMENT).expect("dumps"), sealed(golden));
         let mut keys = Vec::new();
         ROWS.iter().for_each(|(key, _)| put_key(&mut keys, *key));
@@ -214,9 +223,10 @@ mod tests {
             flipped[at] ^= 1;
             assert!(read(&flipped).is_err() && read(&dump[..at]).is_err(), "at={at}");
         }
-        for (head, named) in
-            [(b"SPLINEMD\x63\0\0\0\x05\0\0\0", "version=99"), (b"SPLINEMD\x01\0\0\0\x63\0\0\0", "format=99")]
-        {
+        for (head, named) in [
+            (b"SPLINEMD\x63\0\0\0\x05\0\0\0", "version=99"),
+            (b"SPLINEMD\x01\0\0\0\x63\0\0\0", "format=99"),
+        ] {
             let refused = read(&sealed(head)).expect_err("newer").to_string();
             assert!(refused.contains(named) && refused.contains("newer"), "{refused}");
         }

@@ -1,7 +1,7 @@
 //! Access to the replicated metadata: proposes changes, and reads committed state.
 //!
-//! Called by the operations ([`crate::ops::volume`], [`crate::ops::session`], [`crate::ops::chunkservers`]). Must never know: what commands
-//! mean, who requests them.
+//! Called by the operations ([`crate::ops::volume`], [`crate::ops::session`],
+//! [`crate::ops::chunkservers`]). Must never know: what commands mean, who requests them.
 
 use crate::state::MetaState;
 use crate::state::command::{Command, Outcome};
@@ -18,9 +18,11 @@ use std::time::Duration;
 
 /// How often a read is repeated if the lease is lost meanwhile, before the caller must try again.
 const READ_ROUNDS: usize = 3;
-/// Longest wait for the right to read. Raft answers nothing while its disk hangs, and another server may lead by then.
+/// Longest wait for the right to read. Raft answers nothing while its disk hangs, and another
+/// server may lead by then.
 const LEASE_LIMIT: Duration = Duration::from_millis(500);
-/// How often a proposal that waits checks whether this server still has a majority. Without one it would wait for ever.
+/// How often a proposal that waits checks whether this server still has a majority. Without one it
+/// would wait for ever.
 const MAJORITY_EVERY: Duration = Duration::from_millis(250);
 
 /// Identifies a state of the metadata. Of two revisions, the greater one is newer.
@@ -49,13 +51,15 @@ impl MetaLog {
         Self { group, state, level, store, term: None }
     }
 
-    /// A handle that proposes nothing after this term, because its user decides by the soft state of the term.
+    /// A handle that proposes nothing after this term, because its user decides by the soft state
+    /// of the term.
     #[must_use]
     pub fn within(&self, term: u64) -> Self {
         Self { term: Some(term), ..self.clone() }
     }
 
-    /// The term in which this server leads, once it has applied everything that was ever acknowledged.
+    /// The term in which this server leads, once it has applied everything that was ever
+    /// acknowledged.
     ///
     /// # Errors
     /// `Unavailable` if it does not lead.
@@ -73,7 +77,8 @@ impl MetaLog {
         Arc::clone(&self.store)
     }
 
-    /// A warning if metadata servers do not answer, or several of them can not bear the loss of one.
+    /// A warning if metadata servers do not answer, or several of them can not bear the loss of
+    /// one.
     pub fn servers_warning(&self) -> Option<String> {
         Some(Voters::of(&self.group)).filter(|seats| seats.all.len() > 1)?.warning()
     }
@@ -93,10 +98,12 @@ impl MetaLog {
         }
     }
 
-    /// Writes a command to the log and waits until it is applied. Within an [audited](audit) call, it carries the call's entry.
+    /// Writes a command to the log and waits until it is applied. Within an [audited](audit) call,
+    /// it carries the call's entry.
     ///
     /// # Errors
-    /// The refusal of `apply`; `Unavailable` if this server does not lead or the outcome is unknown; `NoSpace` if the log is full.
+    /// The refusal of `apply`; `Unavailable` if this server does not lead or the outcome is
+    /// unknown; `NoSpace` if the log is full.
     pub async fn propose(&self, command: Command) -> Outcome {
         let level = self.level.get();
         let command = audit::carry(command, level);
@@ -154,8 +161,8 @@ fn refuse(error: ProposeError) -> Refusal {
         ProposeError::Overloaded => {
             Refusal::unavailable("the metadata server's log can not keep up, try again")
         }
-        ProposeError::LogFull => {
-            Refusal::no_space("the metadata server's log has no room, free space in its data directory")
-        }
+        ProposeError::LogFull => Refusal::no_space(
+            "the metadata server's log has no room, free space in its data directory",
+        ),
     }
 }

@@ -1,8 +1,9 @@
 //! Connects the metadata to raft: the state in memory, its tables on disk, and snapshots.
 //!
-//! Called by raft. A batch of commands is applied in memory, written in one transaction together with its log position, and then answered.
-//! After a restart raft applies some batches again: they are recognised by their position and skipped. So the tables may be newer than the
-//! last checkpoint. Must never know: what commands mean, which process proposed them.
+//! Called by raft. A batch of commands is applied in memory, written in one transaction together
+//! with its log position, and then answered. After a restart raft applies some batches again: they
+//! are recognised by their position and skipped. So the tables may be newer than the last
+//! checkpoint. Must never know: what commands mean, which process proposed them.
 
 mod snapshot;
 
@@ -15,7 +16,8 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use spline_raft::{
-    Answer, Checkpoint, CheckpointJob, LogCommand, LogPosition, SnapshotSink, SnapshotSource, StateMachine,
+    Answer, Checkpoint, CheckpointJob, LogCommand, LogPosition, SnapshotSink, SnapshotSource,
+    StateMachine,
 };
 use spline_types::ClusterLevel;
 use std::io;
@@ -33,7 +35,8 @@ impl SharedState {
         look(&self.0.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Log index of the last command that the tables contain. Chunkservers and gateways that have seen it ignore answers from older states.
+    /// Log index of the last command that the tables contain. Chunkservers and gateways that have
+    /// seen it ignore answers from older states.
     pub fn revision(&self) -> u64 {
         self.1.load(Ordering::Acquire)
     }
@@ -69,7 +72,14 @@ impl Machine {
         let level = ClusterLevel::new(loaded.state.format_level());
         let state = SharedState(Arc::new(RwLock::new(loaded.state)), Arc::default());
         state.is_at(loaded.applied);
-        Ok(Self { state, store, applied: loaded.applied, checkpoint: loaded.checkpoint, metrics, level })
+        Ok(Self {
+            state,
+            store,
+            applied: loaded.applied,
+            checkpoint: loaded.checkpoint,
+            metrics,
+            level,
+        })
     }
 
     /// The state, for reading.
@@ -109,7 +119,10 @@ impl StateMachine for Machine {
         self.checkpoint.clone()
     }
 
-    fn apply(&mut self, batch: Vec<(LogPosition, LogCommand)>) -> BoxFuture<'_, io::Result<Vec<Answer>>> {
+    fn apply(
+        &mut self,
+        batch: Vec<(LogPosition, LogCommand)>,
+    ) -> BoxFuture<'_, io::Result<Vec<Answer>>> {
         Box::pin(async move {
             let start = Instant::now();
             let mut answers = Vec::with_capacity(batch.len());
@@ -117,11 +130,15 @@ impl StateMachine for Machine {
                 answers.push(self.apply_one(*position, command)?);
             }
             let last = batch.last().map(|(position, _)| *position);
-            let newer = last.filter(|last| self.applied.is_none_or(|applied| applied.index < last.index));
+            let newer =
+                last.filter(|last| self.applied.is_none_or(|applied| applied.index < last.index));
             if let Some(last) = newer {
                 let (rows, level): (Vec<_>, _) = self.state.write(|state| {
                     let changed = state.take_changed();
-                    (changed.into_iter().map(|key| (key, state.row(key))).collect(), state.format_level())
+                    (
+                        changed.into_iter().map(|key| (key, state.row(key))).collect(),
+                        state.format_level(),
+                    )
                 });
                 // A newer build raised the level and ended before it had written the tables.
                 level.is_known().map_err(io::Error::other)?;
@@ -184,7 +201,9 @@ impl CheckpointJob for Job {
 }
 
 /// Runs disk operations on blocking threads.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 

@@ -1,15 +1,18 @@
 //! The tables on disk (redb): every row of the state as JSON, and the applied position of the log.
 //!
-//! Called by [`crate::storage::machine`]. Each batch of commands is one transaction, which writes the changed rows and the applied
-//! position. So rows and position always match, and a batch that is applied again after a restart is recognised. Must never know: the
-//! meaning of rows, raft's encodings.
+//! Called by [`crate::storage::machine`]. Each batch of commands is one transaction, which writes
+//! the changed rows and the applied position. So rows and position always match, and a batch that
+//! is applied again after a restart is recognised. Must never know: the meaning of rows, raft's
+//! encodings.
 
 use crate::state::MetaState;
 use crate::state::json;
 use crate::state::rows::{Key, Loading};
 use crate::state::snapshots::SnapshotId;
 use crate::state::task_table::RowId;
-use redb::{Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
+use redb::{
+    Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use spline_raft::{Checkpoint, LogPosition};
@@ -17,28 +20,32 @@ use spline_types::{ChunkserverId, CopysetId, Level, SegmentIndex, Versions, Volu
 use std::io;
 use std::path::Path;
 
-/// Formats of the tables. Unknown formats are refused. Rows of older formats can be read; changed rows are written in the format of the
-/// cluster's level.
+/// Formats of the tables. Unknown formats are refused. Rows of older formats can be read; changed
+/// rows are written in the format of the cluster's level.
 const FORMATS: Versions = Versions::new(&[
     // Hosts may have the role of a worker. The rows of stores and schedules have more settings.
     (7, Level::WORKERS),
-    // There are tables for snapshots and tasks. The row of a volume has its lineage, and may be that of a deleted one.
+    // There are tables for snapshots and tasks. The row of a volume has its lineage, and may be
+    // that of a deleted one.
     (6, Level::SNAPSHOTS),
-    // The counters contain the metadata servers and their settings. The row of a segment has only the copysets that take turns.
+    // The counters contain the metadata servers and their settings. The row of a segment has only
+    // the copysets that take turns.
     (5, Level::MANAGED),
     // The row of a volume may contain limits.
     (4, Level::NAMED),
-    // The row of a copyset contains replicas instead of chunkservers, and the highest replica number that was assigned. The counters
-    // contain the cluster's level.
+    // The row of a copyset contains replicas instead of chunkservers, and the highest replica
+    // number that was assigned. The counters contain the cluster's level.
     (3, Level::FIRST),
-    // The row of a volume contains its run of sessions, and the counters contain the cluster's election time. Session and run may contain
-    // the gateway's place; readers that do not know it ignore it.
+    // The row of a volume contains its run of sessions, and the counters contain the cluster's
+    // election time. Session and run may contain the gateway's place; readers that do not know it
+    // ignore it.
     (2, Level::FIRST),
     // The first.
     (1, Level::FIRST),
 ]);
 
-/// Size of redb's page cache. It can be small, because the state is in memory and the tables are only written.
+/// Size of redb's page cache. It can be small, because the state is in memory and the tables are
+/// only written.
 const CACHE_BYTES: usize = 4 << 20;
 
 const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
@@ -94,10 +101,10 @@ impl Store {
     /// # Errors
     /// If the file can not be read or written, another process uses it, or its format is unknown.
     pub fn open(path: &Path) -> io::Result<Self> {
-        let database = Database::builder()
-            .set_cache_size(CACHE_BYTES)
-            .create(path)
-            .map_err(|error| failed(&format!("can not open the tables: path={}", path.display()), error))?;
+        let database =
+            Database::builder().set_cache_size(CACHE_BYTES).create(path).map_err(|error| {
+                failed(&format!("can not open the tables: path={}", path.display()), error)
+            })?;
         let store = Self { database };
         store.prepare()?;
         Ok(store)
@@ -107,7 +114,8 @@ impl Store {
         let write = self.begin()?;
         {
             let meta = write.open_table(META).map_err(|e| failed("tables", e))?;
-            let known = meta.get(FORMAT).map_err(|e| failed("tables", e))?.map(|row| row.value().to_vec());
+            let known =
+                meta.get(FORMAT).map_err(|e| failed("tables", e))?.map(|row| row.value().to_vec());
             if let Some(row) = known {
                 check_format(serde_json::from_slice(&row)?)?;
             }
@@ -145,7 +153,10 @@ impl Store {
         let Some(row) = self.reading()?.meta::<CheckpointRow>(CHECKPOINT)? else {
             return Ok(Checkpoint::default());
         };
-        Ok(Checkpoint { position: row.position.map(Into::into), membership: row.membership.0.into() })
+        Ok(Checkpoint {
+            position: row.position.map(Into::into),
+            membership: row.membership.0.into(),
+        })
     }
 
     /// The tables as they are now.
@@ -153,8 +164,8 @@ impl Store {
         self.database.begin_read().map(Reading).map_err(unread)
     }
 
-    /// Writes changed rows in the format of `level`, and the log position that they include. `None` removes a row. Durable when this
-    /// returns.
+    /// Writes changed rows in the format of `level`, and the log position that they include. `None`
+    /// removes a row. Durable when this returns.
     ///
     /// # Errors
     /// If the disk fails. Then nothing was written.
@@ -234,7 +245,10 @@ impl Reading {
     }
 
     /// Shows each row to `visit`, in the order of the keys.
-    pub(crate) fn rows(&self, mut visit: impl FnMut(Key, &[u8]) -> io::Result<()>) -> io::Result<()> {
+    pub(crate) fn rows(
+        &self,
+        mut visit: impl FnMut(Key, &[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
         for (key, name) in [(Key::Counters, COUNTERS), (Key::Hosts, HOSTS)] {
             if let Some(row) = self.0.open_table(META).map_err(unread)?.get(name).map_err(unread)? {
                 visit(key, row.value())?;
@@ -267,7 +281,11 @@ impl Reading {
 
     fn meta<T: DeserializeOwned>(&self, name: &str) -> io::Result<Option<T>> {
         let table = self.0.open_table(META).map_err(unread)?;
-        Ok(table.get(name).map_err(unread)?.map(|row| serde_json::from_slice(row.value())).transpose()?)
+        Ok(table
+            .get(name)
+            .map_err(unread)?
+            .map(|row| serde_json::from_slice(row.value()))
+            .transpose()?)
     }
 }
 
@@ -275,7 +293,8 @@ impl Reading {
 pub(crate) fn check_format(format: u32) -> io::Result<()> {
     FORMATS.read(format).map(drop).ok_or_else(|| {
         io::Error::other(format!(
-            "tables of an unknown format, start the newer binary that wrote them: format={format} known={FORMATS:?}"
+            "tables of an unknown format, start the newer binary that wrote them: format={format} \
+             known={FORMATS:?}"
         ))
     })
 }

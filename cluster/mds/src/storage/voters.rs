@@ -1,7 +1,7 @@
 //! Decides which metadata servers vote. Has no side effects.
 //!
-//! A new server is a learner. Learners get votes when that makes the number of votes odd: an even number bears no more losses than the odd
-//! one below it.
+//! A new server is a learner. Learners get votes when that makes the number of votes odd: an even
+//! number bears no more losses than the odd one below it.
 
 use crate::metrics::MemberCounts;
 use crate::state::members::{MemberId, Roster};
@@ -141,10 +141,10 @@ impl Voters {
         }
         let add = &self.wanted(&leaving)? - &self.those(|seat| seat.votes);
         if leaving.contains(&self.me) {
-            return Some(
-                self.heir(roster)
-                    .map_or_else(|| Step::Change(add.into_iter().collect(), Vec::new()), Step::HandOver),
-            );
+            return Some(self.heir(roster).map_or_else(
+                || Step::Change(add.into_iter().collect(), Vec::new()),
+                Step::HandOver,
+            ));
         }
         (self.is_joint || !add.is_empty() || !leaving.is_empty())
             .then(|| Step::Change(add.into_iter().collect(), leaving.into_iter().collect()))
@@ -158,8 +158,8 @@ impl Voters {
         let leaving = &leaving(roster) | &BTreeSet::from([id]);
         self.wanted(&leaving).map(drop).ok_or_else(|| {
             Refusal::precondition(format!(
-                "without metadata server {id} no majority would answer; first start the silent ones, remove those that are lost, or add a \
-                 new one: ready={}",
+                "without metadata server {id} no majority would answer; first start the silent \
+                 ones, remove those that are lost, or add a new one: ready={}",
                 list(&self.those(Voter::is_ready))
             ))
         })
@@ -171,16 +171,28 @@ impl Voters {
         let ready = self.those(|seat| seat.votes && seat.is_ready()).len();
         let silent = self.those(|seat| !seat.is_ready());
         if !silent.is_empty() {
-            let danger =
-                if ready <= votes / 2 + 1 { ", and with one more loss metadata stands still" } else { "" };
+            let danger = if ready <= votes / 2 + 1 {
+                ", and with one more loss metadata stands still"
+            } else {
+                ""
+            };
             return Some(format!(
-                "a metadata server is silent or catches up{danger}; start it, or start a new one and run spline mds rm: id={}",
+                "a metadata server is silent or catches up{danger}; start it, or start a new one \
+                 and run spline mds rm: id={}",
                 list(&silent)
             ));
         }
         match votes {
-            1 => Some("only one metadata server votes: without it metadata stands still. With three servers all three vote".into()),
-            2 => Some("two metadata servers vote: without either of them metadata stands still. Add a third one".into()),
+            1 => Some(
+                "only one metadata server votes: without it metadata stands still. With three \
+                 servers all three vote"
+                    .into(),
+            ),
+            2 => Some(
+                "two metadata servers vote: without either of them metadata stands still. Add a \
+                 third one"
+                    .into(),
+            ),
             _ => None,
         }
     }
@@ -199,7 +211,8 @@ mod tests {
     use super::*;
     use crate::state::members::Member;
 
-    /// One word for each server; the first one leads. `v`: votes, `l`: learns, `-`: not in the group, `?`: silent, `x`: leaving.
+    /// One word for each server; the first one leads. `v`: votes, `l`: learns, `-`: not in the
+    /// group, `?`: silent, `x`: leaving.
     fn group(words: &str) -> (Voters, Roster) {
         let mut seats = Voters { me: MemberId::FIRST, all: BTreeMap::new(), is_joint: false };
         let mut roster = Roster::default();
@@ -214,9 +227,10 @@ mod tests {
             );
             if !word.contains('-') {
                 let heard = if word.contains('?') { SILENT_AFTER } else { Duration::ZERO };
-                seats
-                    .all
-                    .insert(id, Voter { votes: word.contains('v'), behind: Some(0), heard: Some(heard) });
+                seats.all.insert(
+                    id,
+                    Voter { votes: word.contains('v'), behind: Some(0), heard: Some(heard) },
+                );
             }
         }
         (seats, roster)
@@ -259,9 +273,13 @@ mod tests {
 
     #[test]
     fn no_removal_takes_the_majority() {
-        for (words, id, may) in
-            [("v", 1, false), ("v v v?", 2, false), ("v v v?", 3, true), ("v vx", 1, false), ("v l", 1, true)]
-        {
+        for (words, id, may) in [
+            ("v", 1, false),
+            ("v v v?", 2, false),
+            ("v v v?", 3, true),
+            ("v vx", 1, false),
+            ("v l", 1, true),
+        ] {
             let (seats, roster) = group(words);
             assert_eq!(seats.may_leave(&roster, MemberId(id)).is_ok(), may, "{words} {id}");
         }
@@ -276,7 +294,11 @@ mod tests {
             ("v v v?", Some(true)),
             ("v v v v v?", Some(false)),
         ] {
-            assert_eq!(group(words).0.warning().map(|text| text.contains("stands still")), stops, "{words}");
+            assert_eq!(
+                group(words).0.warning().map(|text| text.contains("stands still")),
+                stops,
+                "{words}"
+            );
         }
     }
 }

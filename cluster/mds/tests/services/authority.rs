@@ -15,7 +15,12 @@ async fn authority(lab: &Lab, fits: impl Fn(&pb::AuthorityInfo) -> bool) -> pb::
     let mut hosts = hosts(lab).await;
     let asking = async {
         loop {
-            match hosts.show_authority(pb::ShowAuthorityRequest {}).await.expect("answers").into_inner() {
+            match hosts
+                .show_authority(pb::ShowAuthorityRequest {})
+                .await
+                .expect("answers")
+                .into_inner()
+            {
                 info if fits(&info) => return info,
                 _ => tokio::time::sleep(Duration::from_millis(50)).await,
             }
@@ -40,11 +45,13 @@ async fn the_key_is_in_its_file_and_beside_a_backup_and_nowhere_else() {
     let piece = pieces.try_next().await.expect("arrives").expect("a piece");
     assert_eq!(piece.authority_keys, file.as_bytes());
     let segments = std::fs::read_dir(dir.path().join("raft")).expect("lists").flatten();
-    let log = segments.filter_map(|entry| std::fs::read(entry.path()).ok()).collect::<Vec<_>>().concat();
+    let log =
+        segments.filter_map(|entry| std::fs::read(entry.path()).ok()).collect::<Vec<_>>().concat();
     for copy in [piece.data, log, std::fs::read(dir.path().join("meta.redb")).expect("reads")] {
         let copy = String::from_utf8_lossy(&copy);
         assert!(
-            copy.contains(line_after("BEGIN CERTIFICATE")) && !copy.contains(line_after("BEGIN PRIVATE KEY"))
+            copy.contains(line_after("BEGIN CERTIFICATE"))
+                && !copy.contains(line_after("BEGIN PRIVATE KEY"))
         );
     }
 }
@@ -75,8 +82,11 @@ async fn a_lost_key_is_put_back_without_a_restart() {
     std::fs::rename(&path, &away).expect("moves");
     let lab = Lab::start(config(dir.path())).await;
     assert_eq!(authority(&lab, |_| true).await.key_missing, [lab.mds.address().to_string()]);
-    let refused =
-        hosts(&lab).await.order_renewal(pb::OrderRenewalRequest::default()).await.expect_err("refused");
+    let refused = hosts(&lab)
+        .await
+        .order_renewal(pb::OrderRenewalRequest::default())
+        .await
+        .expect_err("refused");
     assert!(refused.message().contains("lacks the authority's key"), "{refused}");
     std::fs::rename(&away, &path).expect("moves");
     assert_eq!(authority(&lab, |info| info.has_key).await, first);

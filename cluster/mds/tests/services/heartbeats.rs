@@ -33,7 +33,8 @@ async fn a_heartbeat_looks_at_its_own_rows_and_gets_only_lists_that_have_changed
     assert_eq!(counted(&lab, "spline_mds_heartbeat_rows_total"), own);
     let mut cluster = lab.cluster.clone();
     let mut lists = async |copysets, last: &pb::HeartbeatReply| {
-        let reply = cluster.heartbeat(request(copysets, last)).await.expect("is taken").into_inner();
+        let reply =
+            cluster.heartbeat(request(copysets, last)).await.expect("is taken").into_inner();
         (reply.chunkservers.len(), reply.assignments.len())
     };
     assert_eq!(lists(vec![], &first).await, (0, 0));
@@ -42,7 +43,11 @@ async fn a_heartbeat_looks_at_its_own_rows_and_gets_only_lists_that_have_changed
     assert_eq!(lists(vec![], &first).await, (6, 0), "another one has moved");
     lab.heartbeat(2, 7002, Vec::new()).await;
     let led = leads(first.assignments[0].id, 1, &first.assignments[0].members);
-    assert_eq!(lists(vec![led], &first).await, (0, own), "a copyset must not be bootstrapped any more");
+    assert_eq!(
+        lists(vec![led], &first).await,
+        (0, own),
+        "a copyset must not be bootstrapped any more"
+    );
     lab.mds.shutdown().await;
 }
 
@@ -55,7 +60,8 @@ async fn a_new_leader_asks_for_all_usage_in_four_parts() {
     let mut wanted = Vec::new();
     for stored in [0, 25, 50, 75, 100, 100] {
         let report = |id| {
-            let unchanged = pb::CopysetReport { usage_from: 7, usage_to: 7, ..leads(id, 2, &[1, 2, 3]) };
+            let unchanged =
+                pb::CopysetReport { usage_from: 7, usage_to: 7, ..leads(id, 2, &[1, 2, 3]) };
             match wanted.contains(&id) {
                 true => pb::CopysetReport {
                     usage_from: 0,
@@ -87,7 +93,8 @@ async fn a_new_cluster_has_the_newest_level_with_its_first_copysets() {
     };
     lab.cluster.register(request).await.expect("registers");
 
-    let status = lab.cluster.status(pb::StatusRequest::default()).await.expect("answers").into_inner();
+    let status =
+        lab.cluster.status(pb::StatusRequest::default()).await.expect("answers").into_inner();
     assert_eq!((status.level, status.copysets.len()), (newest_level, 1));
     assert_eq!(status.chunkservers[0].host, "127.0.0.1");
 }

@@ -1,4 +1,5 @@
-//! What a metadata server knows after a restart, or on data that is not the newest or not its callers'.
+//! What a metadata server knows after a restart, or on data that is not the newest or not its
+//! callers'.
 
 use super::*;
 
@@ -11,7 +12,8 @@ async fn a_restart_keeps_everything_and_grants_a_lease_of_grace() {
     let volume = lab.create("a", GIB).await.expect("created").id;
     let epoch = lab.open("a", "g1", false).await.expect("opened").epoch;
     let copysets = lab.allocate(volume, epoch, 0).await.expect("allocated");
-    let cluster = lab.cluster.status(pb::StatusRequest {}).await.expect("status").into_inner().cluster_id;
+    let cluster =
+        lab.cluster.status(pb::StatusRequest {}).await.expect("status").into_inner().cluster_id;
     assert_eq!(cluster.len(), 32);
     lab.mds.shutdown().await;
     let mut lab = Lab::start(long).await;
@@ -25,11 +27,15 @@ async fn a_restart_keeps_everything_and_grants_a_lease_of_grace() {
     assert_eq!(lab.allocate(volume, epoch, 0).await, Ok(copysets));
     let reply = lab.heartbeat(2, 7002, Vec::new()).await;
     assert_eq!(reply.assignments.len(), 12);
-    assert!(reply.assignments.iter().all(|assignment| !assignment.bootstrap), "never bootstrapped again");
+    assert!(
+        reply.assignments.iter().all(|assignment| !assignment.bootstrap),
+        "never bootstrapped again"
+    );
     lab.mds.shutdown().await;
 }
 
-/// A metadata server with an empty directory gets calls from processes that know the previous cluster.
+/// A metadata server with an empty directory gets calls from processes that know the previous
+/// cluster.
 #[tokio::test]
 async fn a_call_that_is_meant_for_another_cluster_changes_nothing() {
     let dir = tempfile::tempdir().expect("directory");
@@ -42,7 +48,8 @@ async fn a_call_that_is_meant_for_another_cluster_changes_nothing() {
     assert_eq!(ClusterId::named_in(refused.metadata()).as_ref(), Some(&own), "errors too");
 
     let create = |meant: &ClusterId| {
-        let volume = pb::CreateVolumeRequest { name: "a".into(), size_bytes: GIB, ..Default::default() };
+        let volume =
+            pb::CreateVolumeRequest { name: "a".into(), size_bytes: GIB, ..Default::default() };
         let mut request = tonic::Request::new(volume);
         meant.attach(request.metadata_mut());
         request
@@ -51,7 +58,10 @@ async fn a_call_that_is_meant_for_another_cluster_changes_nothing() {
     let refused = lab.volumes.create(create(&other)).await.expect_err("not meant for this one");
     assert_eq!(refused.code(), Code::FailedPrecondition);
     let says = refused.message();
-    assert!(says.contains("mounted") && says.contains(&format!("cluster={own} expected=another")), "{says}");
+    assert!(
+        says.contains("mounted") && says.contains(&format!("cluster={own} expected=another")),
+        "{says}"
+    );
     assert_eq!(ClusterId::named_in(refused.metadata()).as_ref(), Some(&own));
     assert_eq!(lab.get("a").await, Err(Code::NotFound), "nothing was created");
     lab.volumes.create(create(&own)).await.expect("meant for this one");
@@ -99,7 +109,11 @@ async fn a_level_that_chunkservers_have_heard_of_is_kept_and_older_builds_are_re
     let mut lab = Lab::start(config(dir.path())).await;
     assert_eq!(lab.register("store1", 7001, "z1").await, 1);
     let level = |reply: pb::HeartbeatReply| reply.level;
-    assert_eq!(level(lab.heartbeat(1, 7001, Vec::new()).await), 0, "hosts with the build before can join");
+    assert_eq!(
+        level(lab.heartbeat(1, 7001, Vec::new()).await),
+        0,
+        "hosts with the build before can join"
+    );
     // The metadata was restored from a backup that is older than the level.
     let heartbeat = |newest_level, level| pb::HeartbeatRequest {
         chunkserver_id: 1,
@@ -113,8 +127,11 @@ async fn a_level_that_chunkservers_have_heard_of_is_kept_and_older_builds_are_re
     let refused = lab.cluster.heartbeat(heartbeat(0, 0)).await.expect_err("an older build");
     assert_eq!(refused.code(), Code::FailedPrecondition);
     assert!(refused.message().contains("too old for the cluster"), "{refused}");
-    let refused =
-        lab.cluster.heartbeat(heartbeat(9, 9)).await.expect_err("this build is older than the cluster");
+    let refused = lab
+        .cluster
+        .heartbeat(heartbeat(9, 9))
+        .await
+        .expect_err("this build is older than the cluster");
     assert!(refused.message().contains("level=9 known=0-4"), "{refused}");
     lab.create("a", GIB).await.expect("created");
     assert_eq!(lab.open("a", "old", false).await, Err(Code::Unavailable), "its guests wait");

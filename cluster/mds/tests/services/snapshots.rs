@@ -1,4 +1,5 @@
-//! Snapshots and clones. The tests play gateways and one chunkserver. `cuts` has the cases of the cut, `takeovers` those of migrations.
+//! Snapshots and clones. The tests play gateways and one chunkserver. `cuts` has the cases of the
+//! cut, `takeovers` those of migrations.
 
 mod cuts;
 mod takeovers;
@@ -31,8 +32,11 @@ impl Lab {
     async fn start(dir: tempfile::TempDir, lease: Duration) -> Self {
         let config = Config { lease, replicas: 1, copysets: 1, ..config(dir.path()) };
         let mds = Mds::start(config, &mut Registry::default()).await.unwrap();
-        let channel =
-            Channel::from_shared(format!("http://{}", mds.address())).unwrap().connect().await.unwrap();
+        let channel = Channel::from_shared(format!("http://{}", mds.address()))
+            .unwrap()
+            .connect()
+            .await
+            .unwrap();
         Self { mds, channel, dir }
     }
 
@@ -56,7 +60,11 @@ impl Lab {
             lab.create(name, false).await.unwrap();
         }
         refused(lab.cut("a@s").await, Code::FailedPrecondition, "spline cluster upgrade");
-        refused(lab.wait("h", None).await, Code::FailedPrecondition, "a migration needs a newer level");
+        refused(
+            lab.wait("h", None).await,
+            Code::FailedPrecondition,
+            "a migration needs a newer level",
+        );
         cluster.upgrade(pb::UpgradeClusterRequest::default()).await.unwrap();
         lab
     }
@@ -121,20 +129,36 @@ impl Lab {
     }
 
     async fn get(&self, name: &str) -> Result<pb::Volume, Status> {
-        self.volumes().get(pb::GetVolumeRequest { name: name.into() }).await.map(Response::into_inner)
+        self.volumes()
+            .get(pb::GetVolumeRequest { name: name.into() })
+            .await
+            .map(Response::into_inner)
     }
 
     async fn remove(&self, name: &str, snapshots: &str) -> Result<(), Status> {
         self.volumes()
-            .delete(pb::DeleteVolumeRequest { name: name.into(), force: false, snapshots: snapshots.into() })
+            .delete(pb::DeleteVolumeRequest {
+                name: name.into(),
+                force: false,
+                snapshots: snapshots.into(),
+            })
             .await
             .map(drop)
     }
 
-    async fn open(&self, name: &str, resumed_epoch: Option<u64>) -> Result<pb::OpenSessionReply, Status> {
+    async fn open(
+        &self,
+        name: &str,
+        resumed_epoch: Option<u64>,
+    ) -> Result<pb::OpenSessionReply, Status> {
         let (volume, gateway, newest_level) = (name.into(), "g".into(), Level::newest().get());
-        let request =
-            pb::OpenSessionRequest { volume, gateway, newest_level, resumed_epoch, ..Default::default() };
+        let request = pb::OpenSessionRequest {
+            volume,
+            gateway,
+            newest_level,
+            resumed_epoch,
+            ..Default::default()
+        };
         self.sessions().open(request).await.map(Response::into_inner)
     }
 
@@ -153,10 +177,18 @@ impl Lab {
         self.sessions().close(pb::CloseSessionRequest { volume_id, epoch }).await.unwrap();
     }
 
-    fn begin(&self, names: &str, force: bool) -> JoinHandle<Result<pb::CreateSnapshotsReply, Status>> {
-        let (mut client, names) = (self.snapshots(), names.split_whitespace().map(Into::into).collect());
+    fn begin(
+        &self,
+        names: &str,
+        force: bool,
+    ) -> JoinHandle<Result<pb::CreateSnapshotsReply, Status>> {
+        let (mut client, names) =
+            (self.snapshots(), names.split_whitespace().map(Into::into).collect());
         tokio::spawn(async move {
-            client.create(pb::CreateSnapshotsRequest { names, force }).await.map(Response::into_inner)
+            client
+                .create(pb::CreateSnapshotsRequest { names, force })
+                .await
+                .map(Response::into_inner)
         })
     }
 
@@ -168,15 +200,23 @@ impl Lab {
     async fn list(&self, volume: &str, hidden: bool) -> String {
         let request = pb::ListSnapshotsRequest { volume: volume.into(), hidden, after: None };
         let all = self.snapshots().list(request).await.unwrap().into_inner().snapshots;
-        all.iter().map(|one| format!("{}@{}:{}", one.volume, one.name, one.era)).collect::<Vec<_>>().join(" ")
+        all.iter()
+            .map(|one| format!("{}@{}:{}", one.volume, one.name, one.era))
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     async fn delete(&self, name: &str) -> pb::DeleteSnapshotReply {
-        self.snapshots().delete(pb::SnapshotRequest { name: name.into() }).await.unwrap().into_inner()
+        self.snapshots()
+            .delete(pb::SnapshotRequest { name: name.into() })
+            .await
+            .unwrap()
+            .into_inner()
     }
 
     async fn clone_of(&self, source: &str, name: &str, size_bytes: u64) -> Result<bool, Status> {
-        let request = pb::CreateCloneRequest { source: source.into(), name: name.into(), size_bytes };
+        let request =
+            pb::CreateCloneRequest { source: source.into(), name: name.into(), size_bytes };
         Ok(self.snapshots().create_clone(request).await?.into_inner().existed)
     }
 }
@@ -201,7 +241,9 @@ fn refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, words: &st
 #[track_caller]
 fn in_use<T: std::fmt::Debug>(result: Result<T, Status>, words: &str) {
     assert!(
-        refused(result, Code::FailedPrecondition, words).metadata().contains_key(spline_rpc::fault::IN_USE)
+        refused(result, Code::FailedPrecondition, words)
+            .metadata()
+            .contains_key(spline_rpc::fault::IN_USE)
     );
 }
 
@@ -234,7 +276,10 @@ async fn calls_may_be_repeated_and_wrong_ones_are_refused() {
             .unwrap();
         assert_eq!(lab.delete("a@s").await.existed, existed);
     }
-    assert_eq!([lab.list("", false).await, lab.list("", true).await], ["b@t:1", "a@s:1 b@t:1 b@:2"]);
+    assert_eq!(
+        [lab.list("", false).await, lab.list("", true).await],
+        ["b@t:1", "a@s:1 b@t:1 b@:2"]
+    );
     lab.mds.shutdown().await;
 }
 
@@ -253,7 +298,8 @@ async fn a_chain_outlives_its_volumes_and_then_goes() {
     assert_eq!(lab.delete("a@s").await.needed_by, ["clone c"]);
     lab.remove("c", "delete").await.unwrap();
     let lab = lab.restart(SHORT).await;
-    let children = lab.snapshots().children(pb::SnapshotRequest { name: "c".into() }).await.unwrap();
+    let children =
+        lab.snapshots().children(pb::SnapshotRequest { name: "c".into() }).await.unwrap();
     assert_eq!(children.into_inner().volumes, ["d"]);
     let opened = lab.open("d", None).await.unwrap();
     let layer = |volume_id, size_bytes| pb::Layer {
@@ -331,7 +377,11 @@ async fn a_provisional_volume_goes_unless_it_is_held_or_renamed() {
     let session = lab.write("held").await;
     lab.cut("half@s").await.unwrap();
     lab.volumes()
-        .rename(pb::RenameVolumeRequest { name: "whole".into(), new_name: "c".into(), force: false })
+        .rename(pb::RenameVolumeRequest {
+            name: "whole".into(),
+            new_name: "c".into(),
+            force: false,
+        })
         .await
         .unwrap();
     // The session then has the long grace of a new leader.

@@ -46,8 +46,11 @@ fn listing(backups: &[pb::VolumeBackup]) -> pb::StoreAnswer {
 }
 
 fn failure() -> pb::StoreAnswer {
-    let failure =
-        pb::WorkFailure { message: "the store is away".into(), transient: true, ..Default::default() };
+    let failure = pb::WorkFailure {
+        message: "the store is away".into(),
+        transient: true,
+        ..Default::default()
+    };
     pb::StoreAnswer { failure: Some(failure), ..Default::default() }
 }
 
@@ -60,7 +63,8 @@ fn refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, words: &st
 impl Lab {
     async fn start(dir: &Path) -> Self {
         let mut base = super::Lab::start(Config { replicas: 1, copysets: 1, ..config(dir) }).await;
-        let channel = Channel::from_shared(format!("http://{}", base.mds.address())).unwrap().connect_lazy();
+        let channel =
+            Channel::from_shared(format!("http://{}", base.mds.address())).unwrap().connect_lazy();
         let heartbeat = pb::HeartbeatRequest {
             chunkserver_id: 1,
             address: "127.0.0.1:7001".into(),
@@ -112,7 +116,8 @@ impl Lab {
         let end = Instant::now() + LIMIT;
         loop {
             assert!(Instant::now() < end, "nothing has come");
-            if let Some(found) = pick(self.workers().poll(report.clone()).await.unwrap().get_mut()) {
+            if let Some(found) = pick(self.workers().poll(report.clone()).await.unwrap().get_mut())
+            {
                 return found;
             }
         }
@@ -121,11 +126,18 @@ impl Lab {
     async fn take(&self, worker: u64) -> (pb::TaskAttempt, pb::task_order::Work) {
         let order = self.poll_until(report(worker, &[], 1), |reply| reply.orders.pop()).await;
         let progress = Some(pb::TaskProgress { done_bytes: worker, ..Default::default() });
-        (pb::TaskAttempt { task: order.task, attempt: order.attempt, progress }, order.work.unwrap())
+        (
+            pb::TaskAttempt { task: order.task, attempt: order.attempt, progress },
+            order.work.unwrap(),
+        )
     }
 
     async fn task(&self, id: u64) -> pb::Task {
-        TasksClient::new(self.channel.clone()).get(pb::TaskRequest { id }).await.unwrap().into_inner()
+        TasksClient::new(self.channel.clone())
+            .get(pb::TaskRequest { id })
+            .await
+            .unwrap()
+            .into_inner()
     }
 
     /// Reports success, and returns the task's state.
@@ -159,25 +171,33 @@ impl Lab {
 
     /// A backup of volume `a` of this cluster.
     async fn own_backup(&self, era: u64) -> pb::VolumeBackup {
-        let request =
-            pb::CreateBackupRequest { source: "a".into(), name: "any".into(), ..Default::default() };
+        let request = pb::CreateBackupRequest {
+            source: "a".into(),
+            name: "any".into(),
+            ..Default::default()
+        };
         let mut backups = self.backups();
         let (_, asked) = tokio::join!(backups.create(request), self.answer(failure()));
-        let Question::List(pb::BackupAddress { cluster, volume_id, .. }) = asked else { panic!("{asked:?}") };
+        let Question::List(pb::BackupAddress { cluster, volume_id, .. }) = asked else {
+            panic!("{asked:?}")
+        };
         pb::VolumeBackup { cluster, volume_id, ..backup(era) }
     }
 
     /// The kinds of the open tasks.
     async fn open_tasks(&self) -> Vec<String> {
-        let listed = TasksClient::new(self.channel.clone()).list(pb::ListTasksRequest::default()).await;
+        let listed =
+            TasksClient::new(self.channel.clone()).list(pb::ListTasksRequest::default()).await;
         listed.unwrap().into_inner().tasks.into_iter().map(|task| task.kind).collect()
     }
 
     async fn await_warning(&mut self, words: &str) {
         let end = Instant::now() + LIMIT;
         loop {
-            let status =
-                format!("{:?}", self.base.cluster.status(pb::StatusRequest::default()).await.unwrap());
+            let status = format!(
+                "{:?}",
+                self.base.cluster.status(pb::StatusRequest::default()).await.unwrap()
+            );
             if status.contains(words) {
                 return;
             }
@@ -187,13 +207,18 @@ impl Lab {
     }
 
     async fn back_up(&self, name: &str) -> pb::CreateBackupReply {
-        let request = pb::CreateBackupRequest { source: "a".into(), name: name.into(), ..Default::default() };
+        let request =
+            pb::CreateBackupRequest { source: "a".into(), name: name.into(), ..Default::default() };
         self.backups().create(request).await.unwrap().into_inner()
     }
 
     async fn restore(&self, volume: &str, lazy: bool) -> Result<pb::RestoreBackupReply, Status> {
-        let request =
-            pb::RestoreBackupRequest { id: backup(1).id, volume: volume.into(), lazy, ..Default::default() };
+        let request = pb::RestoreBackupRequest {
+            id: backup(1).id,
+            volume: volume.into(),
+            lazy,
+            ..Default::default()
+        };
         Ok(self.backups().restore(request).await?.into_inner())
     }
 }
@@ -206,10 +231,14 @@ async fn of_two_workers_on_one_task_only_the_later_can_end_it() {
     let ((silent, work), (next, same)) = (lab.take(1).await, lab.take(2).await);
     assert_eq!((next.task, next.attempt, same), (silent.task, 2, work));
     assert_eq!(lab.finish(silent).await, "running");
-    let stop = lab.poll_until(report(2, &[next, silent], 1), |reply| Some(reply.stop.clone())).await;
+    let stop =
+        lab.poll_until(report(2, &[next, silent], 1), |reply| Some(reply.stop.clone())).await;
     assert_eq!(stop, [pb::TaskAttempt { progress: None, ..silent }]);
     assert_eq!(lab.task(next.task).await.progress, next.progress);
-    lab.workers().poll(pb::PollWorkRequest { leaving: true, ..report(2, &[next], 0) }).await.unwrap();
+    lab.workers()
+        .poll(pb::PollWorkRequest { leaving: true, ..report(2, &[next], 0) })
+        .await
+        .unwrap();
     assert_eq!(lab.finish(next).await, "waiting");
     let (last, _) = lab.take(1).await;
     let lab = lab.restart(dir.path()).await;
@@ -229,9 +258,13 @@ async fn a_named_backup_is_made_once_and_a_cancelled_one_is_deleted_also_by_the_
     let delete = pb::DeleteBackupRequest { id: new.id.clone(), ..Default::default() };
     refused(lab.backups().delete(delete).await, Code::FailedPrecondition, "still being made");
     let written = [listing(&[pb::VolumeBackup { id: new.id.clone(), ..backup(2) }])];
-    let listed = lab.answering(lab.backups().list(pb::ListBackupsRequest::default()), written).await;
+    let listed =
+        lab.answering(lab.backups().list(pb::ListBackupsRequest::default()), written).await;
     assert_eq!(listed.unwrap().into_inner().backups, [], "it may still be cancelled");
-    TasksClient::new(lab.channel.clone()).cancel(pb::TaskRequest { id: attempt.task }).await.unwrap();
+    TasksClient::new(lab.channel.clone())
+        .cancel(pb::TaskRequest { id: attempt.task })
+        .await
+        .unwrap();
     assert_eq!(lab.finish(attempt).await, "cancelled");
     let asked = lab.answer(failure()).await;
     assert!(matches!(&asked, Question::Delete(backup) if backup.id == new.id));
@@ -244,13 +277,19 @@ async fn a_backup_is_pinned_and_routed_while_it_is_a_layer() {
     let mut lab = Lab::new(dir.path()).await;
     let found = || listing(&[backup(1)]);
     refused(lab.restore("a", true).await, Code::AlreadyExists, "another name");
-    refused(lab.answering(lab.restore("r", true), [listing(&[])]).await, Code::NotFound, "no such backup");
+    refused(
+        lab.answering(lab.restore("r", true), [listing(&[])]).await,
+        Code::NotFound,
+        "no such backup",
+    );
     refused(
         lab.answering(lab.restore("r", true), [found(), failure()]).await,
         Code::FailedPrecondition,
         "away",
     );
-    let Question::Unpin(failed) = lab.answer(found()).await else { panic!("the pin may have been written") };
+    let Question::Unpin(failed) = lab.answer(found()).await else {
+        panic!("the pin may have been written")
+    };
     let lazy = lab.answering(lab.restore("r", true), [found(), found()]).await.unwrap();
     assert_eq!((lazy.existed, lazy.task, lazy.volume.unwrap().block_size), (false, None, 4096));
     let open = pb::OpenSessionRequest {
@@ -262,7 +301,8 @@ async fn a_backup_is_pinned_and_routed_while_it_is_a_layer() {
     let layer = lab.base.sessions.open(open).await.unwrap().into_inner().layers.remove(0);
     let copysets = vec![CopysetId::WORKERS.get()];
     assert_eq!(layer.segments, [pb::Segment { index: 1, copysets: copysets.clone() }]);
-    let routes = lab.base.cluster.routes(pb::RoutesRequest { copysets }).await.unwrap().into_inner();
+    let routes =
+        lab.base.cluster.routes(pb::RoutesRequest { copysets }).await.unwrap().into_inner();
     assert!(
         routes
             .chunkservers
@@ -270,12 +310,23 @@ async fn a_backup_is_pinned_and_routed_while_it_is_a_layer() {
             .any(|at| routes.routes[0].members == [at.id] && at.address == "127.0.0.1:1")
     );
     let find = pb::FindLayerRequest { volume_id: layer.volume_id };
-    assert_eq!(lab.workers().find_layer(find).await.unwrap().into_inner().backup.unwrap().cluster, "other");
+    assert_eq!(
+        lab.workers().find_layer(find).await.unwrap().into_inner().backup.unwrap().cluster,
+        "other"
+    );
     let remove = pb::RemoveStoreRequest { name: "s".into() };
-    refused(lab.backups().remove_store(remove).await, Code::FailedPrecondition, "restored volume r");
+    refused(
+        lab.backups().remove_store(remove).await,
+        Code::FailedPrecondition,
+        "restored volume r",
+    );
 
-    let again =
-        pb::RestoreBackupRequest { id: backup(1).id, volume: "r".into(), unused: true, ..Default::default() };
+    let again = pb::RestoreBackupRequest {
+        id: backup(1).id,
+        volume: "r".into(),
+        unused: true,
+        ..Default::default()
+    };
     refused(lab.backups().restore(again).await, Code::AlreadyExists, "has been opened since");
     assert!(lab.restore("r", false).await.unwrap().existed);
     lab.finish(lab.take(1).await.0).await;
@@ -299,7 +350,11 @@ async fn a_store_is_added_after_its_test_and_under_one_name() {
     refused(add("t t", "/t").await, Code::InvalidArgument, "letters");
     refused(lab.answering(add("t", "/t"), [failure()]).await, Code::FailedPrecondition, "away");
     assert!(!lab.answering(add("t", "/t"), [listing(&[])]).await.unwrap());
-    refused(lab.backups().sweep(pb::SweepStoreRequest::default()).await, Code::InvalidArgument, "stores=s,t");
+    refused(
+        lab.backups().sweep(pb::SweepStoreRequest::default()).await,
+        Code::InvalidArgument,
+        "stores=s,t",
+    );
     for existed in [true, false] {
         let removed = lab.backups().remove_store(pb::RemoveStoreRequest { name: "t".into() }).await;
         assert_eq!(removed.unwrap().get_ref().existed, existed);
@@ -331,14 +386,18 @@ async fn a_damaged_backup_takes_the_place_of_no_sound_one() {
         era,
         ..own.clone()
     };
-    lab.answer(listing(&[own.clone(), made(2, 1), made(3, 0), made(4, 0), made(5, 1), made(6, 0)])).await;
+    lab.answer(listing(&[own.clone(), made(2, 1), made(3, 0), made(4, 0), made(5, 1), made(6, 0)]))
+        .await;
     for era in [2, 3] {
         assert!(
             matches!(lab.answer(listing(&[])).await, Question::Delete(gone) if gone.id == backup(era).id)
         );
     }
     lab.finish(lab.take(2).await.0).await;
-    assert!(matches!(lab.answer(listing(&[])).await, Question::List(_)), "nothing else was deleted");
+    assert!(
+        matches!(lab.answer(listing(&[])).await, Question::List(_)),
+        "nothing else was deleted"
+    );
 }
 
 #[tokio::test]
@@ -346,7 +405,8 @@ async fn a_listing_with_other_backups_than_were_asked_for_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let lab = Lab::new(dir.path()).await;
     let own = pb::VolumeBackup { name: "n".into(), ..lab.own_backup(1).await };
-    let request = pb::CreateBackupRequest { source: "a".into(), name: "n".into(), ..Default::default() };
+    let request =
+        pb::CreateBackupRequest { source: "a".into(), name: "n".into(), ..Default::default() };
     for lie in [
         vec![pb::VolumeBackup { cluster: "other".into(), ..own.clone() }],
         vec![pb::VolumeBackup { volume_id: own.volume_id + 1, ..own.clone() }],
@@ -364,13 +424,18 @@ async fn a_store_that_stalls_is_named_and_gets_not_the_last_place() {
     let mut lab = Lab::new(dir.path()).await;
     lab.back_up("").await;
     let (stalled, _) = lab.take(1).await;
-    let verify = |store: &str| pb::VerifyBackupsRequest { store: store.into(), ..Default::default() };
+    let verify =
+        |store: &str| pb::VerifyBackupsRequest { store: store.into(), ..Default::default() };
     lab.answering(lab.backups().add_store(store("t", "/t")), [listing(&[])]).await.unwrap();
     lab.backups().verify(verify("s")).await.unwrap();
     let other = lab.backups().verify(verify("t")).await.unwrap().into_inner();
 
     let stalls = [(stalled.task, "backup store s does not answer".to_owned())].into();
-    let told = pb::PollWorkRequest { stalls, stalled_stores: vec!["s".into()], ..report(1, &[stalled], 1) };
+    let told = pb::PollWorkRequest {
+        stalls,
+        stalled_stores: vec!["s".into()],
+        ..report(1, &[stalled], 1)
+    };
     assert_eq!(lab.poll_until(told, |reply| reply.orders.pop()).await.task, other.id);
     let task = lab.task(stalled.task).await;
     assert!(task.stalled && task.error.contains("store s"), "{task:?}");
@@ -379,8 +444,13 @@ async fn a_store_that_stalls_is_named_and_gets_not_the_last_place() {
 
     let all = |partial| pb::ListBackupsRequest { partial, ..Default::default() };
     let answers = || [listing(&[backup(1)]), failure()];
-    refused(lab.answering(lab.backups().list(all(false)), answers()).await, Code::FailedPrecondition, "away");
-    let listed = lab.answering(lab.backups().list(all(true)), answers()).await.unwrap().into_inner();
+    refused(
+        lab.answering(lab.backups().list(all(false)), answers()).await,
+        Code::FailedPrecondition,
+        "away",
+    );
+    let listed =
+        lab.answering(lab.backups().list(all(true)), answers()).await.unwrap().into_inner();
     assert_eq!((listed.backups.len(), listed.failures.len()), (1, 1));
 }
 
@@ -409,8 +479,11 @@ async fn a_backup_that_was_restored_from_a_read_only_store_is_pinned_before_it_i
     let lab = Lab::new(dir.path()).await;
     let found = || listing(&[backup(1)]);
     let unwritable = || pb::StoreAnswer { unwritable: "no rights".into(), ..found() };
-    let added =
-        lab.answering(lab.backups().add_store(store("s", "/s")), [unwritable()]).await.unwrap().into_inner();
+    let added = lab
+        .answering(lab.backups().add_store(store("s", "/s")), [unwritable()])
+        .await
+        .unwrap()
+        .into_inner();
     assert!(added.read_only && added.warnings[0].contains("no rights"), "{added:?}");
     assert!(lab.answering(lab.restore("r", true), [found(), unwritable()]).await.unwrap().unpinned);
 

@@ -1,19 +1,21 @@
 //! The messages between raft peers, as frames. Pure.
 //!
-//! Called by `network`. A message is the meta of a `RaftRequest` or `RaftReply` frame, with large data as the
-//! frame's payload.
+//! Called by `network`. A message is the meta of a `RaftRequest` or `RaftReply` frame, with large
+//! data as the frame's payload.
 //!
 //! - Request: version u8 | message u8 | group u32 | replica u64 | body.
 //! - Reply: version u8 | reply u8 | body.
-//! - Beats have no body, and their group and replica are 0. Payload: beats. Payload of the reply: positions u32
-//!   …
-//! - Vote's body: vote | optional last position | optional leader. Pre-vote's body: the first two of these.
-//! - Append's body: vote | optional previous position | optional commit | first index u64 | entries u32 {
-//!   header u32 | meta u32 | payload u32 } … Its payload: all entry headers, then all command metas, then the
-//!   command payloads, each in order.
-//! - Beats and appends may end with a byte 1: their leader relies on half of the lease. Builds that do not know the byte ignore
-//!   it, and promise the whole lease.
-//! - The body of the reply to beats, from level 4 on: service time in µs u32 | demoted u8 | unreached hosts u32 …
+//! - Beats have no body, and their group and replica are 0. Payload: beats. Payload of the reply:
+//!   positions u32 …
+//! - Vote's body: vote | optional last position | optional leader. Pre-vote's body: the first two
+//!   of these.
+//! - Append's body: vote | optional previous position | optional commit | first index u64 | entries
+//!   u32 { header u32 | meta u32 | payload u32 } … Its payload: all entry headers, then all command
+//!   metas, then the command payloads, each in order.
+//! - Beats and appends may end with a byte 1: their leader relies on half of the lease. Builds that
+//!   do not know the byte ignore it, and promise the whole lease.
+//! - The body of the reply to beats, from level 4 on: service time in µs u32 | demoted u8 |
+//!   unreached hosts u32 …
 
 use std::time::Duration;
 
@@ -22,8 +24,8 @@ use spline_types::{Level, Versions};
 use spline_wire::{Frame, Kind};
 
 use super::{
-    DecodeError, Reader, decode_entry, encode_entry, put_optional_leader, put_optional_log_id, put_stored,
-    put_vote, stored,
+    DecodeError, Reader, decode_entry, encode_entry, put_optional_leader, put_optional_log_id,
+    put_stored, put_vote, stored,
 };
 use crate::command::{GroupId, HostId, LogCommand, NodeId};
 use crate::health::PeerHealth;
@@ -32,14 +34,14 @@ use crate::types::{
     AppendRequest, Entry, LeaderId, SnapshotMeta, TransferRequest, Vote, VoteRequest, VoteResponse,
 };
 
-/// Versions of the peer messages. Two earlier versions are no longer spoken, because their requests do not name
-/// the replica that they are for.
+/// Versions of the peer messages. Two earlier versions are no longer spoken, because their requests
+/// do not name the replica that they are for.
 const MESSAGE: Versions = Versions::new(&[
     (3, Level::FIRST), // requests and beats name the replica that they are for, and beats the replica that leads
 ]);
 
-/// Most entries of one append message, so that the table in its meta stays far below the frame's limit of 64
-/// KiB (`bounded`).
+/// Most entries of one append message, so that the table in its meta stays far below the frame's
+/// limit of 64 KiB (`bounded`).
 pub(crate) const ENTRIES_MAX: u64 = 1024;
 /// Most beats of one [`Request::Beats`]: 144 KiB (`bounded`).
 pub(crate) const BEATS_MAX: usize = 4096;
@@ -73,8 +75,8 @@ pub(crate) struct Beat {
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
     Append(AppendRequest, Lease),
-    /// `handed_over` is the leader that asked for this vote by handing over its leadership. openraft's own flag
-    /// is not sent.
+    /// `handed_over` is the leader that asked for this vote by handing over its leadership.
+    /// openraft's own flag is not sent.
     Vote {
         request: VoteRequest,
         handed_over: Option<LeaderId>,
@@ -124,7 +126,8 @@ pub(crate) enum Reply {
 }
 
 impl Request {
-    /// Encodes the request as a frame for a connection of `level`. Payload bytes are passed on, not copied.
+    /// Encodes the request as a frame for a connection of `level`. Payload bytes are passed on, not
+    /// copied.
     pub(crate) fn into_frame(self, to: To, request: u64, level: Level) -> Frame {
         let mut meta = BytesMut::with_capacity(128);
         meta.put_u8(MESSAGE.at(level) as u8);
@@ -318,7 +321,9 @@ fn put_append(meta: &mut BytesMut, payload: &mut Vec<Bytes>, append: AppendReque
     }
     commands.iter().for_each(|command| small.put_slice(&command.meta));
     payload.push(small.freeze());
-    payload.extend(commands.into_iter().map(|command| command.payload).filter(|bytes| !bytes.is_empty()));
+    payload.extend(
+        commands.into_iter().map(|command| command.payload).filter(|bytes| !bytes.is_empty()),
+    );
 }
 
 fn append(reader: &mut Reader<'_>, payload: Bytes) -> Result<AppendRequest, DecodeError> {
@@ -332,18 +337,22 @@ fn append(reader: &mut Reader<'_>, payload: Bytes) -> Result<AppendRequest, Deco
     }
     let mut sizes = Vec::with_capacity(count as usize);
     for _ in 0..count {
-        sizes.push([reader.u32("header")?, reader.u32("meta")?, reader.u32("payload")?].map(|n| n as usize));
+        sizes.push(
+            [reader.u32("header")?, reader.u32("meta")?, reader.u32("payload")?]
+                .map(|n| n as usize),
+        );
     }
     let mut rest = payload;
-    let headers = sizes.iter().map(|size| take(&mut rest, size[0])).collect::<Result<Vec<_>, _>>()?;
+    let headers =
+        sizes.iter().map(|size| take(&mut rest, size[0])).collect::<Result<Vec<_>, _>>()?;
     let metas = sizes.iter().map(|size| take(&mut rest, size[1])).collect::<Result<Vec<_>, _>>()?;
     let mut entries: Vec<Entry> = Vec::with_capacity(sizes.len());
     for ((index, size), (header, meta)) in (first..).zip(&sizes).zip(headers.iter().zip(metas)) {
         let command = LogCommand::new(meta, take(&mut rest, size[2])?);
         entries.push(decode_entry(index, header, command)?);
     }
-    // openraft requires entries that directly follow the previous one, so a message with a gap must not reach
-    // it.
+    // openraft requires entries that directly follow the previous one, so a message with a gap must
+    // not reach it.
     let expected = prev_log_id.as_ref().map_or(0, |id| id.index.saturating_add(1));
     if !entries.is_empty() && first != expected {
         return Err(DecodeError::Value { what: "first index", value: first });
@@ -415,7 +424,11 @@ impl Reply {
             4 => {
                 let vote = reader.vote()?;
                 let vote_granted = reader.flag("granted")?;
-                Reply::Voted(VoteResponse { vote, vote_granted, last_log_id: reader.optional_log_id()? })
+                Reply::Voted(VoteResponse {
+                    vote,
+                    vote_granted,
+                    last_log_id: reader.optional_log_id()?,
+                })
             }
             5 => Reply::TransferTaken,
             6 => Reply::Needs(numbers(&frame.into_payload(), "items", ITEMS_MAX)?),

@@ -45,7 +45,10 @@ fn sets() -> String {
 #[test]
 fn golden_records() {
     assert_eq!(hex(&encode_vote(&vote(5, 2), LEVEL)), format!("01{}{}01", le(5), le(2)));
-    assert_eq!(hex(&encode_position(&id(5, 2, 9), LEVEL)), format!("01{}{}{}", le(5), le(2), le(9)));
+    assert_eq!(
+        hex(&encode_position(&id(5, 2, 9), LEVEL)),
+        format!("01{}{}{}", le(5), le(2), le(9))
+    );
     let stored = StoredMembership::new(Some(id(5, 2, 9)), membership());
     let golden = format!("0101{}{}{}{}", le(5), le(2), le(9), sets());
     assert_eq!(hex(&encode_membership(&stored, LEVEL)), golden);
@@ -91,7 +94,8 @@ fn golden_vote_messages() {
     let candidacy = format!("{to}{}{}0101{}{}{}", le(6), le(3), le(5), le(2), le(9));
     let frame = Request::PreVote(request.clone()).into_frame(TO, 1, LEVEL);
     assert_eq!(hex(&frame.meta), format!("0303{candidacy}"));
-    let frame = Request::Vote { request: request.clone(), handed_over: None }.into_frame(TO, 1, LEVEL);
+    let frame =
+        Request::Vote { request: request.clone(), handed_over: None }.into_frame(TO, 1, LEVEL);
     assert_eq!(hex(&frame.meta), format!("0302{candidacy}00"));
     let handed_over = Some(LeaderId { term: 5, node_id: 2 });
     let frame = Request::Vote { request, handed_over }.into_frame(TO, 1, LEVEL);
@@ -116,8 +120,11 @@ fn golden_beats() {
 #[test]
 fn golden_health_is_told_only_to_builds_that_know_it() {
     let service_time = std::time::Duration::from_micros(300);
-    let health =
-        crate::health::PeerHealth { service_time, is_demoted: true, unreached: vec![crate::HostId(7)] };
+    let health = crate::health::PeerHealth {
+        service_time,
+        is_demoted: true,
+        unreached: vec![crate::HostId(7)],
+    };
     let reply = Reply::Heard { refused: Vec::new(), health: Some(health) };
     assert_eq!(hex(&reply.clone().into_frame(1, Level::SNAPSHOTS).meta), "030a");
 
@@ -128,13 +135,19 @@ fn golden_health_is_told_only_to_builds_that_know_it() {
 
 #[test]
 fn half_a_lease_is_one_more_byte() {
-    let kinds: [fn(Lease) -> Request; 2] =
-        [|lease| Request::Append(append(), lease), |lease| Request::Beats(vec![beat(7, 5, 0)], lease)];
+    let kinds: [fn(Lease) -> Request; 2] = [
+        |lease| Request::Append(append(), lease),
+        |lease| Request::Beats(vec![beat(7, 5, 0)], lease),
+    ];
     for kind in kinds {
-        let [whole, half] = [Lease::Whole, Lease::Half].map(|lease| kind(lease).into_frame(TO, 1, LEVEL));
+        let [whole, half] =
+            [Lease::Whole, Lease::Half].map(|lease| kind(lease).into_frame(TO, 1, LEVEL));
         assert_eq!(hex(&half.meta), hex(&whole.meta) + "01");
         let (_, back) = Request::from_frame(half).unwrap();
-        assert!(matches!(back, Request::Append(_, Lease::Half) | Request::Beats(_, Lease::Half)), "{back:?}");
+        assert!(
+            matches!(back, Request::Append(_, Lease::Half) | Request::Beats(_, Lease::Half)),
+            "{back:?}"
+        );
     }
 }
 
@@ -169,7 +182,8 @@ fn every_message_comes_back_as_it_went() {
         let (to, back) = Request::from_frame(request.clone().into_frame(TO, 1, LEVEL)).unwrap();
         assert_eq!((to, format!("{back:?}")), (TO, format!("{request:?}")));
     }
-    let response = VoteResponse { vote: vote(6, 3), vote_granted: false, last_log_id: Some(id(5, 2, 9)) };
+    let response =
+        VoteResponse { vote: vote(6, 3), vote_granted: false, last_log_id: Some(id(5, 2, 9)) };
     let replies = [
         Reply::Appended,
         Reply::Conflict,

@@ -1,6 +1,7 @@
 //! Linearizable reads at the leader: under its lease, or after a round to the followers.
 //!
-//! Called by the user of a [`Group`] before and after it reads its state machine. Nothing here touches the log.
+//! Called by the user of a [`Group`] before and after it reads its state machine. Nothing here
+//! touches the log.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,7 +15,8 @@ use crate::error::ProposeError;
 use crate::member::Member;
 use crate::types::LeaderId;
 
-/// The right to answer one local read linearizably. Read first, then check [`ReadLease::still_held`].
+/// The right to answer one local read linearizably. Read first, then check
+/// [`ReadLease::still_held`].
 pub struct ReadLease {
     /// `None` after a round to the followers: any later read is then linearizable.
     leased: Option<(Arc<Member>, LeaderId)>,
@@ -27,8 +29,8 @@ impl std::fmt::Debug for ReadLease {
 }
 
 impl ReadLease {
-    /// Whether the data read since the lease was taken may be returned. It may not if the process was suspended
-    /// or starved in between; then take a new lease and read again.
+    /// Whether the data read since the lease was taken may be returned. It may not if the process
+    /// was suspended or starved in between; then take a new lease and read again.
     pub fn still_held(&self) -> bool {
         match &self.leased {
             None => true,
@@ -37,12 +39,13 @@ impl ReadLease {
     }
 }
 
-/// The leadership under which this replica may read now without asking its followers, from cached state.
+/// The leadership under which this replica may read now without asking its followers, from cached
+/// state.
 fn held_lease(member: &Member) -> Option<LeaderId> {
     let raft = member.raft.borrow_watched();
     let leader = raft.vote.leader_id;
-    // This replica has applied the first entry of its own term, so its state contains everything that earlier
-    // leaders acknowledged.
+    // This replica has applied the first entry of its own term, so its state contains everything
+    // that earlier leaders acknowledged.
     let is_ready = raft.state == ServerState::Leader
         && raft.running_state.is_ok()
         && !member.stopped.load(Ordering::Acquire)
@@ -51,8 +54,8 @@ fn held_lease(member: &Member) -> Option<LeaderId> {
     if !is_ready || member.is_handing_over(leader.term) {
         return None;
     }
-    // The cached state may lag behind a vote that this replica has given since. The log has every vote before
-    // it counts.
+    // The cached state may lag behind a vote that this replica has given since. The log has every
+    // vote before it counts.
     if member.log.vote().is_none_or(|vote| vote.leader_id != leader) {
         return None;
     }
@@ -69,8 +72,8 @@ fn held_lease(member: &Member) -> Option<LeaderId> {
 }
 
 impl Group {
-    /// Returns when a linearizable local read may start. That is at once while the leader's lease holds.
-    /// Otherwise it takes one round to the followers, which all waiting reads share.
+    /// Returns when a linearizable local read may start. That is at once while the leader's lease
+    /// holds. Otherwise it takes one round to the followers, which all waiting reads share.
     ///
     /// # Errors
     /// `NotLeader` if this replica does not lead or reaches no majority.
@@ -88,7 +91,8 @@ impl Group {
             return Ok(ReadLease { leased: Some((member.clone(), leader)) });
         }
         self.require_leader()?;
-        let outcome = if failed.is_some_and(|at| at >= begun) { Err(()) } else { self.read_round().await };
+        let outcome =
+            if failed.is_some_and(|at| at >= begun) { Err(()) } else { self.read_round().await };
         match outcome {
             Ok(()) => {
                 member.metrics.reads_by_round.inc();
@@ -102,16 +106,17 @@ impl Group {
         }
     }
 
-    /// One round to the followers. openraft's part waits until everything committed before is applied. The
-    /// second part waits until a majority has accepted a message sent since the round began, because openraft
-    /// also counts messages that may never have been sent.
+    /// One round to the followers. openraft's part waits until everything committed before is
+    /// applied. The second part waits until a majority has accepted a message sent since the round
+    /// began, because openraft also counts messages that may never have been sent.
     async fn read_round(&self) -> Result<(), ()> {
         let member = &self.member;
         let begun = Moment::now();
         let limit = member.timing.election_min;
         member.replica.read_round(limit).await?;
-        let is_heard =
-            || member.quorum_heard(&member.raft.borrow_watched()).is_some_and(|heard| heard >= begun);
+        let is_heard = || {
+            member.quorum_heard(&member.raft.borrow_watched()).is_some_and(|heard| heard >= begun)
+        };
         tokio::time::timeout(limit, member.acks.until(is_heard)).await.map_err(drop)
     }
 

@@ -1,8 +1,10 @@
-//! How recently a majority has accepted this replica as leader. Lease reads and read rounds rely on this.
+//! How recently a majority has accepted this replica as leader. Lease reads and read rounds rely on
+//! this.
 //!
-//! `stream` and `heartbeats` report every message that a peer has accepted, with a time before it was sent. `member`
-//! and `group` read the result. openraft keeps such a record too, but may count a message as accepted when the
-//! peer has only answered an earlier one. A leader would then read under a lease that no follower has granted.
+//! `stream` and `heartbeats` report every message that a peer has accepted, with a time before it
+//! was sent. `member` and `group` read the result. openraft keeps such a record too, but may count
+//! a message as accepted when the peer has only answered an earlier one. A leader would then read
+//! under a lease that no follower has granted.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,8 +21,8 @@ use crate::types::LeaderId;
 pub(crate) struct Acks {
     heard: Mutex<HashMap<NodeId, Heard>>,
     change: Notify,
-    /// The newest term in which this replica, as leader, has begun to hand over its leadership. Terms begin at
-    /// 1.
+    /// The newest term in which this replica, as leader, has begun to hand over its leadership.
+    /// Terms begin at 1.
     handed_over: AtomicU64,
 }
 
@@ -49,8 +51,8 @@ impl Acks {
         self.change.notify_waiters();
     }
 
-    /// From now on no read may rely on the lease of this replica's leadership in `term`, because the peers are
-    /// about to be told that they may vote for another node.
+    /// From now on no read may rely on the lease of this replica's leadership in `term`, because
+    /// the peers are about to be told that they may vote for another node.
     pub(crate) fn hand_over(&self, term: u64) {
         self.handed_over.fetch_max(term, Ordering::AcqRel);
     }
@@ -67,12 +69,16 @@ impl Acks {
 
     /// Time since `peer` last accepted a message of `leader`.
     pub(crate) fn since(&self, peer: NodeId, leader: LeaderId) -> Option<std::time::Duration> {
-        self.heard().get(&peer).filter(|heard| heard.leader == leader).map(|heard| heard.sent.elapsed())
+        self.heard()
+            .get(&peer)
+            .filter(|heard| heard.leader == leader)
+            .map(|heard| heard.sent.elapsed())
     }
 
-    /// The latest moment at which every one of `configs` (two while the membership changes) had a majority that
-    /// accepts `leader`, which is `me`. `None` if there was no such moment, or if `me` is no longer in any
-    /// config: such a leader hands over without telling this record. `now` is when a node last heard itself.
+    /// The latest moment at which every one of `configs` (two while the membership changes) had a
+    /// majority that accepts `leader`, which is `me`. `None` if there was no such moment, or if
+    /// `me` is no longer in any config: such a leader hands over without telling this record. `now`
+    /// is when a node last heard itself.
     pub(crate) fn quorum(
         &self,
         leader: LeaderId,
@@ -126,7 +132,9 @@ mod tests {
         let start = Moment::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let three: BTreeSet<u64> = [1, 2, 3].into();
-        let quorum = |configs: &[BTreeSet<u64>], term| acks.quorum(leader(term), NodeId(1), configs, at(100));
+        let quorum = |configs: &[BTreeSet<u64>], term| {
+            acks.quorum(leader(term), NodeId(1), configs, at(100))
+        };
         let one = [three.clone()];
         assert_eq!(quorum(&one, 5), None, "nobody has answered");
         acks.note(NodeId(2), leader(5), at(10));
@@ -147,7 +155,13 @@ mod tests {
         assert_eq!(quorum(&[[2, 3].into()], 5), None, "no longer a voter");
         acks.note(NodeId(5), leader(4), at(90));
         assert_eq!(quorum(&joint, 5), Some(at(15)), "a late answer to an older leadership");
-        assert!(acks.is_fresh(NodeId(5), leader(5), at(14)) && !acks.is_fresh(NodeId(5), leader(5), at(15)));
-        assert!(!acks.is_fresh(NodeId(5), leader(4), at(1)) && !acks.is_fresh(NodeId(7), leader(5), at(1)));
+        assert!(
+            acks.is_fresh(NodeId(5), leader(5), at(14))
+                && !acks.is_fresh(NodeId(5), leader(5), at(15))
+        );
+        assert!(
+            !acks.is_fresh(NodeId(5), leader(4), at(1))
+                && !acks.is_fresh(NodeId(7), leader(5), at(1))
+        );
     }
 }

@@ -1,9 +1,10 @@
-//! Heartbeats: one message per peer for all groups that are led here. The peer answers without waking a group.
+//! Heartbeats: one message per peer for all groups that are led here. The peer answers without
+//! waking a group.
 //!
-//! `ticker` calls [`send`], `host` calls [`receive`]. openraft's own heartbeats cost a message, an answer and
-//! several wake-ups per group and peer, so a hundred idle groups would keep a core busy. A group still uses
-//! them if its follower refuses a heartbeat of this kind: the follower has just started, lags behind, votes,
-//! campaigns, or knows another leader.
+//! `ticker` calls [`send`], `host` calls [`receive`]. openraft's own heartbeats cost a message, an
+//! answer and several wake-ups per group and peer, so a hundred idle groups would keep a core busy.
+//! A group still uses them if its follower refuses a heartbeat of this kind: the follower has just
+//! started, lags behind, votes, campaigns, or knows another leader.
 //!
 //! An accepted heartbeat is a promise on which leases rely; see `crate::promise`.
 
@@ -21,15 +22,16 @@ use crate::promise::Lease;
 use crate::ticker::poke;
 use crate::types::LeaderId;
 
-/// A follower that refuses a heartbeat but accepted something this recently needs none from openraft. It only
-/// lags a little behind a stream of entries.
+/// A follower that refuses a heartbeat but accepted something this recently needs none from
+/// openraft. It only lags a little behind a stream of entries.
 const HEARD_LATELY: Duration = Duration::from_millis(200);
-/// No heartbeat follows one that has been without any answer for so long, and for `ANSWER_PAUSE` more. A leader that hears nothing would
-/// otherwise keep its followers from electing another.
+/// No heartbeat follows one that has been without any answer for so long, and for `ANSWER_PAUSE`
+/// more. A leader that hears nothing would otherwise keep its followers from electing another.
 const UNRESPONSIVE: Duration = Duration::from_millis(200);
 /// Time to read the answers that have arrived while this process was paused.
 const ANSWER_PAUSE: Duration = Duration::from_millis(20);
-/// Pause between probes on a link that has lost packets. Without requests, it would take a minute to learn how many.
+/// Pause between probes on a link that has lost packets. Without requests, it would take a minute
+/// to learn how many.
 const PROBE_PAUSE: Duration = Duration::from_millis(10);
 
 /// A group that this node leads, and the heartbeat for one of its followers.
@@ -39,8 +41,8 @@ pub(crate) struct Led {
     pub(crate) beat: Beat,
 }
 
-/// Tells `peer` that this node leads all of `led`, and notes what it accepts. Waits at most `limit` for an
-/// answer.
+/// Tells `peer` that this node leads all of `led`, and notes what it accepts. Waits at most `limit`
+/// for an answer.
 pub(crate) async fn send(peer: Arc<Peer>, led: Vec<Led>, limit: Duration) {
     // If the peer can not be reached now, the next heartbeat tries again.
     let Ok(link) = peer.link().await else { return };
@@ -74,8 +76,8 @@ pub(crate) async fn send(peer: Arc<Peer>, led: Vec<Led>, limit: Duration) {
     }
 }
 
-/// Sends a large message that `peer` must answer, and more of them for `limit` if packets get lost. A peer that is silent for `limit`
-/// counts as lost.
+/// Sends a large message that `peer` must answer, and more of them for `limit` if packets get lost.
+/// A peer that is silent for `limit` counts as lost.
 pub(crate) async fn greet(peer: Arc<Peer>, limit: Duration) {
     let Ok(link) = peer.link().await else { return };
     let begun = Moment::now();
@@ -113,6 +115,7 @@ pub(crate) fn receive(
         let member = find(beat.to.group).filter(|member| member.node == beat.to.node);
         member.is_some_and(|member| member.hears(leader_of(beat), lease, beat.committed))
     };
-    let refused = (0..).zip(beats).filter(|(_, beat)| !is_heard(beat)).map(|(position, _)| position);
+    let refused =
+        (0..).zip(beats).filter(|(_, beat)| !is_heard(beat)).map(|(position, _)| position);
     Reply::Heard { refused: refused.collect(), health: Some(health) }
 }

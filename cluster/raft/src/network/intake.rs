@@ -1,9 +1,10 @@
-//! Limits the requests that were accepted from peers and are not answered yet: their number per group, and the
-//! bytes of their entries per host.
+//! Limits the requests that were accepted from peers and are not answered yet: their number per
+//! group, and the bytes of their entries per host.
 //!
-//! `receive` asks here before it accepts a request. If the log can not keep up or the disk is full, entries
-//! stay in memory until they are synced. A log whose own limit is exceeded refuses entries, which ends the
-//! replica, so leaders must be refused earlier. They try again after a pause (`stream`). `bounded`.
+//! `receive` asks here before it accepts a request. If the log can not keep up or the disk is full,
+//! entries stay in memory until they are synced. A log whose own limit is exceeded refuses entries,
+//! which ends the replica, so leaders must be refused earlier. They try again after a pause
+//! (`stream`). `bounded`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,8 +15,8 @@ use crate::places::ENTRY_COST;
 use crate::types::{Entry, command_bytes};
 use crate::wal::{Admitted, Wal};
 
-/// Most unanswered requests of one group: four times a stream's window, because streams of broken connections
-/// leave requests behind.
+/// Most unanswered requests of one group: four times a stream's window, because streams of broken
+/// connections leave requests behind.
 const REQUESTS_MAX: u32 = 256;
 
 /// Bytes of entries of all groups that were accepted and are not synced yet.
@@ -37,16 +38,16 @@ impl Intake {
             Request::Append(append, _) => append.entries.iter().map(cost).sum(),
             _ => 0,
         };
-        // Counted first, and given back on drop if it was too much. Otherwise two requests at once could both
-        // find the last room.
+        // Counted first, and given back on drop if it was too much. Otherwise two requests at once
+        // could both find the last room.
         let waiting = member.unanswered.fetch_add(1, Ordering::Relaxed);
         let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        // A new leader's first entry has no command. Everything else waits for it, and the log's reserve has
-        // room for it.
+        // A new leader's first entry has no command. Everything else waits for it, and the log's
+        // reserve has room for it.
         let is_small = bytes <= ENTRY_COST;
         let room = if is_small { None } else { self.wal.admit(bytes) };
-        let has_room =
-            bytes == 0 || ((before == 0 || before + bytes <= self.limit) && (is_small || room.is_some()));
+        let has_room = bytes == 0
+            || ((before == 0 || before + bytes <= self.limit) && (is_small || room.is_some()));
         let taken = Taken { intake: self.clone(), member: member.clone(), bytes, room };
         (waiting < REQUESTS_MAX && has_room).then_some(taken)
     }
@@ -56,7 +57,8 @@ fn cost(entry: &Entry) -> u64 {
     command_bytes(entry) as u64 + ENTRY_COST
 }
 
-/// A request that was accepted. Held until it is answered and the answer is queued on the connection.
+/// A request that was accepted. Held until it is answered and the answer is queued on the
+/// connection.
 pub(crate) struct Taken {
     intake: Arc<Intake>,
     member: Arc<Member>,

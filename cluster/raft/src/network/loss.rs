@@ -27,8 +27,12 @@ impl Loss {
 
     /// The samples after which packets were lost, newest first.
     fn before_losses(&self, now: Instant) -> impl Iterator<Item = Segments> {
-        let pairs =
-            self.0.iter().zip(self.0.iter().skip(1)).rev().take_while(move |((at, _), _)| now < *at + WINDOW);
+        let pairs = self
+            .0
+            .iter()
+            .zip(self.0.iter().skip(1))
+            .rev()
+            .take_while(move |((at, _), _)| now < *at + WINDOW);
         pairs.filter(|((_, from), (_, to))| lost(*from, *to) > 0).map(|((_, from), _)| *from)
     }
 
@@ -37,7 +41,8 @@ impl Loss {
         self.before_losses(now).next().is_some()
     }
 
-    /// Whether `percent` of the packets were lost since the losses began. Earlier traffic would hide them.
+    /// Whether `percent` of the packets were lost since the losses began. Earlier traffic would
+    /// hide them.
     pub(super) fn exceeds(&self, percent: u32, now: Instant) -> bool {
         let since = self.before_losses(now).nth(LOSSES_MIN - 1).zip(self.0.back());
         since.is_some_and(|(from, (_, to))| {

@@ -1,7 +1,8 @@
-//! One connection per peer, shared by all groups. It is made when it is needed, and again after it breaks.
+//! One connection per peer, shared by all groups. It is made when it is needed, and again after it
+//! breaks.
 //!
-//! Used by `network` (connections), `ticker` (which peers are up, cutting silent connections) and `host`
-//! (addresses). Must never know what a message means.
+//! Used by `network` (connections), `ticker` (which peers are up, cutting silent connections) and
+//! `host` (addresses). Must never know what a message means.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -23,13 +24,14 @@ use crate::promise::Lease;
 
 /// Longest wait for a connection. A peer on the same network answers much faster.
 const CONNECT_LIMIT: Duration = Duration::from_millis(800);
-/// A connection is cut if requests wait on it and nothing was heard for this long: the peer is suspended, or
-/// the network drops everything.
+/// A connection is cut if requests wait on it and nothing was heard for this long: the peer is
+/// suspended, or the network drops everything.
 const SILENCE_LIMIT: Duration = Duration::from_secs(3);
 /// What a peer has said of its health counts for so long. It is asked each second.
 const HEALTH_FOR: Duration = Duration::from_secs(2);
 
-/// Where a host listens, and which host it is. If another host answers there, the connection is refused.
+/// Where a host listens, and which host it is. If another host answers there, the connection is
+/// refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address {
     /// Where it listens.
@@ -83,8 +85,8 @@ impl Peers {
         }
     }
 
-    /// Returns the peer, also if it is not in the address book. It then can not be reached until the book names
-    /// it.
+    /// Returns the peer, also if it is not in the address book. It then can not be reached until
+    /// the book names it.
     pub(crate) fn peer(&self, host: HostId) -> Arc<Peer> {
         let address = lock(&self.book).get(&host).cloned();
         let mut peers = lock(&self.peers);
@@ -118,14 +120,21 @@ impl Peers {
 
     /// The peers that were tried recently without an answer.
     pub(crate) fn lost(&self) -> Vec<HostId> {
-        lock(&self.peers).iter().filter(|(_, peer)| peer.presence.is_lost()).map(|(host, _)| *host).collect()
+        lock(&self.peers)
+            .iter()
+            .filter(|(_, peer)| peer.presence.is_lost())
+            .map(|(host, _)| *host)
+            .collect()
     }
 
-    /// The peers that this host reaches badly. None if that is most of them: then the fault is probably here.
+    /// The peers that this host reaches badly. None if that is most of them: then the fault is
+    /// probably here.
     pub(crate) fn unreached(&self, thresholds: &Thresholds) -> Vec<HostId> {
         let peers = lock(&self.peers);
         let tried = Vec::from_iter(
-            peers.iter().filter_map(|(host, peer)| Some((*host, peer.is_reached_badly(thresholds)?))),
+            peers
+                .iter()
+                .filter_map(|(host, peer)| Some((*host, peer.is_reached_badly(thresholds)?))),
         );
         let bad = Vec::from_iter(tried.iter().filter(|(_, is_bad)| *is_bad).map(|(host, _)| *host));
         if 2 * bad.len() > tried.len() { Vec::new() } else { bad }
@@ -162,7 +171,9 @@ impl Peer {
             if slot.retry_at.is_some_and(|at| Instant::now() < at) {
                 return Err(format!("peer did not answer a moment ago, peer={}", self.host()));
             }
-            slot.address.clone().ok_or_else(|| format!("peer has no address, peer={}", self.host()))?
+            slot.address
+                .clone()
+                .ok_or_else(|| format!("peer has no address, peer={}", self.host()))?
         };
         let to = Party { id: self.host().0, store: address.store.clone() };
         let greeting = Greeting { from: self.me.clone(), to };
@@ -170,7 +181,8 @@ impl Peer {
         let mut slot = lock(&self.slot);
         match made {
             Ok((sender, receiver)) if slot.address.as_ref() == Some(&address) => {
-                let link = Link::start(self.presence.clone(), sender, receiver, self.metrics.clone());
+                let link =
+                    Link::start(self.presence.clone(), sender, receiver, self.metrics.clone());
                 slot.link = Some(link.clone());
                 slot.retry_at = None;
                 self.came_up.notify_waiters();
@@ -186,9 +198,12 @@ impl Peer {
         }
     }
 
-    /// Like [`Peer::link`], but waits up to `patience` for a peer that is away. For callers that would
-    /// otherwise only try again.
-    pub(crate) async fn link_within(self: &Arc<Self>, patience: Duration) -> Result<Arc<Link>, String> {
+    /// Like [`Peer::link`], but waits up to `patience` for a peer that is away. For callers that
+    /// would otherwise only try again.
+    pub(crate) async fn link_within(
+        self: &Arc<Self>,
+        patience: Duration,
+    ) -> Result<Arc<Link>, String> {
         let give_up_at = tokio::time::Instant::now() + patience;
         loop {
             let mut came_up = std::pin::pin!(self.came_up.notified());
@@ -207,7 +222,8 @@ impl Peer {
         }
     }
 
-    /// Notes that a request which needs no disk went unanswered. Other answers prove that the peer is only busy.
+    /// Notes that a request which needs no disk went unanswered. Other answers prove that the peer
+    /// is only busy.
     pub(crate) fn note_silence(&self, link: &Link) {
         let silence = link.silent_for();
         if !silence.is_zero() {
@@ -278,8 +294,8 @@ pub(crate) struct Link {
     broken: AtomicBool,
     stop: tokio::sync::Notify,
     started: Instant,
-    /// Milliseconds from `started` to the sending of the first request since the peer was last heard; 0 if
-    /// there is none.
+    /// Milliseconds from `started` to the sending of the first request since the peer was last
+    /// heard; 0 if there is none.
     unheard_since: AtomicU64,
     /// The same for the first heartbeat. Its answer needs no disk, so it tells of the network.
     unresponsive_since: AtomicU64,
@@ -345,14 +361,17 @@ impl Link {
                 }
                 // The heartbeat behind the probe has an answer too.
                 Ok(Some(frame)) if frame.kind == Kind::Pong => {}
-                Ok(Some(frame)) => return format!("peer sent an unexpected frame, kind={:?}", frame.kind),
+                Ok(Some(frame)) => {
+                    return format!("peer sent an unexpected frame, kind={:?}", frame.kind);
+                }
                 Ok(None) => return "closed by the peer".to_owned(),
                 Err(error) => return error.to_string(),
             }
         }
     }
 
-    /// Ends the connection. Every waiter learns that its request may or may not have been carried out.
+    /// Ends the connection. Every waiter learns that its request may or may not have been carried
+    /// out.
     pub(crate) fn fail(&self) {
         self.broken.store(true, Ordering::Release);
         self.stop.notify_one();
@@ -390,7 +409,8 @@ impl Link {
         let _ = since.compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Sends a large message in both directions. Whatever follows it is answered only if it has arrived.
+    /// Sends a large message in both directions. Whatever follows it is answered only if it has
+    /// arrived.
     pub(crate) fn probe(&self) {
         self.sender.probe();
     }
@@ -402,7 +422,10 @@ impl Link {
 
     /// What the peer has lately said of itself.
     pub(crate) fn health(&self) -> Option<PeerHealth> {
-        lock(&self.health).clone().filter(|(_, at)| at.elapsed() < HEALTH_FOR).map(|(health, _)| health)
+        lock(&self.health)
+            .clone()
+            .filter(|(_, at)| at.elapsed() < HEALTH_FOR)
+            .map(|(health, _)| health)
     }
 
     /// Sends heartbeats, and waits at most `limit` for the answer.
@@ -434,7 +457,12 @@ impl Link {
     }
 
     /// Sends a request and waits for its reply, at most `limit`.
-    pub(crate) async fn call(&self, to: To, request: Request, limit: Duration) -> Result<Reply, String> {
+    pub(crate) async fn call(
+        &self,
+        to: To,
+        request: Request,
+        limit: Duration,
+    ) -> Result<Reply, String> {
         let (sender, reply) = oneshot::channel();
         let id = self.enter(Waiter::One(sender))?;
         let sent = async {

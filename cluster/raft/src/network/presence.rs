@@ -1,5 +1,5 @@
-//! Whether a peer can be reached. The log says when it is lost, when it is back, and every few minutes in
-//! between, however often connections are tried.
+//! Whether a peer can be reached. The log says when it is lost, when it is back, and every few
+//! minutes in between, however often connections are tried.
 //!
 //! Told by `peers`. Must never know connections.
 
@@ -13,12 +13,13 @@ use crate::command::HostId;
 const GRACE: Duration = Duration::from_secs(1);
 /// How often the log repeats that a peer is still away.
 const REMIND_EVERY: Duration = Duration::from_secs(600);
-/// A peer that was not tried for this long no longer counts as lost. Members of one group try each other far
-/// more often.
+/// A peer that was not tried for this long no longer counts as lost. Members of one group try each
+/// other far more often.
 const TRIED_LATELY: Duration = Duration::from_secs(5);
-/// Pauses between attempts. They grow while the peer is away: short at first, so that a peer that is starting
-/// is found at once.
-const PAUSES: std::ops::RangeInclusive<Duration> = Duration::from_millis(50)..=Duration::from_millis(500);
+/// Pauses between attempts. They grow while the peer is away: short at first, so that a peer that
+/// is starting is found at once.
+const PAUSES: std::ops::RangeInclusive<Duration> =
+    Duration::from_millis(50)..=Duration::from_millis(500);
 
 /// What is known of one peer.
 pub(crate) struct Presence {
@@ -45,7 +46,8 @@ impl Presence {
         self.host
     }
 
-    /// The peer has not answered for `silence`, or can not be reached. Returns true if this was logged.
+    /// The peer has not answered for `silence`, or can not be reached. Returns true if this was
+    /// logged.
     pub(crate) fn missed(&self, silence: Duration, why: &str) -> bool {
         let mut slot = self.away.lock().unwrap_or_else(PoisonError::into_inner);
         self.is_away.store(true, Ordering::Release);
@@ -62,7 +64,9 @@ impl Presence {
         }
         away.told = Some(now);
         let away_seconds = (now - away.since).as_secs();
-        tracing::warn!(peer = %self.host, why, away_seconds, "peer is lost, start it or check the network");
+        tracing::warn!(
+            peer = %self.host, why, away_seconds, "peer is lost, start it or check the network"
+        );
         true
     }
 
@@ -74,12 +78,14 @@ impl Presence {
         let mut slot = self.away.lock().unwrap_or_else(PoisonError::into_inner);
         self.is_away.store(false, Ordering::Release);
         let Some(away) = slot.take().filter(|away| away.told.is_some()) else { return false };
-        tracing::info!(peer = %self.host, away_seconds = away.since.elapsed().as_secs(), "peer is back");
+        tracing::info!(
+            peer = %self.host, away_seconds = away.since.elapsed().as_secs(), "peer is back"
+        );
         true
     }
 
-    /// Whether the peer was logged as lost and a recent attempt has failed. A host that is no longer anyone's
-    /// peer is not tried any more.
+    /// Whether the peer was logged as lost and a recent attempt has failed. A host that is no
+    /// longer anyone's peer is not tried any more.
     pub(crate) fn is_lost(&self) -> bool {
         let away = self.away.lock().unwrap_or_else(PoisonError::into_inner);
         away.as_ref().is_some_and(|away| away.told.is_some() && away.tried.elapsed() < TRIED_LATELY)
@@ -88,7 +94,9 @@ impl Presence {
     /// For how long the peer has been away; `None` unless a recent attempt has failed.
     pub(crate) fn away_for(&self) -> Option<Duration> {
         let away = self.away.lock().unwrap_or_else(PoisonError::into_inner);
-        away.as_ref().filter(|away| away.tried.elapsed() < TRIED_LATELY).map(|away| away.since.elapsed())
+        away.as_ref()
+            .filter(|away| away.tried.elapsed() < TRIED_LATELY)
+            .map(|away| away.since.elapsed())
     }
 
     /// How long to wait before the peer is tried again.

@@ -1,7 +1,9 @@
-//! The receiving side: a `RaftRequest` frame becomes a call of the group that it names, and a reply.
+//! The receiving side: a `RaftRequest` frame becomes a call of the group that it names, and a
+//! reply.
 //!
-//! `host` calls this from the task that reads the connection, which must not block. A request goes to the group
-//! at once, so that appends keep their order, and a task of its own waits for the outcome.
+//! `host` calls this from the task that reads the connection, which must not block. A request goes
+//! to the group at once, so that appends keep their order, and a task of its own waits for the
+//! outcome.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -32,12 +34,13 @@ pub(crate) fn dispatch(
         );
     };
     let is_append = matches!(request, Request::Append(..));
-    // Unconstrained, because the first poll must reach the group's queue however busy this task has been.
+    // Unconstrained, because the first poll must reach the group's queue however busy this task has
+    // been.
     let mut work = Box::pin(tokio::task::unconstrained(async move {
         let reply = carry_out(&member, request).await;
         taken.entries_are_kept();
-        // A closed connection needs no reply. While the connection takes none, the request still counts as
-        // unanswered.
+        // A closed connection needs no reply. While the connection takes none, the request still
+        // counts as unanswered.
         let _ = replies.send(reply.into_frame(number, replies.level())).await;
         drop(taken);
     }));
@@ -68,7 +71,10 @@ async fn carry_out(member: &Arc<Member>, request: Request) -> Reply {
             let begun = member.promise.append_begins(lease);
             let answer = member.replica.append(append).await;
             match answer {
-                Ok(AppendEntriesResponse::Success) => match member.promise.accepted(leader, true, begun) {
+                Ok(AppendEntriesResponse::Success) => match member
+                    .promise
+                    .accepted(leader, true, begun)
+                {
                     true => Reply::Appended,
                     false => Reply::Refused("a vote for another leader is under way".to_owned()),
                 },
@@ -86,7 +92,9 @@ async fn carry_out(member: &Arc<Member>, request: Request) -> Reply {
         Request::Vote { request, handed_over } => {
             member.vote(request, handed_over).await.map_or_else(Reply::Refused, Reply::Voted)
         }
-        Request::PreVote(vote) => member.pre_vote(vote).await.map_or_else(Reply::Refused, Reply::Voted),
+        Request::PreVote(vote) => {
+            member.pre_vote(vote).await.map_or_else(Reply::Refused, Reply::Voted)
+        }
         Request::Transfer(transfer) => match member.transfer(transfer).await {
             Ok(()) => Reply::TransferTaken,
             Err(reason) => Reply::Refused(reason),
@@ -100,7 +108,9 @@ async fn carry_out(member: &Arc<Member>, request: Request) -> Reply {
         }
         Request::SnapshotFinish { session } => member.inbound.finish(member, session).await,
         // `host` passes these to `beats`, because they are for a whole host.
-        Request::Beats(..) => Reply::Refused("heartbeats are for a host, not for a group".to_owned()),
+        Request::Beats(..) => {
+            Reply::Refused("heartbeats are for a host, not for a group".to_owned())
+        }
     }
 }
 

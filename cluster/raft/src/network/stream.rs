@@ -1,13 +1,13 @@
 //! Pipelined appends of one group to one peer: many messages in flight, answers in order.
 //!
-//! `network` starts one for each replication stream. openraft pulls the answers, and each pull also sends the
-//! messages that are ready.
+//! `network` starts one for each replication stream. openraft pulls the answers, and each pull also
+//! sends the messages that are ready.
 //!
-//! A message that only carries a new commit position is held back briefly, because the next entries can carry
-//! it at no cost. Followers then apply a little later, which delays no caller.
+//! A message that only carries a new commit position is held back briefly, because the next entries
+//! can carry it at no cost. Followers then apply a little later, which delays no caller.
 //!
-//! The first message of a stream is sent alone. A peer that accepts nothing now can say so before it gets a
-//! whole window of messages.
+//! The first message of a stream is sent alone. A peer that accepts nothing now can say so before
+//! it gets a whole window of messages.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,20 +30,20 @@ use crate::types::{AppendRequest, LeaderId, LogId, RpcError, TypeConfig, command
 
 /// Most unanswered messages of one stream. This fills a slow link even with small entries.
 pub(crate) const WINDOW_MESSAGES: usize = 64;
-/// Most unanswered bytes of one stream (a single larger message goes alone). A hundred groups must not pile up
-/// gigabytes.
+/// Most unanswered bytes of one stream (a single larger message goes alone). A hundred groups must
+/// not pile up gigabytes.
 const WINDOW_BYTES: usize = 8 << 20;
 
 /// How long a message without entries waits for the next entries.
 const COMMIT_HOLD: Duration = Duration::from_millis(50);
 
-/// Pause of a stream after the peer has refused a message: its log accepts nothing now, or the group has not
-/// started there yet.
+/// Pause of a stream after the peer has refused a message: its log accepts nothing now, or the
+/// group has not started there yet.
 const REFUSED_PAUSE: Duration = Duration::from_millis(300);
 
-/// If a peer has not accepted a message for this long, it is treated as away, so that the leader may purge the
-/// log that the stream needs. Otherwise a follower whose disk has no room for its log would fill the logs of
-/// all others.
+/// If a peer has not accepted a message for this long, it is treated as away, so that the leader
+/// may purge the log that the stream needs. Otherwise a follower whose disk has no room for its log
+/// would fill the logs of all others.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
 type Answer = Result<StreamAppendResult<TypeConfig>, RpcError>;
@@ -83,12 +83,13 @@ struct Session<S> {
 
 impl<S> Drop for Session<S> {
     fn drop(&mut self) {
-        self.link.forget(self.sent.iter().filter(|sent| sent.reply.is_none()).map(|sent| sent.request));
+        self.link
+            .forget(self.sent.iter().filter(|sent| sent.reply.is_none()).map(|sent| sent.request));
     }
 }
 
-/// Sends what `input` yields to a peer's replica and yields the answers in the same order. Ends after the first
-/// answer that is not a success. `acks` learns what the peer accepts.
+/// Sends what `input` yields to a peer's replica and yields the answers in the same order. Ends
+/// after the first answer that is not a success. `acks` learns what the peer accepts.
 pub(crate) fn run<S>(
     to: To,
     acks: Arc<Acks>,
@@ -137,7 +138,8 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
                 }
                 return Some(answer(first, reply));
             }
-            let is_due = self.input_ended || self.held.as_ref().is_some_and(|(_, at)| *at <= Instant::now());
+            let is_due =
+                self.input_ended || self.held.as_ref().is_some_and(|(_, at)| *at <= Instant::now());
             if is_due && let Some((held, _)) = self.held.take() {
                 if let Err(error) = self.send(held).await {
                     return Some(Err(broken(error)));
@@ -147,7 +149,8 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
             if self.input_ended && self.sent.is_empty() {
                 return None;
             }
-            let fits = self.is_open && self.sent.len() < WINDOW_MESSAGES && self.bytes < WINDOW_BYTES;
+            let fits =
+                self.is_open && self.sent.len() < WINDOW_MESSAGES && self.bytes < WINDOW_BYTES;
             let room = fits || self.sent.is_empty();
             let hold = self.held.as_ref().map(|(_, at)| *at);
             tokio::select! {
@@ -177,12 +180,13 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
             None => self.input_ended = true,
             Some(request) if request.entries.is_empty() => {
                 // A newer commit position replaces the held one, but keeps its deadline.
-                let at = self.held.as_ref().map_or_else(|| Instant::now() + COMMIT_HOLD, |(_, at)| *at);
+                let at =
+                    self.held.as_ref().map_or_else(|| Instant::now() + COMMIT_HOLD, |(_, at)| *at);
                 self.held = Some((request, at));
             }
             Some(request) => {
-                // This message carries a commit position at least as new as the held one's, and its answer
-                // covers both.
+                // This message carries a commit position at least as new as the held one's, and its
+                // answer covers both.
                 self.held = None;
                 self.send(request).await?;
             }
@@ -210,10 +214,20 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
         let bytes = append.entries.iter().map(command_bytes).sum();
         self.metrics.appends_sent.inc();
         self.metrics.entries_sent.inc_by(append.entries.len() as u64);
-        let request = self.link.send(self.to, Request::Append(append, Lease::Half), &self.reply_to).await?;
+        let request =
+            self.link.send(self.to, Request::Append(append, Lease::Half), &self.reply_to).await?;
         self.bytes += bytes;
         let sent_at = Instant::now();
-        self.sent.push_back(Sent { request, leader, begun, sent_at, previous, last, bytes, reply: None });
+        self.sent.push_back(Sent {
+            request,
+            leader,
+            begun,
+            sent_at,
+            previous,
+            last,
+            bytes,
+            reply: None,
+        });
         Ok(())
     }
 }

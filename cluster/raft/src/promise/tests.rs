@@ -1,5 +1,5 @@
-//! Single cases of the rule, then a model: a replica's core with its queue, driven in any order, must keep
-//! every promise that was given.
+//! Single cases of the rule, then a model: a replica's core with its queue, driven in any order,
+//! must keep every promise that was given.
 
 use std::collections::VecDeque;
 
@@ -31,7 +31,10 @@ fn a_beat_renews_the_promise_to_the_leader_on_disk_alone() {
     let at = |seconds| start + Duration::from_secs(seconds);
     let mut state = follower(start);
     assert!(!state.beat(leader(5, 1), Lease::Whole, None, at(1)), "no vote on disk");
-    assert!(!state.beat(leader(5, 1), Lease::Whole, committed(leader(6, 2)), at(1)), "a newer vote on disk");
+    assert!(
+        !state.beat(leader(5, 1), Lease::Whole, committed(leader(6, 2)), at(1)),
+        "a newer vote on disk"
+    );
     let candidate = Some(Vote { leader_id: leader(5, 1), committed: false });
     assert!(
         !state.beat(leader(5, 1), Lease::Whole, candidate, at(1)),
@@ -54,9 +57,15 @@ fn no_beat_is_accepted_while_a_vote_is_in_the_core() {
     let mut state = follower(start);
     assert!(!state.vote_begins(NodeId(2), None, false, start));
     assert!(state.vote_begins(NodeId(2), None, false, late));
-    assert!(!state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late), "it may be granted");
+    assert!(
+        !state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late),
+        "it may be granted"
+    );
     state.vote_ended(false);
-    assert!(state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late), "it was not granted");
+    assert!(
+        state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late),
+        "it was not granted"
+    );
     assert!(!state.vote_begins(NodeId(2), None, false, late));
     assert!(state.vote_begins(NodeId(2), Some(leader(5, 1)), true, late), "the leader hands over");
     assert!(!state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late));
@@ -66,7 +75,8 @@ fn no_beat_is_accepted_while_a_vote_is_in_the_core() {
 fn a_handing_over_breaks_the_promise_to_that_leader_alone() {
     let start = Moment::now();
     let mut state = follower(start);
-    // Late requests in the name of an earlier leader, of one of the same term, and of an unknown one.
+    // Late requests in the name of an earlier leader, of one of the same term, and of an unknown
+    // one.
     for other in [leader(4, 1), leader(5, 2), leader(6, 2)] {
         assert!(!state.vote_begins(NodeId(3), Some(other), true, start), "{other:?}");
         state.released = Some(other);
@@ -93,7 +103,10 @@ fn a_campaign_ends_with_an_append_that_was_begun_after_it() {
     );
     let after = state.append_begins(Lease::Half);
     state.accepted(leader(5, 1), false, after, late);
-    assert!(!state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late), "its log does not match");
+    assert!(
+        !state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late),
+        "its log does not match"
+    );
     state.accepted(leader(5, 1), true, after, late);
     assert!(state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late));
 }
@@ -112,7 +125,10 @@ fn an_append_that_a_forced_vote_may_follow_in_the_core_is_not_acknowledged() {
     assert!(!state.clone().accepted(leader(6, 2), true, before, late));
     assert!(!state.clone().accepted(leader(6, 2), true, during, late));
     let after = state.append_begins(Lease::Half);
-    assert!(state.accepted(leader(6, 2), true, after, late), "the core has taken it after the vote");
+    assert!(
+        state.accepted(leader(6, 2), true, after, late),
+        "the core has taken it after the vote"
+    );
 }
 
 #[test]
@@ -136,7 +152,8 @@ fn a_replica_that_starts_keeps_what_it_may_have_promised() {
         !state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), start),
         "nothing was accepted in this run"
     );
-    let candidate = State::new(LEASE, Some(Vote { leader_id: leader(5, 1), committed: false }), start);
+    let candidate =
+        State::new(LEASE, Some(Vote { leader_id: leader(5, 1), committed: false }), start);
     assert!(!candidate.withholds(NodeId(2), start));
     assert!(!State::new(LEASE, None, start).withholds(NodeId(2), start));
 }
@@ -182,7 +199,8 @@ enum Message {
     Campaign,
 }
 
-/// A model of openraft's core, for votes only. Only appends renew its lease, and forced votes ignore it.
+/// A model of openraft's core, for votes only. Only appends renew its lease, and forced votes
+/// ignore it.
 struct Core {
     queue: VecDeque<Message>,
     vote: Vote,
@@ -201,8 +219,8 @@ fn lease_of(node: u64) -> Lease {
 }
 
 impl Core {
-    /// Takes one message. If a node got a vote on disk, returns that node and the leader that handed over to
-    /// it.
+    /// Takes one message. If a node got a vote on disk, returns that node and the leader that
+    /// handed over to it.
     fn step(&mut self, now: Moment) -> Option<(u64, Option<LeaderId>)> {
         let message = self.queue.pop_front()?;
         match message {
@@ -210,16 +228,19 @@ impl Core {
                 let vote = Vote { leader_id: leader, committed: true };
                 let known = (rank(self.vote.leader_id), self.vote.committed);
                 if (rank(leader), true) >= known {
-                    (self.vote, self.standing, self.lease_until) = (vote, false, now + Lease::Half.of(LEASE));
+                    (self.vote, self.standing, self.lease_until) =
+                        (vote, false, now + Lease::Half.of(LEASE));
                     self.answered.push(message);
                 }
                 None
             }
             Message::Vote { candidate, handed_over } => {
-                let is_free = handed_over.is_some() || !self.vote.committed || now >= self.lease_until;
+                let is_free =
+                    handed_over.is_some() || !self.vote.committed || now >= self.lease_until;
                 let granted = is_free && rank(candidate) > rank(self.vote.leader_id);
                 if granted {
-                    (self.vote, self.standing) = (Vote { leader_id: candidate, committed: false }, false);
+                    (self.vote, self.standing) =
+                        (Vote { leader_id: candidate, committed: false }, false);
                 }
                 self.answered.push(message);
                 granted.then_some((candidate.node_id, handed_over))
@@ -235,7 +256,8 @@ impl Core {
     fn win(&mut self) -> Option<(u64, Option<LeaderId>)> {
         let won = std::mem::take(&mut self.standing);
         if won {
-            self.vote = Vote { leader_id: leader(self.vote.leader_id.term + 1, ME), committed: false };
+            self.vote =
+                Vote { leader_id: leader(self.vote.leader_id.term + 1, ME), committed: false };
         }
         won.then_some((ME, None))
     }
@@ -274,8 +296,8 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(4000))]
 
-    /// After a heartbeat or append of a leader was accepted, no other node gets a vote on disk for the length
-    /// of a lease, unless that leader hands over.
+    /// After a heartbeat or append of a leader was accepted, no other node gets a vote on disk for
+    /// the length of a lease, unless that leader hands over.
     #[test]
     fn a_promise_is_kept(events in events()) {
         let mut now = Moment::now();
@@ -294,7 +316,9 @@ proptest! {
                 }
                 Event::Beat(term, node) => {
                     if state.beat(leader(term, node), lease_of(node), Some(core.vote), now) {
-                        prop_assert_eq!(core.vote, Vote { leader_id: leader(term, node), committed: true });
+                        prop_assert_eq!(
+                            core.vote, Vote { leader_id: leader(term, node), committed: true }
+                        );
                         given.push((leader(term, node), now + lease_of(node).of(LEASE)));
                     }
                     None

@@ -1,10 +1,13 @@
-//! The replicas that a leader fills by snapshots, and what makes that end while clients keep writing.
+//! The replicas that a leader fills by snapshots, and what makes that end while clients keep
+//! writing.
 //!
-//! Told by `snapshot::send`. Asked by `checkpoints` before a purge, and by `group` before a proposal.
+//! Told by `snapshot::send`. Asked by `checkpoints` before a purge, and by `group` before a
+//! proposal.
 //!
-//! A receiver needs the log from its snapshot on, so that part is kept until it has caught up. The log has limits, though. If it
-//! has to be purged, the receiver is *outrun* and needs another snapshot, of what has changed meanwhile. Usually that one is far
-//! smaller. If it is not, the group's proposals are paced by the transfer, so that the next one is.
+//! A receiver needs the log from its snapshot on, so that part is kept until it has caught up. The
+//! log has limits, though. If it has to be purged, the receiver is *outrun* and needs another
+//! snapshot, of what has changed meanwhile. Usually that one is far smaller. If it is not, the
+//! group's proposals are paced by the transfer, so that the next one is.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -16,9 +19,11 @@ use tokio::time::Instant;
 
 use crate::command::NodeId;
 
-/// Between transfers, a receiver is forgotten if it takes no entry for this long. That is enough for a restart.
+/// Between transfers, a receiver is forgotten if it takes no entry for this long. That is enough
+/// for a restart.
 const IDLE_LIMIT: Duration = Duration::from_secs(30);
-/// Items that are sent for each one that paced proposals change. The next snapshot is then half as large.
+/// Items that are sent for each one that paced proposals change. The next snapshot is then half as
+/// large.
 const SENT_PER_CHANGED: u64 = 2;
 /// A proposal is taken to change one item, and one more for each so many of its bytes.
 const ITEM_BYTES: usize = 512 << 10;
@@ -75,9 +80,14 @@ impl Receivers {
         Sending { receivers: self, node, items: 0, is_pacing: false }
     }
 
-    /// Returns the last entry that no receiver needs; `None` if there is no receiver. `lagging` returns the last entry that a
-    /// replica has, or `None` if it has caught up or is none of this leader's.
-    pub(crate) fn unneeded(&self, lagging: impl Fn(NodeId) -> Option<u64>, now: Instant) -> Option<u64> {
+    /// Returns the last entry that no receiver needs; `None` if there is no receiver. `lagging`
+    /// returns the last entry that a replica has, or `None` if it has caught up or is none of this
+    /// leader's.
+    pub(crate) fn unneeded(
+        &self,
+        lagging: impl Fn(NodeId) -> Option<u64>,
+        now: Instant,
+    ) -> Option<u64> {
         let mut all = self.all();
         all.retain(|node, receiver| {
             if receiver.transfers > 0 {
@@ -123,7 +133,8 @@ impl Receivers {
         if is_paced {
             // Clients must not depend on a transfer that is stuck.
             let _ = tokio::time::timeout(PACE_LIMIT, self.turn.notified()).await;
-            self.owed.fetch_max(SENT_PER_CHANGED * (1 + bytes / ITEM_BYTES) as u64, Ordering::Relaxed);
+            self.owed
+                .fetch_max(SENT_PER_CHANGED * (1 + bytes / ITEM_BYTES) as u64, Ordering::Relaxed);
         }
         is_paced
     }

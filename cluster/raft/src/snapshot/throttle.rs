@@ -1,8 +1,8 @@
 //! How fast a host sends snapshots. All its transfers share the limits.
 //!
-//! Called by `snapshot::send`. Transfers never exceed the configured rate. While the host also serves clients, they take at most
-//! half of the time: each item is followed by a pause as long as it took. A busy disk or network thus slows them down by itself,
-//! and they never stop.
+//! Called by `snapshot::send`. Transfers never exceed the configured rate. While the host also
+//! serves clients, they take at most half of the time: each item is followed by a pause as long as
+//! it took. A busy disk or network thus slows them down by itself, and they never stop.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -44,7 +44,8 @@ impl Throttle {
         state.asked_at.is_some_and(|at| now < at + CLIENTS_FOR)
     }
 
-    /// Returns when an item of `bytes` may be sent. `taken` is the time that the item before it took from clients.
+    /// Returns when an item of `bytes` may be sent. `taken` is the time that the item before it
+    /// took from clients.
     pub(super) fn turn(&self, bytes: usize, taken: Duration, now: Instant) -> Instant {
         let by_rate = match self.bytes_per_second {
             0 => Duration::ZERO,
@@ -70,8 +71,9 @@ mod tests {
         let throttle = Throttle::new(1000);
         let now = Instant::now();
         let items = [(500, 0), (500, 10), (1, 30), (1, 60_000), (1, 0)];
-        let turns =
-            items.map(|(bytes, ms)| (throttle.turn(bytes, Duration::from_millis(ms), now) - now).as_millis());
+        let turns = items.map(|(bytes, ms)| {
+            (throttle.turn(bytes, Duration::from_millis(ms), now) - now).as_millis()
+        });
         assert_eq!(turns, [0, 500, 1000, 1060, 1260]);
     }
 

@@ -1,8 +1,9 @@
-//! Connects the user's state machine to openraft: committed entries become batches for `apply`, the answers go
-//! to the proposers, and openraft's snapshot build makes a checkpoint.
+//! Connects the user's state machine to openraft: committed entries become batches for `apply`, the
+//! answers go to the proposers, and openraft's snapshot build makes a checkpoint.
 //!
 //! Only openraft's state machine task calls this, so only the last checkpoint's meta needs a lock.
-//! `log_before_chunk`: a batch changes files, and a checkpoint covers it, only after this replica's own log has it on disk.
+//! `log_before_chunk`: a batch changes files, and a checkpoint covers it, only after this replica's
+//! own log has it on disk.
 
 use std::convert::Infallible;
 use std::io;
@@ -32,7 +33,8 @@ type OpenraftSnapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
 /// What openraft carries as a snapshot: a handle, never the data itself.
 pub(crate) enum SnapshotData {
-    /// Nothing to transfer: a checkpoint that was just built, or that openraft asked for at the start.
+    /// Nothing to transfer: a checkpoint that was just built, or that openraft asked for at the
+    /// start.
     Local,
     /// This replica's checkpoint, to be sent.
     Source(Box<dyn SnapshotSource>),
@@ -53,8 +55,8 @@ pub(crate) struct Adapter {
     /// False while openraft starts. It then only asks for the position of the checkpoint.
     started: Arc<AtomicBool>,
     metrics: Arc<Metrics>,
-    /// Dropped together with the adapter. This tells that nothing will be applied any more, also if `apply` has
-    /// panicked.
+    /// Dropped together with the adapter. This tells that nothing will be applied any more, also if
+    /// `apply` has panicked.
     _alive: oneshot::Sender<Infallible>,
 }
 
@@ -99,13 +101,16 @@ impl Adapter {
         let Some(last) = batch.commands.last().map(|(at, _)| *at) else { return Ok(()) };
         let count = batch.commands.len();
         let is_awaited = batch.responders.iter().any(|(_, responder)| responder.is_some());
-        if is_awaited && self.log.hold_until_durable(last.index, || self.machine.hold(&batch.commands)) {
+        if is_awaited
+            && self.log.hold_until_durable(last.index, || self.machine.hold(&batch.commands))
+        {
             self.metrics.applied_early.inc_by(count as u64);
         } else {
             self.log.wait_durable(last.index).await?;
         }
 
-        let replayed = batch.commands.partition_point(|(at, _)| Some(at.index) <= self.replay_until);
+        let replayed =
+            batch.commands.partition_point(|(at, _)| Some(at.index) <= self.replay_until);
         self.metrics.replayed.inc_by(replayed as u64);
         let answers = self.machine.apply(std::mem::take(&mut batch.commands)).await?;
         if answers.len() != count {
@@ -162,7 +167,8 @@ fn answer_empty(responder: Option<ApplyResponder<TypeConfig>>) {
 #[derive(Default)]
 struct Batch {
     commands: Vec<(LogPosition, LogCommand)>,
-    /// For each entry in the batch: the number of its commands, and the responder for their answers.
+    /// For each entry in the batch: the number of its commands, and the responder for their
+    /// answers.
     responders: Vec<(usize, Option<ApplyResponder<TypeConfig>>)>,
     bytes: usize,
 }
@@ -207,13 +213,18 @@ impl RaftStateMachine<TypeConfig> for Adapter {
     {
         let outcome = self.apply_all(entries).await;
         if let Err(error) = &outcome {
-            tracing::error!(group = %self.group, %error, "apply failed, this replica stops; restart the process to recover it");
+            tracing::error!(
+                group = %self.group,
+                %error,
+                "apply failed, this replica stops; restart the process to recover it"
+            );
         }
         outcome
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
-        let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
+        let meta =
+            SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
         let job = Mutex::new(Some(self.machine.begin_checkpoint()));
         Builder {
             group: self.group,
@@ -225,7 +236,11 @@ impl RaftStateMachine<TypeConfig> for Adapter {
         }
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: SnapshotData,
+    ) -> io::Result<()> {
         let SnapshotData::Sink(sink) = snapshot else {
             return Err(io::Error::other("a snapshot without contents can not be installed"));
         };
@@ -242,8 +257,13 @@ impl RaftStateMachine<TypeConfig> for Adapter {
             let meta = self.recovered.clone();
             return Ok(meta.map(|meta| Snapshot { meta, snapshot: SnapshotData::Local }));
         }
-        if let Some(source) = self.applied.and_then(|applied| self.machine.exact_source(position(&applied))) {
-            let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
+        if let Some(source) =
+            self.applied.and_then(|applied| self.machine.exact_source(position(&applied)))
+        {
+            let meta = SnapshotMeta {
+                last_log_id: self.applied,
+                last_membership: self.membership.clone(),
+            };
             return Ok(Some(Snapshot { meta, snapshot: SnapshotData::Source(source) }));
         }
         let (checkpoint, source) = self.machine.snapshot_source()?;
@@ -271,7 +291,8 @@ pub(crate) struct Builder {
     group: GroupId,
     job: Mutex<Option<Box<dyn CheckpointJob>>>,
     meta: SnapshotMeta,
-    /// It may have been applied early. A blank entry after it is not waited for: in a full log it needs the room that this checkpoint makes.
+    /// It may have been applied early. A blank entry after it is not waited for: in a full log it
+    /// needs the room that this checkpoint makes.
     last_command: Option<LogPosition>,
     log: LogStore,
     metrics: Arc<Metrics>,

@@ -24,7 +24,10 @@ impl StateMachine for Nothing {
         Checkpoint::default()
     }
 
-    fn apply(&mut self, batch: Vec<(LogPosition, LogCommand)>) -> BoxFuture<'_, io::Result<Vec<Answer>>> {
+    fn apply(
+        &mut self,
+        batch: Vec<(LogPosition, LogCommand)>,
+    ) -> BoxFuture<'_, io::Result<Vec<Answer>>> {
         Box::pin(async move { Ok(vec![Bytes::new(); batch.len()]) })
     }
 
@@ -65,7 +68,8 @@ async fn a_leader_whose_core_panics_is_silent_reads_nothing_and_says_that_it_has
     let dir = tempfile::tempdir().expect("temporary directory");
     let config = RaftConfig::new(dir.path().to_owned(), HostId(1));
     let host = RaftHost::open(config, &mut Registry::default()).await.expect("opens");
-    let (raft, parts) = host.0.start_raft(GroupId(1), NodeId(1), Box::new(Nothing)).await.expect("starts");
+    let (raft, parts) =
+        host.0.start_raft(GroupId(1), NodeId(1), Box::new(Nothing)).await.expect("starts");
     let group = host.0.enter(GroupId(1), NodeId(1), Arc::new(raft.clone()), parts);
     group.bootstrap(&[NodeId(1)]).await.expect("bootstraps");
     until("it leads", &group, |group| group.status().role == Role::Leader).await;
@@ -86,7 +90,10 @@ async fn a_leader_whose_core_panics_is_silent_reads_nothing_and_says_that_it_has
 
     assert!(raft.with_raft_state(|_| -> () { panic!("the core dies here") }).await.is_err());
     until("it is reported as stopped", &group, |group| group.status().role == Role::Stopped).await;
-    assert!(matches!(look(&group.member, Moment::now()), Look::Nothing), "no heartbeat, no election");
+    assert!(
+        matches!(look(&group.member, Moment::now()), Look::Nothing),
+        "no heartbeat, no election"
+    );
     assert!(!lease.still_held());
     assert_eq!(group.read_lease().await.err(), Some(ProposeError::Stopped));
     assert_eq!(group.propose(LogCommand::default()).await, Err(ProposeError::Stopped));
@@ -101,7 +108,8 @@ fn a_half_changed_group_needs_a_majority_of_each_set_and_not_of_their_union() {
     assert!(!super::is_majority(&[2, 3].into(), &[[1].into(), [1, 2, 3].into()]));
 }
 
-/// Starts a host whose replica has got memberships from a leader that is gone. The first two are committed.
+/// Starts a host whose replica has got memberships from a leader that is gone. The first two are
+/// committed.
 async fn left_with(
     dir: &std::path::Path,
     node: u64,
@@ -110,7 +118,8 @@ async fn left_with(
     let mut config = RaftConfig::new(dir.join(node.to_string()), NodeId(node).host());
     (config.wal.segment_bytes, config.wal.spare_segments) = (4 << 20, 1);
     let host = RaftHost::open(config, &mut Registry::default()).await.expect("opens");
-    let group = host.start_group(GroupId(1), NodeId(node), Box::new(Nothing)).await.expect("starts");
+    let group =
+        host.start_group(GroupId(1), NodeId(node), Box::new(Nothing)).await.expect("starts");
 
     let at = |index| log_id(&LogPosition { term: 1, node: 3, index });
     let entries = (0..).zip(memberships).map(|(index, sets)| {
@@ -125,12 +134,14 @@ async fn left_with(
     group.member.replica.append(request).await.expect("appends");
 
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("binds");
-    let address = crate::Address { socket: listener.local_addr().expect("is bound"), store: String::new() };
+    let address =
+        crate::Address { socket: listener.local_addr().expect("is bound"), store: String::new() };
     let serving = host.clone();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let (identity, level) = (spline_wire::Identity::default(), spline_types::Level::FIRST);
-            let Ok((sender, mut receiver)) = spline_wire::accept(stream, &identity, level, PATIENCE).await
+            let Ok((sender, mut receiver)) =
+                spline_wire::accept(stream, &identity, level, PATIENCE).await
             else {
                 continue;
             };

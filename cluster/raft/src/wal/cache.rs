@@ -1,13 +1,14 @@
 //! Decides which entries stay in memory: the newest ones, up to a number of bytes.
 //!
-//! Called by the log's state. Knows the order of appends but not the entries, which are in the slots.
+//! Called by the log's state. Knows the order of appends but not the entries, which are in the
+//! slots.
 
 use std::collections::VecDeque;
 
 use crate::command::GroupId;
 
-/// Lines of entries that are gone are removed once there are this many more lines than twice the cached
-/// entries.
+/// Lines of entries that are gone are removed once there are this many more lines than twice the
+/// cached entries.
 const SLACK: usize = 1024;
 
 /// One line per cached entry. The entry is still cached if its slot has this stamp.
@@ -42,8 +43,9 @@ impl TailCache {
         self.bytes -= cost;
     }
 
-    /// Evicts the oldest entries until the cache is within its limit. `evict` removes an entry and returns its
-    /// cost: 0 if the entry is gone already, or `None` if it is not on disk yet and must stay.
+    /// Evicts the oldest entries until the cache is within its limit. `evict` removes an entry and
+    /// returns its cost: 0 if the entry is gone already, or `None` if it is not on disk yet and
+    /// must stay.
     pub(super) fn shrink(&mut self, mut evict: impl FnMut(Line) -> Option<u64>) {
         while self.bytes > self.limit
             && let Some(line) = self.lines.front()

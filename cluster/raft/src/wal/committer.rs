@@ -1,11 +1,12 @@
-//! The group commit: one task writes everything queued as one batch, makes it durable with one sync, and
-//! notifies the callers. What was queued meanwhile is the next batch.
+//! The group commit: one task writes everything queued as one batch, makes it durable with one
+//! sync, and notifies the callers. What was queued meanwhile is the next batch.
 //!
 //! Started by the handle's `open`. Knows the format and the disk; decides nothing about groups.
 //!
-//! `acked_is_durable`: `WalDone` is called only after the durable write has ended, and the next batch is
-//! written only then. So only the last batch of a log can be torn. A failed write poisons the log for good. The
-//! kernel may have dropped the data and marked it clean, so a successful second attempt would prove nothing.
+//! `acked_is_durable`: `WalDone` is called only after the durable write has ended, and the next
+//! batch is written only then. So only the last batch of a log can be torn. A failed write poisons
+//! the log for good. The kernel may have dropped the data and marked it clean, so a successful
+//! second attempt would prove nothing.
 
 use std::io;
 use std::sync::Arc;
@@ -108,7 +109,10 @@ impl Committer {
 
     fn room(&self, state: &State) -> Room {
         Room {
-            bytes: self.cursor.as_ref().map_or(0, |cursor| cursor.segment.file.bytes() - cursor.offset),
+            bytes: self
+                .cursor
+                .as_ref()
+                .map_or(0, |cursor| cursor.segment.file.bytes() - cursor.offset),
             reserve: state.segments.reserve(),
             batch: self.shared.config.batch_bytes,
             can_roll: !state.segments.ready.is_empty(),
@@ -135,16 +139,19 @@ impl Committer {
             && self.room(state).bytes >= SECTOR as u64
     }
 
-    /// Ends the log. Records for which there was no room are refused. An empty batch at the end shows later
-    /// that the last batch of records was complete, so that damage to it is not taken for a torn write.
+    /// Ends the log. Records for which there was no room are refused. An empty batch at the end
+    /// shows later that the last batch of records was complete, so that damage to it is not taken
+    /// for a torn write.
     async fn end(&mut self) {
         let (left, oldest, seal) = {
             let mut state = self.shared.lock();
             (state.queue.drain(), state.oldest, self.room(&state).bytes >= SECTOR as u64)
         };
         for op in left {
-            op.done
-                .tell(Err(io::Error::new(io::ErrorKind::StorageFull, "write-ahead log closed while full")));
+            op.done.tell(Err(io::Error::new(
+                io::ErrorKind::StorageFull,
+                "write-ahead log closed while full",
+            )));
         }
         if seal {
             self.commit(Work { ops: Vec::new(), oldest }).await;
@@ -163,7 +170,12 @@ impl Committer {
         let (written, took) = self.shared.metrics.syncs.time(length, write).await;
         self.shared.metrics.sync_seconds.observe(took.as_secs_f64());
         if let Err(error) = written {
-            tracing::error!(segment = segment.name, offset, %error, "write-ahead log failed and accepts nothing more");
+            tracing::error!(
+                segment = segment.name,
+                offset,
+                %error,
+                "write-ahead log failed and accepts nothing more"
+            );
             self.fail(work.ops, &error);
             return false;
         }
@@ -190,7 +202,8 @@ impl Committer {
             let at = offset + buffer.as_ref().len() as u64;
             op.record.encode(op.group, &mut buffer);
             let length = offset + buffer.as_ref().len() as u64 - at;
-            // Offsets and lengths fit into u32, because the configuration limits a segment to 1 GiB.
+            // Offsets and lengths fit into u32, because the configuration limits a segment to 1
+            // GiB.
             locations.push(Location { generation, offset: at as u32, length: length as u32 });
         }
         let header = BatchHeader {

@@ -1,6 +1,7 @@
 //! The log's interface types: limits, errors, entries, completion.
 //!
-//! Used by the owner of a data directory ([`crate::host`]) and by every other module of the log. Knows no file.
+//! Used by the owner of a data directory ([`crate::host`]) and by every other module of the log.
+//! Knows no file.
 
 use std::io;
 use std::path::PathBuf;
@@ -14,13 +15,13 @@ use tokio::sync::oneshot;
 use super::format::{BATCH_HEADER, Record, SECTOR, SEGMENT_HEADER};
 use crate::command::LogCommand;
 
-/// The log may take one part in this many of its disk before groups are asked for checkpoints. From 16 GiB on,
-/// the usual limit applies.
+/// The log may take one part in this many of its disk before groups are asked for checkpoints. From
+/// 16 GiB on, the usual limit applies.
 const DISK_SHARE: u64 = 16;
 /// The smallest segment that is made for a log that is stuck.
 pub(super) const SMALLEST_SEGMENT: u64 = 2 << 20;
-/// The least number of segments that a log may use: the one being written, and the previous one while it is
-/// checkpointed.
+/// The least number of segments that a log may use: the one being written, and the previous one
+/// while it is checkpointed.
 const LEAST_SEGMENTS: u64 = 2;
 
 /// Limits of one write-ahead log (`bounded`). The defaults suit one SSD with 100 copysets.
@@ -28,29 +29,33 @@ const LEAST_SEGMENTS: u64 = 2;
 pub struct WalConfig {
     /// Size of a segment file in bytes, a multiple of 4096. An entry must fit into one segment.
     pub segment_bytes: u64,
-    /// Segments that are kept ready, so that an append never waits for a file to be filled with zeros.
+    /// Segments that are kept ready, so that an append never waits for a file to be filled with
+    /// zeros.
     pub spare_segments: u32,
-    /// If the segments in use are longer than this many bytes, [`super::Wal::pinning`] names the groups to
-    /// checkpoint. Freed segments are kept for reuse as long as all files together fit
+    /// If the segments in use are longer than this many bytes, [`super::Wal::pinning`] names the
+    /// groups to checkpoint. Freed segments are kept for reuse as long as all files together fit
     /// [`WalConfig::usual_bytes`]; others are deleted.
     pub limit_bytes: u64,
-    /// Most bytes of all segment files together. At this size no segment is added, and [`super::Wal::spare`]
-    /// may return false.
+    /// Most bytes of all segment files together. At this size no segment is added, and
+    /// [`super::Wal::spare`] may return false.
     pub max_bytes: u64,
-    /// Bytes of the newest entries that are kept in memory for reads. Entries that are not on disk yet are kept
-    /// in any case.
+    /// Bytes of the newest entries that are kept in memory for reads. Entries that are not on disk
+    /// yet are kept in any case.
     pub cache_bytes: u64,
-    /// Most bytes that may wait to be written; one append may exceed this. Then entries are refused, so callers
-    /// must limit what they have in flight. At least four times the largest entry.
-    pub queue_bytes: u64,
-    /// A batch is closed at this many bytes. One write and one sync cover at most this much, or one larger
+    /// Most bytes that may wait to be written; one append may exceed this. Then entries are
+    /// refused, so callers must limit what they have in flight. At least four times the largest
     /// entry.
+    pub queue_bytes: u64,
+    /// A batch is closed at this many bytes. One write and one sync cover at most this much, or one
+    /// larger entry.
     pub batch_bytes: u64,
-    /// How soon to try again after a segment could not be prepared, for example because the disk is full.
+    /// How soon to try again after a segment could not be prepared, for example because the disk is
+    /// full.
     pub retry: Duration,
     /// The cluster's level, which decides in which versions segments are written.
     pub level: ClusterLevel,
-    /// The queue of the IO thread that writes the log. Without one, the log starts a thread of its own.
+    /// The queue of the IO thread that writes the log. Without one, the log starts a thread of its
+    /// own.
     pub queue: Option<DiskQueue>,
 }
 
@@ -72,9 +77,9 @@ impl Default for WalConfig {
 }
 
 impl WalConfig {
-    /// Returns the limits for a log on a disk of `disk_bytes`, which it shares with the data that it protects.
-    /// They are the usual limits, or less on a small disk, but always enough for the log to continue during a
-    /// checkpoint.
+    /// Returns the limits for a log on a disk of `disk_bytes`, which it shares with the data that
+    /// it protects. They are the usual limits, or less on a small disk, but always enough for the
+    /// log to continue during a checkpoint.
     pub fn on_disk_of(disk_bytes: u64, segment_bytes: u64) -> WalConfig {
         let usual = WalConfig::default();
         let least = LEAST_SEGMENTS * segment_bytes;
@@ -83,25 +88,26 @@ impl WalConfig {
         WalConfig { max_bytes: config.max_bytes.max(config.usual_bytes()), ..config }
     }
 
-    /// The size of all segment files when groups are first asked for checkpoints: the log's limit, the segment
-    /// that exceeds it, and the spare ones that are used meanwhile.
+    /// The size of all segment files when groups are first asked for checkpoints: the log's limit,
+    /// the segment that exceeds it, and the spare ones that are used meanwhile.
     pub fn usual_bytes(&self) -> u64 {
         self.limit_bytes + (1 + u64::from(self.spare_segments)) * self.segment_bytes
     }
 
-    /// Bytes at the end of a segment that are reserved for purges, votes and removals, because records that
-    /// make room need room themselves.
+    /// Bytes at the end of a segment that are reserved for purges, votes and removals, because
+    /// records that make room need room themselves.
     pub(super) fn reserve_bytes(segment_bytes: u64) -> u64 {
         (segment_bytes / 8).min(1 << 20)
     }
 
-    /// How long a log may have no room before it counts as stuck: several times as long as checkpoints take.
+    /// How long a log may have no room before it counts as stuck: several times as long as
+    /// checkpoints take.
     pub(super) fn stuck_after(&self) -> Duration {
         3 * self.retry
     }
 
-    /// How long a log may have no room before writes are refused instead of waiting. Checkpoints on a slow disk
-    /// take a while, and a guest treats a refusal as final.
+    /// How long a log may have no room before writes are refused instead of waiting. Checkpoints on
+    /// a slow disk take a while, and a guest treats a refusal as final.
     pub(super) fn full_after(&self) -> Duration {
         30 * self.retry
     }
@@ -157,11 +163,11 @@ pub enum WalError {
         /// The system's error.
         source: io::Error,
     },
-    /// There are bad bytes with valid ones after them. Acknowledged entries may be lost, so nothing is cut off.
-    /// This replica must be rebuilt from its peers.
+    /// There are bad bytes with valid ones after them. Acknowledged entries may be lost, so nothing
+    /// is cut off. This replica must be rebuilt from its peers.
     #[error(
-        "write-ahead log is damaged before its end; nothing was cut off; rebuild this replica from its peers, \
-         segment={segment} offset={offset}"
+        "write-ahead log is damaged before its end; nothing was cut off; rebuild this replica \
+         from its peers, segment={segment} offset={offset}"
     )]
     Corrupt {
         /// File name of the segment.
@@ -171,7 +177,8 @@ pub enum WalError {
     },
     /// Written by another version of this program.
     #[error(
-        "write-ahead log format is not known to this version; run the version that wrote it, segment={segment} version={version}"
+        "write-ahead log format is not known to this version; run the version that wrote it, \
+         segment={segment} version={version}"
     )]
     Version {
         /// File name of the segment.
@@ -245,8 +252,8 @@ pub struct GroupLog {
     pub purged: Option<(u64, Bytes)>,
     /// Index of the first entry; equal to `next` if there is none.
     pub first: u64,
-    /// Index that the next appended entry must have. If nothing was ever appended or purged this is 0, and any
-    /// index is accepted.
+    /// Index that the next appended entry must have. If nothing was ever appended or purged this is
+    /// 0, and any index is accepted.
     pub next: u64,
 }
 

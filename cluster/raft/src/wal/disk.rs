@@ -1,7 +1,7 @@
 //! The log's access to the disk: two small traits, and the directory that implements them.
 //!
-//! Called by recovery, the committer, the preparer and the reader. Tests implement the same traits with a
-//! simulated disk. Knows no format.
+//! Called by recovery, the committer, the preparer and the reader. Tests implement the same traits
+//! with a simulated disk. Knows no format.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -30,8 +30,8 @@ pub trait Disk: Send + Sync + 'static {
     fn list(&self) -> io::Result<Vec<String>>;
     /// Opens an existing file.
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
-    /// Creates a file of `bytes` zeros. The file and its name are durable when this returns. After an error
-    /// nothing is left behind.
+    /// Creates a file of `bytes` zeros. The file and its name are durable when this returns. After
+    /// an error nothing is left behind.
     fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>>;
     /// Deletes a file. The deletion may not be durable yet.
     fn remove(&self, name: &str) -> io::Result<()>;
@@ -122,7 +122,8 @@ fn probe(path: &Path) -> io::Result<WriteMode> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create_new(true).custom_flags(OFlags::DIRECT.bits() as i32);
     let buffer = AlignedBuffer::zeroed(SECTOR);
-    let tried = options.open(path).and_then(|file| file.write_all_at(buffer.as_ref(), SECTOR as u64));
+    let tried =
+        options.open(path).and_then(|file| file.write_all_at(buffer.as_ref(), SECTOR as u64));
     match tried {
         Ok(()) => {
             std::fs::remove_file(path)?;
@@ -133,8 +134,8 @@ fn probe(path: &Path) -> io::Result<WriteMode> {
             let _ = std::fs::remove_file(path);
             Ok(WriteMode::Buffered)
         }
-        // A full disk says nothing about direct IO. The existing segments can still be used, so assume that it
-        // works.
+        // A full disk says nothing about direct IO. The existing segments can still be used, so
+        // assume that it works.
         Err(error) if is_full(&error) => {
             let _ = std::fs::remove_file(path);
             Ok(WriteMode::Direct)
@@ -158,8 +159,8 @@ impl Disk for Directory {
     }
 
     fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
-        // Refused early, because otherwise the new file would take the last free space from others for a
-        // moment, only to fail.
+        // Refused early, because otherwise the new file would take the last free space from others
+        // for a moment, only to fail.
         let disk = rustix::fs::statvfs(&self.path)?;
         if disk.f_bavail.saturating_mul(disk.f_frsize) < bytes {
             return Err(rustix::io::Errno::NOSPC.into());
@@ -179,8 +180,8 @@ impl Disk for Directory {
     }
 }
 
-/// Allocates the file and writes zeros. Later writes then change no filesystem metadata, so that a sync need
-/// not wait for the filesystem's journal.
+/// Allocates the file and writes zeros. Later writes then change no filesystem metadata, so that a
+/// sync need not wait for the filesystem's journal.
 fn fill(file: &File, bytes: u64) -> io::Result<()> {
     match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, bytes) {
         Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) => {}

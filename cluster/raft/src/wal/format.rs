@@ -1,13 +1,14 @@
 //! The format on disk: segment header, batch header, record header. All integers are little-endian.
 //!
-//! A segment file has a header area of 4096 bytes, then batches, each starting on a 512-byte sector. A batch
-//! has its header, its records without gaps, and zeros up to the end of the sector. Called by the committer
-//! (encoding), recovery and the reader (decoding). Knows no file and no group state.
+//! A segment file has a header area of 4096 bytes, then batches, each starting on a 512-byte
+//! sector. A batch has its header, its records without gaps, and zeros up to the end of the sector.
+//! Called by the committer (encoding), recovery and the reader (decoding). Knows no file and no
+//! group state.
 //!
-//! `acked_is_durable`: every batch names the log, the generation of its segment, and its own sequence number,
-//! which grows by one from batch to batch across segments. So data of a segment's earlier use can never pass
-//! for new data, and a missing batch shows as a gap. The log's random number prevents that data written by
-//! guests passes for a batch.
+//! `acked_is_durable`: every batch names the log, the generation of its segment, and its own
+//! sequence number, which grows by one from batch to batch across segments. So data of a segment's
+//! earlier use can never pass for new data, and a missing batch shows as a gap. The log's random
+//! number prevents that data written by guests passes for a batch.
 
 use std::ops::Range;
 
@@ -19,8 +20,8 @@ use crate::blob_store::Apart;
 use crate::command::{GroupId, LogCommand};
 use spline_disk::AlignedBuffer;
 
-/// Unit of writing, in bytes. No two batches share a sector, so a torn write never damages an acknowledged
-/// batch.
+/// Unit of writing, in bytes. No two batches share a sector, so a torn write never damages an
+/// acknowledged batch.
 pub const SECTOR: usize = 512;
 /// Bytes before the first batch of a segment.
 pub const SEGMENT_HEADER: usize = 4096;
@@ -36,12 +37,12 @@ const BATCH_MAGIC: [u8; 4] = *b"SPWB";
 /// The kind of an entry whose blob lies outside of the log.
 const ENTRY_APART: u8 = 6;
 
-/// No index, generation or sequence number ever gets near this. A larger one is damage whose checksum happens
-/// to be right. With this limit, sums of decoded numbers never overflow.
+/// No index, generation or sequence number ever gets near this. A larger one is damage whose
+/// checksum happens to be right. With this limit, sums of decoded numbers never overflow.
 pub const NUMBER_MAX: u64 = 1 << 62;
 
-/// Versions of the segment format. The first 64 bytes of the header have the same layout in every version.
-/// Batches are written in the version of their segment, which was prepared earlier.
+/// Versions of the segment format. The first 64 bytes of the header have the same layout in every
+/// version. Batches are written in the version of their segment, which was prepared earlier.
 pub const VERSIONS: Versions = Versions::new(&[
     (1, Level::FIRST), // segment header 64 of 4096 bytes, batch header 48 bytes, record header 32 bytes, crc32c
 ]);
@@ -64,8 +65,8 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(get(bytes, at))
 }
 
-/// First 64 bytes of a segment: magic 0..8, version 8..12, zero 12..16, log 16..24, generation 24..32, bytes 32..40, zero
-/// 40..60, crc32c of 0..60 at 60..64.
+/// First 64 bytes of a segment: magic 0..8, version 8..12, zero 12..16, log 16..24, generation
+/// 24..32, bytes 32..40, zero 40..60, crc32c of 0..60 at 60..64.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentHeader {
     /// Random number of the log, the same in all its segments.
@@ -120,8 +121,8 @@ impl SegmentHeader {
     }
 }
 
-/// First 48 bytes of a batch: magic 0..4, crc32c of 8..length at 4..8, length 8..12, records 12..16, log 16..24, generation
-/// 24..32, sequence 32..40, oldest 40..48.
+/// First 48 bytes of a batch: magic 0..4, crc32c of 8..length at 4..8, length 8..12, records
+/// 12..16, log 16..24, generation 24..32, sequence 32..40, oldest 40..48.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchHeader {
     /// Bytes of the batch with header and padding, a multiple of the sector.
@@ -134,14 +135,14 @@ pub struct BatchHeader {
     pub generation: u64,
     /// One more than that of the previous batch.
     pub sequence: u64,
-    /// Generation of the oldest segment that was needed when this was written. Older segments may have been
-    /// recycled since.
+    /// Generation of the oldest segment that was needed when this was written. Older segments may
+    /// have been recycled since.
     pub oldest: u64,
 }
 
 impl BatchHeader {
-    /// Decodes the batch at the start of `bytes`. Returns `None` if it is not a whole, intact batch. `bytes`
-    /// may be longer than the batch.
+    /// Decodes the batch at the start of `bytes`. Returns `None` if it is not a whole, intact
+    /// batch. `bytes` may be longer than the batch.
     pub fn decode(bytes: &[u8]) -> Option<BatchHeader> {
         if bytes.len() < SECTOR || bytes[0..4] != BATCH_MAGIC {
             return None;
@@ -170,7 +171,8 @@ pub fn start_batch(buffer: &mut AlignedBuffer) {
     buffer.resize(BATCH_HEADER);
 }
 
-/// Pads the batch to whole sectors and writes its header. The length comes from the buffer, not from `header`.
+/// Pads the batch to whole sectors and writes its header. The length comes from the buffer, not
+/// from `header`.
 pub fn finish_batch(buffer: &mut AlignedBuffer, header: BatchHeader) {
     let length = buffer.as_ref().len().next_multiple_of(SECTOR);
     buffer.resize(length);
@@ -187,9 +189,10 @@ pub fn finish_batch(buffer: &mut AlignedBuffer, header: BatchHeader) {
     bytes[4..8].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// A record of one group. An entry whose blob lies outside of the log has kind 6, and in place of its payload: start of the blob
-/// in the payload u32 | length of the blob u32 | length of the token u32 | token | the rest of the payload. Only logs with an
-/// [`BlobStore`](crate::BlobStore) have such entries.
+/// A record of one group. An entry whose blob lies outside of the log has kind 6, and in place of
+/// its payload: start of the blob in the payload u32 | length of the blob u32 | length of the token
+/// u32 | token | the rest of the payload. Only logs with an [`BlobStore`](crate::BlobStore) have
+/// such entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
     /// Kind 1: an entry.
@@ -198,7 +201,8 @@ pub enum Record {
     Vote(Bytes),
     /// Kind 3: all entries from this index on are void.
     Truncate(u64),
-    /// Kind 4: entries up to and including the index are no longer needed. The state was saved with that.
+    /// Kind 4: entries up to and including the index are no longer needed. The state was saved with
+    /// that.
     Purge(u64, Bytes),
     /// Kind 5: the group was removed.
     Remove,
@@ -211,12 +215,14 @@ impl Record {
         RECORD_HEADER + parts.iter().map(|part| part.len()).sum::<usize>()
     }
 
-    /// What stands in place of the payload if the blob of an entry lies outside of the log, and the range of the blob.
+    /// What stands in place of the payload if the blob of an entry lies outside of the log, and the
+    /// range of the blob.
     fn apart(&self) -> Option<(Vec<u8>, &Range<usize>)> {
         let Record::Entry(entry) = self else { return None };
         let (range, blob) = entry.command.apart.get()?;
         let token = blob.token();
-        let numbers = [range.start, range.len(), token.len()].map(|number| (number as u32).to_le_bytes());
+        let numbers =
+            [range.start, range.len(), token.len()].map(|number| (number as u32).to_le_bytes());
         Some(([&numbers.concat()[..], &token].concat(), range))
     }
 
@@ -236,8 +242,9 @@ impl Record {
         }
     }
 
-    /// Appends the record: crc32c of 4..end at 0..4, kind 4, zero 5..8, group 8..12, header length 12..16, index 16..24,
-    /// meta length 24..28, payload length 28..32, then header, meta, payload. Lengths must fit a segment.
+    /// Appends the record: crc32c of 4..end at 0..4, kind 4, zero 5..8, group 8..12, header length
+    /// 12..16, index 16..24, meta length 24..28, payload length 28..32, then header, meta, payload.
+    /// Lengths must fit a segment.
     pub fn encode(&self, group: GroupId, buffer: &mut AlignedBuffer) {
         let (kind, index, [header, meta, payload]) = self.parts();
         let apart = self.apart();
@@ -285,10 +292,14 @@ impl<'a> RawRecord<'a> {
         if bytes.len() < RECORD_HEADER {
             return None;
         }
-        let lengths = [u32_at(bytes, 12), u32_at(bytes, 24), u32_at(bytes, 28)].map(|length| length as usize);
+        let lengths =
+            [u32_at(bytes, 12), u32_at(bytes, 24), u32_at(bytes, 28)].map(|length| length as usize);
         let length = RECORD_HEADER + lengths.iter().sum::<usize>();
         let index = u64_at(bytes, 16);
-        if length > bytes.len() || index > NUMBER_MAX || u32_at(bytes, 0) != crc32c(&bytes[4..length]) {
+        if length > bytes.len()
+            || index > NUMBER_MAX
+            || u32_at(bytes, 0) != crc32c(&bytes[4..length])
+        {
             return None;
         }
         Some(RawRecord {
@@ -310,8 +321,8 @@ impl<'a> RawRecord<'a> {
         matches!(self.kind, 1 | ENTRY_APART).then_some(self.index)
     }
 
-    /// Returns where the blob of an entry was in its payload, and the token that finds it. `None` if it is not outside of the
-    /// log, or not valid.
+    /// Returns where the blob of an entry was in its payload, and the token that finds it. `None`
+    /// if it is not outside of the log, or not valid.
     pub fn apart(&self) -> Option<(Range<usize>, &'a [u8])> {
         let (range, token, rest) = self.split_payload()?;
         (range.start <= rest.len()).then_some((range, token))
@@ -334,13 +345,14 @@ impl<'a> RawRecord<'a> {
         let (before, after) = rest.split_at_checked(range.start)?;
         let payload = [before, blob, after].concat().into();
         let [header, meta, _] = self.lengths;
-        let body = Bytes::copy_from_slice(&self.bytes[RECORD_HEADER..RECORD_HEADER + header + meta]);
+        let body =
+            Bytes::copy_from_slice(&self.bytes[RECORD_HEADER..RECORD_HEADER + header + meta]);
         let command = LogCommand { meta: body.slice(header..), payload, apart };
         Some(WalEntry { index: self.index, header: body.slice(..header), command })
     }
 
-    /// Copies the content and returns the record; `None` if the kind is not known, or if a part of an entry lies outside of the
-    /// log.
+    /// Copies the content and returns the record; `None` if the kind is not known, or if a part of
+    /// an entry lies outside of the log.
     pub fn to_record(self) -> Option<Record> {
         let body = Bytes::copy_from_slice(&self.bytes[RECORD_HEADER..]);
         let [header, meta, _] = self.lengths;
@@ -348,7 +360,10 @@ impl<'a> RawRecord<'a> {
             1 => Some(Record::Entry(WalEntry {
                 index: self.index,
                 header: body.slice(..header),
-                command: LogCommand::new(body.slice(header..header + meta), body.slice(header + meta..)),
+                command: LogCommand::new(
+                    body.slice(header..header + meta),
+                    body.slice(header + meta..),
+                ),
             })),
             2 => Some(Record::Vote(body)),
             3 => Some(Record::Truncate(self.index)),

@@ -1,9 +1,11 @@
-//! Admits records to the log only if they fit into the segments that exist. Whether another segment can be made
-//! is known only once it exists. Usually the existing ones have several times the room that is needed.
+//! Admits records to the log only if they fit into the segments that exist. Whether another segment
+//! can be made is known only once it exists. Usually the existing ones have several times the room
+//! that is needed.
 //!
-//! Called by `group` for this host's proposals and by `network::intake` for requests of peers. The log's state
-//! reports how much room there is. A record that waited in the queue for room would delay everything that is
-//! applied after it, including the checkpoints that make room. So it must not get into the queue.
+//! Called by `group` for this host's proposals and by `network::intake` for requests of peers. The
+//! log's state reports how much room there is. A record that waited in the queue for room would
+//! delay everything that is applied after it, including the checkpoints that make room. So it must
+//! not get into the queue.
 
 use std::fmt;
 use std::sync::Arc;
@@ -40,7 +42,8 @@ impl Default for Gate {
 impl Gate {
     /// The segments have room for `bytes`.
     pub(super) fn set(&self, bytes: u64) {
-        // An eighth is kept back, because entries that are sent together may be written in two batches.
+        // An eighth is kept back, because entries that are sent together may be written in two
+        // batches.
         let limit = bytes - bytes / 8;
         self.alone.store(bytes, Ordering::Relaxed);
         if self.limit.swap(limit, Ordering::Relaxed) < limit {
@@ -52,8 +55,8 @@ impl Gate {
     pub(super) fn admit(self: &Arc<Self>, bytes: u64) -> Option<Admitted> {
         // A record that is written alone takes whole sectors.
         let bytes = bytes.next_multiple_of(SECTOR as u64);
-        // A refusal changes nothing, so that it does not wake the callers that wait, which include the refused
-        // one.
+        // A refusal changes nothing, so that it does not wake the callers that wait, which include
+        // the refused one.
         let enter = |before: u64| {
             let after = before.saturating_add(bytes);
             let fits = after <= self.limit.load(Ordering::Relaxed);
@@ -65,7 +68,11 @@ impl Gate {
     }
 
     /// Like [`Gate::admit`], but waits up to `patience`.
-    pub(super) async fn admit_within(self: &Arc<Self>, bytes: u64, patience: Duration) -> Option<Admitted> {
+    pub(super) async fn admit_within(
+        self: &Arc<Self>,
+        bytes: u64,
+        patience: Duration,
+    ) -> Option<Admitted> {
         if let Some(admitted) = self.admit(bytes) {
             return Some(admitted);
         }
@@ -124,12 +131,16 @@ mod tests {
         assert!(gate.admit(1).is_none());
         drop(alone);
         assert!(gate.admit(80 * KIB + 1).is_none(), "it does not fit at all");
-        let (first, second) = (gate.admit(40 * KIB).expect("fits"), gate.admit(30 * KIB).expect("fits"));
+        let (first, second) =
+            (gate.admit(40 * KIB).expect("fits"), gate.admit(30 * KIB).expect("fits"));
         let mut waiting = Box::pin(gate.admit_within(40 * KIB, Duration::from_secs(1)));
         assert!(waiting.as_mut().now_or_never().is_none());
         drop(first);
         assert!(waiting.await.is_some());
-        assert!(gate.admit_within(60 * KIB, Duration::from_secs(1)).await.is_none(), "not for ever");
+        assert!(
+            gate.admit_within(60 * KIB, Duration::from_secs(1)).await.is_none(),
+            "not for ever"
+        );
         drop(second);
         let mut waiting = Box::pin(gate.admit_within(200 * KIB, Duration::from_secs(1)));
         assert!(waiting.as_mut().now_or_never().is_none());

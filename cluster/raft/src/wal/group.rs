@@ -1,5 +1,5 @@
-//! One group's part of the log, in two forms: what readers see ([`View`], changed when a record is queued) and
-//! what must stay on the disk ([`Footprint`], changed when a record is durable).
+//! One group's part of the log, in two forms: what readers see ([`View`], changed when a record is
+//! queued) and what must stay on the disk ([`Footprint`], changed when a record is durable).
 //!
 //! Called by the log's state and by recovery. Pure: knows no file, no lock, no queue.
 
@@ -47,7 +47,8 @@ impl Slot {
 pub(super) struct Dropped {
     /// Bytes that this frees in the cache.
     pub(super) cached: u64,
-    /// Their blobs outside of the log, which the log names until the record that dropped them is durable.
+    /// Their blobs outside of the log, which the log names until the record that dropped them is
+    /// durable.
     pub(super) apart: Vec<Apart>,
 }
 
@@ -108,13 +109,18 @@ impl View {
 
     /// Returns index and bytes of every entry, in order.
     pub(super) fn lengths(&self) -> Vec<(u64, u64)> {
-        let on_disk = |slot: &Slot, location: Location| u64::from(location.length) + slot.apart.bytes();
-        let bytes = |slot: &Slot| slot.location.map_or(slot.cost(), |location| on_disk(slot, location));
+        let on_disk =
+            |slot: &Slot, location: Location| u64::from(location.length) + slot.apart.bytes();
+        let bytes =
+            |slot: &Slot| slot.location.map_or(slot.cost(), |location| on_disk(slot, location));
         (self.first..).zip(self.slots.iter().map(bytes)).collect()
     }
 
     pub(super) fn last_apart(&self) -> Option<u64> {
-        self.slots.iter().rposition(|slot| slot.apart.range().is_some()).map(|at| self.first + at as u64)
+        self.slots
+            .iter()
+            .rposition(|slot| slot.apart.range().is_some())
+            .map(|at| self.first + at as u64)
     }
 
     pub(super) fn slot(&self, index: u64) -> Option<&Slot> {
@@ -125,8 +131,8 @@ impl View {
         self.slots.get_mut(usize::try_from(index.checked_sub(self.first)?).ok()?)
     }
 
-    /// Whether an entry with this index may follow. If the log has no entries and nothing was purged, any index
-    /// may.
+    /// Whether an entry with this index may follow. If the log has no entries and nothing was
+    /// purged, any index may.
     pub(super) fn accepts(&self, index: u64) -> Result<(), io::Error> {
         let free = self.slots.is_empty() && self.purged.is_none();
         if index == self.next() || free {
@@ -147,9 +153,9 @@ impl View {
         self.slots.push_back(slot);
     }
 
-    /// Adds an entry during recovery. An entry that does not continue the log replaces everything before it.
-    /// This happens if the entries between were truncated and their segment was recycled. A later record then
-    /// voids this entry; otherwise [`View::settle`] finds the gap.
+    /// Adds an entry during recovery. An entry that does not continue the log replaces everything
+    /// before it. This happens if the entries between were truncated and their segment was
+    /// recycled. A later record then voids this entry; otherwise [`View::settle`] finds the gap.
     pub(super) fn replay(&mut self, index: u64, slot: Slot) {
         if index != self.next() {
             self.slots.clear();
@@ -212,8 +218,8 @@ struct Held {
     highest: u64,
 }
 
-/// Which segments a group needs. An entry needs its segment until it is purged. The latest vote and purge state
-/// need theirs until they are written again.
+/// Which segments a group needs. An entry needs its segment until it is purged. The latest vote and
+/// purge state need theirs until they are written again.
 #[derive(Debug, Default)]
 pub(super) struct Footprint {
     held: VecDeque<Held>,
@@ -240,8 +246,8 @@ impl Footprint {
         self.carrying_vote = false;
     }
 
-    /// A purge older than the latest one has no effect here either. The segment of the latest one is still
-    /// needed.
+    /// A purge older than the latest one has no effect here either. The segment of the latest one
+    /// is still needed.
     pub(super) fn purge(&mut self, upto: u64, generation: u64) {
         if upto + 1 < self.needed_from {
             return;
@@ -258,12 +264,15 @@ impl Footprint {
         }
     }
 
-    /// A segment whose entries were all truncated stays in use until a purge passes the entries before them.
-    /// Segments are recycled by age, so the record of the truncation outlives the entries that it voids.
+    /// A segment whose entries were all truncated stays in use until a purge passes the entries
+    /// before them. Segments are recycled by age, so the record of the truncation outlives the
+    /// entries that it voids.
     pub(super) fn truncate(&mut self, first_removed: u64) {
         match first_removed.checked_sub(1) {
             None => self.held.clear(),
-            Some(last) => self.held.iter_mut().for_each(|held| held.highest = held.highest.min(last)),
+            Some(last) => {
+                self.held.iter_mut().for_each(|held| held.highest = held.highest.min(last))
+            }
         }
         self.let_go();
     }
@@ -277,10 +286,14 @@ impl Footprint {
         self.held.front().map(|held| held.generation)
     }
 
-    /// The last entry in a segment older than `generation`. After a purge up to there, the group's entries need
-    /// none of those segments.
+    /// The last entry in a segment older than `generation`. After a purge up to there, the group's
+    /// entries need none of those segments.
     pub(super) fn last_before(&self, generation: u64) -> Option<u64> {
-        self.held.iter().take_while(|held| held.generation < generation).last().map(|held| held.highest)
+        self.held
+            .iter()
+            .take_while(|held| held.generation < generation)
+            .last()
+            .map(|held| held.highest)
     }
 
     /// The oldest segment that the group needs for any record.

@@ -43,15 +43,47 @@ impl Metrics {
             free: Gauge::default(),
         };
         let m = &metrics;
-        registry.register("spline_wal_sync_seconds", "Durable write of one batch", m.sync_seconds.clone());
-        registry.register("spline_wal_sync_running_seconds", "Age of the running write", m.syncs.clone());
+        registry.register(
+            "spline_wal_sync_seconds",
+            "Durable write of one batch",
+            m.sync_seconds.clone(),
+        );
+        registry.register(
+            "spline_wal_sync_running_seconds",
+            "Age of the running write",
+            m.syncs.clone(),
+        );
         registry.register("spline_wal_batch_records", "Records per batch", m.batch_records.clone());
-        registry.register("spline_wal_batch_bytes", "Bytes per batch with padding", m.batch_bytes.clone());
-        registry.register("spline_wal_written_bytes", "Bytes written with padding", m.written_bytes.clone());
-        registry.register("spline_wal_disk_reads", "Entries read from the disk", m.disk_reads.clone());
-        registry.register("spline_wal_segments_live", "Segments with needed records", m.live.clone());
-        registry.register("spline_wal_segments_ready", "Segments prepared for use", m.ready.clone());
-        registry.register("spline_wal_segments_free", "Segments to be reused or deleted", m.free.clone());
+        registry.register(
+            "spline_wal_batch_bytes",
+            "Bytes per batch with padding",
+            m.batch_bytes.clone(),
+        );
+        registry.register(
+            "spline_wal_written_bytes",
+            "Bytes written with padding",
+            m.written_bytes.clone(),
+        );
+        registry.register(
+            "spline_wal_disk_reads",
+            "Entries read from the disk",
+            m.disk_reads.clone(),
+        );
+        registry.register(
+            "spline_wal_segments_live",
+            "Segments with needed records",
+            m.live.clone(),
+        );
+        registry.register(
+            "spline_wal_segments_ready",
+            "Segments prepared for use",
+            m.ready.clone(),
+        );
+        registry.register(
+            "spline_wal_segments_free",
+            "Segments to be reused or deleted",
+            m.free.clone(),
+        );
         metrics
     }
 

@@ -2,8 +2,9 @@
 //!
 //! Called by the log's state, which sends each record through here. Knows the blob store, no file.
 //!
-//! Records of one group stay in order: behind an entry that waits, the group's later records wait too. Other groups' records do
-//! not. Several tasks store data at the same time, because each waits for the disk to empty its cache.
+//! Records of one group stay in order: behind an entry that waits, the group's later records wait
+//! too. Other groups' records do not. Several tasks store data at the same time, because each waits
+//! for the disk to empty its cache.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -102,8 +103,10 @@ pub(super) async fn run(shared: Arc<Shared>, blob_store: Arc<dyn BlobStore>) {
             shared.blob.notify_one();
         }
 
-        let parts: Vec<_> =
-            work.iter().filter_map(|(_, command)| Some((command, command.apart.range()?.clone()))).collect();
+        let parts: Vec<_> = work
+            .iter()
+            .filter_map(|(_, command)| Some((command, command.apart.range()?.clone())))
+            .collect();
         for ((command, _), stored) in parts.iter().zip(blob_store.place(&parts).await) {
             command.apart.settle(stored);
         }

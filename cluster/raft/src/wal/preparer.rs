@@ -1,9 +1,9 @@
-//! Prepares segments before they are needed, on a thread of its own: fills new files with zeros, writes headers
-//! to recycled ones, deletes surplus ones.
+//! Prepares segments before they are needed, on a thread of its own: fills new files with zeros,
+//! writes headers to recycled ones, deletes surplus ones.
 //!
-//! Started by the handle's `open`. If the disk is full it tries again every `retry`, so that new space is found
-//! without a restart. Meanwhile the log uses the segments that it has. If the log is stuck without room, the
-//! preparer makes a smaller segment out of the space that is left.
+//! Started by the handle's `open`. If the disk is full it tries again every `retry`, so that new
+//! space is found without a restart. Meanwhile the log uses the segments that it has. If the log is
+//! stuck without room, the preparer makes a smaller segment out of the space that is left.
 
 use std::io;
 use std::sync::{Arc, PoisonError};
@@ -109,14 +109,19 @@ impl Preparer {
         let was = std::mem::replace(&mut self.told.full, error.is_some());
         if let Some(error) = error.filter(|_| !was) {
             let remedy = remedy(error);
-            tracing::warn!(%error, remedy, "write-ahead log can make no more segments and continues in those that it has");
+            tracing::warn!(
+                %error,
+                remedy,
+                "write-ahead log can make no more segments and continues in those that it has"
+            );
         }
         if was && error.is_none() {
             tracing::info!("write-ahead log can make segments again");
         }
     }
 
-    /// Logs once that the log accepts nothing more, and then lets it use the reserve for the next start.
+    /// Logs once that the log accepts nothing more, and then lets it use the reserve for the next
+    /// start.
     fn relieve(&mut self, state: &mut State) {
         let is_stuck = self.shared.is_stuck();
         if std::mem::replace(&mut self.told.stuck, is_stuck) == is_stuck {
@@ -127,10 +132,14 @@ impl Preparer {
             if state.segments.at_limit {
                 tracing::error!(
                     live,
-                    "write-ahead log has reached its largest size, writes wait for checkpoints; the disk is too slow for them"
+                    "write-ahead log has reached its largest size, writes wait for checkpoints; \
+                     the disk is too slow for them"
                 );
             } else {
-                tracing::error!(live, "write-ahead log has no room, writes wait; free or add disk space");
+                tracing::error!(
+                    live,
+                    "write-ahead log has no room, writes wait; free or add disk space"
+                );
             }
             state.segments.has_turned = false;
             self.wake_committer(state);
@@ -139,13 +148,17 @@ impl Preparer {
         }
     }
 
-    /// Creates a file of the usual size. If the log is stuck and the disk has too little space, the file is
-    /// smaller.
+    /// Creates a file of the usual size. If the log is stuck and the disk has too little space, the
+    /// file is smaller.
     fn create_file(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let mut bytes = self.shared.config.segment_bytes;
         loop {
             match self.disk.create(name, bytes) {
-                Err(error) if is_full(&error) && self.shared.is_stuck() && bytes / 2 >= SMALLEST_SEGMENT => {
+                Err(error)
+                    if is_full(&error)
+                        && self.shared.is_stuck()
+                        && bytes / 2 >= SMALLEST_SEGMENT =>
+                {
                     bytes = (bytes / 2).next_multiple_of(4096);
                 }
                 made => return made,
@@ -171,7 +184,11 @@ impl Preparer {
         match self.write_header(&segment) {
             Ok(()) => Ok(segment),
             Err(error) => {
-                tracing::error!(segment = segment.name, %error, "write-ahead log segment can not be reused, it is deleted; check the disk");
+                tracing::error!(
+                    segment = segment.name,
+                    %error,
+                    "write-ahead log segment can not be reused, it is deleted; check the disk"
+                );
                 self.delete(&segment);
                 Err(error)
             }
@@ -179,14 +196,19 @@ impl Preparer {
     }
 
     fn write_header(&self, segment: &Segment) -> io::Result<()> {
-        let header =
-            SegmentHeader { log: self.log, generation: segment.generation, bytes: segment.file.bytes() };
+        let header = SegmentHeader {
+            log: self.log,
+            generation: segment.generation,
+            bytes: segment.file.bytes(),
+        };
         segment.file.write_durable(header.encode(self.shared.config.level.get()).as_ref(), 0)
     }
 
     fn delete(&self, segment: &Segment) {
         if let Err(error) = self.disk.remove(&segment.name) {
-            tracing::warn!(segment = segment.name, %error, "write-ahead log segment could not be deleted");
+            tracing::warn!(
+                segment = segment.name, %error, "write-ahead log segment could not be deleted"
+            );
         }
     }
 }

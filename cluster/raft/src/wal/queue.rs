@@ -2,12 +2,12 @@
 //!
 //! Called by the log's state and the committer. Pure: knows no file and no lock.
 //!
-//! The log has records in the order in which they were queued, except while the disk is full. A record may then
-//! pass records of other groups that do not fit. A purge may also pass entries of its own group that it does
-//! not concern, because purges make room.
+//! The log has records in the order in which they were queued, except while the disk is full. A
+//! record may then pass records of other groups that do not fit. A purge may also pass entries of
+//! its own group that it does not concern, because purges make room.
 //!
-//! `bounded`: while the disk is full, each record is checked once and then set aside until there is room. One
-//! pick checks at most [`LOOK_MAX`] records, because the log's lock is held meanwhile.
+//! `bounded`: while the disk is full, each record is checked once and then set aside until there is
+//! room. One pick checks at most [`LOOK_MAX`] records, because the log's lock is held meanwhile.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -57,22 +57,26 @@ impl Op {
 pub(super) struct Room {
     /// Bytes to the end of the segment.
     pub(super) bytes: u64,
-    /// Bytes of this that are kept for records that make room: purges, and for half of it also new leaders'
-    /// first entries.
+    /// Bytes of this that are kept for records that make room: purges, and for half of it also new
+    /// leaders' first entries.
     pub(super) reserve: u64,
     /// Bytes after which a batch is closed.
     pub(super) batch: u64,
     /// Whether a next segment is ready.
     pub(super) can_roll: bool,
-    /// No next segment can be made now. Records that fit may then pass other groups' records that do not.
+    /// No next segment can be made now. Records that fit may then pass other groups' records that
+    /// do not.
     pub(super) scarce: bool,
 }
 
 impl Room {
     fn fits(&self, op: &Op, used: u64) -> bool {
         let kept = match &op.record {
-            // Until a new leader's first entry is written, nothing is applied and no checkpoint can make room.
-            Record::Entry(entry) if entry.command.bytes() == 0 && op.length <= FIRST_MAX => self.reserve / 2,
+            // Until a new leader's first entry is written, nothing is applied and no checkpoint can
+            // make room.
+            Record::Entry(entry) if entry.command.bytes() == 0 && op.length <= FIRST_MAX => {
+                self.reserve / 2
+            }
             Record::Entry(_) => self.reserve,
             _ => 0,
         };
@@ -101,8 +105,8 @@ pub(super) struct Queue {
     aside: Aside,
 }
 
-/// Records that did not fit while the disk is full, in order. They are older than everything in the queue's
-/// `ops`.
+/// Records that did not fit while the disk is full, in order. They are older than everything in the
+/// queue's `ops`.
 #[derive(Default)]
 struct Aside {
     ops: VecDeque<Op>,
@@ -114,7 +118,8 @@ struct Aside {
 impl Aside {
     /// Whether `room` is no larger than the room that was too small.
     fn stays(&self, room: Room) -> bool {
-        let is_no_more = |before: &Room| room.bytes <= before.bytes && room.reserve >= before.reserve;
+        let is_no_more =
+            |before: &Room| room.bytes <= before.bytes && room.reserve >= before.reserve;
         room.scarce && !room.can_roll && self.room.as_ref().is_none_or(is_no_more)
     }
 
@@ -174,15 +179,16 @@ impl Queue {
         if taken.is_empty() { Pick::Nothing } else { Pick::Batch(taken) }
     }
 
-    /// There is no room and no next segment. Takes the records that fit without reordering a group, and sets
-    /// the rest aside.
+    /// There is no room and no next segment. Takes the records that fit without reordering a group,
+    /// and sets the rest aside.
     fn pick_what_fits(&mut self, room: Room) -> Pick {
         self.aside.room = Some(room);
         let mut used = BATCH_HEADER as u64;
         let mut taken = Vec::new();
         for _ in 0..LOOK_MAX {
             let Some(op) = self.ops.pop_front() else { return self.finish(taken, used) };
-            let may_pass = self.aside.groups.get(&op.group).is_none_or(|held| held.lets_pass(&op.record));
+            let may_pass =
+                self.aside.groups.get(&op.group).is_none_or(|held| held.lets_pass(&op.record));
             if !may_pass || !room.fits(&op, used) {
                 self.aside.add(op);
             } else if taken.is_empty() || used + op.length <= room.batch {
@@ -197,7 +203,8 @@ impl Queue {
         if taken.is_empty() { Pick::Again } else { self.finish(taken, used) }
     }
 
-    /// Puts the records that were set aside back to the front of the queue, because there is room again.
+    /// Puts the records that were set aside back to the front of the queue, because there is room
+    /// again.
     fn take_back(&mut self) {
         let Aside { mut ops, .. } = std::mem::take(&mut self.aside);
         ops.append(&mut self.ops);
@@ -222,7 +229,9 @@ impl HeldBack {
         match record {
             Record::Entry(entry) => self.lowest_entry = self.lowest_entry.min(entry.index),
             Record::Vote(_) => {}
-            Record::Truncate(_) | Record::Purge(..) | Record::Remove => self.only_entries_and_votes = false,
+            Record::Truncate(_) | Record::Purge(..) | Record::Remove => {
+                self.only_entries_and_votes = false
+            }
         }
     }
 
@@ -280,7 +289,8 @@ mod tests {
         queue.push(entry(4, 7, 4000));
         queue.push(op(4, Record::Truncate(7)));
         queue.push(op(4, Record::Purge(6, state.clone())));
-        let room = Room { bytes: 4096, reserve: 2048, batch: 1 << 20, can_roll: false, scarce: true };
+        let room =
+            Room { bytes: 4096, reserve: 2048, batch: 1 << 20, can_roll: false, scarce: true };
         let expected = vec![(2, Record::Vote(state.clone())), (3, Record::Purge(6, state))];
         assert_eq!(taken(queue.pick(room)), expected);
         assert!(matches!(queue.pick(room), Pick::Nothing));
@@ -310,11 +320,16 @@ mod tests {
         }
         assert_eq!(pick(full, with_command), 0);
         assert_eq!(pick(full, entry(1, 10, 20)), 1);
-        assert_eq!(pick(Room { bytes: 1024, ..full }, entry(1, 10, 20)), 0, "the rest is for purges");
+        assert_eq!(
+            pick(Room { bytes: 1024, ..full }, entry(1, 10, 20)),
+            0,
+            "the rest is for purges"
+        );
         assert_eq!(pick(Room { bytes: 1024, ..full }, op(1, Record::Purge(9, Bytes::new()))), 1);
     }
 
-    const FULL: Room = Room { bytes: 4096, reserve: 2048, batch: 1 << 20, can_roll: false, scarce: true };
+    const FULL: Room =
+        Room { bytes: 4096, reserve: 2048, batch: 1 << 20, can_roll: false, scarce: true };
 
     #[test]
     fn a_full_disk_does_not_make_a_pick_walk_the_whole_queue() {
@@ -341,8 +356,8 @@ mod tests {
         assert!(again.len() > 200 && (0..).zip(&again).all(is_in_order));
     }
 
-    /// Records of one group in the order that raft produces: entries in order, purges after them, sometimes a
-    /// vote or a truncation.
+    /// Records of one group in the order that raft produces: entries in order, purges after them,
+    /// sometimes a vote or a truncation.
     fn records() -> impl Strategy<Value = Vec<(u32, u8, usize)>> {
         proptest::collection::vec((0..3u32, 0..8u8, 0..3000usize), 1..60)
     }
@@ -387,7 +402,8 @@ mod tests {
     }
 
     proptest! {
-        /// However picks and arrivals alternate, all records that fit are taken, and the rest keeps its order.
+        /// However picks and arrivals alternate, all records that fit are taken, and the rest keeps
+        /// its order.
         #[test]
         fn what_fits_is_what_a_walk_over_all_finds(records in records(), cut in 0..60usize, sectors in 4..40u64) {
             let mut room = Room { bytes: sectors * 512, ..FULL };

@@ -1,6 +1,8 @@
-//! Reads entries that are no longer in memory. Entries near each other in one segment take one disk read.
+//! Reads entries that are no longer in memory. Entries near each other in one segment take one disk
+//! read.
 //!
-//! Called by the handle without the lock. The segments that the caller holds can not be recycled meanwhile.
+//! Called by the handle without the lock. The segments that the caller holds can not be recycled
+//! meanwhile.
 
 use std::io;
 
@@ -48,7 +50,8 @@ fn end_of_run(found: &[Found]) -> u64 {
         run = match run {
             None => Some((*location, end(location))),
             Some((first, reached)) => {
-                let behind = location.generation == first.generation && u64::from(location.offset) >= reached;
+                let behind = location.generation == first.generation
+                    && u64::from(location.offset) >= reached;
                 let near = u64::from(location.offset) <= reached + GAP_LIMIT;
                 if !behind || !near || end(location) > u64::from(first.offset) + READ_LIMIT {
                     break;
@@ -97,7 +100,8 @@ impl Window {
     ) -> io::Result<WalEntry> {
         let start = (u64::from(at.offset) - self.start) as usize;
         let bytes = &self.buffer.as_ref()[start..start + at.length as usize];
-        let raw = RawRecord::decode(bytes).filter(|raw| raw.group == group && raw.length() == bytes.len());
+        let raw = RawRecord::decode(bytes)
+            .filter(|raw| raw.group == group && raw.length() == bytes.len());
         // The blob stays as long as `apart` is held.
         let entry = match (raw.filter(|raw| raw.entry_index() == Some(index)), apart.get()) {
             (Some(raw), Some((_, blob))) => raw.to_entry(&blob.read()?, apart.clone()),
@@ -109,8 +113,8 @@ impl Window {
             None => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!(
-                    "write-ahead log record is damaged; rebuild this replica from its peers, segment={} offset={} \
-                     group={group} index={index}",
+                    "write-ahead log record is damaged; rebuild this replica from its peers, \
+                     segment={} offset={} group={group} index={index}",
                     segment.name, at.offset
                 ),
             )),

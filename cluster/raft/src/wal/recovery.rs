@@ -1,12 +1,12 @@
 //! Rebuilds the state of a log from the files of its directory, after a clean end or a crash.
 //!
-//! Called once, by the handle's `open`. Reads every segment, finds the chain of batches by their sequence
-//! numbers, and replays it.
+//! Called once, by the handle's `open`. Reads every segment, finds the chain of batches by their
+//! sequence numbers, and replays it.
 //!
-//! `acked_is_durable`: each batch is synced before the next is written, so only the very last one may be torn.
-//! A bad place that is followed by a valid batch of this log means that acknowledged records are damaged. It is
-//! reported as [`WalError::Corrupt`] and never cut off. Data of a recycled segment's earlier use has an older
-//! generation and does not count.
+//! `acked_is_durable`: each batch is synced before the next is written, so only the very last one
+//! may be torn. A bad place that is followed by a valid batch of this log means that acknowledged
+//! records are damaged. It is reported as [`WalError::Corrupt`] and never cut off. Data of a
+//! recycled segment's earlier use has an older generation and does not count.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -18,7 +18,8 @@ use super::committer::Cursor;
 use super::config::{WalConfig, WalError};
 use super::disk::{Disk, DiskFile};
 use super::format::{
-    BATCH_HEADER, BatchHeader, HeaderError, RawRecord, Record, SECTOR, SEGMENT_HEADER, SegmentHeader,
+    BATCH_HEADER, BatchHeader, HeaderError, RawRecord, Record, SECTOR, SEGMENT_HEADER,
+    SegmentHeader,
 };
 use super::group::{Group, Location, Slot};
 use super::segments::{Segment, Segments, file_number};
@@ -88,13 +89,14 @@ pub(super) fn recover(disk: &dyn Disk, config: &WalConfig) -> Result<Recovery, W
     runs.sort_by_key(|run| run.segment.generation);
     let next_generation = runs.last().map_or(1, |run| run.segment.generation + 1);
 
-    let oldest = runs.iter().filter(|run| run.first.is_some()).map(|run| run.oldest).max().unwrap_or(0);
+    let oldest =
+        runs.iter().filter(|run| run.first.is_some()).map(|run| run.oldest).max().unwrap_or(0);
     let (freed, chain): (Vec<Run>, Vec<Run>) =
         runs.into_iter().partition(|run| run.segment.generation < oldest);
     check_chain(&chain, oldest)?;
-    // Only a batch proves to which log a file belongs. Segments without a batch may be deleted or recycled
-    // before the strays are, and the next recovery would then find a file that it must refuse. So this recovery
-    // refuses it already.
+    // Only a batch proves to which log a file belongs. Segments without a batch may be deleted or
+    // recycled before the strays are, and the next recovery would then find a file that it must
+    // refuse. So this recovery refuses it already.
     let proven = log.filter(|_| chain.iter().any(|run| run.first.is_some()));
     for stray in &strays {
         if holds_batch(stray.bytes.as_ref(), proven, oldest) {
@@ -121,8 +123,9 @@ fn scan_all(disk: &dyn Disk, numbered: &[(u64, &str)]) -> Result<Scan, WalError>
     for (_, name) in numbered {
         let file = disk.open(name).map_err(io_failed("open segment", name))?;
         let bytes = read_whole(file.as_ref(), name)?;
-        let segment =
-            |generation| Arc::new(Segment { generation, name: (*name).to_owned(), file: file.clone() });
+        let segment = |generation| {
+            Arc::new(Segment { generation, name: (*name).to_owned(), file: file.clone() })
+        };
         match SegmentHeader::decode(bytes.as_ref()) {
             Err(HeaderError::Bad) => strays.push(Stray { segment: segment(0), bytes }),
             Err(HeaderError::Version(version)) => {
@@ -166,7 +169,8 @@ fn scan(segment: Arc<Segment>, header: &SegmentHeader, bytes: &[u8]) -> Run {
         }
         let start = run.end as usize;
         let body = &bytes[start..start + batch.length as usize];
-        // The oldest needed segment never goes back, and is never younger than the batch's own segment.
+        // The oldest needed segment never goes back, and is never younger than the batch's own
+        // segment.
         let sound = (run.oldest..=generation).contains(&batch.oldest);
         if !sound || !read_records(&batch, body, run.end, &mut run.seen) {
             run.damaged = true;
@@ -179,7 +183,8 @@ fn scan(segment: Arc<Segment>, header: &SegmentHeader, bytes: &[u8]) -> Run {
         run.oldest = batch.oldest;
     }
     let rest = bytes.get(run.end as usize..).unwrap_or_default();
-    run.damaged |= holds_batch_of(rest, |batch| batch.log == header.log && batch.generation == generation);
+    run.damaged |=
+        holds_batch_of(rest, |batch| batch.log == header.log && batch.generation == generation);
     run
 }
 
@@ -190,8 +195,11 @@ fn read_records(batch: &BatchHeader, bytes: &[u8], offset: u64, seen: &mut Vec<S
         let Some(raw) = RawRecord::decode(&bytes[at..]) else { return false };
         if let Some(index) = raw.entry_index() {
             let offset = (offset + at as u64) as u32;
-            let location = Location { generation: batch.generation, offset, length: raw.length() as u32 };
-            let apart = raw.apart().map(|(range, token)| Apart::found(range, Bytes::copy_from_slice(token)));
+            let location =
+                Location { generation: batch.generation, offset, length: raw.length() as u32 };
+            let apart = raw
+                .apart()
+                .map(|(range, token)| Apart::found(range, Bytes::copy_from_slice(token)));
             seen.push(Seen::Entry(raw.group, index, location, apart.unwrap_or_default()));
         } else if let Some(record) = raw.to_record() {
             seen.push(Seen::Control(raw.group, record, batch.generation));
@@ -204,16 +212,21 @@ fn read_records(batch: &BatchHeader, bytes: &[u8], offset: u64, seen: &mut Vec<S
 }
 
 fn holds_batch_of(bytes: &[u8], wanted: impl Fn(&BatchHeader) -> bool) -> bool {
-    (0..bytes.len()).step_by(SECTOR).any(|at| BatchHeader::decode(&bytes[at..]).as_ref().is_some_and(&wanted))
+    (0..bytes.len())
+        .step_by(SECTOR)
+        .any(|at| BatchHeader::decode(&bytes[at..]).as_ref().is_some_and(&wanted))
 }
 
-/// Whether a file has a batch that may be needed: of `log`, or of any log if it is not known which one this is.
+/// Whether a file has a batch that may be needed: of `log`, or of any log if it is not known which
+/// one this is.
 fn holds_batch(bytes: &[u8], log: Option<u64>, oldest: u64) -> bool {
-    holds_batch_of(bytes, |batch| log.is_none_or(|log| log == batch.log) && batch.generation >= oldest)
+    holds_batch_of(bytes, |batch| {
+        log.is_none_or(|log| log == batch.log) && batch.generation >= oldest
+    })
 }
 
-/// Checks that the chain starts with the oldest needed segment and has every batch, and that no two segments
-/// have the same generation.
+/// Checks that the chain starts with the oldest needed segment and has every batch, and that no two
+/// segments have the same generation.
 fn check_chain(chain: &[Run], oldest: u64) -> Result<(), WalError> {
     let twice = |pair: &&[Run]| pair[0].segment.generation == pair[1].segment.generation;
     if let Some(pair) = chain.windows(2).find(twice) {
@@ -243,7 +256,10 @@ fn replay(chain: &[Run]) -> Result<HashMap<GroupId, Group>, WalError> {
             Seen::Entry(group, index, location, apart) => {
                 let owner = groups.entry(*group).or_default();
                 let apart = apart.clone();
-                owner.view.replay(*index, Slot { stamp: 0, location: Some(*location), cached: None, apart });
+                owner.view.replay(
+                    *index,
+                    Slot { stamp: 0, location: Some(*location), cached: None, apart },
+                );
                 owner.footprint.entry(*index, location.generation);
             }
             Seen::Control(group, record, generation) => {
@@ -283,8 +299,9 @@ fn replay_control(owner: &mut Group, record: &Record, generation: u64) {
     }
 }
 
-/// Sorts the chain's segments by state and finds where to continue writing. The last batch is written again. If
-/// its sync failed before the restart, it may only be in a cache, and a power cut would lose it.
+/// Sorts the chain's segments by state and finds where to continue writing. The last batch is
+/// written again. If its sync failed before the restart, it may only be in a cache, and a power cut
+/// would lose it.
 fn sort_segments(
     chain: Vec<Run>,
     segments: &mut Segments,
@@ -301,7 +318,9 @@ fn sort_segments(
                 cursor = Some(Cursor { segment: run.segment.clone(), offset: run.end });
             }
             segments.live.push_back(run.segment);
-        } else if last.is_none_or(|last| at > last) && run.segment.file.bytes() == config.segment_bytes {
+        } else if last.is_none_or(|last| at > last)
+            && run.segment.file.bytes() == config.segment_bytes
+        {
             segments.ready.push_back(run.segment);
         } else {
             segments.free.push(run.segment);
@@ -313,6 +332,8 @@ fn sort_segments(
 fn rewrite(run: &Run) -> Result<(), WalError> {
     let mut batch = AlignedBuffer::zeroed((run.end - run.last) as usize);
     let file = &run.segment.file;
-    file.read_at(batch.as_mut(), run.last).map_err(io_failed("read last batch", &run.segment.name))?;
-    file.write_durable(batch.as_ref(), run.last).map_err(io_failed("write last batch", &run.segment.name))
+    file.read_at(batch.as_mut(), run.last)
+        .map_err(io_failed("read last batch", &run.segment.name))?;
+    file.write_durable(batch.as_ref(), run.last)
+        .map_err(io_failed("write last batch", &run.segment.name))
 }

@@ -13,7 +13,10 @@ pub struct LogRoom(pub(super) Arc<Shared>);
 
 impl fmt::Debug for LogRoom {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LogRoom").field("growth", &self.growth()).field("missing", &self.missing()).finish()
+        f.debug_struct("LogRoom")
+            .field("growth", &self.growth())
+            .field("missing", &self.missing())
+            .finish()
     }
 }
 
@@ -24,7 +27,8 @@ impl LogRoom {
         self.0.config.usual_bytes().saturating_sub(taken)
     }
 
-    /// Bytes that must become free before the log can continue; 0 if it is not stuck for lack of disk space.
+    /// Bytes that must become free before the log can continue; 0 if it is not stuck for lack of
+    /// disk space.
     pub fn missing(&self) -> u64 {
         let is_wanted = self.0.is_stuck() && !self.0.lock().segments.at_limit;
         if is_wanted { self.0.config.segment_bytes } else { 0 }

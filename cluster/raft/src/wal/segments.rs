@@ -1,10 +1,11 @@
-//! The segment files and their states: live (has records; the last live one is being written), ready (has a
-//! header, no records), free (no longer needed).
+//! The segment files and their states: live (has records; the last live one is being written),
+//! ready (has a header, no records), free (no longer needed).
 //!
-//! Called by the log's state, the committer, the preparer and recovery. Only decides; accesses no file.
+//! Called by the log's state, the committer, the preparer and recovery. Only decides; accesses no
+//! file.
 //!
-//! A reader clones a segment's `Arc` under the state's lock. A free segment is reused only when nothing else
-//! holds its `Arc`.
+//! A reader clones a segment's `Arc` under the state's lock. A free segment is reused only when
+//! nothing else holds its `Arc`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,7 +23,8 @@ pub(super) struct Room {
 }
 
 impl Room {
-    /// Whether writes can continue without waiting for checkpoints, because enough of a segment is left.
+    /// Whether writes can continue without waiting for checkpoints, because enough of a segment is
+    /// left.
     pub(super) fn is_fair(self, segment_bytes: u64) -> bool {
         self.can_grow || self.bytes >= segment_bytes / 4
     }
@@ -57,10 +59,11 @@ pub(super) struct Segments {
     /// By generation, ascending, all above the live ones.
     pub(super) ready: VecDeque<Arc<Segment>>,
     pub(super) free: Vec<Arc<Segment>>,
-    /// The next segment could not be made: the disk is full, or the log has reached its largest size.
+    /// The next segment could not be made: the disk is full, or the log has reached its largest
+    /// size.
     pub(super) blocked: bool,
-    /// The disk is not the reason for `blocked`: the log has reached its largest size, and only checkpoints
-    /// make room.
+    /// The disk is not the reason for `blocked`: the log has reached its largest size, and only
+    /// checkpoints make room.
     pub(super) at_limit: bool,
     /// Bytes left in the segment that is being written.
     pub(super) left: u64,
@@ -129,15 +132,16 @@ impl Segments {
         if is_last { self.kept(bytes) } else { WalConfig::reserve_bytes(bytes) }
     }
 
-    /// Bytes at the end of the last segment that entries must not use. A quarter of the segment is kept for the
-    /// next start, when no checkpoint can be made before a new leader's first entry is in a majority of logs.
+    /// Bytes at the end of the last segment that entries must not use. A quarter of the segment is
+    /// kept for the next start, when no checkpoint can be made before a new leader's first entry is
+    /// in a majority of logs.
     fn kept(&self, bytes: u64) -> u64 {
         let usual = WalConfig::reserve_bytes(bytes);
         if self.has_turned { usual.max(bytes / 4) } else { usual }
     }
 
-    /// The first generation that may stay if the log is to fit into `limit` bytes. Groups that need older ones
-    /// must be checkpointed.
+    /// The first generation that may stay if the log is to fit into `limit` bytes. Groups that need
+    /// older ones must be checkpointed.
     pub(super) fn limit_generation(&self, limit: u64) -> u64 {
         let mut bytes = 0;
         let within = |segment: &&Arc<Segment>| {
@@ -148,8 +152,8 @@ impl Segments {
         kept.map_or(0, |segment| segment.generation)
     }
 
-    /// No generation is used twice, even if the segment then can not be made, because its header may have
-    /// reached the disk.
+    /// No generation is used twice, even if the segment then can not be made, because its header
+    /// may have reached the disk.
     fn new_generation(&mut self) -> u64 {
         self.next_generation += 1;
         self.next_generation - 1
@@ -164,7 +168,8 @@ impl Segments {
     /// Chooses the next chore and removes its segment from the lists. The preparer adds the result.
     pub(super) fn next_chore(&mut self, config: &WalConfig) -> Chore {
         let idle = |segment: &Arc<Segment>| Arc::strong_count(segment) == 1;
-        let misfit = |segment: &Arc<Segment>| idle(segment) && segment.file.bytes() != config.segment_bytes;
+        let misfit =
+            |segment: &Arc<Segment>| idle(segment) && segment.file.bytes() != config.segment_bytes;
         if let Some(at) = self.free.iter().position(misfit) {
             return Chore::Delete(self.free.swap_remove(at));
         }
@@ -183,7 +188,9 @@ impl Segments {
             return Chore::Wait(Some(config.retry));
         }
         match self.free.iter().position(idle) {
-            Some(at) if self.total_bytes() > config.usual_bytes() => Chore::Delete(self.free.swap_remove(at)),
+            Some(at) if self.total_bytes() > config.usual_bytes() => {
+                Chore::Delete(self.free.swap_remove(at))
+            }
             _ => Chore::Wait(None),
         }
     }

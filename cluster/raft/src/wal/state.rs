@@ -1,10 +1,11 @@
 //! The log's state behind one lock: groups, queue, cache, segments.
 //!
-//! Called by the handle (queueing and reading), the committer (reporting what is durable) and the preparer.
-//! Accesses no file, so the lock is never held during disk operations.
+//! Called by the handle (queueing and reading), the committer (reporting what is durable) and the
+//! preparer. Accesses no file, so the lock is never held during disk operations.
 //!
-//! `acked_is_durable`: a segment is freed only after a batch that names a younger `oldest` is durable. `oldest`
-//! passes a segment only after everything needed from it is durably purged, removed or written again.
+//! `acked_is_durable`: a segment is freed only after a batch that names a younger `oldest` is
+//! durable. `oldest` passes a segment only after everything needed from it is durably purged,
+//! removed or written again.
 
 use std::collections::HashMap;
 use std::io;
@@ -109,8 +110,8 @@ impl Shared {
         self.is_short_for(self.config.stuck_after())
     }
 
-    /// Whether the disk has had no room for the log for so long that only more disk space will help. Must not
-    /// be called with the state locked.
+    /// Whether the disk has had no room for the log for so long that only more disk space will
+    /// help. Must not be called with the state locked.
     pub(super) fn is_full(&self) -> bool {
         self.is_short_for(self.config.full_after()) && !self.lock().segments.at_limit
     }
@@ -151,7 +152,11 @@ pub(super) enum Found {
 }
 
 impl State {
-    pub(super) fn new(groups: HashMap<GroupId, Group>, segments: Segments, cache_bytes: u64) -> State {
+    pub(super) fn new(
+        groups: HashMap<GroupId, Group>,
+        segments: Segments,
+        cache_bytes: u64,
+    ) -> State {
         let mut state = State {
             groups,
             queue: Queue::default(),
@@ -243,7 +248,10 @@ impl State {
         if bytes > config.queue_bytes {
             return Err(io::Error::new(
                 io::ErrorKind::StorageFull,
-                format!("write-ahead log queue is full, bytes={bytes} limit={}", config.queue_bytes),
+                format!(
+                    "write-ahead log queue is full, bytes={bytes} limit={}",
+                    config.queue_bytes
+                ),
             ));
         }
         Ok(())
@@ -276,8 +284,11 @@ impl State {
         match &op.record {
             Record::Entry(entry) => {
                 owner.footprint.entry(entry.index, generation);
-                // If the entry was purged or truncated meanwhile, its slot is gone or belongs to another entry.
-                if let Some(slot) = owner.view.slot_mut(entry.index).filter(|slot| slot.stamp == op.stamp) {
+                // If the entry was purged or truncated meanwhile, its slot is gone or belongs to
+                // another entry.
+                if let Some(slot) =
+                    owner.view.slot_mut(entry.index).filter(|slot| slot.stamp == op.stamp)
+                {
                     slot.location = Some(location);
                 }
                 return false;
@@ -308,7 +319,8 @@ impl State {
     pub(super) fn shrink_cache(&mut self) {
         let groups = &mut self.groups;
         self.cache.shrink(|line| {
-            let slot = groups.get_mut(&line.group).and_then(|owner| owner.view.slot_mut(line.index));
+            let slot =
+                groups.get_mut(&line.group).and_then(|owner| owner.view.slot_mut(line.index));
             match slot.filter(|slot| slot.stamp == line.stamp) {
                 None => Some(0),
                 Some(slot) if slot.location.is_none() => None,
@@ -317,10 +329,12 @@ impl State {
         });
     }
 
-    /// Finds the oldest segment that is still needed. If only votes and purge states keep older segments in
-    /// use, copies of them are queued.
+    /// Finds the oldest segment that is still needed. If only votes and purge states keep older
+    /// segments in use, copies of them are queued.
     pub(super) fn reckon(&mut self) {
-        let Some(active) = self.segments.live.back().map(|segment| segment.generation) else { return };
+        let Some(active) = self.segments.live.back().map(|segment| segment.generation) else {
+            return;
+        };
         let floors = self.groups.values().filter_map(|group| group.footprint.entries_floor());
         let entries_floor = floors.fold(active, u64::min);
         if self.segments.live.front().is_some_and(|segment| segment.generation < entries_floor) {
@@ -385,16 +399,17 @@ impl State {
         found
     }
 
-    /// Returns the groups with entries in segments older than the log's limit allows, each with the last such
-    /// entry. If the log can not grow, every segment except the one being written should become free, whatever
-    /// the limit.
+    /// Returns the groups with entries in segments older than the log's limit allows, each with the
+    /// last such entry. If the log can not grow, every segment except the one being written should
+    /// become free, whatever the limit.
     pub(super) fn pinning(&self, limit: u64) -> Vec<(GroupId, u64)> {
         let limit = if self.segments.blocked { 0 } else { limit };
         if self.segments.live_bytes() <= limit {
             return Vec::new();
         }
         let bound = self.segments.limit_generation(limit);
-        let pins = |(id, group): (&GroupId, &Group)| Some((*id, group.footprint.last_before(bound)?));
+        let pins =
+            |(id, group): (&GroupId, &Group)| Some((*id, group.footprint.last_before(bound)?));
         let mut groups: Vec<_> = self.groups.iter().filter_map(pins).collect();
         groups.sort_unstable();
         groups
@@ -411,7 +426,8 @@ fn enter(pending_blobs: &mut PendingBlobs, queue: &mut Queue, op: Op) {
 /// The error for every call after a failed write.
 pub(super) fn failed(cause: &str) -> io::Error {
     io::Error::other(format!(
-        "write-ahead log has failed and accepts nothing more; restart the process, replace the disk if it happens again, cause={cause}"
+        "write-ahead log has failed and accepts nothing more; restart the process, replace the \
+         disk if it happens again, cause={cause}"
     ))
 }
 
@@ -461,8 +477,8 @@ mod tests {
         assert!(shared.short_since().is_some(), "it can not be made");
     }
 
-    /// Checkpoints on a slow disk may take any time. A guest must not be told that its disk is full because of
-    /// that.
+    /// Checkpoints on a slow disk may take any time. A guest must not be told that its disk is full
+    /// because of that.
     #[test]
     fn a_log_as_long_as_it_may_be_is_late_and_not_full() {
         let mut segments = Segments::default();

@@ -1,6 +1,8 @@
-//! How long the log's syncs take, including one that has not ended. A histogram learns nothing of a disk that hangs.
+//! How long the log's syncs take, including one that has not ended. A histogram learns nothing of a
+//! disk that hangs.
 //!
-//! Written by the committer once for each batch. Read by the metrics page and by the owner of the log.
+//! Written by the committer once for each batch. Read by the metrics page and by the owner of the
+//! log.
 
 use super::LogRoom;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder};
@@ -33,7 +35,11 @@ impl SyncTimer {
     }
 
     /// Runs `sync`, which writes `bytes`. Returns its result and its time.
-    pub(super) async fn time<T>(&self, bytes: usize, sync: impl Future<Output = T>) -> (T, Duration) {
+    pub(super) async fn time<T>(
+        &self,
+        bytes: usize,
+        sync: impl Future<Output = T>,
+    ) -> (T, Duration) {
         let started = Instant::now();
         self.lock().running_since = Some(started);
         let (result, took) = (sync.await, started.elapsed());

@@ -1,4 +1,5 @@
-//! Logs that can not grow, as on full disks: writes continue for ever, and the hosts can be restarted.
+//! Logs that can not grow, as on full disks: writes continue for ever, and the hosts can be
+//! restarted.
 
 use std::time::{Duration, Instant};
 
@@ -6,8 +7,8 @@ use spline_raft::{ProposeError, RaftConfig};
 
 use crate::node::{Node, dirs, introduce, leader, three_with, write};
 
-/// Three segments and no fourth. Without this limit, groups would be asked for checkpoints only at a much
-/// longer log.
+/// Three segments and no fourth. Without this limit, groups would be asked for checkpoints only at
+/// a much longer log.
 fn full(config: &mut RaftConfig) {
     config.wal.limit_bytes = 3 * config.wal.segment_bytes;
     config.wal.max_bytes = config.wal.limit_bytes;
@@ -27,7 +28,8 @@ fn overwrite(nodes: &[&Node], rounds: u64) {
                 answer => break answer,
             }
         };
-        let is_sound = matches!(answer, Ok(_) | Err(ProposeError::NotLeader { .. } | ProposeError::Unknown));
+        let is_sound =
+            matches!(answer, Ok(_) | Err(ProposeError::NotLeader { .. } | ProposeError::Unknown));
         assert!(is_sound, "round {round}: {answer:?}");
     }
 }

@@ -1,7 +1,8 @@
 //! A small state machine for tests: numbered registers in memory, checkpointed to one file.
 //!
-//! A command's meta is the register (u64), its payload the value. The answer is the number of distinct writes
-//! to the register so far. A replay must not change it, because each write carries its entry's position.
+//! A command's meta is the register (u64), its payload the value. The answer is the number of
+//! distinct writes to the register so far. A replay must not change it, because each write carries
+//! its entry's position.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -83,9 +84,15 @@ impl StateMachine for Machine {
         self.last.clone()
     }
 
-    fn apply(&mut self, batch: Vec<(LogPosition, LogCommand)>) -> BoxFuture<'_, io::Result<Vec<Answer>>> {
+    fn apply(
+        &mut self,
+        batch: Vec<(LogPosition, LogCommand)>,
+    ) -> BoxFuture<'_, io::Result<Vec<Answer>>> {
         Box::pin(async move {
-            assert!(!self.shared.1.by_panic.load(Ordering::Relaxed), "this replica was told to panic");
+            assert!(
+                !self.shared.1.by_panic.load(Ordering::Relaxed),
+                "this replica was told to panic"
+            );
             if self.shared.1.by_error.load(Ordering::Relaxed) {
                 return Err(io::Error::other("this replica was told to fail"));
             }
@@ -119,8 +126,14 @@ impl StateMachine for Machine {
 
     fn snapshot_source(&self) -> io::Result<(Checkpoint, Box<dyn SnapshotSource>)> {
         let (checkpoint, _) = decode(&std::fs::read(&self.path)?);
-        let items =
-            self.shared.0.lock().unwrap().iter().map(|(key, value)| encode_one(*key, value)).collect();
+        let items = self
+            .shared
+            .0
+            .lock()
+            .unwrap()
+            .iter()
+            .map(|(key, value)| encode_one(*key, value))
+            .collect();
         Ok((checkpoint, Box::new(Source { items })))
     }
 
@@ -151,7 +164,9 @@ struct Source {
 
 impl SnapshotSource for Source {
     fn manifest(&mut self) -> BoxFuture<'_, io::Result<Bytes>> {
-        Box::pin(std::future::ready(Ok(Bytes::copy_from_slice(&(self.items.len() as u32).to_le_bytes()))))
+        Box::pin(std::future::ready(Ok(Bytes::copy_from_slice(
+            &(self.items.len() as u32).to_le_bytes(),
+        ))))
     }
 
     fn read(&mut self, item: u32) -> BoxFuture<'_, io::Result<Bytes>> {
@@ -212,7 +227,11 @@ fn write(path: &Path, checkpoint: &Checkpoint, registers: &Registers) -> io::Res
 fn decode(bytes: &[u8]) -> (Checkpoint, Registers) {
     let mut bytes = Bytes::copy_from_slice(bytes);
     let present = bytes.get_u8() == 1;
-    let at = LogPosition { term: bytes.get_u64_le(), node: bytes.get_u64_le(), index: bytes.get_u64_le() };
+    let at = LogPosition {
+        term: bytes.get_u64_le(),
+        node: bytes.get_u64_le(),
+        index: bytes.get_u64_le(),
+    };
     let length = bytes.get_u64_le() as usize;
     let membership = bytes.split_to(length);
     let mut registers = Registers::new();

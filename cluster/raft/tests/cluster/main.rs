@@ -42,8 +42,9 @@ fn acked_is_durable_when_all_hosts_die_at_once() {
         let all: Vec<&Node> = nodes.iter().collect();
         write(&all, i % 5, &format!("value {i}"));
     }
-    let writes: u64 =
-        (0..5).map(|register| nodes[leader(&nodes.iter().collect::<Vec<_>>())].shared.writes(register)).sum();
+    let writes: u64 = (0..5)
+        .map(|register| nodes[leader(&nodes.iter().collect::<Vec<_>>())].shared.writes(register))
+        .sum();
     assert_eq!(writes, 50);
     let ids: Vec<(NodeId, _)> = nodes.into_iter().map(|node| (node.id, node.kill())).collect();
     let nodes: Vec<Node> = ids
@@ -55,7 +56,10 @@ fn acked_is_durable_when_all_hosts_die_at_once() {
     introduce(&all);
     let at = leader(&all);
     for register in 0..5u64 {
-        assert_eq!(nodes[at].shared.value(register).unwrap(), format!("value {}", 45 + register).as_str());
+        assert_eq!(
+            nodes[at].shared.value(register).unwrap(),
+            format!("value {}", 45 + register).as_str()
+        );
         assert_eq!(nodes[at].shared.writes(register), 10);
     }
 }
@@ -80,17 +84,22 @@ fn commands_that_share_an_entry_are_applied_and_answered_one_by_one() {
         });
         futures_util::future::join_all(proposals).await
     });
-    let told: Vec<u64> = answers.iter().map(|answer| answer.clone().expect("written").get_u64_le()).collect();
+    let told: Vec<u64> =
+        answers.iter().map(|answer| answer.clone().expect("written").get_u64_le()).collect();
     assert!(entries() - before <= WRITES / 4, "{WRITES} small writes at once share entries");
-    // Each write to a register got a number of its own, and the write with the highest number is the one that
-    // remains.
+    // Each write to a register got a number of its own, and the write with the highest number is
+    // the one that remains.
     let last = [0, 1].map(|register| {
         let of_it: Vec<u64> = (register..WRITES).step_by(2).collect();
         let mut numbers: Vec<u64> = of_it.iter().map(|write| told[*write as usize]).collect();
         numbers.sort_unstable();
         let first = if register == 0 { 2 } else { 1 };
         assert_eq!(numbers, (first..first + WRITES / 2).collect::<Vec<_>>());
-        of_it.into_iter().max_by_key(|write| told[*write as usize]).expect("there are writes").to_string()
+        of_it
+            .into_iter()
+            .max_by_key(|write| told[*write as usize])
+            .expect("there are writes")
+            .to_string()
     });
     let is_right = |node: &Node| {
         let values = (node.shared.value(0)?, node.shared.value(1)?);
@@ -197,16 +206,18 @@ fn a_follower_whose_log_takes_little_at_once_catches_up() {
 fn proposals_that_would_overfill_the_log_wait() {
     let dirs = dirs(1);
     // Each entry needs a sync of its own, which makes the log slower than the callers.
-    let little = |config: &mut RaftConfig| (config.wal.queue_bytes, config.wal.batch_bytes) = (64 << 10, 1);
+    let little =
+        |config: &mut RaftConfig| (config.wal.queue_bytes, config.wal.batch_bytes) = (64 << 10, 1);
     let node = Node::start_with(dirs[0].path().to_owned(), NodeId(1), None, little);
     introduce(&[&node]);
     let group = node.group.clone();
     node.run(async move { group.bootstrap(&[NodeId(1)]).await.unwrap() });
     leader(&[&node]);
     let value = "x".repeat(4 << 10);
-    let all: Vec<_> = (0..256).map(|register| (node.group.clone(), command(register, &value))).collect();
-    // A slow disk causes some refusals, but only after the proposals have waited. They were certainly not
-    // logged.
+    let all: Vec<_> =
+        (0..256).map(|register| (node.group.clone(), command(register, &value))).collect();
+    // A slow disk causes some refusals, but only after the proposals have waited. They were
+    // certainly not logged.
     let all = all.into_iter().map(|(group, command)| async move {
         loop {
             let begun = Instant::now();
@@ -429,8 +440,9 @@ fn a_member_is_replaced_by_an_empty_newcomer() {
     assert_eq!(write(&all, 1, "two"), 2);
 }
 
-/// Raft votes for any candidate whose log is not older than the voter's, and every log is at least as new as an
-/// empty one. So the replica on a replaced disk must not be taken for the one that has acknowledged writes.
+/// Raft votes for any candidate whose log is not older than the voter's, and every log is at least
+/// as new as an empty one. So the replica on a replaced disk must not be taken for the one that has
+/// acknowledged writes.
 #[test]
 fn an_empty_replica_does_not_vote_in_place_of_the_lost_one() {
     let dirs = dirs(4);

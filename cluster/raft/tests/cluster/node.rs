@@ -1,5 +1,5 @@
-//! Several hosts in one process, connected over loopback. Each runs on a runtime of its own. Dropping that
-//! runtime is close to `kill -9`: nothing is flushed, and every socket is reset.
+//! Several hosts in one process, connected over loopback. Each runs on a runtime of its own.
+//! Dropping that runtime is close to `kill -9`: nothing is flushed, and every socket is reset.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -49,8 +49,11 @@ impl Node {
         config.wal.segment_bytes = 4 << 20;
         config.wal.spare_segments = 1;
         change(&mut config);
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            .enable_all()
+            .build()
+            .unwrap();
         let (address, group, shared, host, metrics) = runtime.block_on(async move {
             let mut metrics = Registry::default();
             let host = RaftHost::open(config, &mut metrics).await.unwrap();
@@ -82,7 +85,10 @@ impl Node {
         self.kill()
     }
 
-    pub(crate) fn run<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> T {
+    pub(crate) fn run<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> T {
         self.runtime.as_ref().unwrap().block_on(work)
     }
 
@@ -96,7 +102,8 @@ impl Node {
     pub(crate) fn count(&self, name: &str) -> u64 {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.metrics).unwrap();
-        let value = text.lines().find_map(|line| line.strip_prefix(&format!("spline_raft_{name}_total ")));
+        let value =
+            text.lines().find_map(|line| line.strip_prefix(&format!("spline_raft_{name}_total ")));
         value.unwrap_or_else(|| panic!("no counter {name}")).parse().unwrap()
     }
 
@@ -114,7 +121,10 @@ impl Drop for Node {
 }
 
 pub(crate) fn command(register: u64, value: &str) -> LogCommand {
-    LogCommand::new(Bytes::copy_from_slice(&register.to_le_bytes()), Bytes::copy_from_slice(value.as_bytes()))
+    LogCommand::new(
+        Bytes::copy_from_slice(&register.to_le_bytes()),
+        Bytes::copy_from_slice(value.as_bytes()),
+    )
 }
 
 async fn serve(listener: TcpListener, host: RaftHost) {
@@ -135,7 +145,8 @@ async fn serve(listener: TcpListener, host: RaftHost) {
 
 pub(crate) fn introduce(nodes: &[&Node]) {
     let address = |node: &&Node| Address { socket: node.address, store: String::new() };
-    let book: HashMap<HostId, Address> = nodes.iter().map(|node| (node.id.host(), address(node))).collect();
+    let book: HashMap<HostId, Address> =
+        nodes.iter().map(|node| (node.id.host(), address(node))).collect();
     nodes.iter().for_each(|node| node.host.set_addresses(book.clone()));
 }
 
@@ -175,7 +186,8 @@ pub(crate) fn three(dirs: &[tempfile::TempDir]) -> Vec<Node> {
 
 /// Like [`three`], with a changed configuration.
 pub(crate) fn three_with(dirs: &[tempfile::TempDir], change: fn(&mut RaftConfig)) -> Vec<Node> {
-    let start = |i: usize| Node::start_with(dirs[i].path().to_owned(), NodeId(i as u64 + 1), None, change);
+    let start =
+        |i: usize| Node::start_with(dirs[i].path().to_owned(), NodeId(i as u64 + 1), None, change);
     bootstrap((0..3).map(start).collect())
 }
 

@@ -8,21 +8,28 @@ use tokio::sync::watch;
 
 use crate::node::{Node, bootstrap, dirs, leader, until, write};
 
-/// Runs a test with a group of three, its leader first, and a switch that makes that one's disk hang.
+/// Runs a test with a group of three, its leader first, and a switch that makes that one's disk
+/// hang.
 fn with_group(stall_after: Duration, test: impl FnOnce(&[&Node], &watch::Sender<bool>)) {
     let dirs = dirs(3);
-    let disks = [(); 3].map(|()| (IoThread::start("io", Engine::Threads).unwrap(), watch::channel(false).0));
+    let disks = [(); 3]
+        .map(|()| (IoThread::start("io", Engine::Threads).unwrap(), watch::channel(false).0));
     let start = |(at, (thread, hangs)): (usize, &(IoThread, watch::Sender<bool>))| {
         let hangs = hangs.subscribe();
         let queue = thread.queue().with_faults(move |access| {
             let mut hangs = hangs.clone();
             async move {
-                hangs.wait_for(|hangs| !hangs).await.map(|_| access.bytes).map_err(std::io::Error::other)
+                hangs
+                    .wait_for(|hangs| !hangs)
+                    .await
+                    .map(|_| access.bytes)
+                    .map_err(std::io::Error::other)
             }
         });
-        let node = Node::start_with(dirs[at].path().to_owned(), NodeId(at as u64 + 1), None, |config| {
-            config.wal.queue = Some(queue)
-        });
+        let node =
+            Node::start_with(dirs[at].path().to_owned(), NodeId(at as u64 + 1), None, |config| {
+                config.wal.queue = Some(queue)
+            });
         node.host.set_thresholds(Thresholds { stall_after, ..Thresholds::default() });
         node
     };
@@ -45,8 +52,9 @@ fn a_write_that_the_followers_have_synced_is_answered_but_held_in_memory() {
         assert!(nodes[0].shared.holds() > 0 && nodes[0].count("applied_early") > 0);
 
         let group = nodes[0].group.clone();
-        let early = nodes[0]
-            .run(async move { tokio::time::timeout(Duration::from_millis(300), group.checkpoint()).await });
+        let early = nodes[0].run(async move {
+            tokio::time::timeout(Duration::from_millis(300), group.checkpoint()).await
+        });
         assert!(early.is_err(), "a checkpoint has passed the log");
 
         hangs.send_replace(false);
@@ -64,8 +72,13 @@ fn the_leader_hands_over_and_serves_no_stale_read() {
 
         write(&nodes[1..], 1, "new");
         let group = nodes[0].group.clone();
-        assert!(!lease.still_held() && nodes[0].run(async move { group.read_lease().await }).is_err());
-        assert_eq!((nodes[0].role(), nodes[0].host.symptom()), (Role::Follower, Some(Symptom::Disk)));
+        assert!(
+            !lease.still_held() && nodes[0].run(async move { group.read_lease().await }).is_err()
+        );
+        assert_eq!(
+            (nodes[0].role(), nodes[0].host.symptom()),
+            (Role::Follower, Some(Symptom::Disk))
+        );
         nodes[0].propose(1, "refused").expect_err("it does not wait for its disk");
 
         hangs.send_replace(false);

@@ -1,5 +1,5 @@
-//! Blobs outside of the log, on the simulated disk. What nobody names any more is overwritten at once, as if another had taken
-//! its place.
+//! Blobs outside of the log, on the simulated disk. What nobody names any more is overwritten at
+//! once, as if another had taken its place.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -80,8 +80,8 @@ impl BlobStore for SimBlobStore {
             let number = self.next.fetch_add(1, Ordering::SeqCst);
             let name = format!("bulk-{number}");
             // Now and then there is no room.
-            let is_stored =
-                !number.is_multiple_of(7) && self.disk.store(&name, &command.payload[range.clone()]);
+            let is_stored = !number.is_multiple_of(7)
+                && self.disk.store(&name, &command.payload[range.clone()]);
             is_stored.then(|| self.stored(name))
         };
         Box::pin(std::future::ready(parts.iter().map(place).collect()))
@@ -98,7 +98,8 @@ impl BlobStore for SimBlobStore {
 pub(crate) fn open_apart(disk: &SimDisk, config: WalConfig) -> Result<(Wal, Recovered), WalError> {
     let (wal, recovered) = open(disk, config)?;
     let names: BTreeSet<String> = blob_of(disk);
-    let next = names.iter().filter_map(|name| name.strip_prefix("bulk-")?.parse::<u64>().ok()).max();
+    let next =
+        names.iter().filter_map(|name| name.strip_prefix("bulk-")?.parse::<u64>().ok()).max();
     let next = AtomicU64::new(next.map_or(1, |next| next + 1));
     let blob_store = Arc::new(SimBlobStore { disk: disk.clone(), next, claimed: Mutex::default() });
     wal.attach(blob_store.clone());

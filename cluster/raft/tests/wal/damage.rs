@@ -1,4 +1,5 @@
-//! Damage to the bytes of a log. A torn tail is cut off; anything else is reported and never cut off.
+//! Damage to the bytes of a log. A torn tail is cut off; anything else is reported and never cut
+//! off.
 
 use bytes::Bytes;
 use spline_raft::wal::format::{BatchHeader, SEGMENT_HEADER};
@@ -182,7 +183,8 @@ fn a_record_damaged_while_open_is_refused_by_reads() {
 fn payload_that_looks_like_a_batch_is_only_payload() {
     let Sample { crashed, models, .. } = sample();
     let (name, found) = batches(&crashed);
-    // A guest writes a copy of a real batch of another log, sector aligned, in a write that is then torn.
+    // A guest writes a copy of a real batch of another log, sector aligned, in a write that is then
+    // torn.
     let disk = SimDisk::new(crashed);
     let (wal, _) = open(&disk, config()).unwrap();
     let foreign = {
@@ -191,7 +193,8 @@ fn payload_that_looks_like_a_batch_is_only_payload() {
         Bytes::from(other[&name][found[0].0..found[0].0 + 512].repeat(6))
     };
     let (done, receiver) = WalDone::oneshot();
-    // A header of 48 and one of 32 bytes, and 432 bytes of data, put the copy at the start of the next sector.
+    // A header of 48 and one of 32 bytes, and 432 bytes of data, put the copy at the start of the
+    // next sector.
     let forged = spline_raft::wal::WalEntry {
         index: 4,
         header: Bytes::from(vec![0; 432]),

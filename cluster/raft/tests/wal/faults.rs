@@ -74,8 +74,8 @@ fn a_purge_makes_room_while_entries_wait_for_it() {
     let (wal, _) = open(&disk, config()).unwrap();
     let mut waiting: Vec<_> = (0..60).map(|index| append(&wal, 1, index, 1000)).collect();
     let (mut durable, mut purged) = (0, 0);
-    // Three segments hold about 25 of these entries. Each purge of durable entries lets more in. There is one
-    // purge at a time, because a queue of many would take the room.
+    // Three segments hold about 25 of these entries. Each purge of durable entries lets more in.
+    // There is one purge at a time, because a queue of many would take the room.
     for (index, receiver) in waiting.drain(..).enumerate() {
         let mut receiver = receiver;
         loop {
@@ -171,10 +171,12 @@ fn the_last_handle_may_die_on_the_committing_thread() {
 fn a_real_directory_in_every_write_mode() {
     for mode in [None, Some(WriteMode::Buffered), Some(WriteMode::Direct)] {
         let dir = tempfile::tempdir().unwrap();
-        let config = WalConfig { segment_bytes: 1 << 20, limit_bytes: 4 << 20, ..WalConfig::default() };
+        let config =
+            WalConfig { segment_bytes: 1 << 20, limit_bytes: 4 << 20, ..WalConfig::default() };
         let reopen = || {
             let disk = Directory::open_with(dir.path(), mode).unwrap();
-            Wal::open_on(std::sync::Arc::new(disk), config.clone(), &mut Registry::default()).unwrap()
+            Wal::open_on(std::sync::Arc::new(disk), config.clone(), &mut Registry::default())
+                .unwrap()
         };
         let (wal, recovered) = reopen();
         assert!(recovered.is_empty());
@@ -185,7 +187,9 @@ fn a_real_directory_in_every_write_mode() {
         drop(wal);
         let (wal, _) = reopen();
         let entries = wal.read(GroupId(1), 0..u64::MAX, u64::MAX).unwrap();
-        assert!(entries.len() == 300 && (0..).zip(&entries).all(|(i, e)| *e == entry(i, 4096, i as u8)));
+        assert!(
+            entries.len() == 300 && (0..).zip(&entries).all(|(i, e)| *e == entry(i, 4096, i as u8))
+        );
     }
 }
 

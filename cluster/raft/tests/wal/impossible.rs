@@ -1,5 +1,5 @@
-//! Segments with correct checksums but a content that no writer produces. They are refused, and never cause a
-//! panic.
+//! Segments with correct checksums but a content that no writer produces. They are refused, and
+//! never cause a panic.
 
 use crate::sim::{Image, SimDisk, config, open};
 use bytes::Bytes;
@@ -63,7 +63,8 @@ fn a_batch_that_makes_its_own_segment_superfluous() {
 
 #[test]
 fn a_floor_that_goes_back() {
-    let second = [(header(2, 2, 1), entry(2)), (header(2, 3, 0), entry(3)), (header(2, 4, 0), entry(4))];
+    let second =
+        [(header(2, 2, 1), entry(2)), (header(2, 3, 0), entry(3)), (header(2, 4, 0), entry(4))];
     is_refused(vec![segment(1, &[(header(1, 1, 1), entry(1))]), segment(2, &second)]);
 }
 
@@ -80,22 +81,22 @@ fn without_header(mut file: Vec<u8>) -> Vec<u8> {
     file
 }
 
-/// One file has batches but no header; another has a header that names a different log, but no batch to prove
-/// it. If the second file were accepted and deleted first, the next recovery would refuse what this one has
-/// accepted.
+/// One file has batches but no header; another has a header that names a different log, but no
+/// batch to prove it. If the second file were accepted and deleted first, the next recovery would
+/// refuse what this one has accepted.
 #[test]
 fn batches_that_only_an_empty_segment_says_are_of_another_log() {
     let foreign = without_header(segment(2, &[(header(2, 1, 0), entry(1))]));
     let empty = segment_of(LOG + 1, 1, &[]);
     is_refused(vec![empty, foreign.clone()]);
     // A file of a different size than configured would be deleted at once.
-    let small =
-        SegmentHeader { log: LOG + 1, generation: 1, bytes: SEGMENT_HEADER as u64 }.encode(Level::NAMED);
+    let small = SegmentHeader { log: LOG + 1, generation: 1, bytes: SEGMENT_HEADER as u64 }
+        .encode(Level::NAMED);
     is_refused(vec![small.as_ref().to_vec(), foreign]);
 }
 
-/// A segment was torn while it was recycled. It still has older batches of this log, and forged batches of
-/// other logs that a guest has written.
+/// A segment was torn while it was recycled. It still has older batches of this log, and forged
+/// batches of other logs that a guest has written.
 #[test]
 fn batches_that_are_proven_old_or_of_another_log_are_given_up() {
     let live = segment(9, &[(header(9, 5, 9), entry(1))]);
@@ -122,10 +123,12 @@ fn a_generation_or_sequence_that_no_log_reaches() {
     // This header does not count. The file has nothing of this log, and is reused.
     for generation in [NUMBER_MAX + 1, u64::MAX] {
         let strays = image(vec![segment(generation, &[(header(generation, 1, 0), entry(1))])]);
-        let (_, recovered) = open(&SimDisk::new(strays), config()).expect("a file that is not ours");
+        let (_, recovered) =
+            open(&SimDisk::new(strays), config()).expect("a file that is not ours");
         assert!(recovered.is_empty(), "{recovered:?}");
     }
     let far = segment(1, &[(header(1, u64::MAX, 0), entry(1))]);
-    let (_, recovered) = open(&SimDisk::new(image(vec![far])), config()).expect("a log without batches");
+    let (_, recovered) =
+        open(&SimDisk::new(image(vec![far])), config()).expect("a log without batches");
     assert!(recovered.is_empty(), "{recovered:?}");
 }

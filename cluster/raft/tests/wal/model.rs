@@ -1,5 +1,6 @@
-//! Random operations and power cuts against a model. The recovered state of each group must be the one after some
-//! prefix of its queued records, and the prefix must include everything acknowledged.
+//! Random operations and power cuts against a model. The recovered state of each group must be the
+//! one after some prefix of its queued records, and the prefix must include everything
+//! acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -42,9 +43,12 @@ impl Group {
         match step {
             Step::Append(entry) => self.entries.push(entry.clone()),
             Step::Vote(vote) => self.vote = Some(vote.clone()),
-            Step::Truncate(after) => self.entries.retain(|e| after.is_some_and(|after| e.index <= after)),
+            Step::Truncate(after) => {
+                self.entries.retain(|e| after.is_some_and(|after| e.index <= after))
+            }
             // A purge older than the latest one has no effect.
-            Step::Purge(upto, _) if self.purged.as_ref().is_some_and(|(latest, _)| latest > upto) => {}
+            Step::Purge(upto, _)
+                if self.purged.as_ref().is_some_and(|(latest, _)| latest > upto) => {}
             Step::Purge(upto, state) => {
                 self.entries.retain(|entry| entry.index > *upto);
                 self.purged = Some((*upto, state.clone()));
@@ -163,7 +167,8 @@ impl Life {
             Wish::Append { group, count, bytes } => {
                 let next = self.model.next(group);
                 let fill = self.steps.len() as u8;
-                let entries: Vec<_> = (next..next + count).map(|index| entry(index, bytes, fill)).collect();
+                let entries: Vec<_> =
+                    (next..next + count).map(|index| entry(index, bytes, fill)).collect();
                 entries.iter().for_each(|entry| self.note(group, Step::Append(entry.clone())));
                 let done = self.done(group);
                 self.wal.append(GroupId(group), entries, done);
@@ -175,17 +180,24 @@ impl Life {
                 self.wal.save_vote(GroupId(group), vote, done);
             }
             Wish::Truncate { group, back } => {
-                let Some(held) = self.model.0.get(&group).filter(|held| !held.entries.is_empty()) else {
+                let Some(held) = self.model.0.get(&group).filter(|held| !held.entries.is_empty())
+                else {
                     return;
                 };
-                let after =
-                    held.next().checked_sub(back + 1).filter(|after| *after + 1 >= held.entries[0].index);
+                let after = held
+                    .next()
+                    .checked_sub(back + 1)
+                    .filter(|after| *after + 1 >= held.entries[0].index);
                 self.note(group, Step::Truncate(after));
                 let done = self.done(group);
                 self.wal.truncate_after(GroupId(group), after, done);
             }
-            Wish::Purge { group, back } => self.purge(group, self.model.next(group).checked_sub(back + 1)),
-            Wish::PurgeBeyond { group, ahead } => self.purge(group, Some(self.model.next(group) + ahead)),
+            Wish::Purge { group, back } => {
+                self.purge(group, self.model.next(group).checked_sub(back + 1))
+            }
+            Wish::PurgeBeyond { group, ahead } => {
+                self.purge(group, Some(self.model.next(group) + ahead))
+            }
             Wish::Remove { group } => {
                 self.note(group, Step::Remove);
                 let done = self.done(group);
@@ -204,8 +216,8 @@ impl Life {
         }
     }
 
-    /// Waits for all outstanding acknowledgements, which come in the order of a group's records. After a power cut some
-    /// never come while the log is open.
+    /// Waits for all outstanding acknowledgements, which come in the order of a group's records.
+    /// After a power cut some never come while the log is open.
     fn settle(&mut self) {
         let mut waiting = std::mem::take(&mut self.waiting).into_iter();
         while let Some((group, steps, mut receiver)) = waiting.next() {
@@ -222,7 +234,8 @@ impl Life {
                     }
                     Err(TryRecvError::Closed) => panic!("a record was never answered"),
                     Err(TryRecvError::Empty) if self.disk.is_off() && self.open => {
-                        self.waiting = std::iter::once((group, steps, receiver)).chain(waiting).collect();
+                        self.waiting =
+                            std::iter::once((group, steps, receiver)).chain(waiting).collect();
                         return;
                     }
                     Err(TryRecvError::Empty) => std::thread::yield_now(),

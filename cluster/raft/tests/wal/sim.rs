@@ -34,8 +34,8 @@ pub(crate) type Image = BTreeMap<String, Vec<u8>>;
 #[derive(Default)]
 struct Power {
     image: Image,
-    /// Number of durable operations before the power fails, and which sectors of the last one still reach the
-    /// disk (bit n of the mask: sectors n, n + 64, …).
+    /// Number of durable operations before the power fails, and which sectors of the last one still
+    /// reach the disk (bit n of the mask: sectors n, n + 64, …).
     cut: Option<(u64, u64)>,
     off: bool,
     /// The number of files for which there is room.
@@ -67,7 +67,8 @@ impl SimDisk {
         self.0.lock().unwrap().room = files;
     }
 
-    /// Waits until the preparer has made its spare segments, so that the next write comes from the committer.
+    /// Waits until the preparer has made its spare segments, so that the next write comes from the
+    /// committer.
     pub(crate) fn settle(&self) {
         let spare = config().spare_segments as usize;
         let ready = |image: &Image| image.values().filter(|bytes| bytes[0] != 0).count() > spare;
@@ -132,7 +133,8 @@ impl Disk for SimDisk {
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let bytes = self.0.lock().unwrap().image.get(name).ok_or(io::ErrorKind::NotFound)?.len() as u64;
+        let bytes =
+            self.0.lock().unwrap().image.get(name).ok_or(io::ErrorKind::NotFound)?.len() as u64;
         Ok(Arc::new(SimFile { disk: self.clone(), name: name.to_owned(), bytes }))
     }
 
@@ -174,8 +176,9 @@ impl DiskFile for SimFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let power = self.disk.0.lock().unwrap();
         let file = power.image.get(&self.name).ok_or(io::ErrorKind::NotFound)?;
-        let part =
-            file.get(offset as usize..offset as usize + buffer.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let part = file
+            .get(offset as usize..offset as usize + buffer.len())
+            .ok_or(io::ErrorKind::UnexpectedEof)?;
         buffer.copy_from_slice(part);
         Ok(())
     }

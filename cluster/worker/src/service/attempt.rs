@@ -51,7 +51,8 @@ impl Attempt {
         pb::TaskAttempt { task: self.task, attempt: self.number, progress: Some(progress) }
     }
 
-    /// Counts and logs the end, once: an attempt that has just reported its end may still be told to stop.
+    /// Counts and logs the end, once: an attempt that has just reported its end may still be told
+    /// to stop.
     pub(super) fn ended(&self, shared: &Shared, outcome: &'static str) {
         if !self.has_ended.swap(true, Relaxed) {
             shared.metrics.attempts.count(self.kind, outcome);
@@ -83,7 +84,11 @@ impl Attempt {
     }
 
     /// Does the work, unless it stands still for too long.
-    async fn watched(&self, shared: &Shared, order: pb::TaskOrder) -> Result<pb::TaskOutcome, Failed> {
+    async fn watched(
+        &self,
+        shared: &Shared,
+        order: pb::TaskOrder,
+    ) -> Result<pb::TaskOutcome, Failed> {
         let work = order.work.ok_or_else(Failed::unknown)?;
         let place = translate::place(order.store);
         // A flatten may have none, and needs no keys for one.
@@ -116,8 +121,11 @@ impl Attempt {
         let store = store.map_err(failed);
         match work {
             Work::Flatten(work) => {
-                let clone =
-                    shared.client.flattener(VolumeId::new(work.volume_id), work.segments, work.layers)?;
+                let clone = shared.client.flattener(
+                    VolumeId::new(work.volume_id),
+                    work.segments,
+                    work.layers,
+                )?;
                 tasks::flatten(shared, &clone, &self.filled).await?;
                 Ok(pb::TaskOutcome::default())
             }
@@ -146,7 +154,8 @@ impl Attempt {
             full: work.full,
         };
         let snapshot = shared.client.open_snapshot_at(job.backup.family.volume, job.era).await?;
-        let made = tasks::back_up(shared, snapshot, store, &job, &self.progress).await.map_err(failed)?;
+        let made =
+            tasks::back_up(shared, snapshot, store, &job, &self.progress).await.map_err(failed)?;
         let base = made.base.map(|id| id.to_string()).unwrap_or_default();
         Ok(pb::TaskOutcome { base, mismatch: made.mismatch, ..Default::default() })
     }
@@ -155,7 +164,9 @@ impl Attempt {
         let running = work.running.iter().map(|id| id.parse()).collect::<Result<Vec<_>, _>>()?;
         let (mut sum, mut errors) = (pb::TaskOutcome::default(), Errors::default());
         for family in translate::matches(store, work.filter).await?.0 {
-            if let Some(swept) = errors.put_off(store.sweep(&family, &running, &self.progress).await)? {
+            if let Some(swept) =
+                errors.put_off(store.sweep(&family, &running, &self.progress).await)?
+            {
                 sum.objects += swept.removed_objects;
                 sum.removed_bytes += swept.removed_bytes;
                 sum.damaged_objects += swept.damaged_objects;
@@ -191,20 +202,22 @@ impl Attempt {
     }
 }
 
-/// Sweeps and backups know only damage that is marked. So the task fails, and its warning stays until the next verification.
+/// Sweeps and backups know only damage that is marked. So the task fails, and its warning stays
+/// until the next verification.
 fn require_marks(found: &pb::TaskOutcome, unmarked: u64, read_only: bool) -> Result<(), Error> {
     if unmarked == 0 || read_only {
         return Ok(());
     }
     Err(Error::Damaged(format!(
-        "backups are damaged, and that can not be marked, so new backups may inherit it; verify again when the store takes writes: \
-         objects={} backups={}",
+        "backups are damaged, and that can not be marked, so new backups may inherit it; verify \
+         again when the store takes writes: objects={} backups={}",
         found.damaged_objects,
         found.hurt.join(",")
     )))
 }
 
-/// Trouble with the backups of one volume must not keep those of the others from being swept or verified.
+/// Trouble with the backups of one volume must not keep those of the others from being swept or
+/// verified.
 #[derive(Default)]
 struct Errors {
     first: Option<Error>,
@@ -212,7 +225,8 @@ struct Errors {
 }
 
 impl Errors {
-    /// After so many volumes in a row the store itself is away, and each further one would only cost its retries.
+    /// After so many volumes in a row the store itself is away, and each further one would only
+    /// cost its retries.
     const UNANSWERED_MAX: u32 = 3;
 
     fn put_off<T>(&mut self, result: Result<T, Error>) -> Result<Option<T>, Error> {
@@ -235,10 +249,18 @@ mod tests {
 
     #[test]
     fn damage_that_new_backups_would_inherit_fails_a_verification() {
-        let found = pb::TaskOutcome { damaged_objects: 1, hurt: vec!["b1".into()], ..Default::default() };
-        assert_eq!([require_marks(&found, 0, false), require_marks(&found, 1, true)], [Ok(()), Ok(())]);
+        let found =
+            pb::TaskOutcome { damaged_objects: 1, hurt: vec!["b1".into()], ..Default::default() };
+        assert_eq!(
+            [require_marks(&found, 0, false), require_marks(&found, 1, true)],
+            [Ok(()), Ok(())]
+        );
 
-        let Failed(failure) = Failed::at("nas", require_marks(&found, 1, false).expect_err("unmarked"));
-        assert!(!failure.transient && failure.message.ends_with("objects=1 backups=b1"), "{failure:?}");
+        let Failed(failure) =
+            Failed::at("nas", require_marks(&found, 1, false).expect_err("unmarked"));
+        assert!(
+            !failure.transient && failure.message.ends_with("objects=1 backups=b1"),
+            "{failure:?}"
+        );
     }
 }

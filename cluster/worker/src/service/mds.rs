@@ -1,5 +1,5 @@
-//! The worker's calls of the metadata server. A worker stays with the first cluster that accepts it, because ids mean something else in
-//! every other one.
+//! The worker's calls of the metadata server. A worker stays with the first cluster that accepts
+//! it, because ids mean something else in every other one.
 
 use super::translate;
 use crate::stores::Located;
@@ -44,15 +44,25 @@ impl Mds {
     /// The backup that a layer stands for; `None` if nothing needs the layer any more.
     pub(crate) async fn layer(&self, id: VolumeId) -> anyhow::Result<Option<Located>> {
         let request = pb::FindLayerRequest { volume_id: id.get() };
-        let found =
-            match self.ask(request, |mut to, request| async move { to.find_layer(request).await }).await {
-                Err(Failure::Refused { status, .. }) if status.code() == Code::NotFound => return Ok(None),
-                found => found?,
-            };
-        Ok(Some(Located { store: translate::place(found.store), backup: translate::backup(found.backup)? }))
+        let found = match self
+            .ask(request, |mut to, request| async move { to.find_layer(request).await })
+            .await
+        {
+            Err(Failure::Refused { status, .. }) if status.code() == Code::NotFound => {
+                return Ok(None);
+            }
+            found => found?,
+        };
+        Ok(Some(Located {
+            store: translate::place(found.store),
+            backup: translate::backup(found.backup)?,
+        }))
     }
 
-    pub(super) async fn poll(&self, report: pb::PollWorkRequest) -> Result<pb::PollWorkReply, Failure> {
+    pub(super) async fn poll(
+        &self,
+        report: pb::PollWorkRequest,
+    ) -> Result<pb::PollWorkReply, Failure> {
         let request = pb::PollWorkRequest { worker: Some(self.me.clone()), ..report };
         self.ask(request, |mut to, request| async move { to.poll(request).await }).await
     }
@@ -60,7 +70,10 @@ impl Mds {
     /// Tries until a leader has heard it, so that finished work is not done again.
     pub(super) async fn finish(&self, end: pb::FinishTaskRequest) -> Result<(), Failure> {
         loop {
-            match self.ask(end.clone(), |mut to, request| async move { to.finish(request).await }).await {
+            match self
+                .ask(end.clone(), |mut to, request| async move { to.finish(request).await })
+                .await
+            {
                 Err(Failure::Unreachable { .. }) => tokio::time::sleep(PAUSE).await,
                 heard => return heard.map(drop),
             }
@@ -79,8 +92,9 @@ impl Mds {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let send =
-            |to, request| send(WorkersClient::new(to).max_decoding_message_size(ANSWER_BYTES_MAX), request);
+        let send = |to, request| {
+            send(WorkersClient::new(to).max_decoding_message_size(ANSWER_BYTES_MAX), request)
+        };
         let answered = self
             .leader
             .ask(Call { cluster: self.cluster(), repeat: Repeat::Harmless }, message, send)
@@ -95,7 +109,9 @@ impl Mds {
 /// A failure, for the log.
 pub(super) fn explain(failure: &Failure) -> String {
     match failure {
-        Failure::OtherCluster { .. } => format!("{failure}; to work for that cluster, restart the worker"),
+        Failure::OtherCluster { .. } => {
+            format!("{failure}; to work for that cluster, restart the worker")
+        }
         _ => failure.to_string(),
     }
 }

@@ -29,11 +29,16 @@ pub(super) async fn run(shared: Arc<Shared>, asked: pb::StoreQuestion) {
     };
     let mut answer = pb::StoreAnswer { question: asked.id, ..Default::default() };
     let place = translate::place(asked.store);
-    let late = |_| Err(Error::Unavailable(format!("it is too slow, check it: limit={}s", LIMIT.as_secs())));
+    let late = |_| {
+        Err(Error::Unavailable(format!("it is too slow, check it: limit={}s", LIMIT.as_secs())))
+    };
     let result = match asked.question {
         Some(question) => {
-            let found =
-                tokio::time::timeout(LIMIT, find(&shared, &place, question, asked.others, &mut answer)).await;
+            let found = tokio::time::timeout(
+                LIMIT,
+                find(&shared, &place, question, asked.others, &mut answer),
+            )
+            .await;
             found.unwrap_or_else(late).map_err(|error| Failed::at(&place.name, error))
         }
         None => Err(Failed::unknown()),
@@ -66,7 +71,8 @@ async fn find(
         }
         Question::List(filter) => {
             let found = list(&store, filter).await?;
-            answer.backups = found.into_iter().map(|listed| translate::listed(&place.name, listed)).collect();
+            answer.backups =
+                found.into_iter().map(|listed| translate::listed(&place.name, listed)).collect();
         }
         Question::Delete(backup) => {
             answer.full = store.delete(&translate::backup(Some(backup))?).await?.was_full
@@ -87,8 +93,14 @@ async fn find(
     Ok(())
 }
 
-/// Looks for another store that is the same place. One that is away must not keep a new store from being added.
-async fn compare(shared: &Shared, store: &Store, others: Vec<pb::BackupStore>, answer: &mut pb::StoreAnswer) {
+/// Looks for another store that is the same place. One that is away must not keep a new store from
+/// being added.
+async fn compare(
+    shared: &Shared,
+    store: &Store,
+    others: Vec<pb::BackupStore>,
+    answer: &mut pb::StoreAnswer,
+) {
     let compare = |other| async move {
         let other = translate::place(Some(other));
         let is_same = async { store.same_as(&shared.stores.open(&other)?).await };

@@ -1,6 +1,8 @@
-//! Notices that an attempt stands still, says what it waits for, and ends it after a while, so that its place is free for other tasks.
+//! Notices that an attempt stands still, says what it waits for, and ends it after a while, so that
+//! its place is free for other tasks.
 //!
-//! It looks at requests that wait, not at the bytes done: on a slow line, or at a low rate, those stand still for minutes.
+//! It looks at requests that wait, not at the bytes done: on a slow line, or at a low rate, those
+//! stand still for minutes.
 
 use spline_types::CopysetId;
 use std::sync::{Mutex, PoisonError};
@@ -33,9 +35,14 @@ impl Waiting<'_> {
     /// The wait that is closest to its limit, in words, and whether it has reached that.
     fn worst(&self, age: Duration) -> Option<(String, bool)> {
         let is_layer = |copyset: &CopysetId| *copyset == CopysetId::WORKERS;
-        let for_layer =
-            self.copysets.iter().filter(|(copyset, _)| is_layer(copyset)).map(|(_, time)| *time).max();
-        let silence = self.silence.min(if self.is_indirect { for_layer.unwrap_or_default() } else { age });
+        let for_layer = self
+            .copysets
+            .iter()
+            .filter(|(copyset, _)| is_layer(copyset))
+            .map(|(_, time)| *time)
+            .max();
+        let silence =
+            self.silence.min(if self.is_indirect { for_layer.unwrap_or_default() } else { age });
         let copysets = (self.copysets.iter()).map(|(copyset, time)| {
             (Some(*copyset), *time, if is_layer(copyset) { LAYER_LIMIT } else { COPYSET_LIMIT })
         });
@@ -46,18 +53,20 @@ impl Waiting<'_> {
         let text = match copyset {
             Some(copyset) if !is_layer(&copyset) => {
                 format!(
-                    "copyset {copyset} does not answer; check its chunkservers, see `spline cluster status`"
+                    "copyset {copyset} does not answer; check its chunkservers, see `spline \
+                     cluster status`"
                 )
             }
-            Some(_) if !self.is_indirect => {
-                "the backup from which the volume was restored is not served; check its store and the workers"
-                    .to_owned()
-            }
+            Some(_) if !self.is_indirect => "the backup from which the volume was restored is not \
+                                             served; check its store and the workers"
+                .to_owned(),
             Some(_) => format!(
                 "reads from backup store {} wait; check it, the way to it and the workers",
                 self.store
             ),
-            None => format!("backup store {} does not answer; check it and the way to it", self.store),
+            None => {
+                format!("backup store {} does not answer; check it and the way to it", self.store)
+            }
         };
         Some((text, time >= limit))
     }
@@ -80,7 +89,8 @@ impl Stall {
             match look().worst(began.elapsed()) {
                 Some((reason, true)) => return reason,
                 wait => {
-                    *self.0.lock().unwrap_or_else(PoisonError::into_inner) = wait.map(|(reason, _)| reason)
+                    *self.0.lock().unwrap_or_else(PoisonError::into_inner) =
+                        wait.map(|(reason, _)| reason)
                 }
             }
         }
@@ -111,7 +121,11 @@ mod tests {
                 is_indirect,
             }));
             assert!(tokio::time::timeout(TOLD_AFTER + LOOK_EVERY, &mut watch).await.is_err());
-            assert_eq!(stall.reason().map(|reason| reason.contains(words)), limit.map(|_| true), "{words}");
+            assert_eq!(
+                stall.reason().map(|reason| reason.contains(words)),
+                limit.map(|_| true),
+                "{words}"
+            );
 
             let ended = tokio::time::timeout(2 * LAYER_LIMIT, watch).await.ok();
             assert_eq!(

@@ -111,10 +111,14 @@ impl From<MetaError> for Failed {
 impl From<Fault> for Failed {
     fn from(fault: Fault) -> Self {
         let message = match fault {
-            Fault::Corrupt => "data below the volume is damaged: check a backup with `spline backup verify`, a snapshot with \
-                               `spline cluster scrub`".into(),
+            Fault::Corrupt => "data below the volume is damaged: check a backup with `spline \
+                               backup verify`, a snapshot with `spline cluster scrub`"
+                .into(),
             _ => format!("{fault}: {}", fault.remedy()),
         };
-        Self::new(message, matches!(fault, Fault::Unavailable(_) | Fault::NoSpace | Fault::Internal))
+        Self::new(
+            message,
+            matches!(fault, Fault::Unavailable(_) | Fault::NoSpace | Fault::Internal),
+        )
     }
 }

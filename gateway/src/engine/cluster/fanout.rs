@@ -1,8 +1,10 @@
-//! Carries out a request: sends its spans to their chunks, and joins the answers into one (`complete_once`).
+//! Carries out a request: sends its spans to their chunks, and joins the answers into one
+//! (`complete_once`).
 //!
-//! Called by the cluster engine. Knows: what an unallocated segment means. Must not know: copysets' leaders, retries.
-//! A request is answered only when all its spans have ended, even if one fails. A span that is still running could
-//! otherwise overwrite what the guest writes next (`no_late_duplicate`).
+//! Called by the cluster engine. Knows: what an unallocated segment means. Must not know: copysets'
+//! leaders, retries. A request is answered only when all its spans have ended, even if one fails. A
+//! span that is still running could otherwise overwrite what the guest writes next
+//! (`no_late_duplicate`).
 
 use crate::engine::EngineAnswer;
 use crate::engine::cluster::split::{Span, chunk_op, segment_ranges, spans};
@@ -14,7 +16,8 @@ use spline_types::{BlockRequest, ByteRange, ChunkOp, CopysetId, Extent, Fault, S
 use std::future::Future;
 use std::sync::Arc;
 
-/// Spans of one request that run at the same time (`bounded`). A 32 MiB write has three; a large discard has more, which wait.
+/// Spans of one request that run at the same time (`bounded`). A 32 MiB write has three; a large
+/// discard has more, which wait.
 const SPANS_MAX: usize = 16;
 /// Most bytes that one status request covers. The client asks again for the rest.
 pub(crate) const STATUS_BYTES_MAX: u64 = 4 * SEGMENT_BYTES;
@@ -27,11 +30,13 @@ pub(crate) trait Chunks: Sync {
     fn allocated(&self, segment: SegmentIndex) -> Option<Arc<[CopysetId]>>;
 
     /// Allocates a segment. Concurrent calls for the same segment share one allocation.
-    fn allocate(&self, segment: SegmentIndex)
-    -> impl Future<Output = Result<Arc<[CopysetId]>, Fault>> + Send;
+    fn allocate(
+        &self,
+        segment: SegmentIndex,
+    ) -> impl Future<Output = Result<Arc<[CopysetId]>, Fault>> + Send;
 
-    /// Checks that no other gateway held the volume when this was called. Then a segment that is not allocated here is not allocated at
-    /// all.
+    /// Checks that no other gateway held the volume when this was called. Then a segment that is
+    /// not allocated here is not allocated at all.
     fn confirm(&self) -> impl Future<Output = Result<(), Fault>> + Send;
 
     /// Carries out one span.
@@ -96,7 +101,8 @@ pub(crate) fn shortened(range: ByteRange, limit: u64) -> ByteRange {
     ByteRange::new(range.offset(), range.length().min(limit)).unwrap_or(range)
 }
 
-/// The pieces of a range, in order. An unallocated segment is one piece, unless the operation needs space in it.
+/// The pieces of a range, in order. An unallocated segment is one piece, unless the operation needs
+/// space in it.
 fn pieces<C: Chunks>(chunks: &C, op: ChunkOp, range: ByteRange) -> impl Iterator<Item = Piece> {
     let needs_space = matches!(op, ChunkOp::Write | ChunkOp::WriteZeroes);
     segment_ranges(range).flat_map(move |(segment, within)| {
@@ -123,17 +129,24 @@ enum Answer {
     Hole(u64),
 }
 
-async fn serve<C: Chunks>(chunks: &C, op: ChunkOp, piece: Piece, payload: Bytes) -> Result<Answer, Fault> {
+async fn serve<C: Chunks>(
+    chunks: &C,
+    op: ChunkOp,
+    piece: Piece,
+    payload: Bytes,
+) -> Result<Answer, Fault> {
     let span = match piece {
         Piece::Hole(length) => return Ok(Answer::Hole(length)),
         Piece::Span(span) => span,
     };
     let copysets = match chunks.allocated(span.segment) {
         Some(copysets) => copysets,
-        // Calls of the metadata server are boxed: their state is large, and would be moved with every request.
+        // Calls of the metadata server are boxed: their state is large, and would be moved with
+        // every request.
         None => Box::pin(chunks.allocate(span.segment)).await?,
     };
-    // A segment has one copyset for each of its chunks. If one is missing, the metadata server has a defect.
+    // A segment has one copyset for each of its chunks. If one is missing, the metadata server has
+    // a defect.
     let copyset = *copysets.get(span.place).ok_or(Fault::Internal)?;
     chunks.execute(copyset, op, span, payload).await.map(Answer::Chunk)
 }
@@ -153,7 +166,9 @@ impl Joined {
                 EngineAnswer::Data(Vec::new())
             }
             ChunkOp::Status => EngineAnswer::Extents(Vec::new()),
-            ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::Fill => EngineAnswer::Done,
+            ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::Fill => {
+                EngineAnswer::Done
+            }
         };
         Self { answer, fault: None, has_holes: false }
     }

@@ -1,5 +1,6 @@
-//! State of a session while another process takes it over. Allocations wait, because the metadata server already has the other process's
-//! epoch. A newer epoch does not mean that the session is lost.
+//! State of a session while another process takes it over. Allocations wait, because the metadata
+//! server already has the other process's epoch. A newer epoch does not mean that the session is
+//! lost.
 //!
 //! Called by the cluster engine. Must not know the other process, or how the two talk.
 
@@ -13,7 +14,8 @@ enum Stage {
     /// Only this process uses the session.
     #[default]
     Ours,
-    /// The other process may open the session; this one still serves it. Allocations wait for the lock in this variant.
+    /// The other process may open the session; this one still serves it. Allocations wait for the
+    /// lock in this variant.
     Passing(#[allow(dead_code, reason = "held for its drop")] OwnedRwLockWriteGuard<()>),
     /// The other process takes over. Requests that can not be carried out any more are withdrawn.
     Passed,
@@ -29,7 +31,9 @@ pub(super) struct Succession {
 
 /// The right to request an allocation.
 #[must_use = "the session may be passed on as soon as it is dropped"]
-pub(super) struct Asking<'a>(#[allow(dead_code, reason = "held for its drop")] RwLockReadGuard<'a, ()>);
+pub(super) struct Asking<'a>(
+    #[allow(dead_code, reason = "held for its drop")] RwLockReadGuard<'a, ()>,
+);
 
 impl Succession {
     fn stage(&self) -> MutexGuard<'_, Stage> {

@@ -1,6 +1,7 @@
-//! Renews the leases of all sessions of a gateway with one call. The answer tells which sessions are lost, and which volumes have grown,
-//! were renamed or have other limits. If the metadata server does not answer, requests are still served: chunkservers decide when a
-//! session is over, not a clock (`one_writer`).
+//! Renews the leases of all sessions of a gateway with one call. The answer tells which sessions
+//! are lost, and which volumes have grown, were renamed or have other limits. If the metadata
+//! server does not answer, requests are still served: chunkservers decide when a session is over,
+//! not a clock (`one_writer`).
 //!
 //! Called by the cluster engine.
 
@@ -18,7 +19,8 @@ const RENEWALS_PER_LEASE: u32 = 3;
 /// Shortest time between renewals, however short the lease is.
 const PERIOD_MIN: Duration = Duration::from_millis(100);
 
-/// Longest time between renewals. Operators who resize or limit a volume wait this long for the effect.
+/// Longest time between renewals. Operators who resize or limit a volume wait this long for the
+/// effect.
 const PERIOD_MAX: Duration = Duration::from_millis(1500);
 
 /// The sessions to renew.
@@ -107,7 +109,11 @@ impl Leases {
                 }
                 Err(error) => {
                     if !std::mem::replace(&mut away, true) {
-                        warn!(%error, sessions = held.len(), "leases can not be renewed; requests are still served");
+                        warn!(
+                            %error,
+                            sessions = held.len(),
+                            "leases can not be renewed; requests are still served"
+                        );
                     }
                 }
             }
@@ -133,12 +139,14 @@ pub(super) fn period(lease: Duration) -> Duration {
     (lease / RENEWALS_PER_LEASE).clamp(PERIOD_MIN, PERIOD_MAX)
 }
 
-/// Applies the result of a renewal to each session. `number` is the order in which renewals were sent. One volume may have two sessions
-/// here: one that is lost but does not know it yet, and one that was opened under the volume's new name.
+/// Applies the result of a renewal to each session. `number` is the order in which renewals were
+/// sent. One volume may have two sessions here: one that is lost but does not know it yet, and one
+/// that was opened under the volume's new name.
 fn apply(held: &[Arc<ClusterSession>], renewal: &Renewal, number: u64) {
     for renewed in &renewal.sessions {
-        let asked =
-            |session: &&Arc<ClusterSession>| session.id == renewed.volume && session.epoch() == renewed.epoch;
+        let asked = |session: &&Arc<ClusterSession>| {
+            session.id == renewed.volume && session.epoch() == renewed.epoch
+        };
         let Some(session) = held.iter().find(asked) else { continue };
         match &renewed.state {
             SessionState::Alive { size, name, limits } => {

@@ -1,7 +1,9 @@
-//! Serves a snapshot of the cluster, `VOLUME@SNAPSHOT`, as a read-only volume. It has no session, so any number of gateways may serve it.
+//! Serves a snapshot of the cluster, `VOLUME@SNAPSHOT`, as a read-only volume. It has no session,
+//! so any number of gateways may serve it.
 //!
-//! Called by the cluster engine. Its identity is its era and the id of its volume. Whoever knows that gets this snapshot or none, whatever
-//! has become of the name. The lease is never given back but runs out, so that a deleted snapshot outlives a restart of the gateway.
+//! Called by the cluster engine. Its identity is its era and the id of its volume. Whoever knows
+//! that gets this snapshot or none, whatever has become of the name. The lease is never given back
+//! but runs out, so that a deleted snapshot outlives a restart of the gateway.
 
 use super::refused;
 use crate::engine::cluster::fanout::{STATUS_BYTES_MAX, shortened};
@@ -44,10 +46,17 @@ pub(super) async fn open(
     let identity = identity_of(&reader)
         .ok_or_else(|| OpenError::Internal(format!("snapshot without an era: volume={name}")))?;
     let standing = watch::Sender::new(Standing { size: reader.geometry().size, lost: false });
-    Ok(Arc::new(SnapshotEngine { name: name.clone(), identity, cluster: cluster.clone(), reader, standing }))
+    Ok(Arc::new(SnapshotEngine {
+        name: name.clone(),
+        identity,
+        cluster: cluster.clone(),
+        reader,
+        standing,
+    }))
 }
 
-/// Opens a snapshot that another process of this gateway serves. One that is gone does not hinder the upgrade.
+/// Opens a snapshot that another process of this gateway serves. One that is gone does not hinder
+/// the upgrade.
 pub(super) async fn adopt(
     cluster: &ClusterClient,
     name: &VolumeName,
@@ -96,7 +105,8 @@ impl Engine for SnapshotEngine {
             match identity_of(&named) == Some(self.identity) {
                 true => Ok(()),
                 false => Err(OpenError::Held(format!(
-                    "this host still exports an earlier snapshot of this name; end that export, or rename the snapshot: volume={}",
+                    "this host still exports an earlier snapshot of this name; end that export, \
+                     or rename the snapshot: volume={}",
                     self.name
                 ))),
             }
@@ -107,16 +117,25 @@ impl Engine for SnapshotEngine {
         self.standing.subscribe()
     }
 
-    fn execute(&self, request: BlockRequest, _: Bytes) -> BoxFuture<'static, Result<EngineAnswer, Fault>> {
+    fn execute(
+        &self,
+        request: BlockRequest,
+        _: Bytes,
+    ) -> BoxFuture<'static, Result<EngineAnswer, Fault>> {
         let (reader, range) = (self.reader.clone(), request.range);
         Box::pin(async move {
             match request.op {
-                BlockOp::Read => reader.read(range).await.map(|data| EngineAnswer::Data(vec![data])),
-                BlockOp::Status => {
-                    reader.status(shortened(range, STATUS_BYTES_MAX)).await.map(EngineAnswer::Extents)
+                BlockOp::Read => {
+                    reader.read(range).await.map(|data| EngineAnswer::Data(vec![data]))
                 }
+                BlockOp::Status => reader
+                    .status(shortened(range, STATUS_BYTES_MAX))
+                    .await
+                    .map(EngineAnswer::Extents),
                 BlockOp::Flush | BlockOp::Cache => Ok(EngineAnswer::Done),
-                BlockOp::Write | BlockOp::WriteZeroes { .. } | BlockOp::Discard => Err(Fault::ReadOnly),
+                BlockOp::Write | BlockOp::WriteZeroes { .. } | BlockOp::Discard => {
+                    Err(Fault::ReadOnly)
+                }
             }
         })
     }

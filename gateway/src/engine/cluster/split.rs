@@ -1,6 +1,7 @@
 //! Splits a request's range into segments, and these into spans. Pure.
 //!
-//! Called by `fanout`. Invariant: `split_is_a_partition` (the spans cover the range: in order, without gaps or overlaps).
+//! Called by `fanout`. Invariant: `split_is_a_partition` (the spans cover the range: in order,
+//! without gaps or overlaps).
 
 use spline_types::geometry::{chunk_ranges, segment_of};
 use spline_types::limits::SEGMENT_BYTES;
@@ -19,8 +20,8 @@ pub(crate) struct Span {
     pub(crate) payload_at: u64,
 }
 
-/// The operation for each chunk. `None` if the chunks have nothing to do: an answered write is durable already, so a flush is too, and
-/// there is no cache to fill.
+/// The operation for each chunk. `None` if the chunks have nothing to do: an answered write is
+/// durable already, so a flush is too, and there is no cache to fill.
 pub(crate) const fn chunk_op(op: BlockOp) -> Option<ChunkOp> {
     match op {
         BlockOp::Read => Some(ChunkOp::Read),

@@ -1,6 +1,8 @@
-//! Serves reads of a volume of the cluster whose session another gateway has, until this one takes it over.
+//! Serves reads of a volume of the cluster whose session another gateway has, until this one takes
+//! it over.
 //!
-//! Called by the cluster engine for [`Turn::Wait`](crate::engine::Turn). Must not know: the source, the takeover.
+//! Called by the cluster engine for [`Turn::Wait`](crate::engine::Turn). Must not know: the source,
+//! the takeover.
 
 use super::{CLOSE_LIMIT, identity_of, lease, refused, traits_of};
 use crate::engine::cluster::fanout::{self, Chunks, STATUS_BYTES_MAX, shortened};
@@ -10,7 +12,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use spline_client::{SpanAnswer, Waiter};
 use spline_types::{
-    BlockOp, BlockRequest, ChunkId, ChunkOp, CopysetId, Epoch, Fault, Geometry, SegmentIndex, VolumeLimits,
+    BlockOp, BlockRequest, ChunkId, ChunkOp, CopysetId, Epoch, Fault, Geometry, SegmentIndex,
+    VolumeLimits,
 };
 use std::mem::replace;
 use std::sync::Arc;
@@ -34,7 +37,8 @@ struct Waiting {
 /// Makes the engine, and renews its lease until it ends.
 pub(super) fn engine(waiter: Waiter, resumes: Option<Epoch>) -> Result<Arc<dyn Engine>, OpenError> {
     let known = waiter.known();
-    // After an interrupted takeover the run is this gateway's, but the export's other links still name the source's session.
+    // After an interrupted takeover the run is this gateway's, but the export's other links still
+    // name the source's session.
     let run_since = known.run_since.min(resumes.unwrap_or(known.run_since));
     let traits = EngineTraits { run_since, ..traits_of(&known, identity_of(&known)?) };
     let standing = watch::Sender::new(Standing { size: known.geometry.size, lost: false });
@@ -150,7 +154,9 @@ impl Engine for WaitingEngine {
                     fanout::execute(&waiting.waiter, request, payload).await
                 }
                 BlockOp::Flush | BlockOp::Cache => Ok(EngineAnswer::Done),
-                BlockOp::Write | BlockOp::WriteZeroes { .. } | BlockOp::Discard => Err(Fault::ReadOnly),
+                BlockOp::Write | BlockOp::WriteZeroes { .. } | BlockOp::Discard => {
+                    Err(Fault::ReadOnly)
+                }
             }
         })
     }
@@ -172,7 +178,11 @@ impl Engine for WaitingEngine {
             self.leave();
             if !matches!(closed, Ok(Ok(()))) {
                 let volume = &self.waiting.waiter.known().name;
-                tracing::warn!(%volume, "metadata server can not be told that an export waits no more; its lease will run out");
+                tracing::warn!(
+                    %volume,
+                    "metadata server can not be told that an export waits no more; its lease will \
+                     run out"
+                );
             }
         })
     }

@@ -1,5 +1,5 @@
-//! Passes a file on to the next process of the gateway, as an open descriptor. The lock belongs to the open file, not to a process, so
-//! nobody else can lock the file in between.
+//! Passes a file on to the next process of the gateway, as an open descriptor. The lock belongs to
+//! the open file, not to a process, so nobody else can lock the file in between.
 //!
 //! Called by `Engines` and by the file engine. Must not know the other process.
 
@@ -10,8 +10,8 @@ use rustix::fs::{OFlags, fcntl_getfl};
 use std::path::Path;
 
 impl Files {
-    /// Serves a file that another process of this gateway has opened. It must be the same file as before, and its path must be below a
-    /// root. Blocks.
+    /// Serves a file that another process of this gateway has opened. It must be the same file as
+    /// before, and its path must be below a root. Blocks.
     ///
     /// # Errors
     /// As [`Files::open`].
@@ -22,7 +22,9 @@ impl Files {
         })?;
         self.may_serve(path)?;
         if fcntl_getfl(&file).is_ok_and(|flags| flags.contains(OFlags::PATH)) {
-            return Err(OpenError::Held(format!("file has just gone to another gateway: path={shown}")));
+            return Err(OpenError::Held(format!(
+                "file has just gone to another gateway: path={shown}"
+            )));
         }
         let opened = self.lock_and_look(path, file, !legacy.read_only, Some(legacy.identity))?;
         match self.place(path)?.filter(|_| !legacy.read_only) {

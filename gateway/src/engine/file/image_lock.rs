@@ -1,11 +1,14 @@
-//! Locks an image in the same way as QEMU, so that a virtual machine and an export do not write the same file.
+//! Locks an image in the same way as QEMU, so that a virtual machine and an export do not write the
+//! same file.
 //!
 //! Called by the file engine before the first write and when it closes. Must not know the writers.
 //!
-//! QEMU (`block/file-posix.c`) locks single bytes of an image. Byte 100 + N means "I do this", byte 200 + N means "nobody else may do
-//! this", where N is 0 for reading and 1 for writing. All locks are shared, so they do not exclude each other. Instead each program
-//! checks for bytes that contradict what it wants to do. The locks belong to the open file. So they are passed on with its descriptor to
-//! the next process of the gateway, and a check through that descriptor does not see its own locks.
+//! QEMU (`block/file-posix.c`) locks single bytes of an image. Byte 100 + N means "I do this", byte
+//! 200 + N means "nobody else may do this", where N is 0 for reading and 1 for writing. All locks
+//! are shared, so they do not exclude each other. Instead each program checks for bytes that
+//! contradict what it wants to do. The locks belong to the open file. So they are passed on with
+//! its descriptor to the next process of the gateway, and a check through that descriptor does not
+//! see its own locks.
 #![allow(unsafe_code)]
 
 use rustix::io::Errno;
@@ -16,11 +19,12 @@ const FORBIDS: libc::off_t = 200;
 const READ: libc::off_t = 0;
 const WRITE: libc::off_t = 1;
 
-/// Locks an image like a virtual machine that writes it; with `shared`, like one that allows other writers. May be called again.
+/// Locks an image like a virtual machine that writes it; with `shared`, like one that allows other
+/// writers. May be called again.
 ///
 /// # Errors
-/// `WOULDBLOCK` if another open file forbids this, or writes although it must not; then nothing is changed. Other errors if the file
-/// system does not support such locks.
+/// `WOULDBLOCK` if another open file forbids this, or writes although it must not; then nothing is
+/// changed. Other errors if the file system does not support such locks.
 pub(super) fn begin_writing(file: BorrowedFd<'_>, shared: bool) -> Result<(), Errno> {
     refuse_if_forbidden(file, shared)?;
     let ours = [Some(DOES + READ), Some(DOES + WRITE), (!shared).then_some(FORBIDS + WRITE)];
@@ -31,7 +35,8 @@ pub(super) fn begin_writing(file: BorrowedFd<'_>, shared: bool) -> Result<(), Er
     refuse_if_forbidden(file, shared).inspect_err(|_| give_back(file))
 }
 
-/// Releases the locks of [`begin_writing`]. If this fails, the kernel releases them when the file is closed.
+/// Releases the locks of [`begin_writing`]. If this fails, the kernel releases them when the file
+/// is closed.
 pub(super) fn give_back(file: BorrowedFd<'_>) {
     let _ = lock(file, libc::F_OFD_SETLK, libc::F_UNLCK, DOES, 2 * (FORBIDS - DOES));
 }
@@ -63,7 +68,8 @@ fn lock(
         // Must be 0 for locks that belong to an open file.
         l_pid: 0,
     };
-    // SAFETY: the descriptor is open, and the kernel reads and writes one `flock`, which is there until the call returns.
+    // SAFETY: the descriptor is open, and the kernel reads and writes one `flock`, which is there
+    // until the call returns.
     match unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) } {
         -1 => Err(match Errno::from_io_error(&std::io::Error::last_os_error()) {
             // Another program holds an exclusive lock: fcntl(2) allows either error.

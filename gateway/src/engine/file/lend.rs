@@ -11,9 +11,9 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use spline_link::Loan;
 
 impl File {
-    /// Makes the descriptors for one borrower. A borrower that writes shares the open file that holds the lock, so that the file stays
-    /// locked as long as either side has it. Syncs use an open file of their own, because the kernel reports lost data once to each open
-    /// file. Blocks.
+    /// Makes the descriptors for one borrower. A borrower that writes shares the open file that
+    /// holds the lock, so that the file stays locked as long as either side has it. Syncs use an
+    /// open file of their own, because the kernel reports lost data once to each open file. Blocks.
     pub(super) fn lend(&self, writes: bool) -> Result<Loan, OpenError> {
         if self.disk.is_damaged() {
             return Err(OpenError::Internal(spline_file::DiskError::Damaged.to_string()));
@@ -33,13 +33,20 @@ impl File {
                 true => rustix::io::fcntl_dupfd_cloexec(file, 0)?,
                 false => reopen(file, access)?,
             };
-            let direct =
-                self.disk.direct.as_ref().map(|_| reopen(file, access | OFlags::DIRECT)).transpose()?;
+            let direct = self
+                .disk
+                .direct
+                .as_ref()
+                .map(|_| reopen(file, access | OFlags::DIRECT))
+                .transpose()?;
             let (watch, alive) = pipe_with(PipeFlags::CLOEXEC)?;
             Ok(Loan { watch, alive, buffered, syncs: reopen(file, OFlags::RDONLY)?, direct })
         };
         lent().map_err(|error| {
-            OpenError::Unavailable(format!("can not lend a file: path={} error={error}", self.path.display()))
+            OpenError::Unavailable(format!(
+                "can not lend a file: path={} error={error}",
+                self.path.display()
+            ))
         })
     }
 }

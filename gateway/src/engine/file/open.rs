@@ -1,4 +1,5 @@
-//! Opens files and block devices as volumes, only below the configured roots, and only once for writing.
+//! Opens files and block devices as volumes, only below the configured roots, and only once for
+//! writing.
 //!
 //! Called by `Engines`, on a thread that may block.
 
@@ -9,8 +10,8 @@ use crate::config::FileIo;
 use crate::engine::buffer::BufferPool;
 use crate::engine::{EngineTraits, OpenError, Standing, Turn, Wanted, replaced};
 use rustix::fs::{
-    FileType, FlockOperation, Mode, OFlags, ResolveFlags, SeekFrom, Stat, fcntl_getfl, fcntl_setfl, flock,
-    fstat, ioctl_blksszget, major, minor, open, openat2, seek,
+    FileType, FlockOperation, Mode, OFlags, ResolveFlags, SeekFrom, Stat, fcntl_getfl, fcntl_setfl,
+    flock, fstat, ioctl_blksszget, major, minor, open, openat2, seek,
 };
 use rustix::io::Errno;
 use spline_file::Disk;
@@ -26,8 +27,9 @@ use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 use tracing::info;
 
-/// Longest wait for a locked file. The files of a killed gateway stay locked a little longer than its process exists, until the kernel
-/// has ended its last operations. Far below the time that nebd waits for a welcome.
+/// Longest wait for a locked file. The files of a killed gateway stay locked a little longer than
+/// its process exists, until the kernel has ended its last operations. Far below the time that nebd
+/// waits for a welcome.
 const LOCK_LIMIT: Duration = Duration::from_secs(5);
 /// Time between two attempts to lock a file. In a migration a guest waits that long.
 const LOCK_RETRY: Duration = Duration::from_millis(3);
@@ -55,7 +57,15 @@ pub(super) struct Opened {
 
 impl Files {
     pub(crate) fn new(roots: Vec<PathBuf>, io: FileIo, buffers: BufferPool) -> Self {
-        Self { roots, io, lends: true, shared: None, limits: Vec::new(), buffers, lock_limit: LOCK_LIMIT }
+        Self {
+            roots,
+            io,
+            lends: true,
+            shared: None,
+            limits: Vec::new(),
+            buffers,
+            lock_limit: LOCK_LIMIT,
+        }
     }
 
     /// Sets whether files are lent.
@@ -91,11 +101,12 @@ impl Files {
         Self { lock_limit, ..self }
     }
 
-    /// Opens a file for writing. If that is impossible and nobody wants to write, opens it for reading only. Blocks.
+    /// Opens a file for writing. If that is impossible and nobody wants to write, opens it for
+    /// reading only. Blocks.
     ///
     /// # Errors
-    /// `NotFound` if the file does not exist or is not below a root, `Held` if somebody else uses it, `Replaced` if it is not the known
-    /// one, `Internal` otherwise.
+    /// `NotFound` if the file does not exist or is not below a root, `Held` if somebody else uses
+    /// it, `Replaced` if it is not the known one, `Internal` otherwise.
     pub(crate) fn open(&self, path: &Path, wanted: &Wanted) -> Result<FileEngine, OpenError> {
         let place = self.place(path)?;
         if let Some(kept) = wanted.kept.as_ref().and_then(|kept| self.recognise(path, kept)) {
@@ -120,8 +131,8 @@ impl Files {
                 Ok(self.serve(path, self.lock_and_look(path, buffered, writable, wanted.known)?))
             }
             (None, Turn::Wait | Turn::Take) => Err(OpenError::NotFound(format!(
-                "only a shared file can be migrated: path={}; if both hosts see it, name its directory in [[shared_files]] in the \
-                 config of both gateways and reload them",
+                "only a shared file can be migrated: path={}; if both hosts see it, name its \
+                 directory in [[shared_files]] in the config of both gateways and reload them",
                 path.display()
             ))),
         }
@@ -166,25 +177,31 @@ impl Files {
 
     /// See [`Wanted::gives_way`].
     pub(super) fn give_way(path: &Path, file: &OwnedFd, wanted: &Wanted) -> Result<(), OpenError> {
-        let is_locked = || flock(file, FlockOperation::NonBlockingLockShared) == Err(Errno::WOULDBLOCK);
+        let is_locked =
+            || flock(file, FlockOperation::NonBlockingLockShared) == Err(Errno::WOULDBLOCK);
         if wanted.gives_way && is_locked() {
-            let why =
-                format!("file is locked by a process that has not reconnected yet: path={}", path.display());
+            let why = format!(
+                "file is locked by a process that has not reconnected yet: path={}",
+                path.display()
+            );
             return Err(OpenError::Unavailable(why));
         }
         Ok(())
     }
 
-    /// Returns the open file that a nebd has kept, if its path still leads to the same file. nebd is not trusted here.
+    /// Returns the open file that a nebd has kept, if its path still leads to the same file. nebd
+    /// is not trusted here.
     fn recognise(&self, path: &Path, kept: &OwnedFd) -> Option<OwnedFd> {
         let named = fstat(self.resolve(path, OFlags::PATH).ok()?).ok()?;
         let file = fstat(kept).ok()?;
-        let is_it = (file.st_dev, file.st_ino, file.st_rdev) == (named.st_dev, named.st_ino, named.st_rdev);
+        let is_it =
+            (file.st_dev, file.st_ino, file.st_rdev) == (named.st_dev, named.st_ino, named.st_rdev);
         let writes = fcntl_getfl(kept).ok()? & OFlags::ACCMODE == OFlags::RDWR;
         (is_it && writes).then(|| kept.try_clone().ok()).flatten()
     }
 
-    /// Locks an open file, unless the same open file is locked already, and finds out its properties.
+    /// Locks an open file, unless the same open file is locked already, and finds out its
+    /// properties.
     pub(super) fn lock_and_look(
         &self,
         path: &Path,
@@ -199,11 +216,10 @@ impl Files {
             FlockOperation::NonBlockingLockShared
         };
         retried(self.lock_limit, || flock(&buffered, lock)).map_err(|error| match error {
-            Errno::WOULDBLOCK => {
-                OpenError::Held(format!(
-                    "file is in use by another process, or is exported here by another path: path={shown}; see lslocks"
-                ))
-            }
+            Errno::WOULDBLOCK => OpenError::Held(format!(
+                "file is in use by another process, or is exported here by another path: \
+                 path={shown}; see lslocks"
+            )),
             error => unusable(path, error),
         })?;
         self.look(path, buffered, writable, known)
@@ -223,14 +239,20 @@ impl Files {
         let device = match FileType::from_raw_mode(stat.st_mode) {
             FileType::RegularFile => false,
             FileType::BlockDevice => true,
-            _ => return Err(OpenError::NotFound(format!("not a file or block device: path={shown}"))),
+            _ => {
+                return Err(OpenError::NotFound(format!(
+                    "not a file or block device: path={shown}"
+                )));
+            }
         };
-        let identity = identity(&stat, device)
-            .ok_or_else(|| OpenError::Internal(format!("file has neither device nor inode: path={shown}")))?;
+        let identity = identity(&stat, device).ok_or_else(|| {
+            OpenError::Internal(format!("file has neither device nor inode: path={shown}"))
+        })?;
         if let Some(known) = known.filter(|known| *known != identity) {
             return Err(replaced(shown, identity, known));
         }
-        // O_NONBLOCK was only needed to open the file. With it, io_uring would not wait for a busy device.
+        // O_NONBLOCK was only needed to open the file. With it, io_uring would not wait for a busy
+        // device.
         fcntl_setfl(&buffered, OFlags::empty()).map_err(failed)?;
         let geometry = geometry(&buffered, device).map_err(failed)?;
         match geometry.size {
@@ -241,7 +263,8 @@ impl Files {
             1..=VOLUME_BYTES_MAX => {}
             bytes => {
                 return Err(OpenError::NotFound(format!(
-                    "file is too large for a volume: path={shown} bytes={bytes} limit={VOLUME_BYTES_MAX}"
+                    "file is too large for a volume: path={shown} bytes={bytes} \
+                     limit={VOLUME_BYTES_MAX}"
                 )));
             }
         }
@@ -249,9 +272,10 @@ impl Files {
             FileIo::Direct => direct(&buffered, writable, path),
             FileIo::Buffered => None,
         };
-        // If the file's permissions no longer allow this, the existing descriptor is used for syncs.
-        let syncs =
-            reopen(&buffered, OFlags::RDONLY).or_else(|_| buffered.try_clone().map_err(|_| Errno::MFILE));
+        // If the file's permissions no longer allow this, the existing descriptor is used for
+        // syncs.
+        let syncs = reopen(&buffered, OFlags::RDONLY)
+            .or_else(|_| buffered.try_clone().map_err(|_| Errno::MFILE));
         let disk = Disk::new(buffered, direct, syncs.map_err(failed)?).map_err(failed)?;
         let rotational = rotational(if device { stat.st_rdev } else { stat.st_dev });
         Ok(Opened { disk, is_device: device, read_only: !writable, rotational, geometry, identity })
@@ -265,16 +289,19 @@ impl Files {
         }
     }
 
-    /// Opens a path below the first root that contains it. Symbolic links that lead out of the root are not followed.
+    /// Opens a path below the first root that contains it. Symbolic links that lead out of the root
+    /// are not followed.
     fn resolve(&self, path: &Path, access: OFlags) -> Result<OwnedFd, Errno> {
-        // NONBLOCK, so that opening a fifo does not block the thread. It has no effect on files and devices.
+        // NONBLOCK, so that opening a fifo does not block the thread. It has no effect on files and
+        // devices.
         let mut flags = access | OFlags::CLOEXEC;
         if !access.contains(OFlags::PATH) {
             flags |= OFlags::NOCTTY | OFlags::NONBLOCK;
         }
         for root in &self.roots {
             let Ok(inside) = path.strip_prefix(root) else { continue };
-            let root = open(root, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+            let root =
+                open(root, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
             let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
             return openat2(&root, inside, flags, Mode::empty(), resolve);
         }
@@ -302,7 +329,8 @@ fn refused(path: &Path, error: Errno) -> OpenError {
     let shown = path.display();
     match error {
         Errno::XDEV => OpenError::NotFound(format!(
-            "file is not below a configured root: path={shown}; see file_roots in the gateway's config"
+            "file is not below a configured root: path={shown}; see file_roots in the gateway's \
+             config"
         )),
         Errno::NOENT | Errno::NOTDIR | Errno::ISDIR | Errno::LOOP | Errno::NXIO => {
             OpenError::NotFound(format!("no such file: path={shown} error={error}"))
@@ -310,22 +338,25 @@ fn refused(path: &Path, error: Errno) -> OpenError {
         Errno::ACCESS | Errno::PERM | Errno::ROFS => {
             OpenError::NotFound(format!("file can not be written: path={shown} error={error}"))
         }
-        Errno::BUSY | Errno::TXTBSY => OpenError::Held(format!("file is in use: path={shown} error={error}")),
+        Errno::BUSY | Errno::TXTBSY => {
+            OpenError::Held(format!("file is in use: path={shown} error={error}"))
+        }
         error => OpenError::Internal(format!("can not open a file: path={shown} error={error}")),
     }
 }
 
-/// Device and inode identify a regular file, the device number a block device. After a deletion both can be used again, but the system
-/// offers nothing better.
+/// Device and inode identify a regular file, the device number a block device. After a deletion
+/// both can be used again, but the system offers nothing better.
 fn identity(stat: &Stat, device: bool) -> Option<Identity> {
     if device { Identity::new(stat.st_rdev, 0) } else { Identity::new(stat.st_dev, stat.st_ino) }
 }
 
-/// Returns size and block size: 512 bytes, unless the device has larger blocks, because images are usually made on such disks.
+/// Returns size and block size: 512 bytes, unless the device has larger blocks, because images are
+/// usually made on such disks.
 ///
-/// A guest addresses whole blocks, but must see all of a file. So the last block may reach beyond the end of the file. The part beyond
-/// reads as zeros, and a write there makes the file longer by less than a block. On a device, the bytes after the last whole block can
-/// not be used.
+/// A guest addresses whole blocks, but must see all of a file. So the last block may reach beyond
+/// the end of the file. The part beyond reads as zeros, and a write there makes the file longer by
+/// less than a block. On a device, the bytes after the last whole block can not be used.
 pub(super) fn geometry(file: &OwnedFd, device: bool) -> Result<Geometry, Errno> {
     let block_size = match device && ioctl_blksszget(file)? == BlockSize::B4096.bytes() {
         true => BlockSize::B4096,
@@ -342,7 +373,11 @@ pub(super) fn direct(file: &OwnedFd, writable: bool, path: &Path) -> Option<Owne
     match reopen(file, access | OFlags::DIRECT) {
         Ok(fd) => Some(fd),
         Err(error) => {
-            info!(path = %path.display(), %error, "file system does not support direct io, the page cache is used");
+            info!(
+                path = %path.display(),
+                %error,
+                "file system does not support direct io, the page cache is used"
+            );
             None
         }
     }

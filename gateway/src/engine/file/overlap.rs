@@ -1,7 +1,8 @@
-//! Keeps requests to the same pages apart: overlapping writes run in the order of their arrival, and no read runs beside a write. There
-//! are two reasons. A disconnected client may leave writes running, and these must not overwrite what the next client writes to the same
-//! place (`no_late_duplicate`). And the page cache works with whole pages: a small buffered write that ran beside a direct write of the
-//! same page could restore the page's old bytes.
+//! Keeps requests to the same pages apart: overlapping writes run in the order of their arrival,
+//! and no read runs beside a write. There are two reasons. A disconnected client may leave writes
+//! running, and these must not overwrite what the next client writes to the same place
+//! (`no_late_duplicate`). And the page cache works with whole pages: a small buffered write that
+//! ran beside a direct write of the same page could restore the page's old bytes.
 //!
 //! Called by the file engine. Requests that do not overlap do not wait for each other.
 
@@ -130,7 +131,8 @@ impl Overlaps {
 
     fn tell(&self, granted: Granted) {
         for (ready, slot) in granted {
-            // If the receiver is gone, the hold is dropped here, which locks the table. So it must not be locked now.
+            // If the receiver is gone, the hold is dropped here, which locks the table. So it must
+            // not be locked now.
             drop(ready.send(Hold { overlaps: self.clone(), slot }));
         }
     }

@@ -1,7 +1,8 @@
-//! Files and block devices that several hosts see. Their gateways take turns by a record for each file, in a directory that all share.
+//! Files and block devices that several hosts see. Their gateways take turns by a record for each
+//! file, in a directory that all share.
 //!
-//! Used by `Files`. Storage of this kind can not refuse a host, and a device's locks are local to each host. So the source fences
-//! itself, and the destination waits for its word (`one_writer`):
+//! Used by `Files`. Storage of this kind can not refuse a host, and a device's locks are local to
+//! each host. So the source fences itself, and the destination waits for its word (`one_writer`):
 //!
 //! | | destination | source | state of the record |
 //! |---|---|---|---|
@@ -11,7 +12,8 @@
 //! | 4 | | proves that nobody on its host has the file, and syncs | yielded |
 //! | 5 | locks the file, and empties its page cache | | held, in the next epoch |
 //!
-//! A gateway that is killed at any step goes on from the record. `turns` has the rules, `record` the bytes, `store` the file.
+//! A gateway that is killed at any step goes on from the record. `turns` has the rules, `record`
+//! the bytes, `store` the file.
 
 mod holder;
 mod open;
@@ -67,7 +69,8 @@ pub(super) struct Place {
 }
 
 impl Shared {
-    /// Begins to look after the files that earlier processes of this gateway have not given back. Must be called in a runtime.
+    /// Begins to look after the files that earlier processes of this gateway have not given back.
+    /// Must be called in a runtime.
     pub(crate) fn start(config: &Config, id: &str) -> Self {
         let machine = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
         let me = Name::new(id, &format!("{}:{}", machine.trim(), config.link_socket.display()));
@@ -82,7 +85,8 @@ impl Shared {
         let records = section.records.clone();
         let list = move || -> std::io::Result<()> {
             for entry in std::fs::read_dir(&section.records)? {
-                let inside = entry?.file_name().to_string_lossy().replace("%2F", "/").replace("%25", "%");
+                let inside =
+                    entry?.file_name().to_string_lossy().replace("%2F", "/").replace("%25", "%");
                 if let Ok(Some(place)) = self.place(&section.path.join(inside)) {
                     Holding::inherit(place, grace);
                 }
@@ -90,23 +94,30 @@ impl Shared {
             Ok(())
         };
         while let Ok(Err(error)) = tokio::task::spawn_blocking(list.clone()).await {
-            tracing::warn!(records = %records.display(), %error, "can not list the records of shared files; create or mount the directory");
+            tracing::warn!(
+                records = %records.display(),
+                %error,
+                "can not list the records of shared files; create or mount the directory"
+            );
             tokio::time::sleep(LIST_RETRY).await;
         }
     }
 
-    /// `None` if the file belongs to this host alone. Only looks at the name, because the links to a device lead elsewhere on each host.
+    /// `None` if the file belongs to this host alone. Only looks at the name, because the links to
+    /// a device lead elsewhere on each host.
     pub(super) fn place(&self, path: &Path) -> Result<Option<Place>, OpenError> {
         let refused = |why| Err(OpenError::NotFound(format!("{why}: path={}", path.display())));
         if self.sections.iter().any(|section| path.starts_with(&section.records)) {
             return refused("the directory of records can not contain volumes");
         }
-        let found = self.sections.iter().find_map(|it| Some((it, path.strip_prefix(&it.path).ok()?)));
+        let found =
+            self.sections.iter().find_map(|it| Some((it, path.strip_prefix(&it.path).ok()?)));
         let Some((section, inside)) = found else { return Ok(None) };
         if inside.components().any(|part| part == Component::ParentDir) {
             return refused("a shared file must be named without \"..\"");
         }
-        let parts: Vec<_> = inside.iter().map(|part| part.to_string_lossy().replace('%', "%25")).collect();
+        let parts: Vec<_> =
+            inside.iter().map(|part| part.to_string_lossy().replace('%', "%25")).collect();
         let store = Store(section.records.join(parts.join("%2F")));
         Ok(Some(Place {
             path: path.to_owned(),
@@ -121,7 +132,8 @@ impl Place {
     /// The refusal of an export whose epoch is over.
     fn over(&self) -> OpenError {
         OpenError::Held(format!(
-            "another gateway has taken the file in the meantime, unanswered writes are not carried out: path={} record={}",
+            "another gateway has taken the file in the meantime, unanswered writes are not \
+             carried out: path={} record={}",
             self.path.display(),
             self.store.0.display()
         ))

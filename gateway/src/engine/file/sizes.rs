@@ -1,7 +1,9 @@
-//! Checks once a second whether files have grown. One task checks all files, so that an idle gateway wakes only once a second.
+//! Checks once a second whether files have grown. One task checks all files, so that an idle
+//! gateway wakes only once a second.
 //!
-//! Used by `Engines`. Must not know: how a file is read and written. `bounded`: only one check runs at a time. A file system that does
-//! not answer delays the news about other files, but nothing else.
+//! Used by `Engines`. Must not know: how a file is read and written. `bounded`: only one check runs
+//! at a time. A file system that does not answer delays the news about other files, but nothing
+//! else.
 
 use super::{File, FileEngine};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -45,7 +47,8 @@ async fn look_again_and_again(watched: Arc<Mutex<Watched>>) {
             }
             watched.files.clone()
         };
-        let look = move || files.iter().filter_map(Weak::upgrade).for_each(|file| file.look_at_size());
+        let look =
+            move || files.iter().filter_map(Weak::upgrade).for_each(|file| file.look_at_size());
         // If a check fails, the next one makes up for it.
         let _ = tokio::task::spawn_blocking(look).await;
     }
@@ -76,7 +79,8 @@ mod tests {
 
     #[test]
     fn a_file_that_is_replaced_is_told_of() {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         let _inside = runtime.enter();
         let dir = tempfile::tempdir().expect("temporary directory");
         let (_, engine) = open(dir.path(), "disk");

@@ -37,7 +37,8 @@ async fn read(engine: &FileEngine, offset: u64, length: u64) -> Vec<u8> {
 }
 
 async fn write(engine: &FileEngine, offset: u64, data: Vec<u8>) {
-    let written = engine.execute(request(BlockOp::Write, offset, data.len() as u64), data.into()).await;
+    let written =
+        engine.execute(request(BlockOp::Write, offset, data.len() as u64), data.into()).await;
     assert_eq!(written, Ok(EngineAnswer::Done));
 }
 
@@ -67,10 +68,14 @@ async fn what_is_written_is_read() {
         let payload = Bytes::from(vec![3; 4096]);
         assert_eq!(engine.execute(durable, payload).await, Ok(EngineAnswer::Done), "{way}");
         let data = read(&engine, 4096, 12288).await;
-        let expected = [vec![3; 4096], vec![1; 511], vec![2; 1026], vec![1; 8192 - 511 - 1026]].concat();
+        let expected =
+            [vec![3; 4096], vec![1; 511], vec![2; 1026], vec![1; 8192 - 511 - 1026]].concat();
         assert!(data == expected, "{way} reads something else");
         assert!(read(&engine, 8191, 3).await == [3, 1, 1], "{way}");
-        assert_eq!(engine.execute(request(BlockOp::Flush, 0, 0), Bytes::new()).await, Ok(EngineAnswer::Done));
+        assert_eq!(
+            engine.execute(request(BlockOp::Flush, 0, 0), Bytes::new()).await,
+            Ok(EngineAnswer::Done)
+        );
         engine.close().await;
         assert!(std::fs::read(&path).expect("reads")[4096..16384] == expected, "{way}");
         let late = engine.execute(request(BlockOp::Read, 0, 512), Bytes::new()).await;
@@ -93,7 +98,10 @@ async fn zeroed_and_discarded_ranges_read_as_zeros() {
                 assert_eq!(done, Ok(EngineAnswer::Done), "{way} {op:?}");
                 let mut expected = vec![9; 65536];
                 expected[offset as usize..(offset + length) as usize].fill(0);
-                assert!(read(&engine, 0, 65536).await == expected, "{way} {op:?} {offset} {length}");
+                assert!(
+                    read(&engine, 0, 65536).await == expected,
+                    "{way} {op:?} {offset} {length}"
+                );
             }
         }
     }
@@ -104,13 +112,22 @@ async fn status_tells_data_from_holes() {
     let dir = tempfile::tempdir().expect("temporary directory");
     for (way, _, engine) in engines(dir.path()) {
         write(&engine, 1 << 20, vec![1; 1 << 20]).await;
-        let status = |offset, length| engine.execute(request(BlockOp::Status, offset, length), Bytes::new());
+        let status =
+            |offset, length| engine.execute(request(BlockOp::Status, offset, length), Bytes::new());
         let (hole, data) = (Extent { length: 1 << 20, hole: true, zero: true }, 1 << 20);
         let data = Extent { length: data, hole: false, zero: false };
         let tail = Extent { length: 2 << 20, ..hole };
-        assert_eq!(status(0, SIZE).await, Ok(EngineAnswer::Extents(vec![hole, data, tail])), "{way}");
+        assert_eq!(
+            status(0, SIZE).await,
+            Ok(EngineAnswer::Extents(vec![hole, data, tail])),
+            "{way}"
+        );
         let inside = Extent { length: 4096, ..data };
-        assert_eq!(status((1 << 20) + 4096, 4096).await, Ok(EngineAnswer::Extents(vec![inside])), "{way}");
+        assert_eq!(
+            status((1 << 20) + 4096, 4096).await,
+            Ok(EngineAnswer::Extents(vec![inside])),
+            "{way}"
+        );
     }
 }
 
@@ -133,21 +150,31 @@ async fn all_of_a_file_is_served_whatever_its_length() {
 
             // Reading and discarding do not change the length of the file.
             let block = size - 512;
-            for op in [BlockOp::Discard, BlockOp::WriteZeroes { no_hole: true, fast: false }, BlockOp::Flush]
-            {
+            for op in [
+                BlockOp::Discard,
+                BlockOp::WriteZeroes { no_hole: true, fast: false },
+                BlockOp::Flush,
+            ] {
                 let range = if op == BlockOp::Flush { (0, 0) } else { (block, 512) };
                 let done = engine.execute(request(op, range.0, range.1), Bytes::new()).await;
                 assert_eq!(done, Ok(EngineAnswer::Done), "{way} {op:?}");
                 whole[block as usize..].fill(0);
-                assert!(op == BlockOp::Flush || read(&engine, 0, size).await == whole, "{way} {op:?}");
+                assert!(
+                    op == BlockOp::Flush || read(&engine, 0, size).await == whole,
+                    "{way} {op:?}"
+                );
             }
             assert_eq!(std::fs::metadata(&path).expect("is there").len(), bytes as u64, "{way}");
-            // A write to the last block extends the file to whole blocks. Together with its page, it may use direct IO.
+            // A write to the last block extends the file to whole blocks. Together with its page,
+            // it may use direct IO.
             for length in [512, size % 4096, 4096] {
                 let at = (size - length.clamp(512, size)) as usize;
                 whole[at..].fill(length as u8 | 7);
                 write(&engine, at as u64, whole[at..].to_vec()).await;
-                assert!(read(&engine, 0, size).await == whole, "{way} bytes={bytes} length={length}");
+                assert!(
+                    read(&engine, 0, size).await == whole,
+                    "{way} bytes={bytes} length={length}"
+                );
             }
             engine.close().await;
             assert!(std::fs::read(&path).expect("reads") == whole, "{way} bytes={bytes}");
@@ -167,7 +194,10 @@ async fn all_of_a_file_that_can_only_be_read_is_served() {
         let engine = files.serve(&path, opened);
         assert!(engine.traits().read_only);
         assert_eq!(read(&engine, 0, 1024).await, [[5; 700].as_slice(), &[0; 324]].concat());
-        assert_eq!(engine.execute(request(BlockOp::Flush, 0, 0), Bytes::new()).await, Ok(EngineAnswer::Done));
+        assert_eq!(
+            engine.execute(request(BlockOp::Flush, 0, 0), Bytes::new()).await,
+            Ok(EngineAnswer::Done)
+        );
         engine.close().await;
     }
 }
@@ -211,12 +241,17 @@ async fn a_file_is_opened_once_and_only_below_a_root() {
     ));
     engine.close().await;
     files.open(&path, &Wanted::default()).expect("opens again").close().await;
-    for bad in [&secret, &root.join("link"), &root.join("none"), &root.join("../outside/secret"), &root] {
+    for bad in
+        [&secret, &root.join("link"), &root.join("none"), &root.join("../outside/secret"), &root]
+    {
         let refused = files.open(bad, &Wanted::default()).err();
         assert!(matches!(refused, Some(OpenError::NotFound(_))), "{} {refused:?}", bad.display());
     }
     std::fs::write(root.join("empty"), "").expect("writes");
-    assert!(matches!(files.open(&root.join("empty"), &Wanted::default()), Err(OpenError::NotFound(_))));
+    assert!(matches!(
+        files.open(&root.join("empty"), &Wanted::default()),
+        Err(OpenError::NotFound(_))
+    ));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -241,7 +276,8 @@ async fn of_writes_to_one_place_the_last_to_come_wins() {
                 (2, 65_536, 256 << 10),
                 (1, 256 << 10, 1 << 20),
             ] {
-                let right = found[from..to].iter().all(|byte| *byte == round.wrapping_mul(7) ^ number);
+                let right =
+                    found[from..to].iter().all(|byte| *byte == round.wrapping_mul(7) ^ number);
                 assert!(right, "{way} {} round={round} number={number}", path.display());
             }
         }
@@ -262,7 +298,8 @@ async fn a_file_that_its_borrower_has_kept_is_served_again() {
     let refused = files.open(&path, &Wanted::default()).map(drop);
     assert!(matches!(refused, Err(OpenError::Held(_))), "{refused:?}");
     let wanted = Wanted { kept: Some(Arc::new(loan.buffered)), ..Wanted::default() };
-    let elsewhere = files.open(&other, &wanted).expect("what is shown is not the file of this name");
+    let elsewhere =
+        files.open(&other, &wanted).expect("what is shown is not the file of this name");
     assert_ne!(
         fstat(&elsewhere.file.disk.buffered).expect("a file").st_ino,
         fstat(wanted.kept.as_ref().expect("some")).expect("a file").st_ino
@@ -283,7 +320,10 @@ async fn who_reads_gets_descriptors_for_reading() {
         assert_eq!(rustix::io::pwrite(fd, &[1; 512], 0), Err(Errno::BADF));
     }
     engine.damage();
-    assert!(matches!(engine.lend(true).await, Err(OpenError::Internal(_))), "nobody writes it any more");
+    assert!(
+        matches!(engine.lend(true).await, Err(OpenError::Internal(_))),
+        "nobody writes it any more"
+    );
 }
 
 #[tokio::test]
@@ -307,8 +347,8 @@ async fn a_file_that_took_the_name_of_another_is_not_the_known_one() {
     files.open(&path, &Wanted::default()).expect("was not kept").close().await;
 }
 
-/// After concurrent writes to one file, each byte must have the value of its last writer. Neighbours in a page must not undo each other,
-/// whichever of them uses direct IO.
+/// After concurrent writes to one file, each byte must have the value of its last writer.
+/// Neighbours in a page must not undo each other, whichever of them uses direct IO.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_and_direct_writes_of_neighbours_do_not_undo_each_other() {
     let dir = tempfile::tempdir().expect("temporary directory");
@@ -318,7 +358,8 @@ async fn small_and_direct_writes_of_neighbours_do_not_undo_each_other() {
             let page = |at: u64| request(BlockOp::Write, at * 4096, 4096);
             let small = |at: u64| request(BlockOp::Write, at * 4096 + 3584, 1024);
             let pages = (0..8).filter(|at| at % 2 == 0).map(|at| (page(at), vec![round; 4096]));
-            let smalls = (0..8).filter(|at| at % 2 == 1).map(|at| (small(at - 1), vec![round | 128; 1024]));
+            let smalls =
+                (0..8).filter(|at| at % 2 == 1).map(|at| (small(at - 1), vec![round | 128; 1024]));
             let first: Vec<_> = pages.map(|(r, data)| engine.execute(r, data.into())).collect();
             futures_util::future::join_all(first).await;
             let mixed: Vec<_> = smalls
@@ -357,7 +398,12 @@ fn step() -> impl Strategy<Value = Step> {
         (0usize..256, 1usize..64).prop_map(|(block, blocks)| (block * 512, blocks * 512)),
         (0usize..131_072, 1usize..10_000),
     ];
-    (0u8..4, place, 1u8..255).prop_map(|(op, (offset, length), fill)| Step { op, offset, length, fill })
+    (0u8..4, place, 1u8..255).prop_map(|(op, (offset, length), fill)| Step {
+        op,
+        offset,
+        length,
+        fill,
+    })
 }
 
 proptest! {

@@ -1,4 +1,5 @@
-//! Calls of librbd that may hang, on threads of their own. The runtime would wait for its own threads when the process ends.
+//! Calls of librbd that may hang, on threads of their own. The runtime would wait for its own
+//! threads when the process ends.
 
 use crate::engine::OpenError;
 use std::mem::ManuallyDrop;
@@ -20,7 +21,9 @@ pub(super) async fn apart<T: Send + 'static>(
         }
     };
     let started = std::thread::Builder::new().name("rbd".into()).spawn(run);
-    started.map_err(|error| OpenError::Unavailable(format!("can not start a thread: error={error}")))?;
+    started.map_err(|error| {
+        OpenError::Unavailable(format!("can not start a thread: error={error}"))
+    })?;
     hear.await.map_err(|_| OpenError::Internal("a call of librbd panicked".to_owned()))
 }
 
@@ -44,7 +47,8 @@ impl<T: Send + 'static> Deref for DroppedApart<T> {
 impl<T: Send + 'static> Drop for DroppedApart<T> {
     fn drop(&mut self) {
         let value = ManuallyDrop::new(self.0.take());
-        // If there can be no thread, the value stays: this may be a thread of librbd, which must not wait for itself.
+        // If there can be no thread, the value stays: this may be a thread of librbd, which must
+        // not wait for itself.
         let _ = std::thread::Builder::new()
             .name("rbd".into())
             .spawn(move || drop(ManuallyDrop::into_inner(value)));

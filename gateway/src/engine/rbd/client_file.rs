@@ -1,10 +1,13 @@
-//! The Ceph clients that gateways of this host have used, in a file beside the link socket. The successor of a killed gateway finds its
-//! clients there, and takes their locks at once instead of waiting until Ceph believes that they are dead.
+//! The Ceph clients that gateways of this host have used, in a file beside the link socket. The
+//! successor of a killed gateway finds its clients there, and takes their locks at once instead of
+//! waiting until Ceph believes that they are dead.
 //!
-//! The first line is the gateway's place, a random text that tells it from another host's gateway with the same id. Each other line is
-//! `client` or `gone` and a client's address, or `taken` or `released`, an image and an epoch: what that session did last with the image's
-//! lock. Only the last line about a client or a session counts. The file is gone after a boot, like the nebds that wait for this gateway.
-//! Another process of this gateway may write it too, so it is locked for each change.
+//! The first line is the gateway's place, a random text that tells it from another host's gateway
+//! with the same id. Each other line is `client` or `gone` and a client's address, or `taken` or
+//! `released`, an image and an epoch: what that session did last with the image's lock. Only the
+//! last line about a client or a session counts. The file is gone after a boot, like the nebds that
+//! wait for this gateway. Another process of this gateway may write it too, so it is locked for
+//! each change.
 
 use rustix::fs::{FlockOperation, flock};
 use spline_link::Identity;
@@ -21,7 +24,8 @@ const BYTES_MAX: u64 = 256 << 10;
 /// Lines that are kept then, more than the clients and images of a host.
 const KEPT: usize = 8192;
 
-const UNSTORED: &str = "can not store who has which image of Ceph: if this gateway is killed, guests with such images may lose them";
+const UNSTORED: &str = "can not store who has which image of Ceph: if this gateway is killed, \
+                        guests with such images may lose them";
 
 /// Whose client it is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -86,7 +90,8 @@ impl Known {
         if self.text().lines().any(|line| line == wanted) { Whose::Before } else { Whose::Foreign }
     }
 
-    /// Notes that a session has taken an image's lock, or is about to give it back. If the lock is gone without that, somebody took it.
+    /// Notes that a session has taken an image's lock, or is about to give it back. If the lock is
+    /// gone without that, somebody took it.
     pub(super) fn note(&self, image: Identity, epoch: Epoch, has_lock: bool) {
         let [taken, released] = about(image, epoch);
         self.append(if has_lock { &taken } else { &released });
@@ -151,13 +156,16 @@ fn change(path: &Path, line: &str) -> io::Result<()> {
     file.set_len(short.len() as u64)
 }
 
-/// The first line, and the last one about each client and each image, without clients that are gone.
+/// The first line, and the last one about each client and each image, without clients that are
+/// gone.
 fn shortened(text: &str) -> String {
     let mut seen = HashSet::new();
     let mut lines = text.lines();
     let place = lines.next().unwrap_or_default();
-    let counts = |line: &&str| line.split(' ').nth(1).is_some_and(|about| seen.insert(about.to_owned()));
-    let mut kept: Vec<&str> = lines.rev().filter(counts).filter(|line| !line.starts_with("gone ")).collect();
+    let counts =
+        |line: &&str| line.split(' ').nth(1).is_some_and(|about| seen.insert(about.to_owned()));
+    let mut kept: Vec<&str> =
+        lines.rev().filter(counts).filter(|line| !line.starts_with("gone ")).collect();
     kept.truncate(KEPT);
     [place].into_iter().chain(kept.into_iter().rev()).map(|line| format!("{line}\n")).collect()
 }
@@ -195,7 +203,11 @@ mod tests {
         });
         assert!(std::fs::metadata(&path).expect("is there").len() <= BYTES_MAX + 100);
         let later = Known::at(path);
-        assert_eq!((later.place(), later.whose("192.0.2.7:0/2")), (first.place(), Whose::Before), "not gone");
+        assert_eq!(
+            (later.place(), later.whose("192.0.2.7:0/2")),
+            (first.place(), Whose::Before),
+            "not gone"
+        );
         assert!(!later.is_released(image, epoch));
     }
 }

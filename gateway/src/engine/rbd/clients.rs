@@ -1,5 +1,6 @@
-//! Connections to one Ceph cluster, which its images share. Each connection takes more than a dozen threads, so there are few. But if
-//! somebody takes the lock of one image by force, Ceph shuts out the whole connection. So images are spread over several.
+//! Connections to one Ceph cluster, which its images share. Each connection takes more than a dozen
+//! threads, so there are few. But if somebody takes the lock of one image by force, Ceph shuts out
+//! the whole connection. So images are spread over several.
 //!
 //! Everything here that is not async blocks.
 
@@ -60,14 +61,20 @@ pub(super) struct Opened {
     pub(super) connection: Arc<Connection>,
     /// Requests that librbd carries out, also those whose callers have gone.
     pub(super) running: TaskTracker,
-    /// Cancelled when Ceph is known to refuse the connection. librbd may never end the requests that run then.
+    /// Cancelled when Ceph is known to refuse the connection. librbd may never end the requests
+    /// that run then.
     pub(super) shut_out: CancellationToken,
     share: Share,
     counted: Counted,
 }
 
 impl Opened {
-    fn new(image: Image, connection: Arc<Connection>, share: Share, open: &watch::Sender<usize>) -> Self {
+    fn new(
+        image: Image,
+        connection: Arc<Connection>,
+        share: Share,
+        open: &watch::Sender<usize>,
+    ) -> Self {
         let (running, shut_out) = (TaskTracker::new(), CancellationToken::new());
         Self { image, connection, running, shut_out, share, counted: Counted::new(open) }
     }
@@ -78,13 +85,19 @@ impl Opened {
         self.shut_out.run_until_cancelled(self.running.wait()).await;
     }
 
-    /// Opens the image once more through the same connection, for reading. `NOENT` if its name has gone to another image.
+    /// Opens the image once more through the same connection, for reading. `NOENT` if its name has
+    /// gone to another image.
     pub(super) fn again(&self, at: &ImageName) -> Result<Self, RbdError> {
         let image = Image::open(Arc::clone(&self.connection.client), at, true)?;
         if image.id()? != self.image.id()? {
             return Err(RbdError::Call { call: "rbd_open_read_only", errno: Errno::NOENT });
         }
-        Ok(Self::new(image, Arc::clone(&self.connection), Share::new(&self.share.0), &self.counted.0))
+        Ok(Self::new(
+            image,
+            Arc::clone(&self.connection),
+            Share::new(&self.share.0),
+            &self.counted.0,
+        ))
     }
 }
 
@@ -155,7 +168,8 @@ impl Clients {
     ) -> Self {
         let own = OPTIONS.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         let mut options: Vec<_> = own.collect();
-        // More threads than processors can run only cost switches. Ceph's defaults are the upper limits.
+        // More threads than processors can run only cost switches. Ceph's defaults are the upper
+        // limits.
         let share = std::thread::available_parallelism().map_or(1, usize::from) / 4;
         for (name, most) in [("ms_async_op_threads", 3), ("librados_thread_count", 2)] {
             options.push((name.to_owned(), share.clamp(1, most).to_string()));
@@ -164,7 +178,8 @@ impl Clients {
             options.push(("keyring".to_owned(), config.keyring.to_string_lossy().into_owned()));
         }
         options.extend(config.options.clone());
-        let config_file = Some(config.config_file.clone()).filter(|path| !path.as_os_str().is_empty());
+        let config_file =
+            Some(config.config_file.clone()).filter(|path| !path.as_os_str().is_empty());
         let settings = Settings { config_file, user: config.user.clone(), options };
         Self {
             settings,
@@ -175,8 +190,8 @@ impl Clients {
         }
     }
 
-    /// Opens an image through the connection that has the fewest. With `read_only`, no right to write is needed, but a new size is not
-    /// noticed.
+    /// Opens an image through the connection that has the fewest. With `read_only`, no right to
+    /// write is needed, but a new size is not noticed.
     pub(super) fn open(&self, at: &ImageName, read_only: bool) -> Result<Opened, RbdError> {
         match self.try_open(at, read_only) {
             // Shut out since the last image was opened.
@@ -229,19 +244,22 @@ impl Clients {
         Ok(connection)
     }
 
-    /// Stores the client's address, before it takes a lock. It is the one under which the client watches an image.
+    /// Stores the client's address, before it takes a lock. It is the one under which the client
+    /// watches an image.
     fn learn_address(&self, connection: &Connection, image: &Image) -> Result<(), RbdError> {
         let client = connection.client.id();
         let ours = image.watchers()?.into_iter().find(|watcher| watcher.client == client);
         let address = ours.map(|watcher| watcher.address);
-        let address = address.ok_or(RbdError::Call { call: "rbd_watchers_list", errno: Errno::NOTCONN })?;
+        let address =
+            address.ok_or(RbdError::Call { call: "rbd_watchers_list", errno: Errno::NOTCONN })?;
         self.known.add(&address);
         // Another image may have been faster.
         let _ = connection.address.set(address);
         Ok(())
     }
 
-    /// Blocks while a slot connects. No image is opened any more through a connection that Ceph has shut out.
+    /// Blocks while a slot connects. No image is opened any more through a connection that Ceph has
+    /// shut out.
     pub(super) fn retire(&self, connection: &Arc<Connection>) {
         for slot in &self.slots {
             let mut now = slot.connection();
@@ -261,15 +279,18 @@ pub(super) fn refused(volume: &str, error: &RbdError) -> OpenError {
     };
     match (*call, *errno) {
         ("rados_conf_read_file", _) => OpenError::NotFound(text(
-            "Ceph's configuration can not be read, set config_file in [[ceph]] of the gateway's config",
+            "Ceph's configuration can not be read, set config_file in [[ceph]] of the gateway's \
+             config",
         )),
         ("rados_connect", Errno::NOENT) => OpenError::NotFound(text(
-            "Ceph has no monitors in its configuration, or the user's key is missing, see user and keyring in [[ceph]]",
+            "Ceph has no monitors in its configuration, or the user's key is missing, see user \
+             and keyring in [[ceph]]",
         )),
         ("rados_ioctx_create", Errno::NOENT) => OpenError::NotFound(text("Ceph has no such pool")),
         (_, Errno::NOENT) => OpenError::NotFound(text("Ceph has no such image or snapshot")),
         (_, Errno::ACCESS | Errno::PERM) => OpenError::NotFound(text(
-            "Ceph's user has not the rights that it needs, which are mon 'profile rbd' and osd 'profile rbd pool=POOL'",
+            "Ceph's user has not the rights that it needs, which are mon 'profile rbd' and osd \
+             'profile rbd pool=POOL'",
         )),
         (_, Errno::ROFS) => OpenError::Held(text("another Ceph client has the image")),
         (_, Errno::TIMEDOUT | Errno::SHUTDOWN | Errno::NOTCONN | Errno::AGAIN) => {

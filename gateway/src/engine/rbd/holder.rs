@@ -1,8 +1,10 @@
 //! Takes an image for this gateway, and gives it back (`one_writer`).
 //!
-//! Ceph's exclusive lock keeps other clients from writing. It must be taken explicitly: a lock that the library takes by itself goes to
-//! whoever asks next. Taking a dead client's lock makes Ceph refuse everything that is left of that client, so that nothing of it arrives
-//! late (`no_late_duplicate`). The image's [record](super::record) tells whether somebody else had the image meanwhile.
+//! Ceph's exclusive lock keeps other clients from writing. It must be taken explicitly: a lock that
+//! the library takes by itself goes to whoever asks next. Taking a dead client's lock makes Ceph
+//! refuse everything that is left of that client, so that nothing of it arrives late
+//! (`no_late_duplicate`). The image's [record](super::record) tells whether somebody else had the
+//! image meanwhile.
 //!
 //! Everything here blocks.
 
@@ -55,7 +57,8 @@ impl Found {
     fn plan(self, place: &str, force: bool) -> Result<Plan, InUse> {
         let ours = self.last.as_ref().filter(|last| last.place == place);
         let (from, goes_on) = match self.owner {
-            // If an earlier process of this gateway did not close the image, it must still have the lock. Otherwise somebody took it.
+            // If an earlier process of this gateway did not close the image, it must still have the
+            // lock. Otherwise somebody took it.
             None => (None, ours.is_some() && self.is_closed),
             Some((owner, Whose::Before | Whose::Ours)) => (Some(owner), ours.is_some()),
             Some((owner, Whose::Foreign)) if force => (Some(owner), false),
@@ -71,7 +74,8 @@ impl Found {
 }
 
 impl Holder {
-    /// Takes an image. Images in `without_lock` have no lock, so only gateways of Spline respect one another.
+    /// Takes an image. Images in `without_lock` have no lock, so only gateways of Spline respect
+    /// one another.
     ///
     /// # Errors
     /// `Held` if another client has it, or had it since the session that nebd resumes.
@@ -90,18 +94,24 @@ impl Holder {
             false => {
                 let owner = opened.image.owner().map_err(failed)?;
                 let watchers = opened.image.watchers().map_err(failed)?;
-                let is_watched =
-                    owner.as_ref().is_some_and(|owner| watchers.iter().any(|one| one.address == owner.0));
-                let is_closed = last.as_ref().is_some_and(|last| self.known.is_released(image, last.epoch));
+                let is_watched = owner
+                    .as_ref()
+                    .is_some_and(|owner| watchers.iter().any(|one| one.address == owner.0));
+                let is_closed =
+                    last.as_ref().is_some_and(|last| self.known.is_released(image, last.epoch));
                 let owner = owner.map(|owner| (owner.clone(), self.known.whose(&owner.0)));
                 let found = Found { owner, is_watched, last: last.clone(), is_closed };
-                found.plan(self.known.place(), wanted.force).map_err(|InUse(owner)| in_use(volume, &owner))?
+                found
+                    .plan(self.known.place(), wanted.force)
+                    .map_err(|InUse(owner)| in_use(volume, &owner))?
             }
         };
-        if let Some(resumed) = wanted.resumes.filter(|resumed| *resumed < plan.since && !wanted.read_only) {
+        if let Some(resumed) =
+            wanted.resumes.filter(|resumed| *resumed < plan.since && !wanted.read_only)
+        {
             return Err(OpenError::Held(format!(
-                "another client has had the image in the meantime, unanswered writes are not carried out: volume={volume} \
-                 resumed_epoch={resumed} run_since={}",
+                "another client has had the image in the meantime, unanswered writes are not \
+                 carried out: volume={volume} resumed_epoch={resumed} run_since={}",
                 plan.since
             )));
         }
@@ -113,7 +123,8 @@ impl Holder {
             if let Some(owner) = &plan.from {
                 info!(%volume, client = owner.0, "takes the image's lock away from a client");
                 if plan.since < plan.epoch {
-                    // Should this process die before it has the lock, the next one finds none, and nobody else has had it.
+                    // Should this process die before it has the lock, the next one finds none, and
+                    // nobody else has had it.
                     self.known.note(image, plan.last, false);
                 }
                 break_lock(opened, owner).map_err(failed)?;
@@ -146,8 +157,13 @@ impl Holder {
     }
 
     /// The image's last session.
-    pub(super) fn last(&self, opened: &Opened, volume: &VolumeName) -> Result<Option<Record>, OpenError> {
-        let text = opened.image.metadata(record::KEY).map_err(|error| refused(volume.as_str(), &error))?;
+    pub(super) fn last(
+        &self,
+        opened: &Opened,
+        volume: &VolumeName,
+    ) -> Result<Option<Record>, OpenError> {
+        let text =
+            opened.image.metadata(record::KEY).map_err(|error| refused(volume.as_str(), &error))?;
         let last = text.map(|text| text.parse::<Record>()).transpose();
         last.map_err(|error| OpenError::NotFound(format!("volume={volume}: {error}")))
     }
@@ -169,11 +185,13 @@ impl Holder {
     fn fence(&self, opened: &Opened, last: &Record, plan: &Plan) -> Result<(), RbdError> {
         let fence = || opened.connection.client().fence(&last.client);
         if self.whose(last) == Whose::Before {
-            // The client is dead. Storing a record first would wait five seconds for it, because librbd notifies all watchers.
+            // The client is dead. Storing a record first would wait five seconds for it, because
+            // librbd notifies all watchers.
             return fence();
         }
-        // The fenced gateway reconnects at once and reads the record, so the new session is stored before the fence. The record keeps the
-        // old client's address: if this process dies in between, the next one can still fence that client.
+        // The fenced gateway reconnects at once and reads the record, so the new session is stored
+        // before the fence. The record keeps the old client's address: if this process dies in
+        // between, the next one can still fence that client.
         self.store(opened, &self.record(plan.epoch, plan.since, State::Open, &last.client))?;
         fence().or_else(|error| self.store(opened, last).and(Err(error)))
     }
@@ -184,7 +202,8 @@ impl Holder {
     }
 
     fn whose(&self, last: &Record) -> Whose {
-        let is_ours = last.place == self.known.place() && self.known.whose(&last.client) != Whose::Foreign;
+        let is_ours =
+            last.place == self.known.place() && self.known.whose(&last.client) != Whose::Foreign;
         if is_ours { Whose::Before } else { Whose::Foreign }
     }
 
@@ -193,7 +212,13 @@ impl Holder {
     }
 
     /// Gives an image back. Every request has ended.
-    pub(super) fn give_back(&self, opened: &Opened, volume: &VolumeName, image: Identity, record: &Record) {
+    pub(super) fn give_back(
+        &self,
+        opened: &Opened,
+        volume: &VolumeName,
+        image: Identity,
+        record: &Record,
+    ) {
         // First, because a crash after it leaves the lock to a client that the next process knows.
         self.known.note(image, record.epoch, false);
         let given_back = match record.state {
@@ -209,14 +234,20 @@ impl Holder {
         }
     }
 
-    /// Goes on with a session through another client, to which the one before has given the image back, or which was shut out. Returns
-    /// false if somebody else has had the image meanwhile.
-    pub(super) fn go_on(&self, opened: &Opened, image: Identity, record: &Record) -> Result<bool, RbdError> {
+    /// Goes on with a session through another client, to which the one before has given the image
+    /// back, or which was shut out. Returns false if somebody else has had the image meanwhile.
+    pub(super) fn go_on(
+        &self,
+        opened: &Opened,
+        image: Identity,
+        record: &Record,
+    ) -> Result<bool, RbdError> {
         if record.state != State::Locked {
             if !is_last(opened, record)? {
                 return Ok(false);
             }
-            // Without a lock, others go by the record, and the next process fences this client by it.
+            // Without a lock, others go by the record, and the next process fences this client by
+            // it.
             let client = opened.connection.address().to_owned();
             return self.store(opened, &Record { client, ..record.clone() }).map(|()| true);
         }
@@ -238,7 +269,8 @@ impl Holder {
         }
         opened.image.lock()?;
         self.known.note(image, record.epoch, true);
-        // Somebody may have had the lock for a moment. After an error the image is closed, which gives the lock back.
+        // Somebody may have had the lock for a moment. After an error the image is closed, which
+        // gives the lock back.
         is_last(opened, record).inspect_err(|_| self.known.note(image, record.epoch, false))
     }
 }
@@ -259,8 +291,9 @@ pub(super) fn break_lock(opened: &Opened, owner: &Owner) -> Result<(), RbdError>
 
 fn in_use(volume: &VolumeName, owner: &Owner) -> OpenError {
     OpenError::Held(format!(
-        "another Ceph client has the image: volume={volume} client={}; stop the virtual machine or program there; if it has just died, try \
-         again in half a minute; --force takes the image away from it",
+        "another Ceph client has the image: volume={volume} client={}; stop the virtual machine \
+         or program there; if it has just died, try again in half a minute; --force takes the \
+         image away from it",
         owner.0
     ))
 }
@@ -299,7 +332,11 @@ mod tests {
         assert_eq!(plan(free(record(OURS), true), false), Some((false, 8, 5)), "closed by us");
         assert_eq!(plan(free(record(OURS), false), false), Some((false, 8, 8)), "taken from us");
         assert_eq!(plan(free(record("b"), true), false), Some((false, 8, 8)), "closed elsewhere");
-        assert_eq!(plan(locked(Whose::Before, true, record(OURS)), false), Some((true, 8, 5)), "killed");
+        assert_eq!(
+            plan(locked(Whose::Before, true, record(OURS)), false),
+            Some((true, 8, 5)),
+            "killed"
+        );
         let taking = locked(Whose::Before, true, record("b"));
         assert_eq!(plan(taking, false), Some((true, 8, 8)), "killed while taking it");
     }

@@ -1,4 +1,5 @@
-//! Names of RBD images as volumes: `rbd:pool/image`, and in full `rbd:CLUSTER:pool/namespace/image@snapshot`.
+//! Names of RBD images as volumes: `rbd:pool/image`, and in full
+//! `rbd:CLUSTER:pool/namespace/image@snapshot`.
 
 use spline_rbd::ImageName;
 
@@ -12,7 +13,8 @@ const DEFAULT_POOL: &str = "rbd";
 pub(super) fn parse(text: &str) -> Result<(String, ImageName), String> {
     let wrong = || {
         format!(
-            "not the name of an RBD image: value={text:?}; write rbd:pool/image, rbd:pool/namespace/image or rbd:pool/image@snapshot"
+            "not the name of an RBD image: value={text:?}; write rbd:pool/image, \
+             rbd:pool/namespace/image or rbd:pool/image@snapshot"
         )
     };
     let (cluster, place) = match text.split_once(':') {
@@ -31,7 +33,9 @@ pub(super) fn parse(text: &str) -> Result<(String, ImageName), String> {
         [pool, namespace, image] => (*pool, *namespace, *image),
         _ => return Err(wrong()),
     };
-    if pool.is_empty() || image.is_empty() || snapshot.as_ref().is_some_and(|name| name.contains(['@', '/']))
+    if pool.is_empty()
+        || image.is_empty()
+        || snapshot.as_ref().is_some_and(|name| name.contains(['@', '/']))
     {
         return Err(wrong());
     }

@@ -1,7 +1,8 @@
-//! What a gateway stores with an image, as metadata `spline_session`, so that the next one knows who wrote it last.
+//! What a gateway stores with an image, as metadata `spline_session`, so that the next one knows
+//! who wrote it last.
 //!
-//! Format, version 1: `1 epoch=7 since=5 state=locked client=192.0.2.7:0/1279049749 place=0123456789abcdef gateway=ID`. The id is last,
-//! because it may contain anything.
+//! Format, version 1: `1 epoch=7 since=5 state=locked client=192.0.2.7:0/1279049749
+//! place=0123456789abcdef gateway=ID`. The id is last, because it may contain anything.
 
 use spline_types::Epoch;
 use std::fmt;
@@ -41,23 +42,27 @@ pub(super) enum State {
 }
 
 impl State {
-    const ALL: [(Self, &str); 3] = [(Self::Locked, "locked"), (Self::Open, "open"), (Self::Closed, "closed")];
+    const ALL: [(Self, &str); 3] =
+        [(Self::Locked, "locked"), (Self::Open, "open"), (Self::Closed, "closed")];
 }
 
 /// The text is not a record of a known version.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "metadata of the image is not understood: {KEY}={0:?}; if a newer build of Spline wrote it, use that build; otherwise remove it with rbd image-meta remove"
+    "metadata of the image is not understood: {KEY}={0:?}; if a newer build of Spline wrote it, \
+     use that build; otherwise remove it with rbd image-meta remove"
 )]
 pub(super) struct Unknown(String);
 
 impl fmt::Display for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { epoch, since, state, client, place, gateway } = self;
-        let state = State::ALL.iter().find(|(known, _)| known == state).map_or("", |(_, name)| *name);
+        let state =
+            State::ALL.iter().find(|(known, _)| known == state).map_or("", |(_, name)| *name);
         write!(
             f,
-            "{VERSION} epoch={epoch} since={since} state={state} client={client} place={place} gateway={gateway}"
+            "{VERSION} epoch={epoch} since={since} state={state} client={client} place={place} \
+             gateway={gateway}"
         )
     }
 }
@@ -97,7 +102,8 @@ mod tests {
 
     #[test]
     fn golden_record() {
-        let text = "1 epoch=7 since=5 state=locked client=192.0.2.7:0/1279049749 place=ab12 gateway=host a:/run/g.sock";
+        let text = "1 epoch=7 since=5 state=locked client=192.0.2.7:0/1279049749 place=ab12 \
+                    gateway=host a:/run/g.sock";
         let record = Record {
             epoch: Epoch::new(7),
             since: Epoch::new(5),

@@ -1,14 +1,17 @@
 //! The destination of a migration gets an image's lock from the source (`one_writer`).
 //!
-//! It leaves a request with the image, and tells all clients that the image has changed. A gateway then ends its requests and releases the
-//! lock. QEMU's own driver releases it when librbd asks. A source that does neither is shut out. That comes last, because it stalls every
-//! image of the source's connection.
+//! It leaves a request with the image, and tells all clients that the image has changed. A gateway
+//! then ends its requests and releases the lock. QEMU's own driver releases it when librbd asks. A
+//! source that does neither is shut out. That comes last, because it stalls every image of the
+//! source's connection.
 //!
-//! Only the [record](super::record) decides who may take over. It is written last, so an interrupted takeover can be repeated.
+//! Only the [record](super::record) decides who may take over. It is written last, so an
+//! interrupted takeover can be repeated.
 //!
-//! Format of the request, the note `spline_takeover`, version 1: `1 epoch=7 client=192.0.2.8:0/1279049749`, the source's session and the
-//! destination's client. A source ignores what it does not understand, and is shut out then.
-//! The note `spline_hands_over` is the last session whose gateway understands it, version 1: `1 epoch=7`.
+//! Format of the request, the note `spline_takeover`, version 1:
+//! `1 epoch=7 client=192.0.2.8:0/1279049749`, the source's session and the destination's client. A
+//! source ignores what it does not understand, and is shut out then. The note `spline_hands_over`
+//! is the last session whose gateway understands it, version 1: `1 epoch=7`.
 //!
 //! Everything here blocks.
 
@@ -27,7 +30,8 @@ use tracing::{info, warn};
 const KEY: &str = "spline_takeover";
 /// The key of the note by which a source tells that it understands requests.
 const OFFER_KEY: &str = "spline_hands_over";
-/// Longest wait for the source to release the lock. Its guest has stopped, so it has little to finish, and the guest here waits.
+/// Longest wait for the source to release the lock. Its guest has stopped, so it has little to
+/// finish, and the guest here waits.
 const ANSWER_LIMIT: Duration = Duration::from_secs(3);
 /// Pause between two looks at the lock, short against the time that a release takes.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
@@ -40,7 +44,8 @@ fn offered_epoch(note: &str) -> Option<Epoch> {
     note.strip_prefix("1 epoch=")?.parse().ok().map(Epoch::new)
 }
 
-/// Whether the gateway of a session hands the image over. The note is written before the record, so it may be ahead.
+/// Whether the gateway of a session hands the image over. The note is written before the record, so
+/// it may be ahead.
 pub(super) fn is_offered(opened: &Opened, epoch: Epoch) -> Result<bool, RbdError> {
     Ok(opened.image.note(OFFER_KEY)?.and_then(|note| offered_epoch(&note)) >= Some(epoch))
 }
@@ -50,7 +55,8 @@ pub(super) fn offer(opened: &Opened, epoch: Epoch) -> Result<(), RbdError> {
     opened.image.set_note(OFFER_KEY, &format!("1 epoch={epoch}"))
 }
 
-/// Whether a destination asks the session `epoch` for the image. The request of one that has died or given up does not count.
+/// Whether a destination asks the session `epoch` for the image. The request of one that has died
+/// or given up does not count.
 pub(super) fn is_asked(opened: &Opened, epoch: Epoch) -> Result<bool, RbdError> {
     let Some(note) = opened.image.note(KEY)? else { return Ok(false) };
     Ok(opened.image.watchers()?.iter().any(|watcher| note == request(epoch, &watcher.address)))
@@ -84,8 +90,8 @@ impl Takeover<'_> {
         match (self.holder.last(self.opened, self.volume)?, self.seen) {
             (Some(last), Some(seen)) if is_of_third(&last, seen, self.holder.known.place()) => {
                 Err(OpenError::Held(format!(
-                    "the image has gone to another gateway while this export waited: volume={} gateway={} seen_epoch={seen} \
-                 run_since={}; end this export",
+                    "the image has gone to another gateway while this export waited: volume={} \
+                     gateway={} seen_epoch={seen} run_since={}; end this export",
                     self.volume, last.gateway, last.since
                 )))
             }
@@ -93,7 +99,8 @@ impl Takeover<'_> {
         }
     }
 
-    /// Refuses to begin a migration from a gateway of an earlier release. It would be shut out, and its other guests could hang.
+    /// Refuses to begin a migration from a gateway of an earlier release. It would be shut out, and
+    /// its other guests could hang.
     pub(super) fn check_release(&self, last: Option<&Record>) -> Result<(), OpenError> {
         let Some(last) = last.filter(|_| self.seen.is_none()) else { return Ok(()) };
         let failed = |error| self.failed(&error);
@@ -103,16 +110,19 @@ impl Takeover<'_> {
             return Ok(());
         }
         Err(OpenError::Held(format!(
-            "the source's gateway is too old to hand the image over: volume={} gateway={}; upgrade it; if another program has the image \
-             by now, remove spline_session with rbd image-meta remove",
+            "the source's gateway is too old to hand the image over: volume={} gateway={}; \
+             upgrade it; if another program has the image by now, remove spline_session with rbd \
+             image-meta remove",
             self.volume, last.gateway
         )))
     }
 
-    /// Takes the lock and begins a session that continues no other. After an error the caller closes the image, which frees the lock.
+    /// Takes the lock and begins a session that continues no other. After an error the caller
+    /// closes the image, which frees the lock.
     ///
     /// # Errors
-    /// `Unavailable` if the lock changes hands meanwhile, as in an upgrade of the source. `Held` as for [`Self::source`].
+    /// `Unavailable` if the lock changes hands meanwhile, as in an upgrade of the source. `Held` as
+    /// for [`Self::source`].
     pub(super) fn run(&self, image: Identity) -> Result<Record, OpenError> {
         let (opened, failed) = (self.opened, |error| self.failed(&error));
         // In this order, so that the record is not older than the owner.
@@ -135,7 +145,8 @@ impl Takeover<'_> {
     /// Makes the source lose the lock.
     fn free_from(&self, owner: &Owner, last: Option<&Record>) -> Result<(), OpenError> {
         let (opened, failed) = (self.opened, |error| self.failed(&error));
-        if opened.image.watchers().map_err(failed)?.iter().any(|watcher| watcher.address == owner.0) {
+        if opened.image.watchers().map_err(failed)?.iter().any(|watcher| watcher.address == owner.0)
+        {
             opened
                 .image
                 .set_note(KEY, &request(epoch_of(last), opened.connection.address()))
@@ -152,7 +163,11 @@ impl Takeover<'_> {
         if self.source()?.as_ref() != last {
             return Err(self.again());
         }
-        warn!(volume = %self.volume, client = owner.0, "the source does not release the image, and is shut out");
+        warn!(
+            volume = %self.volume,
+            client = owner.0,
+            "the source does not release the image, and is shut out"
+        );
         break_lock(opened, owner).map_err(failed)?;
         self.holder.shut_out.inc();
         Ok(())
@@ -162,7 +177,8 @@ impl Takeover<'_> {
     fn ask(&self, owner: &Owner, last: Option<&Record>) -> Result<bool, RbdError> {
         let (image, until) = (&self.opened.image, Instant::now() + ANSWER_LIMIT);
         let is_alive = image.announce(ANSWER_LIMIT)?;
-        // Other programs only understand the request of librbd, which would wait half a minute for a dead one. Gateways refuse it.
+        // Other programs only understand the request of librbd, which would wait half a minute for
+        // a dead one. Gateways refuse it.
         if is_alive && last.is_none_or(|last| last.client != owner.0) {
             match image.lock() {
                 Err(RbdError::Call { errno: Errno::ROFS, .. }) => {}

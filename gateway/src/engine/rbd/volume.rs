@@ -1,7 +1,9 @@
-//! An RBD image that is served as a volume: its stage, its requests, and what happens when Ceph shuts its connection out.
+//! An RBD image that is served as a volume: its stage, its requests, and what happens when Ceph
+//! shuts its connection out.
 //!
-//! Used by the engine. `one_writer`: nothing is sent before the image's lock is ours. `no_late_duplicate`: a request is sent again only
-//! after Ceph refuses what is left of it, or after it has ended.
+//! Used by the engine. `one_writer`: nothing is sent before the image's lock is ours.
+//! `no_late_duplicate`: a request is sent again only after Ceph refuses what is left of it, or
+//! after it has ended.
 
 use super::blocking_calls::{DroppedApart, apart};
 use super::clients::{self, Clients, Connection, Opened};
@@ -15,7 +17,8 @@ use bytes::Bytes;
 use spline_link::extents::EXTENTS_MAX;
 use spline_rbd::{Errno, ImageName, Op, RbdError};
 use spline_types::{
-    BlockOp, BlockRequest, ByteRange, Extent, Fault, Invalid, OnUnavailable, Unavailable, VolumeName,
+    BlockOp, BlockRequest, ByteRange, Extent, Fault, Invalid, OnUnavailable, Unavailable,
+    VolumeName,
 };
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -71,7 +74,8 @@ pub(super) struct Volume {
     pub(super) stage: watch::Sender<Stage>,
     /// Attempts to take the image or to hand it over, one at a time.
     pub(super) taking: TaskTracker,
-    /// Room for the data of running requests, in units of [`UNIT`]. Requests whose callers have gone still need theirs.
+    /// Room for the data of running requests, in units of [`UNIT`]. Requests whose callers have
+    /// gone still need theirs.
     pub(super) room: Arc<Semaphore>,
     /// The next process takes over.
     pub(super) left: AtomicBool,
@@ -86,7 +90,8 @@ impl Volume {
         Arc::new(Semaphore::new(STATUS_MAX))
     }
 
-    /// Room for the data of requests in flight, and for as much again of requests that were given up.
+    /// Room for the data of requests in flight, and for as much again of requests that were given
+    /// up.
     pub(super) fn room(inflight_bytes: u64) -> Arc<Semaphore> {
         Arc::new(Semaphore::new((2 * inflight_bytes / UNIT) as usize))
     }
@@ -94,14 +99,21 @@ impl Volume {
     /// Notices new sizes, and destinations that ask for the image, until the image is dropped.
     pub(super) fn attend(self: &Arc<Self>, opened: &Shared) {
         match opened.image.changed().try_clone_to_owned().and_then(Doorbell::new) {
-            Ok(changed) => drop(tokio::spawn(look(changed, Arc::downgrade(opened), Arc::downgrade(self)))),
+            Ok(changed) => {
+                drop(tokio::spawn(look(changed, Arc::downgrade(opened), Arc::downgrade(self))))
+            }
             Err(error) => {
-                error!(volume = %self.name, %error, "no file descriptor left, raise the limit on open files (LimitNOFILE)");
+                error!(
+                    volume = %self.name,
+                    %error,
+                    "no file descriptor left, raise the limit on open files (LimitNOFILE)"
+                );
             }
         }
     }
 
-    /// Carries out a request. Its data stays in memory of this process until librbd is done with it.
+    /// Carries out a request. Its data stays in memory of this process until librbd is done with
+    /// it.
     pub(super) async fn execute(
         self: Arc<Self>,
         request: BlockRequest,
@@ -123,12 +135,14 @@ impl Volume {
     ) -> Result<EngineAnswer, Fault> {
         loop {
             let opened = self.serving().await?;
-            // Counted before the check, so that either the end of the session waits for this request, or the request sees the end.
+            // Counted before the check, so that either the end of the session waits for this
+            // request, or the request sees the end.
             let running = self.running(&opened, &request).await;
             if opened.running.is_closed() {
                 return Err(Fault::Fenced);
             }
-            let ended = opened.shut_out.run_until_cancelled(self.once(running, &request, &payload)).await;
+            let ended =
+                opened.shut_out.run_until_cancelled(self.once(running, &request, &payload)).await;
             match ended.unwrap_or(Err(Errno::SHUTDOWN)) {
                 Ok(answer) => return Ok(answer),
                 Err(errno) if self.left.load(Ordering::Acquire) => {
@@ -153,10 +167,15 @@ impl Volume {
         self.record.as_ref().is_some_and(|record| record.state == State::Locked)
     }
 
-    /// Whether the image that this volume waits for is known to have gone to a third gateway. Blocks.
+    /// Whether the image that this volume waits for is known to have gone to a third gateway.
+    /// Blocks.
     pub(super) fn waits_in_vain(&self, opened: &Opened) -> bool {
-        let takeover =
-            Takeover { holder: &self.holder, opened, volume: &self.name, seen: Some(self.traits.epoch) };
+        let takeover = Takeover {
+            holder: &self.holder,
+            opened,
+            volume: &self.name,
+            seen: Some(self.traits.epoch),
+        };
         self.waits && matches!(takeover.source(), Err(OpenError::Held(_)))
     }
 
@@ -208,7 +227,9 @@ impl Volume {
                 let bytes = payload.clone();
                 done(|tell| opened.image.write(range.offset(), bytes, running.ends(tell))).await?;
             }
-            BlockOp::Flush if self.traits.volatile_cache => Self::request(running, Op::Flush, range).await?,
+            BlockOp::Flush if self.traits.volatile_cache => {
+                Self::request(running, Op::Flush, range).await?
+            }
             BlockOp::WriteZeroes { no_hole: true, fast: true } => return Err(Errno::OPNOTSUPP),
             // Ceph's own discard ignores small ranges, and guests would read old data there.
             BlockOp::Discard | BlockOp::WriteZeroes { .. } if !range.is_empty() => {
@@ -249,9 +270,13 @@ impl Volume {
         Ok(EngineAnswer::Data(vec![buffer.freeze()]))
     }
 
-    /// Opens the image for this read alone. A cache that the image's own options turn on can not be turned off, and does not see what the
-    /// source writes.
-    async fn read_past_cache(&self, running: Running, range: ByteRange) -> Result<EngineAnswer, Errno> {
+    /// Opens the image for this read alone. A cache that the image's own options turn on can not be
+    /// turned off, and does not see what the source writes.
+    async fn read_past_cache(
+        &self,
+        running: Running,
+        range: ByteRange,
+    ) -> Result<EngineAnswer, Errno> {
         // Never closed.
         let turn = Arc::clone(&self.statuses).acquire_owned().await.ok();
         let at = self.at.clone();
@@ -269,7 +294,8 @@ impl Volume {
         let turn = Arc::clone(&self.statuses).acquire_owned().await.ok();
         let length = self.length.load(Ordering::Acquire);
         let there = range.end().min(length).saturating_sub(range.offset());
-        let Some(there) = ByteRange::new(range.offset(), there).filter(|there| !there.is_empty()) else {
+        let Some(there) = ByteRange::new(range.offset(), there).filter(|there| !there.is_empty())
+        else {
             return Ok(EngineAnswer::Extents(vec![Extent {
                 length: range.length(),
                 hole: true,
@@ -281,7 +307,8 @@ impl Volume {
             running.opened.image.extents(there, EXTENTS_MAX)
         };
         let found = apart(look, drop).await;
-        let extents = found.map_err(|_| Errno::AGAIN)?.map_err(|error| error.errno().unwrap_or(Errno::IO))?;
+        let extents =
+            found.map_err(|_| Errno::AGAIN)?.map_err(|error| error.errno().unwrap_or(Errno::IO))?;
         Ok(EngineAnswer::Extents(extents))
     }
 
@@ -297,13 +324,20 @@ impl Volume {
             Errno::TIMEDOUT | Errno::AGAIN => Fault::Unavailable(Unavailable::Unreachable),
             errno => {
                 let (op, offset) = (request.op.name(), request.range.offset());
-                error!(volume = %self.name, error = %errno, op, offset, "request to an RBD image failed");
+                error!(
+                    volume = %self.name,
+                    error = %errno,
+                    op,
+                    offset,
+                    "request to an RBD image failed"
+                );
                 Fault::Internal
             }
         }
     }
 
-    /// Takes the lock, which an earlier process of this gateway has given back. Does nothing if it is ours already.
+    /// Takes the lock, which an earlier process of this gateway has given back. Does nothing if it
+    /// is ours already.
     pub(super) fn take_over(self: &Arc<Self>) {
         let mut adopted = None;
         self.stage.send_if_modified(|stage| {
@@ -320,7 +354,8 @@ impl Volume {
         self.taking.spawn(async move { volume.take(adopted, None).await });
     }
 
-    /// Ceph refuses this client. If that was because of another image, the lock is still there, and a new client takes it. Requests wait.
+    /// Ceph refuses this client. If that was because of another image, the lock is still there, and
+    /// a new client takes it. Requests wait.
     fn take_back(self: &Arc<Self>, failed: &Shared) {
         failed.shut_out.cancel();
         if self.left.load(Ordering::Acquire) {
@@ -336,13 +371,17 @@ impl Volume {
         if !is_first {
             return;
         }
-        warn!(volume = %self.name, client = failed.connection.address(), "Ceph has shut this client out, the image is opened again");
+        warn!(
+            volume = %self.name,
+            client = failed.connection.address(),
+            "Ceph has shut this client out, the image is opened again"
+        );
         let (volume, refused) = (Arc::clone(self), Arc::clone(&failed.connection));
         self.taking.spawn(async move { volume.take(None, Some(refused)).await });
     }
 
-    /// Opens the image, unless it is open, and goes on with the session. Tries again until Ceph answers, or until the session has ended.
-    /// `refused` is the connection that Ceph has shut out.
+    /// Opens the image, unless it is open, and goes on with the session. Tries again until Ceph
+    /// answers, or until the session has ended. `refused` is the connection that Ceph has shut out.
     async fn take(self: &Arc<Self>, mut opened: Option<Shared>, refused: Option<Arc<Connection>>) {
         loop {
             let (volume, open, refused) = (Arc::clone(self), opened.take(), refused.clone());
@@ -350,9 +389,9 @@ impl Volume {
                 refused.iter().for_each(|connection| volume.clients.retire(connection));
                 let opened = match open {
                     Some(opened) => opened,
-                    None => {
-                        Arc::new(DroppedApart::new(volume.clients.open(&volume.at, volume.record.is_none())?))
-                    }
+                    None => Arc::new(DroppedApart::new(
+                        volume.clients.open(&volume.at, volume.record.is_none())?,
+                    )),
                 };
                 let goes_on = match &volume.record {
                     Some(record) => volume.holder.go_on(&opened, volume.traits.identity, record)?,
@@ -364,7 +403,11 @@ impl Volume {
                 Ok(Ok(Some(opened))) => return self.serve(opened).await,
                 Ok(Ok(None)) => return self.lose(),
                 Ok(Err(error)) => {
-                    warn!(volume = %self.name, reason = %clients::refused(self.name.as_str(), &error), "image can not be served yet");
+                    warn!(
+                        volume = %self.name,
+                        reason = %clients::refused(self.name.as_str(), &error),
+                        "image can not be served yet"
+                    );
                 }
                 Err(error) => warn!(volume = %self.name, %error, "image can not be served yet"),
             }
@@ -402,8 +445,8 @@ impl Volume {
         }
     }
 
-    /// Ends the session for the destination of a migration. The lock is not noted as given back, so no later process of this gateway goes
-    /// on with the session.
+    /// Ends the session for the destination of a migration. The lock is not noted as given back, so
+    /// no later process of this gateway goes on with the session.
     async fn hand_over(&self) {
         let Ok(opened) = self.serving().await else { return };
         let _taking = self.taking.token();
@@ -424,7 +467,9 @@ impl Volume {
         let volume = self.name.clone();
         let unlock = move || match opened.image.unlock() {
             Ok(()) => info!(%volume, "image is handed over to the destination of a migration"),
-            Err(error) => warn!(%volume, %error, "image can not be handed over, the destination takes it"),
+            Err(error) => {
+                warn!(%volume, %error, "image can not be handed over, the destination takes it")
+            }
         };
         // If there is no thread, the destination takes it too.
         let _ = apart(unlock, drop).await;
@@ -451,8 +496,11 @@ impl Volume {
             self.standing.send_modify(|now| now.size = now.size.max(size));
         } else if length < before {
             error!(
-                volume = %self.name, size = length, volume_size = self.size.load(Ordering::Acquire),
-                "image was shrunk while it is exported, guests read zeros for the missing part and can not write it"
+                volume = %self.name,
+                size = length,
+                volume_size = self.size.load(Ordering::Acquire),
+                "image was shrunk while it is exported, guests read zeros for the missing part and \
+                 can not write it"
             );
         }
     }
@@ -497,16 +545,24 @@ async fn look(changed: Doorbell, image: Weak<DroppedApart<Opened>>, volume: Weak
         let (open, changed) = (Arc::clone(&opened), Arc::clone(&volume));
         let look = move || {
             changed.measured(open.image.size()?);
-            // Unlike the size, this always asks Ceph, and so shows whether the connection is shut out.
-            Ok::<_, RbdError>(takeover::is_asked(&open, changed.traits.epoch)? && changed.has_lock())
+            // Unlike the size, this always asks Ceph, and so shows whether the connection is shut
+            // out.
+            Ok::<_, RbdError>(
+                takeover::is_asked(&open, changed.traits.epoch)? && changed.has_lock(),
+            )
         };
         match apart(look, drop).await {
             Ok(Ok(true)) => volume.hand_over().await,
             Ok(Ok(false)) => {}
-            // Requests may not show it: librbd 16 does not end the uncopied writes that it refuses itself.
+            // Requests may not show it: librbd 16 does not end the uncopied writes that it refuses
+            // itself.
             Ok(Err(error)) if error.errno() == Some(Errno::SHUTDOWN) => volume.take_back(&opened),
-            Ok(Err(error)) => warn!(volume = %volume.name, %error, "change of an image can not be read"),
-            Err(error) => warn!(volume = %volume.name, %error, "change of an image can not be read"),
+            Ok(Err(error)) => {
+                warn!(volume = %volume.name, %error, "change of an image can not be read")
+            }
+            Err(error) => {
+                warn!(volume = %volume.name, %error, "change of an image can not be read")
+            }
         }
     }
 }

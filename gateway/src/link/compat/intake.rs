@@ -1,7 +1,9 @@
-//! Reads frames from a link's socket. Headers and small payloads are read through a buffer, large payloads directly into their own. A
-//! request's permit is taken before its payload is read, so that unread bytes stay in the socket (`bounded`).
+//! Reads frames from a link's socket. Headers and small payloads are read through a buffer, large
+//! payloads directly into their own. A request's permit is taken before its payload is read, so
+//! that unread bytes stay in the socket (`bounded`).
 //!
-//! Called by the link. What nebd sends is not trusted: every field is checked before it is used (`guest_cannot_crash_us`).
+//! Called by the link. What nebd sends is not trusted: every field is checked before it is used
+//! (`guest_cannot_crash_us`).
 
 use crate::engine::buffer::{Buffer, BufferPool};
 use crate::link::{Breach, data_of};
@@ -19,7 +21,8 @@ use tokio::net::unix::OwnedReadHalf;
 
 /// Size of the read buffer, bytes: 32 writes of 4 KiB with their headers are read by one call.
 const READ_AHEAD: usize = 136 << 10;
-/// From this size on, the missing part of a payload is read directly into its buffer. Copying less is cheaper than the extra call.
+/// From this size on, the missing part of a payload is read directly into its buffer. Copying less
+/// is cheaper than the extra call.
 const DIRECT_READ_MIN: usize = 32 << 10;
 
 /// A message from nebd.
@@ -164,7 +167,8 @@ impl Intake {
             }
         }
         let take = missing.min(self.end - self.start);
-        payload[*filled..*filled + take].copy_from_slice(&self.ahead[self.start..self.start + take]);
+        payload[*filled..*filled + take]
+            .copy_from_slice(&self.ahead[self.start..self.start + take]);
         self.start += take;
         *filled += take;
         Poll::Ready(Ok(true))

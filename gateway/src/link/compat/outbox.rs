@@ -1,7 +1,8 @@
-//! Frames that wait to be written to a link's socket. They are written with as few `writev` calls as possible.
+//! Frames that wait to be written to a link's socket. They are written with as few `writev` calls
+//! as possible.
 //!
-//! Called by the link. A reply keeps its request's permit until its last byte is written. So replies that nebd does not read use up the
-//! volume's permits, not unlimited memory (`bounded`).
+//! Called by the link. A reply keeps its request's permit until its last byte is written. So
+//! replies that nebd does not read use up the volume's permits, not unlimited memory (`bounded`).
 
 use crate::session::admission::Permit;
 use bytes::Bytes;
@@ -81,13 +82,15 @@ impl Outbox {
         self.parts.clear();
     }
 
-    /// Writes until everything is written. If the socket fails, the queue is discarded and the error is returned once.
+    /// Writes until everything is written. If the socket fails, the queue is discarded and the
+    /// error is returned once.
     pub(super) fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.parts.is_empty() {
             let mut slices = [IoSlice::new(&[]); SLICES];
             let mut count = 0;
             let mut skip = self.offset;
-            for part in self.parts.iter().filter(|part| !matches!(part, Part::End(_))).take(SLICES) {
+            for part in self.parts.iter().filter(|part| !matches!(part, Part::End(_))).take(SLICES)
+            {
                 slices[count] = IoSlice::new(&part.bytes()[skip..]);
                 skip = 0;
                 count += 1;
@@ -97,7 +100,9 @@ impl Outbox {
                 _ => ready!(Pin::new(&mut self.half).poll_write_vectored(cx, &slices[..count])),
             };
             match written {
-                Ok(0) if count > 0 => return Poll::Ready(Err(self.fail(io::ErrorKind::WriteZero.into()))),
+                Ok(0) if count > 0 => {
+                    return Poll::Ready(Err(self.fail(io::ErrorKind::WriteZero.into())));
+                }
                 Ok(written) => self.advance(written),
                 Err(error) => return Poll::Ready(Err(self.fail(error))),
             }

@@ -1,7 +1,9 @@
-//! Gives a link with a ring to another process of this gateway, and continues one that another process has given away.
+//! Gives a link with a ring to another process of this gateway, and continues one that another
+//! process has given away.
 //!
-//! Part of [`ring`](super), which serves the link in between. Used by upgrades. `complete_once`: requests that have not ended when the
-//! link is given away are withdrawn, and nebd sends them again.
+//! Part of [`ring`](super), which serves the link in between. Used by upgrades. `complete_once`:
+//! requests that have not ended when the link is given away are withdrawn, and nebd sends them
+//! again.
 
 use super::{RingLink, requests};
 use crate::link::{WindsUp, data_of};
@@ -35,7 +37,11 @@ impl RingLink {
     /// Ready when no request runs and everything is written.
     fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let ended = self.poll_ended(cx).is_ready();
-        if ended && (self.deaf || self.control.is_flushed()) { Poll::Ready(()) } else { Poll::Pending }
+        if ended && (self.deaf || self.control.is_flushed()) {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     }
 
     /// Waits for running requests, withdraws the rest, and hands the link over.
@@ -72,7 +78,9 @@ impl RingLink {
         match self.into_frozen(stopped, withdrawn) {
             // If the receiver is gone, the link is closed, and nebd connects again.
             Ok(frozen) => drop(freeze.reply.send(frozen)),
-            Err(error) => warn!(%volume, %error, "link can not be handed over, nebd will connect again"),
+            Err(error) => {
+                warn!(%volume, %error, "link can not be handed over, nebd will connect again")
+            }
         }
     }
 
@@ -80,11 +88,26 @@ impl RingLink {
         let ring = self.ring.fds(self.doorbell.fd())?;
         let regions = self.regions.iter().map(|(number, memory)| {
             let file = memory.fd().try_clone_to_owned()?;
-            Ok(FrozenRegion { number, offset: memory.offset(), length: memory.length() as u64, file })
+            Ok(FrozenRegion {
+                number,
+                offset: memory.offset(),
+                length: memory.length() as u64,
+                file,
+            })
         });
         let regions = regions.collect::<io::Result<Vec<_>>>()?;
         let position = self.ring.position();
         let (socket, partial, fds) = self.control.into_parts()?;
-        Ok(Frozen { socket, partial, fds, ring, position, regions, facts: self.facts, stopped, withdrawn })
+        Ok(Frozen {
+            socket,
+            partial,
+            fds,
+            ring,
+            position,
+            regions,
+            facts: self.facts,
+            stopped,
+            withdrawn,
+        })
     }
 }

@@ -16,7 +16,8 @@ use std::os::fd::OwnedFd;
 use std::sync::{Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-/// How long a check of the connection holds. In that time nebd can not have had its answer from another gateway.
+/// How long a check of the connection holds. In that time nebd can not have had its answer from
+/// another gateway.
 const CHECK_HOLDS: Duration = Duration::from_micros(100);
 
 /// The connection to nebd. Reads that end together share one system call to check it.
@@ -106,10 +107,12 @@ impl Requests {
     }
 }
 
-/// Carries out a request with a copy of its data. Returns how many bytes of extents were written into its memory.
+/// Carries out a request with a copy of its data. Returns how many bytes of extents were written
+/// into its memory.
 ///
-/// Read data is not copied to nebd after it has closed `connection`. If this process was suspended in the meantime, another gateway may have
-/// answered the request, and the guest may have reused the memory.
+/// Read data is not copied to nebd after it has closed `connection`. If this process was suspended
+/// in the meantime, another gateway may have answered the request, and the guest may have reused
+/// the memory.
 ///
 /// # Errors
 /// The engine's fault; `Internal` if the memory has vanished; or `Left`.

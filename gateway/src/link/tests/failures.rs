@@ -16,7 +16,10 @@ async fn errors_are_counted_by_volume_and_what_is_withdrawn_is_none() {
     let past_end = Completion::Failed(Fault::Invalid(Invalid::PastEnd));
     assert_eq!(nebd.ask(1000, BlockOp::Read, SIZE, 512, &[]).await.0, past_end);
     bench.engine.gate.add_permits(1);
-    assert_eq!(nebd.ask(FENCED, BlockOp::Flush, 0, 0, &[]).await.0, Completion::Failed(Fault::Fenced));
+    assert_eq!(
+        nebd.ask(FENCED, BlockOp::Flush, 0, 0, &[]).await.0,
+        Completion::Failed(Fault::Fenced)
+    );
     let expected = [
         "spline_gateway_volume_faults_total{volume=\"volume\",fault=\"invalid\"} 1\n",
         "spline_gateway_volume_faults_total{volume=\"volume\",fault=\"fenced\"} 1\n",
@@ -25,7 +28,8 @@ async fn errors_are_counted_by_volume_and_what_is_withdrawn_is_none() {
     for line in expected {
         assert!(page(&bench).contains(line), "{line} in {}", page(&bench));
     }
-    // The next gateway has the volume by the time this request is answered, so nebd sends the request there.
+    // The next gateway has the volume by the time this request is answered, so nebd sends the
+    // request there.
     let session = bench.links.registry.sessions().pop().expect("is open");
     nebd.request(FENCED + 1, BlockOp::Flush, 0, 0, &[]).await;
     bench.until(|log| log.contains(&("start", FENCED + 1))).await;

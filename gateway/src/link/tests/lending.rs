@@ -9,7 +9,8 @@ use std::os::unix::fs::FileExt;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A gateway's links over one directory of files. A second one over the same files stands for the next process.
+/// A gateway's links over one directory of files. A second one over the same files stands for the
+/// next process.
 fn links(dir: &Path) -> (Arc<Links>, String) {
     links_with(dir, None)
 }
@@ -21,7 +22,8 @@ fn links_with(dir: &Path, iops: Option<u32>) -> (Arc<Links>, String) {
     if !image.exists() {
         std::fs::File::create(&image).expect("creates").set_len(SIZE).expect("sizes");
     }
-    let limit = |iops| Limit { volume: format!("file:{}", image.display()), iops, ..Limit::default() };
+    let limit =
+        |iops| Limit { volume: format!("file:{}", image.display()), iops, ..Limit::default() };
     let limits = iops.map(limit).into_iter().collect();
     let config = Config { file_roots: vec![root], mds: Vec::new(), limits, ..Config::default() };
     let (buffers, mut page) = (BufferPool::new(), prometheus_client::registry::Registry::default());
@@ -53,7 +55,11 @@ fn hello(volume: &str, instance: u64, mode: Mode, identity: Option<Identity>) ->
 }
 
 /// Sends a hello. Returns the link, the welcome, and the descriptors that came with it.
-async fn greet(links: &Arc<Links>, hello: Hello, fds: &[BorrowedFd<'_>]) -> (Nebd, Accepted, Vec<OwnedFd>) {
+async fn greet(
+    links: &Arc<Links>,
+    hello: Hello,
+    fds: &[BorrowedFd<'_>],
+) -> (Nebd, Accepted, Vec<OwnedFd>) {
     let (mut ours, theirs) = UnixStream::pair().expect("a pair");
     tokio::spawn(serve(theirs, Arc::clone(links)));
     passing::send(ours.as_fd(), &hello.encode(), fds).expect("sends");
@@ -61,8 +67,9 @@ async fn greet(links: &Arc<Links>, hello: Hello, fds: &[BorrowedFd<'_>]) -> (Neb
     let (mut bytes, mut came, mut part) = (Vec::new(), Vec::new(), [0; 1]);
     loop {
         ours.readable().await.expect("reads");
-        let read = ours
-            .try_io(tokio::io::Interest::READABLE, || passing::receive(ours.as_fd(), &mut part, &mut came));
+        let read = ours.try_io(tokio::io::Interest::READABLE, || {
+            passing::receive(ours.as_fd(), &mut part, &mut came)
+        });
         match read {
             Ok(count) => bytes.extend_from_slice(&part[..count]),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
@@ -88,7 +95,8 @@ async fn a_file_is_lent_and_comes_back_when_it_is_asked_for() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let (links, volume) = links(dir.path());
     for instance in 1..3 {
-        let (mut nebd, accepted, fds) = greet(&links, hello(&volume, instance, Mode::Open, None), &[]).await;
+        let (mut nebd, accepted, fds) =
+            greet(&links, hello(&volume, instance, Mode::Open, None), &[]).await;
         assert_eq!((accepted.features, accepted.geometry.size), (FEATURE_LEND, SIZE));
         let loan = Loan::of(fds).expect("a file");
         rustix::io::pwrite(&loan.buffered, &[instance as u8; 512], 0).expect("writes");
@@ -154,7 +162,10 @@ async fn the_next_borrower_waits_for_what_a_dead_one_left_in_the_kernel() {
         }
     })
     .await;
-    assert!(!session.loans.settled(InstanceId(2), Duration::from_millis(20)).await && !waiting.is_finished());
+    assert!(
+        !session.loans.settled(InstanceId(2), Duration::from_millis(20)).await
+            && !waiting.is_finished()
+    );
     drop(alive);
     let (_, _, fds) = soon(waiting).await.expect("is served");
     assert!(Loan::of(fds).is_some());

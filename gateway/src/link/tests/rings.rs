@@ -1,4 +1,5 @@
-//! Links with a ring, from nebd's side: what is served, which errors close them, how they are handed over and resumed.
+//! Links with a ring, from nebd's side: what is served, which errors close them, how they are
+//! handed over and resumed.
 
 use super::*;
 use crate::service::watchdog::progress;
@@ -51,7 +52,8 @@ async fn greet(mut stream: UnixStream, hello: &Hello, fds: &[BorrowedFd<'_>]) ->
     passing::send(stream.as_fd(), &hello.encode(), fds).expect("sends");
     let mut bytes = Vec::new();
     loop {
-        if let Some((Welcome::Accepted(accepted), _)) = Welcome::decode(&bytes).expect("a welcome") {
+        if let Some((Welcome::Accepted(accepted), _)) = Welcome::decode(&bytes).expect("a welcome")
+        {
             return (stream, accepted.features);
         }
         assert!(stream.read_buf(&mut bytes).await.expect("reads") > 0, "closed without a welcome");
@@ -65,7 +67,8 @@ impl RingNebd {
         let (stream, features) = greet(stream, &hello(volume, VersionRange::OURS), &list).await;
         assert_eq!(features, FEATURE_RING);
         let memory = SharedMemory::create("guest", REGION).expect("creates");
-        passing::send(stream.as_fd(), &region_frame(0, 0, REGION as u64), &[memory.fd()]).expect("sends");
+        passing::send(stream.as_fd(), &region_frame(0, 0, REGION as u64), &[memory.fd()])
+            .expect("sends");
         Self { control: Nebd { stream }, ring, memory }
     }
 
@@ -143,14 +146,18 @@ async fn a_file_is_served_from_shared_memory() {
     }
     let zeroes = BlockOp::WriteZeroes { no_hole: false, fast: true };
     assert_eq!(nebd.ask(4, zeroes, 0, 8192, &[]).await, DONE);
-    let (completion, bytes) = nebd.ask(5, BlockOp::Status, SIZE - 4096, 4096, &[piece(0, 64, 120)]).await;
+    let (completion, bytes) =
+        nebd.ask(5, BlockOp::Status, SIZE - 4096, 4096, &[piece(0, 64, 120)]).await;
     let mut extents = vec![0; bytes as usize];
     nebd.memory.read(64, &mut extents).expect("fits");
     let hole = Extent { length: 4096, hole: true, zero: true };
     assert_eq!(completion, Completion::Done(()));
     assert_eq!(spline_link::extents::decode(&extents, 4096), Ok(vec![hole]));
     let past_end = Completion::Failed(Fault::Invalid(Invalid::PastEnd));
-    assert_eq!(nebd.ask(6, BlockOp::Read, SIZE - 512, 1024, &[piece(0, 0, 1024)]).await.0, past_end);
+    assert_eq!(
+        nebd.ask(6, BlockOp::Read, SIZE - 512, 1024, &[piece(0, 0, 1024)]).await.0,
+        past_end
+    );
     gateway.shutdown().await;
     assert_eq!(nebd.control.next().await, Some((Message::Leaving, Vec::new())));
     nebd.is_cut().await;
@@ -183,7 +190,8 @@ async fn memory_that_could_vanish_is_served_and_what_has_vanished_fails() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let (gateway, volume) = file_gateway(dir.path(), |_| {}).await;
     let mut nebd = RingNebd::open(connect(&gateway).await, &volume).await;
-    let loose = rustix::fs::memfd_create("loose", rustix::fs::MemfdFlags::CLOEXEC).expect("creates");
+    let loose =
+        rustix::fs::memfd_create("loose", rustix::fs::MemfdFlags::CLOEXEC).expect("creates");
     rustix::fs::ftruncate(&loose, 1 << 20).expect("sizes");
     rustix::io::pwrite(&loose, &[7; 8192], 4096).expect("writes");
     let frame = region_frame(1, 4096, (1 << 20) - 4096);
@@ -196,7 +204,8 @@ async fn memory_that_could_vanish_is_served_and_what_has_vanished_fails() {
     rustix::fs::ftruncate(&loose, 8192).expect("truncates");
     for (id, offset, length) in [(3, 4096u64, 4096u32), (4, 4096, 512), (5, 3584, 1024)] {
         for op in [BlockOp::Read, BlockOp::Write] {
-            let (completion, _) = nebd.ask(id, op, 0, length.into(), &[piece(1, offset, length)]).await;
+            let (completion, _) =
+                nebd.ask(id, op, 0, length.into(), &[piece(1, offset, length)]).await;
             assert_eq!(completion, Completion::Failed(Fault::Internal), "{op:?} {offset} {length}");
         }
     }
@@ -221,7 +230,8 @@ async fn what_makes_no_sense_cuts_the_link_and_no_other() {
             passing::send(nebd.control.stream.as_fd(), &frame, &[nebd.memory.fd()]).expect("sends");
         }),
         ("a region without its file", |nebd| {
-            passing::send(nebd.control.stream.as_fd(), &region_frame(1, 0, 4096), &[]).expect("sends");
+            passing::send(nebd.control.stream.as_fd(), &region_frame(1, 0, 4096), &[])
+                .expect("sends");
         }),
         ("descriptors without frames", |nebd| {
             let socket = nebd.control.stream.as_fd();
@@ -247,7 +257,8 @@ async fn a_nebd_that_takes_no_answers_is_cut_and_nothing_of_it_stays() {
     let (gateway, volume) = file_gateway(dir.path(), |_| {}).await;
     let (mut ring, fds) = NebdRing::create().expect("creates");
     let list = [fds.memory.as_fd(), fds.to_gateway.as_fd(), fds.to_nebd.as_fd()];
-    let (stream, _) = greet(connect(&gateway).await, &hello(&volume, VersionRange::OURS), &list).await;
+    let (stream, _) =
+        greet(connect(&gateway).await, &hello(&volume, VersionRange::OURS), &list).await;
     let memory = SharedMemory::create("guest", 4096).expect("creates");
     passing::send(stream.as_fd(), &region_frame(0, 0, 4096), &[memory.fd()]).expect("sends");
     let mut control = Nebd { stream };
@@ -288,11 +299,15 @@ async fn who_brings_no_good_ring_is_served_over_the_socket() {
     for (versions, fds) in [
         (old, list(&fds())),
         (VersionRange::OURS, Vec::new()),
-        (VersionRange::OURS, list(&fds())[..2].iter().map(|fd| fd.try_clone().expect("clones")).collect()),
+        (
+            VersionRange::OURS,
+            list(&fds())[..2].iter().map(|fd| fd.try_clone().expect("clones")).collect(),
+        ),
         (VersionRange::OURS, swapped),
     ] {
         let borrowed: Vec<_> = fds.iter().map(|fd| fd.as_fd()).collect();
-        let (stream, features) = greet(connect(&gateway).await, &hello(&volume, versions), &borrowed).await;
+        let (stream, features) =
+            greet(connect(&gateway).await, &hello(&volume, versions), &borrowed).await;
         assert_eq!(features, 0);
         assert_eq!(Nebd { stream }.ask(1, BlockOp::Flush, 0, 0, &[]).await.0, Completion::Done(()));
     }
@@ -303,9 +318,11 @@ async fn a_hello_with_more_descriptors_than_a_ring_has_is_cut() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let (gateway, volume) = file_gateway(dir.path(), |_| {}).await;
     let fds = NebdRing::create().expect("creates").1;
-    let four = [fds.memory.as_fd(), fds.to_gateway.as_fd(), fds.to_nebd.as_fd(), fds.memory.as_fd()];
+    let four =
+        [fds.memory.as_fd(), fds.to_gateway.as_fd(), fds.to_nebd.as_fd(), fds.memory.as_fd()];
     let mut stream = connect(&gateway).await;
-    passing::send(stream.as_fd(), &hello(&volume, VersionRange::OURS).encode(), &four).expect("sends");
+    passing::send(stream.as_fd(), &hello(&volume, VersionRange::OURS).encode(), &four)
+        .expect("sends");
     let mut answer = [0; 16];
     let cut = tokio::time::timeout(PATIENCE, stream.read(&mut answer)).await.expect("in time");
     assert_eq!(cut.unwrap_or(0), 0, "without a word");
@@ -329,7 +346,10 @@ async fn a_volume_that_grows_while_its_link_goes_over_is_told() {
     assert_eq!(writer.process, Some(std::process::id() as i32));
     tokio::spawn(resumed);
     hears.await.expect("it is gone on with");
-    assert_eq!(nebd.control.next().await, Some((Message::Renewed { epoch: Epoch::new(7) }, Vec::new())));
+    assert_eq!(
+        nebd.control.next().await,
+        Some((Message::Renewed { epoch: Epoch::new(7) }, Vec::new()))
+    );
     assert_eq!(nebd.control.next().await, Some((Message::Resized { size: 2 * SIZE }, Vec::new())));
 }
 
@@ -421,7 +441,8 @@ async fn a_link_is_given_away_and_gone_on_with() {
     nebd.push(&request(1004, BlockOp::Write, 0, 512), &[piece(1, 0, 512)]);
     nebd.ring.publish();
     let more = SharedMemory::create("more", 4096).expect("creates");
-    passing::send(nebd.control.stream.as_fd(), &region_frame(1, 0, 4096), &[more.fd()]).expect("sends");
+    passing::send(nebd.control.stream.as_fd(), &region_frame(1, 0, 4096), &[more.fd()])
+        .expect("sends");
     for (id, op) in (1..).zip(EACH) {
         let answer = nebd.next().await;
         assert_eq!((answer.id.get(), answer.completion), (id, Completion::Withdrawn), "{op:?}");
@@ -432,29 +453,41 @@ async fn a_link_is_given_away_and_gone_on_with() {
     let (begun, hears) = oneshot::channel();
     tokio::spawn(resume(frozen, session, Arc::clone(&bench.links), begun));
     hears.await.expect("it is gone on with");
-    assert_eq!(nebd.control.next().await, Some((Message::Renewed { epoch: Epoch::new(7) }, Vec::new())));
+    assert_eq!(
+        nebd.control.next().await,
+        Some((Message::Renewed { epoch: Epoch::new(7) }, Vec::new()))
+    );
     assert_eq!(nebd.control.next().await, Some((Message::Resized { size: SIZE }, Vec::new())));
     assert_eq!(nebd.next().await.id.get(), 1004);
     for (id, op) in (1..).zip(EACH) {
         let (request, pieces) = small(id, op);
         assert_eq!(nebd.ask(id, op, 0, request.range.length(), &pieces).await, DONE, "{op:?}");
     }
-    assert_eq!((nebd.ring.pop().expect("valid"), nebd.ring.unanswered()), (None, 0), "complete_once");
+    assert_eq!(
+        (nebd.ring.pop().expect("valid"), nebd.ring.unanswered()),
+        (None, 0),
+        "complete_once"
+    );
     nebd.control.send(Message::Detach, &[]).await;
     nebd.is_cut().await;
 }
 
-/// Operations of a file's old process can not be fenced, so they must end before the link is handed over.
+/// Operations of a file's old process can not be fenced, so they must end before the link is handed
+/// over.
 #[tokio::test]
 async fn a_link_to_a_file_is_given_away_when_what_it_does_has_ended() {
     let file = Bench::of_epoch(Epoch::new(0), 64, Duration::from_secs(60));
     let mut nebd = busy(&file).await;
     let mut given_away = pin!(freeze(&file, Duration::ZERO));
     assert!(given_away.as_mut().now_or_never().is_none(), "the order is given");
-    // A link of the cluster that is frozen later, with the same limit, is already handed over by now.
+    // A link of the cluster that is frozen later, with the same limit, is already handed over by
+    // now.
     let cluster = Bench::new(64, Duration::from_secs(60));
     let _other = busy(&cluster).await;
-    assert_eq!(freeze(&cluster, Duration::ZERO).await.expect("is given away").withdrawn, EACH.len());
+    assert_eq!(
+        freeze(&cluster, Duration::ZERO).await.expect("is given away").withdrawn,
+        EACH.len()
+    );
     assert!(given_away.as_mut().now_or_never().is_none(), "it is waited for");
     assert_eq!(nebd.ring.pop().expect("valid"), None);
     file.engine.gate.add_permits(EACH.len());
@@ -488,7 +521,10 @@ async fn what_is_read_when_the_connection_is_cut_is_not_a_failure() {
     served.await.expect("ends");
     // A running nebd accepts the answers, and sends the other requests again.
     let answer = nebd.ring.pop().expect("valid");
-    assert!(answer.as_ref().is_none_or(|answer| answer.completion == Completion::Withdrawn), "{answer:?}");
+    assert!(
+        answer.as_ref().is_none_or(|answer| answer.completion == Completion::Withdrawn),
+        "{answer:?}"
+    );
 }
 
 #[tokio::test]
@@ -523,7 +559,8 @@ async fn a_link_goes_over_to_a_session_that_is_opened_anew_and_is_served_until_t
     let mut nebd = RingNebd::open(ours, "volume").await;
     let old = Arc::clone(bench.links.registry.sessions().first().expect("is open"));
     bench.engine.away.store(true, Ordering::Release);
-    let reopening = Reopening::new(Arc::clone(&bench.links), TaskTracker::new(), bench.leaving.clone());
+    let reopening =
+        Reopening::new(Arc::clone(&bench.links), TaskTracker::new(), bench.leaving.clone());
     reopening.begin(vec![Arc::clone(&old)]);
     bench.until(|log| log.contains(&("away", 0))).await;
     let page = [piece(0, 0, 512)];
@@ -535,7 +572,10 @@ async fn a_link_goes_over_to_a_session_that_is_opened_anew_and_is_served_until_t
     reopening.ended().await;
     let answer = nebd.next().await;
     assert_eq!((answer.id.get(), answer.completion), (1, Completion::Withdrawn));
-    assert_eq!(nebd.control.next().await, Some((Message::Renewed { epoch: Epoch::new(7) }, Vec::new())));
+    assert_eq!(
+        nebd.control.next().await,
+        Some((Message::Renewed { epoch: Epoch::new(7) }, Vec::new()))
+    );
     assert_eq!(nebd.control.next().await, Some((Message::Resized { size: SIZE }, Vec::new())));
     bench.engine.gate.add_permits(1);
     assert_eq!(nebd.ask(1, BlockOp::Write, 0, 512, &page).await, DONE);
@@ -548,7 +588,11 @@ async fn a_link_over_its_socket_can_not_be_given_away() {
     let bench = Bench::new(64, Duration::from_secs(60));
     let mut nebd = bench.link(1, Mode::Open).await;
     assert!(freeze(&bench, Duration::ZERO).await.is_none());
-    assert_eq!(nebd.ask(1000, BlockOp::Flush, 0, 0, &[]).await.0, Completion::Done(()), "it is served on");
+    assert_eq!(
+        nebd.ask(1000, BlockOp::Flush, 0, 0, &[]).await.0,
+        Completion::Done(()),
+        "it is served on"
+    );
 }
 
 #[tokio::test]
@@ -559,7 +603,8 @@ async fn progress_is_what_every_link_makes_and_nothing_less() {
     bench.until(|log| log.contains(&("start", 1))).await;
     let served = tokio::time::timeout(PATIENCE, progress(&bench.links.registry)).await;
     served.expect("a request that waits for its disk is no reason");
-    // nebd disconnects. The link waits for the request, but the watchdog must not wait for the link.
+    // nebd disconnects. The link waits for the request, but the watchdog must not wait for the
+    // link.
     drop(nebd);
     let links = Arc::clone(&bench.links);
     for _ in 0..50 {
@@ -572,8 +617,10 @@ async fn progress_is_what_every_link_makes_and_nothing_less() {
     let (socket, _theirs) = std::os::unix::net::UnixStream::pair().expect("a pair");
     let socket = Arc::new(socket.into());
     let access = Access { process: None, writes: true, shared: false };
-    let hangs = session.join(Caller { instance: InstanceId(77), access, socket: &socket, ring: true });
-    let hung = tokio::time::timeout(Duration::from_millis(50), progress(&bench.links.registry)).await;
+    let hangs =
+        session.join(Caller { instance: InstanceId(77), access, socket: &socket, ring: true });
+    let hung =
+        tokio::time::timeout(Duration::from_millis(50), progress(&bench.links.registry)).await;
     assert!(hung.is_err(), "it has not answered");
     drop(hangs);
     tokio::time::timeout(PATIENCE, progress(&bench.links.registry)).await.expect("it is gone");

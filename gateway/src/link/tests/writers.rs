@@ -30,8 +30,8 @@ async fn all(bench: &Bench, tries: impl IntoIterator<Item = Try>) {
             Welcome::Accepted(_) => assert!(fits, "{hello:?}"),
             Welcome::Refused(refused) => {
                 assert!(!fits && refused.refusal == Refusal::Held, "{hello:?} {refused:?}");
-                let told =
-                    "already exported for writing by process 7: volume=volume; add --read-only to look at it";
+                let told = "already exported for writing by process 7: volume=volume; add \
+                            --read-only to look at it";
                 assert!(refused.text.contains(told), "{refused:?}");
             }
         }
@@ -91,7 +91,8 @@ async fn who_is_started_right_after_a_kill_waits_for_its_end() {
     next.await;
 }
 
-/// After a long outage, a nebd may reconnect a little later than a new one connects that was started in the meantime.
+/// After a long outage, a nebd may reconnect a little later than a new one connects that was
+/// started in the meantime.
 #[tokio::test]
 async fn who_had_the_volume_before_an_outage_comes_first() {
     let bench = Bench::new(16, Duration::from_secs(60));
@@ -106,13 +107,18 @@ async fn who_had_the_volume_before_an_outage_comes_first() {
     };
     let mut newcomer = std::pin::pin!(registry.join(&name, Wanted::default(), caller(1)));
     assert!(futures_util::poll!(&mut newcomer).is_pending());
-    let resumes = Wanted { resumes: Some(Epoch::new(7)), known: Some(gated_volume()), ..Wanted::default() };
+    let resumes =
+        Wanted { resumes: Some(Epoch::new(7)), known: Some(gated_volume()), ..Wanted::default() };
     let _returned = registry.join(&name, resumes, caller(7)).await.expect("it has a guest");
     let refused = newcomer.await.err().map(|error| error.to_string());
-    assert!(refused.as_ref().is_some_and(|why| why.contains("for writing by process 7")), "{refused:?}");
+    assert!(
+        refused.as_ref().is_some_and(|why| why.contains("for writing by process 7")),
+        "{refused:?}"
+    );
 }
 
-/// A gateway that restarts while the metadata server does not answer gives a volume to the nebd that had it, not to the first that asks.
+/// A gateway that restarts while the metadata server does not answer gives a volume to the nebd
+/// that had it, not to the first that asks.
 #[tokio::test]
 async fn who_had_the_volume_comes_first_however_long_it_can_not_be_had() {
     let bench = Bench::new(16, Duration::from_secs(60));
@@ -121,8 +127,10 @@ async fn who_had_the_volume_comes_first_however_long_it_can_not_be_had() {
     let socket = Arc::new(socket.into());
     let join = |process, resumes: Option<Epoch>| {
         let access = Access { process: Some(process), writes: true, shared: false };
-        let caller = Caller { instance: InstanceId(process as u64), access, socket: &socket, ring: false };
-        let wanted = Wanted { resumes, known: resumes.map(|_| gated_volume()), ..Wanted::default() };
+        let caller =
+            Caller { instance: InstanceId(process as u64), access, socket: &socket, ring: false };
+        let wanted =
+            Wanted { resumes, known: resumes.map(|_| gated_volume()), ..Wanted::default() };
         bench.links.registry.join(&name, wanted, caller)
     };
     bench.engine.away.store(true, Ordering::Release);

@@ -54,7 +54,11 @@ pub(super) fn register(volumes: &Volumes, registry: &mut Registry) {
         Unit::Seconds,
         shown(What::HeldTime),
     );
-    registry.register("volume_iops_limit", "Requests per second that the volume may do", shown(What::Iops));
+    registry.register(
+        "volume_iops_limit",
+        "Requests per second that the volume may do",
+        shown(What::Iops),
+    );
     registry.register_with_unit(
         "volume_bandwidth_limit",
         "Data that the volume may read and write per second",
@@ -94,8 +98,11 @@ impl EncodeMetric for Shown {
                     continue;
                 }
                 What::HeldTime => {
-                    let time = Duration::from_nanos(counts.held_nanos.load(Ordering::Relaxed)).as_secs_f64();
-                    encoder.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&time, None)?;
+                    let time = Duration::from_nanos(counts.held_nanos.load(Ordering::Relaxed))
+                        .as_secs_f64();
+                    encoder
+                        .encode_family(&labels)?
+                        .encode_counter::<NoLabelSet, _, u64>(&time, None)?;
                     continue;
                 }
                 What::Iops => limits.iops.map(u64::from),
@@ -144,6 +151,8 @@ mod tests {
             page()
         );
         set.send_replace(VolumeLimits::NONE);
-        assert!(!page().contains("limit{") && page().contains("held_requests_total{volume=\"a\"} 1\n"));
+        assert!(
+            !page().contains("limit{") && page().contains("held_requests_total{volume=\"a\"} 1\n")
+        );
     }
 }

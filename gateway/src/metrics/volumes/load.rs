@@ -1,6 +1,8 @@
-//! The load of each volume: its data and its requests in flight as metrics, and all its counters as a [`Sample`] for `spline top`.
+//! The load of each volume: its data and its requests in flight as metrics, and all its counters as
+//! a [`Sample`] for `spline top`.
 //!
-//! Used by [`volumes`](super). Requests in flight are not counted here: the sessions are asked when somebody looks.
+//! Used by [`volumes`](super). Requests in flight are not counted here: the sessions are asked when
+//! somebody looks.
 
 use super::{Counts, OTHERS, Volumes, lock};
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
@@ -65,7 +67,11 @@ impl Counts {
             requests: WITH_DATA.map(|op| classes[op.place()].iter().sum()),
             bytes: WITH_DATA.map(|op| self.bytes[op.place()].load(Ordering::Relaxed)),
             latencies: std::array::from_fn(|class| classes.iter().map(|of_op| of_op[class]).sum()),
-            nanoseconds: self.latency.iter().map(|latency| latency.nanoseconds()).fold(0, u64::wrapping_add),
+            nanoseconds: self
+                .latency
+                .iter()
+                .map(|latency| latency.nanoseconds())
+                .fold(0, u64::wrapping_add),
             faults: self.faults.iter().map(|count| count.load(Ordering::Relaxed)).sum(),
             held: self.limited.count(),
             inflight: self.inflight.now(),
@@ -75,8 +81,12 @@ impl Counts {
 
 impl Volumes {
     /// Samples of the volumes that are `wanted`, and of those that are counted together, by label.
-    pub(in crate::metrics) fn samples(&self, wanted: impl Fn(&VolumeName) -> bool) -> Vec<(String, Sample)> {
-        let is_wanted = |label: &str| label == OTHERS || label.parse().is_ok_and(|name| wanted(&name));
+    pub(in crate::metrics) fn samples(
+        &self,
+        wanted: impl Fn(&VolumeName) -> bool,
+    ) -> Vec<(String, Sample)> {
+        let is_wanted =
+            |label: &str| label == OTHERS || label.parse().is_ok_and(|name| wanted(&name));
         let shown = self.shown().into_iter().filter(|(label, _)| is_wanted(label));
         shown.map(|(label, counts)| (label, counts.sample())).collect()
     }
@@ -89,7 +99,11 @@ pub(super) fn register(volumes: &Volumes, registry: &mut Registry) {
         Unit::Bytes,
         Data(volumes.clone()),
     );
-    registry.register("volume_inflight_requests", "Requests in flight, by volume", Requests(volumes.clone()));
+    registry.register(
+        "volume_inflight_requests",
+        "Requests in flight, by volume",
+        Requests(volumes.clone()),
+    );
 }
 
 #[derive(Debug)]
@@ -102,7 +116,9 @@ impl EncodeMetric for Data {
                 let bytes = counts.bytes[op.place()].load(Ordering::Relaxed);
                 if bytes > 0 || volume != OTHERS {
                     let labels = [("volume", volume.as_str()), ("op", op.name())];
-                    encoder.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&bytes, None)?;
+                    encoder
+                        .encode_family(&labels)?
+                        .encode_counter::<NoLabelSet, _, u64>(&bytes, None)?;
                 }
             }
         }

@@ -1,7 +1,9 @@
-//! Holds sessions still, by holding the locks of their slots. Links that want such a volume wait for its slot.
+//! Holds sessions still, by holding the locks of their slots. Links that want such a volume wait
+//! for its slot.
 //!
-//! Called by upgrades. The old process holds all sessions, so that none is opened, joined or closed while it passes them on. The new
-//! process holds those that it takes over, so that none is served too early. A single session is held to replace it by another.
+//! Called by upgrades. The old process holds all sessions, so that none is opened, joined or closed
+//! while it passes them on. The new process holds those that it takes over, so that none is served
+//! too early. A single session is held to replace it by another.
 
 use super::{Listed, Registry, Session};
 use crate::engine::{Engine, OpenError};
@@ -29,7 +31,8 @@ pub(crate) struct HeldSession {
 }
 
 impl Registry {
-    /// Holds every session still. Waits, at most `until` then, for those that are being opened or closed.
+    /// Holds every session still. Waits, at most `until` then, for those that are being opened or
+    /// closed.
     ///
     /// # Errors
     /// The volume that took too long. Nothing is held then.
@@ -40,9 +43,12 @@ impl Registry {
             slots.by_name.iter().map(|(name, slot)| (name.clone(), Arc::clone(slot))).collect()
         };
         // Created before the locks are taken, so that they are released in any case.
-        let mut held = Held { registry: Arc::clone(self), sessions: Vec::new(), _empty: Vec::new() };
+        let mut held =
+            Held { registry: Arc::clone(self), sessions: Vec::new(), _empty: Vec::new() };
         for (name, slot) in slots {
-            let Ok(slot) = timeout_at(until.into(), slot.lock_owned()).await else { return Err(name) };
+            let Ok(slot) = timeout_at(until.into(), slot.lock_owned()).await else {
+                return Err(name);
+            };
             match slot.clone() {
                 Some(session) => held.sessions.push(HeldSession { session, slot }),
                 None => held._empty.push(slot),
@@ -53,7 +59,8 @@ impl Registry {
         Ok(held)
     }
 
-    /// Makes a session for an engine that was taken over. Nobody can join the session before it is [entered](Reserved::enter).
+    /// Makes a session for an engine that was taken over. Nobody can join the session before it is
+    /// [entered](Reserved::enter).
     ///
     /// # Errors
     /// `Unavailable` if there are too many volumes.
@@ -87,14 +94,17 @@ impl HeldSession {
         Arc::clone(&self.session)
     }
 
-    /// Closes a session whose volume can not be reopened, because another gateway has it (`lost`) or for another reason. Its links end
-    /// within `limit`; their nebds learn the reason when they reconnect.
+    /// Closes a session whose volume can not be reopened, because another gateway has it (`lost`)
+    /// or for another reason. Its links end within `limit`; their nebds learn the reason when they
+    /// reconnect.
     pub(crate) async fn close(&mut self, registry: &Registry, limit: Duration, lost: bool) {
         let session = Arc::clone(&self.session);
         session.leaving.cancel();
         session.engine.leave();
         if timeout(limit, session.deserted()).await.is_err() {
-            tracing::warn!(volume = %session.name, links = session.links(), "links did not end in time");
+            tracing::warn!(
+                volume = %session.name, links = session.links(), "links did not end in time"
+            );
         }
         session.in_doubt.store(false, Ordering::Release);
         session.engine.close().await;
@@ -110,7 +120,8 @@ impl Drop for Held {
     }
 }
 
-/// A session that was taken over but is not served yet. If this is dropped, the volume has no session.
+/// A session that was taken over but is not served yet. If this is dropped, the volume has no
+/// session.
 pub(crate) struct Reserved {
     pub(crate) session: Arc<Session>,
     slot: Guard,
@@ -129,7 +140,8 @@ impl Reserved {
 
     /// Gives the session up. The next link of the volume reopens it.
     pub(crate) async fn give_up(self, registry: &Registry) {
-        // The old process may still have the volume, so nothing of it is given back, such as a file's lock.
+        // The old process may still have the volume, so nothing of it is given back, such as a
+        // file's lock.
         self.session.engine.release().await;
         registry.metrics.sessions.dec();
     }

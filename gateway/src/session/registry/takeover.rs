@@ -1,8 +1,11 @@
-//! Replaces a session that waits for its volume by one that has it, on the destination of a migration.
+//! Replaces a session that waits for its volume by one that has it, on the destination of a
+//! migration.
 //!
-//! Called by the registry and the service, with the volume's slot locked. A waiting session carries out no change. It withdraws the first
-//! one and ends its links ([`Session::execute`]), and a link that returns with it makes the takeover. So nebd learns the new epoch before
-//! it can write (`no_late_duplicate`), and treats a takeover that fails like any other open: it waits, or fails its requests.
+//! Called by the registry and the service, with the volume's slot locked. A waiting session carries
+//! out no change. It withdraws the first one and ends its links ([`Session::execute`]), and a link
+//! that returns with it makes the takeover. So nebd learns the new epoch before it can write
+//! (`no_late_duplicate`), and treats a takeover that fails like any other open: it waits, or fails
+//! its requests.
 
 use super::{RETURN_LIMIT, Registry, Slot, prove};
 use crate::engine::{OpenError, Turn, Wanted};
@@ -19,7 +22,8 @@ pub(crate) struct Taken {
     pub(crate) epoch: Epoch,
 }
 
-/// If a takeover is due, holds a link without a change back until another link of its export has had time to make it.
+/// If a takeover is due, holds a link without a change back until another link of its export has
+/// had time to make it.
 pub(super) async fn let_writer_return(slot: &Slot) {
     let due = slot.lock().await.clone().filter(|open| open.is_due());
     if let Some(waiting) = due {
@@ -29,11 +33,12 @@ pub(super) async fn let_writer_return(slot: &Slot) {
 }
 
 impl Registry {
-    /// Takes a volume over for the export that waits for it. Does nothing if this gateway has the volume. With `force`, a source that
-    /// can not be fenced counts as dead.
+    /// Takes a volume over for the export that waits for it. Does nothing if this gateway has the
+    /// volume. With `force`, a source that can not be fenced counts as dead.
     ///
     /// # Errors
-    /// `NotFound` if no export waits, `Held` if the volume has gone elsewhere, `Unavailable` if it may work later.
+    /// `NotFound` if no export waits, `Held` if the volume has gone elsewhere, `Unavailable` if it
+    /// may work later.
     pub(crate) async fn take_over(
         self: &Arc<Self>,
         name: &VolumeName,
@@ -57,11 +62,12 @@ impl Registry {
                 Some(open) if open.is_due() || open.is_used() => {
                     Ok(Taken { is_new: true, epoch: self.take(&mut session, open, force).await? })
                 }
-                _ if self.slots().wanted_back().contains_key(name) => Err(OpenError::Unavailable(format!(
-                    "an export is reopening the volume, try again: volume={name}"
-                ))),
+                _ if self.slots().wanted_back().contains_key(name) => Err(OpenError::Unavailable(
+                    format!("an export is reopening the volume, try again: volume={name}"),
+                )),
                 _ => Err(OpenError::NotFound(format!(
-                    "no export of this gateway waits for the volume: volume={name}; start one with --migrate"
+                    "no export of this gateway waits for the volume: volume={name}; start one \
+                     with --migrate"
                 ))),
             }
         };
@@ -70,25 +76,27 @@ impl Registry {
         taken
     }
 
-    /// Prepares a slot for a link, if its session waits: makes a takeover that is due, or ends a session that the link must not join.
+    /// Prepares a slot for a link, if its session waits: makes a takeover that is due, or ends a
+    /// session that the link must not join.
     pub(super) async fn take_turns(
         self: &Arc<Self>,
         slot: &mut Option<Arc<Session>>,
         wanted: &Wanted,
     ) -> Result<(), OpenError> {
-        if let Some(open) = slot
-            .as_ref()
-            .filter(|open| wanted.turn != Turn::Alone && open.engine.traits().read_only && open.is_used())
-        {
+        if let Some(open) = slot.as_ref().filter(|open| {
+            wanted.turn != Turn::Alone && open.engine.traits().read_only && open.is_used()
+        }) {
             return Err(OpenError::Held(format!(
-                "a read-only export of this host has the volume open: volume={}; end it before the migration",
+                "a read-only export of this host has the volume open: volume={}; end it before \
+                 the migration",
                 open.name
             )));
         }
         let Some(waiting) = slot.clone().filter(|open| open.engine.waits()) else { return Ok(()) };
         match (wanted.turn, wanted.resumes) {
             (Turn::Alone, None) if waiting.is_used() => Err(OpenError::Held(format!(
-                "an export of this host waits for the volume as the destination of a migration: volume={}; let it take over, or end it",
+                "an export of this host waits for the volume as the destination of a migration: \
+                 volume={}; let it take over, or end it",
                 waiting.name
             ))),
             // A guest that uses the disk comes before one that may never arrive.
@@ -96,7 +104,9 @@ impl Registry {
                 waiting.leaving.cancel();
                 Ok(())
             }
-            (Turn::Take, Some(_)) if waiting.is_due() => self.take(slot, waiting, false).await.map(drop),
+            (Turn::Take, Some(_)) if waiting.is_due() => {
+                self.take(slot, waiting, false).await.map(drop)
+            }
             (Turn::Wait, Some(_))
                 if waiting.is_due() && self.slots().wanted_back().contains_key(&waiting.name) =>
             {
@@ -105,7 +115,8 @@ impl Registry {
                     waiting.name
                 )))
             }
-            // A session that is due is over. Nobody wants the change any more, so the next one waits again.
+            // A session that is due is over. Nobody wants the change any more, so the next one
+            // waits again.
             _ => Ok(()),
         }
     }
@@ -118,7 +129,10 @@ impl Registry {
         force: bool,
     ) -> Result<Epoch, OpenError> {
         let (name, begun) = (&waiting.name, Instant::now());
-        let engine = match self.engines.open(name, Wanted { turn: Turn::Take, force, ..waiting.anew() }).await
+        let engine = match self
+            .engines
+            .open(name, Wanted { turn: Turn::Take, force, ..waiting.anew() })
+            .await
         {
             Ok(engine) => engine,
             Err(error) => {

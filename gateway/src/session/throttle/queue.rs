@@ -1,7 +1,9 @@
-//! The requests that a volume's limits hold back, and whose turn is next. Pure: its callers say what time it is.
+//! The requests that a volume's limits hold back, and whose turn is next. Pure: its callers say
+//! what time it is.
 //!
-//! Used by [`throttle`](super). Clients share the limits evenly, however many requests each of them sends: the next turn belongs to the
-//! client that has used least of the volume's time (start-time fair queueing). A client that was idle can not save up for later.
+//! Used by [`throttle`](super). Clients share the limits evenly, however many requests each of them
+//! sends: the next turn belongs to the client that has used least of the volume's time (start-time
+//! fair queueing). A client that was idle can not save up for later.
 
 use spline_types::{Bucket, VolumeLimits};
 use std::collections::{BTreeMap, VecDeque};
@@ -17,7 +19,8 @@ pub(super) struct Queue<T> {
     bytes: Option<Bucket>,
     clients: BTreeMap<Client, Line<T>>,
     waiting: usize,
-    /// What the client of the last turn had used before it. Others count as having used at least as much.
+    /// What the client of the last turn had used before it. Others count as having used at least as
+    /// much.
     level: Duration,
 }
 
@@ -56,7 +59,8 @@ impl<T> Queue<T> {
         if self.limits != limits {
             self.limits = limits;
             self.requests = limits.iops.map(|iops| Bucket::new(iops.into(), limits.burst, now));
-            self.bytes = limits.bandwidth.map(|bandwidth| Bucket::new(bandwidth.0, limits.burst, now));
+            self.bytes =
+                limits.bandwidth.map(|bandwidth| Bucket::new(bandwidth.0, limits.burst, now));
         }
     }
 
@@ -127,7 +131,9 @@ impl<T> Queue<T> {
             let level = self.level;
             self.clients.retain(|_, line| !line.waiting.is_empty() || line.used > level);
         }
-        self.clients.entry(client).or_insert_with(|| Line { used: Duration::ZERO, waiting: VecDeque::new() })
+        self.clients
+            .entry(client)
+            .or_insert_with(|| Line { used: Duration::ZERO, waiting: VecDeque::new() })
     }
 }
 
@@ -135,8 +141,8 @@ impl<T> Queue<T> {
 mod tests {
     use super::*;
 
-    /// Lets clients send requests for ten seconds: each has `depth` of them unanswered, with `bytes` of data. An answer takes no time.
-    /// Returns how many requests of each client went.
+    /// Lets clients send requests for ten seconds: each has `depth` of them unanswered, with
+    /// `bytes` of data. An answer takes no time. Returns how many requests of each client went.
     fn ten_seconds(limits: &str, clients: &[(usize, u32)]) -> Vec<u64> {
         let (start, tick) = (Instant::now(), Duration::from_millis(1));
         let (mut queue, mut went) = (Queue::new(), vec![0; clients.len()]);
@@ -152,7 +158,9 @@ mod tests {
                 went[index] += 1;
                 answered.push(index);
             }
-            answered.into_iter().for_each(|index| queue.push(client(index), clients[index].1, index));
+            answered
+                .into_iter()
+                .for_each(|index| queue.push(client(index), clients[index].1, index));
         }
         went
     }
@@ -167,7 +175,10 @@ mod tests {
             ("iops=500 bandwidth=100M", 1 << 20, 1000),
         ] {
             let went = ten_seconds(limits, &[(256, bytes)])[0];
-            assert!((expected * 99 / 100..=expected * 102 / 100).contains(&went), "{limits}: {went}");
+            assert!(
+                (expected * 99 / 100..=expected * 102 / 100).contains(&went),
+                "{limits}: {went}"
+            );
         }
     }
 
@@ -177,7 +188,10 @@ mod tests {
         let went = ten_seconds("iops=500", &[(128, 4096), (1, 4096), (32, 4096)]);
         assert!(went.iter().all(|count| (1600..=1750).contains(count)), "{went:?}");
         let went = ten_seconds("bandwidth=100M", &[(32, 1 << 20), (32, 1 << 16)]);
-        assert!((490..=520).contains(&went[0]) && (490 * 16..=520 * 16).contains(&went[1]), "{went:?}");
+        assert!(
+            (490..=520).contains(&went[0]) && (490 * 16..=520 * 16).contains(&went[1]),
+            "{went:?}"
+        );
     }
 
     #[test]
@@ -186,11 +200,17 @@ mod tests {
         let mut queue = Queue::new();
         assert!((0..1000).all(|_| queue.pass((0, 0), 4096, now)));
         queue.set("iops=10".parse().expect("limits"), now);
-        assert!(queue.pass((0, 0), 4096, now) && queue.pass((0, 0), 4096, now), "the burst and one more");
+        assert!(
+            queue.pass((0, 0), 4096, now) && queue.pass((0, 0), 4096, now),
+            "the burst and one more"
+        );
         assert!(!queue.pass((0, 0), 4096, now));
         (0..3).for_each(|number| queue.push((0, 0), 4096, number));
         assert_eq!(queue.next(now, |_| true), Next::At(now + Duration::from_millis(100)));
-        assert_eq!(queue.next(now, |number| *number > 1), Next::At(now + Duration::from_millis(100)));
+        assert_eq!(
+            queue.next(now, |number| *number > 1),
+            Next::At(now + Duration::from_millis(100))
+        );
         queue.set(VolumeLimits::NONE, now);
         assert_eq!(queue.next(now, |_| true), Next::Go(2), "the others are not wanted any more");
         assert_eq!(queue.next(now, |_| true), Next::Nobody);

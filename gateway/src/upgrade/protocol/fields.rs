@@ -32,7 +32,8 @@ impl Writer {
         self.u32(flags.iter().rev().fold(0, |bits, flag| bits << 1 | u32::from(*flag)));
     }
 
-    /// Writes the length in 16 bits, then the bytes. Paths and names are far shorter than that limit.
+    /// Writes the length in 16 bits, then the bytes. Paths and names are far shorter than that
+    /// limit.
     pub(super) fn text(&mut self, text: &str) {
         self.bytes(text.as_bytes());
     }
@@ -76,7 +77,10 @@ impl<'a> Reader<'a> {
         Ok(taken)
     }
 
-    pub(super) fn array<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], MessageError> {
+    pub(super) fn array<const N: usize>(
+        &mut self,
+        field: &'static str,
+    ) -> Result<[u8; N], MessageError> {
         let kind = self.kind;
         self.take(N)?.try_into().map_err(|_| MessageError::Field { kind, field })
     }

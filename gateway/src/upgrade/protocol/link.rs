@@ -5,8 +5,8 @@ use super::{MessageError, PACKET_REGIONS_MAX};
 use spline_link::InstanceId;
 use spline_link::ring::Position;
 
-/// A frozen link. Descriptors: socket, memory of the ring, the gateway's doorbell, nebd's doorbell; then descriptors that were received
-/// from the socket but not processed.
+/// A frozen link. Descriptors: socket, memory of the ring, the gateway's doorbell, nebd's doorbell;
+/// then descriptors that were received from the socket but not processed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct LinkState {
     /// The number of the link's session.
@@ -64,11 +64,15 @@ pub(super) fn write_regions(regions: &[RegionState], out: &mut Writer) {
     }
 }
 
-pub(super) fn read_regions(kind: u16, fields: &mut Reader<'_>) -> Result<Vec<RegionState>, MessageError> {
+pub(super) fn read_regions(
+    kind: u16,
+    fields: &mut Reader<'_>,
+) -> Result<Vec<RegionState>, MessageError> {
     let count = fields.u32()? as usize;
     if count > PACKET_REGIONS_MAX {
         return Err(MessageError::Field { kind, field: "regions" });
     }
-    let region = |_| Ok(RegionState { number: fields.u32()?, offset: fields.u64()?, length: fields.u64()? });
+    let region =
+        |_| Ok(RegionState { number: fields.u32()?, offset: fields.u64()?, length: fields.u64()? });
     (0..count).map(region).collect()
 }

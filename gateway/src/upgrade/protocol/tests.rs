@@ -75,8 +75,7 @@ fn golden() -> Vec<(Message, &'static [u8])> {
         (Message::Main, b"\x0f\0\x01\0\0\0\0\0"),
         (
             Message::Link(link()),
-            b"\x10\0\x01\0\x31\0\0\0\x01\0\0\0\x02\0\0\0\x04\0\x01\0\0\0\x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\
-              \x07\0\0\0\0\0\0\0\x08\0\0\0\0\0\0\0\x01\0\x09",
+            b"\x10\0\x01\0\x31\0\0\0\x01\0\0\0\x02\0\0\0\x04\0\x01\0\0\0\x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x08\0\0\0\0\0\0\0\x01\0\x09",
         ),
         (
             Message::Regions { link: 2, regions: vec![RegionState { number: 3, offset: 4, length: 5 }] },
@@ -104,7 +103,10 @@ fn an_unknown_version_is_refused_by_its_number() {
     let mut packet = Message::Proven.encode();
     packet[6] = 9;
     let refused = Message::decode(&packet).expect_err("unknown").to_string();
-    assert!(refused.contains("state version is unknown") && refused.contains("theirs_max=9"), "{refused}");
+    assert!(
+        refused.contains("state version is unknown") && refused.contains("theirs_max=9"),
+        "{refused}"
+    );
     // Whatever else is in it: a kind that this build does not know either.
     packet[4] = 99;
     assert!(matches!(Message::decode(&packet), Err(MessageError::Version(_))));
@@ -137,7 +139,11 @@ fn the_largest_messages_fit() {
     assert!(Message::Leaders(leaders).encode().len() <= PACKET_BYTES_MAX);
     let reason = "ä".repeat(REASON_BYTES_MAX);
     let packet = Message::Refused { reason }.encode();
-    assert_eq!(packet.len(), HEADER_BYTES + 2 + REASON_BYTES_MAX, "cut, and between two characters");
+    assert_eq!(
+        packet.len(),
+        HEADER_BYTES + 2 + REASON_BYTES_MAX,
+        "cut, and between two characters"
+    );
     Message::decode(&packet).expect("is read");
 }
 

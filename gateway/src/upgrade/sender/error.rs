@@ -6,8 +6,9 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Why an upgrade failed. Except after `Broken`, the old process keeps serving. If the upgrade failed in preparation, sessions of the
-/// cluster must be reopened first. Until a metadata server has done that, new links and unallocated segments wait.
+/// Why an upgrade failed. Except after `Broken`, the old process keeps serving. If the upgrade
+/// failed in preparation, sessions of the cluster must be reopened first. Until a metadata server
+/// has done that, new links and unallocated segments wait.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum UpgradeError {
     /// Only one upgrade can run at a time.
@@ -15,7 +16,8 @@ pub(crate) enum UpgradeError {
     Busy,
     /// The last upgrade failed, and its sessions are not reopened yet.
     #[error(
-        "sessions are not reopened yet after the last upgrade failed, wait until the metadata server answers"
+        "sessions are not reopened yet after the last upgrade failed, wait until the metadata \
+         server answers"
     )]
     Reopening,
     /// The binary must not be run.
@@ -62,7 +64,8 @@ pub(crate) enum Why {
     #[error("new process was not ready in time: limit={0:?}")]
     Slow(Duration),
     #[error(
-        "a volume is still being opened or closed: volume={0}; check its disk or the cluster, then try again"
+        "a volume is still being opened or closed: volume={0}; check its disk or the cluster, \
+         then try again"
     )]
     Held(VolumeName),
     /// The reason given by the new process, or found by this one.

@@ -1,5 +1,5 @@
-//! Sessions after a failed upgrade. They are served and listed until they are reopened, a few at a time, and given back if they end
-//! before.
+//! Sessions after a failed upgrade. They are served and listed until they are reopened, a few at a
+//! time, and given back if they end before.
 
 use super::*;
 
@@ -74,7 +74,11 @@ async fn a_session_that_ends_in_doubt_is_given_back() {
     assert_eq!(told.last().map(String::as_str), Some("close disk@9"), "{told:?}");
     told.retain(|told| told != "open disk@9");
     told.sort();
-    assert_eq!(told, ["close disk@9", "close disk@9", "release disk@4"], "whichever is the newest is closed");
+    assert_eq!(
+        told,
+        ["close disk@9", "close disk@9", "release disk@4"],
+        "whichever is the newest is closed"
+    );
     assert_eq!(side.links.metrics.sessions_lost.get(), 0);
 }
 
@@ -99,7 +103,8 @@ async fn a_metadata_server_that_hangs_does_not_keep_a_volume_from_being_closed()
     side.asked(1).await;
     leaving.cancel();
     let name = "disk".parse().expect("a name");
-    let closed = tokio::time::timeout(Duration::from_secs(60), side.registry.close_volume(&name)).await;
+    let closed =
+        tokio::time::timeout(Duration::from_secs(60), side.registry.close_volume(&name)).await;
     assert!(closed.expect("is given up"));
     assert_eq!(side.log(), ["release disk@4", "close disk@4"], "which may still be the newest");
 }
@@ -122,5 +127,8 @@ async fn a_session_that_another_gateway_has_taken_is_counted_as_lost() {
     side.metadata.held.store(true, Ordering::Release);
     side.metadata.answers.add_permits(1);
     assert!(side.registry.close_volume(&"disk".parse().expect("a name")).await);
-    assert_eq!((side.log(), side.links.metrics.sessions_lost.get()), (vec!["release disk@4".to_owned()], 1));
+    assert_eq!(
+        (side.log(), side.links.metrics.sessions_lost.get()),
+        (vec!["release disk@4".to_owned()], 1)
+    );
 }

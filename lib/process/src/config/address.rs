@@ -1,8 +1,8 @@
 //! Addresses in config files and flags, of this process and of servers.
 //!
-//! Called by serde (`#[serde(with = "…::config::address")]` for an optional address to listen on, [`required`] and [`servers`]), by each
-//! process's check of its config, and by flags as their `value_parser`. Only checks the text: it resolves no names and makes no
-//! connections.
+//! Called by serde (`#[serde(with = "…::config::address")]` for an optional address to listen on,
+//! [`required`] and [`servers`]), by each process's check of its config, and by flags as their
+//! `value_parser`. Only checks the text: it resolves no names and makes no connections.
 
 use serde::{Deserialize, Deserializer, Serializer};
 use std::net::SocketAddr;
@@ -12,7 +12,10 @@ use std::str::FromStr;
 ///
 /// # Errors
 /// Those of the serializer.
-pub fn serialize<S: Serializer>(address: &Option<SocketAddr>, serializer: S) -> Result<S::Ok, S::Error> {
+pub fn serialize<S: Serializer>(
+    address: &Option<SocketAddr>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     match address {
         Some(address) => serializer.collect_str(address),
         None => serializer.serialize_str(""),
@@ -23,12 +26,15 @@ pub fn serialize<S: Serializer>(address: &Option<SocketAddr>, serializer: S) -> 
 ///
 /// # Errors
 /// Those of [`listen`].
-pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<SocketAddr>, D::Error> {
+pub fn deserialize<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<SocketAddr>, D::Error> {
     let text = Option::<String>::deserialize(deserializer)?.unwrap_or_default();
     text.parse().map(|Listen(address)| address).map_err(serde::de::Error::custom)
 }
 
-/// For serde: an address to listen on that must be set: `#[serde(deserialize_with = "…::config::address::required")]`.
+/// For serde: an address to listen on that must be set: `#[serde(deserialize_with =
+/// "…::config::address::required")]`.
 ///
 /// # Errors
 /// Those of [`listen`].
@@ -36,13 +42,18 @@ pub fn required<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SocketAddr
     listen(&String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
 }
 
-/// For serde: the addresses of servers: `#[serde(deserialize_with = "…::config::address::servers")]`.
+/// For serde: the addresses of servers: `#[serde(deserialize_with =
+/// "…::config::address::servers")]`.
 ///
 /// # Errors
 /// Those of [`server`].
 pub fn servers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
     let written = Vec::<String>::deserialize(deserializer)?;
-    written.iter().map(|text| server(text)).collect::<Result<_, _>>().map_err(serde::de::Error::custom)
+    written
+        .iter()
+        .map(|text| server(text))
+        .collect::<Result<_, _>>()
+        .map_err(serde::de::Error::custom)
 }
 
 /// Reads an address of this host to listen on. Also a `value_parser` for flags.
@@ -52,7 +63,8 @@ pub fn servers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>
 pub fn listen(text: &str) -> Result<SocketAddr, String> {
     text.trim().parse().map_err(|_| {
         format!(
-            "not an address to listen on: value={text:?}; write IP:PORT, such as 127.0.0.1:6700 or [::1]:6700"
+            "not an address to listen on: value={text:?}; write IP:PORT, such as 127.0.0.1:6700 \
+             or [::1]:6700"
         )
     })
 }
@@ -69,7 +81,8 @@ impl FromStr for Listen {
     }
 }
 
-/// Checks an address to listen on, or an empty text, and returns it as it was written. Also a `value_parser` for flags.
+/// Checks an address to listen on, or an empty text, and returns it as it was written. Also a
+/// `value_parser` for flags.
 ///
 /// # Errors
 /// Those of [`listen`].
@@ -78,7 +91,8 @@ pub fn written(text: &str) -> Result<String, String> {
     Ok(address.map(|address| address.to_string()).unwrap_or_default())
 }
 
-/// Reads the address of a server, `host:port`. The host may be a name. Also a `value_parser` for flags.
+/// Reads the address of a server, `host:port`. The host may be a name. Also a `value_parser` for
+/// flags.
 ///
 /// # Errors
 /// Says what is wrong, such as a scheme or a missing port.
@@ -106,14 +120,17 @@ pub fn server(text: &str) -> Result<String, String> {
     Ok(address.to_owned())
 }
 
-/// Checks that no two keys have the same address. Port 0 selects a free port, so it never conflicts.
+/// Checks that no two keys have the same address. Port 0 selects a free port, so it never
+/// conflicts.
 ///
 /// # Errors
 /// Names both keys.
 pub fn check_distinct(listening: &[(&str, Option<SocketAddr>)]) -> Result<(), String> {
     for (at, (key, address)) in listening.iter().enumerate() {
         let Some(address) = address.filter(|address| address.port() != 0) else { continue };
-        if let Some((other, _)) = listening[..at].iter().find(|(_, before)| *before == Some(address)) {
+        if let Some((other, _)) =
+            listening[..at].iter().find(|(_, before)| *before == Some(address))
+        {
             return Err(format!(
                 "{other} and {key} are the same address, give each its own port: value={address}"
             ));
@@ -157,7 +174,11 @@ mod tests {
         for good in [[at(1), at(2)], [at(0), at(0)], [None, None], [at(1), None]] {
             assert_eq!(check_distinct(&[("listen", good[0]), ("metrics_listen", good[1])]), Ok(()));
         }
-        let error = check_distinct(&[("listen", at(1)), ("metrics_listen", at(1))]).expect_err("taken");
-        assert!(error.contains("listen and metrics_listen") && error.contains("127.0.0.1:1"), "{error}");
+        let error =
+            check_distinct(&[("listen", at(1)), ("metrics_listen", at(1))]).expect_err("taken");
+        assert!(
+            error.contains("listen and metrics_listen") && error.contains("127.0.0.1:1"),
+            "{error}"
+        );
     }
 }

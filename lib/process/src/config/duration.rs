@@ -1,5 +1,6 @@
-//! Durations in config files, in all forms that [`spline_types::duration`] reads. Use with `#[serde(with = "…::config::duration")]`. For a
-//! key whose name contains its unit, use `#[serde(deserialize_with = "…::config::duration::in_seconds")]` or `in_millis`.
+//! Durations in config files, in all forms that [`spline_types::duration`] reads. Use with
+//! `#[serde(with = "…::config::duration")]`. For a key whose name contains its unit, use
+//! `#[serde(deserialize_with = "…::config::duration::in_seconds")]` or `in_millis`.
 
 use super::TextOrNumber;
 use serde::{Deserializer, Serializer};
@@ -82,7 +83,8 @@ mod tests {
 
     #[test]
     fn a_key_takes_numbers_and_text() {
-        let times = Times { lease: Duration::from_secs(90), handshake_seconds: 60, heartbeat_ms: 400 };
+        let times =
+            Times { lease: Duration::from_secs(90), handshake_seconds: 60, heartbeat_ms: 400 };
         assert_eq!(read("\"1.5min\"", "60", "400"), Ok(times));
         let same = read("\"90s\"", "\"1min\"", "\"0.4s\"");
         assert_eq!(read("\"1m 30s\"", "\"60\"", "\"400\""), same);

@@ -1,7 +1,9 @@
-//! Paths in config files and flags. `~` at the beginning is the home directory: shells expand it in `--dir ~/x`, but neither in `--dir=~/x`
-//! nor in a file. A relative path is relative to the directory in which the process was started.
+//! Paths in config files and flags. `~` at the beginning is the home directory: shells expand it in
+//! `--dir ~/x`, but neither in `--dir=~/x` nor in a file. A relative path is relative to the
+//! directory in which the process was started.
 //!
-//! Called by each `main.rs` for the paths of its config ([`expand`], [`expand_socket`]), and by flags as their `value_parser` ([`parser`]).
+//! Called by each `main.rs` for the paths of its config ([`expand`], [`expand_socket`]), and by
+//! flags as their `value_parser` ([`parser`]).
 
 use crate::environment::variable;
 use anyhow::{Context, Error, ensure};
@@ -22,8 +24,12 @@ pub fn parser() -> impl TypedValueParser<Value = PathBuf> {
 /// # Errors
 /// If the path is empty, or the directory can not be determined.
 pub fn expand(key: &str, path: &mut PathBuf) -> anyhow::Result<()> {
-    ensure!(!path.as_os_str().is_empty(), "{key}: path is empty, leave the key out for its default");
-    let understood = understand(std::mem::take(path)).map_err(Error::msg).with_context(|| key.to_owned())?;
+    ensure!(
+        !path.as_os_str().is_empty(),
+        "{key}: path is empty, leave the key out for its default"
+    );
+    let understood =
+        understand(std::mem::take(path)).map_err(Error::msg).with_context(|| key.to_owned())?;
     // An absolute path stays as it is written, because a gateway's id may contain it.
     *path = match understood.is_absolute() {
         true => understood,
@@ -33,7 +39,8 @@ pub fn expand(key: &str, path: &mut PathBuf) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Like [`expand`], for a unix socket. A relative path stays relative if the absolute one would be too long.
+/// Like [`expand`], for a unix socket. A relative path stays relative if the absolute one would be
+/// too long.
 ///
 /// # Errors
 /// As [`expand`], and if the path is too long for a socket.
@@ -47,7 +54,8 @@ pub fn expand_socket(key: &str, path: &mut PathBuf) -> anyhow::Result<()> {
     let (shown, bytes) = (path.display(), path.as_os_str().len());
     ensure!(
         fits(path),
-        "{key}: path is too long for a socket, choose a shorter one: value={shown} bytes={bytes} limit={SOCKET_BYTES_MAX}"
+        "{key}: path is too long for a socket, choose a shorter one: value={shown} bytes={bytes} \
+         limit={SOCKET_BYTES_MAX}"
     );
     Ok(())
 }
@@ -67,7 +75,9 @@ pub fn expand_socket_or_none(key: &str, path: &mut PathBuf) -> anyhow::Result<()
 pub fn check_absolute(key: &str, path: &Path) -> Result<(), String> {
     match path.is_absolute() {
         true => Ok(()),
-        false => Err(format!("{key}: path must be absolute, start it with /: value={}", path.display())),
+        false => {
+            Err(format!("{key}: path must be absolute, start it with /: value={}", path.display()))
+        }
     }
 }
 
@@ -93,7 +103,8 @@ fn at_home(
             "only ~/ is understood, write the whole path, or ./{shown} for what is called so"
         ));
     };
-    // Earlier versions created a directory called `~`. Data that is still there must not seem to be lost.
+    // Earlier versions created a directory called `~`. Data that is still there must not seem to be
+    // lost.
     if is_here(&path) {
         return Err(format!(
             "~ is the home directory, but {shown} is here too: write ./{shown} or the whole path"
@@ -101,9 +112,9 @@ fn at_home(
     }
     match home.map(PathBuf::from).filter(|home| home.is_absolute()) {
         Some(home) => Ok(home.join(below)),
-        None => {
-            Err(format!("~ is the home directory, and HOME names none, write the whole path: value={shown}"))
-        }
+        None => Err(format!(
+            "~ is the home directory, and HOME names none, write the whole path: value={shown}"
+        )),
     }
 }
 
@@ -132,7 +143,8 @@ mod tests {
 
     #[test]
     fn directories_called_tilde_are_not_ignored() {
-        let refused = at_home("~/a".into(), Some("/home/ann".into()), |path| path == Path::new("~/a"));
+        let refused =
+            at_home("~/a".into(), Some("/home/ann".into()), |path| path == Path::new("~/a"));
         assert!(refused.expect_err("two").contains("is here too"));
     }
 
@@ -155,7 +167,13 @@ mod tests {
         assert!(expanded(expand, "").expect_err("nothing").contains("key: path is empty"));
         assert_eq!(expanded(expand_socket, "a.sock"), Ok(here.join("a.sock")));
         let deep = "d".repeat(SOCKET_BYTES_MAX);
-        assert_eq!(expanded(expand_socket, &deep), Ok(deep.clone().into()), "fits only as it is written");
-        assert!(expanded(expand_socket, &format!("/{deep}")).expect_err("long").contains("limit=107"));
+        assert_eq!(
+            expanded(expand_socket, &deep),
+            Ok(deep.clone().into()),
+            "fits only as it is written"
+        );
+        assert!(
+            expanded(expand_socket, &format!("/{deep}")).expect_err("long").contains("limit=107")
+        );
     }
 }

@@ -32,11 +32,14 @@ pub(super) fn warnings(text: &str) -> impl Iterator<Item = String> {
         let (key, value) = (key.trim(), value.trim().trim_matches(['"', '\'']));
         let is_rate = key.ends_with("rate") || key == "bandwidth";
         let size = value.parse::<ByteSize>().ok().filter(|_| is_rate && is_bits(value))?;
-        Some(format!("a rate counts bytes, not bits, so this is {size}/s: {key}={value:?}; {REMEDY}"))
+        Some(format!(
+            "a rate counts bytes, not bits, so this is {size}/s: {key}={value:?}; {REMEDY}"
+        ))
     })
 }
 
-/// For serde. `100Mb` counts bytes, with a warning, because a server must start with the file of an earlier release.
+/// For serde. `100Mb` counts bytes, with a warning, because a server must start with the file of an
+/// earlier release.
 ///
 /// # Errors
 /// If it is neither a number nor a size, nor a rate as [`parse`] reads it.
@@ -69,9 +72,13 @@ mod tests {
             task_rate: ByteSize,
         }
 
-        let text = "task_rate = '100Mb' # line\ncache = '1Gb'\nbandwidth = '1MB'\n# scrub_rate = '1Mb'\n";
+        let text =
+            "task_rate = '100Mb' # line\ncache = '1Gb'\nbandwidth = '1MB'\n# scrub_rate = '1Mb'\n";
         assert_eq!(toml::from_str::<Rates>(text).expect("reads").task_rate, ByteSize(100 << 20));
         let said: Vec<_> = warnings(text).collect();
-        assert!(matches!(&said[..], [one] if one.contains("100 MiB/s: task_rate=\"100Mb\"")), "{said:?}");
+        assert!(
+            matches!(&said[..], [one] if one.contains("100 MiB/s: task_rate=\"100Mb\"")),
+            "{said:?}"
+        );
     }
 }

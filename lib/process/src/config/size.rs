@@ -1,5 +1,6 @@
-//! Sizes in config files: all forms that [`ByteSize`] reads, and a plain number of bytes. Use `#[serde(with = "…::config::size")]` for a
-//! [`ByteSize`] field, and `#[serde(deserialize_with = "…::config::size::text")]` for a text that is parsed later.
+//! Sizes in config files: all forms that [`ByteSize`] reads, and a plain number of bytes. Use
+//! `#[serde(with = "…::config::size")]` for a [`ByteSize`] field, and `#[serde(deserialize_with =
+//! "…::config::size::text")]` for a text that is parsed later.
 
 use super::TextOrNumber;
 use serde::{Deserializer, Serializer};
@@ -34,7 +35,8 @@ pub fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Err
     deserializer.deserialize_any(TextOrNumber { expected: EXPECTED, text: written, number })
 }
 
-/// Converts a size to the form that [`serialize`] writes, because earlier releases read fewer forms. Also a `value_parser` for flags.
+/// Converts a size to the form that [`serialize`] writes, because earlier releases read fewer
+/// forms. Also a `value_parser` for flags.
 ///
 /// # Errors
 /// If [`ByteSize`] can not read it.
@@ -55,7 +57,8 @@ mod tests {
 
     #[test]
     fn sizes_are_written_exactly() {
-        for (bytes, text) in [(0, "0"), (4096, "4KiB"), (10 << 30, "10GiB"), ((10 << 30) + 1, "10737418241")]
+        for (bytes, text) in
+            [(0, "0"), (4096, "4KiB"), (10 << 30, "10GiB"), ((10 << 30) + 1, "10737418241")]
         {
             assert_eq!(exact(ByteSize(bytes)), text);
             assert_eq!(text.parse(), Ok(ByteSize(bytes)));

@@ -1,7 +1,8 @@
 //! The formatter of all logs. It writes new messages, and limits those that repeat.
 //!
-//! Called by tracing for each event that passes the filter, and by [`crate::ready`] when a process is ready and when it ends. Nothing is
-//! formatted or written while the lock is held. Must not know: what is logged.
+//! Called by tracing for each event that passes the filter, and by [`crate::ready`] when a process
+//! is ready and when it ends. Nothing is formatted or written while the lock is held. Must not
+//! know: what is logged.
 
 use super::repeats::{MINUTE, Repeats, Stopped, Verdict};
 use super::sameness;
@@ -55,8 +56,8 @@ where
         event: &Event<'_>,
     ) -> fmt::Result {
         let metadata = event.metadata();
-        // The filter lets messages below INFO pass only if somebody searches for something, so write all of them. This module's own
-        // messages do not repeat.
+        // The filter lets messages below INFO pass only if somebody searches for something, so
+        // write all of them. This module's own messages do not repeat.
         if *metadata.level() > Level::INFO || metadata.target() == module_path!() {
             return self.inner.format_event(context, writer, event);
         }
@@ -65,7 +66,9 @@ where
             Verdict::Write { held: 0, last_of_few: false } => {
                 return self.inner.format_event(context, writer, event);
             }
-            Verdict::Write { held: 0, .. } => ("further", "\"counted, one a minute is written\"".to_owned()),
+            Verdict::Write { held: 0, .. } => {
+                ("further", "\"counted, one a minute is written\"".to_owned())
+            }
             Verdict::Write { held, .. } => ("repeated", held.to_string()),
         };
         let mut line = String::new();
@@ -94,15 +97,15 @@ impl Limiter {
         verdict
     }
 
-    /// Lets the limiter start a thread while it holds messages back. Not earlier: nebd confines its first thread, and only threads that
-    /// start later inherit that.
+    /// Lets the limiter start a thread while it holds messages back. Not earlier: nebd confines its
+    /// first thread, and only threads that start later inherit that.
     pub(super) fn allow_thread(self: &Arc<Self>) {
         self.state().may_watch = true;
         self.watch();
     }
 
-    /// Starts the thread that reports when messages have stopped, if any are held back. It ends when none are, so a quiet process has no
-    /// such thread.
+    /// Starts the thread that reports when messages have stopped, if any are held back. It ends
+    /// when none are, so a quiet process has no such thread.
     fn watch(self: &Arc<Self>) {
         let mut state = self.state();
         if !state.may_watch || state.is_watched || state.repeats.next_look().is_none() {
@@ -110,12 +113,13 @@ impl Limiter {
         }
         let limiter = Arc::clone(self);
         let thread = std::thread::Builder::new().name("repeats".into()).stack_size(STACK_BYTES);
-        // If there is no thread, the next message of the kind reports how many were held back. The next message that is held back tries to
-        // start a thread again.
+        // If there is no thread, the next message of the kind reports how many were held back. The
+        // next message that is held back tries to start a thread again.
         state.is_watched = thread.spawn(move || while limiter.wait() {}).is_ok();
     }
 
-    /// Waits until messages may have stopped, and reports them. Returns false if none are held back any more.
+    /// Waits until messages may have stopped, and reports them. Returns false if none are held back
+    /// any more.
     fn wait(&self) -> bool {
         let next = {
             let mut state = self.state();
@@ -139,7 +143,9 @@ impl Limiter {
                     tracing::info!(what, repeated, last_seconds_ago, "repeated message has stopped")
                 }
                 // Not an error, because nobody must act on a problem that has stopped.
-                _ => tracing::warn!(what, repeated, last_seconds_ago, "repeated message has stopped"),
+                _ => {
+                    tracing::warn!(what, repeated, last_seconds_ago, "repeated message has stopped")
+                }
             }
         }
     }

@@ -1,16 +1,20 @@
 //! Decides which repeated messages are written, and which are only counted.
 //!
-//! Called by the [formatter](super::limited), which passes the time. Must not know: tracing, or how messages are written.
+//! Called by the [formatter](super::limited), which passes the time. Must not know: tracing, or how
+//! messages are written.
 //!
-//! Invariants: the first message of each kind is written. At most [`KINDS_MAX`] kinds are remembered, and one more for each place in the
-//! source. Messages that are held back are counted, and each count is reported once.
+//! Invariants: the first message of each kind is written. At most [`KINDS_MAX`] kinds are
+//! remembered, and one more for each place in the source. Messages that are held back are counted,
+//! and each count is reported once.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// Interval at which a repeating message is written. After this time without one, it counts as stopped.
+/// Interval at which a repeating message is written. After this time without one, it counts as
+/// stopped.
 pub(super) const MINUTE: Duration = Duration::from_secs(60);
-/// Most kinds of messages that are remembered, of at most half a KiB each. Far fewer problems occur at a time, and nebd stays small.
+/// Most kinds of messages that are remembered, of at most half a KiB each. Far fewer problems occur
+/// at a time, and nebd stays small.
 const KINDS_MAX: usize = 512;
 
 /// Identifies the kind of a message.
@@ -78,7 +82,9 @@ impl<W> Default for Repeats<W> {
 impl<W> Repeats<W> {
     /// Decides on one message.
     pub(super) fn judge(&mut self, kind: Kind, now: Instant) -> Verdict {
-        let Some(key) = self.key(kind, now) else { return Verdict::Write { held: 0, last_of_few: false } };
+        let Some(key) = self.key(kind, now) else {
+            return Verdict::Write { held: 0, last_of_few: false };
+        };
         let new = Seen { last: now, written: now, shown: 0, held: 0, words: None };
         let seen = self.kinds.entry(key).or_insert(new);
         if now.saturating_duration_since(seen.last) >= MINUTE {
@@ -101,7 +107,8 @@ impl<W> Repeats<W> {
         if self.kinds.len() < KINDS_MAX || self.kinds.contains_key(&kind.whole) {
             return Some(kind.whole);
         }
-        self.kinds.retain(|_, seen| seen.held > 0 || now.saturating_duration_since(seen.last) < MINUTE);
+        self.kinds
+            .retain(|_, seen| seen.held > 0 || now.saturating_duration_since(seen.last) < MINUTE);
         match self.kinds.len() < KINDS_MAX {
             true => Some(kind.whole),
             false if kind.error => None,
@@ -110,7 +117,8 @@ impl<W> Repeats<W> {
         }
     }
 
-    /// Stores the text of the first message that is held back, to report it when the message has stopped.
+    /// Stores the text of the first message that is held back, to report it when the message has
+    /// stopped.
     pub(super) fn keep(&mut self, kind: Kind, words: W) {
         let key = if self.kinds.contains_key(&kind.whole) { kind.whole } else { kind.site };
         if let Some(seen) = self.kinds.get_mut(&key) {
@@ -120,7 +128,8 @@ impl<W> Repeats<W> {
 
     /// Removes and returns the messages that were held back and have not occurred for `pause`.
     pub(super) fn stopped(&mut self, pause: Duration, now: Instant) -> Vec<Stopped<W>> {
-        let over = |seen: &Seen<W>| seen.held > 0 && now.saturating_duration_since(seen.last) >= pause;
+        let over =
+            |seen: &Seen<W>| seen.held > 0 && now.saturating_duration_since(seen.last) >= pause;
         let taken = self.kinds.extract_if(|_, seen| over(seen));
         let told = taken.filter_map(|(_, seen)| {
             let ago = now.saturating_duration_since(seen.last);
@@ -163,13 +172,18 @@ mod tests {
                 Verdict::Hold { first: false } => {}
             }
         }
-        let expected = [(0, 0, false), (1, 0, false), (2, 0, true), (602, 599, false), (1202, 599, false)];
+        let expected =
+            [(0, 0, false), (1, 0, false), (2, 0, true), (602, 599, false), (1202, 599, false)];
         assert_eq!(lines, expected);
         assert_eq!(repeats.next_look(), Some(at(1799 + 600)));
         assert_eq!(repeats.stopped(MINUTE, at(1799 + 599)), []);
         let end = Stopped { words: 1203, held: 597, ago: MINUTE };
         assert_eq!(repeats.stopped(MINUTE, at(1799 + 600)), [end]);
-        assert_eq!((repeats.next_look(), repeats.stopped(MINUTE, at(9999))), (None, vec![]), "told once");
+        assert_eq!(
+            (repeats.next_look(), repeats.stopped(MINUTE, at(9999))),
+            (None, vec![]),
+            "told once"
+        );
         assert!(written(repeats.judge(kind(1, 1), at(2400))), "it begins anew");
     }
 
@@ -199,7 +213,8 @@ mod tests {
             assert!(written(repeats.judge(Kind { error: true, ..kind(1, about) }, now)), "{about}");
         }
         assert!(repeats.kinds.len() <= KINDS_MAX);
-        let others = (0..10_000).filter(|about| written(repeats.judge(kind(2, *about), now))).count();
+        let others =
+            (0..10_000).filter(|about| written(repeats.judge(kind(2, *about), now))).count();
         assert_eq!(others, FEW as usize, "they are counted by their place in the source");
     }
 

@@ -9,8 +9,9 @@ use std::net::SocketAddr;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level};
 
-/// Fields that name what a message concerns: with another volume, it is another kind of message. The text of other fields counts too, but
-/// without numbers, because these change with time and not with the problem.
+/// Fields that name what a message concerns: with another volume, it is another kind of message.
+/// The text of other fields counts too, but without numbers, because these change with time and not
+/// with the problem.
 const NAMES: [&str; 19] = [
     "volume",
     "name",
@@ -34,13 +35,15 @@ const NAMES: [&str; 19] = [
 ];
 /// The field of failed requests. A thousand requests may fail at once for the same reason.
 const FAULT: &str = "fault";
-/// How many messages of a kind are written before others are only counted: enough to see how they differ.
+/// How many messages of a kind are written before others are only counted: enough to see how they
+/// differ.
 const FEW: u32 = 4;
 /// Longest stored text of a message, bytes.
 const WORDS_BYTES_MAX: usize = 400;
 
-/// The kind of an event: its place in the source, what it concerns, and its text without numbers. The meaning of a library's fields is
-/// unknown, so all their numbers are ignored: a library may fail to reach a hundred groups of three peers each.
+/// The kind of an event: its place in the source, what it concerns, and its text without numbers.
+/// The meaning of a library's fields is unknown, so all their numbers are ignored: a library may
+/// fail to reach a hundred groups of three peers each.
 pub(super) fn kind(event: &Event<'_>) -> Kind {
     let metadata = event.metadata();
     let mut hasher = DefaultHasher::new();
@@ -74,7 +77,8 @@ impl Visit for About {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         let name = field.name();
         field.index().hash(&mut self.hasher);
-        // Each damaged chunk must be found in the log. If a thousand chunks wait, one message is enough.
+        // Each damaged chunk must be found in the log. If a thousand chunks wait, one message is
+        // enough.
         let names = NAMES.contains(&name) || (self.error && name == "chunk");
         if !(self.own && names) {
             let _ = write!(Unnumbered { hasher: &mut self.hasher, skips: false }, "{value:?}");

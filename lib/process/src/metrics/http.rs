@@ -1,7 +1,8 @@
-//! The part of HTTP/1.1 (RFC 9112) that a metrics scraper needs: one request and one answer on each connection.
+//! The part of HTTP/1.1 (RFC 9112) that a metrics scraper needs: one request and one answer on each
+//! connection.
 //!
-//! Called by the endpoint's thread. The request is untrusted: its size is limited, and only its first line is parsed. Must not know
-//! sockets.
+//! Called by the endpoint's thread. The request is untrusted: its size is limited, and only its
+//! first line is parsed. Must not know sockets.
 
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
@@ -10,7 +11,8 @@ use std::time::{Duration, Instant};
 
 /// Longest request head, bytes; Prometheus sends about 300.
 const HEAD_BYTES_MAX: usize = 8 << 10;
-/// Time limit for a whole request head, even if single bytes arrive one by one. Scrapers send it at once.
+/// Time limit for a whole request head, even if single bytes arrive one by one. Scrapers send it at
+/// once.
 const HEAD_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Reads one request and answers it.
@@ -28,7 +30,11 @@ pub fn answer(mut stream: impl Read + Write, registry: &Registry) -> io::Result<
         Err(status) => (status, "text/plain; charset=utf-8", format!("{status}\n")),
     };
     let head = format!(
-        "HTTP/1.1 {status}\r\nContent-Type: {kind}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
+        "HTTP/1.1 {status}\r\n\
+         Content-Type: {kind}\r\n\
+         Content-Length: {}\r\n\
+         Connection: close\r\n\
+         \r\n",
         body.len()
     );
     stream.write_all(head.as_bytes())?;

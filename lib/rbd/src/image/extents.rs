@@ -1,7 +1,8 @@
 //! Which parts of an image have data.
 //!
-//! Without a valid `fast-diff`, librbd asks the OSDs about every object of a range. QEMU asks for the whole rest of a disk, and takes only
-//! the first extent of each answer. So such an image is searched in steps, only until its first extent has ended.
+//! Without a valid `fast-diff`, librbd asks the OSDs about every object of a range. QEMU asks for
+//! the whole rest of a disk, and takes only the first extent of each answer. So such an image is
+//! searched in steps, only until its first extent has ended.
 
 use super::Image;
 use crate::functions::{FEATURE_FAST_DIFF, FLAG_FAST_DIFF_INVALID, Handle};
@@ -10,17 +11,21 @@ use libc::{c_int, c_void, size_t};
 use spline_types::{ByteRange, Extent};
 use std::ptr;
 
-/// The first step of a search without `fast-diff`: two objects of the usual size. Each further step is twice as long.
+/// The first step of a search without `fast-diff`: two objects of the usual size. Each further step
+/// is twice as long.
 const FIRST_STEP_BYTES: u64 = 8 << 20;
 
 impl Image {
-    /// The allocation of a range, from its start, in steps of whole objects. At most `most` extents, which may cover less than the range.
+    /// The allocation of a range, from its start, in steps of whole objects. At most `most`
+    /// extents, which may cover less than the range.
     ///
     /// # Errors
     /// If the range is outside of the image, or can not be looked at.
     pub fn extents(&self, range: ByteRange, most: usize) -> Result<Vec<Extent>, RbdError> {
         let functions = self.functions;
-        let is_fast = self.number("rbd_get_features", functions.rbd_get_features)? & FEATURE_FAST_DIFF != 0
+        let is_fast = self.number("rbd_get_features", functions.rbd_get_features)?
+            & FEATURE_FAST_DIFF
+            != 0
             && self.number("rbd_get_flags", functions.rbd_get_flags)? & FLAG_FAST_DIFF_INVALID == 0;
         // librbd searches the whole parent of a clone, however short the range is.
         if !is_fast && self.number("rbd_get_overlap", functions.rbd_get_overlap)? > 0 {
@@ -105,7 +110,12 @@ impl Found {
     }
 }
 
-unsafe extern "C" fn on_extent(offset: u64, length: size_t, exists: c_int, argument: *mut c_void) -> c_int {
+unsafe extern "C" fn on_extent(
+    offset: u64,
+    length: size_t,
+    exists: c_int,
+    argument: *mut c_void,
+) -> c_int {
     // SAFETY: `find_data` waits for the library meanwhile.
     let found = unsafe { &mut *argument.cast::<Found>() };
     found.hole_until(offset);
@@ -129,7 +139,9 @@ mod tests {
             while at < OBJECTS * OBJECT {
                 let find_data = |found: &mut Found, end: u64| {
                     looked_at += (end - found.at) / OBJECT;
-                    for object in (found.at / OBJECT..end / OBJECT).filter(|object| !is_hole(*object)) {
+                    for object in
+                        (found.at / OBJECT..end / OBJECT).filter(|object| !is_hole(*object))
+                    {
                         found.hole_until(object * OBJECT);
                         found.push((object + 1) * OBJECT, false);
                     }

@@ -1,7 +1,7 @@
 //! Notes for the other clients of an image: attributes of its header object.
 //!
-//! librbd writes metadata through the owner of the lock, and waits for a dead one. A note needs neither the lock nor its owner. Clones and
-//! copies of the image do not get it.
+//! librbd writes metadata through the owner of the lock, and waits for a dead one. A note needs
+//! neither the lock nor its owner. Clones and copies of the image do not get it.
 
 use super::Image;
 use crate::{Errno, RbdError, checked, text};
@@ -27,7 +27,13 @@ impl Image {
         let to = value.as_mut_ptr().cast();
         // SAFETY: the texts outlive the call, which writes at most so many bytes.
         let got = unsafe {
-            (self.functions.rados_getxattr)(self.io, header.as_ptr(), key.as_ptr(), to, NOTE_BYTES_MAX)
+            (self.functions.rados_getxattr)(
+                self.io,
+                header.as_ptr(),
+                key.as_ptr(),
+                to,
+                NOTE_BYTES_MAX,
+            )
         };
         match checked("rados_getxattr", got.into()) {
             Ok(_) => Ok(Some(super::until_zero(&value))),
@@ -44,7 +50,13 @@ impl Image {
         let (header, key, from) = (self.header()?, text(key)?, value.as_ptr().cast());
         // SAFETY: the texts outlive the call, which reads so many bytes.
         let set = unsafe {
-            (self.functions.rados_setxattr)(self.io, header.as_ptr(), key.as_ptr(), from, value.len())
+            (self.functions.rados_setxattr)(
+                self.io,
+                header.as_ptr(),
+                key.as_ptr(),
+                from,
+                value.len(),
+            )
         };
         checked("rados_setxattr", set.into()).map(drop)
     }
@@ -56,19 +68,21 @@ impl Image {
     pub fn remove_note(&self, key: &str) -> Result<(), RbdError> {
         let (header, key) = (self.header()?, text(key)?);
         // SAFETY: the texts outlive the call.
-        let removed = unsafe { (self.functions.rados_rmxattr)(self.io, header.as_ptr(), key.as_ptr()) };
+        let removed =
+            unsafe { (self.functions.rados_rmxattr)(self.io, header.as_ptr(), key.as_ptr()) };
         checked("rados_rmxattr", removed.into()).map(drop)
     }
 
-    /// Raises [`changed`](Self::changed) in every client that watches the image. Returns whether all of them have confirmed that within
-    /// `limit`, which counts in whole seconds.
+    /// Raises [`changed`](Self::changed) in every client that watches the image. Returns whether
+    /// all of them have confirmed that within `limit`, which counts in whole seconds.
     ///
     /// # Errors
     /// If the cluster refuses it.
     pub fn announce(&self, limit: Duration) -> Result<bool, RbdError> {
         let (header, limit_ms) = (self.header()?, limit.as_secs().max(1) * 1000);
         // Clients of RBD take an empty message for a change of the header.
-        // SAFETY: the text outlives the call. Null pointers mean no message, and that the answers are not wanted.
+        // SAFETY: the text outlives the call. Null pointers mean no message, and that the answers
+        // are not wanted.
         let told = unsafe {
             (self.functions.rados_notify2)(
                 self.io,

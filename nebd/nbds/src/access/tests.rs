@@ -47,8 +47,9 @@ fn mistakes_are_named() {
 #[test]
 fn an_edit_keeps_the_lines_of_others() {
     let name = "a.b".parse().unwrap();
-    let access =
-        parsed("# all\n[ 'a.b' ] # old\n# why\nread = [\n 'x',\n]\n\n# about c\n[c]\nread = ['y'] # z");
+    let access = parsed(
+        "# all\n[ 'a.b' ] # old\n# why\nread = [\n 'x',\n]\n\n# about c\n[c]\nread = ['y'] # z",
+    );
     let rest = "# all\n# about c\n[c]\nread = ['y'] # z";
     assert_eq!(access.without(&name).unwrap().text(), rest);
     assert_eq!(
@@ -61,9 +62,13 @@ fn an_edit_keeps_the_lines_of_others() {
 #[test]
 fn files_of_other_editors_give_the_same_rights() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let utf16 =
-        format!("\u{feff}{}", WEB1.replace('\n', "\r\n")).encode_utf16().flat_map(u16::to_le_bytes).collect();
-    for bytes in [utf16, [b"# f\xfcr web1\n", WEB1.as_bytes()].concat(), format!("\u{feff}{WEB1}").into()] {
+    let utf16 = format!("\u{feff}{}", WEB1.replace('\n', "\r\n"))
+        .encode_utf16()
+        .flat_map(u16::to_le_bytes)
+        .collect();
+    for bytes in
+        [utf16, [b"# f\xfcr web1\n", WEB1.as_bytes()].concat(), format!("\u{feff}{WEB1}").into()]
+    {
         std::fs::write(&file, bytes).unwrap();
         let access = Access::load(file.path()).unwrap();
         assert_eq!(access.clients(), parsed(WEB1).clients());

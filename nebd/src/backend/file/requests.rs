@@ -21,7 +21,8 @@ pub(super) struct Flight<K> {
 }
 
 impl<K> Flight<K> {
-    /// Makes a request that must be durable end with a sync of the file, instead of being durable by itself.
+    /// Makes a request that must be durable end with a sync of the file, instead of being durable
+    /// by itself.
     pub(super) fn sync_after(&mut self) {
         if self.request.fua && self.request.op.modifies() {
             self.request.fua = false;

@@ -57,7 +57,12 @@ impl Borrower {
         self.begin_with((op, false), offset, memory)
     }
 
-    fn begin_with(&mut self, (op, fua): (BlockOp, bool), offset: u64, memory: &Memory) -> RequestId {
+    fn begin_with(
+        &mut self,
+        (op, fua): (BlockOp, bool),
+        offset: u64,
+        memory: &Memory,
+    ) -> RequestId {
         self.next += 1;
         let length = if op.carries_data() { memory.len() as u64 } else { 0 };
         let range = ByteRange::new(offset, length).expect("fits");
@@ -113,12 +118,17 @@ fn requests_that_change_the_same_pages_wait_for_one_another() {
             BlockRequest { id: RequestId::new(99), op, range, fua: false }
         };
         for op in [BlockOp::Read, BlockOp::Write, BlockOp::Discard] {
-            assert!(!borrower.lent.may_begin(&request(op, 138_000, 8)), "a neighbour in the page: {op:?}");
+            assert!(
+                !borrower.lent.may_begin(&request(op, 138_000, 8)),
+                "a neighbour in the page: {op:?}"
+            );
             assert!(borrower.lent.may_begin(&request(op, 139_264, 8)), "the next page: {op:?}");
         }
         assert!(borrower.lent.may_begin(&request(BlockOp::Flush, 0, 0)));
         assert_eq!(borrower.next().id, id);
-        assert!(borrower.lent.may_begin(&request(BlockOp::Read, 138_000, 8)) && borrower.lent.is_idle());
+        assert!(
+            borrower.lent.may_begin(&request(BlockOp::Read, 138_000, 8)) && borrower.lent.is_idle()
+        );
     }
 }
 
@@ -154,7 +164,8 @@ fn a_sync_that_fails_is_told_once_and_ends_all_writing() {
         borrower.begin(BlockOp::Flush, 0, &data);
         assert_eq!(borrower.next().result, Err(Fault::Internal));
         assert!(borrower.lent.has_bad_news() && !borrower.lent.has_bad_news());
-        for (op, result) in [(BlockOp::Write, Some(Fault::Internal)), (BlockOp::Flush, Some(Fault::Internal))]
+        for (op, result) in
+            [(BlockOp::Write, Some(Fault::Internal)), (BlockOp::Flush, Some(Fault::Internal))]
         {
             borrower.begin(op, 0, &data);
             assert_eq!(borrower.next().result.err(), result, "{op:?}");
@@ -164,8 +175,8 @@ fn a_sync_that_fails_is_told_once_and_ends_all_writing() {
     }
 }
 
-/// The kernel tells only one of several durable writes through the page cache that data was lost. So each is followed by the one sync
-/// that hears of it.
+/// The kernel tells only one of several durable writes through the page cache that data was lost.
+/// So each is followed by the one sync that hears of it.
 #[test]
 fn a_durable_write_through_the_page_cache_fails_if_the_file_can_not_be_synced() {
     let ring = || Ring::prepare().ok();
@@ -201,14 +212,18 @@ fn a_sync_is_not_repeated_after_an_error() {
     for (error, is_again) in
         [(Errno::INTR, true), (Errno::AGAIN, false), (Errno::NOMEM, false), (Errno::INVAL, false)]
     {
-        let disk =
-            Disk::new(reopened(&file, OFlags::RDWR), None, reopened(&file, OFlags::RDONLY)).expect("a disk");
+        let disk = Disk::new(reopened(&file, OFlags::RDWR), None, reopened(&file, OFlags::RDONLY))
+            .expect("a disk");
         let mut flights = Flights::default();
         let range = ByteRange::new(0, 0).expect("fits");
         let request = BlockRequest { id: RequestId::new(1), op: BlockOp::Flush, range, fua: false };
         let slot = flights.add(&request, [], ());
         let judged = judge(&flights[slot], -error.raw_os_error(), &disk);
-        assert_eq!((matches!(judged, Judged::Again), disk.is_damaged()), (is_again, !is_again), "{error}");
+        assert_eq!(
+            (matches!(judged, Judged::Again), disk.is_damaged()),
+            (is_again, !is_again),
+            "{error}"
+        );
     }
 }
 
@@ -226,7 +241,9 @@ fn the_pipe_hangs_up_when_the_file_is_given_back_and_it_can_be_lent_again() {
         for _ in 0..3 {
             let (loan, watch) = loan(&borrower.file, reopened(&borrower.file, OFlags::RDONLY));
             borrower.lent.take(loan).expect("takes");
-            assert!(borrower.lent.shown().expect("shows").is_some_and(|shown| shown.buffered.is_some()));
+            assert!(
+                borrower.lent.shown().expect("shows").is_some_and(|shown| shown.buffered.is_some())
+            );
             let data: Memory = Rc::new(vec![1; 4096]);
             borrower.begin(BlockOp::Write, 0, &data);
             borrower.next().result.expect("writes");

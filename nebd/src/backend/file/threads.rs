@@ -1,7 +1,8 @@
-//! Threads that carry out requests to a lent file with blocking system calls: those that io_uring cannot do, or all of them where
-//! io_uring is not available.
+//! Threads that carry out requests to a lent file with blocking system calls: those that io_uring
+//! cannot do, or all of them where io_uring is not available.
 //!
-//! Used by [`file`](super). Threads start when they are needed and end after [`REST`] without work. `bounded`: [`THREADS_MAX`] threads.
+//! Used by [`file`](super). Threads start when they are needed and end after [`REST`] without work.
+//! `bounded`: [`THREADS_MAX`] threads.
 
 use super::File;
 use super::requests::Flight;
@@ -33,7 +34,12 @@ pub(super) struct Job {
 
 impl Job {
     pub(super) fn new<K>(slot: u32, flight: &Flight<K>, file: &Arc<File>) -> Self {
-        Self { slot, request: flight.request, pieces: flight.pieces.clone(), file: Arc::clone(file) }
+        Self {
+            slot,
+            request: flight.request,
+            pieces: flight.pieces.clone(),
+            file: Arc::clone(file),
+        }
     }
 }
 
@@ -70,9 +76,12 @@ impl Shared {
             if let Some(job) = state.jobs.pop_front() {
                 drop(state);
                 let Job { slot, request, pieces, file } = job;
-                // SAFETY: the thread that gave the job keeps its memory mapped until it is answered; nobody refers to a guest's memory.
-                let result = unsafe { file.disk.carry_out(request.op, request.range, request.fua, &pieces) };
-                // The file is released before the answer is given, because the owner may give it back at once.
+                // SAFETY: the thread that gave the job keeps its memory mapped until it is
+                // answered; nobody refers to a guest's memory.
+                let result =
+                    unsafe { file.disk.carry_out(request.op, request.range, request.fua, &pieces) };
+                // The file is released before the answer is given, because the owner may give it
+                // back at once.
                 drop(file);
                 state = self.state();
                 state.ended.push((slot, result));
@@ -85,7 +94,8 @@ impl Shared {
                 return;
             }
             state.resting += 1;
-            let (woken, waited) = self.more.wait_timeout(state, REST).unwrap_or_else(PoisonError::into_inner);
+            let (woken, waited) =
+                self.more.wait_timeout(state, REST).unwrap_or_else(PoisonError::into_inner);
             state = woken;
             state.resting -= 1;
             if state.jobs.is_empty() && waited.timed_out() {
@@ -120,8 +130,11 @@ impl Threads {
                 tracing::debug!(%error, "no additional thread for requests to a file")
             }
             Err(error) => {
-                tracing::warn!(%error, "no thread for requests to a file, so they hold up other requests");
-                // No thread could start, so this one does the work. It returns when nothing is left to do.
+                tracing::warn!(
+                    %error, "no thread for requests to a file, so they hold up other requests"
+                );
+                // No thread could start, so this one does the work. It returns when nothing is left
+                // to do.
                 state.threads = 1;
                 state.is_over = true;
                 drop(state);

@@ -1,8 +1,10 @@
 //! An io_uring that can do nothing but read, write and sync files that are registered with it.
 //!
-//! Made by [`resources`](crate::frontend::resources) before this process confines itself, because none can be made afterwards. The kernel
-//! enforces the limits ([io_uring_register(2)](https://man7.org/linux/man-pages/man2/io_uring_register.2.html),
-//! IORING_REGISTER_RESTRICTIONS), so that they hold even for a guest that has taken over this process. Used by [`file`](super).
+//! Made by [`resources`](crate::frontend::resources) before this process confines itself, because
+//! none can be made afterwards. The kernel enforces the limits
+//! ([io_uring_register(2)](https://man7.org/linux/man-pages/man2/io_uring_register.2.html),
+//! IORING_REGISTER_RESTRICTIONS), so that they hold even for a guest that has taken over this
+//! process. Used by [`file`](super).
 
 use super::requests::Flight;
 use crate::sys::uring::REGISTER_LEFT;
@@ -27,7 +29,8 @@ const PAUSE: Duration = Duration::from_millis(1);
 const BUFFERED: u32 = 0;
 const DIRECT: u32 = 1;
 const SYNCS: u32 = 2;
-/// A table without files. The last index is for the pipe, which the kernel closes when no operation is running any more.
+/// A table without files. The last index is for the pipe, which the kernel closes when no operation
+/// is running any more.
 const EMPTY: [RawFd; 4] = [-1; 4];
 
 /// The ring.
@@ -62,7 +65,8 @@ impl Ring {
         let mut builder = IoUring::builder();
         builder.setup_r_disabled().setup_cqsize(COMPLETIONS);
         let old = builder.clone();
-        // Completions wait until the submitting thread next enters the kernel, instead of interrupting it.
+        // Completions wait until the submitting thread next enters the kernel, instead of
+        // interrupting it.
         builder.setup_coop_taskrun().setup_single_issuer();
         let ring = builder.build(SUBMISSIONS).or_else(|_| old.build(SUBMISSIONS))?;
         let mut probe = Probe::new();
@@ -75,7 +79,9 @@ impl Ring {
             opcode::Fsync::CODE,
         ];
         // With this feature (Linux 5.5) lists of pieces need not outlive their submission.
-        if !ring.params().is_feature_submit_stable() || !needed.iter().all(|code| probe.is_supported(*code)) {
+        if !ring.params().is_feature_submit_stable()
+            || !needed.iter().all(|code| probe.is_supported(*code))
+        {
             return Err(io::ErrorKind::Unsupported.into());
         }
         ring.submitter().register_files(&EMPTY)?;
@@ -112,7 +118,8 @@ impl Ring {
     /// Queues a read, write or flush.
     ///
     /// # Safety
-    /// The flight's memory must stay mapped, and its list of pieces in place, until the operation has ended.
+    /// The flight's memory must stay mapped, and its list of pieces in place, until the operation
+    /// has ended.
     pub(super) unsafe fn push<K>(&mut self, slot: u32, flight: &Flight<K>, direct: bool) {
         let entry = entry(flight, direct).user_data(slot.into());
         self.queued.push(slot);
@@ -128,12 +135,14 @@ impl Ring {
     /// Submits the queued operations.
     ///
     /// # Errors
-    /// If the kernel accepts nothing more, now and later. [`unsent`](Self::unsent) returns the operations that it has not taken.
+    /// If the kernel accepts nothing more, now and later. [`unsent`](Self::unsent) returns the
+    /// operations that it has not taken.
     pub(super) fn submit(&mut self) -> io::Result<()> {
         if self.queued.is_empty() {
             return Ok(());
         }
-        let entered = if self.is_broken { Err(io::ErrorKind::BrokenPipe.into()) } else { self.enter() };
+        let entered =
+            if self.is_broken { Err(io::ErrorKind::BrokenPipe.into()) } else { self.enter() };
         self.is_broken |= entered.is_err();
         entered
     }
@@ -180,13 +189,17 @@ fn entry<K>(flight: &Flight<K>, direct: bool) -> squeue::Entry {
         (BlockOp::Read, [piece]) => {
             opcode::Read::new(fd, piece.start, piece.length as u32).offset(at).build()
         }
-        (BlockOp::Read, pieces) => opcode::Readv::new(fd, pieces.as_ptr().cast(), count).offset(at).build(),
-        (BlockOp::Write, [piece]) => {
-            opcode::Write::new(fd, piece.start, piece.length as u32).offset(at).rw_flags(flags).build()
+        (BlockOp::Read, pieces) => {
+            opcode::Readv::new(fd, pieces.as_ptr().cast(), count).offset(at).build()
         }
-        (BlockOp::Write, pieces) => {
-            opcode::Writev::new(fd, pieces.as_ptr().cast(), count).offset(at).rw_flags(flags).build()
-        }
+        (BlockOp::Write, [piece]) => opcode::Write::new(fd, piece.start, piece.length as u32)
+            .offset(at)
+            .rw_flags(flags)
+            .build(),
+        (BlockOp::Write, pieces) => opcode::Writev::new(fd, pieces.as_ptr().cast(), count)
+            .offset(at)
+            .rw_flags(flags)
+            .build(),
         _ => opcode::Fsync::new(types::Fixed(SYNCS)).flags(types::FsyncFlags::DATASYNC).build(),
     }
 }
@@ -215,10 +228,16 @@ mod tests {
         let disk = Disk::new(file().into(), None, file().into()).expect("a disk");
         ring.attach(&disk, alive.as_fd()).expect("takes a file");
         let nothing = std::ptr::null_mut();
-        assert_eq!(answer(&mut ring, &opcode::Read::new(types::Fixed(BUFFERED), nothing, 0).build()), 0);
+        assert_eq!(
+            answer(&mut ring, &opcode::Read::new(types::Fixed(BUFFERED), nothing, 0).build()),
+            0
+        );
         let refused = -libc::EACCES;
         let unregistered = types::Fd(secret.as_raw_fd());
-        assert_eq!(answer(&mut ring, &opcode::Read::new(unregistered, nothing, 0).build()), refused);
+        assert_eq!(
+            answer(&mut ring, &opcode::Read::new(unregistered, nothing, 0).build()),
+            refused
+        );
         let path = c"/etc/passwd".as_ptr();
         let open = opcode::OpenAt::new(types::Fd(libc::AT_FDCWD), path).build();
         assert_eq!(answer(&mut ring, &open), refused);

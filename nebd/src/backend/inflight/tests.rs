@@ -30,7 +30,11 @@ fn a_lost_link_replays_oldest_first_before_new() {
     assert!(matches!(table.complete(ids[1], &Completion::Done(())), Outcome::Answer(_)));
     assert!(matches!(table.complete(ids[2], &Completion::Withdrawn), Outcome::Kept));
     assert!(matches!(table.complete(ids[2], &Completion::Done(())), Outcome::Unknown));
-    assert_eq!(send_all(&mut table, WIDE), [] as [u32; 0], "withdrawn requests wait for the next link");
+    assert_eq!(
+        send_all(&mut table, WIDE),
+        [] as [u32; 0],
+        "withdrawn requests wait for the next link"
+    );
     // The new request reuses the place of the second one, and is still sent last.
     write(&mut table, 9, now);
     assert_eq!(table.link_lost(), 3);
@@ -48,7 +52,11 @@ fn what_was_withdrawn_is_sent_again_on_a_link_that_was_taken_over() {
     }
     write(&mut table, 9, now);
     assert_eq!(table.renew(), 2);
-    assert_eq!(send_all(&mut table, WIDE), [1, 3, 9], "the second and the fourth are still under way");
+    assert_eq!(
+        send_all(&mut table, WIDE),
+        [1, 3, 9],
+        "the second and the fourth are still under way"
+    );
     assert!(matches!(table.complete(ids[3], &Completion::Done(())), Outcome::Answer(_)));
     assert_eq!(table.renew(), 0);
 }
@@ -76,7 +84,11 @@ fn limits_hold_but_one_request_always_fits() {
     assert!(table.has_room(BlockOp::Flush, range(0)));
     table.admit(BlockOp::Flush, range(0), false, 1, Instant::now());
     assert!(!table.has_room(BlockOp::Flush, range(0)));
-    assert_eq!(send_all(&mut table, Limits { requests: 1, bytes: 1 }), [0], "the link's window is one");
+    assert_eq!(
+        send_all(&mut table, Limits { requests: 1, bytes: 1 }),
+        [0],
+        "the link's window is one"
+    );
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! Whether an export has changes that no flush covers.
 //!
-//! Shared by the in-flight tables of one export, because a flush in one queue covers the writes of all. The source of a migration still
-//! gets flushes after it has lost the volume; they succeed if there is nothing to flush. Must not know: the link.
+//! Shared by the in-flight tables of one export, because a flush in one queue covers the writes of
+//! all. The source of a migration still gets flushes after it has lost the volume; they succeed if
+//! there is nothing to flush. Must not know: the link.
 
 use spline_types::{BlockOp, BlockRequest, Fault};
 use std::sync::atomic::Ordering::SeqCst;
@@ -75,8 +76,12 @@ mod tests {
     use super::*;
     use spline_types::{ByteRange, RequestId};
 
-    const FLUSH: BlockRequest =
-        BlockRequest { id: RequestId::new(1), op: BlockOp::Flush, range: ByteRange::EMPTY, fua: false };
+    const FLUSH: BlockRequest = BlockRequest {
+        id: RequestId::new(1),
+        op: BlockOp::Flush,
+        range: ByteRange::EMPTY,
+        fua: false,
+    };
     const WRITE: BlockRequest = BlockRequest { op: BlockOp::Write, ..FLUSH };
 
     #[test]
@@ -89,8 +94,15 @@ mod tests {
             (false, true, Err(Fault::Fenced), false),
         ] {
             let all = Unflushed::default();
-            assert_eq!(all.ended(&BlockRequest { fua, ..WRITE }, all.mark(), volatile, result), result);
-            assert_eq!(all.fenced(BlockOp::Flush).is_ok(), is_durable, "{volatile} {fua} {result:?}");
+            assert_eq!(
+                all.ended(&BlockRequest { fua, ..WRITE }, all.mark(), volatile, result),
+                result
+            );
+            assert_eq!(
+                all.fenced(BlockOp::Flush).is_ok(),
+                is_durable,
+                "{volatile} {fua} {result:?}"
+            );
         }
     }
 

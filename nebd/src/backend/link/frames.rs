@@ -1,6 +1,8 @@
-//! Frames without a payload over a link's socket, and a link's ring: the part that NBD clients' requests and guests' requests share.
+//! Frames without a payload over a link's socket, and a link's ring: the part that NBD clients'
+//! requests and guests' requests share.
 //!
-//! Used by `nbd::ringed`, `vhost::ringed` and [`lent_file`](super::lent_file). Must not know: requests and their data.
+//! Used by `nbd::ringed`, `vhost::ringed` and [`lent_file`](super::lent_file). Must not know:
+//! requests and their data.
 
 use super::{Link, LinkDown, not_ours};
 use crate::sys::poller::Poller;
@@ -42,23 +44,33 @@ pub enum Frame {
     Closed,
 }
 
-/// A frame that concerns the requests in a ring. The gateway may have written completions before it sent the frame.
+/// A frame that concerns the requests in a ring. The gateway may have written completions before it
+/// sent the frame.
 pub enum News {
     /// The volume has a new size, bytes.
     Resized(u64),
-    /// Another gateway process has taken the link over, with a session of this epoch. Withdrawn requests must be sent again.
+    /// Another gateway process has taken the link over, with a session of this epoch. Withdrawn
+    /// requests must be sent again.
     Renewed(Epoch),
-    /// The link has ended. Completions in the ring still count: these requests must not be carried out again.
+    /// The link has ended. Completions in the ring still count: these requests must not be carried
+    /// out again.
     Ended(LinkDown),
 }
 
 impl LinkRing {
-    /// For a link that has just come up. `left_over` is what followed the welcome; events of the ring's doorbell carry `token`.
+    /// For a link that has just come up. `left_over` is what followed the welcome; events of the
+    /// ring's doorbell carry `token`.
     ///
     /// # Errors
     /// Those of epoll_ctl.
-    pub fn new(ring: Box<NebdRing>, left_over: Vec<u8>, poller: &Poller, token: u64) -> io::Result<Self> {
-        // Edge-triggered, because the doorbell is rarely emptied. The end of a gateway that has exited is reported once.
+    pub fn new(
+        ring: Box<NebdRing>,
+        left_over: Vec<u8>,
+        poller: &Poller,
+        token: u64,
+    ) -> io::Result<Self> {
+        // Edge-triggered, because the doorbell is rarely emptied. The end of a gateway that has
+        // exited is reported once.
         poller.add(ring.doorbell(), token, EventFlags::IN | EventFlags::ET)?;
         Ok(Self { ring, frames: Frames::new(left_over), doorbells_told: 0 })
     }
@@ -68,7 +80,8 @@ impl LinkRing {
         poller.remove(self.ring.doorbell());
     }
 
-    /// The next news from the socket; `None` if there is nothing more for now. `reads` counts the reads of a turn.
+    /// The next news from the socket; `None` if there is nothing more for now. `reads` counts the
+    /// reads of a turn.
     ///
     /// # Errors
     /// The link ended; the caller calls [`Link::fail`].
@@ -107,7 +120,8 @@ impl LinkRing {
         self.ring.look().unwrap_or(true)
     }
 
-    /// Announces that the thread is about to sleep. Returns false if a completion has come and it must not.
+    /// Announces that the thread is about to sleep. Returns false if a completion has come and it
+    /// must not.
     pub fn sleep(&mut self) -> bool {
         // As above.
         self.ring.sleep().unwrap_or(false)
@@ -124,7 +138,12 @@ impl Frames {
     ///
     /// # Errors
     /// Those of the socket.
-    pub fn tell(&mut self, link: &Link, frames: &[u8], fds: &[BorrowedFd<'_>]) -> Result<bool, LinkDown> {
+    pub fn tell(
+        &mut self,
+        link: &Link,
+        frames: &[u8],
+        fds: &[BorrowedFd<'_>],
+    ) -> Result<bool, LinkDown> {
         let Some(socket) = link.socket() else { return Ok(false) };
         loop {
             match passing::send(socket, frames, fds) {

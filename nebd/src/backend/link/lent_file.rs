@@ -1,4 +1,5 @@
-//! The link while the volume's file is lent. It carries new sizes and the recall from the gateway, and counts from nebd.
+//! The link while the volume's file is lent. It carries new sizes and the recall from the gateway,
+//! and counts from nebd.
 //!
 //! Used by the event loop and by vhost workers. Must not know: requests, the file.
 
@@ -64,7 +65,8 @@ impl LentLink {
             return Ok(true);
         }
         let payload = counts.encode();
-        let mut frame = Header { message: Message::Counts, payload: payload.len() as u32 }.encode().to_vec();
+        let mut frame =
+            Header { message: Message::Counts, payload: payload.len() as u32 }.encode().to_vec();
         frame.extend(payload);
         self.frames.tell(link, &frame, &[])
     }

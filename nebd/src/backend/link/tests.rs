@@ -35,9 +35,11 @@ fn waits(count: usize, mut attempt: impl FnMut(&mut Link, Instant) -> LinkDown) 
 }
 
 #[test]
-fn a_gateway_that_is_started_anew_is_found_at_once_and_one_that_stays_away_is_not_looked_for_all_the_time() {
+fn a_gateway_that_is_started_anew_is_found_at_once_and_one_that_stays_away_is_not_looked_for_all_the_time()
+ {
     let poller = Poller::new().expect("creates");
-    let waits = waits(120, |link, now| link.tick(now, &poller, 1, || false).expect_err("nobody is there"));
+    let waits =
+        waits(120, |link, now| link.tick(now, &poller, 1, || false).expect_err("nobody is there"));
     let quick = waits.iter().take_while(|wait| **wait == 20).count();
     // One attempt at the beginning, and one just after the restart time.
     assert_eq!(quick as u128, RESTART_TIME.as_millis() / 20 + 2);

@@ -1,4 +1,5 @@
-//! nebd's side of a device: what it has asked of the [supervisor](super::supervisor), and what the kernel knows of the volume.
+//! nebd's side of a device: what it has asked of the [supervisor](super::supervisor), and what the
+//! kernel knows of the volume.
 //!
 //! Owned by the event loop of the NBD server. Must not know: requests, the gateway.
 
@@ -12,7 +13,8 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-/// Pause before the kernel is offered another socket. It accepts one only after it has noticed that the last one died.
+/// Pause before the kernel is offered another socket. It accepts one only after it has noticed that
+/// the last one died.
 const PAUSE: Duration = Duration::from_millis(20);
 /// Pause after an error of the supervisor.
 const LONG_PAUSE: Duration = Duration::from_secs(1);
@@ -48,7 +50,15 @@ pub enum Answered {
 impl Attachment {
     /// `supervisor` leads to the supervisor.
     pub fn new(device: Device, supervisor: OwnedFd) -> Self {
-        Self { device, supervisor, client: None, asked: None, size: None, again_at: None, ends: false }
+        Self {
+            device,
+            supervisor,
+            client: None,
+            asked: None,
+            size: None,
+            again_at: None,
+            ends: false,
+        }
     }
 
     /// Connects the device as soon as possible, if nothing was tried yet.
@@ -88,20 +98,25 @@ impl Attachment {
         Ok(ours)
     }
 
-    /// Tells the kernel the volume's size, if that has grown and nothing else was asked. From Linux 6.12 on this waits until all requests
-    /// are answered, so call it only while they are.
+    /// Tells the kernel the volume's size, if that has grown and nothing else was asked. From Linux
+    /// 6.12 on this waits until all requests are answered, so call it only while they are.
     pub fn resize(&mut self, size: u64) {
         if self.asked.is_none()
             && self.client.is_some()
             && self.size.is_some_and(|known| known < size)
             && let Err(error) = self.tell(Ask::Resize(size), &[])
         {
-            tracing::warn!(device = %self.device, %error, "device keeps its size until the volume is mapped again");
+            tracing::warn!(
+                device = %self.device,
+                %error,
+                "device keeps its size until the volume is mapped again"
+            );
             self.size = Some(size);
         }
     }
 
-    /// Whether the kernel may be about to change the device's size. If the socket dies meanwhile, the device may hang until a reboot.
+    /// Whether the kernel may be about to change the device's size. If the socket dies meanwhile,
+    /// the device may hang until a reboot.
     pub fn is_resizing(&self) -> bool {
         matches!(self.asked, Some(Ask::Resize(_)))
     }
@@ -112,7 +127,8 @@ impl Attachment {
         Ok(())
     }
 
-    /// Records that a connection has ended. Returns true if it was the kernel's. `now` is `None` if the kernel has disconnected the device.
+    /// Records that a connection has ended. Returns true if it was the kernel's. `now` is `None` if
+    /// the kernel has disconnected the device.
     pub fn lost(&mut self, client: ConnectionId, now: Option<Instant>) -> bool {
         let is_kernels = self.client == Some(client);
         if is_kernels {
@@ -130,7 +146,9 @@ impl Attachment {
         let mut bytes = [0; DATAGRAM_BYTES];
         let length = match passing::receive(self.supervisor.as_fd(), &mut bytes, &mut Vec::new()) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(Answered::Nothing),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                return Ok(Answered::Nothing);
+            }
             received => received?,
         };
         let told: Told = serde_json::from_slice(&bytes[..length])?;
@@ -145,12 +163,20 @@ impl Attachment {
                 // Not tried twice.
                 self.size = Some(size);
                 if let Some(error) = error {
-                    tracing::warn!(device = %self.device, error, "device keeps its size until the volume is mapped again");
+                    tracing::warn!(
+                        device = %self.device,
+                        error,
+                        "device keeps its size until the volume is mapped again"
+                    );
                 }
                 Answered::Nothing
             }
             (_, error) => {
-                tracing::warn!(device = %self.device, error, "kernel does not take the device's new socket, trying again");
+                tracing::warn!(
+                    device = %self.device,
+                    error,
+                    "kernel does not take the device's new socket, trying again"
+                );
                 self.again_at = Some(now + LONG_PAUSE);
                 Answered::Nothing
             }
@@ -168,7 +194,8 @@ mod tests {
 
     /// An attachment, and the supervisor's end of its socket.
     fn pair() -> (Attachment, OwnedFd) {
-        let pair = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None);
+        let pair =
+            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None);
         let (ours, supervisors) = pair.expect("pair");
         (Attachment::new(DEVICE, ours), supervisors)
     }
@@ -176,16 +203,19 @@ mod tests {
     /// What the supervisor hears, with the socket that comes with it.
     fn heard(supervisor: &OwnedFd) -> (Ask, Option<OwnedFd>) {
         let (mut bytes, mut sockets) = ([0; DATAGRAM_BYTES], Vec::new());
-        let length = passing::receive(supervisor.as_fd(), &mut bytes, &mut sockets).expect("an ask");
+        let length =
+            passing::receive(supervisor.as_fd(), &mut bytes, &mut sockets).expect("an ask");
         (serde_json::from_slice(&bytes[..length]).expect("json"), sockets.pop())
     }
 
     fn tell(supervisor: &OwnedFd, error: Option<&str>, size: u64) {
         let told = Told { error: error.map(str::to_owned), size };
-        passing::send(supervisor.as_fd(), &serde_json::to_vec(&told).expect("json"), &[]).expect("sends");
+        passing::send(supervisor.as_fd(), &serde_json::to_vec(&told).expect("json"), &[])
+            .expect("sends");
     }
 
-    const ATTACH: Ask = Ask::Attach { size: 4096, block: 512, flags: 1, dead_seconds: 30, known: None };
+    const ATTACH: Ask =
+        Ask::Attach { size: 4096, block: 512, flags: 1, dead_seconds: 30, known: None };
 
     #[test]
     fn the_kernel_gets_a_new_socket_when_one_has_died() {
@@ -227,7 +257,9 @@ mod tests {
         attachment.begin(Instant::now());
         attachment.attach(ConnectionId(7), ATTACH).expect("asks");
         tell(&supervisor, Some("in use"), 0);
-        assert!(matches!(attachment.answered(Instant::now()), Ok(Answered::Refused(why)) if why == "in use"));
+        assert!(
+            matches!(attachment.answered(Instant::now()), Ok(Answered::Refused(why)) if why == "in use")
+        );
     }
 
     #[test]

@@ -1,11 +1,13 @@
 //! The supervisor: the process that keeps its privileges for one device.
 //!
-//! Started instead of nebd by `main`, if the config has an `nbd_device`. Starts nebd with its own flags, and again whenever that dies.
-//! Must not know: the gateway, the protocol on the device's socket. It trusts nothing that nebd says: whatever nebd asks affects only this
-//! device, which shows nebd's data anyway.
+//! Started instead of nebd by `main`, if the config has an `nbd_device`. Starts nebd with its own
+//! flags, and again whenever that dies. Must not know: the gateway, the protocol on the device's
+//! socket. It trusts nothing that nebd says: whatever nebd asks affects only this device, which
+//! shows nebd's data anyway.
 //!
-//! The device is disconnected when the supervisor is told to stop, unless somebody uses it. Then it stays, and its requests wait for the
-//! next supervisor, so a restart of the service goes unnoticed.
+//! The device is disconnected when the supervisor is told to stop, unless somebody uses it. Then it
+//! stays, and its requests wait for the next supervisor, so a restart of the service goes
+//! unnoticed.
 
 use super::{Ask, DATAGRAM_BYTES, Told};
 use crate::config::Known;
@@ -27,23 +29,30 @@ use std::time::{Duration, Instant};
 
 /// The flag that tells nebd that its standard input leads to a supervisor.
 pub const KEPT: &str = "--kept";
-/// Pauses before a dead nebd is started again: at first, and at most. Requests of the device wait meanwhile.
+/// Pauses before a dead nebd is started again: at first, and at most. Requests of the device wait
+/// meanwhile.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(2));
 /// A nebd that lived this long did not die of its start.
 const SETTLED: Duration = Duration::from_secs(10);
 
-/// Keeps `device` connected to a nebd that serves `volume`, until it is disconnected or this process is told to stop.
+/// Keeps `device` connected to a nebd that serves `volume`, until it is disconnected or this
+/// process is told to stop.
 ///
 /// # Errors
 /// If the device can not be connected, or nebd ends before it ever served it.
 pub fn keep(device: Device, volume: &str) -> anyhow::Result<()> {
     let stop = Stop::install()?.into_socket()?;
-    // nebd inherits this: memory that it needs to serve the device must not wait for a file system on the device.
+    // nebd inherits this: memory that it needs to serve the device must not wait for a file system
+    // on the device.
     if let Err(error) = configure_io_flusher_behavior(true) {
         tracing::info!(%error, "nebd may wait for memory that its own device must free");
     }
-    let supervisor =
-        Supervisor { kernel: Kernel::open()?, device, backend: backend(volume), first: First::default() };
+    let supervisor = Supervisor {
+        kernel: Kernel::open()?,
+        device,
+        backend: backend(volume),
+        first: First::default(),
+    };
     supervisor.first.admit(serde_json::from_str(&supervisor.known()).ok())?;
     if let Some(taken) = device.taken().filter(|taken| taken.backend != supervisor.backend) {
         bail!("{device} is in use, choose another device: backend={:?}", taken.backend);
@@ -59,7 +68,8 @@ pub fn keep(device: Device, volume: &str) -> anyhow::Result<()> {
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         let started = Instant::now();
         let mut nebd = start(&flags, &supervisor.known(), theirs)?;
-        // A nebd that is started again must not take the volume from a gateway that got it meanwhile.
+        // A nebd that is started again must not take the volume from a gateway that got it
+        // meanwhile.
         flags.retain(|flag| flag != "--force");
         let answered = supervisor.answer(&ours, &stop);
         if answered.is_err() || is_readable(&stop) {
@@ -111,8 +121,9 @@ fn signal(process: &Child, signal: Signal) {
     let _ = id.map(|id| kill_process(id, signal));
 }
 
-/// The identity of the volume that the device showed first, which nebd tells before it serves anybody. The next nebd may open whatever
-/// the supervisor remembers, so no later word of a nebd changes it.
+/// The identity of the volume that the device showed first, which nebd tells before it serves
+/// anybody. The next nebd may open whatever the supervisor remembers, so no later word of a nebd
+/// changes it.
 #[derive(Default)]
 struct First(OnceCell<(u64, u64)>);
 
@@ -136,7 +147,8 @@ impl Supervisor {
         self.device.taken().is_some_and(|taken| taken.backend == self.backend)
     }
 
-    /// The file in which supervisors remember what the kernel knows, for the next supervisor of the device.
+    /// The file in which supervisors remember what the kernel knows, for the next supervisor of the
+    /// device.
     fn memory(&self) -> PathBuf {
         PathBuf::from(RUN_DIR).join(format!("nbd{}.known", self.device.0))
     }
@@ -180,15 +192,27 @@ impl Supervisor {
                 self.first.admit(known)?;
                 let socket = socket.context("no socket came with it")?;
                 if self.is_attached() {
-                    self.kernel.change(self.device, &self.backend, Change::Socket(socket.as_fd()))?;
+                    self.kernel.change(
+                        self.device,
+                        &self.backend,
+                        Change::Socket(socket.as_fd()),
+                    )?;
                 } else {
                     let shape = Shape { size, block, flags };
-                    self.kernel.connect(self.device, shape, dead_seconds, &self.backend, socket.as_fd())?;
+                    self.kernel.connect(
+                        self.device,
+                        shape,
+                        dead_seconds,
+                        &self.backend,
+                        socket.as_fd(),
+                    )?;
                 }
                 if let Some(known) = known {
                     std::fs::create_dir_all(RUN_DIR)
                         .and_then(|()| std::fs::write(self.memory(), serde_json::to_vec(&known)?))
-                        .with_context(|| format!("remember the session: path={}", self.memory().display()))?;
+                        .with_context(|| {
+                            format!("remember the session: path={}", self.memory().display())
+                        })?;
                 }
                 self.device.tune().with_context(|| format!("set the timer of {}", self.device))
             }
@@ -211,7 +235,11 @@ impl Supervisor {
         let device = self.device;
         match self.device.users().first() {
             Some(user) => {
-                tracing::info!(%device, %user, "device is in use and stays; its requests wait until the volume is mapped again");
+                tracing::info!(
+                    %device,
+                    %user,
+                    "device is in use and stays; its requests wait until the volume is mapped again"
+                );
                 Ok(())
             }
             None => Ok(self.kernel.disconnect(device)?),
@@ -223,14 +251,17 @@ fn is_readable(socket: &UnixStream) -> bool {
     wait(&[socket], Some(Duration::ZERO)).unwrap_or(true)
 }
 
-/// Waits until one of the descriptors is readable or closed. Returns false if none is after `limit`.
+/// Waits until one of the descriptors is readable or closed. Returns false if none is after
+/// `limit`.
 fn wait(descriptors: &[&dyn AsFd], limit: Option<Duration>) -> anyhow::Result<bool> {
     let mut watched: Vec<PollFd<'_>> = descriptors
         .iter()
         .map(|descriptor| PollFd::from_borrowed_fd(descriptor.as_fd(), PollFlags::IN))
         .collect();
-    let limit =
-        limit.map(|limit| Timespec { tv_sec: limit.as_secs() as i64, tv_nsec: limit.subsec_nanos().into() });
+    let limit = limit.map(|limit| Timespec {
+        tv_sec: limit.as_secs() as i64,
+        tv_nsec: limit.subsec_nanos().into(),
+    });
     loop {
         match poll(&mut watched, limit.as_ref()) {
             Err(Errno::INTR) => {}

@@ -1,15 +1,19 @@
 //! The area: memory for the data of NBD clients' requests, which the gateway maps too.
 //!
-//! Each link of an export has its own area, made by [`volume`](super::volume). A request with data takes a [`Buffer`] when it is
-//! accepted. A write's data is received into it; a read's data is sent from it. The link names the buffer's [`pieces`](Buffer::pieces),
-//! so neither nebd nor a replay copies data. [`pages`] records which pages are free.
+//! Each link of an export has its own area, made by [`volume`](super::volume). A request with data
+//! takes a [`Buffer`] when it is accepted. A write's data is received into it; a read's data is
+//! sent from it. The link names the buffer's [`pieces`](Buffer::pieces), so neither nebd nor a
+//! replay copies data. [`pages`] records which pages are free.
 //!
-//! The gateway may write to the area at any time, so no reference to its bytes may exist. Bytes go to and from sockets through
-//! [`vectored`](super::vectored), or are copied (`guest_cannot_crash_us`). `bounded`: the area is as large as the budget of all clients,
-//! which counts in the same pages. Pages that were never used, or were returned by [`rest`](Area::rest), take no memory.
+//! The gateway may write to the area at any time, so no reference to its bytes may exist. Bytes go
+//! to and from sockets through [`vectored`](super::vectored), or are copied
+//! (`guest_cannot_crash_us`). `bounded`: the area is as large as the budget of all clients, which
+//! counts in the same pages. Pages that were never used, or were returned by [`rest`](Area::rest),
+//! take no memory.
 //!
-//! `no_late_duplicate`: a gateway that has lost its link may continue for a moment and write a read's data to its buffer. So once such a
-//! link is gone, its area is [retired](Area::retire): its pages are never handed out again.
+//! `no_late_duplicate`: a gateway that has lost its link may continue for a moment and write a
+//! read's data to its buffer. So once such a link is gone, its area is [retired](Area::retire): its
+//! pages are never handed out again.
 
 pub mod pages;
 
@@ -62,8 +66,9 @@ impl Area {
         &self.memory
     }
 
-    /// A buffer of `length` bytes, at least one, with undefined content. `None` if there is no room now. The budget admits no more than
-    /// fits the area, so that happens only to data of more than 4 MiB, if the free pages are too scattered.
+    /// A buffer of `length` bytes, at least one, with undefined content. `None` if there is no room
+    /// now. The budget admits no more than fits the area, so that happens only to data of more than
+    /// 4 MiB, if the free pages are too scattered.
     pub fn take(self: &Rc<Self>, length: usize) -> Option<Buffer> {
         let runs = self.pages.borrow_mut().take(length.div_ceil(PAGE_BYTES));
         self.starved.set(self.starved.get() || runs.is_none());
@@ -136,10 +141,15 @@ impl Buffer {
     /// Appends the pieces that name the buffer in a request, if its area is region number `region`.
     pub fn pieces(&self, region: u32, pieces: &mut Vec<Piece>) {
         let places = self.places(0..self.length);
-        pieces.extend(places.map(|(offset, length)| Piece { region, length: length as u32, offset }));
+        pieces.extend(places.map(|(offset, length)| Piece {
+            region,
+            length: length as u32,
+            offset,
+        }));
     }
 
-    /// The places of a part of the buffer in the area, in order: offset and length in bytes. A range that exceeds the buffer is cut.
+    /// The places of a part of the buffer in the area, in order: offset and length in bytes. A
+    /// range that exceeds the buffer is cut.
     fn places(&self, part: Range<usize>) -> impl Iterator<Item = (u64, usize)> {
         let mut skip = part.start;
         let mut left = part.end.min(self.length).saturating_sub(part.start);
@@ -155,7 +165,8 @@ impl Buffer {
 
     /// The places of a part of the buffer in this process's memory, for system calls only.
     pub(crate) fn pointers(&self, part: Range<usize>) -> impl Iterator<Item = (*mut u8, usize)> {
-        self.places(part).filter_map(|(at, length)| Some((self.area.memory.pointer(at, length)?, length)))
+        self.places(part)
+            .filter_map(|(at, length)| Some((self.area.memory.pointer(at, length)?, length)))
     }
 
     /// Writes `bytes` at offset `at`. Bytes that do not fit are ignored.
@@ -215,7 +226,8 @@ mod tests {
     fn holey(pages: usize) -> (Rc<Area>, Vec<Buffer>) {
         let area = Area::create((pages * PAGE_BYTES) as u64).expect("creates");
         let all: Vec<Buffer> = (0..pages).map(|_| area.take(1).expect("fits")).collect();
-        let kept = all.into_iter().enumerate().filter(|(at, _)| at % 2 == 0).map(|(_, buffer)| buffer);
+        let kept =
+            all.into_iter().enumerate().filter(|(at, _)| at % 2 == 0).map(|(_, buffer)| buffer);
         (Rc::clone(&area), kept.collect())
     }
 
@@ -236,7 +248,10 @@ mod tests {
         let mut pieces = Vec::new();
         buffer.pieces(7, &mut pieces);
         assert_eq!((pieces.len(), pieces[0]), (5, Piece { region: 7, length: 4096, offset: 4096 }));
-        assert_eq!(pieces.iter().map(|piece| piece.length as usize).sum::<usize>(), buffer.length());
+        assert_eq!(
+            pieces.iter().map(|piece| piece.length as usize).sum::<usize>(),
+            buffer.length()
+        );
     }
 
     #[test]

@@ -1,7 +1,8 @@
-//! The way of NBD clients' requests over one link: its ring. There is none if the gateway has lent the volume's file.
+//! The way of NBD clients' requests over one link: its ring. There is none if the gateway has lent
+//! the volume's file.
 //!
-//! Called by the event loop. Hands requests to [`ring_transport`](super::ring_transport), and watches the link's socket while frames wait
-//! for room in it. Must not know: NBD.
+//! Called by the event loop. Hands requests to [`ring_transport`](super::ring_transport), and
+//! watches the link's socket while frames wait for room in it. Must not know: NBD.
 
 use super::ring_transport::RingStream;
 use super::volume::{Answer, Origin, Volume};
@@ -34,7 +35,12 @@ impl Carrier {
     ///
     /// # Errors
     /// Those of epoll_ctl.
-    pub fn new(link: &mut Link, poller: &Poller, doorbell: u64, version: LinkVersion) -> io::Result<Self> {
+    pub fn new(
+        link: &mut Link,
+        poller: &Poller,
+        doorbell: u64,
+        version: LinkVersion,
+    ) -> io::Result<Self> {
         let left_over = link.left_over();
         let means = match link.take_ring() {
             Some(ring) => Means::Ring(RingStream::new(ring, left_over, poller, doorbell)?),
@@ -64,7 +70,8 @@ impl Carrier {
         }
     }
 
-    /// Reads frames from the socket. Each answered request goes to `answer` exactly once (`complete_once`).
+    /// Reads frames from the socket. Each answered request goes to `answer` exactly once
+    /// (`complete_once`).
     ///
     /// # Errors
     /// The link ended; the caller calls [`Link::fail`].
@@ -144,7 +151,8 @@ impl Carrier {
         }
     }
 
-    /// Announces that the thread is about to sleep. Returns false if a completion has come and it must not.
+    /// Announces that the thread is about to sleep. Returns false if a completion has come and it
+    /// must not.
     pub fn sleep(&mut self) -> bool {
         match &mut self.means {
             Means::Ring(ring) => ring.link().sleep(),
@@ -152,7 +160,8 @@ impl Carrier {
         }
     }
 
-    /// Says goodbye, so that the gateway may close the session. Does not wait for room in the socket.
+    /// Says goodbye, so that the gateway may close the session. Does not wait for room in the
+    /// socket.
     pub fn detach(&mut self, link: &mut Link) {
         let said = match &mut self.means {
             Means::None => Ok(()),

@@ -1,10 +1,11 @@
 //! One client's connection: its socket, the state machine of its phase, and its unsent replies.
 //!
-//! Called by the event loop. Must not know: the link, other connections. `handshake` and `transmission` check every byte that comes; this
-//! module moves bytes and keeps the limits.
+//! Called by the event loop. Must not know: the link, other connections. `handshake` and
+//! `transmission` check every byte that comes; this module moves bytes and keeps the limits.
 //!
-//! `bounded`: a client may have [`REQUESTS_MAX`] unanswered requests, which hold at most [`CLIENT_BYTES`]. If it leaves more than
-//! [`UNSENT_MAX`] bytes of replies unread, nothing more is read from it. [`budget`](super::budget) limits all clients together.
+//! `bounded`: a client may have [`REQUESTS_MAX`] unanswered requests, which hold at most
+//! [`CLIENT_BYTES`]. If it leaves more than [`UNSENT_MAX`] bytes of replies unread, nothing more is
+//! read from it. [`budget`](super::budget) limits all clients together.
 
 use crate::frontend::nbd::budget::{CLIENT_BYTES, SHARE_BYTES};
 use crate::frontend::nbd::errno::nbd_error;
@@ -14,7 +15,9 @@ use crate::frontend::nbd::protocol::EXTENDED_REQUEST_BYTES;
 use crate::frontend::nbd::receive::{DIRECT_MIN, read_direct};
 use crate::frontend::nbd::reply::{self, To};
 use crate::frontend::nbd::send_queue::SendQueue;
-use crate::frontend::nbd::transmission::{Agreed, Event, Incoming, Room, Style, Ticket, Transmission};
+use crate::frontend::nbd::transmission::{
+    Agreed, Event, Incoming, Room, Style, Ticket, Transmission,
+};
 use crate::frontend::nbd::volume::{Answer, Asked, Origin, Volume};
 use crate::sys::socket::{READS_PER_TURN, Received, read_after};
 use rustix::event::epoll::EventFlags;
@@ -25,12 +28,14 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 use thiserror::Error;
 
-/// Most unanswered requests of one client: half of the volume's, so that one client cannot shut out the others.
+/// Most unanswered requests of one client: half of the volume's, so that one client cannot shut out
+/// the others.
 pub const REQUESTS_MAX: usize = 512;
 /// Unread bytes of replies after which no more requests are read from a client.
 pub const UNSENT_MAX: usize = 4 << 20;
-/// Part of the shared buffer that is used for a client that sends large writes. It holds little more than a header, so that the data
-/// after it is read directly into its buffer instead of being copied.
+/// Part of the shared buffer that is used for a client that sends large writes. It holds little
+/// more than a header, so that the data after it is read directly into its buffer instead of being
+/// copied.
 const SCRATCH_OF_LARGE: usize = 4 << 10;
 
 /// The id of a connection. Ids are never reused.
@@ -60,7 +65,8 @@ pub struct Connection {
     id: ConnectionId,
     socket: OwnedFd,
     phase: Phase,
-    /// Bytes that were received but not parsed yet: an incomplete message, or everything that waits while the client is stalled.
+    /// Bytes that were received but not parsed yet: an incomplete message, or everything that waits
+    /// while the client is stalled.
     partial: Vec<u8>,
     out: SendQueue,
     /// The client's last write was a large one.
@@ -74,9 +80,11 @@ pub struct Connection {
     ending: bool,
     /// The client has sent NBD_CMD_DISC.
     said_goodbye: bool,
-    /// The volume was lost while the client used it. The client's view of the volume may be out of date, so its requests fail.
+    /// The volume was lost while the client used it. The client's view of the volume may be out of
+    /// date, so its requests fail.
     fenced: bool,
-    /// When the client last sent or read a byte, or a reply was queued for it after it had read all others.
+    /// When the client last sent or read a byte, or a reply was queued for it after it had read all
+    /// others.
     active: Instant,
     /// The log has named the client as stuck since then.
     told_stuck: bool,
@@ -99,7 +107,13 @@ impl Connection {
         Self::begin(id, socket, Phase::Transmission(machine), SendQueue::default(), now)
     }
 
-    fn begin(id: ConnectionId, socket: OwnedFd, phase: Phase, out: SendQueue, now: Instant) -> Self {
+    fn begin(
+        id: ConnectionId,
+        socket: OwnedFd,
+        phase: Phase,
+        out: SendQueue,
+        now: Instant,
+    ) -> Self {
         Self {
             id,
             socket,
@@ -133,7 +147,8 @@ impl Connection {
         }
     }
 
-    /// Memory that the client's data takes, bytes: unanswered requests, an incoming write, and unsent replies.
+    /// Memory that the client's data takes, bytes: unanswered requests, an incoming write, and
+    /// unsent replies.
     pub fn held(&self) -> u64 {
         let coming = match &self.phase {
             Phase::Handshake { .. } => 0,
@@ -142,15 +157,17 @@ impl Connection {
         self.open_bytes + coming + self.out.held() as u64
     }
 
-    /// Since when the client has been stuck: it holds more than its share of memory, and neither reads its replies nor continues a write.
-    /// `None` if it is not stuck, or [`told_stuck`](Self::told_stuck) was called.
+    /// Since when the client has been stuck: it holds more than its share of memory, and neither
+    /// reads its replies nor continues a write. `None` if it is not stuck, or
+    /// [`told_stuck`](Self::told_stuck) was called.
     pub fn stuck_since(&self) -> Option<Instant> {
         let its_turn = !self.out.is_empty()
             || matches!(&self.phase, Phase::Transmission(machine) if machine.coming() > 0);
         (its_turn && !self.told_stuck && self.held() > SHARE_BYTES).then_some(self.active)
     }
 
-    /// Records that the log has named the client as stuck. It is not named again before it sends or reads something.
+    /// Records that the log has named the client as stuck. It is not named again before it sends or
+    /// reads something.
     pub fn told_stuck(&mut self) {
         self.told_stuck = true;
     }
@@ -200,7 +217,8 @@ impl Connection {
             if self.stalled || self.ending {
                 return Ok(());
             }
-            let offered = if self.is_large { SCRATCH_OF_LARGE.min(scratch.len()) } else { scratch.len() };
+            let offered =
+                if self.is_large { SCRATCH_OF_LARGE.min(scratch.len()) } else { scratch.len() };
             // Left-over bytes come first. After them nothing can be read directly into a buffer.
             let payload = match &self.phase {
                 Phase::Transmission(machine) if self.partial.is_empty() => machine.payload(),
@@ -210,9 +228,12 @@ impl Connection {
             let (direct, received) = match payload
                 .filter(|(payload, have)| payload.length() - have >= DIRECT_MIN)
             {
-                Some((payload, have)) => read_direct(socket, payload, have, &mut scratch[..offered])?,
+                Some((payload, have)) => {
+                    read_direct(socket, payload, have, &mut scratch[..offered])?
+                }
                 None => {
-                    let offered = offered.max(self.partial.len() + EXTENDED_REQUEST_BYTES).min(scratch.len());
+                    let offered =
+                        offered.max(self.partial.len() + EXTENDED_REQUEST_BYTES).min(scratch.len());
                     (0, read_after(socket, &mut self.partial, &mut scratch[..offered])?)
                 }
             };
@@ -245,7 +266,8 @@ impl Connection {
     pub fn resume(&mut self, volume: &mut Volume) -> Result<(), Cut> {
         self.stalled = self.out.bytes() > UNSENT_MAX;
         if self.stalled {
-            // The client must read its replies first. Meanwhile other clients must not wait for its turn.
+            // The client must read its replies first. Meanwhile other clients must not wait for its
+            // turn.
             volume.budget.leave(self.id);
             volume.budget.unpark(self.id);
             return Ok(());
@@ -270,22 +292,30 @@ impl Connection {
         }
     }
 
-    /// Ends the connection at once. Returns the memory that its requests in the in-flight table hold, bytes. They stay there until they
-    /// are answered; the answers are dropped.
+    /// Ends the connection at once. Returns the memory that its requests in the in-flight table
+    /// hold, bytes. They stay there until they are answered; the answers are dropped.
     pub fn abandon(mut self) -> u64 {
         self.end();
         self.open_bytes
     }
 
-    /// Refuses all further requests, if the client has completed its handshake, because the volume was lost (`one_writer`).
+    /// Refuses all further requests, if the client has completed its handshake, because the volume
+    /// was lost (`one_writer`).
     pub fn fence(&mut self) {
         self.fenced = matches!(self.phase, Phase::Transmission(_));
     }
 
-    /// Answers a request of this connection that has just left the in-flight table. If it was a piece of a [`long_request`] one, the next
-    /// piece takes its place there instead.
-    pub fn answer(&mut self, ticket: &Ticket, mut result: Result<Answer, Fault>, volume: &mut Volume) {
-        if let Some(ticket) = result.as_mut().ok().and_then(|answer| long_request::next(ticket, answer)) {
+    /// Answers a request of this connection that has just left the in-flight table. If it was a
+    /// piece of a [`long_request`] one, the next piece takes its place there instead.
+    pub fn answer(
+        &mut self,
+        ticket: &Ticket,
+        mut result: Result<Answer, Fault>,
+        volume: &mut Volume,
+    ) {
+        if let Some(ticket) =
+            result.as_mut().ok().and_then(|answer| long_request::next(ticket, answer))
+        {
             if ticket.op != BlockOp::Status {
                 return self.admit(volume, Incoming { ticket, data: None });
             }
@@ -308,8 +338,9 @@ impl Connection {
         }
     }
 
-    /// Sends as much as the socket accepts. Does nothing if the socket is known to be full, unless `again` says that it has room now.
-    /// Returns whether the client has read so much that its waiting requests may continue.
+    /// Sends as much as the socket accepts. Does nothing if the socket is known to be full, unless
+    /// `again` says that it has room now. Returns whether the client has read so much that its
+    /// waiting requests may continue.
     ///
     /// # Errors
     /// The connection must be closed.
@@ -326,7 +357,8 @@ impl Connection {
         Ok(self.stalled && behind && self.out.bytes() <= UNSENT_MAX)
     }
 
-    /// Sends the answers from before the client broke the protocol, as far as the socket accepts them now.
+    /// Sends the answers from before the client broke the protocol, as far as the socket accepts
+    /// them now.
     pub fn part(&mut self) {
         if let Err(error) = self.out.write_to(self.socket.as_fd()) {
             tracing::debug!(client = self.id.0, %error, "last answers not sent");
@@ -436,9 +468,15 @@ impl Connection {
             Event::Nothing(ticket) if ticket.op == BlockOp::Read => {
                 reply::nothing(&mut self.out, To::of(machine.agreed().style, &ticket));
             }
-            Event::Nothing(ticket) => reply::done(&mut self.out, To::of(machine.agreed().style, &ticket)),
+            Event::Nothing(ticket) => {
+                reply::done(&mut self.out, To::of(machine.agreed().style, &ticket))
+            }
             Event::Refused(refused) => {
-                let to = To { style: machine.agreed().style, cookie: refused.cookie, offset: refused.offset };
+                let to = To {
+                    style: machine.agreed().style,
+                    cookie: refused.cookie,
+                    offset: refused.offset,
+                };
                 // An invalid range has no offset within it that could be reported.
                 let text = refused.fault.to_string();
                 reply::failed(&mut self.out, to, refused.error, &text, None);

@@ -1,4 +1,5 @@
-//! Translates faults into NBD errors (proto.md, "Error values"). No other code chooses an NBD error.
+//! Translates faults into NBD errors (proto.md, "Error values"). No other code chooses an NBD
+//! error.
 
 use spline_types::{BlockOp, Fault, Invalid};
 
@@ -25,9 +26,11 @@ pub const fn nbd_error(op: BlockOp, fault: Fault) -> NbdError {
     match fault {
         Fault::Invalid(Invalid::PastEnd) => match op {
             BlockOp::Write | BlockOp::WriteZeroes { .. } => NbdError::NoSpace,
-            BlockOp::Read | BlockOp::Flush | BlockOp::Discard | BlockOp::Cache | BlockOp::Status => {
-                NbdError::Inval
-            }
+            BlockOp::Read
+            | BlockOp::Flush
+            | BlockOp::Discard
+            | BlockOp::Cache
+            | BlockOp::Status => NbdError::Inval,
         },
         Fault::Invalid(Invalid::TooLarge | Invalid::Alignment | Invalid::Flags) => NbdError::Inval,
         Fault::Invalid(Invalid::Gone | Invalid::Uncovered) => NbdError::Io,
@@ -102,7 +105,8 @@ mod tests {
                         matches!(fault, Fault::NoSpace | Fault::Invalid(Invalid::PastEnd))
                     }
                     NbdError::NotSupported => {
-                        fault == Fault::Unsupported && matches!(op, BlockOp::WriteZeroes { fast: true, .. })
+                        fault == Fault::Unsupported
+                            && matches!(op, BlockOp::WriteZeroes { fast: true, .. })
                     }
                     NbdError::Shutdown => fault == Fault::Fenced,
                 };

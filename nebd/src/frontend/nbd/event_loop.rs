@@ -1,8 +1,8 @@
-//! The event loop of the NBD server: one thread that owns all clients, the link and the volume. If the gateway has lent the volume's
-//! file, `file` carries out the requests instead of the link.
+//! The event loop of the NBD server: one thread that owns all clients, the link and the volume. If
+//! the gateway has lent the volume's file, `file` carries out the requests instead of the link.
 //!
-//! Started by `lib.rs`. Each turn handles everything that is ready, then sends the results in as few calls as possible. Must not know:
-//! the bytes of NBD or of the link.
+//! Started by `lib.rs`. Each turn handles everything that is ready, then sends the results in as
+//! few calls as possible. Must not know: the bytes of NBD or of the link.
 
 mod device;
 mod file;
@@ -164,7 +164,9 @@ impl EventLoop {
         while !self.is_done() {
             let timeout = match more {
                 true => Some(Duration::ZERO),
-                false => self.next_deadline().map(|at| at.saturating_duration_since(Instant::now())),
+                false => {
+                    self.next_deadline().map(|at| at.saturating_duration_since(Instant::now()))
+                }
             };
             self.poller.wait(&mut ready, timeout).context("wait for events")?;
             self.volume.now = Instant::now();
@@ -181,7 +183,9 @@ impl EventLoop {
                     // `settle` looks for completions in every turn.
                     DOORBELL => {}
                     SUPERVISOR => self.supervisor_ready()?,
-                    listener if listener < CONNECTIONS => self.accept((listener - LISTENERS) as usize),
+                    listener if listener < CONNECTIONS => {
+                        self.accept((listener - LISTENERS) as usize)
+                    }
                     connection => self.client_ready(ConnectionId(connection), *flags),
                 }
             }
@@ -199,7 +203,8 @@ impl EventLoop {
         Ok(())
     }
 
-    /// Updates the status file. Runs once a second while anything happens, once more after that, and continuously while clients wait.
+    /// Updates the status file. Runs once a second while anything happens, once more after that,
+    /// and continuously while clients wait.
     fn tell_state(&mut self) {
         self.look_at = self.volume.now + IDLE_AFTER;
         let oldest = self.volume.inflight.oldest();
@@ -255,7 +260,9 @@ impl EventLoop {
     fn begin_stop(&mut self) -> anyhow::Result<()> {
         // epoll is level-triggered: without this every wait would return at once.
         self.poller.modify(self.stop.as_fd(), STOP, EventFlags::empty())?;
-        if let Some(attachment) = self.attachment.as_mut().filter(|attachment| attachment.is_resizing()) {
+        if let Some(attachment) =
+            self.attachment.as_mut().filter(|attachment| attachment.is_resizing())
+        {
             attachment.ends = true;
         } else if self.stopping.is_none() {
             tracing::info!(waiting = self.volume.inflight.len(), "stopping");
@@ -275,8 +282,9 @@ impl EventLoop {
                     if let Err(why) = self.take_file() {
                         return self.link_failed(&why);
                     }
-                    self.carrier = Carrier::new(&mut self.link, &self.poller, DOORBELL, accepted.version)
-                        .context("watch the doorbell of a link")?;
+                    self.carrier =
+                        Carrier::new(&mut self.link, &self.poller, DOORBELL, accepted.version)
+                            .context("watch the doorbell of a link")?;
                     self.tell_state();
                     if !self.is_open && self.stopping.is_none() {
                         self.open_resources()?;
@@ -386,7 +394,11 @@ impl EventLoop {
                 Ok(None) => return,
                 Ok(Some(socket)) => self.greet(socket),
                 Err(error) => {
-                    tracing::error!(%error, "client not accepted, trying again in a second; check the limit of open files");
+                    tracing::error!(
+                        %error,
+                        "client not accepted, trying again in a second; check the limit of open \
+                         files"
+                    );
                     self.accept_paused = Some(self.volume.now + ACCEPT_PAUSE);
                     return self.watch_listeners(EventFlags::empty());
                 }
@@ -396,7 +408,9 @@ impl EventLoop {
 
     fn watch_listeners(&mut self, flags: EventFlags) {
         for (number, listener) in self.listeners.iter().enumerate() {
-            if let Err(error) = self.poller.modify(listener.socket(), LISTENERS + number as u64, flags) {
+            if let Err(error) =
+                self.poller.modify(listener.socket(), LISTENERS + number as u64, flags)
+            {
                 tracing::error!(%error, "listener cannot be watched, restart this process");
             }
         }
@@ -404,7 +418,10 @@ impl EventLoop {
 
     fn greet(&mut self, socket: OwnedFd) {
         if self.connections.len() >= self.nbd.max_connections {
-            tracing::warn!(limit = self.nbd.max_connections, "client turned away, see max_connections");
+            tracing::warn!(
+                limit = self.nbd.max_connections,
+                "client turned away, see max_connections"
+            );
             return;
         }
         let id = ConnectionId(self.next_connection);
@@ -438,7 +455,8 @@ impl EventLoop {
         }
     }
 
-    /// The client's unanswered requests stay in the in-flight table until they are answered; the answers are dropped.
+    /// The client's unanswered requests stay in the in-flight table until they are answered; the
+    /// answers are dropped.
     fn drop_client(&mut self, id: ConnectionId, cut: Option<&Cut>) {
         match cut {
             Some(Cut::Protocol(reason)) => {
@@ -460,8 +478,9 @@ impl EventLoop {
         self.drop_abandoned();
     }
 
-    /// While the export waits, forgets the unsent requests of clients that have gone. Their migration has failed, and a write would take
-    /// the volume from a source whose guest runs again.
+    /// While the export waits, forgets the unsent requests of clients that have gone. Their
+    /// migration has failed, and a write would take the volume from a source whose guest runs
+    /// again.
     fn drop_abandoned(&mut self) {
         if !self.takeover.as_deref().is_some_and(Takeover::waits) {
             return;
@@ -472,14 +491,21 @@ impl EventLoop {
                 && let Some(entry) = self.volume.inflight.forget(id)
             {
                 // Gives its memory back to the budget.
-                answer(&mut self.connections, &mut self.volume, &entry.context.origin, Err(Fault::Fenced));
+                answer(
+                    &mut self.connections,
+                    &mut self.volume,
+                    &entry.context.origin,
+                    Err(Fault::Fenced),
+                );
             }
         }
     }
 
     fn deadlines(&mut self) -> anyhow::Result<()> {
         let now = self.volume.now;
-        if let Err(why) = self.link.tick(now, &self.poller, LINK, || self.volume.inflight.has_changes()) {
+        if let Err(why) =
+            self.link.tick(now, &self.poller, LINK, || self.volume.inflight.has_changes())
+        {
             self.link_failed(&why)?;
         }
         if let Some((down_since, limit)) = self.link.patience()
@@ -496,7 +522,8 @@ impl EventLoop {
             self.watch_listeners(EventFlags::IN);
         }
         self.attach_again()?;
-        let late = |connection: &Connection| connection.deadline().is_some_and(|deadline| deadline <= now);
+        let late =
+            |connection: &Connection| connection.deadline().is_some_and(|deadline| deadline <= now);
         while let Some(id) = self.connections.iter().find(|(_, c)| late(c)).map(|(id, _)| *id) {
             self.drop_client(id, Some(&Cut::Protocol("handshake took too long".to_owned())));
         }
@@ -508,8 +535,8 @@ impl EventLoop {
         Ok(())
     }
 
-    /// Logs a client that is stuck. It stays connected, because its guest may only be paused; the other clients continue with their
-    /// shares.
+    /// Logs a client that is stuck. It stays connected, because its guest may only be paused; the
+    /// other clients continue with their shares.
     fn tell_stuck(&mut self, id: ConnectionId) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         connection.told_stuck();
@@ -518,13 +545,13 @@ impl EventLoop {
             client = id.0,
             held_bytes = connection.held(),
             waiting = self.volume.budget.queue().count(),
-            "client neither reads nor sends, while large requests of other clients wait for the memory that it holds; \
-             resume its guest, or end the client"
+            "client neither reads nor sends, while large requests of other clients wait for the \
+             memory that it holds; resume its guest, or end the client"
         );
     }
 
-    /// Reopens a lost volume for a client that connected afterwards. Such a client has seen no data older than the other gateway's
-    /// writes.
+    /// Reopens a lost volume for a client that connected afterwards. Such a client has seen no data
+    /// older than the other gateway's writes.
     fn want_back(&mut self) {
         if self.volume.lost && !self.volume.inflight.is_empty() {
             self.volume.lost = false;
@@ -532,7 +559,8 @@ impl EventLoop {
         }
     }
 
-    /// The client that has been stuck longest and was not logged yet, if other clients wait for the memory that it holds.
+    /// The client that has been stuck longest and was not logged yet, if other clients wait for the
+    /// memory that it holds.
     fn first_stuck(&self) -> Option<(ConnectionId, Instant)> {
         if !self.volume.budget.is_short() {
             return None;
@@ -546,8 +574,9 @@ impl EventLoop {
         self.volume.budget.settle(self.connections.values().map(Connection::held))
     }
 
-    /// Answers requests, resumes requests for which there is room now, sends everything, and forgets finished clients, until nothing is
-    /// left to do. Returns true if it stopped early and must be called again at once.
+    /// Answers requests, resumes requests for which there is room now, sends everything, and
+    /// forgets finished clients, until nothing is left to do. Returns true if it stopped early and
+    /// must be called again at once.
     fn settle(&mut self) -> anyhow::Result<bool> {
         for _ in 0..ROUNDS_PER_TURN {
             self.take_answers()?;
@@ -569,8 +598,8 @@ impl EventLoop {
         Ok(true)
     }
 
-    /// Resumes clients that wait for room. Those that wait for the common budget come in their order; the others follow, a different one
-    /// first in each turn.
+    /// Resumes clients that wait for room. Those that wait for the common budget come in their
+    /// order; the others follow, a different one first in each turn.
     fn resume_stalled(&mut self) {
         let mut stalled: Vec<ConnectionId> =
             self.connections.iter().filter(|(_, c)| c.is_stalled()).map(|(id, _)| *id).collect();
@@ -589,7 +618,8 @@ impl EventLoop {
         }
     }
 
-    /// Sends replies. Returns whether a client that was behind has read so much that its requests may continue.
+    /// Sends replies. Returns whether a client that was behind has read so much that its requests
+    /// may continue.
     fn flush_clients(&mut self) -> bool {
         let mut go_on = false;
         let mut over = Vec::new();
@@ -630,7 +660,8 @@ impl EventLoop {
     }
 }
 
-/// Answers a client's request. If the client has disconnected, only its memory is released, and a long request goes no further.
+/// Answers a client's request. If the client has disconnected, only its memory is released, and a
+/// long request goes no further.
 fn answer(
     connections: &mut BTreeMap<ConnectionId, Connection>,
     volume: &mut Volume,

@@ -1,8 +1,11 @@
-//! The handshake: the option phase of "fixed newstyle" NBD, as a state machine over bytes (proto.md, "Fixed newstyle negotiation").
+//! The handshake: the option phase of "fixed newstyle" NBD, as a state machine over bytes
+//! (proto.md, "Fixed newstyle negotiation").
 //!
-//! Called by `connection` with the bytes that have come. Must not know: sockets, time (the connection has a deadline), requests.
-//! `bounded`: at most [`OPTION_DATA_MAX`] bytes of an option are kept. Longer options are skipped and refused; known options longer than
-//! [`DRAIN_MAX`] end the connection. `guest_cannot_crash_us`: names must be UTF-8 without NUL, and lengths are checked before use.
+//! Called by `connection` with the bytes that have come. Must not know: sockets, time (the
+//! connection has a deadline), requests. `bounded`: at most [`OPTION_DATA_MAX`] bytes of an option
+//! are kept. Longer options are skipped and refused; known options longer than [`DRAIN_MAX`] end
+//! the connection. `guest_cannot_crash_us`: names must be UTF-8 without NUL, and lengths are
+//! checked before use.
 
 use crate::backend::export::Export;
 use crate::frontend::nbd::protocol::*;
@@ -13,8 +16,9 @@ use std::fmt;
 
 /// Longest option data that is parsed, bytes: the longest name, and the lists that may follow it.
 pub const OPTION_DATA_MAX: usize = STRING_BYTES_MAX + 1024;
-/// Longest data of a known option that is skipped, bytes, so that the client gets an error reply. Unknown options may have any length,
-/// because their content is not known. Skipping them takes no memory, and the handshake has a deadline.
+/// Longest data of a known option that is skipped, bytes, so that the client gets an error reply.
+/// Unknown options may have any length, because their content is not known. Skipping them takes no
+/// memory, and the handshake has a deadline.
 pub const DRAIN_MAX: u32 = 64 << 10;
 /// Most options of one handshake. No client needs more, and each one causes a reply.
 pub const OPTIONS_MAX: u32 = 256;
@@ -59,7 +63,9 @@ impl fmt::Display for Violation {
             Self::NotFixed(option) => write!(f, "option without fixed newstyle: option={option}"),
             Self::TooLong(bytes) => write!(f, "option too long: bytes={bytes} limit={DRAIN_MAX}"),
             Self::TooMany => write!(f, "too many options: limit={OPTIONS_MAX}"),
-            Self::ExtendedWithoutGo => write!(f, "extended headers need NBD_OPT_GO, not NBD_OPT_EXPORT_NAME"),
+            Self::ExtendedWithoutGo => {
+                write!(f, "extended headers need NBD_OPT_GO, not NBD_OPT_EXPORT_NAME")
+            }
             Self::UnknownExport => write!(f, "export name is not served here"),
         }
     }
@@ -131,7 +137,13 @@ impl Handshake {
         (4, None)
     }
 
-    fn drain(&mut self, input: &[u8], option: u32, left: u32, out: &mut SendQueue) -> (usize, Option<Step>) {
+    fn drain(
+        &mut self,
+        input: &[u8],
+        option: u32,
+        left: u32,
+        out: &mut SendQueue,
+    ) -> (usize, Option<Step>) {
         let taken = input.len().min(left as usize);
         let left = left - taken as u32;
         if left > 0 {
@@ -147,11 +159,17 @@ impl Handshake {
         (taken, None)
     }
 
-    fn option(&mut self, input: &[u8], export: &Export, out: &mut SendQueue) -> (usize, Option<Step>) {
+    fn option(
+        &mut self,
+        input: &[u8],
+        export: &Export,
+        out: &mut SendQueue,
+    ) -> (usize, Option<Step>) {
         let Some(head) = input.first_chunk::<OPTION_BYTES>() else { return (0, None) };
         let violation = |violation| (OPTION_BYTES, Some(Step::Violation(violation)));
         let mut fields = Fields(head);
-        let (Some(magic), Some(option), Some(length)) = (fields.u64(), fields.u32(), fields.u32()) else {
+        let (Some(magic), Some(option), Some(length)) = (fields.u64(), fields.u32(), fields.u32())
+        else {
             return (0, None);
         };
         if magic != OPTION_MAGIC {
@@ -187,7 +205,13 @@ impl Handshake {
         (end, self.answer(option, &input[OPTION_BYTES..end], export, out))
     }
 
-    fn answer(&mut self, option: u32, data: &[u8], export: &Export, out: &mut SendQueue) -> Option<Step> {
+    fn answer(
+        &mut self,
+        option: u32,
+        data: &[u8],
+        export: &Export,
+        out: &mut SendQueue,
+    ) -> Option<Step> {
         match option {
             OPT_EXPORT_NAME => return Some(self.export_name(data, export, out)),
             OPT_ABORT => {
@@ -195,21 +219,37 @@ impl Handshake {
                 return Some(Step::Abort);
             }
             OPT_LIST if data.is_empty() => {
-                reply(out, option, REP_SERVER, &[&prefixed(&export.name), export.description.as_bytes()]);
+                reply(
+                    out,
+                    option,
+                    REP_SERVER,
+                    &[&prefixed(&export.name), export.description.as_bytes()],
+                );
                 reply(out, option, REP_ACK, &[]);
             }
             OPT_STRUCTURED_REPLY if data.is_empty() && self.style == Style::Extended => {
-                refuse(out, option, REP_ERR_EXT_HEADER_REQD, "extended headers are negotiated already");
+                refuse(
+                    out,
+                    option,
+                    REP_ERR_EXT_HEADER_REQD,
+                    "extended headers are negotiated already",
+                );
             }
             OPT_STRUCTURED_REPLY | OPT_EXTENDED_HEADERS if data.is_empty() => {
-                self.style = if option == OPT_EXTENDED_HEADERS { Style::Extended } else { Style::Structured };
+                self.style = if option == OPT_EXTENDED_HEADERS {
+                    Style::Extended
+                } else {
+                    Style::Structured
+                };
                 reply(out, option, REP_ACK, &[]);
             }
             OPT_LIST | OPT_STRUCTURED_REPLY | OPT_EXTENDED_HEADERS => {
                 refuse(out, option, REP_ERR_INVALID, "option takes no data")
             }
             OPT_INFO | OPT_GO => return self.info(option, data, export, out),
-            OPT_LIST_META_CONTEXT | OPT_SET_META_CONTEXT => self.meta_context(option, data, export, out),
+            OPT_LIST_META_CONTEXT | OPT_SET_META_CONTEXT => {
+                self.meta_context(option, data, export, out)
+            }
             _ => refuse_unknown(out, option),
         }
         None
@@ -250,7 +290,13 @@ impl Handshake {
     }
 
     /// NBD_OPT_INFO and NBD_OPT_GO.
-    fn info(&mut self, option: u32, data: &[u8], export: &Export, out: &mut SendQueue) -> Option<Step> {
+    fn info(
+        &mut self,
+        option: u32,
+        data: &[u8],
+        export: &Export,
+        out: &mut SendQueue,
+    ) -> Option<Step> {
         let Some((name, wanted)) = info_query(data) else {
             refuse(out, option, REP_ERR_INVALID, "option data is malformed");
             return None;
@@ -271,7 +317,8 @@ impl Handshake {
         }
         if wanted.contains(&INFO_BLOCK_SIZE) {
             let preferred = export.geometry.block_size.bytes().max(CHUNK_BLOCK_BYTES);
-            let sizes = [BLOCK_BYTES_MIN, preferred, REQUEST_BYTES_MAX].map(u32::to_be_bytes).concat();
+            let sizes =
+                [BLOCK_BYTES_MIN, preferred, REQUEST_BYTES_MAX].map(u32::to_be_bytes).concat();
             reply(out, option, REP_INFO, &[&INFO_BLOCK_SIZE.to_be_bytes(), &sizes]);
         }
         reply(out, option, REP_ACK, &[]);
@@ -293,7 +340,8 @@ impl Handshake {
         let chosen = if set {
             queries.contains(&BASE_ALLOCATION)
         } else {
-            queries.is_empty() || queries.iter().any(|query| matches!(*query, "base:" | BASE_ALLOCATION))
+            queries.is_empty()
+                || queries.iter().any(|query| matches!(*query, "base:" | BASE_ALLOCATION))
         };
         if chosen {
             // The id has a meaning only in an answer to SET_META_CONTEXT.
@@ -412,7 +460,8 @@ fn refuse(out: &mut SendQueue, option: u32, error: u32, text: &str) {
 /// The transmission flags that Linux knows as a client.
 pub fn kernel_flags(export: &Export) -> u16 {
     let mut flags = FLAG_HAS_FLAGS | FLAG_SEND_FLUSH | FLAG_SEND_FUA;
-    flags |= if export.read_only { FLAG_READ_ONLY } else { FLAG_SEND_TRIM | FLAG_SEND_WRITE_ZEROES };
+    flags |=
+        if export.read_only { FLAG_READ_ONLY } else { FLAG_SEND_TRIM | FLAG_SEND_WRITE_ZEROES };
     if export.traits.rotational {
         flags |= FLAG_ROTATIONAL;
     }

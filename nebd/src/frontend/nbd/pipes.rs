@@ -1,10 +1,13 @@
-//! Pipes that carry data from the page cache to clients' sockets, so that this process does not copy it.
+//! Pipes that carry data from the page cache to clients' sockets, so that this process does not
+//! copy it.
 //!
-//! Used by the event loop for long reads of a lent file. The kernel puts references to the file's pages into a pipe, and then into the
-//! socket; the client's own read is the only copy. A client may therefore receive bytes that were written after its read began, until it
-//! has received them. That is allowed, because its read has not ended before that.
+//! Used by the event loop for long reads of a lent file. The kernel puts references to the file's
+//! pages into a pipe, and then into the socket; the client's own read is the only copy. A client
+//! may therefore receive bytes that were written after its read began, until it has received them.
+//! That is allowed, because its read has not ended before that.
 //!
-//! `bounded`: there are at most [`PIPES_MAX`] pipes. While all are full, because clients do not read, reads are copied as usual.
+//! `bounded`: there are at most [`PIPES_MAX`] pipes. While all are full, because clients do not
+//! read, reads are copied as usual.
 
 use rustix::io::Errno;
 use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice};
@@ -14,10 +17,11 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::rc::Rc;
 
-/// Most pipes of one process. The kernel lets all processes of an unprivileged user together have 64 of this size
-/// (`fs.pipe-user-pages-soft`).
+/// Most pipes of one process. The kernel lets all processes of an unprivileged user together have
+/// 64 of this size (`fs.pipe-user-pages-soft`).
 const PIPES_MAX: usize = 32;
-/// Data that fits one pipe, bytes: the most that the kernel allows without privileges (`fs.pipe-max-size`).
+/// Data that fits one pipe, bytes: the most that the kernel allows without privileges
+/// (`fs.pipe-max-size`).
 const PIPE_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
@@ -35,7 +39,8 @@ pub struct Pipes {
 }
 
 impl Pipes {
-    /// Puts the file's data into a pipe. `None` if there is no pipe for it, or the data does not fit or is not all there.
+    /// Puts the file's data into a pipe. `None` if there is no pipe for it, or the data does not
+    /// fit or is not all there.
     pub fn fill(self: &Rc<Self>, file: BorrowedFd<'_>, range: ByteRange) -> Option<Piped> {
         let length = usize::try_from(range.length()).ok().filter(|length| *length <= PIPE_BYTES)?;
         let pipe = self.empty.borrow_mut().pop().or_else(|| self.another())?;
@@ -44,7 +49,14 @@ impl Pipes {
         while piped.length < length {
             let into = piped.pipe.as_ref()?.into.as_fd();
             // The pipe has no room left if the range does not begin at a page.
-            match splice(file, Some(&mut at), into, None, length - piped.length, SpliceFlags::NONBLOCK) {
+            match splice(
+                file,
+                Some(&mut at),
+                into,
+                None,
+                length - piped.length,
+                SpliceFlags::NONBLOCK,
+            ) {
                 Err(Errno::INTR) => {}
                 Ok(0) | Err(_) => return None,
                 Ok(count) => piped.length += count,
@@ -149,7 +161,11 @@ mod tests {
             theirs.read_exact(part).expect("reads");
         }
         assert!(got == expected && queue.is_empty() && queue.held() == 0);
-        assert_eq!((pipes.empty.borrow().len(), pipes.count.get()), (4, 4), "the pipes are used again");
+        assert_eq!(
+            (pipes.empty.borrow().len(), pipes.count.get()),
+            (4, 4),
+            "the pipes are used again"
+        );
         pipes.rest();
         assert_eq!((pipes.empty.borrow().len(), pipes.count.get()), (0, 0));
     }
@@ -158,12 +174,20 @@ mod tests {
     fn what_a_pipe_can_not_carry_is_left_to_others() {
         let (pipes, (file, _)) = (Rc::<Pipes>::default(), file(2 * MIB));
         for (at, length) in [(100, MIB), (0, MIB + 1), (2 * MIB - 4096, 8192), (2 * MIB, 512)] {
-            assert!(pipes.fill(file.as_fd(), range(at, length)).is_none(), "at={at} length={length}");
+            assert!(
+                pipes.fill(file.as_fd(), range(at, length)).is_none(),
+                "at={at} length={length}"
+            );
         }
-        let full: Vec<Piped> = std::iter::from_fn(|| pipes.fill(file.as_fd(), range(0, MIB))).collect();
+        let full: Vec<Piped> =
+            std::iter::from_fn(|| pipes.fill(file.as_fd(), range(0, MIB))).collect();
         assert!((1..=PIPES_MAX).contains(&full.len()), "count={}", full.len());
         drop(full);
-        assert_eq!((pipes.empty.borrow().len(), pipes.count.get()), (0, 0), "pipes with data are closed");
+        assert_eq!(
+            (pipes.empty.borrow().len(), pipes.count.get()),
+            (0, 0),
+            "pipes with data are closed"
+        );
         assert!(pipes.fill(file.as_fd(), range(0, MIB)).is_some());
     }
 }

@@ -1,10 +1,10 @@
-//! The numbers of the NBD protocol, under the names of proto.md without their `NBD_` prefix. All big-endian on the
-//! wire.
+//! The numbers of the NBD protocol, under the names of proto.md without their `NBD_` prefix. All
+//! big-endian on the wire.
 
 #![allow(missing_docs, reason = "the names are the specification's, which describes them")]
 
-/// Smallest block size announced to clients, bytes, because every layer serves any range. libnbd itself refuses requests that are not
-/// aligned to it.
+/// Smallest block size announced to clients, bytes, because every layer serves any range. libnbd
+/// itself refuses requests that are not aligned to it.
 pub const BLOCK_BYTES_MIN: u32 = 1;
 pub const INIT_MAGIC: u64 = 0x4e42_444d_4147_4943;
 pub const OPTION_MAGIC: u64 = 0x4948_4156_454f_5054;

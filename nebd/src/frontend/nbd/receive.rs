@@ -1,7 +1,8 @@
-//! Reads the payloads of large requests from a client's socket directly into the area, without a copy.
+//! Reads the payloads of large requests from a client's socket directly into the area, without a
+//! copy.
 //!
-//! Called by [`connection`](super::connection), which reads everything else through one shared buffer
-//! ([`read_after`](crate::sys::socket::read_after)). Must not know: what the bytes mean.
+//! Called by [`connection`](super::connection), which reads everything else through one shared
+//! buffer ([`read_after`](crate::sys::socket::read_after)). Must not know: what the bytes mean.
 
 use super::area::Buffer;
 use super::vectored::Incoming;
@@ -11,12 +12,12 @@ use std::os::fd::BorrowedFd;
 
 /// Bytes of the shared buffer: 64 requests of 4 KiB in one read.
 pub const SCRATCH_BYTES: usize = 256 << 10;
-/// Shortest missing part of a payload, bytes, that is read directly, and only if the payload came alone. Shorter ones come through the
-/// shared buffer, many in one read.
+/// Shortest missing part of a payload, bytes, that is read directly, and only if the payload came
+/// alone. Shorter ones come through the shared buffer, many in one read.
 pub const DIRECT_MIN: usize = 32 << 10;
 
-/// Reads the missing part of `payload`, behind its first `have` bytes, and whatever follows it into `scratch`. Returns how many bytes
-/// went into the payload, and what `scratch` holds.
+/// Reads the missing part of `payload`, behind its first `have` bytes, and whatever follows it into
+/// `scratch`. Returns how many bytes went into the payload, and what `scratch` holds.
 ///
 /// # Errors
 /// Those of readv.
@@ -61,11 +62,17 @@ mod tests {
         let (ours, mut theirs) = UnixStream::pair().expect("pair");
         ours.set_nonblocking(true).expect("nonblocking");
         let (mut scratch, mut partial) = ([0; 64], b"ab".to_vec());
-        assert_eq!(read_after(ours.as_fd(), &mut partial, &mut scratch).expect("reads"), Received::Nothing);
+        assert_eq!(
+            read_after(ours.as_fd(), &mut partial, &mut scratch).expect("reads"),
+            Received::Nothing
+        );
         assert_eq!(partial, b"ab");
         theirs.write_all(b"cdefgh").expect("writes");
         let got = read_after(ours.as_fd(), &mut partial, &mut scratch[..4]).expect("reads");
-        assert_eq!((got, &scratch[..4]), (Received::Bytes { count: 4, drained: false }, &b"abcd"[..]));
+        assert_eq!(
+            (got, &scratch[..4]),
+            (Received::Bytes { count: 4, drained: false }, &b"abcd"[..])
+        );
         let area = Area::create(1 << 20).expect("creates");
         let payload = area.take(4).expect("fits");
         payload.write(0, b">");
@@ -75,7 +82,10 @@ mod tests {
         let got = read_direct(ours.as_fd(), &payload, 1, &mut scratch).expect("reads");
         assert_eq!(got, (0, Received::Nothing));
         drop(theirs);
-        assert_eq!(read_after(ours.as_fd(), &mut partial, &mut scratch).expect("reads"), Received::Closed);
+        assert_eq!(
+            read_after(ours.as_fd(), &mut partial, &mut scratch).expect("reads"),
+            Received::Closed
+        );
         let got = read_direct(ours.as_fd(), &payload, 0, &mut scratch).expect("reads");
         assert_eq!(got, (0, Received::Closed));
     }

@@ -1,7 +1,9 @@
-//! Encodes replies: simple ones, structured chunks, and reads with holes (proto.md, "Simple reply message", "Structured reply types").
+//! Encodes replies: simple ones, structured chunks, and reads with holes (proto.md, "Simple reply
+//! message", "Structured reply types").
 //!
-//! Called by `connection`; writes to its send queue. Must not know: sockets, the link. If structured replies were negotiated, all reads
-//! and errors use them. Other successes stay simple, as the specification allows. With extended headers every reply is made of chunks.
+//! Called by `connection`; writes to its send queue. Must not know: sockets, the link. If
+//! structured replies were negotiated, all reads and errors use them. Other successes stay simple,
+//! as the specification allows. With extended headers every reply is made of chunks.
 
 use crate::frontend::nbd::area::Buffer;
 use crate::frontend::nbd::errno::NbdError;
@@ -14,9 +16,11 @@ use spline_types::Extent;
 use std::ops::Range;
 use std::rc::Rc;
 
-/// Size of the blocks in which zeros are looked for, aligned within the volume. Shorter runs of zeros are sent as data.
+/// Size of the blocks in which zeros are looked for, aligned within the volume. Shorter runs of
+/// zeros are sent as data.
 const ZERO_BLOCK: u64 = 4096;
-/// Most extents of one status reply: enough for any client, and small enough for one that reads slowly.
+/// Most extents of one status reply: enough for any client, and small enough for one that reads
+/// slowly.
 const EXTENTS_MAX: usize = 4096;
 
 /// An extended chunk header, the context, the count, and 16 bytes for each extent.
@@ -76,8 +80,8 @@ pub fn nothing(out: &mut SendQueue, to: To) {
     }
 }
 
-/// A successful read of `data`, which is as long as the ticket's range and not empty. The gateway may still change the bytes, so what is
-/// found in them only decides how they are sent.
+/// A successful read of `data`, which is as long as the ticket's range and not empty. The gateway
+/// may still change the bytes, so what is found in them only decides how they are sent.
 pub fn data(out: &mut SendQueue, to: To, ticket: &Ticket, data: &Rc<Buffer>) {
     if !to.style.has_chunks() {
         simple(out, to, 0);
@@ -104,7 +108,8 @@ pub fn data(out: &mut SendQueue, to: To, ticket: &Ticket, data: &Rc<Buffer>) {
     }
 }
 
-/// A successful read of data that is in a pipe. All of it is sent as data, because looking for zeros would take a copy.
+/// A successful read of data that is in a pipe. All of it is sent as data, because looking for
+/// zeros would take a copy.
 pub fn piped(out: &mut SendQueue, to: To, ticket: &Ticket, data: Piped) {
     match to.style.has_chunks() {
         true => data_head(out, to, ticket.range.offset(), true, data.length()),
@@ -166,7 +171,14 @@ fn chunk(out: &mut SendQueue, to: To, kind: u16, last: bool, length: usize) {
     out.push(&head[..20]);
 }
 
-fn data_chunk(out: &mut SendQueue, to: To, offset: u64, last: bool, data: &Rc<Buffer>, part: Range<usize>) {
+fn data_chunk(
+    out: &mut SendQueue,
+    to: To,
+    offset: u64,
+    last: bool,
+    data: &Rc<Buffer>,
+    part: Range<usize>,
+) {
     data_head(out, to, offset, last, part.len());
     out.push_buffer(data, part);
 }
@@ -176,14 +188,15 @@ fn data_head(out: &mut SendQueue, to: To, offset: u64, last: bool, length: usize
     out.push(&offset.to_be_bytes());
 }
 
-/// The longest run of zero blocks, or of data, that starts at `at`. `offset` is where the read began in the volume. Returns whether the
-/// run is zero, and its end.
+/// The longest run of zero blocks, or of data, that starts at `at`. `offset` is where the read
+/// began in the volume. Returns whether the run is zero, and its end.
 fn run(data: &Buffer, at: usize, offset: u64) -> (bool, usize) {
     let next = |at: usize| {
         let to_boundary = ZERO_BLOCK - (offset + at as u64) % ZERO_BLOCK;
         data.length().min(at + to_boundary as usize)
     };
-    let zero_block = |from: usize, to: usize| to - from == ZERO_BLOCK as usize && is_zero(data, from);
+    let zero_block =
+        |from: usize, to: usize| to - from == ZERO_BLOCK as usize && is_zero(data, from);
     let mut end = next(at);
     let zero = zero_block(at, end);
     while end < data.length() {
@@ -196,7 +209,8 @@ fn run(data: &Buffer, at: usize, offset: u64) -> (bool, usize) {
     (zero, end)
 }
 
-/// Whether the block at `at` is zero. Checks its first bytes first, so that data which is not zero costs almost nothing.
+/// Whether the block at `at` is zero. Checks its first bytes first, so that data which is not zero
+/// costs almost nothing.
 fn is_zero(data: &Buffer, at: usize) -> bool {
     let mut first = [0; 16];
     data.read(at, &mut first);

@@ -1,9 +1,10 @@
-//! NBD clients' requests over a link's ring. Requests and completions are in shared memory; their data is in an area that the gateway
-//! maps.
+//! NBD clients' requests over a link's ring. Requests and completions are in shared memory; their
+//! data is in an area that the gateway maps.
 //!
-//! Called by [`carrier`](super::carrier) once the link is up. An area is shared as a region before the first request that names it. That
-//! may be the area of an earlier link too, if it holds the data of unanswered writes. Must not know: NBD's bytes, clients.
-//! `complete_once`: a completion that matches no sent request ends the link.
+//! Called by [`carrier`](super::carrier) once the link is up. An area is shared as a region before
+//! the first request that names it. That may be the area of an earlier link too, if it holds the
+//! data of unanswered writes. Must not know: NBD's bytes, clients. `complete_once`: a completion
+//! that matches no sent request ends the link.
 
 use super::area::Area;
 use super::volume::{Answer, Origin, Volume};
@@ -28,11 +29,17 @@ pub struct RingStream {
 }
 
 impl RingStream {
-    /// For a link that has just come up. `left_over` is what followed the welcome; events of the ring's doorbell carry `token`.
+    /// For a link that has just come up. `left_over` is what followed the welcome; events of the
+    /// ring's doorbell carry `token`.
     ///
     /// # Errors
     /// Those of epoll_ctl.
-    pub fn new(ring: Box<NebdRing>, left_over: Vec<u8>, poller: &Poller, token: u64) -> io::Result<Self> {
+    pub fn new(
+        ring: Box<NebdRing>,
+        left_over: Vec<u8>,
+        poller: &Poller,
+        token: u64,
+    ) -> io::Result<Self> {
         let link = LinkRing::new(ring, left_over, poller, token)?;
         Ok(Self { link, known: Vec::new(), next_number: 0, pieces: Vec::new() })
     }
@@ -47,7 +54,8 @@ impl RingStream {
         self.link.frames.full
     }
 
-    /// Puts unsent requests into the ring, oldest first, as far as there is room, and shows them to the gateway.
+    /// Puts unsent requests into the ring, oldest first, as far as there is room, and shows them to
+    /// the gateway.
     ///
     /// # Errors
     /// The link ended; the caller calls [`Link::fail`].
@@ -72,7 +80,8 @@ impl RingStream {
         Ok(())
     }
 
-    /// The number of an area's region. Shares the area if the gateway does not know it yet; `None` if the socket has no room for that.
+    /// The number of an area's region. Shares the area if the gateway does not know it yet; `None`
+    /// if the socket has no room for that.
     fn number_of(&mut self, area: &Rc<Area>, link: &Link) -> Result<Option<u32>, LinkDown> {
         let known = self.known.iter().rev().find(|(_, known)| Rc::ptr_eq(known, area));
         if let Some((number, _)) = known {
@@ -107,7 +116,12 @@ impl RingStream {
     }
 
     /// Sends a frame. Returns false if the socket has no room.
-    fn tell(&mut self, message: Message, fds: &[BorrowedFd<'_>], link: &Link) -> Result<bool, LinkDown> {
+    fn tell(
+        &mut self,
+        message: Message,
+        fds: &[BorrowedFd<'_>],
+        link: &Link,
+    ) -> Result<bool, LinkDown> {
         self.link.frames.tell(link, &Header::bare(message).encode(), fds)
     }
 

@@ -1,8 +1,8 @@
-//! Bytes on their way to one socket. Small pieces are copied together, the data of requests stays in its buffers, and one writev sends
-//! many pieces.
+//! Bytes on their way to one socket. Small pieces are copied together, the data of requests stays
+//! in its buffers, and one writev sends many pieces.
 //!
-//! Used by [`connection`](super::connection), which limits the queue by checking [`SendQueue::bytes`] (`bounded`). Must not know: what
-//! the bytes mean.
+//! Used by [`connection`](super::connection), which limits the queue by checking
+//! [`SendQueue::bytes`] (`bounded`). Must not know: what the bytes mean.
 
 use crate::frontend::nbd::area::Buffer;
 use crate::frontend::nbd::pipes::Piped;
@@ -13,7 +13,8 @@ use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::rc::Rc;
 
-/// Largest buffer, bytes, whose parts are copied. Copying is cheaper than keeping a whole page for them.
+/// Largest buffer, bytes, whose parts are copied. Copying is cheaper than keeping a whole page for
+/// them.
 const COPY_MAX: usize = 1 << 10;
 /// Most memory for copied pieces that is kept for reuse, bytes.
 const KEPT_BYTES: usize = 256 << 10;
@@ -43,7 +44,8 @@ pub struct SendQueue {
     own: Vec<u8>,
     own_sent: usize,
     bytes: usize,
-    /// Memory of the parts, bytes. A shared buffer counts once, with its full size, until all of its parts are sent.
+    /// Memory of the parts, bytes. A shared buffer counts once, with its full size, until all of
+    /// its parts are sent.
     held: usize,
 }
 
@@ -69,9 +71,9 @@ impl SendQueue {
         self.pushed(data.len());
     }
 
-    /// Appends a part of `data`, without copying it unless the buffer is small. All parts of a large buffer are kept as references,
-    /// because copies of some parts next to a buffer that is kept for others would take up to twice its memory. Parts of one buffer
-    /// follow each other.
+    /// Appends a part of `data`, without copying it unless the buffer is small. All parts of a
+    /// large buffer are kept as references, because copies of some parts next to a buffer that is
+    /// kept for others would take up to twice its memory. Parts of one buffer follow each other.
     pub fn push_buffer(&mut self, data: &Rc<Buffer>, range: Range<usize>) {
         if data.length() <= COPY_MAX {
             let at = self.own.len();
@@ -84,7 +86,13 @@ impl SendQueue {
             return;
         }
         self.bytes += range.len();
-        if !self.parts.iter().rev().find_map(Part::shared).is_some_and(|last| Rc::ptr_eq(last, data)) {
+        if !self
+            .parts
+            .iter()
+            .rev()
+            .find_map(Part::shared)
+            .is_some_and(|last| Rc::ptr_eq(last, data))
+        {
             self.held += data.held();
         }
         self.parts.push_back(Part::Shared(Rc::clone(data), range));

@@ -1,8 +1,10 @@
-//! The transmission phase: one client's requests, as a state machine over bytes (proto.md, "Transmission phase").
+//! The transmission phase: one client's requests, as a state machine over bytes (proto.md,
+//! "Transmission phase").
 //!
-//! Called by `connection`. Must not know: sockets, the link, the encoding of replies. Each request is parsed once and checked against the
-//! export here. The result is a request for the gateway, or a refusal. `guest_cannot_crash_us`: no length is used before it is checked.
-//! `bounded`: a request's buffer is taken only within the connection's [`Room`].
+//! Called by `connection`. Must not know: sockets, the link, the encoding of replies. Each request
+//! is parsed once and checked against the export here. The result is a request for the gateway, or
+//! a refusal. `guest_cannot_crash_us`: no length is used before it is checked. `bounded`: a
+//! request's buffer is taken only within the connection's [`Room`].
 
 use crate::backend::export::Export;
 use crate::frontend::nbd::area::{Area, Buffer, page_bytes};
@@ -14,7 +16,8 @@ use spline_types::{BlockOp, ByteRange, Extent, Fault, Invalid};
 use std::fmt;
 use std::rc::Rc;
 
-/// Longest payload of a refused compact write that is skipped, bytes. A longer one ends the connection.
+/// Longest payload of a refused compact write that is skipped, bytes. A longer one ends the
+/// connection.
 pub const DRAIN_MAX: u32 = 2 * REQUEST_BYTES_MAX;
 
 /// The form of requests and replies.
@@ -54,7 +57,8 @@ pub struct Ticket {
     pub op: BlockOp,
     /// Where.
     pub range: ByteRange,
-    /// The front of the range that earlier pieces of a [`long_request`] request have covered; for a status, with its state.
+    /// The front of the range that earlier pieces of a [`long_request`] request have covered; for a
+    /// status, with its state.
     pub done: Extent,
     /// The write must be durable before it is answered.
     pub fua: bool,
@@ -88,7 +92,8 @@ impl Ticket {
 pub struct Incoming {
     /// How to answer the request. Also holds its operation and range.
     pub ticket: Ticket,
-    /// A write's data, or the buffer for the result of a read or a status, of [`Ticket::data_bytes`]. `None` for other requests.
+    /// A write's data, or the buffer for the result of a read or a status, of
+    /// [`Ticket::data_bytes`]. `None` for other requests.
     pub data: Option<Buffer>,
 }
 
@@ -148,7 +153,9 @@ impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Magic(magic) => write!(f, "not a request: magic={magic:#x}"),
-            Self::Payload(bytes) => write!(f, "payload is too long: bytes={bytes} limit={REQUEST_BYTES_MAX}"),
+            Self::Payload(bytes) => {
+                write!(f, "payload is too long: bytes={bytes} limit={REQUEST_BYTES_MAX}")
+            }
         }
     }
 }
@@ -222,7 +229,8 @@ impl Transmission {
         }
     }
 
-    /// The buffer of a write whose data is incomplete, and how many bytes of it have come. The caller may read the rest into it directly.
+    /// The buffer of a write whose data is incomplete, and how many bytes of it have come. The
+    /// caller may read the rest into it directly.
     pub fn payload(&self) -> Option<(&Buffer, usize)> {
         match &self.state {
             State::Payload { incoming, have } => incoming.data.as_ref().map(|data| (data, *have)),
@@ -247,7 +255,9 @@ impl Transmission {
 
     fn finish(&mut self) -> Event {
         match std::mem::replace(&mut self.state, State::Header) {
-            State::Payload { incoming, have } if have == incoming.data.as_ref().map_or(0, Buffer::length) => {
+            State::Payload { incoming, have }
+                if have == incoming.data.as_ref().map_or(0, Buffer::length) =>
+            {
                 Event::Request(incoming)
             }
             unfinished => {
@@ -306,7 +316,8 @@ impl Transmission {
 
     fn refuse(&mut self, raw: &Raw, fault: Fault) -> Event {
         let op = raw.op().unwrap_or(BlockOp::Flush);
-        let refused = Refused { cookie: raw.cookie, offset: raw.offset, error: nbd_error(op, fault), fault };
+        let refused =
+            Refused { cookie: raw.cookie, offset: raw.offset, error: nbd_error(op, fault), fault };
         if raw.payload == 0 {
             return Event::Refused(refused);
         }
@@ -314,7 +325,8 @@ impl Transmission {
         Event::NeedMore
     }
 
-    /// Checks a request against the export. No later code checks it again (proto.md, "Request types" and "Error values").
+    /// Checks a request against the export. No later code checks it again (proto.md, "Request
+    /// types" and "Error values").
     fn check(&self, raw: &Raw, export: &Export) -> Result<Ticket, Fault> {
         let op = raw.op().ok_or(Fault::Invalid(Invalid::Flags))?;
         // The specification allows FUA with every command.
@@ -341,7 +353,8 @@ impl Transmission {
         if op.modifies() && export.read_only {
             return Err(Fault::ReadOnly);
         }
-        let range = ByteRange::new(raw.offset, raw.length).ok_or(Fault::Invalid(Invalid::PastEnd))?;
+        let range =
+            ByteRange::new(raw.offset, raw.length).ok_or(Fault::Invalid(Invalid::PastEnd))?;
         export.geometry.check(op, range)?;
         Ok(Ticket {
             cookie: raw.cookie,
@@ -356,7 +369,8 @@ impl Transmission {
 }
 
 impl Raw {
-    /// Both forms of a header have the same fields, and differ in the size of the last one, `length`.
+    /// Both forms of a header have the same fields, and differ in the size of the last one,
+    /// `length`.
     fn parse(head: &[u8; 24], length: &[u8], extended: bool) -> Result<Self, Violation> {
         let [m0, m1, m2, m3, f0, f1, c0, c1, rest @ ..] = *head;
         let magic = u32::from_be_bytes([m0, m1, m2, m3]);

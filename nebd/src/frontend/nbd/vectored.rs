@@ -1,7 +1,8 @@
 //! Vectored socket calls over this process's own memory and memory that is shared with the gateway.
 //!
-//! Used by `send_queue` and `receive`. The gateway may change an [`area`](super::area) at any time. So no reference to an area's bytes is
-//! ever made here; the kernel copies whatever they are. One of the few places with `unsafe`.
+//! Used by `send_queue` and `receive`. The gateway may change an [`area`](super::area) at any time.
+//! So no reference to an area's bytes is ever made here; the kernel copies whatever they are. One
+//! of the few places with `unsafe`.
 
 use crate::frontend::nbd::area::Buffer;
 use std::io;
@@ -26,7 +27,8 @@ impl<'a> Pieces<'a> {
         Self { list: [none; PIECES_MAX], count: 0, bytes: 0, borrowed: PhantomData }
     }
 
-    /// Adds a piece. Returns false if there is no room for it. There always is for a piece that directly follows the last one in memory.
+    /// Adds a piece. Returns false if there is no room for it. There always is for a piece that
+    /// directly follows the last one in memory.
     fn push(&mut self, start: *mut u8, length: usize) -> bool {
         if length == 0 {
             return true;
@@ -79,8 +81,10 @@ impl<'a> Outgoing<'a> {
     /// # Errors
     /// Those of writev.
     pub fn send(&self, socket: BorrowedFd<'_>) -> io::Result<usize> {
-        // SAFETY: each piece is borrowed for 'a, ours or mapped by a borrowed Buffer; writev only reads them.
-        let sent = unsafe { libc::writev(socket.as_raw_fd(), self.0.list.as_ptr(), self.0.count as i32) };
+        // SAFETY: each piece is borrowed for 'a, ours or mapped by a borrowed Buffer; writev only
+        // reads them.
+        let sent =
+            unsafe { libc::writev(socket.as_raw_fd(), self.0.list.as_ptr(), self.0.count as i32) };
         usize::try_from(sent).map_err(|_| io::Error::last_os_error())
     }
 }
@@ -114,9 +118,11 @@ impl<'a> Incoming<'a> {
     /// # Errors
     /// Those of readv.
     pub fn receive(self, socket: BorrowedFd<'_>) -> io::Result<usize> {
-        // SAFETY: each piece is borrowed mutably for 'a, or mapped writable by a borrowed GuestMemory or Buffer, to which no
-        // references exist; readv writes no more than their lengths.
-        let got = unsafe { libc::readv(socket.as_raw_fd(), self.0.list.as_ptr(), self.0.count as i32) };
+        // SAFETY: each piece is borrowed mutably for 'a, or mapped writable by a borrowed
+        // GuestMemory or Buffer, to which no references exist; readv writes no more than their
+        // lengths.
+        let got =
+            unsafe { libc::readv(socket.as_raw_fd(), self.0.list.as_ptr(), self.0.count as i32) };
         usize::try_from(got).map_err(|_| io::Error::last_os_error())
     }
 }

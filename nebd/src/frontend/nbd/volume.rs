@@ -1,7 +1,8 @@
-//! The volume as NBD clients use it: the export that they are told of, their unanswered requests, and the data of these requests.
+//! The volume as NBD clients use it: the export that they are told of, their unanswered requests,
+//! and the data of these requests.
 //!
-//! Used by the connections and the carrier; owned by the event loop. Must not know: sockets. `complete_once`: an answer that fits no sent
-//! request is an error and ends the link.
+//! Used by the connections and the carrier; owned by the event loop. Must not know: sockets.
+//! `complete_once`: an answer that fits no sent request is an error and ends the link.
 
 use crate::backend::export::Export;
 use crate::backend::inflight::{Entry, Inflight, Outcome};
@@ -35,7 +36,8 @@ pub struct Origin {
 pub struct Asked {
     /// Whom to answer.
     pub origin: Origin,
-    /// A write's data, kept for a replay, or the buffer for the result of a read or a status. `None` for other requests.
+    /// A write's data, kept for a replay, or the buffer for the result of a read or a status.
+    /// `None` for other requests.
     pub data: Option<Rc<Buffer>>,
 }
 
@@ -48,7 +50,8 @@ pub enum Answer {
     Data(Rc<Buffer>),
     /// The same, in a pipe.
     Piped(Piped),
-    /// At least one extent. They start at the requested offset and do not extend past the requested end.
+    /// At least one extent. They start at the requested offset and do not extend past the requested
+    /// end.
     Extents(Vec<Extent>),
 }
 
@@ -66,7 +69,8 @@ pub struct Volume {
     pub budget: Budget,
     /// Holds the data of new requests.
     pub area: Rc<Area>,
-    /// Another gateway has taken the volume. The link stays closed until a client that connected afterwards makes a request.
+    /// Another gateway has taken the volume. The link stays closed until a client that connected
+    /// afterwards makes a request.
     pub lost: bool,
     /// Counters.
     pub metrics: Metrics,
@@ -83,9 +87,13 @@ pub fn area_for(connections: usize) -> Result<Rc<Area>, MemoryError> {
 }
 
 impl Volume {
-    /// Prepares for a replay after the link was lost. If the gateway maps the area (`shared`), it may still write the data of reads
-    /// there; from now on the area returned by `next` is used.
-    pub fn link_lost(&mut self, shared: bool, next: impl FnOnce() -> Result<Rc<Area>, MemoryError>) {
+    /// Prepares for a replay after the link was lost. If the gateway maps the area (`shared`), it
+    /// may still write the data of reads there; from now on the area returned by `next` is used.
+    pub fn link_lost(
+        &mut self,
+        shared: bool,
+        next: impl FnOnce() -> Result<Rc<Area>, MemoryError>,
+    ) {
         self.metrics.link_up.set(0);
         let replays = self.inflight.link_lost();
         self.metrics.replays.inc_by(replays as u64);
@@ -94,14 +102,15 @@ impl Volume {
                 Ok(area) => self.move_to(area),
                 Err(error) => tracing::error!(
                     %error,
-                    "no new memory for the next link, so the old memory is used again; end a gateway \
-                     that hangs, because it could still write there"
+                    "no new memory for the next link, so the old memory is used again; end a \
+                     gateway that hangs, because it could still write there"
                 ),
             }
         }
     }
 
-    /// Replaces the area. Unanswered writes keep their buffers, because a gateway only reads those. Reads get new buffers.
+    /// Replaces the area. Unanswered writes keep their buffers, because a gateway only reads those.
+    /// Reads get new buffers.
     fn move_to(&mut self, area: Rc<Area>) {
         let old = std::mem::replace(&mut self.area, area);
         let area = &self.area;
@@ -132,14 +141,16 @@ impl Volume {
         }
     }
 
-    /// Prepares to replay the requests that were withdrawn when another gateway process took the link over.
+    /// Prepares to replay the requests that were withdrawn when another gateway process took the
+    /// link over.
     pub fn renewed(&mut self) {
         let replays = self.inflight.renew();
         self.metrics.replays.inc_by(replays as u64);
     }
 
-    /// Ends a request with the gateway's `completion`. For a status, the gateway has put `payload` bytes of extents into the request's
-    /// buffer. Returns the client and the result for it, or `None` if the request will be sent again.
+    /// Ends a request with the gateway's `completion`. For a status, the gateway has put `payload`
+    /// bytes of extents into the request's buffer. Returns the client and the result for it, or
+    /// `None` if the request will be sent again.
     ///
     /// # Errors
     /// If the request was not sent, or the answer does not fit it.
@@ -153,7 +164,8 @@ impl Volume {
         let request = entry.request;
         let found = match (&completion, request.op, &entry.context.data) {
             (Completion::Done(()), BlockOp::Status, Some(data)) if payload <= data.length() => {
-                // The extents are decoded from a copy, because the gateway may still change the buffer.
+                // The extents are decoded from a copy, because the gateway may still change the
+                // buffer.
                 let mut bytes = vec![0; payload];
                 data.read(0, &mut bytes);
                 extents::decode(&bytes, request.range.length())?
@@ -164,7 +176,8 @@ impl Volume {
         self.end(id, completion, found)
     }
 
-    /// Ends a request. `found` holds the extents for a status. Returns the same as [`complete`](Self::complete).
+    /// Ends a request. `found` holds the extents for a status. Returns the same as
+    /// [`complete`](Self::complete).
     ///
     /// # Errors
     /// If the request was not sent.
@@ -174,12 +187,13 @@ impl Volume {
         completion: Completion,
         found: Vec<Extent>,
     ) -> Result<Option<Ended>, LinkDown> {
-        let Entry { request, context, started, mark, .. } = match self.inflight.complete(id, &completion) {
-            Outcome::Answer(entry) => entry,
-            // Withdrawn: it will be sent again, and the client is not told.
-            Outcome::Kept => return Ok(None),
-            Outcome::Unknown => return Err(LinkDown::WrongAnswer(id)),
-        };
+        let Entry { request, context, started, mark, .. } =
+            match self.inflight.complete(id, &completion) {
+                Outcome::Answer(entry) => entry,
+                // Withdrawn: it will be sent again, and the client is not told.
+                Outcome::Kept => return Ok(None),
+                Outcome::Unknown => return Err(LinkDown::WrongAnswer(id)),
+            };
         let result = match (completion, request.op, context.data) {
             (Completion::Done(()), BlockOp::Read, Some(data)) => Ok(Answer::Data(data)),
             (Completion::Done(()), BlockOp::Status, _) => Ok(Answer::Extents(found)),
@@ -188,13 +202,18 @@ impl Volume {
             (Completion::Withdrawn, ..) => Err(Fault::Unavailable(Unavailable::Unreachable)),
         };
         let outcome = result.as_ref().map(|_| ()).map_err(|fault| *fault);
-        let outcome =
-            self.inflight.unflushed().ended(&request, mark, self.export.traits.volatile_cache, outcome);
+        let outcome = self.inflight.unflushed().ended(
+            &request,
+            mark,
+            self.export.traits.volatile_cache,
+            outcome,
+        );
         self.metrics.answered(request.op, request.range.length(), self.now - started, &outcome);
         Ok(Some((context.origin, outcome.map(|()| result.unwrap_or(Answer::Done)))))
     }
 
-    /// Counts and logs a request that ends without an answer from the gateway. Returns the result for its client.
+    /// Counts and logs a request that ends without an answer from the gateway. Returns the result
+    /// for its client.
     ///
     /// # Errors
     /// `fault`, unless only a needless flush was fenced.
@@ -206,7 +225,12 @@ impl Volume {
             self.export.traits.volatile_cache,
             Err(fault),
         );
-        self.metrics.answered(request.op, request.range.length(), self.now - entry.started, &result);
+        self.metrics.answered(
+            request.op,
+            request.range.length(),
+            self.now - entry.started,
+            &result,
+        );
         result.map(|()| Answer::Done).inspect_err(|fault| self.metrics.log(*fault))
     }
 }

@@ -1,4 +1,5 @@
-//! The features that the device offers, and its config space (virtio 1.2, 5.2.3 and 5.2.4), derived from the export.
+//! The features that the device offers, and its config space (virtio 1.2, 5.2.3 and 5.2.4), derived
+//! from the export.
 //!
 //! Called by `device`. Must not know: messages, running queues.
 
@@ -9,7 +10,8 @@ use spline_types::limits::CHUNK_BLOCK_BYTES;
 
 /// VIRTIO_F_VERSION_1.
 pub const VERSION_1: u64 = 1 << 32;
-/// VHOST_USER_F_PROTOCOL_FEATURES. Not for the driver. Once a front-end has accepted it, queues start disabled.
+/// VHOST_USER_F_PROTOCOL_FEATURES. Not for the driver. Once a front-end has accepted it, queues
+/// start disabled.
 pub const PROTOCOL: u64 = 1 << 30;
 /// VHOST_F_LOG_ALL: writes to the guest's memory are marked in the dirty log.
 pub const LOG_ALL: u64 = 1 << 26;
@@ -63,15 +65,18 @@ pub const PROTOCOL_FEATURES: u64 = PROTOCOL_MQ
     | PROTOCOL_RESET_DEVICE
     | PROTOCOL_CONFIGURE_MEM_SLOTS;
 
-/// Bytes of the config space, the most that a front-end may ask for (VHOST_USER_MAX_CONFIG_SIZE). Fields of features that are not offered
-/// are zero.
+/// Bytes of the config space, the most that a front-end may ask for (VHOST_USER_MAX_CONFIG_SIZE).
+/// Fields of features that are not offered are zero.
 pub const CONFIG_BYTES: usize = 256;
-/// Most bytes of one segment, and most segments of one request, so that a request stays within the gateway's limits.
+/// Most bytes of one segment, and most segments of one request, so that a request stays within the
+/// gateway's limits.
 const SEGMENT_BYTES_MAX: u32 = 256 << 10;
 const SEGMENTS_MAX: u32 = 126;
 
-const _: () =
-    assert!(SEGMENT_BYTES_MAX as u64 * SEGMENTS_MAX as u64 <= spline_types::limits::REQUEST_BYTES_MAX as u64);
+const _: () = assert!(
+    SEGMENT_BYTES_MAX as u64 * SEGMENTS_MAX as u64
+        <= spline_types::limits::REQUEST_BYTES_MAX as u64
+);
 
 /// The config space.
 pub type ConfigSpace = [u8; CONFIG_BYTES];
@@ -88,9 +93,10 @@ pub fn features(export: &Export) -> u64 {
 
 /// The config space. It is little-endian, and a sector has 512 bytes whatever the block size.
 ///
-/// The minimum and the optimal IO size are both one block of a chunk, the unit of checksums. Multiples of it are written without reading
-/// first, and no larger size is better, short of a whole chunk. If the optimal size were larger, mkfs.xfs and mkfs.ext4 would take the
-/// disk for a RAID and align their structures to stripes.
+/// The minimum and the optimal IO size are both one block of a chunk, the unit of checksums.
+/// Multiples of it are written without reading first, and no larger size is better, short of a
+/// whole chunk. If the optimal size were larger, mkfs.xfs and mkfs.ext4 would take the disk for a
+/// RAID and align their structures to stripes.
 pub fn config_space(export: &Export, queues: u16) -> ConfigSpace {
     let block = export.geometry.block_size.bytes();
     let physical = CHUNK_BLOCK_BYTES.max(block);

@@ -1,7 +1,9 @@
-//! The connection to one front-end: splits the bytes and descriptors of a unix socket into messages.
+//! The connection to one front-end: splits the bytes and descriptors of a unix socket into
+//! messages.
 //!
-//! Called by `control`. Must not know: what the messages mean. `bounded`: it holds one incoming message, and at most [`UNSENT_MAX`] bytes
-//! of replies. Descriptors that do not belong to a message are closed, here or by the code that checks the message.
+//! Called by `control`. Must not know: what the messages mean. `bounded`: it holds one incoming
+//! message, and at most [`UNSENT_MAX`] bytes of replies. Descriptors that do not belong to a
+//! message are closed, here or by the code that checks the message.
 
 use super::message::{DESCRIPTORS_MAX, HEADER_BYTES, Header, MessageError, Reply};
 use rustix::io::Errno;
@@ -15,7 +17,8 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use thiserror::Error;
 
-/// Most unread replies, bytes. A front-end waits for each reply, so one with more than this reads none.
+/// Most unread replies, bytes. A front-end waits for each reply, so one with more than this reads
+/// none.
 pub const UNSENT_MAX: usize = 64 << 10;
 
 /// Why a connection is closed.
@@ -93,7 +96,8 @@ impl Connection {
     /// The connection must be closed.
     pub fn receive(&mut self) -> Result<Option<Received>, Closed> {
         loop {
-            // Nothing is read past the end of the message, so that descriptors stay with their message.
+            // Nothing is read past the end of the message, so that descriptors stay with their
+            // message.
             let header = match self.partial.first_chunk::<HEADER_BYTES>() {
                 Some(head) => Some(Header::parse(head)?),
                 None => None,
@@ -103,7 +107,11 @@ impl Connection {
                 Some(header) if self.partial.len() == wanted => {
                     let payload = self.partial.split_off(HEADER_BYTES);
                     self.partial.clear();
-                    return Ok(Some(Received { header, payload, fds: std::mem::take(&mut self.fds) }));
+                    return Ok(Some(Received {
+                        header,
+                        payload,
+                        fds: std::mem::take(&mut self.fds),
+                    }));
                 }
                 _ if !self.read(wanted)? => return Ok(None),
                 _ => {}
@@ -130,7 +138,9 @@ impl Connection {
             }
         }
         match result {
-            Ok(received) if received.flags.contains(ReturnFlags::CTRUNC) => Err(Closed::Descriptors),
+            Ok(received) if received.flags.contains(ReturnFlags::CTRUNC) => {
+                Err(Closed::Descriptors)
+            }
             Ok(_) if self.fds.len() > DESCRIPTORS_MAX => Err(Closed::Descriptors),
             Ok(_) if received == 0 && have == 0 => Err(Closed::Gone),
             Ok(_) if received == 0 => Err(Closed::Torn),
@@ -164,7 +174,8 @@ impl Connection {
                 }
                 Err(Errno::INTR) => {}
                 Err(Errno::AGAIN) => {
-                    let unsent = self.out.iter().map(|outgoing| outgoing.bytes.len() - outgoing.sent).sum();
+                    let unsent =
+                        self.out.iter().map(|outgoing| outgoing.bytes.len() - outgoing.sent).sum();
                     return if unsent > UNSENT_MAX { Err(Closed::Deaf(unsent)) } else { Ok(()) };
                 }
                 Err(Errno::PIPE | Errno::CONNRESET) => return Err(Closed::Gone),
@@ -182,7 +193,12 @@ fn send(socket: BorrowedFd<'_>, bytes: &[u8], fd: Option<&OwnedFd>) -> Result<us
     if !fds.is_empty() {
         ancillary.push(SendAncillaryMessage::ScmRights(&fds));
     }
-    sendmsg(socket, &[IoSlice::new(bytes)], &mut ancillary, SendFlags::NOSIGNAL | SendFlags::DONTWAIT)
+    sendmsg(
+        socket,
+        &[IoSlice::new(bytes)],
+        &mut ancillary,
+        SendFlags::NOSIGNAL | SendFlags::DONTWAIT,
+    )
 }
 
 #[cfg(test)]

@@ -1,12 +1,13 @@
 //! Control: the thread of a vhost-user-blk export that speaks with its front-end.
 //!
-//! Started by `vhost`. It accepts one front-end at a time and has `device` check each message. It sends the resulting orders to the
-//! workers, and the reply once they have carried them out. It shares nothing with workers except mailboxes. Must not know: virtqueues,
-//! requests.
+//! Started by `vhost`. It accepts one front-end at a time and has `device` check each message. It
+//! sends the resulting orders to the workers, and the reply once they have carried them out. It
+//! shares nothing with workers except mailboxes. Must not know: virtqueues, requests.
 //!
-//! `guest_cannot_crash_us`: a front-end that breaks the protocol loses its connection, and the next one is served. `bounded`: there is
-//! one connection, with one message and one reply at a time. Other front-ends wait in the socket's backlog, and the log says so. The
-//! thread sleeps while there are no messages.
+//! `guest_cannot_crash_us`: a front-end that breaks the protocol loses its connection, and the next
+//! one is served. `bounded`: there is one connection, with one message and one reply at a time.
+//! Other front-ends wait in the socket's backlog, and the log says so. The thread sleeps while
+//! there are no messages.
 
 pub mod front;
 pub mod worker_pool;
@@ -41,7 +42,8 @@ const STOP: u64 = 0;
 const REPORTS: u64 = 1;
 const LISTENER: u64 = 2;
 const FRONT: u64 = 3;
-/// Time after which a waiting front-end is logged. Workers need milliseconds, unless the gateway is away.
+/// Time after which a waiting front-end is logged. Workers need milliseconds, unless the gateway is
+/// away.
 const SLOW_AFTER: Duration = Duration::from_secs(5);
 /// Messages handled before reports from workers are looked at again.
 const MESSAGES_PER_TURN: usize = 64;
@@ -49,7 +51,8 @@ const MESSAGES_PER_TURN: usize = 64;
 /// What control is made of.
 #[derive(Debug)]
 pub struct Setup {
-    /// What the guest is told of the volume. Its size and traits are known from the first [`Report::Accepted`] on.
+    /// What the guest is told of the volume. Its size and traits are known from the first
+    /// [`Report::Accepted`] on.
     pub export: Export,
     /// The device's part of the config.
     pub device: CheckedVhost,
@@ -74,7 +77,8 @@ pub struct Setup {
 /// Serves front-ends until it is told to stop. Does not end the workers; the caller does.
 ///
 /// # Errors
-/// If a worker has ended, for example because the gateway refuses the volume, if nebd cannot listen for front-ends, or if epoll fails.
+/// If a worker has ended, for example because the gateway refuses the volume, if nebd cannot listen
+/// for front-ends, or if epoll fails.
 pub fn run(setup: Setup) -> anyhow::Result<()> {
     Control::new(setup)?.run()
 }
@@ -150,7 +154,8 @@ impl Control {
             if slow.is_some_and(|at| at <= Instant::now()) {
                 self.waiting_since = None;
                 tracing::warn!(
-                    "the front-end and its virtual machine wait until the guest's requests are answered; check the gateway"
+                    "the front-end and its virtual machine wait until the guest's requests are \
+                     answered; check the gateway"
                 );
             }
             for (token, flags) in &ready {
@@ -244,14 +249,17 @@ impl Control {
         Ok(())
     }
 
-    /// Records a new size. A volume never shrinks, so a smaller size is an old report that another worker has overtaken.
+    /// Records a new size. A volume never shrinks, so a smaller size is an old report that another
+    /// worker has overtaken.
     fn grown(&mut self, size: u64) {
         self.export.geometry.size = self.export.geometry.size.max(size);
     }
 
     fn open_resources(&mut self, identity: Identity) -> anyhow::Result<()> {
         let wanted = self.device.serial.clone();
-        let serial = self.serial.get_or_init(|| wanted.unwrap_or_else(|| serial::of(&self.volume, identity)));
+        let serial = self
+            .serial
+            .get_or_init(|| wanted.unwrap_or_else(|| serial::of(&self.volume, identity)));
         self.resources.listener.open()?;
         self.poller.add(self.resources.listener.socket(), LISTENER, EventFlags::empty())?;
         self.open = true;
@@ -270,7 +278,10 @@ impl Control {
             turn: Turn::of(self.lost, self.resources.takeover.as_deref()),
             version: spline_process::VERSION.to_owned(),
         };
-        self.resources.status.publish(status).context("write the status file, check runtime_dir")?;
+        self.resources
+            .status
+            .publish(status)
+            .context("write the status file, check runtime_dir")?;
         // The receiver may be gone.
         let _ = self.serving.send(Serving { uris: vec![path] });
         self.watch_listener()
@@ -295,7 +306,10 @@ impl Control {
             let reply = front.device.drained(queue, next_available);
             front.hold(reply);
         }
-        if matches!(done, Done::Abandoned) && self.worker_pool.has_abandoned() && self.stopping.is_none() {
+        if matches!(done, Done::Abandoned)
+            && self.worker_pool.has_abandoned()
+            && self.stopping.is_none()
+        {
             match front.device.release() {
                 Ok(orders) => {
                     self.worker_pool.order(orders);
@@ -314,18 +328,23 @@ impl Control {
         let flags = match &self.front {
             _ if self.accept_paused.is_some() || self.stopping.is_some() => EventFlags::empty(),
             None => EventFlags::IN,
-            // The second front-end is not accepted, only logged. Edge-triggered events come once for each.
+            // The second front-end is not accepted, only logged. Edge-triggered events come once
+            // for each.
             Some(_) => EventFlags::IN | EventFlags::ET,
         };
-        self.poller.modify(self.resources.listener.socket(), LISTENER, flags).context("watch the listener")
+        self.poller
+            .modify(self.resources.listener.socket(), LISTENER, flags)
+            .context("watch the listener")
     }
 
     fn accept(&mut self) -> anyhow::Result<()> {
         if self.front.is_some() {
             self.metrics.kept_waiting.inc();
             tracing::warn!(
-                volume = %self.volume, socket = %self.device.socket.display(),
-                "another front-end waits, because a device serves one guest at a time; end one of the two"
+                volume = %self.volume,
+                socket = %self.device.socket.display(),
+                "another front-end waits, because a device serves one guest at a time; end one of \
+                 the two"
             );
             return Ok(());
         }
@@ -333,7 +352,11 @@ impl Control {
             Ok(None) => Ok(()),
             Ok(Some(socket)) => self.greet(socket),
             Err(error) => {
-                tracing::error!(%error, "front-end not accepted, trying again in a second; check the limit of open files");
+                tracing::error!(
+                    %error,
+                    "front-end not accepted, trying again in a second; check the limit of open \
+                     files"
+                );
                 self.accept_paused = Some(Instant::now() + ACCEPT_PAUSE);
                 self.watch_listener()
             }
@@ -347,12 +370,16 @@ impl Control {
             tracing::error!(%error, "front-end cannot be watched");
             return Ok(());
         }
-        self.front = Some(Front::new(socket, &self.export, shape, !self.worker_pool.has_abandoned()));
+        self.front =
+            Some(Front::new(socket, &self.export, shape, !self.worker_pool.has_abandoned()));
         self.metrics.connects.inc();
         self.metrics.connections.set(1);
-        tracing::info!(volume = %self.volume, held = !self.worker_pool.has_abandoned(), "front-end connected");
+        tracing::info!(
+            volume = %self.volume, held = !self.worker_pool.has_abandoned(), "front-end connected"
+        );
         if std::mem::take(&mut self.lost) {
-            // The front-end connected after the volume was lost, so it has seen no data older than the other gateway's writes.
+            // The front-end connected after the volume was lost, so it has seen no data older than
+            // the other gateway's writes.
             self.worker_pool.reopen();
             self.tell_state();
         }
@@ -378,12 +405,15 @@ impl Control {
                 Ok(front::Step::Message) => {}
                 Ok(front::Step::Refused(reason)) => {
                     self.metrics.refused_messages.inc();
-                    tracing::warn!(volume = %self.volume, %reason, "message of the front-end refused");
+                    tracing::warn!(
+                        volume = %self.volume, %reason, "message of the front-end refused"
+                    );
                 }
                 Err(ended) => return self.part(&ended),
             }
         }
-        // The last message of this turn may have left a reply. It must be sent, because no further message is read before it.
+        // The last message of this turn may have left a reply. It must be sent, because no further
+        // message is read before it.
         if let Some(front) = &mut self.front
             && let Err(ended) = front.send(&self.worker_pool)
         {
@@ -408,7 +438,8 @@ impl Control {
         Ok(())
     }
 
-    /// Handles the end of a front-end's connection. Its requests end before the next front-end's queues start.
+    /// Handles the end of a front-end's connection. Its requests end before the next front-end's
+    /// queues start.
     fn part(&mut self, ended: &Ended) -> anyhow::Result<()> {
         match ended {
             Ended::Closed(Closed::Gone) => tracing::debug!("front-end gone"),

@@ -1,8 +1,10 @@
-//! The device as one front-end sees it: a state machine that turns vhost-user requests into replies and orders for workers.
+//! The device as one front-end sees it: a state machine that turns vhost-user requests into replies
+//! and orders for workers.
 //!
-//! Called by `control`, which makes a new one for each connection. Must not know: sockets, threads, which worker serves which queue.
-//! `guest_cannot_crash_us`: messages in the wrong order, or with impossible values, are refused and change nothing. `no_late_duplicate`:
-//! queues are held and not started while workers still have requests of an abandoned connection.
+//! Called by `control`, which makes a new one for each connection. Must not know: sockets, threads,
+//! which worker serves which queue. `guest_cannot_crash_us`: messages in the wrong order, or with
+//! impossible values, are refused and change nothing. `no_late_duplicate`: queues are held and not
+//! started while workers still have requests of an abandoned connection.
 
 pub mod queue;
 pub mod refusal;
@@ -62,7 +64,8 @@ pub struct Device {
 }
 
 impl Device {
-    /// For a new front-end. If `held` is set, queues are not started before [`release`](Self::release).
+    /// For a new front-end. If `held` is set, queues are not started before
+    /// [`release`](Self::release).
     pub fn new(export: &Export, shape: Shape, held: bool) -> Self {
         Self {
             shape,
@@ -86,23 +89,28 @@ impl Device {
     /// The request is refused, and the front-end asked for no reply: the connection must be closed.
     pub fn message(&mut self, header: &Header, request: Request) -> Result<Turn, Refusal> {
         // Protocol features do not apply to the message that sets them.
-        let before = matches!(request, Request::SetProtocolFeatures(_)).then(|| self.refuse(header));
+        let before =
+            matches!(request, Request::SetProtocolFeatures(_)).then(|| self.refuse(header));
         let result = self.obey(header.request, request);
         let told = before.unwrap_or_else(|| self.refuse(header));
         match result {
             Ok(turn) if told.is_none() || turn.reply.is_some() => Ok(turn),
             Ok(turn) => Ok(Turn { reply: Some(Reply::acknowledge(header.request, true)), ..turn }),
             Err(refusal) => match told {
-                Some(reply) => Ok(Turn { reply: Some(reply), orders: Vec::new(), refused: Some(refusal) }),
+                Some(reply) => {
+                    Ok(Turn { reply: Some(reply), orders: Vec::new(), refused: Some(refusal) })
+                }
                 None => Err(refusal),
             },
         }
     }
 
-    /// The reply that refuses a message, if the front-end waits for one (VHOST_USER_PROTOCOL_F_REPLY_ACK).
+    /// The reply that refuses a message, if the front-end waits for one
+    /// (VHOST_USER_PROTOCOL_F_REPLY_ACK).
     pub fn refuse(&self, header: &Header) -> Option<Reply> {
-        let waits =
-            header.need_reply && self.has(config::PROTOCOL_REPLY_ACK) && !Request::has_reply(header.request);
+        let waits = header.need_reply
+            && self.has(config::PROTOCOL_REPLY_ACK)
+            && !Request::has_reply(header.request);
         waits.then(|| Reply::acknowledge(header.request, false))
     }
 
@@ -133,7 +141,8 @@ impl Device {
                 self.remap(self.memory.without_region(place)?)
             }
             Request::SetLogBase { bytes, offset, fd } => self.set_log(bytes, offset, &fd),
-            // The descriptor is for notifications about changes of the log. None are sent; front-ends look at the log itself.
+            // The descriptor is for notifications about changes of the log. None are sent;
+            // front-ends look at the log itself.
             Request::SetLogFd(_) => Ok(Turn::default()),
             Request::SetVringNum(size) => self.set_size(size),
             Request::SetVringAddr { queue, addresses } => self.set_addresses(queue, addresses),
@@ -159,14 +168,16 @@ impl Device {
         self.protocol.is_some_and(|agreed| agreed & protocol == protocol)
     }
 
-    /// A front-end that uses a protocol feature without having set any has negotiated with an earlier nebd, and gets all. QEMU 7.2
-    /// reconnects without a handshake if its disk is not started yet.
+    /// A front-end that uses a protocol feature without having set any has negotiated with an
+    /// earlier nebd, and gets all. QEMU 7.2 reconnects without a handshake if its disk is not
+    /// started yet.
     fn needs(&mut self, protocol: u64) -> Result<(), Refusal> {
         self.protocol.get_or_insert(config::PROTOCOL_FEATURES);
         if self.has(protocol) { Ok(()) } else { Err(Refusal::NotNegotiated(protocol)) }
     }
 
-    /// SET_OWNER on a connection in use: the front-end begins again, as QEMU does for another device, and will send everything anew.
+    /// SET_OWNER on a connection in use: the front-end begins again, as QEMU does for another
+    /// device, and will send everything anew.
     fn begin(&mut self) -> Turn {
         if !self.is_serving() {
             self.memory = Arc::default();
@@ -181,8 +192,8 @@ impl Device {
     }
 
     fn set_features(&mut self, features: u64) -> Result<Turn, Refusal> {
-        // QEMU itself offers ANY_LAYOUT to old drivers. FLUSH is harmless; a driver may have accepted it when another gateway served the
-        // volume.
+        // QEMU itself offers ANY_LAYOUT to old drivers. FLUSH is harmless; a driver may have
+        // accepted it when another gateway served the volume.
         let unknown = features & !(self.offered | config::ANY_LAYOUT | config::FLUSH);
         if unknown != 0 {
             return Err(Refusal::Features(unknown));
@@ -212,8 +223,8 @@ impl Device {
         }
     }
 
-    /// Replaces the guest's memory, with the dirty log if everything must be logged. Running queues continue with their rings in the new
-    /// memory.
+    /// Replaces the guest's memory, with the dirty log if everything must be logged. Running queues
+    /// continue with their rings in the new memory.
     fn remap(&mut self, memory: GuestMemory) -> Result<Turn, Refusal> {
         let log = self.log.clone().filter(|_| self.features & config::LOG_ALL != 0);
         if let Some(log) = &log
@@ -235,7 +246,11 @@ impl Device {
             }
         }
         self.memory = Arc::clone(&memory);
-        let orders = if moved.is_empty() { Vec::new() } else { vec![Order::Memory { memory, rings: moved }] };
+        let orders = if moved.is_empty() {
+            Vec::new()
+        } else {
+            vec![Order::Memory { memory, rings: moved }]
+        };
         Ok(Turn { orders, ..Turn::default() })
     }
 
@@ -306,7 +321,12 @@ impl Device {
         }
     }
 
-    fn set_doorbell(&mut self, queue: u32, doorbell: Doorbell, fd: Option<OwnedFd>) -> Result<Turn, Refusal> {
+    fn set_doorbell(
+        &mut self,
+        queue: u32,
+        doorbell: Doorbell,
+        fd: Option<OwnedFd>,
+    ) -> Result<Turn, Refusal> {
         let (queue, state) = self.queue(queue)?;
         let ours = state.doorbell(doorbell);
         *ours = fd;
@@ -314,7 +334,8 @@ impl Device {
             return Ok(Turn::default());
         }
         let ours = state.doorbell(doorbell);
-        // The device does not keep the kick, because a queue that was stopped needs a new one to start.
+        // The device does not keep the kick, because a queue that was stopped needs a new one to
+        // start.
         let fd = if doorbell == Doorbell::Kick { ours.take() } else { queue::duplicate(ours) };
         Ok(Turn { orders: vec![Order::Doorbell { queue, doorbell, fd }], ..Turn::default() })
     }
@@ -352,7 +373,13 @@ impl Device {
             };
             let state = &mut self.queues[usize::from(number)];
             if let Some(rings) = state.rings.clone() {
-                orders.push(state.start(number, Arc::clone(&self.memory), rings, record, self.features));
+                orders.push(state.start(
+                    number,
+                    Arc::clone(&self.memory),
+                    rings,
+                    record,
+                    self.features,
+                ));
             }
         }
         Ok(orders)
@@ -362,7 +389,9 @@ impl Device {
         let (queue, state) = self.queue(queue)?;
         state.enabled = enabled;
         match state.phase {
-            Phase::Running => Ok(Turn { orders: vec![Order::Enable { queue, enabled }], ..Turn::default() }),
+            Phase::Running => {
+                Ok(Turn { orders: vec![Order::Enable { queue, enabled }], ..Turn::default() })
+            }
             _ => Ok(Turn::default()),
         }
     }
@@ -379,23 +408,31 @@ impl Device {
             Phase::Held | Phase::Stopped => {
                 state.phase = Phase::Stopped;
                 state.rings = None;
-                Ok(Turn { reply: Some(Reply::base(queue, state.next_available)), ..Turn::default() })
+                Ok(Turn {
+                    reply: Some(Reply::base(queue, state.next_available)),
+                    ..Turn::default()
+                })
             }
         }
     }
 
     /// Handles a worker's report that it has stopped a queue and answered all fetched requests.
     pub fn drained(&mut self, queue: u16, next_available: u16) -> Option<Reply> {
-        let state = self.queues.get_mut(usize::from(queue)).filter(|state| state.phase == Phase::Stopping)?;
+        let state = self
+            .queues
+            .get_mut(usize::from(queue))
+            .filter(|state| state.phase == Phase::Stopping)?;
         state.phase = Phase::Stopped;
         state.rings = None;
         state.next_available = next_available;
         Some(Reply::base(queue.into(), next_available))
     }
 
-    /// Resets everything except what belongs to the connection: memory, the dirty log, protocol features and the channel.
+    /// Resets everything except what belongs to the connection: memory, the dirty log, protocol
+    /// features and the channel.
     fn reset(&mut self) -> Turn {
-        let serving = self.queues.iter().any(|queue| matches!(queue.phase, Phase::Running | Phase::Stopping));
+        let serving =
+            self.queues.iter().any(|queue| matches!(queue.phase, Phase::Running | Phase::Stopping));
         self.queues.iter_mut().for_each(|queue| *queue = QueueState::default());
         self.features = 0;
         self.inflight = None;
@@ -404,10 +441,11 @@ impl Device {
         Turn { orders: if serving { vec![Order::Abandon] } else { Vec::new() }, ..Turn::default() }
     }
 
-    /// Whether the guest migrates while a queue is held. No message is taken then: the queue would stop without answering the requests
-    /// in its record, which the destination does not get.
+    /// Whether the guest migrates while a queue is held. No message is taken then: the queue would
+    /// stop without answering the requests in its record, which the destination does not get.
     pub fn holds_up_migration(&self) -> bool {
-        self.features & config::LOG_ALL != 0 && self.queues.iter().any(|queue| queue.phase == Phase::Held)
+        self.features & config::LOG_ALL != 0
+            && self.queues.iter().any(|queue| queue.phase == Phase::Held)
     }
 
     /// Starts the queues that were held, because no worker has abandoned requests any more.
@@ -419,7 +457,8 @@ impl Device {
         self.start_held()
     }
 
-    /// Stops all running queues, once their fetched requests are answered, because this process ends.
+    /// Stops all running queues, once their fetched requests are answered, because this process
+    /// ends.
     pub fn wind_down(&mut self) -> Vec<Order> {
         let mut orders = Vec::new();
         for (queue, state) in (0..).zip(&mut self.queues) {
@@ -451,18 +490,24 @@ impl Device {
         self.needs(config::PROTOCOL_INFLIGHT_SHMFD)?;
         let (fd, bytes) = InflightRegion::create(queues, queue_size)?;
         let place = InflightPlace { bytes, offset: 0, queues, queue_size };
-        // The record is used from now on, whether or not the front-end sends it back with SET_INFLIGHT_FD.
+        // The record is used from now on, whether or not the front-end sends it back with
+        // SET_INFLIGHT_FD.
         self.adopt_inflight(place, fd.as_fd())?;
         Ok(Turn { reply: Some(Reply::inflight(place, fd)), ..Turn::default() })
     }
 
-    fn adopt_inflight(&mut self, place: InflightPlace, fd: BorrowedFd<'_>) -> Result<Turn, Refusal> {
+    fn adopt_inflight(
+        &mut self,
+        place: InflightPlace,
+        fd: BorrowedFd<'_>,
+    ) -> Result<Turn, Refusal> {
         self.needs(config::PROTOCOL_INFLIGHT_SHMFD)?;
         if self.is_serving() {
             return Err(Refusal::Serving("inflight_region"));
         }
         let InflightPlace { bytes, offset, queues, queue_size } = place;
-        self.inflight = Some(Arc::new(InflightRegion::adopt(fd, offset, bytes, queues, queue_size)?));
+        self.inflight =
+            Some(Arc::new(InflightRegion::adopt(fd, offset, bytes, queues, queue_size)?));
         Ok(Turn::default())
     }
 
@@ -474,8 +519,9 @@ impl Device {
         changed
     }
 
-    /// Whether queues are running and the front-end may have an old copy of the config space. QEMU reads it when it creates its device,
-    /// but not when it reconnects, and ignores changes while no queue is running.
+    /// Whether queues are running and the front-end may have an old copy of the config space. QEMU
+    /// reads it when it creates its device, but not when it reconnects, and ignores changes while
+    /// no queue is running.
     pub fn is_behind(&self) -> bool {
         self.is_serving() && !self.space_known
     }

@@ -1,11 +1,12 @@
 //! The guest's memory as the front-end shared it: where each region is, and safe access to it.
 //!
-//! Made by `device`; used by `queue`, `request` and the worker. [`mapping`] holds the bytes and is protected by [`guard`]; [`ring`] and
-//! [`dirty_log`] are views of them. The `unsafe` code of the vhost-user export is in this directory. Must not know: messages,
-//! descriptors.
+//! Made by `device`; used by `queue`, `request` and the worker. [`mapping`] holds the bytes and is
+//! protected by [`guard`]; [`ring`] and [`dirty_log`] are views of them. The `unsafe` code of the
+//! vhost-user export is in this directory. Must not know: messages, descriptors.
 //!
-//! `guest_cannot_crash_us`: an address is checked before it becomes a [`Segment`], and the segment is checked again when it is used.
-//! Pages that vanish are replaced by zeros. `bounded`: at most [`REGIONS_MAX`] regions.
+//! `guest_cannot_crash_us`: an address is checked before it becomes a [`Segment`], and the segment
+//! is checked again when it is used. Pages that vanish are replaced by zeros. `bounded`: at most
+//! [`REGIONS_MAX`] regions.
 
 pub mod dirty_log;
 mod guard;
@@ -23,7 +24,8 @@ use thiserror::Error;
 /// Most regions of one guest, the same as in Linux's vhost (VHOST_USER_GET_MAX_MEM_SLOTS).
 pub const REGIONS_MAX: usize = 509;
 
-/// The place of a region (vhost-user specification, "Memory regions description"). All values in bytes.
+/// The place of a region (vhost-user specification, "Memory regions description"). All values in
+/// bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RegionPlace {
     /// First address for the guest's drivers.
@@ -82,8 +84,10 @@ pub struct Region {
 
 impl Region {
     fn map(place: RegionPlace, file: OwnedFd) -> Result<Self, MemoryError> {
-        let ends =
-            (place.guest_address.checked_add(place.length), place.user_address.checked_add(place.length));
+        let ends = (
+            place.guest_address.checked_add(place.length),
+            place.user_address.checked_add(place.length),
+        );
         let (Some(_), Some(_)) = ends else { return Err(MemoryError::Wraps(place)) };
         match Mapping::shared(file.as_fd(), place.offset, place.length) {
             Ok(mapping) => Ok(Self { place, mapping, file }),
@@ -113,7 +117,8 @@ impl Region {
     fn overlaps(&self, other: &Self) -> bool {
         let ours = &self.place;
         let theirs = &other.place;
-        let apart = |a: u64, a_length: u64, b: u64, b_length: u64| a + a_length <= b || b + b_length <= a;
+        let apart =
+            |a: u64, a_length: u64, b: u64, b_length: u64| a + a_length <= b || b + b_length <= a;
         !apart(ours.guest_address, ours.length, theirs.guest_address, theirs.length)
             || !apart(ours.user_address, ours.length, theirs.user_address, theirs.length)
     }
@@ -139,7 +144,8 @@ impl Segment {
     }
 }
 
-/// All regions of a guest. It never changes: a new memory table makes a new one, which shares unchanged regions.
+/// All regions of a guest. It never changes: a new memory table makes a new one, which shares
+/// unchanged regions.
 #[derive(Clone, Debug, Default)]
 pub struct GuestMemory {
     /// By guest address.
@@ -171,7 +177,8 @@ impl GuestMemory {
         if let Some(other) = self.regions.iter().find(|other| other.overlaps(&region)) {
             return Err(MemoryError::Overlap(other.guest_address(), place.guest_address));
         }
-        let position = self.regions.partition_point(|other| other.guest_address() < place.guest_address);
+        let position =
+            self.regions.partition_point(|other| other.guest_address() < place.guest_address);
         self.regions.insert(position, Arc::new(region));
         Ok(())
     }
@@ -191,7 +198,8 @@ impl GuestMemory {
     /// # Errors
     /// If there is no such region.
     pub fn without_region(&self, place: RegionPlace) -> Result<Self, MemoryError> {
-        let is = |region: &Arc<Region>| RegionPlace { offset: place.offset, ..region.place } == place;
+        let is =
+            |region: &Arc<Region>| RegionPlace { offset: place.offset, ..region.place } == place;
         let position = self.regions.iter().position(is).ok_or(MemoryError::Unknown(place))?;
         let mut memory = self.clone();
         memory.regions.remove(position);
@@ -214,12 +222,14 @@ impl GuestMemory {
         self.regions.last().map_or(0, |region| region.guest_end())
     }
 
-    /// Whether a page has vanished because the front-end truncated its file. Such pages read as zeros from then on.
+    /// Whether a page has vanished because the front-end truncated its file. Such pages read as
+    /// zeros from then on.
     pub fn is_damaged(&self) -> bool {
         self.regions.iter().any(|region| region.mapping.is_damaged())
     }
 
-    /// Finds a range, which may span adjacent regions, and appends its segments to `out`. After an error `out` is unchanged.
+    /// Finds a range, which may span adjacent regions, and appends its segments to `out`. After an
+    /// error `out` is unchanged.
     ///
     /// # Errors
     /// If a byte of it is not in the memory, or the range is empty.
@@ -238,7 +248,8 @@ impl GuestMemory {
         let mut address = guest_address;
         let mut left = length;
         while left > 0 {
-            let Some(region) = self.regions.get(index).filter(|region| region.guest_address() <= address)
+            let Some(region) =
+                self.regions.get(index).filter(|region| region.guest_address() <= address)
             else {
                 out.truncate(before);
                 return Err(outside);
@@ -269,7 +280,8 @@ impl GuestMemory {
         }
     }
 
-    /// Writes bytes from byte `at` of a segment on. Ignores bytes past its end. Does not mark the dirty log.
+    /// Writes bytes from byte `at` of a segment on. Ignores bytes past its end. Does not mark the
+    /// dirty log.
     pub fn write(&self, segment: Segment, at: u32, bytes: &[u8]) {
         if let Some(region) = self.region(segment)
             && fits(segment, at, bytes.len())
@@ -278,18 +290,20 @@ impl GuestMemory {
         }
     }
 
-    /// A segment for the kernel to read or write. A segment that is not in this memory becomes an empty one, so the caller must compare
-    /// lengths. If a page has vanished, the system call fails with EFAULT.
+    /// A segment for the kernel to read or write. A segment that is not in this memory becomes an
+    /// empty one, so the caller must compare lengths. If a page has vanished, the system call fails
+    /// with EFAULT.
     pub fn iovec(&self, segment: Segment) -> libc::iovec {
         let length = segment.length as usize;
-        match self.region(segment).and_then(|region| region.mapping.pointer(segment.offset, length)) {
+        match self.region(segment).and_then(|region| region.mapping.pointer(segment.offset, length))
+        {
             Some(base) => libc::iovec { iov_base: base.cast(), iov_len: length },
             None => libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 },
         }
     }
 
-    /// Finds a ring by its address in the front-end's memory. It must be within one region and aligned to `align`, a power of two, both
-    /// there and in this process's mapping.
+    /// Finds a ring by its address in the front-end's memory. It must be within one region and
+    /// aligned to `align`, a power of two, both there and in this process's mapping.
     ///
     /// # Errors
     /// If it is not.
@@ -309,18 +323,23 @@ impl GuestMemory {
         Ok(Ring::new(Arc::clone(region), start, length))
     }
 
-    /// Marks written segments in this memory's dirty log. The segments belong to `of`, which may be an older memory.
+    /// Marks written segments in this memory's dirty log. The segments belong to `of`, which may be
+    /// an older memory.
     pub fn log(&self, segments: &[Segment], of: &Self) {
         if let Some(log) = &self.log {
             for segment in segments {
                 if let Some(region) = of.region(*segment) {
-                    log.mark(region.guest_address().saturating_add(segment.offset), segment.length.into());
+                    log.mark(
+                        region.guest_address().saturating_add(segment.offset),
+                        segment.length.into(),
+                    );
                 }
             }
         }
     }
 
-    /// Marks a range in the dirty log, whether or not it is in the memory, because the front-end chooses the address for logging a ring.
+    /// Marks a range in the dirty log, whether or not it is in the memory, because the front-end
+    /// chooses the address for logging a ring.
     pub fn log_range(&self, guest_address: u64, length: u64) {
         if let Some(log) = &self.log {
             log.mark(guest_address, length);

@@ -1,9 +1,10 @@
-//! vhost-user messages: turns the bytes of one message into a checked [`Request`] (vhost-user specification, "Message Specification" and
-//! "Front-end message types").
+//! vhost-user messages: turns the bytes of one message into a checked [`Request`] (vhost-user
+//! specification, "Message Specification" and "Front-end message types").
 //!
-//! Called by `control` between `connection` and `device`. [`reply`] encodes the way back. Must not know: sockets, the state of the
-//! device. `guest_cannot_crash_us`: sizes, flags and numbers of descriptors are checked once, here. Descriptors that a message does not
-//! need are closed. Integers are in the machine's byte order, because both ends are on one host.
+//! Called by `control` between `connection` and `device`. [`reply`] encodes the way back. Must not
+//! know: sockets, the state of the device. `guest_cannot_crash_us`: sizes, flags and numbers of
+//! descriptors are checked once, here. Descriptors that a message does not need are closed.
+//! Integers are in the machine's byte order, because both ends are on one host.
 
 pub mod reply;
 
@@ -15,7 +16,8 @@ use thiserror::Error;
 
 /// Bytes of a header.
 pub const HEADER_BYTES: usize = 12;
-/// Longest payload, bytes: several times the size of a memory table of [`DESCRIPTORS_MAX`] regions or of a config space.
+/// Longest payload, bytes: several times the size of a memory table of [`DESCRIPTORS_MAX`] regions
+/// or of a config space.
 pub const PAYLOAD_BYTES_MAX: u32 = 4096;
 /// Most descriptors of one message: more than front-ends send with a memory table (QEMU sends 8).
 pub const DESCRIPTORS_MAX: usize = 32;
@@ -165,11 +167,13 @@ pub struct QueueAddresses {
     pub used: u64,
     /// Available ring, in the front-end's memory.
     pub available: u64,
-    /// The guest address that is marked in the dirty log for writes to the used ring, if they must be logged (VHOST_VRING_F_LOG).
+    /// The guest address that is marked in the dirty log for writes to the used ring, if they must
+    /// be logged (VHOST_VRING_F_LOG).
     pub used_log: Option<u64>,
 }
 
-/// Size and place of the memory for an in-flight record (vhost-user specification, "Inflight description").
+/// Size and place of the memory for an in-flight record (vhost-user specification, "Inflight
+/// description").
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct InflightPlace {
     /// Bytes.
@@ -235,7 +239,11 @@ impl Request {
     ///
     /// # Errors
     /// The message is refused, and its descriptors are closed.
-    pub fn decode(header: &Header, payload: &[u8], fds: Vec<OwnedFd>) -> Result<Self, MessageError> {
+    pub fn decode(
+        header: &Header,
+        payload: &[u8],
+        fds: Vec<OwnedFd>,
+    ) -> Result<Self, MessageError> {
         let mut fields = Fields { request: header.request, payload, at: 0, fds };
         let request = fields.request()?;
         fields.end()?;
@@ -274,9 +282,11 @@ impl Fields<'_> {
                 self.fds.pop();
                 Request::RemMemReg(self.region()?)
             }
-            SET_LOG_BASE => {
-                Request::SetLogBase { bytes: self.u64()?, offset: self.u64()?, fd: self.descriptor()? }
-            }
+            SET_LOG_BASE => Request::SetLogBase {
+                bytes: self.u64()?,
+                offset: self.u64()?,
+                fd: self.descriptor()?,
+            },
             SET_LOG_FD => Request::SetLogFd(self.descriptor()?),
             SET_VRING_NUM => Request::SetVringNum(self.queue_number()?),
             SET_VRING_ADDR => self.addresses()?,

@@ -1,6 +1,8 @@
-//! Orders from control to workers, reports from workers to control, and the mailboxes that carry both.
+//! Orders from control to workers, reports from workers to control, and the mailboxes that carry
+//! both.
 //!
-//! Used by `control`, `device` and `worker`. Each order is answered by exactly one [`Report::Obeyed`].
+//! Used by `control`, `device` and `worker`. Each order is answered by exactly one
+//! [`Report::Obeyed`].
 
 use super::memory::{GuestMemory, Ring};
 use super::queue::QueueError;
@@ -21,7 +23,8 @@ pub struct Rings {
     pub available: Ring,
     /// Used ring: ours.
     pub used: Ring,
-    /// The guest address that is marked in the dirty log for writes to the used ring, if they must be logged (VHOST_VRING_F_LOG).
+    /// The guest address that is marked in the dirty log for writes to the used ring, if they must
+    /// be logged (VHOST_VRING_F_LOG).
     pub used_log: Option<u64>,
 }
 
@@ -68,7 +71,8 @@ pub enum Doorbell {
 pub enum Order {
     /// Serve a queue.
     Start(Box<QueueStart>),
-    /// Fetch nothing more from a queue. Carried out once all fetched requests are answered; the report has the next available index.
+    /// Fetch nothing more from a queue. Carried out once all fetched requests are answered; the
+    /// report has the next available index.
     Stop {
         /// The queue.
         queue: u16,
@@ -82,7 +86,8 @@ pub enum Order {
         /// The descriptor.
         fd: Option<OwnedFd>,
     },
-    /// Start or pause serving a queue. A pause is carried out once all chains that were offered before it are answered and flushed.
+    /// Start or pause serving a queue. A pause is carried out once all chains that were offered
+    /// before it are answered and flushed.
     Enable {
         /// The queue.
         queue: u16,
@@ -96,8 +101,8 @@ pub enum Order {
         /// The worker's running queues.
         rings: Vec<(u16, Rings)>,
     },
-    /// The front-end has disconnected or reset the device. Queues end at once, and answers to their requests are dropped. Carried out
-    /// once no request is left.
+    /// The front-end has disconnected or reset the device. Queues end at once, and answers to their
+    /// requests are dropped. Carried out once no request is left.
     Abandon,
     /// Open the volume with this hello, as another worker has.
     Join(Box<Hello>),
@@ -185,7 +190,8 @@ impl<T> Mailbox<T> {
         Ok(Self { letters: Mutex::default(), doorbell })
     }
 
-    /// Adds a message and wakes the reader. Bounded by the orders that control waits for: a few for each queue.
+    /// Adds a message and wakes the reader. Bounded by the orders that control waits for: a few for
+    /// each queue.
     pub fn put(&self, letter: T) {
         self.letters.lock().unwrap_or_else(PoisonError::into_inner).push_back(letter);
         // Writing fails only if the counter is full; then the reader is awake already.

@@ -1,7 +1,7 @@
 //! What the in-flight table keeps for a guest's request, and how such a request ends.
 //!
-//! Used by the worker and by [`ring_transport`](super::ring_transport). Must not know: virtqueues, sockets. `complete_once`: an answer that
-//! fits no sent request ends the link.
+//! Used by the worker and by [`ring_transport`](super::ring_transport). Must not know: virtqueues,
+//! sockets. `complete_once`: an answer that fits no sent request ends the link.
 
 use super::memory::{GuestMemory, Segment};
 use crate::backend::inflight::{Entry, Inflight, Outcome};
@@ -14,7 +14,8 @@ use std::sync::Arc;
 pub enum Asked {
     /// A guest's request.
     Guest(GuestRequest),
-    /// A request of the worker itself. Its answer proves that everything sent earlier on another link has ended.
+    /// A request of the worker itself. Its answer proves that everything sent earlier on another
+    /// link has ended.
     Probe,
     /// The flush before this queue stops.
     LastFlush(u16),
@@ -33,7 +34,8 @@ pub struct GuestRequest {
     pub data: Vec<Segment>,
     /// The place of the status byte.
     pub status: Segment,
-    /// The front-end that made the request has disconnected or reset the device. Its memory must not be touched any more.
+    /// The front-end that made the request has disconnected or reset the device. Its memory must
+    /// not be touched any more.
     pub abandoned: bool,
 }
 

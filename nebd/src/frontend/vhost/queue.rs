@@ -1,8 +1,10 @@
-//! One split virtqueue (virtio 1.2, 2.7): fetches chains of descriptors, writes used entries, and handles notifications.
+//! One split virtqueue (virtio 1.2, 2.7): fetches chains of descriptors, writes used entries, and
+//! handles notifications.
 //!
-//! Called by the worker that owns the queue. Must not know: what the buffers mean, sockets. `guest_cannot_crash_us`: every word of the
-//! rings is copied once into private memory, then checked, then used. If the rings are corrupt, an error is returned and only this queue
-//! ends. `complete_once`: a head is used once for each time it was fetched.
+//! Called by the worker that owns the queue. Must not know: what the buffers mean, sockets.
+//! `guest_cannot_crash_us`: every word of the rings is copied once into private memory, then
+//! checked, then used. If the rings are corrupt, an error is returned and only this queue ends.
+//! `complete_once`: a head is used once for each time it was fetched.
 
 use super::memory::{GuestMemory, OutsideMemory, Ring, Segment};
 use super::order::{QueueStart, Rings};
@@ -29,13 +31,15 @@ const NO_INTERRUPT: u16 = 1;
 /// VIRTQ_USED_F_NO_NOTIFY.
 const NO_NOTIFY: u16 = 1;
 
-/// Bytes of a queue's three parts: descriptor table, available ring and used ring, including the event words.
+/// Bytes of a queue's three parts: descriptor table, available ring and used ring, including the
+/// event words.
 pub const fn ring_bytes(size: u16) -> (u64, u64, u64) {
     let size = size as u64;
     (16 * size, 6 + 2 * size, 6 + 8 * size)
 }
 
-/// Why a queue is corrupt. The guest's chain cannot be answered, and the guest must reset the queue.
+/// Why a queue is corrupt. The guest's chain cannot be answered, and the guest must reset the
+/// queue.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum QueueError {
     /// The available index is further ahead than the queue is long.
@@ -84,7 +88,8 @@ pub enum QueueError {
     Outside(#[from] OutsideMemory),
     /// No room for the header, or none for the status byte.
     #[error(
-        "chain has no room for a header and a status: head={head} readable={readable} writable={writable}"
+        "chain has no room for a header and a status: head={head} readable={readable} \
+         writable={writable}"
     )]
     Framing {
         /// The chain.
@@ -171,7 +176,8 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// Takes over a queue. Requests that an earlier process left unanswered are fetched first, the oldest first.
+    /// Takes over a queue. Requests that an earlier process left unanswered are fetched first, the
+    /// oldest first.
     ///
     /// # Errors
     /// If that process's record cannot be used.
@@ -303,7 +309,8 @@ impl Queue {
         for _ in 0..self.size {
             let descriptor = self.descriptor(at);
             if descriptor.has(FLAG_INDIRECT) {
-                // An indirect table must be the last descriptor of its chain (virtio 1.2, 2.7.5.3.2).
+                // An indirect table must be the last descriptor of its chain (virtio 1.2,
+                // 2.7.5.3.2).
                 if !self.indirect || descriptor.has(FLAG_NEXT) {
                     return Err(QueueError::Indirect(head));
                 }
@@ -366,7 +373,8 @@ impl Queue {
         Ok(())
     }
 
-    /// Marks a chain as used, with `written` bytes in its writable part. The guest sees it after [`publish`](Self::publish).
+    /// Marks a chain as used, with `written` bytes in its writable part. The guest sees it after
+    /// [`publish`](Self::publish).
     pub fn add_used(&mut self, head: u16, written: u32) {
         let (word, bit) = (usize::from(head / 64), 1 << (head % 64));
         debug_assert!(self.in_use[word] & bit != 0, "a head is used once");
@@ -382,7 +390,8 @@ impl Queue {
         self.used = self.used.wrapping_add(1);
     }
 
-    /// Gives up a chain that cannot be answered because the queue is corrupt, so that nothing waits for it.
+    /// Gives up a chain that cannot be answered because the queue is corrupt, so that nothing waits
+    /// for it.
     pub fn forget(&mut self, head: u16) {
         self.in_use[usize::from(head / 64)] &= !(1 << (head % 64));
         self.open -= 1;
@@ -400,17 +409,20 @@ impl Queue {
             record.published(self.used);
         }
         let before = std::mem::replace(&mut self.published, self.used);
-        // The guest writes its wish and then reads the index; the device has written the index and now reads the wish.
+        // The guest writes its wish and then reads the index; the device has written the index and
+        // now reads the wish.
         fence(Ordering::SeqCst);
         if !self.event_index {
             return self.rings.available.load_u16(0, Ordering::Relaxed) & NO_INTERRUPT == 0;
         }
-        let wanted = self.rings.available.load_u16(4 + 2 * usize::from(self.size), Ordering::Relaxed);
+        let wanted =
+            self.rings.available.load_u16(4 + 2 * usize::from(self.size), Ordering::Relaxed);
         // True if `wanted` is in before..used (virtio 1.2, 2.7.7.2).
         self.used.wrapping_sub(wanted).wrapping_sub(1) < self.used.wrapping_sub(before)
     }
 
-    /// Asks the guest to notify of the next chain. Returns whether there already is one, for which no notification will come.
+    /// Asks the guest to notify of the next chain. Returns whether there already is one, for which
+    /// no notification will come.
     pub fn listen(&mut self) -> bool {
         if self.event_index {
             let at = 4 + 8 * usize::from(self.size);
@@ -421,7 +433,8 @@ impl Queue {
             self.log(0, 2);
         }
         self.listening = true;
-        // The guest writes the index and then reads the device's wish; the device has written the wish and now reads the index.
+        // The guest writes the index and then reads the device's wish; the device has written the
+        // wish and now reads the index.
         fence(Ordering::SeqCst);
         self.has_work()
     }
@@ -458,7 +471,8 @@ impl Chain {
             false => (&mut self.readable, &mut self.readable_bytes),
         };
         memory.locate(descriptor.address, descriptor.length, segments)?;
-        // Cannot overflow: at most 2048 descriptors of 4 GiB, those of the queue and of one indirect table.
+        // Cannot overflow: at most 2048 descriptors of 4 GiB, those of the queue and of one
+        // indirect table.
         *bytes += u64::from(descriptor.length);
         Ok(())
     }
@@ -475,8 +489,9 @@ pub fn find_rings(
     used_log: Option<u64>,
 ) -> Result<Rings, OutsideMemory> {
     let (descriptor_bytes, available_bytes, used_bytes) = ring_bytes(size);
-    let find =
-        |address, length, align| -> Result<Ring, OutsideMemory> { memory.ring(address, length, align) };
+    let find = |address, length, align| -> Result<Ring, OutsideMemory> {
+        memory.ring(address, length, align)
+    };
     Ok(Rings {
         descriptors: find(descriptors, descriptor_bytes, 16)?,
         available: find(available, available_bytes, 2)?,

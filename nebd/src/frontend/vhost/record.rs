@@ -1,12 +1,14 @@
-//! The in-flight record: a device's unanswered requests, in memory that outlives this process (vhost-user specification, "Inflight I/O
-//! tracking", split virtqueues). The front-end keeps the memory while nebd is away, and gives it to the next nebd.
+//! The in-flight record: a device's unanswered requests, in memory that outlives this process
+//! (vhost-user specification, "Inflight I/O tracking", split virtqueues). The front-end keeps the
+//! memory while nebd is away, and gives it to the next nebd.
 //!
-//! Made by `device`, updated by `queue`. [`track`] defines the order of the steps. Must not know: what the descriptors mean.
-//! `complete_once`: after a crash, exactly the heads that were fetched and not answered come back.
+//! Made by `device`, updated by `queue`. [`track`] defines the order of the steps. Must not know:
+//! what the descriptors mean. `complete_once`: after a crash, exactly the heads that were fetched
+//! and not answered come back.
 //!
-//! Layout, in the machine's byte order; a queue's part starts at a multiple of 64 bytes: features u64 | version u16 |
-//! descriptors u16 | last_batch_head u16 | used_index u16, then for each descriptor inflight u8 | reserved 5 | next u16 |
-//! counter u64.
+//! Layout, in the machine's byte order; a queue's part starts at a multiple of 64 bytes: features
+//! u64 | version u16 | descriptors u16 | last_batch_head u16 | used_index u16, then for each
+//! descriptor inflight u8 | reserved 5 | next u16 | counter u64.
 
 pub mod track;
 
@@ -80,8 +82,8 @@ fn needed(queues: u16, queue_size: u16) -> Result<u64, InflightError> {
 }
 
 impl InflightRegion {
-    /// Makes the file for a new record, filled with zeros, that can neither shrink nor grow (VHOST_USER_GET_INFLIGHT_FD). Returns the
-    /// file and its size in bytes.
+    /// Makes the file for a new record, filled with zeros, that can neither shrink nor grow
+    /// (VHOST_USER_GET_INFLIGHT_FD). Returns the file and its size in bytes.
     ///
     /// # Errors
     /// If the numbers are impossible or the kernel has no memory left.
@@ -91,14 +93,18 @@ impl InflightRegion {
             let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
             let fd = rustix::fs::memfd_create("spline-inflight", flags)?;
             rustix::fs::ftruncate(&fd, bytes)?;
-            rustix::fs::fcntl_add_seals(&fd, SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)?;
+            rustix::fs::fcntl_add_seals(
+                &fd,
+                SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL,
+            )?;
             Ok(fd)
         };
         let fd = make().map_err(|error: rustix::io::Errno| MapError::Io(io::Error::from(error)))?;
         Ok((fd, bytes))
     }
 
-    /// Maps `bytes` from `offset` of a record's file (VHOST_USER_SET_INFLIGHT_FD). The content is checked when a queue starts.
+    /// Maps `bytes` from `offset` of a record's file (VHOST_USER_SET_INFLIGHT_FD). The content is
+    /// checked when a queue starts.
     ///
     /// # Errors
     /// If the numbers are impossible, the memory is too small, or it cannot be mapped.
@@ -130,7 +136,8 @@ impl InflightRegion {
         self.queue_size
     }
 
-    /// The record of queue `index`, which has `size` descriptors. `None` if there is no room for this queue.
+    /// The record of queue `index`, which has `size` descriptors. `None` if there is no room for
+    /// this queue.
     pub fn queue(self: &Arc<Self>, index: u16, size: u16) -> Option<QueueRecord> {
         let fits = index < self.queues && size <= self.queue_size;
         let start = part_bytes(self.queue_size) * u64::from(index);

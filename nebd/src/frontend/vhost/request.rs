@@ -1,7 +1,8 @@
 //! Turns a chain of descriptors into a request of a virtio block device (virtio 1.2, 5.2.6).
 //!
-//! Called by the worker. Must not know: rings, the link. A request consists of readable bytes (a header of 16 bytes, then the data to
-//! write) and writable ones (the data that is read, then one status byte). The guest may split each part into buffers as it likes.
+//! Called by the worker. Must not know: rings, the link. A request consists of readable bytes (a
+//! header of 16 bytes, then the data to write) and writable ones (the data that is read, then one
+//! status byte). The guest may split each part into buffers as it likes.
 
 use super::memory::{GuestMemory, Segment};
 use super::queue::{Chain, QueueError};
@@ -14,7 +15,8 @@ use spline_types::{BlockOp, ByteRange, Fault};
 const HEADER_BYTES: usize = 16;
 /// Bytes of a sector, the unit of every address (virtio 1.2, 5.2.6).
 pub const SECTOR_BYTES: u64 = 512;
-/// Longest range of one discard or zeroing, bytes: a segment of the cluster, so it covers up to 64 chunks.
+/// Longest range of one discard or zeroing, bytes: a segment of the cluster, so it covers up to 64
+/// chunks.
 pub const RANGE_BYTES_MAX: u64 = 1 << 30;
 
 const TYPE_IN: u32 = 0;
@@ -24,7 +26,8 @@ const TYPE_GET_ID: u32 = 8;
 const TYPE_DISCARD: u32 = 11;
 const TYPE_WRITE_ZEROES: u32 = 13;
 
-/// Bytes of a discard's or zeroing's range (virtio 1.2, 5.2.6, struct virtio_blk_discard_write_zeroes).
+/// Bytes of a discard's or zeroing's range (virtio 1.2, 5.2.6, struct
+/// virtio_blk_discard_write_zeroes).
 const RANGE_BYTES: usize = 16;
 /// A flag of that structure: the space may be freed.
 const FLAG_UNMAP: u32 = 1;
@@ -32,7 +35,8 @@ const FLAG_UNMAP: u32 = 1;
 /// What the guest asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Wish {
-    /// A request for the volume. Its data is the rest of the chain's readable part for a write, or of its writable part for a read.
+    /// A request for the volume. Its data is the rest of the chain's readable part for a write, or
+    /// of its writable part for a read.
     Block {
         /// What to do.
         op: BlockOp,
@@ -49,11 +53,13 @@ pub enum Wish {
     Refused(Fault),
 }
 
-/// Parses a chain. Afterwards the chain holds only data, without header and status byte. Returns the place of the status byte too. If
-/// `writethrough` is set, the driver does not flush, so writes must be durable when they are answered.
+/// Parses a chain. Afterwards the chain holds only data, without header and status byte. Returns
+/// the place of the status byte too. If `writethrough` is set, the driver does not flush, so writes
+/// must be durable when they are answered.
 ///
 /// # Errors
-/// `QueueError::Framing` if there is no room for header or status byte. The request then cannot be answered.
+/// `QueueError::Framing` if there is no room for header or status byte. The request then cannot be
+/// answered.
 pub fn understand(
     chain: &mut Chain,
     memory: &GuestMemory,
@@ -92,7 +98,8 @@ fn wish(
         TYPE_DISCARD | TYPE_WRITE_ZEROES => {
             let mut bytes = [0; RANGE_BYTES];
             // There must be exactly one range: the config space announces that limit.
-            if chain.readable_bytes != RANGE_BYTES as u64 || !take_front(chain, memory, &mut bytes) {
+            if chain.readable_bytes != RANGE_BYTES as u64 || !take_front(chain, memory, &mut bytes)
+            {
                 return Err(Fault::Invalid(spline_types::Invalid::Flags));
             }
             trim(kind, &bytes, writethrough, export)
@@ -108,7 +115,12 @@ fn data(op: BlockOp, sector: u64, bytes: u64, fua: bool, export: &Export) -> Res
     block(op, sector, bytes, fua, export)
 }
 
-fn trim(kind: u32, bytes: &[u8; RANGE_BYTES], writethrough: bool, export: &Export) -> Result<Wish, Fault> {
+fn trim(
+    kind: u32,
+    bytes: &[u8; RANGE_BYTES],
+    writethrough: bool,
+    export: &Export,
+) -> Result<Wish, Fault> {
     let [s0, s1, s2, s3, s4, s5, s6, s7, n0, n1, n2, n3, flags @ ..] = *bytes;
     let sector = u64::from_le_bytes([s0, s1, s2, s3, s4, s5, s6, s7]);
     let length = u64::from(u32::from_le_bytes([n0, n1, n2, n3])) * SECTOR_BYTES;
@@ -140,7 +152,8 @@ fn block(op: BlockOp, sector: u64, length: u64, fua: bool, export: &Export) -> R
     Ok(Wish::Block { op, range, fua })
 }
 
-/// Removes bytes from the front of the readable part. Returns false, and removes nothing, if there are too few.
+/// Removes bytes from the front of the readable part. Returns false, and removes nothing, if there
+/// are too few.
 fn take_front(chain: &mut Chain, memory: &GuestMemory, into: &mut [u8]) -> bool {
     if chain.readable_bytes < into.len() as u64 {
         return false;
@@ -180,7 +193,8 @@ pub fn answer(memory: &GuestMemory, status_byte: Segment, status: BlkStatus) {
     memory.write(status_byte, 0, &[status as u8]);
 }
 
-/// Writes the serial number, padded with zeros, as far as there is room. Returns the number of bytes.
+/// Writes the serial number, padded with zeros, as far as there is room. Returns the number of
+/// bytes.
 pub fn write_serial(memory: &GuestMemory, data: &[Segment], serial: &str) -> u32 {
     let mut bytes = [0; SERIAL_BYTES];
     for (place, byte) in bytes.iter_mut().zip(serial.bytes()) {

@@ -1,8 +1,10 @@
-//! A guest's requests over a worker's link: requests and completions are in the ring, data stays in the guest's memory.
+//! A guest's requests over a worker's link: requests and completions are in the ring, data stays in
+//! the guest's memory.
 //!
-//! Called by the worker once its link is up. The gateway maps the guest's memory. Each region is shared once, before the first request
-//! that names it, and withdrawn when no request can name it any more. Must not know: virtqueues. `complete_once`: a completion that
-//! matches no sent request ends the link.
+//! Called by the worker once its link is up. The gateway maps the guest's memory. Each region is
+//! shared once, before the first request that names it, and withdrawn when no request can name it
+//! any more. Must not know: virtqueues. `complete_once`: a completion that matches no sent request
+//! ends the link.
 
 use super::memory::{GuestMemory, Region, Segment};
 use super::pending_request::{Asked, Event, end};
@@ -19,7 +21,8 @@ use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-/// A guest's memory that requests name, and the numbers of its regions on this link. Other owners keep the memory mapped.
+/// A guest's memory that requests name, and the numbers of its regions on this link. Other owners
+/// keep the memory mapped.
 #[derive(Debug)]
 struct Known {
     memory: Weak<GuestMemory>,
@@ -46,13 +49,25 @@ pub struct RingStream {
 }
 
 impl RingStream {
-    /// For a link that has just come up. `left_over` is what followed the welcome; events of the ring's doorbell carry `token`.
+    /// For a link that has just come up. `left_over` is what followed the welcome; events of the
+    /// ring's doorbell carry `token`.
     ///
     /// # Errors
     /// Those of epoll_ctl.
-    pub fn new(ring: Box<NebdRing>, left_over: Vec<u8>, poller: &Poller, token: u64) -> io::Result<Self> {
+    pub fn new(
+        ring: Box<NebdRing>,
+        left_over: Vec<u8>,
+        poller: &Poller,
+        token: u64,
+    ) -> io::Result<Self> {
         let link = LinkRing::new(ring, left_over, poller, token)?;
-        Ok(Self { link, known: Vec::new(), next_number: 0, notices: Vec::new(), pieces: Vec::new() })
+        Ok(Self {
+            link,
+            known: Vec::new(),
+            next_number: 0,
+            notices: Vec::new(),
+            pieces: Vec::new(),
+        })
     }
 
     /// The ring and its frames.
@@ -65,7 +80,8 @@ impl RingStream {
         self.link.frames.full
     }
 
-    /// Puts unsent requests into the ring, oldest first, as far as there is room, and shows them to the gateway.
+    /// Puts unsent requests into the ring, oldest first, as far as there is room, and shows them to
+    /// the gateway.
     ///
     /// # Errors
     /// The link ended; the caller calls [`Link::fail`].
@@ -82,7 +98,8 @@ impl RingStream {
             if let Asked::Guest(guest) = context
                 && matches!(request.op, BlockOp::Read | BlockOp::Write)
             {
-                let is_it = |known: &Known| std::ptr::eq(known.memory.as_ptr(), Arc::as_ptr(&guest.memory));
+                let is_it =
+                    |known: &Known| std::ptr::eq(known.memory.as_ptr(), Arc::as_ptr(&guest.memory));
                 let known = match self.known.iter().rposition(is_it) {
                     Some(known) => known,
                     None => self.learn(&guest.memory),
@@ -99,7 +116,8 @@ impl RingStream {
         Ok(())
     }
 
-    /// Assigns numbers to the regions of a memory. A region that is also in another known memory keeps its number.
+    /// Assigns numbers to the regions of a memory. A region that is also in another known memory
+    /// keeps its number.
     fn learn(&mut self, memory: &Arc<GuestMemory>) -> usize {
         // Also done here, because a guest that changes its memory often may never be idle.
         self.forget_memories();
@@ -124,17 +142,20 @@ impl RingStream {
             .map(|found| found.1)
     }
 
-    /// Forgets memories that no request and no queue uses any more, and withdraws the regions that only they had.
+    /// Forgets memories that no request and no queue uses any more, and withdraws the regions that
+    /// only they had.
     pub fn forget_memories(&mut self) {
         let is_gone = |known: &Known| known.memory.strong_count() == 0;
-        let (gone, left): (Vec<_>, Vec<_>) = std::mem::take(&mut self.known).into_iter().partition(is_gone);
+        let (gone, left): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut self.known).into_iter().partition(is_gone);
         self.known = left;
         let mut unused: Vec<u32> =
             gone.iter().flat_map(|known| &known.regions).map(|region| region.1).collect();
         unused.sort_unstable();
         unused.dedup();
-        let is_used =
-            |number: &u32| self.known.iter().any(|known| known.regions.iter().any(|r| r.1 == *number));
+        let is_used = |number: &u32| {
+            self.known.iter().any(|known| known.regions.iter().any(|r| r.1 == *number))
+        };
         unused.retain(|number| !is_used(number));
         self.notices.extend(unused.into_iter().map(Notice::Gone));
     }
@@ -222,8 +243,8 @@ impl Notice {
     }
 }
 
-/// Turns a request's segments into pieces of numbered regions, and joins adjacent ones. The worker accepts only requests with at most
-/// [`PIECES_MAX`] pieces.
+/// Turns a request's segments into pieces of numbered regions, and joins adjacent ones. The worker
+/// accepts only requests with at most [`PIECES_MAX`] pieces.
 fn gather(pieces: &mut Vec<Piece>, segments: &[Segment], regions: &[(Weak<Region>, u32)]) {
     for segment in segments {
         let region = regions.get(segment.region as usize).map_or(u32::MAX, |region| region.1);

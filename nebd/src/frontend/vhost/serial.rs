@@ -1,4 +1,5 @@
-//! The default serial number of a guest's disk. In Linux the guest finds the disk by it as `/dev/disk/by-id/virtio-SERIAL`.
+//! The default serial number of a guest's disk. In Linux the guest finds the disk by it as
+//! `/dev/disk/by-id/virtio-SERIAL`.
 //!
 //! Called by `control` once the gateway has named the volume's identity. Must not know: requests.
 
@@ -6,9 +7,10 @@ use crate::config::SERIAL_BYTES;
 use spline_link::Identity;
 use spline_types::VolumeName;
 
-/// The volume's name, if it fits. A longer name is not cut, because volumes whose names begin alike would get the same number, and a
-/// guest could mount the wrong one. Instead the number begins with `_`, as no name does. It is derived from the volume's id, which
-/// `spline volume info` shows. For a file it is derived from the path, because a copied file has another inode.
+/// The volume's name, if it fits. A longer name is not cut, because volumes whose names begin alike
+/// would get the same number, and a guest could mount the wrong one. Instead the number begins with
+/// `_`, as no name does. It is derived from the volume's id, which `spline volume info` shows. For
+/// a file it is derived from the path, because a copied file has another inode.
 pub fn of(volume: &VolumeName, identity: Identity) -> String {
     let name = volume.as_str();
     if name.len() <= SERIAL_BYTES {
@@ -24,9 +26,9 @@ pub fn of(volume: &VolumeName, identity: Identity) -> String {
 
 /// FNV-1a, which gives the same result in every version and on every host.
 fn hash(bytes: &[u8]) -> u64 {
-    bytes
-        .iter()
-        .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
+    })
 }
 
 #[cfg(test)]
@@ -42,10 +44,18 @@ mod tests {
 
     #[test]
     fn names_that_begin_alike_have_serials_of_their_own() {
-        assert_eq!(serial("twenty-characters-01", (0, 5)), "twenty-characters-01", "as it always was");
+        assert_eq!(
+            serial("twenty-characters-01", (0, 5)),
+            "twenty-characters-01",
+            "as it always was"
+        );
         assert_eq!(serial("vm/web-1/root-and-more", (0, 12)), "_12");
         assert_eq!(serial("vm/web-1/root-and-more-2", (0, 13)), "_13");
-        assert_eq!(serial("renamed-to-another-long-name", (0, 12)), "_12", "it stays with the volume");
+        assert_eq!(
+            serial("renamed-to-another-long-name", (0, 12)),
+            "_12",
+            "it stays with the volume"
+        );
         assert_eq!(serial("file:/a.img", (66, 7)), "file:/a.img");
         assert_eq!(serial("file:/srv/images/a.img", (66, 7)), "_f7fcd7385ac21fb67");
         assert_eq!(
@@ -54,8 +64,10 @@ mod tests {
             "copied back"
         );
         let longest = [(0, u64::MAX), (u64::MAX, u64::MAX), (u64::MAX, 1)];
-        let many = (0..10_000).map(|number| serial(&format!("file:/srv/images/{number}.img"), (66, 7)));
-        let all: HashSet<_> = many.chain(longest.map(|id| serial("vm/web-1/root-and-more", id))).collect();
+        let many =
+            (0..10_000).map(|number| serial(&format!("file:/srv/images/{number}.img"), (66, 7)));
+        let all: HashSet<_> =
+            many.chain(longest.map(|id| serial("vm/web-1/root-and-more", id))).collect();
         assert_eq!(all.len(), 10_003);
     }
 }

@@ -46,6 +46,9 @@ mod tests {
         ];
         assert!(errors.iter().all(|fault| blk_status(*fault) == BlkStatus::IoError));
         assert_eq!(blk_status(Fault::Unsupported), BlkStatus::Unsupported);
-        assert_eq!([BlkStatus::Ok as u8, BlkStatus::IoError as u8, BlkStatus::Unsupported as u8], [0, 1, 2]);
+        assert_eq!(
+            [BlkStatus::Ok as u8, BlkStatus::IoError as u8, BlkStatus::Unsupported as u8],
+            [0, 1, 2]
+        );
     }
 }

@@ -1,17 +1,19 @@
 //! A worker: one thread that serves a group of a guest's queues, with its own link to the gateway.
 //!
-//! Started by `vhost`; takes orders from `control`. Each turn fetches chains from the queues, sends them as requests, takes answers and
-//! shows them to the guest, each in as few calls as possible. Shares no lock with other workers. Must not know: vhost-user messages,
-//! sockets of front-ends.
+//! Started by `vhost`; takes orders from `control`. Each turn fetches chains from the queues, sends
+//! them as requests, takes answers and shows them to the guest, each in as few calls as possible.
+//! Shares no lock with other workers. Must not know: vhost-user messages, sockets of front-ends.
 //!
-//! Its parts: `orders` carries out control's orders. `requests` turns chains into requests and answers them, over [`served_queue`] queues.
-//! `link` sends requests to the gateway; `file` carries them out instead if the gateway has lent the volume's file. [`polling`] decides
-//! how long the worker polls the queues before it sleeps. `stop` flushes before a queue stops or pauses.
+//! Its parts: `orders` carries out control's orders. `requests` turns chains into requests and
+//! answers them, over [`served_queue`] queues. `link` sends requests to the gateway; `file` carries
+//! them out instead if the gateway has lent the volume's file. [`polling`] decides how long the
+//! worker polls the queues before it sleeps. `stop` flushes before a queue stops or pauses.
 //!
-//! `complete_once`: a chain leaves the in-flight table when it is answered, and only then is it marked as used. `no_late_duplicate`: when
-//! a front-end disconnects, its requests are waited for. If the link was lost meanwhile, the worker sends a probe on the next link; the
-//! gateway answers it only after all requests of the old link have ended. `bounded`: by the places of the table; a chain for which there
-//! is none stays in its queue.
+//! `complete_once`: a chain leaves the in-flight table when it is answered, and only then is it
+//! marked as used. `no_late_duplicate`: when a front-end disconnects, its requests are waited for.
+//! If the link was lost meanwhile, the worker sends a probe on the next link; the gateway answers
+//! it only after all requests of the old link have ended. `bounded`: by the places of the table; a
+//! chain for which there is none stays in its queue.
 
 mod file;
 mod link;
@@ -83,14 +85,15 @@ enum Carrier {
 /// What a worker is made of.
 #[derive(Debug)]
 pub struct Setup {
-    /// The worker's number, from 0. It serves the queues whose number has this remainder when divided by the number of workers.
+    /// The worker's number, from 0. It serves the queues whose number has this remainder when
+    /// divided by the number of workers.
     pub number: usize,
     /// The gateway's socket.
     pub gateway: PathBuf,
     /// What the guest is told; size and traits come with the welcome.
     pub export: Export,
-    /// The volume's size in bytes, shared by all workers of the export. A guest may use a new size as soon as one worker has reported it,
-    /// before the others hear of it. A volume never shrinks.
+    /// The volume's size in bytes, shared by all workers of the export. A guest may use a new size
+    /// as soon as one worker has reported it, before the others hear of it. A volume never shrinks.
     pub size: Arc<AtomicU64>,
     /// The device's serial number, at most 20 bytes. Set before a queue is started.
     pub serial: Arc<OnceLock<String>>,
@@ -132,9 +135,11 @@ pub struct Worker {
     known: bool,
     /// Another gateway has the volume: every request fails.
     lost: bool,
-    /// Another gateway had the volume at some time since this process started. Requests from before that must not overwrite its writes.
+    /// Another gateway had the volume at some time since this process started. Requests from before
+    /// that must not overwrite its writes.
     was_lost: bool,
-    /// A queue has stopped with a flush, which also covered what an earlier process left in the cache.
+    /// A queue has stopped with a flush, which also covered what an earlier process left in the
+    /// cache.
     has_flushed: bool,
     /// A front-end has disconnected, and not all of its requests have ended.
     abandoning: bool,
@@ -159,7 +164,8 @@ impl Carrier {
         }
     }
 
-    /// Announces that the worker is about to sleep. Returns false if a completion has come and it must not.
+    /// Announces that the worker is about to sleep. Returns false if a completion has come and it
+    /// must not.
     fn sleep(&mut self) -> bool {
         match self {
             Self::Ring(ring) => ring.link().sleep(),
@@ -177,8 +183,8 @@ impl Carrier {
 }
 
 impl Worker {
-    /// A worker that waits for orders. The first worker of an export also opens the volume, with the hello `open`. `ring` serves a lent
-    /// file.
+    /// A worker that waits for orders. The first worker of an export also opens the volume, with
+    /// the hello `open`. `ring` serves a lent file.
     ///
     /// # Errors
     /// If there is no descriptor left.
@@ -189,8 +195,9 @@ impl Worker {
         let lent = Lent::new(volume, ring, &poller, DOORBELL).context("prepare for a lent file")?;
         let now = Instant::now();
         Ok(Self {
-            link: open
-                .map(|hello| Link::new(setup.gateway.clone(), hello, now).sharing(setup.takeover.clone())),
+            link: open.map(|hello| {
+                Link::new(setup.gateway.clone(), hello, now).sharing(setup.takeover.clone())
+            }),
             table: Inflight::sharing(Limits::VOLUME, Arc::clone(&setup.unflushed)),
             setup,
             poller,
@@ -263,8 +270,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Tells control whether the guest waits for the gateway. Runs once a second while anything happens, once more after that, and
-    /// continuously while the guest waits.
+    /// Tells control whether the guest waits for the gateway. Runs once a second while anything
+    /// happens, once more after that, and continuously while the guest waits.
     fn tell_state(&mut self) {
         self.look_at = self.now + IDLE_AFTER;
         let is_late = self.table.oldest().is_some_and(|started| self.now >= started + IDLE_AFTER);
@@ -275,8 +282,8 @@ impl Worker {
         }
     }
 
-    /// Polls the queues for a moment if the guest's next request is likely to come soon. During that time the guest need not notify.
-    /// Returns true if a request has come.
+    /// Polls the queues for a moment if the guest's next request is likely to come soon. During
+    /// that time the guest need not notify. Returns true if a request has come.
     fn look(&mut self) -> bool {
         if !self.table.is_empty() {
             return false;
@@ -299,11 +306,13 @@ impl Worker {
     }
 
     fn timeout(&self) -> Option<Duration> {
-        let patience = self.link.as_ref().and_then(Link::patience).and_then(|(down_since, limit)| {
-            self.table.oldest().map(|started| started.max(down_since) + limit)
-        });
-        let look =
-            |served: &Served| served.is_open() && (served.has_no_kick() || served.outside_since.is_some());
+        let patience =
+            self.link.as_ref().and_then(Link::patience).and_then(|(down_since, limit)| {
+                self.table.oldest().map(|started| started.max(down_since) + limit)
+            });
+        let look = |served: &Served| {
+            served.is_open() && (served.has_no_kick() || served.outside_since.is_some())
+        };
         let look = self.queues.values().any(look);
         let look = look.then(|| self.now + LOOK_EVERY);
         [self.link.as_ref().and_then(Link::deadline), patience, look, self.idle_at]
@@ -344,7 +353,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Fetches, sends and answers until nothing is left to do. Returns true if it stopped early and must be called again at once.
+    /// Fetches, sends and answers until nothing is left to do. Returns true if it stopped early and
+    /// must be called again at once.
     fn settle(&mut self) -> anyhow::Result<bool> {
         for _ in 0..ROUNDS_PER_TURN {
             self.take_answers()?;
@@ -362,14 +372,16 @@ impl Worker {
         Ok(true)
     }
 
-    /// Asks for notifications from all queues. Returns whether a queue got work before that, of which no notification will tell.
+    /// Asks for notifications from all queues. Returns whether a queue got work before that, of
+    /// which no notification will tell.
     fn listen_all(&mut self) -> bool {
         let open = self.queues.values_mut().filter(|served| served.can_fetch());
         // `count` asks every queue; `any` would stop at the first with work.
         open.filter_map(|served| served.queue.listen().then_some(())).count() > 0
     }
 
-    /// Reports queues that have stopped or paused, and the end of an abandoned connection's requests.
+    /// Reports queues that have stopped or paused, and the end of an abandoned connection's
+    /// requests.
     fn finish(&mut self) {
         self.setup.metrics.inflight.set(self.table.len() as i64);
         if let Carrier::Ring(ring) = &mut self.carrier {
@@ -416,7 +428,8 @@ impl Worker {
         self.carrier.has_answers() || self.lent.has_landed()
     }
 
-    /// Says goodbye, so that the gateway may close the session. Does not wait for room in the socket.
+    /// Says goodbye, so that the gateway may close the session. Does not wait for room in the
+    /// socket.
     fn part(&mut self) {
         if !self.lent.is_idle() {
             // The gateway waits until the kernel has finished these requests.

@@ -1,21 +1,24 @@
 //! Which system calls are refused, and how.
 //!
-//! Called by [`confine`](crate::sandbox::confine). This is a deny list: it names system calls that nebd never makes. An allow list would
-//! have to follow the calls of the C library and the Rust library for memory, threads and time, which change with their versions. An update
-//! of a library could then end nebd and take a guest's disk away.
+//! Called by [`confine`](crate::sandbox::confine). This is a deny list: it names system calls that
+//! nebd never makes. An allow list would have to follow the calls of the C library and the Rust
+//! library for memory, threads and time, which change with their versions. An update of a library
+//! could then end nebd and take a guest's disk away.
 //! - Listed calls return EPERM, and the kernel's log names them (`audit: type=1326`).
-//! - Calls newer than these lists return ENOSYS, as on an older kernel. Libraries are prepared for that, and nothing new is allowed by
-//!   default. `clone3` returns ENOSYS too, because a filter cannot see its flags; libraries then use `clone`.
-//! - All other calls are allowed. The process is killed only for calls by the numbers of another architecture.
+//! - Calls newer than these lists return ENOSYS, as on an older kernel. Libraries are prepared for
+//!   that, and nothing new is allowed by default. `clone3` returns ENOSYS too, because a filter
+//!   cannot see its flags; libraries then use `clone`.
+//! - All other calls are allowed. The process is killed only for calls by the numbers of another
+//!   architecture.
 //!
-//! The kernel caches a filter's answer for calls whose arguments the filter does not check, so the length of the list does not slow down
-//! IO.
+//! The kernel caches a filter's answer for calls whose arguments the filter does not check, so the
+//! length of the list does not slow down IO.
 
 use crate::sys::uring::REGISTER_LEFT;
 use anyhow::Context;
 use seccompiler::{
-    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule,
-    sock_filter,
+    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
+    SeccompRule, sock_filter,
 };
 use std::collections::BTreeMap;
 use std::io;
@@ -47,7 +50,8 @@ const PORTER_ONLY: &[libc::c_long] = &[
     38,
 ];
 
-/// Commands of fcntl and of ioctl that choose the process to which a descriptor sends signals. libc does not define them all.
+/// Commands of fcntl and of ioctl that choose the process to which a descriptor sends signals. libc
+/// does not define them all.
 const F_SETOWN_EX: u64 = 15;
 const FIOSETOWN: u64 = 0x8901;
 const SIOCSPGRP: u64 = 0x8902;
@@ -202,7 +206,8 @@ const NEVER_HERE: &[libc::c_long] = &[
 #[cfg(not(target_arch = "x86_64"))]
 const NEVER_HERE: &[libc::c_long] = &[];
 
-/// Numbers of calls that libc does not define on every architecture yet. They are the same on all architectures.
+/// Numbers of calls that libc does not define on every architecture yet. They are the same on all
+/// architectures.
 mod late {
     pub(super) const FCHMODAT2: libc::c_long = 452;
     pub(super) const STATMOUNT: libc::c_long = 457;
@@ -216,7 +221,8 @@ mod late {
 /// The newest system call that was considered for these lists: `file_setattr` of Linux 6.17.
 const NEWEST: u32 = late::FILE_SETATTR as u32;
 
-/// Confines the calling thread and the threads that it starts, for good. The thread must have renounced new privileges.
+/// Confines the calling thread and the threads that it starts, for good. The thread must have
+/// renounced new privileges.
 ///
 /// # Errors
 /// If the kernel has no seccomp, or seccompiler does not support this architecture.
@@ -230,12 +236,15 @@ pub fn install(part: Part) -> anyhow::Result<()> {
 fn known(part: Part) -> anyhow::Result<BpfProgram> {
     let mut rules: BTreeMap<i64, Vec<SeccompRule>> =
         NEVER.iter().chain(NEVER_HERE).map(|call| (*call, Vec::new())).collect();
-    let executable = || only_if(2, SeccompCmpOp::MaskedEq(libc::PROT_EXEC as u64), libc::PROT_EXEC as u64);
+    let executable =
+        || only_if(2, SeccompCmpOp::MaskedEq(libc::PROT_EXEC as u64), libc::PROT_EXEC as u64);
     let not_unix = || only_if(0, SeccompCmpOp::Ne, libc::AF_UNIX as u64);
     let of_type = |kind: i32| only_if(1, SeccompCmpOp::MaskedEq(SOCK_TYPE_MASK), kind as u64);
-    let no_stream = || anyhow::Ok(vec![not_unix()?, of_type(libc::SOCK_DGRAM)?, of_type(libc::SOCK_RAW)?]);
-    let connects =
-        |at| only_if(at, SeccompCmpOp::MaskedEq(libc::MSG_FASTOPEN as u64), libc::MSG_FASTOPEN as u64);
+    let no_stream =
+        || anyhow::Ok(vec![not_unix()?, of_type(libc::SOCK_DGRAM)?, of_type(libc::SOCK_RAW)?]);
+    let connects = |at| {
+        only_if(at, SeccompCmpOp::MaskedEq(libc::MSG_FASTOPEN as u64), libc::MSG_FASTOPEN as u64)
+    };
     let command = |command| only_if(1, SeccompCmpOp::Eq, command);
     let conditional = [
         // A datagram socket sends to any address without connect().
@@ -276,8 +285,10 @@ fn known(part: Part) -> anyhow::Result<BpfProgram> {
     if part == Part::Nebd {
         rules.extend(PORTER_ONLY.iter().map(|call| (*call, Vec::new())));
         // Threads, not processes.
-        rules
-            .insert(libc::SYS_clone, vec![only_if(0, SeccompCmpOp::MaskedEq(libc::CLONE_THREAD as u64), 0)?]);
+        rules.insert(
+            libc::SYS_clone,
+            vec![only_if(0, SeccompCmpOp::MaskedEq(libc::CLONE_THREAD as u64), 0)?],
+        );
     }
     let arch = std::env::consts::ARCH.try_into()?;
     let refused = SeccompAction::Errno(libc::EPERM as u32);
@@ -298,7 +309,8 @@ fn none_of(argument: u8, values: &[u8]) -> anyhow::Result<SeccompRule> {
     Ok(SeccompRule::new(values.iter().map(differs).collect::<Result<_, _>>()?)?)
 }
 
-/// The filter that returns ENOSYS for newer calls and for `clone3`. It also covers the x32 calls of x86-64, whose numbers are larger.
+/// The filter that returns ENOSYS for newer calls and for `clone3`. It also covers the x32 calls of
+/// x86-64, whose numbers are larger.
 fn unknown() -> BpfProgram {
     let op = |code: u32, jt, jf, k| sock_filter { code: code as u16, jt, jf, k };
     let answer = |value| op(libc::BPF_RET | libc::BPF_K, 0, 0, value);
@@ -316,11 +328,19 @@ fn unknown() -> BpfProgram {
 fn load(program: &BpfProgram, flags: libc::c_ulong) -> io::Result<()> {
     let length = program.len().try_into().map_err(|_| io::ErrorKind::InvalidInput)?;
     // seccompiler and libc declare the instruction like the kernel does.
-    let filter =
-        libc::sock_fprog { len: length, filter: program.as_ptr().cast::<libc::sock_filter>().cast_mut() };
-    // SAFETY: the kernel copies the program, `len` instructions that live until the call returns, and writes nothing.
+    let filter = libc::sock_fprog {
+        len: length,
+        filter: program.as_ptr().cast::<libc::sock_filter>().cast_mut(),
+    };
+    // SAFETY: the kernel copies the program, `len` instructions that live until the call returns,
+    // and writes nothing.
     let failed = unsafe {
-        libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, std::ptr::from_ref(&filter))
+        libc::syscall(
+            libc::SYS_seccomp,
+            libc::SECCOMP_SET_MODE_FILTER,
+            flags,
+            std::ptr::from_ref(&filter),
+        )
     };
     if failed == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }

@@ -5,7 +5,8 @@ use std::io::{ErrorKind, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::process::Command;
 
-/// Runs `inside` in a thread that is confined like the process would be. The other threads stay unconfined.
+/// Runs `inside` in a thread that is confined like the process would be. The other threads stay
+/// unconfined.
 fn confined<T: Send + 'static>(inside: impl FnOnce(Confinement) -> T + Send + 'static) -> T {
     let thread = std::thread::spawn(move || {
         let confinement = restrict(Part::Nebd, &Places::new()).expect("confines");
@@ -42,14 +43,17 @@ fn both_layers_hold_on_this_kernel() {
 
 #[test]
 fn each_layer_alone_opens_no_file() {
-    let landlock = || assert_ne!(shut_files(&Places::new()).expect("restricts"), RulesetStatus::NotEnforced);
+    let landlock =
+        || assert_ne!(shut_files(&Places::new()).expect("restricts"), RulesetStatus::NotEnforced);
     let seccomp = || seccomp::install(Part::Nebd).expect("restricts");
     let layers: [(fn(), Errno); 2] = [(landlock, Errno::ACCESS), (seccomp, Errno::PERM)];
     for (restrict, expected) in layers {
         let thread = std::thread::spawn(move || {
             rustix::thread::set_no_new_privs(true).expect("renounces");
             restrict();
-            for refused in [std::fs::read("/etc/passwd").map(drop), std::fs::read_dir("/").map(drop)] {
+            for refused in
+                [std::fs::read("/etc/passwd").map(drop), std::fs::read_dir("/").map(drop)]
+            {
                 let error = refused.expect_err("refused");
                 assert_eq!(Errno::from_io_error(&error), Some(expected));
             }
@@ -76,7 +80,10 @@ fn files_are_out_of_reach() {
         denied(std::fs::rename(&file, file.with_extension("moved")));
         denied(std::fs::hard_link(&file, file.with_extension("linked")));
         denied(std::fs::create_dir(file.with_extension("dir")));
-        denied(std::fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o777)));
+        denied(std::fs::set_permissions(
+            &file,
+            std::os::unix::fs::PermissionsExt::from_mode(0o777),
+        ));
         denied(std::os::unix::fs::lchown(&file, Some(1), None));
     });
 }
@@ -118,7 +125,11 @@ fn no_other_process_gets_a_signal_or_a_limit() {
     by_seccomp_alone(|| {
         assert_eq!(call(libc::SYS_tkill, [none, 0, 0]), Errno::PERM);
         assert_eq!(call(libc::SYS_tgkill, [none, none, 0]), Errno::PERM);
-        assert_eq!(call(libc::SYS_tgkill, [std::process::id().into(), none, 0]), Errno::SRCH, "for abort()");
+        assert_eq!(
+            call(libc::SYS_tgkill, [std::process::id().into(), none, 0]),
+            Errno::SRCH,
+            "for abort()"
+        );
         assert_eq!(call(libc::SYS_setpriority, [0, none, 0]), Errno::PERM);
         assert_eq!(call(libc::SYS_prlimit64, [none, 0, 0]), Errno::PERM);
         assert_eq!(call(libc::SYS_fcntl, [none, libc::F_SETOWN.into(), none]), Errno::PERM);
@@ -150,14 +161,21 @@ fn no_socket_is_reached_in_any_way() {
     let path = dir.path().join("gateway.sock");
     let _gateway = UnixListener::bind(&path).expect("binds");
     let server = std::net::TcpListener::bind("127.0.0.1:0").expect("binds");
-    let (port, path) = (server.local_addr().expect("bound"), SocketAddrUnix::new(&path).expect("fits"));
+    let (port, path) =
+        (server.local_addr().expect("bound"), SocketAddrUnix::new(&path).expect("fits"));
     let bound =
-        crate::frontend::listener::Listener::tcp("127.0.0.1:0".parse().expect("an address")).expect("binds");
+        crate::frontend::listener::Listener::tcp("127.0.0.1:0".parse().expect("an address"))
+            .expect("binds");
     let unused = crate::sys::socket::unix().expect("creates");
     by_seccomp_alone(|| {
-        for family in [AddressFamily::UNIX, AddressFamily::INET, AddressFamily::INET6, AddressFamily::NETLINK]
+        for family in
+            [AddressFamily::UNIX, AddressFamily::INET, AddressFamily::INET6, AddressFamily::NETLINK]
         {
-            assert_eq!(net::socket(family, SocketType::STREAM, None).err(), Some(Errno::PERM), "{family:?}");
+            assert_eq!(
+                net::socket(family, SocketType::STREAM, None).err(),
+                Some(Errno::PERM),
+                "{family:?}"
+            );
         }
         for kind in [SocketType::DGRAM, SocketType::RAW] {
             let pair = net::socketpair(AddressFamily::UNIX, kind, net::SocketFlags::CLOEXEC, None);
@@ -165,7 +183,10 @@ fn no_socket_is_reached_in_any_way() {
         }
         assert_eq!(net::bind(&unused, &path), Err(Errno::PERM));
         assert_eq!(net::connect(&unused, &path), Err(Errno::PERM));
-        assert_eq!(net::sendto(&unused, b"x", net::SendFlags::empty(), &path), Err(Errno::OPNOTSUPP));
+        assert_eq!(
+            net::sendto(&unused, b"x", net::SendFlags::empty(), &path),
+            Err(Errno::OPNOTSUPP)
+        );
         assert_eq!(net::connect(bound.socket(), &port), Err(Errno::PERM));
         let connects = net::SendFlags::from_bits_retain(libc::MSG_FASTOPEN as u32);
         assert_eq!(net::sendto(bound.socket(), b"x", connects, &port), Err(Errno::PERM));
@@ -180,11 +201,12 @@ fn no_socket_is_reached_in_any_way() {
 #[test]
 fn what_serving_takes_still_works() {
     confined(|_| {
-        let memory =
-            rustix::fs::memfd_create("guest", rustix::fs::MemfdFlags::ALLOW_SEALING).expect("creates");
+        let memory = rustix::fs::memfd_create("guest", rustix::fs::MemfdFlags::ALLOW_SEALING)
+            .expect("creates");
         rustix::fs::ftruncate(&memory, 1 << 20).expect("grows");
         rustix::fs::fcntl_add_seals(&memory, rustix::fs::SealFlags::SHRINK).expect("seals");
-        let event = rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC).expect("creates");
+        let event =
+            rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC).expect("creates");
         let poller = crate::sys::poller::Poller::new().expect("creates");
         poller
             .add(std::os::fd::AsFd::as_fd(&event), 1, rustix::event::epoll::EventFlags::IN)
@@ -214,8 +236,8 @@ fn what_serving_takes_still_works() {
             guest.cast::<u8>().write(1);
             munmap(guest, 4096).expect("unmaps");
             let code = ProtFlags::READ | ProtFlags::EXEC;
-            let refused =
-                mmap_anonymous(std::ptr::null_mut(), 4096, code, MapFlags::PRIVATE).expect_err("refused");
+            let refused = mmap_anonymous(std::ptr::null_mut(), 4096, code, MapFlags::PRIVATE)
+                .expect_err("refused");
             assert_eq!(refused, Errno::PERM);
         }
     });

@@ -1,6 +1,8 @@
-//! The porter's work: hears what nebd asks, says hellos, and waits for their welcomes, all in one thread.
+//! The porter's work: hears what nebd asks, says hellos, and waits for their welcomes, all in one
+//! thread.
 //!
-//! Called by [`process`](super::process). `guest_cannot_crash_us`: what nebd sends is checked, and nothing waits for nebd.
+//! Called by [`process`](super::process). `guest_cannot_crash_us`: what nebd sends is checked, and
+//! nothing waits for nebd.
 
 use super::files::Files;
 use super::grant::{Grant, Overreach, Used};
@@ -20,7 +22,8 @@ use std::path::{Path, PathBuf};
 
 /// Most hellos that wait for their welcome: one for each thread that a nebd can have.
 const CALLS_MAX: usize = EXPORTS_MAX * (QUEUES_MAX as usize + 1);
-/// Bytes of one grant's record in the ledger. It lies within a page, so a porter that is killed has written all of it or nothing.
+/// Bytes of one grant's record in the ledger. It lies within a page, so a porter that is killed has
+/// written all of it or nothing.
 const RECORD_BYTES: usize = 256;
 
 /// What the porter is told before it is forked.
@@ -60,12 +63,18 @@ pub(super) struct Desk {
 
 impl Desk {
     pub(super) fn new(orders: Orders, files: Files, asks: OwnedFd) -> io::Result<Self> {
-        let desk = Self { orders, files, asks, ledger: memfd_create("ledger", MemfdFlags::CLOEXEC)?.into() };
+        let desk = Self {
+            orders,
+            files,
+            asks,
+            ledger: memfd_create("ledger", MemfdFlags::CLOEXEC)?.into(),
+        };
         (0..desk.orders.grants.len()).try_for_each(|grant| desk.record(grant, Used::default()))?;
         Ok(desk)
     }
 
-    /// Works until nebd or the other end of `standby` is gone. nebd repeats the hellos that were not answered by then.
+    /// Works until nebd or the other end of `standby` is gone. nebd repeats the hellos that were
+    /// not answered by then.
     pub(super) fn work(&self, standby: Option<BorrowedFd<'_>>) -> io::Result<Gone> {
         let mut calls: Vec<(Call, OwnedFd)> = Vec::new();
         loop {
@@ -87,7 +96,9 @@ impl Desk {
             if ready[1] {
                 return Ok(Gone::Standby);
             }
-            for ((call, asker), ready) in std::mem::take(&mut calls).into_iter().zip(ready[2..].chunks(2)) {
+            for ((call, asker), ready) in
+                std::mem::take(&mut calls).into_iter().zip(ready[2..].chunks(2))
+            {
                 match ready {
                     [true, _] => calls.extend(self.listen(call, asker)),
                     // nebd has given up.
@@ -110,9 +121,9 @@ impl Desk {
         }
         let asker = ask.fds.remove(0);
         let done = match ask.bytes.as_slice() {
-            [LINK, ..] if waiting >= CALLS_MAX => {
-                Err(io::Error::other(format!("too many hellos wait for the gateway: limit={CALLS_MAX}")))
-            }
+            [LINK, ..] if waiting >= CALLS_MAX => Err(io::Error::other(format!(
+                "too many hellos wait for the gateway: limit={CALLS_MAX}"
+            ))),
             [LINK, hello @ ..] => match self.call(hello, &ask.fds) {
                 Ok(call) => return Ok(Some((call, asker))),
                 Err(error) => Err(error),
@@ -138,7 +149,10 @@ impl Desk {
         let grant = grant.ok_or_else(|| refuse(Overreach::Volume))?;
         let hello = grants[grant].admit(self.used(grant)?, asked.clone()).map_err(refuse)?;
         if (hello.force, hello.features) != (asked.force, asked.features) {
-            tracing::info!(volume = %hello.volume, "export has had the volume, so this link may not take it from another gateway");
+            tracing::info!(
+                volume = %hello.volume,
+                "export has had the volume, so this link may not take it from another gateway"
+            );
         }
         let gateway = socket::unix()?;
         if let Err(error) =
@@ -147,25 +161,34 @@ impl Desk {
             tracing::debug!(%error, "the gateway will name the porter instead of nebd");
         }
         socket::connect(&gateway, &self.orders.gateway)?;
-        // Encoded anew, so that the gateway reads just what was checked. It fits the socket's empty buffer.
+        // Encoded anew, so that the gateway reads just what was checked. It fits the socket's empty
+        // buffer.
         passing::send(gateway.as_fd(), &hello.encode(), &borrowed(fds))?;
         Ok(Call { grant, hello, gateway, came: Answer::default() })
     }
 
-    /// Reads what the gateway says, and answers nebd. Returns the call if the welcome is not complete.
+    /// Reads what the gateway says, and answers nebd. Returns the call if the welcome is not
+    /// complete.
     fn listen(&self, mut call: Call, asker: OwnedFd) -> Option<(Call, OwnedFd)> {
-        let outcome = match (call.came.receive(call.gateway.as_fd()), Welcome::decode(&call.came.bytes)) {
-            (Err(error), _) => Err(error),
-            (Ok(false), Ok(None)) => return Some((call, asker)),
-            (_, Ok(Some((Welcome::Accepted(accepted), _)))) => self.used(call.grant).and_then(|used| {
-                let used = self.orders.grants[call.grant].welcomed(used, &call.hello, &accepted);
-                self.record(call.grant, used.map_err(|it| self.refuse(it, call.hello.volume.as_str()))?)?;
-                call.came.fds.push(call.gateway);
-                Ok(call.came)
-            }),
-            // nebd reads in the bytes what went wrong.
-            _ => Ok(Answer { bytes: call.came.bytes, fds: Vec::new() }),
-        };
+        let outcome =
+            match (call.came.receive(call.gateway.as_fd()), Welcome::decode(&call.came.bytes)) {
+                (Err(error), _) => Err(error),
+                (Ok(false), Ok(None)) => return Some((call, asker)),
+                (_, Ok(Some((Welcome::Accepted(accepted), _)))) => {
+                    self.used(call.grant).and_then(|used| {
+                        let used =
+                            self.orders.grants[call.grant].welcomed(used, &call.hello, &accepted);
+                        self.record(
+                            call.grant,
+                            used.map_err(|it| self.refuse(it, call.hello.volume.as_str()))?,
+                        )?;
+                        call.came.fds.push(call.gateway);
+                        Ok(call.came)
+                    })
+                }
+                // nebd reads in the bytes what went wrong.
+                _ => Ok(Answer { bytes: call.came.bytes, fds: Vec::new() }),
+            };
         answer(&asker, outcome);
         None
     }
@@ -173,8 +196,11 @@ impl Desk {
     /// The log is the witness. A counter would be in nebd's hands.
     fn refuse(&self, asked: Overreach, name: &str) -> io::Error {
         tracing::error!(
-            nebd = self.orders.nebd, %asked, name,
-            "nebd is refused what it was not started for; its guest may have taken it over, stop both"
+            nebd = self.orders.nebd,
+            %asked,
+            name,
+            "nebd is refused what it was not started for; its guest may have taken it over, stop \
+             both"
         );
         io::Error::other(format!("nebd's porter refuses {asked}"))
     }
@@ -197,7 +223,9 @@ pub(super) fn answer(asker: &impl AsFd, outcome: io::Result<Answer>) {
         Ok(answer) => (DONE, answer),
         Err(error) => (FAILED, Answer { bytes: error.to_string().into_bytes(), fds: Vec::new() }),
     };
-    if let Err(error) = passing::send(asker.as_fd(), &[&[first], &bytes[..]].concat(), &borrowed(&fds)) {
+    if let Err(error) =
+        passing::send(asker.as_fd(), &[&[first], &bytes[..]].concat(), &borrowed(&fds))
+    {
         tracing::debug!(%error, "nebd did not take the porter's answer");
     }
 }

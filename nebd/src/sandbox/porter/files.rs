@@ -1,7 +1,8 @@
-//! The files that a nebd has made at its start, and the only ones that its porter removes or renames.
+//! The files that a nebd has made at its start, and the only ones that its porter removes or
+//! renames.
 //!
-//! Used by the porter's [`event_loop`](super::event_loop). nebds share a user and a directory, and Landlock gives such rights for whole
-//! directories only.
+//! Used by the porter's [`event_loop`](super::event_loop). nebds share a user and a directory, and
+//! Landlock gives such rights for whole directories only.
 
 use crate::sandbox::confine::Reach;
 use rustix::fs::{Mode, OFlags, fstat, lstat, open};
@@ -46,7 +47,8 @@ impl Files {
     }
 
     fn check(&self, path: &Path) -> io::Result<()> {
-        let (_, file) = self.own.iter().find(|(name, _)| name == path).ok_or(ErrorKind::NotFound)?;
+        let (_, file) =
+            self.own.iter().find(|(name, _)| name == path).ok_or(ErrorKind::NotFound)?;
         let (ours, found) = (fstat(file)?, lstat(path)?);
         match (ours.st_dev, ours.st_ino) == (found.st_dev, found.st_ino) {
             true => Ok(()),

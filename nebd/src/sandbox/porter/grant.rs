@@ -1,4 +1,5 @@
-//! What a nebd may ask of the gateway for one volume. Pure: a hello in, the hello that may be said out.
+//! What a nebd may ask of the gateway for one volume. Pure: a hello in, the hello that may be said
+//! out.
 //!
 //! Used by the porter's [`event_loop`](super::event_loop). Must not know: sockets.
 
@@ -6,8 +7,8 @@ use crate::config::Checked;
 use crate::config::Known;
 use serde::{Deserialize, Serialize};
 use spline_link::{
-    Accepted, FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED, FEATURE_WAITS,
-    Hello, Identity, Mode, VersionRange,
+    Accepted, FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED,
+    FEATURE_WAITS, Hello, Identity, Mode, VersionRange,
 };
 use spline_types::{Epoch, VolumeName};
 use thiserror::Error;
@@ -66,13 +67,21 @@ impl Grant {
         Self { volume: export.volume.clone(), read_only, shared, force, migrate, known }
     }
 
-    /// The hello to say instead of `hello`, which names this grant's volume. A right that is used up is left out instead of refused: a
-    /// sound thread asks for it if it has not heard of another thread's welcome yet.
+    /// The hello to say instead of `hello`, which names this grant's volume. A right that is used
+    /// up is left out instead of refused: a sound thread asks for it if it has not heard of another
+    /// thread's welcome yet.
     pub(super) fn admit(&self, used: Used, mut hello: Hello) -> Result<Hello, Overreach> {
-        let identity = used.session.or(self.known).and_then(|it| Identity::new(it.identity.0, it.identity.1));
+        let identity =
+            used.session.or(self.known).and_then(|it| Identity::new(it.identity.0, it.identity.1));
         let asked = [
-            (hello.versions != VersionRange::OURS || hello.features & !KNOWN != 0, Overreach::Unknown),
-            (identity.zip(hello.identity).is_some_and(|(ours, asked)| ours != asked), Overreach::Identity),
+            (
+                hello.versions != VersionRange::OURS || hello.features & !KNOWN != 0,
+                Overreach::Unknown,
+            ),
+            (
+                identity.zip(hello.identity).is_some_and(|(ours, asked)| ours != asked),
+                Overreach::Identity,
+            ),
             (!hello.read_only && self.read_only, Overreach::Write),
             (hello.features & FEATURE_SHARED != 0 && !self.shared, Overreach::Shared),
             (hello.force && !self.force, Overreach::Force),
@@ -83,11 +92,13 @@ impl Grant {
         }
         hello.identity = identity.or(hello.identity);
         if self.volume.snapshot().is_some() && identity.is_none() {
-            // A gateway opens a snapshot by its identity, whatever the name. That may come from an earlier nebd, and be any snapshot's.
+            // A gateway opens a snapshot by its identity, whatever the name. That may come from an
+            // earlier nebd, and be any snapshot's.
             (hello.mode, hello.identity) = (Mode::Open, None);
         }
         if let Some(session) = used.session.filter(|_| hello.features & MIGRATES != 0) {
-            // The volume is taken from the source that the export has waited for, not from a later holder.
+            // The volume is taken from the source that the export has waited for, not from a later
+            // holder.
             hello.mode = Mode::Resume { epoch: Epoch::new(session.epoch) };
         }
         if used.had_it {
@@ -98,7 +109,12 @@ impl Grant {
     }
 
     /// The use of this grant after `hello` was accepted.
-    pub(super) fn welcomed(&self, used: Used, hello: &Hello, accepted: &Accepted) -> Result<Used, Overreach> {
+    pub(super) fn welcomed(
+        &self,
+        used: Used,
+        hello: &Hello,
+        accepted: &Accepted,
+    ) -> Result<Used, Overreach> {
         let session = Known { epoch: accepted.epoch.get(), identity: accepted.identity.parts() };
         if used.session.is_some_and(|first| first.identity != session.identity) {
             return Err(Overreach::Identity);
@@ -108,7 +124,8 @@ impl Grant {
             // A slow welcome from before the takeover.
             return Ok(used);
         }
-        // The link of NBD clients that only look at a guest's disk may not have taken the volume for the guest.
+        // The link of NBD clients that only look at a guest's disk may not have taken the volume
+        // for the guest.
         let has_it = !waits && hello.read_only == self.read_only;
         Ok(Used { session: Some(session), had_it: used.had_it || has_it })
     }

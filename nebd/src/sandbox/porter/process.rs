@@ -1,8 +1,10 @@
 //! Start and end of the porter's process, and of its standby.
 //!
-//! Called by `main`. The porter is forked before nebd has sockets, locks or rings, so it keeps none of them alive. A confined nebd cannot
-//! start another one. So the porter has a standby, which sleeps; whichever of the two outlives the other is the porter, and forks a new
-//! standby. Both end when nebd ends, and only then: they ignore the signals that stop nebd, which needs them while it stops.
+//! Called by `main`. The porter is forked before nebd has sockets, locks or rings, so it keeps none
+//! of them alive. A confined nebd cannot start another one. So the porter has a standby, which
+//! sleeps; whichever of the two outlives the other is the porter, and forks a new standby. Both end
+//! when nebd ends, and only then: they ignore the signals that stop nebd, which needs them while it
+//! stops.
 
 use super::event_loop::{Desk, Gone, Orders, answer};
 use super::files::Files;
@@ -20,10 +22,12 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Pause before a porter that has failed ends. Its standby may fail in the same way, and they must not fork without rest.
+/// Pause before a porter that has failed ends. Its standby may fail in the same way, and they must
+/// not fork without rest.
 const FAILURE_PAUSE: Duration = Duration::from_millis(500);
 
-/// A [`Reach`] on its way to the porter. Unlike paths, these strings need not be UTF-8 to be encoded.
+/// A [`Reach`] on its way to the porter. Unlike paths, these strings need not be UTF-8 to be
+/// encoded.
 type Briefing = (Vec<OsString>, Option<(OsString, OsString)>);
 
 /// A porter that was started. Dropping it ends the porter.
@@ -42,7 +46,8 @@ pub struct Started {
 /// # Safety
 /// This process must have one thread only.
 pub unsafe fn start(orders: Orders, user: Option<&str>) -> io::Result<Started> {
-    let (asks, heard) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
+    let (asks, heard) =
+        socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
     let (briefing, briefed) = UnixStream::pair()?;
     // SAFETY: the caller promises that there is one thread.
     if let Some(pid) = unsafe { fork() }? {
@@ -65,13 +70,15 @@ pub unsafe fn start(orders: Orders, user: Option<&str>) -> io::Result<Started> {
 }
 
 impl Started {
-    /// Names nebd's files, and waits until the porter is confined. This is the last thing that the porter believes, so no guest may be
-    /// served before. From now on it is the [`current`](super::current) one.
+    /// Names nebd's files, and waits until the porter is confined. This is the last thing that the
+    /// porter believes, so no guest may be served before. From now on it is the
+    /// [`current`](super::current) one.
     ///
     /// # Errors
     /// Why the porter cannot work.
     pub fn brief(&mut self, reach: &Reach) -> anyhow::Result<()> {
-        let mut stream = self.briefing.take().context("the porter is briefed twice, this is a defect")?;
+        let mut stream =
+            self.briefing.take().context("the porter is briefed twice, this is a defect")?;
         let briefing: Briefing = (
             reach.removed.iter().map(OsString::from).collect(),
             reach.renamed.clone().map(|(from, to)| (from.into(), to.into())),
@@ -88,13 +95,19 @@ impl Drop for Started {
     /// Waits for the end, so that nothing of a nebd that was stopped is left.
     fn drop(&mut self) {
         self.briefing = None;
-        if shutdown(&self.asks, Shutdown::Write).is_ok() && hangs_up(&self.asks, Some(ANSWER_LIMIT)) {
+        if shutdown(&self.asks, Shutdown::Write).is_ok() && hangs_up(&self.asks, Some(ANSWER_LIMIT))
+        {
             reap(self.pid);
         }
     }
 }
 
-fn prepare(orders: Orders, user: Option<&str>, asks: OwnedFd, briefed: &UnixStream) -> anyhow::Result<Desk> {
+fn prepare(
+    orders: Orders,
+    user: Option<&str>,
+    asks: OwnedFd,
+    briefed: &UnixStream,
+) -> anyhow::Result<Desk> {
     for signal in [libc::SIGTERM, libc::SIGINT, libc::SIGHUP] {
         // SAFETY: no handler is installed.
         unsafe { libc::signal(signal, libc::SIG_IGN) };

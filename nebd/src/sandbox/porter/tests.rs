@@ -8,8 +8,8 @@ use crate::sandbox::confine::Reach;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use spline_link::{
-    Accepted, FEATURE_CHANGES, FEATURE_SHARED, FEATURE_WAITS, Identity, InstanceId, LinkVersion, Mode,
-    Refusal, Refused, VersionRange, VolumeTraits, Welcome,
+    Accepted, FEATURE_CHANGES, FEATURE_SHARED, FEATURE_WAITS, Identity, InstanceId, LinkVersion,
+    Mode, Refusal, Refused, VersionRange, VolumeTraits, Welcome,
 };
 use spline_types::{BlockSize, Epoch, Geometry, OnUnavailable};
 use std::io::Write;
@@ -35,7 +35,11 @@ fn hello(volume: &str) -> Hello {
 }
 
 fn resumed(volume: &str, epoch: u64) -> Hello {
-    Hello { mode: Mode::Resume { epoch: Epoch::new(epoch) }, identity: Identity::new(0, 7), ..hello(volume) }
+    Hello {
+        mode: Mode::Resume { epoch: Epoch::new(epoch) },
+        identity: Identity::new(0, 7),
+        ..hello(volume)
+    }
 }
 
 fn welcome(epoch: u64, features: u64) -> Vec<u8> {
@@ -78,9 +82,11 @@ impl Rig {
         for name in ["own", "pid.new", "other"] {
             std::fs::write(path(name), name).expect("writes");
         }
-        let reach = Reach { removed: vec![path("own")], renamed: Some((path("pid.new"), path("pid"))) };
+        let reach =
+            Reach { removed: vec![path("own")], renamed: Some((path("pid.new"), path("pid"))) };
         let gateway = UnixListener::bind(path("gateway")).expect("binds");
-        let pair = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None);
+        let pair =
+            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None);
         let (asks, heard) = pair.expect("pairs");
         let orders = Orders { gateway: path("gateway"), grants: grants.to_vec(), nebd: 1 };
         let desk = Desk::new(orders, Files::note(&reach).expect("notes"), heard).expect("makes");
@@ -93,12 +99,14 @@ impl Rig {
 
     /// Whether the porter connects to the gateway before it answers on `asked`.
     fn connects(&self, asked: &OwnedFd) -> bool {
-        let mut watched = [PollFd::new(asked, PollFlags::IN), PollFd::new(&self.gateway, PollFlags::IN)];
+        let mut watched =
+            [PollFd::new(asked, PollFlags::IN), PollFd::new(&self.gateway, PollFlags::IN)];
         poll(&mut watched, None).expect("polls");
         !watched[1].revents().is_empty()
     }
 
-    /// Asks for a link. Returns the socket for the answer, the gateway's end, and the hello that came there.
+    /// Asks for a link. Returns the socket for the answer, the gateway's end, and the hello that
+    /// came there.
     fn call(&self, hello: &Hello) -> (OwnedFd, UnixStream, Hello) {
         let asked = self.porter.link(hello, &[]).expect("asks");
         assert!(self.connects(&asked), "{:?}", answer(&asked));
@@ -119,7 +127,10 @@ impl Rig {
     fn refuses(&self, kind: u8, body: &[u8], why: Overreach) {
         let asked = self.porter.ask(kind, body, &[]).expect("asks").into();
         assert!(!self.connects(&asked), "the gateway hears of {why}");
-        assert_eq!(answer(&asked).expect_err("refused").to_string(), format!("nebd's porter refuses {why}"));
+        assert_eq!(
+            answer(&asked).expect_err("refused").to_string(),
+            format!("nebd's porter refuses {why}")
+        );
     }
 }
 
@@ -141,7 +152,10 @@ fn no_gateway_hears_of_what_nebd_was_not_started_for() {
             (with(FEATURE_WAITS), Overreach::Migrate),
             (with(FEATURE_CHANGES), Overreach::Migrate),
             (with(1 << 40), Overreach::Unknown),
-            (Hello { versions: VersionRange { min: 3, max: 99 }, ..hello("own") }, Overreach::Unknown),
+            (
+                Hello { versions: VersionRange { min: 3, max: 99 }, ..hello("own") },
+                Overreach::Unknown,
+            ),
         ] {
             rig.refuses(LINK, &hello.encode(), why);
         }
@@ -168,7 +182,11 @@ fn a_block_device_keeps_its_snapshot_whatever_that_is_called_now() {
     let known = Some(crate::config::Known { epoch: 1, identity: (0, 7) });
     let rig = Rig::new(&[Grant { known, ..grant("own@monday") }]);
     let own = resumed("own@monday", 1);
-    rig.refuses(LINK, &Hello { identity: Identity::new(0, 8), ..own.clone() }.encode(), Overreach::Identity);
+    rig.refuses(
+        LINK,
+        &Hello { identity: Identity::new(0, 8), ..own.clone() }.encode(),
+        Overreach::Identity,
+    );
     assert_eq!(rig.heard(&own, &welcome(1, 0)), own);
 }
 

@@ -75,8 +75,13 @@ pub(super) enum Listed {
     From(u64, usize),
 }
 
-/// Encodes a request. If it has more pieces than fit within it, they are stored among the pieces from number `first` on.
-pub(super) fn encode(request: &BlockRequest, pieces: &[Piece], first: u64) -> [u64; SUBMISSION_CELLS] {
+/// Encodes a request. If it has more pieces than fit within it, they are stored among the pieces
+/// from number `first` on.
+pub(super) fn encode(
+    request: &BlockRequest,
+    pieces: &[Piece],
+    first: u64,
+) -> [u64; SUBMISSION_CELLS] {
     let (op, flags) = op_code(request);
     let mut cells = [0; SUBMISSION_CELLS];
     cells[0] = request.id.get();
@@ -99,8 +104,8 @@ pub(super) fn decode(cells: &[u64; SUBMISSION_CELLS]) -> Result<(BlockRequest, L
     zero("reserved", cells[1] >> 16 & 0xffff)?;
     let (op, fua) = decode_op(op, flags)?;
     let length = cells[3];
-    let range =
-        ByteRange::new(cells[2], length).ok_or(LinkError::Mismatch { field: "length", value: length })?;
+    let range = ByteRange::new(cells[2], length)
+        .ok_or(LinkError::Mismatch { field: "length", value: length })?;
     if op.carries_data() {
         within("length", length, REQUEST_BYTES_MAX.into())?;
     }

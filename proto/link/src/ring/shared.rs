@@ -1,13 +1,15 @@
 //! A ring in a memfd, with its two doorbells. Their descriptors travel over the link's socket.
 //!
-//! nebd makes it ([`NebdRing::create`]), and the gateway adopts it ([`GatewayRing::adopt`]) unless the memory could be truncated. Both
-//! types forward to the ends of [`ring`](super), and ring the other side's doorbell when that is needed.
+//! nebd makes it ([`NebdRing::create`]), and the gateway adopts it ([`GatewayRing::adopt`]) unless
+//! the memory could be truncated. Both types forward to the ends of [`ring`](super), and ring the
+//! other side's doorbell when that is needed.
 //!
-//! `guest_cannot_crash_us`: nothing that nebd does to a doorbell may block the gateway. The gateway's doorbell is an eventfd, which the
-//! gateway only watches for edges. It neither reads nor writes it, because nebd could fill it or make it blocking. nebd's doorbell is a
-//! socket pair. The gateway sends to one end, and each call itself demands not to wait, whatever nebd does to the descriptor. nebd watches
-//! the other end for edges too. The gateway never reads a socket of nebd's, because a reader in nebd could hold the kernel's lock that a
-//! second reader waits for.
+//! `guest_cannot_crash_us`: nothing that nebd does to a doorbell may block the gateway. The
+//! gateway's doorbell is an eventfd, which the gateway only watches for edges. It neither reads nor
+//! writes it, because nebd could fill it or make it blocking. nebd's doorbell is a socket pair. The
+//! gateway sends to one end, and each call itself demands not to wait, whatever nebd does to the
+//! descriptor. nebd watches the other end for edges too. The gateway never reads a socket of
+//! nebd's, because a reader in nebd could hold the kernel's lock that a second reader waits for.
 
 use super::{Cells, GatewayEnd, NebdEnd, Piece, Places, Position, RingAnswer};
 use crate::error::LinkError;
@@ -71,8 +73,8 @@ impl Cells for MappedCells {
 
 /// The byte that is sent to ring nebd's doorbell.
 const RUNG: u8 = b'!';
-/// After so many sleeps nebd empties its doorbell. The gateway rings at most once for each sleep, and the smallest socket that Linux makes
-/// has room for as many bytes.
+/// After so many sleeps nebd empties its doorbell. The gateway rings at most once for each sleep,
+/// and the smallest socket that Linux makes has room for as many bytes.
 const SLEEPS_UNTIL_EMPTIED: usize = 4;
 
 /// nebd's end.
@@ -167,9 +169,13 @@ impl NebdRing {
     pub fn sleep(&mut self) -> Result<bool, LinkError> {
         if self.sleeps == SLEEPS_UNTIL_EMPTIED {
             self.sleeps = 0;
-            // Emptied before nebd announces that it sleeps, so that a later ring causes an event. EAGAIN means that the doorbell was not
-            // rung.
-            let _ = rustix::net::recv(&self.doorbell, &mut [0; SLEEPS_UNTIL_EMPTIED], RecvFlags::DONTWAIT);
+            // Emptied before nebd announces that it sleeps, so that a later ring causes an event.
+            // EAGAIN means that the doorbell was not rung.
+            let _ = rustix::net::recv(
+                &self.doorbell,
+                &mut [0; SLEEPS_UNTIL_EMPTIED],
+                RecvFlags::DONTWAIT,
+            );
         }
         self.sleeps += 1;
         self.end.sleep()
@@ -189,7 +195,8 @@ pub struct GatewayRing {
 }
 
 impl GatewayRing {
-    /// Continues with a ring that nebd has made. Also returns the gateway's doorbell, which must be watched for edges and never read.
+    /// Continues with a ring that nebd has made. Also returns the gateway's doorbell, which must be
+    /// watched for edges and never read.
     ///
     /// # Errors
     /// If it is not a valid ring, or its memory could vanish.
@@ -204,7 +211,8 @@ impl GatewayRing {
         Ok((Self { end, to_nebd: fds.to_nebd }, fds.to_gateway))
     }
 
-    /// Copies of the descriptors, for another gateway. `doorbell` is the one that [`adopt`](Self::adopt) returned.
+    /// Copies of the descriptors, for another gateway. `doorbell` is the one that
+    /// [`adopt`](Self::adopt) returned.
     ///
     /// # Errors
     /// If there is no descriptor left.
@@ -241,7 +249,8 @@ impl GatewayRing {
     pub fn publish(&mut self) -> bool {
         let sleeps = self.end.publish();
         if sleeps {
-            // EAGAIN means that nebd itself has filled the socket. Other errors mean that nebd has exited.
+            // EAGAIN means that nebd itself has filled the socket. Other errors mean that nebd has
+            // exited.
             let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
             let _ = rustix::net::send(&self.to_nebd, &[RUNG], flags);
         }

@@ -1,5 +1,6 @@
-//! Tests the ring in the memory of one process. Entries arrive unchanged, and impossible counters of a hostile side are refused. With
-//! loom, no interleaving of two threads loses a request or a doorbell.
+//! Tests the ring in the memory of one process. Entries arrive unchanged, and impossible counters
+//! of a hostile side are refused. With loom, no interleaving of two threads loses a request or a
+//! doorbell.
 
 use super::*;
 use crate::memory::SharedMemory;
@@ -70,7 +71,9 @@ fn the_layout_is_as_written() {
     assert_eq!(words(pieces_at, 6), [512 << 32, 0, 512 << 32 | 1, 7, 512 << 32 | 2, 14]);
     assert!(gateway.pop(&mut Vec::new()).expect("valid").is_some());
     let failed = Completion::Failed(Fault::NoSpace);
-    gateway.push(&RingAnswer { id: RequestId::new(3), completion: failed, payload: 0 }).expect("room");
+    gateway
+        .push(&RingAnswer { id: RequestId::new(3), completion: failed, payload: 0 })
+        .expect("room");
     assert!(!gateway.publish());
     assert_eq!(words(512 + 4 * 8, 2), [3, 48]);
     assert_eq!([16, 24, 32].map(|cell| cells.load(cell, Ordering::Relaxed)), [1, 1, 0]);
@@ -175,9 +178,13 @@ fn what_is_no_ring_is_refused() {
     let memory = SharedMemory::create("no ring", Places::REAL.bytes()).expect("creates");
     let memory = memory.fd().try_clone_to_owned().expect("clones");
     let no_ring = RingFds { memory, ..other };
-    assert!(matches!(GatewayRing::adopt(no_ring, Position::default()), Err(RingError::Contract(_))));
+    assert!(matches!(
+        GatewayRing::adopt(no_ring, Position::default()),
+        Err(RingError::Contract(_))
+    ));
     let (_, other) = NebdRing::create().expect("creates");
-    let loose = rustix::fs::memfd_create("loose", rustix::fs::MemfdFlags::CLOEXEC).expect("creates");
+    let loose =
+        rustix::fs::memfd_create("loose", rustix::fs::MemfdFlags::CLOEXEC).expect("creates");
     rustix::fs::ftruncate(&loose, Places::REAL.bytes() as u64).expect("sizes");
     let unsealed = RingFds { memory: loose, ..other };
     assert!(matches!(GatewayRing::adopt(unsealed, Position::default()), Err(RingError::NotSealed)));
@@ -191,15 +198,20 @@ fn what_is_no_ring_is_refused() {
         let [to_gateway, to_nebd] = [to_gateway, to_nebd].map(|fd| fd.try_clone().expect("clones"));
         let (_, good) = NebdRing::create().expect("creates");
         let no_doorbell = RingFds { to_gateway, to_nebd, ..good };
-        assert!(matches!(GatewayRing::adopt(no_doorbell, Position::default()), Err(RingError::Doorbell(_))));
+        assert!(matches!(
+            GatewayRing::adopt(no_doorbell, Position::default()),
+            Err(RingError::Doorbell(_))
+        ));
     }
 }
 
-/// nebd keeps copies of the descriptors that it sends. It could fill the doorbell and make it blocking.
+/// nebd keeps copies of the descriptors that it sends. It could fill the doorbell and make it
+/// blocking.
 #[test]
 fn a_doorbell_that_nebd_has_filled_and_set_to_block_does_not_hold_the_gateway() {
     let (mut nebd, fds) = NebdRing::create().expect("creates");
-    let kept = [fds.to_gateway.try_clone().expect("clones"), fds.to_nebd.try_clone().expect("clones")];
+    let kept =
+        [fds.to_gateway.try_clone().expect("clones"), fds.to_nebd.try_clone().expect("clones")];
     let (mut gateway, _doorbell) = GatewayRing::adopt(fds, Position::default()).expect("adopts");
     for doorbell in kept {
         while rustix::io::write(&doorbell, &(u64::MAX - 1).to_ne_bytes()).is_ok() {}
@@ -214,7 +226,11 @@ fn a_doorbell_that_nebd_has_filled_and_set_to_block_does_not_hold_the_gateway() 
         gateway.push(&done(5)).expect("room");
         let _ = rang.send(gateway.publish());
     });
-    assert_eq!(hears.recv_timeout(std::time::Duration::from_secs(20)), Ok(true), "the gateway goes on");
+    assert_eq!(
+        hears.recv_timeout(std::time::Duration::from_secs(20)),
+        Ok(true),
+        "the gateway goes on"
+    );
 }
 
 #[test]
@@ -228,7 +244,9 @@ fn each_ring_of_a_doorbell_is_an_event_of_its_own_however_rarely_it_is_emptied()
     let is_rung = || {
         let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
         let mut events = Vec::with_capacity(4);
-        epoll::wait(&watch, rustix::buffer::spare_capacity(&mut events), Some(&at_once)).expect("waits") == 1
+        epoll::wait(&watch, rustix::buffer::spare_capacity(&mut events), Some(&at_once))
+            .expect("waits")
+            == 1
     };
     for id in 0..1000 {
         nebd.push(&request(id, BlockOp::Flush, 0), &[]);
@@ -328,7 +346,8 @@ mod model {
         fn new() -> Self {
             let counters = [0, 1, 8, 16, 24, 32, 40, 48];
             let ids = (0..2).map(|place| CELL_REQUESTS + place * SUBMISSION_CELLS);
-            let answers = (0..2 * ANSWER_CELLS).map(|cell| CELL_REQUESTS + 2 * SUBMISSION_CELLS + cell);
+            let answers =
+                (0..2 * ANSWER_CELLS).map(|cell| CELL_REQUESTS + 2 * SUBMISSION_CELLS + cell);
             let all = counters.into_iter().chain(ids).chain(answers);
             Self(LoomArc::new(all.map(|cell| (cell, LoomU64::new(0))).collect()))
         }
@@ -340,11 +359,12 @@ mod model {
     impl Cells for LoomCells {
         fn load(&self, cell: usize, order: Ordering) -> u64 {
             // The other cells of a flush are constant: its code, no pieces, no bytes.
-            let flush = if cell % SUBMISSION_CELLS == 1 && cell < CELL_REQUESTS + 2 * SUBMISSION_CELLS {
-                3
-            } else {
-                0
-            };
+            let flush =
+                if cell % SUBMISSION_CELLS == 1 && cell < CELL_REQUESTS + 2 * SUBMISSION_CELLS {
+                    3
+                } else {
+                    0
+                };
             self.find(cell).map_or(flush, |value| value.load(order))
         }
         fn store(&self, cell: usize, value: u64, order: Ordering) {
@@ -382,14 +402,19 @@ mod model {
     }
 
     fn flush(id: u64) -> BlockRequest {
-        BlockRequest { id: RequestId::new(id), op: BlockOp::Flush, range: ByteRange::EMPTY, fua: false }
+        BlockRequest {
+            id: RequestId::new(id),
+            op: BlockOp::Flush,
+            range: ByteRange::EMPTY,
+            fua: false,
+        }
     }
 
     /// The second one is nebd's doorbell.
     type Doorbells = LoomArc<(Doorbell, Doorbell)>;
 
-    /// A gateway that takes `until` requests and sleeps whenever it may. It calls `noted` for each request, and answers it at once if
-    /// `answers` is set.
+    /// A gateway that takes `until` requests and sleeps whenever it may. It calls `noted` for each
+    /// request, and answers it at once if `answers` is set.
     fn serve(
         gateway: &mut GatewayEnd<LoomCells>,
         doorbells: &Doorbells,
@@ -427,8 +452,9 @@ mod model {
         }
     }
 
-    /// nebd sends `count` requests through a single place, and both sides sleep whenever they may. A lost doorbell would be a deadlock,
-    /// which loom finds. A memory order that is too weak would show a stale id.
+    /// nebd sends `count` requests through a single place, and both sides sleep whenever they may.
+    /// A lost doorbell would be a deadlock, which loom finds. A memory order that is too weak would
+    /// show a stale id.
     fn run(count: u64) {
         let cells = LoomCells::new();
         let mut nebd = NebdEnd::new(cells.clone(), TINY);
@@ -468,16 +494,24 @@ mod model {
         asleep: bool,
     }
 
-    /// Hands a ring over like two gateway processes do (`gateway/src/link/ring.rs`). The old process withdraws the requests that it has
-    /// taken, publishes that and passes its position on. The next process continues from there and looks before it sleeps. One thread
-    /// plays both, because the first finishes before it passes the link on. Returns the requests that each has taken.
-    fn freeze_and_go_on(cells: LoomCells, doorbells: &Doorbells, count: u64, stop: Stop) -> Vec<u64> {
+    /// Hands a ring over like two gateway processes do (`gateway/src/link/ring.rs`). The old
+    /// process withdraws the requests that it has taken, publishes that and passes its position on.
+    /// The next process continues from there and looks before it sleeps. One thread plays both,
+    /// because the first finishes before it passes the link on. Returns the requests that each has
+    /// taken.
+    fn freeze_and_go_on(
+        cells: LoomCells,
+        doorbells: &Doorbells,
+        count: u64,
+        stop: Stop,
+    ) -> Vec<u64> {
         let mut taken = Vec::new();
         let mut old = GatewayEnd::new(cells.clone(), TINY, Position::default()).expect("ours");
         serve(&mut old, doorbells, stop.answered, true, &mut taken);
         serve(&mut old, doorbells, stop.answered + stop.held, false, &mut taken);
         if stop.asleep {
-            // The order to freeze comes instead of a doorbell. The old process answers no doorbell any more.
+            // The order to freeze comes instead of a doorbell. The old process answers no doorbell
+            // any more.
             let _ = old.sleep().expect("valid");
         }
         for id in &taken[stop.answered as usize..] {
@@ -492,8 +526,9 @@ mod model {
         taken
     }
 
-    /// nebd sends `count` requests, and withdrawn ones once more at once, because it does not know whether a gateway is there. If
-    /// anything is lost between the two processes, loom finds a deadlock.
+    /// nebd sends `count` requests, and withdrawn ones once more at once, because it does not know
+    /// whether a gateway is there. If anything is lost between the two processes, loom finds a
+    /// deadlock.
     fn run_over(count: u64, stop: Stop) {
         let cells = LoomCells::new();
         let mut nebd = NebdEnd::new(cells.clone(), TINY);

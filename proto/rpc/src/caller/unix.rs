@@ -1,6 +1,7 @@
 //! Connections over a unix socket, with the identity of the client.
 //!
-//! Called by the servers for their unix sockets ([`incoming`]). The kernel records user and groups when the client connects.
+//! Called by the servers for their unix sockets ([`incoming`]). The kernel records user and groups
+//! when the client connects.
 
 use super::Caller;
 use crate::server::Connection;
@@ -48,7 +49,8 @@ fn groups_of(socket: &UnixStream) -> io::Result<Vec<u32>> {
     let mut groups: Vec<u32> = Vec::new();
     loop {
         let mut bytes = (groups.len() * size_of::<u32>()) as libc::socklen_t;
-        // SAFETY: the kernel writes at most `bytes` bytes to the vector, which has them, and their number to `bytes`.
+        // SAFETY: the kernel writes at most `bytes` bytes to the vector, which has them, and their
+        // number to `bytes`.
         let failed = unsafe {
             libc::getsockopt(
                 socket.as_raw_fd(),
@@ -60,7 +62,8 @@ fn groups_of(socket: &UnixStream) -> io::Result<Vec<u32>> {
         };
         let error = io::Error::last_os_error();
         let needed = bytes as usize / size_of::<u32>();
-        let is_too_short = failed != 0 && error.raw_os_error() == Some(libc::ERANGE) && needed > groups.len();
+        let is_too_short =
+            failed != 0 && error.raw_os_error() == Some(libc::ERANGE) && needed > groups.len();
         groups.resize(needed, 0);
         if failed == 0 {
             return Ok(groups);

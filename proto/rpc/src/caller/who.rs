@@ -11,7 +11,8 @@ use std::net::IpAddr;
 pub struct Who {
     /// The user, as this host's kernel or a certified host names it.
     pub user: Option<String>,
-    /// The host in the caller's certificate. For a caller on this host that shows none: this host, if it has joined.
+    /// The host in the caller's certificate. For a caller on this host that shows none: this host,
+    /// if it has joined.
     pub host: Option<Host>,
     /// Where the call comes from; `None` for a caller that this host's kernel has named.
     pub address: Option<IpAddr>,

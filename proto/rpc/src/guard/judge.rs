@@ -1,7 +1,8 @@
 //! Decides whether a caller may make a call, and words the refusal.
 //!
-//! Called by the guard. Only calls for admins are refused with PERMISSION_DENIED. Servers make the others too, and must hear UNAVAILABLE
-//! and try again: PERMISSION_DENIED would reach guests as an error ([`fault`](crate::fault)).
+//! Called by the guard. Only calls for admins are refused with PERMISSION_DENIED. Servers make the
+//! others too, and must hear UNAVAILABLE and try again: PERMISSION_DENIED would reach guests as an
+//! error ([`fault`](crate::fault)).
 
 use crate::caller::{ADMINS, Caller, name_of};
 use crate::rights::{Right, Role};
@@ -23,22 +24,29 @@ pub(super) fn judge(caller: &Caller, right: &Right, policy: Option<&Policy>) -> 
         ))),
         (Caller::Nobody(address), _) => refuse(
             address.to_string(),
-            "it shows no certificate of this cluster; if its host has joined, use sudo, else see spline host add".into(),
+            "it shows no certificate of this cluster; if its host has joined, use sudo, else see \
+             spline host add"
+                .into(),
         ),
         (Caller::Certified(host, _), Role::GatewayOrWorker) if host.has(HostRole::Worker) => Ok(()),
         (Caller::Certified(host, _), role) => match of_host(role) {
             Some(role) if !host.may_act_as(role, policy) => refuse(
                 format!("host {}", host.name),
-                format!("it lacks the role {role}; use another host, or see spline host add --role"),
+                format!(
+                    "it lacks the role {role}; use another host, or see spline host add --role"
+                ),
             ),
             _ => Ok(()),
         },
         (Caller::User { .. }, role) if role == Role::Reader || !caller.is_ordinary() => Ok(()),
         (Caller::User { .. }, Role::Admin) if caller.is_admin() => Ok(()),
-        (Caller::User { uid, .. }, Role::Admin) => refuse(user(*uid), format!("use sudo{}", or_join(*uid))),
-        (Caller::User { uid, .. }, _) => {
-            refuse(user(*uid), format!("start it as {} or as root", user(rustix::process::geteuid().as_raw())))
+        (Caller::User { uid, .. }, Role::Admin) => {
+            refuse(user(*uid), format!("use sudo{}", or_join(*uid)))
         }
+        (Caller::User { uid, .. }, _) => refuse(
+            user(*uid),
+            format!("start it as {} or as root", user(rustix::process::geteuid().as_raw())),
+        ),
     }
 }
 
@@ -78,12 +86,17 @@ mod tests {
 
     #[test]
     fn a_person_is_told_what_to_do() {
-        let nobody =
-            nix::unistd::User::from_name("nobody").expect("asks").expect("every machine has one").uid;
+        let nobody = nix::unistd::User::from_name("nobody")
+            .expect("asks")
+            .expect("every machine has one")
+            .uid;
         let refused = judged(nobody.as_raw(), "/spline.mds.v1.Volumes/Delete");
         assert_eq!(refused.code(), Code::PermissionDenied);
         let said = refused.message();
-        assert!(said.starts_with("user nobody may not delete a volume: use sudo, or join group"), "{said}");
+        assert!(
+            said.starts_with("user nobody may not delete a volume: use sudo, or join group"),
+            "{said}"
+        );
         assert!(said.ends_with("sudo usermod -aG spline-admin nobody"), "{said}");
         let refused = judged(54_321, "/spline.gateway.v1.Gateway/Upgrade");
         assert_eq!(refused.message(), "user 54321 may not upgrade the gateway: use sudo");

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 /// Lines a second for one address, so that it does not hide the others.
 const LINES_MAX: u32 = 10;
-/// Addresses that are logged in one second. The journal drops all of a unit's lines from about 300 a second.
+/// Addresses that are logged in one second. The journal drops all of a unit's lines from about 300
+/// a second.
 const ADDRESSES_MAX: usize = 16;
 
 /// The lines of the present second.
@@ -36,7 +37,8 @@ mod tests {
 
     #[test]
     fn one_address_hides_no_other_and_many_do_not_fill_the_log() {
-        let (mut lines, now, at) = (Lines::default(), Instant::now(), |last| IpAddr::from([192, 0, 2, last]));
+        let (mut lines, now, at) =
+            (Lines::default(), Instant::now(), |last| IpAddr::from([192, 0, 2, last]));
         assert_eq!((0..100).filter(|_| lines.admit(at(0), now)).count(), 10);
         assert_eq!((1..100).filter(|last| lines.admit(at(*last), now)).count(), 15);
         assert!(lines.admit(at(0), now + Duration::from_secs(1)));

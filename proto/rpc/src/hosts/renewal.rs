@@ -1,7 +1,9 @@
-//! Replaces the host's key. All processes of the host are told to, and the one that gets the lock does it.
+//! Replaces the host's key. All processes of the host are told to, and the one that gets the lock
+//! does it.
 //!
-//! The new key is on disk before it is named in a call, and the old one counts until the new one was reported. So after a crash at any
-//! point the host either has the new certificate, or asks again for the same key.
+//! The new key is on disk before it is named in a call, and the old one counts until the new one
+//! was reported. So after a crash at any point the host either has the new certificate, or asks
+//! again for the same key.
 
 use super::blocking;
 use crate::leader::{Call, Failure, Leader};
@@ -33,8 +35,9 @@ pub(super) async fn renew(
         generation: host.generation.get(),
         public_key: key.public().as_bytes().to_vec(),
     };
-    let asked = leader
-        .ask(call, request, |channel, request| async move { HostsClient::new(channel).renew(request).await });
+    let asked = leader.ask(call, request, |channel, request| async move {
+        HostsClient::new(channel).renew(request).await
+    });
     let issued = asked.await?.message;
     let authorities = issued.authorities.iter().map(certificate).collect::<Result<_, _>>()?;
     let (new, trust) =
@@ -65,7 +68,8 @@ mod tests {
     use spline_trust::{Authority, Generation, Host};
 
     #[test]
-    fn one_process_renews_and_the_next_goes_on_with_its_key() -> Result<(), Box<dyn std::error::Error>> {
+    fn one_process_renews_and_the_next_goes_on_with_its_key()
+    -> Result<(), Box<dyn std::error::Error>> {
         let (place, authority) = (tempfile::tempdir()?, Authority::generate()?);
         let dir = HostDir::new(place.path());
         let host = Host { name: "a".parse()?, generation: Generation::FIRST, roles: [].into() };

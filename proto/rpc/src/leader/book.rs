@@ -1,7 +1,8 @@
-//! The addresses of the metadata servers, in the order in which they are asked: configured ones, and those that answers have listed.
+//! The addresses of the metadata servers, in the order in which they are asked: configured ones,
+//! and those that answers have listed.
 //!
-//! The file has two lines: the configured addresses, and the listed ones. It is only a hint. It is ignored after a change of the
-//! configuration, which may then mean another cluster.
+//! The file has two lines: the configured addresses, and the listed ones. It is only a hint. It is
+//! ignored after a change of the configuration, which may then mean another cluster.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -71,7 +72,11 @@ impl Book {
         }
         self.listed = listed;
         if let Err(error) = self.save() {
-            tracing::warn!(%error, path = ?self.file, "can not keep the addresses of the metadata servers, list all of them in mds");
+            tracing::warn!(
+                %error,
+                path = ?self.file,
+                "can not keep the addresses of the metadata servers, list all of them in mds"
+            );
         }
     }
 
@@ -121,7 +126,10 @@ mod tests {
             book
         };
         start("mds:1").learn("127.0.0.3:1,127.0.0.2:1", true);
-        assert_eq!(std::fs::read_to_string(&file).expect("written"), "mds:1\n127.0.0.2:1,127.0.0.3:1\n");
+        assert_eq!(
+            std::fs::read_to_string(&file).expect("written"),
+            "mds:1\n127.0.0.2:1,127.0.0.3:1\n"
+        );
         assert_eq!(start("mds:1").in_order(), ["mds:1", "127.0.0.2:1", "127.0.0.3:1"]);
         assert_eq!(start("other:1").in_order(), ["other:1"]);
     }

@@ -35,7 +35,13 @@ struct Round {
 
 impl<'a> Search<'a> {
     pub(super) fn new(leader: &'a Leader, call: Call<'a>) -> Self {
-        Self { leader, call, begun: Instant::now(), round: Round::default(), misses: BTreeMap::new() }
+        Self {
+            leader,
+            call,
+            begun: Instant::now(),
+            round: Round::default(),
+            misses: BTreeMap::new(),
+        }
     }
 
     /// The next server to try, and a connection to it. Waits during an election.
@@ -54,7 +60,9 @@ impl<'a> Search<'a> {
 
                 let Round { tried, stranger, has_followers } = std::mem::take(&mut self.round);
                 if !has_followers || self.begun.elapsed() >= self.leader.election_limit {
-                    return Err(stranger.filter(|_| !has_followers).unwrap_or_else(|| unreachable(&tried)));
+                    return Err(stranger
+                        .filter(|_| !has_followers)
+                        .unwrap_or_else(|| unreachable(&tried)));
                 }
                 // Without a majority there is no leader for long, so the pauses grow.
                 tokio::time::sleep(PAUSE.max(self.begun.elapsed() / 10)).await;
@@ -62,7 +70,8 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// Notes a server's success. False if it does not count, because the server is of another cluster.
+    /// Notes a server's success. False if it does not count, because the server is of another
+    /// cluster.
     pub(super) fn accept(&mut self, address: &str, metadata: &MetadataMap) -> bool {
         let counts = self.note(address, metadata, true);
         if counts {
@@ -100,7 +109,8 @@ impl<'a> Search<'a> {
             self.call.cluster.map(|own| own.check(ClusterId::named_in(metadata).as_ref()))
         {
             self.round.tried.insert(address.to_owned(), other.to_string());
-            self.round.stranger = Some(Failure::OtherCluster { address: address.to_owned(), other });
+            self.round.stranger =
+                Some(Failure::OtherCluster { address: address.to_owned(), other });
             return false;
         }
         if let Some(listed) = metadata.get(SERVERS).and_then(|value| value.to_str().ok()) {
@@ -121,8 +131,9 @@ impl<'a> Search<'a> {
         }
 
         // One miss may be a lost packet.
-        let unreached =
-            Vec::from_iter(self.misses.iter().filter(|(_, count)| **count > 1).map(|(at, _)| at.as_str()));
+        let unreached = Vec::from_iter(
+            self.misses.iter().filter(|(_, count)| **count > 1).map(|(at, _)| at.as_str()),
+        );
         if !unreached.is_empty()
             && let Ok(value) = unreached.join(",").parse()
         {
@@ -133,8 +144,13 @@ impl<'a> Search<'a> {
 }
 
 fn unreachable(tried: &BTreeMap<String, String>) -> Failure {
-    let each: Vec<String> = tried.iter().map(|(address, why)| format!("{address}: {why}")).collect();
+    let each: Vec<String> =
+        tried.iter().map(|(address, why)| format!("{address}: {why}")).collect();
     Failure::Unreachable {
-        tried: if each.is_empty() { "no address is configured, set mds".into() } else { each.join("; ") },
+        tried: if each.is_empty() {
+            "no address is configured, set mds".into()
+        } else {
+            each.join("; ")
+        },
     }
 }

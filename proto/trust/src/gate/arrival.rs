@@ -1,4 +1,5 @@
-//! Finds out who has made one connection: by its first byte, then by the kernel, the policy or a handshake. Counts each refusal once.
+//! Finds out who has made one connection: by its first byte, then by the kernel, the policy or a
+//! handshake. Counts each refusal once.
 
 use super::room::{Place, Source};
 use crate::refusal::{NOT_JOINED_ALERT, explain, tls_error};
@@ -16,9 +17,11 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
 
-/// Time for a caller with TLS but no certificate. Its join must be synced on a majority, perhaps after an election.
+/// Time for a caller with TLS but no certificate. Its join must be synced on a majority, perhaps
+/// after an election.
 const JOIN_TIME: Duration = Duration::from_secs(10);
-/// Pauses before the kernel is asked again for a local user. A query fails while descriptors or memory are short.
+/// Pauses before the kernel is asked again for a local user. A query fails while descriptors or
+/// memory are short.
 const PAUSES_MILLIS: [u64; 4] = [0, 10, 100, 500];
 /// Most bytes that are discarded of a refused caller: more than it sends before it first reads.
 const DISCARDED_BYTES_MAX: u64 = 64 << 10;
@@ -43,17 +46,21 @@ impl Arrival {
     pub(super) async fn admit(self, tcp: TcpStream, mut place: Place) -> Option<Stream> {
         let since = Instant::now();
         let outcome = tokio::select! {
-            // After a stall of this process, what has arrived counts before the time that has passed.
+            // After a stall of this process, what has arrived counts before the time that has
+            // passed.
             biased;
             outcome = self.identify(tcp) => outcome,
             refusal = expiry(&mut place) => self.refuse(refusal),
         };
         place.time = place.time.saturating_sub(since.elapsed());
         match outcome {
-            Outcome::Known(stream) if stream.peer().kind == PeerKind::Nobody => Some(tolerate(stream, place)),
+            Outcome::Known(stream) if stream.peer().kind == PeerKind::Nobody => {
+                Some(tolerate(stream, place))
+            }
             Outcome::Known(stream) => Some(stream),
             Outcome::Told(mut tcp) => {
-                // Closing with unread bytes resets the connection, and the caller would report that instead of the alert.
+                // Closing with unread bytes resets the connection, and the caller would report that
+                // instead of the alert.
                 let _ = tcp.shutdown().await;
                 let (mut rest, mut nowhere) = (tcp.take(DISCARDED_BYTES_MAX), tokio::io::sink());
                 tokio::select! {
@@ -81,7 +88,9 @@ impl Arrival {
                 Some(uid) => PeerKind::Local(uid),
                 None => return self.refuse(Refusal::LocalUser),
             },
-            Source::Remote(address) if self.trust.view().accepts_plain(address, SystemTime::now()) => {
+            Source::Remote(address)
+                if self.trust.view().accepts_plain(address, SystemTime::now()) =>
+            {
                 PeerKind::Plain
             }
             Source::Remote(_) => {
@@ -118,7 +127,10 @@ impl Arrival {
         };
         let check = Check::new(Anchor::View(view), None);
         let Ok(config) = check.server(&own) else { return self.refuse(Refusal::Handshake) };
-        match TlsAcceptor::from(Arc::new(config)).accept(Socket::new(Carrier::Tcp(tcp))).into_fallible().await
+        match TlsAcceptor::from(Arc::new(config))
+            .accept(Socket::new(Carrier::Tcp(tcp)))
+            .into_fallible()
+            .await
         {
             Ok(tls) => {
                 let kind = check
@@ -133,7 +145,9 @@ impl Arrival {
             }
             Err((error, socket)) => {
                 match (check.refusal.get(), tls_error(&error)) {
-                    (Some(refusal), _) => self.trust.refuse_shown(*refusal, self.there, check.shown.get()),
+                    (Some(refusal), _) => {
+                        self.trust.refuse_shown(*refusal, self.there, check.shown.get())
+                    }
                     (_, Some(rustls::Error::PeerIncompatible(_))) => {
                         self.trust.refuse(Refusal::Version, self.there)
                     }
@@ -152,7 +166,9 @@ impl Arrival {
 
 /// Waits until the place is lost, or its time is over.
 async fn expiry(place: &mut Place) -> Refusal {
-    tokio::time::timeout(place.time, &mut place.lost).await.map_or(Refusal::Slow, |_| Refusal::Crowded)
+    tokio::time::timeout(place.time, &mut place.lost)
+        .await
+        .map_or(Refusal::Slow, |_| Refusal::Crowded)
 }
 
 /// Lets a caller without rights speak for as long as it has its place.

@@ -1,4 +1,5 @@
-//! The places of connections that have not proved who they are. Each kind of caller has its own room, so a flood fills only one.
+//! The places of connections that have not proved who they are. Each kind of caller has its own
+//! room, so a flood fills only one.
 //!
 //! `bounded`: places, places of one source, and the time in a place.
 
@@ -17,13 +18,18 @@ pub(super) struct Limits {
 }
 
 /// Unknown addresses. A handshake takes milliseconds, and a host that joins needs one connection.
-pub(super) const STRANGERS: Limits = Limits { places: 256, of_one_source: 8, time: Duration::from_secs(2) };
-/// Hosts of the cluster. After a restart all disks of all hosts connect at once, and the machine is busy.
-pub(super) const HOSTS: Limits = Limits { places: 1024, of_one_source: 256, time: Duration::from_secs(10) };
+pub(super) const STRANGERS: Limits =
+    Limits { places: 256, of_one_source: 8, time: Duration::from_secs(2) };
+/// Hosts of the cluster. After a restart all disks of all hosts connect at once, and the machine is
+/// busy.
+pub(super) const HOSTS: Limits =
+    Limits { places: 1024, of_one_source: 256, time: Duration::from_secs(10) };
 /// Ordinary users of this host, who run a few commands at a time.
-pub(super) const USERS: Limits = Limits { places: 256, of_one_source: 64, time: Duration::from_secs(10) };
+pub(super) const USERS: Limits =
+    Limits { places: 256, of_one_source: 64, time: Duration::from_secs(10) };
 /// Root and the server's own user. Only a program that leaks connections gets this far.
-pub(super) const OWN: Limits = Limits { places: 4096, of_one_source: 4096, time: Duration::from_secs(10) };
+pub(super) const OWN: Limits =
+    Limits { places: 4096, of_one_source: 4096, time: Duration::from_secs(10) };
 
 /// Where a connection comes from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -66,7 +72,8 @@ impl Room {
     /// `None` if the source has its share. In a full room the oldest loses its place.
     pub(super) fn enter(&mut self, source: Source) -> Option<Place> {
         let mut taken = lock(&self.taken);
-        if taken.values().filter(|(other, _)| *other == source).count() >= self.limits.of_one_source {
+        if taken.values().filter(|(other, _)| *other == source).count() >= self.limits.of_one_source
+        {
             return None;
         }
         if taken.len() >= self.limits.places {
@@ -75,7 +82,12 @@ impl Room {
         let (keep, lost) = oneshot::channel();
         self.arrivals += 1;
         taken.insert(self.arrivals, (source, keep));
-        Some(Place { number: self.arrivals, taken: Arc::clone(&self.taken), time: self.limits.time, lost })
+        Some(Place {
+            number: self.arrivals,
+            taken: Arc::clone(&self.taken),
+            time: self.limits.time,
+            lost,
+        })
     }
 }
 

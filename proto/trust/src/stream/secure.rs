@@ -1,6 +1,8 @@
-//! A TLS connection that makes few system calls. By itself rustls reads 4 KiB at a time, and returns one record for each read.
+//! A TLS connection that makes few system calls. By itself rustls reads 4 KiB at a time, and
+//! returns one record for each read.
 //!
-//! `bounded`: a connection holds [`READ_BYTES`] and at most [`WRITE_BYTES`], and only once its peer has shown a certificate.
+//! `bounded`: a connection holds [`READ_BYTES`] and at most [`WRITE_BYTES`], and only once its peer
+//! has shown a certificate.
 
 use crate::refusal::explain;
 use std::io::{self, IoSlice};
@@ -24,7 +26,11 @@ pub(crate) enum Carrier {
 }
 
 impl AsyncRead for Carrier {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        to: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Tcp(tcp) => Pin::new(tcp).poll_read(cx, to),
             Self::Relayed(pipe) => Pin::new(pipe).poll_read(cx, to),
@@ -51,7 +57,11 @@ impl Socket {
 }
 
 impl AsyncRead for Socket {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        to: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let Self { carrier, buffer, unread } = self.get_mut();
         if buffer.is_empty() {
             return Pin::new(carrier).poll_read(cx, to);
@@ -104,7 +114,8 @@ impl Secure {
     }
 }
 
-/// An end without TLS's farewell is an ordinary end: processes get killed, and frames and HTTP/2 notice a cut message themselves.
+/// An end without TLS's farewell is an ordinary end: processes get killed, and frames and HTTP/2
+/// notice a cut message themselves.
 fn failure(error: io::Error) -> Option<io::Error> {
     (error.kind() != io::ErrorKind::UnexpectedEof).then(|| explain(error))
 }

@@ -38,7 +38,8 @@ async fn strangers_displace_the_oldest_stranger_and_no_disk_of_a_known_host() {
     let (authority, _, mut server) = cluster().await;
     server.trust.apply(Policy { known: [far(999)].into(), ..closed(1, &[&authority]) }).unwrap();
     let mut disks: Vec<_> = (0..40).map(|_| server.called_from(far(999), b"")).collect();
-    let mut strangers: Vec<_> = (0..257).map(|number| server.called_from(far(number), b"")).collect();
+    let mut strangers: Vec<_> =
+        (0..257).map(|number| server.called_from(far(number), b"")).collect();
     server.counts(Refusal::Crowded, 1).await;
     hear(&mut strangers[0]).await.unwrap_err();
     for disk in &mut disks {
@@ -57,7 +58,9 @@ async fn only_the_handshakes_of_strangers_are_rationed() {
         (0..20).for_each(|number| drop(server.called_from(from(number), &[22])));
         calls += 20;
         server
-            .refusing(until(|| Refusal::ALL.iter().map(|one| trust.refused(*one)).sum::<u64>() == calls))
+            .refusing(until(|| {
+                Refusal::ALL.iter().map(|one| trust.refused(*one)).sum::<u64>() == calls
+            }))
             .await;
     };
     soon(async {
@@ -92,8 +95,9 @@ async fn own_processes_are_named_while_many_connect() {
 #[test]
 fn a_rate_saves_up_one_second_at_most() {
     let (mut rate, start) = (Rate::per_second(10), Instant::now());
-    let admitted = [0, 99, 300, 60_000]
-        .map(|millis| (0..50).filter(|_| rate.admit(start + Duration::from_millis(millis))).count());
+    let admitted = [0, 99, 300, 60_000].map(|millis| {
+        (0..50).filter(|_| rate.admit(start + Duration::from_millis(millis))).count()
+    });
     assert_eq!(admitted, [10, 0, 3, 10]);
 }
 

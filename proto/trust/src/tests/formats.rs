@@ -37,7 +37,10 @@ fn a_token_of_version_1_keeps_its_text_and_hash() {
     assert_eq!(token.authority, Authority::decode(AUTHORITY).unwrap().fingerprint());
     assert_eq!(token.secret.hash().to_string(), "be45cb2605bf36bebde684841a28f0fd");
     assert!(format!("{token:?}").contains("Secret(..)"));
-    assert_ne!(Token::generate(token.authority).unwrap(), Token::generate(token.authority).unwrap());
+    assert_ne!(
+        Token::generate(token.authority).unwrap(),
+        Token::generate(token.authority).unwrap()
+    );
     for wrong in ["", &TOKEN[..69], &TOKEN.replace("spl1", "spl2"), &TOKEN.replace("0f", "é")] {
         says(wrong.parse::<Token>(), "not a token");
     }
@@ -58,12 +61,18 @@ fn a_policy_of_version_1_keeps_its_bytes() {
         chunkservers: [(4, "a".parse().unwrap())].into(),
         ..policies::revoking(&authority, "a", 3)
     };
-    assert_eq!(String::from_utf8(policy.encode_with(Some(authority.fingerprint()))).unwrap(), golden);
+    assert_eq!(
+        String::from_utf8(policy.encode_with(Some(authority.fingerprint()))).unwrap(),
+        golden
+    );
     assert_eq!(Policy::decode(golden.as_bytes()).unwrap(), policy);
     assert_eq!(Policy::decode(&policy.encode()).unwrap(), policy);
     let policy = Policy { workers: Some(["a".parse().unwrap()].into()), ..policy };
     let golden = golden.replace(r#""a"}}"#, r#""a"},"workers":["a"]}"#);
-    assert_eq!(String::from_utf8(policy.encode_with(Some(authority.fingerprint()))).unwrap(), golden);
+    assert_eq!(
+        String::from_utf8(policy.encode_with(Some(authority.fingerprint()))).unwrap(),
+        golden
+    );
     assert_eq!(Policy::decode(golden.as_bytes()).unwrap(), policy);
     says(Policy::decode(br#"{"version":2,"policy":[]}"#), "version=2");
 }
@@ -83,7 +92,9 @@ fn each_valid_name_fits_a_certificate() {
         let host = host(name, u64::MAX, Role::Gateway);
         assert_eq!(authority.credentials(&host).unwrap().host(), &host);
     }
-    for name in ["", "a..b", "-a", "a-", "*", "a b", "é", &"a".repeat(64), &("a.".repeat(100) + "b")] {
+    for name in
+        ["", "a..b", "-a", "a-", "*", "a b", "é", &"a".repeat(64), &("a.".repeat(100) + "b")]
+    {
         says(name.parse::<HostName>(), "host name");
     }
 }
@@ -116,8 +127,10 @@ fn the_next_key_outlives_a_crash_and_is_used_once() {
     let key = dir.next_key().unwrap();
     assert_eq!(dir.next_key().unwrap().public(), key.public());
     let certificate = authority.issue(&host("a", 1, Role::Mds), &key.public()).unwrap();
-    dir.store(&Credentials::new(key.clone(), certificate, vec![authority.certificate().clone()]).unwrap())
-        .unwrap();
+    dir.store(
+        &Credentials::new(key.clone(), certificate, vec![authority.certificate().clone()]).unwrap(),
+    )
+    .unwrap();
     // As after a crash within `store`.
     fs::write(dir.path().join("next.key"), key.encode()).unwrap();
     assert_ne!(dir.next_key().unwrap().public(), key.public());
@@ -154,7 +167,8 @@ fn recorded_servers_replace_only_the_default() {
 fn recorded_names_outlast_a_change_of_the_addresses() {
     let root = tempfile::tempdir().unwrap();
     let dir = HostDir::new(root.path());
-    dir.set_servers(&["mds.example:1".into(), "192.0.2.1:1".into(), "[2001:db8::1]:1".into()]).unwrap();
+    dir.set_servers(&["mds.example:1".into(), "192.0.2.1:1".into(), "[2001:db8::1]:1".into()])
+        .unwrap();
     dir.update_servers(&["192.0.2.9:1".into()]).unwrap();
     assert_eq!(dir.servers(), ["mds.example:1", "192.0.2.9:1"]);
 }

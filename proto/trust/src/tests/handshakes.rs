@@ -9,10 +9,14 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// Calls the server with a certificate that no host's directory would take.
 async fn show(server: &mut Node, shown: CertifiedKey) -> io::Result<u8> {
-    let config = Check::new(Anchor::View(server.trust.view()), None).client(Some(Arc::new(shown))).unwrap();
+    let config =
+        Check::new(Anchor::View(server.trust.view()), None).client(Some(Arc::new(shown))).unwrap();
     let tcp = TcpStream::connect(server.address).await?;
-    let calling = TlsConnector::from(Arc::new(config)).connect("mds.spline".try_into().unwrap(), tcp);
-    server.refusing(async { hear(&mut calling.await?).await.map_err(crate::refusal::explain) }).await
+    let calling =
+        TlsConnector::from(Arc::new(config)).connect("mds.spline".try_into().unwrap(), tcp);
+    server
+        .refusing(async { hear(&mut calling.await?).await.map_err(crate::refusal::explain) })
+        .await
 }
 
 #[tokio::test]
@@ -21,7 +25,10 @@ async fn both_sides_learn_host_and_roles() {
     let (made, accepted) = client.call(&mut server).await;
     assert_eq!(made.peer().host(), Some(&host("server", 1, Role::Mds)));
     assert_eq!(accepted.peer().host(), Some(&host("client", 1, Role::Gateway)));
-    assert_eq!(Role::ALL.map(|role| accepted.peer().may_act_as(role)), [true, false, false, false, false]);
+    assert_eq!(
+        Role::ALL.map(|role| accepted.peer().may_act_as(role)),
+        [true, false, false, false, false]
+    );
 }
 
 #[tokio::test]
@@ -48,9 +55,14 @@ async fn a_local_caller_that_has_closed_is_not_taken_for_root() {
 async fn a_server_of_another_role_is_refused_and_counted() {
     let (_, client, mut server) = cluster().await;
     client
-        .fails_to_call(&mut server, Role::Chunkserver, "not accepted as chunkserver: host lacks the role")
+        .fails_to_call(
+            &mut server,
+            Role::Chunkserver,
+            "not accepted as chunkserver: host lacks the role",
+        )
         .await;
-    let (mut registry, mut page) = (prometheus_client::registry::Registry::default(), String::new());
+    let (mut registry, mut page) =
+        (prometheus_client::registry::Registry::default(), String::new());
     client.trust.register(&mut registry);
     prometheus_client::encoding::text::encode(&mut page, &registry).unwrap();
     assert!(page.contains("spline_connections_refused_total{reason=\"wrong_role\"} 1\n"), "{page}");
@@ -61,11 +73,19 @@ async fn a_server_of_another_role_is_refused_and_counted() {
 async fn another_cluster_is_refused_by_either_side() {
     let ((ours, _, mut server), (theirs, client, _)) = (cluster().await, cluster().await);
     client
-        .fails_to_call(&mut server, Role::Mds, "not accepted as mds: certificate is of another cluster")
+        .fails_to_call(
+            &mut server,
+            Role::Mds,
+            "not accepted as mds: certificate is of another cluster",
+        )
         .await;
     client.trust.apply(closed(1, &[&ours, &theirs])).unwrap();
     client
-        .fails_to_call(&mut server, Role::Mds, "refuses this host: certificate is of another cluster")
+        .fails_to_call(
+            &mut server,
+            Role::Mds,
+            "refuses this host: certificate is of another cluster",
+        )
         .await;
     server.counts(Refusal::Foreign, 1).await;
 }
@@ -84,7 +104,10 @@ async fn certificates_with_an_end_or_without_a_host_are_refused() {
         let mut params = rcgen::CertificateParams::new(names).unwrap();
         params.not_after = rcgen::date_time_ymd(end, 1, 1);
         let certificate = authority.sign(&params, &key.public()).unwrap();
-        says(show(&mut server, key.with_chain([&certificate]).unwrap()).await, &refusal.to_string());
+        says(
+            show(&mut server, key.with_chain([&certificate]).unwrap()).await,
+            &refusal.to_string(),
+        );
         server.counts(refusal, 1).await;
     }
 }
@@ -105,10 +128,13 @@ async fn a_certificate_with_a_changed_name_is_refused() {
 #[tokio::test]
 async fn a_certificate_without_its_key_is_refused_and_raises_no_alarm() {
     let (authority, client, mut server) = cluster().await;
-    let [certificate, key] = [&client, &server].map(|node| node.trust.credentials().unwrap().shown.clone());
+    let [certificate, key] =
+        [&client, &server].map(|node| node.trust.credentials().unwrap().shown.clone());
     for lowest in [1, 2] {
         server.trust.apply(policies::revoking(&authority, "client", lowest)).unwrap();
-        show(&mut server, CertifiedKey::new(certificate.cert.clone(), key.key.clone())).await.unwrap_err();
+        show(&mut server, CertifiedKey::new(certificate.cert.clone(), key.key.clone()))
+            .await
+            .unwrap_err();
         server.counts(Refusal::Handshake, lowest).await;
     }
     assert_eq!(server.trust.showed_old(), []);
@@ -129,13 +155,16 @@ async fn wrong_clocks_keep_nobody_out() {
     let (_, client, server) = cluster().await;
     // The last two put a clock at 1970, before the certificates begin.
     for years in [1, -1, 500, -500] {
-        let checks = [&client, &server].map(|node| Check::new(Anchor::View(node.trust.view()), None));
-        let mut calling = checks[0].client(Some(client.trust.credentials().unwrap().shown.clone())).unwrap();
+        let checks =
+            [&client, &server].map(|node| Check::new(Anchor::View(node.trust.view()), None));
+        let mut calling =
+            checks[0].client(Some(client.trust.credentials().unwrap().shown.clone())).unwrap();
         let mut serving = checks[1].server(&server.trust.credentials().unwrap()).unwrap();
         calling.time_provider = Arc::new(YearsOff(years));
         serving.time_provider = Arc::new(YearsOff(-years));
         let (near, far) = tokio::io::duplex(1 << 16);
-        let made = TlsConnector::from(Arc::new(calling)).connect("mds.spline".try_into().unwrap(), near);
+        let made =
+            TlsConnector::from(Arc::new(calling)).connect("mds.spline".try_into().unwrap(), near);
         tokio::try_join!(made, TlsAcceptor::from(Arc::new(serving)).accept(far)).unwrap();
         assert!(checks.iter().all(|check| check.shown.get().is_some()));
     }
@@ -153,7 +182,8 @@ async fn no_plain_byte_follows_a_failed_handshake() {
             tcp.read_to_end(&mut heard).await.unwrap();
             heard
         };
-        let (made, heard) = tokio::join!(soon(client.trust.connect(address, Role::Mds)), soon(serving));
+        let (made, heard) =
+            tokio::join!(soon(client.trust.connect(address, Role::Mds)), soon(serving));
         says(made, "no TLS with");
         assert_eq!(heard[0], 22);
         let mut rest = &heard[..];
@@ -162,14 +192,22 @@ async fn no_plain_byte_follows_a_failed_handshake() {
         }
         assert!(rest.is_empty(), "neither handshake nor alert: {rest:?}");
     }
-    assert_eq!(listener.into_std().unwrap().accept().unwrap_err().kind(), io::ErrorKind::WouldBlock);
+    assert_eq!(
+        listener.into_std().unwrap().accept().unwrap_err().kind(),
+        io::ErrorKind::WouldBlock
+    );
 }
 
 #[tokio::test]
 async fn a_server_without_a_certificate_says_so_until_it_finds_one() {
     let ((authority, client, _), mut server) = (cluster().await, Node::new().await);
     client.fails_to_call(&mut server, Role::Mds, "run `spline join` on its host").await;
-    server.trust.dir().unwrap().store(&authority.credentials(&host("late", 1, Role::Mds)).unwrap()).unwrap();
+    server
+        .trust
+        .dir()
+        .unwrap()
+        .store(&authority.credentials(&host("late", 1, Role::Mds)).unwrap())
+        .unwrap();
     until(|| server.trust.host().is_some()).await;
     client.call(&mut server).await;
 }
@@ -185,12 +223,17 @@ async fn a_join_reaches_only_a_metadata_server_of_the_tokens_authority() {
     says(gateway.refusing(connect_to_join(gateway.address, &token)).await, "lacks the role");
 
     // The authority's certificate is public, so showing it proves nothing.
-    let mut other = Authority::generate().unwrap().credentials(&host("server", 1, Role::Mds)).unwrap();
+    let mut other =
+        Authority::generate().unwrap().credentials(&host("server", 1, Role::Mds)).unwrap();
     Arc::make_mut(&mut other.shown).cert.push(authority.certificate().der().clone());
     let config = Check::new(Anchor::Token(token.authority), None).server(&other).unwrap();
     let (listener, address) = listener().await;
-    let serving = async { TlsAcceptor::from(Arc::new(config)).accept(listener.accept().await?.0).await };
-    says(tokio::join!(connect_to_join(address, &token), soon(serving)).0, "the token, which was not sent");
+    let serving =
+        async { TlsAcceptor::from(Arc::new(config)).accept(listener.accept().await?.0).await };
+    says(
+        tokio::join!(connect_to_join(address, &token), soon(serving)).0,
+        "the token, which was not sent",
+    );
 }
 
 #[tokio::test]
@@ -208,7 +251,9 @@ async fn a_host_of_gateways_is_taken_for_a_worker_only_while_the_policy_allows_i
             send(&mut stream, 7).await;
             stream
         };
-        assert!(tokio::join!(calling, soon(server.gate.accept())).0.peer().may_act_as(Role::Worker));
+        assert!(
+            tokio::join!(calling, soon(server.gate.accept())).0.peer().may_act_as(Role::Worker)
+        );
     };
 
     client.trust.apply(closed(1, &[&authority])).unwrap();

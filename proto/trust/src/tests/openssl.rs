@@ -3,8 +3,14 @@
 use super::*;
 use std::process::Stdio;
 
-/// Calls the server with the client's `host.pem`, and returns all that openssl prints until the server closes.
-async fn s_client(authority: &Authority, client: &Node, server: SocketAddr, version: &str) -> String {
+/// Calls the server with the client's `host.pem`, and returns all that openssl prints until the
+/// server closes.
+async fn s_client(
+    authority: &Authority,
+    client: &Node,
+    server: SocketAddr,
+    version: &str,
+) -> String {
     std::fs::write(client.dir.path().join("ca.pem"), authority.certificate().pem()).unwrap();
     let mut command = tokio::process::Command::new("openssl");
     command.args([
@@ -17,7 +23,13 @@ async fn s_client(authority: &Authority, client: &Node, server: SocketAddr, vers
         "-CAfile",
         "ca.pem",
     ]);
-    command.args(["-verify_return_error", "-x509_strict", "-verify_hostname", "mds.spline", "-ign_eof"]);
+    command.args([
+        "-verify_return_error",
+        "-x509_strict",
+        "-verify_hostname",
+        "mds.spline",
+        "-ign_eof",
+    ]);
     command.current_dir(&client.dir).stdin(Stdio::null()).kill_on_drop(true);
     let output = soon(command.output()).await.expect("this test needs openssl");
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()

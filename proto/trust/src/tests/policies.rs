@@ -62,7 +62,9 @@ async fn a_client_leaves_a_revoked_server() {
     let (mut made, _accepted) = client.call(&mut server).await;
     client.trust.apply(revoking(&authority, "server", 2)).unwrap();
     says(hear(&mut made).await, "revoked");
-    client.fails_to_call(&mut server, Role::Mds, "not accepted as mds: certificate is revoked").await;
+    client
+        .fails_to_call(&mut server, Role::Mds, "not accepted as mds: certificate is revoked")
+        .await;
 }
 
 #[tokio::test]

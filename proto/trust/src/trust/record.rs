@@ -1,4 +1,5 @@
-//! What a process has seen of its peers: refusals by reason, who spoke plain text, who has an old key, where hosts are.
+//! What a process has seen of its peers: refusals by reason, who spoke plain text, who has an old
+//! key, where hosts are.
 //!
 //! `bounded`: the lists, and the lines that reach the log.
 
@@ -14,7 +15,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime};
 
-/// Lines a second in the log for each reason, so a flood neither fills the journal nor hides a revoked key. The counter misses none.
+/// Lines a second in the log for each reason, so a flood neither fills the journal nor hides a
+/// revoked key. The counter misses none.
 const LINES_PER_SECOND: u32 = 2;
 
 /// Somebody has proved to have a key that no longer counts.
@@ -39,7 +41,8 @@ pub(super) struct Record {
 }
 
 impl Trust {
-    /// Adds `spline_connections_refused_total` and `spline_tls_handshakes_total` to a registry that has no prefix.
+    /// Adds `spline_connections_refused_total` and `spline_tls_handshakes_total` to a registry that
+    /// has no prefix.
     pub fn register(&self, registry: &mut Registry) {
         // Each series starts at 0, so that its first refusal shows as an increase.
         for refusal in Refusal::ALL {
@@ -47,7 +50,8 @@ impl Trust {
         }
         let help = "Connections that were refused or cut, by reason";
         registry.register("spline_connections_refused", help, self.0.record.refused.clone());
-        let help = "TLS connections, made or accepted, on which both sides have shown a certificate";
+        let help =
+            "TLS connections, made or accepted, on which both sides have shown a certificate";
         registry.register("spline_tls_handshakes", help, self.0.record.handshakes.clone());
     }
 
@@ -61,7 +65,8 @@ impl Trust {
         self.counter(refusal).get()
     }
 
-    /// Other hosts that had an accepted plain connection to this process in the last ten minutes, and how long ago.
+    /// Other hosts that had an accepted plain connection to this process in the last ten minutes,
+    /// and how long ago.
     pub fn spoke_plain(&self) -> Vec<(IpAddr, Duration)> {
         lock(&self.0.record.plain).list(Instant::now())
     }
@@ -77,15 +82,26 @@ impl Trust {
             .get_or_insert_with(|| Rate::per_second(LINES_PER_SECOND))
             .admit(Instant::now());
         if is_logged {
-            tracing::warn!(peer = %address.ip(), reason = refusal.label(), %error, "refused a connection");
+            tracing::warn!(
+                peer = %address.ip(), reason = refusal.label(), %error, "refused a connection"
+            );
         }
     }
 
     /// Like [`refuse`](Self::refuse), for a handshake in which a certificate was shown.
-    pub(crate) fn refuse_shown(&self, refusal: Refusal, address: SocketAddr, shown: Option<&Verified>) {
+    pub(crate) fn refuse_shown(
+        &self,
+        refusal: Refusal,
+        address: SocketAddr,
+        shown: Option<&Verified>,
+    ) {
         let Some(Verified { host, .. }) = shown else { return self.refuse(refusal, address) };
         if refusal == Refusal::Revoked {
-            let key = OldKey { host: host.name.clone(), generation: host.generation, address: address.ip() };
+            let key = OldKey {
+                host: host.name.clone(),
+                generation: host.generation,
+                address: address.ip(),
+            };
             lock(&self.0.record.old).note(key, Instant::now());
         }
         self.refuse_saying(
@@ -95,7 +111,8 @@ impl Trust {
         );
     }
 
-    /// Whether a host of the cluster is at the address: the policy says so or is open to it, or a certificate came from there lately.
+    /// Whether a host of the cluster is at the address: the policy says so or is open to it, or a
+    /// certificate came from there lately.
     pub(crate) fn knows(&self, address: IpAddr) -> bool {
         let view = self.view();
         view.accepts_plain(address, SystemTime::now())

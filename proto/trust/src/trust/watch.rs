@@ -8,9 +8,11 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
-/// Outdated connections end within this time, so that a replica does not lose all its peers at once. An old key counts far longer.
+/// Outdated connections end within this time, so that a replica does not lose all its peers at
+/// once. An old key counts far longer.
 const SPREAD_MILLIS: u64 = 4000;
-/// None ends before this time: the call that brought the news is answered, and the other processes have heard it too.
+/// None ends before this time: the call that brought the news is answered, and the other processes
+/// have heard it too.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// An open connection.
@@ -23,7 +25,8 @@ pub(super) struct Watched {
 }
 
 impl Trust {
-    /// Watches a new connection. It is judged at once, because the policy may have changed during its handshake.
+    /// Watches a new connection. It is judged at once, because the policy may have changed during
+    /// its handshake.
     pub(crate) fn watch(&self, stream: &Stream, ground: Ground) {
         self.0.record.handshakes.inc_by(stream.is_tls().into());
         let mut one = Watched {
@@ -53,8 +56,10 @@ impl Trust {
         match view.judge(&one.ground, one.address, date) {
             Verdict::Keep => one.ends = None,
             Verdict::Renew => {
-                let delay =
-                    GRACE + Duration::from_millis(RandomState::new().hash_one(one.address) % SPREAD_MILLIS);
+                let delay = GRACE
+                    + Duration::from_millis(
+                        RandomState::new().hash_one(one.address) % SPREAD_MILLIS,
+                    );
                 if *one.ends.get_or_insert(now + delay) <= now {
                     switch.turn_off(End::Outdated);
                     return false;

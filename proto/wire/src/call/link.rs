@@ -13,9 +13,11 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-/// How often the reader looks whether anything has arrived. Silence is counted in looks, so a pause of this process is not the peer's.
+/// How often the reader looks whether anything has arrived. Silence is counted in looks, so a pause
+/// of this process is not the peer's.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// A ping waits behind a request, so each so many bytes of the longest one give the peer another look: 40 Mbit/s.
+/// A ping waits behind a request, so each so many bytes of the longest one give the peer another
+/// look: 40 Mbit/s.
 const BYTES_PER_LOOK: usize = 512 << 10;
 
 type Reply = Result<Frame, CallError>;
@@ -82,7 +84,8 @@ impl Link {
     /// Gives the frame a number, sends it and waits for the reply.
     pub(super) async fn call(&self, frame: Frame, deadline: Instant) -> Reply {
         let (mut call, reply) = self.register(frame.payload_bytes())?;
-        match timeout_at(deadline, self.sender.send(Frame { request: call.request, ..frame })).await {
+        match timeout_at(deadline, self.sender.send(Frame { request: call.request, ..frame })).await
+        {
             Ok(Ok(())) => {}
             Ok(Err(closed)) => return Err(CallError::NotSent(closed.to_string().into())),
             Err(_) => return Err(CallError::NotSent("send queue is full".into())),
@@ -163,8 +166,14 @@ impl Shared {
     }
 }
 
-/// Passes replies to their calls, until the connection ends or has been silent for `looks_max` looks.
-async fn read_replies(addr: SocketAddr, mut receiver: FrameReceiver, shared: Arc<Shared>, looks_max: usize) {
+/// Passes replies to their calls, until the connection ends or has been silent for `looks_max`
+/// looks.
+async fn read_replies(
+    addr: SocketAddr,
+    mut receiver: FrameReceiver,
+    shared: Arc<Shared>,
+    looks_max: usize,
+) {
     let mut look = std::pin::pin!(tokio::time::sleep(LOOK_EVERY));
     let (mut is_watched, mut received, mut silent_looks) = (false, 0, 0);
     let why = loop {

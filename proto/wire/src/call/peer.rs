@@ -1,6 +1,8 @@
-//! Makes the connections of a caller: directly, or else by way of a relay, until the direct way works again.
+//! Makes the connections of a caller: directly, or else by way of a relay, until the direct way
+//! works again.
 //!
-//! A task of its own connects, so that calls to a peer that was silent need not wait for it: another server may lead by now.
+//! A task of its own connects, so that calls to a peer that was silent need not wait for it:
+//! another server may lead by now.
 
 use super::CallError;
 use super::link::Link;
@@ -18,11 +20,15 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// Longest wait for a connection, whatever the deadline of the call. A healthy peer answers sooner.
 const CONNECT_LIMIT: Duration = Duration::from_secs(1);
-/// The head start of the direct way over the first relay, and of each relay over the next. Calls to a peer that was silent wait as long.
+/// The head start of the direct way over the first relay, and of each relay over the next. Calls to
+/// a peer that was silent wait as long.
 const HEAD_START: Duration = Duration::from_millis(100);
-/// Pause after a failed connect. It doubles with each further failure. A peer that returns is noticed within a second.
-const RECONNECT_PAUSE: RangeInclusive<Duration> = Duration::from_millis(20)..=Duration::from_secs(1);
-/// Pause between two tries of the direct way while a relay is used. It doubles with each silence, which costs guests a stall.
+/// Pause after a failed connect. It doubles with each further failure. A peer that returns is
+/// noticed within a second.
+const RECONNECT_PAUSE: RangeInclusive<Duration> =
+    Duration::from_millis(20)..=Duration::from_secs(1);
+/// Pause between two tries of the direct way while a relay is used. It doubles with each silence,
+/// which costs guests a stall.
 const DIRECT_PAUSE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(64);
 /// Silences further apart than this have nothing to do with each other.
 const SILENCE_FORGOTTEN: Duration = Duration::from_secs(300);
@@ -49,7 +55,8 @@ pub(super) struct State {
     connecting: Option<Instant>,
     /// Of the last connect.
     failure: Option<Failure>,
-    /// When a connection last ended by silence, and the pause between tries of the direct way since.
+    /// When a connection last ended by silence, and the pause between tries of the direct way
+    /// since.
     silence: Option<(Instant, Duration)>,
 }
 
@@ -72,19 +79,23 @@ impl State {
 
     fn not_sent(&self) -> CallError {
         CallError::NotSent(
-            self.failure.as_ref().map_or_else(|| "no connection in time".into(), |it| it.why.clone()),
+            self.failure
+                .as_ref()
+                .map_or_else(|| "no connection in time".into(), |it| it.why.clone()),
         )
     }
 
     /// Returns whether the peer was silent when it was last tried.
     fn begin_connecting(&mut self, now: Instant) -> bool {
-        let fell_silent = self.failure.is_none() && self.link.as_ref().is_some_and(|link| link.fell_silent());
+        let fell_silent =
+            self.failure.is_none() && self.link.as_ref().is_some_and(|link| link.fell_silent());
         if fell_silent {
             let before = self.silence.filter(|(at, _)| now < *at + SILENCE_FORGOTTEN);
             self.silence = Some((now, doubled(before.map(|(_, pause)| pause), DIRECT_PAUSE)));
         }
 
-        let was_silent = fell_silent || self.failure.as_ref().is_some_and(|failure| failure.is_timeout);
+        let was_silent =
+            fell_silent || self.failure.as_ref().is_some_and(|failure| failure.is_timeout);
         self.connecting = Some(now + if was_silent { HEAD_START } else { 2 * CONNECT_LIMIT });
         was_silent
     }
@@ -102,7 +113,13 @@ impl Drop for Connecting {
 
 impl Peer {
     pub(super) fn new(server: Server, role: Role, silence_limit: Duration) -> Arc<Self> {
-        Arc::new(Self { server, role, silence_limit, state: Mutex::default(), changed: Notify::new() })
+        Arc::new(Self {
+            server,
+            role,
+            silence_limit,
+            state: Mutex::default(),
+            changed: Notify::new(),
+        })
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
@@ -116,7 +133,10 @@ impl Peer {
     }
 
     /// The link, as soon as there is one.
-    pub(super) async fn connected(self: &Arc<Self>, deadline: Instant) -> Result<Arc<Link>, CallError> {
+    pub(super) async fn connected(
+        self: &Arc<Self>,
+        deadline: Instant,
+    ) -> Result<Arc<Link>, CallError> {
         // Made before the state is read, so that no change is missed.
         let (changed, now) = (self.changed.notified(), Instant::now());
         let (was_silent, until) = {
@@ -124,8 +144,8 @@ impl Peer {
             if let Some(link) = state.current() {
                 return Ok(link);
             }
-            let is_due =
-                state.connecting.is_none() && state.failure.as_ref().is_none_or(|it| now >= it.retry_at);
+            let is_due = state.connecting.is_none()
+                && state.failure.as_ref().is_none_or(|it| now >= it.retry_at);
             (is_due.then(|| state.begin_connecting(now)), state.connecting)
         };
         if let Some(was_silent) = was_silent {
@@ -215,7 +235,9 @@ impl Peer {
             WireError::Refused { .. } if !is_known => {
                 tracing::warn!(%peer, %error, "peer refuses the connection")
             }
-            WireError::Impostor { .. } if !is_known => tracing::warn!(%peer, %error, "can not connect"),
+            WireError::Impostor { .. } if !is_known => {
+                tracing::warn!(%peer, %error, "can not connect")
+            }
             WireError::Io(error) if !is_known && error.kind() == ErrorKind::PermissionDenied => {
                 tracing::warn!(%peer, %error, "can not connect");
             }
@@ -231,10 +253,12 @@ impl Peer {
     }
 }
 
-/// Tries the direct way for as long as the `relayed` link is in use. Calls under way end on that link.
+/// Tries the direct way for as long as the `relayed` link is in use. Calls under way end on that
+/// link.
 async fn return_to_direct(peer: Weak<Peer>, relayed: Weak<Link>, relay: u32, pause: Duration) {
-    let is_in_use =
-        |peer: &Arc<Peer>| peer.current().is_some_and(|link| Arc::as_ptr(&link) == relayed.as_ptr());
+    let is_in_use = |peer: &Arc<Peer>| {
+        peer.current().is_some_and(|link| Arc::as_ptr(&link) == relayed.as_ptr())
+    };
     loop {
         sleep(pause).await;
         let Some(peer) = peer.upgrade().filter(is_in_use) else { return };
@@ -243,7 +267,8 @@ async fn return_to_direct(peer: Weak<Peer>, relayed: Weak<Link>, relay: u32, pau
             return;
         }
 
-        let (address, is_told) = (peer.server.addr, peer.state().relayed_by.replace(relay).is_some());
+        let (address, is_told) =
+            (peer.server.addr, peer.state().relayed_by.replace(relay).is_some());
         match outcome {
             Ok(connection) => {
                 peer.adopt(connection);
@@ -252,8 +277,13 @@ async fn return_to_direct(peer: Weak<Peer>, relayed: Weak<Link>, relay: u32, pau
                 }
                 return;
             }
-            Err(error) if !is_told => tracing::warn!(peer = %address, relay, %error,
-                "chunkserver is reached only by way of another one; check the network and the firewall between this host and it"),
+            Err(error) if !is_told => tracing::warn!(
+                peer = %address,
+                relay,
+                %error,
+                "chunkserver is reached only by way of another one; check the network and the \
+                 firewall between this host and it"
+            ),
             Err(_) => {}
         }
     }
@@ -263,7 +293,9 @@ async fn return_to_direct(peer: Weak<Peer>, relayed: Weak<Link>, relay: u32, pau
 async fn probed((sender, mut receiver): Connection) -> Result<Connection, WireError> {
     sender.probe();
     let answer = timeout(CONNECT_LIMIT, receiver.next()).await;
-    answer.map_err(|_| WireError::Timeout { limit: CONNECT_LIMIT })??.ok_or(WireError::Truncated)?;
+    answer
+        .map_err(|_| WireError::Timeout { limit: CONNECT_LIMIT })??
+        .ok_or(WireError::Truncated)?;
     Ok((sender, receiver))
 }
 

@@ -25,7 +25,9 @@ async fn accepted(listener: &TcpListener) -> (FrameSender, FrameReceiver) {
 }
 
 async fn ask(caller: &Caller, text: &'static str) -> Result<Frame, CallError> {
-    caller.call(Kind::ChunkRequest, |_| Bytes::from_static(text.as_bytes()), Vec::new(), later()).await
+    caller
+        .call(Kind::ChunkRequest, |_| Bytes::from_static(text.as_bytes()), Vec::new(), later())
+        .await
 }
 
 async fn ask_until_sent(caller: &Caller, text: &'static str) -> Result<Frame, CallError> {
@@ -56,7 +58,8 @@ async fn replies_find_their_calls_in_any_order() {
         }
         (sender, receiver)
     };
-    let (a, b, c, _kept) = tokio::join!(ask(&caller, "a"), ask(&caller, "b"), ask(&caller, "c"), server);
+    let (a, b, c, _kept) =
+        tokio::join!(ask(&caller, "a"), ask(&caller, "b"), ask(&caller, "c"), server);
     for (reply, meta) in [(a, "a"), (b, "b"), (c, "c")] {
         assert_eq!(reply.expect("answered").meta, meta);
     }
@@ -65,7 +68,8 @@ async fn replies_find_their_calls_in_any_order() {
 #[tokio::test]
 async fn nobody_there_is_not_sent_and_one_that_comes_is_found() {
     let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
-    let addr = socket.bind(([127, 0, 0, 1], 0).into()).and_then(|()| socket.local_addr()).expect("binds");
+    let addr =
+        socket.bind(([127, 0, 0, 1], 0).into()).and_then(|()| socket.local_addr()).expect("binds");
     let caller = Caller::new(addr, Greeting::default());
     assert!(matches!(ask(&caller, "a").await, Err(CallError::NotSent(_))));
     // Within the pause the answer comes without a connect.
@@ -138,7 +142,8 @@ async fn a_dropped_call_is_forgotten() {
         tokio::pin!(accept);
         let (sender, mut receiver) =
             tokio::select! { _ = &mut call => panic!("nobody answers"), ends = accept => ends };
-        let request = tokio::select! { _ = call => panic!("nobody answers"), next = receiver.next() => next };
+        let request =
+            tokio::select! { _ = call => panic!("nobody answers"), next = receiver.next() => next };
         assert!(request.expect("fine").is_some());
         (sender, receiver)
     };
@@ -170,7 +175,10 @@ async fn answer_all(listener: TcpListener, name: &'static str) {
 }
 
 fn server(addr: SocketAddr, id: u32) -> Server {
-    Server { addr, greeting: Greeting { to: Party { id, ..Party::default() }, ..Greeting::default() } }
+    Server {
+        addr,
+        greeting: Greeting { to: Party { id, ..Party::default() }, ..Greeting::default() },
+    }
 }
 
 /// Starts a relay for one connection to chunkserver 1, which it finds at `target`.
@@ -206,8 +214,13 @@ async fn a_peer_that_does_not_answer_is_called_through_a_relay_until_it_does() {
     tokio::spawn(async move {
         loop {
             let (stream, _) = direct.accept().await.expect("accepts");
-            let accepted =
-                connection::accept(stream, &Identity::default(), Level::FIRST, Duration::from_secs(20)).await;
+            let accepted = connection::accept(
+                stream,
+                &Identity::default(),
+                Level::FIRST,
+                Duration::from_secs(20),
+            )
+            .await;
             let Ok((sender, mut receiver)) = accepted else { continue };
             while let Ok(Some(request)) = receiver.next().await {
                 let _ = sender.send(reply_to(request)).await;

@@ -32,8 +32,10 @@ fn golden_request() {
 
 #[test]
 fn an_era_needs_version_2_whatever_level_is_known() {
-    let cut =
-        ChunkCommand { view: View { era: Era::new(0x77), snapshot: false, layered: true }, ..command() };
+    let cut = ChunkCommand {
+        view: View { era: Era::new(0x77), snapshot: false, layered: true },
+        ..command()
+    };
     let mut golden = encode_request(&command(), LEVEL).to_vec();
     (golden[0], golden[2], golden[56]) = (2, 2, 0x77);
     assert_eq!(encode_request(&cut, LEVEL), golden);
@@ -48,8 +50,10 @@ fn golden_replies_and_extents() {
     let fault = Fault::Unavailable(Unavailable::NotLeader);
     let hint = Reply { leader_hint: Some(ChunkserverId::new(9)), ..Reply::failed(fault) };
     assert_eq!(hint.encode(LEVEL)[..], [1, 0, 32, 0, 9, 0, 0, 0]);
-    let extents =
-        [Extent { length: 4096, hole: true, zero: true }, Extent { length: 1, hole: false, zero: false }];
+    let extents = [
+        Extent { length: 4096, hole: true, zero: true },
+        Extent { length: 1, hole: false, zero: false },
+    ];
     assert_eq!(encode_extents(&extents)[..], [0, 16, 0, 0, 3, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]);
 }
 

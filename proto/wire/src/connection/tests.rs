@@ -10,12 +10,17 @@ use tokio::net::TcpListener;
 const NEWEST: u16 = Version::V5 as u16;
 
 fn block_on<T>(work: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime").block_on(work)
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("runtime")
+        .block_on(work)
 }
 
 async fn pair(pipe: usize) -> ((FrameSender, FrameReceiver), (FrameSender, FrameReceiver)) {
     let (near, far) = duplex(pipe);
-    let ((near_read, near_write), (far_read, far_write)) = (tokio::io::split(near), tokio::io::split(far));
+    let ((near_read, near_write), (far_read, far_write)) =
+        (tokio::io::split(near), tokio::io::split(far));
     let (near, far) = tokio::join!(split(near_read, near_write), split(far_read, far_write));
     (near.expect("near"), far.expect("far"))
 }
@@ -68,7 +73,8 @@ proptest! {
         });
     }
 
-    /// Bytes that are not frames end in an error or the stream's end; nothing panics or waits for ever.
+    /// Bytes that are not frames end in an error or the stream's end; nothing panics or waits for
+    /// ever.
     #[test]
     fn arbitrary_bytes_never_panic(
         bytes in prop::collection::vec(any::<u8>(), 0..300), honest in 0usize..3, cut in 0usize..200,
@@ -196,13 +202,16 @@ async fn who_is_not_meant_refuses_and_both_sides_hear_why() {
     let from = Identity { cluster: "c".into(), party: party(1, "one") };
     let meet = async |store: &str, level| {
         let greeting = Greeting { from: from.clone(), to: party(2, store) };
-        let accept = async { accept(listener.accept().await.expect("comes").0, &me, level, limit).await };
+        let accept =
+            async { accept(listener.accept().await.expect("comes").0, &me, level, limit).await };
         tokio::join!(connect(addr, Role::Chunkserver, &greeting, limit), accept)
     };
     let (connected, accepted) = meet("new", Level::NAMED).await;
-    let ((sender, receiver), (_, mut accepted)) = (connected.expect("is meant"), accepted.expect("is meant"));
+    let ((sender, receiver), (_, mut accepted)) =
+        (connected.expect("is meant"), accepted.expect("is meant"));
     assert_eq!((receiver.peer(), accepted.peer()), (Some(&me), Some(&from)));
-    let frame = Frame { kind: Kind::ChunkRequest, request: 1, meta: Bytes::new(), payload: Vec::new() };
+    let frame =
+        Frame { kind: Kind::ChunkRequest, request: 1, meta: Bytes::new(), payload: Vec::new() };
     sender.send(frame.clone()).await.expect("open");
     assert_eq!(accepted.next().await.expect("sound"), Some(frame), "the greeting is not seen");
     for (store, level, why) in [
@@ -223,7 +232,8 @@ async fn a_gateway_of_version_1_says_nothing_and_is_let_in_until_the_level_is_ra
     let limit = Duration::from_secs(20);
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
     let come = async |level| {
-        let mut old = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connects");
+        let mut old =
+            TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connects");
         old.write_all(b"SPLW\x01\x00\x01\x00").await.expect("open");
         accept(listener.accept().await.expect("comes").0, &Identity::default(), level, limit).await
     };
@@ -233,11 +243,14 @@ async fn a_gateway_of_version_1_says_nothing_and_is_let_in_until_the_level_is_ra
 
 #[tokio::test]
 async fn nothing_but_a_small_greeting_is_read_of_a_peer_that_is_not_admitted_yet() {
-    for (kind, bytes) in [(Kind::Greeting, 1 << 20), (Kind::ChunkRequest, 1 << 20), (Kind::Ping, 0)] {
-        let frame = Frame { kind, request: 0, meta: Bytes::new(), payload: vec![vec![0; bytes].into()] };
+    for (kind, bytes) in [(Kind::Greeting, 1 << 20), (Kind::ChunkRequest, 1 << 20), (Kind::Ping, 0)]
+    {
+        let frame =
+            Frame { kind, request: 0, meta: Bytes::new(), payload: vec![vec![0; bytes].into()] };
         let newest = version::choose(version::preface()).expect("its own");
         let sent = [&version::preface()[..], &frame.header(newest).expect("fits")].concat();
-        let (_, mut receiver) = split(io::Cursor::new(sent), tokio::io::sink()).await.expect("agrees");
+        let (_, mut receiver) =
+            split(io::Cursor::new(sent), tokio::io::sink()).await.expect("agrees");
         let refused = receiver.greeting().await;
         assert!(matches!(refused, Err(WireError::Malformed { .. })), "{kind:?} {refused:?}");
     }

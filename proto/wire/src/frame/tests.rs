@@ -99,7 +99,9 @@ proptest! {
         let byte = bit / 8;
         let place = if byte < HEADER_BYTES { &mut header[byte] } else { &mut meta[byte - HEADER_BYTES] };
         *place ^= 1 << (bit % 8);
-        prop_assert!(Head::parse(&header, NEWEST).is_err() || Head::verify(&header, &meta).is_err());
+        prop_assert!(
+            Head::parse(&header, NEWEST).is_err() || Head::verify(&header, &meta).is_err()
+        );
     }
 
     #[test]

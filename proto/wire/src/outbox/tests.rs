@@ -5,14 +5,18 @@ use proptest::prelude::*;
 use tokio::io::AsyncReadExt;
 
 fn block_on<T>(work: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime").block_on(work)
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("runtime")
+        .block_on(work)
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
 
-    /// Whatever the lengths and however little the pipe takes at once, the bytes arrive in order and whole, and the
-    /// pipe ends after the last handle is dropped.
+    /// Whatever the lengths and however little the pipe takes at once, the bytes arrive in order
+    /// and whole, and the pipe ends after the last handle is dropped.
     #[test]
     fn bytes_arrive_in_order(
         messages in prop::collection::vec((0usize..40, 0usize..2000, prop::collection::vec(0usize..5000, 0..4)), 0..30),
@@ -59,7 +63,10 @@ async fn a_full_queue_refuses_or_waits_and_goes_on_when_it_is_read() {
         assert!(queued <= QUEUE_BYTES_MAX);
     }
     assert!(queued > QUEUE_BYTES_MAX - 2 * megabyte.len());
-    assert_eq!(outbox.try_send(b"head", Bytes::new(), vec![megabyte.clone()]), Err(TrySendError::Full));
+    assert_eq!(
+        outbox.try_send(b"head", Bytes::new(), vec![megabyte.clone()]),
+        Err(TrySendError::Full)
+    );
     let late = tokio::spawn({
         let outbox = outbox.clone();
         async move { outbox.send(b"last", Bytes::new(), vec![megabyte]).await }
@@ -105,5 +112,8 @@ async fn nothing_stays_in_a_writer_that_buffers() {
     let (near, mut far) = tokio::io::duplex(64);
     let outbox = Outbox::start(tokio::io::BufWriter::new(near));
     outbox.send(&[7], Bytes::new(), Vec::new()).await.expect("is open");
-    assert_eq!(tokio::time::timeout(STALL_LIMIT, far.read_u8()).await.expect("arrives").expect("reads"), 7);
+    assert_eq!(
+        tokio::time::timeout(STALL_LIMIT, far.read_u8()).await.expect("arrives").expect("reads"),
+        7
+    );
 }

@@ -1,4 +1,5 @@
-//! Simulated chunkservers: each has its own connection, and sends the heartbeats that a real one would. They carry out no orders.
+//! Simulated chunkservers: each has its own connection, and sends the heartbeats that a real one
+//! would. They carry out no orders.
 
 use crate::opener::{CALL, CALL_LIMIT};
 use prost::Message;
@@ -47,12 +48,15 @@ struct Simulated {
 }
 
 impl Chunkservers {
-    /// Starts those of `state`, with every allocated chunk half written. The first member of a copyset leads it.
+    /// Starts those of `state`, with every allocated chunk half written. The first member of a
+    /// copyset leads it.
     pub(super) fn start(state: &MetaState, mds: &str) -> anyhow::Result<Self> {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let counts = Arc::default();
         for server in simulated(state) {
-            runtime.spawn(server.run(Leader::new(vec![mds.to_owned()], CALL_LIMIT), Arc::clone(&counts)));
+            runtime.spawn(
+                server.run(Leader::new(vec![mds.to_owned()], CALL_LIMIT), Arc::clone(&counts)),
+            );
         }
         Ok(Self { counts, _runtime: runtime })
     }
@@ -70,9 +74,11 @@ impl Chunkservers {
 fn simulated(state: &MetaState) -> Vec<Simulated> {
     let mut usage = vec![Vec::new(); state.copyset_count()];
     for volume in state.volumes() {
-        for (copyset, chunks) in state.segments(volume.id).flat_map(|(_, segment)| segment.counts()) {
+        for (copyset, chunks) in state.segments(volume.id).flat_map(|(_, segment)| segment.counts())
+        {
             let bytes = u64::from(chunks * CHUNK_BYTES / 2);
-            usage[copyset.get() as usize - 1].push(pb::VolumeUsage { volume_id: volume.id.get(), bytes });
+            usage[copyset.get() as usize - 1]
+                .push(pb::VolumeUsage { volume_id: volume.id.get(), bytes });
         }
     }
     let reports = state.chunkservers().map(|row| pb::HeartbeatRequest {
@@ -84,7 +90,8 @@ fn simulated(state: &MetaState) -> Vec<Simulated> {
         newest_level: Level::newest().get(),
         ..Default::default()
     });
-    let mut servers: Vec<_> = reports.map(|report| Simulated { report, usage: BTreeMap::new() }).collect();
+    let mut servers: Vec<_> =
+        reports.map(|report| Simulated { report, usage: BTreeMap::new() }).collect();
     for ((id, row), mut usage) in state.copysets().zip(usage) {
         let stored: u64 = usage.iter().map(|pair| pair.bytes).sum();
         for (place, replica) in row.replicas.iter().enumerate() {
@@ -126,7 +133,9 @@ impl Simulated {
                     counts.add(&self.report, &answered.message);
                     self.prepare(&answered.message);
                 }
-                Err(failure) => (pause_ms, counts.failure) = (INTERVAL_MS, Some(failure.to_string())),
+                Err(failure) => {
+                    (pause_ms, counts.failure) = (INTERVAL_MS, Some(failure.to_string()))
+                }
             }
         }
     }
@@ -135,13 +144,15 @@ impl Simulated {
     fn prepare(&mut self, answer: &pb::HeartbeatReply) {
         let report = &mut self.report;
         (report.history, report.revision) = (answer.history, answer.revision);
-        (report.book_digest, report.assignments_digest) = (answer.book_digest, answer.assignments_digest);
+        (report.book_digest, report.assignments_digest) =
+            (answer.book_digest, answer.assignments_digest);
         for copyset in &mut report.copysets {
             let Some(usage) = self.usage.get_mut(&copyset.id) else { continue };
             (copyset.usage_from, copyset.usage) = (copyset.usage_to, Vec::new());
             if answer.usage_wanted.contains(&copyset.id) {
                 (copyset.usage_from, copyset.usage) = (0, usage.clone());
-            } else if let Some(pair) = usage.first_mut().filter(|_| rand::random_ratio(1, GROWING)) {
+            } else if let Some(pair) = usage.first_mut().filter(|_| rand::random_ratio(1, GROWING))
+            {
                 pair.bytes += 1 << 20;
                 copyset.stored_bytes = copyset.stored_bytes.map(|bytes| bytes + (1 << 20));
                 copyset.usage.push(*pair);
@@ -156,8 +167,10 @@ impl Counts {
         self.sent += report.encoded_len();
         self.received += answer.encoded_len();
         self.answers += 1;
-        self.lists += usize::from(!answer.chunkservers.is_empty() || !answer.assignments.is_empty());
-        let whole = report.copysets.iter().filter(|copyset| copyset.leader && copyset.usage_from == 0);
+        self.lists +=
+            usize::from(!answer.chunkservers.is_empty() || !answer.assignments.is_empty());
+        let whole =
+            report.copysets.iter().filter(|copyset| copyset.leader && copyset.usage_from == 0);
         self.whole.extend(whole.map(|copyset| copyset.id));
     }
 }

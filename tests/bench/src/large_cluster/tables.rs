@@ -1,10 +1,13 @@
-//! Writes the tables of a large cluster in one transaction. Through the log, a million commands would take many minutes.
+//! Writes the tables of a large cluster in one transaction. Through the log, a million commands
+//! would take many minutes.
 
 use spline_mds::state::MetaState;
 use spline_mds::state::command::{Answer, Command, Members};
 use spline_mds::state::record::Gateway;
 use spline_mds::storage::tables::Store;
-use spline_types::{BlockSize, ChunkserverId, CopysetId, Level, OnUnavailable, SegmentIndex, VolumeLimits};
+use spline_types::{
+    BlockSize, ChunkserverId, CopysetId, Level, OnUnavailable, SegmentIndex, VolumeLimits,
+};
 use std::net::SocketAddr;
 use std::path::Path;
 
@@ -20,8 +23,13 @@ pub(super) fn name(number: u32) -> String {
     format!("pvc-{number:036}")
 }
 
-/// Makes a data directory, with a chunkserver for each address, and so many segments in each volume.
-pub(super) fn write(dir: &Path, addresses: &[SocketAddr], segments: u32) -> anyhow::Result<MetaState> {
+/// Makes a data directory, with a chunkserver for each address, and so many segments in each
+/// volume.
+pub(super) fn write(
+    dir: &Path,
+    addresses: &[SocketAddr],
+    segments: u32,
+) -> anyhow::Result<MetaState> {
     let (mut state, servers) = (MetaState::default(), addresses.len() as u32);
     state.apply(&Command::Found { cluster: format!("{:032x}", rand::random::<u128>()) })?;
     state.apply(&Command::FoundAt { level: Level::newest() })?;
@@ -38,9 +46,13 @@ pub(super) fn write(dir: &Path, addresses: &[SocketAddr], segments: u32) -> anyh
     // Even, in distinct zones, and within the default scatter width.
     let members = |at: u32| {
         let step = 1 + at / servers % (ZONES - 1);
-        Members((0..3).map(|member| ChunkserverId::new((at + member * step) % servers + 1)).collect())
+        Members(
+            (0..3).map(|member| ChunkserverId::new((at + member * step) % servers + 1)).collect(),
+        )
     };
-    state.apply(&Command::CreateCopysets { copysets: (0..servers * COPYSETS).map(members).collect() })?;
+    state.apply(&Command::CreateCopysets {
+        copysets: (0..servers * COPYSETS).map(members).collect(),
+    })?;
     let mut copysets = (1..=servers * COPYSETS).map(CopysetId::new).cycle();
     for number in 0..servers * VOLUMES {
         add_volume(&mut state, number, segments, &mut copysets)?;
@@ -66,11 +78,15 @@ fn add_volume(
         limits: VolumeLimits::NONE,
         now_ms: 1,
     };
-    let Answer::Volume(volume) = state.apply(&create)? else { anyhow::bail!("volume {number} got no id") };
+    let Answer::Volume(volume) = state.apply(&create)? else {
+        anyhow::bail!("volume {number} got no id")
+    };
     let epoch = state.volume(volume).map(|row| row.epoch).unwrap_or_default();
     let gateway = Gateway { id: "host".into(), place: None, level: Level::newest() };
     let open = Command::OpenSession { volume, epoch, gateway, resumes: false, now_ms: 1 };
-    let Answer::Epoch(epoch) = state.apply(&open)? else { anyhow::bail!("volume {number} got no session") };
+    let Answer::Epoch(epoch) = state.apply(&open)? else {
+        anyhow::bail!("volume {number} got no session")
+    };
     for index in (0..segments).map(SegmentIndex::new) {
         state.apply(&Command::AllocateSegment {
             volume,

@@ -1,11 +1,13 @@
-//! Small reads and writes all over a large disk, sent straight to its chunkserver. The metadata server knows nothing of those chunks, so no
-//! gateway could reach them.
+//! Small reads and writes all over a large disk, sent straight to its chunkserver. The metadata
+//! server knows nothing of those chunks, so no gateway could reach them.
 
 use anyhow::Context;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use spline_harness::cluster::START_LIMIT;
-use spline_types::{ChunkCommand, ChunkId, ChunkOp, ChunkRange, CopysetId, Epoch, FenceTag, Seq, View};
+use spline_types::{
+    ChunkCommand, ChunkId, ChunkOp, ChunkRange, CopysetId, Epoch, FenceTag, Seq, View,
+};
 use spline_wire::chunk::{Reply, encode_request};
 use spline_wire::{Caller, Greeting, Kind};
 use std::net::SocketAddr;
@@ -37,7 +39,8 @@ pub(super) fn run(chunkserver: SocketAddr, samples: &[Sample]) -> anyhow::Result
         };
 
         let meta = |level| encode_request(&command, level);
-        let reply = caller.call(Kind::ChunkRequest, meta, payload, Instant::now() + START_LIMIT).await?;
+        let reply =
+            caller.call(Kind::ChunkRequest, meta, payload, Instant::now() + START_LIMIT).await?;
         Reply::decode(&reply.meta)?.result.with_context(|| format!("{command:?}"))
     };
 
@@ -47,6 +50,7 @@ pub(super) fn run(chunkserver: SocketAddr, samples: &[Sample]) -> anyhow::Result
         ask(2 * number + 1, sample, ChunkOp::Write, sample.offset + BLOCK, vec![data.clone()]).await
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime
-        .block_on(stream::iter((1..).zip(samples)).map(Ok).try_for_each_concurrent(DEPTH, |next| visit(next)))
+    runtime.block_on(
+        stream::iter((1..).zip(samples)).map(Ok).try_for_each_concurrent(DEPTH, |next| visit(next)),
+    )
 }

@@ -1,4 +1,5 @@
-//! An export of either kind, and a client that starts and stops its queue as QEMU does in a migration.
+//! An export of either kind, and a client that starts and stops its queue as QEMU does in a
+//! migration.
 
 use anyhow::{Context, ensure};
 use spline_conformance::guest::message::{request, u32s};
@@ -100,7 +101,9 @@ impl Client {
         let mut offsets = (0..DEPTH).map(|block| offset + block * DATA.len() as u64);
         match self {
             Self::Nbd(sender, receiver) => {
-                offsets.try_for_each(|at| sender.send(Kind::Write, at, at, DATA.len() as u32, &DATA))?;
+                offsets.try_for_each(|at| {
+                    sender.send(Kind::Write, at, at, DATA.len() as u32, &DATA)
+                })?;
                 (0..DEPTH).try_for_each(|_| succeeded(receiver))?;
                 sender.send(Kind::Flush, 0, 0, 0, &[])?;
                 succeeded(receiver)
@@ -117,7 +120,8 @@ impl Client {
                     )
                 };
                 let chains = offsets.map(write).collect::<anyhow::Result<Vec<_>>>()?;
-                // A device that is stopped at once may leave requests in the queue, which would make the stop look shorter.
+                // A device that is stopped at once may leave requests in the queue, which would
+                // make the stop look shorter.
                 (0..DEPTH).try_for_each(|_| guest.used(0).map(drop))?;
                 for chain in chains {
                     ensure!(

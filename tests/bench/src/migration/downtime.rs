@@ -1,4 +1,5 @@
-//! The downtime of a guest in QEMU that writes to a volume, and of the same guest on a file that QEMU opens itself.
+//! The downtime of a guest in QEMU that writes to a volume, and of the same guest on a file that
+//! QEMU opens itself.
 
 use super::client::{Served, Way};
 use super::{GIB, cells, milliseconds};
@@ -23,17 +24,22 @@ done
 
 pub(super) fn table(cluster: &Cluster, hosts: &[Host; 2], moves: u32) -> anyhow::Result<String> {
     let mut text = format!(
-        "\nA guest in QEMU keeps 8 writes of 4 KiB in flight. The downtime is the one that the source's QEMU reports; it includes the stop of the\n\
-         queues. `cont` starts them on the destination. The guest already runs during the takeover, so neither includes that.\n\n\
-         | {moves} moves, ms | downtime, median | worst | `cont`, median | worst |\n|---|---:|---:|---:|---:|\n"
+        "\n\
+         A guest in QEMU keeps 8 writes of 4 KiB in flight. The downtime is the one that the \
+         source's QEMU reports; it includes the stop of the\n\
+         queues. `cont` starts them on the destination. The guest already runs during the \
+         takeover, so neither includes that.\n\n\
+         | {moves} moves, ms | downtime, median | worst | `cont`, median | worst |\n\
+         |---|---:|---:|---:|---:|\n"
     );
     let file = cluster.dir().join("guest.img");
     std::fs::File::create(&file)?.set_len(GIB)?;
     cluster.create_volume("guest", &GIB.to_string())?;
     for way in [None, Some(Way::Nbd), Some(Way::Vhost)] {
         let serve = |host| way.map(|way| Served::waiting(host, way, "guest")).transpose();
-        let disks =
-            |export: &Option<Served>| [export.as_ref().map_or(Disk::File(file.clone()), Served::disk)];
+        let disks = |export: &Option<Served>| {
+            [export.as_ref().map_or(Disk::File(file.clone()), Served::disk)]
+        };
         let mut export = serve(&hosts[1])?;
         let mut source = Qemu::boot(&hosts[1].dir, &disks(&export), SCRIPT)?;
         writes(&mut source)?;
@@ -49,7 +55,8 @@ pub(super) fn table(cluster: &Cluster, hosts: &[Host; 2], moves: u32) -> anyhow:
         }
         source.guest.leave()?;
         export.map(Served::end).transpose()?;
-        text += &format!("| {} |{}\n", way.map_or("a file, without Spline", Way::name), cells(&times));
+        text +=
+            &format!("| {} |{}\n", way.map_or("a file, without Spline", Way::name), cells(&times));
     }
     Ok(text)
 }

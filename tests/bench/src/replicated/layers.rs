@@ -1,4 +1,5 @@
-//! Writes right after a snapshot, and reads of a clone that go through to its parent, on our cluster and on Ceph.
+//! Writes right after a snapshot, and reads of a clone that go through to its parent, on our
+//! cluster and on Ceph.
 //!
 //! Called by `main`.
 
@@ -8,7 +9,8 @@ use crate::fio::{self, Workload};
 use crate::report::{self, Series};
 use spline_harness::Export;
 
-/// Length of a run after a snapshot. In a longer one, most writes would find their part copied already.
+/// Length of a run after a snapshot. In a longer one, most writes would find their part copied
+/// already.
 const AFTER_SECONDS: u32 = 2;
 
 impl Side {
@@ -16,7 +18,9 @@ impl Side {
         match self {
             Self::Ceph { cluster, .. } => cluster.rbd(&["snap", "create", name]).run().map(drop),
             Self::Ours { cluster, .. } => cluster.spline(&["snapshot", "create", name]).map(drop),
-            Self::Peer(_) | Self::Guest(_) => anyhow::bail!("no snapshot can be made of {}", self.name()),
+            Self::Peer(_) | Self::Guest(_) => {
+                anyhow::bail!("no snapshot can be made of {}", self.name())
+            }
         }
     }
 
@@ -49,10 +53,13 @@ pub fn section(run: &Run) -> anyhow::Result<String> {
     let (writes, reads) = (&SMALL_WRITES, &SMALL_READS);
     for side in &sides {
         let clone = side.make_clone()?;
-        let pids = [side.pids(), clone.iter().filter_map(|export| export.nebd.id()).collect()].concat();
-        for workload in [reads, &Workload { name: "4K randread, depth 1", depth: 1, ..reads.clone() }] {
-            let mut rows =
-                ["volume", "clone"].map(|what| (format!("{}, {what}", side.name()), Series::default()));
+        let pids =
+            [side.pids(), clone.iter().filter_map(|export| export.nebd.id()).collect()].concat();
+        for workload in
+            [reads, &Workload { name: "4K randread, depth 1", depth: 1, ..reads.clone() }]
+        {
+            let mut rows = ["volume", "clone"]
+                .map(|what| (format!("{}, {what}", side.name()), Series::default()));
             for at in (0..run.rounds).flat_map(|round| [round % 2, 1 - round % 2]) {
                 let before = cpu::seconds(&pids)?;
                 let figures = match (at, side, &clone) {
@@ -67,7 +74,8 @@ pub fn section(run: &Run) -> anyhow::Result<String> {
             text += &report::rows(workload.name, "fio", workload.block_bytes, &rows);
         }
     }
-    let mut rows: Vec<_> = sides.iter().map(|side| (side.name().to_owned(), Series::default())).collect();
+    let mut rows: Vec<_> =
+        sides.iter().map(|side| (side.name().to_owned(), Series::default())).collect();
     for round in 0..run.rounds {
         for at in (0..sides.len()).map(|step| (round + step) % sides.len()) {
             // Neither is to pay for what the other has left in memory.
@@ -78,5 +86,11 @@ pub fn section(run: &Run) -> anyhow::Result<String> {
             rows[at].1.push(figures, cpu::seconds(&sides[at].pids())? - before);
         }
     }
-    Ok(text + &report::rows(&format!("{}, after a snapshot", writes.name), "fio", writes.block_bytes, &rows))
+    Ok(text
+        + &report::rows(
+            &format!("{}, after a snapshot", writes.name),
+            "fio",
+            writes.block_bytes,
+            &rows,
+        ))
 }

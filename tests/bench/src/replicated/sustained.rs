@@ -1,4 +1,5 @@
-//! Minutes of random writes on our cluster: whether any second is slow, and what the chunkservers take meanwhile.
+//! Minutes of random writes on our cluster: whether any second is slow, and what the chunkservers
+//! take meanwhile.
 //!
 //! Called by `main`.
 
@@ -39,12 +40,18 @@ pub fn section(run: &Run) -> anyhow::Result<String> {
     let data = ["(", "-name", "slab-*", "-o", "-name", "*.wal", ")"];
     let resident = ["-exec", "fincore", "--bytes", "--noheadings", "--output=RES", "{}", "+"];
     let cached = Tool::new("find").args([cluster.dir()]).args(data).args(resident).run()?;
-    let cached_kib = cached.split_whitespace().map(str::parse::<u64>).sum::<Result<u64, _>>()? >> 10;
+    let cached_kib =
+        cached.split_whitespace().map(str::parse::<u64>).sum::<Result<u64, _>>()? >> 10;
 
     let mean = seconds.iter().sum::<f64>() / seconds.len() as f64;
     Ok(format!(
-        "\n## Sustained writes\n\n{} for {} s.\n\n| IOPS | slowest second / mean | without the first {WARM_UP_SECONDS} s | threads of a chunkserver: median | most | its memory, MiB | \
-         page cache of all slabs and logs, KiB |\n|---:|---:|---:|---:|---:|---:|---:|\n| {mean:.0} | {:.2} | {:.2} | {} | {} | {:.0} | {cached_kib} |\n",
+        "\n\
+         ## Sustained writes\n\n\
+         {} for {} s.\n\n\
+         | IOPS | slowest second / mean | without the first {WARM_UP_SECONDS} s | threads of a \
+         chunkserver: median | most | its memory, MiB | page cache of all slabs and logs, KiB |\n\
+         |---:|---:|---:|---:|---:|---:|---:|\n\
+         | {mean:.0} | {:.2} | {:.2} | {} | {} | {:.0} | {cached_kib} |\n",
         SMALL_WRITES.name,
         run.seconds,
         report::percentile(&seconds, 0.0) / mean,

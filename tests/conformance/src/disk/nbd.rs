@@ -27,7 +27,8 @@ impl NbdDisk {
     /// If the export is refused.
     pub fn open(socket: &Path, export: &str, queues: usize) -> anyhow::Result<Self> {
         let mut raw = Raw::haggling(socket)?;
-        let (size, flags, block_size) = raw.go_with_block_size(export.as_bytes(), &[INFO_BLOCK_SIZE])?;
+        let (size, flags, block_size) =
+            raw.go_with_block_size(export.as_bytes(), &[INFO_BLOCK_SIZE])?;
         drop(raw);
         let facts = Facts {
             size,
@@ -54,7 +55,8 @@ impl Disk for NbdDisk {
         let mut answers: Vec<Option<Answer>> = vec![None; requests.len()];
         let requests = &requests;
         std::thread::scope(|scope| -> anyhow::Result<()> {
-            // Two threads, because a server may only read further requests once its answers are read.
+            // Two threads, because a server may only read further requests once its answers are
+            // read.
             let (senders, receivers): (Vec<_>, Vec<_>) =
                 self.connections.iter_mut().map(|(sender, receiver)| (sender, receiver)).unzip();
             let sending: Vec<_> = (senders.into_iter().enumerate())
@@ -64,9 +66,9 @@ impl Disk for NbdDisk {
                 let count = requests.iter().filter(|(of, _)| *of == queue).count();
                 (0..count).try_for_each(|_| receive(receiver, queue, requests, &mut answers))?;
             }
-            sending
-                .into_iter()
-                .try_for_each(|sent| sent.join().map_err(|_| anyhow::anyhow!("a sender panicked"))?)
+            sending.into_iter().try_for_each(|sent| {
+                sent.join().map_err(|_| anyhow::anyhow!("a sender panicked"))?
+            })
         })?;
         answers.into_iter().map(|answer| answer.context("no answer")).collect()
     }
@@ -104,7 +106,8 @@ fn receive(
 ) -> anyhow::Result<()> {
     let reply = receiver.reply()?.context("the connection has ended")?;
     let tag = usize::try_from(reply.cookie)?;
-    let (of, request) = requests.get(tag).with_context(|| format!("nobody asked that: cookie={tag}"))?;
+    let (of, request) =
+        requests.get(tag).with_context(|| format!("nobody asked that: cookie={tag}"))?;
     ensure!(*of == queue, "answered on another connection: cookie={tag}");
     ensure!(answers[tag].is_none(), "answered twice: cookie={tag}");
     let is_read = matches!(request, Request::Read { .. }) && reply.errno == 0;

@@ -41,7 +41,9 @@ impl GuestDisk {
             Request::Read { offset, .. } => self.device.read(queue, *offset, slot, tag),
             Request::Write { offset, .. } => self.device.write(queue, *offset, slot, tag),
             Request::Flush => self.device.flush(queue, tag),
-            Request::Discard { offset, length } => self.device.discard(queue, (*offset, *length), tag),
+            Request::Discard { offset, length } => {
+                self.device.discard(queue, (*offset, *length), tag)
+            }
             Request::Zero { offset, length, unmap } => {
                 self.device.zero(queue, (*offset, *length), *unmap, tag);
             }
@@ -112,7 +114,8 @@ impl Disk for GuestDisk {
             let is_read = matches!(request, Request::Read { .. }) && answer.result == 0;
             let mut data = vec![0; if is_read { request.payload() } else { 0 }];
             self.device.take(slots[answer.tag].0, &mut data)?;
-            answers[answer.tag] = Some(if answer.result == 0 { Ok(data) } else { Err(answer.result) });
+            answers[answer.tag] =
+                Some(if answer.result == 0 { Ok(data) } else { Err(answer.result) });
         }
         answers.into_iter().map(|answer| answer.context("no answer")).collect()
     }

@@ -9,7 +9,8 @@ use vhost::VhostUserMemoryRegionInfo;
 
 /// Size of the memory in bytes.
 pub const BYTES: u64 = 16 << 20;
-/// Start of the memory for the guest. Far from the front-end's address, so that a mix-up is noticed.
+/// Start of the memory for the guest. Far from the front-end's address, so that a mix-up is
+/// noticed.
 pub const GUEST: u64 = 0x4000_0000;
 /// Start of the memory for the front-end.
 pub const USER: u64 = 0x7f12_0000_0000;
@@ -72,7 +73,10 @@ impl Memory {
     /// If the range is outside the memory.
     pub fn write(&self, address: u64, bytes: &[u8]) -> anyhow::Result<()> {
         let at = address.checked_sub(GUEST).context("not an address of the guest")?;
-        ensure!(at + bytes.len() as u64 <= BYTES, "outside the guest's memory: address={address:#x}");
+        ensure!(
+            at + bytes.len() as u64 <= BYTES,
+            "outside the guest's memory: address={address:#x}"
+        );
         Ok(self.file.write_all_at(bytes, at)?)
     }
 

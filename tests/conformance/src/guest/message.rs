@@ -52,7 +52,8 @@ pub const NEED_REPLY: u32 = 1 | 8;
 pub const REPLY: u32 = 1 | 4;
 /// Most descriptors in one message: the limit of Linux (SCM_MAX_FD).
 const FDS_MAX: usize = 253;
-/// The connection is closed after this time, so that a test fails and does not hang if the device never answers.
+/// The connection is closed after this time, so that a test fails and does not hang if the device
+/// never answers.
 const HUNG: Duration = Duration::from_secs(120);
 
 /// The result of a message that needs an answer.
@@ -124,12 +125,20 @@ impl Raw {
     pub fn send(&self, bytes: &[u8], fds: &[BorrowedFd<'_>]) -> anyhow::Result<()> {
         let mut room = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FDS_MAX))];
         let mut beside = SendAncillaryBuffer::new(&mut room);
-        ensure!(fds.is_empty() || beside.push(SendAncillaryMessage::ScmRights(fds)), "too many descriptors");
-        let mut sent = sendmsg(&self.stream, &[IoSlice::new(bytes)], &mut beside, SendFlags::NOSIGNAL)?;
+        ensure!(
+            fds.is_empty() || beside.push(SendAncillaryMessage::ScmRights(fds)),
+            "too many descriptors"
+        );
+        let mut sent =
+            sendmsg(&self.stream, &[IoSlice::new(bytes)], &mut beside, SendFlags::NOSIGNAL)?;
         while sent < bytes.len() {
             let mut nothing = SendAncillaryBuffer::new(&mut []);
-            sent +=
-                sendmsg(&self.stream, &[IoSlice::new(&bytes[sent..])], &mut nothing, SendFlags::NOSIGNAL)?;
+            sent += sendmsg(
+                &self.stream,
+                &[IoSlice::new(&bytes[sent..])],
+                &mut nothing,
+                SendFlags::NOSIGNAL,
+            )?;
         }
         Ok(())
     }
@@ -146,7 +155,12 @@ impl Raw {
     ///
     /// # Errors
     /// If the reply belongs to another request, or there is none.
-    pub fn call(&self, request: u32, body: &[u8], fds: &[BorrowedFd<'_>]) -> anyhow::Result<Vec<u8>> {
+    pub fn call(
+        &self,
+        request: u32,
+        body: &[u8],
+        fds: &[BorrowedFd<'_>],
+    ) -> anyhow::Result<Vec<u8>> {
         self.send(&message(request, PLAIN, body), fds)?;
         self.reply(request)
     }
@@ -158,7 +172,8 @@ impl Raw {
     pub fn reply(&self, request: u32) -> anyhow::Result<Vec<u8>> {
         let mut head = [0; 12];
         (&self.stream).read_exact(&mut head).context("no reply")?;
-        let word = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
+        let word =
+            |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
         ensure!(word(0) == request && word(4) == REPLY, "not a reply to {request}: {head:x?}");
         ensure!(word(8) <= 4096, "a long reply: {head:x?}");
         let mut body = vec![0; word(8) as usize];
@@ -170,7 +185,12 @@ impl Raw {
     ///
     /// # Errors
     /// If the reply is not a valid answer.
-    pub fn verdict(&self, request: u32, body: &[u8], fds: &[BorrowedFd<'_>]) -> anyhow::Result<Verdict> {
+    pub fn verdict(
+        &self,
+        request: u32,
+        body: &[u8],
+        fds: &[BorrowedFd<'_>],
+    ) -> anyhow::Result<Verdict> {
         let sent = self.send(&message(request, NEED_REPLY, body), fds);
         if let Err(error) = sent {
             let cut = error
@@ -181,13 +201,21 @@ impl Raw {
         let mut head = [0; 12];
         match (&self.stream).read_exact(&mut head) {
             Ok(()) => {}
-            Err(error) if matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) => {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset
+                ) =>
+            {
                 return Ok(Verdict::Closed);
             }
             Err(error) => bail!("no answer to {request}: {error}"),
         }
         let size = u32::from_le_bytes([head[8], head[9], head[10], head[11]]);
-        ensure!(head[..8] == u32s(&[request, REPLY])[..] && size <= 4096, "not an answer: {head:x?}");
+        ensure!(
+            head[..8] == u32s(&[request, REPLY])[..] && size <= 4096,
+            "not an answer: {head:x?}"
+        );
         let mut body = vec![0; size as usize];
         (&self.stream).read_exact(&mut body).context("half a reply")?;
         Ok(if size == 8 && body != [0; 8] { Verdict::Refused } else { Verdict::Accepted })

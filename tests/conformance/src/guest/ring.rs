@@ -163,12 +163,17 @@ impl Ring {
         memory.write(self.descriptors + 16 * u64::from(at), &desc.bytes())
     }
 
-    /// Writes descriptors as one chain, to the entries that were unused for longest. Returns the first entry.
+    /// Writes descriptors as one chain, to the entries that were unused for longest. Returns the
+    /// first entry.
     ///
     /// # Errors
     /// If the table has fewer entries.
     pub fn chain(&mut self, memory: &Memory, parts: &[Desc]) -> anyhow::Result<u16> {
-        ensure!(parts.len() <= usize::from(self.size), "longer than the queue: descriptors={}", parts.len());
+        ensure!(
+            parts.len() <= usize::from(self.size),
+            "longer than the queue: descriptors={}",
+            parts.len()
+        );
         let head = self.next_descriptor;
         for (at, part) in parts.iter().enumerate() {
             let next = (self.next_descriptor + 1) % self.size;
@@ -185,7 +190,10 @@ impl Ring {
     /// # Errors
     /// Those of the system.
     pub fn offer(&mut self, memory: &Memory, head: u16) -> anyhow::Result<()> {
-        memory.write(self.available + 4 + 2 * u64::from(self.offered % self.size), &head.to_le_bytes())?;
+        memory.write(
+            self.available + 4 + 2 * u64::from(self.offered % self.size),
+            &head.to_le_bytes(),
+        )?;
         self.offered = self.offered.wrapping_add(1);
         memory.write(self.available + 2, &self.offered.to_le_bytes())
     }
@@ -210,7 +218,9 @@ impl Ring {
         }
         let entry = memory.read(self.used + 4 + 8 * u64::from(self.seen % self.size), 8)?;
         self.seen = self.seen.wrapping_add(1);
-        let word = |at: usize| u32::from_le_bytes([entry[at], entry[at + 1], entry[at + 2], entry[at + 3]]);
+        let word = |at: usize| {
+            u32::from_le_bytes([entry[at], entry[at + 1], entry[at + 2], entry[at + 3]])
+        };
         Ok((word(0), word(4)))
     }
 }

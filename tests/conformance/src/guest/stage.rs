@@ -1,5 +1,5 @@
-//! The environment for bad guests: a nebd with their disk, and with the disk of a neighbour that must keep working. It also checks nebd's
-//! memory, threads and descriptors.
+//! The environment for bad guests: a nebd with their disk, and with the disk of a neighbour that
+//! must keep working. It also checks nebd's memory, threads and descriptors.
 //!
 //! Called by the tests of bad guests and bad messages. Must never know: what is bad about a guest.
 
@@ -23,8 +23,8 @@ const PROBE: u64 = 64;
 const GROWTH_KIB: u64 = 8 << 10;
 /// Pause between two rounds of the neighbour, so that the test gets processor time.
 const PAUSE: Duration = Duration::from_millis(1);
-/// Most additional threads. Some end a while after their work: those of the log after repeated messages, and those of nebd and io_uring for
-/// slow operations on a disk.
+/// Most additional threads. Some end a while after their work: those of the log after repeated
+/// messages, and those of nebd and io_uring for slow operations on a disk.
 const PASSING: [&str; 3] = ["repeats", "file-io", "iou-wrk"];
 /// Time limit for the effects of a closed connection, which take far less.
 const LIMIT: Duration = Duration::from_secs(40);
@@ -45,8 +45,8 @@ struct Held {
     threads: usize,
 }
 
-/// Runs a test with a disk. Afterwards checks that the neighbour has worked all the time, that nebd has no more resources than before, and
-/// that a good guest is served.
+/// Runs a test with a disk. Afterwards checks that the neighbour has worked all the time, that nebd
+/// has no more resources than before, and that a good guest is served.
 ///
 /// # Errors
 /// The failed check.
@@ -54,7 +54,8 @@ pub fn play(test: impl FnOnce(&mut Stage) -> anyhow::Result<()>) -> anyhow::Resu
     play_as(Shown::default(), test)
 }
 
-/// Like [`play`], but the gateway serves the disk itself, so that a test can delay requests by [suspending](Stage::gateway) it.
+/// Like [`play`], but the gateway serves the disk itself, so that a test can delay requests by
+/// [suspending](Stage::gateway) it.
 ///
 /// # Errors
 /// The failed check.
@@ -66,7 +67,10 @@ pub fn play_unlent(test: impl FnOnce(&mut Stage) -> anyhow::Result<()>) -> anyho
 ///
 /// # Errors
 /// The failed check.
-pub fn play_as(shown: Shown, test: impl FnOnce(&mut Stage) -> anyhow::Result<()>) -> anyhow::Result<()> {
+pub fn play_as(
+    shown: Shown,
+    test: impl FnOnce(&mut Stage) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     play_on(Rig::file()?, shown, test)
 }
 
@@ -128,7 +132,8 @@ impl Stage {
         &self.export.socket
     }
 
-    /// The gateway of the disk. A test can suspend it, so that requests stay in flight. The neighbour waits then too.
+    /// The gateway of the disk. A test can suspend it, so that requests stay in flight. The
+    /// neighbour waits then too.
     pub fn gateway(&self) -> &Process {
         self.rig.gateway()
     }
@@ -153,7 +158,10 @@ impl Stage {
         if !read_only {
             let data = pattern(7, sector, 4096);
             guest.write(sector, &data)?;
-            ensure!(guest.read(sector, 4096)? == data, "a good guest reads something else than it wrote");
+            ensure!(
+                guest.read(sector, 4096)? == data,
+                "a good guest reads something else than it wrote"
+            );
         }
         guest.read(0, 512).map(drop)
     }
@@ -174,7 +182,8 @@ impl Stage {
         Guest::started(self.socket(), setup)
     }
 
-    /// Checks that a bad request breaks the queue and is counted, and that the queue can be set up again.
+    /// Checks that a bad request breaks the queue and is counted, and that the queue can be set up
+    /// again.
     ///
     /// # Errors
     /// If the queue continues, or does not work afterwards.
@@ -193,7 +202,8 @@ impl Stage {
         guest.repair(0)
     }
 
-    /// Like [`Stage::breaks`], but the device may also answer the request with an error. `wrong` returns the address of the status byte.
+    /// Like [`Stage::breaks`], but the device may also answer the request with an error. `wrong`
+    /// returns the address of the status byte.
     ///
     /// # Errors
     /// If the request succeeds, or the guest is not served afterwards.
@@ -242,9 +252,12 @@ impl Stage {
             let now = self.held()?;
             let listed = || -> Vec<String> {
                 let Ok(id) = self.nebd_id() else { return Vec::new() };
-                let entries = std::fs::read_dir(format!("/proc/{id}/fd")).into_iter().flatten().flatten();
+                let entries =
+                    std::fs::read_dir(format!("/proc/{id}/fd")).into_iter().flatten().flatten();
                 entries
-                    .filter_map(|entry| Some(std::fs::read_link(entry.path()).ok()?.display().to_string()))
+                    .filter_map(|entry| {
+                        Some(std::fs::read_link(entry.path()).ok()?.display().to_string())
+                    })
                     .collect()
             };
             ensure!(
@@ -259,7 +272,8 @@ impl Stage {
     /// Private memory of nebd, KiB. Memory that it shares with the guest does not count.
     fn own_kib(&self) -> anyhow::Result<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.nebd_id()?))?;
-        let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).context("no RssAnon")?;
+        let line =
+            status.lines().find_map(|line| line.strip_prefix("RssAnon:")).context("no RssAnon")?;
         Ok(line.trim().trim_end_matches(" kB").parse()?)
     }
 

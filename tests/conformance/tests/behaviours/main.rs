@@ -1,5 +1,6 @@
-//! Behaviours of a disk, one file for each. All of them are tested over NBD and vhost-user-blk, with files, a cluster and images of Ceph, and
-//! also with qemu-storage-daemon, to show that the tests are right.
+//! Behaviours of a disk, one file for each. All of them are tested over NBD and vhost-user-blk,
+//! with files, a cluster and images of Ceph, and also with qemu-storage-daemon, to show that the
+//! tests are right.
 
 mod data_persists;
 mod discarded;

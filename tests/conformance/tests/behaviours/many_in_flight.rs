@@ -17,8 +17,8 @@ pub(crate) fn check(place: &Place) -> anyhow::Result<()> {
             pattern(round * REQUESTS + number, offset, length)
         };
         for round in 1..=2 {
-            let writes =
-                (0..REQUESTS).map(|number| (0, Request::write(place_of(number).0, data_of(number, round))));
+            let writes = (0..REQUESTS)
+                .map(|number| (0, Request::write(place_of(number).0, data_of(number, round))));
             disk.all_succeed(writes.collect())?;
             let reads = (0..REQUESTS).map(|number| {
                 let (offset, length) = place_of(number);

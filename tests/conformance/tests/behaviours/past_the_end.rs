@@ -1,4 +1,5 @@
-//! Requests that exceed the end of the disk are refused and change nothing. The client can continue.
+//! Requests that exceed the end of the disk are refused and change nothing. The client can
+//! continue.
 
 use spline_conformance::disk::Request;
 use spline_conformance::place::{Place, on};
@@ -34,7 +35,11 @@ pub(crate) fn check(place: &Place) -> anyhow::Result<()> {
         // With others in flight, each request gets its own answer.
         let mixed = (0..32).map(|number| (0, Request::read(DISK - 512 + number % 2 * 512, 512)));
         for (number, answer) in disk.all(mixed.collect())?.into_iter().enumerate() {
-            anyhow::ensure!(answer.is_ok() == (number % 2 == 0), "number={number} ok={}", answer.is_ok());
+            anyhow::ensure!(
+                answer.is_ok() == (number % 2 == 0),
+                "number={number} ok={}",
+                answer.is_ok()
+            );
         }
         Ok(())
     })

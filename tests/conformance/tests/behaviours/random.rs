@@ -1,4 +1,5 @@
-//! Random requests of all kinds on four queues, with many in flight, compared with a copy of the disk in memory.
+//! Random requests of all kinds on four queues, with many in flight, compared with a copy of the
+//! disk in memory.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -10,7 +11,8 @@ const DISK: u64 = 20 * MIB;
 const SECTOR: u64 = 512;
 /// Requests in flight together.
 const BATCH: usize = 48;
-/// Each request of a batch has its own strip of the disk, because overlapping requests have no order.
+/// Each request of a batch has its own strip of the disk, because overlapping requests have no
+/// order.
 const STRIP: u64 = DISK / BATCH as u64 / SECTOR * SECTOR;
 
 pub(crate) fn check(place: &Place) -> anyhow::Result<()> {
@@ -74,7 +76,10 @@ fn request(random: &mut StdRng, offset: u64, length: u64) -> Request {
                 rest = left;
                 piece.to_vec()
             };
-            Request::Write { offset, pieces: pieces(random, length).into_iter().map(&mut cut).collect() }
+            Request::Write {
+                offset,
+                pieces: pieces(random, length).into_iter().map(&mut cut).collect(),
+            }
         }
         8 if random.random() => Request::Discard { offset, length },
         8 => Request::Flush,

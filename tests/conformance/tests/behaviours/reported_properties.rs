@@ -1,4 +1,5 @@
-//! The disk reports its exact size and its block size, and that it supports writes, discards and zeroes.
+//! The disk reports its exact size and its block size, and that it supports writes, discards and
+//! zeroes.
 
 use anyhow::ensure;
 use spline_conformance::MIB;

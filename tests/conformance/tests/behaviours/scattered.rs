@@ -1,4 +1,5 @@
-//! A request's data in many pieces of memory: single bytes, odd lengths, pieces across pages, and as many as the device accepts.
+//! A request's data in many pieces of memory: single bytes, odd lengths, pieces across pages, and
+//! as many as the device accepts.
 
 use spline_conformance::disk::{Request, same};
 use spline_conformance::place::{Place, on};

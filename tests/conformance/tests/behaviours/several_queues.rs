@@ -1,4 +1,5 @@
-//! Four queues at once: after a write on one queue was answered, the others read its data. No queue waits for another.
+//! Four queues at once: after a write on one queue was answered, the others read its data. No queue
+//! waits for another.
 
 use anyhow::ensure;
 use spline_conformance::disk::{Request, same};
@@ -21,8 +22,8 @@ pub(crate) fn check(place: &Place) -> anyhow::Result<()> {
         });
         disk.all_succeed(writes.collect())?;
         // Each queue reads what the next one has written.
-        let reads =
-            (0..all).map(|number| ((number as usize + 1) % queues, Request::read(offset(number), 8192)));
+        let reads = (0..all)
+            .map(|number| ((number as usize + 1) % queues, Request::read(offset(number), 8192)));
         for (number, found) in (0..).zip(disk.all_succeed(reads.collect())?) {
             same(offset(number), &found, &pattern(number, offset(number), 8192))?;
         }
@@ -30,7 +31,8 @@ pub(crate) fn check(place: &Place) -> anyhow::Result<()> {
         for queue in 0..queues {
             let at = offset(all + queue as u64);
             disk.all_succeed(vec![(queue, Request::write(at, pattern(7, at, 4096)))])?;
-            let found = disk.all_succeed(vec![(queue, Request::read(at, 4096)), (queue, Request::Flush)])?;
+            let found =
+                disk.all_succeed(vec![(queue, Request::read(at, 4096)), (queue, Request::Flush)])?;
             same(at, &found[0], &pattern(7, at, 4096))?;
         }
         Ok(())

@@ -1,4 +1,5 @@
-//! Writes of every length from a sector to a MiB, at every alignment to a sector, change exactly their own bytes.
+//! Writes of every length from a sector to a MiB, at every alignment to a sector, change exactly
+//! their own bytes.
 
 use spline_conformance::disk::Disk;
 use spline_conformance::place::{Place, on};
@@ -16,9 +17,15 @@ pub(crate) fn check(place: &Place) -> anyhow::Result<()> {
             [512, 1024, 2560, 4096, 4608, 16 << 10, 66_048, 1 << 20].into_iter().enumerate()
         {
             // Around the boundary of two 16 MiB chunks.
-            for at in
-                [0, 512, 3584, 4096, 16 * MIB - 512, 16 * MIB - length / 1024 * 512 - 512, DISK - length]
-            {
+            for at in [
+                0,
+                512,
+                3584,
+                4096,
+                16 * MIB - 512,
+                16 * MIB - length / 1024 * 512 - 512,
+                DISK - length,
+            ] {
                 untouched_around(&mut *disk, number as u64, at, length)?;
             }
         }

@@ -1,4 +1,5 @@
-//! A zeroed range reads as zeros, whether its space is kept or freed. The data around it does not change.
+//! A zeroed range reads as zeros, whether its space is kept or freed. The data around it does not
+//! change.
 
 use spline_conformance::disk::Request;
 use spline_conformance::place::{Place, on};

@@ -1,5 +1,6 @@
-//! Bad inputs to the NBD server, one file for each kind. The server gives the answer that NBD proto.md demands, or closes the connection.
-//! Another connection keeps working, and nebd neither grows nor keeps resources of the bad connection.
+//! Bad inputs to the NBD server, one file for each kind. The server gives the answer that NBD
+//! proto.md demands, or closes the connection. Another connection keeps working, and nebd neither
+//! grows nor keeps resources of the bad connection.
 //!
 //! One test binary for all of them, because each binary takes long to link.
 

@@ -8,13 +8,19 @@ use spline_harness::Rig;
 const GIB: u64 = 1 << 30;
 const SIZE: u64 = 10 * GIB;
 const BLOCK: u64 = 64 << 10;
-/// Each has a block of data before and after it: the ends of [`RANGE`], and a place where two of its pieces meet.
+/// Each has a block of data before and after it: the ends of [`RANGE`], and a place where two of
+/// its pieces meet.
 const MARKS: [u64; 3] = [BLOCK, 4 * GIB, SIZE - BLOCK];
 const RANGE: (u64, u64) = (BLOCK, SIZE - 2 * BLOCK);
 
 fn mark(client: &mut Extended) -> anyhow::Result<()> {
     for at in MARKS {
-        client.expect((cmd::WRITE, PAYLOAD), (at - BLOCK, 2 * BLOCK), &vec![1; 2 * BLOCK as usize], 0)?;
+        client.expect(
+            (cmd::WRITE, PAYLOAD),
+            (at - BLOCK, 2 * BLOCK),
+            &vec![1; 2 * BLOCK as usize],
+            0,
+        )?;
     }
     Ok(())
 }

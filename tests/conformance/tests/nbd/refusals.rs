@@ -26,7 +26,10 @@ fn ranges_past_the_end() -> anyhow::Result<()> {
             ensure!(found == wanted, "kind={kind:?} offset={offset} errno={found} wanted={wanted}");
         }
         let bytes = connection.succeed(Kind::Read, MIB - 4096, 4096, &[])?;
-        ensure!(bytes.iter().all(|byte| *byte == 0), "the connection goes on and nothing was written");
+        ensure!(
+            bytes.iter().all(|byte| *byte == 0),
+            "the connection goes on and nothing was written"
+        );
         connection.close()
     })
 }
@@ -38,7 +41,9 @@ fn writes_to_a_read_only_export() -> anyhow::Result<()> {
         let export = rig.export(&volume, true)?;
         Tool::new("nbdinfo").args(["--is", "read-only", &export.uri()]).run()?;
         let mut connection = Connection::open(&export.socket, &export.volume, LIMIT)?;
-        for (kind, data) in [(Kind::Write, vec![1; 512]), (Kind::Trim, vec![]), (Kind::WriteZeroes, vec![])] {
+        for (kind, data) in
+            [(Kind::Write, vec![1; 512]), (Kind::Trim, vec![]), (Kind::WriteZeroes, vec![])]
+        {
             let (found, _) = connection.call(kind, 0, 512, &data)?;
             ensure!(found == errno::EPERM, "kind={kind:?} errno={found}");
         }
@@ -75,7 +80,9 @@ fn a_volume_that_is_not_there() -> anyhow::Result<()> {
     spline_harness::wait_until("a refusal", Duration::from_secs(30), || {
         let refused = Connection::open(&socket, "none", Duration::from_secs(1)).is_err();
         let said = process.log()?.to_lowercase();
-        Ok((refused && said.contains("none") && (said.contains("error") || !process.is_running()?))
-            .then_some(()))
+        Ok((refused
+            && said.contains("none")
+            && (said.contains("error") || !process.is_running()?))
+        .then_some(()))
     })
 }

@@ -13,7 +13,13 @@ fn job_bytes() -> u64 {
 fn fio(rig: &Rig, export: &Export, arguments: &[&str]) -> anyhow::Result<serde_json::Value> {
     let report = Tool::new("fio")
         .within(rig.dir())
-        .args(["--output-format=json", "--ioengine=nbd", "--thread", "--name=job", "--group_reporting"])
+        .args([
+            "--output-format=json",
+            "--ioengine=nbd",
+            "--thread",
+            "--name=job",
+            "--group_reporting",
+        ])
         .args([&format!("--uri={}", export.uri())])
         .args(arguments)
         .json()?;
@@ -54,10 +60,13 @@ fn random_sizes_verify() -> anyhow::Result<()> {
         let mut arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
         arguments.push("--rw=randwrite");
         let report = fio(rig, &export, &arguments)?;
-        ensure!(bytes(&report, "write") >= 4 * each && bytes(&report, "read") >= 4 * each, "{report}");
+        ensure!(
+            bytes(&report, "write") >= 4 * each && bytes(&report, "read") >= 4 * each,
+            "{report}"
+        );
 
-        // The same ranges again. Each block is trimmed before it is written, one after the other, because requests in flight have no order.
-        // (`trim_percentage` does not work in fio 3.33.)
+        // The same ranges again. Each block is trimmed before it is written, one after the other,
+        // because requests in flight have no order. (`trim_percentage` does not work in fio 3.33.)
         arguments.pop();
         arguments.extend(["--rw=randtrimwrite", "--serialize_overlap=1"]);
         let report = fio(rig, &export, &arguments)?;
@@ -88,7 +97,8 @@ fn reads_writes_and_trims_together() -> anyhow::Result<()> {
             "--fsync=64",
         ];
         fio(rig, &export, &mixed)?;
-        let trims = ["--rw=randtrimwrite", "--bs=64k", "--iodepth=16", "--size=64M", "--io_size=32M"];
+        let trims =
+            ["--rw=randtrimwrite", "--bs=64k", "--iodepth=16", "--size=64M", "--io_size=32M"];
         fio(rig, &export, &trims)?;
         Ok(())
     })

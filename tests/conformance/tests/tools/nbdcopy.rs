@@ -1,5 +1,5 @@
-//! nbdcopy: an image with holes is the same after a copy to a volume and back, including its holes. An image of odd length is copied
-//! completely.
+//! nbdcopy: an image with holes is the same after a copy to a volume and back, including its holes.
+//! An image of odd length is copied completely.
 
 use anyhow::ensure;
 use spline_conformance::{MIB, allocated, same_content, sparse_image};
@@ -59,7 +59,9 @@ fn holes_overwrite_old_data() -> anyhow::Result<()> {
         let (image, back) = (rig.dir().join("image"), rig.dir().join("back"));
         sparse_image(&image, bytes, &[(20 * MIB, 1 << 20)])?;
         let export = rig.serve("disk", bytes)?;
-        Tool::new("qemu-io").args(["-f", "raw", "-c", "write -P 0xee 0 48M", &export.uri()]).run()?;
+        Tool::new("qemu-io")
+            .args(["-f", "raw", "-c", "write -P 0xee 0 48M", &export.uri()])
+            .run()?;
         Tool::new("nbdcopy").args([&*image.to_string_lossy(), &export.uri()]).run()?;
         Tool::new("nbdcopy").args([&export.uri(), &*back.to_string_lossy()]).run()?;
         same_content(&image, &back)

@@ -11,7 +11,10 @@ fn what_an_export_says_of_itself() -> anyhow::Result<()> {
         let info = Tool::new("nbdinfo").args(["--json", &export.uri()]).json()?;
         let shown = &info["exports"][0];
         ensure!(shown["export-size"] == 64 * MIB, "{info}");
-        ensure!(shown["block_size_minimum"] == 1 && shown["block_size_preferred"] == 4096, "{info}");
+        ensure!(
+            shown["block_size_minimum"] == 1 && shown["block_size_preferred"] == 4096,
+            "{info}"
+        );
         ensure!(shown["is_read_only"] == false, "{info}");
         for can in ["can_flush", "can_fua", "can_trim", "can_zero", "can_multi_conn", "can_cache"] {
             ensure!(shown[can] == true, "{can}: {info}");
@@ -36,7 +39,10 @@ fn what_an_export_says_of_itself() -> anyhow::Result<()> {
 
         let list = Tool::new("nbdinfo").args(["--list", "--json", &export.uri()]).json()?;
         let exports = list["exports"].as_array().map(Vec::as_slice).unwrap_or_default();
-        ensure!(exports.iter().any(|shown| shown["export-name"] == export.volume.as_str()), "{list}");
+        ensure!(
+            exports.iter().any(|shown| shown["export-name"] == export.volume.as_str()),
+            "{list}"
+        );
         let said = Tool::new("nbdinfo").args(["--list", &export.uri()]).run()?;
         ensure!(said.contains(&export.volume), "{said}");
         Ok(())
@@ -58,7 +64,9 @@ fn the_empty_name_is_the_volume_too() -> anyhow::Result<()> {
 fn the_map_shows_what_is_allocated() -> anyhow::Result<()> {
     Rig::both(|rig| {
         let export = rig.serve("disk", 64 * MIB)?;
-        Tool::new("qemu-io").args(["-f", "raw", "-c", "write -P 0x5a 20M 1M", &export.uri()]).run()?;
+        Tool::new("qemu-io")
+            .args(["-f", "raw", "-c", "write -P 0x5a 20M 1M", &export.uri()])
+            .run()?;
         let map = Tool::new("nbdinfo").args(["--map", "--json", &export.uri()]).json()?;
         let runs = map.as_array().map(Vec::as_slice).unwrap_or_default();
         let bytes = |run: &serde_json::Value, key: &str| run[key].as_u64().unwrap_or(0);
@@ -66,7 +74,8 @@ fn the_map_shows_what_is_allocated() -> anyhow::Result<()> {
         ensure!(total == 64 * MIB, "{map}");
         let data: Vec<_> = runs.iter().filter(|run| bytes(run, "type") & 1 == 0).collect();
         let covers = data.iter().any(|run| {
-            bytes(run, "offset") <= 20 * MIB && bytes(run, "offset") + bytes(run, "length") >= 21 * MIB
+            bytes(run, "offset") <= 20 * MIB
+                && bytes(run, "offset") + bytes(run, "length") >= 21 * MIB
         });
         ensure!(covers, "the written MiB is data: {map}");
         let allocated: u64 = data.iter().map(|run| bytes(run, "length")).sum();

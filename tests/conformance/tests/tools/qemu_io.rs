@@ -1,4 +1,5 @@
-//! qemu-io: unaligned reads and writes, discards and zeroes, with patterns that reveal a shifted byte.
+//! qemu-io: unaligned reads and writes, discards and zeroes, with patterns that reveal a shifted
+//! byte.
 
 use spline_conformance::MIB;
 use spline_harness::{Rig, Tool};

@@ -1,5 +1,6 @@
-//! Bad guests of the vhost-user-blk device, one file for each kind. Each gets the error that virtio demands, or a broken queue that can be
-//! set up again. Another export keeps working, and nebd keeps no resources of the bad guest.
+//! Bad guests of the vhost-user-blk device, one file for each kind. Each gets the error that virtio
+//! demands, or a broken queue that can be set up again. Another export keeps working, and nebd
+//! keeps no resources of the bad guest.
 //!
 //! One test binary for all of them, because each binary takes long to link.
 

@@ -1,5 +1,6 @@
-//! Bad front-ends of the vhost-user-blk device, one file for each kind. Each gets an error or a closed connection, and can connect again.
-//! Another export keeps working, and nebd keeps no descriptor, thread or memory of the bad front-end.
+//! Bad front-ends of the vhost-user-blk device, one file for each kind. Each gets an error or a
+//! closed connection, and can connect again. Another export keeps working, and nebd keeps no
+//! descriptor, thread or memory of the bad front-end.
 //!
 //! One test binary for all of them, because each binary takes long to link.
 

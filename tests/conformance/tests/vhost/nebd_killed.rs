@@ -1,11 +1,14 @@
-//! nebd is killed with requests of a guest in flight, and started again. With the in-flight record that the front-end returns, it carries
-//! out exactly the unanswered requests, in order, and answers each once.
+//! nebd is killed with requests of a guest in flight, and started again. With the in-flight record
+//! that the front-end returns, it carries out exactly the unanswered requests, in order, and
+//! answers each once.
 
 use anyhow::{Context, ensure};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use spline_conformance::guest::ring::{Desc, NEXT, WRITE};
-use spline_conformance::guest::{Chain, Guest, OK, PATIENCE, Piece, Setup, UNANSWERED, header, kind};
+use spline_conformance::guest::{
+    Chain, Guest, OK, PATIENCE, Piece, Setup, UNANSWERED, header, kind,
+};
 use spline_conformance::{MIB, pattern};
 use spline_harness::vhost::Shown;
 use spline_harness::{Cluster, Host, Rig, VhostExport, wait_until};
@@ -21,7 +24,8 @@ fn setup() -> Setup {
 }
 
 fn write(guest: &mut Guest, sector: u64, byte: u8) -> anyhow::Result<Chain> {
-    guest.ask(0, &[Piece::Out(header(kind::OUT, sector)), Piece::Out(vec![byte; 512]), Piece::In(1)])
+    guest
+        .ask(0, &[Piece::Out(header(kind::OUT, sector)), Piece::Out(vec![byte; 512]), Piece::In(1)])
 }
 
 /// Reads the answers to these requests in any order. There must be no others.
@@ -29,7 +33,10 @@ fn answered_once(guest: &mut Guest, chains: &[Chain]) -> anyhow::Result<()> {
     let mut waiting: BTreeSet<u32> = chains.iter().map(|chain| u32::from(chain.head)).collect();
     while !waiting.is_empty() {
         let (head, _) = guest.used(0).with_context(|| format!("unanswered={waiting:?}"))?;
-        ensure!(waiting.remove(&head), "answered twice, or never asked: head={head} waiting={waiting:?}");
+        ensure!(
+            waiting.remove(&head),
+            "answered twice, or never asked: head={head} waiting={waiting:?}"
+        );
     }
     for chain in chains {
         let status = guest.memory.read(chain.status(), 1)?[0];
@@ -74,7 +81,10 @@ fn exactly_what_was_unanswered_is_done_again() -> anyhow::Result<()> {
     chains.push(write(&mut guest, 300, 7)?);
     guest.reconnect(&export.socket).with_context(|| export.nebd.log_tail())?;
     answered_once(&mut guest, &chains).with_context(|| export.nebd.log_tail())?;
-    ensure!(guest.memory.read(read.pieces[1].0, 4096)? == [0xee; 4096], "an answered write was done again");
+    ensure!(
+        guest.memory.read(read.pieces[1].0, 4096)? == [0xee; 4096],
+        "an answered write was done again"
+    );
     for sector in 100..110 {
         ensure!(guest.read(sector, 512)? == vec![sector as u8; 512], "sector={sector}");
     }
@@ -128,11 +138,16 @@ impl Writer {
                 Piece::Out(vec![0; SECTORS * 512]),
                 Piece::In(1),
             ];
-            let found: Vec<u64> = guest.place(&pieces)?.into_iter().map(|(address, _)| address).collect();
+            let found: Vec<u64> =
+                guest.place(&pieces)?.into_iter().map(|(address, _)| address).collect();
             let [head, data, status] = found[..] else { anyhow::bail!("three pieces") };
             let parts = [(head, 16, NEXT), (data, SECTORS as u32 * 512, NEXT), (status, 1, WRITE)];
             for (at, (address, length, flags)) in (slot * 3..).zip(parts) {
-                guest.rings[0].set(&guest.memory, at, Desc { address, length, flags, next: at + 1 })?;
+                guest.rings[0].set(
+                    &guest.memory,
+                    at,
+                    Desc { address, length, flags, next: at + 1 },
+                )?;
             }
             places.push([head, data, status]);
         }
@@ -161,7 +176,8 @@ impl Writer {
     fn take(&mut self, least: usize) -> anyhow::Result<()> {
         let mut taken = 0;
         while taken < least || self.guest.rings[0].unseen(&self.guest.memory)? > 0 {
-            let (head, _) = self.guest.used(0).with_context(|| format!("waiting={:?}", self.waiting))?;
+            let (head, _) =
+                self.guest.used(0).with_context(|| format!("waiting={:?}", self.waiting))?;
             let slot = u16::try_from(head)? / 3;
             ensure!(
                 head % 3 == 0 && self.waiting.remove(&slot),
@@ -186,13 +202,16 @@ fn killed_at_random_moments() -> anyhow::Result<()> {
         for _ in 0..random.random_range(1..20) {
             writer.offer()?;
             let least = random.random_range(0..=writer.waiting.len());
-            writer.take(least).with_context(|| format!("round={round}\n{}", export.nebd.log_tail()))?;
+            writer
+                .take(least)
+                .with_context(|| format!("round={round}\n{}", export.nebd.log_tail()))?;
         }
         writer.offer()?;
         export.nebd.kill9()?;
         export.restart()?;
         writer.guest.reconnect(&export.socket).with_context(|| export.nebd.log_tail())?;
-        let left = writer.waiting.len() - usize::from(writer.guest.rings[0].unseen(&writer.guest.memory)?);
+        let left =
+            writer.waiting.len() - usize::from(writer.guest.rings[0].unseen(&writer.guest.memory)?);
         writer
             .take(writer.waiting.len())
             .with_context(|| format!("round={round} left={left}\n{}", export.nebd.log_tail()))?;
@@ -215,7 +234,8 @@ fn killed_at_random_moments() -> anyhow::Result<()> {
 }
 
 fn has_turn(export: &VhostExport, turn: &str) -> anyhow::Result<()> {
-    let name = format!("spline_nebd_turn{{volume={:?},thread=\"vhost\",turn={turn:?}}}", export.volume);
+    let name =
+        format!("spline_nebd_turn{{volume={:?},thread=\"vhost\",turn={turn:?}}}", export.volume);
     wait_until(&name, PATIENCE, || Ok((export.metric(&name)? > 0.0).then_some(())))
 }
 
@@ -233,7 +253,11 @@ fn keeps_its_turn(rig: &Rig) -> anyhow::Result<()> {
             let (dir, records) = (rig.dir(), rig.dir().join("records"));
             std::fs::create_dir_all(&records)?;
             let config = format!(
-                "mds = []\nfile_roots = [{dir:?}]\n[[shared_files]]\npath = {dir:?}\nrecords = {records:?}\n"
+                "mds = []\n\
+                 file_roots = [{dir:?}]\n\
+                 [[shared_files]]\n\
+                 path = {dir:?}\n\
+                 records = {records:?}\n"
             );
             Host::start(dir, name, &config)
         }
@@ -241,7 +265,8 @@ fn keeps_its_turn(rig: &Rig) -> anyhow::Result<()> {
     let (a, b) = (host("a")?, host("b")?);
     let mut source = a.vhost(&volume, &[])?;
     let mut destination = b.vhost(&volume, &["--migrate"])?;
-    let restart = |export: &mut VhostExport| export.nebd.restart().and_then(|()| export.wait_until_serving());
+    let restart =
+        |export: &mut VhostExport| export.nebd.restart().and_then(|()| export.wait_until_serving());
     restart(&mut destination)?;
     has_turn(&destination, "waiting")?;
     let mut guest = Guest::started(&source.socket, Setup { queues: 2, ..setup() })?;
@@ -259,7 +284,9 @@ fn keeps_its_turn(rig: &Rig) -> anyhow::Result<()> {
     ensure!(source.nebd.terminate(PATIENCE)?.success());
     let said = source.nebd.log()? + &destination.nebd.log()?;
     ensure!(
-        !said.lines().any(|line| line.contains("ERROR") || (line.contains("WARN") && line.contains("link"))),
+        !said
+            .lines()
+            .any(|line| line.contains("ERROR") || (line.contains("WARN") && line.contains("link"))),
         "{said}"
     );
 
@@ -271,10 +298,15 @@ fn keeps_its_turn(rig: &Rig) -> anyhow::Result<()> {
     let later = a.vhost(&volume, &["--migrate"])?;
     let mut moved = Guest::usual(&later.socket)?;
     moved.write(0, &[4; 512])?;
-    // A gateway that has not heard of the loss yet would accept the next nebd, and fence it a moment later.
+    // A gateway that has not heard of the loss yet would accept the next nebd, and fence it a
+    // moment later.
     has_turn(&destination, "lost")?;
     destination.nebd.restart()?;
     ensure!(!destination.nebd.wait_for_end(PATIENCE)?.success());
-    ensure!(destination.nebd.log()?.contains("the volume has moved on"), "{}", destination.nebd.log_tail());
+    ensure!(
+        destination.nebd.log()?.contains("the volume has moved on"),
+        "{}",
+        destination.nebd.log_tail()
+    );
     moved.write(0, &[5; 512])
 }

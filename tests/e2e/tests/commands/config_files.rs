@@ -1,4 +1,5 @@
-//! Config files as people write them: all processes read them in the same way, and refuse errors before they do anything else.
+//! Config files as people write them: all processes read them in the same way, and refuse errors
+//! before they do anything else.
 
 use anyhow::ensure;
 use spline_harness::{Tool, binaries, tempdir};
@@ -7,7 +8,8 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
-/// A directory, and an address at which nothing listens. A process that starts by mistake reaches no other one.
+/// A directory, and an address at which nothing listens. A process that starts by mistake reaches
+/// no other one.
 struct Place {
     dir: tempfile::TempDir,
     silent: TcpListener,
@@ -45,7 +47,12 @@ impl Place {
         let mut home = OsString::from("HOME=");
         home.push(self.path());
         // A process that starts by mistake is ended soon, and fails the test.
-        let tool = Tool::new("env").args([home, "timeout".into(), "20".into(), binaries::find(name)?.into()]);
+        let tool = Tool::new("env").args([
+            home,
+            "timeout".into(),
+            "20".into(),
+            binaries::find(name)?.into(),
+        ]);
         Ok(tool.args([Path::new("--config"), &config]).args(more).within(self.path()))
     }
 }
@@ -97,7 +104,10 @@ fn wrong_values_are_refused_before_anything_happens() -> anyhow::Result<()> {
             for word in [key, remedy, "config.toml"] {
                 ensure!(said.contains(word), "{name} {line} {more:?}, not {word:?}: {said}");
             }
-            ensure!(said.trim_end().lines().count() == 1, "{name} {line} {more:?}, not one sentence: {said}");
+            ensure!(
+                said.trim_end().lines().count() == 1,
+                "{name} {line} {more:?}, not one sentence: {said}"
+            );
             let left = std::fs::read_dir(place.path())?.count();
             ensure!(left == 1, "{name} has made files although it was to refuse: {line}");
         }
@@ -119,16 +129,27 @@ fn a_start_that_fails_is_one_line_for_people() -> anyhow::Result<()> {
         ),
     ] {
         for (mistake, named) in [
-            ("--metrics-listen 127.0.0.1:0 --config /nowhere/spline.toml".to_owned(), "/nowhere/spline.toml"),
+            (
+                "--metrics-listen 127.0.0.1:0 --config /nowhere/spline.toml".to_owned(),
+                "/nowhere/spline.toml",
+            ),
             (format!("--metrics-listen {taken}"), &taken),
         ] {
             let mut command = Command::new("timeout");
-            command.arg("20").arg(binaries::find(name)?).args(flags.split(' ')).args(mistake.split(' '));
+            command
+                .arg("20")
+                .arg(binaries::find(name)?)
+                .args(flags.split(' '))
+                .args(mistake.split(' '));
             let ended = command.env("RUST_BACKTRACE", "1").current_dir(place.path()).output()?;
             let said = String::from_utf8(ended.stderr)?;
             ensure!(ended.status.code() == Some(1), "{name} {mistake}: {}: {said}", ended.status);
-            let sentences: Vec<&str> = said.lines().filter(|line| !line.contains(" INFO ")).collect();
-            ensure!(sentences.len() == 1 && sentences[0].contains(named), "{name} {mistake}: {said}");
+            let sentences: Vec<&str> =
+                said.lines().filter(|line| !line.contains(" INFO ")).collect();
+            ensure!(
+                sentences.len() == 1 && sentences[0].contains(named),
+                "{name} {mistake}: {said}"
+            );
         }
     }
     Ok(())
@@ -139,19 +160,35 @@ fn every_process_reads_the_same_spellings() -> anyhow::Result<()> {
     let place = Place::new()?;
     let prints = |name: &str, line: &str, wanted: &str| {
         let printed = place.process(name, line, &["--print-config"])?.run()?;
-        ensure!(printed.lines().any(|line| line == wanted), "{name} {line:?}, not {wanted:?}: {printed}");
+        ensure!(
+            printed.lines().any(|line| line == wanted),
+            "{name} {line:?}, not {wanted:?}: {printed}"
+        );
         anyhow::Ok(())
     };
     for minutes in ["2m", "2min", "2 minutes", "120s", "0h2m"] {
-        prints("spline-mds", &format!("rebuild_after = \"{minutes}\""), "rebuild_after = \"120s\"")?;
-        prints("spline-gateway", &format!("session_grace = \"{minutes}\""), "session_grace = \"120s\"")?;
+        prints(
+            "spline-mds",
+            &format!("rebuild_after = \"{minutes}\""),
+            "rebuild_after = \"120s\"",
+        )?;
+        prints(
+            "spline-gateway",
+            &format!("session_grace = \"{minutes}\""),
+            "session_grace = \"120s\"",
+        )?;
         let export = format!(
-            "export = [{{ volume = \"a\", listen_unix = \"a.sock\", stuck_seconds = \"{minutes}\" }}]"
+            "export = [{{ volume = \"a\", listen_unix = \"a.sock\", stuck_seconds = \"{minutes}\" \
+             }}]"
         );
         prints("spline-nebd", &export, "stuck_seconds = 120")?;
     }
     for size in ["1G", "1Gi", "1GB", "1 GiB", "1024M", "1073741824"] {
-        prints("spline-gateway", &format!("inflight_bytes = \"{size}\""), "inflight_bytes = \"1GiB\"")?;
+        prints(
+            "spline-gateway",
+            &format!("inflight_bytes = \"{size}\""),
+            "inflight_bytes = \"1GiB\"",
+        )?;
         prints("spline-chunkserver", &format!("capacity = \"{size}\""), "capacity = \"1GiB\"")?;
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! `spline dev`, the first command that a user runs, and the commands after it. One file for each aspect.
+//! `spline dev`, the first command that a user runs, and the commands after it. One file for each
+//! aspect.
 
 mod exports;
 mod lifecycle;

@@ -1,4 +1,5 @@
-//! The public names stay. The files in `tests/e2e/interface` list them; `SPLINE_PIN=1` adds new ones, and never removes any.
+//! The public names stay. The files in `tests/e2e/interface` list them; `SPLINE_PIN=1` adds new
+//! ones, and never removes any.
 
 use crate::manual::rows;
 use anyhow::{Context, Result, ensure};
@@ -51,10 +52,16 @@ fn ensure_pinned(file: &str, found: &Names) -> Result<()> {
     ensure!(gone.is_empty(), "users rely on these names of {file}, bring them back: {gone:#?}");
 
     if std::env::var_os("SPLINE_PIN").is_some() {
-        return Ok(fs::write(path, String::from_iter(found.iter().flat_map(|name| [name.as_str(), "\n"])))?);
+        return Ok(fs::write(
+            path,
+            String::from_iter(found.iter().flat_map(|name| [name.as_str(), "\n"])),
+        )?);
     }
     let new = Vec::from_iter(found.difference(&pinned));
-    ensure!(new.is_empty(), "{file} lacks these names; to promise them, run with SPLINE_PIN=1: {new:#?}");
+    ensure!(
+        new.is_empty(),
+        "{file} lacks these names; to promise them, run with SPLINE_PIN=1: {new:#?}"
+    );
     Ok(())
 }
 
@@ -101,7 +108,8 @@ fn commands_and_flags_stay() -> Result<()> {
     ensure_pinned("commands.txt", &names)
 }
 
-/// The tests of `manual` show that the pages name just the settings and metrics that the programs have.
+/// The tests of `manual` show that the pages name just the settings and metrics that the programs
+/// have.
 #[test]
 fn settings_and_metrics_stay() -> Result<()> {
     let settings = rows("reference/configuration.md")?.into_iter().filter_map(|row| {
@@ -126,7 +134,9 @@ fn settings_and_metrics_stay() -> Result<()> {
 
 fn add_fields(path: &str, value: &Value, names: &mut Names) {
     match value {
-        Value::Array(all) => all.iter().for_each(|inner| add_fields(&format!("{path}[]"), inner, names)),
+        Value::Array(all) => {
+            all.iter().for_each(|inner| add_fields(&format!("{path}[]"), inner, names))
+        }
         Value::Object(all) => {
             for (key, inner) in all {
                 let path = format!("{path}.{key}");
@@ -147,7 +157,9 @@ fn json_fields_stay() -> Result<()> {
     let (dev, mut names) = (Dev::start(&dir.path().join("dev"))?, Names::new());
     let store = dir.path().join("store");
     fs::create_dir(&store)?;
-    wait_until("a worker", START_LIMIT, || Ok(dev.spline(&["task", "ls"])?["workers"].get(0).map(drop)))?;
+    wait_until("a worker", START_LIMIT, || {
+        Ok(dev.spline(&["task", "ls"])?["workers"].get(0).map(drop))
+    })?;
 
     for (command, arguments) in [
         ("volume create", "a 64M"),
@@ -200,7 +212,12 @@ fn protobuf_descriptors_stay() -> Result<()> {
     for call in pool.services().flat_map(|service| Vec::from_iter(service.methods())) {
         let (input, output) = (call.input(), call.output());
         let stream = if call.is_server_streaming() { "stream " } else { "" };
-        names.insert(format!("rpc {} {} -> {stream}{}", call.full_name(), input.name(), output.name()));
+        names.insert(format!(
+            "rpc {} {} -> {stream}{}",
+            call.full_name(),
+            input.name(),
+            output.name()
+        ));
     }
     for field in pool.all_messages().flat_map(|message| Vec::from_iter(message.fields())) {
         let kind = match field.kind() {
@@ -229,7 +246,12 @@ fn installed_files_stay() -> Result<()> {
     install.args(["install", "PREFIX=/usr"]).current_dir(root()).env_remove("MAKEFLAGS");
     tool::run(install.env("BIN_DIR", programs.path()).env("DESTDIR", to.path()))?;
 
-    let listed =
-        tool::run(Command::new("find").arg(to.path()).args(["!", "-type", "d", "-printf", "file /%P\\n"]))?;
+    let listed = tool::run(Command::new("find").arg(to.path()).args([
+        "!",
+        "-type",
+        "d",
+        "-printf",
+        "file /%P\\n",
+    ]))?;
     ensure_pinned("files.txt", &listed.lines().map(str::to_owned).collect())
 }

@@ -1,4 +1,5 @@
-//! The reference pages under docs/ agree with the programs: every setting with its default and flag, every metric with its type.
+//! The reference pages under docs/ agree with the programs: every setting with its default and
+//! flag, every metric with its type.
 
 use anyhow::{Context, ensure};
 use spline_harness::{Dev, binaries, metrics, tempdir, tool};
@@ -29,7 +30,8 @@ pub(crate) fn rows(page: &str) -> anyhow::Result<Vec<Row>> {
         if let Some(title) = line.strip_prefix('#') {
             title.trim_start_matches(['#', ' ']).clone_into(&mut section);
         }
-        let Some((name, rest)) = line.strip_prefix("| `").and_then(|row| row.split_once("` |")) else {
+        let Some((name, rest)) = line.strip_prefix("| `").and_then(|row| row.split_once("` |"))
+        else {
             continue;
         };
         if is_name(name) {
@@ -53,13 +55,20 @@ fn printed(program: &str, config: &str) -> anyhow::Result<Table> {
 fn every_setting_is_described_with_its_default_and_flag() -> anyhow::Result<()> {
     let rows = rows("reference/configuration.md")?;
     // Keys without a default are printed only if they are set.
-    let export =
-        "[[export]]\nvolume = \"a\"\nlisten_unix = \"/a\"\nvhost_socket = \"/b\"\nvhost_threads = 1\n";
+    let export = "[[export]]\n\
+                  volume = \"a\"\n\
+                  listen_unix = \"/a\"\n\
+                  vhost_socket = \"/b\"\n\
+                  vhost_threads = 1\n";
     for (section, program, config) in [
         ("spline-nebd", "spline-nebd", "user = \"root\"\n"),
         ("[[export]] of spline-nebd", "spline-nebd", export),
         ("spline-gateway", "spline-gateway", ""),
-        ("[[limit]] of spline-gateway", "spline-gateway", "[[limit]]\nvolume = \"file:/a\"\niops = 500\n"),
+        (
+            "[[limit]] of spline-gateway",
+            "spline-gateway",
+            "[[limit]]\nvolume = \"file:/a\"\niops = 500\n",
+        ),
         ("[[ceph]] of spline-gateway", "spline-gateway", "[[ceph]]\n"),
         (
             "[[shared_files]] of spline-gateway",
@@ -81,9 +90,11 @@ fn every_setting_is_described_with_its_default_and_flag() -> anyhow::Result<()> 
         };
         let (printed, set) = (keys(printed(program, config)?), keys(toml::from_str(config)?));
         let help = tool::run(Command::new(binaries::find(program)?).arg("--help"))?;
-        let flags: BTreeSet<&str> = help.split_whitespace().filter(|word| word.starts_with("--")).collect();
+        let flags: BTreeSet<&str> =
+            help.split_whitespace().filter(|word| word.starts_with("--")).collect();
         let rows = rows.iter().filter(|row| row.section == section);
-        let described: BTreeMap<&str, &[String]> = rows.map(|row| (row.name.as_str(), &*row.cells)).collect();
+        let described: BTreeMap<&str, &[String]> =
+            rows.map(|row| (row.name.as_str(), &*row.cells)).collect();
         for key in printed.keys() {
             ensure!(
                 described.contains_key(key.as_str()),
@@ -91,7 +102,9 @@ fn every_setting_is_described_with_its_default_and_flag() -> anyhow::Result<()> 
             );
         }
         for (key, cells) in described {
-            let value = printed.get(key).with_context(|| format!("{program} has no such setting: {key}"))?;
+            let value = printed
+                .get(key)
+                .with_context(|| format!("{program} has no such setting: {key}"))?;
             let [flag, default, ..] = cells else { anyhow::bail!("{key} has too few cells") };
             if let Some(flag) = flag.split('`').nth(1) {
                 ensure!(flags.contains(flag), "{program} has no flag {flag}");
@@ -100,15 +113,21 @@ fn every_setting_is_described_with_its_default_and_flag() -> anyhow::Result<()> 
                 continue;
             }
             let wanted: Table = toml::from_str(&format!("default = {}", default.trim_matches('`')))
-                .with_context(|| format!("{section}: default of {key} is not written as in a file"))?;
-            ensure!(wanted["default"] == *value, "{section}: {key} is {value} by default, not {default}");
+                .with_context(|| {
+                    format!("{section}: default of {key} is not written as in a file")
+                })?;
+            ensure!(
+                wanted["default"] == *value,
+                "{section}: {key} is {value} by default, not {default}"
+            );
         }
     }
     Ok(())
 }
 
-/// The names of all metrics, as the source registers them: without the endings that stand for type and unit. Metrics that count by
-/// fault or outcome are not served before the first event, so a running process does not show all of them.
+/// The names of all metrics, as the source registers them: without the endings that stand for type
+/// and unit. Metrics that count by fault or outcome are not served before the first event, so a
+/// running process does not show all of them.
 fn registered() -> anyhow::Result<BTreeSet<String>> {
     let (root, mut names) = (graph::root(), BTreeSet::new());
     // A metric is registered with its name, then a help text.
@@ -123,8 +142,8 @@ fn registered() -> anyhow::Result<BTreeSet<String>> {
         }
         let texts: Vec<&str> = code.split('"').collect();
         for found in texts.windows(3) {
-            let has_help =
-                found[1].starts_with(", help,") || (found[1].trim() == "," && is_sentence(found[2]));
+            let has_help = found[1].starts_with(", help,")
+                || (found[1].trim() == "," && is_sentence(found[2]));
             if is_name(found[0]) && has_help {
                 let owner = owner.rsplit('/').next().unwrap_or_default();
                 let is_whole = found[0].starts_with("spline_");
@@ -139,15 +158,21 @@ fn registered() -> anyhow::Result<BTreeSet<String>> {
 #[test]
 fn every_metric_is_described() -> anyhow::Result<()> {
     let rows = rows("reference/metrics.md")?;
-    let described: BTreeSet<&str> =
-        rows.iter().map(|row| row.name.as_str()).filter(|name| name.starts_with("spline_")).collect();
+    let described: BTreeSet<&str> = rows
+        .iter()
+        .map(|row| row.name.as_str())
+        .filter(|name| name.starts_with("spline_"))
+        .collect();
     let registered = registered()?;
     let is_of = |name: &str, registered: &str| {
         let rest = name.strip_prefix(registered).map(|rest| rest.trim_end_matches("_total"));
         matches!(rest, Some("" | "_seconds" | "_bytes"))
     };
     for metric in &registered {
-        ensure!(described.iter().any(|name| is_of(name, metric)), "docs/reference/metrics.md lacks {metric}");
+        ensure!(
+            described.iter().any(|name| is_of(name, metric)),
+            "docs/reference/metrics.md lacks {metric}"
+        );
     }
     for name in described {
         ensure!(registered.iter().any(|metric| is_of(name, metric)), "there is no metric {name}");
@@ -158,25 +183,35 @@ fn every_metric_is_described() -> anyhow::Result<()> {
 #[test]
 fn metrics_are_described_as_they_are_served() -> anyhow::Result<()> {
     let rows = rows("reference/metrics.md")?;
-    let described: BTreeMap<&str, &str> =
-        rows.iter().filter_map(|row| Some((row.name.as_str(), row.cells.first()?.as_str()))).collect();
+    let described: BTreeMap<&str, &str> = rows
+        .iter()
+        .filter_map(|row| Some((row.name.as_str(), row.cells.first()?.as_str())))
+        .collect();
     let dir = tempdir()?;
     let dev = Dev::start(dir.path())?;
     dev.spline(&["volume", "create", "disk1", "64M"])?;
     let exported = dev.spline(&["nbd", "export", "disk1", "--metrics-listen", "127.0.0.1:0"])?;
     let facts: serde_json::Value = serde_json::from_str(&dev.said)?;
-    let pages = facts["metrics"].as_array().context("no metrics pages")?.iter().chain([&exported["metrics"]]);
+    let pages = facts["metrics"]
+        .as_array()
+        .context("no metrics pages")?
+        .iter()
+        .chain([&exported["metrics"]]);
     let mut seen = 0;
     for page in pages {
         let page = page.as_str().context("no address")?.trim_start_matches("http://");
         for line in metrics::page(page.trim_end_matches("/metrics").parse()?)?.lines() {
-            let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|line| line.split_once(' '))
+            let Some((name, kind)) =
+                line.strip_prefix("# TYPE ").and_then(|line| line.split_once(' '))
             else {
                 continue;
             };
             let name = if kind == "counter" { format!("{name}_total") } else { name.to_owned() };
             let said = described.get(name.as_str());
-            ensure!(said == Some(&kind), "docs/reference/metrics.md says {said:?} of {name}, which is a {kind}");
+            ensure!(
+                said == Some(&kind),
+                "docs/reference/metrics.md says {said:?} of {name}, which is a {kind}"
+            );
             seen += 1;
         }
     }

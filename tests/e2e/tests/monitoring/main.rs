@@ -1,4 +1,5 @@
-//! What operators look at: `spline top`, and the alert rules and the dashboard in `integrations/monitoring/`.
+//! What operators look at: `spline top`, and the alert rules and the dashboard in
+//! `integrations/monitoring/`.
 
 mod prometheus;
 mod rules;

@@ -1,4 +1,5 @@
-//! A real Prometheus scrapes a running cluster, evaluates the alert rules and answers the dashboard's queries.
+//! A real Prometheus scrapes a running cluster, evaluates the alert rules and answers the
+//! dashboard's queries.
 
 use crate::{keep_busy, read};
 use anyhow::{Context, ensure};
@@ -17,7 +18,8 @@ struct Prometheus {
 }
 
 impl Prometheus {
-    /// Starts on the example configuration, with shorter intervals, and with the targets of every job replaced.
+    /// Starts on the example configuration, with shorter intervals, and with the targets of every
+    /// job replaced.
     fn start(dir: &Path, targets: &BTreeMap<&str, Vec<String>>) -> anyhow::Result<Self> {
         let (example, mut config, mut job) = (read("prometheus.yml")?, String::new(), "");
         for line in example.lines() {
@@ -86,8 +88,9 @@ fn selectors(query: &str) -> Vec<String> {
         .clone()
         .filter(|word| word.starts_with("spline_warning{"))
         .filter_map(|word| word.split('"').nth(1));
-    let kinds =
-        kinds.flat_map(|kinds| kinds.split('|')).map(|kind| format!("spline_warning{{kind={kind:?}}}"));
+    let kinds = kinds
+        .flat_map(|kinds| kinds.split('|'))
+        .map(|kind| format!("spline_warning{{kind={kind:?}}}"));
     words.map(str::to_owned).chain(kinds).collect()
 }
 
@@ -99,7 +102,8 @@ fn dashboard_queries() -> anyhow::Result<Vec<String>> {
         .replace("$__rate_interval", "5m");
     let dashboard: Value = serde_json::from_str(&text)?;
     let variables = texts(&dashboard, "query").into_iter().filter_map(|query| {
-        let (series, label) = query.strip_prefix("label_values(")?.strip_suffix(')')?.rsplit_once("}, ")?;
+        let (series, label) =
+            query.strip_prefix("label_values(")?.strip_suffix(')')?.rsplit_once("}, ")?;
         Some(format!("{series}, {label}!=\"\"}}"))
     });
     Ok(texts(&dashboard, "expr").into_iter().map(str::to_owned).chain(variables).collect())
@@ -116,7 +120,9 @@ fn with_page(process: &mut Process) -> anyhow::Result<String> {
 #[test]
 fn rules_and_dashboard_work_on_a_running_cluster() -> anyhow::Result<()> {
     let mut cluster = Cluster::start_as(&Shape { metadata_servers: Some(3), ..Shape::default() })?;
-    wait_until("a level with limits", START_LIMIT, || cluster.spline(&["cluster", "upgrade"]).map(Some))?;
+    wait_until("a level with limits", START_LIMIT, || {
+        cluster.spline(&["cluster", "upgrade"]).map(Some)
+    })?;
     cluster.spline(&[
         "volume",
         "create",
@@ -130,8 +136,14 @@ fn rules_and_dashboard_work_on_a_running_cluster() -> anyhow::Result<()> {
     let mut export = cluster.export("disk", false)?;
     let mut worker = cluster.start_worker("")?;
     let targets = BTreeMap::from([
-        ("spline-mds", (0..3).map(|at| with_page(cluster.metadata_server(at))).collect::<Result<_, _>>()?),
-        ("spline-chunkserver", cluster.chunkservers.iter_mut().map(with_page).collect::<Result<_, _>>()?),
+        (
+            "spline-mds",
+            (0..3).map(|at| with_page(cluster.metadata_server(at))).collect::<Result<_, _>>()?,
+        ),
+        (
+            "spline-chunkserver",
+            cluster.chunkservers.iter_mut().map(with_page).collect::<Result<_, _>>()?,
+        ),
         ("spline-gateway", vec![with_page(&mut cluster.gateway)?]),
         ("spline-worker", vec![with_page(&mut worker)?]),
         ("spline-nebd", vec![with_page(&mut export.nebd)?]),
@@ -143,11 +155,14 @@ fn rules_and_dashboard_work_on_a_running_cluster() -> anyhow::Result<()> {
     prometheus.finds("sum(up) == 9")?;
 
     let rules = prometheus.get("rules")?;
-    let metrics: BTreeSet<String> = texts(&rules, "query").into_iter().flat_map(selectors).collect();
+    let metrics: BTreeSet<String> =
+        texts(&rules, "query").into_iter().flat_map(selectors).collect();
     ensure!(metrics.len() > 20, "{metrics:?}");
     metrics.iter().try_for_each(|metric| prometheus.finds(metric))?;
     prometheus.finds(r#"spline_gateway_volume_data_bytes_total{volume="disk",op="write"} > 0"#)?;
-    prometheus.finds("count(0 < spline_chunkserver_used_bytes < spline_chunkserver_capacity_bytes) == 3")?;
+    prometheus.finds(
+        "count(0 < spline_chunkserver_used_bytes < spline_chunkserver_capacity_bytes) == 3",
+    )?;
     prometheus.finds(r#"absent(ALERTS{severity="critical"} or ALERTS{alertname=~".*Down"})"#)?;
 
     // With a warning, so that its panel has something to show.
@@ -169,6 +184,10 @@ fn rules_and_dashboard_work_on_a_running_cluster() -> anyhow::Result<()> {
     cluster.metadata_server((leader + 1) % 3).kill9()?;
     prometheus.finds(r#"ALERTS{alertname="SplineMetadataNoLeader"}"#)?;
     let rules = prometheus.get("rules")?;
-    ensure!(texts(&rules, "health").iter().all(|health| *health == "ok"), "{:?}", texts(&rules, "lastError"));
+    ensure!(
+        texts(&rules, "health").iter().all(|health| *health == "ok"),
+        "{:?}",
+        texts(&rules, "lastError")
+    );
     Ok(())
 }

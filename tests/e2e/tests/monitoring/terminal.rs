@@ -1,4 +1,5 @@
-//! A shell on a pseudo terminal of 80 by 24, whose screen can be read: a tmux server of the test's own.
+//! A shell on a pseudo terminal of 80 by 24, whose screen can be read: a tmux server of the test's
+//! own.
 
 use anyhow::ensure;
 use spline_harness::cluster::START_LIMIT;
@@ -50,10 +51,12 @@ impl Terminal {
         self.until(text, |screen| screen.contains(text))
     }
 
-    /// All that a program may leave changed: the screen in use, the cursor, wrapping, and the modes of the line.
+    /// All that a program may leave changed: the screen in use, the cursor, wrapping, and the modes
+    /// of the line.
     pub(crate) fn state(&self) -> anyhow::Result<String> {
         let device = self.tmux(&["display-message", "-p", "#{pane_tty}"])?;
-        let screen = self.tmux(&["display-message", "-p", "#{alternate_on} #{cursor_flag} #{wrap_flag}"])?;
+        let screen =
+            self.tmux(&["display-message", "-p", "#{alternate_on} #{cursor_flag} #{wrap_flag}"])?;
         Ok(screen + &Tool::new("stty").args(["-g", "-F", device.trim()]).run()?)
     }
 }

@@ -1,4 +1,5 @@
-//! `spline top` on a cluster with two gateways: as JSON, in a pipe, and on a terminal while processes fail.
+//! `spline top` on a cluster with two gateways: as JSON, in a pipe, and on a terminal while
+//! processes fail.
 
 use crate::keep_busy;
 use crate::terminal::Terminal;
@@ -35,35 +36,49 @@ fn single_rounds_have_the_figures(cluster: &Cluster) -> anyhow::Result<()> {
             "{top}"
         );
         ensure!(
-            large["name"] == "large" && large["gateway"] == "gateway2" && number(&large["held"]) > 0.0,
+            large["name"] == "large"
+                && large["gateway"] == "gateway2"
+                && number(&large["held"]) > 0.0,
             "{top}"
         );
         let written = number(&small["write_bytes_per_second"]) / number(&small["iops"]);
         let read = number(&large["read_bytes_per_second"]) / number(&large["iops"]);
-        ensure!((written / 4096.0 - 1.0).abs() < 0.05 && (read / 1_048_576.0 - 1.0).abs() < 0.05, "{top}");
+        ensure!(
+            (written / 4096.0 - 1.0).abs() < 0.05 && (read / 1_048_576.0 - 1.0).abs() < 0.05,
+            "{top}"
+        );
         ensure!(number(&small["latency_us"]) > 0.0 && number(&small["p99_us"]) > 0.0, "{top}");
         let disks = top["disks"].as_array().context("disks")?;
         let is_busy = |disk: &Value| {
-            ["sync_us", "used_bytes", "write_bytes_per_second"].iter().all(|key| number(&disk[key]) > 0.0)
+            ["sync_us", "used_bytes", "write_bytes_per_second"]
+                .iter()
+                .all(|key| number(&disk[key]) > 0.0)
         };
         ensure!(disks.len() == 3 && disks.iter().all(is_busy), "{top}");
         Ok(Some(()))
     })?;
     wait_until("one volume in a pipe", START_LIMIT, || {
-        let page =
-            Tool::new("sh").args(["-c", &(command(cluster)? + " --sort bandwidth --limit 1")]).run()?;
+        let page = Tool::new("sh")
+            .args(["-c", &(command(cluster)? + " --sort bandwidth --limit 1")])
+            .run()?;
         ensure!(page.starts_with("2 open volumes, 3 disks") && is_first("large", &page), "{page}");
         ensure!(!page.contains("small") && !page.contains(['\x1b', '!']), "{page}");
         Ok(Some(()))
     })
 }
 
-fn every_way_out_restores_the_terminal(cluster: &Cluster, terminal: &Terminal) -> anyhow::Result<()> {
+fn every_way_out_restores_the_terminal(
+    cluster: &Cluster,
+    terminal: &Terminal,
+) -> anyhow::Result<()> {
     let before = terminal.state()?;
     let start = format!("{}; echo status=$?\n", command(cluster)?);
-    for (line, key, status) in
-        [(&*start, "q", 0), (&start, "C-c", 0), (&start, "C-z", 148), ("fg; echo status=$?\n", "q", 0)]
-    {
+    for (line, key, status) in [
+        (&*start, "q", 0),
+        (&start, "C-c", 0),
+        (&start, "C-z", 148),
+        ("fg; echo status=$?\n", "q", 0),
+    ] {
         terminal.press(line)?;
         terminal.shows("q quit")?;
         ensure!(terminal.state()? != before);
@@ -81,7 +96,9 @@ fn every_way_out_restores_the_terminal(cluster: &Cluster, terminal: &Terminal) -
 #[test]
 fn top_shows_the_whole_cluster_and_what_fails() -> anyhow::Result<()> {
     let mut cluster = Cluster::start()?;
-    wait_until("a level with limits", START_LIMIT, || cluster.spline(&["cluster", "upgrade"]).map(Some))?;
+    wait_until("a level with limits", START_LIMIT, || {
+        cluster.spline(&["cluster", "upgrade"]).map(Some)
+    })?;
     cluster.spline(&["volume", "create", "small", "1G", "--limit", "iops=50"])?;
     cluster.spline(&["volume", "create", "large", "1G", "--limit", "bandwidth=3M"])?;
     let (mut second, socket) = cluster.second_gateway()?;
@@ -96,7 +113,9 @@ fn top_shows_the_whole_cluster_and_what_fails() -> anyhow::Result<()> {
     terminal.press(&(command(&cluster)? + "\n"))?;
     terminal.until("the most requests", |screen| is_first("small", screen))?;
     terminal.press("b")?;
-    terminal.until("the most data", |screen| is_first("large", screen) && screen.contains("[b MB/s]"))?;
+    terminal.until("the most data", |screen| {
+        is_first("large", screen) && screen.contains("[b MB/s]")
+    })?;
     terminal.tmux(&["resize-window", "-x", "100", "-y", "30"])?;
     terminal.until("the new size", |screen| {
         screen.lines().position(|line| line.starts_with("q quit")) == Some(29)

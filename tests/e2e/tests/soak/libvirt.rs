@@ -1,6 +1,8 @@
-//! Follows docs/guides/migration.md with `virsh migrate --live` between two [`hosts`]. Only `make soak` runs this.
+//! Follows docs/guides/migration.md with `virsh migrate --live` between two [`hosts`]. Only
+//! `make soak` runs this.
 //!
-//! The guest (`guest.s`) writes and verifies one disk of each kind. It never writes its third disk, which only the hook can take over.
+//! The guest (`guest.s`) writes and verifies one disk of each kind. It never writes its third disk,
+//! which only the hook can take over.
 
 mod hosts;
 
@@ -9,7 +11,8 @@ use hosts::{Host, LIMIT};
 use serde_json::Value;
 use spline_harness::{Tool, rounds, tempdir, wait_calmly};
 
-/// The size of the memory is no multiple of 256 KiB, with which an emulating QEMU 7.2 may miss changed pages.
+/// The size of the memory is no multiple of 256 KiB, with which an emulating QEMU 7.2 may miss
+/// changed pages.
 const DEFINE: &str = r#"
 for volume in vm/root data idle; do spline volume create $volume 64M; done
 nbdcopy /root/guest "nbd+unix:///?socket=$(spline export start vm/root)"
@@ -30,7 +33,8 @@ virsh start web
 fn assemble() -> anyhow::Result<Vec<u8>> {
     let dir = tempdir()?;
     std::fs::write(dir.path().join("guest.s"), include_str!("libvirt/guest.s"))?;
-    let script = "as -o guest.o guest.s && ld --oformat=binary -Ttext=0x7c00 -e 0x7c00 -o guest guest.o";
+    let script =
+        "as -o guest.o guest.s && ld --oformat=binary -Ttext=0x7c00 -e 0x7c00 -o guest guest.o";
     Tool::new("sh").args(["-c", script]).within(dir.path()).run()?;
     Ok(std::fs::read(dir.path().join("guest"))?)
 }
@@ -48,7 +52,10 @@ fn guest_writes(host: &Host) -> anyhow::Result<()> {
 fn has_turn(host: &Host, turn: &str) -> anyhow::Result<()> {
     wait_calmly(turn, LIMIT, || {
         let exports: Vec<Value> = serde_json::from_str(&host.sh("spline export ls --json")?)?;
-        ensure!(exports.len() == 3 && exports.iter().all(|export| export["turn"] == turn), "{exports:?}");
+        ensure!(
+            exports.len() == 3 && exports.iter().all(|export| export["turn"] == turn),
+            "{exports:?}"
+        );
         Ok(Some(()))
     })
 }
@@ -61,7 +68,8 @@ fn migrate(to: &Host) -> String {
     format!("virsh migrate --live --persistent web qemu+tcp://{}/system", to.name)
 }
 
-/// Runs `deed` during a migration that would take minutes. Returns whether the migration has succeeded.
+/// Runs `deed` during a migration that would take minutes. Returns whether the migration has
+/// succeeded.
 fn during_migration(
     from: &Host,
     to: &Host,
@@ -105,12 +113,16 @@ fn a_domain_migrates_there_and_back_and_survives_failed_migrations() -> anyhow::
     has_turn(&first, "serving")?;
 
     let refused = second.machine.fails("virsh", &["start", "web"])?;
-    ensure!(refused.contains("volume can not be exported") && refused.contains("host1"), "{refused}");
+    ensure!(
+        refused.contains("volume can not be exported") && refused.contains("host1"),
+        "{refused}"
+    );
     is_clean(&second)?;
 
-    for (host, failure) in
-        [(&first, "virsh domjobabort web"), (&second, "kill -KILL $(cat /run/libvirt/qemu/web.pid)")]
-    {
+    for (host, failure) in [
+        (&first, "virsh domjobabort web"),
+        (&second, "kill -KILL $(cat /run/libvirt/qemu/web.pid)"),
+    ] {
         ensure!(!during_migration(&first, &second, || host.sh(failure))?, "{failure}");
         is_clean(&second)?;
         guest_writes(&first)?;
@@ -122,7 +134,8 @@ fn a_domain_migrates_there_and_back_and_survives_failed_migrations() -> anyhow::
     guest_writes(&second)?;
     has_turn(&second, "serving")?;
     second.until("! grep migrate /run/spline-export/*.toml")?;
-    second.sh("systemctl restart libvirtd; systemctl kill --signal KILL 'spline-export@*.vhost.service'")?;
+    second.sh("systemctl restart libvirtd; systemctl kill --signal KILL \
+             'spline-export@*.vhost.service'")?;
     guest_writes(&second)?;
 
     second.sh(&format!("virsh suspend web; {}", migrate(&first)))?;
@@ -141,7 +154,8 @@ fn a_domain_migrates_there_and_back_and_survives_failed_migrations() -> anyhow::
 
     // At a shutdown the hook stops services that systemd has ordered after the hook's caller.
     second.until("virsh start web")?;
-    second.sh("echo ON_SHUTDOWN=suspend >>/etc/default/libvirt-guests; systemctl start libvirt-guests")?;
+    second.sh("echo ON_SHUTDOWN=suspend >>/etc/default/libvirt-guests; systemctl start \
+             libvirt-guests")?;
     second.machine.power_off()?;
     ensure!(
         second.machine.files().join("var/lib/libvirt/qemu/save/web.save").exists(),

@@ -1,4 +1,5 @@
-//! Runs the commands of docs/install/cluster.md. They name ports, so they get a network namespace of their own.
+//! Runs the commands of docs/install/cluster.md. They name ports, so they get a network namespace
+//! of their own.
 
 use anyhow::{Context, ensure};
 use spline_harness::binaries;
@@ -42,8 +43,10 @@ fn the_page_works_as_written() -> anyhow::Result<()> {
     path.extend(std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()));
     let dir = tempfile::tempdir()?;
     // Remove everything, whichever command fails.
-    let script =
-        format!("trap 'spline nbd rm disk0 || true; kill $(jobs -p)' EXIT\n{}\ntrap - EXIT", rest.join("\n"));
+    let script = format!(
+        "trap 'spline nbd rm disk0 || true; kill $(jobs -p)' EXIT\n{}\ntrap - EXIT",
+        rest.join("\n")
+    );
     let mut shell = Command::new("timeout");
     shell
         .args([LIMIT, "bash", "-euc", &script])
@@ -57,7 +60,9 @@ fn the_page_works_as_written() -> anyhow::Result<()> {
     let output = Namespace::with_switch()?.within(|| Ok(shell.output()?))?;
     let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     ensure!(output.status.success(), "{} {said}", output.status);
-    for wanted in ["copysets healthy", "export-size: 10737418240", "read 65536/65536", "export removed"] {
+    for wanted in
+        ["copysets healthy", "export-size: 10737418240", "read 65536/65536", "export removed"]
+    {
         ensure!(said.contains(wanted), "lacks {wanted:?}: {said}");
     }
     Ok(())

@@ -1,6 +1,7 @@
 //! A real guest kernel with volumes as its disks. One file for each aspect.
 //!
-//! Guests are started by `qemu/run-guest` with a script from [`scripts`]. Without KVM they are emulated and slow, so they write little.
+//! Guests are started by `qemu/run-guest` with a script from [`scripts`]. Without KVM they are
+//! emulated and slow, so they write little.
 
 mod block_sizes;
 mod command;

@@ -1,5 +1,5 @@
-//! Spline under a real systemd, installed by `make install` on a [`host`], while clients verify their data ([`load`]). One file for each
-//! aspect.
+//! Spline under a real systemd, installed by `make install` on a [`host`], while clients verify
+//! their data ([`load`]). One file for each aspect.
 //!
 //! Each test boots its own machine ([`spline_harness::machine`]).
 

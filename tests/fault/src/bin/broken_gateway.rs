@@ -1,12 +1,14 @@
 //! A gateway that fails during an upgrade. Its own name says how and when.
 //!
-//! The gateway under test starts it as the new process, named `<what>-at-<kind>`. It starts the real gateway, whose path is in the file
-//! `<its own path>.real`, and forwards all messages between the two gateways, until one of them sends a message of that kind. Of the
-//! messages, it only knows the first bytes.
+//! The gateway under test starts it as the new process, named `<what>-at-<kind>`. It starts the
+//! real gateway, whose path is in the file `<its own path>.real`, and forwards all messages between
+//! the two gateways, until one of them sends a message of that kind. Of the messages, it only knows
+//! the first bytes.
 //!
-//! Then it does what its name says. `dies`, `panics` (two seconds later) and `hangs` also end the real new gateway. `freezes` suspends the
-//! old gateway (SIGSTOP). `waits` writes the process id of the real new gateway to `<its own path>.reached`, waits for a file `<its own
-//! path>.go`, and then forwards messages again.
+//! Then it does what its name says. `dies`, `panics` (two seconds later) and `hangs` also end the
+//! real new gateway. `freezes` suspends the old gateway (SIGSTOP). `waits` writes the process id of
+//! the real new gateway to `<its own path>.reached`, waits for a file `<its own path>.go`, and then
+//! forwards messages again.
 
 use anyhow::{Context, bail};
 use rustix::event::{PollFd, PollFlags, poll};
@@ -31,9 +33,11 @@ const FOR_EVER: Duration = Duration::from_hours(1);
 const PANIC_DELAY: Duration = Duration::from_secs(2);
 /// Interval at which `waits` checks whether it may continue.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// With this name, the program executes the program in its first argument, which then ends together with the parent process.
+/// With this name, the program executes the program in its first argument, which then ends together
+/// with the parent process.
 const BOUND: &str = "bound";
-/// A hello with only state version 9: magic, kind 1, no version, length; versions 9 to 9, product "9".
+/// A hello with only state version 9: magic, kind 1, no version, length; versions 9 to 9, product
+/// "9".
 const FUTURE_HELLO: &[u8] = b"SPLU\x01\0\0\0\x07\0\0\0\x09\0\x09\0\x01\09";
 /// A hello with a length that exceeds the packet.
 const TORN_HELLO: &[u8] = b"SPLU\x01\0\0\0\xff\xff\xff\x7f\x01\0\x01\0";
@@ -75,7 +79,8 @@ fn real(path: &str) -> anyhow::Result<String> {
 fn between(path: &str, name: &str, old: &OwnedFd) -> anyhow::Result<()> {
     let (what, kind) = name.split_once("-at-").context("unknown name")?;
     let kind: u16 = kind.parse()?;
-    let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
+    let (ours, theirs) =
+        socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
     let mut command = Command::new(path);
     command.arg0(BOUND).arg(real(path)?).args(std::env::args_os().skip(1));
     let mut new: Child = command.stdin(Stdio::from(theirs)).spawn()?;
@@ -83,7 +88,8 @@ fn between(path: &str, name: &str, old: &OwnedFd) -> anyhow::Result<()> {
         let mut ready = [PollFd::new(old, PollFlags::IN), PollFd::new(&ours, PollFlags::IN)];
         poll(&mut ready, None)?;
         let from_old = !ready[0].revents().is_empty();
-        let (from, to) = if from_old { (old.as_fd(), ours.as_fd()) } else { (ours.as_fd(), old.as_fd()) };
+        let (from, to) =
+            if from_old { (old.as_fd(), ours.as_fd()) } else { (ours.as_fd(), old.as_fd()) };
         let (packet, fds) = receive(from)?;
         if packet.is_empty() {
             break;
@@ -130,7 +136,8 @@ fn receive(from: BorrowedFd<'_>) -> anyhow::Result<(Vec<u8>, Vec<OwnedFd>)> {
     let mut packet = vec![0; PACKET_BYTES];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(253))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
-    let received = recvmsg(from, &mut [IoSliceMut::new(&mut packet)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    let received =
+        recvmsg(from, &mut [IoSliceMut::new(&mut packet)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
     let mut fds = Vec::new();
     for message in control.drain() {
         if let RecvAncillaryMessage::ScmRights(came) = message {

@@ -1,8 +1,9 @@
-//! Runs inside a guest: writes numbered blocks to the disks that are its arguments, and checks each against its history before it writes
-//! it again. So no lost write is hidden by the next one.
+//! Runs inside a guest: writes numbered blocks to the disks that are its arguments, and checks each
+//! against its history before it writes it again. So no lost write is hidden by the next one.
 //!
-//! It answers the line `progress` with `progressed` once every block was read and written again. At `stop` it prints, for each disk,
-//! `written` and OFFSET=VERSION of each block. A defect is a line that starts with `failed`.
+//! It answers the line `progress` with `progressed` once every block was read and written again. At
+//! `stop` it prints, for each disk, `written` and OFFSET=VERSION of each block. A defect is a line
+//! that starts with `failed`.
 
 use anyhow::{Context, Error};
 use rustix::fs::{Mode, OFlags};
@@ -36,7 +37,9 @@ fn run(disk: &str, lane: usize, writes: &AtomicU64) -> anyhow::Result<String> {
     for chunk in (0..CHUNKS).cycle().take_while(|_| !STOP.load(SeqCst)) {
         let offset = offset(chunk);
         file.read_exact_at(&mut read.0, offset).context("read")?;
-        block::read(offset, &read.0).and_then(|version| history.read(chunk, version)).map_err(Error::msg)?;
+        block::read(offset, &read.0)
+            .and_then(|version| history.read(chunk, version))
+            .map_err(Error::msg)?;
         versions[chunk] = history.begin_write(chunk);
         written.0.copy_from_slice(&block::fill(offset, versions[chunk]));
         file.write_all_at(&written.0, offset).context("write")?;
@@ -60,21 +63,34 @@ fn main() {
         let mut threads = Vec::new();
         for (disk, writes) in &disks {
             let work = move |lane| {
-                or_exit(run(disk, lane, &writes[lane]).with_context(|| format!("disk={disk} lane={lane}")))
+                or_exit(
+                    run(disk, lane, &writes[lane])
+                        .with_context(|| format!("disk={disk} lane={lane}")),
+                )
             };
-            threads.push(std::array::from_fn::<_, LANES, _>(|lane| scope.spawn(move || work(lane))));
+            threads
+                .push(std::array::from_fn::<_, LANES, _>(|lane| scope.spawn(move || work(lane))));
         }
-        for _ in std::io::stdin().lines().map_while(Result::ok).take_while(|line| line == "progress") {
-            let counts = || disks.iter().flat_map(|(_, writes)| writes).map(|writes| writes.load(SeqCst));
+        for _ in
+            std::io::stdin().lines().map_while(Result::ok).take_while(|line| line == "progress")
+        {
+            let counts =
+                || disks.iter().flat_map(|(_, writes)| writes).map(|writes| writes.load(SeqCst));
             let before: Vec<u64> = counts().collect();
             or_exit(spline_harness::wait_until("writes in all lanes", PATIENCE, || {
-                Ok(counts().zip(&before).all(|(now, before)| now > before + CHUNKS as u64).then_some(()))
+                Ok(counts()
+                    .zip(&before)
+                    .all(|(now, before)| now > before + CHUNKS as u64)
+                    .then_some(()))
             }));
             println!("progressed");
         }
         STOP.store(true, SeqCst);
         for lanes in threads {
-            println!("written{}", lanes.map(|lane| or_exit(lane.join().ok().context("panicked"))).concat());
+            println!(
+                "written{}",
+                lanes.map(|lane| or_exit(lane.join().ok().context("panicked"))).concat()
+            );
         }
     });
 }

@@ -9,7 +9,8 @@ use spline_harness::small_disk::SmallDisk;
 /// The port on which every server listens.
 pub(super) const PORT: u16 = 6800;
 
-/// A host and its server. The fields are dropped in order: a process ends only when its disk answers.
+/// A host and its server. The fields are dropped in order: a process ends only when its disk
+/// answers.
 #[derive(Debug)]
 pub struct Node {
     disk_fault: Option<DiskFault>,
@@ -22,7 +23,11 @@ pub struct Node {
 }
 
 impl Node {
-    pub(super) fn start(process: Process, disk: SmallDisk, network: Namespace) -> anyhow::Result<Self> {
+    pub(super) fn start(
+        process: Process,
+        disk: SmallDisk,
+        network: Namespace,
+    ) -> anyhow::Result<Self> {
         let mut this = Self { disk_fault: None, process, disk, network };
         this.restart()?;
         Ok(this)

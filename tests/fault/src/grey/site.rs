@@ -37,7 +37,12 @@ impl Default for Plan {
     /// The smallest cluster, which starts fast.
     fn default() -> Self {
         let chunkserver_config = "spare_chunks = 2\nlog_segment = '32M'\nscrub_rate = '0'\n";
-        Self { metadata_servers: 1, chunkservers: 3, mds_config: "copysets = 6\n", chunkserver_config }
+        Self {
+            metadata_servers: 1,
+            chunkservers: 3,
+            mds_config: "copysets = 6\n",
+            chunkserver_config,
+        }
     }
 }
 
@@ -70,9 +75,13 @@ impl Site {
         let first = format!("['192.0.2.{FIRST}:{PORT}']");
         let Plan { metadata_servers, chunkservers, mds_config, chunkserver_config } = self.plan;
         for at in 0..metadata_servers {
-            let (join, socket) = (if at == 0 { "[]" } else { &first }, home.join(format!("mds{at}.sock")));
+            let (join, socket) =
+                (if at == 0 { "[]" } else { &first }, home.join(format!("mds{at}.sock")));
             let config = format!(
-                "join = {join}\nadmin_socket = {socket:?}\ninitial_chunkservers = {chunkservers}\n{mds_config}"
+                "join = {join}\n\
+                 admin_socket = {socket:?}\n\
+                 initial_chunkservers = {chunkservers}\n\
+                 {mds_config}"
             );
             self.add("mds", &config)?;
         }
@@ -88,7 +97,8 @@ impl Site {
         })?;
         wait_until("all metadata servers to vote", RECOVERY_LIMIT, || {
             let group = self.spline(&["mds", "status"])?;
-            let voters = list(&group["members"]).iter().filter(|member| member["role"] != "learner");
+            let voters =
+                list(&group["members"]).iter().filter(|member| member["role"] != "learner");
             Ok((voters.count() == metadata_servers).then_some(()))
         })?;
         self.spline(&["volume", "create", VOLUME, "1G"])?;
@@ -96,13 +106,15 @@ impl Site {
         Ok(())
     }
 
-    /// Lets a new host join and starts `spline-KIND` there, with these lines in its config. Returns its index.
+    /// Lets a new host join and starts `spline-KIND` there, with these lines in its config. Returns
+    /// its index.
     ///
     /// # Errors
     /// If it does not join or start.
     pub fn add(&mut self, kind: &str, config: &str) -> Result<usize> {
         let at = self.nodes.len();
-        let (network, disk) = (self.switch.attach(FIRST + at as u8)?, SmallDisk::mount_direct(DISK_BYTES)?);
+        let (network, disk) =
+            (self.switch.attach(FIRST + at as u8)?, SmallDisk::mount_direct(DISK_BYTES)?);
         let (name, data, trust) =
             (format!("{kind}{at}"), disk.path().join("data"), disk.path().join("trust"));
         std::fs::create_dir(&data)?;
@@ -122,7 +134,13 @@ impl Site {
         Ok(at)
     }
 
-    fn join(&self, network: &Namespace, name: &str, role: &str, trust: &std::path::Path) -> Result<()> {
+    fn join(
+        &self,
+        network: &Namespace,
+        name: &str,
+        role: &str,
+        trust: &std::path::Path,
+    ) -> Result<()> {
         let mut invite = Command::new(binaries::find("spline")?);
         invite
             .args(["host", "add", name, "--role", role, "--json", "--mds"])
@@ -160,8 +178,13 @@ impl Site {
     /// # Errors
     /// If they are not served.
     pub fn load(&self, depth: usize) -> Result<Workload> {
-        let load =
-            Workload::start_with(depth, &self.export().socket, VOLUME, History::new(BLOCKS), rounds::seed()?);
+        let load = Workload::start_with(
+            depth,
+            &self.export().socket,
+            VOLUME,
+            History::new(BLOCKS),
+            rounds::seed()?,
+        );
         load.wait_for_progress(BLOCKS as u64)?;
         Ok(load)
     }
@@ -172,7 +195,8 @@ impl Site {
     /// Those of the system.
     pub fn begin(&mut self, at: usize, fault: Fault) -> Result<()> {
         let from = |hosts: Range<usize>| {
-            let addresses = Vec::from_iter(hosts.map(|at| self.nodes[at].network.address().to_string()));
+            let addresses =
+                Vec::from_iter(hosts.map(|at| self.nodes[at].network.address().to_string()));
             format!("ip saddr {{ {} }}", addresses.join(", "))
         };
         let rule = match fault {
@@ -184,7 +208,9 @@ impl Site {
             Fault::PacketLoss(percent) => {
                 let some = format!("numgen random mod 100 < {percent}");
                 let its = format!("{} {some}", from(at..at + 1));
-                self.nodes.iter().try_for_each(|node| node.network.drop_packets(&table(at), &its))?;
+                self.nodes
+                    .iter()
+                    .try_for_each(|node| node.network.drop_packets(&table(at), &its))?;
                 some
             }
             _ => return self.nodes[at].begin(fault),
@@ -212,7 +238,8 @@ impl Site {
 
     fn command(&self, arguments: &[&str]) -> Result<Command> {
         let mut command = Command::new(binaries::find("spline")?);
-        let servers = Vec::from_iter(self.nodes[..self.plan.metadata_servers].iter().map(Node::address));
+        let servers =
+            Vec::from_iter(self.nodes[..self.plan.metadata_servers].iter().map(Node::address));
         command.args(arguments).args(["--json", "--mds", &servers.join(",")]);
         command.env("SPLINE_TRUST_DIR", self.dir.path().join("trust"));
         Ok(command)
@@ -223,7 +250,8 @@ impl Site {
     /// # Errors
     /// If no metadata server answers.
     pub fn status(&self) -> Result<Value> {
-        let output = self.switch.within(|| Ok(self.command(&["cluster", "status"])?.output()?))?;
+        let output =
+            self.switch.within(|| Ok(self.command(&["cluster", "status"])?.output()?))?;
         let mut status: Value = serde_json::from_slice(&output.stdout)
             .with_context(|| String::from_utf8_lossy(&output.stderr).into_owned())?;
         status["exit"] = output.status.code().into();
@@ -249,20 +277,29 @@ impl Site {
     pub fn until_warned(&self, kind: &str, words: &[&str]) -> Result<Value> {
         let fits = |warning: &Value| {
             warning["kind"] == kind
-                && words.iter().all(|word| warning["text"].as_str().is_some_and(|text| text.contains(word)))
+                && words
+                    .iter()
+                    .all(|word| warning["text"].as_str().is_some_and(|text| text.contains(word)))
         };
-        self.until(&format!("a warning {kind}"), |status| list(&status["warnings"]).iter().any(fits))
+        self.until(&format!("a warning {kind}"), |status| {
+            list(&status["warnings"]).iter().any(fits)
+        })
     }
 
     /// What a status says of the chunkserver on the host `at`; null if nothing.
     pub fn row<'a>(&self, status: &'a Value, at: usize) -> &'a Value {
         let address = self.nodes[at].address();
-        list(&status["chunkservers"]).iter().find(|row| row["address"] == *address).unwrap_or(&Value::Null)
+        list(&status["chunkservers"])
+            .iter()
+            .find(|row| row["address"] == *address)
+            .unwrap_or(&Value::Null)
     }
 
     fn logs(&self) -> String {
         let servers = self.nodes.iter().map(|node| &node.process);
-        servers.map(|server| format!("---- {} ----\n{}\n", server.name(), server.log_tail())).collect()
+        servers
+            .map(|server| format!("---- {} ----\n{}\n", server.name(), server.log_tail()))
+            .collect()
     }
 }
 

@@ -1,4 +1,5 @@
-//! What the status and the metrics say of real chunkservers: their usage, a member that awaits its snapshot, a last replica.
+//! What the status and the metrics say of real chunkservers: their usage, a member that awaits its
+//! snapshot, a last replica.
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
@@ -59,7 +60,8 @@ fn usage_is_sent_once_and_the_volumes_on_a_last_replica_are_named() -> anyhow::R
     let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT)?;
     let stores = |cluster: &Cluster, bytes: u32| {
         wait_until("the usage to be known", RECOVERY_LIMIT, || {
-            Ok((cluster.spline(&["volume", "info", "disk"])?["bytes_stored"] == bytes).then_some(()))
+            Ok((cluster.spline(&["volume", "info", "disk"])?["bytes_stored"] == bytes)
+                .then_some(()))
         })
     };
     write(&mut client, 0)?;
@@ -69,8 +71,11 @@ fn usage_is_sent_once_and_the_volumes_on_a_last_replica_are_named() -> anyhow::R
     cluster.mds.restart()?;
     stores(&cluster, MIB)?;
     let count = |name| metrics::sum(address, name);
-    let sent =
-        || anyhow::Ok(count("spline_mds_usage_pairs_total")? + count("spline_mds_heartbeat_listed_total")?);
+    let sent = || {
+        anyhow::Ok(
+            count("spline_mds_usage_pairs_total")? + count("spline_mds_heartbeat_listed_total")?,
+        )
+    };
     wait_until("heartbeats without usage and lists", RECOVERY_LIMIT, || {
         let (before, rows) = (sent()?, count("spline_mds_heartbeat_rows_total")?);
         wait_until("heartbeats", RECOVERY_LIMIT, || {
@@ -82,7 +87,9 @@ fn usage_is_sent_once_and_the_volumes_on_a_last_replica_are_named() -> anyhow::R
     stores(&cluster, 2 * MIB)?;
     cluster.chunkservers[..2].iter_mut().try_for_each(|server| server.kill9())?;
     assert_eq!(status_with(&cluster, "; volumes: disk\"")?["writes"], "wait");
-    for name in [r#"spline_warning{kind="last_replica"}"#, r#"spline_mds_warnings{kind="last_replica"}"#] {
+    for name in
+        [r#"spline_warning{kind="last_replica"}"#, r#"spline_mds_warnings{kind="last_replica"}"#]
+    {
         wait_until(name, RECOVERY_LIMIT, || Ok((count(name)? == 1.0).then_some(())))?;
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! Damaged blocks on a disk: clients still read the right data, and the blocks are repaired from another replica.
+//! Damaged blocks on a disk: clients still read the right data, and the blocks are repaired from
+//! another replica.
 
 use spline_fault::block;
 use spline_fault::disk::{damage, find};
@@ -29,7 +30,9 @@ fn blocks_that_two_of_three_replicas_have_damaged_are_read_and_repaired() {
     let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT).expect("connects");
     for number in 0..BLOCKS {
         let data = block::fill(number, 1);
-        client.succeed(Kind::Write, number * data.len() as u64, data.len() as u32, &data).expect("writes");
+        client
+            .succeed(Kind::Write, number * data.len() as u64, data.len() as u32, &data)
+            .expect("writes");
     }
     let last = block::fill(BLOCKS - 1, 1);
     wait_until("every replica to have applied", RECOVERY_LIMIT, || {

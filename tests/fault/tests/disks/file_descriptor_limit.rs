@@ -1,4 +1,5 @@
-//! A chunkserver that reaches its limit on open files: it does not count as full, logs the reason, and continues when it may open more.
+//! A chunkserver that reaches its limit on open files: it does not count as full, logs the reason,
+//! and continues when it may open more.
 
 use anyhow::ensure;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
@@ -58,11 +59,14 @@ fn a_chunkserver_without_file_descriptors_goes_on() {
     let (written, stop) = (AtomicU64::new(0), AtomicBool::new(false));
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            let mut client = Connection::open(&export.socket, "disk", 2 * RECOVERY_LIMIT).expect("connects");
+            let mut client =
+                Connection::open(&export.socket, "disk", 2 * RECOVERY_LIMIT).expect("connects");
             while !stop.load(Ordering::Relaxed) {
                 let number = written.load(Ordering::Relaxed);
                 let (place, data) = (number % VOLUME, data(number % VOLUME));
-                client.succeed(Kind::Write, place * MIB, MIB as u32, &data).expect("it is not full");
+                client
+                    .succeed(Kind::Write, place * MIB, MIB as u32, &data)
+                    .expect("it is not full");
                 written.store(number + 1, Ordering::Relaxed);
             }
         });

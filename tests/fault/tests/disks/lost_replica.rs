@@ -1,4 +1,5 @@
-//! A replica whose data is lost or damaged is filled again from the others, and then serves the right data.
+//! A replica whose data is lost or damaged is filled again from the others, and then serves the
+//! right data.
 
 use anyhow::Context;
 use spline_fault::failover::{lead_alone, replace_disk, wait_until_refilled};
@@ -15,8 +16,8 @@ const VICTIM: usize = 2;
 /// Answers to wait for before and after the loss.
 const PROGRESS: u64 = 600;
 
-/// Kills a chunkserver under load, applies `harm` to its data directory, and starts it. Waits until it has its data again, makes it serve
-/// all reads and checks every block.
+/// Kills a chunkserver under load, applies `harm` to its data directory, and starts it. Waits until
+/// it has its data again, makes it serve all reads and checks every block.
 fn refill(harm: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::Result<Cluster> {
     // Frequent checkpoints: what the others have purged from their logs must come from a snapshot.
     // Three copysets, the number that holds a segment, so that every one gets writes.
@@ -49,9 +50,11 @@ fn refill(harm: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::Result<Clus
     workload.wait_for_progress(PROGRESS)?;
     let history = workload.finish()?;
     check_alone(&mut cluster, &export, history)?;
-    wait_until("nobody to be missed, the member that was replaced included", RECOVERY_LIMIT, || {
-        Ok((cluster.metric(0, "spline_raft_peers_lost")? == 0.0).then_some(()))
-    })?;
+    wait_until(
+        "nobody to be missed, the member that was replaced included",
+        RECOVERY_LIMIT,
+        || Ok((cluster.metric(0, "spline_raft_peers_lost")? == 0.0).then_some(())),
+    )?;
     Ok(cluster)
 }
 
@@ -86,7 +89,8 @@ fn a_replica_with_a_damaged_log_is_filled_again() {
     }
 }
 
-/// The log only names the data of the last large writes. If that is gone, so are promises of the replica.
+/// The log only names the data of the last large writes. If that is gone, so are promises of the
+/// replica.
 #[test]
 fn replicas_whose_logs_name_lost_data_are_filled_again() {
     let mut cluster = Cluster::start().expect("cluster");

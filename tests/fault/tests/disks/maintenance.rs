@@ -1,4 +1,5 @@
-//! Operators drain, maintain and remove chunkservers, and raise the number of replicas, while a client verifies what it reads.
+//! Operators drain, maintain and remove chunkservers, and raise the number of replicas, while a
+//! client verifies what it reads.
 
 use anyhow::ensure;
 use spline_fault::clients::Clients;
@@ -8,7 +9,8 @@ use spline_harness::wait::wait_until;
 
 /// Runs `spline cluster` with these words. Returns a number of each chunkserver in the answer.
 fn run(cluster: &Cluster, words: &str, field: &str) -> anyhow::Result<Vec<u64>> {
-    let answer = cluster.spline(&["cluster"].into_iter().chain(words.split(' ')).collect::<Vec<_>>())?;
+    let answer =
+        cluster.spline(&["cluster"].into_iter().chain(words.split(' ')).collect::<Vec<_>>())?;
     Ok(answer["chunkservers"]
         .as_array()
         .into_iter()
@@ -23,7 +25,10 @@ fn refused(cluster: &Cluster, words: &str, why: &str) {
     assert!(error.contains(why), "{words}: {error}");
 }
 
-fn wait_for_members(cluster: &Cluster, are_right: impl Fn(&Vec<u64>) -> bool) -> anyhow::Result<()> {
+fn wait_for_members(
+    cluster: &Cluster,
+    are_right: impl Fn(&Vec<u64>) -> bool,
+) -> anyhow::Result<()> {
     wait_until("the copysets to have other members", RECOVERY_LIMIT, || {
         let members = cluster.status()?.members;
         ensure!(members.iter().all(&are_right), "{members:?}");
@@ -69,9 +74,14 @@ fn one_zone_at_a_time_is_maintained() -> anyhow::Result<()> {
 }
 
 #[test]
-fn an_only_disk_is_drained_across_a_restart_and_then_gets_two_more_replicas() -> anyhow::Result<()> {
-    let shape =
-        Shape { chunkservers: Some(1), copysets: Some(2), mds_config: "replicas = 1\n", ..Shape::default() };
+fn an_only_disk_is_drained_across_a_restart_and_then_gets_two_more_replicas() -> anyhow::Result<()>
+{
+    let shape = Shape {
+        chunkservers: Some(1),
+        copysets: Some(2),
+        mds_config: "replicas = 1\n",
+        ..Shape::default()
+    };
     let mut cluster = Cluster::start_as(&shape)?;
     let clients = Clients::start(&cluster, 2)?;
     for zone in 2..=4 {

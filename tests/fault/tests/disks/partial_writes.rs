@@ -1,5 +1,6 @@
-//! Writes of single sectors while all chunkservers are killed again and again: the write buffer is lost each time, and the log must bring
-//! back every byte, without taking a sound block for damaged or a rotten one for sound.
+//! Writes of single sectors while all chunkservers are killed again and again: the write buffer is
+//! lost each time, and the log must bring back every byte, without taking a sound block for damaged
+//! or a rotten one for sound.
 
 use anyhow::ensure;
 use rand::rngs::StdRng;
@@ -13,7 +14,8 @@ use spline_harness::{Cluster, Shape, rounds, wait_until};
 const SECTOR: usize = 512;
 /// Blocks that are written by sectors. They are few, so that each has several writes in the buffer.
 const BLOCKS: u64 = 8;
-/// The block that rots on the first chunkserver. Its first sector, which has the flipped bit, is never written again.
+/// The block that rots on the first chunkserver. Its first sector, which has the flipped bit, is
+/// never written again.
 const ROTTEN: u64 = 3;
 const WRITES_BETWEEN_KILLS: usize = 150;
 
@@ -31,15 +33,17 @@ pub(crate) fn survive_kills(shape: &Shape) -> anyhow::Result<()> {
     let blocks: Vec<u8> = (0..BLOCKS).flat_map(|number| block::fill(number, 1)).collect();
     client.succeed(Kind::Write, 0, blocks.len() as u32, &blocks)?;
     model[..blocks.len()].copy_from_slice(&blocks);
-    wait_until("the block to reach its slot", RECOVERY_LIMIT, || find(&cluster, 0, &block::fill(ROTTEN, 1)))?;
+    wait_until("the block to reach its slot", RECOVERY_LIMIT, || {
+        find(&cluster, 0, &block::fill(ROTTEN, 1))
+    })?;
     cluster.chunkservers[0].terminate(RECOVERY_LIMIT)?;
     damage(&cluster, 0, ROTTEN)?;
     cluster.chunkservers[0].start()?;
 
     for _ in 0..rounds::rounds(3) {
         for _ in 0..WRITES_BETWEEN_KILLS {
-            let at =
-                random.random_range(0..BLOCKS as usize) * block::BYTES + random.random_range(1..8) * SECTOR;
+            let at = random.random_range(0..BLOCKS as usize) * block::BYTES
+                + random.random_range(1..8) * SECTOR;
             random.fill(&mut model[at..at + SECTOR]);
             client.succeed(Kind::Write, at as u64, SECTOR as u32, &model[at..at + SECTOR])?;
         }

@@ -1,5 +1,5 @@
-//! The copy of a replica ends although clients keep writing, leaves out only what the receiver has, and goes to another chunkserver if
-//! the first one fails.
+//! The copy of a replica ends although clients keep writing, leaves out only what the receiver has,
+//! and goes to another chunkserver if the first one fails.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -39,11 +39,13 @@ impl Lab {
         cluster.create_volume("disk", "1G")?;
         let export = cluster.export("disk", false)?;
         let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT)?;
-        (0..pieces).try_for_each(|piece| write(&mut client, piece * PIECE, &vec![7; PIECE as usize]))?;
+        (0..pieces)
+            .try_for_each(|piece| write(&mut client, piece * PIECE, &vec![7; PIECE as usize]))?;
         Ok(Self { client, export, cluster })
     }
 
-    /// Kills the victim, and writes to the first piece until the others have purged what it lacks. Returns its id.
+    /// Kills the victim, and writes to the first piece until the others have purged what it lacks.
+    /// Returns its id.
     fn leave_behind(
         &mut self,
         meanwhile: impl FnOnce(&mut Connection) -> anyhow::Result<()>,
@@ -66,7 +68,11 @@ impl Lab {
         let before = made()?;
         wait_until("checkpoints", RECOVERY_LIMIT, || {
             write(&mut self.client, 0, &vec![8; PIECE as usize])?;
-            Ok(made()?.iter().zip(&before).all(|(now, before)| *now >= before + count).then_some(()))
+            Ok(made()?
+                .iter()
+                .zip(&before)
+                .all(|(now, before)| *now >= before + count)
+                .then_some(()))
         })
     }
 
@@ -116,7 +122,8 @@ fn write(client: &mut Connection, offset: u64, data: &[u8]) -> anyhow::Result<()
 #[test]
 fn a_copy_that_outlasts_checkpoints_is_made_once() -> anyhow::Result<()> {
     let mut lab = Lab::new("checkpoint_log = \"4M\"\nsnapshot_rate = \"2M\"\n", 16)?;
-    // Several checkpoints during the copy, but less than the leader keeps, however fast the machine is.
+    // Several checkpoints during the copy, but less than the leader keeps, however fast the machine
+    // is.
     wait_until("a level with limits", RECOVERY_LIMIT, || {
         lab.cluster.spline(&["cluster", "upgrade"]).map(Some)
     })?;
@@ -135,7 +142,8 @@ fn writes_that_outrun_every_copy_are_slowed_down_until_one_ends() -> anyhow::Res
     Ok(())
 }
 
-/// A block that ends with its own crc32c, like an extent block of ext4. All such blocks have the same crc32c.
+/// A block that ends with its own crc32c, like an extent block of ext4. All such blocks have the
+/// same crc32c.
 fn sealed(version: u64) -> Vec<u8> {
     let mut bytes = block::fill(1, version);
     bytes.truncate(block::BYTES - 4);
@@ -146,7 +154,8 @@ fn sealed(version: u64) -> Vec<u8> {
 }
 
 #[test]
-fn a_replica_that_returns_gets_what_has_changed_even_if_its_checksum_has_not() -> anyhow::Result<()> {
+fn a_replica_that_returns_gets_what_has_changed_even_if_its_checksum_has_not() -> anyhow::Result<()>
+{
     let mut lab = Lab::new("checkpoint_log = \"64K\"\n", 8)?;
     write(&mut lab.client, PIECE, &sealed(1))?;
     lab.wait_until_victim_has(&sealed(1))?;
@@ -160,8 +169,9 @@ fn a_replica_that_returns_gets_what_has_changed_even_if_its_checksum_has_not() -
 
 fn log_names_damaged_data(is_running: bool) -> anyhow::Result<()> {
     let mut lab = Lab::new("", 0)?;
-    let large =
-        |first: u64| (first..first + 16).flat_map(|number| block::fill(number, 1)).collect::<Vec<_>>();
+    let large = |first: u64| {
+        (first..first + 16).flat_map(|number| block::fill(number, 1)).collect::<Vec<_>>()
+    };
     // While another one is down, the victim has logged every write that is answered.
     lab.cluster.chunkservers[0].kill9()?;
     for first in [0, 16] {
@@ -174,7 +184,9 @@ fn log_names_damaged_data(is_running: bool) -> anyhow::Result<()> {
     }
     // Alone, it applies nothing.
     lab.cluster.chunkservers[VICTIM].start()?;
-    wait_until("the victim to serve", RECOVERY_LIMIT, || lab.cluster.metrics_page(VICTIM).map(Some))?;
+    wait_until("the victim to serve", RECOVERY_LIMIT, || {
+        lab.cluster.metrics_page(VICTIM).map(Some)
+    })?;
     if is_running {
         damage(&lab.cluster, VICTIM, 3)?;
     }
@@ -182,12 +194,15 @@ fn log_names_damaged_data(is_running: bool) -> anyhow::Result<()> {
     let mut newcomer = VICTIM;
     if is_running {
         newcomer = lab.cluster.add_chunkserver(None)?;
-        wait_until("the newcomer to serve", RECOVERY_LIMIT, || lab.cluster.metrics_page(newcomer).map(Some))?;
+        wait_until("the newcomer to serve", RECOVERY_LIMIT, || {
+            lab.cluster.metrics_page(newcomer).map(Some)
+        })?;
     }
     (0..VICTIM).try_for_each(|server| lab.cluster.chunkservers[server].start())?;
     wait_until("a sound replica instead of the damaged one", RECOVERY_LIMIT, || {
         ensure!(!lab.cluster.data_dir(VICTIM).join("copysets/1").exists(), "it is still there");
-        let places = [newcomer, VICTIM].map(|server| find(&lab.cluster, server, &block::fill(3, 1)));
+        let places =
+            [newcomer, VICTIM].map(|server| find(&lab.cluster, server, &block::fill(3, 1)));
         Ok(places.into_iter().flatten().flatten().next())
     })?;
     let said = lab.cluster.chunkservers[VICTIM].log()?;
@@ -222,7 +237,12 @@ mod system {
         lab.wait_until_receiving(fills_up)?;
         disk.fill()?;
         wait_until("the newcomer to be full", RECOVERY_LIMIT, || {
-            Ok(lab.cluster.status()?.server(fills_up).is_some_and(|server| server.full).then_some(()))
+            Ok(lab
+                .cluster
+                .status()?
+                .server(fills_up)
+                .is_some_and(|server| server.full)
+                .then_some(()))
         })?;
         let last = lab.cluster.add_chunkserver(None)?;
         write(&mut lab.client, 200 * PIECE, &block::fill(1, 1)).context("the members have room")?;

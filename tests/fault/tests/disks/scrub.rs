@@ -1,5 +1,5 @@
-//! A check of all disks: it finds and repairs damage that nobody has read, and finds a replica that has lost writes. What it can not
-//! put right is a warning of the cluster.
+//! A check of all disks: it finds and repairs damage that nobody has read, and finds a replica that
+//! has lost writes. What it can not put right is a warning of the cluster.
 
 use anyhow::{Context, ensure};
 use spline_fault::block;
@@ -57,8 +57,14 @@ fn warns_of(cluster: &Cluster, metrics: SocketAddr, kinds: &[&str]) -> anyhow::R
         let warnings = status["warnings"].as_array().context("warnings")?;
         for kind in ["damaged", "differing"] {
             let warning = warnings.iter().find(|warning| warning["kind"] == kind);
-            ensure!(warning.is_some() == kinds.contains(&kind), "wanted={kinds:?} found={warnings:?}");
-            ensure!(warning.is_none_or(|warning| warning.to_string().contains("run spline cluster scrub")));
+            ensure!(
+                warning.is_some() == kinds.contains(&kind),
+                "wanted={kinds:?} found={warnings:?}"
+            );
+            ensure!(
+                warning
+                    .is_none_or(|warning| warning.to_string().contains("run spline cluster scrub"))
+            );
             let gauge = metrics::sum(metrics, &format!("spline_mds_warnings{{kind=\"{kind}\"}}"))?;
             ensure!((gauge == 1.0) == warning.is_some(), "kind={kind} gauge={gauge}");
         }
@@ -75,7 +81,8 @@ fn change_rate(cluster: &mut Cluster, server: usize, from: &str, to: &str) -> an
     cluster.wait_until_led()
 }
 
-/// A cluster with [`BLOCKS`] blocks in the volume `disk`, which were not used since its start and are in all checkpoints.
+/// A cluster with [`BLOCKS`] blocks in the volume `disk`, which were not used since its start and
+/// are in all checkpoints.
 fn at_rest() -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::start()?.upgraded()?;
     cluster.create_volume("disk", "1G")?;
@@ -112,8 +119,11 @@ fn warns_of_lasting_damage() -> anyhow::Result<()> {
     warns_of(&cluster, metrics, &["damaged"]).context("found in the background")?;
     change_rate(&mut cluster, 0, "8M", "0")?;
     cluster.create_volume("other", "1G")?;
-    wait_until("a check", RECOVERY_LIMIT, || cluster.spline(&["cluster", "scrub", "other"]).map(Some))?;
-    warns_of(&cluster, metrics, &["damaged"]).context("after a restart and a check of something else")?;
+    wait_until("a check", RECOVERY_LIMIT, || {
+        cluster.spline(&["cluster", "scrub", "other"]).map(Some)
+    })?;
+    warns_of(&cluster, metrics, &["damaged"])
+        .context("after a restart and a check of something else")?;
     let export = cluster.export("disk", false)?;
     write(&mut Connection::open(&export.socket, "disk", RECOVERY_LIMIT)?, 5, 2)?;
     is_everywhere(&cluster, 5, 2)?;
@@ -157,7 +167,8 @@ fn finds_damage_and_lost_writes() -> anyhow::Result<()> {
     cluster.chunkservers[2].start()?;
     cluster.spline(&["cluster", "status", "--wait", "1min"])?;
     write(&mut client, 7, 2)?;
-    // So much log that a stopping server makes a checkpoint. Else it would carry out the lost write again.
+    // So much log that a stopping server makes a checkpoint. Else it would carry out the lost write
+    // again.
     (0..CHECKPOINT_WRITES).try_for_each(|_| write(&mut client, 8, 1))?;
     write(&mut client, 9, 2)?;
     // Then it has all of that log.
@@ -166,7 +177,8 @@ fn finds_damage_and_lost_writes() -> anyhow::Result<()> {
     copy_files(&copy, &pool)?;
     cluster.chunkservers[2].start()?;
     cluster.spline(&["cluster", "status", "--wait", "1min"])?;
-    // Only a leader compares, and the status does not show at once that the restarted server has ceased to be one.
+    // Only a leader compares, and the status does not show at once that the restarted server has
+    // ceased to be one.
     let refused = wait_until("a check to find something", RECOVERY_LIMIT, || {
         Ok(cluster.spline(&["cluster", "scrub"]).err())
     })?;
@@ -179,7 +191,9 @@ fn finds_damage_and_lost_writes() -> anyhow::Result<()> {
 
     // The chunkserver that has found it must take it back, also if it does not lead any more.
     let is_finder = |server: &usize| {
-        cluster.metric(*server, "spline_chunkserver_differing_chunks").is_ok_and(|count| count > 0.0)
+        cluster
+            .metric(*server, "spline_chunkserver_differing_chunks")
+            .is_ok_and(|count| count > 0.0)
     };
     let finder = &cluster.chunkservers[(0..3).find(is_finder).context("nobody has found it")?];
     finder.stop()?;

@@ -1,5 +1,5 @@
-//! Chunkservers with disks that are not mounted, swapped or replaced, or with the address of another cluster. None is mistaken for another
-//! one, and no data is given up that may return.
+//! Chunkservers with disks that are not mounted, swapped or replaced, or with the address of
+//! another cluster. None is mistaken for another one, and no data is given up that may return.
 
 use anyhow::{Context, ensure};
 use spline_fault::failover::{replace_disk, wait_until_refilled};
@@ -67,7 +67,9 @@ fn what_comes_back_is_taken_back() -> anyhow::Result<()> {
     let told = String::from_utf8(told.stdout)?;
     ensure!(told.contains("\"waiting\"") && told.contains(&format!("rm {id} --lost")), "{told}");
     let status = cluster.status()?;
-    let state = |id| status.servers.iter().find(|server| server.id == id).map(|server| server.state.as_str());
+    let state = |id| {
+        status.servers.iter().find(|server| server.id == id).map(|server| server.state.as_str())
+    };
     ensure!(state(id) == Some("down"), "its data may come back: {:?}", status.servers);
     cluster.chunkservers[VICTIM].kill9()?;
     fs::remove_dir_all(&dir)?;
@@ -85,17 +87,25 @@ fn what_comes_back_is_taken_back() -> anyhow::Result<()> {
         Ok((failures >= HEARTBEATS).then_some(()))
     })?;
     said(&cluster.chunkservers[VICTIM], "another cluster")?;
-    ensure!(before > 0 && replicas(&dir)? == before, "replicas={} before={before}", replicas(&dir)?);
+    ensure!(
+        before > 0 && replicas(&dir)? == before,
+        "replicas={} before={before}",
+        replicas(&dir)?
+    );
     cluster.chunkservers[VICTIM].kill9()?;
     other.kill9()?;
     fs::write(&file, config)?;
 
     cluster.chunkservers[VICTIM].start()?;
     cluster.wait_until_led()?;
-    ensure!(cluster.status()?.server(VICTIM).map(|server| server.id) == Some(id), "it is the same as ever");
+    ensure!(
+        cluster.status()?.server(VICTIM).map(|server| server.id) == Some(id),
+        "it is the same as ever"
+    );
     workload.wait_for_progress(PROGRESS)?;
 
-    // One replica is lost. No other zone is free, so it is created again on the same chunkserver, with another id.
+    // One replica is lost. No other zone is free, so it is created again on the same chunkserver,
+    // with another id.
     cluster.chunkservers[VICTIM].kill9()?;
     fs::remove_dir_all(dir.join("copysets/1"))?;
     cluster.chunkservers[VICTIM].start()?;
@@ -115,8 +125,9 @@ fn disks_and_addresses_that_are_mixed_up_lose_nothing() {
     what_comes_back_is_taken_back().expect("nothing is lost");
 }
 
-/// In raft, a voter accepts every candidate whose log is not older than its own, and an empty log is older than any other. So an empty disk
-/// at the address of a chunkserver with the newest writes must not help to elect one that lacks them.
+/// In raft, a voter accepts every candidate whose log is not older than its own, and an empty log
+/// is older than any other. So an empty disk at the address of a chunkserver with the newest writes
+/// must not help to elect one that lacks them.
 fn a_new_disk_does_not_vote_for_the_old_one() -> anyhow::Result<()> {
     let mut cluster = Cluster::start()?;
     cluster.create_volume("disk", "1G")?;
@@ -141,7 +152,8 @@ fn a_new_disk_does_not_vote_for_the_old_one() -> anyhow::Result<()> {
     cluster.chunkservers[witness].kill9()?;
     cluster.chunkservers[behind].start()?;
     wait_until("the one that is behind to have asked for votes", RECOVERY_LIMIT, || {
-        let refused = cluster.metric(VICTIM, "spline_chunkserver_refused_connections_total").unwrap_or(0.0);
+        let refused =
+            cluster.metric(VICTIM, "spline_chunkserver_refused_connections_total").unwrap_or(0.0);
         let elections = cluster.metric(behind, "spline_raft_elections_total")?;
         // Each heartbeat updates the number of copysets that it leads.
         let heartbeats = cluster.metric(behind, "spline_chunkserver_heartbeat_failures_total")?;
@@ -162,7 +174,8 @@ fn a_new_disk_does_not_vote_for_the_old_one() -> anyhow::Result<()> {
     cluster.chunkservers[VICTIM].start()?;
     wait_until("the old disk to be taken back", RECOVERY_LIMIT, || {
         let status = cluster.status()?;
-        let state = status.servers.iter().find(|server| server.id == before).map(|server| &*server.state);
+        let state =
+            status.servers.iter().find(|server| server.id == before).map(|server| &*server.state);
         ensure!(state == Some("up"), "{:?}", status.servers);
         Ok(Some(()))
     })?;

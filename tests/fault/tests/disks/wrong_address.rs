@@ -1,4 +1,5 @@
-//! A chunkserver that reports an address at which others can not reach it: guests keep working, and `cluster status` says what to do.
+//! A chunkserver that reports an address at which others can not reach it: guests keep working, and
+//! `cluster status` says what to do.
 
 use anyhow::{Context, ensure};
 use spline_fault::history::History;
@@ -14,7 +15,10 @@ fn a_wrong_address_costs_a_replica_and_not_the_guests() -> anyhow::Result<()> {
         ensure!(said.contains("out_of_reach") && said.contains("set advertise"), "{status}");
         let now = cluster.status()?;
         let astray = now.server(0).context("server")?.id;
-        ensure!(now.leaders.iter().all(|leader| leader.is_some_and(|leader| leader != astray)), "{now:?}");
+        ensure!(
+            now.leaders.iter().all(|leader| leader.is_some_and(|leader| leader != astray)),
+            "{now:?}"
+        );
         ensure!(status["writes"] == "go_on", "{status}");
         ensure!(cluster.metric(1, "spline_raft_peers_lost")? == 1.0, "only one is missed");
         Ok(Some(()))

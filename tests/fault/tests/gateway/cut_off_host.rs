@@ -1,5 +1,6 @@
-//! A host loses the metadata server, but not the chunkservers, and another host opens its volumes (`one_writer`). As soon as the other host
-//! serves, all clients of the first one get errors, whatever they read or write. Before that, they notice nothing.
+//! A host loses the metadata server, but not the chunkservers, and another host opens its volumes
+//! (`one_writer`). As soon as the other host serves, all clients of the first one get errors,
+//! whatever they read or write. Before that, they notice nothing.
 
 use anyhow::{Context, ensure};
 use spline_client::{ClientConfig, ClusterClient, OpenOptions};
@@ -65,19 +66,23 @@ impl Client {
     }
 }
 
-/// Opens a session and closes it again without any request to a chunkserver. Gateways of older builds do that if they write nothing,
-/// because they do not announce their sessions to the copysets.
+/// Opens a session and closes it again without any request to a chunkserver. Gateways of older
+/// builds do that if they write nothing, because they do not announce their sessions to the
+/// copysets.
 fn has_it_unheard(cluster: &Cluster, volume: &str) -> anyhow::Result<()> {
-    let config = ClientConfig { mds: vec![cluster.mds_address().to_string()], ..ClientConfig::default() };
+    let config =
+        ClientConfig { mds: vec![cluster.mds_address().to_string()], ..ClientConfig::default() };
     tokio::runtime::Runtime::new()?.block_on(async {
-        let client = ClusterClient::new(config, &mut prometheus_client::registry::Registry::default());
+        let client =
+            ClusterClient::new(config, &mut prometheus_client::registry::Registry::default());
         let name = volume.parse().map_err(anyhow::Error::msg)?;
         let opened = client.open_session(&name, "older", OpenOptions::default()).await?;
         Ok(client.close_session(opened.volume, opened.epoch).await?)
     })
 }
 
-/// Number of sessions that a gateway has announced to all copysets of their volumes in the background.
+/// Number of sessions that a gateway has announced to all copysets of their volumes in the
+/// background.
 fn told_meanwhile(gateway: &Process) -> anyhow::Result<usize> {
     Ok(gateway.log()?.matches("older sessions are shut out, beside what is served").count())
 }
@@ -109,7 +114,8 @@ fn another_host_opens() -> anyhow::Result<()> {
     cluster.wire().cut();
     // By force, while the first host's leases are valid.
     let _forced = open("forced", true)?;
-    let mut seen = vec![("a write beside a host that has forced its way", forced.call(Kind::Write, OLD)?.0)];
+    let mut seen =
+        vec![("a write beside a host that has forced its way", forced.call(Kind::Write, OLD)?.0)];
     let (_forced_hole, mut connection) = open("forced-hole", true)?;
     write(&mut connection)?;
     seen.push(("a read of what such a host has allocated", forced_reader.call(Kind::Read, NEW)?.0));
@@ -126,9 +132,13 @@ fn another_host_opens() -> anyhow::Result<()> {
     seen.push(("a read where the other host has not been", reader.call(Kind::Read, OLD)?.0));
     let (_hole, mut connection) = open("hole", false)?;
     write(&mut connection)?;
-    seen.push(("a read of a segment that the other host has allocated", of_hole.call(Kind::Read, NEW)?.0));
+    seen.push((
+        "a read of a segment that the other host has allocated",
+        of_hole.call(Kind::Read, NEW)?.0,
+    ));
 
-    // The previous session was closed, but the first host's was not. So this one is served at once, and the first host's ends soon.
+    // The previous session was closed, but the first host's was not. So this one is served at once,
+    // and the first host's ends soon.
     has_it_unheard(&cluster, "unheard")?;
     let _unheard = open("unheard", false)?;
     wait_until("an error where no other host has been", RECOVERY_LIMIT, || {
@@ -142,16 +152,25 @@ fn another_host_opens() -> anyhow::Result<()> {
         Ok((told_meanwhile(&other)? > before).then_some(()))
     })?;
 
-    // No other gateway opens this volume, so it does not matter that its lease has expired long ago.
-    let found = [kept.call(Kind::Write, OLD)?, kept.call(Kind::Read, OLD)?, kept.call(Kind::Read, NEW)?];
-    ensure!(found == [(0, 0), (0, 2), (0, 0)], "errors though nobody else has opened it: {found:?}");
+    // No other gateway opens this volume, so it does not matter that its lease has expired long
+    // ago.
+    let found =
+        [kept.call(Kind::Write, OLD)?, kept.call(Kind::Read, OLD)?, kept.call(Kind::Read, NEW)?];
+    ensure!(
+        found == [(0, 0), (0, 2), (0, 0)],
+        "errors though nobody else has opened it: {found:?}"
+    );
 
     let (_nothing, mut connection) = open("nothing", false)?;
     write(&mut connection)?;
     of_nothing.send(Kind::Read, NEW)?;
-    // The first host knows no chunks of these volumes, so it can only learn from the metadata server.
+    // The first host knows no chunks of these volumes, so it can only learn from the metadata
+    // server.
     cluster.wire().repair();
-    seen.push(("a read of an empty volume that was forced", forced_nothing.answer(Kind::Read, NEW)?.0));
+    seen.push((
+        "a read of an empty volume that was forced",
+        forced_nothing.answer(Kind::Read, NEW)?.0,
+    ));
     seen.push(("a read of a volume that was empty", of_nothing.answer(Kind::Read, NEW)?.0));
     ensure!(
         seen.iter().all(|(_, errno)| *errno == ESHUTDOWN),
@@ -165,7 +184,8 @@ fn its_clients_get_errors_as_soon_as_another_host_serves() {
     another_host_opens().expect("one writer");
 }
 
-/// The gateway is killed, so its volume is not closed. Two of three chunkservers are down when it is opened again.
+/// The gateway is killed, so its volume is not closed. Two of three chunkservers are down when it
+/// is opened again.
 fn copysets_without_a_majority() -> anyhow::Result<()> {
     let mut cluster = Cluster::start()?;
     drop(Client::new(&cluster, "disk", true)?);
@@ -180,7 +200,8 @@ fn copysets_without_a_majority() -> anyhow::Result<()> {
     wait_until("nebd to say what it waits for", RECOVERY_LIMIT, || {
         let said = std::fs::read_to_string(&log)?;
         ensure!(
-            said.contains("see spline cluster status --copysets; ") && said.contains("volume=disk copysets="),
+            said.contains("see spline cluster status --copysets; ")
+                && said.contains("volume=disk copysets="),
             "{said}"
         );
         Ok(Some(()))

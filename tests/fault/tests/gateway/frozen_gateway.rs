@@ -1,5 +1,6 @@
-//! A gateway is suspended with requests in flight, and continued long after another process has taken its volume and acknowledged newer
-//! writes to the same blocks. None of the old requests has an effect (`no_late_duplicate`), neither on a disk nor in a guest's memory.
+//! A gateway is suspended with requests in flight, and continued long after another process has
+//! taken its volume and acknowledged newer writes to the same blocks. None of the old requests has
+//! an effect (`no_late_duplicate`), neither on a disk nor in a guest's memory.
 
 use anyhow::{Context, ensure};
 use spline_fault::block;
@@ -68,7 +69,8 @@ fn answers(mut receiver: Receiver, count: usize) -> anyhow::Result<Vec<u32>> {
     thread.join().map_err(|_| anyhow::anyhow!("panicked"))?
 }
 
-/// A volume with version 1 in all blocks. Its gateway is suspended while writes of version 2 are in flight at every stage.
+/// A volume with version 1 in all blocks. Its gateway is suspended while writes of version 2 are in
+/// flight at every stage.
 struct Lab {
     cluster: Cluster,
     export: Export,
@@ -96,7 +98,8 @@ impl Lab {
     }
 }
 
-/// Releases the held data, continues the old gateway, and waits until one of its requests was refused.
+/// Releases the held data, continues the old gateway, and waits until one of its requests was
+/// refused.
 fn wake(cluster: &Cluster) -> anyhow::Result<()> {
     std::thread::sleep(sleep());
     let refused = cluster.metric_of_all(REFUSED);
@@ -124,12 +127,14 @@ fn process_again(cluster: &Cluster) -> anyhow::Result<Process> {
     Ok(Process::new("gateway-again", binaries::find("spline-gateway")?, arguments, cluster.dir()))
 }
 
-/// Starts another process in place of the suspended gateway, like an operator who wrongly believes that it is dead. nebd continues with the
-/// new one.
+/// Starts another process in place of the suspended gateway, like an operator who wrongly believes
+/// that it is dead. nebd continues with the new one.
 fn replace_by_hand(cluster: &Cluster) -> anyhow::Result<Process> {
     let mut again = process_again(cluster)?;
     again.start()?;
-    wait_until("the second process to end", RECOVERY_LIMIT, || Ok((!again.is_running()?).then_some(())))?;
+    wait_until("the second process to end", RECOVERY_LIMIT, || {
+        Ok((!again.is_running()?).then_some(()))
+    })?;
     ensure!(again.log()?.contains("another gateway runs with link_socket"), "{}", again.log_tail());
     for left in ["gateway.sock", "gateway.sock.lock"] {
         std::fs::remove_file(cluster.dir().join(left))?;
@@ -208,7 +213,8 @@ fn a_gateway_that_was_frozen_beyond_its_lease() {
     lease_runs_out().expect("nothing of the old one lands");
 }
 
-/// The old process of an upgrade is suspended just after it has handed over its session, and continued long after it was replaced.
+/// The old process of an upgrade is suspended just after it has handed over its session, and
+/// continued long after it was replaced.
 fn in_the_middle_of_an_upgrade(mut rig: Rig) -> anyhow::Result<()> {
     let export = rig.serve("disk", EXPORT_BYTES)?;
     let mut client = Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?;
@@ -222,7 +228,8 @@ fn in_the_middle_of_an_upgrade(mut rig: Rig) -> anyhow::Result<()> {
         cluster.hold().wait_until_held(RECOVERY_LIMIT)?;
     }
     // Message 11 hands over the session.
-    let binary = build(rig.dir(), Path::new(env!("CARGO_BIN_EXE_broken_gateway")), "freezes-at-11")?;
+    let binary =
+        build(rig.dir(), Path::new(env!("CARGO_BIN_EXE_broken_gateway")), "freezes-at-11")?;
     let upgrading = rig.begin_upgrade(Some(&binary))?;
     ensure!(answers(receiver, BLOCKS as usize)? == vec![0; BLOCKS as usize], "the new one answers");
     let old = rig.gateway().id().context("an old process")?;
@@ -255,7 +262,8 @@ fn an_old_process_that_is_frozen_in_the_middle_of_its_upgrade() {
         .expect("file: nothing of the old one lands");
 }
 
-/// A file has no sessions. Its lock keeps a second gateway away for as long as the first one might continue.
+/// A file has no sessions. Its lock keeps a second gateway away for as long as the first one might
+/// continue.
 fn of_a_file() -> anyhow::Result<()> {
     let mut rig = Rig::file_unlent()?;
     let export = rig.serve("disk", EXPORT_BYTES)?;
@@ -270,11 +278,14 @@ fn of_a_file() -> anyhow::Result<()> {
     let text = std::fs::read_to_string(rig.dir().join("gateway.toml"))?;
     let (old, new) = (rig.gateway_admin().to_string(), ports::free(1)?[0].to_string());
     let socket = dir.join("gateway.sock");
-    let text =
-        text.replace(&old, &new).replace(&format!("{:?}", rig.gateway_socket()), &format!("{socket:?}"));
+    let text = text
+        .replace(&old, &new)
+        .replace(&format!("{:?}", rig.gateway_socket()), &format!("{socket:?}"));
     std::fs::write(dir.join("gateway.toml"), text)?;
-    let arguments = vec!["--config".into(), dir.join("gateway.toml").into(), "--metrics-listen=".into()];
-    let mut other = Process::new("gateway-other", binaries::find("spline-gateway")?, arguments, &dir);
+    let arguments =
+        vec!["--config".into(), dir.join("gateway.toml").into(), "--metrics-listen=".into()];
+    let mut other =
+        Process::new("gateway-other", binaries::find("spline-gateway")?, arguments, &dir);
     other.start()?;
     wait_until("the other gateway to serve", RECOVERY_LIMIT, || {
         other.assert_running()?;

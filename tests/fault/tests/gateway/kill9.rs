@@ -1,5 +1,6 @@
-//! kill -9 of each process in turn, and of all at once, under load: clients get no errors, no acknowledged write is lost, and no old data
-//! returns. Reports the longest pause for each kind of fault.
+//! kill -9 of each process in turn, and of all at once, under load: clients get no errors, no
+//! acknowledged write is lost, and no old data returns. Reports the longest pause for each kind of
+//! fault.
 
 use anyhow::Context;
 use spline_fault::history::History;
@@ -39,7 +40,11 @@ fn leader_chunkserver_that_stays_away(
     cluster.chunkservers[leader].start()
 }
 
-fn follower_chunkserver(cluster: &mut Cluster, _: &mut Export, workload: &Workload) -> anyhow::Result<()> {
+fn follower_chunkserver(
+    cluster: &mut Cluster,
+    _: &mut Export,
+    workload: &Workload,
+) -> anyhow::Result<()> {
     let order = cluster.by_leadership()?;
     let follower = order[order.len() - 1];
     cluster.chunkservers[follower].kill9()?;
@@ -47,7 +52,11 @@ fn follower_chunkserver(cluster: &mut Cluster, _: &mut Export, workload: &Worklo
     cluster.chunkservers[follower].start()
 }
 
-fn metadata_server(cluster: &mut Cluster, _: &mut Export, workload: &Workload) -> anyhow::Result<()> {
+fn metadata_server(
+    cluster: &mut Cluster,
+    _: &mut Export,
+    workload: &Workload,
+) -> anyhow::Result<()> {
     cluster.mds.kill9()?;
     // Reads and writes must work without the metadata server.
     workload.wait_for_progress(PROGRESS)?;
@@ -68,7 +77,11 @@ fn nebd(_: &mut Cluster, export: &mut Export, workload: &Workload) -> anyhow::Re
     export.wait_until_serving()
 }
 
-fn everything(cluster: &mut Cluster, export: &mut Export, workload: &Workload) -> anyhow::Result<()> {
+fn everything(
+    cluster: &mut Cluster,
+    export: &mut Export,
+    workload: &Workload,
+) -> anyhow::Result<()> {
     workload.expect_nebd_to_die();
     export.nebd.kill9()?;
     cluster.restart_all()?;
@@ -106,7 +119,8 @@ fn each_process_is_killed_in_turn() {
         for fault in FAULTS {
             seed += 1;
             let survived = survive(fault, &mut cluster, &mut export, history, seed, &mut stalls);
-            history = survived.unwrap_or_else(|error| panic!("round={round} fault={}: {error:#}", fault.0));
+            history = survived
+                .unwrap_or_else(|error| panic!("round={round} fault={}: {error:#}", fault.0));
         }
     }
     // Not with a macro, because the test harness would hide the table of a successful test.
@@ -126,7 +140,8 @@ fn the_gateway_of_a_file_is_killed() {
     for round in 0..rounds(3) {
         let workload = Workload::start(&export.socket, &export.volume, history, round as u64);
         workload.wait_for_progress(PROGRESS).expect("progress before the fault");
-        // The kernel ends the io_uring of a killed process, and releases its lock, shortly after the process has ended.
+        // The kernel ends the io_uring of a killed process, and releases its lock, shortly after
+        // the process has ended.
         gateway.restart().expect("restarts");
         workload.wait_for_progress(PROGRESS).expect("progress after the fault");
         history = workload.finish().expect("nothing is lost, no error");

@@ -1,4 +1,5 @@
-//! A message is delayed in the network and its request sent again: the late message must not undo newer writes.
+//! A message is delayed in the network and its request sent again: the late message must not undo
+//! newer writes.
 
 use spline_fault::block;
 use spline_fault::workload::RECOVERY_LIMIT;
@@ -7,12 +8,15 @@ use spline_harness::{Cluster, Shape, wait_until};
 
 /// Any block works.
 const BLOCK: u64 = 5;
-/// Number of commands that chunkservers found in their logs after a newer attempt had replaced them.
+/// Number of commands that chunkservers found in their logs after a newer attempt had replaced
+/// them.
 const DEAD: &str = "spline_chunkserver_fenced_total";
 
 fn write(client: &mut Connection, version: u64) {
     let data = block::fill(BLOCK, version);
-    client.succeed(Kind::Write, BLOCK * data.len() as u64, data.len() as u32, &data).expect("writes");
+    client
+        .succeed(Kind::Write, BLOCK * data.len() as u64, data.len() as u32, &data)
+        .expect("writes");
 }
 
 fn read(client: &mut Connection) -> u64 {
@@ -22,7 +26,8 @@ fn read(client: &mut Connection) -> u64 {
 
 #[test]
 fn a_first_attempt_does_not_land_after_a_newer_write() {
-    let mut cluster = Cluster::start_as(&Shape { proxied: true, ..Shape::default() }).expect("cluster");
+    let mut cluster =
+        Cluster::start_as(&Shape { proxied: true, ..Shape::default() }).expect("cluster");
     cluster.create_volume("disk", "1G").expect("volume");
     let export = cluster.export("disk", false).expect("export");
     let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT).expect("connects");

@@ -1,5 +1,5 @@
-//! Files that a gateway has lent to nebd: clients keep working without the gateway, after the file was deleted, with a failing disk, and
-//! without io_uring.
+//! Files that a gateway has lent to nebd: clients keep working without the gateway, after the file
+//! was deleted, with a failing disk, and without io_uring.
 
 use anyhow::{Context, ensure};
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
@@ -44,8 +44,9 @@ fn a_lent_file_is_used_without_its_gateway() -> anyhow::Result<()> {
         rig.gateway_mut().start()?;
         // Every thread has its file again, and no other process can get it.
         wait_until("the gateway to know its files again", RECOVERY_LIMIT, || {
-            Ok((lent_links(&rig).unwrap_or(0) >= 1 && rig.gateway_status()?["sessions"][1].is_object())
-                .then_some(()))
+            Ok((lent_links(&rig).unwrap_or(0) >= 1
+                && rig.gateway_status()?["sessions"][1].is_object())
+            .then_some(()))
         })?;
         let refused = Export::refused(rig.dir(), &rig.gateway_socket(), &volume)?;
         ensure!(refused.contains("already exported for writing"), "{refused}");
@@ -57,7 +58,8 @@ fn a_lent_file_is_used_without_its_gateway() -> anyhow::Result<()> {
     client.finish().map(drop)
 }
 
-/// The other process waits for the file, because its nebd may still have writes in the kernel. When that nebd returns, it keeps the file.
+/// The other process waits for the file, because its nebd may still have writes in the kernel. When
+/// that nebd returns, it keeps the file.
 #[test]
 fn a_file_stays_with_a_nebd_that_stood_still_during_an_upgrade() -> anyhow::Result<()> {
     let mut rig = Rig::file()?;
@@ -93,7 +95,11 @@ fn a_file_that_was_deleted_is_used_until_its_export_ends() -> anyhow::Result<()>
     rig.gateway_mut().kill9()?;
     rig.gateway_mut().start()?;
     wait_until("nebd to be refused", RECOVERY_LIMIT, || {
-        Ok(export.nebd.log()?.contains("gateway no longer recognises the volume's file").then_some(()))
+        Ok(export
+            .nebd
+            .log()?
+            .contains("gateway no longer recognises the volume's file")
+            .then_some(()))
     })?;
     ensure!(client.succeed(Kind::Read, 0, 4096, &[])? == [7; 4096]);
     client.succeed(Kind::Write, 4096, 4096, &[8; 4096])?;
@@ -105,7 +111,8 @@ fn a_file_that_was_deleted_is_used_until_its_export_ends() -> anyhow::Result<()>
     Ok(())
 }
 
-/// Long reads of data in the page cache reach clients without a copy, in pipes. There are fewer pipes than this client asks for.
+/// Long reads of data in the page cache reach clients without a copy, in pipes. There are fewer
+/// pipes than this client asks for.
 #[test]
 fn a_client_that_does_not_read_its_replies_delays_no_other() -> anyhow::Result<()> {
     const READS: u64 = 48;
@@ -137,12 +144,17 @@ fn a_client_that_does_not_read_its_replies_delays_no_other() -> anyhow::Result<(
     Ok(())
 }
 
-/// Forbids io_uring to this thread and the processes that it starts. The error is that of `kernel.io_uring_disabled` and of containers.
+/// Forbids io_uring to this thread and the processes that it starts. The error is that of
+/// `kernel.io_uring_disabled` and of containers.
 fn forbid_io_uring() -> anyhow::Result<()> {
     let rules = [(libc::SYS_io_uring_setup, Vec::new())].into();
     let refusal = SeccompAction::Errno(libc::EPERM as u32);
-    let filter =
-        SeccompFilter::new(rules, SeccompAction::Allow, refusal, std::env::consts::ARCH.try_into()?)?;
+    let filter = SeccompFilter::new(
+        rules,
+        SeccompAction::Allow,
+        refusal,
+        std::env::consts::ARCH.try_into()?,
+    )?;
     Ok(seccompiler::apply_filter(&BpfProgram::try_from(filter)?)?)
 }
 
@@ -163,7 +175,8 @@ fn without_io_uring_threads_serve_the_file() -> anyhow::Result<()> {
     wait_until("idle threads to end", Duration::from_secs(30), || {
         let id = disk.nebd.id().context("nebd runs")?;
         let names = std::fs::read_dir(format!("/proc/{id}/task"))?.flatten();
-        let mut names = names.filter_map(|task| std::fs::read_to_string(task.path().join("comm")).ok());
+        let mut names =
+            names.filter_map(|task| std::fs::read_to_string(task.path().join("comm")).ok());
         Ok((!names.any(|name| name.trim_end() == "file-io")).then_some(()))
     })
 }
@@ -206,7 +219,10 @@ mod system {
         ensure!(error == errno::EIO, "errno={error}");
         ensure!(client.succeed(Kind::Read, 0, 65_536, &[])? == [7; 65_536]);
         let log = export.nebd.log()?;
-        ensure!(log.contains("request to the volume's file failed") && log.contains("what=read"), "{log}");
+        ensure!(
+            log.contains("request to the volume's file failed") && log.contains("what=read"),
+            "{log}"
+        );
         file.set_len(16 * MIB)?;
         client.succeed(Kind::Read, 8 * MIB, 4096, &[]).map(drop)
     }

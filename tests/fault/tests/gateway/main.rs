@@ -1,4 +1,5 @@
-//! Gateways and exports under faults: kills, suspensions, lost links, two hosts that want one volume.
+//! Gateways and exports under faults: kills, suspensions, lost links, two hosts that want one
+//! volume.
 
 mod cut_off_host;
 mod frozen_gateway;

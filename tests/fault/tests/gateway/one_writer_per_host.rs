@@ -1,5 +1,5 @@
-//! Several exports of one volume on a host: only one process may write to it, unless the exports are declared as shared. That stays so
-//! after an upgrade or a crash of the gateway.
+//! Several exports of one volume on a host: only one process may write to it, unless the exports
+//! are declared as shared. That stays so after an upgrade or a crash of the gateway.
 
 use anyhow::ensure;
 use spline_fault::workload::RECOVERY_LIMIT;
@@ -16,8 +16,10 @@ fn a_disk_is_written_by_one_process_of_the_host() -> anyhow::Result<()> {
     let volume = guest.volume.clone();
     let refused = |rig: &Rig, process: Option<u32>| {
         let said = Export::refused(rig.dir(), &rig.gateway_socket(), &volume)?;
-        let why =
-            format!("already exported for writing by process {}: volume={volume}", process.unwrap_or(0));
+        let why = format!(
+            "already exported for writing by process {}: volume={volume}",
+            process.unwrap_or(0)
+        );
         ensure!(said.contains(&why) && said.contains("--shared"), "{said}");
         Ok(())
     };
@@ -34,7 +36,8 @@ fn a_disk_is_written_by_one_process_of_the_host() -> anyhow::Result<()> {
     let mut export = rig.export(&volume, false)?;
     let mut client = Connection::open(&export.socket, &volume, RECOVERY_LIMIT)?;
     client.succeed(Kind::Write, 0, 4096, &[1; 4096])?;
-    // The volume stays reserved after a restart of the gateway, which then does not know the nebd yet.
+    // The volume stays reserved after a restart of the gateway, which then does not know the nebd
+    // yet.
     rig.gateway_mut().restart()?;
     client.succeed(Kind::Write, 0, 4096, &[2; 4096])?;
     refused(&rig, export.nebd.id())?;

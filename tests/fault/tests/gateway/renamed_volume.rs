@@ -1,5 +1,6 @@
-//! A name moves from one volume to another. That is refused while the volume is exported. If it happens while the gateway is away, the
-//! requests that nebd has kept are not written to the other volume.
+//! A name moves from one volume to another. That is refused while the volume is exported. If it
+//! happens while the gateway is away, the requests that nebd has kept are not written to the other
+//! volume.
 
 use spline_fault::block;
 use spline_fault::workload::RECOVERY_LIMIT;

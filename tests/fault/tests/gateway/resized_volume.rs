@@ -1,5 +1,5 @@
-//! A volume grows while it is exported: connected clients keep working, and new clients see the new size, on every link of the session and
-//! after a restart of the gateway.
+//! A volume grows while it is exported: connected clients keep working, and new clients see the new
+//! size, on every link of the session and after a restart of the gateway.
 
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::{Connection, Kind, errno};
@@ -36,8 +36,10 @@ fn last_block_is_served(writer: &mut Connection, reader: &mut Connection, size: 
 fn a_volume_of_the_cluster_grows_under_its_exports() {
     let mut cluster = Cluster::start_as(&Shape::default()).expect("cluster");
     cluster.create_volume("disk", "1G").expect("volume");
-    let (export, reader) =
-        (cluster.export("disk", false).expect("export"), cluster.export("disk", true).expect("export"));
+    let (export, reader) = (
+        cluster.export("disk", false).expect("export"),
+        cluster.export("disk", true).expect("export"),
+    );
     let mut early = connect(&export);
     assert_eq!(early.size(), GIB);
     let (past, _) = early.call(Kind::Write, GIB, BLOCK, &[0; BLOCK as usize]).expect("is answered");
@@ -118,7 +120,9 @@ fn a_device_grows_under_its_guest() {
     let mut disk = VirtioDisk::open(&export.socket, wish).expect("connects");
     assert_eq!(disk.facts().size, GIB);
     let grown_to = |disk: &VirtioDisk, size| {
-        wait_until("the new size to be seen", RECOVERY_LIMIT, || Ok((disk.size_now()? == size).then_some(())))
+        wait_until("the new size to be seen", RECOVERY_LIMIT, || {
+            Ok((disk.size_now()? == size).then_some(()))
+        })
     };
     grow(2 * GIB);
     grown_to(&disk, 2 * GIB).expect("the device grows");

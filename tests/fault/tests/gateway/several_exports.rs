@@ -1,4 +1,5 @@
-//! One nebd with several exports: they share a process, but a problem of one export does not affect the guests of the others.
+//! One nebd with several exports: they share a process, but a problem of one export does not affect
+//! the guests of the others.
 
 use anyhow::{Context, ensure};
 use spline_fault::workload::RECOVERY_LIMIT;
@@ -112,7 +113,9 @@ fn one_volume_is_seen_both_ways_and_a_client_does_not_hold_up_the_device() -> an
     std::fs::File::options().append(true).open(&shared.config)?.write_all(more.as_bytes())?;
     shared.nebd.start()?;
     let mut client = shared.connect(0)?;
-    wait_until("the device to serve", RECOVERY_LIMIT, || spline_harness::vhost::answers(&socket).map(Some))?;
+    wait_until("the device to serve", RECOVERY_LIMIT, || {
+        spline_harness::vhost::answers(&socket).map(Some)
+    })?;
     let wish = Wish { queues: 2, queue_size: 16, read_only: false, memory: 1 << 20 };
     let mut device = VirtioDisk::open(&socket, wish)?;
     // Fills the buffers that the clients of one export may use.
@@ -131,7 +134,11 @@ fn one_volume_is_seen_both_ways_and_a_client_does_not_hold_up_the_device() -> an
     }
     ensure!(written(rig.dir())?.len() == 2, "one file for each way: {:?}", written(rig.dir())?);
     let by_thread = |thread| shared.count("requests", &format!("{disk}\",thread=\"{thread}"));
-    ensure!(by_thread("vhost-0")? + by_thread("vhost-1")? == 4.0, "{}", metrics::page(shared.metrics)?);
+    ensure!(
+        by_thread("vhost-0")? + by_thread("vhost-1")? == 4.0,
+        "{}",
+        metrics::page(shared.metrics)?
+    );
     drop(device);
     shared.nebd.terminate(RECOVERY_LIMIT)?;
     ensure!(!socket.exists() && written(rig.dir())?.is_empty());
@@ -151,7 +158,10 @@ fn an_export_that_can_not_be_served_does_not_end_the_others() -> anyhow::Result<
     // nebd is ready once the result for each export is known.
     wait_until("readiness", RECOVERY_LIMIT, || Ok(ready.exists().then_some(())))?;
     let log = shared.nebd.log()?;
-    ensure!(log.contains("export ended, the others keep running") && log.contains("missing.img"), "{log}");
+    ensure!(
+        log.contains("export ended, the others keep running") && log.contains("missing.img"),
+        "{log}"
+    );
     ensure!(!shared.socket(0).exists(), "nothing is left of it");
     ensure!(written(rig.dir())?.len() == 1, "{:?}", written(rig.dir())?);
     shared.nebd.terminate(RECOVERY_LIMIT)?;
@@ -181,7 +191,9 @@ fn a_second_nebd_of_a_volume_is_refused_and_the_first_goes_on() -> anyhow::Resul
     let mut client = first.connect(0)?;
     let mut second = Shared::new(&rig, "second", &[&disk])?;
     second.nebd.start()?;
-    wait_until("the second to end", RECOVERY_LIMIT, || Ok((!second.nebd.is_running()?).then_some(())))?;
+    wait_until("the second to end", RECOVERY_LIMIT, || {
+        Ok((!second.nebd.is_running()?).then_some(()))
+    })?;
     let log = second.nebd.log()?;
     ensure!(log.contains("another nebd exports this volume"), "{log}");
     write_and_read(&mut client, 1)?;

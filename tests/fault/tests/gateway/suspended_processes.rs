@@ -1,4 +1,5 @@
-//! Processes that are suspended or wait: without a majority of chunkservers, writes wait and do not fail.
+//! Processes that are suspended or wait: without a majority of chunkservers, writes wait and do not
+//! fail.
 
 use spline_fault::history::History;
 use spline_fault::workload::{BLOCKS, RECOVERY_LIMIT, Workload};
@@ -7,8 +8,8 @@ use spline_harness::vhost::Shown;
 use spline_harness::{Cluster, Process, VhostExport, binaries, tempdir, wait_until};
 use std::time::{Duration, Instant};
 
-/// How long no request may be answered while the majority is suspended. This is longer than an election and an attempt of a client, so the
-/// test notices a cluster that serves with one replica.
+/// How long no request may be answered while the majority is suspended. This is longer than an
+/// election and an attempt of a client, so the test notices a cluster that serves with one replica.
 const SILENCE: Duration = Duration::from_secs(4);
 
 #[test]
@@ -22,8 +23,8 @@ fn two_of_three_chunkservers_stopped_make_writes_wait() {
     for number in &order[..2] {
         cluster.chunkservers[*number].stop().expect("stops");
     }
-    // Some requests are still answered: those that were on their way, and reads under the leases of the third chunkserver. Then all 32
-    // requests wait.
+    // Some requests are still answered: those that were on their way, and reads under the leases of
+    // the third chunkserver. Then all 32 requests wait.
     let mut seen = (workload.answered(), Instant::now());
     wait_until("silence", RECOVERY_LIMIT, || {
         if workload.answered() != seen.0 {
@@ -59,7 +60,8 @@ fn a_stopped_leader_is_replaced_and_comes_back() {
 fn a_chunkserver_that_waits_for_a_metadata_server_can_be_stopped() {
     let dir = tempdir().expect("temporary directory");
     let binary = binaries::find("spline-chunkserver").expect("binary");
-    let arguments = ["--listen", "127.0.0.1:0", "--mds", "127.0.0.1:1", "--data-dir"].map(Into::into);
+    let arguments =
+        ["--listen", "127.0.0.1:0", "--mds", "127.0.0.1:1", "--data-dir"].map(Into::into);
     let mut arguments = Vec::from(arguments);
     arguments.push(dir.path().join("data").into());
     let mut process = Process::new("chunkserver", binary, arguments, dir.path());

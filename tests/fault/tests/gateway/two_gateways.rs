@@ -1,5 +1,6 @@
-//! Two gateways and one volume: the second gateway is refused, unless it uses force. After that, neither the unfinished requests of the
-//! first gateway have an effect (`one_writer`), nor those that a nebd kept while its gateway was away (`no_late_duplicate`).
+//! Two gateways and one volume: the second gateway is refused, unless it uses force. After that,
+//! neither the unfinished requests of the first gateway have an effect (`one_writer`), nor those
+//! that a nebd kept while its gateway was away (`no_late_duplicate`).
 
 use anyhow::Context;
 use spline_fault::block;
@@ -11,8 +12,8 @@ use spline_harness::{Cluster, Export, Process, Shape, wait_until};
 const ESHUTDOWN: u32 = 108;
 /// Writes that chunkservers refused because of their epoch.
 const REFUSED: &str = "spline_chunkserver_requests_total{op=\"write\",outcome=\"fenced\"}";
-/// Blocks in one chunk: the write to the first is held in the network, the write to the second is in the suspended gateway, and the third
-/// is not written.
+/// Blocks in one chunk: the write to the first is held in the network, the write to the second is
+/// in the suspended gateway, and the third is not written.
 const HELD: u64 = 0;
 const DELAYED: u64 = 1;
 const OTHER: u64 = 2;
@@ -55,9 +56,11 @@ struct Lab {
 }
 
 impl Lab {
-    /// A volume that the first gateway serves, with version 1 in every block, and a second gateway that was refused.
+    /// A volume that the first gateway serves, with version 1 in every block, and a second gateway
+    /// that was refused.
     fn new() -> Self {
-        let cluster = Cluster::start_as(&Shape { proxied: true, ..Shape::default() }).expect("cluster");
+        let cluster =
+            Cluster::start_as(&Shape { proxied: true, ..Shape::default() }).expect("cluster");
         cluster.create_volume("disk", "1G").expect("volume");
         let first = cluster.export("disk", false).expect("export");
         let (other, other_socket) = cluster.second_gateway().expect("a second gateway");
@@ -82,7 +85,8 @@ fn a_forced_open_fences_the_first_gateway() {
     cluster.gateway.stop().expect("stops");
     send_write(&mut sender, DELAYED, 2);
 
-    let second = Export::start_by_force(cluster.dir(), &other_socket, "disk").expect("takes the volume");
+    let second =
+        Export::start_by_force(cluster.dir(), &other_socket, "disk").expect("takes the volume");
     let mut new = Connection::open(&second.socket, "disk", RECOVERY_LIMIT).expect("connects");
     assert_eq!([HELD, DELAYED, OTHER].map(|number| read(&mut new, number)), [1, 1, 2]);
     [HELD, DELAYED].into_iter().for_each(|number| write(&mut new, number, 3));
@@ -105,20 +109,23 @@ fn a_forced_open_fences_the_first_gateway() {
     cluster.chunkservers.iter_mut().for_each(|server| server.restart().expect("restarts"));
     assert_eq!([HELD, DELAYED, OTHER].map(|number| read(&mut new, number)), expected);
     // The first gateway does not get the volume back without force.
-    let said = Export::refused(cluster.dir(), &cluster.gateway_socket(), "disk").expect("is refused");
+    let said =
+        Export::refused(cluster.dir(), &cluster.gateway_socket(), "disk").expect("is refused");
     assert!(said.contains("open on another gateway"), "{said}");
 }
 
 #[test]
 fn a_forced_open_takes_the_volume_back() {
     let Lab { cluster, first, _other, other_socket } = Lab::new();
-    let second = Export::start_by_force(cluster.dir(), &other_socket, "disk").expect("takes the volume");
+    let second =
+        Export::start_by_force(cluster.dir(), &other_socket, "disk").expect("takes the volume");
     let mut new = Connection::open(&second.socket, "disk", RECOVERY_LIMIT).expect("connects");
     write(&mut new, HELD, 1);
     drop(second);
-    // At once, before the first gateway has renewed its lease: it still has links of its lost session.
-    let third =
-        Export::start_by_force(cluster.dir(), &cluster.gateway_socket(), "disk").expect("takes it back");
+    // At once, before the first gateway has renewed its lease: it still has links of its lost
+    // session.
+    let third = Export::start_by_force(cluster.dir(), &cluster.gateway_socket(), "disk")
+        .expect("takes it back");
     let mut newest = Connection::open(&third.socket, "disk", RECOVERY_LIMIT).expect("connects");
     assert_eq!(read(&mut newest, HELD), 1);
     write(&mut newest, HELD, 2);
@@ -135,8 +142,10 @@ fn waiting_writes_do_not_overwrite_those_of_another_gateway() {
     let (mut sender, receiver) = old.split().expect("splits");
     send_write(&mut sender, HELD, 2);
 
-    // Meanwhile another gateway opens and closes the volume, so no gateway has it when the first one returns.
-    let mut second = Export::start_by_force(cluster.dir(), &other_socket, "disk").expect("takes the volume");
+    // Meanwhile another gateway opens and closes the volume, so no gateway has it when the first
+    // one returns.
+    let mut second =
+        Export::start_by_force(cluster.dir(), &other_socket, "disk").expect("takes the volume");
     let mut new = Connection::open(&second.socket, "disk", RECOVERY_LIMIT).expect("connects");
     write(&mut new, HELD, 3);
     new.close().expect("closes");

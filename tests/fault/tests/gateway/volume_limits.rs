@@ -1,5 +1,5 @@
-//! Limits of volumes reach gateways that run. Held requests are carried out once, also if the gateway is upgraded or killed meanwhile, and
-//! other volumes and clients are served.
+//! Limits of volumes reach gateways that run. Held requests are carried out once, also if the
+//! gateway is upgraded or killed meanwhile, and other volumes and clients are served.
 
 use anyhow::{Context, ensure};
 use spline_fault::workload::RECOVERY_LIMIT;
@@ -15,7 +15,8 @@ const SIZE: u64 = 64 << 20;
 const IOPS: u64 = 100;
 /// Requests that are sent at once: more than the gateway may let go at once.
 const BURST: u64 = 400;
-/// They take four seconds less the burst that a volume may have. They may take longer on a busy machine, but never less.
+/// They take four seconds less the burst that a volume may have. They may take longer on a busy
+/// machine, but never less.
 const SHORTEST: Duration = Duration::from_millis(3500);
 
 fn connect(export: &Export) -> anyhow::Result<Connection> {
@@ -41,23 +42,28 @@ fn are_done(mut receiver: Receiver, fill: u8, export: &Export) -> anyhow::Result
     }
     // One request for all of them.
     let found = connect(export)?.succeed(Kind::Read, 0, BURST as u32 * BLOCK, &[])?;
-    let is_right =
-        |(block, data): (usize, &[u8])| data.iter().all(|byte| *byte == fill.wrapping_add(block as u8));
+    let is_right = |(block, data): (usize, &[u8])| {
+        data.iter().all(|byte| *byte == fill.wrapping_add(block as u8))
+    };
     ensure!(found.chunks(BLOCK as usize).enumerate().all(is_right), "data is lost");
     Ok(())
 }
 
 /// The cluster's first levels were made for gateways that do not know limits.
 fn allow_limits(cluster: &Cluster) -> anyhow::Result<()> {
-    let refused = cluster.spline(&["volume", "set", "disk", "iops=100"]).err().context("too early")?;
+    let refused =
+        cluster.spline(&["volume", "set", "disk", "iops=100"]).err().context("too early")?;
     ensure!(format!("{refused:#}").contains("run `spline cluster upgrade`"), "{refused:#}");
-    wait_until("the level to be raised", RECOVERY_LIMIT, || cluster.spline(&["cluster", "upgrade"]).map(Some))
-        .map(drop)
+    wait_until("the level to be raised", RECOVERY_LIMIT, || {
+        cluster.spline(&["cluster", "upgrade"]).map(Some)
+    })
+    .map(drop)
 }
 
 #[test]
 fn a_volume_of_the_cluster_is_limited_under_its_clients() -> anyhow::Result<()> {
-    let cluster = Cluster::start_as(&Shape { mds_config: "initial_level = 0\n", ..Shape::default() })?;
+    let cluster =
+        Cluster::start_as(&Shape { mds_config: "initial_level = 0\n", ..Shape::default() })?;
     cluster.create_volume("disk", "1G")?;
     cluster.create_volume("other", "1G")?;
     let (export, other) = (cluster.export("disk", false)?, cluster.export("other", false)?);
@@ -66,8 +72,12 @@ fn a_volume_of_the_cluster_is_limited_under_its_clients() -> anyhow::Result<()> 
     allow_limits(cluster)?;
     are_done(send_burst(connect(&export)?, 1)?, 1, &export)?;
 
-    let set = cluster.spline(&["volume", "set", "disk", &format!("iops={IOPS}"), "bandwidth=500M"])?;
-    ensure!(set["limits"]["iops"] == IOPS && set["limits"]["bandwidth_bytes"] == 500 << 20, "{set}");
+    let set =
+        cluster.spline(&["volume", "set", "disk", &format!("iops={IOPS}"), "bandwidth=500M"])?;
+    ensure!(
+        set["limits"]["iops"] == IOPS && set["limits"]["bandwidth_bytes"] == 500 << 20,
+        "{set}"
+    );
     // The command has waited for this gateway.
     let status = rig.gateway_status()?;
     ensure!(status["sessions"][0]["limits"] == set["limits"], "{status}");
@@ -90,13 +100,15 @@ fn a_volume_of_the_cluster_is_limited_under_its_clients() -> anyhow::Result<()> 
     let Rig::Cluster(cluster) = &rig else { anyhow::bail!("a cluster") };
     let set = cluster.spline(&["volume", "set", "disk", "iops=none", "bandwidth=none"])?;
     ensure!(set["limits"]["iops"].is_null() && set["limits"]["bandwidth_bytes"].is_null(), "{set}");
-    let created =
-        cluster.spline(&["volume", "create", "born", "1G", "--limit", "iops=500", "--limit", "burst=5s"])?;
+    let created = cluster.spline(&[
+        "volume", "create", "born", "1G", "--limit", "iops=500", "--limit", "burst=5s",
+    ])?;
     ensure!(created["limits"]["iops"] == 500 && created["limits"]["burst_ms"] == 5000, "{created}");
     are_done(send_burst(connect(&export)?, 5)?, 5, &export)
 }
 
-/// nebd has the file until the gateway learns of a limit, and then gives it back while its clients continue.
+/// nebd has the file until the gateway learns of a limit, and then gives it back while its clients
+/// continue.
 #[test]
 fn a_lent_file_comes_back_when_it_gets_limits() -> anyhow::Result<()> {
     let mut rig = Rig::file()?;

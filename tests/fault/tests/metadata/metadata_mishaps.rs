@@ -1,4 +1,5 @@
-//! Mishaps of one of several metadata servers, or of all: an old copy of a directory, a disk that hangs, new addresses, other settings.
+//! Mishaps of one of several metadata servers, or of all: an old copy of a directory, a disk that
+//! hangs, new addresses, other settings.
 
 use anyhow::{Context, ensure};
 use spline_fault::workload::RECOVERY_LIMIT;
@@ -14,7 +15,9 @@ fn with_cluster(test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow
 /// Copies the directory of a server, which is stopped meanwhile.
 fn copy(cluster: &mut Cluster, at: usize, to: &Path) -> anyhow::Result<()> {
     cluster.metadata_server(at).terminate(RECOVERY_LIMIT)?;
-    Tool::new("cp").args(["-a".as_ref(), cluster.metadata_dir(at).as_os_str(), to.as_os_str()]).run()?;
+    Tool::new("cp")
+        .args(["-a".as_ref(), cluster.metadata_dir(at).as_os_str(), to.as_os_str()])
+        .run()?;
     cluster.metadata_server(at).start()
 }
 
@@ -54,8 +57,10 @@ fn a_member_on_an_old_copy_ends() -> anyhow::Result<()> {
 fn servers_that_have_all_moved_find_each_other_and_keep_their_settings() -> anyhow::Result<()> {
     with_cluster(|cluster| {
         cluster.grow_metadata(3)?;
-        let refused =
-            cluster.spline(&["cluster", "set", "replicas=5"]).err().context("there are three zones")?;
+        let refused = cluster
+            .spline(&["cluster", "set", "replicas=5"])
+            .err()
+            .context("there are three zones")?;
         ensure!(format!("{refused:#}").contains("zones=3"), "{refused:#}");
         let settings = cluster.spline(&["cluster", "set", "operators_max=7"])?;
         ensure!(settings["operators_max"] == "7" && settings["copysets"] == "1", "{settings}");
@@ -73,7 +78,8 @@ fn servers_that_have_all_moved_find_each_other_and_keep_their_settings() -> anyh
             ]);
             cluster.metadata_server(at).start()?;
         }
-        let spline = |arguments: &[&str]| cluster.spline(&[arguments, &["--mds", &new[0]]].concat());
+        let spline =
+            |arguments: &[&str]| cluster.spline(&[arguments, &["--mds", &new[0]]].concat());
         wait_until("the group to be whole at its new addresses", RECOVERY_LIMIT, || {
             let group = spline(&["mds", "status"])?;
             ensure!(
@@ -99,7 +105,9 @@ fn servers_that_return_after_a_restore_end() -> anyhow::Result<()> {
         (1..3).try_for_each(|at| cluster.metadata_server(at).stop())?;
         cluster.mds.kill9()?;
         cluster.mds.add_arguments(&["--listen", &ports::free(1)?[0].to_string()]);
-        spline_harness::tool::run(cluster.mds.command().arg("restore").arg(cluster.metadata_dir(0)))?;
+        spline_harness::tool::run(
+            cluster.mds.command().arg("restore").arg(cluster.metadata_dir(0)),
+        )?;
         cluster.mds.start()?;
         (1..3).try_for_each(|at| cluster.metadata_server(at).cont())?;
         (1..3).try_for_each(|at| {

@@ -1,7 +1,8 @@
-//! Several metadata servers: they stop, die, freeze, are cut off, join and leave, while clients verify their data and allocate segments.
+//! Several metadata servers: they stop, die, freeze, are cut off, join and leave, while clients
+//! verify their data and allocate segments.
 //!
-//! Each cluster begins with one server and grows under load. Gateway and chunkservers are configured with the first one only. In no test
-//! may a client get an error, or a session end.
+//! Each cluster begins with one server and grows under load. Gateway and chunkservers are
+//! configured with the first one only. In no test may a client get an error, or a session end.
 
 use anyhow::{Context, ensure};
 use rand::rngs::StdRng;
@@ -46,8 +47,12 @@ struct Lab {
     random: StdRng,
 }
 
-/// Runs `test` with so many servers. Afterwards the group must be complete, and sessions and data unharmed.
-fn with_servers(count: usize, test: impl FnOnce(&mut Lab) -> anyhow::Result<()>) -> anyhow::Result<()> {
+/// Runs `test` with so many servers. Afterwards the group must be complete, and sessions and data
+/// unharmed.
+fn with_servers(
+    count: usize,
+    test: impl FnOnce(&mut Lab) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let seed = seed()?;
     let cluster = Cluster::start_as(&Shape {
         partitioned: true,
@@ -58,7 +63,8 @@ fn with_servers(count: usize, test: impl FnOnce(&mut Lab) -> anyhow::Result<()>)
     cluster.create_volume(MARKER, "1G")?;
     let clients = Clients::start(&cluster, seed)?;
     let epochs = clients.epochs(&cluster)?;
-    let mut lab = Lab { clients, cluster, runtime: Runtime::new()?, random: StdRng::seed_from_u64(seed) };
+    let mut lab =
+        Lab { clients, cluster, runtime: Runtime::new()?, random: StdRng::seed_from_u64(seed) };
     let run = || {
         lab.cluster.grow_metadata(count)?;
         lab.clients.go_on()?;
@@ -74,14 +80,16 @@ fn with_servers(count: usize, test: impl FnOnce(&mut Lab) -> anyhow::Result<()>)
 }
 
 async fn marker_bytes(channel: Channel) -> Result<u64, tonic::Status> {
-    let volume = VolumesClient::new(channel).get(pb::GetVolumeRequest { name: MARKER.into() }).await?;
+    let volume =
+        VolumesClient::new(channel).get(pb::GetVolumeRequest { name: MARKER.into() }).await?;
     Ok(volume.into_inner().size_bytes)
 }
 
 impl Lab {
     /// A connection to exactly this server. `spline` would go on to the leader.
     fn connect(&self, at: usize) -> anyhow::Result<Channel> {
-        let endpoint = Endpoint::from_shared(format!("http://{}", self.cluster.metadata_address(at)))?;
+        let endpoint =
+            Endpoint::from_shared(format!("http://{}", self.cluster.metadata_address(at)))?;
         Ok(self.runtime.block_on(endpoint.timeout(RECOVERY_LIMIT).connect())?)
     }
 
@@ -154,7 +162,8 @@ impl Lab {
         self.cluster.metadata_server(at).restart()
     }
 
-    /// Starts a server. Kills when it has begun to write its directory, and when it is listed, which is also when votes are given.
+    /// Starts a server. Kills when it has begun to write its directory, and when it is listed,
+    /// which is also when votes are given.
     fn add(&mut self, victim: Victim) -> anyhow::Result<usize> {
         let new = self.cluster.add_metadata_server()?;
         wait_until("the new server to begin", RECOVERY_LIMIT, || {
@@ -166,7 +175,8 @@ impl Lab {
         Ok(new)
     }
 
-    /// Removes a running server. Kills while the command is under way, and when it is done. The server must end, and not come back.
+    /// Removes a running server. Kills while the command is under way, and when it is done. The
+    /// server must end, and not come back.
     fn remove(&mut self, at: usize, victim: Victim) -> anyhow::Result<()> {
         let (killed, begun) = (self.victim(victim, at)?, Instant::now());
         let id = self.cluster.metadata_id(at)?;
@@ -180,7 +190,10 @@ impl Lab {
         self.cluster.remove_metadata_member(id)?;
         let killed = self.victim(victim, at)?;
         self.cluster.metadata_server(killed).restart()?;
-        self.cluster.metadata_server(at).wait_for_end(RECOVERY_LIMIT).context("the removed server")?;
+        self.cluster
+            .metadata_server(at)
+            .wait_for_end(RECOVERY_LIMIT)
+            .context("the removed server")?;
         self.is_turned_away(at)
     }
 
@@ -199,7 +212,8 @@ impl Lab {
     /// Kills the leader and further servers, `count` in all. The rest must serve.
     fn survives_loss_of(&mut self, count: usize) -> anyhow::Result<()> {
         let leader = self.cluster.metadata_leader()?;
-        let lost: Vec<usize> = [leader].into_iter().chain(self.others(leader)).take(count).collect();
+        let lost: Vec<usize> =
+            [leader].into_iter().chain(self.others(leader)).take(count).collect();
         lost.iter().try_for_each(|at| self.cluster.metadata_server(*at).kill9())?;
         self.all_works()?;
         lost.iter().try_for_each(|at| self.cluster.metadata_server(*at).start())?;
@@ -245,7 +259,8 @@ fn follower_lost() -> anyhow::Result<()> {
     })
 }
 
-/// A follower hears nobody and stands for election. Its requests arrive when the network is repaired.
+/// A follower hears nobody and stands for election. Its requests arrive when the network is
+/// repaired.
 #[test]
 fn election_in_vain() -> anyhow::Result<()> {
     with_servers(3, |lab| {
@@ -276,12 +291,16 @@ fn leader_cut_off() -> anyhow::Result<()> {
         ensure!(change.is_err(), "a server without a majority has made a change: {change:?}");
         lab.cluster.wait_for_metadata_group()?;
         let marker = lab.cluster.spline(&["volume", "info", MARKER])?;
-        ensure!(marker["size_bytes"] == 1 << 30, "a change that no other server had came back: {marker}");
+        ensure!(
+            marker["size_bytes"] == 1 << 30,
+            "a change that no other server had came back: {marker}"
+        );
         Ok(())
     })
 }
 
-/// Questions wait in the socket of a frozen leader. When it wakes, it is cut off, so that only its own clock can warn it.
+/// Questions wait in the socket of a frozen leader. When it wakes, it is cut off, so that only its
+/// own clock can warn it.
 #[test]
 fn leader_frozen() -> anyhow::Result<()> {
     with_servers(3, |lab| {
@@ -292,19 +311,24 @@ fn leader_frozen() -> anyhow::Result<()> {
         lab.cluster.cut_off(old)?;
         lab.wait_for_successor(old)?;
         lab.cluster.spline(&["volume", "resize", MARKER, "2G"])?;
-        let questions: Vec<_> = (0..8).map(|_| lab.runtime.spawn(marker_bytes(channel.clone()))).collect();
+        let questions: Vec<_> =
+            (0..8).map(|_| lab.runtime.spawn(marker_bytes(channel.clone()))).collect();
         lab.all_works()?;
         lab.cluster.metadata_server(old).cont()?;
         for question in questions {
             let answer = lab.runtime.block_on(question)?;
-            ensure!(answer.as_ref().is_err_and(|status| status.code() == Code::Unavailable), "{answer:?}");
+            ensure!(
+                answer.as_ref().is_err_and(|status| status.code() == Code::Unavailable),
+                "{answer:?}"
+            );
         }
         lab.cluster.repair();
         Ok(())
     })
 }
 
-/// No server leads for longer than a lease. Another gateway then reaches the new leader before the one that has the volumes.
+/// No server leads for longer than a lease. Another gateway then reaches the new leader before the
+/// one that has the volumes.
 #[test]
 fn leases_expired() -> anyhow::Result<()> {
     with_servers(3, |lab| {
@@ -317,7 +341,8 @@ fn leases_expired() -> anyhow::Result<()> {
         let mut sessions = SessionsClient::new(lab.connect(lab.wait_for_successor(old)?)?);
         for volume in lab.clients.volumes() {
             let (gateway, newest_level) = ("other".into(), spline_types::Level::newest().get());
-            let request = pb::OpenSessionRequest { volume, gateway, newest_level, ..Default::default() };
+            let request =
+                pb::OpenSessionRequest { volume, gateway, newest_level, ..Default::default() };
             let answer = lab.runtime.block_on(sessions.open(request));
             ensure!(
                 answer.as_ref().is_err_and(|status| status.code() == Code::FailedPrecondition),
@@ -335,7 +360,8 @@ fn all_stopped() -> anyhow::Result<()> {
     with_servers(3, |lab| {
         (0..3).try_for_each(|at| lab.cluster.metadata_server(at).kill9())?;
         lab.work_for(LEASE.1 * 3 / 2)?;
-        // The only configured address stays dead, so a chunkserver must have the others on its disk.
+        // The only configured address stays dead, so a chunkserver must have the others on its
+        // disk.
         lab.cluster.chunkservers[0].restart()?;
         (1..3).try_for_each(|at| lab.cluster.metadata_server(at).start())?;
         lab.all_works()?;
@@ -385,7 +411,8 @@ fn member_removed() -> anyhow::Result<()> {
 fn member_replaced() -> anyhow::Result<()> {
     (0..rounds(1)).try_for_each(|round| {
         with_servers(3, |lab| {
-            let ids = (0..3).map(|at| lab.cluster.metadata_id(at)).collect::<Result<Vec<_>, _>>()?;
+            let ids =
+                (0..3).map(|at| lab.cluster.metadata_id(at)).collect::<Result<Vec<_>, _>>()?;
             // One that runs.
             lab.add(Victim::of(round))?;
             lab.remove(0, Victim::of(round))?;
@@ -406,7 +433,10 @@ fn member_replaced() -> anyhow::Result<()> {
             lab.cluster.metadata_server(2).start()?;
             lab.cluster.remove_metadata_member(ids[2])?;
             let group = lab.cluster.wait_for_metadata_group()?;
-            ensure!(group.members.iter().all(|member| !ids.contains(&member.id)), "first={ids:?} {group:?}");
+            ensure!(
+                group.members.iter().all(|member| !ids.contains(&member.id)),
+                "first={ids:?} {group:?}"
+            );
             lab.survives_loss_of(1)
         })
     })

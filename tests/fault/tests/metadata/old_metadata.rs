@@ -1,4 +1,5 @@
-//! The metadata is lost, and comes back from a backup, a data directory or the chunkservers: guests go on, and no write is lost.
+//! The metadata is lost, and comes back from a backup, a data directory or the chunkservers: guests
+//! go on, and no write is lost.
 
 use anyhow::{Context, ensure};
 use serde_json::json;
@@ -17,11 +18,17 @@ const PROGRESS: u64 = 100;
 const CHUNK_BYTES: u64 = 16 << 20;
 
 fn start(shape: Shape) -> anyhow::Result<Cluster> {
-    Cluster::start_as(&Shape { lease: "3s", gateway_config: "session_grace = \"500ms\"\n", ..shape })
+    Cluster::start_as(&Shape {
+        lease: "3s",
+        gateway_config: "session_grace = \"500ms\"\n",
+        ..shape
+    })
 }
 
 fn serve(cluster: &Cluster, name: &str, size: &str) -> anyhow::Result<Export> {
-    wait_until("a volume to be created", START_LIMIT, || cluster.create_volume(name, size).map(Some))?;
+    wait_until("a volume to be created", START_LIMIT, || {
+        cluster.create_volume(name, size).map(Some)
+    })?;
     cluster.export(name, false)
 }
 
@@ -39,7 +46,9 @@ fn has_marks(export: &Export, chunks: &[u8]) -> anyhow::Result<()> {
     let (mut guest, mut marked) =
         (Connection::open(&export.socket, &export.volume, START_LIMIT)?, Vec::new());
     for chunk in 0..u8::try_from(guest.size() / CHUNK_BYTES)? {
-        if guest.succeed(Kind::Read, u64::from(chunk) * CHUNK_BYTES, 4096, &[])? == [chunk + 1; 4096] {
+        if guest.succeed(Kind::Read, u64::from(chunk) * CHUNK_BYTES, 4096, &[])?
+            == [chunk + 1; 4096]
+        {
             marked.push(chunk);
         }
     }
@@ -147,7 +156,8 @@ fn a_backup_is_brought_up_to_date_although_its_server_is_killed() -> anyhow::Res
     let later = serve(&cluster, "later", &EXPORT_BYTES.to_string())?;
     let workload = Workload::start_with(2, &later.socket, "later", History::new(BLOCKS), 1);
     // All replicas of one chunkserver move to one that the backup does not know.
-    let (old, newcomer) = (cluster.chunkserver_id(0)?.to_string(), cluster.add_chunkserver_in(1, "")?);
+    let (old, newcomer) =
+        (cluster.chunkserver_id(0)?.to_string(), cluster.add_chunkserver_in(1, "")?);
     let newcomer = cluster.chunkserver_id(newcomer)?;
     cluster.chunkservers[0].kill9()?;
     wait_until("the disk to be given up", START_LIMIT, || {
@@ -155,7 +165,11 @@ fn a_backup_is_brought_up_to_date_although_its_server_is_killed() -> anyhow::Res
     })?;
     let has_moved = |cluster: &Cluster| {
         anyhow::Ok(
-            cluster.status()?.members.iter().all(|members| members.len() == 3 && members.contains(&newcomer)),
+            cluster
+                .status()?
+                .members
+                .iter()
+                .all(|members| members.len() == 3 && members.contains(&newcomer)),
         )
     };
     wait_until("replicas to move", RECOVERY_LIMIT, || Ok(has_moved(&cluster)?.then_some(())))?;
@@ -173,7 +187,8 @@ fn a_backup_is_brought_up_to_date_although_its_server_is_killed() -> anyhow::Res
     cluster.spline(&["cluster", "status", "--wait", "1min"])?;
     ensure!(has_moved(&cluster)?, "{:?}", cluster.status()?);
     is_refused(cluster.spline(&["volume", "info", "deleted"]), "no such volume")?;
-    // Only the gateway knew where these belong. Its next process has only what the metadata server has.
+    // Only the gateway knew where these belong. Its next process has only what the metadata server
+    // has.
     mark(&grown, &[65, 66])?;
     cluster.gateway.restart()?;
     has_marks(&grown, &[64, 65, 66, 128])?;

@@ -1,5 +1,6 @@
-//! A metadata server starts on an empty directory, because its disk was not mounted: it has the old address, but knows no volumes. Guests
-//! keep working, operators are told, and everything works again once the disk is mounted.
+//! A metadata server starts on an empty directory, because its disk was not mounted: it has the old
+//! address, but knows no volumes. Guests keep working, operators are told, and everything works
+//! again once the disk is mounted.
 
 use anyhow::{Context, ensure};
 use spline_fault::history::History;
@@ -50,7 +51,8 @@ fn guests_go_on() -> anyhow::Result<()> {
     wait_until_said(&cluster.gateway, "new volume has its first segment volume=new", 0)?;
 
     restart_mds(&mut cluster, false)?;
-    let found = guest.succeed(Kind::Read, 0, 4096, &[]).context("nothing was ever written there")?;
+    let found =
+        guest.succeed(Kind::Read, 0, 4096, &[]).context("nothing was ever written there")?;
     ensure!(found == [0; 4096], "{found:?}");
     guest.close()?;
     wait_until_said(&cluster.gateway, OTHER, 0).context("the gateway says why")?;
@@ -60,14 +62,23 @@ fn guests_go_on() -> anyhow::Result<()> {
     let status = cluster.command(&["cluster", "status"])?.output()?;
     let (said, told) = (String::from_utf8(status.stderr)?, String::from_utf8(status.stdout)?);
     ensure!(said.contains(OTHER) && said.contains("data directory is mounted"), "{said}");
-    ensure!(status.status.code() == Some(3) && told.contains("no copysets"), "{} {told}", status.status);
-    let refused = cluster.create_volume("other", "1G").expect_err("not in this cluster").to_string();
+    ensure!(
+        status.status.code() == Some(3) && told.contains("no copysets"),
+        "{} {told}",
+        status.status
+    );
+    let refused =
+        cluster.create_volume("other", "1G").expect_err("not in this cluster").to_string();
     ensure!(refused.contains(OTHER), "{refused}");
 
-    // A gateway that is killed now still knows its cluster. It waits for that one, and so do its guests.
+    // A gateway that is killed now still knows its cluster. It waits for that one, and so do its
+    // guests.
     cluster.gateway.kill9()?;
     let unwarned = cluster.command(&["volume", "ls"])?.output()?;
-    ensure!(unwarned.status.success() && unwarned.stderr.is_empty(), "nothing to compare with: {unwarned:?}");
+    ensure!(
+        unwarned.status.success() && unwarned.stderr.is_empty(),
+        "nothing to compare with: {unwarned:?}"
+    );
     let said = cluster.gateway.log()?.matches(OTHER).count();
     cluster.gateway.start()?;
     wait_until_said(&cluster.gateway, OTHER, said).context("the next gateway says why")?;

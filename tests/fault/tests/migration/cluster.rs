@@ -1,5 +1,5 @@
-//! What only volumes of the cluster have: segments, layers, snapshots, leases and copysets. The cases share a cluster, each with its own
-//! volume.
+//! What only volumes of the cluster have: segments, layers, snapshots, leases and copysets. The
+//! cases share a cluster, each with its own volume.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -22,7 +22,10 @@ struct Disk {
 
 impl Disk {
     fn of(export: Export) -> Result<Self> {
-        Ok(Self { client: Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?, export })
+        Ok(Self {
+            client: Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?,
+            export,
+        })
     }
 
     fn write(&mut self, at: u64, byte: u8) -> Result<()> {
@@ -159,8 +162,11 @@ impl Lab {
 
         self.run("volume create forced 1M")?;
         let mut waiting = self.destination("forced")?;
-        let mut third =
-            Disk::of(Export::start_by_force(self.cluster.dir(), &self.cluster.gateway_socket(), "forced")?)?;
+        let mut third = Disk::of(Export::start_by_force(
+            self.cluster.dir(),
+            &self.cluster.gateway_socket(),
+            "forced",
+        )?)?;
         third.write(0, 1)?;
         waiting.is_fenced(0)?;
         third.has(&[(0, 1)])
@@ -173,15 +179,15 @@ impl Lab {
         source.write(CHUNK, 1)?;
         self.cluster.chunkservers.iter_mut().try_for_each(|server| server.stop())?;
         let guest = std::thread::spawn(move || waiting.write(0, 2).map(|()| waiting));
-        wait_until(
-            "the session to move",
-            RECOVERY_LIMIT,
-            || Ok((self.holder("half")? == "b").then_some(())),
-        )?;
+        wait_until("the session to move", RECOVERY_LIMIT, || {
+            Ok((self.holder("half")? == "b").then_some(()))
+        })?;
         self.host.gateway.kill9()?;
         self.cluster.chunkservers.iter_mut().try_for_each(|server| server.cont())?;
         self.host.restart()?;
-        wait_until("the write to be answered", RECOVERY_LIMIT, || Ok(guest.is_finished().then_some(())))?;
+        wait_until("the write to be answered", RECOVERY_LIMIT, || {
+            Ok(guest.is_finished().then_some(()))
+        })?;
         let mut moved = guest.join().ok().context("panicked")??;
         ensure!(
             metrics::sum(self.metrics, "spline_client_fence_seconds_count")? >= 1.0,
@@ -196,7 +202,8 @@ impl Lab {
 fn a_waiting_export_follows_all_that_happens_to_its_volume() -> Result<()> {
     let mut lab = Lab::start()?;
     let mut cases = || {
-        lab.segments_sizes_limits_and_snapshots().context("segments, sizes, limits and snapshots")?;
+        lab.segments_sizes_limits_and_snapshots()
+            .context("segments, sizes, limits and snapshots")?;
         lab.clones_and_restores().context("clones and restores")?;
         lab.leases().context("leases")?;
         lab.interrupted().context("interrupted")

@@ -1,4 +1,5 @@
-//! The first write on the destination hangs, its guest is ended, and the source goes on. The destination's export is left behind.
+//! The first write on the destination hangs, its guest is ended, and the source goes on. The
+//! destination's export is left behind.
 
 use anyhow::Result;
 use spline_fault::workload::RECOVERY_LIMIT;
@@ -14,7 +15,11 @@ fn give_up(dead: usize) -> Result<()> {
     std::fs::create_dir(&records)?;
     std::fs::write(&image, [1; 4096])?;
     let config = format!(
-        "mds = []\nfile_roots = [{root:?}]\n[[shared_files]]\npath = {root:?}\nrecords = {records:?}\n"
+        "mds = []\n\
+         file_roots = [{root:?}]\n\
+         [[shared_files]]\n\
+         path = {root:?}\n\
+         records = {records:?}\n"
     );
     let mut hosts = [Host::start(root, "a", &config)?, Host::start(root, "b", &config)?];
     let volume = format!("file:{}", image.display());

@@ -1,4 +1,5 @@
-//! `integrations/libvirt/hook`, called in libvirt's order, and `spline export`. A script plays virsh; tests/e2e/tests/soak has the real one.
+//! `integrations/libvirt/hook`, called in libvirt's order, and `spline export`. A script plays
+//! virsh; tests/e2e/tests/soak has the real one.
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
@@ -10,7 +11,8 @@ use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const HOOK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../integrations/libvirt/hook");
-/// virsh knows the domain only by its UUID. Anything else finds another domain, as a name does that is also an id.
+/// virsh knows the domain only by its UUID. Anything else finds another domain, as a name does that
+/// is also an id.
 const DEFINE: &str = r#"
 printf '#!/bin/sh\ncd %s; case "$*" in *" $(cat uuid)") cat state;; *) echo "running (booted)";; esac; echo >>asked\n' "$PWD" >virsh
 chmod +x virsh
@@ -19,7 +21,8 @@ echo 4dea22b3-1d52-48f3-a516-782e98ab3fa0 >uuid
 echo "<domain><uuid>$(cat uuid)</uuid><devices>$(spline vhost xml $ROOT --hook)$(spline nbd xml $DATA --hook)</devices></domain>" >web.xml
 "#;
 
-/// A host with a domain whose disks are the volumes `$ROOT` and `$DATA`. Dropping it stops their exports.
+/// A host with a domain whose disks are the volumes `$ROOT` and `$DATA`. Dropping it stops their
+/// exports.
 struct Libvirt(Host);
 
 impl Libvirt {
@@ -30,7 +33,11 @@ impl Libvirt {
         let records = dir.join("records");
         std::fs::create_dir(&records)?;
         let config = format!(
-            "mds = []\nfile_roots = [{dir:?}]\n[[shared_files]]\npath = {dir:?}\nrecords = {records:?}\n"
+            "mds = []\n\
+             file_roots = [{dir:?}]\n\
+             [[shared_files]]\n\
+             path = {dir:?}\n\
+             records = {records:?}\n"
         );
         let pair = [Self(Host::start(dir, "a", &config)?), Self(Host::start(dir, "b", &config)?)];
         pair.iter().try_for_each(|host| host.sh(DEFINE).map(drop))?;
@@ -43,7 +50,11 @@ impl Libvirt {
         let mut command = Command::new("sh");
         command.env(
             "PATH",
-            format!("{}:{}:/usr/bin:/bin", dir.display(), spline.parent().context("a directory")?.display()),
+            format!(
+                "{}:{}:/usr/bin:/bin",
+                dir.display(),
+                spline.parent().context("a directory")?.display()
+            ),
         );
         command
             .env("SPLINE_RUNTIME_DIR", dir)
@@ -76,8 +87,12 @@ impl Libvirt {
     fn has(&self, turns: &[&str]) -> anyhow::Result<()> {
         wait_until("the turns of the exports", LIMIT, || {
             let exports = self.export("ls")?;
-            let found: Vec<_> =
-                exports.as_array().context("a list")?.iter().map(|export| export["turn"].clone()).collect();
+            let found: Vec<_> = exports
+                .as_array()
+                .context("a list")?
+                .iter()
+                .map(|export| export["turn"].clone())
+                .collect();
             ensure!(found == turns, "wanted={turns:?} {exports}");
             Ok(Some(()))
         })
@@ -98,7 +113,9 @@ fn the_hook_takes_over_only_when_the_guest_has_arrived() -> anyhow::Result<()> {
 
     destination.hook("migrate prepare start started")?;
     destination.sh(": >asked")?;
-    wait_until("virsh to be asked", LIMIT, || destination.sh("test $(wc -l <asked) -ge 2").map(Some))?;
+    wait_until("virsh to be asked", LIMIT, || {
+        destination.sh("test $(wc -l <asked) -ge 2").map(Some)
+    })?;
     destination.has(&["waiting"; 2])?;
     destination.hook("stopped release")?;
     destination.has(&[])?;
@@ -126,7 +143,9 @@ fn a_migration_that_never_began_gives_a_later_start_no_right_to_take_over() -> a
 fn a_read_only_volume_of_the_cluster_is_refused_with_the_remedy() -> anyhow::Result<()> {
     let dir = tempdir()?;
     let [host, _] = Libvirt::pair(dir.path())?;
-    host.sh(r#"echo "<domain><devices>$(spline nbd xml golden --hook)</devices></domain>" >web.xml"#)?;
+    host.sh(
+        r#"echo "<domain><devices>$(spline nbd xml golden --hook)</devices></domain>" >web.xml"#,
+    )?;
     host.sh("sed -i 's,</disk>,<readonly/>&,' web.xml")?;
     let said = format!("{:#}", host.hook("migrate prepare").err().context("it is not refused")?);
     ensure!(said.contains("spline snapshot create golden@NAME"), "{said}");
@@ -141,23 +160,31 @@ fn commands_are_repeatable_and_keep_a_lost_guest_from_its_volume() -> anyhow::Re
     ensure!(started["started"] == true && source.export("start $DATA")?["pid"] == started["pid"]);
     source.refuses("start $DATA --read-only", 3)?;
     destination.refuses("take-over $DATA", 4)?;
-    let guest = Connection::open(Path::new(started["socket"].as_str().context("a socket")?), "", LIMIT)?;
+    let guest =
+        Connection::open(Path::new(started["socket"].as_str().context("a socket")?), "", LIMIT)?;
     source.refuses("stop $DATA", 5)?;
 
-    destination.sh("spline nbd export $DATA --migrate; spline gateway status | grep waiting; spline nbd ls | grep waiting")?;
+    destination.sh("spline nbd export $DATA --migrate; spline gateway status | grep waiting; \
+                     spline nbd ls | grep waiting")?;
     for taken in [true, false] {
         ensure!(destination.export("take-over $DATA")?["taken"] == taken);
     }
     source.has(&["lost"])?;
     source.refuses("start $DATA --migrate", 5)?;
     drop(guest);
-    let back =
-        wait_until("the client to be gone", LIMIT, || source.export("start $DATA --migrate").map(Some))?;
-    ensure!(back["turn"] == "waiting" && source.export("take-over $DATA")?["taken"] == true, "{back}");
+    let back = wait_until("the client to be gone", LIMIT, || {
+        source.export("start $DATA --migrate").map(Some)
+    })?;
+    ensure!(
+        back["turn"] == "waiting" && source.export("take-over $DATA")?["taken"] == true,
+        "{back}"
+    );
 
     // A killed export must not pass its old turn on to the next migration.
     destination.sh(&format!("kill -KILL {}", destination.export("ls")?[0]["pid"]))?;
-    wait_until("the export to be dead", LIMIT, || destination.sh("spline export ls | grep dead").map(Some))?;
+    wait_until("the export to be dead", LIMIT, || {
+        destination.sh("spline export ls | grep dead").map(Some)
+    })?;
     ensure!(destination.export("start $DATA --migrate")?["turn"] == "waiting");
     for stopped in [true, false] {
         ensure!(destination.export("stop $DATA")?["stopped"] == stopped);

@@ -1,4 +1,5 @@
-//! The storage plugin of Proxmox VE, with two gateways as its nodes. The cases are in `integrations/proxmox/tests/plugin.t`.
+//! The storage plugin of Proxmox VE, with two gateways as its nodes. The cases are in
+//! `integrations/proxmox/tests/plugin.t`.
 
 use spline_harness::{Cluster, Host, Tool, binaries};
 use std::os::unix::fs::{DirBuilderExt, symlink};
@@ -15,8 +16,21 @@ fn the_plugin_serves_two_nodes() -> anyhow::Result<()> {
         symlink(binaries::find(name)?.canonicalize()?, bin.join(name))?;
     }
     Tool::new("timeout")
-        .args(["--kill-after=30", "300", "perl", "-T", "-I.", "-Itests", "-Itests/stub", "tests/plugin.t"])
-        .args([cluster.dir().as_os_str(), cluster.mds_address().to_string().as_ref(), bin.as_os_str()])
+        .args([
+            "--kill-after=30",
+            "300",
+            "perl",
+            "-T",
+            "-I.",
+            "-Itests",
+            "-Itests/stub",
+            "tests/plugin.t",
+        ])
+        .args([
+            cluster.dir().as_os_str(),
+            cluster.mds_address().to_string().as_ref(),
+            bin.as_os_str(),
+        ])
         .within(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../integrations/proxmox"))
         .run()
         .map(drop)

@@ -1,5 +1,5 @@
-//! The rules of waiting and taking over, through NBD and vhost-user, while gateways are killed and upgraded. The history checker judges
-//! every read.
+//! The rules of waiting and taking over, through NBD and vhost-user, while gateways are killed and
+//! upgraded. The history checker judges every read.
 
 use anyhow::{Result, ensure};
 use spline_fault::guest::GuestLoad;
@@ -75,7 +75,8 @@ fn a_destination_reads_until_it_takes_over() -> Result<()> {
     Ok(())
 }
 
-/// The guest was started anew on a third host, because the destination seemed dead (`no_late_duplicate`).
+/// The guest was started anew on a third host, because the destination seemed dead
+/// (`no_late_duplicate`).
 #[test]
 fn a_late_first_write_does_not_take_the_volume_from_a_third_host() -> Result<()> {
     let (cluster, [a, b]) = start()?;
@@ -93,7 +94,8 @@ fn a_late_first_write_does_not_take_the_volume_from_a_third_host() -> Result<()>
     Ok(())
 }
 
-/// The metadata server has given the session to the destination, whose gateway dies before it has fenced the source.
+/// The metadata server has given the session to the destination, whose gateway dies before it has
+/// fenced the source.
 #[test]
 fn an_interrupted_takeover_is_finished() -> Result<()> {
     let (cluster, [a, mut b]) = start()?;
@@ -105,7 +107,8 @@ fn an_interrupted_takeover_is_finished() -> Result<()> {
     cluster.chunkservers.iter().try_for_each(|server| server.stop())?;
     let first = std::thread::spawn(move || write(&mut new, 2));
     wait_until("the session to be b's", RECOVERY_LIMIT, || {
-        Ok((cluster.spline(&["volume", "info", VOLUME])?["session"]["gateway"] == "b").then_some(()))
+        Ok((cluster.spline(&["volume", "info", VOLUME])?["session"]["gateway"] == "b")
+            .then_some(()))
     })?;
     b.restart()?;
     cluster.chunkservers.iter().try_for_each(|server| server.cont())?;

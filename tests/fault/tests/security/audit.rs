@@ -19,7 +19,12 @@ fn log(cluster: &Cluster, filter: &str) -> Result<Vec<String>> {
     let line = |entry: &Value| {
         ["outcome", "action", "details"].map(|key| entry[key].as_str().unwrap_or("?")).join(" ")
     };
-    Ok(spline(cluster, &format!("audit {filter}"))?.as_array().context("no list")?.iter().map(line).collect())
+    Ok(spline(cluster, &format!("audit {filter}"))?
+        .as_array()
+        .context("no list")?
+        .iter()
+        .map(line)
+        .collect())
 }
 
 /// Makes the calls of gateways: an ordinary open, a forced one, a takeover, and many that fail.
@@ -32,7 +37,8 @@ fn open_by_force(cluster: &Cluster) -> Result<()> {
         ..Default::default()
     };
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let mut client = SessionsClient::connect(format!("http://{}", cluster.mds_address())).await?;
+        let mut client =
+            SessionsClient::connect(format!("http://{}", cluster.mds_address())).await?;
         client.open(request("moved", "g1", false)).await?;
         client.open(request("moved", "g2", true)).await?;
         client.take_over(request("moved", "g3", false)).await?;
@@ -45,7 +51,8 @@ fn open_by_force(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn each_call_is_on_record_once_with_its_outcome() -> Result<()> {
-    let cluster = Cluster::start_as(&Shape { copysets: Some(1), ..Shape::default() })?.upgraded()?;
+    let cluster =
+        Cluster::start_as(&Shape { copysets: Some(1), ..Shape::default() })?.upgraded()?;
     for line in [
         "volume create a 1M",
         "volume create moved 1M",
@@ -70,7 +77,10 @@ fn each_call_is_on_record_once_with_its_outcome() -> Result<()> {
     let page = spline(&cluster, "audit a -n 2")?;
     assert_eq!(log(&cluster, &format!("a --before {}", page[0]["number"]))?, all[..2]);
     assert_eq!(log(&cluster, &format!("a --after {}", page[0]["number"]))?, all[3..]);
-    ensure!(page[1]["user"].is_string() && page[1]["error"].to_string().contains("exists"), "{page}");
+    ensure!(
+        page[1]["user"].is_string() && page[1]["error"].to_string().contains("exists"),
+        "{page}"
+    );
     for filter in ["--until 1h", "--user someone", "--host 192.0.2.9"] {
         assert_eq!(log(&cluster, filter)?, [""; 0]);
     }
@@ -84,7 +94,10 @@ fn each_call_is_on_record_once_with_its_outcome() -> Result<()> {
     open_by_force(&cluster)?;
     assert_eq!(
         log(&cluster, "moved")?[1..],
-        ["ok volume.force_open volume=moved gateway=g2", "ok volume.take_over volume=moved gateway=g3"]
+        [
+            "ok volume.force_open volume=moved gateway=g2",
+            "ok volume.take_over volume=moved gateway=g3"
+        ]
     );
     assert_eq!(log(&cluster, "missing")?.len(), 30);
 
@@ -106,7 +119,8 @@ fn the_log_outlasts_its_leader_and_comes_back_with_a_backup() -> Result<()> {
     spline(&cluster, &format!("mds backup {}", file.display()))?;
     let before = spline(&cluster, "audit a")?;
     assert_eq!(before[1]["action"], "volume.delete");
-    let now = |cluster: &Cluster| wait_until("the log", LIMIT, || spline(cluster, "audit a").map(Some));
+    let now =
+        |cluster: &Cluster| wait_until("the log", LIMIT, || spline(cluster, "audit a").map(Some));
 
     cluster.grow_metadata(3)?;
     cluster.mds.kill9()?;

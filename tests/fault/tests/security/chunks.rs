@@ -1,9 +1,12 @@
-//! Chunkservers and workers refuse whoever lacks the right, say why, and count it. Guests and rebuilds go on.
+//! Chunkservers and workers refuse whoever lacks the right, say why, and count it. Guests and
+//! rebuilds go on.
 
 mod caller;
 
 use anyhow::{Context, Result, ensure};
-use caller::{Server, as_user, beat, end_of_copy, fails_with, ping, plain_text, relay, request, trust_in};
+use caller::{
+    Server, as_user, beat, end_of_copy, fails_with, ping, plain_text, relay, request, trust_in,
+};
 use spline_fault::certified::{self, Keys};
 use spline_fault::history::History;
 use spline_fault::operator::{insist, wait_for_replicas};
@@ -60,7 +63,9 @@ impl Stage {
 
 /// Waits until the server has a policy that admits this caller.
 fn admits(server: Server, trust: &Trust, id: u32) -> Result<()> {
-    wait_until("a caller to be admitted", RECOVERY_LIMIT, || server.ask(trust, id, ping()).map(|_| Some(())))
+    wait_until("a caller to be admitted", RECOVERY_LIMIT, || {
+        server.ask(trust, id, ping()).map(|_| Some(()))
+    })
 }
 
 fn outsiders(stage: &Stage, server: Server, elsewhere: &Namespace) -> Result<()> {
@@ -73,20 +78,31 @@ fn outsiders(stage: &Stage, server: Server, elsewhere: &Namespace) -> Result<()>
     let (other, key) = (Authority::generate()?, HostKey::generate()?);
     let certificate = other.issue(own.host(), &key.public())?;
     let authorities = own.authorities().iter().chain([other.certificate()]).cloned().collect();
-    HostDir::new(stage.keys.dir("foreign")).store(&Credentials::new(key, certificate, authorities)?)?;
+    HostDir::new(stage.keys.dir("foreign")).store(&Credentials::new(
+        key,
+        certificate,
+        authorities,
+    )?)?;
 
     for id in [0, stage.chunkserver(1)?.id] {
         let write = |trust: &Trust| server.ask(trust, id, request(1, ChunkOp::Write)?);
-        server
-            .refuses("local_user", "local user 65534 may not act as", || as_user(NOBODY, || write(&none)))?;
+        server.refuses("local_user", "local user 65534 may not act as", || {
+            as_user(NOBODY, || write(&none))
+        })?;
         server.refuses("plain", "cluster is closed", || elsewhere.within(|| write(&none)))?;
         server.refuses("no_host", "cluster is closed", || {
             elsewhere.within(|| {
-                server.ask_over(spline_trust::connect_to_join(server.address, &token), &none, id, ping())
+                server.ask_over(
+                    spline_trust::connect_to_join(server.address, &token),
+                    &none,
+                    id,
+                    ping(),
+                )
             })
         })?;
         server.refuses("foreign", "of another cluster", || write(&stage.trust("foreign")?))?;
-        let other_role = if id != 0 && server.role == Role::Chunkserver { "gateway" } else { "chunkserver2" };
+        let other_role =
+            if id != 0 && server.role == Role::Chunkserver { "gateway" } else { "chunkserver2" };
         for host in ["mds", "admin", other_role] {
             server.refuses("wrong_role", &format!("host {host} may not act as"), || {
                 write(&stage.trust(host)?)
@@ -97,7 +113,8 @@ fn outsiders(stage: &Stage, server: Server, elsewhere: &Namespace) -> Result<()>
 }
 
 fn wrong_ids(stage: &Stage, worker: Server) -> Result<()> {
-    let (first, second, third) = (stage.chunkserver(0)?, stage.chunkserver(1)?, stage.chunkserver(2)?);
+    let (first, second, third) =
+        (stage.chunkserver(0)?, stage.chunkserver(1)?, stage.chunkserver(2)?);
     let peer = stage.trust("chunkserver2")?;
     admits(first, &peer, second.id)?;
     let why = "belongs to host chunkserver3, not to host chunkserver2";
@@ -120,7 +137,10 @@ fn wrong_ids(stage: &Stage, worker: Server) -> Result<()> {
 
     let squatter = as_user(NOBODY, || Ok(std::net::TcpListener::bind("127.0.0.1:0")?))?;
     let taken = Server { address: squatter.local_addr()?, ..third };
-    fails_with("belongs to local user 65534", as_user(NOBODY - 1, || taken.ask(&Trust::none(), 0, ping())))
+    fails_with(
+        "belongs to local user 65534",
+        as_user(NOBODY - 1, || taken.ask(&Trust::none(), 0, ping())),
+    )
 }
 
 fn wrong_requests(stage: &Stage) -> Result<()> {
@@ -134,29 +154,37 @@ fn wrong_requests(stage: &Stage) -> Result<()> {
     let outsider = (stage.trust("chunkserver4")?, stage.chunkserver(3)?.id);
     admits(server, &outsider.0, outsider.1)?;
     let ask = |(trust, id): &(Trust, u32), frame: Frame| server.ask(trust, *id, frame);
-    let result = |who, op| anyhow::Ok(Reply::decode(&ask(who, request(copyset, op)?)?.meta)?.result);
+    let result =
+        |who, op| anyhow::Ok(Reply::decode(&ask(who, request(copyset, op)?)?.meta)?.result);
     let raft = |who| {
-        anyhow::Ok(String::from_utf8_lossy(&ask(who, end_of_copy(copyset, server.id))?.meta).into_owned())
+        anyhow::Ok(
+            String::from_utf8_lossy(&ask(who, end_of_copy(copyset, server.id))?.meta).into_owned(),
+        )
     };
 
     ensure!(result(&member, ChunkOp::Peek)? == Ok(()));
     ensure!(!raft(&member)?.contains("not known as a member"));
     let carried_out = || stage.cluster.metric(0, "spline_chunkserver_requests_total");
     let before = carried_out()?;
-    let of_gateways = [ChunkOp::Read, ChunkOp::Write, ChunkOp::Discard].map(|op| (&member, op, "wrong_role"));
+    let of_gateways =
+        [ChunkOp::Read, ChunkOp::Write, ChunkOp::Discard].map(|op| (&member, op, "wrong_role"));
     let worker = (stage.trust("worker")?, 0);
     let of_sessions = [ChunkOp::Read, ChunkOp::Write, ChunkOp::Discard, ChunkOp::Peek]
         .map(|op| (&worker, op, "wrong_role"));
-    for (who, op, reason) in
-        of_gateways.into_iter().chain(of_sessions).chain([(&outsider, ChunkOp::Peek, "foreign_group")])
-    {
+    for (who, op, reason) in of_gateways.into_iter().chain(of_sessions).chain([(
+        &outsider,
+        ChunkOp::Peek,
+        "foreign_group",
+    )]) {
         server.counts(DENIED, reason, || {
             ensure!(result(who, op)? == Err(Fault::Unavailable(Unavailable::NotLeader)), "{op:?}");
             Ok(())
         })?;
     }
     ensure!(before > 0.0 && carried_out()? <= before, "a refused request has reached the replica");
-    for (who, reason) in [(&gateway, "wrong_role"), (&worker, "wrong_role"), (&outsider, "foreign_group")] {
+    for (who, reason) in
+        [(&gateway, "wrong_role"), (&worker, "wrong_role"), (&outsider, "foreign_group")]
+    {
         let said = raft(who)?;
         ensure!(said.contains("not known as a member"), "{said}");
         server.counts(DENIED, reason, || ask(who, beat(copyset, server.id)).map(drop))?;
@@ -166,7 +194,8 @@ fn wrong_requests(stage: &Stage) -> Result<()> {
 }
 
 fn wrong_relays(stage: &Stage) -> Result<()> {
-    let (server, peer, outsider) = (stage.chunkserver(0)?, stage.chunkserver(1)?, stage.chunkserver(3)?);
+    let (server, peer, outsider) =
+        (stage.chunkserver(0)?, stage.chunkserver(1)?, stage.chunkserver(3)?);
     let (gateway, member) = (stage.trust("gateway")?, stage.trust("chunkserver3")?);
     ensure!(server.ask(&gateway, 0, relay(peer.id))?.kind == Kind::Relay);
 
@@ -196,7 +225,10 @@ fn removed_host(stage: &mut Stage, servers: [Server; 2]) -> Result<()> {
     stage.cluster.chunkservers[2].stop()?;
     let unconfirmed = stage.cluster.spline(&["host", "rm", "gateway"])?["unconfirmed"].to_string();
     stage.cluster.chunkservers[2].cont()?;
-    ensure!(unconfirmed.contains("on chunkserver3"), "a suspended server is not named: {unconfirmed}");
+    ensure!(
+        unconfirmed.contains("on chunkserver3"),
+        "a suspended server is not named: {unconfirmed}"
+    );
     for server in servers {
         if unconfirmed.contains(&server.address.to_string()) {
             wait_until("the removal to arrive", RECOVERY_LIMIT, || {
@@ -225,9 +257,18 @@ fn keys_change(stage: &Stage, load: &Workload) -> Result<()> {
     for _ in 1..rounds(1) {
         let broken = || cluster.metric_of_all("spline_raft_links_broken");
         let before = broken();
-        // A link between followers is down for up to a second. It is then made with the new keys, and needs a further renewal to break.
+        // A link between followers is down for up to a second. It is then made with the new keys,
+        // and needs a further renewal to break.
         wait_until("six links to be made anew", RECOVERY_LIMIT, || {
-            cluster.spline(&["host", "renew", "gateway", "chunkserver2", "chunkserver3", "--wait", "60s"])?;
+            cluster.spline(&[
+                "host",
+                "renew",
+                "gateway",
+                "chunkserver2",
+                "chunkserver3",
+                "--wait",
+                "60s",
+            ])?;
             Ok((broken() >= before + 6.0).then_some(()))
         })?;
         load.wait_for_progress(PROGRESS)?;
@@ -240,7 +281,8 @@ fn keys_change(stage: &Stage, load: &Workload) -> Result<()> {
     Ok(())
 }
 
-/// A worker is refused on a host of gateways. With no role but its own it makes a backup, serves it to the gateway, and flattens.
+/// A worker is refused on a host of gateways. With no role but its own it makes a backup, serves it
+/// to the gateway, and flattens.
 fn backup_is_read(Stage { cluster, keys }: &Stage) -> Result<()> {
     let config = keys.join(cluster, "backups", "gateway")?;
     let mut refused = cluster.start_worker(&config)?;
@@ -260,7 +302,13 @@ fn backup_is_read(Stage { cluster, keys }: &Stage) -> Result<()> {
     io("small", nbd::Kind::Write, &[7; 4096])?;
     cluster.add_store("store")?;
     let backup = cluster.spline(&["backup", "create", "small"])?;
-    cluster.spline(&["backup", "restore", backup["id"].as_str().context("no id")?, "copy", "--lazy"])?;
+    cluster.spline(&[
+        "backup",
+        "restore",
+        backup["id"].as_str().context("no id")?,
+        "copy",
+        "--lazy",
+    ])?;
     ensure!(io("copy", nbd::Kind::Read, &[])? == [7; 4096]);
     cluster.spline(&["flatten", "copy"])?;
     ensure!(io("copy", nbd::Kind::Read, &[])? == [7; 4096]);
@@ -300,9 +348,10 @@ mod system {
                 stage.add_fourth()?;
                 // A caller without a certificate only talks to hosts that have the role mds.
                 let config = stage.keys.join(&stage.cluster, "worker", "worker,mds")?;
-                let process = stage
-                    .cluster
-                    .start_worker(&format!("{config}metrics_listen = \"{}\"\n", ports::free(1)?[0]))?;
+                let process = stage.cluster.start_worker(&format!(
+                    "{config}metrics_listen = \"{}\"\n",
+                    ports::free(1)?[0]
+                ))?;
                 let worker = Server::of(
                     &stage.cluster.dir().join(format!("{}.toml", process.name())),
                     Role::Worker,

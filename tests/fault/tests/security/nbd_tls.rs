@@ -35,8 +35,10 @@ impl Served {
         let mut server = Nbds::new(rig.dir().join("a"))?;
         let own = server.serve(&rig, "web1-a", BYTES.into(), "")?;
         let golden = server.serve(&rig, "golden", BYTES.into(), "")?;
-        let web1 = server
-            .add("web1", &["--write", &own.volume.replace("-a.img", "-*"), "--read", &golden.volume])?;
+        let web1 = server.add(
+            "web1",
+            &["--write", &own.volume.replace("-a.img", "-*"), "--read", &golden.volume],
+        )?;
         server.start(flags)?;
         Ok(Self { server, own, golden, web1, rig })
     }
@@ -78,8 +80,9 @@ fn stock_clients_list_write_and_read() -> Result<()> {
     server.serve(rig, "web1-dead", BYTES.into(), "")?.nebd.kill9()?;
     let listed = Tool::new("nbdinfo").args(["--list", "--json", &server.uri("", web1)]).json()?;
     let listed = listed["exports"].as_array().context("no exports")?.iter();
-    let listed: Vec<_> =
-        listed.map(|export| (export["export-name"].as_str(), export["is_read_only"] == true)).collect();
+    let listed: Vec<_> = listed
+        .map(|export| (export["export-name"].as_str(), export["is_read_only"] == true))
+        .collect();
     assert_eq!(listed, [(Some(&*golden.volume), true), (Some(&*own.volume), false)]);
 
     let mut data = vec![0u8; BYTES as usize];
@@ -89,7 +92,8 @@ fn stock_clients_list_write_and_read() -> Result<()> {
     tool("nbdcopy").args(["in", &server.uri(&own.volume, web1)]).run()?;
     let port = server.address.port().to_string();
     let keys = format!("tls-creds-x509,id=tls,endpoint=client,dir={}", web1.display());
-    let image = format!("driver=nbd,host=127.0.0.1,port={port},export={},tls-creds=tls", own.volume);
+    let image =
+        format!("driver=nbd,host=127.0.0.1,port={port},export={},tls-creds=tls", own.volume);
     tool("qemu-img").args(["convert", "--object", &keys, "--image-opts", &image, "out"]).run()?;
     assert!(fs::read(rig.dir().join("out"))? == data);
 
@@ -97,11 +101,22 @@ fn stock_clients_list_write_and_read() -> Result<()> {
     assert!(tool("nbdinfo").args(["--map", &golden_uri]).run()?.contains("hole,zero"));
     assert!(tool("nbdcopy").args(["in", &golden_uri]).fails()?.contains("read-only"));
     assert!(
-        tool("nbdinfo").args([format!("nbd://{}/{}", server.address, own.volume)]).fails()?.contains("TLS")
+        tool("nbdinfo")
+            .args([format!("nbd://{}/{}", server.address, own.volume)])
+            .fails()?
+            .contains("TLS")
     );
 
-    let files = ["-certfile", "client-cert.pem", "-keyfile", "client-key.pem", "-cacertfile", "ca-cert.pem"];
-    let listed = Tool::new("nbd-client").within(web1).args(files).args(["-l", "127.0.0.1", &port]).run()?;
+    let files = [
+        "-certfile",
+        "client-cert.pem",
+        "-keyfile",
+        "client-key.pem",
+        "-cacertfile",
+        "ca-cert.pem",
+    ];
+    let listed =
+        Tool::new("nbd-client").within(web1).args(files).args(["-l", "127.0.0.1", &port]).run()?;
     assert!(listed.contains(&own.volume) && !listed.contains("hidden"), "{listed}");
     Ok(())
 }
@@ -110,14 +125,18 @@ fn stock_clients_list_write_and_read() -> Result<()> {
 fn no_certificate_a_foreign_one_and_an_expired_one_are_refused() -> Result<()> {
     let served = Served::start(&[PATIENT])?;
     let Served { server, web1, rig, .. } = &served;
-    let openssl = |keys: &Path, flags: &str| Tool::new("openssl").within(keys).args(flags.split(' ')).run();
+    let openssl =
+        |keys: &Path, flags: &str| Tool::new("openssl").within(keys).args(flags.split(' ')).run();
     // With a section of its own, only TLS stands in a certificate's way.
     let grant = |name: &str, keys: &Path| {
         let said = openssl(keys, "x509 -in client-cert.pem -noout -fingerprint -sha256")?
             .replace(':', "")
             .to_lowercase();
         let (_, digits) = said.trim().split_once('=').context("no fingerprint")?;
-        served.edit_access("[web1]", &format!("[{name}]\ncertificate = '{digits}'\nwrite = ['*']\n[web1]"))
+        served.edit_access(
+            "[web1]",
+            &format!("[{name}]\ncertificate = '{digits}'\nwrite = ['*']\n[web1]"),
+        )
     };
     let foreign = Nbds::new(rig.dir().join("b"))?.add("web1", &[])?;
     fs::copy(web1.join("ca-cert.pem"), foreign.join("ca-cert.pem"))?;
@@ -128,14 +147,18 @@ fn no_certificate_a_foreign_one_and_an_expired_one_are_refused() -> Result<()> {
 
     openssl(
         web1,
-        "req -new -key client-key.pem -subj /CN=web1 -addext extendedKeyUsage=clientAuth -out request",
+        "req -new -key client-key.pem -subj /CN=web1 -addext extendedKeyUsage=clientAuth -out \
+         request",
     )?;
     let sign_for = |days: i32| {
         fs::write(
             web1.join("client-cert.pem"),
             openssl(
                 web1,
-                &format!("x509 -req -in request -copy_extensions copy -CA ../nbd/authority.pem -days {days}"),
+                &format!(
+                    "x509 -req -in request -copy_extensions copy -CA ../nbd/authority.pem -days \
+                     {days}"
+                ),
             )?,
         )?;
         grant(&format!("days{days}"), web1)
@@ -143,7 +166,9 @@ fn no_certificate_a_foreign_one_and_an_expired_one_are_refused() -> Result<()> {
     sign_for(1)?;
     served.open(web1)?;
     sign_for(0)?;
-    wait_until("the certificate's only second to end", START_LIMIT, || Ok(served.open(web1).err()))?;
+    wait_until("the certificate's only second to end", START_LIMIT, || {
+        Ok(served.open(web1).err())
+    })?;
     server.logs("certificate expired")
 }
 
@@ -152,9 +177,16 @@ fn nothing_counts_before_tls() -> Result<()> {
     let Served { server, own, web1, .. } = &Served::start(&[PATIENT])?;
     let go = naming(&own.volume, &[0, 0]);
     let mut client = Client::connect(server.address)?;
-    for number in
-        [LIST, INFO, GO, STRUCTURED_REPLY, LIST_META_CONTEXT, SET_META_CONTEXT, EXTENDED_HEADERS, 99]
-    {
+    for number in [
+        LIST,
+        INFO,
+        GO,
+        STRUCTURED_REPLY,
+        LIST_META_CONTEXT,
+        SET_META_CONTEXT,
+        EXTENDED_HEADERS,
+        99,
+    ] {
         assert_eq!(
             client.verdict(number, if matches!(number, INFO | GO) { &go } else { &[] })?,
             ERR_TLS_REQD
@@ -174,7 +206,10 @@ fn nothing_counts_before_tls() -> Result<()> {
     ] {
         let mut client = Client::connect(server.address)?;
         client.send(&bytes)?;
-        assert!(!client.rest()?.windows(8).any(|bytes| bytes == u64::from(BYTES).to_be_bytes()), "{why}");
+        assert!(
+            !client.rest()?.windows(8).any(|bytes| bytes == u64::from(BYTES).to_be_bytes()),
+            "{why}"
+        );
         server.logs(why)?;
     }
     Ok(())
@@ -229,14 +264,19 @@ fn other_exports_look_as_if_they_did_not_exist() -> Result<()> {
     assert_eq!(client.verdict(STRUCTURED_REPLY, &[])?, ACK);
     assert_eq!(client.verdict(GO, &naming(&false_one, &[0, 0]))?, ERR_UNKNOWN);
     assert_eq!(client.verdict(GO, &[0, 0, 0, 9, b'a'])?, ERR_INVALID);
-    for name in [&hidden.volume, &format!("{}/../hidden.img", own.volume), "hidden.sock", "", "a\nb"] {
+    for name in
+        [&hidden.volume, &format!("{}/../hidden.img", own.volume), "hidden.sock", "", "a\nb"]
+    {
         for (number, rest) in [
             (INFO, &[0, 0][..]),
             (GO, &[0, 0]),
             (LIST_META_CONTEXT, ALLOCATION),
             (SET_META_CONTEXT, ALLOCATION),
         ] {
-            assert_eq!(client.ask(number, &naming(name, rest))?, [(ERR_UNKNOWN, b"unknown export".to_vec())]);
+            assert_eq!(
+                client.ask(number, &naming(name, rest))?,
+                [(ERR_UNKNOWN, b"unknown export".to_vec())]
+            );
         }
         let mut client = served.connect(web1)?;
         client.send(&option(EXPORT_NAME, name.as_bytes()))?;
@@ -252,14 +292,20 @@ fn a_reader_that_writes_is_cut() -> Result<()> {
     let (volume, file) = (&served.golden.volume, served.rig.dir().join("golden.img"));
     let content = vec![5; BYTES as usize];
     fs::write(&file, &content)?;
-    for (kind, data) in [(Kind::Write, &[9; 4096][..]), (Kind::Trim, &[]), (Kind::WriteZeroes, &[])] {
+    for (kind, data) in [(Kind::Write, &[9; 4096][..]), (Kind::Trim, &[]), (Kind::WriteZeroes, &[])]
+    {
         let change = [&request(kind, 1, 0, 4096), data].concat();
         // The read comes with the option, and the change in two parts.
         let mut compact = served.connect(&served.web1)?;
         compact.send(
-            &[&option(EXPORT_NAME, volume.as_bytes()), &request(Kind::Read, 7, 0, 1), &change[..5]].concat(),
+            &[&option(EXPORT_NAME, volume.as_bytes()), &request(Kind::Read, 7, 0, 1), &change[..5]]
+                .concat(),
         )?;
-        assert_eq!(compact.receive(10)?[9] & 0b110_0010, 0b10, "read-only, without trim and zeroes");
+        assert_eq!(
+            compact.receive(10)?[9] & 0b110_0010,
+            0b10,
+            "read-only, without trim and zeroes"
+        );
         assert_eq!(compact.reply(&mut [0])?, 7);
         compact.send(&change[5..])?;
         assert_eq!(compact.rest()?, b"");
@@ -319,7 +365,9 @@ fn a_second_host_needs_two_files_and_clients_check_its_name() -> Result<()> {
     fs::create_dir(second.dir.join("nbd"))?;
     first.spline(&["certify", "localhost", "--out", "../b/nbd/server.pem"])?;
     fs::copy(first.dir.join("nbd-access.toml"), second.dir.join("nbd-access.toml"))?;
-    for key in ["a/nbd/authority.pem", "a/nbd/server.pem", "a/web1/client-key.pem", "b/nbd/server.pem"] {
+    for key in
+        ["a/nbd/authority.pem", "a/nbd/server.pem", "a/web1/client-key.pem", "b/nbd/server.pem"]
+    {
         assert_eq!(fs::metadata(rig.dir().join(key))?.mode() & 0o777, 0o600, "{key}");
     }
     second.start(&[PATIENT])?;

@@ -1,5 +1,5 @@
-//! The rights that a running nebd has given up, as the kernel reports them, and that such a nebd still connects to a new gateway. Tests in
-//! nebd itself show that the confinement works.
+//! The rights that a running nebd has given up, as the kernel reports them, and that such a nebd
+//! still connects to a new gateway. Tests in nebd itself show that the confinement works.
 
 use anyhow::{Context, ensure};
 use spline_fault::workload::RECOVERY_LIMIT;
@@ -42,7 +42,9 @@ fn start(
         Connection::open(&socket, "", Duration::from_secs(10)).map(Some)
     })?;
     // By now, all its threads run.
-    wait_until("the device to serve", RECOVERY_LIMIT, || vhost::answers(&dir.join("device.sock")).map(Some))?;
+    wait_until("the device to serve", RECOVERY_LIMIT, || {
+        vhost::answers(&dir.join("device.sock")).map(Some)
+    })?;
     Ok((nebd, client, socket, metrics))
 }
 
@@ -52,7 +54,8 @@ fn of_threads(nebd: &Process, heading: &str) -> anyhow::Result<Vec<String>> {
     let mut values = Vec::new();
     for thread in std::fs::read_dir(format!("/proc/{id}/task"))? {
         let status = std::fs::read_to_string(thread?.path().join("status"))?;
-        let line = status.lines().find_map(|line| line.strip_prefix(heading)).context("such a line")?;
+        let line =
+            status.lines().find_map(|line| line.strip_prefix(heading)).context("such a line")?;
         values.push(line.split_whitespace().collect::<Vec<_>>().join(" "));
     }
     ensure!(values.len() > 1, "it has several threads: {values:?}");
@@ -107,7 +110,8 @@ mod system {
     use super::*;
 
     #[test]
-    fn a_nebd_that_became_another_user_serves_on_when_its_gateway_is_replaced() -> anyhow::Result<()> {
+    fn a_nebd_that_became_another_user_serves_on_when_its_gateway_is_replaced() -> anyhow::Result<()>
+    {
         ensure!(
             std::fs::metadata("/proc/self")?.uid() == 0,
             "only root can become another user: run this as root"
@@ -152,7 +156,8 @@ mod system {
             ("--listen-unix", dir.join("unknown.sock").into_os_string()),
             ("--runtime-dir", dir.join("run").into_os_string()),
         ];
-        let arguments = arguments.into_iter().flat_map(|(flag, value)| [flag.into(), value]).collect();
+        let arguments =
+            arguments.into_iter().flat_map(|(flag, value)| [flag.into(), value]).collect();
         let unknown = Process::new("unknown", binaries::find("spline-nebd")?, arguments, &dir);
         refused(unknown, "no such user")
     }

@@ -1,4 +1,5 @@
-//! nebd's porter as a process: it is confined, it is replaced when it dies, and it ends with its nebd. Tests in nebd show what it refuses.
+//! nebd's porter as a process: it is confined, it is replaced when it dies, and it ends with its
+//! nebd. Tests in nebd show what it refuses.
 
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
@@ -43,7 +44,8 @@ fn kill(process: u32) -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_client_keeps_its_disk_when_porters_die_and_none_outlives_a_killed_nebd() -> anyhow::Result<()> {
+fn a_client_keeps_its_disk_when_porters_die_and_none_outlives_a_killed_nebd() -> anyhow::Result<()>
+{
     let mut rig = Rig::file_unlent()?;
     let mut export = rig.serve("disk", SIZE)?;
     let mut client = Connection::open(&export.socket, "", RECOVERY_LIMIT)?;
@@ -98,7 +100,8 @@ fn a_confined_nebd_publishes_and_removes_its_pid_file() -> anyhow::Result<()> {
     let path = rig.dir().join("nebd.pid");
     nebd.add_arguments(&["--pid-file", &path.to_string_lossy()]);
     nebd.restart()?;
-    let text = wait_until("the pid file", RECOVERY_LIMIT, || Ok(std::fs::read_to_string(&path).ok()))?;
+    let text =
+        wait_until("the pid file", RECOVERY_LIMIT, || Ok(std::fs::read_to_string(&path).ok()))?;
     ensure!(text.trim().parse().ok() == nebd.id(), "{text}");
     ensure!(nebd.terminate(RECOVERY_LIMIT)?.success() && !path.exists());
     Ok(())

@@ -10,7 +10,12 @@ use spline_harness::wait_until;
 
 /// Data in two chunks and across their border. The volume ends within an eighth.
 fn volume(site: &Site) -> anyhow::Result<Model> {
-    Model::create(&site.cluster, "vm", 21 * MIB, &[(0, MIB), (15 * MIB, 2 * MIB), (21 * MIB - 512, 512)])
+    Model::create(
+        &site.cluster,
+        "vm",
+        21 * MIB,
+        &[(0, MIB), (15 * MIB, 2 * MIB), (21 * MIB - 512, 512)],
+    )
 }
 
 #[test]

@@ -1,5 +1,6 @@
-//! `clone_is_its_model`: a family of volumes, snapshots and clones is changed at random through NBD, and compared with copies in memory.
-//! `SPLINE_SEED` repeats the steps of a run, `SPLINE_ROUNDS` makes it longer.
+//! `clone_is_its_model`: a family of volumes, snapshots and clones is changed at random through
+//! NBD, and compared with copies in memory. `SPLINE_SEED` repeats the steps of a run,
+//! `SPLINE_ROUNDS` makes it longer.
 
 use crate::stage;
 use anyhow::{Context, ensure};
@@ -12,7 +13,8 @@ use spline_harness::{Cluster, Export, Tool, rounds, seed, tool};
 use std::ops::Range;
 
 const WINDOW: u64 = 256 << 10;
-/// Data is written only in windows that begin here: at the start, around the end of a chunk, and around the end of a segment.
+/// Data is written only in windows that begin here: at the start, around the end of a chunk, and
+/// around the end of a segment.
 const WINDOWS: [u64; 3] = [0, (16 << 20) - WINDOW / 2, (1 << 30) - WINDOW / 2];
 /// Most layers that the cluster allows.
 const DEPTH_MAX: usize = 8;
@@ -51,7 +53,8 @@ impl Model {
     /// A range in a window, with any alignment.
     fn pick(&self, random: &mut StdRng) -> Range<u64> {
         let window = WINDOWS[random.random_range(0..WINDOWS.partition_point(|at| *at < self.size))];
-        let (end, unit) = (self.size.min(window + WINDOW), [1, 512, 4096][random.random_range(0..3)]);
+        let (end, unit) =
+            (self.size.min(window + WINDOW), [1, 512, 4096][random.random_range(0..3)]);
         let start = random.random_range(window..end) / unit * unit;
         let most: u64 = [600, 9000, 9000, 100_000][random.random_range(0..4)];
         start..end.min(start + random.random_range(1..most).next_multiple_of(unit))
@@ -82,10 +85,15 @@ impl Open {
     fn compare(&mut self, range: Range<u64>) -> anyhow::Result<()> {
         for (at, expected) in self.model.parts(range) {
             let name = &self.export.volume;
-            let read =
-                self.client.succeed(Kind::Read, at, expected.len() as u32, &[]).context(name.clone())?;
-            let first =
-                || (at..).zip(read.iter().zip(&*expected)).find(|(_, (read, expected))| read != expected);
+            let read = self
+                .client
+                .succeed(Kind::Read, at, expected.len() as u32, &[])
+                .context(name.clone())?;
+            let first = || {
+                (at..)
+                    .zip(read.iter().zip(&*expected))
+                    .find(|(_, (read, expected))| read != expected)
+            };
             ensure!(read == *expected, "{name} differs: (offset, (read, expected))={:?}", first());
         }
         Ok(())
@@ -161,8 +169,10 @@ impl Family<'_> {
             let size = if self.random.random() { self.grown(source.size) } else { source.size };
             let name = format!("v{}", self.names);
             self.spline(&["clone", &source.name, &name, "--size", &size.to_string()])?;
-            self.volumes
-                .push(Open::new(self.cluster, Model { name, size, depth: source.depth + 1, ..source })?);
+            self.volumes.push(Open::new(
+                self.cluster,
+                Model { name, size, depth: source.depth + 1, ..source },
+            )?);
         }
         Ok(())
     }
@@ -178,7 +188,8 @@ impl Family<'_> {
         Ok(())
     }
 
-    /// Takes a step with the volume `at` this place, if it is possible. Then changes and compares all volumes.
+    /// Takes a step with the volume `at` this place, if it is possible. Then changes and compares
+    /// all volumes.
     fn step(&mut self, step: Step, at: usize) -> anyhow::Result<()> {
         self.names += 1;
         let model = self.volumes[at].model.clone();
@@ -206,11 +217,13 @@ impl Family<'_> {
                 let Some(&snapshot) = snapshots.choose(&mut self.random) else { return Ok(()) };
                 let Model { name, size, .. } = self.volumes.remove(at).close(self.cluster)?;
                 self.spline(&["snapshot", "rollback", &snapshot.name])?;
-                self.volumes.insert(at, Open::new(self.cluster, Model { name, size, ..snapshot.clone() })?);
+                self.volumes
+                    .insert(at, Open::new(self.cluster, Model { name, size, ..snapshot.clone() })?);
             }
             Step::Flatten => self.flatten(at)?,
             Step::DeleteSnapshot if !self.snapshots.is_empty() => {
-                let snapshot = self.snapshots.remove(self.random.random_range(0..self.snapshots.len()));
+                let snapshot =
+                    self.snapshots.remove(self.random.random_range(0..self.snapshots.len()));
                 self.spline(&[
                     "snapshot",
                     "rm",
@@ -238,7 +251,8 @@ fn run(cluster: &Cluster, seed: u64) -> anyhow::Result<()> {
     let windows = WINDOWS.map(|_| vec![0; WINDOW as usize]);
     let mut first = Open::new(cluster, Model { name: "v0".to_owned(), size, windows, depth: 0 })?;
     first.write(0..size, &mut random)?;
-    let mut family = Family { cluster, random, volumes: vec![first], snapshots: Vec::new(), names: 0 };
+    let mut family =
+        Family { cluster, random, volumes: vec![first], snapshots: Vec::new(), names: 0 };
     // Each run has a chain, and a rollback that brings layers back.
     for step in [Cut, CloneSnapshot, Resize, CloneVolume, Cut, Flatten, Rollback] {
         family.step(step, family.volumes.len() - 1)?;
@@ -263,7 +277,12 @@ fn run(cluster: &Cluster, seed: u64) -> anyhow::Result<()> {
         }
     }
     let snapshots = family.snapshots.into_iter().map(|snapshot| Open::new(cluster, snapshot));
-    family.volumes.into_iter().map(Ok).chain(snapshots).try_for_each(|open| open?.close(cluster).map(drop))
+    family
+        .volumes
+        .into_iter()
+        .map(Ok)
+        .chain(snapshots)
+        .try_for_each(|open| open?.close(cluster).map(drop))
 }
 
 #[test]

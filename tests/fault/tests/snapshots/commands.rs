@@ -1,4 +1,5 @@
-//! The commands on snapshots and clones as scripts and people use them: repeats, exit statuses, JSON and text.
+//! The commands on snapshots and clones as scripts and people use them: repeats, exit statuses,
+//! JSON and text.
 
 use crate::stage;
 use anyhow::{Context, ensure};
@@ -50,7 +51,8 @@ impl Shell {
 
     /// Runs a script, in which every command must succeed.
     pub(crate) fn script(&self, text: &str) -> anyhow::Result<String> {
-        let text = format!("spline() {{ timeout --foreground {LIMIT} \"$SPLINE\" \"$@\"; }}; {text}");
+        let text =
+            format!("spline() {{ timeout --foreground {LIMIT} \"$SPLINE\" \"$@\"; }}; {text}");
         tool::run(self.program("bash")?.args(["-e", "-o", "pipefail", "-c", &text]))
     }
 
@@ -60,12 +62,17 @@ impl Shell {
 
     /// The names in a list.
     pub(crate) fn names(&self, line: &str) -> anyhow::Result<String> {
-        Ok(list(&self.json(line)?).iter().filter_map(|it| it["name"].as_str()).collect::<Vec<_>>().join(" "))
+        Ok(list(&self.json(line)?)
+            .iter()
+            .filter_map(|it| it["name"].as_str())
+            .collect::<Vec<_>>()
+            .join(" "))
     }
 }
 
 pub(crate) fn is_refusal(output: &Output, status: i32, words: &str) -> anyhow::Result<()> {
-    let said: Value = serde_json::from_slice(&output.stderr).with_context(|| format!("{output:?}"))?;
+    let said: Value =
+        serde_json::from_slice(&output.stderr).with_context(|| format!("{output:?}"))?;
     let fits = said["error"].as_str().is_some_and(|error| error.contains(words));
     ensure!(fits && output.status.code() == Some(status) && output.stdout.is_empty(), "{output:?}");
     Ok(())
@@ -107,7 +114,10 @@ fn wrong_usage(sh: &Shell) -> anyhow::Result<()> {
 
 fn create_and_rename(sh: &Shell) -> anyhow::Result<()> {
     let first = sh.json("snapshot create vm1@a vm2@a")?;
-    assert_eq!((&first["existed"], &first["snapshots"][1]["size_bytes"]), (&json!(false), &json!(2 << 20)));
+    assert_eq!(
+        (&first["existed"], &first["snapshots"][1]["size_bytes"]),
+        (&json!(false), &json!(2 << 20))
+    );
     assert_eq!(
         sh.json("snap create vm1@a vm2@a")?,
         json!({ "snapshots": first["snapshots"], "existed": true })
@@ -133,7 +143,10 @@ fn exports(sh: &Shell) -> anyhow::Result<()> {
         test "$(spline nbd export vm1@a)" = "$uri"; test "$(spline nbd export vm1@a --read-only)" = "$uri"
         qemu-io -r -f raw -c 'read -v 0 5' "$uri"; qemu-io -f raw -c 'write 0 5' "$uri" || echo refused"#;
     let said = sh.script(script)?;
-    ensure!(["/vm1@a.vhost.sock\n", "first", "refused\n"].iter().all(|part| said.contains(part)), "{said}");
+    ensure!(
+        ["/vm1@a.vhost.sock\n", "first", "refused\n"].iter().all(|part| said.contains(part)),
+        "{said}"
+    );
     Ok(())
 }
 
@@ -143,8 +156,9 @@ fn rollback(sh: &Shell) -> anyhow::Result<()> {
     sh.refuses("snap rollback vm1@a", 5, "vm1")?;
     stage::close(&sh.0, export)?;
     sh.refuses("snap rollback vm1@x", 4, "vm1@x")?;
-    let asked =
-        sh.script(r#"echo n | script -qec '"$SPLINE" snap rollback vm1@a' /dev/null || echo status $?"#)?;
+    let asked = sh.script(
+        r#"echo n | script -qec '"$SPLINE" snap rollback vm1@a' /dev/null || echo status $?"#,
+    )?;
     ensure!(asked.contains("[y/N]") && asked.ends_with("status 1\n"), "{asked}");
     ensure!(stage::content(&sh.0, "vm1")?.starts_with(b"later"));
     sh.0.chunkservers.iter().try_for_each(|it| it.stop())?;
@@ -181,10 +195,16 @@ fn clones(sh: &Shell) -> anyhow::Result<()> {
 
 fn deletion(sh: &Shell) -> anyhow::Result<()> {
     ensure!(sh.script("spline snap rm vm1@a")?.contains("clone c1"));
-    assert_eq!(sh.json("snap rm vm1@a")?, json!([{ "name": "vm1@a", "existed": false, "needed_by": [] }]));
+    assert_eq!(
+        sh.json("snap rm vm1@a")?,
+        json!([{ "name": "vm1@a", "existed": false, "needed_by": [] }])
+    );
     assert_eq!(sh.script("spline snap ls vm1 --all")?.matches("while needed").count(), 2);
     sh.refuses("volume rm vm1 --yes", 1, "--snapshots")?;
-    sh.script("spline volume rm vm1 -y --snapshots keep; spline volume rm vm2 -y --snapshots delete; spline clone vm1@b c3")?;
+    sh.script(
+        "spline volume rm vm1 -y --snapshots keep; spline volume rm vm2 -y --snapshots delete; \
+         spline clone vm1@b c3",
+    )?;
     assert_eq!((sh.names("volume ls")?, sh.names("snap ls")?), ("c1 c2 c3".into(), "b".into()));
     for deleted in ["vm1@b", ""] {
         assert_eq!(sh.names("snap purge vm1")?, deleted);
@@ -203,9 +223,11 @@ fn a_cluster_below_the_level_names_the_remedy() -> anyhow::Result<()> {
     let shape = Shape { copysets: Some(1), mds_config: "initial_level = 0\n", ..Shape::default() };
     let sh = Shell(Cluster::start_as(&shape)?);
     sh.script("spline volume create vm1 1M; echo data > in")?;
-    for line in ["snap create vm1@a", "clone vm1 vm2", "volume save vm1 out", "volume load in vm2"] {
+    for line in ["snap create vm1@a", "clone vm1 vm2", "volume save vm1 out", "volume load in vm2"]
+    {
         sh.refuses(line, 1, "spline cluster upgrade")?;
     }
     assert_eq!((sh.names("volume ls")?, sh.json("snap ls")?), ("vm1".into(), json!([])));
-    sh.script("test ! -e out; test ! -e *.partial; spline volume rm vm1 -y --snapshots delete").map(drop)
+    sh.script("test ! -e out; test ! -e *.partial; spline volume rm vm1 -y --snapshots delete")
+        .map(drop)
 }

@@ -51,18 +51,30 @@ fn several_hosts_export_a_snapshot_for_reading_only() -> anyhow::Result<()> {
     write(&mut writer, 2)?;
 
     let (_gateway, socket) = cluster.second_gateway()?;
-    let exports =
-        [cluster.export("vm1@a", false)?, Export::start(other_host.path(), &socket, "vm1@a", false)?];
+    let exports = [
+        cluster.export("vm1@a", false)?,
+        Export::start(other_host.path(), &socket, "vm1@a", false)?,
+    ];
     for export in &exports {
         let uri = export.uri();
-        ensure!(Tool::new("nbdinfo").args(["--json", &uri]).json()?["exports"][0]["is_read_only"] == true);
+        ensure!(
+            Tool::new("nbdinfo").args(["--json", &uri]).json()?["exports"][0]["is_read_only"]
+                == true
+        );
         let map = Tool::new("nbdinfo").args(["--json", "--map", &uri]).json()?;
-        ensure!(list(&map).len() == 3 && map[1]["offset"] == at && map[1]["length"] == 131_072, "{map}");
-        Tool::new("qemu-img").args(["compare", "-f", "raw", "-F", "raw", &uri]).args([&file]).run()?;
+        ensure!(
+            list(&map).len() == 3 && map[1]["offset"] == at && map[1]["length"] == 131_072,
+            "{map}"
+        );
+        Tool::new("qemu-img")
+            .args(["compare", "-f", "raw", "-F", "raw", &uri])
+            .args([&file])
+            .run()?;
         ensure!(connect(export)?.call(Kind::Write, 0, 512, &[3; 512])?.0 == errno::EPERM);
     }
 
-    let guests = VhostExport::start(cluster.dir(), &cluster.gateway_socket(), "vm1@a", Shown::default())?;
+    let guests =
+        VhostExport::start(cluster.dir(), &cluster.gateway_socket(), "vm1@a", Shown::default())?;
     let wish = Wish { queues: 1, queue_size: 128, read_only: true, memory: 1 << 20 };
     let mut disk = VirtioDisk::open(&guests.socket, wish)?;
     let (slot, mut answers, mut data) = (disk.slot(0, &[131_072])?, Vec::new(), vec![0; 131_072]);
@@ -71,8 +83,9 @@ fn several_hosts_export_a_snapshot_for_reading_only() -> anyhow::Result<()> {
     disk.take(0, &mut data)?;
     ensure!(answers[0].result == 0 && image[at..].starts_with(&data));
     drop(disk);
-    let refused =
-        VirtioDisk::open(&guests.socket, Wish { read_only: false, ..wish }).err().context("writable")?;
+    let refused = VirtioDisk::open(&guests.socket, Wish { read_only: false, ..wish })
+        .err()
+        .context("writable")?;
     ensure!(format!("{refused:#}").contains("read-only"), "{refused:#}");
 
     let said = Export::refused(cluster.dir(), &cluster.gateway_socket(), "vm1@b")?;
@@ -83,7 +96,8 @@ fn several_hosts_export_a_snapshot_for_reading_only() -> anyhow::Result<()> {
 #[test]
 fn an_export_keeps_its_snapshot_whatever_becomes_of_the_name() -> anyhow::Result<()> {
     // The usual lease, within which a gateway restarts even on a busy machine.
-    let cluster = Cluster::start_as(&Shape { copysets: Some(3), ..Shape::default() })?.upgraded()?;
+    let cluster =
+        Cluster::start_as(&Shape { copysets: Some(3), ..Shape::default() })?.upgraded()?;
     cut(&cluster)?;
     let export = cluster.export("vm1@a", false)?;
     let mut client = connect(&export)?;
@@ -131,9 +145,16 @@ fn an_export_that_has_lost_its_snapshot_fails() -> anyhow::Result<()> {
 /// Kills the broken build, and with it the real gateway that it has started.
 fn kill_parent_of(heir: u32) -> anyhow::Result<()> {
     let status = std::fs::read_to_string(format!("/proc/{heir}/status"))?;
-    let parent: i32 =
-        status.lines().find_map(|line| line.strip_prefix("PPid:")).context("no parent")?.trim().parse()?;
-    ensure!(std::fs::read_link(format!("/proc/{parent}/exe"))?.ends_with("broken_gateway"), "it has ended");
+    let parent: i32 = status
+        .lines()
+        .find_map(|line| line.strip_prefix("PPid:"))
+        .context("no parent")?
+        .trim()
+        .parse()?;
+    ensure!(
+        std::fs::read_link(format!("/proc/{parent}/exe"))?.ends_with("broken_gateway"),
+        "it has ended"
+    );
     Ok(kill_process(Pid::from_raw(parent).context("no parent")?, Signal::KILL)?)
 }
 
@@ -146,7 +167,8 @@ fn a_cut_waits_for_the_end_of_an_upgrade() -> anyhow::Result<()> {
     let mut client = connect(&export)?;
     for (name, fails) in [("vm1@done", false), ("vm1@failed", true)] {
         let dir = tempdir()?;
-        let binary = build(dir.path(), Path::new(env!("CARGO_BIN_EXE_broken_gateway")), "waits-at-9")?;
+        let binary =
+            build(dir.path(), Path::new(env!("CARGO_BIN_EXE_broken_gateway")), "waits-at-9")?;
         write(&mut client, 0)?;
         let upgrading = rig.begin_upgrade(Some(&binary))?;
         let heir = reached(&binary)?;
@@ -175,8 +197,8 @@ fn a_cut_waits_for_the_end_of_an_upgrade() -> anyhow::Result<()> {
 
 #[test]
 fn a_gateway_that_has_lost_a_clone_reads_nothing_stale() -> anyhow::Result<()> {
-    let cluster =
-        Cluster::start_as(&Shape { copysets: Some(3), wired: true, ..Shape::default() })?.upgraded()?;
+    let cluster = Cluster::start_as(&Shape { copysets: Some(3), wired: true, ..Shape::default() })?
+        .upgraded()?;
     cut(&cluster)?;
     cluster.spline(&["clone", "vm1@a", "vm2"])?;
     let (export, (_gateway, socket)) = (cluster.export("vm2", false)?, cluster.second_gateway()?);

@@ -1,8 +1,9 @@
-//! Cuts amid upgrades, takeovers, kills, rebuilds, rollbacks, clones, backups, deletions, damage and restores of old metadata in random
-//! order, while clients write stamps.
+//! Cuts amid upgrades, takeovers, kills, rebuilds, rollbacks, clones, backups, deletions, damage
+//! and restores of old metadata in random order, while clients write stamps.
 //!
-//! Checks `cut_is_a_point`, `snapshot_never_changes`, `clone_is_its_model`, `backup_restores` and `space_comes_back`. `SPLINE_SEED` sets the
-//! order of the steps, and `SPLINE_SOAK_SECONDS` the duration.
+//! Checks `cut_is_a_point`, `snapshot_never_changes`, `clone_is_its_model`, `backup_restores` and
+//! `space_comes_back`. `SPLINE_SEED` sets the order of the steps, and `SPLINE_SOAK_SECONDS` the
+//! duration.
 
 mod late;
 mod restore;
@@ -34,9 +35,11 @@ const STEPS_MIN: usize = 4;
 const CUTS: usize = 3;
 /// Beyond so many snapshots, random ones are deleted.
 const SNAPSHOTS_MAX: usize = 12;
-/// Most space that the cluster's directory may take, MiB. More means that something is never deleted.
+/// Most space that the cluster's directory may take, MiB. More means that something is never
+/// deleted.
 const SPACE_MAX: u64 = 2 << 10;
-/// The only chunkserver whose blocks rot. So each block has a sound replica, even while a copy spreads the damage.
+/// The only chunkserver whose blocks rot. So each block has a sound replica, even while a copy
+/// spreads the damage.
 const ROTTING: usize = 2;
 const STORE: &str = "store";
 const USED: &str = "spline_chunkserver_used_bytes";
@@ -106,8 +109,10 @@ impl Stage {
         };
         let cluster = Cluster::start_as(&shape)?.upgraded()?;
         let (_other_gateway, other) = cluster.second_gateway()?;
-        let (workers, gateways) =
-            ([cluster.start_worker("")?, cluster.start_worker("")?], [cluster.gateway_socket(), other]);
+        let (workers, gateways) = (
+            [cluster.start_worker("")?, cluster.start_worker("")?],
+            [cluster.gateway_socket(), other],
+        );
         cluster.add_store(STORE)?;
         let (disks, snapshots, backups, names, cuts, refused, most_used) = Default::default();
         let (copied, restores, lost_cells, rotten_blocks, most_mib) = Default::default();
@@ -142,7 +147,12 @@ impl Stage {
     fn add_disk(&mut self, at: usize) -> anyhow::Result<()> {
         let name = self.name("volume");
         self.spline(&["volume", "create", &name, &VOLUME_BYTES.to_string()])?;
-        let disk = self.serve(&name, at, &[0; CELLS], Origin { created: self.names, ..Origin::default() })?;
+        let disk = self.serve(
+            &name,
+            at,
+            &[0; CELLS],
+            Origin { created: self.names, ..Origin::default() },
+        )?;
         self.disks.insert(at, disk);
         Ok(())
     }
@@ -157,15 +167,26 @@ impl Stage {
     }
 
     /// Starts clients on a volume, which must have these stamps.
-    fn serve(&mut self, name: &str, side: usize, stamps: &[u64], origin: Origin) -> anyhow::Result<Disk> {
+    fn serve(
+        &mut self,
+        name: &str,
+        side: usize,
+        stamps: &[u64],
+        origin: Origin,
+    ) -> anyhow::Result<Disk> {
         let export = Export::start(self.cluster.dir(), &self.gateways[side], name, false)?;
-        let load = StampLoad::start(&export, Timeline::new(stamps, Instant::now()), self.random.random())?;
+        let load =
+            StampLoad::start(&export, Timeline::new(stamps, Instant::now()), self.random.random())?;
         Ok(Disk { load, export, side, origin })
     }
 
     fn read(&mut self, name: &str) -> anyhow::Result<Vec<u64>> {
-        let export =
-            Export::start(self.cluster.dir(), &self.gateways[self.random.random_range(0..2)], name, true)?;
+        let export = Export::start(
+            self.cluster.dir(),
+            &self.gateways[self.random.random_range(0..2)],
+            name,
+            true,
+        )?;
         let stamps = stamps::read_all(&export).with_context(|| format!("name={name}"))?;
         crate::stage::close(&self.cluster, export).map(|()| stamps)
     }
@@ -185,8 +206,9 @@ impl Stage {
     fn plan(&mut self) -> anyhow::Result<(Cut, Command)> {
         let (name, disks) =
             (self.name("s"), [0..1, 1..2, 0..2, 0..2][self.random.random_range(0..4)].clone());
-        let cut: Cut =
-            disks.map(|disk| (disk, format!("{}@{name}", self.disks[disk].export.volume))).collect();
+        let cut: Cut = disks
+            .map(|disk| (disk, format!("{}@{name}", self.disks[disk].export.volume)))
+            .collect();
         let mut command = self.cluster.command(&["snapshot", "create"])?;
         command.args(cut.iter().map(|(_, name)| name));
         Ok((cut, command))
@@ -212,17 +234,23 @@ impl Stage {
     }
 
     /// Cuts while `work` is done, and checks the snapshots.
-    fn cut_beside(&mut self, work: impl FnOnce(&mut Self) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    fn cut_beside(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
         let planned = (0..CUTS).map(|_| self.plan()).collect::<anyhow::Result<Vec<_>>>()?;
         let cutter = std::thread::spawn(move || {
-            let run =
-                |(cut, mut command): (Cut, Command)| (cut, Instant::now(), command.output(), Instant::now());
+            let run = |(cut, mut command): (Cut, Command)| {
+                (cut, Instant::now(), command.output(), Instant::now())
+            };
             planned.into_iter().map(run).collect::<Vec<_>>()
         });
         // Not a wait: the work is to fall anywhere among the cuts.
         std::thread::sleep(Duration::from_millis(self.random.random_range(0..80)));
         work(self)?;
-        for (cut, called, output, mut answered) in cutter.join().map_err(|_| anyhow!("the cuts panicked"))? {
+        for (cut, called, output, mut answered) in
+            cutter.join().map_err(|_| anyhow!("the cuts panicked"))?
+        {
             if !output?.status.success() {
                 // The first call may have cut all the same, and then this one finds that.
                 self.spline(
@@ -251,7 +279,8 @@ impl Stage {
             self.check_space()?;
         }
         while self.snapshots.len() > SNAPSHOTS_MAX {
-            let kept = self.snapshots.swap_remove(self.random.random_range(0..self.snapshots.len()));
+            let kept =
+                self.snapshots.swap_remove(self.random.random_range(0..self.snapshots.len()));
             self.check_unchanged(&kept)?;
             self.spline(&["snapshot", "rm", &kept.name, "--yes"])?;
         }
@@ -260,13 +289,19 @@ impl Stage {
 
     fn check_space(&mut self) -> anyhow::Result<()> {
         // du fails if a file is deleted under it, but still prints the sum.
-        let said = Tool::new("sh").args(["-c", "du -sm . | cut -f1"]).within(self.cluster.dir()).run()?;
+        let said =
+            Tool::new("sh").args(["-c", "du -sm . | cut -f1"]).within(self.cluster.dir()).run()?;
         self.most_mib = self.most_mib.max(said.trim().parse()?);
-        ensure!(self.most_mib <= SPACE_MAX, "the cluster takes too much space: mib={}", self.most_mib);
+        ensure!(
+            self.most_mib <= SPACE_MAX,
+            "the cluster takes too much space: mib={}",
+            self.most_mib
+        );
         Ok(())
     }
 
-    /// Everything is still there after a cold start, and the same on all replicas. Returns the bytes in use once all of it is deleted.
+    /// Everything is still there after a cold start, and the same on all replicas. Returns the
+    /// bytes in use once all of it is deleted.
     fn finish(&mut self) -> anyhow::Result<f64> {
         self.cluster.restart_all()?;
         for mut disk in std::mem::take(&mut self.disks) {
@@ -317,15 +352,20 @@ fn random_steps_keep_the_invariants() {
         round.shuffle(&mut random);
         round
     });
-    let (mut stage, mut done) = (Stage::new(seed, time > USUAL_TIME).expect("clients at work"), Vec::new());
+    let (mut stage, mut done) =
+        (Stage::new(seed, time > USUAL_TIME).expect("clients at work"), Vec::new());
     let end = Instant::now() + time;
-    let steps = rounds.enumerate().take_while(|(done, _)| *done < STEPS_MIN || Instant::now() < end);
-    let followed =
-        steps.map(|(_, step)| step).inspect(|step| done.push(*step)).try_for_each(|step| stage.follow(step));
+    let steps =
+        rounds.enumerate().take_while(|(done, _)| *done < STEPS_MIN || Instant::now() < end);
+    let followed = steps
+        .map(|(_, step)| step)
+        .inspect(|step| done.push(*step))
+        .try_for_each(|step| stage.follow(step));
     let left = followed
         .and_then(|()| stage.finish().context("in the end"))
         .unwrap_or_else(|error| panic!("{error:#}\nseed={seed} steps={done:?}"));
-    let Stage { cuts, refused, restores, lost_cells, rotten_blocks, most_used, most_mib, .. } = stage;
+    let Stage { cuts, refused, restores, lost_cells, rotten_blocks, most_used, most_mib, .. } =
+        stage;
     if done.len() >= 3 * Step::ALL.len() {
         assert!(
             restores > 0 && rotten_blocks > 0,
@@ -335,8 +375,10 @@ fn random_steps_keep_the_invariants() {
     // Not with a macro, because the test harness would hide the output of a successful test.
     let _ = writeln!(
         std::io::stderr(),
-        "\nhistory: seed={seed} steps={} cuts={cuts} repeated={refused} restores={restores} lost_cells={lost_cells} \
-         rotten_blocks={rotten_blocks} most_bytes={most_used} most_mib_on_disk={most_mib} left_bytes={left} violations=0",
+        "\n\
+         history: seed={seed} steps={} cuts={cuts} repeated={refused} restores={restores} \
+         lost_cells={lost_cells} rotten_blocks={rotten_blocks} most_bytes={most_used} \
+         most_mib_on_disk={most_mib} left_bytes={left} violations=0",
         done.len()
     );
 }

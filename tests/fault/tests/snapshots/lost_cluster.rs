@@ -16,7 +16,12 @@ fn follow(part: &str, cluster: &Cluster, store: &Path) -> anyhow::Result<()> {
         part.split("```bash\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
     let script = script.replace("/var/lib/spline/backups", "\"$STORE\"");
     let mut shell = Command::new("bash");
-    shell.args(["-euxo", "pipefail", "-c", &format!("spline() {{ \"$SPLINE\" \"$@\"; }}\n{script}")]);
+    shell.args([
+        "-euxo",
+        "pipefail",
+        "-c",
+        &format!("spline() {{ \"$SPLINE\" \"$@\"; }}\n{script}"),
+    ]);
     shell.current_dir(cluster.dir()).env("SPLINE", binaries::find("spline")?).env("STORE", store);
     shell.env("SPLINE_MDS", cluster.mds_address().to_string());
     tool::run(shell.env("SPLINE_GATEWAY_ADMIN", cluster.gateway_admin().to_string())).map(drop)
@@ -37,7 +42,8 @@ fn the_page_restores_a_lost_cluster_from_its_backups() -> anyhow::Result<()> {
     let db = web.changed(&old, "db", &[(4 * MIB, 4096)])?;
     let pinned = id_of(&old.spline(&["backup", "create", "db"])?)?;
     old.spline(&["backup", "restore", &pinned, "trial", "--lazy"])?;
-    let lost = old.spline(&["backup", "ls"])?[0]["cluster"].as_str().context("a cluster")?.to_owned();
+    let lost =
+        old.spline(&["backup", "ls"])?[0]["cluster"].as_str().context("a cluster")?.to_owned();
     drop((worker, old));
 
     let new = stage::start()?;
@@ -45,13 +51,19 @@ fn the_page_restores_a_lost_cluster_from_its_backups() -> anyhow::Result<()> {
     follow(after, &new, store.path())?;
     let pin = wait_until("only the lost cluster's pin to be left", RECOVERY_LIMIT, || {
         let left = new.spline(&["backup", "ls", "--cluster", &lost])?;
-        ensure!(left[0]["id"] == pinned && left[0]["pins"][1].is_null() && left[1].is_null(), "{left}");
+        ensure!(
+            left[0]["id"] == pinned && left[0]["pins"][1].is_null() && left[1].is_null(),
+            "{left}"
+        );
         Ok(left[0]["pins"][0].as_str().map(str::to_owned))
     })?;
     new.spline(&["backup", "unpin", &pinned, &pin, "--yes"])?;
     new.spline(&["backup", "sweep", "--all-clusters"])?;
     let data = objects(store.path(), "/d/")?;
-    ensure!(data.len() == 5 && data.iter().all(|path| !path.to_string_lossy().contains(&lost)), "{data:?}");
+    ensure!(
+        data.len() == 5 && data.iter().all(|path| !path.to_string_lossy().contains(&lost)),
+        "{data:?}"
+    );
     ensure!(new.spline(&["backup", "schedule"])?.as_array().map(Vec::len) == Some(2));
     web.is_in(&new, "web")?;
     db.is_in(&new, "db")

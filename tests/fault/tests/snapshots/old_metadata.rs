@@ -1,4 +1,5 @@
-//! The metadata comes back from a backup that is older than snapshots and clones, and then from the catalogue.
+//! The metadata comes back from a backup that is older than snapshots and clones, and then from the
+//! catalogue.
 
 use crate::stage::{close, connect, content, start, write};
 use anyhow::{Context, ensure};
@@ -20,7 +21,10 @@ fn restore(cluster: &mut Cluster, source: &Path) -> anyhow::Result<()> {
 
 fn has_snapshots(cluster: &Cluster, names: &[&str]) -> anyhow::Result<()> {
     let listed = cluster.spline(&["snapshot", "ls", "disk"])?;
-    ensure!(listed.as_array().context("a list")?.iter().map(|row| &row["name"]).eq(names), "{listed}");
+    ensure!(
+        listed.as_array().context("a list")?.iter().map(|row| &row["name"]).eq(names),
+        "{listed}"
+    );
     Ok(())
 }
 
@@ -53,11 +57,13 @@ fn snapshots_and_clones_outlive_the_metadata() -> anyhow::Result<()> {
     connect(&open)?.succeed(Kind::Write, 0, 4096, &[4; 4096])?;
     let closed = cluster.spline(&["clone", "disk@old", "closed"])?["volume"]["id"].clone();
     write(&cluster, "closed", 0, &[5; 4096])?;
-    // Its parent has no segment where it is written, and nobody reads or writes that parent after the cut.
+    // Its parent has no segment where it is written, and nobody reads or writes that parent after
+    // the cut.
     cluster.create_volume("base", "1M")?;
     write(&cluster, "base", 0, &vec![7; SIZE])?;
     cluster.spline(&["snapshot", "create", "base@gold"])?;
-    let beside = cluster.spline(&["clone", "base@gold", "beside", "--size", "2G"])?["volume"]["id"].clone();
+    let beside =
+        cluster.spline(&["clone", "base@gold", "beside", "--size", "2G"])?["volume"]["id"].clone();
     write(&cluster, "beside", 1 << 30, &[8; 4096])?;
     cluster.spline(&["clone", "disk@new", "untouched"])?;
     wait_until("the deletion and the catalogue", RECOVERY_LIMIT, || {
@@ -82,13 +88,19 @@ fn snapshots_and_clones_outlive_the_metadata() -> anyhow::Result<()> {
     }
     close(&cluster, lost)?;
     let lost = cluster.export(&format!("found-{beside}"), true)?;
-    ensure!(connect(&lost)?.succeed(Kind::Read, 0, 4096, &[]).is_err(), "zeros in place of the parent");
+    ensure!(
+        connect(&lost)?.succeed(Kind::Read, 0, 4096, &[]).is_err(),
+        "zeros in place of the parent"
+    );
     close(&cluster, lost)?;
 
     let catalogue = wait_until("the catalogue of before to be set aside", RECOVERY_LIMIT, || {
-        let is_aside =
-            |name: &str| name.strip_prefix("catalogue.").is_some_and(|number| number.parse::<u64>().is_ok());
-        Ok(fs::read_dir(&keeper)?.flatten().find(|file| is_aside(&file.file_name().to_string_lossy())))
+        let is_aside = |name: &str| {
+            name.strip_prefix("catalogue.").is_some_and(|number| number.parse::<u64>().is_ok())
+        };
+        Ok(fs::read_dir(&keeper)?
+            .flatten()
+            .find(|file| is_aside(&file.file_name().to_string_lossy())))
     })?;
     restore(&mut cluster, &catalogue.path())?;
     has_snapshots(&cluster, &["old", "new"])?;
@@ -98,7 +110,10 @@ fn snapshots_and_clones_outlive_the_metadata() -> anyhow::Result<()> {
     }
     let beside = cluster.export("beside", true)?;
     for (offset, byte) in [(0, 7), (1 << 30, 8)] {
-        ensure!(connect(&beside)?.succeed(Kind::Read, offset, 4096, &[])? == [byte; 4096], "offset={offset}");
+        ensure!(
+            connect(&beside)?.succeed(Kind::Read, offset, 4096, &[])? == [byte; 4096],
+            "offset={offset}"
+        );
     }
     cluster.spline(&["snapshot", "rollback", "disk@old", "--force"])?;
     reads(&cluster, "disk", 2, 2)

@@ -1,4 +1,5 @@
-//! A replica that is rebuilt or repaired has all snapshots and clones again, in the same space as before.
+//! A replica that is rebuilt or repaired has all snapshots and clones again, in the same space as
+//! before.
 
 use crate::stage::{close, connect, content, write};
 use anyhow::{Context, ensure};
@@ -47,8 +48,9 @@ fn family() -> anyhow::Result<(Cluster, Contents)> {
     contents.extend([("disk", disk), ("clone", clone)]);
     wait_until("checkpoints", RECOVERY_LIMIT, || {
         write(&cluster, "disk", 0, &contents[2].1[..65_024])?;
-        let made =
-            |server| cluster.metric(server, "spline_raft_checkpoints_total").is_ok_and(|count| count >= 2.0);
+        let made = |server| {
+            cluster.metric(server, "spline_raft_checkpoints_total").is_ok_and(|count| count >= 2.0)
+        };
         Ok((0..3).all(made).then_some(()))
     })?;
     Ok((cluster, contents))
@@ -56,8 +58,10 @@ fn family() -> anyhow::Result<(Cluster, Contents)> {
 
 /// Has every block checked and the replicas compared.
 fn scrub(cluster: &Cluster) -> anyhow::Result<()> {
-    wait_until("a check of all disks", RECOVERY_LIMIT, || cluster.spline(&["cluster", "scrub"]).map(Some))
-        .map(drop)
+    wait_until("a check of all disks", RECOVERY_LIMIT, || {
+        cluster.spline(&["cluster", "scrub"]).map(Some)
+    })
+    .map(drop)
 }
 
 /// Checks that the victim has shared data once, and serves everything as the leader.
@@ -65,8 +69,10 @@ fn is_whole(mut cluster: Cluster, contents: Contents) -> anyhow::Result<()> {
     scrub(&cluster)?;
     let (shared, mut copies) = (block::fill(SHARED, 1), 0);
     for slab in fs::read_dir(cluster.data_dir(VICTIM).join("pool"))? {
-        copies +=
-            fs::read(slab?.path())?.chunks_exact(block::BYTES).filter(|found| **found == shared[..]).count();
+        copies += fs::read(slab?.path())?
+            .chunks_exact(block::BYTES)
+            .filter(|found| **found == shared[..])
+            .count();
     }
     ensure!(copies == 1, "copies={copies}");
     // Of the two that are left, only the victim has the whole log.
@@ -107,7 +113,12 @@ fn a_block_of_a_snapshot_and_a_lost_slab_are_repaired() -> anyhow::Result<()> {
     cluster.chunkservers[VICTIM].terminate(RECOVERY_LIMIT)?;
     fs::remove_file(slab)?;
     cluster.chunkservers[VICTIM].start()?;
-    wait_until("the snapshot to be filled unasked", RECOVERY_LIMIT, || find(&cluster, VICTIM, &old))?;
-    ensure!(cluster.metric(VICTIM, "spline_chunkserver_lost_chunks")? > 0.0, "it was replaced, not repaired");
+    wait_until("the snapshot to be filled unasked", RECOVERY_LIMIT, || {
+        find(&cluster, VICTIM, &old)
+    })?;
+    ensure!(
+        cluster.metric(VICTIM, "spline_chunkserver_lost_chunks")? > 0.0,
+        "it was replaced, not repaired"
+    );
     is_whole(cluster, contents)
 }

@@ -1,4 +1,5 @@
-//! Schedules make snapshots and backups, and delete their old ones, also after the metadata server was killed.
+//! Schedules make snapshots and backups, and delete their old ones, also after the metadata server
+//! was killed.
 
 use crate::stage::{content, start, write};
 use anyhow::{Context, ensure};
@@ -23,12 +24,14 @@ fn keep_the_newest_and_what_was_made_by_hand() -> anyhow::Result<()> {
     cluster.mds.kill9()?;
     cluster.mds.start()?;
 
-    let list = |kind, what| cluster.spline(&[kind, what, "v"])?.as_array().cloned().context("no list");
+    let list =
+        |kind, what| cluster.spline(&[kind, what, "v"])?.as_array().cloned().context("no list");
     let mut seen = [BTreeSet::new(), BTreeSet::new()];
     wait_until("one of each kind to expire", RECOVERY_LIMIT, || {
         let mut have_expired = true;
         for (kind, seen) in kinds.iter().zip(&mut seen) {
-            let eras: BTreeSet<_> = list(*kind, "ls")?.iter().map(|made| made["era"].as_u64()).collect();
+            let eras: BTreeSet<_> =
+                list(*kind, "ls")?.iter().map(|made| made["era"].as_u64()).collect();
             seen.extend(eras.iter().copied());
             have_expired &= seen.len() > eras.len();
         }
@@ -43,12 +46,24 @@ fn keep_the_newest_and_what_was_made_by_hand() -> anyhow::Result<()> {
         let mut left = wait_until("three to be left", RECOVERY_LIMIT, || {
             Ok(Some(list(*kind, "ls")?).filter(|left| left.len() == 3))
         })?;
-        ensure!(left[0]["name"] == "mine" && Some(&left[2]["era"].as_u64()) >= seen.last(), "{left:?}");
+        ensure!(
+            left[0]["name"] == "mine" && Some(&left[2]["era"].as_u64()) >= seen.last(),
+            "{left:?}"
+        );
         newest.extend(left.pop());
     }
-    ensure!(content(&cluster, &format!("v@{}", newest[0]["name"].as_str().context("no name")?))? == data);
+    ensure!(
+        content(&cluster, &format!("v@{}", newest[0]["name"].as_str().context("no name")?))?
+            == data
+    );
     cluster.spline(&["backup", "sweep"])?;
-    cluster.spline(&["backup", "restore", newest[1]["id"].as_str().context("no id")?, "r", "--lazy"])?;
+    cluster.spline(&[
+        "backup",
+        "restore",
+        newest[1]["id"].as_str().context("no id")?,
+        "r",
+        "--lazy",
+    ])?;
     ensure!(content(&cluster, "r")? == data, "the backup that first held the data has expired");
 
     worker.terminate(RECOVERY_LIMIT)?;
@@ -58,7 +73,12 @@ fn keep_the_newest_and_what_was_made_by_hand() -> anyhow::Result<()> {
     })?;
     for kind in kinds {
         ensure!(list(kind, "schedule")?[0]["rule"] == "every 366d at 00:00 keep 2 last");
-        let set = cluster.spline(&[kind, "schedule", "v", "yearly on the 2nd at 3am asia/tokyo keep 2"])?;
+        let set = cluster.spline(&[
+            kind,
+            "schedule",
+            "v",
+            "yearly on the 2nd at 3am asia/tokyo keep 2",
+        ])?;
         let next = set["next_time"].as_str().context("no time")?;
         ensure!(set["time_zone"] == "Asia/Tokyo" && next.ends_with("-01-02 03:00:00 JST"), "{set}");
         cluster.spline(&[kind, "schedule", "v", "off"])?;

@@ -24,7 +24,9 @@ impl Site {
     }
 
     pub(crate) fn run(&self, line: &str) -> anyhow::Result<Value> {
-        self.cluster.spline(&line.split(' ').collect::<Vec<_>>()).with_context(|| self.worker.log_tail())
+        self.cluster
+            .spline(&line.split(' ').collect::<Vec<_>>())
+            .with_context(|| self.worker.log_tail())
     }
 
     /// Runs a command that must exit with `status`, and say `words` on standard error.
@@ -50,7 +52,8 @@ impl Site {
     pub(crate) fn sweep_until_empty(&self) -> anyhow::Result<()> {
         wait_until("only marks of deletion to be left", RECOVERY_LIMIT, || {
             self.run("backup sweep")?;
-            let left = ["/d/", "/s/", "/b/", "/p/"].map(|folder| objects(&self.store, folder)).into_iter();
+            let left =
+                ["/d/", "/s/", "/b/", "/p/"].map(|folder| objects(&self.store, folder)).into_iter();
             let left = left.collect::<Result<Vec<_>, _>>()?.concat();
             ensure!(left.is_empty(), "{left:?}");
             Ok(Some(()))
@@ -109,13 +112,23 @@ impl Model {
     }
 
     /// Writes noise, which can not be compressed.
-    pub(crate) fn write(&mut self, client: &mut Connection, at: usize, length: usize) -> anyhow::Result<()> {
+    pub(crate) fn write(
+        &mut self,
+        client: &mut Connection,
+        at: usize,
+        length: usize,
+    ) -> anyhow::Result<()> {
         let part = &mut self.0[at..at + length];
         rand::fill(part);
         client.succeed(Kind::Write, at as u64, length as u32, part).map(drop)
     }
 
-    pub(crate) fn check(&self, client: &mut Connection, at: usize, length: usize) -> anyhow::Result<()> {
+    pub(crate) fn check(
+        &self,
+        client: &mut Connection,
+        at: usize,
+        length: usize,
+    ) -> anyhow::Result<()> {
         let read = client.succeed(Kind::Read, at as u64, length as u32, &[])?;
         ensure!(read == self.0[at..at + length], "other data: offset={at} length={length}");
         Ok(())

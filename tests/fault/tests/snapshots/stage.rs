@@ -28,7 +28,12 @@ pub(crate) fn close(cluster: &Cluster, mut export: Export) -> anyhow::Result<()>
 }
 
 /// Writes to a closed volume.
-pub(crate) fn write(cluster: &Cluster, volume: &str, offset: u64, data: &[u8]) -> anyhow::Result<()> {
+pub(crate) fn write(
+    cluster: &Cluster,
+    volume: &str,
+    offset: u64,
+    data: &[u8],
+) -> anyhow::Result<()> {
     let export = cluster.export(volume, false)?;
     let mut client = connect(&export)?;
     for (at, part) in (offset..).step_by(STEP).zip(data.chunks(STEP)) {
@@ -43,7 +48,12 @@ pub(crate) fn content(cluster: &Cluster, name: &str) -> anyhow::Result<Vec<u8>> 
     let export = cluster.export(name, true)?;
     let (mut client, mut all) = (connect(&export)?, Vec::new());
     for at in (0..client.size()).step_by(STEP) {
-        all.extend(client.succeed(Kind::Read, at, (client.size() - at).min(STEP as u64) as u32, &[])?);
+        all.extend(client.succeed(
+            Kind::Read,
+            at,
+            (client.size() - at).min(STEP as u64) as u32,
+            &[],
+        )?);
     }
     client.close()?;
     close(cluster, export)?;

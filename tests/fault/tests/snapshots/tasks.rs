@@ -20,7 +20,11 @@ fn slow_site() -> anyhow::Result<(Site, Model)> {
 fn half_done(site: &Site, begun: &Value) -> anyhow::Result<u64> {
     wait_until("a task to be partly done", RECOVERY_LIMIT, || {
         let listed = site.run("task ls")?;
-        let task = listed["tasks"].as_array().into_iter().flatten().find(|task| task["id"] == begun["task"]);
+        let task = listed["tasks"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .find(|task| task["id"] == begun["task"]);
         let bytes = |key: &str| task.and_then(|task| task["progress"][key].as_u64()).unwrap_or(0);
         ensure!((1..bytes("total_bytes")).contains(&bytes("done_bytes")), "{listed}");
         Ok(begun["task"].as_u64())
@@ -41,7 +45,10 @@ fn a_flatten_and_a_backup_survive_kill_9() -> anyhow::Result<()> {
 
     let ended = site.run(&format!("task wait {flatten}"))?;
     let sent = ended["progress"]["sent_bytes"].as_u64().unwrap_or(0) as usize;
-    ensure!(ended["attempt"] == 2 && (1..=12 * MIB).contains(&sent), "it goes on where it was: {ended}");
+    ensure!(
+        ended["attempt"] == 2 && (1..=12 * MIB).contains(&sent),
+        "it goes on where it was: {ended}"
+    );
     ensure!(site.run(&format!("task wait {backing_up}"))?["attempt"] == 2);
     ensure!(site.run("flatten child")?["task"].is_null());
     site.run("volume rm vm --yes")?;
@@ -116,7 +123,11 @@ fn a_store_has_one_name_may_change_its_disk_and_may_be_read_only() -> anyhow::Re
     for line in ["backup create vm", "backup sweep", "backup schedule vm every 1h keep 1"] {
         site.says(line, 1, "read-only")?;
     }
-    site.says("backup restore vm new --lazy", 2, &format!("spline backup restore {id} new --lazy"))?;
+    site.says(
+        "backup restore vm new --lazy",
+        2,
+        &format!("spline backup restore {id} new --lazy"),
+    )?;
     site.says(&format!("backup restore {id} new --lazy"), 0, "no pin")?;
     ensure!(objects(&site.store, "")? == before);
 

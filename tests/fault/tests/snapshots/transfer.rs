@@ -24,8 +24,12 @@ fn compare(sh: &Shell, name: &str, file: &str) -> anyhow::Result<()> {
 
 /// Starts a command that gets this input, and then waits for more.
 fn begin(sh: &Shell, line: &str, input: &[u8]) -> anyhow::Result<Child> {
-    let mut child =
-        sh.command(line)?.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let mut child = sh
+        .command(line)?
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()?;
     child.stdin.as_mut().context("a pipe")?.write_all(input)?;
     Ok(child)
 }
@@ -50,7 +54,10 @@ fn until(sh: &Shell, line: &str, holds: impl Fn(&Value) -> bool) -> anyhow::Resu
 fn raw_images_come_back_as_they_were() -> anyhow::Result<()> {
     let sh = Shell(stage::start()?);
     // Data across the border of two chunks, written zeros, holes, and an odd end.
-    sh.script("truncate -s 15M in; { head -c 2M /dev/urandom; head -c 3M /dev/zero; } >> in; truncate -s 36M in; printf end >> in")?;
+    sh.script(
+        "truncate -s 15M in; { head -c 2M /dev/urandom; head -c 3M /dev/zero; } >> in; truncate \
+         -s 36M in; printf end >> in",
+    )?;
     [files, pipes, large_and_sparse, refusals, containers::loads, containers::saves, habits]
         .iter()
         .try_for_each(|step| step(&sh))
@@ -58,8 +65,12 @@ fn raw_images_come_back_as_they_were() -> anyhow::Result<()> {
 
 fn files(sh: &Shell) -> anyhow::Result<()> {
     let loaded = sh.json("volume load in vm1")?;
-    let found =
-        json!([loaded["existed"], loaded["format"], loaded["written_bytes"], loaded["volume"]["size_bytes"]]);
+    let found = json!([
+        loaded["existed"],
+        loaded["format"],
+        loaded["written_bytes"],
+        loaded["volume"]["size_bytes"]
+    ]);
     assert_eq!(found, json!([false, "raw", (2 << 20) + 3, (36 << 20) + 512]));
     compare(sh, "vm1", "in")?;
     assert_eq!(sh.json("volume load in vm1")?["existed"], true);
@@ -107,7 +118,10 @@ fn pipes(sh: &Shell) -> anyhow::Result<()> {
     let said = sh.script("spline volume save vm1@a /dev/null --progress --json 2>&1")?;
     let first: Value = serde_json::from_str(said.lines().next().context("a line")?)?;
     assert_eq!(first, json!({ "progress": "saving vm1@a", "done": 0, "total": (4 << 20) + 512 }));
-    ensure!(sh.script("spline volume save vm1@a - | true").is_err(), "a closed pipe went unnoticed");
+    ensure!(
+        sh.script("spline volume save vm1@a - | true").is_err(),
+        "a closed pipe went unnoticed"
+    );
     Ok(())
 }
 
@@ -115,15 +129,21 @@ fn pipes(sh: &Shell) -> anyhow::Result<()> {
 fn large_and_sparse(sh: &Shell) -> anyhow::Result<()> {
     sh.script("truncate -s 700G large; echo far >> large; truncate -s 1T large")?;
     assert_eq!(sh.json("volume load large large")?["volume"]["segments_allocated"], 1);
-    sh.script("spline volume save large back; qemu-img compare -f raw -F raw large back; rm large back")
-        .map(drop)
+    sh.script(
+        "spline volume save large back; qemu-img compare -f raw -F raw large back; rm large back",
+    )
+    .map(drop)
 }
 
 fn refusals(sh: &Shell) -> anyhow::Result<()> {
     let before = sh.names("volume ls")?;
     for format in ["qed", "vmdk", "vdi", "vpc", "vhdx", "qcow2"] {
         sh.script(&format!("qemu-img create -f {format} image 1M"))?;
-        sh.refuses("volume load image new", 1, &format!("qemu-img convert -f {format} -O raw image"))?;
+        sh.refuses(
+            "volume load image new",
+            1,
+            &format!("qemu-img convert -f {format} -O raw image"),
+        )?;
     }
     sh.script("gzip -k image; touch empty")?;
     for (line, status, words) in [
@@ -152,8 +172,9 @@ fn refusals(sh: &Shell) -> anyhow::Result<()> {
 
 /// What people type because other tools take it.
 fn habits(sh: &Shell) -> anyhow::Result<()> {
-    let said =
-        sh.script("spline volume create pool/a --size 2M 2>&1; spline volume create pool/b 1M 2>&1")?;
+    let said = sh.script(
+        "spline volume create pool/a --size 2M 2>&1; spline volume create pool/b 1M 2>&1",
+    )?;
     assert_eq!(said.matches("there are no pools").count(), 1, "{said}");
     sh.json("snap create pool/a@x")?;
     assert_eq!(sh.json("volume resize pool/a +3M")?["size_bytes"], 5 << 20);
@@ -165,9 +186,13 @@ fn habits(sh: &Shell) -> anyhow::Result<()> {
     ensure!(sh.json("status")?["chunkservers"].is_array());
     assert_eq!(sh.script("spline version")?, sh.script("spline --version")?);
 
-    let said =
-        sh.script("printf 'a?\\n# b\\nc /dev/sda\\n' > tab; spline nbd map-all --tab tab 2>&1 || echo $?")?;
-    ensure!(said.contains("line 1") && said.contains("line 3") && said.ends_with("\n1\n"), "{said}");
+    let said = sh.script(
+        "printf 'a?\\n# b\\nc /dev/sda\\n' > tab; spline nbd map-all --tab tab 2>&1 || echo $?",
+    )?;
+    ensure!(
+        said.contains("line 1") && said.contains("line 3") && said.ends_with("\n1\n"),
+        "{said}"
+    );
     Ok(())
 }
 
@@ -177,7 +202,9 @@ fn interrupted_commands_leave_nothing() -> anyhow::Result<()> {
     sh.script("echo data | spline volume load - vm1")?;
     for signal in [Signal::INT, Signal::KILL] {
         let load = begin(&sh, "volume load - half", &vec![7; 2 << 20])?;
-        until(&sh, "volume ls", |all| all[0]["name"] != "vm1" && all[0]["segments_allocated"] == 1)?;
+        until(&sh, "volume ls", |all| {
+            all[0]["name"] != "vm1" && all[0]["segments_allocated"] == 1
+        })?;
         ensure!(sh.names("volume ls")?.starts_with("loading-"));
         let mut save = begin(&sh, "volume save vm1 -", &[])?;
         save.stdout.as_mut().context("a pipe")?.read_exact(&mut [0])?;
@@ -206,7 +233,8 @@ mod system {
     fn block_devices_are_saved_to_and_loaded_from() -> anyhow::Result<()> {
         let sh = &Shell(stage::start()?);
         sh.script(
-            "echo tiny | spline volume load - tiny; spline volume create vm1 36M; spline snap create vm1@a",
+            "echo tiny | spline volume load - tiny; spline volume create vm1 36M; spline snap \
+             create vm1@a",
         )?;
         sh.script("head -c 2M /dev/urandom > disk; cp disk before")?;
         let device = sh.script("losetup --find --show disk")?;
@@ -218,7 +246,8 @@ mod system {
         sh.json(&format!("volume load {device} device"))?;
         compare(sh, "device", "before")?;
         sh.script(&format!(
-            "spline volume save tiny {device} --overwrite; cmp -i 1M disk before; head -c 1M disk > start"
+            "spline volume save tiny {device} --overwrite; cmp -i 1M disk before; head -c 1M disk \
+             > start"
         ))?;
         compare(sh, "tiny", "start")
     }

@@ -1,9 +1,10 @@
-//! A day in ten minutes: the cluster grows, disks are drained, lost and maintained, metadata servers fail and are replaced, backups are made
-//! and one is restored, all in random order. Many events are interrupted by a kill. Meanwhile clients verify their data and allocate
-//! segments. They get no error, no acknowledged write is lost, and no old data returns.
+//! A day in ten minutes: the cluster grows, disks are drained, lost and maintained, metadata
+//! servers fail and are replaced, backups are made and one is restored, all in random order. Many
+//! events are interrupted by a kill. Meanwhile clients verify their data and allocate segments.
+//! They get no error, no acknowledged write is lost, and no old data returns.
 //!
-//! A seed determines the sequence; one day follows the other. The test prints the seed and each event. `SPLINE_SEED` sets the seed, and
-//! `SPLINE_SOAK_SECONDS` the duration.
+//! A seed determines the sequence; one day follows the other. The test prints the seed and each
+//! event. `SPLINE_SEED` sets the seed, and `SPLINE_SOAK_SECONDS` the duration.
 //!
 //! [`stage`] has the cluster and its clients. The events are in [`disks`] and [`metadata`].
 
@@ -20,7 +21,8 @@ use stage::Stage;
 use std::io::Write;
 use std::time::{Duration, Instant};
 
-/// The default duration, which sees only the first events. A longer run lasts at least one whole day.
+/// The default duration, which sees only the first events. A longer run lasts at least one whole
+/// day.
 const USUAL_TIME: Duration = Duration::from_secs(6);
 
 /// An event's name, and what happens.
@@ -65,8 +67,11 @@ fn say(text: &str) {
 fn live(stage: &mut Stage, seed: u64, time: Duration, stalls: &mut Stalls) -> anyhow::Result<()> {
     let (mut random, begun) = (StdRng::seed_from_u64(seed), Instant::now());
     for (day, restore) in RESTORES.into_iter().cycle().skip((seed % 3) as usize).enumerate() {
-        let mut events: Vec<Event> =
-            DAY.into_iter().flat_map(|(count, event)| vec![event; count]).chain([restore]).collect();
+        let mut events: Vec<Event> = DAY
+            .into_iter()
+            .flat_map(|(count, event)| vec![event; count])
+            .chain([restore])
+            .collect();
         events.shuffle(&mut random);
         for (name, event) in events {
             if begun.elapsed() >= time && (day > 0 || time <= USUAL_TIME) {

@@ -1,4 +1,5 @@
-//! Chunkservers join, are filled, maintained, drained and removed, while clients verify their data and get no error.
+//! Chunkservers join, are filled, maintained, drained and removed, while clients verify their data
+//! and get no error.
 
 use anyhow::{Context, anyhow, ensure};
 use spline_fault::clients::Clients;
@@ -16,16 +17,23 @@ use std::time::Duration;
 const CONFIG: &str = "checkpoint_log = \"256K\"\n";
 /// Copysets of the growing cluster: each of five chunkservers has a share of six replicas.
 const COPYSETS: u32 = 10;
-/// fio writes so much in each of so many chunks. They lie in four segments, and so in most copysets.
+/// fio writes so much in each of so many chunks. They lie in four segments, and so in most
+/// copysets.
 const ZONE_BYTES: u64 = 512 << 10;
 const ZONES: u64 = 16;
 
-/// One run of fio over a volume of 4 GiB. Each `pass` has its own pattern, so that a lost write is noticed. With `randwrite` it writes and
-/// then verifies, with `randread` it only verifies.
+/// One run of fio over a volume of 4 GiB. Each `pass` has its own pattern, so that a lost write is
+/// noticed. With `randwrite` it writes and then verifies, with `randread` it only verifies.
 fn fio(export: &Export, mode: &str, pass: u32) -> anyhow::Result<()> {
     let report = Tool::new("fio")
         .within(export.socket.parent().context("a directory")?)
-        .args(["--output-format=json", "--ioengine=nbd", "--thread", "--name=job", "--group_reporting"])
+        .args([
+            "--output-format=json",
+            "--ioengine=nbd",
+            "--thread",
+            "--name=job",
+            "--group_reporting",
+        ])
         .args(["--bs=32k", "--offset_increment=256M", "--verify=pattern", "--verify_fatal=1"])
         .args([
             format!("--uri={}", export.uri()),
@@ -39,8 +47,12 @@ fn fio(export: &Export, mode: &str, pass: u32) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs `test` while fio rewrites and verifies one volume. Another one is written only before, and verified afterwards.
-fn under_fio(shape: &Shape, test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
+/// Runs `test` while fio rewrites and verifies one volume. Another one is written only before, and
+/// verified afterwards.
+fn under_fio(
+    shape: &Shape,
+    test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let mut cluster = Cluster::start_as(shape)?;
     let serve = |name| cluster.create_volume(name, "4G").and_then(|()| cluster.export(name, false));
     let (cold, hot) = (serve("cold")?, Arc::new(serve("hot")?));
@@ -76,9 +88,13 @@ fn two_chunkservers_join_and_two_old_ones_leave() -> anyhow::Result<()> {
         |cluster| {
             let old = [cluster.chunkserver_id(1)?, cluster.chunkserver_id(2)?];
             is_refused(cluster, &["cluster", "drain", "zone=z2"], "zones")?;
-            for new in [cluster.add_chunkserver_in(4, CONFIG)?, cluster.add_chunkserver_in(5, CONFIG)?] {
+            for new in
+                [cluster.add_chunkserver_in(4, CONFIG)?, cluster.add_chunkserver_in(5, CONFIG)?]
+            {
                 let share = COPYSETS as usize * 3 / 5;
-                wait_for_replicas(cluster, cluster.chunkserver_id(new)?, |count| count + 1 >= share)?;
+                wait_for_replicas(cluster, cluster.chunkserver_id(new)?, |count| {
+                    count + 1 >= share
+                })?;
             }
             is_refused(cluster, &["cluster", "rm", &old[0].to_string()], "drain")?;
             insist(cluster, &["cluster", "drain", "zone=z2"])?;

@@ -1,4 +1,5 @@
-//! Upgrades of the gateway under load: no client notices them, and a new build that fails changes nothing.
+//! Upgrades of the gateway under load: no client notices them, and a new build that fails changes
+//! nothing.
 
 use anyhow::{Context, ensure};
 use spline_fault::block;
@@ -16,7 +17,8 @@ use std::time::Duration;
 /// Answers to wait for before and after each step.
 const PROGRESS: u64 = 100;
 
-/// New builds that fail before the commit, and what the command must report. Message kinds: 1 hello, 4 proven, 9 prepared.
+/// New builds that fail before the commit, and what the command must report. Message kinds: 1
+/// hello, 4 proven, 9 prepared.
 const FAILING: [(&str, &[&str]); 10] = [
     ("exits", &["phase=proof", "exit status: 1"]),
     ("panics", &["phase=proof", "a build that panics"]),
@@ -99,7 +101,10 @@ fn upgrade_under_a_guest(rig: &mut Rig) -> anyhow::Result<()> {
         load.wait_for_progress(PROGRESS)?;
         let told = rig.upgrade(None)?;
         ensure!(told["links"].as_u64().is_some_and(|links| links > 0), "links are kept: {told}");
-        stalls.add("a ring's pause", Duration::from_micros(told["pause_us"].as_u64().context("pause")?));
+        stalls.add(
+            "a ring's pause",
+            Duration::from_micros(told["pause_us"].as_u64().context("pause")?),
+        );
     }
     load.wait_for_progress(PROGRESS)?;
     stalls.add("a guest's gap", load.longest_gap());
@@ -112,8 +117,10 @@ fn upgrade_under_a_guest(rig: &mut Rig) -> anyhow::Result<()> {
 
 #[test]
 fn a_guests_ring_is_handed_over() {
-    upgrade_under_a_guest(&mut Rig::file_unlent().expect("gateway")).expect("file: no guest notices");
-    upgrade_under_a_guest(&mut Rig::cluster().expect("cluster")).expect("cluster: no guest notices");
+    upgrade_under_a_guest(&mut Rig::file_unlent().expect("gateway"))
+        .expect("file: no guest notices");
+    upgrade_under_a_guest(&mut Rig::cluster().expect("cluster"))
+        .expect("cluster: no guest notices");
 }
 
 /// Writes that chunkservers refused because of their epoch.
@@ -128,8 +135,8 @@ fn read(client: &mut Connection) -> anyhow::Result<u64> {
     block::read(0, &data).map_err(anyhow::Error::msg)
 }
 
-/// A write of the old process is held in the network. The new process repeats it, and a newer write to the same block is answered. Then the
-/// held write arrives, although its process has ended.
+/// A write of the old process is held in the network. The new process repeats it, and a newer write
+/// to the same block is answered. Then the held write arrives, although its process has ended.
 fn a_write_comes_late(mut rig: Rig) -> anyhow::Result<()> {
     let export = rig.serve("disk", EXPORT_BYTES)?;
     let mut client = Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?;
@@ -177,9 +184,15 @@ fn refuse(mut rig: Rig) -> anyhow::Result<()> {
         for word in said {
             ensure!(refused.contains(word), "build={name} expected={word:?} said={refused}");
         }
-        ensure!(refused.contains(&format!("binary={}", binary.display())), "build={name} said={refused}");
+        ensure!(
+            refused.contains(&format!("binary={}", binary.display())),
+            "build={name} said={refused}"
+        );
         workload.wait_for_progress(PROGRESS).with_context(|| format!("after build={name}"))?;
-        ensure!(rig.gateway().id() == pid && rig.gateway_status()?["pid"].as_u64() == pid.map(u64::from));
+        ensure!(
+            rig.gateway().id() == pid
+                && rig.gateway_status()?["pid"].as_u64() == pid.map(u64::from)
+        );
     }
     // An upgrade still works after all these failures.
     rig.upgrade(None)?;

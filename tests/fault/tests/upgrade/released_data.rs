@@ -1,22 +1,27 @@
 //! This build can read and write the data directories of released builds.
 //!
-//! `released/COMMIT.tar.gz` contains the directories of a metadata server and three chunkservers, written by the build of that commit.
-//! `released/COMMIT.expected` lists their volumes: size, block size, and the SHA-256 of the content.
+//! `released/COMMIT.tar.gz` contains the directories of a metadata server and three chunkservers,
+//! written by the build of that commit. `released/COMMIT.expected` lists their volumes: size, block
+//! size, and the SHA-256 of the content.
 //!
-//! `released/COMMIT-killed` is the same, but all processes were killed by SIGKILL while a client had 16 writes to a volume in flight. The
-//! directories were packed without any change (`cp --sparse=always`, `tar -S`). Instead of a digest, the list has the number of writes to
-//! that volume, and those that were not answered: see [`check_writes`].
+//! `released/COMMIT-killed` is the same, but all processes were killed by SIGKILL while a client
+//! had 16 writes to a volume in flight. The directories were packed without any change
+//! (`cp --sparse=always`, `tar -S`). Instead of a digest, the list has the number of writes to that
+//! volume, and those that were not answered: see [`check_writes`].
 //!
-//! From 849f11a on, volumes have large writes, small writes into them, and discards. In the killed directories, the last of these to the
-//! volume `large` are in no checkpoint: only the logs name their slots.
+//! From 849f11a on, volumes have large writes, small writes into them, and discards. In the killed
+//! directories, the last of these to the volume `large` are in no checkpoint: only the logs name
+//! their slots.
 //!
-//! 688561f has level 1, a volume with limits, a deleted one, and a disk that was replaced. Its killed directories have level 0.
-//! 3d88c48 has level 2.
+//! 688561f has level 1, a volume with limits, a deleted one, and a disk that was replaced. Its
+//! killed directories have level 0. 3d88c48 has level 2.
 //!
-//! d05b7a7 has level 3 and is closed. Its archive also has the keys of its host in `trust`, which serve nothing else, and a backup store
-//! in `store`. Its list has size and SHA-256 of volumes, of snapshots, and of backups (`backup:NAME`).
+//! d05b7a7 has level 3 and is closed. Its archive also has the keys of its host in `trust`, which
+//! serve nothing else, and a backup store in `store`. Its list has size and SHA-256 of volumes, of
+//! snapshots, and of backups (`backup:NAME`).
 //!
-//! Later builds connect to the addresses in an archive at first, so new archives should use loopback addresses that nothing else uses.
+//! Later builds connect to the addresses in an archive at first, so new archives should use
+//! loopback addresses that nothing else uses.
 
 use anyhow::{Context, ensure};
 use spline_fault::block;
@@ -32,10 +37,12 @@ use std::path::Path;
 /// A release with each set of formats, oldest first.
 const RELEASES: [&str; 4] = ["8c08398", "849f11a", "688561f", "3d88c48"];
 
-/// Before the interrupted writes, every third of this many blocks was written once with other content.
+/// Before the interrupted writes, every third of this many blocks was written once with other
+/// content.
 const WRITTEN_BEFORE: u64 = 1500;
 
-/// Offset of the test's writes: the start of the second chunk, which no archive has used up to its end.
+/// Offset of the test's writes: the start of the second chunk, which no archive has used up to its
+/// end.
 const OFFSET: u64 = 16 << 20;
 
 /// Copies the whole content of an export to a file.
@@ -46,9 +53,10 @@ fn copy(export: &Export, file: &Path) -> anyhow::Result<()> {
 }
 
 fn digest(file: &Path) -> anyhow::Result<String> {
-    let digest =
-        "import hashlib, sys; print(hashlib.file_digest(open(sys.argv[1], 'rb'), 'sha256').hexdigest())";
-    let said = Tool::new("python3").args(["-c".as_ref(), digest.as_ref(), file.as_os_str()]).run()?;
+    let digest = "import hashlib, sys; print(hashlib.file_digest(open(sys.argv[1], 'rb'), \
+                  'sha256').hexdigest())";
+    let said =
+        Tool::new("python3").args(["-c".as_ref(), digest.as_ref(), file.as_os_str()]).run()?;
     Ok(said.trim().to_owned())
 }
 
@@ -58,8 +66,9 @@ fn small_fill(block: u64, version: u64) -> Vec<u8> {
     words.map(u64::to_le_bytes).concat().repeat(block::BYTES / 16)
 }
 
-/// Checks a volume whose blocks were being written, each once, when all processes were killed. Answered writes are complete. Unanswered
-/// writes are complete or had no effect. All other blocks have their previous content.
+/// Checks a volume whose blocks were being written, each once, when all processes were killed.
+/// Answered writes are complete. Unanswered writes are complete or had no effect. All other blocks
+/// have their previous content.
 fn check_writes(file: &Path, blocks: u64, sent: u64, unanswered: &[u64]) -> anyhow::Result<()> {
     let file = File::open(file)?;
     for write in 0..blocks {
@@ -82,9 +91,11 @@ fn check_writes(file: &Path, blocks: u64, sent: u64, unanswered: &[u64]) -> anyh
     Ok(())
 }
 
-/// The block size that a guest sees. A file system that was made for another one can not be mounted.
+/// The block size that a guest sees. A file system that was made for another one can not be
+/// mounted.
 fn block_bytes(cluster: &Cluster, volume: &str) -> anyhow::Result<u64> {
-    let export = VhostExport::start(cluster.dir(), &cluster.gateway_socket(), volume, Shown::default())?;
+    let export =
+        VhostExport::start(cluster.dir(), &cluster.gateway_socket(), volume, Shown::default())?;
     let wish = Wish { queues: 1, queue_size: 16, read_only: false, memory: 1 << 20 };
     Ok(VirtioDisk::open(&export.socket, wish)?.facts().block_size)
 }
@@ -96,7 +107,10 @@ fn opens_whole(release: &str) -> anyhow::Result<()> {
     let expected = std::fs::read_to_string(files.join(format!("{release}.expected")))?;
     let listed = cluster.spline(&["volume", "ls"])?;
     let names = listed.as_array().context("a list")?.iter().map(|volume| volume["name"].as_str());
-    ensure!(names.eq(expected.lines().map(|line| line.split(' ').next())), "other volumes: {listed}");
+    ensure!(
+        names.eq(expected.lines().map(|line| line.split(' ').next())),
+        "other volumes: {listed}"
+    );
     for line in expected.lines() {
         let [name, bytes, block, ref content @ ..] = line.split(' ').collect::<Vec<_>>()[..] else {
             anyhow::bail!("not name, bytes, bytes of a block, content: {line:?}");
@@ -122,9 +136,15 @@ fn opens_whole(release: &str) -> anyhow::Result<()> {
                 ensure!(found == sha256, "volume={name} sha256={found} expected={sha256}");
             }
             [sent, unanswered] => {
-                let unanswered = unanswered.split(',').map(str::parse).collect::<Result<Vec<_>, _>>()?;
-                check_writes(&file, client.size() / block::BYTES as u64, sent.parse()?, &unanswered)
-                    .with_context(|| format!("volume={name}"))?;
+                let unanswered =
+                    unanswered.split(',').map(str::parse).collect::<Result<Vec<_>, _>>()?;
+                check_writes(
+                    &file,
+                    client.size() / block::BYTES as u64,
+                    sent.parse()?,
+                    &unanswered,
+                )
+                .with_context(|| format!("volume={name}"))?;
             }
             _ => anyhow::bail!("neither digest nor writes: {line:?}"),
         }
@@ -161,14 +181,18 @@ fn reads_as(cluster: &Cluster, name: &str, bytes: &str, sha256: &str) -> anyhow:
     let file = cluster.dir().join("copy");
     copy(&cluster.export(name, true)?, &file)?;
     let found = (file.metadata()?.len().to_string(), digest(&file)?);
-    ensure!(found == (bytes.into(), sha256.into()), "name={name} found={found:?} expected={bytes} {sha256}");
+    ensure!(
+        found == (bytes.into(), sha256.into()),
+        "name={name} found={found:?} expected={bytes} {sha256}"
+    );
     Ok(std::fs::remove_file(&file)?)
 }
 
 #[test]
 fn snapshots_clones_and_backups_of_d05b7a7_are_complete() -> anyhow::Result<()> {
     let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("released");
-    let cluster = Cluster::start_as(&Shape { data: Some(files.join("d05b7a7.tar.gz")), ..Shape::default() })?;
+    let cluster =
+        Cluster::start_as(&Shape { data: Some(files.join("d05b7a7.tar.gz")), ..Shape::default() })?;
     let _worker = cluster.start_worker("")?;
     let store = cluster.dir().join("store");
     wait_until("a worker to test the store", cluster::START_LIMIT, || {
@@ -183,18 +207,26 @@ fn snapshots_clones_and_backups_of_d05b7a7_are_complete() -> anyhow::Result<()> 
             anyhow::bail!("not name, bytes, digest: {line:?}");
         };
         if let Some(backup) = name.strip_prefix("backup:") {
-            let listed = backups.as_array().context("a list")?.iter().find(|it| it["name"] == backup);
-            let id = listed.and_then(|it| it["id"].as_str()).with_context(|| format!("{name}: {backups}"))?;
+            let listed =
+                backups.as_array().context("a list")?.iter().find(|it| it["name"] == backup);
+            let id = listed
+                .and_then(|it| it["id"].as_str())
+                .with_context(|| format!("{name}: {backups}"))?;
             cluster.spline(&["backup", "restore", id, backup, "--lazy"])?;
             name = backup;
         }
         reads_as(&cluster, name, bytes, sha256)?;
     }
-    ensure!(cluster.spline(&["cluster", "status"])?["level"] == 3, "the level has changed by itself");
+    ensure!(
+        cluster.spline(&["cluster", "status"])?["level"] == 3,
+        "the level has changed by itself"
+    );
 
     let cluster = cluster.upgraded()?;
     let schedules = cluster.spline(&["snapshot", "schedule"])?;
-    ensure!(schedules[0]["rule"] == "every day at 03:00 keep 2 daily" && schedules[0]["stale"] == false);
+    ensure!(
+        schedules[0]["rule"] == "every day at 03:00 keep 2 daily" && schedules[0]["stale"] == false
+    );
     cluster.spline(&["backup", "create", "base"])?;
     cluster.spline(&["backup", "sweep"])?;
     cluster.spline(&["backup", "verify"]).map(drop)

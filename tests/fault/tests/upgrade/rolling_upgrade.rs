@@ -1,5 +1,6 @@
-//! A rolling upgrade of the cluster and the way back, while clients verify their data. This build plays the next one, which knows one more
-//! level, and one more version of each format. Optimised builds can not do that. `tests/upgrade` uses a real older build.
+//! A rolling upgrade of the cluster and the way back, while clients verify their data. This build
+//! plays the next one, which knows one more level, and one more version of each format. Optimised
+//! builds can not do that. `tests/upgrade` uses a real older build.
 #![cfg(debug_assertions)]
 
 use anyhow::{Context, ensure};
@@ -31,7 +32,11 @@ fn roll_metadata(cluster: &mut Cluster, clients: &Clients, is_next: bool) -> any
 }
 
 /// Restarts the chunkservers zone by zone.
-fn roll_chunkservers(cluster: &mut Cluster, clients: &Clients, is_next: bool) -> anyhow::Result<()> {
+fn roll_chunkservers(
+    cluster: &mut Cluster,
+    clients: &Clients,
+    is_next: bool,
+) -> anyhow::Result<()> {
     (0..cluster.chunkservers.len()).try_for_each(|at| {
         cluster.chunkservers[at].play_next_build(is_next);
         maintain(cluster, &format!("zone=z{}", at + 1), &[at], |_| clients.go_on())

@@ -1,4 +1,5 @@
-//! The gateway is stopped during its upgrade. Before the commit, the stop cancels the upgrade. Afterwards it applies to the new process.
+//! The gateway is stopped during its upgrade. Before the commit, the stop cancels the upgrade.
+//! Afterwards it applies to the new process.
 
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
@@ -11,12 +12,13 @@ use std::path::Path;
 /// Answers to wait for before and after.
 const PROGRESS: u64 = 100;
 
-/// Stops the old gateway when it reaches the message of this kind. `heard` is what it must log then. Afterwards no gateway runs until the
-/// test starts one.
+/// Stops the old gateway when it reaches the message of this kind. `heard` is what it must log
+/// then. Afterwards no gateway runs until the test starts one.
 fn stopped_at(kind: u16, heard: &str) -> anyhow::Result<()> {
     let mut rig = Rig::file()?;
     let export = rig.serve("disk", EXPORT_BYTES)?;
-    let workload = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), kind.into());
+    let workload =
+        Workload::start(&export.socket, &export.volume, History::new(BLOCKS), kind.into());
     workload.wait_for_progress(PROGRESS)?;
     let broken = Path::new(env!("CARGO_BIN_EXE_broken_gateway"));
     let binary = build(rig.dir(), broken, &format!("waits-at-{kind}"))?;

@@ -1,4 +1,5 @@
-//! The metadata server fails before or during an upgrade of the gateway: the upgrade fails with a reason, and clients get no errors.
+//! The metadata server fails before or during an upgrade of the gateway: the upgrade fails with a
+//! reason, and clients get no errors.
 
 use anyhow::{Context, ensure};
 use spline_fault::broken::{build, go_on, reached};
@@ -49,8 +50,9 @@ fn an_upgrade_without_a_metadata_server_changes_nothing() {
     before_the_proof().expect("the old one goes on");
 }
 
-/// The metadata server is lost after the new process has proved that it can reach it, and before it opens the sessions. Then it is unknown
-/// which of the two processes has the volume. The old one keeps serving, until the metadata server tells it the next epoch.
+/// The metadata server is lost after the new process has proved that it can reach it, and before it
+/// opens the sessions. Then it is unknown which of the two processes has the volume. The old one
+/// keeps serving, until the metadata server tells it the next epoch.
 fn in_doubt(rig: &mut Rig, export: &Export) -> anyhow::Result<Workload> {
     let pid = rig.gateway().id();
     let workload = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 2);
@@ -84,13 +86,16 @@ fn a_metadata_server_that_is_lost_after_the_proof_is_an_upgrade_that_fails() {
     after_the_proof().expect("the old one goes on");
 }
 
-/// The metadata server returns only for the next gateway, which does not know that the session is in doubt.
+/// The metadata server returns only for the next gateway, which does not know that the session is
+/// in doubt.
 fn stopped_in_doubt() -> anyhow::Result<()> {
     let mut rig = Rig::cluster_with(LIMIT)?;
     let export = rig.serve("disk", EXPORT_BYTES)?;
     let workload = in_doubt(&mut rig, &export)?;
-    let status =
-        rig.gateway_mut().terminate(RECOVERY_LIMIT).context("a stop waits for no metadata server")?;
+    let status = rig
+        .gateway_mut()
+        .terminate(RECOVERY_LIMIT)
+        .context("a stop waits for no metadata server")?;
     ensure!(status.success(), "status={status} log={}", rig.gateway().log_tail());
     mds(&mut rig)?.start()?;
     rig.gateway_mut().start()?;

@@ -1,4 +1,5 @@
-//! Reads what an NBD server says and holds it against NBD proto.md. Numbers are the specification's.
+//! Reads what an NBD server says and holds it against NBD proto.md. Numbers are the
+//! specification's.
 
 use spline_nebd::frontend::nbd::transmission::Ticket;
 use spline_types::BlockOp;
@@ -33,8 +34,9 @@ impl Replies {
         Self { phase: Phase::Greeting, structured: false, extended: false, size, no_zeroes }
     }
 
-    /// Checks whole messages. In transmission, they must belong to the requests in `expected`, in this order. If that is empty, the
-    /// messages are about requests that the server did not forward, and contain no data.
+    /// Checks whole messages. In transmission, they must belong to the requests in `expected`, in
+    /// this order. If that is empty, the messages are about requests that the server did not
+    /// forward, and contain no data.
     pub fn check(&mut self, said: &[u8], expected: &[Expected]) {
         let mut bytes = Bytes(said);
         let mut expected = expected.iter();
@@ -109,7 +111,10 @@ fn chunks(bytes: &mut Bytes<'_>, expected: Option<&Expected>, extended: bool) {
         }
         let length = bytes.field(extended);
         assert!(flags <= 1, "reply flags {flags:#x}");
-        assert!(expected.is_none_or(|expected| expected.ticket.cookie == cookie), "cookie {cookie:#x}");
+        assert!(
+            expected.is_none_or(|expected| expected.ticket.cookie == cookie),
+            "cookie {cookie:#x}"
+        );
         let mut data = Bytes(bytes.take(length as usize));
         count += 1;
         match kind {
@@ -123,7 +128,10 @@ fn chunks(bytes: &mut Bytes<'_>, expected: Option<&Expected>, extended: bool) {
                 let offset = if kind == 0x8002 { Some(data.u64()) } else { None };
                 if let (Some(offset), Some(expected)) = (offset, expected) {
                     let range = expected.ticket.range;
-                    assert!((range.offset()..range.end()).contains(&offset), "offset outside the request");
+                    assert!(
+                        (range.offset()..range.end()).contains(&offset),
+                        "offset outside the request"
+                    );
                 }
                 failed = true;
             }

@@ -1,23 +1,24 @@
-//! From arbitrary bytes to segment files that are nearly right: right checksums around arbitrary fields, then damage.
+//! From arbitrary bytes to segment files that are nearly right: right checksums around arbitrary
+//! fields, then damage.
 //!
 //! Each step is a byte and its arguments; what the input lacks at its end is zero.
 
 use super::SEGMENT_BYTES;
 use super::memory::Image;
 use bytes::Bytes;
-use spline_raft::wal::WalEntry;
 use spline_disk::AlignedBuffer;
+use spline_raft::wal::WalEntry;
 use spline_raft::wal::format::{
-    BATCH_HEADER, BatchHeader, NUMBER_MAX, Record, SECTOR, SEGMENT_HEADER, SegmentHeader, finish_batch,
-    start_batch,
+    BATCH_HEADER, BatchHeader, NUMBER_MAX, Record, SECTOR, SEGMENT_HEADER, SegmentHeader,
+    finish_batch, start_batch,
 };
 use spline_raft::{GroupId, LogCommand};
 use spline_types::Level;
 
 /// Files of an image.
 const SEGMENTS_MAX: usize = 6;
-/// A log whose numbers are used up accepts nothing more, which never happens in practice. So this many numbers stay free for what the input
-/// and the target add.
+/// A log whose numbers are used up accepts nothing more, which never happens in practice. So this
+/// many numbers stay free for what the input and the target add.
 const LAST_GOOD: u64 = 1 << 10;
 /// The log's random number, unless the input says otherwise.
 const LOG: u64 = 7;
@@ -108,8 +109,8 @@ fn segment(input: &mut Input<'_>, place: u64) -> Segment {
     Segment { bytes, log, generation, end: SEGMENT_HEADER }
 }
 
-/// Writes a batch. Its number follows the previous one, unless the input says otherwise. With `raw`, it contains bytes of the input instead
-/// of records, with a valid checksum.
+/// Writes a batch. Its number follows the previous one, unless the input says otherwise. With
+/// `raw`, it contains bytes of the input instead of records, with a valid checksum.
 fn batch(input: &mut Input<'_>, segment: &mut Segment, sequence: &mut u64, raw: bool) {
     let kind = input.byte();
     let mut header = BatchHeader {

@@ -1,7 +1,8 @@
 //! The metadata servers of a [`Cluster`]: they join, are cut off and are removed.
 //!
-//! Tests name a server by its index, in the order in which they were added; 0 is [`Cluster::mds`]. Gateways and chunkservers are
-//! configured with one address and must learn the others. `spline` is given all.
+//! Tests name a server by its index, in the order in which they were added; 0 is [`Cluster::mds`].
+//! Gateways and chunkservers are configured with one address and must learn the others. `spline` is
+//! given all.
 
 use super::{COPYSETS, Cluster, START_LIMIT, Shape, configured, made};
 use crate::partition::{Island, Partition};
@@ -73,7 +74,8 @@ impl Seats {
     pub(super) fn add(&mut self, root: &Path, listen: SocketAddr) -> anyhow::Result<Process> {
         let name = name(self.all.len());
         let (dir, socket) = (made(root.join(&name))?, root.join(format!("{name}.sock")));
-        let mut text = format!("data_dir = {dir:?}\nlisten = \"{listen}\"\nadmin_socket = {socket:?}\n");
+        let mut text =
+            format!("data_dir = {dir:?}\nlisten = \"{listen}\"\nadmin_socket = {socket:?}\n");
         let mut advertised = listen;
         if let Some(partition) = &self.partition {
             advertised = partition.proxy(listen)?;
@@ -94,7 +96,11 @@ impl Seats {
     }
 
     pub(super) fn addresses(&self) -> Vec<String> {
-        self.all.iter().filter(|seat| !seat.is_retired).map(|seat| seat.advertised.to_string()).collect()
+        self.all
+            .iter()
+            .filter(|seat| !seat.is_retired)
+            .map(|seat| seat.advertised.to_string())
+            .collect()
     }
 }
 
@@ -118,7 +124,8 @@ impl Cluster {
         self.dir().join(name(at))
     }
 
-    /// The address on which a metadata server listens. The test reaches it there even if it is cut off.
+    /// The address on which a metadata server listens. The test reaches it there even if it is cut
+    /// off.
     pub fn metadata_address(&self, at: usize) -> SocketAddr {
         self.seats.all[at].listen
     }
@@ -134,7 +141,8 @@ impl Cluster {
         Ok(self.more_mds.len())
     }
 
-    /// Adds metadata servers until there are `count`, and waits until they have joined and the chunkservers have reported again.
+    /// Adds metadata servers until there are `count`, and waits until they have joined and the
+    /// chunkservers have reported again.
     ///
     /// # Errors
     /// If they do not join.
@@ -164,7 +172,9 @@ impl Cluster {
     pub fn metadata_leader(&self) -> anyhow::Result<usize> {
         let group = self.metadata_group()?;
         let leads = |at: &usize| self.id_in(&group, *at) == group.leader;
-        (0..self.seats.all.len()).find(leads).with_context(|| format!("an unknown server leads: {group:?}"))
+        (0..self.seats.all.len())
+            .find(leads)
+            .with_context(|| format!("an unknown server leads: {group:?}"))
     }
 
     /// The id of a metadata server, as soon as it has one.
@@ -179,11 +189,16 @@ impl Cluster {
 
     fn id_in(&self, group: &Group, at: usize) -> Option<u64> {
         let address = self.seats.all[at].advertised.to_string();
-        group.members.iter().filter(|member| member.address == address).map(|member| member.id).max()
+        group
+            .members
+            .iter()
+            .filter(|member| member.address == address)
+            .map(|member| member.id)
+            .max()
     }
 
-    /// Waits until the group consists of [`Cluster::metadata_servers`], all have answered the leader and caught up, and all vote, except
-    /// one of an even number.
+    /// Waits until the group consists of [`Cluster::metadata_servers`], all have answered the
+    /// leader and caught up, and all vote, except one of an even number.
     ///
     /// # Errors
     /// Shows the group as it is.
@@ -193,7 +208,8 @@ impl Cluster {
             let waited = begun.elapsed().as_millis();
             let group = self.metadata_group()?;
             let follows = |member: &Member| {
-                member.behind == Some(0) && member.heard_ms.is_some_and(|ms| u128::from(ms) < waited)
+                member.behind == Some(0)
+                    && member.heard_ms.is_some_and(|ms| u128::from(ms) < waited)
             };
             let learners = group.members.iter().filter(|member| member.role == "learner").count();
             let is_complete = group.members.len() == servers.len()
@@ -205,7 +221,8 @@ impl Cluster {
         })
     }
 
-    /// Runs `spline mds rm` until `id` is no longer listed: a change of the leader may interrupt it.
+    /// Runs `spline mds rm` until `id` is no longer listed: a change of the leader may interrupt
+    /// it.
     ///
     /// # Errors
     /// Why it is refused.
@@ -218,7 +235,8 @@ impl Cluster {
         })
     }
 
-    /// Kills a metadata server for good and deletes its data. Gateways and chunkservers get another address for their next start.
+    /// Kills a metadata server for good and deletes its data. Gateways and chunkservers get another
+    /// address for their next start.
     ///
     /// # Errors
     /// Those of the system.
@@ -238,7 +256,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Until [`Cluster::repair`], nobody reaches this metadata server, and it does not reach the other ones.
+    /// Until [`Cluster::repair`], nobody reaches this metadata server, and it does not reach the
+    /// other ones.
     ///
     /// # Errors
     /// If the cluster's shape is not `partitioned`, or the server does not run.

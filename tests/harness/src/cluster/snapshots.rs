@@ -11,7 +11,9 @@ impl Cluster {
     /// # Errors
     /// Why that is refused.
     pub fn upgraded(self) -> anyhow::Result<Self> {
-        wait_until("the level to be raised", START_LIMIT, || self.spline(&["cluster", "upgrade"]).map(Some))?;
+        wait_until("the level to be raised", START_LIMIT, || {
+            self.spline(&["cluster", "upgrade"]).map(Some)
+        })?;
         Ok(self)
     }
 
@@ -38,7 +40,8 @@ impl Cluster {
     /// Why that is refused.
     pub fn add_store(&self, name: &str) -> anyhow::Result<PathBuf> {
         let dir = made(self.dir().join(format!("store-{name}")))?;
-        let add = || self.spline(&["backup", "store", "add", name, &dir.to_string_lossy()]).map(Some);
+        let add =
+            || self.spline(&["backup", "store", "add", name, &dir.to_string_lossy()]).map(Some);
         wait_until("a worker to test the store", START_LIMIT, add)?;
         Ok(dir)
     }

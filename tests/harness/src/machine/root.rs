@@ -1,4 +1,5 @@
-//! The root file system of machines: Debian with systemd. mmdebstrap creates it once, under `target/`.
+//! The root file system of machines: Debian with systemd. mmdebstrap creates it once, under
+//! `target/`.
 
 use crate::tool;
 use anyhow::Context;
@@ -20,10 +21,12 @@ pub(super) const PLAIN: Recipe =
 /// The same, as a host of virtual machines.
 pub(super) const LIBVIRT: Recipe = Recipe {
     version: "libvirt-root-1",
-    packages: "--include=systemd-sysv,libnbd-bin,libvirt-daemon-system,libvirt-clients,qemu-system-x86,dbus,iproute2",
+    packages: "--include=systemd-sysv,libnbd-bin,libvirt-daemon-system,libvirt-clients,\
+               qemu-system-x86,dbus,iproute2",
 };
 const SUITE: &str = "bookworm";
-/// Removes files that nothing reads, and the distribution's timers, which would start jobs at any time.
+/// Removes files that nothing reads, and the distribution's timers, which would start jobs at any
+/// time.
 const STRIP: &str = r#"--customize-hook=cd "$1" && rm -rf usr/share/doc/* usr/share/man/* usr/share/locale/* var/cache/apt var/lib/apt/lists &&
 	chroot . systemctl mask apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer e2scrub_reap.service &&
 	mkdir -p var/log/journal"#;
@@ -37,8 +40,11 @@ pub(super) fn find(recipe: &Recipe) -> anyhow::Result<PathBuf> {
     // target/debug/deps/test
     let target = own.ancestors().nth(3).context("a test lies in target")?;
     let place = target.join(recipe.version);
-    let lock =
-        File::options().create(true).truncate(false).write(true).open(target.join("machine-root.lock"))?;
+    let lock = File::options()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .open(target.join("machine-root.lock"))?;
     flock(&lock, FlockOperation::LockExclusive)?;
     if !place.exists() {
         make(recipe, &place)?;

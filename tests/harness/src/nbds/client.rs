@@ -1,4 +1,5 @@
-//! An NBD client over TCP, with or without TLS, that leaves each step to its caller. Written from the specification (NBD proto.md).
+//! An NBD client over TCP, with or without TLS, that leaves each step to its caller. Written from
+//! the specification (NBD proto.md).
 
 use crate::cluster::START_LIMIT;
 use crate::nbd::Kind;
@@ -57,7 +58,8 @@ impl Client<Plain> {
         Ok(client)
     }
 
-    /// Starts TLS with the files in `keys`, which may lack a client's certificate. A refused one fails the next call.
+    /// Starts TLS with the files in `keys`, which may lack a client's certificate. A refused one
+    /// fails the next call.
     ///
     /// # Errors
     /// If the server refuses the option, or the files can not be used.
@@ -65,10 +67,11 @@ impl Client<Plain> {
         ensure!(self.verdict(number::STARTTLS, &[])? == number::ACK, "no TLS");
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(keys.join("ca-cert.pem"))?)?;
-        let config =
-            ClientConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into())
-                .with_safe_default_protocol_versions()?
-                .with_root_certificates(roots);
+        let config = ClientConfig::builder_with_provider(
+            rustls::crypto::aws_lc_rs::default_provider().into(),
+        )
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots);
         let config = match CertificateDer::from_pem_file(keys.join("client-cert.pem")) {
             Ok(own) => config.with_client_auth_cert(
                 vec![own],
@@ -96,7 +99,10 @@ impl<S: Read + Write> Client<S> {
     /// Waits until the server ends the connection, and returns what it has sent before.
     pub fn rest(mut self) -> anyhow::Result<Vec<u8>> {
         let mut bytes = Vec::new();
-        let stays = self.0.read_to_end(&mut bytes).is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
+        let stays = self
+            .0
+            .read_to_end(&mut bytes)
+            .is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
         ensure!(!stays, "the server keeps the connection");
         Ok(bytes)
     }
@@ -108,7 +114,8 @@ impl<S: Read + Write> Client<S> {
         loop {
             let head = self.receive(20)?;
             let kind = u32::from_be_bytes(head[12..16].try_into()?);
-            replies.push((kind, self.receive(u32::from_be_bytes(head[16..].try_into()?) as usize)?));
+            replies
+                .push((kind, self.receive(u32::from_be_bytes(head[16..].try_into()?) as usize)?));
             if kind == number::ACK || kind >> 31 == 1 {
                 return Ok(replies);
             }
@@ -127,10 +134,14 @@ impl<S: Read + Write> Client<S> {
         Ok(self)
     }
 
-    /// Receives the simple reply of a request that has succeeded, and fills `data`. Returns the cookie.
+    /// Receives the simple reply of a request that has succeeded, and fills `data`. Returns the
+    /// cookie.
     pub fn reply(&mut self, data: &mut [u8]) -> anyhow::Result<u64> {
         let head = self.receive(16)?;
-        ensure!(head.starts_with(&[0x67, 0x44, 0x66, 0x98, 0, 0, 0, 0]), "request failed: reply={head:?}");
+        ensure!(
+            head.starts_with(&[0x67, 0x44, 0x66, 0x98, 0, 0, 0, 0]),
+            "request failed: reply={head:?}"
+        );
         self.0.read_exact(data)?;
         Ok(u64::from_be_bytes(head[8..].try_into()?))
     }
@@ -149,8 +160,14 @@ pub fn naming(export: &str, rest: &[u8]) -> Vec<u8> {
 /// The compact header of a request.
 pub fn request(kind: Kind, cookie: u64, offset: u64, length: u32) -> Vec<u8> {
     let magic = &[0x25, 0x60, 0x95, 0x13][..];
-    [magic, &(kind as u32).to_be_bytes(), &cookie.to_be_bytes(), &offset.to_be_bytes(), &length.to_be_bytes()]
-        .concat()
+    [
+        magic,
+        &(kind as u32).to_be_bytes(),
+        &cookie.to_be_bytes(),
+        &offset.to_be_bytes(),
+        &length.to_be_bytes(),
+    ]
+    .concat()
 }
 
 impl Read for Plain {

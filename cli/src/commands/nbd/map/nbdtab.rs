@@ -1,4 +1,5 @@
-//! `/etc/spline/nbdtab`: the volumes that are mapped at boot, one in each line: the volume, its device or `-`, and options.
+//! `/etc/spline/nbdtab`: the volumes that are mapped at boot, one in each line: the volume, its
+//! device or `-`, and options.
 //!
 //! Pure, except for [`read`].
 
@@ -34,14 +35,18 @@ pub fn read(path: &Path) -> anyhow::Result<Vec<anyhow::Result<Row>>> {
         Err(error) if error.is_not_found() => Text::default(),
         text => text.with_context(|| path.display().to_string())?,
     };
-    Ok(parse(&text).into_iter().map(|row| row.with_context(|| path.display().to_string())).collect())
+    Ok(parse(&text)
+        .into_iter()
+        .map(|row| row.with_context(|| path.display().to_string()))
+        .collect())
 }
 
 fn parse(text: &Text) -> Vec<anyhow::Result<Row>> {
     let mut rows: Vec<anyhow::Result<Row>> = Vec::new();
     for (number, line) in text.entries() {
         let row = line.map_err(anyhow::Error::from).and_then(|line| {
-            let hint = text::lookalike(line).map(|clause| format!(" ({clause})")).unwrap_or_default();
+            let hint =
+                text::lookalike(line).map(|clause| format!(" ({clause})")).unwrap_or_default();
             row(number, line)
                 .and_then(|row| unique(row, &rows))
                 .with_context(|| format!("line {number}{hint}"))
@@ -63,7 +68,8 @@ fn unique(row: Row, before: &[anyhow::Result<Row>]) -> anyhow::Result<Row> {
     Ok(row)
 }
 
-/// The devices that lines name, sound or not. No other volume may get them: a mount would find the wrong disk there.
+/// The devices that lines name, sound or not. No other volume may get them: a mount would find the
+/// wrong disk there.
 pub fn named_devices(path: &Path) -> Vec<Device> {
     let mut bytes = Vec::new();
     // `read` reports a file that can not be read.
@@ -73,8 +79,10 @@ pub fn named_devices(path: &Path) -> Vec<Device> {
 
     if text.entries().any(|(_, line)| line.is_err()) {
         // A device's name is ASCII in any encoding, with null bytes between its letters in UTF-16.
-        let ascii =
-            bytes.iter().filter(|byte| **byte != 0).map(|byte| if byte.is_ascii() { *byte } else { b' ' });
+        let ascii = bytes
+            .iter()
+            .filter(|byte| **byte != 0)
+            .map(|byte| if byte.is_ascii() { *byte } else { b' ' });
         let mut guessed = devices_in(&Text::decode(&Vec::from_iter(ascii)));
         guessed.retain(|device| !devices.contains(device));
         devices.extend(guessed);
@@ -109,8 +117,14 @@ mod tests {
 
     #[test]
     fn lines_are_read_as_people_write_them() {
-        let text = "\u{feff}# volume device options\r\n\r\n  disk0\t/dev/nbd0   # the data\r\nvm/web - read-only\r\nfile:/srv/a.img\r\nb nbd3 ro,shared";
-        let rows: Vec<_> = parse(&Text::decode(text.as_bytes())).into_iter().map(Result::unwrap).collect();
+        let text = "\u{feff}# volume device options\r\n\
+                    \r\n  \
+                    disk0\t/dev/nbd0   # the data\r\n\
+                    vm/web - read-only\r\n\
+                    file:/srv/a.img\r\n\
+                    b nbd3 ro,shared";
+        let rows: Vec<_> =
+            parse(&Text::decode(text.as_bytes())).into_iter().map(Result::unwrap).collect();
         let row = |line, volume: &str, device, read_only, shared| Row {
             line,
             volume: volume.into(),
@@ -133,13 +147,23 @@ mod tests {
     #[test]
     fn each_mistake_is_named_with_its_line_and_spoils_no_other() {
         let file = tempfile::NamedTempFile::new().expect("a file");
-        let text = b"a nbd1 # f\xfcr a\nb /dev/sda\nc nbd2 rw\na\nd /dev/nbd1\ne?\nf\xfc\ng \xe2\x80\x93 ro\nh\xc2\xa0-\n\0\0";
+        let text = b"a nbd1 # f\xfcr a\n\
+                     b /dev/sda\n\
+                     c nbd2 rw\n\
+                     a\n\
+                     d /dev/nbd1\n\
+                     e?\n\
+                     f\xfc\n\
+                     g \xe2\x80\x93 ro\n\
+                     h\xc2\xa0-\n\
+                     \0\0";
         std::fs::write(&file, text).expect("writes");
         let rows = read(file.path()).expect("reads");
         assert_eq!(rows.iter().flatten().map(|row| &row.volume).collect::<Vec<_>>(), ["a", "h"]);
         assert_eq!(named_devices(file.path()), [Device(1), Device(2), Device(1)]);
 
-        let said: Vec<_> = rows.iter().filter_map(|row| Some(format!("{:#}", row.as_ref().err()?))).collect();
+        let said: Vec<_> =
+            rows.iter().filter_map(|row| Some(format!("{:#}", row.as_ref().err()?))).collect();
         let expected = [
             "line 2: not an NBD device",
             "line 3: unknown option",
@@ -151,13 +175,17 @@ mod tests {
             "line 10 has null",
         ];
         assert_eq!(said.len(), expected.len(), "{said:?}");
-        said.iter().zip(expected).for_each(|(said, expected)| assert!(said.contains(expected), "{said}"));
+        said.iter()
+            .zip(expected)
+            .for_each(|(said, expected)| assert!(said.contains(expected), "{said}"));
     }
 
     #[test]
     fn a_line_in_an_unknown_encoding_keeps_its_device() {
         let file = tempfile::NamedTempFile::new().expect("a file");
-        for text in [&b"a /dev/nbd0 \x96 ro # nbd5\n"[..], b"a\xa0nbd0\n", b"a\0 \0n\0b\0d\x000\0\n\0"] {
+        for text in
+            [&b"a /dev/nbd0 \x96 ro # nbd5\n"[..], b"a\xa0nbd0\n", b"a\0 \0n\0b\0d\x000\0\n\0"]
+        {
             std::fs::write(&file, text).expect("writes");
             assert_eq!(named_devices(file.path()), [Device(0)], "{text:?}");
         }

@@ -1,4 +1,5 @@
-//! A device's nebd as a service of systemd: `spline-nbd@nbd0.service` reads `/run/spline-nbd/nbd0.toml`, which is written here.
+//! A device's nebd as a service of systemd: `spline-nbd@nbd0.service` reads
+//! `/run/spline-nbd/nbd0.toml`, which is written here.
 //!
 //! Called by `map`. Must not know: the kernel's devices.
 
@@ -31,8 +32,9 @@ pub(super) fn is_there() -> bool {
 /// Whether a unit runs for the device, which may not be connected yet.
 pub(super) fn is_used(device: Device) -> bool {
     config(device).exists()
-        && systemctl(&["is-active", &name(device)])
-            .is_ok_and(|said| !(said.stdout.starts_with(b"inactive") || said.stdout.starts_with(b"failed")))
+        && systemctl(&["is-active", &name(device)]).is_ok_and(|said| {
+            !(said.stdout.starts_with(b"inactive") || said.stdout.starts_with(b"failed"))
+        })
 }
 
 /// The volume of a device for which a unit runs.
@@ -44,8 +46,10 @@ pub(super) fn volume_of(device: Device) -> Option<String> {
 
 /// The device of a volume for which a unit runs.
 pub(super) fn device_of(volume: &str) -> Option<Device> {
-    let files = std::fs::read_dir(RUN_DIR).into_iter().flatten().flatten().map(|entry| entry.file_name());
-    let mut devices = files.filter_map(|file| file.to_str()?.strip_suffix(".toml")?.parse::<Device>().ok());
+    let files =
+        std::fs::read_dir(RUN_DIR).into_iter().flatten().flatten().map(|entry| entry.file_name());
+    let mut devices =
+        files.filter_map(|file| file.to_str()?.strip_suffix(".toml")?.parse::<Device>().ok());
     devices.find(|device| volume_of(*device).as_deref() == Some(volume))
 }
 
@@ -60,7 +64,9 @@ pub(super) fn start(
 ) -> anyhow::Result<Option<ExportStatus>> {
     let user = wanted.user.as_deref().or_else(|| has_user().then_some(USER));
     let text = toml(wanted, device, user);
-    std::fs::create_dir_all(RUN_DIR).and_then(|()| std::fs::write(config(device), text)).context(RUN_DIR)?;
+    std::fs::create_dir_all(RUN_DIR)
+        .and_then(|()| std::fs::write(config(device), text))
+        .context(RUN_DIR)?;
     // Not in the config, which is read again whenever the unit restarts.
     let force = config(device).with_extension("env");
     let _ = std::fs::remove_file(&force);
@@ -83,7 +89,8 @@ pub(super) fn start(
 fn wait(wanted: &flags::Export, unit: &str) -> anyhow::Result<ExportStatus> {
     let deadline = Instant::now() + SERVE_LIMIT;
     loop {
-        if let Some(found) = exports::serving(Kind::Device, &wanted.volume, &wanted.runtime_dir, SERVE_LIMIT)?
+        if let Some(found) =
+            exports::serving(Kind::Device, &wanted.volume, &wanted.runtime_dir, SERVE_LIMIT)?
         {
             return Ok(found);
         }
@@ -150,8 +157,14 @@ mod tests {
             gateway: "/run/spline/gateway.sock".into(),
             runtime_dir: "/run/spline".into(),
         };
-        let expected = "gateway_socket = \"/run/spline/gateway.sock\"\nruntime_dir = \"/run/spline\"\nuser = \"spline-nebd\"\n\
-                        [[export]]\nvolume = \"vm/web\"\nnbd_device = \"/dev/nbd2\"\nread_only = true\nshared = false\n";
+        let expected = "gateway_socket = \"/run/spline/gateway.sock\"\n\
+                        runtime_dir = \"/run/spline\"\n\
+                        user = \"spline-nebd\"\n\
+                        [[export]]\n\
+                        volume = \"vm/web\"\n\
+                        nbd_device = \"/dev/nbd2\"\n\
+                        read_only = true\n\
+                        shared = false\n";
         assert_eq!(toml(&wanted, Device(2), Some(USER)), expected);
     }
 }

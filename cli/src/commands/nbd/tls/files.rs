@@ -1,7 +1,7 @@
 //! The files of NBD over TLS: where they lie, and how they are written.
 //!
-//! Called by `tls`. Invariants: the server never sees half a file, a removed client does not come back after a power cut, and a key is
-//! never readable by others, not even for a moment.
+//! Called by `tls`. Invariants: the server never sees half a file, a removed client does not come
+//! back after a power cut, and a key is never readable by others, not even for a moment.
 
 use anyhow::{Context, ensure};
 use clap::Args;
@@ -45,9 +45,14 @@ impl ConfigDir {
             .recursive(true)
             .mode(0o755)
             .create(&keys)
-            .and_then(|()| File::options().create(true).append(true).mode(SECRET).open(keys.join("lock")))
+            .and_then(|()| {
+                File::options().create(true).append(true).mode(SECRET).open(keys.join("lock"))
+            })
             .with_context(|| {
-                format!("can not write to the directory, use sudo or --config-dir: path={}", keys.display())
+                format!(
+                    "can not write to the directory, use sudo or --config-dir: path={}",
+                    keys.display()
+                )
             })?;
         file.lock()?;
         Ok(file)
@@ -59,7 +64,8 @@ impl ConfigDir {
         if !path.exists() {
             ensure!(
                 !self.server().exists(),
-                "the authority of this server is not here, run the command on the host that has it: path={}",
+                "the authority of this server is not here, run the command on the host that has \
+                 it: path={}",
                 path.display()
             );
             replace(&path, &Authority::generate()?, SECRET)?;
@@ -73,11 +79,12 @@ impl ConfigDir {
 
 /// Writes a file that does not exist yet, with this mode whatever the umask is.
 pub(super) fn create(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
-    let written = File::options().write(true).create_new(true).mode(mode).open(path).and_then(|mut file| {
-        file.set_permissions(Permissions::from_mode(mode))?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()
-    });
+    let written =
+        File::options().write(true).create_new(true).mode(mode).open(path).and_then(|mut file| {
+            file.set_permissions(Permissions::from_mode(mode))?;
+            file.write_all(text.as_bytes())?;
+            file.sync_all()
+        });
     written.with_context(|| format!("can not write a new file: path={}", path.display()))
 }
 
@@ -89,7 +96,8 @@ pub(super) fn create_dir(dir: &Path, files: &[(&str, String)]) -> anyhow::Result
     files.iter().try_for_each(|(name, text)| create(&dir.join(name), text, SECRET))
 }
 
-/// Writes a file at once. An existing one keeps its owner and its mode, and a symbolic link stays one. The caller has the lock.
+/// Writes a file at once. An existing one keeps its owner and its mode, and a symbolic link stays
+/// one. The caller has the lock.
 pub(super) fn replace(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let (new, old) = (path.with_extension("partial"), fs::metadata(&path).ok());

@@ -1,6 +1,8 @@
-//! Signs and sends requests with one set of settings, and reports their progress. Must not know what a reply means.
+//! Signs and sends requests with one set of settings, and reports their progress. Must not know
+//! what a reply means.
 //!
-//! Of `object_store` only the signer is used: its client hides status, body and storage class, and limits the total time.
+//! Of `object_store` only the signer is used: its client hides status, body and storage class, and
+//! limits the total time.
 
 use super::reply::Reply;
 use super::{failure, tls};
@@ -27,7 +29,8 @@ use std::time::Duration;
 const CONNECT_LIMIT: Duration = Duration::from_secs(20);
 /// An upload is handed on in pieces of this size, each of which counts as progress.
 const PIECE_BYTES: usize = 64 << 10;
-/// What is handed on waits in buffers of the kernel and of proxies. Each piece gets a second to leave them, up to this time.
+/// What is handed on waits in buffers of the kernel and of proxies. Each piece gets a second to
+/// leave them, up to this time.
 const BUFFERED_MAX: Duration = Duration::from_secs(32);
 /// So much of a body counts as progress. A server that only drips stands still.
 const PROGRESS_BYTES: usize = 4 << 10;
@@ -64,30 +67,38 @@ pub(super) struct Client {
     base: String,
     /// For messages: empty, or names the proxy.
     via: String,
-    /// Whether it has refused a certificate. A new client may not, because it reads the host's CAs again.
+    /// Whether it has refused a certificate. A new client may not, because it reads the host's CAs
+    /// again.
     has_distrusted: AtomicBool,
 }
 
 impl Client {
     pub(super) fn new(bucket: &Bucket, keys: Keys) -> Result<Self> {
         let refused = |why: &str| Error::Refused(format!("{why}: store={bucket}"));
-        keys.check()
-            .map_err(|why| refused(&format!("the store's settings in worker.toml are wrong, {why}")))?;
+        keys.check().map_err(|why| {
+            refused(&format!("the store's settings in worker.toml are wrong, {why}"))
+        })?;
         let credential = credential(&keys).ok_or_else(|| {
             refused(
-                "the store has no valid keys, set access_key and secret_key in worker.toml, without spaces",
+                "the store has no valid keys, set access_key and secret_key in worker.toml, \
+                 without spaces",
             )
         })?;
         let base = bucket.url(keys.virtual_hosted).ok_or_else(|| {
-            refused("the bucket and this endpoint make no host name, remove virtual_hosted from worker.toml")
+            refused(
+                "the bucket and this endpoint make no host name, remove virtual_hosted from \
+                 worker.toml",
+            )
         })?;
         let proxy = choose_proxy(&base, keys.proxy.as_deref(), Matcher::from_env());
 
-        let http = connector(&base, proxy.as_ref(), &tls::certificates(&keys)?).map_err(|error| {
-            refused(&format!(
-                "can not set up a client for S3 ({error}), check ca_file and the host's CA certificates"
-            ))
-        })?;
+        let http =
+            connector(&base, proxy.as_ref(), &tls::certificates(&keys)?).map_err(|error| {
+                refused(&format!(
+                    "can not set up a client for S3 ({error}), check ca_file and the host's CA \
+                     certificates"
+                ))
+            })?;
         Ok(Self {
             http,
             keys,
@@ -145,8 +156,9 @@ impl Client {
 
     fn target(&self, request: &Request<'_>) -> (Method, String) {
         let Self { base, bucket, .. } = self;
-        let object =
-            |key| format!("{base}/{}", utf8_percent_encode(&format!("{}{key}", bucket.prefix), PATH));
+        let object = |key| {
+            format!("{base}/{}", utf8_percent_encode(&format!("{}{key}", bucket.prefix), PATH))
+        };
         match *request {
             Request::Put { key, .. } => (Method::PUT, object(key)),
             Request::Get(key) => (Method::GET, object(key)),
@@ -179,7 +191,8 @@ impl Client {
         if let Request::Put { bytes, has_checksum, .. } = *request {
             hash = sha256(&[bytes]);
             if has_checksum {
-                head.headers_mut().insert("x-amz-checksum-sha256", BASE64_STANDARD.encode(hash).parse()?);
+                head.headers_mut()
+                    .insert("x-amz-checksum-sha256", BASE64_STANDARD.encode(hash).parse()?);
             }
             head.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from(bytes.len()));
             *signed.body_mut() = Some(in_pieces(bytes.clone()));
@@ -203,10 +216,16 @@ fn credential(keys: &Keys) -> Option<AwsCredential> {
     })
 }
 
-/// The store's own setting, else that of the environment. But to a proxy, "this host" would be another one.
-pub(super) fn choose_proxy(base: &Url, setting: Option<&str>, environment: Matcher) -> Option<Intercept> {
+/// The store's own setting, else that of the environment. But to a proxy, "this host" would be
+/// another one.
+pub(super) fn choose_proxy(
+    base: &Url,
+    setting: Option<&str>,
+    environment: Matcher,
+) -> Option<Intercept> {
     let host = base.host_str()?.trim_matches(['[', ']']);
-    let is_local = host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
+    let is_local =
+        host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
     let matcher = match setting {
         // Parsing escapes what a password may have, and the matcher does not take.
         Some(proxy) => Matcher::builder().all(String::from(Url::parse(proxy).ok()?)).build(),
@@ -232,12 +251,13 @@ fn connector(
 
     if let Some(proxy) = proxy {
         let route = Proxy::all(proxy.uri().to_string())?;
-        builder = builder.proxy(proxy.basic_auth().cloned().into_iter().fold(route, Proxy::custom_http_auth));
+        builder = builder
+            .proxy(proxy.basic_auth().cloned().into_iter().fold(route, Proxy::custom_http_auth));
     }
 
     // Without TLS the host needs no CAs.
-    let has_tls =
-        base.scheme() == "https" || proxy.is_some_and(|proxy| proxy.uri().scheme_str() == Some("https"));
+    let has_tls = base.scheme() == "https"
+        || proxy.is_some_and(|proxy| proxy.uri().scheme_str() == Some("https"));
     builder = match has_tls {
         true => builder.tls_backend_preconfigured(tls::config(certificates)?),
         false => builder.tls_certs_only([]),

@@ -7,17 +7,23 @@ use crate::Error;
 /// Most characters that are shown of a text from the server. A proxy may answer with a whole page.
 const CHARS_MAX: usize = 300;
 
-const CHECK_RIGHTS: &str = "check the keys in worker.toml, and that they may put, get, list and delete";
+const CHECK_RIGHTS: &str =
+    "check the keys in worker.toml, and that they may put, get, list and delete";
 const CHECK_REGION: &str = "check its region and its endpoint";
 const CHECK_TOKEN: &str = "check session_token in worker.toml, which must belong to the keys";
-const USE_HOST: &str = "it wants the bucket in the host name, set virtual_hosted = true in worker.toml";
+const USE_HOST: &str =
+    "it wants the bucket in the host name, set virtual_hosted = true in worker.toml";
 const CHECK_SCHEME: &str =
     "the connection broke; if it always does, check the port, and whether it wants https://";
-const CHECK_REQUEST: &str = "it does not take such requests, check its endpoint and the bucket's settings";
+const CHECK_REQUEST: &str =
+    "it does not take such requests, check its endpoint and the bucket's settings";
 
 /// Codes of errors that no repetition helps against, with what does.
 const REFUSALS: [(&str, &str); 21] = [
-    ("NoSuchBucket", "make the bucket; if it exists, check the endpoint, and virtual_hosted in worker.toml"),
+    (
+        "NoSuchBucket",
+        "make the bucket; if it exists, check the endpoint, and virtual_hosted in worker.toml",
+    ),
     ("InvalidBucketName", "check the bucket's name and the endpoint"),
     ("AuthorizationHeaderMalformed", CHECK_REGION),
     ("IllegalLocationConstraintException", CHECK_REGION),
@@ -26,11 +32,13 @@ const REFUSALS: [(&str, &str); 21] = [
     ("RequestTimeTooSkewed", "set the worker's clock"),
     (
         "InvalidAccessKeyId",
-        "it does not know access_key, check the keys in worker.toml; temporary ones need their session_token",
+        "it does not know access_key, check the keys in worker.toml; temporary ones need their \
+         session_token",
     ),
     (
         "SignatureDoesNotMatch",
-        "check the keys in worker.toml, the region, and that no proxy changes the host name or the path",
+        "check the keys in worker.toml, the region, and that no proxy changes the host name or \
+         the path",
     ),
     ("InvalidToken", CHECK_TOKEN),
     ("InvalidTokenId", CHECK_TOKEN),
@@ -46,37 +54,53 @@ const REFUSALS: [(&str, &str); 21] = [
     ("NotImplemented", CHECK_REQUEST),
 ];
 
-/// Words in the errors of connections, with what helps. They may all pass: a proxy shows another certificate while its server is away.
+/// Words in the errors of connections, with what helps. They may all pass: a proxy shows another
+/// certificate while its server is away.
 const CONNECTION_REMEDIES: [(&str, &str); 12] = [
     (
         "UnknownIssuer",
-        "its certificate is from an unknown CA, set ca_file in worker.toml to that CA's certificate",
+        "its certificate is from an unknown CA, set ca_file in worker.toml to that CA's \
+         certificate",
     ),
-    ("CaUsedAsEndEntity", "its certificate is self-signed, set ca_file in worker.toml to a copy of it"),
-    ("BadSignature", "its certificate is not signed by the CA of that name, check ca_file in worker.toml"),
+    (
+        "CaUsedAsEndEntity",
+        "its certificate is self-signed, set ca_file in worker.toml to a copy of it",
+    ),
+    (
+        "BadSignature",
+        "its certificate is not signed by the CA of that name, check ca_file in worker.toml",
+    ),
     (
         "not valid for name",
         "its certificate lacks the endpoint's host in subjectAltName, use a name that it has",
     ),
     ("certificate expired", "its certificate has expired, renew it or set the worker's clock"),
     ("not valid yet", "its certificate is not valid yet, check the worker's clock"),
-    ("UnsupportedCertVersion", "its certificate is of X.509 version 1, make one with a subjectAltName"),
+    (
+        "UnsupportedCertVersion",
+        "its certificate is of X.509 version 1, make one with a subjectAltName",
+    ),
     ("InvalidContentType", "it does not speak TLS on this port, check the port or use http://"),
     ("invalid HTTP version", CHECK_SCHEME),
     ("Connection reset", CHECK_SCHEME),
     ("dns error", "a host name is not found"),
-    ("proxy authorization required", "the proxy wants a user and a password, check proxy in worker.toml"),
+    (
+        "proxy authorization required",
+        "the proxy wants a user and a password, check proxy in worker.toml",
+    ),
 ];
 
 fn one_line(text: &str) -> String {
-    let words = text.split(|c: char| c.is_whitespace() || c.is_control()).filter(|word| !word.is_empty());
+    let words =
+        text.split(|c: char| c.is_whitespace() || c.is_control()).filter(|word| !word.is_empty());
     words.flat_map(|word| " ".chars().chain(word.chars())).skip(1).take(CHARS_MAX).collect()
 }
 
 /// Why no answer came.
 pub(super) fn of_connection(error: reqwest::Error) -> String {
     let error = error.without_url();
-    let chain = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
+    let chain =
+        std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
     let cause = chain.map(|error| one_line(&error.to_string())).collect::<Vec<_>>().join(": ");
     match CONNECTION_REMEDIES.iter().find(|(words, _)| cause.contains(words)) {
         Some((_, remedy)) => format!("{remedy}: {cause}"),
@@ -97,7 +121,8 @@ pub(super) fn of_reply(request: &Request<'_>, reply: &Reply, store: &str, via: &
     let (status, error) = (reply.status.as_u16(), reply.error());
     let cause = format!("{}{via}", describe(reply, error.as_ref()));
     let text = |what: &str| format!("{what}: store={store} op={} cause={cause}", request.op());
-    let refused = |remedy: &str| Error::Refused(text(&format!("the backup store refuses, {remedy}")));
+    let refused =
+        |remedy: &str| Error::Refused(text(&format!("the backup store refuses, {remedy}")));
 
     let is_of_s3 = error.is_some();
     let ErrorBody { code, message, .. } = error.unwrap_or_default();
@@ -105,7 +130,8 @@ pub(super) fn of_reply(request: &Request<'_>, reply: &Reply, store: &str, via: &
     let says = |any: &[&str]| any.iter().any(|word| words.contains(word));
     let is_write = matches!(request, Request::Put { .. } | Request::Delete(_));
     // With 429 and 503, a quota is one of requests.
-    let is_over_quota = !matches!(status, 429 | 503) && says(&["quota", "storage cap", "storagefull"]);
+    let is_over_quota =
+        !matches!(status, 429 | 503) && says(&["quota", "storage cap", "storagefull"]);
 
     if is_write && (status == 507 || is_over_quota) {
         return Error::Full(text(
@@ -114,12 +140,15 @@ pub(super) fn of_reply(request: &Request<'_>, reply: &Reply, store: &str, via: &
     }
     if code == "InvalidObjectState" {
         return Error::Archived(text(
-            "an object is in an archive class, restore it with the provider's tools (aws s3api restore-object), and remove the lifecycle rule that archives objects",
+            "an object is in an archive class, restore it with the provider's tools (aws s3api \
+             restore-object), and remove the lifecycle rule that archives objects",
         ));
     }
     // The next token may be on its way, and is taken up without a restart.
     if matches!(&*code, "ExpiredToken" | "TokenRefreshRequired") {
-        return Error::Unavailable(format!("session_token has expired, give the workers a new one: {cause}"));
+        return Error::Unavailable(format!(
+            "session_token has expired, give the workers a new one: {cause}"
+        ));
     }
     if let Some((_, remedy)) = REFUSALS.iter().find(|(known, _)| *known == code) {
         return refused(remedy);
@@ -127,25 +156,28 @@ pub(super) fn of_reply(request: &Request<'_>, reply: &Reply, store: &str, via: &
 
     match (status, request) {
         (404, Request::List { .. }) if code == "NoSuchKey" => refused(
-            "its endpoint seems to name the bucket; leave that out, or set virtual_hosted = true in worker.toml",
+            "its endpoint seems to name the bucket; leave that out, or set virtual_hosted = true \
+             in worker.toml",
         ),
-        (200, Request::List { .. }) if reply.has_root("ListAllMyBucketsResult") => {
-            refused("it does not take the bucket from the host name, remove virtual_hosted from worker.toml")
-        }
+        (200, Request::List { .. }) if reply.has_root("ListAllMyBucketsResult") => refused(
+            "it does not take the bucket from the host name, remove virtual_hosted from \
+             worker.toml",
+        ),
         (403, _) if says(&["cap exceeded"]) => refused("raise the account's caps at its provider"),
         (403 | 405, _) if is_write && matches!(&*code, "AccessDenied" | "MethodNotAllowed") => {
             Error::ReadOnly(text(
-                "the backup store denies writes, check that the keys in worker.toml may put and delete, and the bucket's policy",
+                "the backup store denies writes, check that the keys in worker.toml may put and \
+                 delete, and the bucket's policy",
             ))
         }
         (401 | 403, _) if is_of_s3 => refused(CHECK_RIGHTS),
-        (401 | 403, _) => {
-            refused("not as S3 does; check the rules of proxies on the way, and the keys in worker.toml")
-        }
+        (401 | 403, _) => refused(
+            "not as S3 does; check the rules of proxies on the way, and the keys in worker.toml",
+        ),
         (407, _) => refused("the proxy wants a user and a password, check proxy in worker.toml"),
-        (413, _) => {
-            refused("a proxy limits the size of requests, allow 16 MiB (nginx: client_max_body_size)")
-        }
+        (413, _) => refused(
+            "a proxy limits the size of requests, allow 16 MiB (nginx: client_max_body_size)",
+        ),
         _ if is_of_s3 => Error::Unavailable(cause),
         _ => Error::Unavailable(format!(
             "the answer is not one of S3, check the endpoint and proxies on the way: {cause}"
@@ -163,7 +195,10 @@ fn describe(reply: &Reply, error: Option<&ErrorBody>) -> String {
 
     let mut text = format!("{} {:?}", reply.status.as_u16(), one_line(&said));
     for (name, value) in [
-        ("region", error.and_then(|error| error.region.as_deref()).or(reply.header("x-amz-bucket-region"))),
+        (
+            "region",
+            error.and_then(|error| error.region.as_deref()).or(reply.header("x-amz-bucket-region")),
+        ),
         ("endpoint", error.and_then(|error| error.endpoint.as_deref())),
         ("redirect", reply.header("location")),
     ] {

@@ -1,4 +1,5 @@
-//! Reads a page of ListObjectsV2. A sweep removes what no listed manifest needs, so what may be incomplete is an error.
+//! Reads a page of ListObjectsV2. A sweep removes what no listed manifest needs, so what may be
+//! incomplete is an error.
 
 use super::reply::Reply;
 use crate::store::Item;
@@ -58,14 +59,16 @@ impl Page {
         let next = listing.next_continuation_token.filter(|token| !token.is_empty());
         if listing.is_truncated.unwrap_or(is_full) && next.is_none() {
             return Err(Error::Unavailable(
-                "its listing is cut off without a token for the rest; the server must support ListObjectsV2"
+                "its listing is cut off without a token for the rest; the server must support \
+                 ListObjectsV2"
                     .into(),
             ));
         }
 
         let other = || {
             Error::Unavailable(format!(
-                "it lists another folder than {prefix}; a proxy must pass queries on, and must not cache"
+                "it lists another folder than {prefix}; a proxy must pass queries on, and must \
+                 not cache"
             ))
         };
         let echoed = percent_decode_str(&listing.prefix).decode_utf8_lossy();

@@ -1,4 +1,5 @@
-//! A server for tests, on loopback, whose answers a function makes. Real servers are in `tests/fault`.
+//! A server for tests, on loopback, whose answers a function makes. Real servers are in
+//! `tests/fault`.
 
 use super::S3;
 use crate::location::Place;
@@ -81,7 +82,9 @@ pub(super) async fn receive(peer: &mut impl Peer) -> String {
     }
 
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
-    peer.read_exact(&mut vec![0; length.map_or(0, |length| length.parse().unwrap())]).await.unwrap();
+    peer.read_exact(&mut vec![0; length.map_or(0, |length| length.parse().unwrap())])
+        .await
+        .unwrap();
     head
 }
 
@@ -109,7 +112,10 @@ pub(super) fn error(status: u16, code: &str, message: &str) -> String {
     reply(
         status,
         "",
-        &format!("<?xml version=\"1.0\"?>\n<Error><Code>{code}</Code><Message>{message}</Message></Error>"),
+        &format!(
+            "<?xml version=\"1.0\"?>\n\
+             <Error><Code>{code}</Code><Message>{message}</Message></Error>"
+        ),
     )
 }
 
@@ -119,7 +125,7 @@ pub(super) fn listing(content: &str) -> String {
 
 pub(super) fn object(key: &str, class: &str) -> String {
     format!(
-        "<Contents><Key>{key}</Key><LastModified>2026-01-01T00:00:00.000Z</LastModified><Size>7</Size>\
-         <StorageClass>{class}</StorageClass></Contents>"
+        "<Contents><Key>{key}</Key><LastModified>2026-01-01T00:00:00.000Z</LastModified><Size>7</\
+         Size><StorageClass>{class}</StorageClass></Contents>"
     )
 }

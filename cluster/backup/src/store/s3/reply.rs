@@ -50,23 +50,28 @@ impl Reply {
     }
 
     pub(super) fn is_no_such_key(&self) -> bool {
-        self.status == StatusCode::NOT_FOUND && self.error().is_some_and(|error| error.code == "NoSuchKey")
+        self.status == StatusCode::NOT_FOUND
+            && self.error().is_some_and(|error| error.code == "NoSuchKey")
     }
 
     pub(super) fn is_html(&self) -> bool {
         self.header("content-type").is_some_and(|kind| kind.to_ascii_lowercase().contains("html"))
     }
 
-    /// Whether it is S3's success for an object. Web servers give their pages an ETag too, but no object of a backup is a page.
+    /// Whether it is S3's success for an object. Web servers give their pages an ETag too, but no
+    /// object of a backup is a page.
     pub(super) fn is_of_object(&self) -> bool {
         let text = self.body.trim_ascii_start();
-        let starts_with =
-            |tag: &str| text.get(..tag.len()).is_some_and(|it| it.eq_ignore_ascii_case(tag.as_bytes()));
+        let starts_with = |tag: &str| {
+            text.get(..tag.len()).is_some_and(|it| it.eq_ignore_ascii_case(tag.as_bytes()))
+        };
         let is_page = !text.is_empty() && self.is_html()
             || ["<!doctype", "<html", "<?xml", "<error"].into_iter().any(starts_with);
         let has_tag = self.header("etag").is_some_and(|tag| !tag.starts_with("W/"));
 
-        self.status == StatusCode::OK && !is_page && (has_tag || self.header("x-amz-request-id").is_some())
+        self.status == StatusCode::OK
+            && !is_page
+            && (has_tag || self.header("x-amz-request-id").is_some())
     }
 
     /// Whether a body that was cut off would have been noticed.

@@ -56,7 +56,11 @@ async fn no_page_of_a_proxy_counts_as_an_answer() {
         for (call, error) in errors(&mock.store()).await.into_iter().enumerate() {
             // HEAD does not show that body. It only follows a PUT or a DELETE, which do.
             let is_hidden = call == 3 && page.contains("DOCTYPE");
-            assert_eq!(matches!(error, Some(Error::Unavailable(_))), !is_hidden, "{call} {error:?} {page}");
+            assert_eq!(
+                matches!(error, Some(Error::Unavailable(_))),
+                !is_hidden,
+                "{call} {error:?} {page}"
+            );
         }
     }
 }
@@ -73,7 +77,9 @@ async fn a_listing_that_may_be_incomplete_is_refused() {
     for page in [
         listing(&format!("<IsTruncated>true</IsTruncated><NextMarker>p/f/1</NextMarker>{one}")),
         listing("<IsTruncated>true</IsTruncated><NextContinuationToken/>"),
-        listing("<IsTruncated>true</IsTruncated><NextContinuationToken>same</NextContinuationToken>"),
+        listing(
+            "<IsTruncated>true</IsTruncated><NextContinuationToken>same</NextContinuationToken>",
+        ),
         listing(&format!("<MaxKeys>1</MaxKeys>{one}")),
         listing("<Prefix>p/other/</Prefix><IsTruncated>false</IsTruncated>"),
         listing(&object("p/other/1", "STANDARD")),
@@ -90,13 +96,15 @@ async fn a_listing_follows_its_token_and_shows_classes() {
     let has_failed = AtomicBool::new(false);
     let mock = Mock::start(move |head| match head.contains("continuation-token=a%2B%26b&") {
         false => listing(&format!(
-            "<Prefix>p/f/</Prefix><IsTruncated>true</IsTruncated><NextContinuationToken>a+&amp;b</NextContinuationToken>{}{}",
+            "<Prefix>p/f/</Prefix><IsTruncated>true</IsTruncated><NextContinuationToken>a+&amp;b</\
+             NextContinuationToken>{}{}",
             object("p/f/", "STANDARD"),
             object("p/f/1", "STANDARD")
         )),
         true if !has_failed.swap(true, Relaxed) => error(500, "InternalError", ""),
         true => listing(&format!(
-            "<IsTruncated>false</IsTruncated>{}<CommonPrefixes><Prefix>p/f/g/</Prefix></CommonPrefixes>{}",
+            "<IsTruncated>false</IsTruncated>{}<CommonPrefixes><Prefix>p/f/g/</Prefix></\
+             CommonPrefixes>{}",
             object("p/f/2", "GLACIER"),
             object("p/f/3", "GLACIER_IR")
         )),
@@ -153,7 +161,8 @@ async fn full_read_only_and_archived_are_told_apart() {
         assert!(matches!(result, Err(Error::Full(_))), "{result:?}");
     }
 
-    let [put, remove, get, ..] = errors(&Mock::always(error(403, "AccessDenied", "")).await.store()).await;
+    let [put, remove, get, ..] =
+        errors(&Mock::always(error(403, "AccessDenied", "")).await.store()).await;
     assert!(matches!(
         (put, remove, get),
         (Some(Error::ReadOnly(_)), Some(Error::ReadOnly(_)), Some(Error::Refused(_)))
@@ -188,11 +197,15 @@ async fn a_checksum_is_sent_unless_the_server_refuses_it() {
 
 #[tokio::test]
 async fn a_bucket_with_versions_gets_a_warning() {
-    for (header, warnings) in [("", 0), ("x-amz-version-id: null\r\n", 0), ("x-amz-version-id: 4_z27\r\n", 1)]
+    for (header, warnings) in
+        [("", 0), ("x-amz-version-id: null\r\n", 0), ("x-amz-version-id: 4_z27\r\n", 1)]
     {
         let store = Mock::always(reply(200, &format!("{ETAG}{header}"), "")).await.store();
         store.put("k", Bytes::new()).await.unwrap();
-        assert_eq!(store.warnings().iter().filter(|text| text.contains("noncurrent")).count(), warnings);
+        assert_eq!(
+            store.warnings().iter().filter(|text| text.contains("noncurrent")).count(),
+            warnings
+        );
     }
 }
 
@@ -224,7 +237,10 @@ async fn bytes_on_their_way_count_as_progress() {
     let client = async {
         let tries = std::sync::atomic::AtomicU32::new(0);
         let once = || assert!(tries.fetch_add(1, Relaxed) < 2, "a request was cut off");
-        store.repeat("put", || (once(), store.backend.put("k", vec![0; 2 << 20].into())).1).await.unwrap();
+        store
+            .repeat("put", || (once(), store.backend.put("k", vec![0; 2 << 20].into())).1)
+            .await
+            .unwrap();
         store.repeat("get", || (once(), store.backend.get("k")).1).await.unwrap()
     };
 

@@ -1,4 +1,5 @@
-//! Which servers are trusted: those with a certificate from a CA of the host or of the store's `ca_file`, or with one that is in that file.
+//! Which servers are trusted: those with a certificate from a CA of the host or of the store's
+//! `ca_file`, or with one that is in that file.
 
 use crate::{Error, Keys, Result};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -6,17 +7,21 @@ use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_na
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
+};
 use rustls_platform_verifier::Verifier;
 use std::sync::Arc;
 
 /// Those of the store's `ca_file`.
 pub(super) fn certificates(keys: &Keys) -> Result<Vec<CertificateDer<'static>>> {
     let Some(path) = &keys.ca_file else { return Ok(Vec::new()) };
-    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(keys.ca_text.as_bytes()).collect();
+    let certificates: Result<Vec<_>, _> =
+        CertificateDer::pem_slice_iter(keys.ca_text.as_bytes()).collect();
     certificates.ok().filter(|certificates| !certificates.is_empty()).ok_or_else(|| {
         Error::Refused(format!(
-            "the file has no certificates, give one in PEM form, which begins with -----BEGIN CERTIFICATE-----: ca_file={}",
+            "the file has no certificates, give one in PEM form, which begins with -----BEGIN \
+             CERTIFICATE-----: ca_file={}",
             path.display()
         ))
     })
@@ -33,8 +38,9 @@ pub(super) fn config(own: &[CertificateDer<'static>]) -> Result<ClientConfig, ru
         .with_no_client_auth())
 }
 
-/// `openssl req -x509` marks its certificate as a CA's and gives it no `subjectAltName`, and webpki refuses a server for each of these.
-/// But a certificate that the user has named for this store, byte for byte, needs neither an issuer nor a name.
+/// `openssl req -x509` marks its certificate as a CA's and gives it no `subjectAltName`, and webpki
+/// refuses a server for each of these. But a certificate that the user has named for this store,
+/// byte for byte, needs neither an issuer nor a name.
 #[derive(Debug)]
 struct Pinning {
     own: Vec<CertificateDer<'static>>,
@@ -60,13 +66,23 @@ impl ServerCertVerifier for Pinning {
         // The dates are the first thing that webpki checks.
         let parsed = ParsedCertificate::try_from(certificate)?;
         if let Err(error @ InvalidCertificate(ExpiredContext { .. } | NotValidYetContext { .. })) =
-            verify_server_cert_signed_by_trust_anchor(&parsed, &RootCertStore::empty(), &[], now, &[])
+            verify_server_cert_signed_by_trust_anchor(
+                &parsed,
+                &RootCertStore::empty(),
+                &[],
+                now,
+                &[],
+            )
         {
             return Err(error);
         }
 
         match verify_server_name(&parsed, name) {
-            Err(InvalidCertificate(NotValidForNameContext { presented, .. })) if presented.is_empty() => (),
+            Err(InvalidCertificate(NotValidForNameContext { presented, .. }))
+                if presented.is_empty() =>
+            {
+                ()
+            }
             other => other?,
         }
         Ok(ServerCertVerified::assertion())

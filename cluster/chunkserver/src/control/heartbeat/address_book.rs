@@ -71,8 +71,8 @@ struct KeptLevel {
     level: u32,
 }
 
-/// Returns the address book for raft. Host names are looked up. A name that can not be resolved is left out and
-/// logged.
+/// Returns the address book for raft. Host names are looked up. A name that can not be resolved is
+/// left out and logged.
 pub(crate) fn resolve(book: &[Place]) -> HashMap<HostId, Address> {
     let mut addresses = HashMap::new();
     for Place { id, address, store } in book {
@@ -99,8 +99,8 @@ pub fn save(dir: &Path, seen: Revision, level: Level, book: &[Place]) -> std::io
 /// Loads what was saved in earlier runs.
 ///
 /// # Errors
-/// If the cluster has a level that this build does not know. It may then be unable to read other files in the
-/// directory too.
+/// If the cluster has a level that this build does not know. It may then be unable to read other
+/// files in the directory too.
 pub fn load(dir: &Path) -> Result<Told, String> {
     let read = |name| std::fs::read(dir.join(name)).ok();
     let file = read(FILE);
@@ -142,7 +142,8 @@ mod tests {
         assert_eq!(std::fs::read(dir.path().join(FILE)).expect("written"), golden);
         assert_eq!(load(dir.path()), Ok(Told { seen, level: Level::NAMED, book: resolve(&book) }));
         assert_eq!(resolve(&book).len(), 1);
-        std::fs::write(dir.path().join(FILE), br#"{"format":7,"level":9,"more":1}"#).expect("writes");
+        std::fs::write(dir.path().join(FILE), br#"{"format":7,"level":9,"more":1}"#)
+            .expect("writes");
         let refused = load(dir.path()).expect_err("a newer build has served here");
         assert!(refused.contains("level=9"), "{refused}");
     }

@@ -1,7 +1,8 @@
 //! Carries out orders about snapshots: lists of the living ones, and rollbacks.
 //!
-//! Called by [`super::Heartbeat`]. The metadata server repeats an order until a leader reports it as done, and an order that is logged
-//! twice does no harm. `bounded`: only orders of the last answer are remembered. Must not know: what an order does to chunks.
+//! Called by [`super::Heartbeat`]. The metadata server repeats an order until a leader reports it
+//! as done, and an order that is logged twice does no harm. `bounded`: only orders of the last
+//! answer are remembered. Must not know: what an order does to chunks.
 
 use super::messages::{EraChange, EraOrder};
 use crate::replica::copyset::Copyset;
@@ -10,7 +11,8 @@ use spline_types::{CopysetId, Fault};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard};
 
-/// Volumes of a copyset whose orders are proposed at once. They share rounds of the log, and leave room for guests.
+/// Volumes of a copyset whose orders are proposed at once. They share rounds of the log, and leave
+/// room for guests.
 const VOLUMES_AT_ONCE: usize = 16;
 
 /// The orders that copysets have applied.
@@ -24,7 +26,10 @@ impl Done {
     }
 
     /// Forgets what is not ordered any more, and returns what is left to do.
-    pub(super) fn left(&self, orders: Vec<(CopysetId, EraOrder)>) -> BTreeMap<CopysetId, Vec<EraOrder>> {
+    pub(super) fn left(
+        &self,
+        orders: Vec<(CopysetId, EraOrder)>,
+    ) -> BTreeMap<CopysetId, Vec<EraOrder>> {
         let mut done = self.lock();
         let (before, mut left) = (std::mem::take(&mut *done), BTreeMap::<_, Vec<_>>::new());
         for (copyset, order) in orders {
@@ -44,14 +49,20 @@ impl Done {
         let work: Vec<_> = volumes.map(|orders| self.in_turn(copyset, orders)).collect();
         let outcomes: Vec<_> = stream::iter(work).buffer_unordered(VOLUMES_AT_ONCE).collect().await;
         let Some(fault) = outcomes.into_iter().find_map(Result::err) else { return true };
-        tracing::info!(copyset = %copyset.shared().copyset, %fault, "could not delete or roll back to a snapshot yet");
+        tracing::info!(
+            copyset = %copyset.shared().copyset,
+            %fault,
+            "could not delete or roll back to a snapshot yet"
+        );
         false
     }
 
     async fn in_turn(&self, copyset: &Copyset, orders: &[EraOrder]) -> Result<(), Fault> {
         for order in orders {
             match &order.change {
-                EraChange::Living { before, eras } => copyset.log_living(order.volume, *before, eras).await?,
+                EraChange::Living { before, eras } => {
+                    copyset.log_living(order.volume, *before, eras).await?
+                }
                 EraChange::RollBack { snapshot, epoch, era } => {
                     copyset.roll_back(order.volume, *snapshot, *epoch, *era).await?
                 }
@@ -83,7 +94,10 @@ mod tests {
             change: EraChange::Living { before: Era::new(before), eras: Vec::new() },
         };
         done.note(here, list(2));
-        assert_eq!(done.left(vec![(here, list(2)), (other, list(2))]), [(other, vec![list(2)])].into());
+        assert_eq!(
+            done.left(vec![(here, list(2)), (other, list(2))]),
+            [(other, vec![list(2)])].into()
+        );
         assert_eq!(done.of(here), [list(2)]);
         assert_eq!(done.left(vec![(here, list(3))]), [(here, vec![list(3)])].into());
         assert_eq!(done.of(here), []);

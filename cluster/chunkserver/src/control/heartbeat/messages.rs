@@ -1,6 +1,8 @@
-//! The content of a heartbeat: what a chunkserver reports, and what the metadata server orders in its answer.
+//! The content of a heartbeat: what a chunkserver reports, and what the metadata server orders in
+//! its answer.
 //!
-//! Made and read by [`super::Heartbeat`], sent by [`super::transport`]. Plain data. Must not know: generated types.
+//! Made and read by [`super::Heartbeat`], sent by [`super::transport`]. Plain data. Must not know:
+//! generated types.
 
 use super::address_book::Place;
 use super::usage::Usage;
@@ -34,7 +36,8 @@ pub struct Report {
     pub lost_peers: Vec<ChunkserverId>,
     /// The cluster's level, as far as this server knows.
     pub level: Level,
-    /// How far the check has come that an operator has asked for, and what remains wrong after all checks.
+    /// How far the check has come that an operator has asked for, and what remains wrong after all
+    /// checks.
     pub scrub: Progress,
     /// Its replicas.
     pub copysets: Vec<CopysetReport>,
@@ -52,7 +55,8 @@ pub struct Report {
     pub symptom: Option<Symptom>,
 }
 
-/// Numbers by which the metadata server recognises lists that it has sent. 0: none, or a build that always sends them.
+/// Numbers by which the metadata server recognises lists that it has sent. 0: none, or a build that
+/// always sends them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Digests {
     /// Of the addresses.
@@ -82,7 +86,8 @@ pub struct CopysetReport {
     pub log_end: u64,
     /// Whether this replica has failed. It then does nothing until the process is restarted.
     pub stopped: bool,
-    /// The voters, if the membership is committed and not half changed. Only the leader reports this field and the following ones.
+    /// The voters, if the membership is committed and not half changed. Only the leader reports
+    /// this field and the following ones.
     pub members: Vec<ReplicaId>,
     /// Members without a vote.
     pub learners: Vec<ReplicaId>,

@@ -1,9 +1,12 @@
 //! Calls to the metadata server. The only place in this crate that uses generated types.
 //!
-//! Called by the heartbeat and at the first start. Must not know: the meaning of reports and orders.
+//! Called by the heartbeat and at the first start. Must not know: the meaning of reports and
+//! orders.
 
 use super::address_book::{Place, Revision};
-use super::messages::{Assignment, CopysetReport, Digests, EraChange, EraOrder, Operator, Orders, Report};
+use super::messages::{
+    Assignment, CopysetReport, Digests, EraChange, EraOrder, Operator, Orders, Report,
+};
 use crate::data_dir::Identity;
 use crate::replica::scrub::{Progress, Wanted};
 use spline_raft::{Symptom, Thresholds};
@@ -20,7 +23,8 @@ use tonic::Code;
 
 /// The file with the addresses that the metadata servers have listed.
 const SERVERS_FILE: &str = "mds.servers";
-/// Longest wait for an answer: a little more than two heartbeats, so that a slow leader is not asked twice.
+/// Longest wait for an answer: a little more than two heartbeats, so that a slow leader is not
+/// asked twice.
 const ANSWER: Duration = Duration::from_millis(2500);
 
 /// The failure domain of a new chunkserver for which none is configured.
@@ -79,10 +83,11 @@ pub struct MdsClient {
 }
 
 impl MdsClient {
-    /// Makes a client of the servers at `addresses` (`host:port`). `cluster` is the cluster of the data
-    /// directory, empty if it has none yet. The client connects when it is used.
+    /// Makes a client of the servers at `addresses` (`host:port`). `cluster` is the cluster of the
+    /// data directory, empty if it has none yet. The client connects when it is used.
     pub fn new(addresses: Vec<String>, cluster: &str, seen: Revision, data_dir: &Path) -> Self {
-        let leader = Arc::new(Leader::new(addresses, ANSWER).remembering(data_dir.join(SERVERS_FILE)));
+        let leader =
+            Arc::new(Leader::new(addresses, ANSWER).remembering(data_dir.join(SERVERS_FILE)));
         Self { leader, cluster: cluster.parse().ok(), seen }
     }
 
@@ -91,8 +96,8 @@ impl MdsClient {
         Arc::clone(&self.leader)
     }
 
-    /// Requests an id for a formatted directory. From then on only servers of that cluster are accepted. If
-    /// `zone` is empty, the chunkserver keeps the zone that the cluster knows.
+    /// Requests an id for a formatted directory. From then on only servers of that cluster are
+    /// accepted. If `zone` is empty, the chunkserver keeps the zone that the cluster knows.
     ///
     /// # Errors
     /// Why no server gave an id.
@@ -112,7 +117,8 @@ impl MdsClient {
             election_max_ms,
             keeps_zone: zone.is_empty(),
         };
-        let send = |channel, request| async move { ClusterClient::new(channel).register(request).await };
+        let send =
+            |channel, request| async move { ClusterClient::new(channel).register(request).await };
         let answer = self.leader.ask(self.call(), request, send).await?;
         let reply = answer.message;
         if reply.chunkserver_id == 0 {
@@ -127,7 +133,11 @@ impl MdsClient {
         self.cluster = cluster;
         let level = Level::new(reply.level);
         level.is_known().map_err(MdsError::Refused)?;
-        Ok(Registered { id: ChunkserverId::new(reply.chunkserver_id), cluster: reply.cluster_id, level })
+        Ok(Registered {
+            id: ChunkserverId::new(reply.chunkserver_id),
+            cluster: reply.cluster_id,
+            level,
+        })
     }
 
     /// Sends a report and returns the orders.
@@ -137,13 +147,15 @@ impl MdsClient {
     pub async fn heartbeat(&mut self, report: Report) -> Result<Orders, MdsError> {
         let Revision { history, revision } = self.seen;
         let request = pb::HeartbeatRequest { history, revision, ..request_of(report) };
-        let send = |channel, request| async move { ClusterClient::new(channel).heartbeat(request).await };
+        let send =
+            |channel, request| async move { ClusterClient::new(channel).heartbeat(request).await };
         let answer = self.leader.ask(self.call(), request, send).await?;
         let reply = answer.message;
         let told = Revision { history: reply.history, revision: reply.revision };
         if told < self.seen {
             return Err(MdsError::Refused(format!(
-                "its metadata is older than before, so its orders are ignored; was it restored from an old copy: told={}.{} seen={}.{}",
+                "its metadata is older than before, so its orders are ignored; was it restored \
+                 from an old copy: told={}.{} seen={}.{}",
                 told.history, told.revision, self.seen.history, self.seen.revision
             )));
         }
@@ -242,7 +254,11 @@ fn copyset_of(report: CopysetReport) -> pb::CopysetReport {
             .map(|(volume, bytes)| pb::VolumeUsage { volume_id: volume.get(), bytes })
             .collect(),
         reclaimed_volumes: report.reclaimed.into_iter().map(VolumeId::get).collect(),
-        orders_done: report.orders_done.into_iter().map(|order| echo_of(report.id, order)).collect(),
+        orders_done: report
+            .orders_done
+            .into_iter()
+            .map(|order| echo_of(report.id, order))
+            .collect(),
     }
 }
 
@@ -252,21 +268,26 @@ fn echo_of(copyset: CopysetId, EraOrder { volume, change }: EraOrder) -> pb::Era
             before: before.get(),
             eras: eras.into_iter().map(Era::get).collect(),
         }),
-        EraChange::RollBack { snapshot, epoch, era } => {
-            Order::RollBack(pb::RollBack { snapshot: snapshot.get(), epoch: epoch.get(), era: era.get() })
-        }
+        EraChange::RollBack { snapshot, epoch, era } => Order::RollBack(pb::RollBack {
+            snapshot: snapshot.get(),
+            epoch: epoch.get(),
+            era: era.get(),
+        }),
     };
     pb::EraOrder { copyset: copyset.get(), volume_id: volume.get(), order: Some(order) }
 }
 
 fn era_order_of(told: pb::EraOrder) -> Option<(CopysetId, EraOrder)> {
     let change = match told.order? {
-        Order::Living(pb::LivingSnapshots { before, eras }) => {
-            EraChange::Living { before: Era::new(before), eras: eras.into_iter().map(Era::new).collect() }
-        }
-        Order::RollBack(pb::RollBack { snapshot, epoch, era }) => {
-            EraChange::RollBack { snapshot: Era::new(snapshot), epoch: Epoch::new(epoch), era: Era::new(era) }
-        }
+        Order::Living(pb::LivingSnapshots { before, eras }) => EraChange::Living {
+            before: Era::new(before),
+            eras: eras.into_iter().map(Era::new).collect(),
+        },
+        Order::RollBack(pb::RollBack { snapshot, epoch, era }) => EraChange::RollBack {
+            snapshot: Era::new(snapshot),
+            epoch: Epoch::new(epoch),
+            era: Era::new(era),
+        },
     };
     Some((CopysetId::new(told.copyset), EraOrder { volume: VolumeId::new(told.volume_id), change }))
 }

@@ -1,7 +1,8 @@
 //! Shortens the usage in reports to what has changed since the report before.
 //!
-//! Called by [`super::Heartbeat`]. Pure. Each state of a copyset's usage has a version. A metadata server that lacks the version on which
-//! a change builds asks for the whole, so a lost or late report and a new metadata leader are all repaired in the same way.
+//! Called by [`super::Heartbeat`]. Pure. Each state of a copyset's usage has a version. A metadata
+//! server that lacks the version on which a change builds asks for the whole, so a lost or late
+//! report and a new metadata leader are all repaired in the same way.
 
 use super::messages::CopysetReport;
 use spline_types::{CopysetId, VolumeId};
@@ -44,7 +45,9 @@ impl Reported {
             let usage = &mut report.usage;
             usage.to = self.last_version;
             let mut whole = usage.clone();
-            if let Some((_, old)) = before.remove(&report.id).filter(|(term, _)| *term == report.term) {
+            if let Some((_, old)) =
+                before.remove(&report.id).filter(|(term, _)| *term == report.term)
+            {
                 (usage.from, usage.pairs) = (old.to, changes(&old.pairs, &whole.pairs));
                 if usage.pairs.is_empty() {
                     (usage.to, whole.to) = (old.to, old.to);
@@ -62,7 +65,8 @@ impl Reported {
 
 fn changes(old: &[(VolumeId, u64)], new: &[(VolumeId, u64)]) -> Vec<(VolumeId, u64)> {
     let changed = new.iter().copied().filter(|pair| old.binary_search(pair).is_err());
-    let gone = old.iter().filter(|(volume, _)| new.binary_search_by_key(volume, |pair| pair.0).is_err());
+    let gone =
+        old.iter().filter(|(volume, _)| new.binary_search_by_key(volume, |pair| pair.0).is_err());
     changed.chain(gone.map(|(volume, _)| (*volume, 0))).collect()
 }
 
@@ -70,9 +74,14 @@ fn changes(old: &[(VolumeId, u64)], new: &[(VolumeId, u64)]) -> Vec<(VolumeId, u
 mod tests {
     use super::*;
 
-    fn sent(reported: &mut Reported, term: u64, pairs: &[(u64, u64)]) -> (u64, u64, Vec<(u64, u64)>) {
-        let usage =
-            Usage::whole(pairs.iter().map(|(volume, bytes)| (VolumeId::new(*volume), *bytes)).collect());
+    fn sent(
+        reported: &mut Reported,
+        term: u64,
+        pairs: &[(u64, u64)],
+    ) -> (u64, u64, Vec<(u64, u64)>) {
+        let usage = Usage::whole(
+            pairs.iter().map(|(volume, bytes)| (VolumeId::new(*volume), *bytes)).collect(),
+        );
         let mut reports = [CopysetReport { leader: true, term, usage, ..CopysetReport::default() }];
         reported.shorten(&mut reports);
         let Usage { from, to, pairs, .. } = &reports[0].usage;
@@ -88,6 +97,10 @@ mod tests {
         assert_eq!(sent(reported, 1, &second), (1, 3, vec![(3, 31), (4, 40), (2, 0)]));
         reported.forget(|_| true);
         assert_eq!(sent(reported, 1, &second), (0, 4, second.to_vec()));
-        assert_eq!(sent(reported, 3, &second), (0, 5, second.to_vec()), "another replica has led in between");
+        assert_eq!(
+            sent(reported, 3, &second),
+            (0, 5, second.to_vec()),
+            "another replica has led in between"
+        );
     }
 }

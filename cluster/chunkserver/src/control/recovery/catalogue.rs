@@ -1,5 +1,6 @@
-//! The file `catalogue`: version (u32), history and revision (u64), their CRC-32C (u32), all little-endian, then the bytes that the metadata
-//! server has sent, which have a checksum of their own.
+//! The file `catalogue`: version (u32), history and revision (u64), their CRC-32C (u32), all
+//! little-endian, then the bytes that the metadata server has sent, which have a checksum of their
+//! own.
 //!
 //! Used by [`super::RecoveryReporter`]. Blocks.
 
@@ -34,8 +35,8 @@ impl Catalogue {
         std::fs::read(dir.join(FILE)).ok().and_then(decode).unwrap_or_default()
     }
 
-    /// Replaces the file durably. The last catalogue before a restore may know more than the copy that was restored, so it stays as
-    /// `catalogue.HISTORY`, without the head: that is a backup.
+    /// Replaces the file durably. The last catalogue before a restore may know more than the copy
+    /// that was restored, so it stays as `catalogue.HISTORY`, without the head: that is a backup.
     pub(super) fn save(&self, dir: &Path) -> std::io::Result<()> {
         let before = Self::load(dir);
         if before.revision.history < self.revision.history && !before.data.is_empty() {
@@ -70,11 +71,15 @@ mod tests {
     #[test]
     fn golden_bytes_and_a_damaged_head() {
         let dir = tempfile::tempdir().expect("directory");
-        let catalogue = Catalogue { revision: Revision { history: 2, revision: 3 }, data: b"rows".to_vec() };
+        let catalogue =
+            Catalogue { revision: Revision { history: 2, revision: 3 }, data: b"rows".to_vec() };
         catalogue.save(dir.path()).expect("saved");
         let head = b"\x01\0\0\0\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0";
         let mut bytes = std::fs::read(dir.path().join(FILE)).expect("read");
-        assert_eq!(bytes, [&head[..], &crc_fast::crc32_iscsi(head).to_le_bytes(), b"rows"].concat());
+        assert_eq!(
+            bytes,
+            [&head[..], &crc_fast::crc32_iscsi(head).to_le_bytes(), b"rows"].concat()
+        );
         assert_eq!(Catalogue::load(dir.path()), catalogue);
         bytes[10] ^= 1;
         std::fs::write(dir.path().join(FILE), bytes).expect("written");

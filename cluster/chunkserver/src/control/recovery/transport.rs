@@ -1,4 +1,5 @@
-//! The call of the [`RecoveryReporter`](super::RecoveryReporter). Generated types stop here. Must not know: what questions and answers mean.
+//! The call of the [`RecoveryReporter`](super::RecoveryReporter). Generated types stop here. Must
+//! not know: what questions and answers mean.
 
 use super::catalogue::Catalogue;
 use super::{Holdings, Inventory, Question, Stored};
@@ -47,12 +48,19 @@ impl Mds {
         Catalogue { revision, data }: Catalogue,
         holdings: Holdings,
     ) -> Option<Question> {
-        let address =
-            |Place { id, address, store }| pb::ChunkserverAddress { id, address, store_uuid: store };
+        let address = |Place { id, address, store }| pb::ChunkserverAddress {
+            id,
+            address,
+            store_uuid: store,
+        };
         let message = pb::AttendRequest {
             from: Some(self.from.clone()),
             zone: self.zone.clone(),
-            catalogue: Some(pb::Catalogue { history: revision.history, revision: revision.revision, data }),
+            catalogue: Some(pb::Catalogue {
+                history: revision.history,
+                revision: revision.revision,
+                data,
+            }),
             census: holdings.census,
             book: holdings.book.into_iter().map(address).collect(),
             replicas: (holdings.replicas.into_iter())
@@ -66,7 +74,10 @@ impl Mds {
         };
         let call = Call { cluster: self.cluster.as_ref(), repeat: Repeat::Harmless };
         let asked = self.leader.ask(call, message, |channel, request| async move {
-            RecoveryClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX).attend(request).await
+            RecoveryClient::new(channel)
+                .max_decoding_message_size(ANSWER_BYTES_MAX)
+                .attend(request)
+                .await
         });
         let reply = asked
             .await
@@ -91,7 +102,9 @@ impl Mds {
     }
 }
 
-fn stored((id, Stored { epoch, chunks, eras, covers_end, whole }): (VolumeId, Stored)) -> pb::StoredVolume {
+fn stored(
+    (id, Stored { epoch, chunks, eras, covers_end, whole }): (VolumeId, Stored),
+) -> pb::StoredVolume {
     let eras = eras.as_ref();
     pb::StoredVolume {
         id: id.get(),
@@ -102,10 +115,8 @@ fn stored((id, Stored { epoch, chunks, eras, covers_end, whole }): (VolumeId, St
             before: eras.living.before.get(),
             eras: eras.living.eras.iter().map(|era| era.get()).collect(),
         }),
-        rolled_back: eras.and_then(|eras| eras.rolled_back).map(|(snapshot, epoch, era)| pb::RollBack {
-            snapshot: snapshot.get(),
-            epoch: epoch.get(),
-            era: era.get(),
+        rolled_back: eras.and_then(|eras| eras.rolled_back).map(|(snapshot, epoch, era)| {
+            pb::RollBack { snapshot: snapshot.get(), epoch: epoch.get(), era: era.get() }
         }),
         covers_end,
         covered_chunks: whole.values().map(|chunks| chunks.count_ones()).sum(),
@@ -113,7 +124,9 @@ fn stored((id, Stored { epoch, chunks, eras, covers_end, whole }): (VolumeId, St
     }
 }
 
-fn inventory(Inventory { copyset, is_complete, status, volumes, deleted }: Inventory) -> pb::Inventory {
+fn inventory(
+    Inventory { copyset, is_complete, status, volumes, deleted }: Inventory,
+) -> pb::Inventory {
     let (term, index) = status.applied.map_or((0, 0), |applied| (applied.term, applied.index));
     pb::Inventory {
         copyset: copyset.get(),

@@ -1,7 +1,9 @@
-//! What a replica does for snapshots: seals them before they are read, logs lists and rollbacks, and frees their space.
+//! What a replica does for snapshots: seals them before they are read, logs lists and rollbacks,
+//! and frees their space.
 //!
-//! Called by the copyset and the heartbeat. Must not know: names of snapshots, who reads them. Invariants: `seal_before_read` (a snapshot
-//! is read only after a newer era is in the log, so no late change gets into it any more).
+//! Called by the copyset and the heartbeat. Must not know: names of snapshots, who reads them.
+//! Invariants: `seal_before_read` (a snapshot is read only after a newer era is in the log, so no
+//! late change gets into it any more).
 
 use super::{Copyset, Outcome, fault_of};
 use crate::replica::server_state::ServerState;
@@ -15,9 +17,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::MutexGuard;
 
-/// Pause before a checkpoint that frees space. Deletions come in series, and one checkpoint serves all of them.
+/// Pause before a checkpoint that frees space. Deletions come in series, and one checkpoint serves
+/// all of them.
 const FREEING_PAUSE: Duration = Duration::from_secs(1);
-/// How often such a checkpoint looks whether the disk is full. Writes use up the last slots within a fraction of a second.
+/// How often such a checkpoint looks whether the disk is full. Writes use up the last slots within
+/// a fraction of a second.
 const FULL_LOOK_EVERY: Duration = Duration::from_millis(10);
 
 impl Copyset {
@@ -25,7 +29,12 @@ impl Copyset {
     ///
     /// # Errors
     /// As [`Copyset::execute`].
-    pub async fn log_living(&self, volume: VolumeId, before: Era, eras: &[Era]) -> Result<(), Fault> {
+    pub async fn log_living(
+        &self,
+        volume: VolumeId,
+        before: Era,
+        eras: &[Era],
+    ) -> Result<(), Fault> {
         self.propose(Command::Living { volume, before }, encode_eras(eras)).await
     }
 
@@ -43,9 +52,15 @@ impl Copyset {
         self.propose(Command::RollBack { volume, snapshot, epoch, era }, Bytes::new()).await
     }
 
-    /// Answers a request for changes. A sealed snapshot does not change, so the lease need not last.
-    pub(super) async fn changes(&self, command: ChunkCommand, mut payload: Bytes) -> Result<Outcome, Fault> {
-        let base = payload.try_get_u64_le().map(Era::new).map_err(|_| Fault::Invalid(Invalid::Flags))?;
+    /// Answers a request for changes. A sealed snapshot does not change, so the lease need not
+    /// last.
+    pub(super) async fn changes(
+        &self,
+        command: ChunkCommand,
+        mut payload: Bytes,
+    ) -> Result<Outcome, Fault> {
+        let base =
+            payload.try_get_u64_le().map(Era::new).map_err(|_| Fault::Invalid(Invalid::Flags))?;
         if base > command.view.era {
             return Err(Fault::Invalid(Invalid::Flags));
         }
@@ -73,8 +88,8 @@ impl Copyset {
     }
 }
 
-/// Makes a checkpoint soon after maps were removed. Only that frees their slots, and an idle copyset makes none by itself. Ends when the
-/// replica has stopped.
+/// Makes a checkpoint soon after maps were removed. Only that frees their slots, and an idle
+/// copyset makes none by itself. Ends when the replica has stopped.
 pub(super) async fn free_space(shared: Arc<Shared>, group: Group, server: Arc<ServerState>) {
     loop {
         shared.freed.notified().await;
@@ -88,8 +103,9 @@ pub(super) async fn free_space(shared: Arc<Shared>, group: Group, server: Arc<Se
     }
 }
 
-/// Waits for the pause and for other copysets, unless the disk is full. Until the checkpoint, writes still copy what the removed maps
-/// shared. If one of them finds no slot, the checkpoint can not begin any more.
+/// Waits for the pause and for other copysets, unless the disk is full. Until the checkpoint,
+/// writes still copy what the removed maps shared. If one of them finds no slot, the checkpoint can
+/// not begin any more.
 async fn turn_to_free<'a>(shared: &Shared, server: &'a ServerState) -> Option<MutexGuard<'a, ()>> {
     let mut turn = std::pin::pin!(async {
         tokio::time::sleep(FREEING_PAUSE).await;

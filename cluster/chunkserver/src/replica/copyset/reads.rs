@@ -12,7 +12,8 @@ use spline_wire::layered::encode_cover;
 /// How often a read starts again because its map was replaced meanwhile.
 const TRIES: usize = 4;
 
-/// Answers a command that changes nothing. The inner error is `Uncovered`, if it needs a layer and knows of none.
+/// Answers a command that changes nothing. The inner error is `Uncovered`, if it needs a layer and
+/// knows of none.
 ///
 /// # Errors
 /// As [`ChunkStore::read`]; `Busy` if its map is replaced again and again.

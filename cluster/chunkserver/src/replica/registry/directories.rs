@@ -1,12 +1,12 @@
-//! The names in the data directory's `copysets`. `<id>` or `<id>.<number>` is the directory of a replica. An
-//! empty file `<id>.<number>.gone` means that this replica, and every earlier one of the copyset, was here and
-//! is gone.
+//! The names in the data directory's `copysets`. `<id>` or `<id>.<number>` is the directory of a
+//! replica. An empty file `<id>.<number>.gone` means that this replica, and every earlier one of
+//! the copyset, was here and is gone.
 //!
 //! Called by [`super::Copysets`]. Must not know: the content of a replica's directory.
 //!
-//! When a replica's files are gone, so is what it has promised. So a replica that was here is never created
-//! again, and its id is remembered for as long as the store exists. That takes a few bytes for each copyset
-//! that has left the store.
+//! When a replica's files are gone, so is what it has promised. So a replica that was here is never
+//! created again, and its id is remembered for as long as the store exists. That takes a few bytes
+//! for each copyset that has left the store.
 
 use crate::data_dir::{QUARANTINE, STORE};
 use spline_types::CopysetId;
@@ -39,7 +39,8 @@ impl Places {
                 [id, number] | [id, number, GONE] => Some((id, number)),
                 _ => None,
             };
-            let numbers = numbers.and_then(|(id, number)| Some((id.parse().ok()?, number.parse().ok()?)));
+            let numbers =
+                numbers.and_then(|(id, number)| Some((id.parse().ok()?, number.parse().ok()?)));
             match numbers {
                 Some((id, number)) if parts.len() == 3 => {
                     let highest = places.gone.entry(CopysetId::new(id)).or_insert(number);
@@ -47,7 +48,9 @@ impl Places {
                 }
                 Some((id, number)) => places.replicas.push((CopysetId::new(id), number)),
                 None if name == STORE || name.to_string_lossy().starts_with(QUARANTINE) => {}
-                None => tracing::warn!(path = %dir.join(name).display(), "not a copyset, left alone"),
+                None => {
+                    tracing::warn!(path = %dir.join(name).display(), "not a copyset, left alone")
+                }
             }
         }
         places.replicas.sort_unstable();
@@ -55,8 +58,8 @@ impl Places {
     }
 }
 
-/// Returns the name of a replica's directory. Each replica has its own, so that leftovers of one can not be
-/// taken for the next.
+/// Returns the name of a replica's directory. Each replica has its own, so that leftovers of one
+/// can not be taken for the next.
 pub(crate) fn replica(id: CopysetId, number: u32) -> String {
     match number {
         0 => id.to_string(),

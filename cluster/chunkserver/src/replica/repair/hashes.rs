@@ -1,9 +1,11 @@
 //! Hashes of the bytes of a chunk's parts, by which replicas are compared.
 //!
-//! Called by the copyset, for its own check and for those of its peers. Must not know: what follows from a difference.
+//! Called by the copyset, for its own check and for those of its peers. Must not know: what follows
+//! from a difference.
 //!
-//! The request is a peek without length whose payload names the [`Parts`]. Older builds refuse it as invalid. The answer, little-endian:
-//! [`Progress`] | a hash u64 for each of these parts, 0 if it is not known.
+//! The request is a peek without length whose payload names the [`Parts`]. Older builds refuse it
+//! as invalid. The answer, little-endian: [`Progress`] | a hash u64 for each of these parts, 0 if
+//! it is not known.
 
 use super::{Progress, call};
 use crate::replica::server_state::ServerState;
@@ -63,14 +65,16 @@ impl Hashes {
     ) -> Result<Self, Fault> {
         let way = server.caller(peer).zip(ChunkRange::new(0, 0));
         let (caller, nothing) = way.ok_or(Fault::Unavailable(Unavailable::Unreachable))?;
-        let answer = call(shared, &caller, id, nothing, vec![parts.encode().into()], ANSWER_LIMIT).await?;
+        let answer =
+            call(shared, &caller, id, nothing, vec![parts.encode().into()], ANSWER_LIMIT).await?;
         Self::decode(&answer, parts).ok_or(Fault::Internal)
     }
 
     /// The parts that both know, and that are not the same in `other`.
     pub fn differing(&self, other: &Self) -> Parts {
         let differs = |(part, hash): &&PartHash| {
-            let theirs = other.parts.iter().find(|(other, _)| other == part).and_then(|(_, hash)| *hash);
+            let theirs =
+                other.parts.iter().find(|(other, _)| other == part).and_then(|(_, hash)| *hash);
             hash.zip(theirs).is_some_and(|(ours, theirs)| ours != theirs)
         };
         self.parts.iter().filter(differs).map(|(part, _)| *part).collect()
@@ -86,7 +90,8 @@ impl Hashes {
     fn decode(mut answer: &[u8], parts: Parts) -> Option<Self> {
         let progress = Progress::decode(answer)?;
         answer.advance(16);
-        let parts = parts.iter().map(|part| Some((part, NonZero::new(answer.try_get_u64_le().ok()?))));
+        let parts =
+            parts.iter().map(|part| Some((part, NonZero::new(answer.try_get_u64_le().ok()?))));
         Some(Self { progress, parts: parts.collect::<Option<_>>()? })
     }
 }

@@ -17,7 +17,8 @@ pub(super) struct Seen {
 }
 
 impl Seen {
-    /// Returns the blocks of a map that must be read, in runs within a piece, and how many of its parts no map before had.
+    /// Returns the blocks of a map that must be read, in runs within a piece, and how many of its
+    /// parts no map before had.
     pub(super) fn add(&mut self, chunk: ChunkId, map: &Map) -> (Vec<Range<u32>>, u64) {
         if self.chunk != Some(chunk) {
             *self = Self { chunk: Some(chunk), ..Self::default() };

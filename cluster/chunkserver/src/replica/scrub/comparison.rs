@@ -1,11 +1,14 @@
 //! Compares a chunk with another replica while both go on applying the log.
 //!
-//! Called by [`super::Scrub`], which limits the time. Must not know: what follows from a difference.
+//! Called by [`super::Scrub`], which limits the time. Must not know: what follows from a
+//! difference.
 //!
-//! Two replicas can be compared only at one log position. So a difference counts only if the chunk did not change here between a position
-//! that the peer had reached before it looked, and one that the peer had not passed after that (`replicas_identical`).
+//! Two replicas can be compared only at one log position. So a difference counts only if the chunk
+//! did not change here between a position that the peer had reached before it looked, and one that
+//! the peer had not passed after that (`replicas_identical`).
 //!
-//! Checksums are compared first, which needs no data. Equal ones do not prove equal data, so the bytes follow.
+//! Checksums are compared first, which needs no data. Equal ones do not prove equal data, so the
+//! bytes follow.
 
 use crate::replica::copyset::Copyset;
 use crate::replica::repair::{Hashes, Progress};
@@ -42,18 +45,25 @@ pub(super) async fn checksums_differ(copyset: &Copyset, chunk: MapId, peer: Node
             }
             tokio::time::sleep(LOOK_AGAIN).await;
         };
-        // The digest alone does not tell that it was not written meanwhile: a discard and a write can bring the same one back.
+        // The digest alone does not tell that it was not written meanwhile: a discard and a write
+        // can bring the same one back.
         let changed = copyset.shared().changed(chunk.chunk);
-        let is_unchanged = chunk.is_kept() || changed.iter().all(|index| *index <= before.progress.applied);
+        let is_unchanged =
+            chunk.is_kept() || changed.iter().all(|index| *index <= before.progress.applied);
         if is_unchanged && after.digest == before.digest {
             return true;
         }
     }
 }
 
-/// Whether a peer has other bytes in one of the parts that are hashed in `ours`. Waits until both can tell. Only parts that seem to differ
-/// are read again.
-pub(super) async fn bytes_differ(copyset: &Copyset, chunk: MapId, peer: NodeId, ours: &Hashes) -> bool {
+/// Whether a peer has other bytes in one of the parts that are hashed in `ours`. Waits until both
+/// can tell. Only parts that seem to differ are read again.
+pub(super) async fn bytes_differ(
+    copyset: &Copyset,
+    chunk: MapId,
+    peer: NodeId,
+    ours: &Hashes,
+) -> bool {
     let mut ours = ours.clone();
     loop {
         // So that the peer does not read in vain.
@@ -78,12 +88,15 @@ pub(super) async fn bytes_differ(copyset: &Copyset, chunk: MapId, peer: NodeId, 
             return false;
         }
 
-        while Progress::of(copyset.shared(), &copyset.group().status()).applied < theirs.progress.begun {
+        while Progress::of(copyset.shared(), &copyset.group().status()).applied
+            < theirs.progress.begun
+        {
             tokio::time::sleep(LOOK_AGAIN).await;
         }
         let changed = copyset.shared().changed(chunk.chunk);
         let is_unchanged = |part: usize| {
-            chunk.is_kept() || changed[part / (PIECE_BLOCKS / PART_BLOCKS) as usize] <= before.applied
+            chunk.is_kept()
+                || changed[part / (PIECE_BLOCKS / PART_BLOCKS) as usize] <= before.applied
         };
         if theirs.progress.applied >= before.begun && differing.iter().any(is_unchanged) {
             return copyset.shared().store.has(chunk);

@@ -1,6 +1,8 @@
-//! What checks have found and could not put right. A finding stands until its chunk is found sound, or is gone.
+//! What checks have found and could not put right. A finding stands until its chunk is found sound,
+//! or is gone.
 //!
-//! Called by [`super::Scrub`]. Pure. At most two entries for each chunk of the server (`bounded`). Must not know: how a chunk is checked.
+//! Called by [`super::Scrub`]. Pure. At most two entries for each chunk of the server (`bounded`).
+//! Must not know: how a chunk is checked.
 
 use super::Progress;
 use crate::store::MapId;
@@ -14,7 +16,8 @@ pub struct Unsound {
     pub blocks: u64,
     /// Chunks that have other data on another replica.
     pub chunks: u64,
-    /// Whether everything was checked since the start. Until then, what was found before the start may still be there.
+    /// Whether everything was checked since the start. Until then, what was found before the start
+    /// may still be there.
     pub is_complete: bool,
 }
 
@@ -47,7 +50,8 @@ impl Findings {
         self.differing.contains(&(copyset, chunk))
     }
 
-    /// Notes the end of a check, and forgets chunks that are gone. `is_full`: it has left nothing out.
+    /// Notes the end of a check, and forgets chunks that are gone. `is_full`: it has left nothing
+    /// out.
     pub(super) fn end_check(&mut self, is_full: bool, exists: impl Fn(CopysetId, MapId) -> bool) {
         self.damaged.retain(|(copyset, chunk), _| exists(*copyset, *chunk));
         self.differing.retain(|(copyset, chunk)| exists(*copyset, *chunk));
@@ -67,8 +71,11 @@ mod tests {
 
     #[test]
     fn a_finding_stands_until_its_chunk_is_sound_or_gone() {
-        let (mut findings, copyset, clean) = (Findings::default(), CopysetId::new(1), Progress::default());
-        let chunk = |index| MapId::from(ChunkId { volume: VolumeId::new(1), index: ChunkIndex::new(index) });
+        let (mut findings, copyset, clean) =
+            (Findings::default(), CopysetId::new(1), Progress::default());
+        let chunk = |index| {
+            MapId::from(ChunkId { volume: VolumeId::new(1), index: ChunkIndex::new(index) })
+        };
         for index in [0, 1, 1] {
             findings.note(
                 copyset,

@@ -8,7 +8,9 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use spline_raft::GroupId;
 use spline_raft::wal::{Wal, WalConfig, WalDone, WalEntry};
-use spline_types::{ChunkCommand, ChunkRange, ClusterLevel, CopysetId, Epoch, FenceTag, Level, Seq};
+use spline_types::{
+    ChunkCommand, ChunkRange, ClusterLevel, CopysetId, Epoch, FenceTag, Level, Seq,
+};
 use std::path::Path;
 
 const GROUP: GroupId = GroupId(4);
@@ -27,8 +29,10 @@ impl Bench {
         let running = Running::open(&dir.join("pool"), 0);
         let slabs = Arc::clone(&running.io.slabs);
         let metrics = Arc::new(Metrics::register(&mut Registry::default()));
-        let config = WalConfig { segment_bytes: 4 << 20, limit_bytes: 8 << 20, ..WalConfig::default() };
-        let (wal, _) = Wal::open(&dir.join("raft"), config, &mut Registry::default()).expect("opens");
+        let config =
+            WalConfig { segment_bytes: 4 << 20, limit_bytes: 8 << 20, ..WalConfig::default() };
+        let (wal, _) =
+            Wal::open(&dir.join("raft"), config, &mut Registry::default()).expect("opens");
         wal.attach(Arc::new(LargeWrites::new(&running.io, &metrics)));
         slabs.serve(true);
         // Without free slots the data would stay in the log.
@@ -48,7 +52,8 @@ impl Bench {
 
     fn apply(&self, index: u64) -> WalEntry {
         let entry = self.wal.read(GROUP, index..index + 1, u64::MAX).expect("reads").remove(0);
-        let Ok(Command::Chunk(ChunkCommand { range, .. })) = Command::decode(&entry.command.meta) else {
+        let Ok(Command::Chunk(ChunkCommand { range, .. })) = Command::decode(&entry.command.meta)
+        else {
             panic!("is a write")
         };
         let Some((whole, parts)) = entry.command.apart.get() else {
@@ -105,14 +110,18 @@ fn golden_token() {
     assert_eq!(token[..25], *b"\x01\x07\0\0\0\0\0\0\0\x01\0\0\0\x03\0\x01\0\x09\0\0\0\0\0\0\0");
     assert_eq!(token.len(), 17 + 4 + 64);
     let read = decode(&token, &slabs).expect("decodes");
-    assert_eq!((read.chunk, read.first, &read.slots, &read.sums), (ID, 3, &parts.slots, &parts.sums));
+    assert_eq!(
+        (read.chunk, read.first, &read.slots, &read.sums),
+        (ID, 3, &parts.slots, &parts.sums)
+    );
     assert!((0..token.len()).all(|end| decode(&token[..end], &slabs).is_err()));
 }
 
 #[test]
 fn only_whole_parts_of_writes_lie_outside_of_the_log() {
-    let whole =
-        |offset, bytes| whole_parts(&write(offset, vec![1; bytes])).map(|(_, range, first)| (range, first));
+    let whole = |offset, bytes| {
+        whole_parts(&write(offset, vec![1; bytes])).map(|(_, range, first)| (range, first))
+    };
     assert_eq!(whole(0, PART), Some((0..PART, 0)));
     assert_eq!(whole(1, 2 * PART - 1), Some((PART - 1..2 * PART - 1, 1)));
     assert_eq!(whole(1, 2 * PART - 2), None);
@@ -137,7 +146,10 @@ fn a_large_write_is_written_once_and_read_from_both_sides() {
 
     // A small write leaves the log's data as it is.
     bench.write(1, 2 * PART as u32 + 5, vec![0xEE; 10]);
-    assert_eq!(bench.read(2 * PART as u32 + 4, 12), [&data[4..5], &[0xEE; 10], &data[15..16]].concat());
+    assert_eq!(
+        bench.read(2 * PART as u32 + 4, 12),
+        [&data[4..5], &[0xEE; 10], &data[15..16]].concat()
+    );
     assert_eq!(used(), 17);
     bench.close();
 
@@ -147,7 +159,10 @@ fn a_large_write_is_written_once_and_read_from_both_sides() {
     assert_eq!(used(), 16, "nobody names the copy");
     assert_eq!(bench.apply(0).command.payload, data);
     bench.apply(1);
-    assert_eq!(bench.read(2 * PART as u32 + 4, 12), [&data[4..5], &[0xEE; 10], &data[15..16]].concat());
+    assert_eq!(
+        bench.read(2 * PART as u32 + 4, 12),
+        [&data[4..5], &[0xEE; 10], &data[15..16]].concat()
+    );
 
     // The names end when the log and the checkpoints do not need them.
     assert_eq!(used(), 17);

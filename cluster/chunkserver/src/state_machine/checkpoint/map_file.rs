@@ -1,16 +1,19 @@
-//! The map file of a copyset. A checkpoint appends the maps that have changed, so its cost does not grow with data at rest.
+//! The map file of a copyset. A checkpoint appends the maps that have changed, so its cost does not
+//! grow with data at rest.
 //!
 //! Called by [`super`]. Must not know: the log, what else a checkpoint has.
 //!
-//! The file is named `maps-` and a number. A checkpoint names the number and a length, after those bytes are durable. What follows
-//! them has no meaning, so a torn record does no harm. When about half of a file is out of date, the next checkpoint writes all
-//! maps to a file with the next number. On average that doubles the cost of the changes.
+//! The file is named `maps-` and a number. A checkpoint names the number and a length, after those
+//! bytes are durable. What follows them has no meaning, so a torn record does no harm. When about
+//! half of a file is out of date, the next checkpoint writes all maps to a file with the next
+//! number. On average that doubles the cost of the changes.
 //!
-//! A record, little-endian: length u32 of what follows | magic "SPLCSMAP" | version u32 | copyset u32 | file number u64 | changed
-//! chunks as in the checkpoint | count u32, (volume u64, index u32)* of removed chunks | count u32, (volume u64, index u32, log
-//! index u64)* of chunks whose [age](crate::state_machine::transfer::freshness) has changed | from version 2 on count u32, (volume u64,
-//! index u32, end u64)* of removed kept maps | crc32c u32 from the magic on. Zeros fill it up to a multiple of 4096 bytes, so that no
-//! sector is written twice.
+//! A record, little-endian: length u32 of what follows | magic "SPLCSMAP" | version u32 | copyset
+//! u32 | file number u64 | changed chunks as in the checkpoint | count u32, (volume u64, index
+//! u32)* of removed chunks | count u32, (volume u64, index u32, log index u64)* of chunks whose
+//! [age](crate::state_machine::transfer::freshness) has changed | from version 2 on count u32,
+//! (volume u64, index u32, end u64)* of removed kept maps | crc32c u32 from the magic on. Zeros
+//! fill it up to a multiple of 4096 bytes, so that no sector is written twice.
 
 use super::{checked, put_chunk, put_count, put_maps, take_chunk, take_count, take_maps};
 use crate::state_machine::transfer::freshness::Newest;
@@ -34,7 +37,8 @@ const NAME: &str = "maps-";
 const RECORD_STEP: usize = 4096;
 /// A shorter file is not replaced, because a new one costs another sync.
 const REPLACED_FROM: u64 = 32 << 10;
-/// A file with more bytes for each map is mostly out of date, as after a deletion of snapshots. A map takes 2.2 KiB at most.
+/// A file with more bytes for each map is mostly out of date, as after a deletion of snapshots. A
+/// map takes 2.2 KiB at most.
 const BYTES_PER_MAP_MAX: u64 = 8 << 10;
 
 /// The part of a map file that a checkpoint names. The default is none, which has no chunks.
@@ -69,14 +73,15 @@ impl MapFile {
             return Ok(file);
         }
         let path = dir.join(name(prefix.number));
-        let failed = |kind, why| io::Error::new(kind, format!("map file: {why} path={}", path.display()));
+        let failed =
+            |kind, why| io::Error::new(kind, format!("map file: {why} path={}", path.display()));
         let bytes = fs::read(&path).map_err(|error| failed(error.kind(), error.to_string()))?;
         file.decode(&bytes, copyset).map_err(|why| failed(io::ErrorKind::InvalidData, why))?;
         Ok(file)
     }
 
-    /// Makes `maps` and `ages` durable, and returns what a checkpoint must name for them. What earlier ones name stays valid. May be called
-    /// again after an error. Blocks.
+    /// Makes `maps` and `ages` durable, and returns what a checkpoint must name for them. What
+    /// earlier ones name stays valid. May be called again after an error. Blocks.
     ///
     /// # Errors
     /// If the disk fails or is full.
@@ -95,8 +100,11 @@ impl MapFile {
             let (number, at, before) =
                 if is_new { (number + 1, 0, &Self::default()) } else { (number, bytes, &*self) };
             let record = encode(before, maps, ages, copyset, number, level);
-            let file =
-                File::options().write(true).create(is_new).truncate(is_new).open(dir.join(name(number)))?;
+            let file = File::options()
+                .write(true)
+                .create(is_new)
+                .truncate(is_new)
+                .open(dir.join(name(number)))?;
             file.write_all_at(&record, at)?;
             file.sync_data()?;
             if is_new {
@@ -129,12 +137,15 @@ impl MapFile {
     }
 
     fn decode(&mut self, bytes: &[u8], copyset: CopysetId) -> Result<(), String> {
-        let mut rest = bytes.get(..self.prefix.bytes as usize).ok_or("shorter than its checkpoint says")?;
+        let mut rest =
+            bytes.get(..self.prefix.bytes as usize).ok_or("shorter than its checkpoint says")?;
         while !rest.is_empty() {
             let mut record = rest;
             let length = take_count(&mut record, 1)?;
             let (version, mut body) = checked(&record[..length], MAGIC, &VERSIONS)?;
-            if (body.try_get_u32_le(), body.try_get_u64_le()) != (Ok(copyset.get()), Ok(self.prefix.number)) {
+            if (body.try_get_u32_le(), body.try_get_u64_le())
+                != (Ok(copyset.get()), Ok(self.prefix.number))
+            {
                 return Err("a record belongs to another file".into());
             }
             self.maps.extend(take_maps(&mut body)?);
@@ -148,8 +159,10 @@ impl MapFile {
             }
             if version >= 2 {
                 for _ in 0..take_count(&mut body, 20)? {
-                    self.maps
-                        .remove(&MapId { chunk: take_chunk(&mut body)?, until: Era::new(body.get_u64_le()) });
+                    self.maps.remove(&MapId {
+                        chunk: take_chunk(&mut body)?,
+                        until: Era::new(body.get_u64_le()),
+                    });
                 }
             }
             let filled = (4 + length).next_multiple_of(RECORD_STEP);
@@ -223,8 +236,8 @@ mod tests {
     }
 
     #[test]
-    fn changes_cost_the_same_beside_any_data_at_rest_and_the_checkpoint_before_stays_valid() -> io::Result<()>
-    {
+    fn changes_cost_the_same_beside_any_data_at_rest_and_the_checkpoint_before_stays_valid()
+    -> io::Result<()> {
         for at_rest in [40, 1500] {
             let dir = tempfile::tempdir()?;
             let (dir, mut file) = (dir.path(), MapFile::default());
@@ -248,7 +261,10 @@ mod tests {
                 written += next.bytes - if next.number == last.number { last.bytes } else { 0 };
                 last = next;
             }
-            assert!(last.number > 1 && written <= 2 * 30 * RECORD_STEP as u64, "{last:?} written={written}");
+            assert!(
+                last.number > 1 && written <= 2 * 30 * RECORD_STEP as u64,
+                "{last:?} written={written}"
+            );
             assert_eq!(fs::read_dir(dir)?.count(), 1);
         }
         Ok(())
@@ -269,7 +285,8 @@ mod tests {
     #[test]
     fn golden_record_of_version_2() {
         let maps = Maps::from([(MapId { until: Era::new(4), ..chunk(7, 1).0 }, Arc::default())]);
-        let mut file = MapFile { maps, prefix: Prefix { number: 3, bytes: 4096 }, ..MapFile::default() };
+        let mut file =
+            MapFile { maps, prefix: Prefix { number: 3, bytes: 4096 }, ..MapFile::default() };
         let record = encode(&file, &Maps::new(), &Newest::new(), COPYSET, 3, Level::MANAGED);
         assert_eq!(
             record[12..64],
@@ -289,18 +306,21 @@ mod tests {
             3,
             Level::FIRST,
         );
-        let golden = b"\x48\0\0\0SPLCSMAP\x01\0\0\0\x05\0\0\0\x03\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\x02\0\0\0\0\0\0\0\x07\0\0\0\
-            \x01\0\0\0\x02\0\0\0\0\0\0\0\x08\0\0\0\x09\0\0\0\0\0\0\0";
+        let golden = b"\x48\0\0\0SPLCSMAP\x01\0\0\0\x05\0\0\0\x03\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\x02\0\0\0\0\0\0\0\x07\0\0\0\x01\0\0\0\x02\0\0\0\0\0\0\0\x08\0\0\0\x09\0\0\0\0\0\0\0";
         assert_eq!(record, [&golden[..], &crc32c(&golden[4..]).to_le_bytes(), &[0; 4020]].concat());
         let read = |bytes: &[u8], number| {
-            MapFile { prefix: Prefix { number, bytes: 4096 }, ..MapFile::default() }.decode(bytes, COPYSET)
+            MapFile { prefix: Prefix { number, bytes: 4096 }, ..MapFile::default() }
+                .decode(bytes, COPYSET)
         };
         assert_eq!(read(&record, 3), Ok(()));
         assert!(read(&record, 4).is_err() && read(&record[..4095], 3).is_err());
         for at in 0..76 {
             let mut bad = record.clone();
             bad[at] ^= 8;
-            assert!(read(&bad, 3).is_err_and(|why| at != 12 || why.contains("version=9")), "byte {at}");
+            assert!(
+                read(&bad, 3).is_err_and(|why| at != 12 || why.contains("version=9")),
+                "byte {at}"
+            );
         }
     }
 }

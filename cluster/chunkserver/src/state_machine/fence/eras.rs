@@ -1,6 +1,8 @@
-//! What a copyset knows of a volume's eras: the highest one seen, and which snapshots live. Pure; part of the replicated state.
+//! What a copyset knows of a volume's eras: the highest one seen, and which snapshots live. Pure;
+//! part of the replicated state.
 //!
-//! Called by the fence. Must not know chunks. What one list calls dead stays dead, so lists may come twice, late, or in any order.
+//! Called by the fence. Must not know chunks. What one list calls dead stays dead, so lists may
+//! come twice, late, or in any order.
 
 use crate::store::history::Moment;
 use spline_types::{Epoch, Era};
@@ -25,13 +27,17 @@ impl Living {
         if era > self.before {
             return Era::new(era.get() - 1);
         }
-        self.eras[..self.eras.partition_point(|living| *living < era)].last().copied().unwrap_or_default()
+        self.eras[..self.eras.partition_point(|living| *living < era)]
+            .last()
+            .copied()
+            .unwrap_or_default()
     }
 
     /// Ends the snapshots before `before` that are not among `eras`.
     pub fn narrow(&mut self, before: Era, eras: &[Era]) {
         let named = eras.iter().filter(|era| **era < before && self.has(**era));
-        let mut left: Vec<_> = named.chain(self.eras.iter().filter(|era| **era >= before)).copied().collect();
+        let mut left: Vec<_> =
+            named.chain(self.eras.iter().filter(|era| **era >= before)).copied().collect();
         left.sort_unstable();
         left.dedup();
         *self = Self { before: before.max(self.before), eras: left };
@@ -51,8 +57,11 @@ pub struct Eras {
 
 impl Eras {
     /// Those of a volume that was never cut.
-    pub const UNCUT: Self =
-        Self { era: Era::FIRST, living: Living { before: Era::FIRST, eras: Vec::new() }, rolled_back: None };
+    pub const UNCUT: Self = Self {
+        era: Era::FIRST,
+        living: Living { before: Era::FIRST, eras: Vec::new() },
+        rolled_back: None,
+    };
 
     /// When a change happens that began in `era`.
     pub fn moment(&self, era: Era) -> Moment {
@@ -77,7 +86,9 @@ mod tests {
             let lives = |era: &u64| lists.iter().all(|(before, eras)| era >= before || eras.contains(era));
             for era in 1..11 {
                 prop_assert_eq!(living.has(Era::new(era)), lives(&era));
-                prop_assert_eq!(living.newest_before(Era::new(era)).get(), (1..era).rfind(lives).unwrap_or(0));
+                prop_assert_eq!(
+                    living.newest_before(Era::new(era)).get(), (1..era).rfind(lives).unwrap_or(0)
+                );
             }
         }
     }

@@ -1,8 +1,9 @@
-//! When each piece of a chunk was last changed, as an index of the log. Checkpoints keep the newest index of each chunk.
+//! When each piece of a chunk was last changed, as an index of the log. Checkpoints keep the newest
+//! index of each chunk.
 //!
-//! Told by the state machine, asked by the snapshot. Pure. Equal checksums do not prove that a replica has a piece already: a
-//! block that ends with its own crc32c, as ext4's extent blocks do, has the same checksum whatever it contains. The log's indexes
-//! prove it (`replicas_identical`).
+//! Told by the state machine, asked by the snapshot. Pure. Equal checksums do not prove that a
+//! replica has a piece already: a block that ends with its own crc32c, as ext4's extent blocks do,
+//! has the same checksum whatever it contains. The log's indexes prove it (`replicas_identical`).
 
 use crate::store::chunk::{PIECE_BLOCKS, PIECES};
 use spline_types::limits::CHUNK_BLOCK_BYTES;
@@ -28,7 +29,8 @@ pub struct Ages {
 }
 
 impl Ages {
-    /// The ages of a state that comes from a checkpoint or a snapshot at this index, as far as they are `known`.
+    /// The ages of a state that comes from a checkpoint or a snapshot at this index, as far as they
+    /// are `known`.
     pub fn since(index: u64, known: impl Iterator<Item = (ChunkId, Changed)>) -> Self {
         Self { since: index, applied: index, chunks: known.collect() }
     }
@@ -41,7 +43,8 @@ impl Ages {
     /// Notes that the entry `index` changes a range.
     pub fn note(&mut self, chunk: ChunkId, range: ChunkRange, index: u64) {
         let changed = self.chunks.entry(chunk).or_insert([self.since; PIECES as usize]);
-        changed[(range.offset() / PIECE_BYTES) as usize..range.end().div_ceil(PIECE_BYTES) as usize]
+        changed
+            [(range.offset() / PIECE_BYTES) as usize..range.end().div_ceil(PIECE_BYTES) as usize]
             .fill(index);
     }
 

@@ -1,14 +1,17 @@
 //! Chunks that arrive with a snapshot, until it is complete and takes the place of the old state.
 //!
-//! The snapshot puts chunks here, the state machine takes them. Must not know: the network, which pieces are on their way.
+//! The snapshot puts chunks here, the state machine takes them. Must not know: the network, which
+//! pieces are on their way.
 //!
-//! A chunk that the replica has already is not sent: a copy of it is put here, which costs no space. So old log entries
-//! that are applied meanwhile never touch the snapshot (`replicas_identical`). What has arrived is also named by a file, so
-//! that a restart does not lose it. That file may be older than the chunks here, because the next transfer
-//! compares all chunks with the sender's anyway. But it must not name a slot that is free, so it is deleted before a chunk is
-//! given up.
+//! A chunk that the replica has already is not sent: a copy of it is put here, which costs no
+//! space. So old log entries that are applied meanwhile never touch the snapshot
+//! (`replicas_identical`). What has arrived is also named by a file, so that a restart does not
+//! lose it. That file may be older than the chunks here, because the next transfer compares all
+//! chunks with the sender's anyway. But it must not name a slot that is free, so it is deleted
+//! before a chunk is given up.
 //!
-//! Bytes, little-endian: magic "SPLCSINC" | version u32 | copyset u32 | position and chunks as in the checkpoint | crc32c u32.
+//! Bytes, little-endian: magic "SPLCSINC" | version u32 | copyset u32 | position and chunks as in
+//! the checkpoint | crc32c u32.
 
 use crate::blocking::blocking;
 use crate::state_machine::checkpoint::{
@@ -35,7 +38,8 @@ const MAGIC: &[u8; 8] = b"SPLCSINC";
 pub const FILE_NAME: &str = "arriving";
 /// The file is written after so many more chunks. A restart loses at most these.
 const SAVE_EVERY: usize = 32;
-/// But at most so often in a transfer: it names all maps, and with snapshots there are hundreds for each chunk.
+/// But at most so often in a transfer: it names all maps, and with snapshots there are hundreds for
+/// each chunk.
 const SAVES_MAX: usize = 32;
 
 /// What the file names.
@@ -48,12 +52,16 @@ pub struct Arriving {
 }
 
 impl Arriving {
-    /// Reads the file in `dir`. A missing file names nothing. A file whose snapshot the checkpoint at `installed` covers is deleted:
-    /// the same slots must not have two names for ever.
+    /// Reads the file in `dir`. A missing file names nothing. A file whose snapshot the checkpoint
+    /// at `installed` covers is deleted: the same slots must not have two names for ever.
     ///
     /// # Errors
     /// If it can not be read, decoded or deleted.
-    pub fn load(dir: &Path, copyset: CopysetId, installed: Option<LogPosition>) -> io::Result<Self> {
+    pub fn load(
+        dir: &Path,
+        copyset: CopysetId,
+        installed: Option<LogPosition>,
+    ) -> io::Result<Self> {
         let path = dir.join(FILE_NAME);
         let bytes = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
@@ -85,14 +93,16 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    /// Makes the chunks that a transfer before the start has left, whose maps have claimed their slots.
+    /// Makes the chunks that a transfer before the start has left, whose maps have claimed their
+    /// slots.
     pub fn new(store: &ChunkStore, Arriving { position, maps }: Arriving) -> Self {
         let has_file = !maps.is_empty();
         let chunks = maps.into_iter().map(|(id, map)| (id, store.chunk(id, map))).collect();
         Self { position, chunks, has_file, ..Self::default() }
     }
 
-    /// Begins another transfer, of a snapshot that covers the log up to `position`. Returns its number.
+    /// Begins another transfer, of a snapshot that covers the log up to `position`. Returns its
+    /// number.
     ///
     /// # Errors
     /// If the file can not be deleted.
@@ -112,7 +122,8 @@ impl Incoming {
             return Ok(());
         }
         Err(io::Error::other(
-            "the snapshot is no longer valid, another transfer has begun or the log has overtaken it",
+            "the snapshot is no longer valid, another transfer has begun or the log has overtaken \
+             it",
         ))
     }
 
@@ -126,8 +137,8 @@ impl Incoming {
         self.transfer
     }
 
-    /// Notes that entries up to `applied` are being applied. If the snapshot ends before that, raft will not install it any
-    /// more, and its chunks are given up.
+    /// Notes that entries up to `applied` are being applied. If the snapshot ends before that, raft
+    /// will not install it any more, and its chunks are given up.
     ///
     /// # Errors
     /// If the file can not be deleted.
@@ -181,7 +192,12 @@ impl Incoming {
     ///
     /// # Errors
     /// If the disk fails or is full.
-    pub async fn arrived(&mut self, store: &ChunkStore, dir: &Path, copyset: CopysetId) -> io::Result<()> {
+    pub async fn arrived(
+        &mut self,
+        store: &ChunkStore,
+        dir: &Path,
+        copyset: CopysetId,
+    ) -> io::Result<()> {
         self.unsaved += 1;
         if self.unsaved < SAVE_EVERY.max(self.chunks.len() / SAVES_MAX) {
             return Ok(());
@@ -193,7 +209,12 @@ impl Incoming {
     ///
     /// # Errors
     /// If the disk fails or is full.
-    pub async fn save(&mut self, store: &ChunkStore, dir: &Path, copyset: CopysetId) -> io::Result<()> {
+    pub async fn save(
+        &mut self,
+        store: &ChunkStore,
+        dir: &Path,
+        copyset: CopysetId,
+    ) -> io::Result<()> {
         self.unsaved = 0;
         if self.chunks.is_empty() {
             return Ok(());
@@ -260,8 +281,7 @@ mod tests {
         let position = Some(LogPosition { term: 2, node: 3, index: 4 });
         let arriving = Arriving { position, maps: Maps::from([(id, Arc::new(map))]) };
         let bytes = encode(&arriving, CopysetId::new(5), Level::FIRST);
-        let start = b"SPLCSINC\x01\0\0\0\x05\0\0\0\x01\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\
-                      \x01\0\0\0\x07\0\0\0\0\0\0\0\x01\0\0\0\0\x01";
+        let start = b"SPLCSINC\x01\0\0\0\x05\0\0\0\x01\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x01\0\0\0\x07\0\0\0\0\0\0\0\x01\0\0\0\0\x01";
         assert_eq!(bytes[..start.len()], *start);
         assert_eq!(bytes.len(), start.len() + 31 + 6 + 4);
         assert_eq!(decode(&bytes, CopysetId::new(5)), Ok(arriving.clone()));
@@ -278,7 +298,8 @@ mod tests {
         let at = |index| Some(LogPosition { term: 1, node: 1, index });
         let arriving = Arriving { position: at(4), maps: Maps::new() };
         let load = |installed| Arriving::load(dir.path(), copyset, installed).expect("loads");
-        replace_file(dir.path(), FILE_NAME, &encode(&arriving, copyset, Level::FIRST)).expect("writes");
+        replace_file(dir.path(), FILE_NAME, &encode(&arriving, copyset, Level::FIRST))
+            .expect("writes");
         assert_eq!(load(at(3)), arriving);
         assert_eq!(load(at(4)), Arriving::default());
         assert_eq!(load(at(3)), Arriving::default(), "the file is deleted");

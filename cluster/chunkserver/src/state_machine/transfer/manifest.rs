@@ -2,21 +2,23 @@
 //!
 //! Written by [`super::Source`], read by [`super::Sink`]. Must not know: where data lies.
 //!
-//! Manifest, little-endian: version u32 | copyset u32 | has position u8 | term u64 | node u64 | index u64 | fence | chunk
-//! count u32, (volume u64, index u32, 0 u64, digest u64, pieces u32)* | for each chunk, one digest u32 for each of its pieces |
-//! likewise the index u64 of each piece's last change | crc32c u32. Builds that do not know the last two lists ignore them, and
-//! leave them out.
+//! Manifest, little-endian: version u32 | copyset u32 | has position u8 | term u64 | node u64 |
+//! index u64 | fence | chunk count u32, (volume u64, index u32, 0 u64, digest u64, pieces u32)* |
+//! for each chunk, one digest u32 for each of its pieces | likewise the index u64 of each piece's
+//! last change | crc32c u32. Builds that do not know the last two lists ignore them, and leave them
+//! out.
 //!
-//! Version 2 has the era until which a map is kept in place of the 0. Before the checksum it has: the fence's eras | for each chunk,
-//! whether it has a recipe u8, and the [recipe](super::shared_slots). It is written only if there is any of these.
+//! Version 2 has the era until which a map is kept in place of the 0. Before the checksum it has:
+//! the fence's eras | for each chunk, whether it has a recipe u8, and the
+//! [recipe](super::shared_slots). It is written only if there is any of these.
 //!
-//! Item n is piece n % 32 of chunk n / 32 of the manifest: block count u32 | (block u32, checksum u32)* | data of the blocks.
-//! Blocks that are not there are not sent.
+//! Item n is piece n % 32 of chunk n / 32 of the manifest: block count u32 | (block u32, checksum
+//! u32)* | data of the blocks. Blocks that are not there are not sent.
 
 use super::shared_slots::Recipe;
 use crate::state_machine::checkpoint::{
-    put_chunk, put_count, put_eras, put_fence, put_position, take_chunk, take_count, take_eras, take_fence,
-    take_position,
+    put_chunk, put_count, put_eras, put_fence, put_position, take_chunk, take_count, take_eras,
+    take_fence, take_position,
 };
 use crate::state_machine::fence::FenceTable;
 use crate::state_machine::transfer::freshness::Changed;
@@ -49,7 +51,8 @@ pub(super) struct Entry {
     pub(super) pieces: u32,
     /// The digests of the pieces; 0 if the sender does not tell them.
     pub(super) digests: [u32; PIECES as usize],
-    /// `None` if the sender does not tell it. All pieces are sent then, because equal digests prove nothing.
+    /// `None` if the sender does not tell it. All pieces are sent then, because equal digests prove
+    /// nothing.
     pub(super) changed: Option<Changed>,
     /// `None` if the pieces are the whole chunk.
     pub(super) recipe: Option<Recipe>,
@@ -63,7 +66,8 @@ pub(super) struct Manifest {
 }
 
 impl Entry {
-    /// Returns one bit for each piece of `chunk` that may differ from the sender's. The chunk has all changes up to `index`.
+    /// Returns one bit for each piece of `chunk` that may differ from the sender's. The chunk has
+    /// all changes up to `index`.
     pub(super) async fn wrong_in(&self, chunk: &Chunk, index: u64) -> Result<u32, StoreError> {
         if chunk.parts() == 0 {
             return Ok(self.pieces);
@@ -88,7 +92,8 @@ impl Entry {
 impl Manifest {
     /// The first level that has everything in it.
     pub(super) fn level(&self) -> Level {
-        let is_plain = self.fence.eras().is_empty() && self.chunks.iter().all(|entry| entry.recipe.is_none());
+        let is_plain =
+            self.fence.eras().is_empty() && self.chunks.iter().all(|entry| entry.recipe.is_none());
         if is_plain { Level::FIRST } else { Level::SNAPSHOTS }
     }
 

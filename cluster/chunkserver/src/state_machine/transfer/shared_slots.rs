@@ -1,9 +1,11 @@
 //! Takes the maps of a chunk apart so that each slot is sent once, and puts them together again.
 //!
-//! Called by both sides of a snapshot. Pure. A slot belongs to the *share* of the oldest map that names it, with all blocks that any map
-//! has there. Shares travel like chunks. A map's *recipe* says in which share each of its parts is.
+//! Called by both sides of a snapshot. Pure. A slot belongs to the *share* of the oldest map that
+//! names it, with all blocks that any map has there. Shares travel like chunks. A map's *recipe*
+//! says in which share each of its parts is.
 //!
-//! Recipe, little-endian: history | count u32, (parts u16, blocks u16, how many maps back the share is u32)*.
+//! Recipe, little-endian: history | count u32, (parts u16, blocks u16, how many maps back the share
+//! is u32)*.
 
 use crate::state_machine::checkpoint::{put_count, take_count};
 use crate::store::history::History;
@@ -37,7 +39,10 @@ pub(super) fn take_apart(family: &[Arc<Map>]) -> Vec<(Map, Recipe)> {
         owners.clear();
         for (number, map) in family.iter().enumerate() {
             let (place, blocks) = (map.place(part), map.blocks(part));
-            let owner = owners.iter().rfind(|(known, _)| *known == place).map_or(number, |(_, owner)| *owner);
+            let owner = owners
+                .iter()
+                .rfind(|(known, _)| *known == place)
+                .map_or(number, |(_, owner)| *owner);
             if owner == number && matches!(place, Place::At(_)) {
                 owners.push((place, number));
             }
@@ -70,7 +75,8 @@ impl Recipe {
     pub(super) fn follow(&self, shares: &[Arc<Map>]) -> Option<Map> {
         let mut map = Map::default();
         map.history.clone_from(&self.history);
-        for (part, Origin { blocks, back }) in self.parts().filter(|(_, origin)| origin.blocks != 0) {
+        for (part, Origin { blocks, back }) in self.parts().filter(|(_, origin)| origin.blocks != 0)
+        {
             let share = shares
                 .iter()
                 .nth_back(back as usize)
@@ -106,11 +112,15 @@ impl Recipe {
     pub(super) fn decode(body: &mut &[u8], older: usize) -> Result<Self, String> {
         let history = History::decode(body)?;
         let runs: Vec<_> = (0..take_count(body, 8)?)
-            .map(|_| (body.get_u16_le(), Origin { blocks: body.get_u16_le(), back: body.get_u32_le() }))
+            .map(|_| {
+                (body.get_u16_le(), Origin { blocks: body.get_u16_le(), back: body.get_u32_le() })
+            })
             .collect();
         let parts: usize = runs.iter().map(|(parts, _)| usize::from(*parts)).sum();
         if parts != PARTS || runs.iter().any(|(_, origin)| origin.back as usize > older) {
-            return Err(format!("a recipe does not fit its chunk: parts={parts} older_maps={older}"));
+            return Err(format!(
+                "a recipe does not fit its chunk: parts={parts} older_maps={older}"
+            ));
         }
         Ok(Self { history, runs })
     }

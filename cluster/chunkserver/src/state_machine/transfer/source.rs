@@ -1,10 +1,13 @@
 //! The sending side of a snapshot.
 //!
-//! Made by the state machine between two batches, then read by raft. Must not know: what the receiver has.
+//! Made by the state machine between two batches, then read by raft. Must not know: what the
+//! receiver has.
 //!
-//! A *plain* chunk, without eras and cover, is read as it is when its turn comes, because the log is applied again on top. For the others
-//! that is wrong: an entry may keep a map, or skip what is covered. Their slots get a name until they are sent, so that writes go to
-//! copies meanwhile (`one_name_to_change`). The first cut of a volume ends a transfer that has yet to read it; the next one goes on.
+//! A *plain* chunk, without eras and cover, is read as it is when its turn comes, because the log
+//! is applied again on top. For the others that is wrong: an entry may keep a map, or skip what is
+//! covered. Their slots get a name until they are sent, so that writes go to copies meanwhile
+//! (`one_name_to_change`). The first cut of a volume ends a transfer that has yet to read it; the
+//! next one goes on.
 
 use super::invalid;
 use super::manifest::{Entry, Manifest, encode_item};
@@ -63,10 +66,12 @@ impl Source {
         (Checkpoint { position, membership }, Self::at(shared, position, fence))
     }
 
-    /// Returns a reader for the state at the last `applied` entry; `None` if the last checkpoint will do, because all is plain.
+    /// Returns a reader for the state at the last `applied` entry; `None` if the last checkpoint
+    /// will do, because all is plain.
     pub fn exact(shared: &Arc<Shared>, applied: LogPosition) -> Option<Self> {
         let fence = shared.fence.read().expect("no panic under the lock").clone();
-        // The log after the checkpoint may change a clone that is deleted by now. Without its cover, the receiver would answer otherwise.
+        // The log after the checkpoint may change a clone that is deleted by now. Without its
+        // cover, the receiver would answer otherwise.
         let is_needed = fence.deleted() != shared.durable().fence.deleted()
             || !fence.eras().is_empty()
             || !shared.store.keys().into_iter().all(|key| is_plain(shared, key));
@@ -122,7 +127,8 @@ fn capture(shared: &Shared, family: &[MapId]) -> Captured {
 }
 
 impl Content {
-    /// Returns the chunk to read. A plain one that was discarded meanwhile is `None`. The log will discard it on the receiver too.
+    /// Returns the chunk to read. A plain one that was discarded meanwhile is `None`. The log will
+    /// discard it on the receiver too.
     fn open(&self, shared: &Shared) -> io::Result<Option<Arc<Chunk>>> {
         match self {
             Self::Share { .. } if shared.starved.load(Ordering::Acquire) => {
@@ -164,7 +170,11 @@ impl Captured {
 }
 
 /// Lists chunks for a snapshot that covers the log up to `index`. Reads all their checksums.
-async fn list(shared: &Shared, chunks: Vec<Captured>, index: u64) -> io::Result<(Vec<Entry>, Vec<Content>)> {
+async fn list(
+    shared: &Shared,
+    chunks: Vec<Captured>,
+    index: u64,
+) -> io::Result<(Vec<Entry>, Vec<Content>)> {
     let (mut entries, mut contents) = (Vec::new(), Vec::new());
     for captured in chunks {
         for (id, content, recipe) in captured.into_contents() {
@@ -174,7 +184,8 @@ async fn list(shared: &Shared, chunks: Vec<Captured>, index: u64) -> io::Result<
             };
             content.ensure_valid(shared)?;
 
-            let pieces = digests.iter().rev().fold(0, |bits, digest| bits << 1 | u32::from(*digest != 0));
+            let pieces =
+                digests.iter().rev().fold(0, |bits, digest| bits << 1 | u32::from(*digest != 0));
             // The receiver gets later changes from the log.
             let changed = Some(shared.ages().of(id.chunk).map(|changed| changed.min(index)));
             if pieces != 0 || recipe.is_some() {
@@ -191,9 +202,11 @@ async fn list(shared: &Shared, chunks: Vec<Captured>, index: u64) -> io::Result<
 impl SnapshotSource for Source {
     fn manifest(&mut self) -> BoxFuture<'_, io::Result<Bytes>> {
         Box::pin(async move {
-            let chunks = self.chunks.take().ok_or_else(|| io::Error::other("a manifest is made once"))?;
+            let chunks =
+                self.chunks.take().ok_or_else(|| io::Error::other("a manifest is made once"))?;
             let manifest = std::mem::take(&mut self.manifest);
-            let (chunks, contents) = list(&self.shared, chunks, index_of(manifest.position)).await?;
+            let (chunks, contents) =
+                list(&self.shared, chunks, index_of(manifest.position)).await?;
             self.unsent = (0..).zip(contents).collect();
             Ok(Manifest { chunks, ..manifest }.encode(self.shared.copyset))
         })
@@ -204,10 +217,13 @@ impl SnapshotSource for Source {
         self.unsent = self.unsent.split_off(&(item / PIECES));
         Box::pin(async move {
             let content = self.unsent.get(&(item / PIECES));
-            let content = content.ok_or_else(|| invalid(format!("no such snapshot item: item={item}")))?;
+            let content =
+                content.ok_or_else(|| invalid(format!("no such snapshot item: item={item}")))?;
             let blocks = match content.open(&self.shared)? {
                 Some(chunk) => {
-                    chunk.export(item % PIECES * PIECE_BLOCKS..(item % PIECES + 1) * PIECE_BLOCKS).await?
+                    chunk
+                        .export(item % PIECES * PIECE_BLOCKS..(item % PIECES + 1) * PIECE_BLOCKS)
+                        .await?
                 }
                 None => Blocks::default(),
             };

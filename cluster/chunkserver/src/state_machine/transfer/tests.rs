@@ -1,4 +1,5 @@
-//! Copies of replicas amid cuts, fills, lists and rollbacks. A copy must end as a replica that has applied the whole log.
+//! Copies of replicas amid cuts, fills, lists and rollbacks. A copy must end as a replica that has
+//! applied the whole log.
 
 use super::*;
 use crate::metrics::Metrics;
@@ -12,7 +13,8 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use spline_raft::{LogCommand, SnapshotSource, StateMachine};
 use spline_types::{
-    ChunkCommand, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Era, FenceTag, Seq, View, VolumeId,
+    ChunkCommand, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Era, FenceTag, Seq, View,
+    VolumeId,
 };
 use tempfile::TempDir;
 
@@ -56,7 +58,10 @@ impl Log {
                     fence: FenceTag { epoch, seq: Seq::new(1), floor: Seq::new(1) },
                     view: View { era, snapshot: false, layered: id == CLONE },
                 };
-                (Command::Chunk(command), if op == ChunkOp::Discard { Bytes::new() } else { data.into() })
+                (
+                    Command::Chunk(command),
+                    if op == ChunkOp::Discard { Bytes::new() } else { data.into() },
+                )
             }
             Event::Delete(nth) if nth < living.len() => {
                 living.remove(nth);
@@ -65,7 +70,12 @@ impl Log {
             Event::RollBack(nth) if nth < living.len() => {
                 *ended += 1;
                 (
-                    Command::RollBack { volume, snapshot: living[nth], epoch, era: Era::new(*ended + 1) },
+                    Command::RollBack {
+                        volume,
+                        snapshot: living[nth],
+                        epoch,
+                        era: Era::new(*ended + 1),
+                    },
                     Bytes::new(),
                 )
             }
@@ -110,7 +120,8 @@ impl Replica {
     }
 
     async fn apply(&mut self, log: &Log) {
-        let batch = (1..).map(at).zip(log.entries.iter().cloned()).skip(self.applied as usize).collect();
+        let batch =
+            (1..).map(at).zip(log.entries.iter().cloned()).skip(self.applied as usize).collect();
         self.machine.apply(batch).await.expect("applies");
         self.applied = log.entries.len() as u64;
     }
@@ -157,7 +168,8 @@ impl Replica {
         let Shared { store, fence, .. } = &*self.machine.shared;
         let map = |key| {
             let read = |block| {
-                wait(store.read(key, ChunkRange::new(block * 4096, 1).expect("inside"))).expect("reads")[0]
+                wait(store.read(key, ChunkRange::new(block * 4096, 1).expect("inside")))
+                    .expect("reads")[0]
             };
             (key, store.get(key).expect("exists").map().history.clone(), BLOCKS.map(read))
         };
@@ -170,7 +182,8 @@ fn at(index: u64) -> LogPosition {
 }
 
 fn events() -> impl Strategy<Value = Vec<(u64, Event)>> {
-    let change = |op| prop::sample::select(&BLOCKS[..]).prop_map(move |block| Event::Change(op, block));
+    let change =
+        |op| prop::sample::select(&BLOCKS[..]).prop_map(move |block| Event::Change(op, block));
     let event = prop_oneof![
         6 => change(ChunkOp::Write),
         2 => change(ChunkOp::Discard),
@@ -225,15 +238,25 @@ async fn a_slot_is_sent_once_although_a_first_cut_and_a_restart_interrupt_the_co
     assert_eq!(to.receive(from.source().await, 2).await.ok(), Some(3));
     let (_, mut plain) = from.source().await;
     plain.manifest().await.expect("lists");
-    [Event::Cut, write(256), Event::Cut, write(256)].into_iter().for_each(|event| log.add(1, event));
+    [Event::Cut, write(256), Event::Cut, write(256)]
+        .into_iter()
+        .for_each(|event| log.add(1, event));
     from.apply(&log).await;
     plain.read(2).await.expect_err("it would be of a later era");
-    assert_eq!(to.receive(from.source().await, 0).await.ok(), Some(3), "the versions of the last piece");
+    assert_eq!(
+        to.receive(from.source().await, 0).await.ok(),
+        Some(3),
+        "the versions of the last piece"
+    );
     let mut to = to.restart();
     assert_eq!(to.receive(from.source().await, 3).await.ok(), Some(3));
     [Event::Delete(0), write(256)].into_iter().for_each(|event| log.add(1, event));
     from.apply(&log).await;
-    assert_eq!(to.receive(from.source().await, 3).await.ok(), Some(1), "what is kept is there already");
+    assert_eq!(
+        to.receive(from.source().await, 3).await.ok(),
+        Some(1),
+        "what is kept is there already"
+    );
     assert_eq!((to.state(), to.save().await), (from.state(), 4 << 16));
 }
 
@@ -270,7 +293,11 @@ async fn equal_digests_alone_keep_no_piece() {
     assert_eq!(Entry { changed: None, ..entry }.wrong_in(&old, to.applied).await.ok(), Some(1));
 
     to.receive(from.source().await, 1).await.expect("is copied");
-    assert_eq!(to.machine.shared.begun.load(std::sync::atomic::Ordering::Acquire), 2, "what peers are told");
+    assert_eq!(
+        to.machine.shared.begun.load(std::sync::atomic::Ordering::Acquire),
+        2,
+        "what peers are told"
+    );
 }
 
 #[tokio::test]
@@ -278,12 +305,14 @@ async fn the_list_of_what_has_arrived_is_not_written_more_often_for_more_maps() 
     let (to, mut incoming, mut saves) = (Replica::new(), Incoming::default(), 0);
     let Shared { store, dir, .. } = &*to.machine.shared;
     for index in (0..2048).map(ChunkIndex::new) {
-        incoming.put(store.chunk(ChunkId { volume: VolumeId::new(1), index }, Arc::default()), store);
+        incoming
+            .put(store.chunk(ChunkId { volume: VolumeId::new(1), index }, Arc::default()), store);
     }
     for _ in 0..2048 {
         incoming.arrived(store, dir, COPYSET).await.expect("notes");
         saves += u32::from(
-            std::fs::remove_file(dir.join(crate::state_machine::transfer::incoming::FILE_NAME)).is_ok(),
+            std::fs::remove_file(dir.join(crate::state_machine::transfer::incoming::FILE_NAME))
+                .is_ok(),
         );
     }
     assert_eq!(saves, 32);
@@ -303,14 +332,20 @@ fn golden_bytes_of_a_manifest_with_shared_slots() {
         recipe: Some(recipe),
     };
     let apart = shared_slots::take_apart(&[map.clone(), map].map(Arc::new));
-    let chunks =
-        [MapId { chunk, until: Era::new(5) }, chunk.into()].into_iter().zip(apart).map(entry).collect();
+    let chunks = [MapId { chunk, until: Era::new(5) }, chunk.into()]
+        .into_iter()
+        .zip(apart)
+        .map(entry)
+        .collect();
     let manifest = Manifest { chunks, ..Manifest::default() };
-    let words = |words: &[u32]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<_>>();
+    let words =
+        |words: &[u32]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<_>>();
     let recipe = |back| [vec![1, 0], words(&[2, 0x3_0001, back, 255, 0])].concat();
     let entries = words(&[2, 7, 0, 1, 5, 0, 0, 0, 0, 7, 0, 1, 0, 0, 0, 0, 0, 0]);
-    let (bytes, golden) =
-        (manifest.encode(COPYSET), [words(&[2, 4]), vec![0; 33], entries, recipe(0), recipe(1)].concat());
+    let (bytes, golden) = (
+        manifest.encode(COPYSET),
+        [words(&[2, 4]), vec![0; 33], entries, recipe(0), recipe(1)].concat(),
+    );
     assert_eq!(bytes[..bytes.len() - 4], golden);
     assert_eq!(Manifest::decode(&bytes, COPYSET), Ok(manifest));
     assert!(Recipe::decode(&mut &recipe(1)[1..], 0).is_err(), "the oldest map borrows nothing");

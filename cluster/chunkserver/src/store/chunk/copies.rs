@@ -21,8 +21,9 @@ impl Chunk {
         Self::new(key, Arc::new(map), &self.io, &self.changes)
     }
 
-    /// Like [`Chunk::fill_unknown`], for a part of which no block is known: if `other` has these bytes there, its slot is shared. Returns
-    /// how many blocks are sound again. The store must be kept still.
+    /// Like [`Chunk::fill_unknown`], for a part of which no block is known: if `other` has these
+    /// bytes there, its slot is shared. Returns how many blocks are sound again. The store must be
+    /// kept still.
     ///
     /// # Errors
     /// `Missed`.
@@ -35,7 +36,8 @@ impl Chunk {
     ) -> Result<usize, StoreError> {
         let (mut state, theirs) = (self.exclusive(), other.shared());
         let given = first..first + (bytes.len() / BLOCK) as u32;
-        let (Place::At(slot), (all, u16::MAX)) = (theirs.map.place(part), within(part, &given)) else {
+        let (Place::At(slot), (all, u16::MAX)) = (theirs.map.place(part), within(part, &given))
+        else {
             return Ok(0);
         };
         let bits = state.map.blocks(part);
@@ -49,10 +51,12 @@ impl Chunk {
         }
 
         let stored = other.stored(&theirs.map, &all)?;
-        let is_equal = stored.iter().filter(|(block, _)| state.map.has(*block)).all(|(block, stored)| {
-            let wanted = &bytes[(block - first) as usize * BLOCK..][..BLOCK];
-            stored.bytes.as_deref() == Some(wanted) && self.checksums(*block, wanted).eq([stored.sum])
-        });
+        let is_equal =
+            stored.iter().filter(|(block, _)| state.map.has(*block)).all(|(block, stored)| {
+                let wanted = &bytes[(block - first) as usize * BLOCK..][..BLOCK];
+                stored.bytes.as_deref() == Some(wanted)
+                    && self.checksums(*block, wanted).eq([stored.sum])
+            });
         if !is_equal {
             return Ok(0);
         }

@@ -1,8 +1,10 @@
 //! Reads of a chunk: for guests, for other replicas, and for checks.
 //!
-//! A read holds no lock while the disk works. It notes the slots, reads them, and compares checksums. A write in between may cause a
-//! mismatch. And a slot that was given up meanwhile may hold another chunk's block, which can match. In both cases the blocks are read
-//! again through the cache, which every write keeps current, and are judged under the chunk's lock. Must not know: other replicas, rates.
+//! A read holds no lock while the disk works. It notes the slots, reads them, and compares
+//! checksums. A write in between may cause a mismatch. And a slot that was given up meanwhile may
+//! hold another chunk's block, which can match. In both cases the blocks are read again through the
+//! cache, which every write keeps current, and are judged under the chunk's lock. Must not know:
+//! other replicas, rates.
 
 use super::{BLOCK, Chunk, blocks_of};
 use crate::store::StoreError;
@@ -46,13 +48,16 @@ impl Chunk {
         self.assemble(range, self.load(blocks_of(range)).await?)
     }
 
-    /// As [`Chunk::read`], for data that many guests read. A range within one part stays in the cache from its second read on.
+    /// As [`Chunk::read`], for data that many guests read. A range within one part stays in the
+    /// cache from its second read on.
     ///
     /// # Errors
     /// As [`Chunk::read`].
     pub async fn read_cached(&self, range: ChunkRange) -> Result<Vec<Bytes>, StoreError> {
         let blocks = blocks_of(range);
-        if parts_of(&blocks).len() == 1 && self.address(blocks.start).is_some_and(|at| self.io.admits(at)) {
+        if parts_of(&blocks).len() == 1
+            && self.address(blocks.start).is_some_and(|at| self.io.admits(at))
+        {
             let mut tries = 0;
             let judge = || {
                 tries += 1;
@@ -82,7 +87,8 @@ impl Chunk {
             .collect())
     }
 
-    /// Returns the blocks of a range that are there, with their checksums. A damaged block keeps its checksum if that is known.
+    /// Returns the blocks of a range that are there, with their checksums. A damaged block keeps
+    /// its checksum if that is known.
     ///
     /// # Errors
     /// `Short`; `Io`.
@@ -95,8 +101,9 @@ impl Chunk {
         Ok(out)
     }
 
-    /// Returns each part with 64 bits of the SHA-256 of its blocks, or with `None` if one of them does not match its checksum. Zeros count
-    /// as holes, because a replica may have filled a hole with them. No CRC would do: guests put CRCs into their blocks.
+    /// Returns each part with 64 bits of the SHA-256 of its blocks, or with `None` if one of them
+    /// does not match its checksum. Zeros count as holes, because a replica may have filled a hole
+    /// with them. No CRC would do: guests put CRCs into their blocks.
     ///
     /// # Errors
     /// `Short`; `Io`.
@@ -106,13 +113,17 @@ impl Chunk {
             let all = self.load(part as u32 * PART_BLOCKS..(part as u32 + 1) * PART_BLOCKS).await?;
 
             let mut hash = Context::new(&SHA256);
-            let blocks = all.iter().flat_map(|loaded| (loaded.first..).zip(loaded.data.chunks_exact(BLOCK)));
+            let blocks =
+                all.iter().flat_map(|loaded| (loaded.first..).zip(loaded.data.chunks_exact(BLOCK)));
             for (block, bytes) in blocks.filter(|(_, bytes)| *bytes != ZERO_BLOCK) {
                 hash.update(&block.to_le_bytes());
                 hash.update(bytes);
             }
             let is_sound = all.iter().all(|loaded| loaded.is_sound);
-            hashes.push((part, NonZero::new(hash.finish().as_ref().get_u64_le()).filter(|_| is_sound)));
+            hashes.push((
+                part,
+                NonZero::new(hash.finish().as_ref().get_u64_le()).filter(|_| is_sound),
+            ));
         }
         Ok(hashes)
     }
@@ -135,7 +146,11 @@ impl Chunk {
             .collect())
     }
 
-    async fn load_run(&self, Run { blocks, start }: &Run, releases: u64) -> Result<Vec<Loaded>, StoreError> {
+    async fn load_run(
+        &self,
+        Run { blocks, start }: &Run,
+        releases: u64,
+    ) -> Result<Vec<Loaded>, StoreError> {
         if let Start::At(slot, skip) = *start
             && let Some((data, sums)) = self.io.read(Address::new(slot, skip), blocks.len()).await?
             && self.matches(blocks.start, &data, &sums)
@@ -176,9 +191,15 @@ impl Chunk {
             if bytes.is_none() {
                 tracing::error!(chunk = %self.id, block, "the disk can not read a block");
             }
-            let sum = if bytes.is_none() || state.doubtful.contains(&block) { DAMAGED } else { sum };
+            let sum =
+                if bytes.is_none() || state.doubtful.contains(&block) { DAMAGED } else { sum };
             let data = bytes.unwrap_or(Bytes::from_static(&ZERO_BLOCK));
-            Loaded { first: block, is_sound: self.matches(block, &data, &[sum]), data, sums: vec![sum] }
+            Loaded {
+                first: block,
+                is_sound: self.matches(block, &data, &[sum]),
+                data,
+                sums: vec![sum],
+            }
         };
         Ok(self.stored(&state.map, blocks)?.into_iter().map(judge).collect())
     }

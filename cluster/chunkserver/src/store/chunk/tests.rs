@@ -26,11 +26,12 @@ fn written(io: &Arc<SlotIo>, volume: u64, map: Arc<Map>, bytes: &Bytes) -> Chunk
 #[test]
 fn an_unreadable_block_is_damaged_and_not_fatal() {
     for merge in [Merge::Verified, Merge::Kept, Merge::Mixed] {
-        let (dir, bad) = (tempfile::tempdir().expect("tempdir"), Arc::new(AtomicU64::new(u64::MAX)));
+        let (dir, bad) =
+            (tempfile::tempdir().expect("tempdir"), Arc::new(AtomicU64::new(u64::MAX)));
         let sector = Arc::clone(&bad);
         let faults = move |Access { kind, at, bytes }| {
-            let fails =
-                kind == AccessKind::Read && (at..at + bytes as u64).contains(&sector.load(Ordering::Relaxed));
+            let fails = kind == AccessKind::Read
+                && (at..at + bytes as u64).contains(&sector.load(Ordering::Relaxed));
             ready(if fails { Err(Errno::IO.into()) } else { Ok(bytes) })
         };
         let running = Running::on(opened(dir.path(), 1, 0), |queue| queue.with_faults(faults));
@@ -38,13 +39,17 @@ fn an_unreadable_block_is_damaged_and_not_fatal() {
         io.slabs.serve(true);
         let chunk = written(io, 1, Arc::default(), &vec![5; 5 * BLOCK].into());
         let (_, slot) = chunk.map().slots().next().expect("has one");
-        bad.store(io.slabs.find(slot).expect("is there").block_at(Address::new(slot, 2)), Ordering::Relaxed);
+        bad.store(
+            io.slabs.find(slot).expect("is there").block_at(Address::new(slot, 2)),
+            Ordering::Relaxed,
+        );
 
         let read = wait(chunk.read(range(0, 5 * BLOCK)));
         assert!(matches!(read, Err(StoreError::Corrupt { block: 2, .. })), "{read:?}");
         assert_eq!(wait(chunk.verify(0..5)).expect("not fatal"), [2], "its neighbours are sound");
 
-        let part = wait(io.retry(|| chunk.write(range(2 * 4096 + 100, 50), &vec![7; 50].into(), merge)));
+        let part =
+            wait(io.retry(|| chunk.write(range(2 * 4096 + 100, 50), &vec![7; 50].into(), merge)));
         assert_eq!(part.expect("not fatal"), [Damaged(2)]);
         let Blocks { sums, data } = wait(chunk.export(2..3)).expect("not fatal");
         assert_eq!(sums, [(2, DAMAGED)]);
@@ -57,7 +62,8 @@ fn a_read_takes_nothing_from_a_slot_that_was_given_up_meanwhile() {
     let [ours, theirs] = [1, 2].map(|byte| {
         Bytes::from([&[byte; 4092][..], &checksum::crc32c(&[byte; 4092]).to_le_bytes()].concat())
     });
-    let (dir, (open, is_open)) = (tempfile::tempdir().expect("tempdir"), tokio::sync::watch::channel(true));
+    let (dir, (open, is_open)) =
+        (tempfile::tempdir().expect("tempdir"), tokio::sync::watch::channel(true));
     let gate = move |access: Access| {
         let mut is_open = is_open.clone();
         async move {
@@ -97,7 +103,9 @@ fn a_block_of_a_snapshot_is_cached_from_its_second_read_until_a_write() {
     let io = &running.io;
     io.slabs.serve(true);
     let chunk = written(io, 1, Arc::default(), &vec![5; BLOCK].into());
-    let read = || (wait(chunk.read_cached(range(7, 1))).expect("reads")[0][0], io.metrics.block_hits.get());
+    let read = || {
+        (wait(chunk.read_cached(range(7, 1))).expect("reads")[0][0], io.metrics.block_hits.get())
+    };
     assert_eq!([read(), read(), read()], [(5, 0), (5, 0), (5, 1)]);
 
     written(io, 1, chunk.map(), &vec![6; BLOCK].into());

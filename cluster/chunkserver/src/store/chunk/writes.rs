@@ -1,8 +1,9 @@
 //! Changes of a chunk's content.
 //!
-//! Called by [`super::super::chunk_store`]. A change first finds a slot for each part that it touches: the part's own, or a new one with a
-//! copy if anything else names the old one. Only then does it put its blocks into the write buffer and change the map. So a change that
-//! misses something has changed nothing. Must not know: which entry asked for the change.
+//! Called by [`super::super::chunk_store`]. A change first finds a slot for each part that it
+//! touches: the part's own, or a new one with a copy if anything else names the old one. Only then
+//! does it put its blocks into the write buffer and change the map. So a change that misses
+//! something has changed nothing. Must not know: which entry asked for the change.
 
 use super::{BLOCK, Chunk, Merge, Proof, State, blocks_of};
 use crate::store::StoreError;
@@ -47,7 +48,8 @@ struct Target {
 }
 
 impl Chunk {
-    /// Writes `payload`, which must be as long as `range`. Returns the damaged blocks into which it merged a part.
+    /// Writes `payload`, which must be as long as `range`. Returns the damaged blocks into which it
+    /// merged a part.
     ///
     /// # Errors
     /// `Missed`, before any content is changed.
@@ -86,7 +88,8 @@ impl Chunk {
             .collect())
     }
 
-    /// Returns what a write of `range` would have to read first, if it were applied at `now`. Only a hint, so that reads can overlap.
+    /// Returns what a write of `range` would have to read first, if it were applied at `now`. Only
+    /// a hint, so that reads can overlap.
     pub fn misses(&self, range: ChunkRange, now: Moment) -> Vec<Miss> {
         let (state, blocks) = (self.shared(), blocks_of(range));
         let mut parts = parts_of(&blocks);
@@ -97,15 +100,20 @@ impl Chunk {
         let merges = partial_blocks(range).map(|edge| self.stored(&state.map, &blocks_of(edge)));
         copies
             .chain(merges)
-            .filter_map(|found| if let Err(StoreError::Missed(miss)) = found { Some(miss) } else { None })
+            .filter_map(
+                |found| if let Err(StoreError::Missed(miss)) = found { Some(miss) } else { None },
+            )
             .collect()
     }
 
-    /// Puts whole parts, from `first` on, into slots that have their data already. `sums` has the checksums of all blocks.
+    /// Puts whole parts, from `first` on, into slots that have their data already. `sums` has the
+    /// checksums of all blocks.
     pub fn put_parts(&self, first: usize, slots: &[Slot], sums: &[u32]) {
         self.io.slabs.add_names(slots.iter().copied());
         let mut state = self.exclusive();
-        for ((part, slot), sums) in (first..).zip(slots).zip(sums.chunks_exact(PART_BLOCKS as usize)) {
+        for ((part, slot), sums) in
+            (first..).zip(slots).zip(sums.chunks_exact(PART_BLOCKS as usize))
+        {
             self.io.set_sums(Address::new(*slot, 0), sums);
             self.enter(&mut state, part, *slot, u16::MAX, true);
         }
@@ -113,8 +121,9 @@ impl Chunk {
         state.note_write(&blocks);
     }
 
-    /// Makes a range zeros. Whole blocks then count as never written; parts of blocks are overwritten. A part of the chunk
-    /// without any block gives up its slot. Returns damaged blocks as [`Chunk::write`] does.
+    /// Makes a range zeros. Whole blocks then count as never written; parts of blocks are
+    /// overwritten. A part of the chunk without any block gives up its slot. Returns damaged blocks
+    /// as [`Chunk::write`] does.
     ///
     /// # Errors
     /// As [`Chunk::write`].
@@ -143,7 +152,8 @@ impl Chunk {
         state.doubtful.retain(|block| !blocks.contains(block));
     }
 
-    /// Removes whole parts of a chunk that no file names, so that their slots need not wait for a checkpoint.
+    /// Removes whole parts of a chunk that no file names, so that their slots need not wait for a
+    /// checkpoint.
     pub fn give_up(&self, blocks: Range<u32>) {
         let mut state = self.exclusive();
         state.summary = None;
@@ -155,7 +165,8 @@ impl Chunk {
         }
     }
 
-    /// Writes blocks that [`Chunk::export`] returned on another replica, in their order. `data` has all their bytes.
+    /// Writes blocks that [`Chunk::export`] returned on another replica, in their order. `data` has
+    /// all their bytes.
     ///
     /// # Errors
     /// `Missed`. It must then be called again.
@@ -170,17 +181,25 @@ impl Chunk {
         Ok(())
     }
 
-    /// Writes a damaged block again, durably, with `bytes` of a replica that was in the same state as this one. Returns false if they
-    /// lack the `proof`, or if it was written since [`Chunk::watch`].
+    /// Writes a damaged block again, durably, with `bytes` of a replica that was in the same state
+    /// as this one. Returns false if they lack the `proof`, or if it was written since
+    /// [`Chunk::watch`].
     ///
     /// # Errors
     /// If the disk fails.
-    pub async fn repair(&self, block: u32, bytes: &Bytes, proof: Proof) -> Result<bool, StoreError> {
+    pub async fn repair(
+        &self,
+        block: u32,
+        bytes: &Bytes,
+        proof: Proof,
+    ) -> Result<bool, StoreError> {
         let put = || {
             let state = self.exclusive();
             let Place::At(slot) = state.map.place(part_of(block)) else { return Ok(None) };
-            let (stored_sum, sum) =
-                (self.sums(&state.map, block..block + 1)?[0], checksum::of_block(self.id, block, bytes));
+            let (stored_sum, sum) = (
+                self.sums(&state.map, block..block + 1)?[0],
+                checksum::of_block(self.id, block, bytes),
+            );
             let is_same = |(_, stored): &(u32, Stored)| stored.bytes.as_ref() == Some(bytes);
 
             let fits = bytes.len() == BLOCK
@@ -189,7 +208,9 @@ impl Chunk {
                 && !state.overlaid.contains(&block)
                 && match proof {
                     Proof::Checksum => sum == stored_sum,
-                    Proof::Bytes => self.stored(&state.map, &(block..block + 1))?.iter().any(is_same),
+                    Proof::Bytes => {
+                        self.stored(&state.map, &(block..block + 1))?.iter().any(is_same)
+                    }
                 };
             if fits {
                 self.io.put(Address::new(slot, block % PART_BLOCKS), bytes, &[sum]);
@@ -201,8 +222,9 @@ impl Chunk {
         self.io.persist(&[page].into()).await.map(|()| true)
     }
 
-    /// Puts the bytes that [`Chunk::fill_unknown`] would write in place, but not their checksums. Returns the pages to persist before that
-    /// call. Otherwise a power cut could leave damaged bytes without their mark, and a merge would take them for a torn write.
+    /// Puts the bytes that [`Chunk::fill_unknown`] would write in place, but not their checksums.
+    /// Returns the pages to persist before that call. Otherwise a power cut could leave damaged
+    /// bytes without their mark, and a merge would take them for a torn write.
     ///
     /// # Errors
     /// `Missed`.
@@ -219,7 +241,8 @@ impl Chunk {
         Ok(pages)
     }
 
-    /// Returns each unknown block for which `bytes` is still right, with its stored checksum and its part of `bytes`.
+    /// Returns each unknown block for which `bytes` is still right, with its stored checksum and
+    /// its part of `bytes`.
     fn fillable(
         &self,
         state: &State,
@@ -228,17 +251,24 @@ impl Chunk {
     ) -> Result<Vec<(u32, u32, Bytes)>, StoreError> {
         let blocks = first..CHUNK_BLOCKS.min(first + (bytes.len() / BLOCK) as u32);
         let all = blocks.clone().zip(self.sums(&state.map, blocks)?).zip(bytes.chunks_exact(BLOCK));
-        let open =
-            all.filter(|((block, sum), _)| state.is_unknown(*block, *sum) && !state.overlaid.contains(block));
+        let open = all.filter(|((block, sum), _)| {
+            state.is_unknown(*block, *sum) && !state.overlaid.contains(block)
+        });
         Ok(open.map(|((block, sum), part)| (block, sum, bytes.slice_ref(part))).collect())
     }
 
-    /// Fills unknown blocks from `first` on with `bytes`: whole blocks of another replica that was in the same state as this one. Blocks
-    /// that were written in part since [`Chunk::watch`] are left out. Adds to `filled` how many blocks are sound again.
+    /// Fills unknown blocks from `first` on with `bytes`: whole blocks of another replica that was
+    /// in the same state as this one. Blocks that were written in part since [`Chunk::watch`] are
+    /// left out. Adds to `filled` how many blocks are sound again.
     ///
     /// # Errors
     /// `Missed`. It must then be called again.
-    pub fn fill_unknown(&self, first: u32, bytes: &Bytes, filled: &mut usize) -> Result<(), StoreError> {
+    pub fn fill_unknown(
+        &self,
+        first: u32,
+        bytes: &Bytes,
+        filled: &mut usize,
+    ) -> Result<(), StoreError> {
         let mut state = self.exclusive();
         for (block, _, bytes) in self.fillable(&state, first, bytes)? {
             // Where eras count, all replicas must agree on when a map is empty.
@@ -255,8 +285,15 @@ impl Chunk {
         Ok(())
     }
 
-    /// Returns a block after `part` was written over it. `offset` is where that begins in the chunk.
-    fn merged(&self, state: &State, offset: u32, part: &[u8], merge: Merge) -> Result<Merged, StoreError> {
+    /// Returns a block after `part` was written over it. `offset` is where that begins in the
+    /// chunk.
+    fn merged(
+        &self,
+        state: &State,
+        offset: u32,
+        part: &[u8],
+        merge: Merge,
+    ) -> Result<Merged, StoreError> {
         let block = offset / CHUNK_BLOCK_BYTES;
         let mut bytes = ZERO_BLOCK.to_vec();
         let mut mismatch = None;
@@ -266,11 +303,15 @@ impl Chunk {
             match stored.bytes {
                 Some(found) => {
                     bytes.copy_from_slice(&found);
-                    mismatch =
-                        Some(stored.sum).filter(|sum| *sum != checksum::of_block(self.id, block, &found));
+                    mismatch = Some(stored.sum)
+                        .filter(|sum| *sum != checksum::of_block(self.id, block, &found));
                 }
                 None => {
-                    tracing::error!(chunk = %self.id, block, "the disk can not read the rest of a block of which a part is written");
+                    tracing::error!(
+                        chunk = %self.id,
+                        block,
+                        "the disk can not read the rest of a block of which a part is written"
+                    );
                     mismatch = Some(DAMAGED);
                 }
             }
@@ -286,7 +327,8 @@ impl Chunk {
         Ok(Merged { block, bytes: bytes.into(), verdict })
     }
 
-    /// Misses until it is durable that a block is damaged, if its bytes are about to change in place.
+    /// Misses until it is durable that a block is damaged, if its bytes are about to change in
+    /// place.
     fn ensure_marked(&self, state: &mut State, merged: &Merged) -> Result<(), StoreError> {
         if merged.verdict == (Verdict::Damaged { is_marked: false })
             && matches!(state.map.place(part_of(merged.block)), Place::At(slot) if !self.io.slabs.is_shared(slot))
@@ -297,8 +339,9 @@ impl Chunk {
         Ok(())
     }
 
-    /// Gives each part of `blocks` a slot that it may change, and enters them as there. They must be put before the lock is released.
-    /// Returns a function that tells whether the slot of a block is new.
+    /// Gives each part of `blocks` a slot that it may change, and enters them as there. They must
+    /// be put before the lock is released. Returns a function that tells whether the slot of a
+    /// block is new.
     fn make_own(
         &self,
         state: &mut State,
@@ -306,19 +349,26 @@ impl Chunk {
     ) -> Result<impl Fn(u32) -> bool + use<>, StoreError> {
         let mut targets = Vec::new();
         if let Err(error) = self.find_targets(state, blocks, &mut targets) {
-            self.io
-                .slabs
-                .end_names(targets.iter().filter(|target| target.copy.is_some()).map(|target| target.slot));
+            self.io.slabs.end_names(
+                targets.iter().filter(|target| target.copy.is_some()).map(|target| target.slot),
+            );
             return Err(error);
         }
 
-        let new =
-            Parts::from_iter(targets.iter().filter(|target| target.copy.is_some()).map(|target| target.part));
+        let new = Parts::from_iter(
+            targets.iter().filter(|target| target.copy.is_some()).map(|target| target.part),
+        );
         for Target { part, slot, copy } in targets {
             if let Some(copy) = copy {
                 self.copy(state.map.place(part), slot, copy);
             }
-            self.enter(state, part, slot, within(part, blocks).1 | state.map.blocks(part), new.has(part));
+            self.enter(
+                state,
+                part,
+                slot,
+                within(part, blocks).1 | state.map.blocks(part),
+                new.has(part),
+            );
         }
         Ok(move |block| new.has(part_of(block)))
     }
@@ -337,7 +387,8 @@ impl Chunk {
                     (self.io.slabs.take(wanted(state, targets.last(), part), part), Some(copy))
                 }
             };
-            let needed = || targets.iter().filter(|target| target.copy.is_some()).count() as u64 + 1;
+            let needed =
+                || targets.iter().filter(|target| target.copy.is_some()).count() as u64 + 1;
             let slot = slot.ok_or_else(|| StoreError::Missed(Miss::Slots(needed())))?;
             targets.push(Target { part, slot, copy });
         }
@@ -361,14 +412,16 @@ impl Chunk {
         Ok(all)
     }
 
-    /// Puts blocks into another slot, unchecked: a damaged one keeps its checksum, and so can still be repaired.
+    /// Puts blocks into another slot, unchecked: a damaged one keeps its checksum, and so can still
+    /// be repaired.
     fn copy(&self, from: Place, to: Slot, blocks: Vec<(u32, Stored)>) {
         if let Place::At(from) = from {
             self.io.slabs.copied.inc_by((blocks.len() * BLOCK) as u64);
             self.io.forget(Address::new(from, 0), PART_BLOCKS as usize);
         }
         for (block, Stored { bytes, sum }) in blocks {
-            // Where the disk can not read a block, zeros are written, which do not match its checksum.
+            // Where the disk can not read a block, zeros are written, which do not match its
+            // checksum.
             let bytes = bytes.unwrap_or(Bytes::from_static(&ZERO_BLOCK));
             self.io.put(Address::new(to, block % PART_BLOCKS), &bytes, &[sum]);
         }
@@ -417,8 +470,16 @@ impl Chunk {
         }
     }
 
-    /// Puts a part into a slot that it may change. `is_new` says that it is another one than before.
-    pub(super) fn enter(&self, state: &mut State, part: usize, slot: Slot, bits: u16, is_new: bool) {
+    /// Puts a part into a slot that it may change. `is_new` says that it is another one than
+    /// before.
+    pub(super) fn enter(
+        &self,
+        state: &mut State,
+        part: usize,
+        slot: Slot,
+        bits: u16,
+        is_new: bool,
+    ) {
         let before = state.map.place(part);
         if is_new || state.map.blocks(part) != bits {
             Arc::make_mut(&mut state.map).put(part, slot, bits);
@@ -453,7 +514,8 @@ impl Chunk {
     }
 }
 
-/// Where a part should lie: as far from its neighbour as in the chunk. `before` is the part that the same change writes before it.
+/// Where a part should lie: as far from its neighbour as in the chunk. `before` is the part that
+/// the same change writes before it.
 fn wanted(state: &State, before: Option<&Target>, part: usize) -> Option<Slot> {
     if let Some(before) = before {
         return Some(Slot(before.slot.0 + (part - before.part) as u32));
@@ -473,7 +535,8 @@ impl State {
         Address::new(slot, block % PART_BLOCKS)
     }
 
-    /// The checksum does not show that the watched block was written, because its new version may have the same one.
+    /// The checksum does not show that the watched block was written, because its new version may
+    /// have the same one.
     fn note_write(&mut self, blocks: &Range<u32>) {
         self.doubtful.retain(|block| !blocks.contains(block));
         if let Some(block) = self.watched.filter(|block| blocks.contains(block)) {

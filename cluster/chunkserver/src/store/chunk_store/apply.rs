@@ -1,7 +1,9 @@
-//! Carries out a logged change: judges it by the cover, keeps the map for snapshots, notes the era, writes, and covers.
+//! Carries out a logged change: judges it by the cover, keeps the map for snapshots, notes the era,
+//! writes, and covers.
 //!
-//! Called by the state machine, one change at a time. Must not know: the log, sessions. Every decision depends on histories alone, which a
-//! checkpoint has exactly as they were at its position (`replicas_identical`).
+//! Called by the state machine, one change at a time. Must not know: the log, sessions. Every
+//! decision depends on histories alone, which a checkpoint has exactly as they were at its position
+//! (`replicas_identical`).
 
 use super::ChunkStore;
 use crate::store::StoreError;
@@ -39,7 +41,8 @@ pub struct Placed<'a> {
 }
 
 impl ChunkStore {
-    /// Carries out a change. The inner error is `Uncovered`, if it writes a part of a block without cover. Nothing is changed then.
+    /// Carries out a change. The inner error is `Uncovered`, if it writes a part of a block without
+    /// cover. Nothing is changed then.
     ///
     /// # Errors
     /// As [`ChunkStore::write`]. The change must then be carried out again.
@@ -86,7 +89,8 @@ impl ChunkStore {
         for range in ranges {
             self.change_range(change, *range)?;
         }
-        // After the data, because a reader that sees the cover takes the blocks for the clone's own.
+        // After the data, because a reader that sees the cover takes the blocks for the clone's
+        // own.
         if has_cover {
             chunk.cover(range);
         }
@@ -97,12 +101,16 @@ impl ChunkStore {
     fn change_range(&self, change: &Change<'_>, range: ChunkRange) -> Result<(), StoreError> {
         let Change { command, payload, placed, merge, .. } = *change;
         let (id, start) = (command.chunk, command.range.offset());
-        let write = |from: u32, to: u32| match ChunkRange::new(from, to - from).filter(|_| from < to) {
-            Some(part) => {
-                self.write(id, part, &payload.slice((from - start) as usize..(to - start) as usize), merge)
-            }
-            None => Ok(()),
-        };
+        let write =
+            |from: u32, to: u32| match ChunkRange::new(from, to - from).filter(|_| from < to) {
+                Some(part) => self.write(
+                    id,
+                    part,
+                    &payload.slice((from - start) as usize..(to - start) as usize),
+                    merge,
+                ),
+                None => Ok(()),
+            };
         match (command.op, placed) {
             (ChunkOp::WriteZeroes, _) => self.write_zeroes(id, range, merge),
             _ if payload.is_empty() => self.discard(id, range, merge),

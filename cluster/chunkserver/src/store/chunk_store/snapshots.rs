@@ -1,9 +1,11 @@
-//! Keeps the maps that snapshots need, drops them, and brings them back in a rollback. No data moves here.
+//! Keeps the maps that snapshots need, drops them, and brings them back in a rollback. No data
+//! moves here.
 //!
 //! Called by the state machine. Must not know: the log, which snapshots have names.
 //!
-//! A kept map names the same slots as the living one, so the next write of each part goes to a copy (`one_name_to_change`). The names of a
-//! dropped map end only after the next checkpoint. So a slot never changes while an entry that may be applied again needs it as it was.
+//! A kept map names the same slots as the living one, so the next write of each part goes to a copy
+//! (`one_name_to_change`). The names of a dropped map end only after the next checkpoint. So a slot
+//! never changes while an entry that may be applied again needs it as it was.
 
 use super::ChunkStore;
 use crate::store::chunk::Chunk;
@@ -12,7 +14,8 @@ use spline_types::{ChunkId, Era, VolumeId};
 use std::sync::Arc;
 
 impl ChunkStore {
-    /// Keeps the living map of a chunk if a snapshot needs it. Must come before each change. Doing it twice is harmless.
+    /// Keeps the living map of a chunk if a snapshot needs it. Must come before each change. Doing
+    /// it twice is harmless.
     pub(super) fn keep(&self, living: &Chunk, now: Moment) {
         let id = MapId { chunk: living.id(), until: now.era };
         if living.map().history.is_needed(now) && !self.has(id) {
@@ -24,7 +27,8 @@ impl ChunkStore {
         }
     }
 
-    /// Drops the kept maps of a volume that no snapshot needs. `newest_before` returns the newest living snapshot before an era.
+    /// Drops the kept maps of a volume that no snapshot needs. `newest_before` returns the newest
+    /// living snapshot before an era.
     pub fn drop_dead(&self, volume: VolumeId, newest_before: impl Fn(Era) -> Era) {
         for chunk in self.of_volume(volume) {
             let id = chunk.key();
@@ -35,11 +39,12 @@ impl ChunkStore {
         }
     }
 
-    /// Gives a chunk the content that it has in `snapshot`; with 0, removes it. Returns whether its living map was replaced. May be called
-    /// again.
+    /// Gives a chunk the content that it has in `snapshot`; with 0, removes it. Returns whether its
+    /// living map was replaced. May be called again.
     pub fn roll_back(&self, id: ChunkId, snapshot: Era, now: Moment) -> bool {
         let _still = self.still();
-        let wanted = self.first_after(id, snapshot).filter(|chunk| chunk.map().history.since <= snapshot);
+        let wanted =
+            self.first_after(id, snapshot).filter(|chunk| chunk.map().history.since <= snapshot);
         if wanted.as_ref().is_some_and(|chunk| !chunk.key().is_kept()) {
             return false;
         }
@@ -56,7 +61,9 @@ impl ChunkStore {
                 self.fork(&wanted, id.into())
             }
             // The layer shows again. Only a map can tell the next backup so.
-            None if history.cover.is_some() && snapshot >= Era::FIRST => self.chunk(id, Arc::default()),
+            None if history.cover.is_some() && snapshot >= Era::FIRST => {
+                self.chunk(id, Arc::default())
+            }
             None => {
                 let existed = self.has(id);
                 self.remove(id);

@@ -1,6 +1,8 @@
-//! How many slots the chunks take, and how many more a change needs. A slot that several maps share counts once.
+//! How many slots the chunks take, and how many more a change needs. A slot that several maps share
+//! counts once.
 //!
-//! Called by the heartbeat and the copyset. No entry's outcome may depend on this, because replicas share slots in different ways.
+//! Called by the heartbeat and the copyset. No entry's outcome may depend on this, because replicas
+//! share slots in different ways.
 
 use super::ChunkStore;
 use crate::store::chunk::partial_blocks;
@@ -16,11 +18,13 @@ use std::sync::{Arc, Weak};
 pub struct Need {
     /// For parts that are new, or that a snapshot holds. All replicas need these.
     pub lasting: u64,
-    /// For parts that this replica holds for a while: for its log, its last checkpoint, or a copy to a peer.
+    /// For parts that this replica holds for a while: for its log, its last checkpoint, or a copy
+    /// to a peer.
     pub passing: u64,
 }
 
-/// The slots of a chunk that has several maps. Each heartbeat asks, so they are counted again only after a change.
+/// The slots of a chunk that has several maps. Each heartbeat asks, so they are counted again only
+/// after a change.
 pub(super) struct Counted {
     /// A map to which a weak pointer exists moves when it changes.
     maps: Vec<Weak<Map>>,
@@ -40,8 +44,9 @@ impl ChunkStore {
                 only.parts().into()
             } else {
                 let maps: Vec<_> = chunks.iter().map(|chunk| chunk.map()).collect();
-                let is_same =
-                    |known: &Counted| known.maps.iter().map(Weak::as_ptr).eq(maps.iter().map(Arc::as_ptr));
+                let is_same = |known: &Counted| {
+                    known.maps.iter().map(Weak::as_ptr).eq(maps.iter().map(Arc::as_ptr))
+                };
                 let known = before.remove(&id).filter(is_same).unwrap_or_else(|| count(&maps));
                 counted.entry(id).or_insert(known).slots
             };
@@ -60,7 +65,9 @@ impl ChunkStore {
                 match map.place(part) {
                     Place::Nowhere => need.lasting += u64::from(op != ChunkOp::Discard),
                     _ if map.history.is_needed(now) => need.lasting += 1,
-                    place @ Place::At(slot) if !map.history.is_plain() && self.disk.slabs.is_shared(slot) => {
+                    place @ Place::At(slot)
+                        if !map.history.is_plain() && self.disk.slabs.is_shared(slot) =>
+                    {
                         match self.is_kept(id, part, place) {
                             true => need.lasting += 1,
                             false => need.passing += 1,
@@ -89,7 +96,9 @@ fn count(maps: &[Arc<Map>]) -> Counted {
     let mut places = Vec::new();
     let mut slots = 0;
     for part in 0..PARTS {
-        places.extend(maps.iter().map(|map| map.place(part)).filter(|place| *place != Place::Nowhere));
+        places.extend(
+            maps.iter().map(|map| map.place(part)).filter(|place| *place != Place::Nowhere),
+        );
         places.sort_unstable();
         places.dedup();
         slots += places.len() as u64;

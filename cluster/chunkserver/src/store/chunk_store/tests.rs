@@ -1,5 +1,5 @@
-//! The store against a model, with crashes: tables in memory are lost, and the log since the checkpoint is
-//! applied again.
+//! The store against a model, with crashes: tables in memory are lost, and the log since the
+//! checkpoint is applied again.
 
 use super::*;
 use crate::store::Slabs;
@@ -24,7 +24,8 @@ enum Op {
     Checkpoint,
     /// The flusher makes a round.
     Flush,
-    /// Whether the checksums reached their slabs before the crash, and how the log is applied again.
+    /// Whether the checksums reached their slabs before the crash, and how the log is applied
+    /// again.
     Crash(bool, Merge),
     /// Another map with the same slots is kept from here on.
     Keep,
@@ -49,13 +50,21 @@ impl Bench {
         maps.values_mut().for_each(|map| slabs.claim(Arc::make_mut(map)));
         slabs.serve(true);
         let disk = Disk::new(Arc::clone(&running.io), Counter::default(), ClusterLevel::default());
-        Self { dir, slabs, store: ChunkStore::new(disk, CopysetId::new(1), &maps), running: Some(running) }
+        Self {
+            dir,
+            slabs,
+            store: ChunkStore::new(disk, CopysetId::new(1), &maps),
+            running: Some(running),
+        }
     }
 
     /// Opens the slabs again, with the maps of the last checkpoint.
     fn crash(&mut self, recorded: &Maps) {
         self.running = None;
-        *self = Self::open(std::mem::replace(&mut self.dir, tempfile::tempdir().expect("tempdir")), recorded);
+        *self = Self::open(
+            std::mem::replace(&mut self.dir, tempfile::tempdir().expect("tempdir")),
+            recorded,
+        );
     }
 
     fn checkpoint(&self) -> Maps {
@@ -70,13 +79,16 @@ impl Bench {
     }
 
     fn repair(&self, chunk: &Chunk, block: u32, bytes: &[u8]) -> bool {
-        wait(chunk.repair(block, &Bytes::copy_from_slice(bytes), Proof::Checksum)).expect("the disk works")
+        wait(chunk.repair(block, &Bytes::copy_from_slice(bytes), Proof::Checksum))
+            .expect("the disk works")
     }
 
     /// Changes a byte of a block on disk.
     fn write_raw(&self, block: u32, skip: u64, bytes: &[u8]) {
         let map = self.store.get(id()).expect("exists").map();
-        let Start::At(slot, before) = map.runs(block..block + 1)[0].start else { panic!("is not there") };
+        let Start::At(slot, before) = map.runs(block..block + 1)[0].start else {
+            panic!("is not there")
+        };
         let slab = self.slabs.find(slot).expect("is there");
         let at = slab.data_at(slot) + u64::from(before) * 4096 + skip;
         self.flush();
@@ -184,7 +196,9 @@ proptest! {
             }
             prop_assert!(bench.read(0, AREA as u32).expect("reads") == model);
             for (chunk, content) in &kept {
-                prop_assert!(wait(chunk.read(range(0, AREA as u32))).expect("reads").concat() == *content);
+                prop_assert!(
+                    wait(chunk.read(range(0, AREA as u32))).expect("reads").concat() == *content
+                );
             }
             let mut at = 0;
             let chunk = bench.store.get(id()).unwrap_or_else(|| bench.store.chunk(id(), Arc::default()));
@@ -210,7 +224,8 @@ fn damage_is_seen_and_never_spread() {
     bench.write_raw(1, 77, &[6]);
     assert!(matches!(bench.read(0, 16_384), Err(StoreError::Corrupt { block: 1, .. })));
     assert_eq!(bench.read(8192, 100).expect("another block is sound"), vec![5; 100]);
-    // Writing a part of the damaged block must not make the rest of it look sound, not even after a restart.
+    // Writing a part of the damaged block must not make the rest of it look sound, not even after a
+    // restart.
     apply(&bench.store, &Op::Write(4096, 512, 7), Merge::Verified);
     assert!(matches!(bench.read(4096, 512), Err(StoreError::Corrupt { .. })));
     apply(&bench.store, &Op::Write(4096, 512, 7), Merge::Mixed);
@@ -241,11 +256,15 @@ fn damage_in_a_shared_slot_stays_known_where_the_chunk_goes_on() {
     assert_eq!(wait(kept.read(range(0, 16_384))).expect("is sound").concat(), vec![5; 16_384]);
 }
 
-/// The checksum is that of the last write. The block is as any of them has left it, and may have rotted too.
+/// The checksum is that of the last write. The block is as any of them has left it, and may have
+/// rotted too.
 #[test]
 fn a_write_in_which_the_process_died_is_no_damage() {
-    let parts = [Op::Write(10, 20, 2), Op::Write(0, 15, 3), Op::Write(512, 512, 5), Op::Write(5, 10, 4)];
-    for (flushed, has_rotted) in (0..=parts.len()).flat_map(|flushed| [(flushed, false), (flushed, true)]) {
+    let parts =
+        [Op::Write(10, 20, 2), Op::Write(0, 15, 3), Op::Write(512, 512, 5), Op::Write(5, 10, 4)];
+    for (flushed, has_rotted) in
+        (0..=parts.len()).flat_map(|flushed| [(flushed, false), (flushed, true)])
+    {
         let mut bench = Bench::new();
         apply(&bench.store, &Op::Write(0, 4096, 1), Merge::Verified);
         let recorded = bench.checkpoint();
@@ -264,7 +283,8 @@ fn a_write_in_which_the_process_died_is_no_damage() {
             parts[..applied].iter().for_each(|part| apply(&bench.store, part, Merge::Kept));
         }
         bench.store.unsynced().end_doubts();
-        let is_unknown = wait(bench.store.get(id()).expect("is there").is_unknown(0)).expect("reads");
+        let is_unknown =
+            wait(bench.store.get(id()).expect("is there").is_unknown(0)).expect("reads");
         assert_eq!(
             (bench.read(0, 4096).ok(), is_unknown),
             (versions.pop().filter(|_| !has_rotted), has_rotted),
@@ -348,7 +368,8 @@ fn a_damaged_block_is_repaired_by_the_right_bytes_only() {
 #[test]
 fn volumes_are_counted_and_deleted() {
     let bench = Bench::new();
-    let chunk = |volume, index| ChunkId { volume: VolumeId::new(volume), index: ChunkIndex::new(index) };
+    let chunk =
+        |volume, index| ChunkId { volume: VolumeId::new(volume), index: ChunkIndex::new(index) };
     for (volume, index, length) in [(1, 0, 1), (1, 1, 65_537), (2, 0, 1)] {
         write(&bench.store, chunk(volume, index), 0, &vec![1; length], Merge::Verified);
     }
@@ -371,8 +392,11 @@ fn space_is_taken_and_given_back_in_steps_of_64_kib() {
     apply(&bench.store, &Op::Discard(8192, 1 << 20), Merge::Verified);
     assert_eq!(parts(), 1);
     let read = bench.read(4096, 8192).expect("reads");
-    assert!(read[..4096].iter().all(|byte| *byte == 5) && read[4096..].iter().all(|byte| *byte == 0));
-    // A part that is written into a block that was given up has zeros around it, whatever the slot contains.
+    assert!(
+        read[..4096].iter().all(|byte| *byte == 5) && read[4096..].iter().all(|byte| *byte == 0)
+    );
+    // A part that is written into a block that was given up has zeros around it, whatever the slot
+    // contains.
     apply(&bench.store, &Op::Write(8192, 1, 6), Merge::Verified);
     let read = bench.read(8192, 4096).expect("reads");
     assert!(read[0] == 6 && read[1..].iter().all(|byte| *byte == 0));
@@ -404,7 +428,10 @@ fn repairing_a_removed_chunk_leaves_the_next_one() {
     let before = bench.store.get(id()).expect("exists");
     bench.store.remove(id());
     write(2);
-    assert_eq!(wait(bench.store.fill_unknown(&before, 0, &vec![1; 4096].into())).expect("fills nothing"), 0);
+    assert_eq!(
+        wait(bench.store.fill_unknown(&before, 0, &vec![1; 4096].into())).expect("fills nothing"),
+        0
+    );
     assert_eq!(bench.read(0, 4096).expect("reads"), [2; 4096]);
 }
 

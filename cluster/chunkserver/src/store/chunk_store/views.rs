@@ -1,6 +1,7 @@
 //! Finds the map that a view of a chunk means, and tells what has changed between snapshots.
 //!
-//! Called by the copyset, while entries are applied. Must not know whether a snapshot is sealed or lives: the caller checks both.
+//! Called by the copyset, while entries are applied. Must not know whether a snapshot is sealed or
+//! lives: the caller checks both.
 
 use super::ChunkStore;
 use crate::store::chunk::Chunk;
@@ -9,7 +10,8 @@ use crate::store::map::Map;
 use spline_types::{ChunkChanges, ChunkId, Era, View, VolumeId};
 use std::sync::Arc;
 
-/// A chunk as a view had it at one moment. The living map may be kept and then changed while it is looked at.
+/// A chunk as a view had it at one moment. The living map may be kept and then changed while it is
+/// looked at.
 pub struct Viewed {
     id: ChunkId,
     view: View,
@@ -25,7 +27,8 @@ impl Viewed {
 }
 
 impl ChunkStore {
-    /// Returns a chunk as a view has it now. What is read from it counts only if it [is current](ChunkStore::is_current) afterwards.
+    /// Returns a chunk as a view has it now. What is read from it counts only if it [is
+    /// current](ChunkStore::is_current) afterwards.
     pub fn view(&self, id: ChunkId, view: View) -> Viewed {
         let candidate = self.candidate(id, view).map(|chunk| (Arc::clone(&chunk), chunk.map()));
         Viewed { id, view, candidate }
@@ -41,10 +44,11 @@ impl ChunkStore {
     pub fn changes(&self, volume: VolumeId, snapshot: Era, base: Era) -> Vec<ChunkChanges> {
         let view = View { era: snapshot, snapshot: true, layered: false };
         let changes = |id: ChunkId| {
-            let viewed =
-                std::iter::repeat_with(|| self.view(id, view)).find(|viewed| self.is_current(viewed))?;
+            let viewed = std::iter::repeat_with(|| self.view(id, view))
+                .find(|viewed| self.is_current(viewed))?;
             let (_, map) = viewed.found()?;
-            let changed = if base < Era::FIRST { map.filled() } else { map.history.changed_after(base) };
+            let changed =
+                if base < Era::FIRST { map.filled() } else { map.history.changed_after(base) };
             Some(ChunkChanges { index: id.index, changed, filled: map.filled() })
         };
         self.chunks_of(volume).into_iter().filter_map(changes).collect()
@@ -54,7 +58,8 @@ impl ChunkStore {
         if view.snapshot { self.first_after(id, view.era) } else { self.get(id) }
     }
 
-    /// The oldest map of a chunk that did not end before a snapshot. It is the snapshot's, unless it began after it.
+    /// The oldest map of a chunk that did not end before a snapshot. It is the snapshot's, unless
+    /// it began after it.
     pub(super) fn first_after(&self, chunk: ChunkId, snapshot: Era) -> Option<Arc<Chunk>> {
         let later = MapId { chunk, until: snapshot.next()? }..=chunk.into();
         self.shared().range(later).next().map(|(_, chunk)| Arc::clone(chunk))

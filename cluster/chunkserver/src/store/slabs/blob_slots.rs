@@ -2,20 +2,31 @@
 //!
 //! Called by [`crate::state_machine::blobs`]. Must not know: entries, how data is written.
 //!
-//! Each slot that the log names keeps a free slot back. A small write to the same part needs a copy as long as the log has the
-//! entry, and a logged write can not be refused any more. With only such slots left, large writes stay in the log.
+//! Each slot that the log names keeps a free slot back. A small write to the same part needs a copy
+//! as long as the log has the entry, and a logged write can not be refused any more. With only such
+//! slots left, large writes stay in the log.
 
 use super::Slabs;
 use crate::store::map::Slot;
 use std::sync::atomic::Ordering;
 
 impl Slabs {
-    /// Takes free slots for `count` parts of a chunk from `first` on: those from `wanted` on, or others that are neighbours, or
-    /// any. Returns `None` if too few would be left. Each has one name.
-    pub fn take_for_log(&self, wanted: Option<Slot>, first: usize, count: usize) -> Option<Vec<Slot>> {
+    /// Takes free slots for `count` parts of a chunk from `first` on: those from `wanted` on, or
+    /// others that are neighbours, or any. Returns `None` if too few would be left. Each has one
+    /// name.
+    pub fn take_for_log(
+        &self,
+        wanted: Option<Slot>,
+        first: usize,
+        count: usize,
+    ) -> Option<Vec<Slot>> {
         let mut state = self.lock();
         let kept = self.logged.load(Ordering::Relaxed) + 2 * count as u64;
-        let slots = if state.space.free() < kept { None } else { state.space.take_run(wanted, first, count) };
+        let slots = if state.space.free() < kept {
+            None
+        } else {
+            state.space.take_run(wanted, first, count)
+        };
         if let Some(slots) = &slots {
             self.add_names(slots.iter().copied());
             self.logged.fetch_add(count as u64, Ordering::Relaxed);
@@ -28,7 +39,8 @@ impl Slabs {
         slots
     }
 
-    /// Names slots that the log has named since before the start. Must be called before [`Slabs::serve`].
+    /// Names slots that the log has named since before the start. Must be called before
+    /// [`Slabs::serve`].
     pub fn claim_for_log(&self, slots: &[Slot]) {
         self.reserve_numbers(slots.iter().copied());
         slots

@@ -12,7 +12,8 @@ use std::io;
 use std::sync::{Arc, MutexGuard};
 
 impl Slabs {
-    /// Returns the open file of a slab. Chunks' own files of an older version are closed again when there are too many.
+    /// Returns the open file of a slab. Chunks' own files of an older version are closed again when
+    /// there are too many.
     ///
     /// # Errors
     /// `Short`; `Io`.
@@ -58,10 +59,13 @@ impl Slabs {
         self.opened.lock().expect("no panic under the lock")
     }
 
-    /// Notes that data which was acknowledged may not have reached the disk. The server must then stop.
+    /// Notes that data which was acknowledged may not have reached the disk. The server must then
+    /// stop.
     pub fn fail(&self, error: &StoreError) {
         if self.ensure_sound().is_ok() {
-            tracing::error!(%error, dir = %self.dir.display(), "the disk has lost data, this server stops");
+            tracing::error!(
+                %error, dir = %self.dir.display(), "the disk has lost data, this server stops"
+            );
             self.failed.send_replace(Some(error.to_string()));
         }
     }
@@ -71,10 +75,9 @@ impl Slabs {
     /// # Errors
     /// Its reason.
     pub fn ensure_sound(&self) -> io::Result<()> {
-        self.failed
-            .borrow()
-            .as_ref()
-            .map_or(Ok(()), |why| Err(io::Error::other(format!("a slab could not be synced: {why}"))))
+        self.failed.borrow().as_ref().map_or(Ok(()), |why| {
+            Err(io::Error::other(format!("a slab could not be synced: {why}")))
+        })
     }
 
     /// Waits until the disk has lost data, and returns the reason.

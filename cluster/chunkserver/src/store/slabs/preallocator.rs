@@ -15,17 +15,19 @@ use std::time::Duration;
 
 /// How often to check a full disk again.
 const RETRY: Duration = Duration::from_secs(1);
-/// Bytes of the filesystem that slabs never take, because checkpoints and other programs' logs need some.
+/// Bytes of the filesystem that slabs never take, because checkpoints and other programs' logs need
+/// some.
 const HEADROOM: u64 = 64 << 20;
-/// The part of [`HEADROOM`] that is kept even when a logged change needs a slot. Such a change can not be refused any
-/// more.
+/// The part of [`HEADROOM`] that is kept even when a logged change needs a slot. Such a change can
+/// not be refused any more.
 const LAST_RESORT: u64 = HEADROOM / 2;
-/// A new slab is this part of all existing ones, so that a small store takes little more than it needs,
+/// A new slab is this part of all existing ones, so that a small store takes little more than it
+/// needs,
 const GROWTH: u32 = 4;
 /// within these limits: 64 MiB and 1 GiB. Fewer files take less time to sync.
 pub(super) const SLAB_SLOTS: (u32, u32) = (4 * STEP, 64 * STEP);
-/// FALLOC_FL_WRITE_ZEROES, from Linux 6.17 on, for disks that can zero a range without writing it. The first write of a block then costs
-/// the file system no journal commit.
+/// FALLOC_FL_WRITE_ZEROES, from Linux 6.17 on, for disks that can zero a range without writing it.
+/// The first write of a block then costs the file system no journal commit.
 const WRITE_ZEROES: FallocateFlags = FallocateFlags::from_bits_retain(0x80);
 
 impl Slabs {
@@ -76,7 +78,12 @@ impl Slabs {
                 let is_full = state.space.free() < self.spare;
                 if is_full && !std::mem::replace(&mut state.told, true) {
                     let (free, remedy) = (state.space.free() * SLOT_BYTES, remedy(&error));
-                    tracing::warn!(%error, free, remedy, "no more chunks can be made, writes that need more space are refused");
+                    tracing::warn!(
+                        %error,
+                        free,
+                        remedy,
+                        "no more chunks can be made, writes that need more space are refused"
+                    );
                 }
             }
         }
@@ -105,18 +112,23 @@ impl Slabs {
         let wanted = grown.clamp(SLAB_SLOTS.0.min(self.largest), self.largest);
         let fits = u64::from(wanted).min(limit.saturating_sub(all)).min(self.room());
         let slots = u32::try_from(fits).unwrap_or(u32::MAX) / STEP * STEP;
-        if slots == 0 || available(&self.dir)? < Slab::bytes(slots) + self.kept() || slots > SLOTS_MAX - first
+        if slots == 0
+            || available(&self.dir)? < Slab::bytes(slots) + self.kept()
+            || slots > SLOTS_MAX - first
         {
             return Err(Errno::NOSPC.into());
         }
         let (new, path) = (self.dir.join("new-slab"), self.dir.join(Kind::Made.name(first)));
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&new)?;
+        let file =
+            OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&new)?;
         let allocate = |how| fallocate(&file, how, 0, Slab::bytes(slots));
-        let ready =
-            allocate(WRITE_ZEROES).or_else(|_| allocate(FallocateFlags::empty())).map_err(io::Error::from);
+        let ready = allocate(WRITE_ZEROES)
+            .or_else(|_| allocate(FallocateFlags::empty()))
+            .map_err(io::Error::from);
         let ready = ready.and_then(|()| Slab::format(&file, first, slots, self.level.get()));
-        let ready =
-            ready.and_then(|()| fs::rename(&new, &path)).and_then(|()| File::open(&self.dir)?.sync_all());
+        let ready = ready
+            .and_then(|()| fs::rename(&new, &path))
+            .and_then(|()| File::open(&self.dir)?.sync_all());
         match ready.and_then(|()| Slab::open(&path, Kind::Made, first)) {
             Ok(slab) => Ok(Arc::new(slab)),
             Err(error) => {

@@ -1,6 +1,8 @@
-//! Gives free slots back to the filesystem when others need the space more, and takes them again later.
+//! Gives free slots back to the filesystem when others need the space more, and takes them again
+//! later.
 //!
-//! Called by the checkpoint that finds no room, and by the thread that makes slabs. Must not know: who fills the disk.
+//! Called by the checkpoint that finds no room, and by the thread that makes slabs. Must not know:
+//! who fills the disk.
 
 use super::{CHECKPOINT_ROOM, Slabs, available};
 use crate::store::map::Slot;
@@ -13,8 +15,8 @@ use std::io;
 const BACK_AT_ONCE: usize = 64;
 
 impl Slabs {
-    /// Makes room for a checkpoint if the disk is so full that it found none. May be called again, because other programs
-    /// may take the space.
+    /// Makes room for a checkpoint if the disk is so full that it found none. May be called again,
+    /// because other programs may take the space.
     pub fn make_way(&self) {
         self.make_room(CHECKPOINT_ROOM);
     }
@@ -32,7 +34,9 @@ impl Slabs {
         self.show([(&slab, false)].into_iter());
         drop(state);
         if let Err(error) = fs::remove_file(slab.path()) {
-            tracing::warn!(%error, path = %slab.path().display(), "could not remove a slab without data");
+            tracing::warn!(
+                %error, path = %slab.path().display(), "could not remove a slab without data"
+            );
         }
         true
     }
@@ -44,7 +48,8 @@ impl Slabs {
         state.lent.extend(&slots);
         drop(state);
         for slot in &slots {
-            if let Err(error) = self.set_space(*slot, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE)
+            if let Err(error) =
+                self.set_space(*slot, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE)
             {
                 tracing::warn!(%error, "could not give free space back to the filesystem");
             }
@@ -59,8 +64,10 @@ impl Slabs {
             let count = state.lent.len().min(BACK_AT_ONCE);
             state.lent.drain(..count).collect()
         };
-        let has_room =
-            || available(&self.dir).is_ok_and(|free| free >= SLOT_BYTES * BACK_AT_ONCE as u64 + self.kept());
+        let has_room = || {
+            available(&self.dir)
+                .is_ok_and(|free| free >= SLOT_BYTES * BACK_AT_ONCE as u64 + self.kept())
+        };
         let is_back = !slots.is_empty()
             && has_room()
             && slots.iter().all(|slot| self.set_space(*slot, FallocateFlags::empty()).is_ok());
@@ -82,7 +89,8 @@ impl Slabs {
     }
 }
 
-/// Gives a slab the space that it lacks, if free slots were lent before the process ended. Returns false if there is no room.
+/// Gives a slab the space that it lacks, if free slots were lent before the process ended. Returns
+/// false if there is no room.
 pub(super) fn complete(slab: &Slab) -> io::Result<bool> {
     use std::os::unix::fs::MetadataExt;
     let held = fs::metadata(slab.path())?;
@@ -92,7 +100,11 @@ pub(super) fn complete(slab: &Slab) -> io::Result<bool> {
     let file = slab.file().map_or_else(|| slab.reopen(), Ok)?;
     let filled = fallocate(&*file, FallocateFlags::empty(), 0, held.len());
     if let Err(error) = &filled {
-        tracing::warn!(%error, path = %slab.path().display(), "a slab has less space than it needs, its free slots wait for it");
+        tracing::warn!(
+            %error,
+            path = %slab.path().display(),
+            "a slab has less space than it needs, its free slots wait for it"
+        );
     }
     Ok(filled.is_ok())
 }

@@ -1,8 +1,8 @@
 //! Space for changes that are about to be logged, so that no more is promised than there is.
 //!
-//! The copyset calls this before it logs a change, because a logged entry must be carried out. Must not know: the log. A
-//! reservation covers only this disk. Of the peers' disks only the reports of the metadata server are known. Invariants:
-//! `bounded`.
+//! The copyset calls this before it logs a change, because a logged entry must be carried out. Must
+//! not know: the log. A reservation covers only this disk. Of the peers' disks only the reports of
+//! the metadata server are known. Invariants: `bounded`.
 
 use super::{Refused, Slabs};
 use crate::store::StoreError;
@@ -10,7 +10,8 @@ use spline_process::shortage::Shortage;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// How many servers may promise the same space at the same time, because each replica of a copyset may lead others.
+/// How many servers may promise the same space at the same time, because each replica of a copyset
+/// may lead others.
 const PROMISERS: u64 = 3;
 
 /// Space for a change that is about to be logged. Held until the change was answered.
@@ -29,8 +30,8 @@ impl Slabs {
     /// Reserves `slots` for a change that is about to be logged.
     ///
     /// # Errors
-    /// The reason, if there is no room for them. `Busy` if there may be room after other changes were applied, or after
-    /// a checkpoint.
+    /// The reason, if there is no room for them. `Busy` if there may be room after other changes
+    /// were applied, or after a checkpoint.
     pub fn reserve(self: &Arc<Self>, slots: u64) -> Result<Reservation, StoreError> {
         self.has_room_for(slots).map_err(|why| match why {
             StoreError::Short(shortage) if shortage.is_room() && self.has_ending() => {
@@ -40,7 +41,8 @@ impl Slabs {
             why => why,
         })?;
         let promised = self.lock().promised;
-        // Without other promises a change is always allowed, because spare slots exist for writes that peers have accepted.
+        // Without other promises a change is always allowed, because spare slots exist for writes
+        // that peers have accepted.
         if promised > 0 && self.has_room_for(PROMISERS * (promised + slots)).is_err() {
             return Err(StoreError::Busy);
         }
@@ -48,8 +50,9 @@ impl Slabs {
         Ok(Reservation { slabs: Arc::clone(self), slots })
     }
 
-    /// Whether changes that need more space must be refused, because there are too few free slots and no more can be made.
-    /// The remaining ones are for writes that other replicas have already accepted.
+    /// Whether changes that need more space must be refused, because there are too few free slots
+    /// and no more can be made. The remaining ones are for writes that other replicas have already
+    /// accepted.
     pub fn full(&self) -> bool {
         matches!(self.refusal(), Some(Refused::Short(shortage)) if shortage.is_room())
     }
@@ -68,7 +71,8 @@ impl Slabs {
             let state = self.lock();
             (state.space.free(), state.space.all())
         };
-        let missing = slots.saturating_sub(free.saturating_sub(self.logged.load(Ordering::Relaxed)));
+        let missing =
+            slots.saturating_sub(free.saturating_sub(self.logged.load(Ordering::Relaxed)));
         if missing == 0 || missing <= self.limit.saturating_sub(all).min(self.room()) {
             return Ok(());
         }

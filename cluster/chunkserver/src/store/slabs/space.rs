@@ -1,10 +1,11 @@
 //! Which slots are free, and which one to take next.
 //!
-//! Called by the slabs, under their lock. Pure, except that it reads the numbers of names at the start. Must not know
-//! files.
+//! Called by the slabs, under their lock. Pure, except that it reads the numbers of names at the
+//! start. Must not know files.
 //!
-//! Slots are counted in groups of 256, as many as a chunk has parts. As long as whole groups are free, a chunk gets one,
-//! with each part at its own place. So a chunk that is written in any order can be read in one piece.
+//! Slots are counted in groups of 256, as many as a chunk has parts. As long as whole groups are
+//! free, a chunk gets one, with each part at its own place. So a chunk that is written in any order
+//! can be read in one piece.
 
 use crate::store::map::Slot;
 use crate::store::slab::{STEP, Slab};
@@ -59,8 +60,9 @@ impl Space {
     pub(super) fn free_unnamed(&mut self) {
         let slabs: Vec<_> = self.slabs.values().cloned().collect();
         for slab in slabs {
-            let unnamed =
-                (slab.first..slab.first + slab.slots).map(Slot).filter(|slot| slab.names(*slot) == 0);
+            let unnamed = (slab.first..slab.first + slab.slots)
+                .map(Slot)
+                .filter(|slot| slab.names(*slot) == 0);
             unnamed.for_each(|slot| self.give(slot));
         }
     }
@@ -68,7 +70,8 @@ impl Space {
     /// Takes all free slots of a slab.
     pub(super) fn withdraw(&mut self, first: u32) -> Vec<Slot> {
         let slots = self.slabs.get(&first).map_or(0, |slab| slab.slots);
-        let free: Vec<_> = (first..first + slots).map(Slot).filter(|slot| self.is_free(*slot)).collect();
+        let free: Vec<_> =
+            (first..first + slots).map(Slot).filter(|slot| self.is_free(*slot)).collect();
         free.iter().for_each(|slot| self.remove(*slot));
         free
     }
@@ -83,7 +86,8 @@ impl Space {
         self.sort(group);
     }
 
-    /// Takes `wanted` if it is free. Otherwise the place of `part` in a group of its own, or else any slot.
+    /// Takes `wanted` if it is free. Otherwise the place of `part` in a group of its own, or else
+    /// any slot.
     pub(super) fn take(&mut self, wanted: Option<Slot>, part: usize) -> Option<Slot> {
         let is_free = |slot: &Slot| self.is_free(*slot);
         let own = || self.whole.first().map(|group| Slot(group * STEP + part as u32));
@@ -92,13 +96,19 @@ impl Space {
         Some(slot)
     }
 
-    /// Takes slots for `count` parts of a chunk from `first` on: those from `wanted` on, or the places of these parts in a group,
-    /// or any. Returns `None` if there are too few.
-    pub(super) fn take_run(&mut self, wanted: Option<Slot>, first: usize, count: usize) -> Option<Vec<Slot>> {
+    /// Takes slots for `count` parts of a chunk from `first` on: those from `wanted` on, or the
+    /// places of these parts in a group, or any. Returns `None` if there are too few.
+    pub(super) fn take_run(
+        &mut self,
+        wanted: Option<Slot>,
+        first: usize,
+        count: usize,
+    ) -> Option<Vec<Slot>> {
         let run = |start: Slot| (start.0..start.0 + count as u32).map(Slot);
         let is_free = |start: &Slot| run(*start).all(|slot| self.is_free(slot));
         let place = |group: &u32| Slot(group * STEP + first as u32);
-        // The lowest first: slots that were in use before have their place on disk, which makes syncs shorter.
+        // The lowest first: slots that were in use before have their place on disk, which makes
+        // syncs shorter.
         let whole = || self.whole.first().map(place);
         let shared = || self.partial.iter().take(GROUPS_TRIED).map(place).find(is_free);
         let slots: Vec<_> = match wanted.filter(is_free).or_else(whole).or_else(shared) {
@@ -142,23 +152,30 @@ impl Space {
     /// Notes whether a group is free, in part, or not at all.
     fn sort(&mut self, group: u32) {
         let count: u32 = self.groups[&group].iter().map(|word| word.count_ones()).sum();
-        let is_in =
-            |set: &mut BTreeSet<u32>, is_in: bool| if is_in { set.insert(group) } else { set.remove(&group) };
+        let is_in = |set: &mut BTreeSet<u32>, is_in: bool| {
+            if is_in { set.insert(group) } else { set.remove(&group) }
+        };
         is_in(&mut self.whole, count == STEP);
         is_in(&mut self.partial, (1..STEP).contains(&count));
     }
 
-    /// Removes a slab without any data, if more than `kept` free slots remain. Files that chunks had for themselves go
-    /// first.
+    /// Removes a slab without any data, if more than `kept` free slots remain. Files that chunks
+    /// had for themselves go first.
     pub(super) fn remove_idle(&mut self, kept: u64) -> Option<Arc<Slab>> {
         let left = |slab: &Slab| self.free.saturating_sub(slab.slots.into());
         let is_idle = |slab: &&Arc<Slab>| {
-            self.whole.contains(&(slab.first / STEP)) && groups(slab).all(|group| self.whole.contains(&group))
+            self.whole.contains(&(slab.first / STEP))
+                && groups(slab).all(|group| self.whole.contains(&group))
         };
         // The last slab goes first, so that the others are used fully.
-        let candidates =
-            self.slabs.values().rev().filter(|slab| left(slab) >= kept && self.free >= slab.slots.into());
-        let slab = Arc::clone(candidates.filter(is_idle).max_by_key(|slab| (slab.kind as u8, slab.first))?);
+        let candidates = self
+            .slabs
+            .values()
+            .rev()
+            .filter(|slab| left(slab) >= kept && self.free >= slab.slots.into());
+        let slab = Arc::clone(
+            candidates.filter(is_idle).max_by_key(|slab| (slab.kind as u8, slab.first))?,
+        );
         for group in groups(&slab) {
             self.groups.remove(&group);
             self.whole.remove(&group);

@@ -121,7 +121,11 @@ fn the_log_comes_first() {
     let ready = slabs.usage().free / SLOT_BYTES;
     let taken = take(&slabs, ready - 1);
     until("full", || slabs.full());
-    assert_eq!(slabs.usage().capacity, ready * SLOT_BYTES, "no room is promised beyond what is there");
+    assert_eq!(
+        slabs.usage().capacity,
+        ready * SLOT_BYTES,
+        "no room is promised beyond what is there"
+    );
     assert!(matches!(slabs.reserve(2), Err(StoreError::Short(Shortage::Space))));
     let owed = take(&slabs, 2);
     needs[0].store(0, Relaxed);

@@ -1,7 +1,9 @@
-//! Blocks that were read from their slots: those that a change needs, and those of snapshots, which many clones read. Pure.
+//! Blocks that were read from their slots: those that a change needs, and those of snapshots, which
+//! many clones read. Pure.
 //!
-//! A read first leaves a mark for each of its blocks, and a write removes marks and blocks. So what a read puts in the place of its marks
-//! is current, whatever was written meanwhile. The oldest read is evicted first, because its blocks share their memory.
+//! A read first leaves a mark for each of its blocks, and a write removes marks and blocks. So what
+//! a read puts in the place of its marks is current, whatever was written meanwhile. The oldest
+//! read is evicted first, because its blocks share their memory.
 
 use super::Address;
 use bytes::Bytes;
@@ -43,8 +45,9 @@ impl BlockCache {
         }
     }
 
-    /// Whether a read should go through the cache: only if it was seen before, among about as many as the cache could hold. To keep
-    /// what is read once would double the cost of that read, and evict what many read.
+    /// Whether a read should go through the cache: only if it was seen before, among about as many
+    /// as the cache could hold. To keep what is read once would double the cost of that read, and
+    /// evict what many read.
     pub(super) fn admits(&mut self, first: Address, limit: usize) -> bool {
         if self.passed.len() >= limit {
             self.passed.clear();
@@ -52,7 +55,8 @@ impl BlockCache {
         self.lines.contains_key(&first) || !self.passed.insert(first)
     }
 
-    /// Notes that a run is being read, and returns the read's ticket. `is_current` says whether the disk has a block's newest version.
+    /// Notes that a run is being read, and returns the read's ticket. `is_current` says whether the
+    /// disk has a block's newest version.
     pub(super) fn begin_read(
         &mut self,
         first: Address,
@@ -134,6 +138,9 @@ mod tests {
             let ticket = cache.begin_read(at, 4, 8, |_| true);
             cache.end_read(at, ticket, blocks("data", 4));
         }
-        assert_eq!((starts.map(|at| cache.get(at + 3).is_some()), cache.len()), ([false, true, true], 8));
+        assert_eq!(
+            (starts.map(|at| cache.get(at + 3).is_some()), cache.len()),
+            ([false, true, true], 8)
+        );
     }
 }

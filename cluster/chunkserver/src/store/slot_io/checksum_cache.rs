@@ -1,6 +1,7 @@
 //! The checksums that are in memory: all that have changed, and whole pages of them. Pure.
 //!
-//! A page is read when a checksum is wanted that has not changed. Any page can be evicted, which the clock algorithm does.
+//! A page is read when a checksum is wanted that has not changed. Any page can be evicted, which
+//! the clock algorithm does.
 
 use super::address::PAGE_SUMS;
 use super::checksum_changes::ChecksumChanges;
@@ -60,7 +61,9 @@ impl ChecksumCache {
             let start = first + sums.len();
             let count = (PAGE_SUMS - start.in_page()).min(count - sums.len());
 
-            if let Some(entry) = self.entries.get_mut(&page).filter(|entry| entry.state != State::NotRead) {
+            if let Some(entry) =
+                self.entries.get_mut(&page).filter(|entry| entry.state != State::NotRead)
+            {
                 entry.was_used = true;
                 sums.extend_from_slice(&entry.sums[start.in_page()..][..count]);
                 continue;
@@ -79,7 +82,8 @@ impl ChecksumCache {
         }
     }
 
-    /// Returns the ticket with which to end the read of a page; `None` if all its checksums are here.
+    /// Returns the ticket with which to end the read of a page; `None` if all its checksums are
+    /// here.
     pub(super) fn begin_load(&mut self, page: Page) -> Option<u64> {
         if !self.entries.contains_key(&page) {
             self.evict();
@@ -87,12 +91,18 @@ impl ChecksumCache {
             self.clock.push_back((page, self.made));
         }
 
-        let new = || Entry { sums: [DAMAGED; _], state: State::NotRead, ticket: self.made, was_used: true };
+        let new = || Entry {
+            sums: [DAMAGED; _],
+            state: State::NotRead,
+            ticket: self.made,
+            was_used: true,
+        };
         let entry = self.entries.entry(page).or_insert_with(|| Box::new(new()));
         (entry.state != State::Complete).then_some(entry.ticket)
     }
 
-    /// Takes what the disk had. If the page was evicted or written meanwhile, the disk may have newer checksums.
+    /// Takes what the disk had. If the page was evicted or written meanwhile, the disk may have
+    /// newer checksums.
     pub(super) fn end_load(&mut self, page: Page, ticket: u64, stored: Option<&[u32; PAGE_SUMS]>) {
         if self.entries.get(&page).is_some_and(|entry| entry.ticket == ticket) {
             self.fill(page, stored);
@@ -101,14 +111,19 @@ impl ChecksumCache {
 
     /// Has a page read again if that has failed.
     pub(super) fn forget_failure(&mut self, page: Page) {
-        if let Some(entry) = self.entries.get_mut(&page).filter(|entry| entry.state == State::Unreadable) {
+        if let Some(entry) =
+            self.entries.get_mut(&page).filter(|entry| entry.state == State::Unreadable)
+        {
             entry.state = State::NotRead;
         }
     }
 
     /// Returns all checksums of a page, if they are here.
     pub(super) fn complete(&self, page: Page) -> Option<&[u32; PAGE_SUMS]> {
-        self.entries.get(&page).filter(|entry| entry.state == State::Complete).map(|entry| &entry.sums)
+        self.entries
+            .get(&page)
+            .filter(|entry| entry.state == State::Complete)
+            .map(|entry| &entry.sums)
     }
 
     /// Notes that the table has `written` now.
@@ -128,7 +143,9 @@ impl ChecksumCache {
     }
 
     fn fill(&mut self, page: Page, stored: Option<&[u32; PAGE_SUMS]>) {
-        let Some(entry) = self.entries.get_mut(&page).filter(|entry| entry.state != State::Complete) else {
+        let Some(entry) =
+            self.entries.get_mut(&page).filter(|entry| entry.state != State::Complete)
+        else {
             return;
         };
         entry.state = if stored.is_some() { State::Complete } else { State::Unreadable };
@@ -140,7 +157,8 @@ impl ChecksumCache {
         for look in 1..=LOOKS_MAX {
             let is_full = self.entries.len() >= self.limit || self.clock.len() >= 2 * self.limit;
             let Some((page, ticket)) = self.clock.pop_front_if(|_| is_full) else { return };
-            let Some(entry) = self.entries.get_mut(&page).filter(|entry| entry.ticket == ticket) else {
+            let Some(entry) = self.entries.get_mut(&page).filter(|entry| entry.ticket == ticket)
+            else {
                 continue;
             };
 
@@ -173,7 +191,10 @@ mod tests {
         let (mut cache, last) = (ChecksumCache::new(8), start(0) + (PAGE_SUMS - 1));
         cache.set(last, 7);
         cache.set(last + 1, 8);
-        assert_eq!((cache.get(last, 2), cache.get(last, 3)), (Ok(vec![7, 8]), Err(start(1).page())));
+        assert_eq!(
+            (cache.get(last, 2), cache.get(last, 3)),
+            (Ok(vec![7, 8]), Err(start(1).page()))
+        );
 
         load(&mut cache, 1, 5);
         assert_eq!(cache.get(last, 3), Ok(vec![7, 8, 5]));

@@ -1,6 +1,7 @@
 //! The checksums that differ from the tables in the slabs. Pure.
 //!
-//! A change takes a few bytes instead of its page, and needs no read. So many can gather before the page is written once.
+//! A change takes a few bytes instead of its page, and needs no read. So many can gather before the
+//! page is written once.
 
 use super::address::PAGE_SUMS;
 use super::{Address, Page};
@@ -41,7 +42,9 @@ impl ChecksumChanges {
 
     pub(super) fn all(&self) -> impl Iterator<Item = (Address, u32)> {
         self.pages.iter().flat_map(|(page, list)| {
-            list.iter().map(|(number, sum)| (Address::new(page.first_slot(), 0) + usize::from(*number), *sum))
+            list.iter().map(|(number, sum)| {
+                (Address::new(page.first_slot(), 0) + usize::from(*number), *sum)
+            })
         })
     }
 

@@ -1,10 +1,13 @@
-//! The log of changed checksums, `pool/checksums`. It makes many of them durable with one write, and lets many gather for a page of the
-//! tables in the slabs. Owned by the [`flusher`](super::flusher).
+//! The log of changed checksums, `pool/checksums`. It makes many of them durable with one write,
+//! and lets many gather for a page of the tables in the slabs. Owned by the
+//! [`flusher`](super::flusher).
 //!
-//! The file is a ring of records. The true checksums are those of the tables, with the records from the tail on applied in order. When
-//! half of the ring is in use, a **fold** begins: the pages that those records change are written, at the pace at which the ring fills.
-//! Then the tail moves on. A record is overwritten only after a durable one has said so, because an older change of a block must never
-//! outlast a newer one. A record that is lost leaves outdated checksums, whose blocks are repaired like damaged ones.
+//! The file is a ring of records. The true checksums are those of the tables, with the records from
+//! the tail on applied in order. When half of the ring is in use, a **fold** begins: the pages that
+//! those records change are written, at the pace at which the ring fills. Then the tail moves on. A
+//! record is overwritten only after a durable one has said so, because an older change of a block
+//! must never outlast a newer one. A record that is lost leaves outdated checksums, whose blocks
+//! are repaired like damaged ones.
 
 mod format;
 
@@ -27,7 +30,8 @@ use std::sync::Arc;
 const FILE_NAME: &str = "checksums";
 /// The slabs remove files with this prefix at the start.
 const NEW_NAME: &str = "new-checksums";
-/// A record for so many bytes of the disk. With random writes, seven changes of each page then gather for a fold.
+/// A record for so many bytes of the disk. With random writes, seven changes of each page then
+/// gather for a fold.
 const DISK_PER_RECORD: u64 = 128 << 20;
 /// Records of the ring: 64 KiB to 32 MiB. A start reads them all.
 const RECORDS: RangeInclusive<u64> = 16..=8192;
@@ -66,7 +70,12 @@ impl ChecksumLog {
         let make = || {
             let file = File::create(&new)?;
             // All its space is taken now, because checkpoints must work on a full disk.
-            rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, records * RECORD_BYTES as u64)?;
+            rustix::fs::fallocate(
+                &file,
+                FallocateFlags::empty(),
+                0,
+                records * RECORD_BYTES as u64,
+            )?;
             file.sync_all()?;
             fs::rename(&new, &path)
         };
@@ -76,7 +85,8 @@ impl ChecksumLog {
         Ok(Self::empty(spline_disk::open_direct(&path)?, records))
     }
 
-    /// Opens the log in `dir`, if there is one, and passes its changes to `set`, oldest first. Blocks.
+    /// Opens the log in `dir`, if there is one, and passes its changes to `set`, oldest first.
+    /// Blocks.
     pub(super) fn open(dir: &Path, mut set: impl FnMut(Address, u32)) -> io::Result<Option<Self>> {
         let file = match spline_disk::open_direct(&dir.join(FILE_NAME)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -89,7 +99,9 @@ impl ChecksumLog {
 
         let records = file.metadata()?.len() / RECORD_BYTES as u64;
         if records < *RECORDS.start() {
-            tracing::error!(dir = %dir.display(), "the checksum log was truncated, and is replaced");
+            tracing::error!(
+                dir = %dir.display(), "the checksum log was truncated, and is replaced"
+            );
             return Ok(None);
         }
         let mut found = read_records(&file, records)?;
@@ -104,7 +116,8 @@ impl ChecksumLog {
         if missing > 0 {
             tracing::warn!(
                 missing,
-                "the checksum log lacks records; unless the power was cut, run: spline cluster scrub"
+                "the checksum log lacks records; unless the power was cut, run: spline cluster \
+                 scrub"
             );
         }
 
@@ -119,10 +132,12 @@ impl ChecksumLog {
         Self { file: Arc::new(file), records, head: 0, tail: 0, pages: BTreeSet::new(), fold: None }
     }
 
-    /// Returns the pages that must be durable in the tables before the next append. [`ChecksumLog::folded`] says when they are.
+    /// Returns the pages that must be durable in the tables before the next append.
+    /// [`ChecksumLog::folded`] says when they are.
     ///
-    /// A fold lasts for an eighth of the ring. A restart begins it anew, but it ends before three quarters are in use. An append takes at
-    /// most an eighth. So the one that announces the new tail still fits in front of the old.
+    /// A fold lasts for an eighth of the ring. A restart begins it anew, but it ends before three
+    /// quarters are in use. An append takes at most an eighth. So the one that announces the new
+    /// tail still fits in front of the old.
     pub(super) fn due_pages(&mut self) -> Vec<Page> {
         if self.fold.is_none() && self.head - self.tail >= self.records / 2 {
             let pages = std::mem::take(&mut self.pages);
@@ -131,8 +146,8 @@ impl ChecksumLog {
         let Some(fold) = &mut self.fold else { return Vec::new() };
 
         let end = (fold.until + self.records / 8).min(self.tail + self.records / 4 * 3);
-        let may_stay =
-            fold.pages_at_first * end.saturating_sub(self.head) / end.saturating_sub(fold.until).max(1);
+        let may_stay = fold.pages_at_first * end.saturating_sub(self.head)
+            / end.saturating_sub(fold.until).max(1);
         let due = fold.pages.len().saturating_sub(may_stay as usize);
         std::iter::from_fn(|| fold.pages.pop_first()).take(due).collect()
     }
@@ -144,7 +159,8 @@ impl ChecksumLog {
         }
     }
 
-    /// Takes as many changes from the front of `changes` as one append may have. Returns where to write what, durably, before the next one.
+    /// Takes as many changes from the front of `changes` as one append may have. Returns where to
+    /// write what, durably, before the next one.
     pub(super) fn append(&mut self, changes: &mut &[(Address, u32)], level: Level) -> (u64, Bytes) {
         let place = self.head % self.records;
         let records = (self.records / 8).min(self.records - place) as usize;
@@ -152,10 +168,12 @@ impl ChecksumLog {
         (taken, *changes) = changes.split_at(changes.len().min(records * RECORD_ENTRIES));
         self.pages.extend(taken.iter().map(|(at, _)| at.page()));
 
-        let mut bytes = AlignedBuffer::with_capacity(taken.len().div_ceil(RECORD_ENTRIES) * RECORD_BYTES);
+        let mut bytes =
+            AlignedBuffer::with_capacity(taken.len().div_ceil(RECORD_ENTRIES) * RECORD_BYTES);
         for entries in taken.chunks(RECORD_ENTRIES) {
             bytes.extend(
-                &Record { sequence: self.head, tail: self.tail, entries: entries.to_vec() }.encode(level),
+                &Record { sequence: self.head, tail: self.tail, entries: entries.to_vec() }
+                    .encode(level),
             );
             self.head += 1;
         }
@@ -168,13 +186,17 @@ fn read_records(file: &File, records: u64) -> io::Result<Vec<Record>> {
     let mut buffer = AlignedBuffer::zeroed(READ_RECORDS * RECORD_BYTES);
     let mut found = Vec::new();
     for first in (0..records).step_by(READ_RECORDS) {
-        let bytes = &mut buffer.as_mut()[..READ_RECORDS.min((records - first) as usize) * RECORD_BYTES];
+        let bytes =
+            &mut buffer.as_mut()[..READ_RECORDS.min((records - first) as usize) * RECORD_BYTES];
         let is_read = file.read_exact_at(bytes, first * RECORD_BYTES as u64).is_ok();
 
         for (number, bytes) in (first..).zip(bytes.as_chunks_mut().0) {
             // One bad sector must not cost the other records.
-            if !is_read && let Err(error) = file.read_exact_at(bytes, number * RECORD_BYTES as u64) {
-                tracing::error!(%error, number, "the disk can not read a record of the checksum log");
+            if !is_read && let Err(error) = file.read_exact_at(bytes, number * RECORD_BYTES as u64)
+            {
+                tracing::error!(
+                    %error, number, "the disk can not read a record of the checksum log"
+                );
                 continue;
             }
             found.extend(Record::decode(bytes)?);

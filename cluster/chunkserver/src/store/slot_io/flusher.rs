@@ -1,8 +1,10 @@
-//! The task that writes the write buffer to the slots, and checksums to their log and their pages. Nothing else writes either.
+//! The task that writes the write buffer to the slots, and checksums to their log and their pages.
+//! Nothing else writes either.
 //!
-//! It works in rounds. A round takes all that has gathered since the one before, so the flusher keeps the pace of the incoming writes, and
-//! a checkpoint finds little left to do. If the disk is full, it waits and tries again. Any other failure stops the server: the blocks
-//! were acknowledged, and only the log still has them.
+//! It works in rounds. A round takes all that has gathered since the one before, so the flusher
+//! keeps the pace of the incoming writes, and a checkpoint finds little left to do. If the disk is
+//! full, it waits and tries again. Any other failure stops the server: the blocks were
+//! acknowledged, and only the log still has them.
 
 use super::address::PAGE_SUMS;
 use super::checksum_log::{ChecksumLog, RECORD_ENTRIES};
@@ -22,28 +24,35 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// A round begins when so many blocks have gathered, so that most syncs of the log meet no other write,
+/// A round begins when so many blocks have gathered, so that most syncs of the log meet no other
+/// write,
 pub(super) const ROUND_BLOCKS: usize = 512;
 /// or so many checksums of large writes,
 pub(super) const ROUND_CHECKSUMS: usize = 16_384;
 /// or when a block has waited this long.
 const ROUND_WAIT: Duration = Duration::from_millis(100);
-/// Requests that one system call submits. The next ones follow when all have ended. The rest of the queue is left to reads.
+/// Requests that one system call submits. The next ones follow when all have ended. The rest of the
+/// queue is left to reads.
 const BATCH: usize = 48;
-/// A round appends to the checksum log from so many checksums on, although nobody waits for them. That keeps the steps of a fold small.
+/// A round appends to the checksum log from so many checksums on, although nobody waits for them.
+/// That keeps the steps of a fold small.
 const APPEND_CHECKSUMS: usize = 2 * RECORD_ENTRIES;
-/// By so much each round lowers the memory for changed checksums, while a start has left it too high.
+/// By so much each round lowers the memory for changed checksums, while a start has left it too
+/// high.
 const CHANGED_STEP: usize = 4 << 10;
 /// Pause before the next attempt to make the checksum log.
 const CREATE_PAUSE: Duration = Duration::from_secs(60);
-/// Most pages of checksums that a round writes for one reason. The blocks that gather meanwhile wait for them.
+/// Most pages of checksums that a round writes for one reason. The blocks that gather meanwhile
+/// wait for them.
 pub(super) const ROUND_PAGES: usize = 128;
 /// How often to try again while the machine lacks something.
 const RETRY: Duration = Duration::from_millis(500);
-/// How often to read a page before its other checksums are given up. They are those of 4 MiB, which must then come from the peers.
+/// How often to read a page before its other checksums are given up. They are those of 4 MiB, which
+/// must then come from the peers.
 const PAGE_TRIES: usize = 4;
 
-/// Somebody waits for the end of the next round, which also makes the checksums of these pages durable, and then syncs these slabs.
+/// Somebody waits for the end of the next round, which also makes the checksums of these pages
+/// durable, and then syncs these slabs.
 pub(super) struct Barrier {
     pub(super) pages: Vec<Page>,
     /// A slot of each.
@@ -57,7 +66,8 @@ pub(super) struct Flusher {
     /// Without it, checksums become durable in their pages.
     log: Option<ChecksumLog>,
     create_at: Instant,
-    /// The last page that was written early. Pages take turns, so that many changes gather for each.
+    /// The last page that was written early. Pages take turns, so that many changes gather for
+    /// each.
     last_early: Page,
 }
 
@@ -82,7 +92,10 @@ impl Flusher {
     /// Makes the checksum log once the cluster's level allows it.
     async fn create_log(&mut self) {
         let slabs = &self.io.slabs;
-        if self.log.is_some() || !ChecksumLog::is_allowed(slabs.level()) || Instant::now() < self.create_at {
+        if self.log.is_some()
+            || !ChecksumLog::is_allowed(slabs.level())
+            || Instant::now() < self.create_at
+        {
             return;
         }
 
@@ -94,7 +107,9 @@ impl Flusher {
                 self.log = Some(log);
             }
             Err(error) => {
-                tracing::warn!(%error, "could not make the checksum log, small writes cost more until then");
+                tracing::warn!(
+                    %error, "could not make the checksum log, small writes cost more until then"
+                );
                 self.create_at = Instant::now() + CREATE_PAUSE;
             }
         }
@@ -115,12 +130,14 @@ impl Flusher {
         }
         each(io, 0..runs.len(), |number| write_run(io, runs[number].0, &runs[number].1)).await?;
 
-        let pages = BTreeSet::from_iter(barriers.iter().flat_map(|barrier| barrier.pages.iter().copied()));
+        let pages =
+            BTreeSet::from_iter(barriers.iter().flat_map(|barrier| barrier.pages.iter().copied()));
         if !pages.is_empty() || io.memory().unlogged() >= APPEND_CHECKSUMS {
             self.write_checksums(pages).await?;
         }
         each(io, self.early_pages(), |page| write_page(io, page)).await?;
-        each(io, barriers.iter().flat_map(|barrier| barrier.slabs.clone()), |slot| io.sync(slot)).await?;
+        each(io, barriers.iter().flat_map(|barrier| barrier.slabs.clone()), |slot| io.sync(slot))
+            .await?;
 
         io.measure(&io.memory());
         io.progress.notify_waiters();
@@ -131,8 +148,12 @@ impl Flusher {
         Ok(())
     }
 
-    /// Writes at least the changed checksums of these pages. Returns the pages that are durable only after a sync of their slabs.
-    async fn write_checksums(&mut self, pages: BTreeSet<Page>) -> Result<BTreeSet<Page>, StoreError> {
+    /// Writes at least the changed checksums of these pages. Returns the pages that are durable
+    /// only after a sync of their slabs.
+    async fn write_checksums(
+        &mut self,
+        pages: BTreeSet<Page>,
+    ) -> Result<BTreeSet<Page>, StoreError> {
         let io = &*self.io;
         let Some(log) = &mut self.log else {
             each(io, pages.iter().copied(), |page| write_page(io, page)).await?;
@@ -149,7 +170,8 @@ impl Flusher {
             log.folded();
 
             let (at, records) = log.append(&mut rest, io.slabs.level());
-            let append = async |()| Ok(io.queue.write_durable(&log.file, at, records.clone()).await?);
+            let append =
+                async |()| Ok(io.queue.write_durable(&log.file, at, records.clone()).await?);
             each(io, [()], |()| append(())).await?;
             io.metrics.logged_bytes.inc_by(records.len() as u64);
         }
@@ -246,7 +268,8 @@ async fn write_page(io: &SlotIo, page: Page) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Returns a page in which the checksums that have not changed are right, or [`DAMAGED`] if the disk has lost them.
+/// Returns a page in which the checksums that have not changed are right, or [`DAMAGED`] if the
+/// disk has lost them.
 async fn unchanged_sums(io: &SlotIo, page: Page) -> Result<Box<[u32; PAGE_SUMS]>, StoreError> {
     for tries in 1..=PAGE_TRIES {
         {

@@ -1,5 +1,5 @@
-//! Keeps the flusher behind the log. A leader may apply a change that only its followers have synced, but must not write it yet
-//! (`log_before_chunk`).
+//! Keeps the flusher behind the log. A leader may apply a change that only its followers have
+//! synced, but must not write it yet (`log_before_chunk`).
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -37,7 +37,8 @@ impl Holds {
         Hold(Arc::clone(self), number)
     }
 
-    /// Waits for the holds that exist now, but not for later ones. Must be called between taking data from memory and writing it.
+    /// Waits for the holds that exist now, but not for later ones. Must be called between taking
+    /// data from memory and writing it.
     pub(super) async fn released(&self) {
         let last = self.open().last;
         loop {

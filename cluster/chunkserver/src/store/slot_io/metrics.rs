@@ -30,7 +30,11 @@ impl Metrics {
             "changes that waited for the flusher",
             self.buffer_waits.clone(),
         );
-        registry.register("cache_bytes", "memory of cached checksums and blocks", self.cached_bytes.clone());
+        registry.register(
+            "cache_bytes",
+            "memory of cached checksums and blocks",
+            self.cached_bytes.clone(),
+        );
         registry.register(
             "checksum_changes_bytes",
             "memory of checksums whose pages are not written yet",

@@ -29,7 +29,10 @@ impl Running {
     /// `queue` may add faults to the thread's queue.
     pub(crate) fn on(slabs: Arc<Slabs>, queue: impl FnOnce(&DiskQueue) -> DiskQueue) -> Self {
         let thread = IoThread::start("test", Engine::IoUring).expect("starts");
-        Self { io: SlotIo::start(slabs, queue(thread.queue()), 0).expect("starts"), _thread: thread }
+        Self {
+            io: SlotIo::start(slabs, queue(thread.queue()), 0).expect("starts"),
+            _thread: thread,
+        }
     }
 }
 
@@ -44,7 +47,8 @@ pub(crate) fn wait<T: Send>(future: impl Future<Output = T> + Send) -> T {
     static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
         tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime")
     });
-    std::thread::scope(|scope| scope.spawn(|| RUNTIME.block_on(future)).join()).expect("does not panic")
+    std::thread::scope(|scope| scope.spawn(|| RUNTIME.block_on(future)).join())
+        .expect("does not panic")
 }
 
 struct Bench {
@@ -73,7 +77,8 @@ impl Bench {
         let gate = move |access: Access| {
             let mut is_open = is_open.clone();
             async move {
-                let _ = is_open.wait_for(|is_open| *is_open || access.kind != AccessKind::Write).await;
+                let _ =
+                    is_open.wait_for(|is_open| *is_open || access.kind != AccessKind::Write).await;
                 Ok(access.bytes)
             }
         };
@@ -86,7 +91,8 @@ impl Bench {
 
     /// The first byte of each block, and the checksums.
     fn read(&self, count: usize) -> (Vec<u8>, Vec<u32>) {
-        let (data, sums) = wait(self.running.io.read(self.at, count)).expect("reads").expect("is readable");
+        let (data, sums) =
+            wait(self.running.io.read(self.at, count)).expect("reads").expect("is readable");
         (data.into_iter().step_by(BLOCK).collect(), sums)
     }
 
@@ -127,7 +133,8 @@ fn reads_see_the_buffer_and_a_checkpoint_waits_for_it() {
 #[test]
 fn a_full_buffer_holds_changes_back_and_the_background_first() {
     let (bench, open) = Bench::stalled();
-    let has_room = |is_background| bench.running.io.until_room(is_background).now_or_never().is_some();
+    let has_room =
+        |is_background| bench.running.io.until_room(is_background).now_or_never().is_some();
     (0..BUFFER_BLOCKS / 2).for_each(|block| bench.put(block, 1));
     assert_eq!([true, false].map(has_room), [false, true]);
     (BUFFER_BLOCKS / 2..BUFFER_BLOCKS).for_each(|block| bench.put(block, 1));
@@ -144,7 +151,8 @@ fn what_an_earlier_owner_has_buffered_does_not_land_on_a_large_write() {
     bench.until_a_round_has_begun();
     bench.put(0, 2);
 
-    let mut large = Box::pin(bench.running.io.write_slots(bench.at.slot(), vec![3; 16 * BLOCK].into()));
+    let mut large =
+        Box::pin(bench.running.io.write_slots(bench.at.slot(), vec![3; 16 * BLOCK].into()));
     assert!(large.as_mut().now_or_never().is_none());
     open.send_replace(true);
     wait(large).expect("writes");
@@ -162,7 +170,8 @@ fn a_merged_block_is_written_after_its_checksum_is_durable() {
     bench.running.io.put_after_checksum(bench.at, &vec![1; BLOCK].into(), 7);
     wait(bench.running.io.flush()).expect("writes");
 
-    let (page, block) = (bench.slab.sums_at(bench.at.page().first_slot()), bench.slab.block_at(bench.at));
+    let (page, block) =
+        (bench.slab.sums_at(bench.at.page().first_slot()), bench.slab.block_at(bench.at));
     let expected = [
         (AccessKind::Read, page),
         (AccessKind::Write, page),
@@ -225,8 +234,12 @@ fn a_large_write_that_fails_stops_the_server_unless_it_lacks_space() {
         let io = &bench.running.io;
         assert!(wait(io.write_slots(bench.at.slot(), vec![3; 16 * BLOCK].into())).is_err());
 
-        let flags = fcntl_getfl(io.slabs.open_file(&bench.slab).expect("opens")).expect("has flags");
-        assert_eq!(io.slabs.ensure_sound().is_ok(), errno == Errno::NOSPC && flags.contains(OFlags::DIRECT));
+        let flags =
+            fcntl_getfl(io.slabs.open_file(&bench.slab).expect("opens")).expect("has flags");
+        assert_eq!(
+            io.slabs.ensure_sound().is_ok(),
+            errno == Errno::NOSPC && flags.contains(OFlags::DIRECT)
+        );
     }
 }
 
@@ -235,8 +248,10 @@ fn a_page_that_can_not_be_read_for_a_moment_loses_no_checksum() {
     let failures = Arc::new(AtomicUsize::new(0));
     let left = Arc::clone(&failures);
     let bench = Bench::new(move |access| {
-        let count_down =
-            || left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok();
+        let count_down = || {
+            left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
+                .is_ok()
+        };
         ready(if access.kind == AccessKind::Read && count_down() {
             Err(Errno::IO.into())
         } else {
@@ -279,7 +294,10 @@ fn with_little_memory_checksums_are_written_early_and_found_again() {
 /// Opens the slabs of `dir`, with so little capacity that a checksum log gets the smallest ring.
 fn at_level(dir: &Path, level: &ClusterLevel) -> Running {
     let limits = Limits { spare_chunks: 4, capacity: 1 << 30, files: 8 };
-    Running::on(Slabs::open(dir, limits, level.clone(), Claim::default).expect("opens"), DiskQueue::clone)
+    Running::on(
+        Slabs::open(dir, limits, level.clone(), Claim::default).expect("opens"),
+        DiskQueue::clone,
+    )
 }
 
 #[test]
@@ -293,7 +311,10 @@ fn from_its_level_on_a_checkpoint_appends_checksums_and_touches_no_page() {
 
     io.set_sums(at, &[5]);
     wait(io.persist(&pages)).expect("is durable");
-    assert!(!dir.path().join("checksums").exists(), "the build before must be able to read the directory");
+    assert!(
+        !dir.path().join("checksums").exists(),
+        "the build before must be able to read the directory"
+    );
 
     io.set_sums(at + 1, &[6]);
     level.raise(Level::WORKERS);
@@ -304,7 +325,8 @@ fn from_its_level_on_a_checkpoint_appends_checksums_and_touches_no_page() {
     assert_eq!([page_reads, page_writes, logged_bytes].map(|counter| counter.get()), [1, 1, 8192]);
 
     drop(running);
-    let found = wait(at_level(dir.path(), &level).io.read(at, 4)).expect("reads").expect("is readable");
+    let found =
+        wait(at_level(dir.path(), &level).io.read(at, 4)).expect("reads").expect("is readable");
     assert_eq!(found.1, [5, 6, 7, 0]);
 }
 
@@ -323,6 +345,7 @@ fn checksums_outlast_the_laps_of_their_log() {
     assert!((3..=5).contains(&running.io.metrics.page_writes.get()));
 
     drop(running);
-    let found = wait(at_level(dir.path(), &level).io.read(at, 41)).expect("reads").expect("is readable");
+    let found =
+        wait(at_level(dir.path(), &level).io.read(at, 41)).expect("reads").expect("is readable");
     assert_eq!(found.1, Vec::from_iter([139].into_iter().chain(100..140)));
 }

@@ -1,7 +1,7 @@
 //! The blocks that were applied and are not in their slots yet. Pure.
 //!
-//! New blocks gather in one set while the flusher writes the other. So a block has at most one write in flight, and the end of the next
-//! round is the end of everything that is here now.
+//! New blocks gather in one set while the flusher writes the other. So a block has at most one
+//! write in flight, and the end of the next round is the end of everything that is here now.
 
 use super::{Address, Page};
 use bytes::Bytes;
@@ -40,7 +40,11 @@ impl WriteBuffer {
     }
 
     /// The blocks of a run that are here. A newer version of a block comes after the older one.
-    pub(super) fn within(&self, first: Address, count: usize) -> impl Iterator<Item = (&Address, &Bytes)> {
+    pub(super) fn within(
+        &self,
+        first: Address,
+        count: usize,
+    ) -> impl Iterator<Item = (&Address, &Bytes)> {
         self.flushing.range(first..first + count).chain(self.gathering.range(first..first + count))
     }
 
@@ -62,7 +66,9 @@ impl WriteBuffer {
         let mut runs: Vec<(Address, Vec<Bytes>)> = Vec::new();
         for (at, block) in &self.flushing {
             match runs.last_mut() {
-                Some((first, blocks)) if *first + blocks.len() == *at && blocks.len() < RUN_BLOCKS => {
+                Some((first, blocks))
+                    if *first + blocks.len() == *at && blocks.len() < RUN_BLOCKS =>
+                {
                     blocks.push(block.clone());
                 }
                 _ => runs.push((*at, vec![block.clone()])),
@@ -86,8 +92,9 @@ mod tests {
     fn a_block_that_is_written_again_during_its_round_waits_for_the_next() {
         let (mut buffer, at) = (WriteBuffer::default(), Address::new(Slot(3), 15));
         [at + 1, at + 3, at].into_iter().for_each(|at| buffer.put(at, "old".into()));
-        let lengths =
-            |round: Round| Vec::from_iter(round.runs.iter().map(|(at, blocks)| (*at, blocks.len())));
+        let lengths = |round: Round| {
+            Vec::from_iter(round.runs.iter().map(|(at, blocks)| (*at, blocks.len())))
+        };
         assert_eq!(lengths(buffer.begin_round()), [(at, 2), (at + 3, 1)]);
 
         buffer.put(at, "new".into());

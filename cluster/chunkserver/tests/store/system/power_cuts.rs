@@ -1,4 +1,5 @@
-//! Power cuts: a run is recorded, and the product starts on what a cut may leave at many of its points.
+//! Power cuts: a run is recorded, and the product starts on what a cut may leave at many of its
+//! points.
 
 use crate::change::{Change, Entry, chunk, window, zeros};
 use crate::device::Device;
@@ -27,7 +28,8 @@ const CHANGES: usize = 40;
 /// Steps of the model in one run.
 const STEPS: usize = 400;
 const CUTS_OF_A_RUN: usize = 50;
-/// Runs on one filesystem. The first write of a slot needs the journal of ext4, so new filesystems are a case of their own.
+/// Runs on one filesystem. The first write of a slot needs the journal of ext4, so new filesystems
+/// are a case of their own.
 const RUNS_OF_A_DISK: usize = 4;
 
 fn cuts() -> usize {
@@ -48,7 +50,8 @@ impl Drop for Cut {
     }
 }
 
-/// The content of a chunk or a volume after a change, and the points at which that was sent and acknowledged.
+/// The content of a chunk or a volume after a change, and the points at which that was sent and
+/// acknowledged.
 struct Version<T> {
     content: T,
     sent: usize,
@@ -65,7 +68,8 @@ fn allowed<T>(versions: &[Version<T>], point: usize) -> (usize, usize) {
     (least, versions.partition_point(|version| version.sent <= point) - 1)
 }
 
-/// Each run begins on what a cut of the run before has left, so the power is also cut during recoveries.
+/// Each run begins on what a cut of the run before has left, so the power is also cut during
+/// recoveries.
 #[test]
 fn a_server_keeps_what_it_has_acknowledged() {
     let (_alone, mut rng) = (alone(), seeded());
@@ -82,7 +86,8 @@ fn a_server_keeps_what_it_has_acknowledged() {
         // A run's choices must not depend on how long the recordings before it were.
         let mut rng = StdRng::from_rng(&mut rng);
         let (versions, mut recording) = device.run(image, |dir| {
-            let threads = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+            let threads =
+                tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
             threads.expect("a runtime").block_on(run(&device, dir, contents, &mut rng))
         });
         let points = recording.points(CUTS_OF_A_RUN.min(cuts() - number), &mut rng);
@@ -92,7 +97,8 @@ fn a_server_keeps_what_it_has_acknowledged() {
             let _cut = Cut { number, point };
             let image = recording.cut(point, &mut rng);
             let kept = (point == goes_on).then(|| image.clone());
-            let (found, _) = device.run(image, |dir| runtime().block_on(recover(dir, &versions, point)));
+            let (found, _) =
+                device.run(image, |dir| runtime().block_on(recover(dir, &versions, point)));
             if let Some(image) = kept {
                 next = (image, found);
             }
@@ -105,18 +111,32 @@ fn copyset_of(chunk: usize) -> CopysetId {
     COPYSETS[chunk % COPYSETS.len()]
 }
 
-/// Changes all chunks at once, while checkpoints are made and the log is purged. Returns the versions of each chunk.
-async fn run(device: &Device, dir: &Path, (contents, mut volume): Contents, rng: &mut StdRng) -> Versions {
+/// Changes all chunks at once, while checkpoints are made and the log is purged. Returns the
+/// versions of each chunk.
+async fn run(
+    device: &Device,
+    dir: &Path,
+    (contents, mut volume): Contents,
+    rng: &mut StdRng,
+) -> Versions {
     let server = Server::boot(dir).await;
     let (ask, mut asked) = mpsc::unbounded_channel();
-    let write = async |number, mut content: Bytes, mut rng: StdRng, ask: mpsc::UnboundedSender<_>| {
+    let write = async |number,
+                       mut content: Bytes,
+                       mut rng: StdRng,
+                       ask: mpsc::UnboundedSender<_>| {
         let id = copyset_of(number);
         let mut versions = vec![Version { content: content.clone(), sent: 0, acknowledged: 0 }];
         for _ in 0..CHANGES {
             let change = Change::random(number, &mut rng);
             content = change.after(&content);
             let sent = device.now();
-            submit(&server, id, Entry { command: Command::Chunk(change.command(id)), ..change.into() }).await;
+            submit(
+                &server,
+                id,
+                Entry { command: Command::Chunk(change.command(id)), ..change.into() },
+            )
+            .await;
             versions.push(Version { acknowledged: device.now(), content: content.clone(), sent });
             match rng.random_range(0..10) {
                 0 => ask.send(id).expect("is heard"),
@@ -152,7 +172,8 @@ async fn run(device: &Device, dir: &Path, (contents, mut volume): Contents, rng:
     (versions, volumes)
 }
 
-/// Has the flusher write its blocks now, and at times the checksums too: durably, or early to their pages.
+/// Has the flusher write its blocks now, and at times the checksums too: durably, or early to their
+/// pages.
 async fn write_back(shared: &Shared, rng: &mut StdRng) {
     let mut pages = BTreeSet::new();
     if rng.random_ratio(1, 3) {
@@ -162,25 +183,31 @@ async fn write_back(shared: &Shared, rng: &mut StdRng) {
     }
     let io = &shared.store.disk().io;
     io.persist(&pages).await.expect("the disk works");
-    let flushed = if rng.random_ratio(1, 4) { io.flush_with_pages().await } else { io.flush().await };
+    let flushed =
+        if rng.random_ratio(1, 4) { io.flush_with_pages().await } else { io.flush().await };
     flushed.expect("the disk works");
 }
 
 async fn submit(server: &Server, id: CopysetId, Entry { command, payload, answer }: Entry) {
     until("a change to be logged", async || {
         let found = match command {
-            Command::Chunk(command) => server.copyset(id).execute(command, payload.clone()).await.map(drop),
+            Command::Chunk(command) => {
+                server.copyset(id).execute(command, payload.clone()).await.map(drop)
+            }
             order => server.copyset(id).propose(order, payload.clone()).await,
         };
-        let is_early =
-            matches!(found, Err(Fault::Unavailable(Unavailable::Overloaded | Unavailable::NotLeader)));
+        let is_early = matches!(
+            found,
+            Err(Fault::Unavailable(Unavailable::Overloaded | Unavailable::NotLeader))
+        );
         assert!(is_early || found == answer, "wrong answer: {found:?} to {command:?}");
         !is_early
     })
     .await;
 }
 
-/// Each chunk must have its last acknowledged change, and the one under way whole or not at all. Returns the contents.
+/// Each chunk must have its last acknowledged change, and the one under way whole or not at all.
+/// Returns the contents.
 async fn recover(dir: &Path, (versions, volumes): &Versions, point: usize) -> Contents {
     let server = Server::boot(dir).await;
     let mut contents = Vec::new();
@@ -198,15 +225,18 @@ async fn recover(dir: &Path, (versions, volumes): &Versions, point: usize) -> Co
         contents.push(found);
     }
     let (least, most) = allowed(volumes, point);
-    let check =
-        |number: usize| volumes[number].content.check(server.copyset(COPYSET).shared()).map(|()| number);
-    let found =
-        check(least).or_else(|why| check(most).map_err(|other| other.context(why))).expect("is as its model");
+    let check = |number: usize| {
+        volumes[number].content.check(server.copyset(COPYSET).shared()).map(|()| number)
+    };
+    let found = check(least)
+        .or_else(|why| check(most).map_err(|other| other.context(why)))
+        .expect("is as its model");
     server.stop().await;
     (contents, volumes[found].content.clone())
 }
 
-/// A lone server never truncates its log and gets no raft snapshot. The first replica of the model does both.
+/// A lone server never truncates its log and gets no raft snapshot. The first replica of the model
+/// does both.
 #[test]
 fn a_follower_keeps_what_it_has_acknowledged() {
     let (_alone, mut rng) = (alone(), seeded());
@@ -218,7 +248,8 @@ fn a_follower_keeps_what_it_has_acknowledged() {
         let mut rng = StdRng::from_rng(&mut rng);
         IS_BEFORE_CHECKSUM_LOG.store(number / CUTS_OF_A_RUN % 4 == 1, Ordering::Relaxed);
         let peers = [(); 2].map(|()| Replica::directory());
-        // Points, each with the last entry that was acknowledged by then, and the last one that had reached the slots.
+        // Points, each with the last entry that was acknowledged by then, and the last one that had
+        // reached the slots.
         let mut promises = vec![(0, 0, 0)];
         let (history, mut recording) = device.run(new.clone(), |dir| {
             runtime().block_on(async {

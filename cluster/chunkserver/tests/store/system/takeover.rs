@@ -1,4 +1,5 @@
-//! The first start on a directory of a released build, with the power cut after each write and flush.
+//! The first start on a directory of a released build, with the power cut after each write and
+//! flush.
 
 use crate::device::Device;
 use crate::server::{io_thread, open_disk};
@@ -16,7 +17,8 @@ use std::path::{Path, PathBuf};
 use tokio::net::TcpListener;
 use tokio::process::Command;
 
-const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fault/released/8c08398.tar.gz");
+const ARCHIVE: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fault/released/8c08398.tar.gz");
 /// Two of its copysets are enough for a cut between copysets.
 const COPYSETS: [CopysetId; 2] = [CopysetId::new(1), CopysetId::new(5)];
 
@@ -28,7 +30,8 @@ fn a_takeover_that_is_cut_at_any_point_loses_nothing() {
         unpack(dir);
         older_files(dir)
     });
-    // That an undisturbed takeover has the right data is tested with the whole cluster of the archive.
+    // That an undisturbed takeover has the right data is tested with the whole cluster of the
+    // archive.
     let (expected, _) = device.run(older.latest.clone(), take_over_and_read);
     assert!(!expected.is_empty());
     let ((), mut recording) = device.run(older.latest, start_and_kill);
@@ -36,7 +39,11 @@ fn a_takeover_that_is_cut_at_any_point_loses_nothing() {
     for point in 0..=recording.end() {
         device.run(recording.cut(point, &mut rng), |dir| {
             if !DataDir::open(dir).expect("opens").has_slabs() {
-                assert_eq!(older_files(dir), files, "the older build lacks its files: point={point}");
+                assert_eq!(
+                    older_files(dir),
+                    files,
+                    "the older build lacks its files: point={point}"
+                );
                 ways_back += 1;
             }
             assert!(take_over_and_read(dir) == expected, "wrong data: point={point}");
@@ -50,7 +57,8 @@ fn unpack(dir: &Path) {
     // Without its address book the server calls no peers.
     let parts = ["identity.json", "pool", "raft"].map(|part| format!("*chunkserver1/{part}"));
     let copysets = COPYSETS.map(|id| format!("*chunkserver1/copysets/{id}"));
-    let tar = Tool::new("tar").args(["-xf", ARCHIVE, "--wildcards", "--transform=s,.*chunkserver1/,,"]);
+    let tar =
+        Tool::new("tar").args(["-xf", ARCHIVE, "--wildcards", "--transform=s,.*chunkserver1/,,"]);
     tar.args(parts).args(copysets).within(dir).run().expect("unpacks");
 }
 
@@ -81,7 +89,9 @@ fn older_files(dir: &Path) -> BTreeMap<PathBuf, u64> {
     for replica in COPYSETS.map(|id| dir.join(format!("copysets/{id}"))) {
         files.push(replica.join("meta"));
         files.extend(
-            fs::read_dir(replica.join("chunks")).expect("lists").map(|entry| entry.expect("entry").path()),
+            fs::read_dir(replica.join("chunks"))
+                .expect("lists")
+                .map(|entry| entry.expect("entry").path()),
         );
     }
     files.into_iter().map(|path| (path.clone(), path.metadata().expect("is there").len())).collect()
@@ -97,12 +107,16 @@ fn take_over_and_read(dir: &Path) -> BTreeMap<(ChunkId, usize), Vec<u8>> {
     let (disk, _) = open_disk(dir, io.queue().clone());
     let mut parts = BTreeMap::new();
     for id in COPYSETS {
-        let maps = Found::load(&disk, id, &dir.join(format!("copysets/{id}"))).expect("loads").meta.maps;
+        let maps =
+            Found::load(&disk, id, &dir.join(format!("copysets/{id}"))).expect("loads").meta.maps;
         let store = ChunkStore::new(disk.clone(), id, &maps);
         for (chunk, map) in maps {
             for (part, _) in map.slots() {
                 let range = ChunkRange::new(part as u32 * PART, PART).expect("inside");
-                parts.insert((chunk.chunk, part), wait(store.read(chunk, range)).expect("reads").into());
+                parts.insert(
+                    (chunk.chunk, part),
+                    wait(store.read(chunk, range)).expect("reads").into(),
+                );
             }
         }
     }

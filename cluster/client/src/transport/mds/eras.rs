@@ -21,7 +21,10 @@ const HOLDS: [(Hold, pb::Hold); 4] = [
 ];
 
 impl Mds {
-    pub(crate) async fn follow(&self, sessions: &[SessionEra]) -> Result<Vec<SessionEra>, MetaError> {
+    pub(crate) async fn follow(
+        &self,
+        sessions: &[SessionEra],
+    ) -> Result<Vec<SessionEra>, MetaError> {
         let report = |&SessionEra { session: (volume, epoch), era, hold }| pb::SessionEra {
             volume_id: volume.get(),
             epoch: epoch.get(),
@@ -34,7 +37,10 @@ impl Mds {
         let order = |order: pb::SessionEra| SessionEra {
             session: (VolumeId::new(order.volume_id), Epoch::new(order.epoch)),
             era: Era::new(order.era),
-            hold: HOLDS.iter().find(|pair| pair.1 == order.hold()).map_or(Hold::None, |pair| pair.0),
+            hold: HOLDS
+                .iter()
+                .find(|pair| pair.1 == order.hold())
+                .map_or(Hold::None, |pair| pair.0),
         };
         Ok(reply.orders.into_iter().map(order).collect())
     }
@@ -49,22 +55,27 @@ impl Mds {
             WhichSnapshot::Known(volume, era) => (String::new(), Some(snapshot_ref((volume, era)))),
         };
         let send = |channel, request| async move { eras(channel).open_snapshot(request).await };
-        let (from, reply) =
-            self.ask("open_snapshot", pb::OpenSnapshotRequest { name, known, reader }, send).await?;
-        let opened =
-            opened(reply).map_err(|what| MetaError::BadReply { address: from.address.clone(), what })?;
-        self.home.settle(from.cluster.as_ref()).map_err(|other| self.home.refusal(&from.address, other))?;
+        let (from, reply) = self
+            .ask("open_snapshot", pb::OpenSnapshotRequest { name, known, reader }, send)
+            .await?;
+        let opened = opened(reply)
+            .map_err(|what| MetaError::BadReply { address: from.address.clone(), what })?;
+        self.home
+            .settle(from.cluster.as_ref())
+            .map_err(|other| self.home.refusal(&from.address, other))?;
         Ok(opened)
     }
 
-    /// Renews a reader's lease, or ends it if the reader is `done`. Returns whether the snapshot still lives.
+    /// Renews a reader's lease, or ends it if the reader is `done`. Returns whether the snapshot
+    /// still lives.
     pub(crate) async fn keep_snapshot(
         &self,
         snapshot: (VolumeId, Era),
         reader: u64,
         done: bool,
     ) -> Result<bool, MetaError> {
-        let request = pb::KeepSnapshotRequest { snapshot: Some(snapshot_ref(snapshot)), reader, done };
+        let request =
+            pb::KeepSnapshotRequest { snapshot: Some(snapshot_ref(snapshot)), reader, done };
         let send = |channel, request| async move { eras(channel).keep_snapshot(request).await };
         self.ask("keep_snapshot", request, send).await.map(|(_, reply)| !reply.gone)
     }
@@ -82,7 +93,8 @@ impl ClusterClient {
         layers: Vec<pb::Layer>,
     ) -> Result<Flattener, MetaError> {
         let bad = |what| MetaError::BadReply { address: self.config().mds.join(","), what };
-        let (segments, layers) = (segments_of(segments).map_err(bad)?, layers_of(layers).map_err(bad)?);
+        let (segments, layers) =
+            (segments_of(segments).map_err(bad)?, layers_of(layers).map_err(bad)?);
         Ok(Flattener::new(self, volume, segments, layers))
     }
 }

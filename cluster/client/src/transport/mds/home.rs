@@ -1,9 +1,11 @@
-//! Remembers the cluster that this client's sessions belong to: the first one that opened a session, until nothing depends on it any more.
-//! If another cluster answers at the metadata server's address, its answers are ignored.
+//! Remembers the cluster that this client's sessions belong to: the first one that opened a
+//! session, until nothing depends on it any more. If another cluster answers at the metadata
+//! server's address, its answers are ignored.
 //!
-//! Called by the metadata client. The id is kept in a file, so that it survives a kill of the process: guests wait for their volumes, and
-//! another cluster would say that these do not exist. A cluster that has not opened a session is not remembered. Otherwise a metadata
-//! server that has lost its data could be remembered, and the right one would be refused afterwards.
+//! Called by the metadata client. The id is kept in a file, so that it survives a kill of the
+//! process: guests wait for their volumes, and another cluster would say that these do not exist. A
+//! cluster that has not opened a session is not remembered. Otherwise a metadata server that has
+//! lost its data could be remembered, and the right one would be refused afterwards.
 
 use crate::meta::MetaError;
 use spline_rpc::cluster_id::{ClusterId, OtherCluster};
@@ -25,7 +27,9 @@ impl Home {
         let id = file.and_then(|path| match read(path) {
             Ok(id) => id,
             Err(error) => {
-                tracing::warn!(%error, path = %path.display(), "can not read which cluster was served before");
+                tracing::warn!(
+                    %error, path = %path.display(), "can not read which cluster was served before"
+                );
                 None
             }
         });
@@ -41,7 +45,8 @@ impl Home {
         self.lock().clone()
     }
 
-    /// Remembers the cluster of a metadata server that has opened a session. Refused if another cluster was faster.
+    /// Remembers the cluster of a metadata server that has opened a session. Refused if another
+    /// cluster was faster.
     pub(super) fn settle(&self, named: Option<&ClusterId>) -> Result<(), OtherCluster> {
         let Some(named) = named else { return Ok(()) };
         let mut id = self.lock();
@@ -65,7 +70,11 @@ impl Home {
             && let Err(error) = std::fs::remove_file(path)
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(%error, path = %path.display(), "can not forget which cluster was served, remove the file");
+            tracing::warn!(
+                %error,
+                path = %path.display(),
+                "can not forget which cluster was served, remove the file"
+            );
         }
     }
 
@@ -73,11 +82,16 @@ impl Home {
     pub(super) fn refusal(&self, address: &str, other: OtherCluster) -> MetaError {
         let remedy = self.file.as_ref().map(|file| {
             format!(
-                "; if this host should use the answering cluster from now on, end its exports, remove {} and restart the gateway",
+                "; if this host should use the answering cluster from now on, end its exports, \
+                 remove {} and restart the gateway",
                 file.display()
             )
         });
-        MetaError::OtherCluster { address: address.to_owned(), other, remedy: remedy.unwrap_or_default() }
+        MetaError::OtherCluster {
+            address: address.to_owned(),
+            other,
+            remedy: remedy.unwrap_or_default(),
+        }
     }
 }
 

@@ -1,8 +1,10 @@
-//! Tells gateways with the same id apart. A gateway's id contains the host name, and hosts that were cloned from one image have the same
-//! name. Each gateway therefore also sends its place, so that none takes over a volume that the gateway of another host serves.
+//! Tells gateways with the same id apart. A gateway's id contains the host name, and hosts that
+//! were cloned from one image have the same name. Each gateway therefore also sends its place, so
+//! that none takes over a volume that the gateway of another host serves.
 //!
-//! Called by the metadata client. The place is a random text in a file beside the one with the cluster's id, which is beside the gateway's
-//! socket. The next gateway on this host finds it, another host does not, and it is gone after a boot.
+//! Called by the metadata client. The place is a random text in a file beside the one with the
+//! cluster's id, which is beside the gateway's socket. The next gateway on this host finds it,
+//! another host does not, and it is gone after a boot.
 
 use super::home::write;
 use std::io;
@@ -29,7 +31,8 @@ impl Place {
         Self { file, text: OnceLock::new() }
     }
 
-    /// Returns the place. `None` if it can not be stored, because the next process could then not send the same one.
+    /// Returns the place. `None` if it can not be stored, because the next process could then not
+    /// send the same one.
     pub(super) fn text(&self) -> Option<String> {
         let path = self.file.as_ref()?;
         let text = self.text.get_or_init(|| match read_or_make(path) {
@@ -38,7 +41,8 @@ impl Place {
                 tracing::warn!(
                     %error,
                     path = %path.display(),
-                    "can not store what tells this gateway from another host's with the same id; make sure that each has its own id"
+                    "can not store what tells this gateway from another host's with the same id; \
+                     make sure that each has its own id"
                 );
                 None
             }
@@ -49,7 +53,9 @@ impl Place {
 
 fn read_or_make(path: &Path) -> io::Result<String> {
     match std::fs::read_to_string(path) {
-        Ok(text) if (1..=BYTES_MAX).contains(&text.trim().len()) => return Ok(text.trim().to_owned()),
+        Ok(text) if (1..=BYTES_MAX).contains(&text.trim().len()) => {
+            return Ok(text.trim().to_owned());
+        }
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         // A crash of the machine may leave an empty file.
         _ => {}

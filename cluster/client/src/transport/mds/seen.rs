@@ -1,8 +1,8 @@
-//! Remembers the newest revision of the metadata that this client has seen. A metadata server with an older revision runs on an old copy
-//! of its data, and would report live sessions as lost.
+//! Remembers the newest revision of the metadata that this client has seen. A metadata server with
+//! an older revision runs on an old copy of its data, and would report live sessions as lost.
 //!
-//! Called by the metadata client, which sends the revision with calls and compares it with that of answers. Revisions of different clusters
-//! are not compared.
+//! Called by the metadata client, which sends the revision with calls and compares it with that of
+//! answers. Revisions of different clusters are not compared.
 
 use spline_rpc::cluster_id::ClusterId;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -19,14 +19,15 @@ impl Seen {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The revision to send with a call to `cluster`; zeros if the call is not meant for a certain cluster.
+    /// The revision to send with a call to `cluster`; zeros if the call is not meant for a certain
+    /// cluster.
     pub(super) fn newest(&self, cluster: Option<&ClusterId>) -> Revision {
         let seen = self.lock();
         if cluster.is_some() && seen.0.as_ref() == cluster { seen.1 } else { (0, 0) }
     }
 
-    /// Refuses an answer of `cluster` that is older than the revision `told` with the call. A server that does not send a revision is
-    /// trusted.
+    /// Refuses an answer of `cluster` that is older than the revision `told` with the call. A
+    /// server that does not send a revision is trusted.
     pub(super) fn judge(
         &self,
         cluster: Option<&ClusterId>,

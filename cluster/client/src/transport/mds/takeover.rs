@@ -24,7 +24,11 @@ impl Mds {
         self.accept(&from, told, unfolded(reply), described)
     }
 
-    pub(crate) async fn stop_waiting(&self, volume: VolumeId, waiter: u64) -> Result<(), MetaError> {
+    pub(crate) async fn stop_waiting(
+        &self,
+        volume: VolumeId,
+        waiter: u64,
+    ) -> Result<(), MetaError> {
         let request = pb::StopWaitingRequest { volume_id: volume.get(), waiter };
         let send = |channel, request| async move { sessions(channel).stop_waiting(request).await };
         self.ask("stop_waiting", request, send).await.map(drop)
@@ -55,7 +59,9 @@ fn unfolded(mut reply: pb::OpenSessionReply) -> pb::OpenSessionReply {
 /// An older build does not know these calls, and says no more than that.
 fn explained(mut error: MetaError) -> MetaError {
     if let MetaError::Refused { fault: Fault::Unsupported, message, .. } = &mut error {
-        *message = "a migration needs a newer metadata server: upgrade all servers, then run `spline cluster upgrade`".into();
+        *message = "a migration needs a newer metadata server: upgrade all servers, then run \
+                    `spline cluster upgrade`"
+            .into();
     }
     error
 }

@@ -4,9 +4,14 @@ use super::*;
 use spline_types::Fault;
 
 fn mds(addresses: &[&str]) -> Mds {
-    let config =
-        ClientConfig { mds: addresses.iter().map(|&a| a.into()).collect(), ..ClientConfig::default() };
-    Mds::new(&config, Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default())))
+    let config = ClientConfig {
+        mds: addresses.iter().map(|&a| a.into()).collect(),
+        ..ClientConfig::default()
+    };
+    Mds::new(
+        &config,
+        Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default())),
+    )
 }
 
 #[tokio::test]
@@ -14,11 +19,18 @@ async fn when_nobody_answers_each_address_is_named() {
     // They keep their ports, and never listen.
     let sockets = [(); 2].map(|()| tokio::net::TcpSocket::new_v4().expect("a socket"));
     let [first, second] = sockets.each_ref().map(|socket| {
-        socket.bind(([127, 0, 0, 1], 0).into()).and_then(|()| socket.local_addr()).expect("binds").to_string()
+        socket
+            .bind(([127, 0, 0, 1], 0).into())
+            .and_then(|()| socket.local_addr())
+            .expect("binds")
+            .to_string()
     });
     let error = mds(&[&first, &second, "no address"]).routes(&[]).await.expect_err("nobody there");
     let text = error.to_string();
-    assert!(text.contains(&first) && text.contains(&second) && text.contains("write host:port"), "{text}");
+    assert!(
+        text.contains(&first) && text.contains(&second) && text.contains("write host:port"),
+        "{text}"
+    );
     assert!(matches!(error.fault(), Fault::Unavailable(_)));
     let text = mds(&[]).routes(&[]).await.expect_err("none").to_string();
     assert!(text.contains("no address is configured"), "{text}");
@@ -34,7 +46,10 @@ fn refusals_keep_the_words_and_name_the_server() {
     assert!(matches!(refused("a:1", &Status::already_exists("x")), MetaError::Replaced { .. }));
     // For example a gateway's port.
     let text = refused("gateway1:6710", &Status::new(Code::Unimplemented, "")).to_string();
-    assert!(text.starts_with("another service of Spline") && text.ends_with("(mds=gateway1:6710)"), "{text}");
+    assert!(
+        text.starts_with("another service of Spline") && text.ends_with("(mds=gateway1:6710)"),
+        "{text}"
+    );
 }
 
 #[test]
@@ -58,7 +73,8 @@ fn answers_are_checked() {
     assert_eq!(good.segments[&SegmentIndex::new(1)].len(), 64);
     assert!(opened(pb::OpenSessionReply { volume: None, ..reply.clone() }).is_err());
     for run_since in [0, 10] {
-        let odd = opened(pb::OpenSessionReply { run_since, ..reply.clone() }).expect_err("no such run");
+        let odd =
+            opened(pb::OpenSessionReply { run_since, ..reply.clone() }).expect_err("no such run");
         assert!(odd.contains(&format!("run_since={run_since}")), "{odd}");
     }
     let mut short = reply.clone();
@@ -111,9 +127,14 @@ impl pb::sessions_server::Sessions for Server {
         if *self.cluster.lock().expect("test") == Some("deposed") {
             return Err(Status::unavailable("the outcome is unknown"));
         }
-        let volume = pb::Volume { id: 3, size_bytes: 1 << 30, block_size: 512, ..Default::default() };
-        let reply =
-            pb::OpenSessionReply { volume: Some(volume), epoch: 1, run_since: 1, ..Default::default() };
+        let volume =
+            pb::Volume { id: 3, size_bytes: 1 << 30, block_size: 512, ..Default::default() };
+        let reply = pb::OpenSessionReply {
+            volume: Some(volume),
+            epoch: 1,
+            run_since: 1,
+            ..Default::default()
+        };
         Ok(self.named(reply))
     }
 
@@ -181,7 +202,10 @@ fn client(file: &std::path::Path, addresses: &[&String]) -> Mds {
         cluster_file: Some(file.to_owned()),
         ..ClientConfig::default()
     };
-    Mds::new(&config, Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default())))
+    Mds::new(
+        &config,
+        Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default())),
+    )
 }
 
 async fn open(mds: &Mds) {
@@ -197,7 +221,8 @@ async fn state(mds: &Mds) -> Result<SessionState, MetaError> {
 async fn the_open_of_a_reload_is_not_repeated_if_its_outcome_is_unknown() {
     let mds = mds(&[&Server::start(Some("deposed")).await.1, &Server::start(Some("full")).await.1]);
     let reload = OpenOptions { newest: Some(SESSION.1), ..OpenOptions::default() };
-    let error = mds.open(&"disk".parse().expect("a name"), "g", reload).await.expect_err("asked once");
+    let error =
+        mds.open(&"disk".parse().expect("a name"), "g", reload).await.expect_err("asked once");
     assert!(matches!(error, MetaError::Unreachable { .. }), "{error}");
     open(&mds).await;
 }
@@ -217,10 +242,13 @@ async fn a_session_is_not_lost_because_another_cluster_does_not_know_it() {
         let error = state(&mds).await.expect_err("another cluster's word");
         assert!(matches!(error.fault(), Fault::Unavailable(_)), "guests go on: {error}");
         let text = error.to_string();
-        for part in ["cluster=empty expected=full", "mounted", &address, &file.display().to_string()] {
+        for part in
+            ["cluster=empty expected=full", "mounted", &address, &file.display().to_string()]
+        {
             assert!(text.contains(part), "{part}: {text}");
         }
-        let error = mds.close(SESSION.0, SESSION.1).await.expect_err("refusals are not taken either");
+        let error =
+            mds.close(SESSION.0, SESSION.1).await.expect_err("refusals are not taken either");
         assert!(matches!(error, MetaError::OtherCluster { .. }), "{error}");
         // The right server is found, wherever it is in the list.
         let (_right, right) = Server::start(Some("full")).await;
@@ -246,7 +274,10 @@ async fn another_cluster_is_served_once_nobody_depends_on_the_first() {
     assert!(mds.cluster().is_some() && file.exists());
     server.becomes(Some("wrong"));
     mds.close(SESSION.0, SESSION.1).await.expect("closed");
-    assert!(file.exists(), "a gateway that stops closes its sessions, too, and nebds wait for the next one");
+    assert!(
+        file.exists(),
+        "a gateway that stops closes its sessions, too, and nebds wait for the next one"
+    );
     mds.leave_cluster();
     assert_eq!((mds.cluster(), file.exists()), (None, false));
     server.becomes(Some("right"));

@@ -1,5 +1,5 @@
-//! The file `member.json`: which metadata server a data directory is. An emptied directory has forgotten its votes, so it becomes another
-//! server.
+//! The file `member.json`: which metadata server a data directory is. An emptied directory has
+//! forgotten its votes, so it becomes another server.
 
 use crate::state::members::MemberId;
 use anyhow::{Context as _, ensure};
@@ -57,7 +57,8 @@ impl Identity {
         let path = dir.join(FILE);
         let what = || {
             format!(
-                "can not tell which metadata server this is, see docs/operations/metadata-servers.md: path={}",
+                "can not tell which metadata server this is, see \
+                 docs/operations/metadata-servers.md: path={}",
                 path.display()
             )
         };
@@ -67,7 +68,8 @@ impl Identity {
         };
         ensure!(
             VERSIONS.read(identity.format).is_some(),
-            "file of an unknown format, start the newer binary that wrote it: format={} known={VERSIONS:?} path={}",
+            "file of an unknown format, start the newer binary that wrote it: format={} \
+             known={VERSIONS:?} path={}",
             identity.format,
             path.display()
         );
@@ -92,7 +94,8 @@ impl Identity {
 
     /// How this server names itself on raft's connections.
     pub fn on_the_wire(&self) -> spline_wire::Identity {
-        let party = spline_wire::Party { id: self.id.unwrap_or_default().0, store: self.store.clone() };
+        let party =
+            spline_wire::Party { id: self.id.unwrap_or_default().0, store: self.store.clone() };
         spline_wire::Identity { cluster: self.cluster.clone(), party }
     }
 }
@@ -104,8 +107,12 @@ mod tests {
     #[test]
     fn golden_bytes_and_an_unknown_version() {
         let dir = tempfile::tempdir().expect("directory");
-        let identity =
-            Identity { store: "s".into(), id: Some(MemberId(2)), cluster: "c".into(), ..Identity::random() };
+        let identity = Identity {
+            store: "s".into(),
+            id: Some(MemberId(2)),
+            cluster: "c".into(),
+            ..Identity::random()
+        };
         identity.save(dir.path()).expect("saves");
         let golden = r#"{"format":1,"store":"s","id":2,"cluster":"c","history":0}"#;
         assert_eq!(fs::read_to_string(dir.path().join(FILE)).expect("reads"), golden);

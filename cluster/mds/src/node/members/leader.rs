@@ -1,4 +1,5 @@
-//! What the leader does for the group: it admits and removes servers, changes settings, and hands over when it can not go on.
+//! What the leader does for the group: it admits and removes servers, changes settings, and hands
+//! over when it can not go on.
 
 use super::{CARD_LIFE, Members, PeerInfo};
 use crate::config::may_be_stored;
@@ -19,10 +20,11 @@ use std::time::{Duration, Instant};
 
 /// How often the leader looks at the group. That also keeps its term alive.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// A leader hands over if it has applied nothing for so long although it could. Raft notices a log that hangs sooner.
+/// A leader hands over if it has applied nothing for so long although it could. Raft notices a log
+/// that hangs sooner.
 const STUCK_AFTER: Duration = Duration::from_secs(2);
-/// A leader hands over for a gateway only after so long, because a change costs all others a pause. The time doubles with each such
-/// hand-over, in case no server is reached by all.
+/// A leader hands over for a gateway only after so long, because a change costs all others a pause.
+/// The time doubles with each such hand-over, in case no server is reached by all.
 const LEADS_AT_LEAST: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(600);
 /// Longest wait for a step. One that has lost its majority is planned again.
 const STEP_LIMIT: Duration = Duration::from_secs(10);
@@ -34,10 +36,12 @@ async fn log(context: &Context, command: MemberCommand) -> Result<(), Refusal> {
 /// Refuses an address with which other hosts would reach themselves.
 fn check_address(whose: &str, address: SocketAddr, other: SocketAddr) -> Result<(), Refusal> {
     let (ip, other) = (address.ip().to_canonical(), other.ip().to_canonical());
-    if ip.is_unspecified() || (ip.is_loopback() && !other.is_loopback() && !other.is_unspecified()) {
+    if ip.is_unspecified() || (ip.is_loopback() && !other.is_loopback() && !other.is_unspecified())
+    {
         return Err(Refusal::precondition(format!(
-            "other hosts can not reach the {whose} metadata server at its address, set listen or advertise in its configuration to one \
-             that they can, and restart it: address={address}"
+            "other hosts can not reach the {whose} metadata server at its address, set listen or \
+             advertise in its configuration to one that they can, and restart it: \
+             address={address}"
         )));
     }
     Ok(())
@@ -46,24 +50,30 @@ fn check_address(whose: &str, address: SocketAddr, other: SocketAddr) -> Result<
 /// Refuses while older builds take part. They learn no addresses, so they would lose the leader.
 fn check_clients(context: &Context) -> Result<(), Refusal> {
     context.meta_log.peek(|state| {
-let topology = context.topology();
-let reports = state.chunkservers().filter(|server| !server.gone).filter_map(|server| topology.server(server.id)?.report.as_ref());
-let chunkservers = reports.filter(|report| report.newest_level < Level::MANAGED).count();
-let volumes = state.behind(Level::MANAGED).count();
-match state.level() >= Level::MANAGED || chunkservers + volumes == 0 {
-true => Ok(()),
-false => Err(Refusal::precondition(format!(
-"chunkservers or gateways of an older build would not find another leader; upgrade them, and run spline cluster upgrade: \
-                 chunkservers={chunkservers} open_volumes={volumes}"))),
-}
-})
+        let topology = context.topology();
+        let reports = state
+            .chunkservers()
+            .filter(|server| !server.gone)
+            .filter_map(|server| topology.server(server.id)?.report.as_ref());
+        let chunkservers = reports.filter(|report| report.newest_level < Level::MANAGED).count();
+        let volumes = state.behind(Level::MANAGED).count();
+        match state.level() >= Level::MANAGED || chunkservers + volumes == 0 {
+            true => Ok(()),
+            false => Err(Refusal::precondition(format!(
+                "chunkservers or gateways of an older build would not find another leader; \
+                 upgrade them, and run spline cluster upgrade: chunkservers={chunkservers} \
+                 open_volumes={volumes}"
+            ))),
+        }
+    })
 }
 
 impl Members {
     /// Gives an id to a new server.
     ///
     /// # Errors
-    /// `Precondition` for the cluster's level, an older build, an address that others can not use, or too many servers.
+    /// `Precondition` for the cluster's level, an older build, an address that others can not use,
+    /// or too many servers.
     pub async fn join(&self, context: &Context, card: PeerInfo) -> Result<MemberId, Refusal> {
         context.meta_log.peek(|state| state.require_managed("a second metadata server"))?;
         card.newest_level
@@ -85,7 +95,8 @@ impl Members {
                 .meta_log
                 .peek(|state| self.terms.config.in_effect(state))
                 .map_err(Refusal::internal)?;
-            let (mut settings, level) = (config.settings(), context.meta_log.peek(MetaState::level));
+            let (mut settings, level) =
+                (config.settings(), context.meta_log.peek(MetaState::level));
             settings.retain(|key, _| may_be_stored(key, level));
             log(context, MemberCommand::Set(settings)).await?;
             log(context, MemberCommand::Join(self.identity.store.clone(), self.address)).await?;
@@ -124,23 +135,30 @@ impl Members {
     /// Changes settings of the cluster, and returns all.
     ///
     /// # Errors
-    /// `Invalid` for a wrong key or value; `Precondition` for the cluster's level, or more replicas than zones.
+    /// `Invalid` for a wrong key or value; `Precondition` for the cluster's level, or more replicas
+    /// than zones.
     pub async fn set(&self, context: &Context, changes: Settings) -> Result<Settings, Refusal> {
         context.meta_log.peek(|state| state.require_managed("changing a setting"))?;
         context.may_decide().await?;
         let _one = self.changing.lock().await;
-        let before =
-            context.meta_log.peek(|state| self.terms.config.in_effect(state)).map_err(Refusal::internal)?;
+        let before = context
+            .meta_log
+            .peek(|state| self.terms.config.in_effect(state))
+            .map_err(Refusal::internal)?;
         let config = before.with(&changes).map_err(Refusal::invalid)?;
         config.check().map_err(Refusal::invalid)?;
         let level = context.meta_log.peek(MetaState::level);
         if let Some(key) = changes.keys().find(|key| !may_be_stored(key, level)) {
             return Err(Refusal::precondition(format!(
-                "this setting needs a newer level of the cluster: when all servers and gateways run this build, run `spline cluster \
-                 upgrade`, then try again: key={key} level={level}"
+                "this setting needs a newer level of the cluster: when all servers and gateways \
+                 run this build, run `spline cluster upgrade`, then try again: key={key} \
+                 level={level}"
             )));
         }
-        context.meta_log.peek(|state| config.may_follow(&before, state)).map_err(Refusal::precondition)?;
+        context
+            .meta_log
+            .peek(|state| config.may_follow(&before, state))
+            .map_err(Refusal::precondition)?;
         tracing::info!(?changes, "settings change, as an operator has asked");
         log(context, MemberCommand::Set(changes)).await?;
         Ok(config.settings())
@@ -153,9 +171,9 @@ impl Members {
     pub fn know_newest_level(&self) -> Result<(), Refusal> {
         let level = Level::newest();
         let knows = |id: &MemberId| {
-            self.cards()
-                .get(id)
-                .is_some_and(|(card, came)| card.newest_level >= level && came.elapsed() < CARD_LIFE)
+            self.cards().get(id).is_some_and(|(card, came)| {
+                card.newest_level >= level && came.elapsed() < CARD_LIFE
+            })
         };
         let old: Vec<String> =
             self.book().into_keys().filter(|id| !knows(id)).map(|id| id.to_string()).collect();
@@ -163,8 +181,8 @@ impl Members {
             return Ok(());
         }
         Err(Refusal::precondition(format!(
-            "metadata servers do not know the next level, or are silent: install the new build there and start them, or remove them with \
-             spline mds rm: level={level} servers={}",
+            "metadata servers do not know the next level, or are silent: install the new build \
+             there and start them, or remove them with spline mds rm: level={level} servers={}",
             old.join(",")
         )))
     }
@@ -191,7 +209,9 @@ impl Members {
             .map(|(id, address)| (id, address.socket))
             .chain([(self.me(), self.address)]);
         let moved: Vec<_> = told
-            .filter(|(id, address)| roster.servers.get(id).is_some_and(|member| member.address != *address))
+            .filter(|(id, address)| {
+                roster.servers.get(id).is_some_and(|member| member.address != *address)
+            })
             .collect();
         for (id, address) in moved {
             log(context, MemberCommand::Move(id, address)).await?;
@@ -201,13 +221,16 @@ impl Members {
         let nodes = |ids: &[MemberId]| ids.iter().copied().map(node_of).collect::<Vec<_>>();
         match &step {
             Step::Teach(id) => {
-                // Restored tables hold more than the log. Without its beginning, the new server gets a snapshot.
+                // Restored tables hold more than the log. Without its beginning, the new server
+                // gets a snapshot.
                 if self.is_alone() {
                     self.group.checkpoint().await?;
                 }
                 self.group.add_learner(node_of(*id)).await?;
             }
-            Step::Change(add, remove) => self.group.change_members(&nodes(add), &nodes(remove)).await?,
+            Step::Change(add, remove) => {
+                self.group.change_members(&nodes(add), &nodes(remove)).await?
+            }
             Step::HandOver(id) => self.group.transfer_leadership(node_of(*id)).await?,
             Step::Forget(id) => log(context, MemberCommand::Forget(*id)).await?,
         }
@@ -215,8 +238,8 @@ impl Members {
         Ok(())
     }
 
-    /// Sets the gauges and raft's thresholds, and hands over if the tables hang or a gateway does not reach this leader, until the task is
-    /// aborted. Never waits for the disk.
+    /// Sets the gauges and raft's thresholds, and hands over if the tables hang or a gateway does
+    /// not reach this leader, until the task is aborted. Never waits for the disk.
     pub async fn keep_watch(self: Arc<Self>) {
         let (mut moved, mut leads_since) = ((None, Instant::now()), Instant::now());
         let mut at_least = *LEADS_AT_LEAST.start();
@@ -224,7 +247,9 @@ impl Members {
             tokio::time::sleep(LOOK_EVERY).await;
             let leads = self.terms.current().await.is_ok();
             self.terms.metrics.members(leads.then(|| Voters::of(&self.group).counts()));
-            if let Ok(config) = self.terms.meta_log.peek(|state| self.terms.config.with(state.settings())) {
+            if let Ok(config) =
+                self.terms.meta_log.peek(|state| self.terms.config.with(state.settings()))
+            {
                 self.host.set_thresholds(config.thresholds());
             }
 
@@ -251,7 +276,8 @@ impl Members {
                 moved = (applied, Instant::now());
             } else if moved.1.elapsed() >= STUCK_AFTER {
                 tracing::warn!(
-                    "this metadata server applies nothing and lets another one lead, check its disk"
+                    "this metadata server applies nothing and lets another one lead, check its \
+                     disk"
                 );
                 self.hand_over().await;
                 moved.1 = Instant::now();
@@ -259,20 +285,28 @@ impl Members {
         }
     }
 
-    /// Lets a server lead that a gateway reaches, if it does not reach this one. Returns whether one does now.
+    /// Lets a server lead that a gateway reaches, if it does not reach this one. Returns whether
+    /// one does now.
     async fn hand_over_for_gateway(&self) -> bool {
         let is_reached = |card: &PeerInfo, came: &Instant| {
             card.unreached_leader == Some(self.me()) && came.elapsed() < CARD_LIFE
         };
         let mut heirs = Vec::from_iter(
-            self.cards().values().filter(|(card, came)| is_reached(card, came)).map(|(card, _)| card.id),
+            self.cards()
+                .values()
+                .filter(|(card, came)| is_reached(card, came))
+                .map(|(card, _)| card.id),
         );
         // At random, so that gateways that miss different servers come to one that all reach.
         heirs.shuffle(&mut rand::rng());
 
         for heir in heirs {
             if self.hand_over_to(&[heir]).await {
-                tracing::warn!(%heir, "a gateway reaches another metadata server but not this one, so that one leads; check the network and the firewall");
+                tracing::warn!(
+                    %heir,
+                    "a gateway reaches another metadata server but not this one, so that one \
+                     leads; check the network and the firewall"
+                );
                 return true;
             }
         }
@@ -294,7 +328,9 @@ impl Members {
         {
             match self.group.transfer_leadership(node_of(heir)).await {
                 Ok(()) => tracing::info!(leader = %heir, "leadership is handed over"),
-                Err(error) => tracing::warn!(%error, "leadership was not handed over, an election decides"),
+                Err(error) => {
+                    tracing::warn!(%error, "leadership was not handed over, an election decides")
+                }
             }
         }
     }

@@ -1,5 +1,5 @@
-//! Cards: what metadata servers tell each other beside raft. Raft does not say where a server has moved, that one was removed, or that one
-//! runs on an old copy. Has no side effects.
+//! Cards: what metadata servers tell each other beside raft. Raft does not say where a server has
+//! moved, that one was removed, or that one runs on an old copy. Has no side effects.
 
 use crate::state::members::MemberId;
 use crate::storage::log::Revision;
@@ -47,16 +47,20 @@ pub struct Receiver {
 pub enum Dismissal {
     /// An operator has removed it.
     #[error(
-        "this metadata server was removed from its cluster: disable it, or empty data_dir and set join to add it again"
+        "this metadata server was removed from its cluster: disable it, or empty data_dir and set \
+         join to add it again"
     )]
     Removed,
     /// Its group was given up.
-    #[error("the metadata was restored on another server: move data_dir away and set join, to join that one")]
+    #[error(
+        "the metadata was restored on another server: move data_dir away and set join, to join \
+         that one"
+    )]
     Restored,
     /// It has forgotten entries, and perhaps votes.
     #[error(
-        "this metadata server runs on an old copy of its data: start it on the newest data, or empty data_dir, set join, and remove its old \
-         id with spline mds rm"
+        "this metadata server runs on an old copy of its data: start it on the newest data, or \
+         empty data_dir, set join, and remove its old id with spline mds rm"
     )]
     OldCopy,
 }
@@ -78,7 +82,8 @@ impl PeerInfo {
         }
     }
 
-    /// Whether this card ends its receiver. That has the card `own`, and its log up to `index`; `is_alone` if it has the only vote.
+    /// Whether this card ends its receiver. That has the card `own`, and its log up to `index`;
+    /// `is_alone` if it has the only vote.
     pub fn dismisses(&self, own: &Self, index: u64, is_alone: bool) -> Option<Dismissal> {
         if self.revision.history > own.revision.history {
             return Some(Dismissal::Restored);
@@ -89,7 +94,8 @@ impl PeerInfo {
         if self.to.is_removed {
             return Some(Dismissal::Removed);
         }
-        // A later leader may have removed entries that the sender has not applied. The only voter has made all entries itself.
+        // A later leader may have removed entries that the sender has not applied. The only voter
+        // has made all entries itself.
         let must_have =
             if is_alone { self.revision.index } else { self.to.has_index.min(self.revision.index) };
         (must_have > index).then_some(Dismissal::OldCopy)

@@ -1,4 +1,5 @@
-//! The metadata servers as `spline mds status` shows them. A server that does not lead tells what it knows.
+//! The metadata servers as `spline mds status` shows them. A server that does not lead tells what
+//! it knows.
 
 use super::Members;
 use crate::state::members::MemberId;
@@ -42,7 +43,9 @@ impl Members {
     /// What to tell a caller while this server does not lead.
     pub fn why_not_leading(&self) -> &'static str {
         let status = self.group.status();
-        match status.leader.is_some_and(|leader| leader != self.group.node()) && self.group.is_in_touch() {
+        match status.leader.is_some_and(|leader| leader != self.group.node())
+            && self.group.is_in_touch()
+        {
             true => "this metadata server does not lead, ask another one",
             false => NO_LEADER,
         }
@@ -58,9 +61,12 @@ impl Members {
                 Some(seat) if seat.votes => "follower",
                 _ => "learner",
             };
-            let card = self.cards().get(&id).map(|(card, came)| (card.version.clone(), came.elapsed()));
+            let card =
+                self.cards().get(&id).map(|(card, came)| (card.version.clone(), came.elapsed()));
             let (version, greeted) = card
-                .or_else(|| (id == seats.me).then(|| (spline_process::VERSION.to_owned(), Duration::ZERO)))
+                .or_else(|| {
+                    (id == seats.me).then(|| (spline_process::VERSION.to_owned(), Duration::ZERO))
+                })
                 .unzip();
             let known = seat.filter(|_| leads);
             Server {
@@ -73,7 +79,8 @@ impl Members {
             }
         };
         let others = self.book().into_iter().map(|(id, address)| (id, address.socket));
-        let mut servers: Vec<Server> = others.chain([(seats.me, self.address)]).map(server).collect();
+        let mut servers: Vec<Server> =
+            others.chain([(seats.me, self.address)]).map(server).collect();
         servers.sort_by_key(|server| server.id);
         let warning = if leads { seats.warning() } else { Some(self.why_not_leading().to_owned()) };
         Overview { term: self.group.status().term, servers, warning }

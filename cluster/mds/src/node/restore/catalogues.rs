@@ -1,6 +1,8 @@
-//! `restore --from-chunkservers`: waits at the metadata server's address for chunkservers to call, and takes the newest catalogue.
+//! `restore --from-chunkservers`: waits at the metadata server's address for chunkservers to call,
+//! and takes the newest catalogue.
 //!
-//! Called by [`super::restore`], and by `service::catalogues` for each call. Must never know: generated types.
+//! Called by [`super::restore`], and by `service::catalogues` for each call. Must never know:
+//! generated types.
 
 use crate::state::MetaState;
 use crate::state::command::Command;
@@ -13,7 +15,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 
-/// Longest wait for chunkservers. Each calls every second, but may first try the addresses of four dead servers.
+/// Longest wait for chunkservers. Each calls every second, but may first try the addresses of four
+/// dead servers.
 const LIMIT: Duration = Duration::from_secs(20);
 /// How often the wait checks whether all have called.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -38,7 +41,8 @@ impl Gathering {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the call of a chunkserver that keeps the catalogue of `revision`. Returns whether it should call again with the `data`.
+    /// Takes the call of a chunkserver that keeps the catalogue of `revision`. Returns whether it
+    /// should call again with the `data`.
     pub(crate) fn offer(
         &self,
         cluster: &str,
@@ -56,7 +60,9 @@ impl Gathering {
             }
             match dump::read(data) {
                 Ok((state, _)) => (all.revision, all.newest) = (revision, Some(state)),
-                Err(error) => tracing::warn!(chunkserver = %from, %error, "its catalogue is left out"),
+                Err(error) => {
+                    tracing::warn!(chunkserver = %from, %error, "its catalogue is left out")
+                }
             }
         }
         all.heard.insert(from);
@@ -72,20 +78,25 @@ impl Gathering {
         let Gathered { mut clusters, heard, named, newest, .. } = std::mem::take(&mut *self.lock());
         ensure!(
             clusters.len() < 2,
-            "chunkservers of several clusters call this address, stop the wrong ones: clusters={clusters:?}"
+            "chunkservers of several clusters call this address, stop the wrong ones: \
+             clusters={clusters:?}"
         );
         let Some(cluster) = clusters.pop_first() else {
             bail!(
-                "no chunkserver has called; they must run this build, and have this server's address in mds: waited={LIMIT:?}"
+                "no chunkserver has called; they must run this build, and have this server's \
+                 address in mds: waited={LIMIT:?}"
             );
         };
         let silent: Vec<_> = named.difference(&heard).map(|id| id.get()).collect();
         if !silent.is_empty() {
-            tracing::warn!(chunkservers = ?silent, "some have not called, and may keep a newer catalogue");
+            tracing::warn!(
+                chunkservers = ?silent, "some have not called, and may keep a newer catalogue"
+            );
         }
         let mut state = newest.unwrap_or_else(|| {
             tracing::warn!(
-                "no chunkserver has sent a catalogue: volumes that are not open will be called found-ID"
+                "no chunkserver has sent a catalogue: volumes that are not open will be called \
+                 found-ID"
             );
             MetaState::default()
         });
@@ -119,10 +130,13 @@ mod tests {
     use crate::state::rows::Key;
     use crate::storage::tables::Store;
 
-    const BOOK: [ChunkserverId; 3] = [ChunkserverId::new(1), ChunkserverId::new(2), ChunkserverId::new(3)];
+    const BOOK: [ChunkserverId; 3] =
+        [ChunkserverId::new(1), ChunkserverId::new(2), ChunkserverId::new(3)];
 
     fn catalogue(history: u64) -> Vec<u8> {
-        let row = format!(r#"{{"cluster":"c","last_volume":0,"last_chunkserver":0,"history":{history}}}"#);
+        let row = format!(
+            r#"{{"cluster":"c","last_volume":0,"last_chunkserver":0,"history":{history}}}"#
+        );
         let dir = tempfile::tempdir().expect("directory");
         let store = Store::open(&dir.path().join("tables")).expect("opens");
         store
@@ -150,7 +164,9 @@ mod tests {
             for cluster in clusters {
                 gathering.offer(cluster, BOOK[0], &BOOK, Revision::default(), &[]);
             }
-            gathering.finish().map_or_else(|error| error.to_string(), |state| state.cluster().to_owned())
+            gathering
+                .finish()
+                .map_or_else(|error| error.to_string(), |state| state.cluster().to_owned())
         };
         assert!(of(&[]).starts_with("no chunkserver has called"));
         assert_eq!(of(&["a"]), "a");

@@ -1,18 +1,21 @@
-//! The keys of a restore: where the authority's comes from, and how the restore proves to a closed cluster who it is.
+//! The keys of a restore: where the authority's comes from, and how the restore proves to a closed
+//! cluster who it is.
 
 use super::Source;
 use crate::config::Config;
 use crate::ops::hosts::keyring::{self, Keys};
 use crate::state::hosts::Register;
 use anyhow::ensure;
-use spline_trust::{Credentials, Generation, Host, HostDir, HostKey, Policy, Role, Settings, Trust};
+use spline_trust::{
+    Credentials, Generation, Host, HostDir, HostKey, Policy, Role, Settings, Trust,
+};
 use std::path::Path;
 
 /// A directory in `data_dir` that exists for a moment.
 pub(super) const SCRATCH: &str = "restore.trust";
 
-/// The keys in the `named` file, and those that lie with the source or in `data_dir`. Guests need no key, so only the first must be
-/// readable.
+/// The keys in the `named` file, and those that lie with the source or in `data_dir`. Guests need
+/// no key, so only the first must be readable.
 pub(super) fn read(source: Source, named: Option<&Path>, data_dir: &Path) -> anyhow::Result<Keys> {
     let beside = match source {
         Source::Path(path) if path.is_dir() => Some(path.join(keyring::FILE)),
@@ -22,7 +25,9 @@ pub(super) fn read(source: Source, named: Option<&Path>, data_dir: &Path) -> any
     let mut keys = Keys::new();
     for path in beside.into_iter().chain([data_dir.join(keyring::FILE)]) {
         keys.extend(
-            keyring::read(&path).inspect_err(|error| tracing::warn!("{error:#}")).unwrap_or_default(),
+            keyring::read(&path)
+                .inspect_err(|error| tracing::warn!("{error:#}"))
+                .unwrap_or_default(),
         );
     }
     if let Some(path) = named {
@@ -48,8 +53,13 @@ pub(super) fn first_policy(cluster: &str) -> Option<Policy> {
     Some(Policy { cluster: cluster.to_owned(), revision: 1, authorities, ..Policy::default() })
 }
 
-/// On a host without a certificate, gives this process one that ends with it. Its name is new, so no policy refuses it.
-pub(super) fn certify_process(keys: &Keys, register: &Register, config: &Config) -> anyhow::Result<()> {
+/// On a host without a certificate, gives this process one that ends with it. Its name is new, so
+/// no policy refuses it.
+pub(super) fn certify_process(
+    keys: &Keys,
+    register: &Register,
+    config: &Config,
+) -> anyhow::Result<()> {
     let trust = spline_trust::current();
     let signer = register.signer().and_then(|signer| keys.get(&signer.certificate.fingerprint()));
     let Some(authority) =
@@ -59,8 +69,10 @@ pub(super) fn certify_process(keys: &Keys, register: &Register, config: &Config)
     };
     let name = format!("restore-{:08x}", rand::random::<u32>()).parse()?;
     let key = HostKey::generate()?;
-    let certificate = authority
-        .issue(&Host { name, generation: Generation::FIRST, roles: [Role::Mds].into() }, &key.public())?;
+    let certificate = authority.issue(
+        &Host { name, generation: Generation::FIRST, roles: [Role::Mds].into() },
+        &key.public(),
+    )?;
     let authorities = keys.values().map(|authority| authority.certificate().clone()).collect();
     let dir = config.data_dir.join(SCRATCH);
     HostDir::new(&dir).store(&Credentials::new(key, certificate, authorities)?)?;

@@ -34,7 +34,8 @@ mod tests {
     fn each_period_has_its_count() {
         let start = Instant::now();
         let mut ration = Ration::new((2, Duration::from_secs(10)), start);
-        let taken = [0, 1, 9, 10, 11, 12].map(|second| ration.take(start + Duration::from_secs(second)));
+        let taken =
+            [0, 1, 9, 10, 11, 12].map(|second| ration.take(start + Duration::from_secs(second)));
         assert_eq!(taken, [true, true, false, true, true, false]);
     }
 }

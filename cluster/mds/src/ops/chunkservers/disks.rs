@@ -1,6 +1,7 @@
 //! What operators do with disks: drain, keep, remove, maintain, and even out leaders.
 //!
-//! Called by [`crate::service`]. These operations only mark rows; the schedulers do the work. Must never know: generated types.
+//! Called by [`crate::service`]. These operations only mark rows; the schedulers do the work. Must
+//! never know: generated types.
 
 use super::Cluster;
 use crate::clock::unix_ms;
@@ -77,7 +78,8 @@ impl Cluster {
             };
             let view = self.view(state, Instant::now());
             let disk = |id: &ChunkserverId| {
-                let held = || state.copysets_of(*id).filter_map(|(copyset, _)| view.copyset(copyset));
+                let held =
+                    || state.copysets_of(*id).filter_map(|(copyset, _)| view.copyset(copyset));
                 Some(Disk {
                     row: state.chunkserver(*id)?.clone(),
                     host: view.servers.get(id)?.host.clone(),
@@ -91,9 +93,9 @@ impl Cluster {
                 disks: ids.iter().filter_map(disk).collect(),
                 is_complete: view.is_complete,
                 in_doubt: !view.is_complete
-                    || ids
-                        .iter()
-                        .any(|id| may_yet_vote(state, &self.context.topology(), *id, Instant::now())),
+                    || ids.iter().any(|id| {
+                        may_yet_vote(state, &self.context.topology(), *id, Instant::now())
+                    }),
                 dependent: leave::dependent(&view, &ids, within),
                 obstacles: self.plans.memory().obstacles.clone(),
             })
@@ -101,10 +103,12 @@ impl Cluster {
         self.context.meta_log.read(look).await?
     }
 
-    /// Carries out a wish for all chunkservers that `what` names. Returns them; forgotten ones as they were before.
+    /// Carries out a wish for all chunkservers that `what` names. Returns them; forgotten ones as
+    /// they were before.
     ///
     /// # Errors
-    /// `NotFound` if it names none; `Precondition` if the cluster can not spare them, or its level is too old; `Invalid` for a bad duration.
+    /// `NotFound` if it names none; `Precondition` if the cluster can not spare them, or its level
+    /// is too old; `Invalid` for a bad duration.
     pub async fn grant(&self, wish: Wish, what: &str) -> Result<Disks, Refusal> {
         self.context.may_decide().await?;
         let _turn = self.plans.turn.lock().await;
@@ -114,11 +118,20 @@ impl Cluster {
             if wish != Wish::Lose {
                 state.require_managed("this command")?;
             }
-            commands(wish, &ids, &self.view(state, Instant::now()), Limits::from(&self.context.config))
+            commands(
+                wish,
+                &ids,
+                &self.view(state, Instant::now()),
+                Limits::from(&self.context.config),
+            )
         })?;
-        if wish == Wish::Forget && before.in_doubt && before.disks.iter().all(|disk| disk.replicas == 0) {
+        if wish == Wish::Forget
+            && before.in_doubt
+            && before.disks.iter().all(|disk| disk.replicas == 0)
+        {
             return Err(Refusal::precondition(format!(
-                "not all copysets have confirmed that they need no replica there: try again when all have a leader: given={what:?}"
+                "not all copysets have confirmed that they need no replica there: try again when \
+                 all have a leader: given={what:?}"
             )));
         }
         for command in commands {
@@ -144,24 +157,33 @@ impl Cluster {
         self.context.may_decide().await?;
         let now = Instant::now();
         let view = self.context.meta_log.read(|state| self.view(state, now)).await?;
-        let is_even = view.is_complete && leaders::are_even(&view, Limits::from(&self.context.config));
+        let is_even =
+            view.is_complete && leaders::are_even(&view, Limits::from(&self.context.config));
         self.plans.memory().rapid_since = (!is_even).then_some(now);
         Ok(is_even)
     }
 }
 
-/// Whether a chunkserver has a replica that no row names, and that its leader has not let go. A change that is cancelled goes on for some
-/// heartbeats, and may succeed.
+/// Whether a chunkserver has a replica that no row names, and that its leader has not let go. A
+/// change that is cancelled goes on for some heartbeats, and may succeed.
 fn may_yet_vote(state: &MetaState, topology: &Topology, id: ChunkserverId, now: Instant) -> bool {
     state.chunkserver(id).is_some_and(|server| !server.gone)
         && topology.held(id).any(|(copyset, held)| {
-            let learners = topology.leader(copyset, now).and_then(|leader| leader.learners.as_deref());
-            state.copyset(copyset).is_some_and(|row| !row.holders().any(|holder| holder == held.replica))
+            let learners =
+                topology.leader(copyset, now).and_then(|leader| leader.learners.as_deref());
+            state
+                .copyset(copyset)
+                .is_some_and(|row| !row.holders().any(|holder| holder == held.replica))
                 && learners.is_none_or(|learners| learners.contains(&held.replica))
         })
 }
 
-fn commands(wish: Wish, ids: &[ChunkserverId], view: &View, limits: Limits) -> Result<Vec<Command>, Refusal> {
+fn commands(
+    wish: Wish,
+    ids: &[ChunkserverId],
+    view: &View,
+    limits: Limits,
+) -> Result<Vec<Command>, Refusal> {
     let chunkservers = Members(ids.to_vec());
     let decision = match wish {
         Wish::Drain if ids.iter().all(|id| view.server_is(*id, |server| server.is_draining)) => {
@@ -169,7 +191,8 @@ fn commands(wish: Wish, ids: &[ChunkserverId], view: &View, limits: Limits) -> R
         }
         Wish::Drain | Wish::Lose if !view.is_complete => {
             return Err(Refusal::unavailable(
-                "this metadata server has just begun to lead, and has not heard from all chunkservers: try again in some seconds",
+                "this metadata server has just begun to lead, and has not heard from all \
+                 chunkservers: try again in some seconds",
             ));
         }
         Wish::Drain => {
@@ -179,16 +202,20 @@ fn commands(wish: Wish, ids: &[ChunkserverId], view: &View, limits: Limits) -> R
         Wish::Lose => {
             return match ids.iter().find(|id| view.is_up(**id)) {
                 Some(id) => Err(Refusal::precondition(format!(
-                    "chunkserver {id} is up, so its disk is not lost: drain it, or name only the lost ones"
+                    "chunkserver {id} is up, so its disk is not lost: drain it, or name only the \
+                     lost ones"
                 ))),
-                None => Ok(ids.iter().map(|id| Command::LoseChunkserver { chunkserver: *id }).collect()),
+                None => {
+                    Ok(ids.iter().map(|id| Command::LoseChunkserver { chunkserver: *id }).collect())
+                }
             };
         }
         Wish::Keep => Decision::Keep(chunkservers),
         Wish::Forget => Decision::Forget(chunkservers),
         Wish::Maintain(time) if time.is_zero() || time > MAINTENANCE_MAX => {
             return Err(Refusal::invalid(format!(
-                "a maintenance lasts from 1s to 24h; drain a chunkserver that is away for longer: for={}s",
+                "a maintenance lasts from 1s to 24h; drain a chunkserver that is away for longer: \
+                 for={}s",
                 time.as_secs()
             )));
         }
@@ -201,30 +228,35 @@ fn commands(wish: Wish, ids: &[ChunkserverId], view: &View, limits: Limits) -> R
     Ok(vec![Command::Place(decision)])
 }
 
-/// The chunkservers that an id, a host, an address, `host=NAME` or `zone=NAME` names. A number is an id.
+/// The chunkservers that an id, a host, an address, `host=NAME` or `zone=NAME` names. A number is
+/// an id.
 fn select(state: &MetaState, what: &str) -> Result<Vec<ChunkserverId>, Refusal> {
     let name = what.strip_prefix("host=").unwrap_or(what).trim_matches(['[', ']']);
-    let is_meant =
-        |(server, host): &(&Chunkserver, &str)| match (what.parse::<u32>(), what.strip_prefix("zone=")) {
-            (Ok(id), _) => server.id.get() == id,
-            (_, Some(zone)) => server.zone == zone,
-            _ => {
-                (!name.is_empty() && host.eq_ignore_ascii_case(name))
-                    || server.address_host() == Some(name)
-                    || server.address.as_deref() == Some(what)
-            }
-        };
+    let is_meant = |(server, host): &(&Chunkserver, &str)| match (
+        what.parse::<u32>(),
+        what.strip_prefix("zone="),
+    ) {
+        (Ok(id), _) => server.id.get() == id,
+        (_, Some(zone)) => server.zone == zone,
+        _ => {
+            (!name.is_empty() && host.eq_ignore_ascii_case(name))
+                || server.address_host() == Some(name)
+                || server.address.as_deref() == Some(what)
+        }
+    };
     let servers = state.chunkservers().zip(state.hosts_by_chunkserver().into_values());
     let ids: Vec<_> = servers.filter(is_meant).map(|(server, _)| server.id).collect();
 
-    let is_host = state.register().hosts.keys().any(|host| host.as_str().eq_ignore_ascii_case(name));
+    let is_host =
+        state.register().hosts.keys().any(|host| host.as_str().eq_ignore_ascii_case(name));
     match (ids.is_empty(), is_host) {
         (false, _) => Ok(ids),
         (true, true) => Err(Refusal::not_found(format!(
             "this host has no chunkservers, see spline host ls: given={what:?}"
         ))),
         (true, false) => Err(Refusal::not_found(format!(
-            "no such chunkserver: give an id, a host or zone=NAME as spline cluster status shows them: given={what:?}"
+            "no such chunkserver: give an id, a host or zone=NAME as spline cluster status shows \
+             them: given={what:?}"
         ))),
     }
 }
@@ -250,7 +282,9 @@ mod tests {
             state.apply(&command).expect("registered");
         }
         state
-            .apply(&Command::CreateCopysets { copysets: vec![Members(vec![ChunkserverId::new(1)])] })
+            .apply(&Command::CreateCopysets {
+                copysets: vec![Members(vec![ChunkserverId::new(1)])],
+            })
             .expect("created");
         state
     }
@@ -261,17 +295,28 @@ mod tests {
         state.set_owner(1, "store1");
         state.set_owner(3, "2");
         let named = |what| {
-            select(&state, what).unwrap_or_default().iter().map(ToString::to_string).collect::<String>()
+            select(&state, what)
+                .unwrap_or_default()
+                .iter()
+                .map(ToString::to_string)
+                .collect::<String>()
         };
-        assert_eq!(["store1", "Store1", "host=store1", "host=2"].map(named), ["12", "12", "12", "3"]);
-        assert_eq!(["2", "a", "a:1", "zone=z2", "::1", "[::1]"].map(named), ["2", "12", "1", "23", "3", "3"]);
+        assert_eq!(
+            ["store1", "Store1", "host=store1", "host=2"].map(named),
+            ["12", "12", "12", "3"]
+        );
+        assert_eq!(
+            ["2", "a", "a:1", "zone=z2", "::1", "[::1]"].map(named),
+            ["2", "12", "1", "23", "3", "3"]
+        );
         assert_eq!(["", "4", "z1", "zone=", "host="].map(named), [""; 5]);
     }
 
     #[test]
     fn the_newcomer_of_a_cancelled_change_counts_until_its_leader_lets_it_go() {
         let (state, now) = (cluster(), Instant::now());
-        let [old, new] = [0, 1].map(|number| ReplicaId::new(ChunkserverId::new(number + 1), number));
+        let [old, new] =
+            [0, 1].map(|number| ReplicaId::new(ChunkserverId::new(number + 1), number));
         let mut topology = Topology::new(Duration::from_secs(5), now);
         let mut after = |replica: ReplicaId, members, learners| {
             let report = ReplicaReport {

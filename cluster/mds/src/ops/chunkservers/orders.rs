@@ -1,4 +1,5 @@
-//! The answer to a heartbeat: addresses, replicas to hold, and operators and deletions to carry out.
+//! The answer to a heartbeat: addresses, replicas to hold, and operators and deletions to carry
+//! out.
 //!
 //! Called by [`super::Cluster`]. Has no side effects. Must never know: generated types, the log.
 
@@ -12,19 +13,23 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::{Duration, Instant};
 
-/// Heartbeat interval while a chunkserver waits for its copysets, or these for their leaders; also while it takes part in a change,
-/// which takes several heartbeats. Not during the copy: that may take hours, and the leader reports its end at once.
+/// Heartbeat interval while a chunkserver waits for its copysets, or these for their leaders; also
+/// while it takes part in a change, which takes several heartbeats. Not during the copy: that may
+/// take hours, and the leader reports its end at once.
 pub const BUSY_INTERVAL: Duration = Duration::from_millis(100);
-/// How long after its start a chunkserver may report so often. Copysets without a leader by then will not get one soon.
+/// How long after its start a chunkserver may report so often. Copysets without a leader by then
+/// will not get one soon.
 const BUSY_LIMIT: Duration = Duration::from_secs(30);
 /// Most reclaims in one answer. The next answer contains further ones.
 const RECLAIMS_MAX: usize = 1000;
-/// A new metadata leader asks for all usage in so many parts, because millions of pairs at once would hold up its other calls.
+/// A new metadata leader asks for all usage in so many parts, because millions of pairs at once
+/// would hold up its other calls.
 const USAGE_PARTS: usize = 4;
 /// The usage of so many copysets is asked for at once in any case.
 const USAGE_WANTED_MIN: usize = 16;
 
-/// Identify the lists that a chunkserver has. They depend only on the content, so they outlast the metadata leader. 0: no list.
+/// Identify the lists that a chunkserver has. They depend only on the content, so they outlast the
+/// metadata leader. 0: no list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Digests {
     /// Of the address book.
@@ -97,11 +102,13 @@ pub struct Place {
     pub id: ChunkserverId,
     /// `host:port`.
     pub address: String,
-    /// The uuid of its data directory. If a chunkserver with another uuid answers at this address, it is the wrong one.
+    /// The uuid of its data directory. If a chunkserver with another uuid answers at this address,
+    /// it is the wrong one.
     pub store_uuid: String,
 }
 
-/// The orders for chunkserver `id`. `transfers` are the transfers of leadership in progress, each with its copyset and next leader.
+/// The orders for chunkserver `id`. `transfers` are the transfers of leadership in progress, each
+/// with its copyset and next leader.
 pub fn orders(
     state: &MetaState,
     topology: &Topology,
@@ -115,7 +122,11 @@ pub fn orders(
         interval: config.heartbeat,
         book: book(state),
         is_demoted: topology.demotion(id, now).is_some(),
-        full: state.chunkservers().map(|server| server.id).filter(|id| topology.is_full(*id)).collect(),
+        full: state
+            .chunkservers()
+            .map(|server| server.id)
+            .filter(|id| topology.is_full(*id))
+            .collect(),
         ..Orders::default()
     };
     let mut waiting = state.copyset_count() == 0;
@@ -129,7 +140,13 @@ pub fn orders(
         if let Some(replica) = own {
             let joins = !row.replicas.contains(&replica);
             let members = row.holders().collect();
-            orders.assignments.push(Assignment { copyset, replica, joins, members, bootstrap: !row.led });
+            orders.assignments.push(Assignment {
+                copyset,
+                replica,
+                joins,
+                members,
+                bootstrap: !row.led,
+            });
             waiting |= leader.is_none();
             is_changing |= joins && leader.is_some() && !topology.is_copying(copyset);
         }
@@ -147,7 +164,9 @@ pub fn orders(
             orders.transfers.push((copyset, *to));
         }
         let room = RECLAIMS_MAX - orders.reclaims.len();
-        orders.reclaims.extend(state.deletions_in(copyset).map(|volume| (copyset, volume)).take(room));
+        orders
+            .reclaims
+            .extend(state.deletions_in(copyset).map(|volume| (copyset, volume)).take(room));
     }
     let removed = topology.held(id).filter(|(copyset, held)| {
         if orders
@@ -175,7 +194,8 @@ pub fn orders(
     orders
 }
 
-/// Returns the digest of a list, and empties the list if that is the known one. If another build hashes otherwise, it is sent once more.
+/// Returns the digest of a list, and empties the list if that is the known one. If another build
+/// hashes otherwise, it is sent once more.
 fn unless_known<T: Hash>(list: &mut Vec<T>, known: u64) -> u64 {
     let mut hasher = DefaultHasher::new();
     list.hash(&mut hasher);

@@ -1,7 +1,7 @@
 //! Decides whether a chunkserver may join the cluster, and checks its address.
 //!
-//! Called by [`crate::ops::chunkservers`], which passes the state, the reports and the time. Has no side effects. Must never know: the log,
-//! generated types.
+//! Called by [`crate::ops::chunkservers`], which passes the state, the reports and the time. Has no
+//! side effects. Must never know: the log, generated types.
 
 use crate::scheduler::topology::Topology;
 use crate::state::MetaState;
@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 
 /// Longest address, zone and store uuid, bytes.
 const TEXT_BYTES_MAX: usize = 255;
-/// Most chunkservers of a cluster, lost ones included. Every answer to a heartbeat contains their addresses.
+/// Most chunkservers of a cluster, lost ones included. Every answer to a heartbeat contains their
+/// addresses.
 const CHUNKSERVERS_MAX: usize = 10_000;
 
 /// The zone of a chunkserver about which nothing better is known.
@@ -41,13 +42,14 @@ pub struct Registration {
     pub host: Option<String>,
 }
 
-/// Checks a chunkserver and returns its zone. Without a configured zone it stays in its previous one, even if its directory was emptied,
-/// because its address identifies it. In the zone of other replicas it could not get its lost replicas back. A new one gets the
-/// zone of its host.
+/// Checks a chunkserver and returns its zone. Without a configured zone it stays in its previous
+/// one, even if its directory was emptied, because its address identifies it. In the zone of other
+/// replicas it could not get its lost replicas back. A new one gets the zone of its host.
 ///
 /// # Errors
-/// `Invalid` for bad texts; `Precondition` for a build that is too old, or an address at which other hosts can not reach the caller;
-/// `Unavailable` while another chunkserver may use the address; `NoSpace` if there are too many chunkservers.
+/// `Invalid` for bad texts; `Precondition` for a build that is too old, or an address at which
+/// other hosts can not reach the caller; `Unavailable` while another chunkserver may use the
+/// address; `NoSpace` if there are too many chunkservers.
 pub fn admit(
     state: &MetaState,
     topology: &Topology,
@@ -55,8 +57,16 @@ pub fn admit(
     caller: Caller,
     now: Instant,
 ) -> Result<String, Refusal> {
-    let Registration { store_uuid, address, zone, keeps_zone, election_max_ms, replaces, newest_level, host } =
-        asked;
+    let Registration {
+        store_uuid,
+        address,
+        zone,
+        keeps_zone,
+        election_max_ms,
+        replaces,
+        newest_level,
+        host,
+    } = asked;
     newest_level.is_enough_for(state.level()).map_err(Refusal::precondition)?;
     let zone = zone.trim();
     check_address(address)?;
@@ -74,12 +84,15 @@ pub fn admit(
         same_address.ok_or(refusal)?;
     }
     is_free(state, topology, address, store_uuid, now)?;
-    // The empty directory may be the mount point of a disk that is not mounted. Then no data is lost, and the old store will return.
-    let owner = same_address.filter(|owner| !owner.gone && Some(&owner.store_uuid) != replaces.as_ref());
+    // The empty directory may be the mount point of a disk that is not mounted. Then no data is
+    // lost, and the old store will return.
+    let owner =
+        same_address.filter(|owner| !owner.gone && Some(&owner.store_uuid) != replaces.as_ref());
     if let (None, Some(owner)) = (same_store, owner) {
         return Err(Refusal::unavailable(format!(
-            "chunkserver {} was at this address {} ago, with another disk: if that is not mounted, mount it and restart; if it was \
-             replaced, run spline cluster rm {} --lost: address={address}",
+            "chunkserver {} was at this address {} ago, with another disk: if that is not \
+             mounted, mount it and restart; if it was replaced, run spline cluster rm {} --lost: \
+             address={address}",
             owner.id,
             ago(topology.silent_for(owner.id, now)),
             owner.id
@@ -93,7 +106,8 @@ pub fn admit(
     Ok(inherited.filter(|_| *keeps_zone).unwrap_or(zone).to_owned())
 }
 
-/// The zone of the host's other disks, else the host's name. If the disks disagree, the oldest with a real zone decides.
+/// The zone of the host's other disks, else the host's name. If the disks disagree, the oldest with
+/// a real zone decides.
 fn zone_of_host<'a>(state: &'a MetaState, host: Option<&'a str>, address: &str) -> Option<&'a str> {
     let is_there = |server: &&Chunkserver| match host.zip(state.host_name(server.id)) {
         Some((host, owner)) => host == owner,
@@ -106,9 +120,10 @@ fn zone_of_host<'a>(state: &'a MetaState, host: Option<&'a str>, address: &str) 
     first.map(|server| server.zone.as_str()).or(host)
 }
 
-/// The zone of a known chunkserver that has none configured. A restore may have lost the one that it had from its host, and then hosts
-/// must not merge into one zone. The host's name holds only until another disk of the host has a real zone, so that it does not matter
-/// which of them reports first.
+/// The zone of a known chunkserver that has none configured. A restore may have lost the one that
+/// it had from its host, and then hosts must not merge into one zone. The host's name holds only
+/// until another disk of the host has a real zone, so that it does not matter which of them reports
+/// first.
 pub(super) fn kept_zone(state: &MetaState, known: &Chunkserver) -> String {
     let is_lost = known.zone == DEFAULT_ZONE && state.history() > 0;
     let host = state.host_name(known.id);
@@ -129,8 +144,9 @@ fn ago(silence: Duration) -> String {
     }
 }
 
-/// Refuses an address while the chunkserver of another store may still use it. Otherwise peers and gateways would send requests for one
-/// chunkserver to the other, and acknowledged writes would be stored on fewer disks than promised.
+/// Refuses an address while the chunkserver of another store may still use it. Otherwise peers and
+/// gateways would send requests for one chunkserver to the other, and acknowledged writes would be
+/// stored on fewer disks than promised.
 pub(super) fn is_free(
     state: &MetaState,
     topology: &Topology,
@@ -139,15 +155,19 @@ pub(super) fn is_free(
     now: Instant,
 ) -> Result<(), Refusal> {
     let is_owner = |store: &str, at: Option<&str>| at == Some(address) && store != store_uuid;
-    let owner = state.chunkservers().find(|server| is_owner(&server.store_uuid, server.address.as_deref()));
-    let Some(owner) = owner.filter(|owner| topology.is_up(owner.id, now) || topology.is_starting(now)) else {
+    let owner =
+        state.chunkservers().find(|server| is_owner(&server.store_uuid, server.address.as_deref()));
+    let Some(owner) =
+        owner.filter(|owner| topology.is_up(owner.id, now) || topology.is_starting(now))
+    else {
         return Ok(());
     };
     let known = state.chunkservers().find(|server| server.store_uuid == store_uuid);
     let asks = known.map_or("a new one".to_owned(), |server| format!("chunkserver {}", server.id));
     Err(Refusal::unavailable(format!(
-        "chunkserver {} may still use the address of {asks}: if both run, set advertise in the configuration of each to an address \
-         of its own that others can reach; if one replaces the other, wait until the old one counts as down: address={address}",
+        "chunkserver {} may still use the address of {asks}: if both run, set advertise in the \
+         configuration of each to an address of its own that others can reach; if one replaces \
+         the other, wait until the old one counts as down: address={address}",
         owner.id
     )))
 }
@@ -166,7 +186,9 @@ impl Caller {
     pub fn of(remote: Option<SocketAddr>, local: Option<SocketAddr>) -> Self {
         let ip = |address: SocketAddr| address.ip().to_canonical();
         match (remote.map(ip), local.map(ip)) {
-            (Some(remote), Some(local)) if !remote.is_loopback() && remote != local => Self::Elsewhere,
+            (Some(remote), Some(local)) if !remote.is_loopback() && remote != local => {
+                Self::Elsewhere
+            }
             _ => Self::Here,
         }
     }
@@ -174,13 +196,13 @@ impl Caller {
     /// Refuses an address with which other hosts would reach themselves, or nobody.
     pub(super) fn is_reached_at(self, address: &str) -> Result<(), Refusal> {
         let ip = address.parse::<SocketAddr>().ok().map(|address| address.ip().to_canonical());
-        let only_itself =
-            ip.is_some_and(|ip| ip.is_unspecified() || (ip.is_loopback() && self == Self::Elsewhere));
+        let only_itself = ip
+            .is_some_and(|ip| ip.is_unspecified() || (ip.is_loopback() && self == Self::Elsewhere));
         match only_itself || port(address) == Some(0) {
             false => Ok(()),
             true => Err(Refusal::precondition(format!(
-                "other hosts can not reach this chunkserver at the address that it reports, set advertise in its configuration to \
-                 one that they can: address={address}"
+                "other hosts can not reach this chunkserver at the address that it reports, set \
+                 advertise in its configuration to one that they can: address={address}"
             ))),
         }
     }
@@ -237,7 +259,9 @@ mod tests {
             assert_eq!(elsewhere.is_reached_at(address).is_ok(), from_elsewhere, "{address}");
         }
         let refused = here.is_reached_at("0.0.0.0:6800").expect_err("leads nowhere");
-        assert!(refused.kind == RefusalKind::Precondition && refused.message.contains("set advertise"));
+        assert!(
+            refused.kind == RefusalKind::Precondition && refused.message.contains("set advertise")
+        );
     }
 
     const DOWN_AFTER: Duration = Duration::from_secs(5);
@@ -275,16 +299,21 @@ mod tests {
         let start = Instant::now();
         let (state, topology) = (cluster("10.0.0.1:6800"), Topology::new(DOWN_AFTER, start));
         let late = start + DOWN_AFTER;
-        let zone =
-            |asked: &Registration| admit(&state, &topology, asked, Caller::Here, late).expect("admitted");
+        let zone = |asked: &Registration| {
+            admit(&state, &topology, asked, Caller::Here, late).expect("admitted")
+        };
         assert_eq!(zone(&asked("store1", "10.0.0.1:6801")), "z1");
-        let anew = Registration { replaces: Some("store1".into()), ..asked("anew", "10.0.0.1:6800") };
+        let anew =
+            Registration { replaces: Some("store1".into()), ..asked("anew", "10.0.0.1:6800") };
         assert_eq!(zone(&anew), "z1", "its log was damaged and set aside");
         assert_eq!(zone(&asked("store2", "10.0.0.2:6800")), "default", "nobody knew it");
         let configured = Registration { keeps_zone: false, ..asked("store1", "10.0.0.1:6800") };
         assert_eq!(zone(&configured), "default");
-        let blanks =
-            Registration { zone: " z2 ".into(), keeps_zone: false, ..asked("store2", "10.0.0.2:6800") };
+        let blanks = Registration {
+            zone: " z2 ".into(),
+            keeps_zone: false,
+            ..asked("store2", "10.0.0.2:6800")
+        };
         assert_eq!(zone(&blanks), "z2", "replicas in both would lie in one rack");
     }
 
@@ -299,8 +328,16 @@ mod tests {
         assert_eq!(zone(&state, "10.0.0.1:6801", None), "z1");
 
         state.set_owner(1, "one");
-        assert_eq!(zone(&state, "10.1.0.1:6800", Some("one")), "z1", "a second address of the host");
-        assert_eq!(zone(&state, "10.0.0.1:6801", Some("two")), "two", "the first disk of another host");
+        assert_eq!(
+            zone(&state, "10.1.0.1:6800", Some("one")),
+            "z1",
+            "a second address of the host"
+        );
+        assert_eq!(
+            zone(&state, "10.0.0.1:6801", Some("two")),
+            "two",
+            "the first disk of another host"
+        );
     }
 
     #[test]
@@ -326,7 +363,8 @@ mod tests {
             state.apply(&command).expect("registered");
             state.set_owner(id, host);
         }
-        let zones = |state: &MetaState| Vec::from_iter(state.chunkservers().map(|it| kept_zone(state, it)));
+        let zones =
+            |state: &MetaState| Vec::from_iter(state.chunkservers().map(|it| kept_zone(state, it)));
         assert_eq!(zones(&state), ["z1", DEFAULT_ZONE, "z1", "z2", DEFAULT_ZONE, "two"]);
 
         state.apply(&Command::Restore { now_ms: 1 }).expect("restored");
@@ -341,12 +379,14 @@ mod tests {
         let (state, mut topology) = (cluster("10.0.0.1:6800"), Topology::new(DOWN_AFTER, start));
         let late = start + DOWN_AFTER;
         topology.seen(state.chunkservers().next().expect("one").id, late);
-        let admit =
-            |store, now| admit(&state, &topology, &asked(store, "10.0.0.1:6800"), Caller::Elsewhere, now);
+        let admit = |store, now| {
+            admit(&state, &topology, &asked(store, "10.0.0.1:6800"), Caller::Elsewhere, now)
+        };
         assert_eq!(admit("store1", late).as_deref(), Ok("z1"), "itself");
         let refused = admit("store2", late).expect_err("its writes would go to the newcomer");
         assert_eq!(refused.kind, RefusalKind::Unavailable, "a new disk at this address asks again");
-        let refused = admit("store2", late + 100 * DOWN_AFTER).expect_err("the disk may not be mounted");
+        let refused =
+            admit("store2", late + 100 * DOWN_AFTER).expect_err("the disk may not be mounted");
         assert!(
             refused.message.contains("8 min ago") && refused.message.contains("rm 1 --lost"),
             "{refused}"
@@ -357,15 +397,18 @@ mod tests {
     #[test]
     fn an_address_that_the_cluster_always_had_is_taken_again() {
         let start = Instant::now();
-        for (address, caller) in [("0.0.0.0:6800", Caller::Here), ("127.0.0.1:6800", Caller::Elsewhere)] {
+        for (address, caller) in
+            [("0.0.0.0:6800", Caller::Here), ("127.0.0.1:6800", Caller::Elsewhere)]
+        {
             let (state, mut topology) = (cluster(address), Topology::new(DOWN_AFTER, start));
             let id = state.chunkservers().next().expect("one").id;
             topology.seen(id, start);
-            let admit =
-                |store, address: &str, now| admit(&state, &topology, &asked(store, address), caller, now);
+            let admit = |store, address: &str, now| {
+                admit(&state, &topology, &asked(store, address), caller, now)
+            };
             assert_eq!(admit("store1", address, start).as_deref(), Ok("z1"));
-            let refused =
-                admit("emptied", address, start).expect_err("another host may have the same address");
+            let refused = admit("emptied", address, start)
+                .expect_err("another host may have the same address");
             assert_eq!(refused.kind, RefusalKind::Unavailable, "it asks again");
             let lose = Command::LoseChunkserver { chunkserver: id };
             let mut lost = state.clone();
@@ -375,7 +418,10 @@ mod tests {
             assert_eq!(super::admit(&lost, &topology, &emptied, caller, late).as_deref(), Ok("z1"));
             let other = address.replace("6800", "6801");
             let refused = admit("store2", &other, start + DOWN_AFTER).expect_err("a new one");
-            assert!(refused.kind == RefusalKind::Precondition && refused.message.contains("set advertise"));
+            assert!(
+                refused.kind == RefusalKind::Precondition
+                    && refused.message.contains("set advertise")
+            );
         }
     }
 }

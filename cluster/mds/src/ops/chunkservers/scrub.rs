@@ -1,7 +1,8 @@
-//! The check of all disks that an operator has asked for, and how far each chunkserver has come with it.
+//! The check of all disks that an operator has asked for, and how far each chunkserver has come
+//! with it.
 //!
-//! Called by [`super::Cluster`]. Soft state: after a restart of the metadata server, the reports of the chunkservers restore it. Must never
-//! know: generated types, the log, clocks.
+//! Called by [`super::Cluster`]. Soft state: after a restart of the metadata server, the reports of
+//! the chunkservers restore it. Must never know: generated types, the log, clocks.
 
 use spline_types::{ChunkserverId, VolumeId};
 use std::collections::BTreeMap;
@@ -112,7 +113,11 @@ impl Scrubs {
     /// What a chunkserver has done for the last check.
     pub fn stage(&self, id: ChunkserverId, is_up: bool) -> (Stage, Report) {
         let known = self.reports.get(&id);
-        let report = known.copied().flatten().filter(|report| report.check == self.check).unwrap_or_default();
+        let report = known
+            .copied()
+            .flatten()
+            .filter(|report| report.check == self.check)
+            .unwrap_or_default();
         let stage = match known {
             _ if report.is_done => Stage::Done,
             _ if !is_up => Stage::Down,

@@ -19,7 +19,8 @@ use std::time::Instant;
 /// The soft state of the schedulers.
 #[derive(Default)]
 pub(super) struct Plans {
-    /// Held from a view until what was decided on it is logged, so that the tick and operators do not decide past each other.
+    /// Held from a view until what was decided on it is logged, so that the tick and operators do
+    /// not decide past each other.
     pub(super) turn: tokio::sync::Mutex<()>,
     memory: Mutex<Memory>,
 }
@@ -34,7 +35,8 @@ impl Cluster {
     /// Runs the schedulers once and starts the operators that they plan. Also sets the gauges.
     pub async fn tick(&self) {
         self.watch(Instant::now());
-        if self.context.is_newest().is_err() || self.context.meta_log.peek(MetaState::is_recovering) {
+        if self.context.is_newest().is_err() || self.context.meta_log.peek(MetaState::is_recovering)
+        {
             return;
         }
         let _turn = self.plans.turn.lock().await;
@@ -64,7 +66,9 @@ impl Cluster {
             && let Err(refusal) =
                 self.context.meta_log.propose(Command::Place(Decision::Observe(observations))).await
         {
-            return tracing::warn!(%refusal, "could not record which chunkservers are silent or full");
+            return tracing::warn!(
+                %refusal, "could not record which chunkservers are silent or full"
+            );
         }
         // Together, so that they share a round of the log.
         join_all(plan.operators.iter().map(|operator| self.start(operator, view, now))).await;
@@ -74,13 +78,17 @@ impl Cluster {
         if let Some(command) = command(operator, view)
             && let Err(refusal) = self.context.meta_log.propose(command).await
         {
-            return tracing::warn!(method = method(operator), %refusal, "could not start an operator");
+            return tracing::warn!(
+                method = method(operator), %refusal, "could not start an operator"
+            );
         }
         self.plans.memory().started(operator, view, now);
         self.context.metrics.operator(method(operator));
         match operator {
             Operator::Transfer { .. } => tracing::debug!(?operator, "leader transfer started"),
-            Operator::Create(copysets) => tracing::info!(count = copysets.len(), "copysets created"),
+            Operator::Create(copysets) => {
+                tracing::info!(count = copysets.len(), "copysets created")
+            }
             _ => tracing::info!(?operator, "operator started"),
         }
     }
@@ -101,7 +109,8 @@ const fn method(operator: &Operator) -> &'static str {
     }
 }
 
-/// What the log must have of an operator. While the previous build must be able to read it, there are only repairs.
+/// What the log must have of an operator. While the previous build must be able to read it, there
+/// are only repairs.
 fn command(operator: &Operator, view: &View) -> Option<Command> {
     let decision = match operator.clone() {
         Operator::Transfer { .. } => return None,
@@ -134,17 +143,25 @@ fn command(operator: &Operator, view: &View) -> Option<Command> {
     Some(Command::Place(decision))
 }
 
-/// The chunkservers that have fallen silent, returned, filled up or got room since their rows were written.
+/// The chunkservers that have fallen silent, returned, filled up or got room since their rows were
+/// written.
 fn observations(state: &MetaState, view: &View, now_ms: u64) -> Vec<Observation> {
-    let news = state.chunkservers().filter(|_| view.is_managed && view.is_complete).filter_map(|row| {
-        let server = view.servers.get(&row.id)?;
-        let silent_since_ms = match (server.state, row.silent_since_ms) {
-            (ServerState::Up, _) => 0,
-            (ServerState::Down, 0) => now_ms.saturating_sub(server.silent_for.as_millis() as u64),
-            (_, logged) => logged,
-        };
-        let is_new = (silent_since_ms, server.full) != (row.silent_since_ms, row.full);
-        is_new.then_some(Observation { chunkserver: row.id, silent_since_ms, full: server.full })
-    });
+    let news =
+        state.chunkservers().filter(|_| view.is_managed && view.is_complete).filter_map(|row| {
+            let server = view.servers.get(&row.id)?;
+            let silent_since_ms = match (server.state, row.silent_since_ms) {
+                (ServerState::Up, _) => 0,
+                (ServerState::Down, 0) => {
+                    now_ms.saturating_sub(server.silent_for.as_millis() as u64)
+                }
+                (_, logged) => logged,
+            };
+            let is_new = (silent_since_ms, server.full) != (row.silent_since_ms, row.full);
+            is_new.then_some(Observation {
+                chunkserver: row.id,
+                silent_since_ms,
+                full: server.full,
+            })
+        });
     news.collect()
 }

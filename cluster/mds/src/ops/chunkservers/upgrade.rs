@@ -1,7 +1,7 @@
 //! Raises the cluster's level once all processes know the next one. It is never lowered.
 //!
-//! Called by [`crate::service`], with each heartbeat, and before the first copysets are created. Must never know: which formats a level
-//! changes.
+//! Called by [`crate::service`], with each heartbeat, and before the first copysets are created.
+//! Must never know: which formats a level changes.
 
 use super::Cluster;
 use crate::ops::session::lease::Leases;
@@ -17,11 +17,13 @@ use std::time::Instant;
 const NAMED_MAX: usize = 8;
 
 impl Cluster {
-    /// Raises the level to the newest that this build knows. Returns the old and the new level. With `force`, ignores gateways that
-    /// have not closed their volumes but whose leases have expired.
+    /// Raises the level to the newest that this build knows. Returns the old and the new level.
+    /// With `force`, ignores gateways that have not closed their volumes but whose leases have
+    /// expired.
     ///
     /// # Errors
-    /// `Precondition` while a chunkserver, or a gateway with an open volume, may be too old. `Unavailable` for some seconds after a start.
+    /// `Precondition` while a chunkserver, or a gateway with an open volume, may be too old.
+    /// `Unavailable` for some seconds after a start.
     pub async fn raise_level(&self, force: bool) -> Result<(Level, Level), Refusal> {
         let level = self.context.meta_log.read(MetaState::level).await?;
         if level >= Level::newest() {
@@ -30,17 +32,23 @@ impl Cluster {
         self.context.is_newest()?;
         let next = Level::newest();
         let now = Instant::now();
-        self.context.meta_log.peek(|state| may_follow(state, &self.context.topology(), next, now))?;
+        self.context
+            .meta_log
+            .peek(|state| may_follow(state, &self.context.topology(), next, now))?;
         if force {
-            self.context.meta_log.peek(|state| are_gone(state, &self.context.leases(), next, now))?;
+            self.context
+                .meta_log
+                .peek(|state| are_gone(state, &self.context.leases(), next, now))?;
         }
         self.context.meta_log.propose(Command::RaiseLevel { level: next, force }).await?;
-        tracing::info!(level = %next, "the cluster's level is raised, older builds are refused from now on");
+        tracing::info!(
+            level = %next, "the cluster's level is raised, older builds are refused from now on"
+        );
         Ok((level, next))
     }
 
-    /// Raises the level of a new cluster to `initial_level`, or as far as its processes know. This happens only once, so that whoever
-    /// installs a newer build later can still go back.
+    /// Raises the level of a new cluster to `initial_level`, or as far as its processes know. This
+    /// happens only once, so that whoever installs a newer build later can still go back.
     pub(super) async fn reach_initial_level(&self) -> Result<(), Refusal> {
         let wanted = Level::new(self.context.config.initial_level);
         let workers = self
@@ -50,17 +58,23 @@ impl Cluster {
             .map(|(_, worker)| worker.newest_level)
             .min();
         let level = self.context.meta_log.peek(|state| {
-            initial_level(state, &self.context.topology(), workers.map_or(wanted, |known| known.min(wanted)))
+            initial_level(
+                state,
+                &self.context.topology(),
+                workers.map_or(wanted, |known| known.min(wanted)),
+            )
         });
         let Some(level) = level else { return Ok(()) };
 
         self.context.meta_log.propose(Command::RaiseLevel { level, force: false }).await?;
-        tracing::info!(%level, "the new cluster has its level, builds that do not know it are refused");
+        tracing::info!(
+            %level, "the new cluster has its level, builds that do not know it are refused"
+        );
         Ok(())
     }
 
-    /// Refuses a chunkserver that is too old. If a chunkserver knows of a newer level than this server, the metadata was restored from an
-    /// older backup, and the level is raised.
+    /// Refuses a chunkserver that is too old. If a chunkserver knows of a newer level than this
+    /// server, the metadata was restored from an older backup, and the level is raised.
     pub(super) async fn follow_level(&self, heard: Level, newest: Level) -> Result<(), Refusal> {
         let level = self.context.meta_log.peek(MetaState::level);
         newest.is_enough_for(level).map_err(Refusal::precondition)?;
@@ -69,27 +83,43 @@ impl Cluster {
                 tracing::error!("{why}");
                 return Err(Refusal::precondition(why));
             }
-            tracing::warn!(level = %heard, before = %level, "the cluster had a newer level than this metadata, and keeps it");
-            self.context.meta_log.propose(Command::RaiseLevel { level: heard, force: true }).await?;
+            tracing::warn!(
+                level = %heard,
+                before = %level,
+                "the cluster had a newer level than this metadata, and keeps it"
+            );
+            self.context
+                .meta_log
+                .propose(Command::RaiseLevel { level: heard, force: true })
+                .await?;
         }
         Ok(())
     }
 }
 
-/// The highest level up to `limit` that all chunkservers, and all gateways with open volumes, know. `None` if the cluster has it, or is
-/// not a new one of this build.
+/// The highest level up to `limit` that all chunkservers, and all gateways with open volumes, know.
+/// `None` if the cluster has it, or is not a new one of this build.
 fn initial_level(state: &MetaState, topology: &Topology, limit: Level) -> Option<Level> {
-    let servers =
-        state.chunkservers().filter(|server| !server.gone).map(|server| topology.newest_level(server.id));
-    let gateways = state.volumes().filter_map(|volume| Some(volume.session.as_ref()?.gateway.level));
+    let servers = state
+        .chunkservers()
+        .filter(|server| !server.gone)
+        .map(|server| topology.newest_level(server.id));
+    let gateways =
+        state.volumes().filter_map(|volume| Some(volume.session.as_ref()?.gateway.level));
     let level = servers.chain(gateways).fold(limit, Level::min);
 
     let is_new = state.format_level() >= Level::newest() && state.history() == 0;
     (is_new && level > state.level()).then_some(level)
 }
 
-/// Refuses unless every chunkserver has reported that it knows `next`, except those that were declared lost.
-fn may_follow(state: &MetaState, topology: &Topology, next: Level, now: Instant) -> Result<(), Refusal> {
+/// Refuses unless every chunkserver has reported that it knows `next`, except those that were
+/// declared lost.
+fn may_follow(
+    state: &MetaState,
+    topology: &Topology,
+    next: Level,
+    now: Instant,
+) -> Result<(), Refusal> {
     let knows = |id| {
         let report = topology.server(id).and_then(|server| server.report.as_ref());
         // Another build may have been installed on a chunkserver that is silent.
@@ -101,29 +131,33 @@ fn may_follow(state: &MetaState, topology: &Topology, next: Level, now: Instant)
         .collect();
     if (!old.is_empty() || state.chunkservers().next().is_none()) && topology.is_starting(now) {
         return Err(Refusal::unavailable(
-            "this metadata server has just started, and has not heard from all chunkservers yet: try again in some seconds",
+            "this metadata server has just started, and has not heard from all chunkservers yet: \
+             try again in some seconds",
         ));
     }
     match old.as_slice() {
         [] => Ok(()),
         old => Err(Refusal::precondition(format!(
-            "chunkservers do not know the next level, or are silent: install the new build there and start them; if a disk is lost, \
-             remove its chunkserver with spline cluster rm ID --lost: level={next} chunkservers={} count={}",
+            "chunkservers do not know the next level, or are silent: install the new build there \
+             and start them; if a disk is lost, remove its chunkserver with spline cluster rm ID \
+             --lost: level={next} chunkservers={} count={}",
             old[..old.len().min(NAMED_MAX)].join(","),
             old.len()
         ))),
     }
 }
 
-/// Refuses while a gateway that may be too old renews its leases, because its guests would have to wait.
+/// Refuses while a gateway that may be too old renews its leases, because its guests would have to
+/// wait.
 fn are_gone(state: &MetaState, leases: &Leases, next: Level, now: Instant) -> Result<(), Refusal> {
     let is_held = |volume: &&Volume| !leases.left(volume.id, volume.epoch, now).is_zero();
     let held: Vec<&Volume> = state.behind(next).filter(is_held).collect();
     match held.as_slice() {
         [] => Ok(()),
         held => Err(Refusal::precondition(format!(
-            "gateways with open volumes do not know the next level, and are running or were until recently: install the new build there \
-             and reload them, or wait until their leases have expired: level={next} {}",
+            "gateways with open volumes do not know the next level, and are running or were until \
+             recently: install the new build there and reload them, or wait until their leases \
+             have expired: level={next} {}",
             named(held)
         ))),
     }
@@ -163,7 +197,11 @@ mod tests {
         assert_eq!(begins_at(newest, [newest, Level::SNAPSHOTS], newest), Some(Level::SNAPSHOTS));
         assert_eq!(begins_at(newest, [newest; 2], Level::NAMED), Some(Level::NAMED));
         assert_eq!(begins_at(newest, [newest; 2], Level::FIRST), None);
-        assert_eq!(begins_at(Level::SNAPSHOTS, [newest; 2], newest), None, "its founder may be put back");
+        assert_eq!(
+            begins_at(Level::SNAPSHOTS, [newest; 2], newest),
+            None,
+            "its founder may be put back"
+        );
     }
 
     #[test]
@@ -186,8 +224,10 @@ mod tests {
         let reports = |newest_level| Heartbeat { newest_level, ..Heartbeat::default() };
         topology.report(ChunkserverId::new(1), reports(next), start);
         topology.report(ChunkserverId::new(2), reports(Level::NAMED), start);
-        let asked = |state: &MetaState, topology: &Topology, now| may_follow(state, topology, next, now);
-        let refused = asked(&state, &topology, start).expect_err("others may not have been heard yet");
+        let asked =
+            |state: &MetaState, topology: &Topology, now| may_follow(state, topology, next, now);
+        let refused =
+            asked(&state, &topology, start).expect_err("others may not have been heard yet");
         assert_eq!(refused.kind, RefusalKind::Unavailable);
         let late = start + down_after;
         let refused = asked(&state, &topology, late).expect_err("one is old, two are silent");
@@ -196,7 +236,9 @@ mod tests {
         let refused = asked(&state, &topology, late).expect_err("the first has fallen silent");
         assert!(refused.message.ends_with("chunkservers=1,3 count=2"), "{refused}");
         topology.report(ChunkserverId::new(1), reports(next), late);
-        state.apply(&Command::LoseChunkserver { chunkserver: ChunkserverId::new(3) }).expect("given up");
+        state
+            .apply(&Command::LoseChunkserver { chunkserver: ChunkserverId::new(3) })
+            .expect("given up");
         asked(&state, &topology, late).expect("all know it");
     }
 }

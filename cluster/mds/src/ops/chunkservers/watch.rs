@@ -1,6 +1,8 @@
-//! Watches the cluster's condition: sets the gauges, logs what gets worse or better, and makes the status.
+//! Watches the cluster's condition: sets the gauges, logs what gets worse or better, and makes the
+//! status.
 //!
-//! Called by the tick and by [`crate::service`]. Its lock is taken after that of the topology. Must never know: generated types.
+//! Called by the tick and by [`crate::service`]. Its lock is taken after that of the topology. Must
+//! never know: generated types.
 
 use super::Cluster;
 use crate::clock::unix_ms;
@@ -20,7 +22,8 @@ use spline_types::Level;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The pause between two looks for each copyset, so that they take a small share of the time in any cluster: 2 s in the largest.
+/// The pause between two looks for each copyset, so that they take a small share of the time in any
+/// cluster: 2 s in the largest.
 const PAUSE_PER_COPYSET: Duration = Duration::from_micros(200);
 
 /// What is kept between two looks.
@@ -97,9 +100,11 @@ impl Cluster {
             watch.next = Some(now + PAUSE_PER_COPYSET * survey.copysets.len() as u32);
             watch.past.note(&scene, &survey);
             let condition = self.condition(&scene, &survey, &watch.past);
-            let changes = if topology.is_starting(now) { Vec::new() } else { watch.told.changes(&condition) };
-            let servers_in =
-                |wanted| state.chunkservers().filter(|server| state_of(&scene, server) == wanted).count();
+            let changes =
+                if topology.is_starting(now) { Vec::new() } else { watch.told.changes(&condition) };
+            let servers_in = |wanted| {
+                state.chunkservers().filter(|server| state_of(&scene, server) == wanted).count()
+            };
             let levels = Levels {
                 volumes: state.volume_count(),
                 deletions: state.deletions().count(),
@@ -126,7 +131,8 @@ impl Cluster {
     /// # Errors
     /// `Unavailable` if this server does not lead.
     pub async fn status(&self) -> Result<Status, Refusal> {
-        // Only the lead is proven: in a large cluster, the look may take longer than the lease lasts.
+        // Only the lead is proven: in a large cluster, the look may take longer than the lease
+        // lasts.
         self.context.meta_log.read(|_| ()).await?;
         Ok(self.context.meta_log.peek(|state| self.status_of(state)))
     }
@@ -154,8 +160,11 @@ impl Cluster {
             drain: row.draining.then(|| left(Goal::Drain(row.id)).unwrap_or_default()),
             maintained_for: scene.maintained_for(row.id),
         };
-        let servers =
-            state.chunkservers().zip(state.hosts_by_chunkserver().into_values()).map(server).collect();
+        let servers = state
+            .chunkservers()
+            .zip(state.hosts_by_chunkserver().into_values())
+            .map(server)
+            .collect();
         let rebuild = left(Goal::Rebuild);
         drop((watch, topology));
         condition.name_volumes(state, &survey);
@@ -171,7 +180,13 @@ impl Cluster {
     }
 
     fn scene<'a>(&'a self, state: &'a MetaState, topology: &'a Topology) -> Scene<'a> {
-        Scene { state, topology, config: &self.context.config, now: Instant::now(), now_ms: unix_ms() }
+        Scene {
+            state,
+            topology,
+            config: &self.context.config,
+            now: Instant::now(),
+            now_ms: unix_ms(),
+        }
     }
 
     fn condition(&self, scene: &Scene, survey: &Survey, past: &Past) -> Condition {

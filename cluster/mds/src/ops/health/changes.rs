@@ -1,6 +1,7 @@
 //! Logs the condition of the cluster: one message when it gets worse, and one when it improves.
 //!
-//! Called by [`crate::ops::chunkservers`] with each tick. `cluster status` shows the current condition, the log its history.
+//! Called by [`crate::ops::chunkservers`] with each tick. `cluster status` shows the current
+//! condition, the log its history.
 
 use crate::condition::{Condition, Warning, Writes};
 use std::collections::BTreeSet;
@@ -25,9 +26,11 @@ impl Told {
     pub fn changes(&mut self, condition: &Condition) -> Vec<Change> {
         let writes = condition.writes;
         let key = |warning: &Warning| (warning.kind, warning.subject.clone());
-        let before = std::mem::replace(&mut self.warnings, condition.warnings.iter().map(key).collect());
+        let before =
+            std::mem::replace(&mut self.warnings, condition.warnings.iter().map(key).collect());
         let holds = |kind: &&str| condition.warnings.iter().any(|warning| warning.kind == *kind);
-        let over: BTreeSet<_> = before.iter().map(|(kind, _)| *kind).filter(|kind| !holds(kind)).collect();
+        let over: BTreeSet<_> =
+            before.iter().map(|(kind, _)| *kind).filter(|kind| !holds(kind)).collect();
         let better = over.into_iter().map(|kind| Change::Better(kind, writes));
         let worse = condition.warnings.iter().filter(|warning| !before.contains(&key(warning)));
         worse.map(|warning| Change::Worse(warning.clone(), writes)).chain(better).collect()
@@ -132,7 +135,8 @@ mod tests {
         let worse = [("unavailable", "in 9 of 12 copysets"), ("down", "chunkserver 1 is down")];
         assert_eq!(logged(&mut told, &worse), [("unavailable", true), ("down", true)]);
         assert_eq!(logged(&mut told, &worse), [], "it was said");
-        let healing = [("unavailable", "in 3 of 12 copysets"), ("down", "chunkservers 1, 2 are down")];
+        let healing =
+            [("unavailable", "in 3 of 12 copysets"), ("down", "chunkservers 1, 2 are down")];
         assert_eq!(
             logged(&mut told, &healing),
             [("down", true)],

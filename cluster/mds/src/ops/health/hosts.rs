@@ -1,4 +1,5 @@
-//! Warnings of plain text, of certificates, of the authority, and of workers that other hosts can not reach.
+//! Warnings of plain text, of certificates, of the authority, and of workers that other hosts can
+//! not reach.
 
 use super::words::{LINES_MAX, span};
 use crate::condition::Condition;
@@ -37,8 +38,9 @@ impl Condition {
         });
         for (host, listen) in hidden.take(LINES_MAX) {
             let text = format!(
-                "the worker on {host} is at {listen}, so other hosts can not read restored volumes through it: set listen in its \
-                 configuration to an address that they can reach, then restart it"
+                "the worker on {host} is at {listen}, so other hosts can not read restored \
+                 volumes through it: set listen in its configuration to an address that they can \
+                 reach, then restart it"
             );
             self.warn_about("worker_address", host, text);
         }
@@ -46,18 +48,20 @@ impl Condition {
 
     fn warn_of_plain_text(&mut self, view: &View, now_ms: u64) {
         let plain = &view.state.register().plain;
-        let left = plain.until_ms.map(|until| span(Duration::from_millis(until.saturating_sub(now_ms))));
+        let left =
+            plain.until_ms.map(|until| span(Duration::from_millis(until.saturating_sub(now_ms))));
         let (left, networks) =
             (left.map_or(String::new(), |left| format!(" for {left}")), named(&plain.networks));
         let text = format!(
-            "the cluster is open{left}: programs in {networks} may do everything without a key; when all hosts have joined, run spline \
-             cluster close"
+            "the cluster is open{left}: programs in {networks} may do everything without a key; \
+             when all hosts have joined, run spline cluster close"
         );
         self.warn_about("open", networks, text);
         let speakers = view.speak_plain();
         if !speakers.is_empty() {
             let text = format!(
-                "plain text is still spoken by {}: run spline host add --all, and its line on each host",
+                "plain text is still spoken by {}: run spline host add --all, and its line on \
+                 each host",
                 named(&speakers)
             );
             self.warn_about("plain", String::new(), text);
@@ -69,15 +73,21 @@ impl Condition {
         let suspects = view.reports.suspects.keys().filter_map(|(host, generation, address)| {
             let text = match register.hosts.get(host).filter(|row| *generation <= row.issued) {
                 // It ran on after its removal, and has joined again.
-                Some(row) if row.addresses.contains(address) && row.invitation.is_some() => return None,
+                Some(row) if row.addresses.contains(address) && row.invitation.is_some() => {
+                    return None;
+                }
                 Some(row) if row.current.is_some() => format!(
-                    "{address} shows an old key of host {host} (generation {generation}), so that key was copied or put back from a \
-                     backup: run spline host rm {host}, and let the true host join again"
+                    "{address} shows an old key of host {host} (generation {generation}), so that \
+                     key was copied or put back from a backup: run spline host rm {host}, and let \
+                     the true host join again"
                 ),
-                Some(_) => format!("{address} shows the key of the removed host {host}, and is refused: stop its servers"),
+                Some(_) => format!(
+                    "{address} shows the key of the removed host {host}, and is refused: stop its \
+                     servers"
+                ),
                 None => format!(
-                    "{address} shows a certificate for host {host} that this cluster has not issued, so the authority's key may be \
-                     stolen: run spline authority replace"
+                    "{address} shows a certificate for host {host} that this cluster has not \
+                     issued, so the authority's key may be stolen: run spline authority replace"
                 ),
             };
             Some((format!("{host} {address}"), text))
@@ -90,15 +100,15 @@ impl Condition {
         });
         for (id, host, owner) in misplaced.take(LINES_MAX) {
             let text = format!(
-                "host {host} speaks for chunkserver {id} of host {owner}, and is refused: if the disk was moved, run spline host adopt \
-                 {host} {id}"
+                "host {host} speaks for chunkserver {id} of host {owner}, and is refused: if the \
+                 disk was moved, run spline host adopt {host} {id}"
             );
             self.warn_about("moved_disk", id.to_string(), text);
         }
         for host in view.workers_without_role().into_iter().take(LINES_MAX) {
             let text = format!(
-                "host {host} runs a worker but lacks that role, so other hosts refuse it: stop it, or run spline host add {host} --role \
-                 worker, and its line there"
+                "host {host} runs a worker but lacks that role, so other hosts refuse it: stop \
+                 it, or run spline host add {host} --role worker, and its line there"
             );
             self.warn_about("worker_role", host.to_string(), text);
         }
@@ -114,19 +124,22 @@ impl Condition {
     fn warn_of_authority(&mut self, view: &View) {
         if let Some((phase, hosts)) = view.replacement().filter(|(_, hosts)| !hosts.is_empty()) {
             let text = format!(
-                "the replacement of the authority waits for {} ({phase}): start a server there, or run spline host rm",
+                "the replacement of the authority waits for {} ({phase}): start a server there, \
+                 or run spline host rm",
                 named(&hosts)
             );
             self.warn_about("replacing", phase.to_owned(), text);
         }
         let own = &view.reports.own;
         if own.lacks_key {
-            let text = "the leading metadata server lacks the authority's key, so no host joins or renews: start a metadata server that \
-                        has it, copy a backup's key file to authority.key in data_dir, or run spline authority replace";
+            let text = "the leading metadata server lacks the authority's key, so no host joins \
+                        or renews: start a metadata server that has it, copy a backup's key file \
+                        to authority.key in data_dir, or run spline authority replace";
             self.warn_about("key_missing", "leader".to_owned(), text.to_owned());
         } else if !own.others_lack_key.is_empty() {
             let text = format!(
-                "the authority's key is missing on the metadata servers {}: they get it when their hosts have joined with the role mds",
+                "the authority's key is missing on the metadata servers {}: they get it when \
+                 their hosts have joined with the role mds",
                 named(&own.others_lack_key)
             );
             self.warn_about("key_missing", "others".to_owned(), text);

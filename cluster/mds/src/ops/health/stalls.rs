@@ -1,6 +1,7 @@
 //! Warnings about guests that wait, and about the disks and links that hold them up or would do so.
 //!
-//! Called by [`super::condition`]. What gateways report comes first, whatever the chunkservers say of themselves.
+//! Called by [`super::condition`]. What gateways report comes first, whatever the chunkservers say
+//! of themselves.
 
 use super::Scene;
 use super::words::{LINES_MAX, names, span};
@@ -16,7 +17,8 @@ use std::time::{Duration, Instant};
 /// Warns about the volumes that have waited longest.
 pub(super) fn warn_of_waits(condition: &mut Condition, scene: &Scene) {
     let reports = scene.topology.gateways(scene.now);
-    let mut waits = Vec::from_iter(reports.flat_map(|from| from.waits.iter().map(move |wait| (from, wait))));
+    let mut waits =
+        Vec::from_iter(reports.flat_map(|from| from.waits.iter().map(move |wait| (from, wait))));
     waits.sort_by_key(|(_, wait)| Reverse(wait.time));
 
     for (from, wait) in waits.iter().take(LINES_MAX) {
@@ -46,11 +48,13 @@ fn reason(scene: &Scene, from: &GatewayReport, wait: &VolumeWait) -> String {
     let Scene { state, topology, now, .. } = *scene;
     let copyset = match wait.copyset {
         None if from.is_older => {
-            return "for a cause that its gateway's build does not tell: see the other warnings, and spline top"
+            return "for a cause that its gateway's build does not tell: see the other warnings, \
+                    and spline top"
                 .to_owned();
         }
         None => {
-            return "for a metadata server: see spline mds status, and check that the host reaches the leader"
+            return "for a metadata server: see spline mds status, and check that the host \
+                    reaches the leader"
                 .to_owned();
         }
         Some(CopysetId::WORKERS) => {
@@ -75,39 +79,49 @@ fn reason(scene: &Scene, from: &GatewayReport, wait: &VolumeWait) -> String {
         }
         Some(id) if wait.is_unreached => {
             format!(
-                "for {}, which it can not reach: check the network and the firewall between {} and that host",
+                "for {}, which it can not reach: check the network and the firewall between {} \
+                 and that host",
                 server(scene, id),
                 host(from)
             )
         }
         // A healthy leader also answers late if it needs a slow follower.
-        _ if 2 * (slow.len() + hanging.len() + down.len()) >= members.len() && !slow.is_empty() => format!(
-            "for copyset {copyset}, as the disk is slow on {}: see spline top, and the kernel's log there",
-            names(&slow)
-        ),
+        _ if 2 * (slow.len() + hanging.len() + down.len()) >= members.len() && !slow.is_empty() => {
+            format!(
+                "for copyset {copyset}, as the disk is slow on {}: see spline top, and the \
+                 kernel's log there",
+                names(&slow)
+            )
+        }
         Some(id) => format!(
             "for {}, which does not answer in time: check its disk with spline top, and its log",
             server(scene, id)
         ),
         None => format!(
-            "for copyset {copyset}, which has no leader or no room for requests: see the other warnings, and spline top"
+            "for copyset {copyset}, which has no leader or no room for requests: see the other \
+             warnings, and spline top"
         ),
     }
 }
 
-/// Whether a disk is far slower than it usually is. It is not demoted if most of its peers are as slow.
+/// Whether a disk is far slower than it usually is. It is not demoted if most of its peers are as
+/// slow.
 fn is_slow(scene: &Scene, id: ChunkserverId) -> bool {
     let health = scene.topology.last_report(id).and_then(|report| report.health);
-    health.is_some_and(|it| scene.config.thresholds().is_slow(it.service_time.max(it.silent_for), it.usual))
+    health.is_some_and(|it| {
+        scene.config.thresholds().is_slow(it.service_time.max(it.silent_for), it.usual)
+    })
 }
 
 impl Condition {
-    /// Adds the gateways that have stopped renewing their leases. Nobody can tell whether their guests wait, or have died with them.
+    /// Adds the gateways that have stopped renewing their leases. Nobody can tell whether their
+    /// guests wait, or have died with them.
     pub fn warn_of_silent_gateways(&mut self, state: &MetaState, leases: &Leases, now: Instant) {
         let mut silent = BTreeMap::<_, (Duration, Vec<_>)>::new();
         for (id, epoch, time) in leases.lapsed(now) {
             let volume = state.volume(id).filter(|volume| volume.epoch == epoch);
-            let Some((volume, session)) = volume.and_then(|it| Some((it, it.session.as_ref()?))) else {
+            let Some((volume, session)) = volume.and_then(|it| Some((it, it.session.as_ref()?)))
+            else {
                 continue;
             };
             silent.entry(&session.gateway.id).or_insert((time, Vec::new())).1.push(&volume.name);
@@ -117,18 +131,22 @@ impl Condition {
         }
 
         // A gateway that runs may leave one session to its lease, as after an open that has failed.
-        let renewed = state.volumes().filter(|volume| !leases.left(volume.id, volume.epoch, now).is_zero());
+        let renewed =
+            state.volumes().filter(|volume| !leases.left(volume.id, volume.epoch, now).is_zero());
         for session in renewed.filter_map(|volume| volume.session.as_ref()) {
             silent.remove(&session.gateway.id);
         }
 
         for (gateway, (time, volumes)) in silent.iter().take(LINES_MAX) {
             let first = volumes.iter().min().map(ToString::to_string).unwrap_or_default();
-            let more =
-                if volumes.len() > 1 { format!(" and {} more", volumes.len() - 1) } else { String::new() };
+            let more = if volumes.len() > 1 {
+                format!(" and {} more", volumes.len() - 1)
+            } else {
+                String::new()
+            };
             let text = format!(
-                "gateway {gateway} has been silent for {}, with volume {first}{more} open: if guests run on its host, check \
-                 that it runs and reaches the cluster",
+                "gateway {gateway} has been silent for {}, with volume {first}{more} open: if \
+                 guests run on its host, check that it runs and reaches the cluster",
                 span(*time)
             );
             self.warn(Writes::Unknown, "silent_gateway", text);
@@ -140,20 +158,29 @@ impl Condition {
 pub(super) fn warn_of_sick(condition: &mut Condition, scene: &Scene) {
     let Scene { state, topology, now, .. } = *scene;
     let servers = state.chunkservers().filter(|server| !server.gone);
-    let mut demoted =
-        Vec::from_iter(servers.filter_map(|server| Some((server.id, topology.demotion(server.id, now)?))));
+    let mut demoted = Vec::from_iter(
+        servers.filter_map(|server| Some((server.id, topology.demotion(server.id, now)?))),
+    );
     demoted.sort_by_key(|(_, demotion)| (demotion.cause.name(), !demotion.is_present));
     for of_a_kind in demoted.chunk_by(|(_, a), (_, b)| a.cause.name() == b.cause.name()) {
         for (id, demotion) in of_a_kind.iter().take(LINES_MAX) {
-            condition.warn_about(demotion.cause.name(), id.to_string(), demotion_text(scene, *id, demotion));
+            condition.warn_about(
+                demotion.cause.name(),
+                id.to_string(),
+                demotion_text(scene, *id, demotion),
+            );
         }
     }
 
-    let relayed = topology.gateways(now).flat_map(|from| from.relayed.iter().map(move |pair| (from, pair)));
-    for (from, (id, relay)) in relayed.filter(|(_, (id, _))| topology.is_up(*id, now)).take(LINES_MAX) {
+    let relayed =
+        topology.gateways(now).flat_map(|from| from.relayed.iter().map(move |pair| (from, pair)));
+    for (from, (id, relay)) in
+        relayed.filter(|(_, (id, _))| topology.is_up(*id, now)).take(LINES_MAX)
+    {
         let (from, to) = (host(from), server(scene, *id));
         let text = format!(
-            "{from} reaches {to} only by way of chunkserver {relay}: check the network and the firewall between the two hosts"
+            "{from} reaches {to} only by way of chunkserver {relay}: check the network and the \
+             firewall between the two hosts"
         );
         condition.warn_about("relayed", format!("{from} {id}"), text);
     }
@@ -162,29 +189,35 @@ pub(super) fn warn_of_sick(condition: &mut Condition, scene: &Scene) {
 fn demotion_text(scene: &Scene, id: ChunkserverId, demotion: &Demotion) -> String {
     let name = server(scene, id);
     let left = span(demotion.until.saturating_duration_since(scene.now));
-    let report = scene.topology.last_report(id).and_then(|report| report.health).unwrap_or_default();
+    let report =
+        scene.topology.last_report(id).and_then(|report| report.health).unwrap_or_default();
     match (demotion.cause, demotion.is_present) {
         (Cause::HangingDisk(time), _) => format!(
-            "the disk of {name} hangs, it has finished nothing for {}: see the kernel's log there; if it does not come back: spline \
-             cluster rm {id} --lost",
+            "the disk of {name} hangs, it has finished nothing for {}: see the kernel's log \
+             there; if it does not come back: spline cluster rm {id} --lost",
             span(time)
         ),
         (Cause::SlowDisk, true) => format!(
-            "the disk of {name} is slow, {:.1?} for a request instead of {:.1?}, so others lead: see the kernel's log there; to \
-             replace it: spline cluster drain {id}",
+            "the disk of {name} is slow, {:.1?} for a request instead of {:.1?}, so others lead: \
+             see the kernel's log there; to replace it: spline cluster drain {id}",
             report.service_time.max(report.silent_for),
             report.usual
         ),
         (Cause::SlowDisk, false) => {
-            format!("the disk of {name} was slow, so others lead for {left} more: see the kernel's log there")
+            format!(
+                "the disk of {name} was slow, so others lead for {left} more: see the kernel's \
+                 log there"
+            )
         }
         (Cause::BadNetwork, true) => {
             format!(
-                "the other chunkservers reach {name} badly, so they lead: check its network for lost packets, its MTU and its firewall"
+                "the other chunkservers reach {name} badly, so they lead: check its network for \
+                 lost packets, its MTU and its firewall"
             )
         }
         (Cause::BadNetwork, false) => format!(
-            "the other chunkservers reached {name} badly, so they lead for {left} more: check its network"
+            "the other chunkservers reached {name} badly, so they lead for {left} more: check its \
+             network"
         ),
     }
 }

@@ -1,6 +1,8 @@
-//! One pass over all copysets: the health of each, and the sums from which warnings, gauges and the status are made.
+//! One pass over all copysets: the health of each, and the sums from which warnings, gauges and the
+//! status are made.
 //!
-//! Called by [`crate::ops::chunkservers`]. Has no side effects, and makes no texts unless they are asked for.
+//! Called by [`crate::ops::chunkservers`]. Has no side effects, and makes no texts unless they are
+//! asked for.
 
 use super::Scene;
 use super::time_left::Goal;
@@ -10,7 +12,8 @@ use crate::state::record::Copyset;
 use spline_types::{ChunkserverId, CopysetId, Level};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most members that the reason of one copyset names. With 10,000 copysets the status must stay below gRPC's limit of 4 MiB.
+/// Most members that the reason of one copyset names. With 10,000 copysets the status must stay
+/// below gRPC's limit of 4 MiB.
 const REASONS_MAX: usize = 3;
 
 /// What is wrong with a member.
@@ -31,16 +34,22 @@ pub(super) enum Trouble {
 impl Trouble {
     fn text(self, member: ChunkserverId) -> String {
         match self {
-            Self::Lost => format!("chunkserver {member} has lost its replica, which is being rebuilt"),
+            Self::Lost => {
+                format!("chunkserver {member} has lost its replica, which is being rebuilt")
+            }
             Self::Gone => format!("chunkserver {member} is gone"),
             Self::Down => format!("chunkserver {member} is down"),
             Self::Hangs => format!("the disk of chunkserver {member} hangs"),
             Self::Stopped => {
-                format!("the replica on chunkserver {member} has failed, see its log and restart it")
+                format!(
+                    "the replica on chunkserver {member} has failed, see its log and restart it"
+                )
             }
             Self::NoAddress => format!("chunkserver {member} has no address that others can reach"),
             Self::OutOfReach => format!("the others can not reach chunkserver {member}"),
-            Self::AwaitsSnapshot => format!("chunkserver {member} gets a copy of what it has missed"),
+            Self::AwaitsSnapshot => {
+                format!("chunkserver {member} gets a copy of what it has missed")
+            }
             Self::Behind => format!("chunkserver {member} has not caught up"),
         }
     }
@@ -51,8 +60,9 @@ impl Trouble {
 pub struct Health {
     /// The copyset.
     pub id: CopysetId,
-    /// `healthy` (a leader, and every member takes part and keeps up), `degraded` (a leader and a majority, but not that) or
-    /// `unavailable` (no leader or no majority, whatever a leader has reported).
+    /// `healthy` (a leader, and every member takes part and keeps up), `degraded` (a leader and a
+    /// majority, but not that) or `unavailable` (no leader or no majority, whatever a leader has
+    /// reported).
     pub state: &'static str,
     /// The chunkservers of its members.
     pub members: Vec<ChunkserverId>,
@@ -62,7 +72,8 @@ pub struct Health {
     pub term: u64,
     /// A member has not yet shown this metadata server that it keeps up.
     pub is_unproven: bool,
-    /// Whether guests' requests to this copyset wait. They do not while a leader hands over to another one, which takes one round trip.
+    /// Whether guests' requests to this copyset wait. They do not while a leader hands over to
+    /// another one, which takes one round trip.
     pub(super) waits: bool,
     /// Members that take part.
     pub(super) living: usize,
@@ -80,13 +91,16 @@ impl Health {
             .iter()
             .filter_map(|member| Some((*member, trouble(scene, (id, copyset), &members, *member)?)))
             .collect();
-        let living =
-            members.len() - troubles.iter().filter(|(_, trouble)| *trouble != Trouble::Behind).count();
+        let living = members.len()
+            - troubles.iter().filter(|(_, trouble)| *trouble != Trouble::Behind).count();
         let has_majority = living > members.len() / 2;
         let leader = topology.leader(id, now).map(|leader| leader.chunkserver);
-        let is_cut_off = leader.is_some_and(|leader| topology.is_out_of_reach(id, &members, leader, now));
+        let is_cut_off =
+            leader.is_some_and(|leader| topology.is_out_of_reach(id, &members, leader, now));
         let is_led = !is_cut_off
-            && leader.and_then(|id| state.chunkserver(id)).is_some_and(|server| server.address.is_some());
+            && leader
+                .and_then(|id| state.chunkserver(id))
+                .is_some_and(|server| server.address.is_some());
         // Before this level a copyset keeps its number of members, whatever is configured.
         let wanted = match state.format_level() >= Level::MANAGED {
             true => members.len().max(scene.config.replicas as usize),
@@ -122,7 +136,9 @@ impl Health {
     /// The problems, for people; empty if there are none.
     pub fn reason(&self) -> String {
         let mut wrong = Vec::from_iter(self.lacks_leader.then(|| "no leader".to_owned()));
-        wrong.extend(self.troubles.iter().take(REASONS_MAX).map(|(member, trouble)| trouble.text(*member)));
+        wrong.extend(
+            self.troubles.iter().take(REASONS_MAX).map(|(member, trouble)| trouble.text(*member)),
+        );
         if self.troubles.len() > REASONS_MAX {
             wrong.push(format!("and {} more", self.troubles.len() - REASONS_MAX));
         }
@@ -157,7 +173,9 @@ fn trouble(
         ServerState::Up if topology.hangs_for(member, now).is_some() => Trouble::Hangs,
         ServerState::Up if topology.has_stopped(id, member) => Trouble::Stopped,
         ServerState::Up if server.address.is_none() => Trouble::NoAddress,
-        ServerState::Up if topology.is_out_of_reach(id, members, member, now) => Trouble::OutOfReach,
+        ServerState::Up if topology.is_out_of_reach(id, members, member, now) => {
+            Trouble::OutOfReach
+        }
         ServerState::Up if !topology.lags(id, member) => return None,
         ServerState::Up if topology.awaits_snapshot(id, member) => Trouble::AwaitsSnapshot,
         ServerState::Up => Trouble::Behind,
@@ -232,18 +250,25 @@ impl Survey {
             self.shares.entry(*member).or_default().lagging +=
                 u32::from(matches!(trouble, Trouble::AwaitsSnapshot | Trouble::Behind));
         }
-        for newcomer in copyset.holders().skip(copyset.replicas.len()).map(|holder| holder.chunkserver()) {
+        for newcomer in
+            copyset.holders().skip(copyset.replicas.len()).map(|holder| holder.chunkserver())
+        {
             if scene.topology.is_out_of_reach(health.id, &health.members, newcomer, scene.now) {
                 self.troubled.entry(Trouble::OutOfReach).or_default().insert(newcomer);
             }
         }
-        let zones: Vec<_> =
-            health.members.iter().filter_map(|id| Some(&scene.state.chunkserver(*id)?.zone)).collect();
-        self.in_one_zone += usize::from((1..zones.len()).any(|at| zones[..at].contains(&zones[at])));
+        let zones: Vec<_> = health
+            .members
+            .iter()
+            .filter_map(|id| Some(&scene.state.chunkserver(*id)?.zone))
+            .collect();
+        self.in_one_zone +=
+            usize::from((1..zones.len()).any(|at| zones[..at].contains(&zones[at])));
     }
 
     fn count_hosts(&mut self, health: &Health, hosts: &BTreeMap<ChunkserverId, &str>) {
-        let known = health.members.iter().filter(|id| !health.troubles.contains(&(**id, Trouble::Gone)));
+        let known =
+            health.members.iter().filter(|id| !health.troubles.contains(&(**id, Trouble::Gone)));
         let hosts: Vec<&str> =
             known.filter_map(|id| hosts.get(id).copied()).filter(|host| !host.is_empty()).collect();
         if let Some(at) = (1..hosts.len()).find(|at| hosts[..*at].contains(&hosts[*at])) {
@@ -255,13 +280,21 @@ impl Survey {
     fn count_copies(&mut self, scene: &Scene, health: &Health, copyset: &Copyset) {
         let change = copyset.change();
         self.changing += usize::from(change.is_some());
-        let leaves =
-            |id| change.iter().flat_map(|change| &change.remove).any(|replica| replica.chunkserver() == id);
+        let leaves = |id| {
+            change
+                .iter()
+                .flat_map(|change| &change.remove)
+                .any(|replica| replica.chunkserver() == id)
+        };
         let mut count = |goal, copies: usize, has_begun: bool| {
             let copied = if has_begun { scene.topology.copied_bytes(health.id) } else { 0 };
             let left = self.left.entry(goal).or_default();
             *left = left.saturating_add(
-                scene.topology.bytes_of(health.id).saturating_mul(copies as u64).saturating_sub(copied),
+                scene
+                    .topology
+                    .bytes_of(health.id)
+                    .saturating_mul(copies as u64)
+                    .saturating_sub(copied),
             );
         };
         for id in health
@@ -275,7 +308,10 @@ impl Survey {
             Trouble::Lost | Trouble::Gone | Trouble::AwaitsSnapshot => true,
             Trouble::Down | Trouble::Hangs
                 if scene.maintained_for(*id).is_zero()
-                    && scene.topology.hangs_for(*id, scene.now).unwrap_or(scene.silent_for(*id))
+                    && scene
+                        .topology
+                        .hangs_for(*id, scene.now)
+                        .unwrap_or(scene.silent_for(*id))
                         >= scene.config.rebuild_after =>
             {
                 true
@@ -283,7 +319,8 @@ impl Survey {
             Trouble::Behind => false,
             _ => leaves(*id),
         };
-        let due = health.troubles.iter().filter(is_due).count() + health.wanted - health.members.len();
+        let due =
+            health.troubles.iter().filter(is_due).count() + health.wanted - health.members.len();
         if due > 0 && health.leader.is_some() {
             let has_begun = change.is_some()
                 || health.troubles.iter().any(|(_, trouble)| *trouble == Trouble::AwaitsSnapshot);

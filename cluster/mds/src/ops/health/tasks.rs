@@ -7,7 +7,8 @@ use crate::state::MetaState;
 use crate::state::task_table::{Attempt, RowId, Stage, Task, TaskTable};
 use std::time::Instant;
 
-/// A task that is still tried is warned of after so many failures. Fewer come from an ordinary restart.
+/// A task that is still tried is warned of after so many failures. Fewer come from an ordinary
+/// restart.
 const FAILURES_TOLD: u32 = 3;
 
 impl Condition {
@@ -17,55 +18,66 @@ impl Condition {
             self.warn_of_no_worker(state);
         }
         let TaskTable { open, ended, schedules, .. } = state.task_table();
-        let alarms =
-            |is_so: fn(&Task) -> bool| ended.iter().rev().filter(move |(_, task)| task.alarms && is_so(task));
+        let alarms = |is_so: fn(&Task) -> bool| {
+            ended.iter().rev().filter(move |(_, task)| task.alarms && is_so(task))
+        };
         let mismatches = alarms(|task| task.findings.mismatch).map(|(id, Task { target, .. })| {
             let text = format!(
-                "data of {target} that counted as unchanged differed from its last backup, so a full one was made; do not rely on its \
-                 earlier backups, report this as a defect, then dismiss it with spline task cancel {id}"
+                "data of {target} that counted as unchanged differed from its last backup, so a \
+                 full one was made; do not rely on its earlier backups, report this as a defect, \
+                 then dismiss it with spline task cancel {id}"
             );
             (id, text)
         });
         self.warn_of_some("backup_mismatch", mismatches);
         let damage = alarms(|task| task.findings.damaged_objects > 0).map(|(id, task)| {
-            let (store, count) = (task.work.store().unwrap_or_default(), task.findings.damaged_objects);
+            let (store, count) =
+                (task.work.store().unwrap_or_default(), task.findings.damaged_objects);
             let text = format!(
-                "task {id} found missing or damaged objects in backup store {store} ({count}); spline backup ls shows which backups they \
-                 hurt: make new ones, delete those, and run spline backup sweep"
+                "task {id} found missing or damaged objects in backup store {store} ({count}); \
+                 spline backup ls shows which backups they hurt: make new ones, delete those, and \
+                 run spline backup sweep"
             );
             (id, text)
         });
         let archived = alarms(|task| task.findings.archived_objects > 0).map(|(id, task)| {
-            let (store, count) = (task.work.store().unwrap_or_default(), task.findings.archived_objects);
+            let (store, count) =
+                (task.work.store().unwrap_or_default(), task.findings.archived_objects);
             let text = format!(
-                "task {id} found archived objects in backup store {store} ({count}), so backups that need them can not be restored, \
-                 and may keep sweeps from freeing space: \
-                 remove the lifecycle rule that archives them, make new backups, which send that data again, and delete the old ones"
+                "task {id} found archived objects in backup store {store} ({count}), so backups \
+                 that need them can not be restored, and may keep sweeps from freeing space: \
+                 remove the lifecycle rule that archives them, make new backups, which send that \
+                 data again, and delete the old ones"
             );
             (id, text)
         });
         self.warn_of_some("backup_damaged", damage.chain(archived));
         let failing = open.iter().filter(|(_, task)| task.failures >= FAILURES_TOLD);
-        let failures = alarms(|task| task.stage == Stage::Failed).chain(failing).map(|(id, task)| {
-            let fate = match task.stage {
-                Stage::Failed => format!("; order it again, or dismiss this with spline task cancel {id}"),
-                _ => format!(" {} times, and is tried again", task.failures),
-            };
-            (
-                id,
-                format!(
-                    "task {id} ({} of {}) has failed{fate}: {}",
-                    task.work.kind(),
-                    task.target,
-                    task.error
-                ),
-            )
-        });
+        let failures =
+            alarms(|task| task.stage == Stage::Failed).chain(failing).map(|(id, task)| {
+                let fate = match task.stage {
+                    Stage::Failed => {
+                        format!("; order it again, or dismiss this with spline task cancel {id}")
+                    }
+                    _ => format!(" {} times, and is tried again", task.failures),
+                };
+                (
+                    id,
+                    format!(
+                        "task {id} ({} of {}) has failed{fate}: {}",
+                        task.work.kind(),
+                        task.target,
+                        task.error
+                    ),
+                )
+            });
         self.warn_of_some("task_failed", failures);
-        let troubled =
-            schedules.iter().filter(|(_, row)| !row.trouble().is_empty()).filter_map(|(id, row)| {
-                let makes =
-                    row.store.as_ref().map_or("snapshots".to_owned(), |store| format!("backups to {store}"));
+        let troubled = schedules.iter().filter(|(_, row)| !row.trouble().is_empty()).filter_map(
+            |(id, row)| {
+                let makes = row
+                    .store
+                    .as_ref()
+                    .map_or("snapshots".to_owned(), |store| format!("backups to {store}"));
                 Some((
                     id,
                     format!(
@@ -74,13 +86,15 @@ impl Condition {
                         row.trouble()
                     ),
                 ))
-            });
+            },
+        );
         self.warn_of_some("schedule_failed", troubled);
         self.warn_of_stale_schedules(state);
     }
 
     fn warn_of_stale_schedules(&mut self, state: &MetaState) {
-        let stale = state.task_table().schedules.iter().filter(|(id, _)| state.is_stale_schedule(**id));
+        let stale =
+            state.task_table().schedules.iter().filter(|(id, _)| state.is_stale_schedule(**id));
         let lines = stale.filter_map(|(id, row)| {
             let (volume, rule) = (&state.volume(row.volume)?.name, &row.rule);
             let command = match &row.store {
@@ -88,8 +102,8 @@ impl Condition {
                 None => format!("spline snapshot schedule {volume} {rule}"),
             };
             let text = format!(
-                "a schedule of {volume} comes from a copy of the metadata, so it deletes nothing from before the restore; if its rule is \
-                 still right, set it again: {command}"
+                "a schedule of {volume} comes from a copy of the metadata, so it deletes nothing \
+                 from before the restore; if its rule is still right, set it again: {command}"
             );
             Some((id, text))
         });
@@ -97,7 +111,12 @@ impl Condition {
     }
 
     /// Adds what stands still, before it has failed often enough for [`Self::warn_of_tasks`].
-    pub fn warn_of_stalls(&mut self, state: &MetaState, worker_registry: &WorkerRegistry, now: Instant) {
+    pub fn warn_of_stalls(
+        &mut self,
+        state: &MetaState,
+        worker_registry: &WorkerRegistry,
+        now: Instant,
+    ) {
         let stalled = |(id, task): (&RowId, &Task)| {
             let attempt = Attempt { task: *id, number: task.attempt };
             let is_hindered = task.retry_ms > 0
@@ -105,16 +124,22 @@ impl Condition {
             let why = worker_registry.stall(attempt).or(is_hindered.then_some(&task.error))?;
             Some((
                 *id,
-                format!("task {id} ({} of {}) makes no progress: {why}", task.work.kind(), task.target),
+                format!(
+                    "task {id} ({} of {}) makes no progress: {why}",
+                    task.work.kind(),
+                    task.target
+                ),
             ))
         };
-        let untold = state.task_table().open.iter().filter(|(_, task)| task.failures < FAILURES_TOLD);
+        let untold =
+            state.task_table().open.iter().filter(|(_, task)| task.failures < FAILURES_TOLD);
         self.warn_of_some("task_failed", untold.filter_map(stalled));
 
         let stores = state.task_table().stores().map(|store| &store.location.name);
         let unserved = stores.filter(|store| worker_registry.waits_for(store, now)).map(|store| {
             let text = format!(
-                "reads of restored volumes wait for backup store {store}: check it and the way to it, see the log of spline-worker"
+                "reads of restored volumes wait for backup store {store}: check it and the way to \
+                 it, see the log of spline-worker"
             );
             (store, text)
         });
@@ -126,7 +151,8 @@ impl Condition {
         let mut restored = pins.values().filter_map(|pin| state.user_of(pin));
         if let Some(first) = restored.next() {
             let text = format!(
-                "no worker runs, so reads wait for what restored volumes still have only in their backups ({}): start spline-worker",
+                "no worker runs, so reads wait for what restored volumes still have only in their \
+                 backups ({}): start spline-worker",
                 and_more(first.name.as_str(), restored.count())
             );
             self.warn(Writes::GoOn, "backup_unserved", text);
@@ -134,7 +160,8 @@ impl Condition {
         let scheduled = schedules.values().filter(|schedule| schedule.store.is_some()).count();
         if open.len() + scheduled > 0 {
             let text = format!(
-                "no worker runs, so tasks ({}) and schedules for backups ({scheduled}) wait: start spline-worker",
+                "no worker runs, so tasks ({}) and schedules for backups ({scheduled}) wait: \
+                 start spline-worker",
                 open.len()
             );
             self.warn(Writes::GoOn, "no_worker", text);
@@ -142,7 +169,11 @@ impl Condition {
     }
 
     /// Adds the first few of these subjects and texts, and how many more there are.
-    fn warn_of_some(&mut self, kind: &'static str, mut lines: impl Iterator<Item = (impl ToString, String)>) {
+    fn warn_of_some(
+        &mut self,
+        kind: &'static str,
+        mut lines: impl Iterator<Item = (impl ToString, String)>,
+    ) {
         for (subject, text) in lines.by_ref().take(LINES_MAX - 1) {
             self.warn_about(kind, subject.to_string(), text);
         }

@@ -30,7 +30,8 @@ impl Lab {
     fn empty(zones: &[&str]) -> Self {
         let start = Instant::now();
         let (state, topology) = (MetaState::default(), Topology::new(DOWN_AFTER, start));
-        let mut lab = Self { state, topology, config: Config::default(), start, past: Past::default() };
+        let mut lab =
+            Self { state, topology, config: Config::default(), start, past: Past::default() };
         for (number, zone) in (1..).zip(zones) {
             lab.register(number, &format!("10.0.0.{number}:6800"), zone);
             lab.hear(number, Heartbeat::default(), start);
@@ -126,8 +127,14 @@ fn one_of_three_is_lost_and_writes_go_on() {
     let later = lab.start + DOWN_AFTER;
     lab.hear_all(&[1, 2, 4], later);
     assert_eq!(lab.told(later), (Writes::GoOn, vec!["degraded", "down"]));
-    lab.says(later, "2 of 2 copysets have 2 of 3 replicas: start what is down, or they are rebuilt in 9 min");
-    lab.says(later, "chunkserver 3 (10.0.0.3, c) is down, silent for 5 s: start it; there: journalctl -u");
+    lab.says(
+        later,
+        "2 of 2 copysets have 2 of 3 replicas: start what is down, or they are rebuilt in 9 min",
+    );
+    lab.says(
+        later,
+        "chunkserver 3 (10.0.0.3, c) is down, silent for 5 s: start it; there: journalctl -u",
+    );
     // A chunkserver without replicas may be retired.
     let much_later = later + DOWN_AFTER;
     lab.hear_all(&[1, 2, 3], much_later);
@@ -141,8 +148,14 @@ fn two_of_three_are_lost_and_writes_wait_whatever_the_leader_says() {
     lab.hear_all(&[1, 4], later);
     let health = Survey::of(&lab.scene(later)).copysets.remove(0);
     let (state, reason) = (health.state, health.reason());
-    assert_eq!((state, reason.as_str()), ("unavailable", "chunkserver 2 is down; chunkserver 3 is down"));
-    assert_eq!(lab.told(later), (Writes::Wait, vec!["unavailable", "last_replica", "down", "down"]));
+    assert_eq!(
+        (state, reason.as_str()),
+        ("unavailable", "chunkserver 2 is down; chunkserver 3 is down")
+    );
+    assert_eq!(
+        lab.told(later),
+        (Writes::Wait, vec!["unavailable", "last_replica", "down", "down"])
+    );
     assert!(lab.text(later).contains("wait in 2 of 2 copysets"), "{}", lab.text(later));
     lab.says(later, "2 of 2 copysets have one living replica: bring");
 }
@@ -210,23 +223,37 @@ fn without_copysets_nothing_can_be_written() {
 #[test]
 fn a_member_without_an_address_of_its_own_is_told() {
     let mut lab = Lab::new();
-    // Older metadata servers accepted such an address. If the whole cluster is on one host, it works.
+    // Older metadata servers accepted such an address. If the whole cluster is on one host, it
+    // works.
     lab.register(3, "0.0.0.0:6803", "c");
     assert_eq!(lab.told(lab.start), (Writes::GoOn, vec!["address"]));
-    assert!(lab.text(lab.start).contains("chunkserver 3 has no address"), "{}", lab.text(lab.start));
+    assert!(
+        lab.text(lab.start).contains("chunkserver 3 has no address"),
+        "{}",
+        lab.text(lab.start)
+    );
     // Another chunkserver has moved to this address.
     let moved = Command::MoveChunkserver { chunkserver: id(4), address: "0.0.0.0:6803".into() };
     lab.state.apply(&moved).expect("moved");
     assert_eq!(lab.told(lab.start), (Writes::GoOn, vec!["degraded", "address"]));
 }
 
-/// For a metadata server in a container, chunkservers at 127.0.0.1 of its own host seem to be on another host.
+/// For a metadata server in a container, chunkservers at 127.0.0.1 of its own host seem to be on
+/// another host.
 #[test]
 fn an_unexpected_origin_of_reports_is_no_outage() {
     let mut lab = Lab::new();
-    let leads =
-        ReplicaReport { copyset: CopysetId::new(1), leader: true, term: 2, ..ReplicaReport::default() };
-    lab.hear(3, Heartbeat { misled: true, replicas: vec![leads], ..Heartbeat::default() }, lab.start);
+    let leads = ReplicaReport {
+        copyset: CopysetId::new(1),
+        leader: true,
+        term: 2,
+        ..ReplicaReport::default()
+    };
+    lab.hear(
+        3,
+        Heartbeat { misled: true, replicas: vec![leads], ..Heartbeat::default() },
+        lab.start,
+    );
     assert_eq!(lab.told(lab.start), (Writes::GoOn, vec!["address"]));
 }
 
@@ -239,7 +266,11 @@ fn chunkservers_out_of_reach_are_reported() {
         lab.hear_all(&[1, 2, 3], before);
         for now in [before, now] {
             for reporter in by {
-                lab.hear(*reporter, Heartbeat { lost_peers: vec![id(missed)], ..Heartbeat::default() }, now);
+                lab.hear(
+                    *reporter,
+                    Heartbeat { lost_peers: vec![id(missed)], ..Heartbeat::default() },
+                    now,
+                );
             }
             lab.hear(missed, Heartbeat::default(), now);
         }
@@ -275,14 +306,17 @@ fn a_leader_behind_a_closed_port_hands_over_before_the_status_is_sure() {
     lab.hear(2, misses(), now);
     assert_eq!(planned(&lab), [], "it may be dead, and then there is an election");
     lab.hear_all(&[1], now);
-    assert!(matches!(planned(&lab)[..], [Operator::Transfer { copyset, .. }] if copyset.get() == 1));
+    assert!(
+        matches!(planned(&lab)[..], [Operator::Transfer { copyset, .. }] if copyset.get() == 1)
+    );
     assert!(!lab.told(now).1.contains(&"out_of_reach"));
 }
 
 #[test]
 fn replicas_that_have_stopped_and_zones_that_are_shared_are_told() {
     let mut lab = Lab::new();
-    let stopped = ReplicaReport { copyset: CopysetId::new(2), stopped: true, ..ReplicaReport::default() };
+    let stopped =
+        ReplicaReport { copyset: CopysetId::new(2), stopped: true, ..ReplicaReport::default() };
     lab.hear(3, Heartbeat { replicas: vec![stopped], ..Heartbeat::default() }, lab.start);
     assert_eq!(lab.told(lab.start), (Writes::GoOn, vec!["degraded", "stopped"]));
     let mut lab = Lab::new();
@@ -307,10 +341,15 @@ fn replicas_on_one_host_are_told_whatever_their_zones() {
     lab.state.set_owner(3, "store3");
     assert_eq!(lab.told(lab.start).1, [""; 0]);
     [2, 4].into_iter().for_each(|number| lab.state.set_owner(number, "store1"));
-    lab.says(lab.start, "(store1), which fail together: add chunkservers on other hosts, 3 hosts are needed");
+    lab.says(
+        lab.start,
+        "(store1), which fail together: add chunkservers on other hosts, 3 hosts are needed",
+    );
 
     let mut trial = Lab::new();
-    (1..=4).for_each(|number| trial.register(number, &format!("127.0.0.1:{number}"), &number.to_string()));
+    (1..=4).for_each(|number| {
+        trial.register(number, &format!("127.0.0.1:{number}"), &number.to_string())
+    });
     assert_eq!(trial.told(trial.start).1, [""; 0]);
 }
 
@@ -324,10 +363,16 @@ fn a_worker_on_loopback_is_told_if_the_cluster_has_other_hosts() {
         let mut reports = Reports::new(now);
         reports.own.address = "10.0.0.1:6700".parse().ok();
         for (from, kind, listen) in processes {
-            let process =
-                Process { from: from.parse().ok(), kind: (*kind).into(), listen: listen.parse().ok() };
+            let process = Process {
+                from: from.parse().ok(),
+                kind: (*kind).into(),
+                listen: listen.parse().ok(),
+            };
             let hostname = "one".parse().ok();
-            reports.note(Report { process, hostname, shown: None, trusts: Vec::new(), revision: 1 }, now);
+            reports.note(
+                Report { process, hostname, shown: None, trusts: Vec::new(), revision: 1 },
+                now,
+            );
         }
         let mut condition = Condition::default();
         condition.warn_of_hosts(&View { state: &state, reports: &reports, now }, START_MS);
@@ -335,7 +380,10 @@ fn a_worker_on_loopback_is_told_if_the_cluster_has_other_hosts() {
     };
 
     let (hidden, gateway) = (("", "worker", "127.0.0.1:6720"), ("10.0.0.2", "gateway", ""));
-    assert!(told(&[hidden, gateway]).starts_with("the worker on one is at 127.0.0.1:6720, so other hosts"));
+    assert!(
+        told(&[hidden, gateway])
+            .starts_with("the worker on one is at 127.0.0.1:6720, so other hosts")
+    );
     assert_eq!(told(&[hidden, ("", "gateway", "")]), "");
     assert_eq!(told(&[("", "worker", "10.0.0.1:6720"), gateway]), "");
 }
@@ -385,7 +433,11 @@ fn a_member_that_has_restarted_is_not_healthy_before_it_has_caught_up() {
     lab.hear(3, applied(3, 550), now);
     assert_eq!(lab.told(now).1, [""; 0]);
     lab.hear(3, applied(3, 100), now);
-    assert_eq!(lab.told(now), (Writes::GoOn, vec!["lagging"]), "an older build applies its log again");
+    assert_eq!(
+        lab.told(now),
+        (Writes::GoOn, vec!["lagging"]),
+        "an older build applies its log again"
+    );
 }
 
 #[test]
@@ -402,7 +454,10 @@ fn a_member_that_awaits_its_snapshot_has_a_time_left_and_no_part_in_a_majority()
         lab.hear_all(&[2, 3], now);
         lab.watch(now);
     }
-    lab.says(now, "1 of 2 copysets have 2 of 3 replicas: being rebuilt, 840 GiB left, about 14 min");
+    lab.says(
+        now,
+        "1 of 2 copysets have 2 of 3 replicas: being rebuilt, 840 GiB left, about 14 min",
+    );
     now += DOWN_AFTER;
     [1, 3].into_iter().for_each(|number| lab.topology.seen(id(number), now));
     assert_eq!(Survey::of(&lab.scene(now)).copysets[0].state, "unavailable");
@@ -411,7 +466,11 @@ fn a_member_that_awaits_its_snapshot_has_a_time_left_and_no_part_in_a_majority()
 #[test]
 fn a_server_in_maintenance_may_be_down_until_that_ends() {
     let mut lab = Lab::new();
-    lab.hear(3, Heartbeat { unit: "spline-chunkserver@disk3".into(), ..Heartbeat::default() }, lab.start);
+    lab.hear(
+        3,
+        Heartbeat { unit: "spline-chunkserver@disk3".into(), ..Heartbeat::default() },
+        lab.start,
+    );
     lab.decide(Decision::Maintain {
         chunkservers: Members(vec![id(3)]),
         now_ms: START_MS,
@@ -433,7 +492,10 @@ fn a_drain_has_the_bytes_of_its_replicas_left() {
     let mut heartbeat = applied(1, 1);
     heartbeat.replicas[0].stored = Some(77);
     lab.hear(1, heartbeat, lab.start);
-    assert_eq!(Survey::of(&lab.scene(lab.start)).left, [(time_left::Goal::Drain(id(3)), 77)].into());
+    assert_eq!(
+        Survey::of(&lab.scene(lab.start)).left,
+        [(time_left::Goal::Drain(id(3)), 77)].into()
+    );
     assert_eq!(lab.told(lab.start).1, [""; 0]);
 }
 
@@ -445,7 +507,10 @@ fn filling_disks_changes_without_a_place_and_unknown_servers_are_told() {
     lab.hear(3, disk(86), lab.start);
     lab.topology.set_obstacles(vec!["no zone is free".into()]);
     lab.topology.unknown_came(id(9), "10.0.0.9:6800", lab.start);
-    assert_eq!(lab.told(lab.start), (Writes::GoOn, vec!["nearly_full", "no_place", "unknown_servers"]));
+    assert_eq!(
+        lab.told(lab.start),
+        (Writes::GoOn, vec!["nearly_full", "no_place", "unknown_servers"])
+    );
     lab.says(lab.start, "chunkserver 3 is more than 85 % full");
     lab.hear_all(&[1, 2, 3], lab.start + DOWN_AFTER);
     assert_eq!(lab.told(lab.start + DOWN_AFTER).1, ["no_place"]);
@@ -476,8 +541,9 @@ fn an_upgrade_may_take_a_week_whoever_leads_the_metadata() {
 #[test]
 fn the_largest_cluster_fails_in_three_lines() {
     let mut lab = Lab::empty(&["a", "b", "c", "d"].repeat(25));
-    let copysets =
-        (0..10_000).map(|at| Members([0, 1, 2].map(|next| id((at + next) % 100 + 1)).to_vec())).collect();
+    let copysets = (0..10_000)
+        .map(|at| Members([0, 1, 2].map(|next| id((at + next) % 100 + 1)).to_vec()))
+        .collect();
     lab.state.apply(&Command::CreateCopysets { copysets }).expect("created");
     let text = lab.text(lab.start + DOWN_AFTER);
     assert!(text.lines().count() == 3 && text.contains("7, 8 and 92 more are down"), "{text}");
@@ -504,9 +570,13 @@ fn a_wait_is_blamed_on_the_slow_followers_and_not_on_their_leader() {
     };
     lab.topology.report_gateway(report(vec![wait], false), now);
     assert_eq!(lab.told(now), (Writes::Wait, vec!["guest_waits"]));
-    lab.says(now, "on g has waited 3 s for chunkserver 1 (10.0.0.1), which does not answer in time");
+    lab.says(
+        now,
+        "on g has waited 3 s for chunkserver 1 (10.0.0.1), which does not answer in time",
+    );
 
-    let health = Some(HealthReport { service_time: 900 * ms, usual: ms, ..HealthReport::default() });
+    let health =
+        Some(HealthReport { service_time: 900 * ms, usual: ms, ..HealthReport::default() });
     for follower in [2, 3] {
         lab.hear(follower, Heartbeat { health, ..Heartbeat::default() }, now);
     }

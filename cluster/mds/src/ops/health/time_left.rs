@@ -49,8 +49,8 @@ impl Speeds {
             .zip(samples.iter().skip(1))
             .map(|(old, new)| old.1.saturating_sub(new.1) as f64)
             .sum();
-        let seconds =
-            (span >= WINDOW_MIN && copied > 0.0).then(|| span.as_secs_f64() * bytes as f64 / copied)?;
+        let seconds = (span >= WINDOW_MIN && copied > 0.0)
+            .then(|| span.as_secs_f64() * bytes as f64 / copied)?;
         Duration::try_from_secs_f64(seconds.ceil()).ok()
     }
 }

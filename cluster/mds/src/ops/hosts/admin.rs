@@ -1,4 +1,5 @@
-//! What operators do: they add and remove hosts, open and close the cluster, and replace the authority.
+//! What operators do: they add and remove hosts, open and close the cluster, and replace the
+//! authority.
 
 use super::plan::{Outsider, View};
 use super::{Hosts, internal, log, named, workers};
@@ -16,7 +17,8 @@ use std::time::{Duration, Instant};
 const TOKEN_LIFE_MS: u64 = 3600 * 1000;
 /// Most networks that may speak plain text. Each new connection is compared with all.
 const NETWORKS_MAX: usize = 64;
-/// How long a change waits for the servers to confirm it. That takes two of their reports, and `spline` waits 10 s for the answer.
+/// How long a change waits for the servers to confirm it. That takes two of their reports, and
+/// `spline` waits 10 s for the answer.
 const SPREAD_LIMIT: Duration = Duration::from_secs(5);
 
 /// A host that may join.
@@ -34,11 +36,12 @@ pub struct Invited {
 impl Context {
     /// Looks at the register and the reports.
     pub fn view<T>(&self, look: impl FnOnce(&View) -> T) -> T {
-        self.meta_log.peek(|state| look(&View { state, reports: &self.reports(), now: Instant::now() }))
+        self.meta_log
+            .peek(|state| look(&View { state, reports: &self.reports(), now: Instant::now() }))
     }
 
-    /// Waits until all servers follow the present policy, so that the answer to a change means that it is in force. Returns those that
-    /// have not confirmed it in time, or never can.
+    /// Waits until all servers follow the present policy, so that the answer to a change means that
+    /// it is in force. Returns those that have not confirmed it in time, or never can.
     pub async fn spread_policy(&self) -> Vec<String> {
         let (revision, end) =
             (self.meta_log.peek(|state| state.register().revision), Instant::now() + SPREAD_LIMIT);
@@ -59,7 +62,8 @@ impl Context {
     }
 }
 
-/// The hosts' names: those of their kernels, or made of an address where that name is unknown or not unique.
+/// The hosts' names: those of their kernels, or made of an address where that name is unknown or
+/// not unique.
 pub(super) fn name_all(
     register: &Register,
     outsiders: &[Outsider],
@@ -69,37 +73,53 @@ pub(super) fn name_all(
             && register.hosts.get(name).is_none_or(|row| row.current.is_none())
     };
     let name = |host: &Outsider| {
-        let address =
-            host.addresses.first().map(IpAddr::to_string).unwrap_or_default().replace(['.', ':'], "-");
+        let address = host
+            .addresses
+            .first()
+            .map(IpAddr::to_string)
+            .unwrap_or_default()
+            .replace(['.', ':'], "-");
         let made = || format!("host-{}", address.trim_end_matches('-')).parse().map_err(internal);
         Ok((host.hostname.clone().filter(is_unique).map_or_else(made, Ok)?, host.clone()))
     };
     outsiders.iter().map(name).collect()
 }
 
-/// The roles of a host for which `asked` were named. A metadata server passes on the calls of its host's admins, so it needs their role.
-/// A worker that runs there without a certificate gets its role too, unless `asked` restricts the host.
-pub(super) fn roles_for(view: &View, name: &HostName, asked: &Roles, seen: Option<&Outsider>) -> Roles {
+/// The roles of a host for which `asked` were named. A metadata server passes on the calls of its
+/// host's admins, so it needs their role. A worker that runs there without a certificate gets its
+/// role too, unless `asked` restricts the host.
+pub(super) fn roles_for(
+    view: &View,
+    name: &HostName,
+    asked: &Roles,
+    seen: Option<&Outsider>,
+) -> Roles {
     let joined = view.state.register().hosts.get(name).filter(|row| row.current.is_some());
     let had = joined.map(|row| row.roles.clone()).unwrap_or_default();
     let usual = Roles::from_iter([Role::Gateway, Role::Chunkserver]);
     let is_restricted = !asked.is_empty() && (*asked == usual || !asked.is_superset(&usual));
-    let mut roles = [asked.clone(), had].into_iter().find(|roles| !roles.is_empty()).unwrap_or(usual);
+    let mut roles =
+        [asked.clone(), had].into_iter().find(|roles| !roles.is_empty()).unwrap_or(usual);
 
     if roles.contains(&Role::Mds) || runs_mds(view, name) || seen.is_some_and(|host| host.has_mds) {
         roles.extend([Role::Mds, Role::Admin]);
     }
-    if !is_restricted && seen.is_some_and(|host| host.has_worker) && workers::is_storable(view.state) {
+    if !is_restricted
+        && seen.is_some_and(|host| host.has_worker)
+        && workers::is_storable(view.state)
+    {
         roles.insert(Role::Worker);
     }
     roles
 }
 
 impl Hosts {
-    /// Makes tokens for `names`, and with `all` for each host that runs a server and has not joined.
+    /// Makes tokens for `names`, and with `all` for each host that runs a server and has not
+    /// joined.
     ///
     /// # Errors
-    /// `Precondition` if nobody could join: the cluster has no authority, or this server lacks its key or a certificate.
+    /// `Precondition` if nobody could join: the cluster has no authority, or this server lacks its
+    /// key or a certificate.
     pub async fn add(
         &self,
         context: &Context,
@@ -122,7 +142,13 @@ impl Hosts {
         self.prepare(context).await?;
         self.signer(context).map_err(|refusal| Refusal::precondition(refusal.message))?;
         let issuer = self.own_certificate().map(|shown| shown.issuer).ok_or_else(|| {
-            let local = || format!("set listen in its configuration to an address that they reach, and restart it: listen={}", self.address);
+            let local = || {
+                format!(
+                    "set listen in its configuration to an address that they reach, and restart \
+                     it: listen={}",
+                    self.address
+                )
+            };
             let why = context.reports().own.trouble.clone().unwrap_or_else(local);
             Refusal::precondition(format!("other hosts can not join this metadata server: {why}"))
         })?;
@@ -160,26 +186,37 @@ impl Hosts {
         Ok(invited)
     }
 
-    /// Revokes a host, and returns its chunkservers. With `force` also one that a restore has forgotten.
+    /// Revokes a host, and returns its chunkservers. With `force` also one that a restore has
+    /// forgotten.
     ///
     /// # Errors
-    /// `NotFound`; `Precondition` for the leader's host, and without `force` for that of another metadata server.
-    pub async fn remove(&self, context: &Context, name: HostName, force: bool) -> Result<Vec<u32>, Refusal> {
+    /// `NotFound`; `Precondition` for the leader's host, and without `force` for that of another
+    /// metadata server.
+    pub async fn remove(
+        &self,
+        context: &Context,
+        name: HostName,
+        force: bool,
+    ) -> Result<Vec<u32>, Refusal> {
         self.prepare(context).await?;
         let chunkservers = context.view(|view| {
             if view.reports.own.host.as_ref() == Some(&name) {
                 return Err(Refusal::precondition(format!(
-                    "the leading metadata server runs on this host: let another one take over with spline mds rm, or change the host's \
-                     key with spline host renew: host={name}"
+                    "the leading metadata server runs on this host: let another one take over \
+                     with spline mds rm, or change the host's key with spline host renew: \
+                     host={name}"
                 )));
             }
             if !force && !view.state.register().hosts.contains_key(&name) {
-                return Err(Refusal::not_found(format!("no such host, see spline host ls: host={name}")));
+                return Err(Refusal::not_found(format!(
+                    "no such host, see spline host ls: host={name}"
+                )));
             }
             if !force && runs_mds(view, &name) {
                 return Err(Refusal::precondition(format!(
-                    "a metadata server runs on this host: first remove it with spline mds rm, or use --force; it has the authority's \
-                     key, so run spline authority replace afterwards: host={name}"
+                    "a metadata server runs on this host: first remove it with spline mds rm, or \
+                     use --force; it has the authority's key, so run spline authority replace \
+                     afterwards: host={name}"
                 )));
             }
             Ok(view.state.chunkservers_by_host().remove(&name).unwrap_or_default())
@@ -212,15 +249,20 @@ impl Hosts {
     ///
     /// # Errors
     /// `NotFound` for the host or an id.
-    pub async fn give(&self, context: &Context, host: HostName, ids: Vec<u32>) -> Result<(), Refusal> {
+    pub async fn give(
+        &self,
+        context: &Context,
+        host: HostName,
+        ids: Vec<u32>,
+    ) -> Result<(), Refusal> {
         self.prepare(context).await?;
-        let unknown = context
-            .meta_log
-            .peek(|state| ids.iter().find(|id| state.chunkserver(ChunkserverId::new(**id)).is_none()));
+        let unknown = context.meta_log.peek(|state| {
+            ids.iter().find(|id| state.chunkserver(ChunkserverId::new(**id)).is_none())
+        });
         match unknown {
-            Some(id) => {
-                Err(Refusal::not_found(format!("no such chunkserver, see spline cluster status: id={id}")))
-            }
+            Some(id) => Err(Refusal::not_found(format!(
+                "no such chunkserver, see spline cluster status: id={id}"
+            ))),
             None => log(context, HostCommand::Give(host, ids)).await,
         }
     }
@@ -236,8 +278,9 @@ impl Hosts {
             let speakers = context.view(|view| view.speak_plain());
             if !speakers.is_empty() {
                 return Err(Refusal::precondition(format!(
-                    "closing would cut off {}, without a certificate now or in the last 10 min: run spline host add --all, and its line \
-                     on each host; --force closes nevertheless",
+                    "closing would cut off {}, without a certificate now or in the last 10 min: \
+                     run spline host add --all, and its line on each host; --force closes \
+                     nevertheless",
                     named(&speakers)
                 )));
             }
@@ -263,16 +306,19 @@ impl Hosts {
         }
         self.prepare(context).await?;
         let networks = if networks.is_empty() { Plain::everybody().networks } else { networks };
-        let until_ms = time.map(|time| unix_ms().saturating_add(time.as_secs().saturating_mul(1000)));
+        let until_ms =
+            time.map(|time| unix_ms().saturating_add(time.as_secs().saturating_mul(1000)));
         self.set_plain(context, Plain { networks, until_ms }).await
     }
 
-    /// Never cuts a metadata server off: without their majority nobody could join, or open the cluster again.
+    /// Never cuts a metadata server off: without their majority nobody could join, or open the
+    /// cluster again.
     async fn set_plain(&self, context: &Context, plain: Plain) -> Result<(), Refusal> {
         let (cut, not_ready) = context.view(|view| (view.members_cut_by(&plain), view.not_ready()));
         if !cut.is_empty() {
             return Err(Refusal::precondition(format!(
-                "that would cut off the metadata servers at {}: first let their hosts join, or remove them with spline mds rm",
+                "that would cut off the metadata servers at {}: first let their hosts join, or \
+                 remove them with spline mds rm",
                 named(&cut)
             )));
         }
@@ -281,16 +327,22 @@ impl Hosts {
         Ok(())
     }
 
-    /// Begins to replace the authority, unless a replacement is under way whose key this server has. The old key is not needed.
+    /// Begins to replace the authority, unless a replacement is under way whose key this server
+    /// has. The old key is not needed.
     ///
     /// # Errors
     /// `Internal` if the key can not be written.
     pub async fn replace(&self, context: &Context) -> Result<(), Refusal> {
         self.prepare(context).await?;
         let one = self.making.lock().await;
-        if context.meta_log.peek(|state| state.register().phase().is_none()) || !self.has_newest_key() {
+        if context.meta_log.peek(|state| state.register().phase().is_none())
+            || !self.has_newest_key()
+        {
             let certificate = self.make_authority(context).await?;
-            tracing::info!(new = %certificate.fingerprint(), "the authority is replaced, as an operator has asked");
+            tracing::info!(
+                new = %certificate.fingerprint(),
+                "the authority is replaced, as an operator has asked"
+            );
             log(context, HostCommand::Replace(certificate, unix_ms())).await?;
         }
         drop(one);

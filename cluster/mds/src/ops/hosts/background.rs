@@ -1,5 +1,5 @@
-//! What a metadata server does unasked. Each applies the policy and fetches keys. The leader makes the first authority, and logs what
-//! [`plan`] finds due.
+//! What a metadata server does unasked. Each applies the policy and fetches keys. The leader makes
+//! the first authority, and logs what [`plan`] finds due.
 
 use super::keyring::{self, Keys};
 use super::{Hosts, internal, log, plan, policy};
@@ -25,11 +25,14 @@ pub(super) const LOOK_EVERY: Duration = Duration::from_millis(250);
 const ASK_EVERY: Duration = Duration::from_secs(1);
 /// A server that has lacked the key for so many rounds will not get it by itself.
 const LACKING_ROUNDS: u32 = 5;
-/// Least time between two handovers for the key, because its holder may have a reason to give the lead back.
+/// Least time between two handovers for the key, because its holder may have a reason to give the
+/// lead back.
 const HAND_OVER_EVERY: Duration = Duration::from_secs(30);
-/// An old generation is accepted for so many leases, which say how long a process may be stuck: a minute by default.
+/// An old generation is accepted for so many leases, which say how long a process may be stuck: a
+/// minute by default.
 const GRACE_LEASES: u32 = 6;
-/// Least and most of that. Processes need some seconds to find a new certificate and to connect anew.
+/// Least and most of that. Processes need some seconds to find a new certificate and to connect
+/// anew.
 const GRACE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(60));
 
 /// What is kept between two rounds of asking for keys.
@@ -41,7 +44,8 @@ struct Asking {
 }
 
 impl Hosts {
-    /// Brings the policy into force before the first connection. A server that leads already also makes authority and certificate.
+    /// Brings the policy into force before the first connection. A server that leads already also
+    /// makes authority and certificate.
     ///
     /// # Errors
     /// If a new cluster can not be closed.
@@ -56,7 +60,8 @@ impl Hosts {
                 Arc::clone(&terms.age),
             );
             return self.prepare(&context).await.or_else(|refusal| {
-                let is_new = terms.meta_log.peek(|state| state.is_new() && !state.register().exists());
+                let is_new =
+                    terms.meta_log.peek(|state| state.is_new() && !state.register().exists());
                 if is_new { Err(refusal) } else { Ok(()) }
             });
         }
@@ -65,7 +70,8 @@ impl Hosts {
 
     /// Does the duties until the task is aborted.
     pub async fn keep(self: Arc<Self>) {
-        // Apart from the others, because they may wait for a leader, which only the newest policy may let in.
+        // Apart from the others, because they may wait for a leader, which only the newest policy
+        // may let in.
         let applying = async {
             loop {
                 tokio::time::sleep(LOOK_EVERY).await;
@@ -99,16 +105,20 @@ impl Hosts {
                 && self.own_certificate().is_some()
             {
                 saved = policy.revision;
-                if let Ok(Err(error)) = tokio::task::spawn_blocking(move || policy::save(&dir, &policy)).await
+                if let Ok(Err(error)) =
+                    tokio::task::spawn_blocking(move || policy::save(&dir, &policy)).await
                 {
-                    tracing::warn!(%error, "could not copy the policy to trust_dir, a restore will know less");
+                    tracing::warn!(
+                        %error, "could not copy the policy to trust_dir, a restore will know less"
+                    );
                 }
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
     }
 
-    /// Reports to the leader and renews the host's key, as every server does. A server without a directory has nothing to report.
+    /// Reports to the leader and renews the host's key, as every server does. A server without a
+    /// directory has nothing to report.
     async fn report(&self) {
         if self.trust.dir().is_some() {
             let meta_log = self.terms.meta_log.clone();
@@ -121,7 +131,11 @@ impl Hosts {
     async fn lead(&self) -> Result<(), Refusal> {
         let (term, has_key) = (self.terms.current().await.ok(), self.has_newest_key());
         self.terms.meta_log.peek(|state| {
-            self.terms.metrics.hosts.set(term.as_ref().map(|_| state.register()), has_key, unix_ms())
+            self.terms.metrics.hosts.set(
+                term.as_ref().map(|_| state.register()),
+                has_key,
+                unix_ms(),
+            )
         });
         let Some(context) = term.as_ref().map(|term| &term.context) else { return Ok(()) };
         if context.meta_log.peek(|state| state.format_level() < Level::SNAPSHOTS) {
@@ -129,13 +143,16 @@ impl Hosts {
         }
         self.prepare(context).await?;
         let grace = (context.config.lease * GRACE_LEASES).clamp(GRACE.0, GRACE.1);
-        for command in context
-            .meta_log
-            .peek(|state| plan::due(state, &mut context.reports(), grace, Instant::now(), unix_ms()))
-        {
+        for command in context.meta_log.peek(|state| {
+            plan::due(state, &mut context.reports(), grace, Instant::now(), unix_ms())
+        }) {
             let news = match &command {
-                HostCommand::Expire(_) => Some("the time for plain text is over, the cluster is closed"),
-                HostCommand::Known(_) => Some("all hosts trust the new authority, and get its certificates"),
+                HostCommand::Expire(_) => {
+                    Some("the time for plain text is over, the cluster is closed")
+                }
+                HostCommand::Known(_) => {
+                    Some("all hosts trust the new authority, and get its certificates")
+                }
                 HostCommand::Only(_) => {
                     Some("the authority is replaced; back up the metadata, for the new key")
                 }
@@ -160,14 +177,19 @@ impl Hosts {
         {
             let certificate = self.make_authority(context).await?;
             let (is_new, not_ready) = context.view(|view| (view.state.is_new(), view.not_ready()));
-            tracing::info!(authority = %certificate.fingerprint(), closed = is_new, "the cluster gets its authority");
+            tracing::info!(
+                authority = %certificate.fingerprint(),
+                closed = is_new,
+                "the cluster gets its authority"
+            );
             let plain = if is_new { Plain::default() } else { Plain::everybody() };
             log(context, HostCommand::Found(certificate, unix_ms(), plain, not_ready)).await?;
         }
         context.meta_log.peek(|state| state.register().require())?;
         self.apply_policy();
         let trouble = self.certify_own_host(context).await.err().map(|error| format!("{error:#}"));
-        let (host, lacks_key) = (self.own_certificate().map(|shown| shown.host), !self.has_newest_key());
+        let (host, lacks_key) =
+            (self.own_certificate().map(|shown| shown.host), !self.has_newest_key());
         let own = &mut context.reports().own;
         (own.host, own.trouble, own.lacks_key) = (host, trouble, lacks_key);
         Ok(())
@@ -177,7 +199,8 @@ impl Hosts {
         context.is_newest()?;
         let authority = Authority::generate().map_err(internal)?;
         let certificate = authority.certificate().clone();
-        let kept = self.keyring.update(Keys::from([keyring::entry(authority)]), BTreeSet::new()).await;
+        let kept =
+            self.keyring.update(Keys::from([keyring::entry(authority)]), BTreeSet::new()).await;
         kept.map(|()| certificate).map_err(|error| Refusal::internal(format!("{error:#}")))
     }
 
@@ -191,8 +214,10 @@ impl Hosts {
     /// Gives this process the policy of its own state.
     pub(super) fn apply_policy(&self) {
         let applied = self.trust.policy().map_or(0, |policy| policy.revision);
-        // A server that replays the log passes authorities older than its certificate. With those it would refuse its leader.
-        let issuer = self.trust.credentials().filter(|_| !self.members.is_alone()).map(|own| own.issuer());
+        // A server that replays the log passes authorities older than its certificate. With those
+        // it would refuse its leader.
+        let issuer =
+            self.trust.credentials().filter(|_| !self.members.is_alone()).map(|own| own.issuer());
         let is_due = |register: &Register| {
             register.revision > applied && issuer.is_none_or(|issuer| register.knows(issuer))
         };
@@ -204,20 +229,25 @@ impl Hosts {
         }
     }
 
-    /// Fetches the keys that this server lacks. The leader also learns who else lacks the newest. If it can not get that, because its host
-    /// has not joined, it lets a server lead that has it: otherwise no host could ever join.
+    /// Fetches the keys that this server lacks. The leader also learns who else lacks the newest.
+    /// If it can not get that, because its host has not joined, it lets a server lead that has it:
+    /// otherwise no host could ever join.
     async fn exchange_keys(&self, asking: &mut Asking) {
-        let (trusted, retired) = self
-            .terms
-            .meta_log
-            .peek(|state| (Vec::from_iter(state.register().trusted()), state.register().retired.clone()));
+        let (trusted, retired) = self.terms.meta_log.peek(|state| {
+            (Vec::from_iter(state.register().trusted()), state.register().retired.clone())
+        });
         let Some(newest) = trusted.last().copied() else { return };
-        let wanted: Vec<_> =
-            trusted.into_iter().filter(|authority| self.keyring.get(*authority).is_none()).collect();
+        let wanted: Vec<_> = trusted
+            .into_iter()
+            .filter(|authority| self.keyring.get(*authority).is_none())
+            .collect();
         let term = self.terms.current().await.ok();
-        let others = if term.is_some() || !wanted.is_empty() { self.members.others() } else { Vec::new() };
+        let others =
+            if term.is_some() || !wanted.is_empty() { self.members.others() } else { Vec::new() };
         asking.others = (others.into_iter())
-            .map(|other| (other, asking.others.remove(&other).unwrap_or_else(|| (Holder::new(other.1), 0))))
+            .map(|other| {
+                (other, asking.others.remove(&other).unwrap_or_else(|| (Holder::new(other.1), 0)))
+            })
             .collect();
         let answers = join_all(asking.others.values().map(|(holder, _)| holder.ask(&wanted))).await;
         let (mut fetched, mut holders) = (Keys::new(), Vec::new());
@@ -232,7 +262,8 @@ impl Hosts {
         }
         let Some(term) = term else { return };
         let lacking = asking.others.iter().filter(|(_, (_, lacked))| *lacked >= LACKING_ROUNDS);
-        term.context.reports().own.others_lack_key = lacking.map(|((_, address), _)| *address).collect();
+        term.context.reports().own.others_lack_key =
+            lacking.map(|((_, address), _)| *address).collect();
         if self.keyring.get(newest).is_none()
             && asking.handed_over.is_none_or(|at| at.elapsed() >= HAND_OVER_EVERY)
             && self.members.hand_over_to(&holders).await

@@ -1,4 +1,5 @@
-//! Gives certificates to hosts that join or renew. A certificate is signed after the log has given it a generation.
+//! Gives certificates to hosts that join or renew. A certificate is signed after the log has given
+//! it a generation.
 
 use super::reports::outward;
 use super::{Hosts, internal, log, policy};
@@ -26,7 +27,9 @@ pub(super) fn signing(authority: &Authority, key: &PublicKey) -> Signing {
 }
 
 fn no_key() -> Refusal {
-    Refusal::unavailable("the leading metadata server lacks the authority's key, see spline cluster status")
+    Refusal::unavailable(
+        "the leading metadata server lacks the authority's key, see spline cluster status",
+    )
 }
 
 impl Hosts {
@@ -41,7 +44,8 @@ impl Hosts {
         signer.and_then(|signer| self.keyring.get(signer)).ok_or_else(no_key)
     }
 
-    /// The authority for hosts without a certificate. If the old key is lost, the new authority signs before all trust it.
+    /// The authority for hosts without a certificate. If the old key is lost, the new authority
+    /// signs before all trust it.
     pub(super) fn signer(&self, context: &Context) -> Result<Arc<Authority>, Refusal> {
         let newest = context.meta_log.peek(|state| state.register().newest());
         self.renewer(context)
@@ -51,7 +55,8 @@ impl Hosts {
     /// Trades a token for a certificate.
     ///
     /// # Errors
-    /// `Denied` for the token; `NoSpace` if too many are tried; `Unavailable` without the authority's key.
+    /// `Denied` for the token; `NoSpace` if too many are tried; `Unavailable` without the
+    /// authority's key.
     pub async fn join(
         &self,
         context: &Context,
@@ -62,33 +67,40 @@ impl Hosts {
         let figures = &context.metrics.hosts;
         if !context.reports().may_try_token(from, Instant::now()) {
             figures.refused("rate");
-            return Err(Refusal::no_space("too many tokens are being tried, try again in a second"));
+            return Err(Refusal::no_space(
+                "too many tokens are being tried, try again in a second",
+            ));
         }
         // The answer was lost. The certificate is of use only with its key, so this needs no end.
-        let repeated =
-            context.meta_log.peek(|state| state.register().joined_with(token.secret.hash(), key).cloned());
+        let repeated = context
+            .meta_log
+            .peek(|state| state.register().joined_with(token.secret.hash(), key).cloned());
         if let Some(name) = repeated {
             crate::storage::audit::note("host", &name);
             return self.sign(context, name, key, "join");
         }
         // Checked before the log does, so that strangers write nothing.
-        let invited = context
-            .meta_log
-            .peek(|state| state.register().invited(token.secret.hash(), Some(key), unix_ms()).cloned());
+        let invited = context.meta_log.peek(|state| {
+            state.register().invited(token.secret.hash(), Some(key), unix_ms()).cloned()
+        });
         let name = invited.inspect_err(|refusal| {
             figures.refused("token");
-            tracing::warn!(from = from.map(tracing::field::display), %refusal, "a host may not join");
+            tracing::warn!(
+                from = from.map(tracing::field::display), %refusal, "a host may not join"
+            );
         })?;
         let signing = signing(&*self.signer(context)?, key);
         crate::storage::audit::note("host", &name);
-        log(context, HostCommand::Join(token.secret.hash(), signing, from.and_then(outward))).await?;
+        log(context, HostCommand::Join(token.secret.hash(), signing, from.and_then(outward)))
+            .await?;
         self.sign(context, name, key, "join")
     }
 
     /// Gives the next generation to a host that has `shown` its newest.
     ///
     /// # Errors
-    /// `Precondition` if that is not due; `Unavailable` without the authority's key, or during the census of a restore.
+    /// `Precondition` if that is not due; `Unavailable` without the authority's key, or during the
+    /// census of a restore.
     pub async fn renew(
         &self,
         context: &Context,
@@ -113,7 +125,8 @@ impl Hosts {
     ) -> Result<Certified, Refusal> {
         let found = context.meta_log.peek(|state| {
             let row = state.register().hosts.get(&name)?;
-            let issued = row.offered.iter().chain(&row.current).find(|issued| issued.is_for(key))?;
+            let issued =
+                row.offered.iter().chain(&row.current).find(|issued| issued.is_for(key))?;
             Some((
                 Host { name, generation: issued.generation, roles: row.roles.clone() },
                 issued.signing.issuer,
@@ -125,7 +138,9 @@ impl Hosts {
         let authority = self.keyring.get(issuer).ok_or_else(no_key)?;
         let certificate = authority.issue(&host, key).map_err(internal)?;
         context.metrics.hosts.issued(cause);
-        tracing::info!(host = %host.name, generation = %host.generation, cause, "host gets a certificate");
+        tracing::info!(
+            host = %host.name, generation = %host.generation, cause, "host gets a certificate"
+        );
         self.apply_policy();
         Ok(Certified { host, certificate, policy })
     }

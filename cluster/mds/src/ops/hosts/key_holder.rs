@@ -22,13 +22,15 @@ impl Holder {
 
     /// The wanted keys that it gives, and all that it has. `None` if it does not answer.
     pub(crate) async fn ask(&self, wanted: &[Fingerprint]) -> Option<(Keys, Vec<Fingerprint>)> {
-        let request = pb::FetchKeysRequest { authorities: wanted.iter().map(ToString::to_string).collect() };
+        let request =
+            pb::FetchKeysRequest { authorities: wanted.iter().map(ToString::to_string).collect() };
         let call = Call { cluster: None, repeat: Repeat::Harmless };
         let asked = self.0.ask(call, request, |channel, request| async move {
             HostsClient::new(channel).fetch_keys(request).await
         });
         let reply = tokio::time::timeout(LIMIT, asked).await.ok()?.ok()?.message;
-        let keys = reply.keys.values().filter_map(|text| Authority::decode(text).ok()).map(keyring::entry);
+        let keys =
+            reply.keys.values().filter_map(|text| Authority::decode(text).ok()).map(keyring::entry);
         let held = reply.held.iter().filter_map(|text| text.parse().ok()).collect();
         Some((keys.filter(|(authority, _)| wanted.contains(authority)).collect(), held))
     }

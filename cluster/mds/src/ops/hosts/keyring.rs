@@ -1,5 +1,5 @@
-//! The file `authority.key`: the keys of the authorities. Only this server's user may read it. The key file of a backup has the same
-//! format.
+//! The file `authority.key`: the keys of the authorities. Only this server's user may read it. The
+//! key file of a backup has the same format.
 //!
 //! A key is durable here before the log names its authority. Must never know: the log, the tables.
 
@@ -41,7 +41,10 @@ fn decode(bytes: &[u8]) -> anyhow::Result<Keys> {
     // The parser's error may quote a key.
     let Written { format, authorities } =
         serde_json::from_slice(bytes).ok().context("it is damaged, or no key file")?;
-    ensure!(VERSIONS.read(format).is_some(), "a newer build wrote it: format={format} known={VERSIONS:?}");
+    ensure!(
+        VERSIONS.read(format).is_some(),
+        "a newer build wrote it: format={format} known={VERSIONS:?}"
+    );
     let read = |text: &String| Ok(entry(Authority::decode(text)?));
     authorities.iter().map(read).collect()
 }
@@ -65,8 +68,12 @@ pub fn read(path: &Path) -> anyhow::Result<Keys> {
 
 /// Replaces the file in a data directory, durably.
 pub(crate) fn write(dir: &Path, keys: &Keys) -> io::Result<()> {
-    let mut file =
-        File::options().write(true).create(true).truncate(true).mode(0o600).open(dir.join(UNFINISHED))?;
+    let mut file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(dir.join(UNFINISHED))?;
     file.write_all(&encode(keys))?;
     file.sync_all()?;
     fs::rename(dir.join(UNFINISHED), dir.join(FILE))?;
@@ -83,7 +90,9 @@ pub struct Keyring {
 impl Keyring {
     /// Reads the file. A server runs without keys if that fails, because guests do not need them.
     pub fn open(dir: &Path) -> Self {
-        let keys = read(&dir.join(FILE)).inspect_err(|error| tracing::warn!("{error:#}")).unwrap_or_default();
+        let keys = read(&dir.join(FILE))
+            .inspect_err(|error| tracing::warn!("{error:#}"))
+            .unwrap_or_default();
         Self { dir: dir.to_owned(), keys: Mutex::new(keys), writing: Arc::default() }
     }
 
@@ -97,8 +106,13 @@ impl Keyring {
         self.keys().get(&authority).cloned()
     }
 
-    /// Adds `new` keys and those that an operator has put into the file, drops `retired` ones, and repairs the file if it differs.
-    pub(super) async fn update(&self, mut new: Keys, retired: BTreeSet<Fingerprint>) -> anyhow::Result<()> {
+    /// Adds `new` keys and those that an operator has put into the file, drops `retired` ones, and
+    /// repairs the file if it differs.
+    pub(super) async fn update(
+        &self,
+        mut new: Keys,
+        retired: BTreeSet<Fingerprint>,
+    ) -> anyhow::Result<()> {
         let (one, dir) = (Arc::clone(&self.writing).lock_owned().await, self.dir.clone());
         new.extend(self.keys().clone());
         let written = tokio::task::spawn_blocking(move || {

@@ -1,4 +1,5 @@
-//! The certificate of this server's own host. A leader that has the authority's key needs no token for it.
+//! The certificate of this server's own host. A leader that has the authority's key needs no token
+//! for it.
 
 use super::certificates::signing;
 use super::reports::{Shown, outward};
@@ -13,10 +14,12 @@ use std::net::IpAddr;
 use std::path::Path;
 use tokio::task::spawn_blocking;
 
-/// How long a new authority waits for this host's processes to fetch the policy: five of their calls.
+/// How long a new authority waits for this host's processes to fetch the policy: five of their
+/// calls.
 const POLICY_WAIT_MS: u64 = 5000;
 
-/// On loopback a server leaves the host's default directory alone, which may belong to another cluster.
+/// On loopback a server leaves the host's default directory alone, which may belong to another
+/// cluster.
 pub(crate) fn uses_trust_dir(config: &Config) -> bool {
     !config.listen.ip().to_canonical().is_loopback() || config.trust_dir != Path::new(DEFAULT_DIR)
 }
@@ -40,9 +43,11 @@ pub(super) fn hostname() -> String {
 
 /// `hostname`, with a number if a host at another address has that name: it would be locked out.
 pub(super) fn free_name(register: &Register, hostname: &str, own: &[IpAddr]) -> Option<HostName> {
-    let is_elsewhere =
-        |addresses: &[IpAddr]| !addresses.is_empty() && own.iter().all(|own| !addresses.contains(own));
-    let is_free = |name: &HostName| register.hosts.get(name).is_none_or(|row| !is_elsewhere(&row.addresses));
+    let is_elsewhere = |addresses: &[IpAddr]| {
+        !addresses.is_empty() && own.iter().all(|own| !addresses.contains(own))
+    };
+    let is_free =
+        |name: &HostName| register.hosts.get(name).is_none_or(|row| !is_elsewhere(&row.addresses));
     let stem = if hostname.parse::<HostName>().is_ok() { hostname } else { "mds" };
     let numbered = (2..register.hosts.len() + 2).map(|number| format!("{stem}-{number}"));
     [stem.to_owned()].into_iter().chain(numbered).filter_map(|name| name.parse().ok()).find(is_free)
@@ -52,8 +57,11 @@ impl Hosts {
     /// This host's certificate, if the cluster accepts it.
     pub(super) fn own_certificate(&self) -> Option<Shown> {
         let own = self.trust.credentials()?;
-        let shown =
-            Shown { host: own.host().name.clone(), generation: own.host().generation, issuer: own.issuer() };
+        let shown = Shown {
+            host: own.host().name.clone(),
+            generation: own.host().generation,
+            issuer: own.issuer(),
+        };
         let accepts = |register: &Register| {
             register.trusts(shown.issuer)
                 && register.hosts.get(&shown.host).is_none_or(|row| row.lowest <= shown.generation)
@@ -61,7 +69,8 @@ impl Hosts {
         self.terms.meta_log.peek(|state| accepts(state.register())).then_some(shown)
     }
 
-    /// Whether processes of this host have yet to learn that the cluster is open. With a certificate they would take it for closed.
+    /// Whether processes of this host have yet to learn that the cluster is open. With a
+    /// certificate they would take it for closed.
     pub(super) fn is_too_early(context: &Context) -> bool {
         context.view(|view| {
             let register = view.state.register();
@@ -78,14 +87,19 @@ impl Hosts {
 
     /// Gives this host a certificate with all roles, if it needs one.
     pub(super) async fn certify_own_host(&self, context: &Context) -> anyhow::Result<()> {
-        let Some(dir) =
-            self.trust.dir().filter(|_| self.own_certificate().is_none() && !Self::is_too_early(context))
+        let Some(dir) = self
+            .trust
+            .dir()
+            .filter(|_| self.own_certificate().is_none() && !Self::is_too_early(context))
         else {
             return Ok(());
         };
-        // An upgrade alone changes nothing: with a certificate, this host would take no policy from a leader that has none.
-        let is_untouched = |register: &Register| register.plain.is_open() && register.hosts.is_empty();
-        if context.view(|view| is_untouched(view.state.register()) && !view.reports.own.is_inviting) {
+        // An upgrade alone changes nothing: with a certificate, this host would take no policy from
+        // a leader that has none.
+        let is_untouched =
+            |register: &Register| register.plain.is_open() && register.hosts.is_empty();
+        if context.view(|view| is_untouched(view.state.register()) && !view.reports.own.is_inviting)
+        {
             return Ok(());
         }
         let authority =
@@ -100,27 +114,36 @@ impl Hosts {
         if self.own_certificate().is_some() {
             return Ok(());
         }
-        let (old, address, public) = (self.trust.credentials(), outward(self.address.ip()), key.public());
+        let (old, address, public) =
+            (self.trust.credentials(), outward(self.address.ip()), key.public());
         let here: Vec<_> = spline_trust::local::addresses().into_iter().chain(address).collect();
         let (name, is_logged) = context.meta_log.peek(|state| {
             let register = state.register();
             ensure!(
                 old.as_ref().is_none_or(|old| register.knows(old.issuer())),
-                "this host has joined another cluster than that in data_dir. If this server has founded its cluster by mistake, stop it, \
-                 empty data_dir and set join. Only if the host is to leave the other cluster, empty trust_dir and restart: trust_dir={}",
+                "this host has joined another cluster than that in data_dir. If this server has \
+                 founded its cluster by mistake, stop it, empty data_dir and set join. Only if \
+                 the host is to leave the other cluster, empty trust_dir and restart: trust_dir={}",
                 dir.path().display()
             );
             // An earlier attempt may have failed to write the file.
-            let logged = register.joined().find(|(_, row)| row.current.as_ref().is_some_and(|current| current.is_for(&public)));
-            let name = logged.map(|(name, _)| name).or(old.as_ref().map(|old| &old.host().name)).cloned();
+            let logged = register.joined().find(|(_, row)| {
+                row.current.as_ref().is_some_and(|current| current.is_for(&public))
+            });
+            let name =
+                logged.map(|(name, _)| name).or(old.as_ref().map(|old| &old.host().name)).cloned();
             let name = name.or_else(|| free_name(register, &hostname(), &here));
             Ok((name.context("another host has this host's name, change it")?, logged.is_some()))
         })?;
         if !is_logged {
             let has_workers = context.meta_log.peek(workers::is_storable);
-            let roles = Role::ALL.into_iter().filter(|role| has_workers || *role != Role::Worker).collect();
-            log(context, HostCommand::Certify(name.clone(), roles, signing(&authority, &public), address))
-                .await?;
+            let roles =
+                Role::ALL.into_iter().filter(|role| has_workers || *role != Role::Worker).collect();
+            log(
+                context,
+                HostCommand::Certify(name.clone(), roles, signing(&authority, &public), address),
+            )
+            .await?;
         }
         let Certified { certificate, policy, .. } = self.sign(context, name, &public, "own")?;
         let (dir, trust, servers) = (dir.clone(), self.trust.clone(), self.servers());

@@ -1,4 +1,5 @@
-//! Judges the register and the reports together: who is ready for TLS, who is waited for, and what the leader logs next.
+//! Judges the register and the reports together: who is ready for TLS, who is waited for, and what
+//! the leader logs next.
 //!
 //! Has no side effects: callers pass the time.
 
@@ -11,7 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-/// A host makes its connections anew within this time after a renewal, one by one. Dropping its old authority would cut all at once.
+/// A host makes its connections anew within this time after a renewal, one by one. Dropping its old
+/// authority would cut all at once.
 const RECONNECTING: Duration = Duration::from_secs(6);
 
 /// Everything that is known at one moment.
@@ -42,7 +44,10 @@ impl View<'_> {
     /// The servers that the metadata names, also silent ones.
     fn book(&self) -> impl Iterator<Item = (SocketAddr, String)> {
         let disks = self.state.chunkservers().filter(|server| !server.gone).filter_map(|server| {
-            Some((server.address.as_ref()?.parse::<SocketAddr>().ok()?, format!("chunkserver {}", server.id)))
+            Some((
+                server.address.as_ref()?.parse::<SocketAddr>().ok()?,
+                format!("chunkserver {}", server.id),
+            ))
         });
         self.metadata_servers().map(|address| (address, "mds".to_owned())).chain(disks)
     }
@@ -53,22 +58,30 @@ impl View<'_> {
     }
 
     fn metadata_servers(&self) -> impl Iterator<Item = SocketAddr> {
-        self.state.members().servers.values().map(|member| member.address).chain(self.reports.own.address)
+        self.state
+            .members()
+            .servers
+            .values()
+            .map(|member| member.address)
+            .chain(self.reports.own.address)
     }
 
     pub(super) fn is_settled(&self) -> bool {
         self.reports.unsettled_for(self.now).is_zero()
     }
 
-    /// Addresses with a process that has no certificate, or with a server and no host that has joined.
+    /// Addresses with a process that has no certificate, or with a server and no host that has
+    /// joined.
     fn bare(&self) -> BTreeSet<IpAddr> {
         let joined = self.state.register().addresses();
         let bare = self.reports.live(self.now).filter(|report| report.shown.is_none());
-        let servers = self.servers().map(|(address, _)| address).filter(|address| !joined.contains(address));
+        let servers =
+            self.servers().map(|(address, _)| address).filter(|address| !joined.contains(address));
         servers.chain(bare.flat_map(|report| report.process.addresses())).collect()
     }
 
-    /// The servers that are called in plain text: those that have no certificate, and all others at their addresses.
+    /// The servers that are called in plain text: those that have no certificate, and all others at
+    /// their addresses.
     pub fn not_ready(&self) -> BTreeSet<SocketAddr> {
         let bare = self.bare();
         let told = self.reports.all().filter_map(|(report, _)| report.process.listen);
@@ -81,7 +94,8 @@ impl View<'_> {
         all.filter(|address| bare.contains(&address.ip().to_canonical())).chain(own).collect()
     }
 
-    /// Who would be cut off if the cluster were closed. Plain text from a host that is ready by now does not count.
+    /// Who would be cut off if the cluster were closed. Plain text from a host that is ready by now
+    /// does not count.
     pub fn speak_plain(&self) -> Vec<String> {
         let joined = self.state.register().addresses();
         let spoke = self.reports.plain.keys().copied().filter(|address| !joined.contains(address));
@@ -99,19 +113,27 @@ impl View<'_> {
                 }
             }
         }
-        let line = |(address, (hostname, what)): (IpAddr, (Option<&HostName>, BTreeSet<String>))| {
-            let place = hostname.map_or_else(|| address.to_string(), |name| format!("{name} at {address}"));
-            if what.is_empty() { place } else { format!("{place} ({})", super::named(&Vec::from_iter(what))) }
-        };
+        let line =
+            |(address, (hostname, what)): (IpAddr, (Option<&HostName>, BTreeSet<String>))| {
+                let place = hostname
+                    .map_or_else(|| address.to_string(), |name| format!("{name} at {address}"));
+                if what.is_empty() {
+                    place
+                } else {
+                    format!("{place} ({})", super::named(&Vec::from_iter(what)))
+                }
+            };
         all.into_iter().map(line).collect()
     }
 
-    /// The servers whose last report names an older policy than `revision`, except those that the present one shuts out.
+    /// The servers whose last report names an older policy than `revision`, except those that the
+    /// present one shuts out.
     pub fn behind(&self, revision: u64) -> Vec<String> {
         self.older_than(revision, |report| self.lets_in(report))
     }
 
-    /// Those that it shuts out, and whose ports stay open to anybody, because they have no certificate and will never hear of it.
+    /// Those that it shuts out, and whose ports stay open to anybody, because they have no
+    /// certificate and will never hear of it.
     pub fn left_open(&self, revision: u64) -> Vec<String> {
         self.older_than(revision, |report| {
             report.shown.is_none() && report.process.listen.is_some() && !self.lets_in(report)
@@ -121,7 +143,9 @@ impl View<'_> {
     fn lets_in(&self, report: &Report) -> bool {
         let register = self.state.register();
         match &report.shown {
-            Some(shown) => register.hosts.get(&shown.host).is_none_or(|row| row.lowest <= shown.generation),
+            Some(shown) => {
+                register.hosts.get(&shown.host).is_none_or(|row| row.lowest <= shown.generation)
+            }
             None => report.process.from.is_none_or(|from| register.plain.contains(from)),
         }
     }
@@ -129,18 +153,24 @@ impl View<'_> {
     fn older_than(&self, revision: u64, counts: impl Fn(&Report) -> bool) -> Vec<String> {
         let name = |report: &Report| {
             let host = report.shown.as_ref().map(|shown| &shown.host).or(report.hostname.as_ref());
-            host.map_or_else(|| report.process.to_string(), |host| format!("{} on {host}", report.process))
+            host.map_or_else(
+                || report.process.to_string(),
+                |host| format!("{} on {host}", report.process),
+            )
         };
-        let is_older =
-            |report: &&Report| report.process.kind != COMMAND && report.revision < revision && counts(report);
-        let silent = self.reports.silent(self.now).filter(is_older).filter(|report| !self.has_ended(report));
-        let mut servers: Vec<_> = self.reports.live(self.now).filter(is_older).chain(silent).collect();
+        let is_older = |report: &&Report| {
+            report.process.kind != COMMAND && report.revision < revision && counts(report)
+        };
+        let silent =
+            self.reports.silent(self.now).filter(is_older).filter(|report| !self.has_ended(report));
+        let mut servers: Vec<_> =
+            self.reports.live(self.now).filter(is_older).chain(silent).collect();
         servers.sort_by_key(|report| &report.process);
         servers.into_iter().map(name).collect()
     }
 
-    /// Whether a silent process is not to be expected back: it is a server that was removed or has moved, or a gateway or worker whose
-    /// host runs another one.
+    /// Whether a silent process is not to be expected back: it is a server that was removed or has
+    /// moved, or a gateway or worker whose host runs another one.
     fn has_ended(&self, silent: &Report) -> bool {
         let Process { kind, listen, from } = &silent.process;
         if [Role::Chunkserver, Role::Mds].iter().any(|role| role.as_str() == kind) {
@@ -156,38 +186,45 @@ impl View<'_> {
     /// Metadata servers on other hosts that speak plain text, and could not go on with `next`.
     pub fn members_cut_by(&self, next: &Plain) -> Vec<IpAddr> {
         let own = self.reports.own.address.map(|own| own.ip().to_canonical());
-        let members =
-            self.bare().into_iter().filter(|at| self.state.members().is_at(*at) && Some(*at) != own);
+        let members = self
+            .bare()
+            .into_iter()
+            .filter(|at| self.state.members().is_at(*at) && Some(*at) != own);
         members
             .filter(|at| {
-                self.state.register().plain.contains(*at) && (next.until_ms.is_some() || !next.contains(*at))
+                self.state.register().plain.contains(*at)
+                    && (next.until_ms.is_some() || !next.contains(*at))
             })
             .collect()
     }
 
-    /// The hosts that `host add --all` means. Addresses belong to one host if a process has both; names prove nothing, because machines
-    /// from one image share theirs.
+    /// The hosts that `host add --all` means. Addresses belong to one host if a process has both;
+    /// names prove nothing, because machines from one image share theirs.
     pub fn outsiders(&self) -> Vec<Outsider> {
         let bare = self.reports.all().filter(|(report, _)| report.shown.is_none());
-        let told = bare.map(|(report, _)| (report.hostname.clone(), report.process.addresses().collect()));
+        let told =
+            bare.map(|(report, _)| (report.hostname.clone(), report.process.addresses().collect()));
         let mut all: Vec<Outsider> = Vec::new();
         for (hostname, addresses) in
             told.chain(self.servers().map(|(address, _)| (None, BTreeSet::from([address]))))
         {
             let mut host = Outsider { hostname, addresses, ..Outsider::default() };
-            for same in
-                all.extract_if(.., |other| !other.addresses.is_disjoint(&host.addresses)).collect::<Vec<_>>()
+            for same in all
+                .extract_if(.., |other| !other.addresses.is_disjoint(&host.addresses))
+                .collect::<Vec<_>>()
             {
                 host.hostname = host.hostname.or(same.hostname);
                 host.addresses.extend(same.addresses);
             }
-            host.has_mds =
-                self.metadata_servers().any(|server| host.addresses.contains(&server.ip().to_canonical()));
+            host.has_mds = self
+                .metadata_servers()
+                .any(|server| host.addresses.contains(&server.ip().to_canonical()));
             all.push(host);
         }
         let joined = self.state.register().addresses();
         all.retain(|host| !host.addresses.is_empty() && host.addresses.is_disjoint(&joined));
-        let bare = self.reports.all().map(|(report, _)| report).filter(|report| report.shown.is_none());
+        let bare =
+            self.reports.all().map(|(report, _)| report).filter(|report| report.shown.is_none());
         let workers: BTreeSet<_> = bare
             .filter(|report| report.process.is_worker())
             .flat_map(|report| report.process.addresses())
@@ -202,15 +239,19 @@ impl View<'_> {
         let register = self.state.register();
         let (newest, hosts) = (register.newest()?, self.reports.by_host(self.now));
         let those = |lags: &dyn Fn(&HostRow, &[&Report]) -> bool| -> Vec<HostName> {
-            let lagging =
-                register.joined().filter(|(name, row)| lags(row, hosts.get(name).map_or(&[], Vec::as_slice)));
+            let lagging = register
+                .joined()
+                .filter(|(name, row)| lags(row, hosts.get(name).map_or(&[], Vec::as_slice)));
             lagging.map(|(name, _)| name.clone()).collect()
         };
-        let is_old =
-            |row: &HostRow| row.current.as_ref().is_some_and(|current| current.signing.issuer != newest);
-        let shows_old = |report: &&Report| report.shown.as_ref().is_some_and(|shown| shown.issuer != newest);
-        let trusts_old =
-            |report: &&Report| report.trusts.iter().any(|trusted| register.retired.contains(trusted));
+        let is_old = |row: &HostRow| {
+            row.current.as_ref().is_some_and(|current| current.signing.issuer != newest)
+        };
+        let shows_old =
+            |report: &&Report| report.shown.as_ref().is_some_and(|shown| shown.issuer != newest);
+        let trusts_old = |report: &&Report| {
+            report.trusts.iter().any(|trusted| register.retired.contains(trusted))
+        };
         match register.phase() {
             Some(Phase::Trusting) => Some((
                 "trusting",
@@ -241,7 +282,8 @@ impl View<'_> {
     fn new_addresses(&self) -> impl Iterator<Item = HostCommand> {
         self.reports.by_host(self.now).into_iter().filter_map(|(name, reports)| {
             let row = self.state.register().hosts.get(name).filter(|row| row.current.is_some())?;
-            let all: BTreeSet<_> = reports.iter().flat_map(|report| report.process.addresses()).collect();
+            let all: BTreeSet<_> =
+                reports.iter().flat_map(|report| report.process.addresses()).collect();
             let some: BTreeSet<_> = all.into_iter().take(ADDRESSES_MAX).collect();
             some.iter()
                 .any(|address| !row.addresses.contains(address))
@@ -271,11 +313,11 @@ pub fn due(
 ) -> Vec<HostCommand> {
     let register = state.register();
     reports.prune(now);
-    let renewed = register
-        .hosts
-        .iter()
-        .filter_map(|(name, row)| Some((name.clone(), row.generation().filter(|used| *used > row.lowest)?)));
-    reports.used = renewed.map(|key| (key.clone(), reports.used.get(&key).copied().unwrap_or(now))).collect();
+    let renewed = register.hosts.iter().filter_map(|(name, row)| {
+        Some((name.clone(), row.generation().filter(|used| *used > row.lowest)?))
+    });
+    reports.used =
+        renewed.map(|key| (key.clone(), reports.used.get(&key).copied().unwrap_or(now))).collect();
     if state.is_recovering() {
         reports.recovered = now;
     }

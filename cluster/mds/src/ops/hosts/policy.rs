@@ -1,4 +1,5 @@
-//! The policy that follows from the register, and its copy in the host's directory. That copy outlives `data_dir`, for a restore.
+//! The policy that follows from the register, and its copy in the host's directory. That copy
+//! outlives `data_dir`, for a restore.
 
 use crate::state::MetaState;
 use crate::state::hosts::Later;
@@ -9,7 +10,8 @@ use std::io::{self, Write};
 
 /// Name of the copy.
 const COPY: &str = "mds-policy.json";
-/// No true generation is so high. With one near the end of the numbers, its host could never be revoked again.
+/// No true generation is so high. With one near the end of the numbers, its host could never be
+/// revoked again.
 const GENERATION_MAX: u64 = 1 << 48;
 /// Merging stops at so many chunkserver ids: several times those of the largest cluster.
 const OWNERS_MAX: usize = 50_000;
@@ -24,7 +26,12 @@ pub fn of(state: &MetaState) -> Policy {
         revision: register.revision,
         authorities: register.authorities.iter().map(|row| row.certificate.clone()).collect(),
         lowest: register.hosts.iter().map(|(name, row)| (name.clone(), row.lowest)).collect(),
-        plain: register.plain.networks.iter().map(|network| Plain { network: *network, until }).collect(),
+        plain: register
+            .plain
+            .networks
+            .iter()
+            .map(|network| Plain { network: *network, until })
+            .collect(),
         not_ready: register.not_ready.clone(),
         known: register.addresses(),
         chunkservers: register.owners.clone(),
@@ -32,13 +39,18 @@ pub fn of(state: &MetaState) -> Policy {
     }
 }
 
-/// What restored metadata takes from the policy of a chunkserver. `None` if that is of another cluster.
+/// What restored metadata takes from the policy of a chunkserver. `None` if that is of another
+/// cluster.
 pub fn later(state: &MetaState, kept: &Policy) -> Option<Later> {
     let mut later = Later::of(kept);
     later.lowest.retain(|_, lowest| lowest.get() < GENERATION_MAX);
-    // Also ids that the backup does not know: without a host they are refused, and the census needs them.
-    later.owners =
-        later.owners.into_iter().take(OWNERS_MAX.saturating_sub(state.register().owners.len())).collect();
+    // Also ids that the backup does not know: without a host they are refused, and the census needs
+    // them.
+    later.owners = later
+        .owners
+        .into_iter()
+        .take(OWNERS_MAX.saturating_sub(state.register().owners.len()))
+        .collect();
     (kept.cluster == state.cluster()).then_some(later)
 }
 
@@ -49,7 +61,9 @@ pub(crate) fn load(dir: &HostDir) -> Option<Policy> {
 
 /// Replaces the copy, unless that is newer. Blocks.
 pub(super) fn save(dir: &HostDir, policy: &Policy) -> io::Result<()> {
-    if load(dir).is_some_and(|kept| kept.cluster == policy.cluster && kept.revision >= policy.revision) {
+    if load(dir)
+        .is_some_and(|kept| kept.cluster == policy.cluster && kept.revision >= policy.revision)
+    {
         return Ok(());
     }
     // The directory may belong to another user, whose links must not be followed.

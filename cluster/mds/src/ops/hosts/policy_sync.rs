@@ -10,7 +10,8 @@ use spline_rpc::caller::Who;
 use spline_trust::{Host, Policy, Role};
 use std::time::Instant;
 
-/// Most that one report raises the revision: 500 years of the clock from which it starts. So a wrong one does not use all revisions up.
+/// Most that one report raises the revision: 500 years of the clock from which it starts. So a
+/// wrong one does not use all revisions up.
 const SKIP_MAX: u64 = 1 << 44;
 
 /// What a process should do.
@@ -35,19 +36,30 @@ pub(super) enum Standing {
     NeverIssued,
 }
 
-/// `proven` is the certificate of the connection, which may be older than the one that the process has by now.
-pub(super) fn standing(register: &Register, shown: &Shown, proven: Option<&Host>, now_ms: u64) -> Standing {
+/// `proven` is the certificate of the connection, which may be older than the one that the process
+/// has by now.
+pub(super) fn standing(
+    register: &Register,
+    shown: &Shown,
+    proven: Option<&Host>,
+    now_ms: u64,
+) -> Standing {
     let row = register.hosts.get(&shown.host);
-    let used = |issued, roles| Standing::New(Box::new(HostCommand::Used(shown.host.clone(), issued, roles)));
+    let used = |issued, roles| {
+        Standing::New(Box::new(HostCommand::Used(shown.host.clone(), issued, roles)))
+    };
     if let Some(row) = row {
         if shown.generation < row.lowest || Some(shown.generation) <= row.generation() {
             return Standing::Known;
         }
-        if let Some(offered) = row.offered.as_ref().filter(|offered| offered.generation == shown.generation) {
+        if let Some(offered) =
+            row.offered.as_ref().filter(|offered| offered.generation == shown.generation)
+        {
             return used(offered.clone(), row.roles.clone());
         }
     }
-    let Some(proven) = proven.filter(|host| host.name == shown.host && host.generation == shown.generation)
+    let Some(proven) =
+        proven.filter(|host| host.name == shown.host && host.generation == shown.generation)
     else {
         return Standing::Known;
     };
@@ -76,17 +88,23 @@ impl Hosts {
         let is_witness = who.address.is_none()
             || who.host.as_ref().is_some_and(|host| host.roles.contains(&Role::Chunkserver));
         if is_witness && context.meta_log.peek(|state| state.register().wants_policy(revision)) {
-            let Some(kept) = kept else { return Ok(Orders { send_policy: true, ..Orders::default() }) };
+            let Some(kept) = kept else {
+                return Ok(Orders { send_policy: true, ..Orders::default() });
+            };
             if let Some(later) = context.meta_log.peek(|state| policy::later(state, &kept)) {
                 log(context, HostCommand::Merge(later)).await?;
             }
         }
         self.overtake(context, revision).await?;
-        report.shown.take_if(|shown| context.meta_log.peek(|state| !state.register().trusts(shown.issuer)));
+        report
+            .shown
+            .take_if(|shown| context.meta_log.peek(|state| !state.register().trusts(shown.issuer)));
         // A certified host speaks for itself only.
         let certified = who.host.as_ref().filter(|_| who.address.is_some());
         let mut renew = false;
-        if certified.is_none_or(|host| report.shown.as_ref().is_some_and(|shown| shown.host == host.name)) {
+        if certified
+            .is_none_or(|host| report.shown.as_ref().is_some_and(|shown| shown.host == host.name))
+        {
             if let Some(shown) = report.shown.as_ref().filter(|_| who.is_known()) {
                 renew = self.judge(context, who, shown).await?;
             }
@@ -94,16 +112,19 @@ impl Hosts {
         }
         let policy = context.meta_log.peek(|state| {
             // Until the census ends, the backup's policy may let in whom the caller's keeps out.
-            let is_early = state.is_recovering() && !is_witness && state.register().wants_policy(revision);
+            let is_early =
+                state.is_recovering() && !is_witness && state.register().wants_policy(revision);
             (state.register().revision > revision && !is_early).then(|| policy::of(state))
         });
         Ok(Orders { policy, renew, send_policy: false })
     }
 
-    /// Processes take only higher revisions. A restore with a wrong clock may have left this one too low.
+    /// Processes take only higher revisions. A restore with a wrong clock may have left this one
+    /// too low.
     async fn overtake(&self, context: &Context, revision: u64) -> Result<(), Refusal> {
         let own = context.meta_log.peek(|state| {
-            let is_restored = state.is_recovering() || (state.history() > 0 && self.terms.age.is_confirmed());
+            let is_restored =
+                state.is_recovering() || (state.history() > 0 && self.terms.age.is_confirmed());
             Some(state.register().revision).filter(|own| is_restored && (1..revision).contains(own))
         });
         match own.filter(|own| *own < u64::MAX / 2) {
@@ -114,12 +135,17 @@ impl Hosts {
 
     /// Notes the use of a certificate, and returns whether it is to be renewed.
     async fn judge(&self, context: &Context, who: &Who, shown: &Shown) -> Result<bool, Refusal> {
-        match context.meta_log.peek(|state| standing(state.register(), shown, who.host.as_ref(), unix_ms())) {
+        match context
+            .meta_log
+            .peek(|state| standing(state.register(), shown, who.host.as_ref(), unix_ms()))
+        {
             Standing::Known => {}
             Standing::New(command) => log(context, *command).await?,
             Standing::NeverIssued => {
                 let from = who.address.unwrap_or(self.address.ip());
-                context.reports().note_suspect((shown.host.clone(), shown.generation, from), Instant::now());
+                context
+                    .reports()
+                    .note_suspect((shown.host.clone(), shown.generation, from), Instant::now());
             }
         }
         let is_due = context.meta_log.peek(|state| {

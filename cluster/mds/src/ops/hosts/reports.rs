@@ -1,4 +1,5 @@
-//! What processes have told the leader of their certificates and their callers. Soft state of one term.
+//! What processes have told the leader of their certificates and their callers. Soft state of one
+//! term.
 //!
 //! Has no side effects: callers pass the time.
 
@@ -92,7 +93,8 @@ pub struct Reports {
     pub suspects: BTreeMap<Suspect, Instant>,
     /// Chunkservers for which another host than theirs speaks.
     pub misplaced: BTreeMap<(ChunkserverId, HostName), Instant>,
-    /// Since when this leader knows that a generation is in use whose predecessor is still accepted.
+    /// Since when this leader knows that a generation is in use whose predecessor is still
+    /// accepted.
     pub(super) used: BTreeMap<(HostName, Generation), Instant>,
     /// When this leader last saw the census of a restore, or began.
     pub(super) recovered: Instant,
@@ -122,7 +124,8 @@ impl std::fmt::Display for Process {
 
 /// The address, unless it means something else on each host.
 pub fn outward(address: IpAddr) -> Option<IpAddr> {
-    Some(address.to_canonical()).filter(|address| !address.is_loopback() && !address.is_unspecified())
+    Some(address.to_canonical())
+        .filter(|address| !address.is_loopback() && !address.is_unspecified())
 }
 
 fn sight<K: Ord>(all: &mut BTreeMap<K, Instant>, key: K, at: Instant) {
@@ -136,7 +139,17 @@ impl Reports {
     /// Nothing was heard yet.
     pub fn new(now: Instant) -> Self {
         let (processes, plain, suspects, misplaced, used, own, tokens) = Default::default();
-        Self { since: now, processes, plain, suspects, misplaced, used, recovered: now, own, tokens }
+        Self {
+            since: now,
+            processes,
+            plain,
+            suspects,
+            misplaced,
+            used,
+            recovered: now,
+            own,
+            tokens,
+        }
     }
 
     /// How long it takes until every running process was heard.
@@ -200,7 +213,9 @@ impl Reports {
     /// The reports of running processes that have a certificate, by host.
     pub fn by_host(&self, now: Instant) -> BTreeMap<&HostName, Vec<&Report>> {
         let mut hosts = BTreeMap::<_, Vec<_>>::new();
-        for (shown, report) in self.live(now).filter_map(|report| Some((report.shown.as_ref()?, report))) {
+        for (shown, report) in
+            self.live(now).filter_map(|report| Some((report.shown.as_ref()?, report)))
+        {
             hosts.entry(&shown.host).or_default().push(report);
         }
         hosts

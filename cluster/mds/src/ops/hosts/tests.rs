@@ -12,7 +12,9 @@ use crate::condition::Condition;
 use crate::state::MetaState;
 use crate::state::command::Command;
 use crate::state::hosts::{HostCommand, HostRow, Invitation, Plain, Signing};
-use spline_trust::{Authority, Certificate, Generation, Host, HostName, PublicKey, Role, SecretHash};
+use spline_trust::{
+    Authority, Certificate, Generation, Host, HostName, PublicKey, Role, SecretHash,
+};
 use spline_types::Level;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -40,7 +42,11 @@ fn authority() -> Certificate {
 }
 
 fn host(number: u8, generation: u64) -> Host {
-    Host { name: name(number), generation: Generation::new(generation), roles: [Role::Gateway].into() }
+    Host {
+        name: name(number),
+        generation: Generation::new(generation),
+        roles: [Role::Gateway].into(),
+    }
 }
 
 #[track_caller]
@@ -52,7 +58,8 @@ impl Lab {
     /// A closed cluster that these hosts have joined.
     fn with(hosts: &[u8]) -> Self {
         let now = Instant::now();
-        let mut lab = Self { state: MetaState::default(), reports: Reports::new(now), now, now_ms: 1 << 40 };
+        let mut lab =
+            Self { state: MetaState::default(), reports: Reports::new(now), now, now_ms: 1 << 40 };
         lab.must(HostCommand::Found(authority(), lab.now_ms, Plain::default(), [].into()));
         hosts.iter().for_each(|host| lab.admit(*host));
         lab.new_leader();
@@ -85,9 +92,13 @@ impl Lab {
     fn pass(&mut self, seconds: u64) {
         self.now += Duration::from_secs(seconds);
         self.now_ms += seconds * 1000;
-        for command in
-            plan::due(&self.state, &mut self.reports, Duration::from_secs(60), self.now, self.now_ms)
-        {
+        for command in plan::due(
+            &self.state,
+            &mut self.reports,
+            Duration::from_secs(60),
+            self.now,
+            self.now_ms,
+        ) {
             self.must(command);
         }
     }
@@ -207,7 +218,8 @@ fn a_token_is_good_for_one_key_and_one_hour() {
 fn a_join_whose_answer_was_lost_is_repeated_after_the_end_of_the_token_but_only_with_its_key() {
     let mut lab = Lab::with(&[]);
     let token = lab.invite(2);
-    let joined = |lab: &Lab, key| lab.state.register().joined_with(token, &lab.signing(key).key?).cloned();
+    let joined =
+        |lab: &Lab, key| lab.state.register().joined_with(token, &lab.signing(key).key?).cloned();
     assert_eq!(joined(&lab, 2), None);
     lab.join(token, 2).expect("joins");
     lab.pass(DAY);
@@ -219,7 +231,8 @@ fn a_join_whose_answer_was_lost_is_repeated_after_the_end_of_the_token_but_only_
 #[test]
 fn ten_tokens_are_tried_in_a_second_and_one_address_gets_half() {
     let Lab { mut reports, now, .. } = Lab::with(&[]);
-    let mut tries = |host, at| (0..20).filter(|_| reports.may_try_token(Some(ip(host)), at)).count();
+    let mut tries =
+        |host, at| (0..20).filter(|_| reports.may_try_token(Some(ip(host)), at)).count();
     assert_eq!(
         [tries(1, now), tries(2, now), tries(3, now), tries(3, now + Duration::from_secs(1))],
         [5, 5, 0, 5]
@@ -337,9 +350,14 @@ fn a_replacement_whose_key_is_lost_is_begun_again() {
 fn the_leader_does_not_take_the_name_of_another_host() {
     let lab = Lab::with(&[2]);
     let free = |hostname, at| {
-        own_certificate::free_name(lab.state.register(), hostname, &[ip(at)]).expect("a name").to_string()
+        own_certificate::free_name(lab.state.register(), hostname, &[ip(at)])
+            .expect("a name")
+            .to_string()
     };
-    assert_eq!([free("host2", 2), free("host2", 1), free("(none)", 1)], ["host2", "host2-2", "mds"]);
+    assert_eq!(
+        [free("host2", 2), free("host2", 1), free("(none)", 1)],
+        ["host2", "host2-2", "mds"]
+    );
 }
 
 #[test]
@@ -355,18 +373,25 @@ fn the_formats_are_those_that_were_written() {
     let register: crate::state::hosts::Register = serde_json::from_str(row).expect("reads");
     assert_eq!(serde_json::to_string(&register).expect("writes"), row);
     let command = Command::Hosts(Box::new(HostCommand::Retire(name(2), Generation::new(3))));
-    assert_eq!(Command::decode(br#"{"v":6,"command":{"hosts":{"retire":["host2",3]}}}"#), Ok(command));
+    assert_eq!(
+        Command::decode(br#"{"v":6,"command":{"hosts":{"retire":["host2",3]}}}"#),
+        Ok(command)
+    );
     assert_eq!(keyring::encode(&keyring::Keys::new()), br#"{"format":1,"authorities":[]}"#);
 }
 
 #[tokio::test]
 async fn a_key_file_that_can_not_be_read_is_never_overwritten() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (path, later) = (dir.path().join(keyring::FILE), r#"{"format":9,"authorities":["secret"]}"#);
+    let (path, later) =
+        (dir.path().join(keyring::FILE), r#"{"format":9,"authorities":["secret"]}"#);
     std::fs::write(&path, later).expect("writes");
     assert!(format!("{:#}", keyring::read(&path).expect_err("unknown")).contains("format=9"));
     let new = [keyring::entry(Authority::generate().expect("made"))];
     keyring::Keyring::open(dir.path()).update(new.into(), [].into()).await.expect("writes");
     assert_eq!(keyring::read(&path).expect("reads").len(), 1);
-    assert_eq!(std::fs::read_to_string(path.with_added_extension("unread")).expect("is kept"), later);
+    assert_eq!(
+        std::fs::read_to_string(path.with_added_extension("unread")).expect("is kept"),
+        later
+    );
 }

@@ -1,4 +1,5 @@
-//! The role `worker`. Before level 4 the role `gateway` includes it. When the level is raised, the hosts that run a worker get it.
+//! The role `worker`. Before level 4 the role `gateway` includes it. When the level is raised, the
+//! hosts that run a worker get it.
 
 use super::admin::name_all;
 use super::plan::View;
@@ -23,8 +24,8 @@ pub(super) fn check_roles(state: &MetaState, roles: &Roles) -> Result<(), Refusa
     match roles.contains(&Role::Worker) && !is_storable(state) {
         false => Ok(()),
         true => Err(Refusal::precondition(format!(
-            "the role worker needs a newer level of the cluster, and until then the role gateway includes it: leave it out, or run \
-             `spline cluster upgrade` first: level={} needed={}",
+            "the role worker needs a newer level of the cluster, and until then the role gateway \
+             includes it: leave it out, or run `spline cluster upgrade` first: level={} needed={}",
             state.level(),
             Level::WORKERS
         ))),
@@ -39,13 +40,14 @@ pub fn require_newest(context: &Context) -> Result<(), Refusal> {
     if context.meta_log.peek(MetaState::level) >= Level::newest() {
         return Ok(());
     }
-    let old =
-        too_old(&Vec::from_iter(context.worker_registry().living(Instant::now()).map(|(_, worker)| worker)));
+    let old = too_old(&Vec::from_iter(
+        context.worker_registry().living(Instant::now()).map(|(_, worker)| worker),
+    ));
     match old.is_empty() {
         true => Ok(()),
         false => Err(Refusal::precondition(format!(
-            "workers do not know the next level, and would get no more tasks: install the new build there and restart them, or stop \
-             them; --force ignores them: level={} workers={}",
+            "workers do not know the next level, and would get no more tasks: install the new \
+             build there and restart them, or stop them; --force ignores them: level={} workers={}",
             Level::newest(),
             named(&old)
         ))),
@@ -66,7 +68,8 @@ fn is_due(state: &MetaState) -> bool {
     state.level() >= Level::WORKERS && register.exists() && !register.has_worker_role
 }
 
-/// Whether a host needs a running worker to get the role. A metadata server's host does not: it may do everything while it leads.
+/// Whether a host needs a running worker to get the role. A metadata server's host does not: it may
+/// do everything while it leads.
 fn needs_proof(row: &HostRow) -> bool {
     row.roles.contains(&Role::Gateway)
         && !row.roles.contains(&Role::Mds)
@@ -75,30 +78,38 @@ fn needs_proof(row: &HostRow) -> bool {
 
 /// Whether a host has not joined yet, and has a token with the role `gateway`.
 fn is_invited_as_gateway(row: &HostRow) -> bool {
-    row.current.is_none() && row.invitation.as_ref().is_some_and(|token| token.roles.contains(&Role::Gateway))
+    row.current.is_none()
+        && row.invitation.as_ref().is_some_and(|token| token.roles.contains(&Role::Gateway))
 }
 
 impl View<'_> {
-    /// The command that makes `worker` a role of its own, once that is due and every running worker was heard.
+    /// The command that makes `worker` a role of its own, once that is due and every running worker
+    /// was heard.
     pub(super) fn worker_role(&self) -> Option<HostCommand> {
         let register = self.state.register();
         let joined = || register.joined();
         let invited = || register.hosts.iter().filter(|(_, row)| is_invited_as_gateway(row));
         let is_known = || {
-            self.is_settled() || (!joined().any(|(_, row)| needs_proof(row)) && invited().next().is_none())
+            self.is_settled()
+                || (!joined().any(|(_, row)| needs_proof(row)) && invited().next().is_none())
         };
         if !is_due(self.state) || !is_known() {
             return None;
         }
 
-        let reports =
-            self.reports.all().map(|(report, _)| report).filter(|report| report.process.is_worker());
-        let seen: BTreeSet<_> = reports.filter_map(|report| Some(&report.shown.as_ref()?.host)).collect();
+        let reports = self
+            .reports
+            .all()
+            .map(|(report, _)| report)
+            .filter(|report| report.process.is_worker());
+        let seen: BTreeSet<_> =
+            reports.filter_map(|report| Some(&report.shown.as_ref()?.host)).collect();
         let workers = joined().filter(|(name, row)| {
             row.roles.contains(&Role::Gateway) && (!needs_proof(row) || seen.contains(name))
         });
         let outsiders = name_all(register, &self.outsiders()).unwrap_or_default();
-        let coming = invited().filter(|(name, _)| outsiders.get(*name).is_some_and(|host| host.has_worker));
+        let coming =
+            invited().filter(|(name, _)| outsiders.get(*name).is_some_and(|host| host.has_worker));
         Some(HostCommand::WorkerRole(workers.chain(coming).map(|(name, _)| name.clone()).collect()))
     }
 
@@ -118,7 +129,8 @@ impl View<'_> {
 }
 
 impl Hosts {
-    /// Makes `worker` a role of its own now, after the level was raised. If this fails, the leader's duties do it.
+    /// Makes `worker` a role of its own now, after the level was raised. If this fails, the
+    /// leader's duties do it.
     pub async fn introduce_worker_role(&self, context: &Context) {
         if context.view(|view| is_due(view.state) && view.worker_role().is_none()) {
             context.settle().await;
@@ -126,7 +138,9 @@ impl Hosts {
         if let Some(command) = context.view(|view| view.worker_role())
             && let Err(refusal) = log(context, command).await
         {
-            tracing::warn!(%refusal, "hosts have not got the role worker yet, the leader tries again");
+            tracing::warn!(
+                %refusal, "hosts have not got the role worker yet, the leader tries again"
+            );
         }
         self.apply_policy();
     }

@@ -1,4 +1,5 @@
-//! Copies of the metadata: backups, and the catalogue, which is a backup without segments and audit log that three chunkservers keep.
+//! Copies of the metadata: backups, and the catalogue, which is a backup without segments and audit
+//! log that three chunkservers keep.
 //!
 //! Called by [`crate::service`]. Must never know: generated types, the format of a copy.
 
@@ -12,7 +13,8 @@ use std::time::{Duration, Instant};
 
 /// As many as data has replicas by default.
 const KEEPERS: usize = 3;
-/// A catalogue that has changed is made anew at this rate: that of 100,000 volumes each minute, smaller ones sooner.
+/// A catalogue that has changed is made anew at this rate: that of 100,000 volumes each minute,
+/// smaller ones sooner.
 const BYTES_PER_SECOND: u64 = 400_000;
 /// Least and most seconds between two catalogues.
 const PAUSE: (u64, u64) = (5, 60);
@@ -39,7 +41,8 @@ pub async fn backup(context: &Context) -> Result<Vec<u8>, Refusal> {
     context.may_decide().await?;
     if context.meta_log.peek(MetaState::copyset_count) == 0 {
         return Err(Refusal::precondition(
-            "this cluster has no copysets, so it has nothing to back up; is the metadata server's data_dir mounted",
+            "this cluster has no copysets, so it has nothing to back up; is the metadata server's \
+             data_dir mounted",
         ));
     }
     dump(context, |_| true).await
@@ -66,17 +69,22 @@ pub async fn newer(
     let mut cache = context.recovery.catalogue.0.lock().await;
     if cache.as_ref().is_none_or(|(last, next)| last.revision < revision && *next <= now) {
         let data = dump(context, |key| !matches!(key, Key::Segment(..) | Key::Audit(_))).await?;
-        let pause = Duration::from_secs((data.len() as u64 / BYTES_PER_SECOND).clamp(PAUSE.0, PAUSE.1));
+        let pause =
+            Duration::from_secs((data.len() as u64 / BYTES_PER_SECOND).clamp(PAUSE.0, PAUSE.1));
         *cache = Some((Catalogue { revision, data }, now + pause));
     }
     Ok(cache.as_ref().map(|(last, _)| last).filter(|last| last.revision > kept).cloned())
 }
 
-/// The chunkservers that keep the catalogue: the oldest that are up and stay, on distinct hosts and in distinct zones as far as there are
-/// some.
-pub(super) fn keepers(state: &MetaState, is_up: impl Fn(ChunkserverId) -> bool) -> Vec<ChunkserverId> {
+/// The chunkservers that keep the catalogue: the oldest that are up and stay, on distinct hosts and
+/// in distinct zones as far as there are some.
+pub(super) fn keepers(
+    state: &MetaState,
+    is_up: impl Fn(ChunkserverId) -> bool,
+) -> Vec<ChunkserverId> {
     let hosts = state.hosts_by_chunkserver();
-    let able = state.chunkservers().filter(|server| !server.gone && !server.draining && is_up(server.id));
+    let able =
+        state.chunkservers().filter(|server| !server.gone && !server.draining && is_up(server.id));
     let (mut able, mut keepers): (Vec<_>, Vec<_>) = (able.collect(), Vec::new());
     while keepers.len() < KEEPERS && !able.is_empty() {
         let shares = |at: &usize| {
@@ -93,8 +101,9 @@ async fn dump(context: &Context, keep: fn(&Key) -> bool) -> Result<Vec<u8>, Refu
     context.is_newest()?;
     context.meta_log.read(|_| ()).await?;
     let store = context.meta_log.store();
-    let dumped =
-        tokio::task::spawn_blocking(move || store.dump(keep)).await.unwrap_or_else(|error| Err(error.into()));
+    let dumped = tokio::task::spawn_blocking(move || store.dump(keep))
+        .await
+        .unwrap_or_else(|error| Err(error.into()));
     dumped.map_err(|error| {
         Refusal::internal(format!("the tables can not be read, check the disk: error={error}"))
     })

@@ -1,6 +1,8 @@
-//! A census: what chunkservers have told about their replicas, who is missing, and which steps bring the state up to date.
+//! A census: what chunkservers have told about their replicas, who is missing, and which steps
+//! bring the state up to date.
 //!
-//! Called by [`super::Recovery`]. Pure, and soft state: a new leader counts again. Must never know: the log, clocks, generated types.
+//! Called by [`super::Recovery`]. Pure, and soft state: a new leader counts again. Must never know:
+//! the log, clocks, generated types.
 
 use crate::config::REPLICAS_MAX;
 use crate::ops::chunkservers::orders::Place;
@@ -8,7 +10,9 @@ use crate::state::MetaState;
 use crate::state::command::Command;
 use crate::state::record::{Chunkserver, Volume};
 use crate::state::recovery::{Covers, Found, Group, Past, Step, Writer};
-use spline_types::{ChunkserverId, CopysetId, Epoch, ReplicaId, SegmentIndex, VolumeId, VolumeName};
+use spline_types::{
+    ChunkserverId, CopysetId, Epoch, ReplicaId, SegmentIndex, VolumeId, VolumeName,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most segments or volumes in one step, which then has some hundred kilobytes.
@@ -36,7 +40,8 @@ pub struct Holdings {
 pub struct Inventory {
     /// Its copyset and members.
     pub group: Group,
-    /// It comes from the leader, so no acknowledged write is missing. Others help if the leader never answers.
+    /// It comes from the leader, so no acknowledged write is missing. Others help if the leader
+    /// never answers.
     pub is_complete: bool,
     /// Its voters are the old and the new ones of a change.
     pub is_joint: bool,
@@ -101,7 +106,8 @@ pub struct Census {
     heard: BTreeMap<ChunkserverId, Place>,
     /// Chunkservers in any address book.
     named: BTreeSet<ChunkserverId>,
-    /// Copysets with a replica on a chunkserver that was heard, and whether any of these has had a leader.
+    /// Copysets with a replica on a chunkserver that was heard, and whether any of these has had a
+    /// leader.
     held: BTreeMap<CopysetId, bool>,
     /// Copysets whose leaders have answered, and their numbers of voters.
     answered: BTreeMap<CopysetId, usize>,
@@ -116,7 +122,8 @@ pub struct Census {
 }
 
 impl Holdings {
-    /// The steps that record chunkservers and members. They are logged at once, because gateways need routes meanwhile.
+    /// The steps that record chunkservers and members. They are logged at once, because gateways
+    /// need routes meanwhile.
     pub fn steps(&self, state: &MetaState, now_ms: u64) -> Vec<Step> {
         if !state.is_recovering() {
             return Vec::new();
@@ -137,21 +144,27 @@ impl Holdings {
             let is_known = state.chunkserver(place.id).is_some() || state.has_forgotten(place.id);
             !is_known && place.id != self.from.id && !place.store_uuid.is_empty()
         };
-        let mut servers: Vec<_> =
-            self.book.iter().filter(is_new).map(|place| row(place, "", owner(place).is_none())).collect();
+        let mut servers: Vec<_> = self
+            .book
+            .iter()
+            .filter(is_new)
+            .map(|place| row(place, "", owner(place).is_none()))
+            .collect();
         if owner(&self.from).is_none_or(|owner| owner.id != self.from.id)
             && !state.has_forgotten(self.from.id)
         {
             servers.push(row(&self.from, &self.zone, true));
         }
-        let groups: Vec<_> = self.inventories.iter().map(|inventory| inventory.group.clone()).collect();
+        let groups: Vec<_> =
+            self.inventories.iter().map(|inventory| inventory.group.clone()).collect();
         let servers = (!servers.is_empty()).then_some(Step::Servers(servers));
         servers.into_iter().chain((!groups.is_empty()).then_some(Step::Groups(groups))).collect()
     }
 }
 
 impl Census {
-    /// Adds an answer whose [`Holdings::steps`] are logged. Returns the copysets of that chunkserver that have not answered.
+    /// Adds an answer whose [`Holdings::steps`] are logged. Returns the copysets of that
+    /// chunkserver that have not answered.
     pub fn add(&mut self, holdings: Holdings) -> Vec<CopysetId> {
         self.named.extend(holdings.book.iter().map(|place| place.id));
         self.heard.insert(holdings.from.id, holdings.from);
@@ -166,7 +179,10 @@ impl Census {
                 group.members.iter().map(|member| member.number()).fold(self.last_number, u32::max);
             self.deleted.extend(deleted);
             for past in pasts {
-                self.pasts.entry(past.volume).and_modify(|known| known.merge(&past)).or_insert(past);
+                self.pasts
+                    .entry(past.volume)
+                    .and_modify(|known| known.merge(&past))
+                    .or_insert(past);
             }
             if !self.has_answered(group.copyset) {
                 for covers in covers {
@@ -177,7 +193,8 @@ impl Census {
                 let stored = self.volumes.entry(volume).or_default();
                 stored.epoch = stored.epoch.max(epoch);
                 for (index, chunks) in segments {
-                    // After an accepted loss two copysets may hold one chunk. The one with the newer epoch is in use.
+                    // After an accepted loss two copysets may hold one chunk. The one with the
+                    // newer epoch is in use.
                     let (holders, holder) =
                         (stored.segments.entry(index).or_default(), (epoch, group.copyset, chunks));
                     if let Err(at) = holders.binary_search(&holder) {
@@ -187,7 +204,8 @@ impl Census {
             }
             if is_complete {
                 self.has_single |= group.members.len() == 1;
-                self.most_voters = self.most_voters.max((!is_joint).then_some(group.members.len() as u32));
+                self.most_voters =
+                    self.most_voters.max((!is_joint).then_some(group.members.len() as u32));
                 self.answered.insert(group.copyset, group.members.len());
             }
         }
@@ -209,20 +227,22 @@ impl Census {
         &self.heard
     }
 
-    /// Whether a session is the newest. A newer one would have told its epoch to every copyset of the volume (`one_writer`).
+    /// Whether a session is the newest. A newer one would have told its epoch to every copyset of
+    /// the volume (`one_writer`).
     pub fn vouches(&self, state: &MetaState, volume: VolumeId, epoch: Epoch) -> bool {
         let mut copysets = state.segments(volume).flat_map(|(_, segment)| segment.turns());
         copysets.any(|copyset| self.has_answered(*copyset))
             && self.volumes.get(&volume).is_none_or(|stored| stored.epoch <= epoch)
     }
 
-    /// The most replicas that a copyset has, if the schedulers must use that in place of `wanted`. A stored setting is only raised, because
-    /// copysets may still be on their way to it.
+    /// The most replicas that a copyset has, if the schedulers must use that in place of `wanted`.
+    /// A stored setting is only raised, because copysets may still be on their way to it.
     fn replicas(&self, state: &MetaState, wanted: u32) -> Option<u32> {
         let most = self.most_voters?.clamp(1, REPLICAS_MAX);
         // An only replica moves by way of two voters.
         let most = if most == 2 && self.has_single && wanted != 2 { 1 } else { most };
-        (most > wanted || (most < wanted && !state.settings().contains_key("replicas"))).then_some(most)
+        (most > wanted || (most < wanted && !state.settings().contains_key("replicas")))
+            .then_some(most)
     }
 
     /// Who has not answered yet.
@@ -233,19 +253,26 @@ impl Census {
         if state.is_recovering() {
             servers.extend(self.named.iter().filter(|id| !self.heard.contains_key(id)));
             if self.heard.is_empty() {
-                servers.extend(state.chunkservers().filter(|server| !server.gone).map(|server| server.id));
+                servers.extend(
+                    state.chunkservers().filter(|server| !server.gone).map(|server| server.id),
+                );
             }
             let replicas = self.answered.values().copied().min().unwrap_or(1);
-            // A copyset that never had a leader has no data, and gets no leader before the recovery ends.
+            // A copyset that never had a leader has no data, and gets no leader before the recovery
+            // ends.
             let may_hide_a_leader = servers.len() > replicas / 2;
             copysets.extend(
-                self.held.iter().filter(|(_, was_led)| **was_led || may_hide_a_leader).map(|(id, _)| id),
+                self.held
+                    .iter()
+                    .filter(|(_, was_led)| **was_led || may_hide_a_leader)
+                    .map(|(id, _)| id),
             );
             if servers.len() < replicas {
                 servers.clear();
             }
         }
-        let is_given_up = |id| state.restored().is_some_and(|restored| restored.given_up.contains(&id));
+        let is_given_up =
+            |id| state.restored().is_some_and(|restored| restored.given_up.contains(&id));
         copysets.retain(|id| !self.has_answered(*id) && !is_given_up(*id));
         Missing { copysets: copysets.into_iter().collect(), servers }
     }
@@ -269,7 +296,8 @@ impl Census {
         if state.is_recovering() {
             let pasts: Vec<_> = self.pasts.values().cloned().collect();
             steps.extend(pasts.chunks(STEP_PASTS).map(|some| Step::Pasts(some.to_vec())));
-            let covers: Vec<_> = self.covers.iter().map(|(id, told)| covers(state, *id, told)).collect();
+            let covers: Vec<_> =
+                self.covers.iter().map(|(id, told)| covers(state, *id, told)).collect();
             steps.extend(covers.chunks(STEP_ITEMS).map(|some| Step::Covers(some.to_vec())));
             steps.push(self.end(state, replicas));
         }
@@ -286,7 +314,11 @@ impl Census {
             last_copyset: self.held.keys().max().map_or(0, |id| id.get()),
             last_number: self.last_number,
             replicas: self.replicas(state, replicas),
-            retired: state.chunkservers().map(|server| server.id).filter(|id| !is_known(id)).collect(),
+            retired: state
+                .chunkservers()
+                .map(|server| server.id)
+                .filter(|id| !is_known(id))
+                .collect(),
         }
     }
 
@@ -304,7 +336,8 @@ impl Census {
         };
         let is_at_risk = |volume: &&Volume| match volume.writer {
             Some(writer) => writer == Writer::Unheard && state.predates_restore(volume),
-            // Its row may come from the catalogue. If its copysets are missing, nobody tells whether it was opened since the backup.
+            // Its row may come from the catalogue. If its copysets are missing, nobody tells
+            // whether it was opened since the backup.
             None => only.is_empty() && (before.segment_count(volume.id) == 0 || is_hurt(volume)),
         };
         let name = |volume: &Volume| volume.name.clone();
@@ -314,7 +347,8 @@ impl Census {
     }
 }
 
-/// Joins what the copysets have told of a volume's covers. Chunks outside its layer do not count: they were written while that was lost.
+/// Joins what the copysets have told of a volume's covers. Chunks outside its layer do not count:
+/// they were written while that was lost.
 fn covers(state: &MetaState, volume: VolumeId, told: &BTreeMap<CopysetId, Covered>) -> Covers {
     let mut whole = BTreeMap::<u32, u64>::new();
     for (index, chunks) in told.values().flat_map(|covered| &covered.whole) {
@@ -322,7 +356,8 @@ fn covers(state: &MetaState, volume: VolumeId, told: &BTreeMap<CopysetId, Covere
     }
 
     let count_if_whole = |(index, count): (SegmentIndex, u32)| {
-        (whole.get(&index.get()).map_or(0, |chunks| chunks.trailing_ones()) >= count).then_some(count)
+        (whole.get(&index.get()).map_or(0, |chunks| chunks.trailing_ones()) >= count)
+            .then_some(count)
     };
     let layer = state.owner(volume).and_then(|row| row.lineage.layer.as_ref());
     Covers {
@@ -337,14 +372,22 @@ fn covers(state: &MetaState, volume: VolumeId, told: &BTreeMap<CopysetId, Covere
 impl Stored {
     /// What was found of a volume, in pieces that fit a step.
     fn found(&self, state: &MetaState, volume: VolumeId) -> Vec<Found> {
-        let piece = |segments: &[_]| Found { volume, epoch: self.epoch, segments: segments.to_vec() };
+        let piece =
+            |segments: &[_]| Found { volume, epoch: self.epoch, segments: segments.to_vec() };
         if self.segments.is_empty() {
-            let is_newer = state.restored().is_some_and(|restored| volume.get() > restored.last_volume);
-            return (is_newer || state.owner(volume).is_some()).then(|| piece(&[])).into_iter().collect();
+            let is_newer =
+                state.restored().is_some_and(|restored| volume.get() > restored.last_volume);
+            return (is_newer || state.owner(volume).is_some())
+                .then(|| piece(&[]))
+                .into_iter()
+                .collect();
         }
         let holder = |(_, copyset, chunks): &(Epoch, CopysetId, u64)| (copyset.get(), *chunks);
-        let segments: Vec<_> =
-            self.segments.iter().map(|(index, of)| (*index, of.iter().map(holder).collect())).collect();
+        let segments: Vec<_> = self
+            .segments
+            .iter()
+            .map(|(index, of)| (*index, of.iter().map(holder).collect()))
+            .collect();
         segments.chunks(STEP_ITEMS).map(piece).collect()
     }
 }

@@ -1,5 +1,6 @@
-//! What a restore changes for sessions: the rows may lack a session, or show an older one. Whatever can not be decided yet is refused
-//! as `Unavailable`, because any other refusal reaches guests as an error.
+//! What a restore changes for sessions: the rows may lack a session, or show an older one. Whatever
+//! can not be decided yet is refused as `Unavailable`, because any other refusal reaches guests as
+//! an error.
 //!
 //! Called by [`crate::ops::session`]. Has no side effects.
 
@@ -17,23 +18,35 @@ pub(crate) fn is_unheard(state: &MetaState, volume: &Volume) -> bool {
 }
 
 /// The sessions of a renewal that the rows lack.
-pub(crate) fn claims(state: &MetaState, gateway: &Gateway, sessions: &[(VolumeId, Epoch)]) -> Vec<Claim> {
+pub(crate) fn claims(
+    state: &MetaState,
+    gateway: &Gateway,
+    sessions: &[(VolumeId, Epoch)],
+) -> Vec<Claim> {
     let is_new = |(id, epoch): &&(VolumeId, Epoch)| {
         state.volume(*id).is_some_and(|volume| state.may_claim(volume, *epoch))
     };
-    let claim = |&(volume, epoch): &_| Claim { volume, epoch, gateway: gateway.clone(), testimony: None };
+    let claim =
+        |&(volume, epoch): &_| Claim { volume, epoch, gateway: gateway.clone(), testimony: None };
     sessions.iter().filter(is_new).map(claim).collect()
 }
 
-/// Lets an open wait for the recovery. If the gateway was lost together with the metadata, it also waits for an operator to give the
-/// `known` volume its name back.
-pub(crate) fn may_open(state: &MetaState, name: &VolumeName, known: Option<VolumeId>) -> Result<(), Refusal> {
+/// Lets an open wait for the recovery. If the gateway was lost together with the metadata, it also
+/// waits for an operator to give the `known` volume its name back.
+pub(crate) fn may_open(
+    state: &MetaState,
+    name: &VolumeName,
+    known: Option<VolumeId>,
+) -> Result<(), Refusal> {
     state.require_recovered()?;
-    state.volume_named(name).map_or(Ok(()), |volume| state.require_loss_known(state.layers(volume)))?;
+    state
+        .volume_named(name)
+        .map_or(Ok(()), |volume| state.require_loss_known(state.layers(volume)))?;
     match known.and_then(|id| state.volume(id)) {
         Some(volume) if volume.name != *name && is_unheard(state, volume) => {
             Err(Refusal::unavailable(format!(
-                "the restored metadata has this volume under another name; check its size, then run spline volume rename --force {} {name}",
+                "the restored metadata has this volume under another name; check its size, then \
+                 run spline volume rename --force {} {name}",
                 volume.name
             )))
         }
@@ -41,7 +54,8 @@ pub(crate) fn may_open(state: &MetaState, name: &VolumeName, known: Option<Volum
     }
 }
 
-/// Lets an allocation wait until it is certain that the segment has no data anywhere, and that the rows know the session.
+/// Lets an allocation wait until it is certain that the segment has no data anywhere, and that the
+/// rows know the session.
 pub(crate) fn may_allocate(
     recovery: &Recovery,
     state: &MetaState,
@@ -50,13 +64,17 @@ pub(crate) fn may_allocate(
 ) -> Result<(), Refusal> {
     let Some(volume) = state.volume(id) else { return state.require_recovered() };
     let is_heard = volume.writer == Some(Writer::Heard) && volume.epoch == epoch;
-    if recovery.meanwhile(state, |census| is_heard && census.vouches(state, id, epoch)) == Some(false) {
+    if recovery.meanwhile(state, |census| is_heard && census.vouches(state, id, epoch))
+        == Some(false)
+    {
         return state.require_recovered();
     }
-    let has_grown = is_unheard(state, volume) && u64::from(index.get()) * SEGMENT_BYTES >= volume.size;
+    let has_grown =
+        is_unheard(state, volume) && u64::from(index.get()) * SEGMENT_BYTES >= volume.size;
     if state.may_claim(volume, epoch) || (has_grown && volume.epoch == epoch) {
         return Err(Refusal::unavailable(format!(
-            "the restored metadata does not know the session or the size of this volume yet; if that lasts, resize it: name={} size={}",
+            "the restored metadata does not know the session or the size of this volume yet; if \
+             that lasts, resize it: name={} size={}",
             volume.name, volume.size
         )));
     }

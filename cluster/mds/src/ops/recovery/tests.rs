@@ -14,14 +14,15 @@ use crate::state::rows::Key;
 use proptest::prelude::*;
 use spline_types::limits::SEGMENT_BYTES;
 use spline_types::{
-    BlockSize, ChunkserverId, CopysetId, Epoch, Era, Level, OnUnavailable, ReplicaId, SegmentIndex, VolumeId,
-    VolumeLimits,
+    BlockSize, ChunkserverId, CopysetId, Epoch, Era, Level, OnUnavailable, ReplicaId, SegmentIndex,
+    VolumeId, VolumeLimits,
 };
 
 /// A volume, its epoch, a segment and its chunks.
 type Data = (u64, u64, u32, u64);
 
-/// A restored backup with chunkservers 1 to 3, copyset 1, and volume 2, `a`, of one segment at epoch 5. Volume 1 was deleted.
+/// A restored backup with chunkservers 1 to 3, copyset 1, and volume 2, `a`, of one segment at
+/// epoch 5. Volume 1 was deleted.
 struct Rig {
     state: MetaState,
     census: Census,
@@ -104,7 +105,8 @@ impl Rig {
             );
             (Key::Chunkserver(ChunkserverId::new(id)), row.into_bytes())
         };
-        let rows = rows.into_iter().map(|(key, row)| (key, row.into())).chain([1, 2, 3].map(server));
+        let rows =
+            rows.into_iter().map(|(key, row)| (key, row.into())).chain([1, 2, 3].map(server));
         let rows = rows.chain(more.iter().map(|(key, row)| (*key, row.clone().into_bytes())));
         let mut state = MetaState::from_rows(rows).expect("sound");
         state.begin_recovery(1);
@@ -119,7 +121,8 @@ impl Rig {
         self.state.apply(&Command::decode(&logged).expect("decodes")).expect("applied");
         rows.extend(self.state.take_changed().into_iter().map(|key| (key, self.state.row(key))));
         self.state =
-            MetaState::from_rows(rows.into_iter().filter_map(|(key, row)| Some((key, row?)))).expect("sound");
+            MetaState::from_rows(rows.into_iter().filter_map(|(key, row)| Some((key, row?))))
+                .expect("sound");
     }
 
     fn hear(&mut self, holdings: Holdings) {
@@ -128,7 +131,10 @@ impl Rig {
     }
 
     fn conclude(&mut self) {
-        std::mem::take(&mut self.census).conclude(&self.state, 1).into_iter().for_each(|step| self.log(step));
+        std::mem::take(&mut self.census)
+            .conclude(&self.state, 1)
+            .into_iter()
+            .for_each(|step| self.log(step));
     }
 
     fn volume(&self, id: u64) -> &Volume {
@@ -146,7 +152,13 @@ impl Rig {
 
     fn open(&mut self, id: u64) -> Result<Answer, RefusalKind> {
         let Volume { id: volume, epoch, .. } = *self.volume(id);
-        let open = Command::OpenSession { volume, epoch, gateway: "other".into(), resumes: false, now_ms: 1 };
+        let open = Command::OpenSession {
+            volume,
+            epoch,
+            gateway: "other".into(),
+            resumes: false,
+            now_ms: 1,
+        };
         self.state.apply(&open).map_err(|refusal| refusal.kind)
     }
 
@@ -180,7 +192,11 @@ proptest! {
         let is_heard = rig.volume(volume).writer == Some(Writer::Heard);
         prop_assert!(is_heard || !matches!(tells_at, 5 | 6));
         for (chunk, copyset) in rig.segment(volume).into_iter().enumerate() {
-            prop_assert!(copyset == truth[chunk] || (written >> chunk & 1 == 0 && !is_heard), "chunk={}", chunk);
+            prop_assert!(
+                copyset == truth[chunk] || (written >> chunk & 1 == 0 && !is_heard),
+                "chunk={}",
+                chunk
+            );
         }
         prop_assert!(rig.volume(volume).size >= 2 * SEGMENT_BYTES);
     }
@@ -230,7 +246,11 @@ fn a_census_waits_for_all_who_may_hold_data() {
     assert_eq!(rig.missing(), (vec![8], 0), "but they may be its majority");
     rig.hear(Holdings { from: place(3), ..blank });
     assert_eq!(rig.missing(), (vec![], 0));
-    rig.hear(Holdings { inventories: Vec::new(), book: [5, 6].map(place).into(), ..leader(9, &[]) });
+    rig.hear(Holdings {
+        inventories: Vec::new(),
+        book: [5, 6].map(place).into(),
+        ..leader(9, &[])
+    });
     assert_eq!(rig.missing(), (vec![8, 9], 3));
 }
 
@@ -245,7 +265,10 @@ fn a_deletion_that_one_copyset_knows_reaches_all() {
     rig.conclude();
     rig.log(testimony(3, 7, "deleted-after", &[1]));
     assert_eq!((rig.names(), rig.volume(4).size), (vec!["found-4"], 5 * SEGMENT_BYTES));
-    assert_eq!(rig.state.deletions().filter(|(_, left)| left.remaining.contains_key(&2)).count(), 2);
+    assert_eq!(
+        rig.state.deletions().filter(|(_, left)| left.remaining.contains_key(&2)).count(),
+        2
+    );
 }
 
 #[test]
@@ -260,13 +283,17 @@ fn an_open_volume_takes_its_name_from_one_that_had_it() {
 fn only_the_newest_session_counts() {
     let mut rig = Rig::new();
     rig.log(testimony(2, 6, "a", &[1]));
-    let vouches = |rig: &Rig, epoch| rig.census.vouches(&rig.state, VolumeId::new(2), Epoch::new(epoch));
+    let vouches =
+        |rig: &Rig, epoch| rig.census.vouches(&rig.state, VolumeId::new(2), Epoch::new(epoch));
     assert!(!vouches(&rig, 6), "no copyset has answered");
     rig.hear(leader(1, &[(2, 7, 2, 1)]));
     assert!(!vouches(&rig, 6) && vouches(&rig, 7));
     rig.conclude();
     rig.log(testimony(2, 6, "a", &[1]));
-    assert_eq!((rig.volume(2).session.is_some(), rig.state.segment_count(VolumeId::new(2))), (false, 3));
+    assert_eq!(
+        (rig.volume(2).session.is_some(), rig.state.segment_count(VolumeId::new(2))),
+        (false, 3)
+    );
 }
 
 #[test]
@@ -278,7 +305,10 @@ fn an_unheard_writer_is_counted_again_and_is_too_late_after_an_open() {
     assert_eq!((rig.volume(2).writer, rig.segment(2)[1]), (Some(Writer::Unheard), 1));
     rig.hear(leader(2, &[(2, 6, 1, 0b10)]));
     rig.conclude();
-    assert_eq!((rig.volume(2).writer, &rig.segment(2)[..3]), (Some(Writer::Unheard), &[1, 2, 1][..]));
+    assert_eq!(
+        (rig.volume(2).writer, &rig.segment(2)[..3]),
+        (Some(Writer::Unheard), &[1, 2, 1][..])
+    );
     rig.open(2).expect("opens");
     rig.log(testimony(2, 6, "a", &[1, 2, 2]));
     assert_eq!(rig.segment(2)[..3], [1, 2, 1]);
@@ -300,10 +330,11 @@ fn guests_wait_for_what_can_not_be_decided_yet() {
     rig.hear(leader(1, &[(3, 7, 0, 1)]));
     rig.conclude();
     assert_eq!(allocates(&rig), Err(RefusalKind::Unavailable), "the session is unknown");
-    let refused =
-        sessions::may_open(&rig.state, &"b".parse().expect("a name"), Some(later)).expect_err("nameless");
+    let refused = sessions::may_open(&rig.state, &"b".parse().expect("a name"), Some(later))
+        .expect_err("nameless");
     assert!(
-        refused.kind == RefusalKind::Unavailable && refused.message.ends_with("rename --force found-3 b"),
+        refused.kind == RefusalKind::Unavailable
+            && refused.message.ends_with("rename --force found-3 b"),
         "{refused}"
     );
     rig.log(Step::Claims(sessions::claims(&rig.state, &"g".into(), &[(later, Epoch::new(7))])));
@@ -358,7 +389,10 @@ fn a_loss_names_the_volumes_that_a_last_replica_knows() {
     rig.hear(last);
     let loss = rig.census.loss(&rig.state, &[]);
     assert_eq!(loss.hurt.iter().map(ToString::to_string).collect::<Vec<_>>(), ["found-3"]);
-    assert_eq!(loss.at_risk.iter().map(ToString::to_string).collect::<Vec<_>>(), ["found-3", "found-4"]);
+    assert_eq!(
+        loss.at_risk.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        ["found-3", "found-4"]
+    );
     assert_eq!(rig.missing(), (vec![2], 0));
     rig.log(Step::GiveUp(loss.missing.copysets));
     assert_eq!(rig.missing(), (vec![], 0));
@@ -369,7 +403,10 @@ fn keepers_are_up_and_in_distinct_zones() {
     let mut rig = Rig::new();
     rig.hear(Holdings { zone: "z2".to_owned(), ..leader(1, &[]) });
     assert_eq!(super::catalogue::keepers(&rig.state, |_| true), [1, 2, 4].map(ChunkserverId::new));
-    assert_eq!(super::catalogue::keepers(&rig.state, |id| id.get() > 1), [2, 4, 3].map(ChunkserverId::new));
+    assert_eq!(
+        super::catalogue::keepers(&rig.state, |id| id.get() > 1),
+        [2, 4, 3].map(ChunkserverId::new)
+    );
 }
 
 #[test]

@@ -1,15 +1,17 @@
-//! Leases of sessions. They are soft state in the memory of the leading metadata server; renewals are not logged.
+//! Leases of sessions. They are soft state in the memory of the leading metadata server; renewals
+//! are not logged.
 //!
-//! Called by [`crate::ops::session`] and [`crate::ops::volume`], which pass the time. The replicated state knows which session is the
-//! newest, and `one_writer` relies on its epoch, not on the lease. A lease only decides whether another gateway may open the volume without
-//! force. Must never know: gateways, the log, the network.
+//! Called by [`crate::ops::session`] and [`crate::ops::volume`], which pass the time. The
+//! replicated state knows which session is the newest, and `one_writer` relies on its epoch, not on
+//! the lease. A lease only decides whether another gateway may open the volume without force. Must
+//! never know: gateways, the log, the network.
 
 use spline_types::{Epoch, VolumeId};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// Shortest grace period after a start. A gateway may have been told a longer lease than the one configured now. It still renews every 3 s,
-/// and two renewals may be lost.
+/// Shortest grace period after a start. A gateway may have been told a longer lease than the one
+/// configured now. It still renews every 3 s, and two renewals may be lost.
 const GRACE_MIN: Duration = Duration::from_secs(10);
 /// A gateway that is silent for longer is taken to have died with its guests.
 const LAPSED_FOR: Duration = Duration::from_secs(600);
@@ -24,13 +26,15 @@ struct Lease {
 #[derive(Debug)]
 pub struct Leases {
     length: Duration,
-    /// Until then, sessions count as alive that nobody has renewed since this process started: their gateways had no chance to do so.
+    /// Until then, sessions count as alive that nobody has renewed since this process started:
+    /// their gateways had no chance to do so.
     grace_until: Instant,
     held: HashMap<VolumeId, Lease>,
 }
 
 impl Leases {
-    /// Starts without leases. Every session gets a grace period from `now` on: one full lease, but at least [`GRACE_MIN`].
+    /// Starts without leases. Every session gets a grace period from `now` on: one full lease, but
+    /// at least [`GRACE_MIN`].
     pub fn new(length: Duration, now: Instant) -> Self {
         Self { length, grace_until: now + length.max(GRACE_MIN), held: HashMap::new() }
     }
@@ -40,8 +44,8 @@ impl Leases {
         self.length
     }
 
-    /// Gives a session a full lease from `now` on, because it was opened or renewed. It replaces the lease of an older session of the
-    /// volume, but not that of a newer one.
+    /// Gives a session a full lease from `now` on, because it was opened or renewed. It replaces
+    /// the lease of an older session of the volume, but not that of a newer one.
     pub fn grant(&mut self, volume: VolumeId, epoch: Epoch, now: Instant) {
         let expires = now + self.length;
         let lease = self.held.entry(volume).or_insert(Lease { epoch, expires });
@@ -60,19 +64,25 @@ impl Leases {
         }
     }
 
-    /// Removes the lease of a session that was closed, or whose volume was deleted. The lease of a newer session stays.
+    /// Removes the lease of a session that was closed, or whose volume was deleted. The lease of a
+    /// newer session stays.
     pub fn forget(&mut self, volume: VolumeId, epoch: Epoch) {
         if self.held.get(&volume).is_some_and(|lease| lease.epoch <= epoch) {
             self.held.remove(&volume);
         }
     }
 
-    /// The sessions whose gateways have lately fallen silent, each with the time since its last renewal.
+    /// The sessions whose gateways have lately fallen silent, each with the time since its last
+    /// renewal.
     pub fn lapsed(&self, now: Instant) -> impl Iterator<Item = (VolumeId, Epoch, Duration)> {
         self.held.iter().filter_map(move |(volume, lease)| {
             let silence = (now + self.length).saturating_duration_since(lease.expires);
             let begin = self.length.max(GRACE_MIN);
-            (begin..begin + LAPSED_FOR).contains(&silence).then_some((*volume, lease.epoch, silence))
+            (begin..begin + LAPSED_FOR).contains(&silence).then_some((
+                *volume,
+                lease.epoch,
+                silence,
+            ))
         })
     }
 

@@ -1,7 +1,8 @@
 //! The destination of a migration waits for a volume, and takes it over.
 //!
-//! Waiting logs nothing, and the source notices nothing of it. A takeover is an ordinary open that ignores the source's lease and begins a
-//! new run, so the source can not resume (`no_late_duplicate`).
+//! Waiting logs nothing, and the source notices nothing of it. A takeover is an ordinary open that
+//! ignores the source's lease and begins a new run, so the source can not resume
+//! (`no_late_duplicate`).
 
 use super::{Opened, Sessions, on_record};
 use crate::ops::recovery::sessions as restored;
@@ -13,11 +14,13 @@ use spline_types::{Epoch, VolumeId, VolumeName};
 use std::time::Instant;
 
 impl Sessions {
-    /// Describes a volume, and gives the gateway a lease as the waiter with this `number`. `seen` is the epoch of its first answer.
+    /// Describes a volume, and gives the gateway a lease as the waiter with this `number`. `seen`
+    /// is the epoch of its first answer.
     ///
     /// # Errors
-    /// `Fenced` if a third gateway had a session since `seen`; `Precondition` below level 3, or if the volume is closed and another gateway
-    /// waits; `Unavailable` during a rollback; `Replaced`, `NotFound` and `Invalid` as for an open.
+    /// `Fenced` if a third gateway had a session since `seen`; `Precondition` below level 3, or if
+    /// the volume is closed and another gateway waits; `Unavailable` during a rollback; `Replaced`,
+    /// `NotFound` and `Invalid` as for an open.
     pub async fn wait(
         &self,
         name: &VolumeName,
@@ -33,7 +36,12 @@ impl Sessions {
         };
         let volume = self.checked(name, gateway, known, check).await?;
         if segments_known.is_none() {
-            tracing::info!(volume = %name, epoch = %volume.epoch, gateway = gateway.id, "a gateway waits for the volume");
+            tracing::info!(
+                volume = %name,
+                epoch = %volume.epoch,
+                gateway = gateway.id,
+                "a gateway waits for the volume"
+            );
         }
         self.describe(volume.id, volume.epoch, segments_known).await
     }
@@ -80,12 +88,17 @@ impl Sessions {
         }
     }
 
-    pub(super) fn require_no_other_waiter(&self, volume: &Volume, gateway: &Gateway) -> Result<(), Refusal> {
+    pub(super) fn require_no_other_waiter(
+        &self,
+        volume: &Volume,
+        gateway: &Gateway,
+    ) -> Result<(), Refusal> {
         match self.context.waiters().of(volume, Instant::now()).find(|waiter| !waiter.is(gateway)) {
             None => Ok(()),
             Some(waiter) => Err(Refusal::precondition(format!(
-                "an export on another gateway waits for the volume, and a guest may run there; end that export, or run `spline export \
-                 take-over {name}` there before the guest moves on: name={name} gateway={}",
+                "an export on another gateway waits for the volume, and a guest may run there; \
+                 end that export, or run `spline export take-over {name}` there before the guest \
+                 moves on: name={name} gateway={}",
                 waiter.id,
                 name = volume.name
             ))),
@@ -95,14 +108,18 @@ impl Sessions {
 
 fn overtaken(state: &MetaState, volume: &Volume, seen: Epoch) -> Refusal {
     let last = volume.run.as_ref().map_or("", |run| run.gateway.id.as_str());
-    let facts =
-        format!("name={} waited_since_epoch={seen} epoch={} last_gateway={last}", volume.name, volume.epoch);
+    let facts = format!(
+        "name={} waited_since_epoch={seen} epoch={} last_gateway={last}",
+        volume.name, volume.epoch
+    );
     match restored::is_unheard(state, volume) {
         true => Refusal::unavailable(format!(
-            "the restored metadata does not know yet who had the volume; if that lasts, start this export again: {facts}"
+            "the restored metadata does not know yet who had the volume; if that lasts, start \
+             this export again: {facts}"
         )),
         false => Refusal::fenced(format!(
-            "the volume went to a third gateway or was rolled back while this export waited, end the export: {facts}"
+            "the volume went to a third gateway or was rolled back while this export waited, end \
+             the export: {facts}"
         )),
     }
 }

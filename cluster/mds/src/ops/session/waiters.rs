@@ -1,7 +1,9 @@
-//! Leases of the gateways that wait for a volume, as destinations of a migration. They are soft state of one term.
+//! Leases of the gateways that wait for a volume, as destinations of a migration. They are soft
+//! state of one term.
 //!
-//! Called by [`crate::ops::session`] and [`crate::ops::volume`], which pass the time. A lease only keeps others away from a volume that a
-//! guest may be reading. Whether a takeover is safe is decided by the volume's run ([`may_follow`]). Must never know: the log, the network.
+//! Called by [`crate::ops::session`] and [`crate::ops::volume`], which pass the time. A lease only
+//! keeps others away from a volume that a guest may be reading. Whether a takeover is safe is
+//! decided by the volume's run ([`may_follow`]). Must never know: the log, the network.
 
 use crate::state::record::{Gateway, Volume};
 use crate::state::refusal::Refusal;
@@ -9,7 +11,8 @@ use spline_types::{Epoch, VolumeId};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// Most gateways that wait for one volume. A migration needs one; the others are left from migrations that failed.
+/// Most gateways that wait for one volume. A migration needs one; the others are left from
+/// migrations that failed.
 const WAITERS_MAX: usize = 16;
 
 #[derive(Debug)]
@@ -31,8 +34,8 @@ pub struct Waiters {
     sources: HashMap<(VolumeId, Epoch), Instant>,
 }
 
-/// Whether a gateway that began to wait at the epoch `seen` may have the volume: it has stayed with the source since, or is with this
-/// gateway, whose takeover was interrupted (`no_late_duplicate`).
+/// Whether a gateway that began to wait at the epoch `seen` may have the volume: it has stayed with
+/// the source since, or is with this gateway, whose takeover was interrupted (`no_late_duplicate`).
 pub fn may_follow(volume: &Volume, gateway: &Gateway, seen: Epoch) -> bool {
     (volume.run_since()..=volume.epoch).contains(&seen) || volume.was_last_with(gateway)
 }
@@ -58,7 +61,8 @@ impl Waiters {
         waiting.retain(|waiter| waiter.expires > now && !waiter.gateway.is(gateway));
         if waiting.len() >= WAITERS_MAX {
             return Err(Refusal::unavailable(format!(
-                "too many gateways wait for the volume, end the exports of failed migrations: name={} limit={WAITERS_MAX}",
+                "too many gateways wait for the volume, end the exports of failed migrations: \
+                 name={} limit={WAITERS_MAX}",
                 volume.name
             )));
         }
@@ -73,13 +77,17 @@ impl Waiters {
 
     /// Ends a lease, unless it was replaced.
     pub fn release(&mut self, volume: VolumeId, number: u64) {
-        self.waiting.entry(volume).and_modify(|waiting| waiting.retain(|waiter| waiter.number != number));
+        self.waiting
+            .entry(volume)
+            .and_modify(|waiting| waiting.retain(|waiter| waiter.number != number));
     }
 
-    /// The gateways that wait for a volume. A new run ends all waiting: for the one that has taken over, and for those that came too late.
+    /// The gateways that wait for a volume. A new run ends all waiting: for the one that has taken
+    /// over, and for those that came too late.
     pub fn of(&self, volume: &Volume, now: Instant) -> impl Iterator<Item = &Gateway> + use<'_> {
         let (all, since) = (self.waiting.get(&volume.id).into_iter().flatten(), volume.run_since());
-        all.filter(move |waiter| waiter.expires > now && waiter.seen >= since).map(|waiter| &waiter.gateway)
+        all.filter(move |waiter| waiter.expires > now && waiter.seen >= since)
+            .map(|waiter| &waiter.gateway)
     }
 
     /// Notes that the volume's newest session is about to be taken over.

@@ -1,6 +1,8 @@
-//! Removes what nobody needs: hidden snapshots, failed cuts, abandoned provisional volumes. Hands orders to copysets.
+//! Removes what nobody needs: hidden snapshots, failed cuts, abandoned provisional volumes. Hands
+//! orders to copysets.
 //!
-//! Called by [`crate::Mds`] and for each heartbeat. The work follows what is to be done, not the number of snapshots.
+//! Called by [`crate::Mds`] and for each heartbeat. The work follows what is to be done, not the
+//! number of snapshots.
 
 use super::Snapshots;
 use crate::ops::leadership::Leaderships;
@@ -10,10 +12,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
 use std::time::Instant;
 
-/// Most snapshots that one command buries. Each may change the list of a volume, and other commands wait meanwhile.
+/// Most snapshots that one command buries. Each may change the list of a volume, and other commands
+/// wait meanwhile.
 const BURIED_MAX: usize = 1024;
-/// Most orders in the answer to a heartbeat. The command that records them then stays below 1 MiB. The report that they are done comes at
-/// once, and gets the next ones.
+/// Most orders in the answer to a heartbeat. The command that records them then stays below 1 MiB.
+/// The report that they are done comes at once, and gets the next ones.
 const ORDERS_MAX: usize = 256;
 /// Most of them for one copyset, so that one that is stuck leaves room for the others.
 const COPYSET_ORDERS_MAX: usize = 16;
@@ -35,14 +38,19 @@ pub(crate) async fn keep_tidy(terms: Arc<Leaderships>) {
 impl Snapshots {
     async fn tidy(&self) {
         let readers = self.readers().prune(Instant::now());
-        self.context.metrics.snapshots.set(self.context.meta_log.peek(|state| state.tally()), readers);
+        self.context
+            .metrics
+            .snapshots
+            .set(self.context.meta_log.peek(|state| state.tally()), readers);
         if self.may_change("tidying").await.is_err() {
             return;
         }
         for (volume, epoch) in self.abandoned(Instant::now()) {
             match self.log(SnapshotCommand::Abandon(volume, epoch)).await {
                 Ok(()) => {
-                    tracing::info!(id = %volume, "provisional volume deleted: its import has ended early")
+                    tracing::info!(
+                        id = %volume, "provisional volume deleted: its import has ended early"
+                    )
                 }
                 Err(refusal) => {
                     tracing::warn!(id = %volume, %refusal, "could not delete a provisional volume")
@@ -57,13 +65,14 @@ impl Snapshots {
     fn abandoned(&self, now: Instant) -> Vec<(VolumeId, Epoch)> {
         let idle: Vec<_> = self.context.meta_log.peek(|state| {
             let leases = self.context.leases();
-            let idle = state
-                .provisional()
-                .filter(|row| row.session.is_none() || leases.left(row.id, row.epoch, now).is_zero());
+            let idle = state.provisional().filter(|row| {
+                row.session.is_none() || leases.left(row.id, row.epoch, now).is_zero()
+            });
             idle.map(|row| (row.id, row.epoch)).collect()
         });
         let mut unheld = self.unheld.lock().unwrap_or_else(PoisonError::into_inner);
-        *unheld = idle.into_iter().map(|key| (key, unheld.get(&key).copied().unwrap_or(now))).collect();
+        *unheld =
+            idle.into_iter().map(|key| (key, unheld.get(&key).copied().unwrap_or(now))).collect();
         unheld
             .iter()
             .filter(|(_, since)| **since + self.context.config.lease <= now)
@@ -76,7 +85,8 @@ impl Snapshots {
         let _one = self.burying.lock().await;
         let dead = self.context.meta_log.peek(|state| {
             let unneeded = state.loose().filter(|id| state.needs(*id).next().is_none());
-            let (hidden, mut dead): (Vec<_>, Vec<_>) = unneeded.partition(|id| state.ready(*id).is_ok());
+            let (hidden, mut dead): (Vec<_>, Vec<_>) =
+                unneeded.partition(|id| state.ready(*id).is_ok());
             dead.retain(|id| !self.board.is_taken(id.volume));
             dead.truncate(BURIED_MAX);
             dead.extend(self.readers().doom(hidden, BURIED_MAX - dead.len(), Instant::now()));
@@ -89,7 +99,8 @@ impl Snapshots {
         }
     }
 
-    /// Records the orders that a chunkserver reports as done, and returns the next ones for the copysets that it leads.
+    /// Records the orders that a chunkserver reports as done, and returns the next ones for the
+    /// copysets that it leads.
     pub async fn exchange(
         &self,
         led: &[CopysetId],
@@ -106,8 +117,10 @@ impl Snapshots {
                 news.entry((volume, order)).or_default().push(copyset);
             }
         });
-        let news: Vec<_> =
-            news.into_iter().map(|((volume, order), copysets)| Done { volume, order, copysets }).collect();
+        let news: Vec<_> = news
+            .into_iter()
+            .map(|((volume, order), copysets)| Done { volume, order, copysets })
+            .collect();
         if !news.is_empty()
             && let Err(refusal) = self.log(SnapshotCommand::Done(news)).await
         {

@@ -10,7 +10,8 @@ use crate::state::snapshots::{NewClone, SegmentSet, SnapshotCommand, SnapshotId,
 use spline_types::{VolumeId, VolumeName};
 use std::time::Instant;
 
-/// Most places that are chosen for a clone. Further segments repeat them, so the largest clone is as quick as one of 256 GiB.
+/// Most places that are chosen for a clone. Further segments repeat them, so the largest clone is
+/// as quick as one of 256 GiB.
 const PLACES_MAX: usize = 256;
 
 /// What a caller has asked for.
@@ -23,10 +24,12 @@ struct Asked<'a> {
 }
 
 impl Snapshots {
-    /// Clones a snapshot or a volume, by default in its size. Also tells whether that clone existed.
+    /// Clones a snapshot or a volume, by default in its size. Also tells whether that clone
+    /// existed.
     ///
     /// # Errors
-    /// `Exists` if the name belongs to something else; `Precondition` for too many layers; `Invalid`; `NotFound`; those of a cut.
+    /// `Exists` if the name belongs to something else; `Precondition` for too many layers;
+    /// `Invalid`; `NotFound`; those of a cut.
     pub async fn create_clone(
         &self,
         of: &VolumeName,
@@ -45,7 +48,8 @@ impl Snapshots {
                 Err(refusal) if refusal.kind == RefusalKind::Exists => true,
                 other => other.map(|()| false)?,
             };
-        let id = meta_log.peek(|state| existing(state, &asked))?.ok_or_else(|| no_such_volume(name))?;
+        let id =
+            meta_log.peek(|state| existing(state, &asked))?.ok_or_else(|| no_such_volume(name))?;
         tracing::info!(source = %of, %name, %id, existed, "volume cloned");
         Ok((self.volumes.get_by_id(id).await?, existed))
     }
@@ -59,7 +63,9 @@ impl Snapshots {
         let cut = self.cut(std::slice::from_ref(name), Origin::Hidden, false).await?;
         let id = cut.ids.into_iter().find(|id| id.volume == asked.parent.id);
         let id = id.ok_or_else(|| {
-            Refusal::conflict(format!("another volume got the name meanwhile, try again: name={name}"))
+            Refusal::conflict(format!(
+                "another volume got the name meanwhile, try again: name={name}"
+            ))
         })?;
         let added = self.add_over(id, asked).await;
         self.release(id, Reader::Cutter);
@@ -81,7 +87,8 @@ impl Snapshots {
         self.log(SnapshotCommand::Clone(clone)).await
     }
 
-    /// The places for a clone with these segments. They do not follow the parent's: all clones of an image would share its copysets.
+    /// The places for a clone with these segments. They do not follow the parent's: all clones of
+    /// an image would share its copysets.
     ///
     /// # Errors
     /// As for any new segment.
@@ -118,13 +125,19 @@ fn existing(
     Asked { source, name, size, .. }: &Asked<'_>,
 ) -> Result<Option<VolumeId>, Refusal> {
     match state.volume_named(name) {
-        Some(volume) if volume.lineage.source.as_ref() != Some(source) => Err(Refusal::exists(format!(
-            "a volume of this name exists and is no clone of this source, choose another name: name={name}"
-        ))),
-        Some(volume) if size.is_some_and(|size| size != volume.size) => Err(Refusal::exists(format!(
-            "this clone exists with another size, resize it or choose another name: name={name} size={}",
-            volume.size
-        ))),
+        Some(volume) if volume.lineage.source.as_ref() != Some(source) => {
+            Err(Refusal::exists(format!(
+                "a volume of this name exists and is no clone of this source, choose another \
+                 name: name={name}"
+            )))
+        }
+        Some(volume) if size.is_some_and(|size| size != volume.size) => {
+            Err(Refusal::exists(format!(
+                "this clone exists with another size, resize it or choose another name: \
+                 name={name} size={}",
+                volume.size
+            )))
+        }
         found => Ok(found.map(|volume| volume.id)),
     }
 }

@@ -1,7 +1,9 @@
-//! The cut: logs the next era, waits until the gateways write in it, and logs that the snapshots are ready (`cut_is_a_point`).
+//! The cut: logs the next era, waits until the gateways write in it, and logs that the snapshots
+//! are ready (`cut_is_a_point`).
 //!
-//! An attempt is void if a session begins or ends meanwhile, or a hold breaks; then the next one cuts anew. The future may be dropped at
-//! any point: `cleanup` buries what it leaves, as it does after a change of the leader.
+//! An attempt is void if a session begins or ends meanwhile, or a hold breaks; then the next one
+//! cuts anew. The future may be dropped at any point: `cleanup` buries what it leaves, as it does
+//! after a change of the leader.
 
 use super::cut_coordinator::Turn;
 use super::{Hold, Reader, SessionEra, Snapshots, if_found, require_heard};
@@ -17,11 +19,14 @@ use tokio::time::Instant;
 
 /// Most volumes of one cut. All their guests wait for the slowest gateway.
 const GROUP_MAX: usize = 64;
-/// How long a gateway may be silent, and how long new attempts begin. Enough for its restart, or for it to find a new leader.
+/// How long a gateway may be silent, and how long new attempts begin. Enough for its restart, or
+/// for it to find a new leader.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Longest wait for other cuts of the same volumes. With [`PATIENCE`] it is less than the 10 s that callers wait.
+/// Longest wait for other cuts of the same volumes. With [`PATIENCE`] it is less than the 10 s that
+/// callers wait.
 const TURN_LIMIT: Duration = Duration::from_secs(4);
-/// How often a cut without an answer looks whether its session still exists. Other guests of a group are held meanwhile.
+/// How often a cut without an answer looks whether its session still exists. Other guests of a
+/// group are held meanwhile.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// Longest wait of a gateway for orders. It then asks again, and so finds a new leader.
 const FOLLOW_LIMIT: Duration = Duration::from_secs(1);
@@ -74,17 +79,25 @@ impl From<Refusal> for Setback {
 }
 
 impl Snapshots {
-    /// Cuts all these snapshots at one point, or none. Hidden ones are named by their volumes. With `force`, a gateway that does not
-    /// answer loses its session.
+    /// Cuts all these snapshots at one point, or none. Hidden ones are named by their volumes. With
+    /// `force`, a gateway that does not answer loses its session.
     ///
     /// # Errors
-    /// `Exists` if only some exist; `InUse` for a silent gateway or a rollback; `NoSpace` at a limit; `NotFound`; `Invalid`.
-    pub async fn cut(&self, names: &[VolumeName], origin: Origin, force: bool) -> Result<Cut, Refusal> {
+    /// `Exists` if only some exist; `InUse` for a silent gateway or a rollback; `NoSpace` at a
+    /// limit; `NotFound`; `Invalid`.
+    pub async fn cut(
+        &self,
+        names: &[VolumeName],
+        origin: Origin,
+        force: bool,
+    ) -> Result<Cut, Refusal> {
         let (start, meta_log) = (Instant::now(), &self.context.meta_log);
         self.may_change("a snapshot").await?;
         let wanted = meta_log.peek(|state| wanted(state, names, origin))?;
-        let turn =
-            self.board.take(wanted.iter().map(|(volume, _)| *volume).collect(), start + TURN_LIMIT).await;
+        let turn = self
+            .board
+            .take(wanted.iter().map(|(volume, _)| *volume).collect(), start + TURN_LIMIT)
+            .await;
         let until = Instant::now() + PATIENCE;
         loop {
             if let Some(ids) = meta_log.read(|state| existing(state, &wanted)).await?? {
@@ -121,20 +134,27 @@ impl Snapshots {
         match setback {
             Setback::Refused(refusal) => Err(refusal),
             Setback::Void(_) if Instant::now() < until => Ok(()),
-            Setback::Void(why) => Err(Refusal::unavailable(format!("no snapshot was made, try again; {why}"))),
+            Setback::Void(why) => {
+                Err(Refusal::unavailable(format!("no snapshot was made, try again; {why}")))
+            }
             Setback::Silent(parts) if force => {
                 for Part { id, epoch, .. } in parts {
                     self.log(SnapshotCommand::TakeSession(id.volume, epoch)).await?;
                     self.context.leases().forget(id.volume, epoch);
-                    tracing::warn!(volume = %id.volume, %epoch, "session is taken from its silent gateway, as an operator has asked");
+                    tracing::warn!(
+                        volume = %id.volume,
+                        %epoch,
+                        "session is taken from its silent gateway, as an operator has asked"
+                    );
                 }
                 Ok(())
             }
             Setback::Silent(parts) => Err(self.context.meta_log.peek(|state| {
-                let volumes: Vec<_> = parts.iter().filter_map(|part| state.volume(part.id.volume)).collect();
+                let volumes: Vec<_> =
+                    parts.iter().filter_map(|part| state.volume(part.id.volume)).collect();
                 Refusal::in_use(format!(
-                    "a gateway does not answer, and its guests may still write: start it, or use `spline snapshot create --force` if \
-                     that host is gone for good: {}",
+                    "a gateway does not answer, and its guests may still write: start it, or use \
+                     `spline snapshot create --force` if that host is gone for good: {}",
                     named(&volumes)
                 ))
             })),
@@ -151,9 +171,9 @@ impl Snapshots {
         self.require_room(state)?;
         let (mut parts, mut open) = (Vec::new(), Vec::new());
         for (id, name) in wanted {
-            let volume = state
-                .volume(*id)
-                .ok_or_else(|| Refusal::not_found(format!("volume was deleted meanwhile: id={id}")))?;
+            let volume = state.volume(*id).ok_or_else(|| {
+                Refusal::not_found(format!("volume was deleted meanwhile: id={id}"))
+            })?;
             require_heard(state, volume, force)?;
             let part = Part {
                 id: SnapshotId { volume: *id, era: volume.lineage.era },
@@ -171,13 +191,16 @@ impl Snapshots {
 
     fn require_room(&self, state: &MetaState) -> Result<(), Refusal> {
         let topology = self.context.topology();
-        let mut servers =
-            state.chunkservers().filter(|row| !row.gone && state.copysets_of(row.id).next().is_some());
-        match servers.find(|row| topology.last_report(row.id).map_or(row.full, |report| report.full)) {
+        let mut servers = state
+            .chunkservers()
+            .filter(|row| !row.gone && state.copysets_of(row.id).next().is_some());
+        match servers
+            .find(|row| topology.last_report(row.id).map_or(row.full, |report| report.full))
+        {
             None => Ok(()),
             Some(full) => Err(Refusal::no_space(format!(
-                "a disk is full, and after a snapshot even overwriting takes space: add disks, or delete volumes or snapshots: \
-                 chunkserver={}",
+                "a disk is full, and after a snapshot even overwriting takes space: add disks, or \
+                 delete volumes or snapshots: chunkserver={}",
                 full.id
             ))),
         }
@@ -190,15 +213,17 @@ impl Snapshots {
         force: bool,
     ) -> Result<(), Setback> {
         let now = || Instant::now().into_std();
-        let is_dead =
-            |part: &&Part| force && self.context.leases().left(part.id.volume, part.epoch, now()).is_zero();
+        let is_dead = |part: &&Part| {
+            force && self.context.leases().left(part.id.volume, part.epoch, now()).is_zero()
+        };
         let dead: Vec<Part> = open.iter().filter(is_dead).cloned().collect();
         if !dead.is_empty() {
             return Err(Setback::Silent(dead));
         }
         self.log(SnapshotCommand::BeginCut(cut.clone())).await?;
         // Closed volumes do not change, so the cut of a single session is a point for all.
-        let steps: &[Hold] = if open.len() > 1 { &[Hold::Holding, Hold::Released] } else { &[Hold::None] };
+        let steps: &[Hold] =
+            if open.len() > 1 { &[Hold::Holding, Hold::Released] } else { &[Hold::None] };
         for hold in steps {
             self.bring(turn, &open, *hold).await?;
         }
@@ -219,10 +244,12 @@ impl Snapshots {
         turn.post(&open.iter().map(order).collect::<Vec<_>>());
         let mut listener = self.board.listen(open.iter().map(|part| part.id.volume).collect());
         let is_awaited = |part: &&Part| {
-            turn.answer(part.id.volume).is_none_or(|answer| (answer, hold) == (Hold::Holding, Hold::Released))
+            turn.answer(part.id.volume)
+                .is_none_or(|answer| (answer, hold) == (Hold::Holding, Hold::Released))
         };
         let until = Instant::now() + PATIENCE;
-        // Even if a hold has broken, the slowest is awaited: each new attempt would hold the other guests again.
+        // Even if a hold has broken, the slowest is awaited: each new attempt would hold the other
+        // guests again.
         while let awaited = open.iter().filter(is_awaited).collect::<Vec<_>>()
             && !awaited.is_empty()
         {
@@ -302,11 +329,16 @@ fn wanted(state: &MetaState, names: &[VolumeName], origin: Origin) -> Result<Vec
         let split = name.snapshot().filter(|_| origin != Origin::Hidden);
         let (volume, snapshot) =
             split.map_or((name.clone(), None), |(volume, snapshot)| (volume, Some(snapshot)));
-        let id =
-            state.volume_named(&volume).map(|row| row.id).or(kept).ok_or_else(|| no_such_volume(&volume))?;
+        let id = state
+            .volume_named(&volume)
+            .map(|row| row.id)
+            .or(kept)
+            .ok_or_else(|| no_such_volume(&volume))?;
         match seen.insert(id) {
             true => Ok((id, snapshot)),
-            false => Err(Refusal::invalid(format!("name each volume only once in a cut: name={volume}"))),
+            false => {
+                Err(Refusal::invalid(format!("name each volume only once in a cut: name={volume}")))
+            }
         }
     };
     names.iter().map(resolve).collect()
@@ -314,13 +346,17 @@ fn wanted(state: &MetaState, names: &[VolumeName], origin: Origin) -> Result<Vec
 
 /// The wanted snapshots, if an earlier cut has made them all.
 fn existing(state: &MetaState, wanted: &[Wanted]) -> Result<Option<Vec<SnapshotId>>, Refusal> {
-    let find = |(volume, name): &Wanted| state.listed_of(*volume).find(|(_, row)| row.name == *name);
+    let find =
+        |(volume, name): &Wanted| state.listed_of(*volume).find(|(_, row)| row.name == *name);
     let found: Vec<_> = wanted.iter().filter_map(find).collect();
     let Some((id, first)) = found.first() else { return Ok(None) };
-    match found.len() == wanted.len() && found.iter().all(|(_, row)| row.created_ms == first.created_ms) {
+    match found.len() == wanted.len()
+        && found.iter().all(|(_, row)| row.created_ms == first.created_ms)
+    {
         true => Ok(Some(found.iter().map(|(id, _)| *id).collect())),
         false => Err(Refusal::exists(format!(
-            "a snapshot exists that was not cut together with the others, choose another name: name={}",
+            "a snapshot exists that was not cut together with the others, choose another name: \
+             name={}",
             state.title(*id)
         ))),
     }

@@ -1,7 +1,9 @@
-//! Where a cut leaves its orders for gateways, and finds their answers. One cut at a time has a volume.
+//! Where a cut leaves its orders for gateways, and finds their answers. One cut at a time has a
+//! volume.
 //!
-//! Called by `cut`, and for each call of a gateway. Soft state: when a cut ends in any way, its orders vanish, and gateways that still
-//! hold back answers are told to stop. Must never know: the log, the network.
+//! Called by `cut`, and for each call of a gateway. Soft state: when a cut ends in any way, its
+//! orders vanish, and gateways that still hold back answers are told to stop. Must never know: the
+//! log, the network.
 
 use spline_types::{Epoch, Era, VolumeId};
 use std::collections::{BTreeSet, HashMap};
@@ -9,10 +11,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::broadcast;
 use tokio::time::{Instant, timeout_at};
 
-/// Changes that a listener may lag behind: all of the largest cut. Beyond that it looks at the board without need.
+/// Changes that a listener may lag behind: all of the largest cut. Beyond that it looks at the
+/// board without need.
 const NEWS_MAX: usize = 512;
 
-/// Whether a gateway holds back the answers of a volume, for the cut that began its era. In the order of time.
+/// Whether a gateway holds back the answers of a volume, for the cut that began its era. In the
+/// order of time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Hold {
     /// It does not.
@@ -58,7 +62,11 @@ impl Default for CutCoordinator {
 
 impl CutCoordinator {
     /// Waits until no other cut has any of the volumes.
-    pub(super) async fn take(&self, volumes: BTreeSet<VolumeId>, until: Instant) -> Option<Turn<'_>> {
+    pub(super) async fn take(
+        &self,
+        volumes: BTreeSet<VolumeId>,
+        until: Instant,
+    ) -> Option<Turn<'_>> {
         let mut listener = self.listen(volumes.clone());
         while !self.try_take(&volumes) {
             listener.next(until).await?;
@@ -79,7 +87,8 @@ impl CutCoordinator {
         self.slots().contains_key(&volume)
     }
 
-    /// Notes how a session is, and tells how it is to be instead. `era` is the volume's, if the session is its newest.
+    /// Notes how a session is, and tells how it is to be instead. `era` is the volume's, if the
+    /// session is its newest.
     pub(super) fn follow(&self, told: SessionEra, era: Option<Era>) -> Option<SessionEra> {
         let plain = |era| SessionEra { era, hold: Hold::None, ..told };
         let unhold = (told.hold == Hold::Holding).then_some(plain(told.era));
@@ -88,7 +97,8 @@ impl CutCoordinator {
             // After a cut that has failed, or a restore.
             return era.filter(|era| *era > told.era).map(plain).or(unhold);
         };
-        let Some(order) = slot.order.filter(|order| order.epoch == told.epoch && order.era >= told.era)
+        let Some(order) =
+            slot.order.filter(|order| order.epoch == told.epoch && order.era >= told.era)
         else {
             return unhold;
         };
@@ -96,7 +106,8 @@ impl CutCoordinator {
             slot.answer = Some(told.hold);
             self.announce(told.volume);
         }
-        (told.era < order.era || (told.hold, order.hold) == (Hold::Holding, Hold::Released)).then_some(order)
+        (told.era < order.era || (told.hold, order.hold) == (Hold::Holding, Hold::Released))
+            .then_some(order)
     }
 
     /// Hears of all changes about these volumes from now on.
@@ -122,8 +133,9 @@ pub(super) struct Listener {
 impl Listener {
     /// Waits until something may have changed; `None` if the time is up.
     pub(super) async fn next(&mut self, until: Instant) -> Option<()> {
-        let change =
-            async { while self.news.recv().await.is_ok_and(|volume| !self.volumes.contains(&volume)) {} };
+        let change = async {
+            while self.news.recv().await.is_ok_and(|volume| !self.volumes.contains(&volume)) {}
+        };
         timeout_at(until, change).await.ok()?;
         // The caller's next look covers all that has happened so far.
         self.news = self.news.resubscribe();

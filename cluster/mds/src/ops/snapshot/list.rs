@@ -9,7 +9,8 @@ use spline_types::{VolumeId, VolumeName};
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 
-/// Most rows that one page looks at. Commands wait meanwhile, and with the longest names it still fits into a message.
+/// Most rows that one page looks at. Commands wait meanwhile, and with the longest names it still
+/// fits into a message.
 const PAGE_ROWS: usize = 2000;
 
 /// A snapshot with the information that is shown to users.
@@ -28,7 +29,8 @@ pub struct SnapshotInfo {
 impl SnapshotInfo {
     /// Completes a row.
     pub fn of(state: &MetaState, id: SnapshotId, row: &Snapshot) -> Self {
-        let volume = state.owner(id.volume).map(|volume| volume.name.to_string()).unwrap_or_default();
+        let volume =
+            state.owner(id.volume).map(|volume| volume.name.to_string()).unwrap_or_default();
         Self { id, volume, row: row.clone(), children: state.children(id..=id).count() as u32 }
     }
 }
@@ -39,10 +41,14 @@ impl Snapshots {
     /// # Errors
     /// `NotFound`.
     pub async fn get(&self, id: SnapshotId) -> Result<SnapshotInfo, Refusal> {
-        self.context.meta_log.read(|state| Ok(SnapshotInfo::of(state, id, state.ready(id)?))).await?
+        self.context
+            .meta_log
+            .read(|state| Ok(SnapshotInfo::of(state, id, state.ready(id)?)))
+            .await?
     }
 
-    /// A page of the snapshots of all volumes, or of those that have or had a name; and `after` for the next page.
+    /// A page of the snapshots of all volumes, or of those that have or had a name; and `after` for
+    /// the next page.
     ///
     /// # Errors
     /// `NotFound`.
@@ -54,17 +60,19 @@ impl Snapshots {
     ) -> Result<(Vec<SnapshotInfo>, Option<SnapshotId>), Refusal> {
         let page = |state: &MetaState| {
             let rows: Vec<_> = match volume {
-                None => {
-                    state.snapshots((after.map_or(Unbounded, Excluded), Unbounded)).take(PAGE_ROWS).collect()
-                }
+                None => state
+                    .snapshots((after.map_or(Unbounded, Excluded), Unbounded))
+                    .take(PAGE_ROWS)
+                    .collect(),
                 Some(name) => {
-                    let all = owners(state, name)?.into_iter().flat_map(|id| state.snapshots_of(id));
+                    let all =
+                        owners(state, name)?.into_iter().flat_map(|id| state.snapshots_of(id));
                     all.filter(|(id, _)| Some(*id) > after).take(PAGE_ROWS).collect()
                 }
             };
-            let shown = rows
-                .iter()
-                .filter(|(_, row)| row.stage == Stage::Listed || (hidden && row.stage == Stage::Hidden));
+            let shown = rows.iter().filter(|(_, row)| {
+                row.stage == Stage::Listed || (hidden && row.stage == Stage::Hidden)
+            });
             Ok((
                 shown.map(|(id, row)| SnapshotInfo::of(state, *id, row)).collect(),
                 rows.get(PAGE_ROWS - 1).map(|(id, _)| *id),
@@ -92,5 +100,7 @@ impl Snapshots {
 
 fn owners(state: &MetaState, name: &VolumeName) -> Result<BTreeSet<VolumeId>, Refusal> {
     state.require_recovered()?;
-    Some(state.owners_named(name)).filter(|owners| !owners.is_empty()).ok_or_else(|| no_such_volume(name))
+    Some(state.owners_named(name))
+        .filter(|owners| !owners.is_empty())
+        .ok_or_else(|| no_such_volume(name))
 }

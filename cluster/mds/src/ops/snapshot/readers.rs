@@ -1,13 +1,15 @@
-//! Leases of those who read a snapshot. They keep a hidden one alive, and are soft state of one term.
+//! Leases of those who read a snapshot. They keep a hidden one alive, and are soft state of one
+//! term.
 //!
-//! Called by [`super::Snapshots`], which passes the time. A reader that loses its lease gets errors, never wrong data. Must never know:
-//! the log, the network.
+//! Called by [`super::Snapshots`], which passes the time. A reader that loses its lease gets
+//! errors, never wrong data. Must never know: the log, the network.
 
 use crate::state::snapshots::SnapshotId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// Most leases that are told apart: one for each volume that a cluster can have. Further readers of a snapshot share one.
+/// Most leases that are told apart: one for each volume that a cluster can have. Further readers of
+/// a snapshot share one.
 const LEASES_MAX: usize = crate::ops::volume::VOLUMES_MAX;
 
 /// Who has a lease.
@@ -33,7 +35,12 @@ pub(super) struct Readers {
 
 impl Readers {
     pub(super) fn new(length: Duration, now: Instant) -> Self {
-        Self { length, grace_until: now + length, expires: BTreeMap::new(), doomed: BTreeSet::new() }
+        Self {
+            length,
+            grace_until: now + length,
+            expires: BTreeMap::new(),
+            doomed: BTreeSet::new(),
+        }
     }
 
     /// Gives a full lease, unless it is too late.
@@ -51,7 +58,9 @@ impl Readers {
     }
 
     pub(super) fn is_read(&self, id: SnapshotId, now: Instant) -> bool {
-        self.expires.range((id, Reader::Cutter)..=(id, Reader::Others)).any(|(_, expires)| *expires > now)
+        self.expires
+            .range((id, Reader::Cutter)..=(id, Reader::Others))
+            .any(|(_, expires)| *expires > now)
     }
 
     /// At most `limit` of these snapshots that have no reader. They get none until the next call.
@@ -61,7 +70,8 @@ impl Readers {
         limit: usize,
         now: Instant,
     ) -> &BTreeSet<SnapshotId> {
-        let unread = unneeded.into_iter().filter(|id| now >= self.grace_until && !self.is_read(*id, now));
+        let unread =
+            unneeded.into_iter().filter(|id| now >= self.grace_until && !self.is_read(*id, now));
         self.doomed = unread.take(limit).collect();
         &self.doomed
     }
@@ -86,7 +96,10 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut readers = Readers::new(LEASE, start);
         assert!(readers.doom(vec![ID], 1, at(9)).is_empty());
-        assert!(readers.grant(ID, Reader::Client(1), at(9)) && readers.grant(ID, Reader::Client(2), at(15)));
+        assert!(
+            readers.grant(ID, Reader::Client(1), at(9))
+                && readers.grant(ID, Reader::Client(2), at(15))
+        );
         readers.release(ID, Reader::Client(2));
         assert!(readers.doom(vec![ID], 1, at(18)).is_empty());
         assert!(readers.doom(vec![ID], 1, at(19)).contains(&ID));
@@ -99,9 +112,12 @@ mod tests {
         let now = Instant::now();
         let mut readers = Readers::new(LEASE, now);
         let other = SnapshotId::new(2, 1);
-        readers.expires =
-            (0..LEASES_MAX as u64).map(|number| ((other, Reader::Client(number)), now + LEASE)).collect();
-        assert!(readers.grant(ID, Reader::Client(1), now) && readers.grant(ID, Reader::Client(2), now));
+        readers.expires = (0..LEASES_MAX as u64)
+            .map(|number| ((other, Reader::Client(number)), now + LEASE))
+            .collect();
+        assert!(
+            readers.grant(ID, Reader::Client(1), now) && readers.grant(ID, Reader::Client(2), now)
+        );
         readers.release(ID, Reader::Client(1));
         assert_eq!((readers.is_read(ID, now), readers.prune(now)), (true, LEASES_MAX + 1));
     }

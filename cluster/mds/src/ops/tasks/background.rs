@@ -1,6 +1,8 @@
-//! What the leader does unasked: takes tasks from silent workers, runs schedules, and has stores tidied.
+//! What the leader does unasked: takes tasks from silent workers, runs schedules, and has stores
+//! tidied.
 //!
-//! Called by [`crate::Mds`]. All of it follows from rows, so the next leader goes on where this one stops.
+//! Called by [`crate::Mds`]. All of it follows from rows, so the next leader goes on where this one
+//! stops.
 
 use super::Tasks;
 use super::relay::Question;
@@ -15,7 +17,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::task::{AbortHandle, JoinSet};
 
-/// Most duties at a time. Each tick begins more, so a thousand schedules of the same hour take some seconds.
+/// Most duties at a time. Each tick begins more, so a thousand schedules of the same hour take some
+/// seconds.
 const DUTIES_MAX: usize = 128;
 /// The pause after a duty has failed, most likely for a store that is away.
 const PAUSE: Duration = Duration::from_secs(10);
@@ -54,7 +57,8 @@ async fn serve(terms: &Leaderships, term: &Arc<Leadership>) {
             .inspect_err(|refusal| tracing::warn!(%refusal, "could not look after tasks"));
         for duty in due.unwrap_or_default() {
             if busy.len() < DUTIES_MAX {
-                busy.entry(duty.clone()).or_insert_with(|| running.spawn(carry_out(Arc::clone(term), duty)));
+                busy.entry(duty.clone())
+                    .or_insert_with(|| running.spawn(carry_out(Arc::clone(term), duty)));
             }
         }
         tokio::time::sleep(TICK).await;
@@ -68,14 +72,19 @@ async fn carry_out(term: Arc<Leadership>, duty: Duty) {
         Duty::Run(schedule) => term.tasks.run_schedule(*schedule).await,
     };
     if let Err(refusal) = result {
-        tracing::warn!(?duty, %refusal, "could not tidy a backup store or run a schedule, trying again");
+        tracing::warn!(
+            ?duty, %refusal, "could not tidy a backup store or run a schedule, trying again"
+        );
         tokio::time::sleep(PAUSE).await;
     }
 }
 
 /// The schedules whose expired backups are still to be deleted, with their stores.
 fn unpruned(task_table: &TaskTable) -> impl Iterator<Item = (RowId, &String)> {
-    task_table.schedules.iter().filter_map(|(id, row)| row.unpruned.and(Some((*id, row.store.as_ref()?))))
+    task_table
+        .schedules
+        .iter()
+        .filter_map(|(id, row)| row.unpruned.and(Some((*id, row.store.as_ref()?))))
 }
 
 fn has_failed(task_table: &TaskTable, backup: &str) -> bool {
@@ -88,7 +97,9 @@ impl Tasks {
     async fn tick(&self) -> Result<Vec<Duty>, Refusal> {
         let (context, now) = (&self.context, Instant::now());
         let workers = context.worker_registry().living(now).count();
-        context.meta_log.peek(|state| context.metrics.tasks.set(state.task_table(), workers, unix_ms()));
+        context
+            .meta_log
+            .peek(|state| context.metrics.tasks.set(state.task_table(), workers, unix_ms()));
         if !self.may_act().await {
             return Ok(Vec::new());
         }
@@ -140,8 +151,13 @@ impl Tasks {
         result
     }
 
-    /// Sets `needs_sweep` if it has deleted the parts of a failed backup, or anything in a full store.
-    pub(super) async fn do_chores(&self, store: &str, needs_sweep: &mut bool) -> Result<(), Refusal> {
+    /// Sets `needs_sweep` if it has deleted the parts of a failed backup, or anything in a full
+    /// store.
+    pub(super) async fn do_chores(
+        &self,
+        store: &str,
+        needs_sweep: &mut bool,
+    ) -> Result<(), Refusal> {
         let mut chores = self.context.meta_log.peek(|state| state.task_table().chores.clone());
         chores.retain(|_, chore| chore.backup.store == store);
         let mut result = Ok(());

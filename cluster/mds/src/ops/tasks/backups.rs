@@ -33,11 +33,15 @@ pub struct Ordered {
 
 impl Tasks {
     /// Orders a backup, unless the same is under way or in the store. Returns after the cut.
-    pub async fn back_up(&self, Wanted { source, store, name, full }: &Wanted) -> Result<Ordered, Refusal> {
+    pub async fn back_up(
+        &self,
+        Wanted { source, store, name, full }: &Wanted,
+    ) -> Result<Ordered, Refusal> {
         self.may_change("a backup").await?;
         let store = &self.writable_store(store).await?.name;
-        let named =
-            |state: &MetaState| source.snapshot().map(|_| Ok(state.snapshot_named(source)?.0)).transpose();
+        let named = |state: &MetaState| {
+            source.snapshot().map(|_| Ok(state.snapshot_named(source)?.0)).transpose()
+        };
         let snapshot: Result<_, Refusal> = self.context.meta_log.read(named).await?;
         let snapshot = snapshot?;
         let volume = match snapshot {
@@ -58,14 +62,23 @@ impl Tasks {
         let backup = Backup { full: *full, ..self.new_backup(snapshot, store, wish.name)? };
         let own = backup.address.clone();
         let task = self
-            .add(TaskCommand::BackUp { backup, by_era: era.is_some(), by_name: name.is_some(), seen })
+            .add(TaskCommand::BackUp {
+                backup,
+                by_era: era.is_some(),
+                by_name: name.is_some(),
+                seen,
+            })
             .await?;
         let ordered = self.ordered_by(task).await?;
         tracing::info!(%source, store, backup = ordered.address.id, %task, "backup ordered");
         Ok(Ordered { existed: ordered.address != own, ..ordered })
     }
 
-    async fn ordered_before(&self, wish: &Wish<'_>, seen: RowId) -> Result<Option<Ordered>, Refusal> {
+    async fn ordered_before(
+        &self,
+        wish: &Wish<'_>,
+        seen: RowId,
+    ) -> Result<Option<Ordered>, Refusal> {
         if wish.era.is_none() && wish.name.is_none() {
             return Ok(None);
         }
@@ -84,7 +97,9 @@ impl Tasks {
 
     async fn ordered_by(&self, task: RowId) -> Result<Ordered, Refusal> {
         match self.get(task).await?.work {
-            Work::Backup(backup) => Ok(Ordered { address: backup.address, task: Some(task), existed: true }),
+            Work::Backup(backup) => {
+                Ok(Ordered { address: backup.address, task: Some(task), existed: true })
+            }
             _ => Err(Refusal::internal(format!("the task makes no backup: task={task}"))),
         }
     }
@@ -111,9 +126,12 @@ impl Tasks {
         };
         self.context.meta_log.peek(|state| {
             let row = state.ready(snapshot)?;
-            let name = name.or(row.name.as_ref().map(SnapshotName::as_str)).unwrap_or_default().to_owned();
-            let volume =
-                state.owner(snapshot.volume).map(|volume| volume.name.to_string()).unwrap_or_default();
+            let name =
+                name.or(row.name.as_ref().map(SnapshotName::as_str)).unwrap_or_default().to_owned();
+            let volume = state
+                .owner(snapshot.volume)
+                .map(|volume| volume.name.to_string())
+                .unwrap_or_default();
             Ok(Backup {
                 address,
                 era: snapshot.era,
@@ -136,7 +154,8 @@ impl Tasks {
             [only] => only,
             [one, other, ..] => {
                 return Err(Refusal::precondition(format!(
-                    "several stores have this backup, name one with --store: backup={id} stores={},{}",
+                    "several stores have this backup, name one with --store: backup={id} \
+                     stores={},{}",
                     one.address.store, other.address.store
                 )));
             }
@@ -145,7 +164,9 @@ impl Tasks {
         let is_full = self.ask(store, Question::Delete(backup.address.clone())).await?.is_full;
         tracing::info!(backup = id, store, "backup deleted");
 
-        if is_full || self.context.meta_log.peek(|state| state.task_table().has_failed_backup(store)) {
+        if is_full
+            || self.context.meta_log.peek(|state| state.task_table().has_failed_backup(store))
+        {
             self.sweep_soon(store, *cluster != self.cluster()).await;
         }
         Ok(true)
@@ -155,14 +176,18 @@ impl Tasks {
     pub(super) async fn sweep_soon(&self, store: &str, all_clusters: bool) {
         let sweep = Work::Sweep { store: store.to_owned(), all_clusters };
         if let Err(refusal) = self.log(TaskCommand::Start(sweep)).await {
-            tracing::warn!(store, %refusal, "could not order a sweep, the daily one will free the space");
+            tracing::warn!(
+                store, %refusal, "could not order a sweep, the daily one will free the space"
+            );
         }
     }
 
     /// Has a share of the objects of one backup read, or with an empty id of all.
     pub async fn verify(&self, store: &str, id: &str, percent: u32) -> Result<RowId, Refusal> {
         if !(1..=100).contains(&percent) {
-            return Err(Refusal::invalid(format!("the part must be from 1% to 100%: part={percent}%")));
+            return Err(Refusal::invalid(format!(
+                "the part must be from 1% to 100%: part={percent}%"
+            )));
         }
         self.may_change("a backup").await?;
         let only = if id.is_empty() { None } else { Some(self.existing(store, id).await?.address) };

@@ -1,4 +1,5 @@
-//! Keeps this cluster from deleting the data of a restored volume whose store took no pin, because it was read-only or full.
+//! Keeps this cluster from deleting the data of a restored volume whose store took no pin, because
+//! it was read-only or full.
 
 use super::Tasks;
 use super::relay::{Question, Reply};
@@ -9,8 +10,13 @@ use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 
 impl Tasks {
     /// Deletes a backup, after it has all the pins that this cluster needs.
-    pub(super) async fn delete_pinned(&self, store: Location, backup: &Address) -> Result<Reply, Refusal> {
-        // Before the rows are read: a restore adds its row and then looks here, so one of the two sees the other.
+    pub(super) async fn delete_pinned(
+        &self,
+        store: Location,
+        backup: &Address,
+    ) -> Result<Reply, Refusal> {
+        // Before the rows are read: a restore adds its row and then looks here, so one of the two
+        // sees the other.
         let deletion = Arc::new(backup.clone());
         self.deletions().push(Arc::downgrade(&deletion));
 
@@ -23,17 +29,20 @@ impl Tasks {
             let listed = self
                 .ask_at(store.clone(), Question::ListVolume(backup.cluster.clone(), backup.volume))
                 .await?;
-            let listed =
-                listed.backups.iter().find(|listed| listed.address.id == backup.id && !listed.deleted);
+            let listed = listed
+                .backups
+                .iter()
+                .find(|listed| listed.address.id == backup.id && !listed.deleted);
             missing.retain(|user| listed.is_some_and(|listed| !listed.pins.contains(user)));
         }
 
         for user in missing {
-            let pinned = self.ask_at(store.clone(), Question::Pin(backup.clone(), user.clone())).await;
+            let pinned =
+                self.ask_at(store.clone(), Question::Pin(backup.clone(), user.clone())).await;
             pinned.map_err(|why| {
                 Refusal::in_use(format!(
-                    "a restored volume reads this backup, and it can not be pinned; flatten or delete that volume first: backup={} \
-                     cause={why}",
+                    "a restored volume reads this backup, and it can not be pinned; flatten or \
+                     delete that volume first: backup={} cause={why}",
                     backup.id
                 ))
             })?;

@@ -1,4 +1,5 @@
-//! Asks a backup store through a worker, and finds backups that way. The store alone knows which backups there are.
+//! Asks a backup store through a worker, and finds backups that way. The store alone knows which
+//! backups there are.
 
 use super::Tasks;
 use super::worker_registry::QUESTION_SILENCE;
@@ -45,13 +46,16 @@ pub enum Question {
 }
 
 impl Question {
-    /// Refuses a listing with backups that were not asked for, or with one twice. The leader deletes and restores by what is listed.
+    /// Refuses a listing with backups that were not asked for, or with one twice. The leader
+    /// deletes and restores by what is listed.
     fn check(&self, reply: &Reply, store: &str) -> Result<(), Refusal> {
         let mut seen = BTreeSet::new();
         for Listed { address: Address { cluster, volume, id, .. }, .. } in &reply.backups {
             let is_asked = match self {
                 Self::ListAll => true,
-                Self::ListVolume(of_cluster, of_volume) => (cluster, volume) == (of_cluster, of_volume),
+                Self::ListVolume(of_cluster, of_volume) => {
+                    (cluster, volume) == (of_cluster, of_volume)
+                }
                 Self::Find(wanted) => id == wanted,
                 Self::Test(_)
                 | Self::Delete(_)
@@ -59,11 +63,14 @@ impl Question {
                 | Self::PinIfWritable(..)
                 | Self::Unpin(..) => return Ok(()),
             };
-            if !(is_asked && is_id(id) && cluster.len() <= CLUSTER_MAX && seen.insert((cluster, volume, id)))
+            if !(is_asked
+                && is_id(id)
+                && cluster.len() <= CLUSTER_MAX
+                && seen.insert((cluster, volume, id)))
             {
                 return Err(Refusal::precondition(format!(
-                    "a worker has listed a backup that was not asked for, check the workers that `spline task ls` shows: store={store} \
-                     backup={:?}",
+                    "a worker has listed a backup that was not asked for, check the workers that \
+                     `spline task ls` shows: store={store} backup={:?}",
                     super::clipped(&format!("{cluster}/{volume}/{id}"))
                 )));
             }
@@ -119,63 +126,86 @@ impl Listed {
 }
 
 impl Tasks {
-    pub(super) async fn ask_at(&self, store: Location, question: Question) -> Result<Reply, Refusal> {
+    pub(super) async fn ask_at(
+        &self,
+        store: Location,
+        question: Question,
+    ) -> Result<Reply, Refusal> {
         let (name, began) = (store.name.clone(), Instant::now());
         let mut reply = self.context.worker_registry().ask(store, question.clone())?;
         self.news.notify_waiters();
         while began.elapsed() < ANSWER_LIMIT {
             if let Ok(answer) = tokio::time::timeout(LOOK_EVERY, &mut reply).await {
-                let answer =
-                    answer.map_err(|_| Refusal::internal("a question to a worker was dropped"))??;
+                let answer = answer
+                    .map_err(|_| Refusal::internal("a question to a worker was dropped"))??;
                 return question.check(&answer, &name).map(|()| answer);
             }
             self.context.meta_log.read(|_| ()).await?;
             if self.is_over() {
-                return Err(Refusal::unavailable("the lead of the metadata was interrupted, try again"));
+                return Err(Refusal::unavailable(
+                    "the lead of the metadata was interrupted, try again",
+                ));
             }
             // A worker that is just being started gets time to call.
             if began.elapsed() >= QUESTION_SILENCE
                 && self.context.worker_registry().is_missing(Instant::now())
             {
                 return Err(Refusal::precondition(format!(
-                    "no worker runs, and only workers reach backup stores: start spline-worker: store={name}"
+                    "no worker runs, and only workers reach backup stores: start spline-worker: \
+                     store={name}"
                 )));
             }
         }
         Err(Refusal::precondition(format!(
-            "the store has not answered in time, see the log of spline-worker: store={name} limit={ANSWER_LIMIT:?}"
+            "the store has not answered in time, see the log of spline-worker: store={name} \
+             limit={ANSWER_LIMIT:?}"
         )))
     }
 
     pub(super) async fn ask(&self, store: &str, question: Question) -> Result<Reply, Refusal> {
         match &question {
-            Question::Delete(backup) => self.delete_pinned(self.writable_store(store).await?, backup).await,
+            Question::Delete(backup) => {
+                self.delete_pinned(self.writable_store(store).await?, backup).await
+            }
             Question::Unpin(..) => self.ask_at(self.writable_store(store).await?, question).await,
             _ => self.ask_at(self.store(store).await?, question).await,
         }
     }
 
-    /// The backups that a question lists, without those that are not done as tasks: they may still be deleted unasked.
-    pub(super) async fn listed(&self, store: &str, question: Question) -> Result<Vec<Listed>, Refusal> {
-        let unsettled = || self.context.meta_log.read(|state| state.task_table().unsettled_backups());
+    /// The backups that a question lists, without those that are not done as tasks: they may still
+    /// be deleted unasked.
+    pub(super) async fn listed(
+        &self,
+        store: &str,
+        question: Question,
+    ) -> Result<Vec<Listed>, Refusal> {
+        let unsettled =
+            || self.context.meta_log.read(|state| state.task_table().unsettled_backups());
         let before = unsettled().await?;
         let mut backups = self.ask(store, question).await?.backups;
         let after = unsettled().await?;
-        backups.retain(|backup| !before.contains(&backup.address.id) && !after.contains(&backup.address.id));
+        backups.retain(|backup| {
+            !before.contains(&backup.address.id) && !after.contains(&backup.address.id)
+        });
         backups.iter_mut().for_each(|backup| store.clone_into(&mut backup.address.store));
         Ok(backups)
     }
 
     /// The backups of a volume of this cluster that are not deleted, in the order of their cuts.
-    pub(super) async fn backups_of(&self, store: &str, volume: VolumeId) -> Result<Vec<Listed>, Refusal> {
+    pub(super) async fn backups_of(
+        &self,
+        store: &str,
+        volume: VolumeId,
+    ) -> Result<Vec<Listed>, Refusal> {
         let mut backups = self.listed(store, Question::ListVolume(self.cluster(), volume)).await?;
         backups.retain(|backup| !backup.deleted);
         backups.sort_by_key(|backup| backup.era);
         Ok(backups)
     }
 
-    /// The backups in a store of the volumes that have or had a name, the oldest first. An empty text stands for all.
-    /// If the list may be `partial`, and any store answers, it comes with the failures of the others.
+    /// The backups in a store of the volumes that have or had a name, the oldest first. An empty
+    /// text stands for all. If the list may be `partial`, and any store answers, it comes with the
+    /// failures of the others.
     pub async fn backups(
         &self,
         store: &str,
@@ -184,23 +214,31 @@ impl Tasks {
     ) -> Result<(Vec<Listed>, Vec<Refusal>), Refusal> {
         let stores = self.stores_meant(store).await?;
         let (mut backups, mut failures) = (Vec::new(), Vec::new());
-        for answer in join_all(stores.iter().map(|store| self.listed(store, Question::ListAll))).await {
+        for answer in
+            join_all(stores.iter().map(|store| self.listed(store, Question::ListAll))).await
+        {
             match answer {
                 Ok(listed) => backups.extend(listed),
-                Err(refusal) if partial && failures.len() + 1 < stores.len() => failures.push(refusal),
+                Err(refusal) if partial && failures.len() + 1 < stores.len() => {
+                    failures.push(refusal)
+                }
                 Err(refusal) => return Err(refusal),
             }
         }
 
         let cluster = self.cluster();
-        let id = self.context.meta_log.peek(|state| Some(state.volume_named(&volume.parse().ok()?)?.id));
+        let id =
+            self.context.meta_log.peek(|state| Some(state.volume_named(&volume.parse().ok()?)?.id));
         let is_own = |address: &Address| address.cluster == cluster && Some(address.volume) == id;
-        backups.retain(|backup| volume.is_empty() || backup.volume == volume || is_own(&backup.address));
+        backups.retain(|backup| {
+            volume.is_empty() || backup.volume == volume || is_own(&backup.address)
+        });
         backups.sort_by_key(|backup| (backup.created_ms, backup.address.volume, backup.era));
         Ok((backups, failures))
     }
 
-    /// Looks for the copies of a backup, until one `is_enough`. A store that fails matters only if no other has a copy.
+    /// Looks for the copies of a backup, until one `is_enough`. A store that fails matters only if
+    /// no other has a copy.
     pub(super) async fn find(
         &self,
         store: &str,
@@ -209,7 +247,8 @@ impl Tasks {
     ) -> Result<Vec<Listed>, Refusal> {
         if !is_id(id) {
             return Err(Refusal::invalid(format!(
-                "not the id of a backup: value={:?}; use the {ID_DIGITS} hex digits that `spline backup ls` shows",
+                "not the id of a backup: value={:?}; use the {ID_DIGITS} hex digits that `spline \
+                 backup ls` shows",
                 super::clipped(id)
             )));
         }
@@ -218,7 +257,8 @@ impl Tasks {
         };
         if let Some(task) = self.context.meta_log.read(making).await? {
             return Err(Refusal::in_use(format!(
-                "the backup is still being made: run `spline task wait {task}` or `spline task cancel {task}`: backup={id}"
+                "the backup is still being made: run `spline task wait {task}` or `spline task \
+                 cancel {task}`: backup={id}"
             )));
         }
         let stores = self.stores_meant(store).await?;
@@ -243,13 +283,16 @@ impl Tasks {
     /// A copy of a backup that is not deleted; a sound one, if there is any.
     pub(super) async fn existing(&self, store: &str, id: &str) -> Result<Listed, Refusal> {
         let copies = self.find(store, id, |copy| !copy.deleted && copy.is_sound()).await?;
-        copies.into_iter().filter(|copy| !copy.deleted).min_by_key(|copy| copy.damaged_objects).ok_or_else(
-            || {
+        copies
+            .into_iter()
+            .filter(|copy| !copy.deleted)
+            .min_by_key(|copy| copy.damaged_objects)
+            .ok_or_else(|| {
                 Refusal::not_found(format!(
-                    "no such backup, see `spline backup ls` and `spline backup store ls`: backup={id}"
+                    "no such backup, see `spline backup ls` and `spline backup store ls`: \
+                     backup={id}"
                 ))
-            },
-        )
+            })
     }
 
     async fn stores_meant(&self, store: &str) -> Result<Vec<String>, Refusal> {

@@ -1,4 +1,5 @@
-//! Restores a backup of any cluster as a clone: logs a pin, has it written to the store, and only then makes the volume.
+//! Restores a backup of any cluster as a clone: logs a pin, has it written to the store, and only
+//! then makes the volume.
 
 use super::Tasks;
 use super::relay::{Listed, Question, Reply, random_id};
@@ -27,7 +28,8 @@ impl Tasks {
     /// Makes the volume `name` from a backup.
     ///
     /// # Errors
-    /// `Exists` if the name belongs to another volume; `NotFound` if the backup is deleted before it is pinned.
+    /// `Exists` if the name belongs to another volume; `NotFound` if the backup is deleted before
+    /// it is pinned.
     pub async fn restore(
         &self,
         store: &str,
@@ -45,7 +47,8 @@ impl Tasks {
             let backup = self.existing(store, id).await?;
             if backup.damaged_objects > 0 && !backup.unreadable && !lazy {
                 return Err(Refusal::precondition(format!(
-                    "the backup is damaged; restore another one, or add --lazy to read what is left: backup={id} objects={}",
+                    "the backup is damaged; restore another one, or add --lazy to read what is \
+                     left: backup={id} objects={}",
                     backup.damaged_objects
                 )));
             }
@@ -55,7 +58,8 @@ impl Tasks {
                     tracing::info!(%name, backup = id, lazy, unpinned, "volume restored");
                 }
                 Err(refusal)
-                    if refusal.kind == RefusalKind::Exists && self.is_restored(id, name, size).await? =>
+                    if refusal.kind == RefusalKind::Exists
+                        && self.is_restored(id, name, size).await? =>
                 {
                     existed = true
                 }
@@ -81,23 +85,33 @@ impl Tasks {
         match self.context.meta_log.read(is_used).await? {
             false => Ok(()),
             true => Err(Refusal::exists(format!(
-                "the volume exists, and has been opened since it was restored from this backup, so nothing was restored; choose another \
-                 name, or delete the volume first: name={name} backup={id}"
+                "the volume exists, and has been opened since it was restored from this backup, \
+                 so nothing was restored; choose another name, or delete the volume first: \
+                 name={name} backup={id}"
             ))),
         }
     }
 
-    async fn is_restored(&self, id: &str, name: &VolumeName, size: Option<u64>) -> Result<bool, Refusal> {
-        let Some(volume) = self.context.meta_log.read(|state| state.volume_named(name).cloned()).await?
+    async fn is_restored(
+        &self,
+        id: &str,
+        name: &VolumeName,
+        size: Option<u64>,
+    ) -> Result<bool, Refusal> {
+        let Some(volume) =
+            self.context.meta_log.read(|state| state.volume_named(name).cloned()).await?
         else {
             return Ok(false);
         };
         match volume.lineage.source {
-            Some(Source::Backup(source)) if source == id && size.is_none_or(|size| size == volume.size) => {
+            Some(Source::Backup(source))
+                if source == id && size.is_none_or(|size| size == volume.size) =>
+            {
                 Ok(true)
             }
             _ => Err(Refusal::exists(format!(
-                "a volume of this name exists, with another source or size; choose another name: name={name}"
+                "a volume of this name exists, with another source or size; choose another name: \
+                 name={name}"
             ))),
         }
     }
@@ -115,16 +129,21 @@ impl Tasks {
         let may_be_deleted = self.is_being_deleted(address);
         let made = async {
             // A leader of level 3 would delete a backup that has no pin.
-            let question =
-                match self.context.meta_log.peek(MetaState::level) >= Level::WORKERS && !may_be_deleted {
-                    true => Question::PinIfWritable(address.clone(), user),
-                    false => Question::Pin(address.clone(), user),
-                };
+            let question = match self.context.meta_log.peek(MetaState::level) >= Level::WORKERS
+                && !may_be_deleted
+            {
+                true => Question::PinIfWritable(address.clone(), user),
+                false => Question::Pin(address.clone(), user),
+            };
             let Reply { segments, unwritable, .. } = self.ask(&address.store, question).await?;
-            clone.layer.segments =
-                segments.into_iter().filter(|index| u64::from(index.get()) * SEGMENT_BYTES < *size).collect();
+            clone.layer.segments = segments
+                .into_iter()
+                .filter(|index| u64::from(index.get()) * SEGMENT_BYTES < *size)
+                .collect();
             clone.places = self.snapshots.place(&clone.layer.segments)?;
-            self.log(TaskCommand::Restore { pin, clone, lazy }).await.map(|_| !unwritable.is_empty())
+            self.log(TaskCommand::Restore { pin, clone, lazy })
+                .await
+                .map(|_| !unwritable.is_empty())
         };
         let made = made.await;
         if made.is_err() {
@@ -147,7 +166,8 @@ impl Tasks {
         };
         if self.context.meta_log.read(is_needed).await? {
             return Err(Refusal::in_use(format!(
-                "a restored volume or a running backup of this cluster needs the pin, which then goes by itself: pin={user:.64}"
+                "a restored volume or a running backup of this cluster needs the pin, which then \
+                 goes by itself: pin={user:.64}"
             )));
         }
         let has_pin = |backup: &Listed| backup.pins.iter().any(|pin| pin == user);

@@ -1,4 +1,5 @@
-//! Sets and runs schedules. Old snapshots and backups go only after a new one is complete, and only those that a schedule has made.
+//! Sets and runs schedules. Old snapshots and backups go only after a new one is complete, and only
+//! those that a schedule has made.
 
 use super::Tasks;
 use super::relay::{Listed, Question};
@@ -31,7 +32,8 @@ impl ShownSchedule {
 }
 
 impl Tasks {
-    /// Sets a volume's schedule for backups to `store`, or without one for snapshots. An empty name means the only store.
+    /// Sets a volume's schedule for backups to `store`, or without one for snapshots. An empty name
+    /// means the only store.
     pub async fn schedule(
         &self,
         name: &VolumeName,
@@ -59,8 +61,8 @@ impl Tasks {
             let (id, row) = state.task_table().schedule_of(volume, store.as_deref())?;
             ShownSchedule::of(state, id, row)
         };
-        let command =
-            meta_log.peek(|state| state.schedule_command(volume, store.clone(), rule.clone(), unix_ms()))?;
+        let command = meta_log
+            .peek(|state| state.schedule_command(volume, store.clone(), rule.clone(), unix_ms()))?;
         // Only a new row is not stale.
         if let Some(stale) = meta_log.read(find).await?.filter(|old| old.is_stale) {
             self.log(TaskCommand::Unschedule(vec![stale.id])).await?;
@@ -78,7 +80,8 @@ impl Tasks {
             let store = Some(self.store(store).await?.name);
             meant.retain(|schedule| schedule.row.store == store);
         }
-        self.log(TaskCommand::Unschedule(meant.into_iter().map(|schedule| schedule.id).collect())).await?;
+        self.log(TaskCommand::Unschedule(meant.into_iter().map(|schedule| schedule.id).collect()))
+            .await?;
         tracing::info!(%name, store, "schedule turned off");
         Ok(())
     }
@@ -120,7 +123,12 @@ impl Tasks {
         self.context.metrics.tasks.schedule_ran(kind, result.is_ok());
 
         let error = result.err().map(|refusal| refusal.message);
-        match self.context.meta_log.read(|state| state.run_command(id, error.clone(), unix_ms())).await? {
+        match self
+            .context
+            .meta_log
+            .read(|state| state.run_command(id, error.clone(), unix_ms()))
+            .await?
+        {
             Some(command) => self.log(command).await.map(drop),
             None => Ok(()),
         }
@@ -137,7 +145,8 @@ impl Tasks {
     async fn scheduled_backup(&self, volume: &VolumeName, store: &str) -> Result<(), Refusal> {
         let start = async {
             self.writable_store(store).await?;
-            let backup = self.new_backup(self.cut_hidden(volume).await?, store, Some(&name_at(unix_ms())))?;
+            let backup =
+                self.new_backup(self.cut_hidden(volume).await?, store, Some(&name_at(unix_ms())))?;
             self.log(TaskCommand::Start(Work::Backup(Backup { scheduled: true, ..backup }))).await
         };
         let details = [("source", volume.as_str()), ("store", store)];
@@ -146,24 +155,35 @@ impl Tasks {
 
     /// Deletes the backups that a schedule does not keep, if it has made a new one.
     pub(super) async fn prune(&self, id: RowId) -> Result<(), Refusal> {
-        let row = || self.context.meta_log.read(|state| state.task_table().schedules.get(&id).cloned());
-        let Some(Schedule { volume, store: Some(store), unpruned: Some(task), .. }) = row().await? else {
+        let row =
+            || self.context.meta_log.read(|state| state.task_table().schedules.get(&id).cloned());
+        let Some(Schedule { volume, store: Some(store), unpruned: Some(task), .. }) = row().await?
+        else {
             return Ok(());
         };
         let deleted = async {
             let backups = self.backups_of(&store, volume).await?;
             // The rule may have changed while the store was asked.
             let from = self.context.meta_log.peek(|state| state.deletable_from(id));
-            for backup in row().await?.map(|row| expired(&row.rule, &backups, from)).unwrap_or_default() {
+            for backup in
+                row().await?.map(|row| expired(&row.rule, &backups, from)).unwrap_or_default()
+            {
                 let (details, delete) =
                     ([("id", &*backup.id), ("store", &store)], Question::Delete(backup.clone()));
-                audit::scheduled(&self.context, "backup.delete", &details, self.ask(&store, delete)).await?;
+                audit::scheduled(
+                    &self.context,
+                    "backup.delete",
+                    &details,
+                    self.ask(&store, delete),
+                )
+                .await?;
                 tracing::info!(backup = backup.id, store, "backup expired");
             }
             Ok::<_, Refusal>(task)
         };
         let deleted = deleted.await;
-        let told = deleted.clone().map_err(|refusal| format!("old backups are not deleted: {refusal}"));
+        let told =
+            deleted.clone().map_err(|refusal| format!("old backups are not deleted: {refusal}"));
         self.log(TaskCommand::Pruned(id, told)).await.and(deleted).map(drop)
     }
 }
@@ -181,6 +201,7 @@ fn expired<'a>(rule: &Rule, backups: &'a [Listed], from: Era) -> Vec<&'a Address
     let deletable = backups.iter().filter(|backup| backup.scheduled && backup.era >= from);
     let scheduled = || deletable.clone().map(|backup| (backup.created_ms, backup));
     let sound = rule.expired(scheduled().filter(|(_, backup)| backup.is_sound()).collect());
-    let damaged = rule.expired(scheduled().collect()).into_iter().filter(|backup| !backup.is_sound());
+    let damaged =
+        rule.expired(scheduled().collect()).into_iter().filter(|backup| !backup.is_sound());
     damaged.chain(sound).map(|backup| &backup.address).collect()
 }

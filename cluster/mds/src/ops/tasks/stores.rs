@@ -26,7 +26,8 @@ pub struct Added {
 }
 
 impl Tasks {
-    /// Has a worker test a store, and adds it. A known one is tested too: it may be another disk by now, or have other rights.
+    /// Has a worker test a store, and adds it. A known one is tested too: it may be another disk by
+    /// now, or have other rights.
     pub async fn add_store(&self, mut store: Location) -> Result<Added, Refusal> {
         check_store(&store)?;
         for text in [&mut store.url, &mut store.endpoint] {
@@ -40,7 +41,9 @@ impl Tasks {
         let stores = || {
             self.context.meta_log.read(|state| {
                 state.task_table().has_store(&store)?;
-                Ok::<Vec<_>, Refusal>(state.task_table().stores().map(|row| row.location.clone()).collect())
+                Ok::<Vec<_>, Refusal>(
+                    state.task_table().stores().map(|row| row.location.clone()).collect(),
+                )
             })
         };
         for _ in 0..TESTS_MAX {
@@ -51,7 +54,13 @@ impl Tasks {
             if stores().await??.iter().all(|row| known.contains(row)) {
                 let Added { existed, read_only, .. } = added;
                 self.log(TaskCommand::AddStore(Location { read_only, ..store.clone() })).await?;
-                tracing::info!(name = store.name, url = store.url, read_only, existed, "backup store added");
+                tracing::info!(
+                    name = store.name,
+                    url = store.url,
+                    read_only,
+                    existed,
+                    "backup store added"
+                );
                 return Ok(added);
             }
         }
@@ -69,8 +78,9 @@ impl Tasks {
 
         if let Some(Location { name, url, .. }) = others().find(|other| other.name == same_as) {
             let text = format!(
-                "this place is a backup store under another name, use or remove that one; a schedule for one name would delete the \
-                 backups of the other: name={name} url={url}"
+                "this place is a backup store under another name, use or remove that one; a \
+                 schedule for one name would delete the backups of the other: name={name} \
+                 url={url}"
             );
             // An older build may have taken both names. A swapped disk must still be accepted then.
             match before.is_some_and(|before| !before.read_only) {
@@ -81,16 +91,25 @@ impl Tasks {
 
         if !unwritable.is_empty() {
             self.require_workers_level(&format!("{unwritable}; a read-only store"))?;
-            warnings.push(format!("the store can only be read; if that is not meant, correct it and add the store again: {unwritable}"));
+            warnings.push(format!(
+                "the store can only be read; if that is not meant, correct it and add the store \
+                 again: {unwritable}"
+            ));
         }
         if is_new && before.is_some() {
             warnings.push(
-                "the store is empty; that is right for a new disk, but if you expect backups in it, check what is mounted".to_owned(),
+                "the store is empty; that is right for a new disk, but if you expect backups in \
+                 it, check what is mounted"
+                    .to_owned(),
             );
         }
         let read_only = store.read_only || !unwritable.is_empty();
         if !read_only && before.is_some_and(|before| before.read_only) {
-            warnings.push("damage was not marked while the store was read-only; run `spline backup verify` before the next backup".to_owned());
+            warnings.push(
+                "damage was not marked while the store was read-only; run `spline backup verify` \
+                 before the next backup"
+                    .to_owned(),
+            );
         }
         Ok(Added { existed: before.is_some(), read_only, warnings })
     }
@@ -100,8 +119,9 @@ impl Tasks {
         match self.context.meta_log.peek(MetaState::level) {
             level if level >= Level::WORKERS => Ok(()),
             level => Err(Refusal::precondition(format!(
-                "{what} needs a newer level of the cluster: when all servers, gateways and workers run this build, run `spline cluster \
-                 upgrade`, then try again: level={level} needed={}",
+                "{what} needs a newer level of the cluster: when all servers, gateways and \
+                 workers run this build, run `spline cluster upgrade`, then try again: \
+                 level={level} needed={}",
                 Level::WORKERS
             ))),
         }
@@ -120,7 +140,8 @@ impl Tasks {
         Ok(true)
     }
 
-    /// Removes the pins and unfinished backups that are due to go, without waiting for the next tick. Returns whether that succeeded.
+    /// Removes the pins and unfinished backups that are due to go, without waiting for the next
+    /// tick. Returns whether that succeeded.
     pub(super) async fn clear_up(&self, store: &str) -> Result<bool, Refusal> {
         self.keep_up().await?;
         Ok(matches!(
@@ -149,7 +170,8 @@ fn check_store_name(name: &str) -> Result<(), Refusal> {
     match (1..=NAME_MAX).contains(&name.len()) && name.chars().all(allowed) {
         true => Ok(()),
         false => Err(Refusal::invalid(format!(
-            "not a name for a backup store: value={:?}; use 1 to {NAME_MAX} letters, digits, '_' and '-'",
+            "not a name for a backup store: value={:?}; use 1 to {NAME_MAX} letters, digits, '_' \
+             and '-'",
             super::clipped(name)
         ))),
     }

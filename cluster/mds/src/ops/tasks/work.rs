@@ -1,4 +1,5 @@
-//! The calls of workers: one long poll carries progress one way, and tasks, questions and "stop" the other.
+//! The calls of workers: one long poll carries progress one way, and tasks, questions and "stop"
+//! the other.
 
 use super::Tasks;
 use super::relay::Question;
@@ -109,7 +110,8 @@ impl Tasks {
         }
     }
 
-    /// Like `may_change`, but does not wait long for chunkservers: workers must go on calling, or guests could not find them.
+    /// Like `may_change`, but does not wait long for chunkservers: workers must go on calling, or
+    /// guests could not find them.
     pub(super) async fn may_act(&self) -> bool {
         matches!(tokio::time::timeout(POLL, self.may_change("a task")).await, Ok(Ok(())))
     }
@@ -129,8 +131,9 @@ impl Tasks {
             && self.context.meta_log.peek(MetaState::format_level) < Level::WORKERS
         {
             // The older format has no field for them, and they must not pass without a word.
-            findings.damaged_objects =
-                findings.damaged_objects.saturating_add(std::mem::take(&mut findings.archived_objects));
+            findings.damaged_objects = findings
+                .damaged_objects
+                .saturating_add(std::mem::take(&mut findings.archived_objects));
         }
 
         let how = ending.name();
@@ -147,13 +150,15 @@ impl Tasks {
     }
 }
 
-/// The store that has all other places of a worker. It does not get the last one: it may hang, or crawl for days.
+/// The store that has all other places of a worker. It does not get the last one: it may hang, or
+/// crawl for days.
 fn barred_store<'a>(state: &'a MetaState, report: &Report) -> Option<&'a str> {
     if report.room > 1 {
         return None;
     }
     let store_of = state.store_finder();
-    let tasks = report.running.iter().filter_map(|(attempt, _)| state.task_table().attempted(*attempt));
+    let tasks =
+        report.running.iter().filter_map(|(attempt, _)| state.task_table().attempted(*attempt));
     let mut stores = tasks.map(|task| store_of(&task.work));
     let first = stores.next()??;
     stores.all(|store| store == Some(first)).then_some(first)

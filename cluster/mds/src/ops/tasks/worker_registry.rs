@@ -1,6 +1,8 @@
-//! What the leader knows of workers: who lives, how far their attempts are, and the questions that wait for them.
+//! What the leader knows of workers: who lives, how far their attempts are, and the questions that
+//! wait for them.
 //!
-//! Soft state of one term; callers pass the time. Its lock is taken last. Must never know: the log, generated types.
+//! Soft state of one term; callers pass the time. Its lock is taken last. Must never know: the log,
+//! generated types.
 
 use super::relay::{Question, Reply};
 use crate::state::refusal::Refusal;
@@ -11,7 +13,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
-/// Workers call each second. After this much silence one counts as dead, and its tasks go to others.
+/// Workers call each second. After this much silence one counts as dead, and its tasks go to
+/// others.
 pub(super) const SILENCE: Duration = Duration::from_secs(10);
 /// A question goes to another worker sooner: somebody waits, and little is lost if both answer.
 pub(super) const QUESTION_SILENCE: Duration = Duration::from_secs(3);
@@ -21,7 +24,8 @@ const WORKERS_MAX: u32 = 256;
 const QUESTIONS_MAX: usize = 1024;
 /// Most of them for one store, which may hang.
 const QUESTIONS_PER_STORE: usize = 256;
-/// Most questions for one store that one worker has at a time, so that many callers do not flood it.
+/// Most questions for one store that one worker has at a time, so that many callers do not flood
+/// it.
 const QUESTIONS_PER_WORKER: usize = 32;
 
 /// A process that carries out tasks.
@@ -86,13 +90,23 @@ impl WorkerRegistry {
     }
 
     /// Notes a call, and the questions that the worker still has.
-    pub(super) fn hear(&mut self, worker: &Worker, answering: &[u64], now: Instant) -> Result<(), Refusal> {
+    pub(super) fn hear(
+        &mut self,
+        worker: &Worker,
+        answering: &[u64],
+        now: Instant,
+    ) -> Result<(), Refusal> {
         self.members.retain(|_, member| now < member.heard + SILENCE);
-        let is_free = |seat: &ChunkserverId| self.members.values().all(|member| member.seat != *seat);
+        let is_free =
+            |seat: &ChunkserverId| self.members.values().all(|member| member.seat != *seat);
         let seat = (self.members.get(&worker.id).map(|member| member.seat))
-            .or_else(|| (0..WORKERS_MAX).map(|number| ChunkserverId::new(u32::MAX - number)).find(is_free))
+            .or_else(|| {
+                (0..WORKERS_MAX).map(|number| ChunkserverId::new(u32::MAX - number)).find(is_free)
+            })
             .ok_or_else(|| {
-                Refusal::precondition(format!("too many workers run, stop some: limit={WORKERS_MAX}"))
+                Refusal::precondition(format!(
+                    "too many workers run, stop some: limit={WORKERS_MAX}"
+                ))
             })?;
         let member = Member { worker: worker.clone(), seat, heard: now, stalls: Stalls::default() };
         if self.members.insert(worker.id, member).is_none() {
@@ -113,7 +127,10 @@ impl WorkerRegistry {
 
     /// Why a running attempt stands still, if it does.
     pub fn stall(&self, attempt: Attempt) -> Option<&str> {
-        self.members.values().find_map(|member| member.stalls.attempts.get(&attempt)).map(String::as_str)
+        self.members
+            .values()
+            .find_map(|member| member.stalls.attempts.get(&attempt))
+            .map(String::as_str)
     }
 
     /// Whether reads of restored volumes wait for this store.
@@ -151,10 +168,16 @@ impl WorkerRegistry {
         self.attempts.get(&attempt).map(|(_, progress)| *progress).unwrap_or_default()
     }
 
-    /// Of all running attempts, those that are silent. One that this term has not heard of gets the full time.
-    pub(super) fn silent(&mut self, running: impl Iterator<Item = Attempt>, now: Instant) -> Vec<Attempt> {
-        let known =
-            |attempt| (attempt, self.attempts.get(&attempt).copied().unwrap_or((now, Progress::default())));
+    /// Of all running attempts, those that are silent. One that this term has not heard of gets the
+    /// full time.
+    pub(super) fn silent(
+        &mut self,
+        running: impl Iterator<Item = Attempt>,
+        now: Instant,
+    ) -> Vec<Attempt> {
+        let known = |attempt| {
+            (attempt, self.attempts.get(&attempt).copied().unwrap_or((now, Progress::default())))
+        };
         self.attempts = running.map(known).collect();
         self.attempts
             .iter()
@@ -174,7 +197,8 @@ impl WorkerRegistry {
             >= QUESTIONS_PER_STORE
         {
             return Err(Refusal::precondition(format!(
-                "too many calls wait for this backup store, check it and try again: store={} limit={QUESTIONS_PER_STORE}",
+                "too many calls wait for this backup store, check it and try again: store={} \
+                 limit={QUESTIONS_PER_STORE}",
                 store.name
             )));
         }
@@ -193,8 +217,10 @@ impl WorkerRegistry {
     pub(super) fn hand_out(&mut self, worker: u64, now: Instant) -> Vec<(u64, Location, Question)> {
         self.questions.retain(|_, asked| !asked.reply.is_closed());
         let mut held = BTreeMap::<String, usize>::new();
-        for asked in
-            self.questions.values().filter(|asked| asked.holder.is_some_and(|(holder, _)| holder == worker))
+        for asked in self
+            .questions
+            .values()
+            .filter(|asked| asked.holder.is_some_and(|(holder, _)| holder == worker))
         {
             *held.entry(asked.store.name.clone()).or_default() += 1;
         }
@@ -243,7 +269,11 @@ mod tests {
         let both = [1, 2].map(|task| Attempt { task: RowId(task), number: 2 });
         assert_eq!(worker_registry.silent(both.into_iter(), start), []);
         worker_registry.advance(both[0], Progress::default(), start + SILENCE / 2);
-        worker_registry.advance(Attempt { number: 1, ..both[1] }, Progress::default(), start + SILENCE / 2);
+        worker_registry.advance(
+            Attempt { number: 1, ..both[1] },
+            Progress::default(),
+            start + SILENCE / 2,
+        );
         assert_eq!(worker_registry.silent(both.into_iter(), start + SILENCE), [both[1]]);
         assert_eq!(worker_registry.silent(both.into_iter(), start + 2 * SILENCE), both);
     }
@@ -270,7 +300,8 @@ mod tests {
         let mut worker_registry = WorkerRegistry::new(now);
         let at = |name: &str| Location { name: name.into(), ..Location::default() };
         let waiting = Vec::from_iter(
-            (0..QUESTIONS_MAX).map_while(|_| worker_registry.ask(at("hung"), Question::ListAll).ok()),
+            (0..QUESTIONS_MAX)
+                .map_while(|_| worker_registry.ask(at("hung"), Question::ListAll).ok()),
         );
         assert_eq!(
             (waiting.len(), worker_registry.hand_out(1, now).len()),
@@ -279,7 +310,9 @@ mod tests {
 
         let _sound = worker_registry.ask(at("sound"), Question::ListAll).expect("queued");
         assert_eq!(
-            Vec::from_iter(worker_registry.hand_out(1, now).into_iter().map(|(_, store, _)| store.name)),
+            Vec::from_iter(
+                worker_registry.hand_out(1, now).into_iter().map(|(_, store, _)| store.name)
+            ),
             ["sound"]
         );
     }
@@ -289,10 +322,12 @@ mod tests {
         let start = Instant::now();
         let mut worker_registry = WorkerRegistry::new(start);
         assert!(!worker_registry.is_missing(start));
-        (1..=WORKERS_MAX).for_each(|id| worker_registry.hear(&worker(id.into()), &[], start).expect("heard"));
+        (1..=WORKERS_MAX)
+            .for_each(|id| worker_registry.hear(&worker(id.into()), &[], start).expect("heard"));
         assert!(worker_registry.hear(&worker(0), &[], start).is_err());
         assert!(
-            !worker_registry.is_missing(start + SILENCE / 2) && worker_registry.is_missing(start + SILENCE)
+            !worker_registry.is_missing(start + SILENCE / 2)
+                && worker_registry.is_missing(start + SILENCE)
         );
         worker_registry.hear(&worker(0), &[], start + SILENCE).expect("heard");
         assert_eq!(

@@ -1,7 +1,9 @@
-//! Which chunkservers should lead nothing, because their disk or their network is far worse than the others'. Pure.
+//! Which chunkservers should lead nothing, because their disk or their network is far worse than
+//! the others'. Pure.
 //!
-//! A chunkserver notices by itself when its disk stalls or its peers reach it badly. A disk that is only slow is found here. Either way
-//! it stays demoted for a quiet time after the last sign. That time doubles with each relapse, so leaders do not move to and fro.
+//! A chunkserver notices by itself when its disk stalls or its peers reach it badly. A disk that is
+//! only slow is found here. Either way it stays demoted for a quiet time after the last sign. That
+//! time doubles with each relapse, so leaders do not move to and fro.
 
 use crate::config::Config;
 use crate::config::QUIET_MAX;
@@ -70,7 +72,8 @@ pub struct Demotion {
 pub(super) struct Demotions {
     last: BTreeMap<ChunkserverId, Demotion>,
     slow_since: BTreeMap<ChunkserverId, Instant>,
-    /// Whose last report had a silent disk. After a pause of the process, one report can have that by mistake.
+    /// Whose last report had a silent disk. After a pause of the process, one report can have that
+    /// by mistake.
     silent: BTreeSet<ChunkserverId>,
 }
 
@@ -84,19 +87,22 @@ impl Demotions {
         now: Instant,
     ) {
         let is_slow = |beside| config.thresholds().is_slow(report.service_time, beside);
-        let slow_for = match report.is_busy && is_slow(report.usual) && median(peers()).is_some_and(is_slow) {
-            true => now - *self.slow_since.entry(id).or_insert(now),
-            false => {
-                self.slow_since.remove(&id);
-                Duration::ZERO
-            }
-        };
+        let slow_for =
+            match report.is_busy && is_slow(report.usual) && median(peers()).is_some_and(is_slow) {
+                true => now - *self.slow_since.entry(id).or_insert(now),
+                false => {
+                    self.slow_since.remove(&id);
+                    Duration::ZERO
+                }
+            };
         let was_silent = self.silent.remove(&id);
         if report.silent_for >= SLOW_FOR {
             self.silent.insert(id);
         }
         let cause = match report.symptom {
-            _ if was_silent && hangs(&report, config) => Some(Cause::HangingDisk(report.silent_for)),
+            _ if was_silent && hangs(&report, config) => {
+                Some(Cause::HangingDisk(report.silent_for))
+            }
             Some(Symptom::Disk) => Some(Cause::SlowDisk),
             Some(Symptom::Network) => Some(Cause::BadNetwork),
             None => (slow_for >= SLOW_FOR).then_some(Cause::SlowDisk),
@@ -123,7 +129,8 @@ impl Demotions {
         let is_alone = report.symptom.is_some()
             || slow_for >= SLOW_FOR
             || self.of(id, now).is_some_and(|last| last.is_alone);
-        self.last.insert(id, Demotion { cause, is_present: true, until: now + quiet, quiet, is_alone });
+        self.last
+            .insert(id, Demotion { cause, is_present: true, until: now + quiet, quiet, is_alone });
     }
 
     pub(super) fn of(&self, id: ChunkserverId, now: Instant) -> Option<Demotion> {
@@ -159,7 +166,12 @@ mod tests {
         /// Reports after a second. Returns why it is demoted.
         fn report(&mut self, report: HealthReport, peers: [u32; 2]) -> Option<Cause> {
             self.1 += 1000 * MS;
-            self.0.judge((ID, report), || peers.map(|ms| ms * MS).into(), &Config::default(), self.1);
+            self.0.judge(
+                (ID, report),
+                || peers.map(|ms| ms * MS).into(),
+                &Config::default(),
+                self.1,
+            );
             self.0.of(ID, self.1).map(|demotion| demotion.cause)
         }
 
@@ -170,7 +182,12 @@ mod tests {
     }
 
     fn busy(ms: u32, usual: u32) -> HealthReport {
-        HealthReport { service_time: ms * MS, usual: usual * MS, is_busy: true, ..HealthReport::default() }
+        HealthReport {
+            service_time: ms * MS,
+            usual: usual * MS,
+            is_busy: true,
+            ..HealthReport::default()
+        }
     }
 
     #[test]
@@ -186,12 +203,17 @@ mod tests {
         assert_eq!(twice(busy(100, 1), [90, 100]), None, "all are slow");
         assert_eq!(twice(busy(100, 1), [1, 100]), None, "no majority is faster");
         assert_eq!(twice(busy(1, 0), [0, 0]), None, "it is still fast");
-        assert_eq!(twice(HealthReport { is_busy: false, ..busy(100, 1) }, [1, 1]), None, "too few requests");
+        assert_eq!(
+            twice(HealthReport { is_busy: false, ..busy(100, 1) }, [1, 1]),
+            None,
+            "too few requests"
+        );
     }
 
     #[test]
     fn the_quiet_time_doubles_with_each_relapse_and_is_forgotten_in_the_end() {
-        let (mut lab, sick) = (Lab::new(), HealthReport { symptom: Some(Symptom::Network), ..busy(1, 1) });
+        let (mut lab, sick) =
+            (Lab::new(), HealthReport { symptom: Some(Symptom::Network), ..busy(1, 1) });
         let mut relapse = |pause| {
             lab.1 += pause;
             (0..5).for_each(|_| assert_eq!(lab.report(sick, [1, 1]), Some(Cause::BadNetwork)));
@@ -206,7 +228,11 @@ mod tests {
         for (symptom, afterwards) in [(None, None), (Some(Symptom::Disk), Some(Cause::SlowDisk))] {
             let (mut lab, silent_for) = (Lab::new(), 5000 * MS);
             let hung = HealthReport { silent_for, symptom, ..busy(1000, 1) };
-            assert_eq!(lab.report(hung, [1000, 1000]), afterwards, "the process may only have been paused");
+            assert_eq!(
+                lab.report(hung, [1000, 1000]),
+                afterwards,
+                "the process may only have been paused"
+            );
             assert_eq!(lab.report(hung, [1000, 1000]), Some(Cause::HangingDisk(silent_for)));
             assert_eq!(lab.report(busy(1, 1), [1, 1]), afterwards);
         }

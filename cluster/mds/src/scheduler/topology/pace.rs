@@ -1,8 +1,9 @@
 //! Whether a member keeps up with its leader.
 //!
-//! Called by [`super::Topology`] with each report of the member. Pure. Under load a member is always some entries behind, and both report
-//! at different moments. So entries are not counted. The leader's position is noted as a mark, and the time counts that the member takes
-//! to get there. It is easier to stay level than to become level, so that the answer does not flap.
+//! Called by [`super::Topology`] with each report of the member. Pure. Under load a member is
+//! always some entries behind, and both report at different moments. So entries are not counted.
+//! The leader's position is noted as a mark, and the time counts that the member takes to get
+//! there. It is easier to stay level than to become level, so that the answer does not flap.
 
 use std::time::{Duration, Instant};
 
@@ -29,7 +30,8 @@ impl Pace {
     /// Of a member that was away, or needs a snapshot.
     pub(super) const BEHIND: Self = Self { standing: Standing::Behind, mark: None };
 
-    /// Takes a report. A level member may take up to `limit` for a mark; one that is behind must reach a mark in half of that.
+    /// Takes a report. A level member may take up to `limit` for a mark; one that is behind must
+    /// reach a mark in half of that.
     pub(super) fn step(self, applied: u64, leaders: u64, limit: Duration, now: Instant) -> Self {
         if applied >= leaders {
             return Self::LEVEL;
@@ -61,13 +63,15 @@ impl Pace {
 mod tests {
     use super::*;
 
-    /// The leader applies 10,000 entries a second; the member is `delay` seconds after it. Returns the seconds in which it lags.
+    /// The leader applies 10,000 entries a second; the member is `delay` seconds after it. Returns
+    /// the seconds in which it lags.
     fn lagging(mut pace: Pace, delay: impl Fn(u64) -> u64) -> Vec<u64> {
         let start = Instant::now();
         let lags = |second: &u64| {
             let leaders = (100 + second) * 10_000;
             let now = start + Duration::from_secs(*second);
-            pace = pace.step(leaders - delay(*second) * 10_000, leaders, Duration::from_secs(10), now);
+            pace =
+                pace.step(leaders - delay(*second) * 10_000, leaders, Duration::from_secs(10), now);
             pace.is_behind()
         };
         (0..60).filter(lags).collect()
@@ -76,7 +80,11 @@ mod tests {
     #[test]
     fn a_busy_member_does_not_flap() {
         assert_eq!(lagging(Pace::default(), |_| 1), [0; 0]);
-        assert_eq!(lagging(Pace::LEVEL, |second| 1 + second % 8), [0; 0], "its disk stalls again and again");
+        assert_eq!(
+            lagging(Pace::LEVEL, |second| 1 + second % 8),
+            [0; 0],
+            "its disk stalls again and again"
+        );
         assert_eq!(lagging(Pace::LEVEL, |_| 7), [0; 0]);
         assert_eq!(lagging(Pace::BEHIND, |_| 7).len(), 60);
     }

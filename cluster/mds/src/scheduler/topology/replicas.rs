@@ -7,11 +7,11 @@ use super::{Heartbeat, ReplicaReport, Topology};
 use spline_types::{ChunkserverId, CopysetId, ReplicaId};
 use std::time::{Duration, Instant};
 
-/// A member lags if it is so long behind its leader: longer than a busy disk stalls. Twice `down_after` counts if that is more, because
-/// reports may then be rare.
+/// A member lags if it is so long behind its leader: longer than a busy disk stalls. Twice
+/// `down_after` counts if that is more, because reports may then be rare.
 const LAG_LIMIT: Duration = Duration::from_secs(10);
-/// A new replica that has got the copyset's bytes so often is not getting on: its copy fails and begins again. One that writes outrun
-/// needs at most three times the bytes.
+/// A new replica that has got the copyset's bytes so often is not getting on: its copy fails and
+/// begins again. One that writes outrun needs at most three times the bytes.
 const COPIES_MAX: u64 = 4;
 /// Smaller copysets count as this large for that, because pieces are sent whole.
 const COPY_BYTES_MIN: u64 = 256 << 20;
@@ -59,8 +59,14 @@ pub(super) struct Copies {
 
 impl Topology {
     /// Takes the replicas out of a heartbeat. The chunkserver's report before it is still stored.
-    pub(super) fn report_replicas(&mut self, id: ChunkserverId, heartbeat: &mut Heartbeat, now: Instant) {
-        let was_away = heartbeat.is_first || (self.servers.contains_key(&id) && !self.is_up(id, now));
+    pub(super) fn report_replicas(
+        &mut self,
+        id: ChunkserverId,
+        heartbeat: &mut Heartbeat,
+        now: Instant,
+    ) {
+        let was_away =
+            heartbeat.is_first || (self.servers.contains_key(&id) && !self.is_up(id, now));
         let has_grown = self.last_report(id).is_some_and(|before| heartbeat.used > before.used);
         let mut held = Vec::with_capacity(heartbeat.replicas.len());
         for report in std::mem::take(&mut heartbeat.replicas) {
@@ -78,14 +84,17 @@ impl Topology {
                 false => before.map(|before| before.pace).unwrap_or_default(),
             };
             if let Some(leader) = self.leaders.get(&copyset) {
-                let is_learner = leader.learners.iter().flatten().any(|learner| *learner == replica);
-                // An older leader does not count what it sends. Then only the receiver's disk tells.
+                let is_learner =
+                    leader.learners.iter().flatten().any(|learner| *learner == replica);
+                // An older leader does not count what it sends. Then only the receiver's disk
+                // tells.
                 let moves = before.is_some_and(|before| applied > before.applied)
                     || (has_grown && leader.copied.is_none());
                 if is_learner && moves {
                     self.copies.entry(copyset).or_default().steps += 1;
                 }
-                pace = leader.judge(pace, replica, applied, LAG_LIMIT.max(2 * self.down_after), now);
+                pace =
+                    leader.judge(pace, replica, applied, LAG_LIMIT.max(2 * self.down_after), now);
             }
             held.push((copyset, Held { replica, stopped, lost, applied, pace }));
         }
@@ -115,7 +124,8 @@ impl Topology {
             copies.newest = (*added, 0);
         }
         copies.newest.1 = copies.newest.1.saturating_add(sent);
-        let is_in_vain = copies.newest.1 / COPIES_MAX > self.usage.of_copyset(copyset).max(COPY_BYTES_MIN);
+        let is_in_vain =
+            copies.newest.1 / COPIES_MAX > self.usage.of_copyset(copyset).max(COPY_BYTES_MIN);
         copies.steps += u64::from(sent > 0 && !is_in_vain);
         copies.bytes = if is_over { 0 } else { copies.bytes.saturating_add(sent) };
         let (voters, learners) = match members.is_empty() {
@@ -129,17 +139,19 @@ impl Topology {
         self.resigned.remove(&copyset);
     }
 
-    /// A leader has ceased to lead. If it knows its successor, the copyset does not seem to be without one until that reports.
+    /// A leader has ceased to lead. If it knows its successor, the copyset does not seem to be
+    /// without one until that reports.
     fn resign(&mut self, copyset: CopysetId, next: Option<ChunkserverId>, term: u64, now: Instant) {
         if let Some((old, chunkserver)) = self.leaders.remove(&copyset).zip(next) {
-            self.leaders.insert(copyset, Leader { chunkserver, term, learners: None, copied: None, ..old });
+            self.leaders
+                .insert(copyset, Leader { chunkserver, term, learners: None, copied: None, ..old });
         } else {
             self.resigned.insert(copyset, now);
         }
     }
 
-    /// Whether the member of a copyset on this chunkserver awaits a snapshot, is far behind its leader, or has not caught up since it
-    /// was away.
+    /// Whether the member of a copyset on this chunkserver awaits a snapshot, is far behind its
+    /// leader, or has not caught up since it was away.
     pub fn lags(&self, copyset: CopysetId, id: ChunkserverId) -> bool {
         let is_behind = self.held_of(copyset, id).map(|held| held.pace.is_behind()).max();
         // A process learns from its first answer which replicas it lacks.
@@ -147,8 +159,8 @@ impl Topology {
             || self.awaits_snapshot(copyset, id)
     }
 
-    /// Like [`Topology::lags`], but also true while the member has not shown this metadata leader that it keeps up. For decisions that
-    /// rely on the member.
+    /// Like [`Topology::lags`], but also true while the member has not shown this metadata leader
+    /// that it keeps up. For decisions that rely on the member.
     pub fn may_lag(&self, copyset: CopysetId, id: ChunkserverId) -> bool {
         self.lags(copyset, id) || self.held_of(copyset, id).any(|held| !held.pace.is_level())
     }
@@ -160,9 +172,9 @@ impl Topology {
 
     /// Whether the replica on this chunkserver can acknowledge nothing until it has a snapshot.
     pub fn awaits_snapshot(&self, copyset: CopysetId, id: ChunkserverId) -> bool {
-        self.leaders
-            .get(&copyset)
-            .is_some_and(|leader| leader.awaiting_snapshot.iter().any(|replica| replica.chunkserver() == id))
+        self.leaders.get(&copyset).is_some_and(|leader| {
+            leader.awaiting_snapshot.iter().any(|replica| replica.chunkserver() == id)
+        })
     }
 
     /// A number that grows while new replicas of a copyset are being filled.
@@ -175,17 +187,21 @@ impl Topology {
         self.copies.get(&copyset).map_or(0, |copies| copies.bytes)
     }
 
-    /// Whether the replica of a copyset on this chunkserver has failed, according to its last report.
+    /// Whether the replica of a copyset on this chunkserver has failed, according to its last
+    /// report.
     pub fn has_stopped(&self, copyset: CopysetId, id: ChunkserverId) -> bool {
         self.held_of(copyset, id).any(|held| held.stopped)
     }
 
-    /// Whether a replica should exist but does not, according to the last report of its chunkserver.
+    /// Whether a replica should exist but does not, according to the last report of its
+    /// chunkserver.
     pub fn has_lost(&self, copyset: CopysetId, replica: ReplicaId) -> bool {
-        self.held_of(copyset, replica.chunkserver()).any(|held| held.replica == replica && held.lost)
+        self.held_of(copyset, replica.chunkserver())
+            .any(|held| held.replica == replica && held.lost)
     }
 
-    /// Whether a replica takes no part in its copyset, according to the last report of its chunkserver: it does not exist, or has failed.
+    /// Whether a replica takes no part in its copyset, according to the last report of its
+    /// chunkserver: it does not exist, or has failed.
     pub fn is_absent(&self, copyset: CopysetId, replica: ReplicaId) -> bool {
         let is_so = |held: Held| held.replica == replica && (held.lost || held.stopped);
         self.held_of(copyset, replica.chunkserver()).any(is_so)
@@ -212,7 +228,14 @@ impl Leader {
     }
 
     /// The pace of a replica that has reported.
-    fn judge(&self, pace: Pace, replica: ReplicaId, applied: u64, limit: Duration, now: Instant) -> Pace {
+    fn judge(
+        &self,
+        pace: Pace,
+        replica: ReplicaId,
+        applied: u64,
+        limit: Duration,
+        now: Instant,
+    ) -> Pace {
         if !self.voters.is_empty() && !self.voters.contains(&replica) {
             Pace::LEVEL
         } else if self.awaiting_snapshot.contains(&replica) {

@@ -13,7 +13,8 @@ pub struct Heartbeat {
     pub used: u64,
     /// It has no room for another chunk.
     pub full: bool,
-    /// It seems to run on another host than this process, but its address leads each host to itself.
+    /// It seems to run on another host than this process, but its address leads each host to
+    /// itself.
     pub misled: bool,
     /// The version of its build.
     pub version: String,

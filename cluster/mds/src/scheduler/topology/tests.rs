@@ -10,7 +10,8 @@ fn id(raw: u32) -> ChunkserverId {
 
 fn heartbeat(leader: bool, term: u64, bytes: u64) -> Heartbeat {
     let usage = vec![(VolumeId::new(9), bytes)];
-    let replica = ReplicaReport { copyset: COPYSET, leader, term, usage, ..ReplicaReport::default() };
+    let replica =
+        ReplicaReport { copyset: COPYSET, leader, term, usage, ..ReplicaReport::default() };
     Heartbeat { replicas: vec![replica], ..Heartbeat::default() }
 }
 
@@ -34,12 +35,14 @@ fn silence_makes_a_chunkserver_down_and_its_copysets_leaderless() {
 fn chunkservers_that_most_others_can_not_reach_are_out_of_reach() {
     let start = Instant::now();
     let mut topology = Topology::new(DOWN_AFTER, start);
-    // Records who reports, whom it can not reach, and when. Returns which chunkservers are out of reach then.
+    // Records who reports, whom it can not reach, and when. Returns which chunkservers are out of
+    // reach then.
     let mut say = |from: u32, lost: &[u32], second: u64| {
         let now = start + Duration::from_secs(second);
         let lost_peers = lost.iter().copied().map(id).collect();
         topology.report(id(from), Heartbeat { lost_peers, ..Heartbeat::default() }, now);
-        [1, 2, 3].map(|server| topology.is_out_of_reach(COPYSET, &[1, 2, 3].map(id), id(server), now))
+        [1, 2, 3]
+            .map(|server| topology.is_out_of_reach(COPYSET, &[1, 2, 3].map(id), id(server), now))
     };
     // Chunkserver 2 ends and restarts.
     say(2, &[], 0);
@@ -59,7 +62,11 @@ fn chunkservers_that_most_others_can_not_reach_are_out_of_reach() {
     say(2, &[], 8);
     say(1, &[2], 8);
     assert_eq!(say(3, &[2], 8), [false, true, false], "it goes on telling");
-    assert_eq!(say(3, &[], 9), [false; 3], "one of two reaches it, so it is unclear which one has failed");
+    assert_eq!(
+        say(3, &[], 9),
+        [false; 3],
+        "one of two reaches it, so it is unclear which one has failed"
+    );
     // Chunkserver 1 reaches nobody, but can be reached.
     for second in 9..13 {
         say(2, &[], second);
@@ -69,17 +76,25 @@ fn chunkservers_that_most_others_can_not_reach_are_out_of_reach() {
     assert_eq!(topology.missed_by(id(2), start + Duration::from_secs(12)), 1);
     let leads = Heartbeat { lost_peers: vec![id(2)], ..heartbeat(true, 1, 0) };
     topology.report(id(1), leads, start + Duration::from_secs(13));
-    assert!(topology.is_out_of_reach(COPYSET, &[], id(2), start + Duration::from_secs(13)), "it leads");
+    assert!(
+        topology.is_out_of_reach(COPYSET, &[], id(2), start + Duration::from_secs(13)),
+        "it leads"
+    );
 }
 
 #[test]
 fn the_newest_term_leads() {
     let now = Instant::now();
     let mut topology = Topology::new(DOWN_AFTER, now);
-    let leader = |topology: &Topology| topology.leader(COPYSET, now).map(|leader| leader.chunkserver);
+    let leader =
+        |topology: &Topology| topology.leader(COPYSET, now).map(|leader| leader.chunkserver);
     topology.report(id(1), heartbeat(true, 3, 10), now);
     topology.report(id(2), heartbeat(true, 2, 99), now);
-    assert_eq!(leader(&topology), Some(id(1)), "chunkserver 2 was deposed and does not know it yet");
+    assert_eq!(
+        leader(&topology),
+        Some(id(1)),
+        "chunkserver 2 was deposed and does not know it yet"
+    );
     topology.report(id(2), heartbeat(true, 4, 20), now);
     assert_eq!(leader(&topology), Some(id(2)));
     topology.report(id(1), heartbeat(false, 4, 0), now);
@@ -101,7 +116,8 @@ fn a_copy_makes_progress_by_bytes_sent_or_entries_applied() {
         (report.members, report.learners, report.copied) =
             (vec![ReplicaId::new(id(1), 0)], vec![replica], copied);
         topology.report(id(1), leads, now);
-        let replicas = vec![ReplicaReport { copyset: COPYSET, replica, applied, ..ReplicaReport::default() }];
+        let replicas =
+            vec![ReplicaReport { copyset: COPYSET, replica, applied, ..ReplicaReport::default() }];
         topology.report(id(2), Heartbeat { used, replicas, ..Heartbeat::default() }, now);
         topology.copied(COPYSET) > before
     };

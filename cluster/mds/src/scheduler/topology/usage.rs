@@ -1,7 +1,7 @@
 //! Stored bytes by copyset and by volume, kept up to date from the changes that leaders report.
 //!
-//! Called by [`super::Topology`]. Pure. A change applies only to the version on which it builds. Otherwise the old figures stay, and the
-//! whole is wanted.
+//! Called by [`super::Topology`]. Pure. A change applies only to the version on which it builds.
+//! Otherwise the old figures stay, and the whole is wanted.
 
 use super::ReplicaReport;
 use spline_types::{CopysetId, VolumeId};
@@ -28,8 +28,9 @@ impl Usage {
     pub(super) fn take(&mut self, report: &mut ReplicaReport) {
         let stored = self.copysets.entry(report.copyset).or_default();
         let mut pairs = std::mem::take(&mut report.usage);
-        stored.bytes =
-            report.stored.unwrap_or_else(|| pairs.iter().map(|pair| pair.1).fold(0, u64::saturating_add));
+        stored.bytes = report
+            .stored
+            .unwrap_or_else(|| pairs.iter().map(|pair| pair.1).fold(0, u64::saturating_add));
         let is_whole = report.usage_from == 0;
         let fits = is_whole || stored.version == Some((report.term, report.usage_from));
         stored.version = fits.then_some((report.term, report.usage_to));
@@ -38,7 +39,9 @@ impl Usage {
         }
         if is_whole {
             pairs.sort_unstable();
-            for (volume, bytes) in std::mem::replace(&mut stored.pairs, Vec::with_capacity(pairs.len())) {
+            for (volume, bytes) in
+                std::mem::replace(&mut stored.pairs, Vec::with_capacity(pairs.len()))
+            {
                 count(&mut self.volumes, volume, bytes, 0);
             }
         }
@@ -92,7 +95,8 @@ mod tests {
         let mut all = Usage::default();
         let mut take = |copyset, term, (usage_from, usage_to), pairs: &[(u64, u64)]| {
             let copyset = CopysetId::new(copyset);
-            let usage = pairs.iter().map(|(volume, bytes)| (VolumeId::new(*volume), *bytes)).collect();
+            let usage =
+                pairs.iter().map(|(volume, bytes)| (VolumeId::new(*volume), *bytes)).collect();
             all.take(&mut ReplicaReport {
                 copyset,
                 term,

@@ -1,4 +1,5 @@
-//! The table of audited calls, with the fields that the log keeps. What is not named here, such as a token, never gets there. Pure.
+//! The table of audited calls, with the fields that the log keeps. What is not named here, such as
+//! a token, never gets there. Pure.
 
 use crate::storage::audit::text::Details;
 use prost::Message;
@@ -11,11 +12,13 @@ pub(super) struct Action {
     call: &'static str,
     /// Its name in the log.
     pub(super) name: &'static str,
-    /// Reads its request. `None` if this one is not audited, or is no such message, which the service then refuses.
+    /// Reads its request. `None` if this one is not audited, or is no such message, which the
+    /// service then refuses.
     pub(super) details: fn(&[u8]) -> Option<Details>,
 }
 
-/// Rows are `call => name, request { fields }`, and `if flag` if only requests with that flag count.
+/// Rows are `call => name, request { fields }`, and `if flag` if only requests with that flag
+/// count.
 macro_rules! actions {
     ($($call:literal => $name:literal, $request:ident { $($field:ident),* } $(if $flag:ident)?;)*) => {
         &[$(Action {
@@ -126,8 +129,9 @@ mod tests {
 
     #[test]
     fn every_call_of_admins_is_audited_unless_it_only_lists() {
-        for right in
-            RIGHTS.iter().filter(|right| right.role == Role::Admin && right.call.starts_with("spline.mds."))
+        for right in RIGHTS
+            .iter()
+            .filter(|right| right.role == Role::Admin && right.call.starts_with("spline.mds."))
         {
             assert_ne!(
                 of(&format!("/{}", right.call)).is_some(),

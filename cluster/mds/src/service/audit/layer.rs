@@ -1,6 +1,7 @@
 //! Records the calls of a service in the audit log.
 //!
-//! Lies between the guard, which names the caller, and the service. The outcome is on record before the caller hears it.
+//! Lies between the guard, which names the caller, and the service. The outcome is on record before
+//! the caller hears it.
 
 use super::actions::{self, Action};
 use crate::ops::audit::rate_limit::Ration;
@@ -20,10 +21,11 @@ use tonic::{Code, Status};
 
 /// Most bytes of an audited request: gRPC's usual limit.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
-/// Bytes before a message of gRPC: whether it is compressed, which no service accepts, and its length.
+/// Bytes before a message of gRPC: whether it is compressed, which no service accepts, and its
+/// length.
 const PREFIX_BYTES: usize = 5;
-/// Failed calls of others than admins that the log takes of one service. Anybody can fail to join, and a gateway repeats its calls; at
-/// this rate they need months to push the other entries out.
+/// Failed calls of others than admins that the log takes of one service. Anybody can fail to join,
+/// and a gateway repeats its calls; at this rate they need months to push the other entries out.
 const FAILURES_LOGGED: (u32, Duration) = (30, Duration::from_secs(3600));
 /// The same for the journal.
 const FAILURES_TOLD: (u32, Duration) = (10, Duration::from_secs(1));
@@ -43,8 +45,9 @@ struct Recorder {
 
 impl<S> Audited<S> {
     pub(crate) fn new(inner: S, terms: &Arc<Leaderships>) -> Self {
-        let rations =
-            Mutex::new([FAILURES_LOGGED, FAILURES_TOLD].map(|rate| Ration::new(rate, Instant::now())));
+        let rations = Mutex::new(
+            [FAILURES_LOGGED, FAILURES_TOLD].map(|rate| Ration::new(rate, Instant::now())),
+        );
         Self { inner, recorder: Arc::new(Recorder { terms: Arc::clone(terms), rations }) }
     }
 }
@@ -81,8 +84,8 @@ where
                 Err(status) => return Ok(status.into_http()),
             };
             let response = call.run(inner.call(request)).await?;
-            let error =
-                Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok);
+            let error = Status::from_header_map(response.headers())
+                .filter(|status| status.code() != Code::Ok);
             recorder.end(&call, error, by_admin).await;
             Ok(response)
         })
@@ -98,11 +101,14 @@ async fn begin(
     while let Some(frame) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
         bytes.extend_from_slice(&frame?.into_data().unwrap_or_default());
         if bytes.len() > REQUEST_BYTES_MAX {
-            return Err(Status::out_of_range(format!("the request is too large: limit={REQUEST_BYTES_MAX}")));
+            return Err(Status::out_of_range(format!(
+                "the request is too large: limit={REQUEST_BYTES_MAX}"
+            )));
         }
     }
-    let message = only_message(&bytes)
-        .ok_or_else(|| Status::invalid_argument("the request must be one message, not compressed"))?;
+    let message = only_message(&bytes).ok_or_else(|| {
+        Status::invalid_argument("the request must be one message, not compressed")
+    })?;
     let who = head.extensions.get::<Who>().cloned().unwrap_or_default();
     let call = (action.details)(message).map(|details| Call::new(&who, action.name, details));
     Ok((Request::from_parts(head, Body::new(AxumBody::from(bytes))), call))
@@ -124,7 +130,8 @@ impl Recorder {
             // It was not looked at, and the caller repeats it.
             return call.forget();
         }
-        let [may_log, may_tell] = if by_admin || error.is_none() { [true; 2] } else { self.take_rations() };
+        let [may_log, may_tell] =
+            if by_admin || error.is_none() { [true; 2] } else { self.take_rations() };
         if !may_log && !may_tell {
             call.forget();
         }
@@ -156,7 +163,8 @@ mod tests {
     #[test]
     fn a_request_is_exactly_one_message() {
         assert_eq!(only_message(b"\0\0\0\0\x02ab"), Some(&b"ab"[..]));
-        for wrong in [&b""[..], b"\0\0\0\0\x02a", b"\x01\0\0\0\x02ab", b"\0\0\0\0\x02ab\0\0\0\0\0"] {
+        for wrong in [&b""[..], b"\0\0\0\0\x02a", b"\x01\0\0\0\x02ab", b"\0\0\0\0\x02ab\0\0\0\0\0"]
+        {
             assert_eq!(only_message(wrong), None, "{wrong:?}");
         }
     }

@@ -27,7 +27,17 @@ pub(super) fn reply(status: Status) -> pb::StatusReply {
 }
 
 fn chunkserver(server: ServerStatus) -> pb::ChunkserverStatus {
-    let ServerStatus { row, host, state, demoted, report, silent_for, share, drain, maintained_for } = server;
+    let ServerStatus {
+        row,
+        host,
+        state,
+        demoted,
+        report,
+        silent_for,
+        share,
+        drain,
+        maintained_for,
+    } = server;
     pb::ChunkserverStatus {
         id: row.id.get(),
         address: row.address.unwrap_or_default(),

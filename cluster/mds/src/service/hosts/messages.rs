@@ -14,7 +14,8 @@ use std::fmt::Display;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
-/// Most authorities in a report, and letters in the kind of a process. Both are kept in memory, and true ones are far below.
+/// Most authorities in a report, and letters in the kind of a process. Both are kept in memory, and
+/// true ones are far below.
 const REPORTED_MAX: usize = 32;
 
 pub(super) fn parse<T: FromStr<Err: Display>>(text: &str) -> Result<T, Refusal> {
@@ -46,7 +47,12 @@ pub(super) fn report(who: &Who, asked: &pb::FollowPolicyRequest) -> Result<Repor
         process: Process { from: who.address, kind, listen: asked.listen.parse().ok() },
         hostname: asked.hostname.parse().ok(),
         shown: (!asked.host.is_empty()).then(shown).transpose()?,
-        trusts: asked.authorities.iter().take(REPORTED_MAX).filter_map(|text| text.parse().ok()).collect(),
+        trusts: asked
+            .authorities
+            .iter()
+            .take(REPORTED_MAX)
+            .filter_map(|text| text.parse().ok())
+            .collect(),
         revision: asked.revision,
     })
 }
@@ -111,14 +117,18 @@ pub(super) fn list(view: &View) -> pb::ListHostsReply {
     let (register, running, mut disks) =
         (view.state.register(), view.reports.by_host(view.now), view.state.chunkservers_by_host());
     let mut heard = BTreeMap::new();
-    for (shown, at) in view.reports.all().filter_map(|(report, at)| Some((report.shown.as_ref()?, *at))) {
+    for (shown, at) in
+        view.reports.all().filter_map(|(report, at)| Some((report.shown.as_ref()?, *at)))
+    {
         heard.entry(&shown.host).and_modify(|last| *last = at.max(*last)).or_insert(at);
     }
     let host = |(name, row): (&HostName, &HostRow)| {
         let token = row.invitation.as_ref().filter(|token| !token.is_used);
         pb::HostInfo {
             name: name.to_string(),
-            roles: texts(token.filter(|_| row.current.is_none()).map_or(&row.roles, |token| &token.roles)),
+            roles: texts(
+                token.filter(|_| row.current.is_none()).map_or(&row.roles, |token| &token.roles),
+            ),
             state: row.state().to_owned(),
             generation: row.generation().map_or(0, Generation::get),
             lowest_generation: row.lowest.get(),
@@ -128,7 +138,9 @@ pub(super) fn list(view: &View) -> pb::ListHostsReply {
             addresses: texts(&row.addresses),
             chunkservers: disks.remove(name).unwrap_or_default(),
             processes: texts(running.get(name).into_iter().flatten().map(|report| &report.process)),
-            silent_seconds: heard.get(name).map(|at| view.now.saturating_duration_since(*at).as_secs()),
+            silent_seconds: heard
+                .get(name)
+                .map(|at| view.now.saturating_duration_since(*at).as_secs()),
         }
     };
     pb::ListHostsReply {
@@ -151,6 +163,8 @@ pub(super) fn authority(view: &View) -> pb::AuthorityInfo {
         phase: phase.to_owned(),
         waits_for: texts(waits_for),
         has_key: !own.lacks_key,
-        key_missing: texts(own.address.iter().filter(|_| own.lacks_key).chain(&own.others_lack_key)),
+        key_missing: texts(
+            own.address.iter().filter(|_| own.lacks_key).chain(&own.others_lack_key),
+        ),
     }
 }

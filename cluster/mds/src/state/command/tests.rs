@@ -10,7 +10,10 @@ fn golden() -> Vec<(Command, &'static str)> {
     let volume = VolumeId::new(7);
     let copyset = CopysetId::new(3);
     vec![
-        (Command::Found { cluster: "c0ffee".into() }, r#"{"v":3,"command":{"found":{"cluster":"c0ffee"}}}"#),
+        (
+            Command::Found { cluster: "c0ffee".into() },
+            r#"{"v":3,"command":{"found":{"cluster":"c0ffee"}}}"#,
+        ),
         (
             Command::RaiseLevel { level: Level::NAMED, force: false },
             r#"{"v":3,"command":{"raise_level":{"level":1,"force":false}}}"#,
@@ -56,7 +59,11 @@ fn golden() -> Vec<(Command, &'static str)> {
             Command::OpenSession {
                 volume,
                 epoch: Epoch::new(2),
-                gateway: Gateway { id: "host1".into(), place: Some("a1".into()), level: Level::NAMED },
+                gateway: Gateway {
+                    id: "host1".into(),
+                    place: Some("a1".into()),
+                    level: Level::NAMED,
+                },
                 resumes: false,
                 now_ms: 5,
             },
@@ -113,11 +120,16 @@ fn golden() -> Vec<(Command, &'static str)> {
             r#"{"v":3,"command":{"lose_chunkserver":{"chunkserver":2}}}"#,
         ),
         (
-            Command::MoveChunkserver { chunkserver: ChunkserverId::new(2), address: "10.0.0.2:6800".into() },
+            Command::MoveChunkserver {
+                chunkserver: ChunkserverId::new(2),
+                address: "10.0.0.2:6800".into(),
+            },
             r#"{"v":3,"command":{"move_chunkserver":{"chunkserver":2,"address":"10.0.0.2:6800"}}}"#,
         ),
         (
-            Command::CreateCopysets { copysets: vec![Members(ids(&[1, 2, 3])), Members(ids(&[2, 3, 1]))] },
+            Command::CreateCopysets {
+                copysets: vec![Members(ids(&[1, 2, 3])), Members(ids(&[2, 3, 1]))],
+            },
             r#"{"v":3,"command":{"create_copysets":{"copysets":[[1,2,3],[2,3,1]]}}}"#,
         ),
         (
@@ -133,7 +145,11 @@ fn golden() -> Vec<(Command, &'static str)> {
             r#"{"v":3,"command":{"copysets_reported":{"reports":[{"copyset":3,"term":2,"index":9,"members":[1,2,3],"learners":[4294967300]}]}}}"#,
         ),
         (
-            Command::StartReplace { copyset, add: ChunkserverId::new(4), remove: ChunkserverId::new(3) },
+            Command::StartReplace {
+                copyset,
+                add: ChunkserverId::new(4),
+                remove: ChunkserverId::new(3),
+            },
             r#"{"v":3,"command":{"start_replace":{"copyset":3,"add":4,"remove":3}}}"#,
         ),
         (
@@ -166,7 +182,10 @@ fn limits_are_written_since_version_4() {
         now_ms: 5,
     };
     for (command, text) in [
-        (set, r#"{"v":4,"command":{"set_limits":{"volume":7,"changes":"iops=500 bandwidth=none"}}}"#),
+        (
+            set,
+            r#"{"v":4,"command":{"set_limits":{"volume":7,"changes":"iops=500 bandwidth=none"}}}"#,
+        ),
         (
             create,
             r#"{"v":4,"command":{"create_volume":{"name":"a","size":1048576,"block_size":512,"on_unavailable":"wait","limits":"iops=500 burst=10s","now_ms":5}}}"#,
@@ -191,7 +210,8 @@ fn the_founding_level_is_written_since_version_5() {
 
 #[test]
 fn commands_of_version_1_are_read() {
-    let text = r#"{"v":1,"command":{"open_session":{"volume":7,"epoch":2,"gateway":"host1","now_ms":5}}}"#;
+    let text =
+        r#"{"v":1,"command":{"open_session":{"volume":7,"epoch":2,"gateway":"host1","now_ms":5}}}"#;
     let open = Command::OpenSession {
         volume: VolumeId::new(7),
         epoch: Epoch::new(2),

@@ -1,8 +1,8 @@
 //! The commands that change the register of hosts.
 
 use super::{
-    ADDRESSES_MAX, AuthorityRow, HOSTS_MAX, HostRow, Invitation, Issued, Later, Plain, Register, Roles,
-    Signing,
+    ADDRESSES_MAX, AuthorityRow, HOSTS_MAX, HostRow, Invitation, Issued, Later, Plain, Register,
+    Roles, Signing,
 };
 use crate::state::MetaState;
 use crate::state::command::{Answer, Outcome};
@@ -13,14 +13,16 @@ use spline_trust::{Certificate, Fingerprint, Generation, HostName, Role, SecretH
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-/// Most authorities at once. A third one is only needed if the key of the second is lost during a replacement.
+/// Most authorities at once. A third one is only needed if the key of the second is lost during a
+/// replacement.
 const AUTHORITIES_MAX: usize = 4;
 
 /// A change of the register. Returns `Done`. Times are milliseconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HostCommand {
-    /// Makes the first authority at this time, with the addresses that are not ready. Does nothing if there is one.
+    /// Makes the first authority at this time, with the addresses that are not ready. Does nothing
+    /// if there is one.
     Found(Certificate, u64, Plain, BTreeSet<SocketAddr>),
     /// Replaces the tokens of hosts.
     Invite(BTreeMap<HostName, Invitation>),
@@ -62,7 +64,8 @@ pub enum HostCommand {
     Skip(u64),
     /// No more policies are merged.
     Merged,
-    /// Makes `worker` a role of its own, and gives it to these hosts. Does nothing if it is one. Not before version 7.
+    /// Makes `worker` a role of its own, and gives it to these hosts. Does nothing if it is one.
+    /// Not before version 7.
     WorkerRole(BTreeSet<HostName>),
 }
 
@@ -76,7 +79,8 @@ impl MetaState {
             && register.hosts.get(name).is_some_and(|row| !row.roles.contains(&Role::Mds))
         {
             return Err(Refusal::precondition(format!(
-                "this host runs a metadata server, which the others would refuse: get a token with spline host add {name} --role mds"
+                "this host runs a metadata server, which the others would refuse: get a token \
+                 with spline host add {name} --role mds"
             )));
         }
         if register != self.register {
@@ -96,8 +100,8 @@ impl Register {
     pub fn require(&self) -> Result<(), Refusal> {
         self.exists().then_some(()).ok_or_else(|| {
             Refusal::precondition(
-                "the cluster has no authority yet: when all servers and gateways run this build, run `spline cluster upgrade`, then try \
-                 again",
+                "the cluster has no authority yet: when all servers and gateways run this build, \
+                 run `spline cluster upgrade`, then try again",
             )
         })
     }
@@ -141,9 +145,12 @@ impl Register {
             }
             HostCommand::Remove(name) => {
                 let row = self.row(name)?;
-                *row = HostRow { issued: row.issued, lowest: row.issued.next(), ..HostRow::default() };
+                *row =
+                    HostRow { issued: row.issued, lowest: row.issued.next(), ..HostRow::default() };
             }
-            HostCommand::Seen(name, addresses) => self.member(name)?.seen_at(addresses.iter().copied()),
+            HostCommand::Seen(name, addresses) => {
+                self.member(name)?.seen_at(addresses.iter().copied())
+            }
             HostCommand::Claim(name, id) => {
                 self.owners.entry(*id).or_insert_with(|| name.clone());
             }
@@ -159,7 +166,9 @@ impl Register {
             HostCommand::Expire(at_ms) if self.plain.until_ms != Some(*at_ms) => {}
             HostCommand::Expire(_) => self.set_plain(&Plain::default(), &BTreeSet::new()),
             HostCommand::NotReady(not_ready) => self.set_plain(&self.plain.clone(), not_ready),
-            HostCommand::Replace(certificate, created_ms) => self.replace(certificate, *created_ms)?,
+            HostCommand::Replace(certificate, created_ms) => {
+                self.replace(certificate, *created_ms)?
+            }
             HostCommand::Known(authority) => {
                 for row in &mut self.authorities {
                     row.is_known |= row.certificate.fingerprint() == *authority;
@@ -168,7 +177,9 @@ impl Register {
             HostCommand::Only(authority) => self.keep_only(*authority),
             HostCommand::Merge(later) => self.merge(later)?,
             HostCommand::Skip(revision) => self.skip(*revision),
-            HostCommand::Merged => self.restored.iter_mut().for_each(|restored| restored.is_merging = false),
+            HostCommand::Merged => {
+                self.restored.iter_mut().for_each(|restored| restored.is_merging = false)
+            }
             HostCommand::WorkerRole(_) if self.has_worker_role => {}
             HostCommand::WorkerRole(names) => {
                 self.has_worker_role = true;
@@ -205,7 +216,8 @@ impl Register {
     }
 
     pub(super) fn set_plain(&mut self, plain: &Plain, not_ready: &BTreeSet<SocketAddr>) {
-        self.not_ready = not_ready.iter().copied().filter(|address| plain.contains(address.ip())).collect();
+        self.not_ready =
+            not_ready.iter().copied().filter(|address| plain.contains(address.ip())).collect();
         self.plain = plain.clone();
     }
 
@@ -214,9 +226,15 @@ impl Register {
         self.trusts(signing.issuer).then_some(()).ok_or_else(replaced)
     }
 
-    fn join(&mut self, hash: SecretHash, signing: &Signing, address: Option<IpAddr>) -> Result<(), Refusal> {
+    fn join(
+        &mut self,
+        hash: SecretHash,
+        signing: &Signing,
+        address: Option<IpAddr>,
+    ) -> Result<(), Refusal> {
         let name = self.invited(hash, signing.key.as_ref(), signing.at_ms)?.clone();
-        let Some(invitation) = self.row(&name)?.invitation.as_mut().filter(|invitation| !invitation.is_used)
+        let Some(invitation) =
+            self.row(&name)?.invitation.as_mut().filter(|invitation| !invitation.is_used)
         else {
             return Ok(());
         };
@@ -243,13 +261,19 @@ impl Register {
         Ok(())
     }
 
-    fn renew(&mut self, name: &HostName, shown: Generation, signing: &Signing) -> Result<(), Refusal> {
+    fn renew(
+        &mut self,
+        name: &HostName,
+        shown: Generation,
+        signing: &Signing,
+    ) -> Result<(), Refusal> {
         self.check_issuer(signing)?;
         let is_due = self.hosts.get(name).is_some_and(|row| self.is_due(row, signing.at_ms));
         let row = self.member(name)?;
         if !is_due || row.generation() != Some(shown) {
             return Err(Refusal::precondition(format!(
-                "this certificate is not due to be renewed, or is not the host's newest: host={name} generation={shown}"
+                "this certificate is not due to be renewed, or is not the host's newest: \
+                 host={name} generation={shown}"
             )));
         }
         // Two keys never share a generation: that is how a copy shows.
@@ -269,11 +293,17 @@ impl Register {
         self.authorities = self.authorities.iter().filter(|row| signs(row)).cloned().collect();
         if self.authorities.len() >= AUTHORITIES_MAX {
             return Err(Refusal::precondition(format!(
-                "too many replacements were begun and not finished, bring back the key of the last one: limit={AUTHORITIES_MAX}"
+                "too many replacements were begun and not finished, bring back the key of the \
+                 last one: limit={AUTHORITIES_MAX}"
             )));
         }
-        self.authorities.push(AuthorityRow { certificate: certificate.clone(), created_ms, is_known: false });
-        // The thief of the old key may have made tokens and certificates. They must not become new ones.
+        self.authorities.push(AuthorityRow {
+            certificate: certificate.clone(),
+            created_ms,
+            is_known: false,
+        });
+        // The thief of the old key may have made tokens and certificates. They must not become new
+        // ones.
         self.hosts.values_mut().for_each(|row| row.invitation = None);
         self.restored = None;
         Ok(())
@@ -301,7 +331,8 @@ impl HostRow {
         if issued.generation >= self.lowest && Some(issued.generation) > self.generation() {
             self.offered.take_if(|offered| offered.generation <= issued.generation);
             self.issued = self.issued.max(issued.generation);
-            (self.current, self.roles, self.is_ordered) = (Some(issued.clone()), roles.clone(), false);
+            (self.current, self.roles, self.is_ordered) =
+                (Some(issued.clone()), roles.clone(), false);
         }
     }
 

@@ -1,7 +1,8 @@
 //! The register after a restore. Hosts have joined, renewed and left since the backup was made.
 //!
-//! A certificate proves that its host has joined or renewed. Revocations come back from the policies that chunkservers keep. Such a policy
-//! never adds an authority or a network, because its sender may be one of the revoked.
+//! A certificate proves that its host has joined or renewed. Revocations come back from the
+//! policies that chunkservers keep. Such a policy never adds an authority or a network, because its
+//! sender may be one of the revoked.
 
 use super::{AuthorityRow, HostRow, Plain, Register};
 use crate::state::refusal::Refusal;
@@ -23,7 +24,8 @@ pub struct Restored {
     pub to: u64,
     /// Policies from between the two are still wanted.
     pub is_merging: bool,
-    /// An operator has opened or closed the cluster, or moved disks, since. That counts more than those policies.
+    /// An operator has opened or closed the cluster, or moved disks, since. That counts more than
+    /// those policies.
     pub is_overruled: bool,
 }
 
@@ -50,15 +52,15 @@ impl Later {
 }
 
 impl MetaState {
-    /// Prepares the register of a backup for use. `own` is the last policy of a metadata server on this host. If it is newer, all of it
-    /// counts.
+    /// Prepares the register of a backup for use. `own` is the last policy of a metadata server on
+    /// this host. If it is newer, all of it counts.
     ///
     /// # Errors
     /// If the two together have too many hosts.
     pub fn restore_hosts(&mut self, own: Option<&Policy>, now_ms: u64) -> Result<(), Refusal> {
         let register = &mut self.register;
-        if let Some(own) =
-            own.filter(|own| own.cluster == self.counters.cluster && own.revision > register.revision)
+        if let Some(own) = own
+            .filter(|own| own.cluster == self.counters.cluster && own.revision > register.revision)
         {
             register.catch_up(own, now_ms)?;
             self.counters.founded_at = self.counters.founded_at.max(Level::SNAPSHOTS);
@@ -74,7 +76,9 @@ impl MetaState {
             Some(Restored { from, to: register.revision, is_merging: true, is_overruled: false });
         register.floor = (register.floor + GENERATION_GAP).max(now_ms / 60_000);
         for row in register.hosts.values_mut() {
-            row.issued = Generation::new(row.issued.get().saturating_add(GENERATION_GAP).max(register.floor));
+            row.issued = Generation::new(
+                row.issued.get().saturating_add(GENERATION_GAP).max(register.floor),
+            );
             // The token may have been used since.
             row.invitation = None;
         }
@@ -92,8 +96,10 @@ impl Register {
 
     fn catch_up(&mut self, policy: &Policy, now_ms: u64) -> Result<(), Refusal> {
         self.merge(&Later::of(policy))?;
-        let (kept, dropped): (Vec<_>, _) =
-            self.authorities.drain(..).partition(|row| policy.authorities.contains(&row.certificate));
+        let (kept, dropped): (Vec<_>, _) = self
+            .authorities
+            .drain(..)
+            .partition(|row| policy.authorities.contains(&row.certificate));
         self.retired.extend(dropped.iter().map(|row| row.certificate.fingerprint()));
         let row = |(at, certificate): (usize, &Certificate)| {
             let old = kept.iter().find(|row| row.certificate == *certificate);
@@ -105,8 +111,11 @@ impl Register {
             }
         };
         self.authorities = policy.authorities.iter().enumerate().map(row).collect();
-        let until_ms =
-            policy.plain.first().and_then(|plain| plain.until).map(|until| until.saturating_mul(1000));
+        let until_ms = policy
+            .plain
+            .first()
+            .and_then(|plain| plain.until)
+            .map(|until| until.saturating_mul(1000));
         self.set_plain(
             &Plain { networks: policy.plain.iter().map(|plain| plain.network).collect(), until_ms },
             &policy.not_ready,

@@ -6,7 +6,8 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 fn sites(per_zone: &[usize]) -> Vec<Site> {
-    let zones = per_zone.iter().enumerate().flat_map(|(zone, count)| vec![format!("z{zone}"); *count]);
+    let zones =
+        per_zone.iter().enumerate().flat_map(|(zone, count)| vec![format!("z{zone}"); *count]);
     (1..)
         .zip(zones)
         .map(|(id, zone)| Site { id: ChunkserverId::new(id), zone, host: format!("h{id}") })
@@ -28,7 +29,10 @@ fn widths(copysets: &[Vec<ChunkserverId>]) -> BTreeMap<ChunkserverId, usize> {
     let mut partners: BTreeMap<ChunkserverId, BTreeSet<ChunkserverId>> = BTreeMap::new();
     for members in copysets {
         for member in members {
-            partners.entry(*member).or_default().extend(members.iter().filter(|other| *other != member));
+            partners
+                .entry(*member)
+                .or_default()
+                .extend(members.iter().filter(|other| *other != member));
         }
     }
     partners.into_iter().map(|(id, partners)| (id, partners.len())).collect()
@@ -120,7 +124,9 @@ proptest! {
         placed.iter().for_each(|copyset| *counts.entry(*copyset).or_default() += 1);
         prop_assert_eq!(counts.len(), slots.len().min(SEGMENT_COPYSETS));
         let most = 64usize.div_ceil(counts.len());
-        prop_assert!(counts.values().all(|count| (most - 1..=most).contains(count)), "{:?}", counts);
+        prop_assert!(
+            counts.values().all(|count| (most - 1..=most).contains(count)), "{:?}", counts
+        );
         prop_assert!(counts.len() == 1 || placed.windows(2).all(|pair| pair[0] != pair[1]));
     }
 
@@ -140,7 +146,9 @@ proptest! {
         let total: u64 = weights.iter().sum();
         for slot in &slots {
             let fair = 100.0 * 64.0 * slot.weight as f64 / total as f64;
-            prop_assert!((slot.chunks as f64 - fair).abs() <= fair * 0.1 + 44.0, "{:?} fair={}", slot, fair);
+            prop_assert!(
+                (slot.chunks as f64 - fair).abs() <= fair * 0.1 + 44.0, "{:?} fair={}", slot, fair
+            );
         }
     }
 }
@@ -162,7 +170,8 @@ fn a_segment_lies_in_few_copysets_with_different_leaders() {
         let leaders: BTreeSet<_> = copysets.iter().map(|id| id.get() % 3).collect();
         assert_eq!(leaders.len(), 3, "{copysets:?}");
     }
-    // The copysets of one leader are far fuller than the others, and get no chunks just for their leader.
+    // The copysets of one leader are far fuller than the others, and get no chunks just for their
+    // leader.
     let slots: Vec<Slot> = (1..=99).map(|id| slot(id, if id % 3 == 0 { 500 } else { 0 })).collect();
     let placed = place_chunks(&slots, 64, &mut random).expect("there are slots");
     assert!(placed.iter().all(|id| id.get() % 3 != 0), "{placed:?}");

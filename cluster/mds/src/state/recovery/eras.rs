@@ -1,7 +1,8 @@
 //! Brings restored snapshots, eras and rollbacks up to date.
 //!
-//! Called by [`super`]. A snapshot lives unless some copyset's list calls it dead. Until its [`Past`] is logged, a volume keeps the era
-//! of the backup, because an older snapshot without a row was deleted. No order goes out before the recovery ends.
+//! Called by [`super`]. A snapshot lives unless some copyset's list calls it dead. Until its
+//! [`Past`] is logged, a volume keeps the era of the backup, because an older snapshot without a
+//! row was deleted. No order goes out before the recovery ends.
 
 use super::{Past, Rollback};
 use crate::state::snapshots::{Order, Snapshot, SnapshotId, Stage};
@@ -27,7 +28,8 @@ impl Past {
 
     /// The snapshots that may live, if the volume has reached `era`.
     fn candidates(&self, era: Era) -> impl Iterator<Item = Era> {
-        // Without a new list there are few cuts. But an earlier restore may have skipped eras, up to a multiple of the gap.
+        // Without a new list there are few cuts. But an earlier restore may have skipped eras, up
+        // to a multiple of the gap.
         let from = move |first: u64| (first..era.get()).take(VOLUME_SNAPSHOTS_MAX).map(Era::new);
         let unlisted = from(self.before.get()).chain(from(era.get() / RESTORE_GAP * RESTORE_GAP));
         self.living.iter().copied().chain(unlisted).filter(|era| self.lives(*era))
@@ -36,7 +38,9 @@ impl Past {
 
 impl MetaState {
     pub(super) fn recover_past(&mut self, past: &Past, now_ms: u64) {
-        let Some(volume) = self.owner(past.volume).filter(|_| self.is_recovering()).cloned() else { return };
+        let Some(volume) = self.owner(past.volume).filter(|_| self.is_recovering()).cloned() else {
+            return;
+        };
         let (id, era) = (volume.id, self.era_reached(volume.id).max(past.era).max(past.before));
         self.note_eras();
         let rows: Vec<_> = self.snapshots_of(id).map(|(id, row)| (id, row.clone())).collect();
@@ -55,7 +59,9 @@ impl MetaState {
             Some(rollback) if rollback.snapshot < Era::FIRST => self.retire(id),
             Some(Rollback { snapshot, epoch, era }) => {
                 // It may have brought the layer back, and may have reached only some copysets.
-                self.change_volume(id, |volume| volume.lineage.layered = volume.lineage.layer.is_some());
+                self.change_volume(id, |volume| {
+                    volume.lineage.layered = volume.lineage.layer.is_some()
+                });
                 self.order(id, Order::RollBack { snapshot, epoch, era });
             }
             None => {}
@@ -82,14 +88,17 @@ impl MetaState {
         }
     }
 
-    /// Lists a snapshot, as `found-ERA` if it has no name. A hidden one would be deleted, although an unknown clone may need it.
+    /// Lists a snapshot, as `found-ERA` if it has no name. A hidden one would be deleted, although
+    /// an unknown clone may need it.
     fn list_found(&mut self, id: SnapshotId, row: Snapshot) {
         let further = (2..u32::MAX).map(|number| format!("found-{}-{number}", id.era));
-        let found =
-            std::iter::once(format!("found-{}", id.era)).chain(further).filter_map(|name| name.parse().ok());
+        let found = std::iter::once(format!("found-{}", id.era))
+            .chain(further)
+            .filter_map(|name| name.parse().ok());
         let mut names = row.name.clone().into_iter().chain(found);
-        let name =
-            names.find(|name| self.listed_of(id.volume).all(|(_, other)| other.name.as_ref() != Some(name)));
+        let name = names.find(|name| {
+            self.listed_of(id.volume).all(|(_, other)| other.name.as_ref() != Some(name))
+        });
         self.put_snapshot(id, Snapshot { name, stage: Stage::Listed, ..row });
     }
 
@@ -103,8 +112,9 @@ impl MetaState {
         newest.max(self.owner(id).map(|volume| volume.lineage.era)).unwrap_or(Era::FIRST)
     }
 
-    /// Continues all eras far above the highest that was seen, and above those of earlier restores. A silent gateway or a backup of a
-    /// volume may have one that has left no trace. Then orders new lists.
+    /// Continues all eras far above the highest that was seen, and above those of earlier restores.
+    /// A silent gateway or a backup of a volume may have one that has left no trace. Then orders
+    /// new lists.
     pub(super) fn end_eras(&mut self, now_ms: u64) {
         if self.level() < Level::SNAPSHOTS {
             return;
@@ -112,7 +122,9 @@ impl MetaState {
         let all: Vec<_> = self.owners().map(|volume| volume.id).collect();
         for id in &all {
             let gaps = (self.era_reached(*id).get() / RESTORE_GAP + 2).max(now_ms / 60_000);
-            self.change_volume(*id, |volume| volume.lineage.era = Era::new(gaps.saturating_mul(RESTORE_GAP)));
+            self.change_volume(*id, |volume| {
+                volume.lineage.era = Era::new(gaps.saturating_mul(RESTORE_GAP))
+            });
         }
         self.end_layers(&all);
         for id in all {
@@ -120,14 +132,17 @@ impl MetaState {
                 self.erase_volume(id);
                 continue;
             }
-            let due =
-                self.pending_orders(id).iter().filter(|pending_order| self.is_due(id, &pending_order.order));
+            let due = self
+                .pending_orders(id)
+                .iter()
+                .filter(|pending_order| self.is_due(id, &pending_order.order));
             self.put_pending_orders(id, due.cloned().collect());
             self.order_list(id);
         }
     }
 
-    /// Whether an order is a rollback that may not have ended. One has ended if the volume was opened or its snapshot was deleted.
+    /// Whether an order is a rollback that may not have ended. One has ended if the volume was
+    /// opened or its snapshot was deleted.
     pub(super) fn is_due(&self, volume: VolumeId, order: &Order) -> bool {
         let Order::RollBack { snapshot: era, epoch, .. } = *order else { return false };
         self.owner(volume).is_some_and(|row| row.epoch <= epoch)

@@ -1,7 +1,8 @@
 //! Gives restored clones their layers back.
 //!
-//! Called by [`super`]. Copysets know that a volume is a clone, but only rows and gateways know of what. If nobody tells, its layer is
-//! *lost*: it names a dead snapshot of the clone itself. So the clone's own blocks can be read, and the others give errors, not zeros.
+//! Called by [`super`]. Copysets know that a volume is a clone, but only rows and gateways know of
+//! what. If nobody tells, its layer is *lost*: it names a dead snapshot of the clone itself. So the
+//! clone's own blocks can be read, and the others give errors, not zeros.
 
 use super::{Covers, Testimony, ToldLayer, Writer};
 use crate::state::MetaState;
@@ -24,9 +25,11 @@ impl Volume {
         self.lineage.layer.as_ref().is_some_and(|layer| layer.id.volume == self.id)
     }
 
-    /// Whether nobody has told even the size of its lost layer, so that it may reach beyond the volume as that was found.
+    /// Whether nobody has told even the size of its lost layer, so that it may reach beyond the
+    /// volume as that was found.
     fn has_unmeasured_layer(&self) -> bool {
-        self.lineage.layered && self.lineage.source == Some(Source::Snapshot(unknown_layer(self.id)))
+        self.lineage.layered
+            && self.lineage.source == Some(Source::Snapshot(unknown_layer(self.id)))
     }
 }
 
@@ -34,33 +37,43 @@ impl Layer {
     /// How many chunks a flatten covers in each segment, from its start.
     pub fn chunk_counts(&self) -> impl Iterator<Item = (SegmentIndex, u32)> {
         self.segments.iter().map(|index| {
-            let bytes = self.size.saturating_sub(u64::from(index.get()) * SEGMENT_BYTES).min(SEGMENT_BYTES);
+            let bytes =
+                self.size.saturating_sub(u64::from(index.get()) * SEGMENT_BYTES).min(SEGMENT_BYTES);
             (index, bytes.div_ceil(CHUNK_BYTES.into()) as u32)
         })
     }
 }
 
 impl MetaState {
-    /// Refuses to hand out a chain with a lost layer while some copyset lacks the list, and would answer its reads with zeros.
+    /// Refuses to hand out a chain with a lost layer while some copyset lacks the list, and would
+    /// answer its reads with zeros.
     ///
     /// # Errors
     /// `Unavailable`.
-    pub fn require_loss_known<'a>(&self, chain: impl Iterator<Item = &'a Layer>) -> Result<(), Refusal> {
-        let Some(lost) = chain.last().filter(|layer| !layer.is_backup && self.is_dead(layer)) else {
+    pub fn require_loss_known<'a>(
+        &self,
+        chain: impl Iterator<Item = &'a Layer>,
+    ) -> Result<(), Refusal> {
+        let Some(lost) = chain.last().filter(|layer| !layer.is_backup && self.is_dead(layer))
+        else {
             return Ok(());
         };
-        let mut left =
-            self.pending_orders(lost.id.volume).iter().flat_map(|pending_order| &pending_order.left);
+        let mut left = self
+            .pending_orders(lost.id.volume)
+            .iter()
+            .flat_map(|pending_order| &pending_order.left);
         match left.find(|copyset| !self.is_given_up(**copyset)) {
             None => Ok(()),
             Some(copyset) => Err(Refusal::unavailable(format!(
-                "a copyset has yet to hear that a clone has lost its layer, try again: clone={} copyset={copyset}",
+                "a copyset has yet to hear that a clone has lost its layer, try again: clone={} \
+                 copyset={copyset}",
                 self.title(lost.id)
             ))),
         }
     }
 
-    /// Whether a snapshot may be the layer that some clone has lost. A restore of a newer copy can only bring back one that lives.
+    /// Whether a snapshot may be the layer that some clone has lost. A restore of a newer copy can
+    /// only bring back one that lives.
     pub(in crate::state) fn may_be_lost_layer(&self, snapshot: SnapshotId) -> bool {
         // The history is the time of the last restore.
         self.snapshot(snapshot).is_some_and(|row| row.created_ms <= self.history())
@@ -71,7 +84,8 @@ impl MetaState {
         self.restored().is_some_and(|restored| restored.given_up.contains(&id))
     }
 
-    /// Takes a gateway's word for the layers and the last cut of a volume. What is dead of that goes with the census.
+    /// Takes a gateway's word for the layers and the last cut of a volume. What is dead of that
+    /// goes with the census.
     pub(super) fn believe_lineage(
         &mut self,
         volume: VolumeId,
@@ -97,7 +111,12 @@ impl MetaState {
                 // Which backup an id stood for is not known any more, so that layer ends as lost.
                 self.set_layer(
                     clone,
-                    Some(Layer { id: layer.id, size: layer.size, segments, is_backup: layer.is_backup() }),
+                    Some(Layer {
+                        id: layer.id,
+                        size: layer.size,
+                        segments,
+                        is_backup: layer.is_backup(),
+                    }),
                 );
             }
             clone = layer.id.volume;
@@ -123,11 +142,14 @@ impl MetaState {
         Ok(())
     }
 
-    /// Sets the layer of a volume and of all its snapshots. One that is not needed does no harm, because all is covered then.
+    /// Sets the layer of a volume and of all its snapshots. One that is not needed does no harm,
+    /// because all is covered then.
     fn set_layer(&mut self, id: VolumeId, layer: Option<Layer>) {
         let layered = layer.is_some();
-        let rows: Vec<_> =
-            self.snapshots_of(id).map(|(id, row)| (id, Snapshot { layered, ..row.clone() })).collect();
+        let rows: Vec<_> = self
+            .snapshots_of(id)
+            .map(|(id, row)| (id, Snapshot { layered, ..row.clone() }))
+            .collect();
         rows.into_iter().for_each(|(id, row)| self.put_snapshot(id, row));
         self.note_eras();
         self.change_volume(id, |Volume { lineage, .. }| {
@@ -140,12 +162,16 @@ impl MetaState {
 
     pub(super) fn recover_covers(&mut self, &Covers { volume: id, end, whole }: &Covers) {
         let Some(volume) = self.owner(id).filter(|_| self.is_recovering()) else { return };
-        let is_covered = |layer: &Layer| whole >= layer.chunk_counts().map(|(_, count)| count).sum::<u32>();
-        let rolls_back =
-            self.pending_orders(id).iter().any(|pending_order| self.is_due(id, &pending_order.order));
+        let is_covered =
+            |layer: &Layer| whole >= layer.chunk_counts().map(|(_, count)| count).sum::<u32>();
+        let rolls_back = self
+            .pending_orders(id)
+            .iter()
+            .any(|pending_order| self.is_due(id, &pending_order.order));
         match &volume.lineage.layer {
             Some(layer) if self.is_dead(layer) && is_covered(layer) => {
-                // A snapshot dies only when nothing needs it. A layer that is merely forgotten may lie below older snapshots.
+                // A snapshot dies only when nothing needs it. A layer that is merely forgotten may
+                // lie below older snapshots.
                 if layer.is_backup || volume.has_lost_layer() {
                     self.flattened(id)
                 } else {
@@ -153,11 +179,14 @@ impl MetaState {
                 }
             }
             // No copyset knows of the end of a backup, so the row of its pin proves nothing.
-            Some(layer) if is_covered(layer) && self.format_level() >= Level::WORKERS && !rolls_back => {
+            Some(layer)
+                if is_covered(layer) && self.format_level() >= Level::WORKERS && !rolls_back =>
+            {
                 self.flattened(id);
             }
             None if volume.lineage.source.is_none() => {
-                // Its gateway has named no layer, so only snapshots from before a flatten lack one, and only where that has covered.
+                // Its gateway has named no layer, so only snapshots from before a flatten lack one,
+                // and only where that has covered.
                 let is_flat = volume.writer == Some(Writer::Heard);
                 let size = if is_flat {
                     volume.size.min(u64::from(end) * u64::from(CHUNK_BYTES))
@@ -165,8 +194,12 @@ impl MetaState {
                     volume.size
                 };
                 let all = (0..size.div_ceil(SEGMENT_BYTES) as u32).map(SegmentIndex::new);
-                let segments = all.filter(|index| !is_flat || self.segment(id, *index).is_some()).collect();
-                self.set_layer(id, Some(Layer { id: unknown_layer(id), size, segments, is_backup: false }));
+                let segments =
+                    all.filter(|index| !is_flat || self.segment(id, *index).is_some()).collect();
+                self.set_layer(
+                    id,
+                    Some(Layer { id: unknown_layer(id), size, segments, is_backup: false }),
+                );
                 if is_flat {
                     self.flattened(id);
                 }
@@ -198,30 +231,35 @@ impl MetaState {
         }
     }
 
-    /// Refuses to grow a volume whose lost layer would have to grow too, while it is open: a session keeps its layers.
+    /// Refuses to grow a volume whose lost layer would have to grow too, while it is open: a
+    /// session keeps its layers.
     pub(in crate::state) fn may_grow(&self, id: VolumeId, size: u64) -> Result<(), Refusal> {
-        let Some(volume) = self.volume(id).filter(|volume| self.lacks_layer_up_to(volume, size)) else {
+        let Some(volume) = self.volume(id).filter(|volume| self.lacks_layer_up_to(volume, size))
+        else {
             return Ok(());
         };
         match volume.session.is_some() && !self.predates_restore(volume) {
             false => Ok(()),
             true => Err(Refusal::in_use(format!(
-                "the volume has lost its parent, which may have had data beyond its present end: end its exports, then resize it: name={}",
+                "the volume has lost its parent, which may have had data beyond its present end: \
+                 end its exports, then resize it: name={}",
                 volume.name
             ))),
         }
     }
 
-    /// Lets a lost layer of unknown size reach to the end of its volume, which was found only up to its last GiB with data. Otherwise
-    /// the rest of the parent would read as zeros.
+    /// Lets a lost layer of unknown size reach to the end of its volume, which was found only up to
+    /// its last GiB with data. Otherwise the rest of the parent would read as zeros.
     pub(in crate::state) fn grow_lost_layer(&mut self, id: VolumeId) {
-        let Some(volume) = self.volume(id).filter(|volume| self.lacks_layer_up_to(volume, volume.size))
+        let Some(volume) =
+            self.volume(id).filter(|volume| self.lacks_layer_up_to(volume, volume.size))
         else {
             return;
         };
         let Some(mut layer) = volume.lineage.layer.clone() else { return };
         layer.size = volume.size;
-        layer.segments = (0..layer.size.div_ceil(SEGMENT_BYTES) as u32).map(SegmentIndex::new).collect();
+        layer.segments =
+            (0..layer.size.div_ceil(SEGMENT_BYTES) as u32).map(SegmentIndex::new).collect();
 
         let mut places = self.usable_copysets().into_iter().cycle();
         self.place_layer(id, &layer, &mut places);
@@ -236,17 +274,27 @@ impl MetaState {
     }
 
     fn usable_copysets(&self) -> Vec<CopysetId> {
-        self.copysets().filter(|(id, row)| row.led && !self.is_given_up(*id)).map(|(id, _)| id).collect()
+        self.copysets()
+            .filter(|(id, row)| row.led && !self.is_given_up(*id))
+            .map(|(id, _)| id)
+            .collect()
     }
 
-    /// Places the segments of a clone and of its layer that no copyset has named because they have no data.
-    fn place_layer(&mut self, clone: VolumeId, layer: &Layer, places: &mut impl Iterator<Item = CopysetId>) {
+    /// Places the segments of a clone and of its layer that no copyset has named because they have
+    /// no data.
+    fn place_layer(
+        &mut self,
+        clone: VolumeId,
+        layer: &Layer,
+        places: &mut impl Iterator<Item = CopysetId>,
+    ) {
         for (volume, index) in
             layer.segments.iter().flat_map(|index| [(clone, index), (layer.id.volume, index)])
         {
             if self.owner(volume).is_some()
                 && self.segment(volume, index).is_none()
-                && let Some(segment) = Segment::new(&Vec::from_iter(places.by_ref().take(SEGMENT_COPYSETS)))
+                && let Some(segment) =
+                    Segment::new(&Vec::from_iter(places.by_ref().take(SEGMENT_COPYSETS)))
             {
                 self.put_segment(volume, index, segment);
             }

@@ -1,14 +1,16 @@
-//! What a recovery writes to the log and to the rows. None of it exists before version 5 of the commands and of the tables.
+//! What a recovery writes to the log and to the rows. None of it exists before version 5 of the
+//! commands and of the tables.
 //!
-//! Made by [`crate::ops::recovery`], carried out by [`super`]. Plain data. Every step may be repeated.
+//! Made by [`crate::ops::recovery`], carried out by [`super`]. Plain data. Every step may be
+//! repeated.
 
 use crate::state::json::{block_size, id, ids, text};
 use crate::state::record::{Chunkserver, Gateway};
 use crate::state::snapshots::SnapshotId;
 use serde::{Deserialize, Serialize};
 use spline_types::{
-    BlockSize, ChunkserverId, CopysetId, Epoch, Era, OnUnavailable, ReplicaId, VolumeId, VolumeLimits,
-    VolumeName,
+    BlockSize, ChunkserverId, CopysetId, Epoch, Era, OnUnavailable, ReplicaId, VolumeId,
+    VolumeLimits, VolumeName,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,18 +19,21 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Restored {
     /// The rows may still be out of date.
     pub recovering: bool,
-    /// The last volume id that the backup knew. A volume with a lower id and without a row was deleted.
+    /// The last volume id that the backup knew. A volume with a lower id and without a row was
+    /// deleted.
     pub last_volume: u64,
     /// Copysets for which no census waits any more.
     #[serde(with = "ids")]
     pub given_up: BTreeSet<CopysetId>,
 }
 
-/// What is known about the last writer of a volume. Has no meaning once the volume is opened after the restore.
+/// What is known about the last writer of a volume. Has no meaning once the volume is opened after
+/// the restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Writer {
-    /// It may still write to segments that only it knows, so the volume needs another census before it is opened.
+    /// It may still write to segments that only it knows, so the volume needs another census before
+    /// it is opened.
     Unheard,
     /// It has told all segments.
     Heard,
@@ -186,7 +191,8 @@ pub struct Covers {
     pub volume: VolumeId,
     /// The index after the last chunk with a cover.
     pub end: u32,
-    /// How many chunks its layer has, if all of them are covered as a flatten leaves them; otherwise fewer.
+    /// How many chunks its layer has, if all of them are covered as a flatten leaves them;
+    /// otherwise fewer.
     pub whole: u32,
 }
 
@@ -199,6 +205,7 @@ pub struct Found {
     /// The newest epoch that any copyset has seen.
     #[serde(with = "id")]
     pub epoch: Epoch,
-    /// By segment: copysets, each with a bit for every chunk that it holds. If two hold a chunk, the later one counts.
+    /// By segment: copysets, each with a bit for every chunk that it holds. If two hold a chunk,
+    /// the later one counts.
     pub segments: Vec<(u32, Vec<(u32, u64)>)>,
 }

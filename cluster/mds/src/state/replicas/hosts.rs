@@ -1,4 +1,5 @@
-//! On which host each chunkserver runs. This follows from the register of hosts and the addresses, and is not stored.
+//! On which host each chunkserver runs. This follows from the register of hosts and the addresses,
+//! and is not stored.
 
 use crate::state::MetaState;
 use crate::state::record::Chunkserver;
@@ -18,15 +19,17 @@ impl MetaState {
         self.register().owners.get(&id.get()).map(|name| name.as_str())
     }
 
-    /// The host of each chunkserver: its [name](Self::host_name), else that of another one with the same IP address, else that address.
-    /// Empty if there is none of these.
+    /// The host of each chunkserver: its [name](Self::host_name), else that of another one with the
+    /// same IP address, else that address. Empty if there is none of these.
     pub fn hosts_by_chunkserver(&self) -> BTreeMap<ChunkserverId, &str> {
         let living = self.chunkservers().filter(|server| !server.gone);
-        let names: BTreeMap<&str, &str> =
-            living.filter_map(|server| Some((server.address_host()?, self.host_name(server.id)?))).collect();
+        let names: BTreeMap<&str, &str> = living
+            .filter_map(|server| Some((server.address_host()?, self.host_name(server.id)?)))
+            .collect();
 
         let hosts = self.chunkservers().map(|server| {
-            let by_address = server.address_host().map(|host| names.get(host).copied().unwrap_or(host));
+            let by_address =
+                server.address_host().map(|host| names.get(host).copied().unwrap_or(host));
             (server.id, self.host_name(server.id).or(by_address).unwrap_or_default())
         });
         hosts.collect()

@@ -60,12 +60,12 @@ fn row(state: &MetaState, key: Key) -> String {
 #[test]
 fn a_change_is_in_the_row_until_it_is_cancelled_or_reported() {
     let mut state = cluster(&[1]);
-    let start = r#""start_change":{"copyset":1,"members":[1],"add":[2,3],"remove":[],"reason":"replicas"}"#;
+    let start =
+        r#""start_change":{"copyset":1,"members":[1],"add":[2,3],"remove":[],"reason":"replicas"}"#;
     decide(&mut state, start).expect("started");
-    assert!(
-        row(&state, Key::Copyset(FIRST))
-            .ends_with(r#""changing":{"add":[4294967298,8589934595],"remove":[],"reason":"replicas"}}"#)
-    );
+    assert!(row(&state, Key::Copyset(FIRST)).ends_with(
+        r#""changing":{"add":[4294967298,8589934595],"remove":[],"reason":"replicas"}}"#
+    ));
     decide(&mut state, start).expect_err("one at a time");
     decide(&mut state, r#""forget":[2]"#).expect_err("it is about to hold a replica");
     decide(&mut state, r#""cancel_change":1"#).expect("cancelled");
@@ -93,7 +93,9 @@ fn maintenances_that_together_break_a_majority_do_not_both_pass() {
         format!(r#""maintain":{{"chunkservers":[{id}],"now_ms":{now},"until_ms":{}}}"#, now + 10)
     };
     decide(&mut state, &maintain(1, 0)).expect("the first");
-    assert!(decide(&mut state, &maintain(2, 9)).expect_err("the second").message.ends_with("away=1,2"));
+    assert!(
+        decide(&mut state, &maintain(2, 9)).expect_err("the second").message.ends_with("away=1,2")
+    );
     decide(&mut state, &maintain(2, 10)).expect("the first has ended");
     decide(
         &mut state,
@@ -123,12 +125,14 @@ fn a_forgotten_store_stays_away() {
 #[test]
 fn a_new_leader_counts_on_from_the_logged_silence() {
     let (mut state, id) = (cluster(&[1, 2, 3]), ChunkserverId::new(3));
-    decide(&mut state, r#""observe":[{"chunkserver":3,"silent_since_ms":1000,"full":true}]"#).expect("noted");
+    decide(&mut state, r#""observe":[{"chunkserver":3,"silent_since_ms":1000,"full":true}]"#)
+        .expect("noted");
     assert!(row(&state, Key::Chunkserver(id)).ends_with(r#""silent_since_ms":1000,"full":true}"#));
     let (start, down_after) = (Instant::now(), Duration::from_secs(5));
     let mut topology = Topology::new(down_after, start);
-    let silence =
-        |topology: &Topology, now| View::of(&state, topology, now, 601_000).servers[&id].silent_for.as_secs();
+    let silence = |topology: &Topology, now| {
+        View::of(&state, topology, now, 601_000).servers[&id].silent_for.as_secs()
+    };
     assert_eq!(silence(&topology, start), 0, "it had no time to report");
     assert_eq!(silence(&topology, start + down_after), 600);
     topology.seen(id, start);

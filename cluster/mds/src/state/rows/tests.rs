@@ -1,4 +1,5 @@
-//! One sample of each stored command and row. Such texts lie in logs, tables and backups, so no spelling in them may change.
+//! One sample of each stored command and row. Such texts lie in logs, tables and backups, so no
+//! spelling in them may change.
 
 use super::*;
 use crate::state::command::Command;
@@ -14,7 +15,8 @@ const COMMANDS: &str = include_str!("commands.jsonl");
 /// A key, a tab and its row on each line.
 const ROWS: &str = include_str!("rows.tsv");
 
-/// Checks that `samples` has each variant of an enum. serde lists them when it refuses an unknown one.
+/// Checks that `samples` has each variant of an enum. serde lists them when it refuses an unknown
+/// one.
 fn assert_complete<T: DeserializeOwned>(samples: &str) {
     let refusal = serde_json::from_str::<T>("\"?\"").err().expect("is unknown").to_string();
     let variants = Vec::from_iter(refusal.split('`').skip(3).step_by(2));
@@ -24,7 +26,11 @@ fn assert_complete<T: DeserializeOwned>(samples: &str) {
         !samples.contains(&format!("{{\"{name}\":")) && !samples.contains(&format!("\"{name}\""))
     };
     let lacking = Vec::from_iter(variants.into_iter().filter(lacks));
-    assert!(lacking.is_empty(), "add a sample of these: {lacking:?} of {}", std::any::type_name::<T>());
+    assert!(
+        lacking.is_empty(),
+        "add a sample of these: {lacking:?} of {}",
+        std::any::type_name::<T>()
+    );
 }
 
 #[test]

@@ -63,7 +63,9 @@ impl Days {
     pub(super) fn contain(&self, date: Date) -> bool {
         match self {
             Self::Every(count) => day_number(date) % count == 0,
-            Self::Weeks(count, days) => days.contain(weekday(date)) && day_number(date) / 7 % count == 0,
+            Self::Weeks(count, days) => {
+                days.contain(weekday(date)) && day_number(date) / 7 % count == 0
+            }
             Self::Months(count, days) => {
                 month_number(date) % count == 0 && days.iter().any(|day| day.is(date))
             }
@@ -87,7 +89,8 @@ fn weekday(date: Date) -> usize {
 impl fmt::Display for Weekdays {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let days = (0..7).filter(|day| self.contain(*day)).map(|day| WEEKDAYS[day]);
-        let names: Vec<_> = days.map(|name| if self.count() == 1 { name } else { &name[..3] }).collect();
+        let names: Vec<_> =
+            days.map(|name| if self.count() == 1 { name } else { &name[..3] }).collect();
         f.write_str(&names.join(","))
     }
 }

@@ -1,6 +1,7 @@
 //! Reads the text of a rule: `HOW-OFTEN [on DAYS] [at TIMES] [ZONE] keep COUNTS`.
 //!
-//! The tables hold such texts, so reading one must not depend on what this host knows about time zones.
+//! The tables hold such texts, so reading one must not depend on what this host knows about time
+//! zones.
 
 use super::days::{Days, MonthDay, ORDINALS, WEEKDAYS, Weekdays};
 use super::{DAY, HOUR, INTERVAL_MAX, Period, Rule, SECOND, UNITS, WEEK, When};
@@ -17,7 +18,8 @@ const TIMES_MAX: usize = 24;
 
 const WRONG_INTERVAL: &str =
     "\"every\" takes an interval such as 30s, 15m, 1h, 2d, 1w or 3 months, or days of the week";
-const WRONG_TIME: &str = "\"at\" takes times from 00:00 to 23:59, and then a time zone such as Europe/Berlin; without one they are in UTC";
+const WRONG_TIME: &str = "\"at\" takes times from 00:00 to 23:59, and then a time zone such as \
+                          Europe/Berlin; without one they are in UTC";
 
 type Parsed<T> = Result<T, &'static str>;
 
@@ -34,8 +36,9 @@ impl FromStr for Rule {
     fn from_str(text: &str) -> Result<Self, String> {
         parse(text).map_err(|why| {
             format!(
-                "{why}: schedule={:?}; write it like \"every 1h keep 24 hourly 7 daily\", \"daily at 02:00 Europe/Berlin keep 7\", \
-                 \"mon-fri at 22:00 keep 10\", \"monthly keep 12\", or \"off\"",
+                "{why}: schedule={:?}; write it like \"every 1h keep 24 hourly 7 daily\", \"daily \
+                 at 02:00 Europe/Berlin keep 7\", \"mon-fri at 22:00 keep 10\", \"monthly keep \
+                 12\", or \"off\"",
                 text.chars().take(128).collect::<String>()
             )
         })
@@ -54,7 +57,8 @@ fn parse(text: &str) -> Parsed<Rule> {
     }
 
     let lower: Vec<_> = typed.iter().map(|word| word.to_ascii_lowercase()).collect();
-    let words: Vec<_> = lower.iter().map(String::as_str).filter(|word| !FILLERS.contains(word)).collect();
+    let words: Vec<_> =
+        lower.iter().map(String::as_str).filter(|word| !FILLERS.contains(word)).collect();
     let (when, keep) = split(&words, |word| word == "keep");
     let when = parse_when(when)?;
 
@@ -68,7 +72,9 @@ fn is_zone(word: &str) -> bool {
         && word.chars().all(|c| c.is_ascii_alphanumeric() || "/_+-".contains(c));
     let area = word.split_once('/').map(|(area, _)| area.to_ascii_lowercase());
     is_utc(word)
-        || is_name && word.len() <= ZONE_BYTES_MAX && area.is_some_and(|area| weekday(&area).is_none())
+        || is_name
+            && word.len() <= ZONE_BYTES_MAX
+            && area.is_some_and(|area| weekday(&area).is_none())
 }
 
 fn is_utc(word: &str) -> bool {
@@ -76,7 +82,10 @@ fn is_utc(word: &str) -> bool {
 }
 
 /// Splits before the first such word.
-fn split<'a, 'w>(words: &'a [&'w str], is_start: impl Fn(&str) -> bool) -> (&'a [&'w str], &'a [&'w str]) {
+fn split<'a, 'w>(
+    words: &'a [&'w str],
+    is_start: impl Fn(&str) -> bool,
+) -> (&'a [&'w str], &'a [&'w str]) {
     words.split_at(words.iter().position(|word| is_start(word)).unwrap_or(words.len()))
 }
 
@@ -96,7 +105,9 @@ fn parse_when(words: &[&str]) -> Parsed<When> {
         (Step::Millis(interval), _) if interval % DAY != 0 => {
             return Err("\"at\" and \"on\" need an interval of whole days");
         }
-        (Step::Millis(interval), []) if interval % WEEK != 0 => Days::Every((interval / DAY).cast_signed()),
+        (Step::Millis(interval), []) if interval % WEEK != 0 => {
+            Days::Every((interval / DAY).cast_signed())
+        }
         (Step::Millis(interval), on) if interval % WEEK == 0 || interval == DAY => {
             match (interval.div_ceil(WEEK).cast_signed(), weekdays(on)?) {
                 (1, days) if days.count() == 7 => Days::Every(1),
@@ -122,9 +133,8 @@ fn how_often<'a, 'w>(words: &'a [&'w str]) -> Parsed<(Step, &'a [&'w str])> {
         "on" if !rest.is_empty() => return Ok((Step::Millis(WEEK), rest)),
         _ if weekdays(&[first]).is_ok() => return Ok((Step::Millis(WEEK), words)),
         _ => {
-            return Err(
-                "a schedule begins with \"every\", hourly, daily, weekly, monthly, or days of the week",
-            );
+            return Err("a schedule begins with \"every\", hourly, daily, weekly, monthly, or \
+                        days of the week");
         }
     };
     Ok((step, rest))
@@ -145,7 +155,8 @@ fn every<'a, 'w>(words: &'a [&'w str]) -> Parsed<(Step, &'a [&'w str])> {
     };
     let count: u32 = count.parse().map_err(|_| WRONG_INTERVAL)?;
 
-    let months = |length: i64| Some(i64::from(count) * length).filter(|months| (1..=12).contains(months));
+    let months =
+        |length: i64| Some(i64::from(count) * length).filter(|months| (1..=12).contains(months));
     let step = match unit {
         "mo" | "month" | "months" => months(1).map(Step::Months),
         "quarter" | "quarters" => months(3).map(Step::Months),
@@ -166,7 +177,11 @@ fn length_of(unit: &str) -> Parsed<u64> {
         unit => unit,
     };
     let is_meant = |name: &str| name.starts_with(unit) || unit.strip_suffix('s') == Some(name);
-    UNITS.into_iter().find(|(name, _)| is_meant(name)).map(|(_, length)| length).ok_or(WRONG_INTERVAL)
+    UNITS
+        .into_iter()
+        .find(|(name, _)| is_meant(name))
+        .map(|(_, length)| length)
+        .ok_or(WRONG_INTERVAL)
 }
 
 /// Three letters at least, because `s` and `we` are units.
@@ -176,14 +191,15 @@ fn weekday(word: &str) -> Option<usize> {
 }
 
 fn weekdays(words: &[&str]) -> Parsed<Weekdays> {
-    const WRONG: &str =
-        "days of the week are written like sunday, mon,wed,fri or mon-fri, and a time like \"at 02:00\"";
+    const WRONG: &str = "days of the week are written like sunday, mon,wed,fri or mon-fri, and a \
+                         time like \"at 02:00\"";
     if words.is_empty() {
         return Ok(Weekdays::MONDAY);
     }
 
     let text = words.join(" ");
-    let text = [" to ", " through ", " - ", "..", "–"].iter().fold(text, |text, to| text.replace(to, "-"));
+    let text =
+        [" to ", " through ", " - ", "..", "–"].iter().fold(text, |text, to| text.replace(to, "-"));
     let mut days = Weekdays::default();
     for word in text.split([' ', '/']) {
         let (first, last) = match word {
@@ -197,12 +213,14 @@ fn weekdays(words: &[&str]) -> Parsed<Weekdays> {
 }
 
 fn month_days(words: &[&str]) -> Parsed<BTreeSet<MonthDay>> {
-    const WRONG: &str =
-        "days of the month are written like \"on the 15th\", \"on the last day\" or \"on the first sunday\"";
-    let mut words = words.iter().copied().filter(|word| !["day", "days", "month"].contains(word)).peekable();
+    const WRONG: &str = "days of the month are written like \"on the 15th\", \"on the last day\" \
+                         or \"on the first sunday\"";
+    let mut words =
+        words.iter().copied().filter(|word| !["day", "days", "month"].contains(word)).peekable();
     let mut days = BTreeSet::new();
     while let Some(word) = words.next() {
-        let digits = ["st", "nd", "rd", "th"].iter().find_map(|end| word.strip_suffix(end)).unwrap_or(word);
+        let digits =
+            ["st", "nd", "rd", "th"].iter().find_map(|end| word.strip_suffix(end)).unwrap_or(word);
         let ordinal = ORDINALS.iter().position(|name| *name == word).map(|index| index as i8 + 1);
         let number = ordinal.or_else(|| digits.parse().ok());
         let of_week = words.next_if(|next| weekday(next).is_some()).and_then(weekday);
@@ -222,9 +240,14 @@ fn times(words: &[&str]) -> Parsed<BTreeSet<Time>> {
         return Ok([Time::midnight()].into());
     }
 
-    let text =
-        words.strip_prefix(&["at"]).unwrap_or(words).join(" ").replace(" am", "am").replace(" pm", "pm");
-    let times: BTreeSet<_> = text.split(' ').map(time_of_day).collect::<Option<_>>().ok_or(WRONG_TIME)?;
+    let text = words
+        .strip_prefix(&["at"])
+        .unwrap_or(words)
+        .join(" ")
+        .replace(" am", "am")
+        .replace(" pm", "pm");
+    let times: BTreeSet<_> =
+        text.split(' ').map(time_of_day).collect::<Option<_>>().ok_or(WRONG_TIME)?;
     if times.len() > TIMES_MAX {
         return Err("\"at\" takes 24 times at most, use an interval for more");
     }
@@ -237,7 +260,8 @@ fn time_of_day(word: &str) -> Option<Time> {
         "noon" => "12pm",
         word => word,
     };
-    let half = [("am", 0), ("pm", 12)].iter().find_map(|(end, add)| Some((word.strip_suffix(end)?, *add)));
+    let half =
+        [("am", 0), ("pm", 12)].iter().find_map(|(end, add)| Some((word.strip_suffix(end)?, *add)));
     let (hour, minute) = match half {
         Some((clock, _)) => clock.split_once(':').unwrap_or((clock, "00")),
         None => word.split_once(':')?,
@@ -252,8 +276,8 @@ fn time_of_day(word: &str) -> Option<Time> {
 }
 
 fn counts(words: &[&str]) -> Parsed<BTreeMap<Period, u16>> {
-    const WRONG: &str =
-        "\"keep\" takes counts from 1 on, each followed by last, hourly, daily, weekly, monthly or yearly";
+    const WRONG: &str = "\"keep\" takes counts from 1 on, each followed by last, hourly, daily, \
+                         weekly, monthly or yearly";
     let period = |name: &str| Period::ALL.into_iter().find(|period| period.name() == name);
     let words = match words {
         [] => return Err("a schedule must say how many to keep"),

@@ -25,14 +25,22 @@ fn rules_are_read_shown_and_timed() {
             "20261226-020000",
         ),
         ("every 24h at 02:01 keep 1", "every day at 02:01 keep 1 last", "20261225-020100"),
-        ("every sunday at 23:59 keep 2 yearly", "every sunday at 23:59 keep 2 yearly", "20261227-235900"),
+        (
+            "every sunday at 23:59 keep 2 yearly",
+            "every sunday at 23:59 keep 2 yearly",
+            "20261227-235900",
+        ),
         ("every week keep last 3", "every monday at 00:00 keep 3 last", "20261228-000000"),
         ("every 15 minutes keep 3", "every 15m keep 3 last", "20261225-021500"),
         ("every 2s keep 3", "every 2s keep 3 last", "20261225-020002"),
     ] {
         assert_eq!(rule(text).to_string(), shown);
         assert_eq!(rule(shown), rule(text));
-        assert_eq!(name_at(rule(text).next_after(FRIDAY + 2 * HOUR)), format!("auto-{next}"), "{text}");
+        assert_eq!(
+            name_at(rule(text).next_after(FRIDAY + 2 * HOUR)),
+            format!("auto-{next}"),
+            "{text}"
+        );
     }
 }
 
@@ -51,7 +59,12 @@ fn the_usual_spellings_are_understood() {
         ("every Mon, Wed and Sat", "mon,wed,sat at 00:00", "Sat 2026-12-26 00:00:00 UTC", new),
         ("tue/thurs", "tue,thu at 00:00", "Tue 2026-12-29 00:00:00 UTC", new),
         ("saturday to monday", "mon,sat,sun at 00:00", "Sat 2026-12-26 00:00:00 UTC", new),
-        ("daily at 1am on weekdays", "mon,tue,wed,thu,fri at 01:00", "Mon 2026-12-28 01:00:00 UTC", new),
+        (
+            "daily at 1am on weekdays",
+            "mon,tue,wed,thu,fri at 01:00",
+            "Mon 2026-12-28 01:00:00 UTC",
+            new,
+        ),
         ("daily at 14:00 and 02:00", "day at 02:00,14:00", "Fri 2026-12-25 14:00:00 UTC", new),
         ("monthly", "month on day 1 at 00:00", "Fri 2027-01-01 00:00:00 UTC", new),
         (
@@ -60,12 +73,32 @@ fn the_usual_spellings_are_understood() {
             "Sat 2026-12-26 00:00:00 UTC",
             new,
         ),
-        ("monthly on the last day", "month on last day at 00:00", "Thu 2026-12-31 00:00:00 UTC", new),
-        ("monthly on the first sunday", "month on first sunday at 00:00", "Sun 2027-01-03 00:00:00 UTC", new),
-        ("monthly on last fri", "month on last friday at 00:00", "Fri 2027-01-29 00:00:00 UTC", new),
+        (
+            "monthly on the last day",
+            "month on last day at 00:00",
+            "Thu 2026-12-31 00:00:00 UTC",
+            new,
+        ),
+        (
+            "monthly on the first sunday",
+            "month on first sunday at 00:00",
+            "Sun 2027-01-03 00:00:00 UTC",
+            new,
+        ),
+        (
+            "monthly on last fri",
+            "month on last friday at 00:00",
+            "Fri 2027-01-29 00:00:00 UTC",
+            new,
+        ),
         ("quarterly on 15", "3 months on day 15 at 00:00", "Fri 2027-01-15 00:00:00 UTC", new),
         ("yearly", "12 months on day 1 at 00:00", "Fri 2027-01-01 00:00:00 UTC", new),
-        ("daily at 2am in europe/berlin", "day at 02:00 Europe/Berlin", "Sat 2026-12-26 02:00:00 CET", new),
+        (
+            "daily at 2am in europe/berlin",
+            "day at 02:00 Europe/Berlin",
+            "Sat 2026-12-26 02:00:00 CET",
+            new,
+        ),
         (
             "fri 22:00 America/New_York",
             "friday at 22:00 America/New_York",
@@ -77,7 +110,11 @@ fn the_usual_spellings_are_understood() {
         let read = rule(&format!("{text} keep 7")).with_known_zone().expect("known");
         assert_eq!(read.to_string(), format!("every {shown} keep 7 last"));
         assert_eq!(rule(&read.to_string()), read);
-        assert_eq!((&*read.show(read.next_after(FRIDAY + 2 * HOUR)), read.level()), (next, level), "{text}");
+        assert_eq!(
+            (&*read.show(read.next_after(FRIDAY + 2 * HOUR)), read.level()),
+            (next, level),
+            "{text}"
+        );
     }
     assert_eq!(rule("daily keep daily 7 weekly 4"), rule("every day keep 7 daily 4 weekly"));
 }
@@ -86,15 +123,26 @@ fn the_usual_spellings_are_understood() {
 fn runs(text: &str, after: &str, count: usize) -> Vec<u64> {
     let after = after.parse::<Timestamp>().expect("a time").as_millisecond().cast_unsigned();
     let rule = rule(text);
-    std::iter::successors(Some(after), |time| Some(rule.next_after(*time))).skip(1).take(count).collect()
+    std::iter::successors(Some(after), |time| Some(rule.next_after(*time)))
+        .skip(1)
+        .take(count)
+        .collect()
 }
 
 #[test]
 fn no_run_is_lost_or_doubled_by_a_change_of_the_clocks_or_a_short_month() {
     const NIGHTLY: &str = "daily at 02:30 Europe/Berlin keep 1";
     for (text, after, expected) in [
-        (NIGHTLY, "2026-03-28T00:00Z", ["03-28 02:30:00 CET", "03-29 03:30:00 CEST", "03-30 02:30:00 CEST"]),
-        (NIGHTLY, "2026-10-24T00:00Z", ["10-24 02:30:00 CEST", "10-25 02:30:00 CEST", "10-26 02:30:00 CET"]),
+        (
+            NIGHTLY,
+            "2026-03-28T00:00Z",
+            ["03-28 02:30:00 CET", "03-29 03:30:00 CEST", "03-30 02:30:00 CEST"],
+        ),
+        (
+            NIGHTLY,
+            "2026-10-24T00:00Z",
+            ["10-24 02:30:00 CEST", "10-25 02:30:00 CEST", "10-26 02:30:00 CET"],
+        ),
         (
             "hourly Europe/Berlin keep 1",
             "2026-10-24T23:30Z",
@@ -106,7 +154,8 @@ fn no_run_is_lost_or_doubled_by_a_change_of_the_clocks_or_a_short_month() {
             ["01-30 00:00:00 UTC", "02-28 00:00:00 UTC", "03-30 00:00:00 UTC"],
         ),
     ] {
-        let shown = runs(text, after, 3).into_iter().map(|time| rule(text).show(time)[9..].to_owned());
+        let shown =
+            runs(text, after, 3).into_iter().map(|time| rule(text).show(time)[9..].to_owned());
         assert_eq!(Vec::from_iter(shown), expected, "{text}");
     }
 }
@@ -167,7 +216,8 @@ fn a_wrong_rule_is_told_what_is_wrong() {
 #[test]
 fn the_newest_of_each_period_that_has_one_is_kept() {
     let at = |day: u64, hour: u64| FRIDAY + day * DAY + hour * HOUR;
-    let times = [at(0, 1), at(2, 1), at(2, 23), at(3, 0), at(6, 23), at(7, 0), at(60, 1), at(60, 2)];
+    let times =
+        [at(0, 1), at(2, 1), at(2, 23), at(3, 0), at(6, 23), at(7, 0), at(60, 1), at(60, 2)];
     for (keep, expected) in [
         ("2", &[6, 7][..]),
         ("3 daily", &[4, 5, 7]),
@@ -199,7 +249,9 @@ proptest! {
     fn whole_days_run_at_multiples_of_the_interval(days in 1..=366u64, minute in 0..60u64, time in 0..2 * FRIDAY) {
         let (interval, offset) = (days * DAY, 23 * HOUR + minute * MINUTE);
         let expected = time + interval - (time + SINCE_MONDAY + interval - offset) % interval;
-        prop_assert_eq!(rule(&format!("every {days}d at 23:{minute:02} keep 1")).next_after(time), expected);
+        prop_assert_eq!(
+            rule(&format!("every {days}d at 23:{minute:02} keep 1")).next_after(time), expected
+        );
     }
 
     #[test]

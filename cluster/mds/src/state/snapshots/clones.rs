@@ -1,4 +1,5 @@
-//! Clones and their layers. A volume has at most one layer in its life; its content and each of its snapshots say whether they need it.
+//! Clones and their layers. A volume has at most one layer in its life; its content and each of its
+//! snapshots say whether they need it.
 
 use super::{Layer, Lineage, NewClone, NewVolume, SnapshotId, Source, Turns, with_any_volume};
 use crate::state::MetaState;
@@ -60,7 +61,8 @@ impl MetaState {
     pub fn as_layer(&self, id: SnapshotId) -> Result<Layer, Refusal> {
         let size = self.ready(id)?.size;
         let all = self.segments(id.volume).map(|(index, _)| index);
-        let segments = all.take_while(|index| u64::from(index.get()) * SEGMENT_BYTES < size).collect();
+        let segments =
+            all.take_while(|index| u64::from(index.get()) * SEGMENT_BYTES < size).collect();
         let layer = Layer { id, size, segments, is_backup: false };
         self.require_loss_known(self.chain(Some(&layer)))?;
         Ok(layer)
@@ -90,11 +92,24 @@ impl MetaState {
         };
         let places: Vec<Segment> = places.iter().filter_map(known).collect();
         if places.is_empty() && layer.segments.iter().next().is_some() {
-            return Err(Refusal::internal(format!("the segments of a clone have no copysets: name={name}")));
+            return Err(Refusal::internal(format!(
+                "the segments of a clone have no copysets: name={name}"
+            )));
         }
-        let new = NewVolume { name, size, block_size, on_unavailable, limits: VolumeLimits::NONE, now_ms };
-        let lineage =
-            Lineage { layer: Some(layer), layered: true, source: Some(source), ..Lineage::default() };
+        let new = NewVolume {
+            name,
+            size,
+            block_size,
+            on_unavailable,
+            limits: VolumeLimits::NONE,
+            now_ms,
+        };
+        let lineage = Lineage {
+            layer: Some(layer),
+            layered: true,
+            source: Some(source),
+            ..Lineage::default()
+        };
         let id = self.add_volume(&new, lineage)?;
         self.counters.last_volume = self.counters.last_volume.max(clone.layer.id.volume.get());
         for (index, segment) in clone.layer.segments.iter().zip(places.iter().cycle()) {
@@ -118,8 +133,8 @@ impl MetaState {
         }
         if self.chain(Some(layer)).count() > LAYERS_MAX {
             return Err(Refusal::precondition(format!(
-                "the clone would have too many layers, flatten the source's volume and clone a new snapshot of it: source={} \
-                 limit={LAYERS_MAX}",
+                "the clone would have too many layers, flatten the source's volume and clone a \
+                 new snapshot of it: source={} limit={LAYERS_MAX}",
                 self.title(layer.id)
             )));
         }
@@ -134,7 +149,9 @@ impl MetaState {
 
     /// Lets a volume's layer go if nothing reads through to it any more.
     pub(in crate::state) fn settle(&mut self, id: VolumeId) {
-        if self.owner(id).is_some_and(|volume| volume.lineage.layer.is_some() && !volume.lineage.layered)
+        if self
+            .owner(id)
+            .is_some_and(|volume| volume.lineage.layer.is_some() && !volume.lineage.layered)
             && self.snapshots_of(id).all(|(_, row)| !row.layered)
         {
             self.change_volume(id, |volume| volume.lineage.layer = None);

@@ -7,8 +7,8 @@ use spline_types::{
     BlockSize, CopysetId, Epoch, OnUnavailable, SnapshotName, VolumeId, VolumeLimits, VolumeName,
 };
 
-/// A change of snapshots or clones. Those that create a volume return `Volume`, the others `Done`. A command with an epoch is refused as
-/// a `Conflict` if the volume has another one by now.
+/// A change of snapshots or clones. Those that create a volume return `Volume`, the others `Done`.
+/// A command with an epoch is refused as a `Conflict` if the volume has another one by now.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SnapshotCommand {

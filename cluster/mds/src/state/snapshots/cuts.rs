@@ -1,4 +1,5 @@
-//! Makes snapshots and names them. `VOLUME@SNAPSHOT` is unique, also among deleted volumes that had the same name.
+//! Makes snapshots and names them. `VOLUME@SNAPSHOT` is unique, also among deleted volumes that had
+//! the same name.
 
 use super::{Cut, Part, Snapshot, SnapshotId, Stage, gone};
 use crate::state::MetaState;
@@ -17,7 +18,9 @@ impl MetaState {
     /// `Invalid` without the `@`; `NotFound`; `Unavailable` during a recovery.
     pub fn snapshot_named(&self, name: &VolumeName) -> Result<(SnapshotId, &Snapshot), Refusal> {
         let Some((volume, snapshot)) = name.snapshot() else {
-            return Err(Refusal::invalid(format!("name a snapshot as VOLUME@SNAPSHOT: name={name}")));
+            return Err(Refusal::invalid(format!(
+                "name a snapshot as VOLUME@SNAPSHOT: name={name}"
+            )));
         };
         self.require_recovered()?;
         self.find(&volume, &snapshot)
@@ -31,40 +34,57 @@ impl MetaState {
 
     /// What people call a snapshot: `vm1@a`, or `vm1` if it never had a name.
     pub fn title(&self, id: SnapshotId) -> String {
-        let volume =
-            self.owner(id.volume).map_or_else(|| format!("volume {}", id.volume), |row| row.name.to_string());
+        let volume = self
+            .owner(id.volume)
+            .map_or_else(|| format!("volume {}", id.volume), |row| row.name.to_string());
         match self.snapshot(id).and_then(|row| row.name.as_ref()) {
             Some(name) => format!("{volume}@{name}"),
             None => volume,
         }
     }
 
-    fn may_name(&self, id: SnapshotId, volume: &VolumeName, name: &SnapshotName) -> Result<(), Refusal> {
+    fn may_name(
+        &self,
+        id: SnapshotId,
+        volume: &VolumeName,
+        name: &SnapshotName,
+    ) -> Result<(), Refusal> {
         if volume.as_str().len() + 1 + name.as_str().len() > VOLUME_NAME_BYTES_MAX {
             return Err(Refusal::invalid(format!(
-                "the names of volume and snapshot are too long together, choose a shorter one: name={volume}@{name} \
-                 max={VOLUME_NAME_BYTES_MAX}"
+                "the names of volume and snapshot are too long together, choose a shorter one: \
+                 name={volume}@{name} max={VOLUME_NAME_BYTES_MAX}"
             )));
         }
         match self.find(volume, name).filter(|(other, _)| *other != id) {
             None => Ok(()),
-            Some((other, _)) if other.volume == id.volume => {
-                Err(Refusal::exists(format!("a snapshot of this name exists: name={volume}@{name}")))
-            }
+            Some((other, _)) if other.volume == id.volume => Err(Refusal::exists(format!(
+                "a snapshot of this name exists: name={volume}@{name}"
+            ))),
             Some(_) => Err(Refusal::exists(format!(
-                "a snapshot of another volume that had this name exists, rename or delete it: name={volume}@{name}"
+                "a snapshot of another volume that had this name exists, rename or delete it: \
+                 name={volume}@{name}"
             ))),
         }
     }
 
     /// Checks the names that the snapshots of a volume get if it is renamed.
-    pub(in crate::state) fn may_rename(&self, volume: VolumeId, to: &VolumeName) -> Result<(), Refusal> {
-        self.listed_of(volume)
-            .try_for_each(|(id, row)| row.name.iter().try_for_each(|name| self.may_name(id, to, name)))
+    pub(in crate::state) fn may_rename(
+        &self,
+        volume: VolumeId,
+        to: &VolumeName,
+    ) -> Result<(), Refusal> {
+        self.listed_of(volume).try_for_each(|(id, row)| {
+            row.name.iter().try_for_each(|name| self.may_name(id, to, name))
+        })
     }
 
-    pub(super) fn rename_snapshot(&mut self, id: SnapshotId, name: &SnapshotName) -> Result<(), Refusal> {
-        let row = Snapshot { name: Some(name.clone()), scheduled: false, ..self.listed(id)?.clone() };
+    pub(super) fn rename_snapshot(
+        &mut self,
+        id: SnapshotId,
+        name: &SnapshotName,
+    ) -> Result<(), Refusal> {
+        let row =
+            Snapshot { name: Some(name.clone()), scheduled: false, ..self.listed(id)?.clone() };
         self.may_name(id, &self.owner(id.volume).ok_or_else(|| gone(id))?.name, name)?;
         self.put_snapshot(id, row);
         Ok(())
@@ -93,7 +113,8 @@ impl MetaState {
                 size: volume.size,
                 created_ms: cut.now_ms,
                 scheduled: cut.scheduled,
-                // Judged now: the last fills of a flatten that ends during the cut may miss the snapshot.
+                // Judged now: the last fills of a flatten that ends during the cut may miss the
+                // snapshot.
                 layered: volume.lineage.layered,
             });
         }
@@ -107,13 +128,16 @@ impl MetaState {
     fn may_cut(&self, volume: &Volume, era: Era) -> Result<(), Refusal> {
         self.require_no_rollback(volume.id).map_err(Refusal::in_use)?;
         if volume.lineage.era != era {
-            return Err(Refusal::conflict(format!("the volume was cut meanwhile: name={}", volume.name)));
+            return Err(Refusal::conflict(format!(
+                "the volume was cut meanwhile: name={}",
+                volume.name
+            )));
         }
         let count = self.snapshots_of(volume.id).count();
         if count >= VOLUME_SNAPSHOTS_MAX {
             return Err(Refusal::no_space(format!(
-                "the volume has too many snapshots, delete some, or flatten the clones that keep hidden ones: name={} hidden={} \
-                 limit={VOLUME_SNAPSHOTS_MAX}",
+                "the volume has too many snapshots, delete some, or flatten the clones that keep \
+                 hidden ones: name={} hidden={} limit={VOLUME_SNAPSHOTS_MAX}",
                 volume.name,
                 count - self.listed_of(volume.id).count()
             )));
@@ -126,7 +150,10 @@ impl MetaState {
         for part in &cut.parts {
             let volume = self.volume_of(part)?;
             let Some(row) = self.snapshot(part.id).filter(|row| row.stage == Stage::Cutting) else {
-                return Err(Refusal::conflict(format!("the cut was given up: name={}", volume.name)));
+                return Err(Refusal::conflict(format!(
+                    "the cut was given up: name={}",
+                    volume.name
+                )));
             };
             let stage = if row.name.is_some() { Stage::Listed } else { Stage::Hidden };
             // The guest may have used a new size before its gateway cut.

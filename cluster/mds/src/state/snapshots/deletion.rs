@@ -1,5 +1,6 @@
-//! How snapshots and their volumes end. A snapshot is hidden at once, and buried when nothing needs it. A volume with snapshots is
-//! retired: it loses its name and its content, and is erased with the last of them.
+//! How snapshots and their volumes end. A snapshot is hidden at once, and buried when nothing needs
+//! it. A volume with snapshots is retired: it loses its name and its content, and is erased with
+//! the last of them.
 
 use super::{Fate, Snapshot, SnapshotId, Stage};
 use crate::state::MetaState;
@@ -17,7 +18,8 @@ impl MetaState {
                 false => format!("snapshots of clone {}", clone.name),
             }
         });
-        let rollback = self.rollback(id.volume).filter(|(to, _)| *to == id).map(|_| "a rollback".to_owned());
+        let rollback =
+            self.rollback(id.volume).filter(|(to, _)| *to == id).map(|_| "a rollback".to_owned());
         clones.chain(rollback).chain(self.task_table.needs(id))
     }
 
@@ -49,15 +51,20 @@ impl MetaState {
         let name = &self.at_epoch(id, epoch)?.name;
         if let count @ 1.. = self.listed_of(id).count() {
             return Err(Refusal::in_use(format!(
-                "the volume has snapshots, say what becomes of them with --snapshots delete or --snapshots keep: name={name} \
-                 snapshots={count}"
+                "the volume has snapshots, say what becomes of them with --snapshots delete or \
+                 --snapshots keep: name={name} snapshots={count}"
             )));
         }
         self.retire(id);
         Ok(Answer::Done)
     }
 
-    pub(super) fn delete_with(&mut self, id: VolumeId, epoch: Epoch, fate: Fate) -> Result<(), Refusal> {
+    pub(super) fn delete_with(
+        &mut self,
+        id: VolumeId,
+        epoch: Epoch,
+        fate: Fate,
+    ) -> Result<(), Refusal> {
         self.at_epoch(id, epoch)?;
         if fate == Fate::Delete {
             self.ids_of(id).into_iter().for_each(|snapshot| self.hide(snapshot));
@@ -69,7 +76,9 @@ impl MetaState {
     pub(super) fn abandon(&mut self, id: VolumeId, epoch: Epoch) -> Result<(), Refusal> {
         match self.snapshots.provisional.contains(&id) {
             true => self.delete_with(id, epoch, Fate::Delete),
-            false => Err(Refusal::conflict(format!("the volume is not provisional any more: id={id}"))),
+            false => {
+                Err(Refusal::conflict(format!("the volume is not provisional any more: id={id}")))
+            }
         }
     }
 
@@ -78,7 +87,9 @@ impl MetaState {
         if self.snapshots_of(id).next().is_none() {
             return self.erase_volume(id);
         }
-        self.change_volume(id, |volume| (volume.lineage.deleted, volume.lineage.provisional) = (true, false));
+        self.change_volume(id, |volume| {
+            (volume.lineage.deleted, volume.lineage.provisional) = (true, false)
+        });
         self.order_rollback(SnapshotId { volume: id, era: Era::new(0) });
     }
 

@@ -1,4 +1,5 @@
-//! Rollbacks and lists of living snapshots: orders that stay in the state until each copyset of the volume has carried them out.
+//! Rollbacks and lists of living snapshots: orders that stay in the state until each copyset of the
+//! volume has carried them out.
 
 use super::{Done, Order, PendingOrder, SnapshotId, mark, with_any_volume};
 use crate::state::MetaState;
@@ -16,19 +17,23 @@ impl MetaState {
 
     /// What a copyset has to do, in this sequence.
     pub fn orders_for(&self, copyset: CopysetId) -> impl Iterator<Item = (VolumeId, &Order)> {
-        self.snapshots.owed.range(with_any_volume(copyset..=copyset)).flat_map(|(copyset, volume)| {
-            let own = self
-                .pending_orders(*volume)
-                .iter()
-                .filter(|pending_order| pending_order.left.contains(copyset));
-            own.map(|pending_order| (*volume, &pending_order.order))
-        })
+        self.snapshots.owed.range(with_any_volume(copyset..=copyset)).flat_map(
+            |(copyset, volume)| {
+                let own = self
+                    .pending_orders(*volume)
+                    .iter()
+                    .filter(|pending_order| pending_order.left.contains(copyset));
+                own.map(|pending_order| (*volume, &pending_order.order))
+            },
+        )
     }
 
     /// The rollback that is under way, and its snapshot.
     pub fn rollback(&self, volume: VolumeId) -> Option<(SnapshotId, &PendingOrder)> {
         self.pending_orders(volume).iter().find_map(|pending_order| match pending_order.order {
-            Order::RollBack { snapshot: era, .. } => Some((SnapshotId { volume, era }, pending_order)),
+            Order::RollBack { snapshot: era, .. } => {
+                Some((SnapshotId { volume, era }, pending_order))
+            }
             Order::Living { .. } => None,
         })
     }
@@ -40,7 +45,8 @@ impl MetaState {
     pub fn require_no_rollback(&self, volume: VolumeId) -> Result<(), String> {
         let Some((to, pending_order)) = self.rollback(volume) else { return Ok(()) };
         Err(format!(
-            "the volume is being rolled back, try again when that has ended: snapshot={} copysets_left={}",
+            "the volume is being rolled back, try again when that has ended: snapshot={} \
+             copysets_left={}",
             self.title(to),
             pending_order.left.len()
         ))
@@ -61,7 +67,8 @@ impl MetaState {
         let Some(mut volume) = self.owner(to.volume).cloned() else { return };
         let epoch = Epoch::new(volume.epoch.get().max(self.counters.epoch_floor).saturating_add(1));
         let era = Era::new(volume.lineage.era.get().saturating_add(1));
-        // Without a run no session can be resumed, so no request of before is sent again (`no_late_duplicate`).
+        // Without a run no session can be resumed, so no request of before is sent again
+        // (`no_late_duplicate`).
         (volume.epoch, volume.session, volume.run) = (epoch, None, None);
         (volume.lineage.era, volume.lineage.layered) = (era, true);
         self.put_volume(volume);
@@ -83,23 +90,30 @@ impl MetaState {
         }
     }
 
-    /// Tells the copysets of a new segment. Its gateway may still write in the era of a cut that has failed.
+    /// Tells the copysets of a new segment. Its gateway may still write in the era of a cut that
+    /// has failed.
     pub(in crate::state) fn order_list_in(&mut self, id: VolumeId, copysets: &[CopysetId]) {
         if let Some(list) = self.list(id) {
             let lists = self
                 .pending_orders(id)
                 .iter()
                 .filter(|pending_order| matches!(pending_order.order, Order::Living { .. }));
-            let left = lists.flat_map(|pending_order| &pending_order.left).chain(copysets).copied().collect();
+            let left = lists
+                .flat_map(|pending_order| &pending_order.left)
+                .chain(copysets)
+                .copied()
+                .collect();
             self.order_in(id, list, left);
         }
     }
 
-    /// Tells some copysets of a new snapshot. Otherwise they hear of it only with a read or a write, and a restore of older metadata
-    /// would end it. One that knows is enough.
+    /// Tells some copysets of a new snapshot. Otherwise they hear of it only with a read or a
+    /// write, and a restore of older metadata would end it. One that knows is enough.
     pub(super) fn announce_cut(&mut self, id: VolumeId) {
-        // Nobody may read through a lost layer while a list is on its way, and the caller is about to.
-        if self.format_level() < Level::WORKERS || self.owner(id).is_none_or(|volume| volume.has_lost_layer())
+        // Nobody may read through a lost layer while a list is on its way, and the caller is about
+        // to.
+        if self.format_level() < Level::WORKERS
+            || self.owner(id).is_none_or(|volume| volume.has_lost_layer())
         {
             return;
         }
@@ -109,8 +123,10 @@ impl MetaState {
 
     fn list(&self, id: VolumeId) -> Option<Order> {
         let before = self.owner(id)?.lineage.era;
-        (before > Era::FIRST)
-            .then(|| Order::Living { before, eras: self.snapshots_of(id).map(|(id, _)| id.era).collect() })
+        (before > Era::FIRST).then(|| Order::Living {
+            before,
+            eras: self.snapshots_of(id).map(|(id, _)| id.era).collect(),
+        })
     }
 
     /// Gives an order to all copysets of a volume, in place of an older one of its kind.
@@ -121,7 +137,8 @@ impl MetaState {
 
     fn order_in(&mut self, id: VolumeId, order: Order, left: BTreeSet<CopysetId>) {
         let mut pending_orders = self.pending_orders(id).to_vec();
-        pending_orders.retain(|pending_order| discriminant(&pending_order.order) != discriminant(&order));
+        pending_orders
+            .retain(|pending_order| discriminant(&pending_order.order) != discriminant(&order));
         pending_orders.push(PendingOrder { order, copysets: left.len() as u32, left });
         pending_orders.sort_by(|a, b| a.order.cmp(&b.order));
         self.put_pending_orders(id, pending_orders);
@@ -129,12 +146,15 @@ impl MetaState {
 
     pub(super) fn carried_out(&mut self, Done { volume, order, copysets }: &Done) {
         let Some(pending_orders) = self.snapshots.pending_orders.get_mut(volume) else { return };
-        let Some(at) = pending_orders.iter().position(|pending_order| pending_order.order == *order) else {
+        let Some(at) =
+            pending_orders.iter().position(|pending_order| pending_order.order == *order)
+        else {
             return;
         };
         for copyset in copysets {
             pending_orders[at].left.remove(copyset);
-            let owes = pending_orders.iter().any(|pending_order| pending_order.left.contains(copyset));
+            let owes =
+                pending_orders.iter().any(|pending_order| pending_order.left.contains(copyset));
             mark(&mut self.snapshots.owed, (*copyset, *volume), owes);
         }
         pending_orders.retain(|pending_order| !pending_order.left.is_empty());

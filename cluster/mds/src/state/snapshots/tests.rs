@@ -28,7 +28,8 @@ fn name<T: std::str::FromStr<Err = String>>(text: &str) -> T {
 impl Lab {
     fn new() -> Self {
         let mut lab = Self::default();
-        lab.apply(Command::CreateCopysets { copysets: vec![Members(Vec::new()); COPYSETS.len()] }).unwrap();
+        lab.apply(Command::CreateCopysets { copysets: vec![Members(Vec::new()); COPYSETS.len()] })
+            .unwrap();
         assert_eq!(lab.create("early"), Err(Kind::Precondition));
         lab.apply(Command::RaiseLevel { level: Level::SNAPSHOTS, force: false }).unwrap();
         lab
@@ -49,7 +50,10 @@ impl Lab {
         let before = self.state.clone();
         let outcome = self.state.apply(&command);
         self.write();
-        assert!(outcome.is_ok() || self.state == before, "refused, but not without effect: {command:?}");
+        assert!(
+            outcome.is_ok() || self.state == before,
+            "refused, but not without effect: {command:?}"
+        );
         outcome.map_err(|refusal| refusal.kind)
     }
 
@@ -58,12 +62,15 @@ impl Lab {
     }
 
     fn add(&mut self, command: SnapshotCommand) -> Result<VolumeId, Kind> {
-        let Answer::Volume(id) = self.apply(Command::Snapshots(command))? else { panic!("no volume") };
+        let Answer::Volume(id) = self.apply(Command::Snapshots(command))? else {
+            panic!("no volume")
+        };
         Ok(id)
     }
 
     fn create(&mut self, text: &str) -> Result<VolumeId, Kind> {
-        let (block_size, on_unavailable, limits) = (BlockSize::B512, OnUnavailable::Wait, VolumeLimits::NONE);
+        let (block_size, on_unavailable, limits) =
+            (BlockSize::B512, OnUnavailable::Wait, VolumeLimits::NONE);
         self.add(SnapshotCommand::CreateProvisional(NewVolume {
             name: name(text),
             size: SIZE,
@@ -205,17 +212,25 @@ fn kept_snapshots_share_their_names_with_the_next_volume() {
     let mut lab = Lab::new();
     let old = lab.written("a");
     let kept = lab.cut(old, "s").unwrap();
-    assert_eq!(lab.apply(Command::DeleteVolume { volume: old, epoch: lab.epoch(old) }), Err(Kind::InUse));
+    assert_eq!(
+        lab.apply(Command::DeleteVolume { volume: old, epoch: lab.epoch(old) }),
+        Err(Kind::InUse)
+    );
     assert_eq!(lab.run(Abandon(old, lab.epoch(old))), Err(Kind::Conflict));
     lab.run(DeleteVolume(old, lab.epoch(old), Fate::Keep)).unwrap();
-    assert!(matches!(lab.orders()[0].order, Order::RollBack { snapshot, .. } if snapshot.get() == 0));
+    assert!(
+        matches!(lab.orders()[0].order, Order::RollBack { snapshot, .. } if snapshot.get() == 0)
+    );
     let new = lab.written("b");
     let other = lab.cut(new, "s").unwrap();
     assert_eq!(lab.rename(new, "a"), Err(Kind::Exists));
     assert_eq!(lab.rename(new, &"x".repeat(254)), Err(Kind::Invalid));
     lab.run(Rename(other, name("t"))).unwrap();
     lab.rename(new, "a").unwrap();
-    assert_eq!((lab.cut(new, "s"), lab.run(Rename(kept, name("t")))), (Err(Kind::Exists), Err(Kind::Exists)));
+    assert_eq!(
+        (lab.cut(new, "s"), lab.run(Rename(kept, name("t")))),
+        (Err(Kind::Exists), Err(Kind::Exists))
+    );
     assert_eq!(lab.state.deletions().count(), 0);
     assert!(lab.delete(kept));
     assert_eq!(lab.state.deletions_in(COPYSETS[0]).collect::<Vec<_>>(), [old]);

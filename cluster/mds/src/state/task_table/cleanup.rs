@@ -1,4 +1,5 @@
-//! What follows from the state and the time alone: tasks, schedules and pins lose their purpose, and stores are swept each day.
+//! What follows from the state and the time alone: tasks, schedules and pins lose their purpose,
+//! and stores are swept each day.
 //!
 //! So the many ways in which a volume or a layer ends need not know the task table.
 
@@ -33,12 +34,18 @@ impl MetaState {
                     .then_some((Stage::Cancelled, "the metadata was restored, a new task goes on")),
                 None => Some((Stage::Cancelled, "the volume was deleted")),
             },
-            // The numbers of further attempts may have been used, and with them their keys in the store.
+            // The numbers of further attempts may have been used, and with them their keys in the
+            // store.
             Work::Backup(_) if id <= self.agenda_floor() => Some((
                 Stage::Failed,
-                "the metadata was restored; `spline backup ls` shows whether the backup was finished",
+                "the metadata was restored; `spline backup ls` shows whether the backup was \
+                 finished",
             )),
-            _ if task.work.written_store().is_some_and(|store| self.task_table.is_read_only(store)) => {
+            _ if task
+                .work
+                .written_store()
+                .is_some_and(|store| self.task_table.is_read_only(store)) =>
+            {
                 Some((Stage::Failed, "its store has become read-only"))
             }
             _ => None,
@@ -51,7 +58,8 @@ impl MetaState {
             let (stage, why) = self.moot(*id, task)?;
             Some((*id, Step::End(Task { stage, error: why.to_owned(), ..task.clone() }.into())))
         });
-        let orphans = schedules.iter().filter(|(_, schedule)| self.volume(schedule.volume).is_none());
+        let orphans =
+            schedules.iter().filter(|(_, schedule)| self.volume(schedule.volume).is_none());
         let is_spent = move |pin: &Pin| match pin.layer {
             NO_LAYER => now_ms.abs_diff(pin.created_ms) >= RESTORE_LIMIT_MS,
             _ => self.user_of(pin).is_none(),
@@ -60,7 +68,11 @@ impl MetaState {
             !store.location.read_only && now_ms.abs_diff(store.swept_ms) >= SWEEP_EVERY_MS
         });
         ends.chain(orphans.map(|(id, _)| (*id, Step::Unschedule)))
-            .chain(pins.iter().filter(move |(_, pin)| is_spent(pin)).map(|(id, _)| (*id, Step::Release)))
+            .chain(
+                pins.iter()
+                    .filter(move |(_, pin)| is_spent(pin))
+                    .map(|(id, _)| (*id, Step::Release)),
+            )
             .chain(unswept.map(|(id, store)| (*id, Step::Sweep(store.clone()))))
     }
 

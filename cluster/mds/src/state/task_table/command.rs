@@ -26,13 +26,16 @@ pub enum TaskCommand {
         /// The newest row before the store was searched.
         seen: RowId,
     },
-    /// The worker at this address begins an attempt. A `Conflict` unless it is the next one of a task that waits.
+    /// The worker at this address begins an attempt. A `Conflict` unless it is the next one of a
+    /// task that waits.
     Take(Attempt, String),
-    /// Ends an attempt. Returns `Row` if it was the newest and still ran; otherwise nothing changes.
+    /// Ends an attempt. Returns `Row` if it was the newest and still ran; otherwise nothing
+    /// changes.
     End(Attempt, Progress, Ending),
     /// Cancels a task, or ends its alarm.
     Cancel(RowId),
-    /// Adds a store that was tested. From format 7 on, a known one takes the new `read_only`, and its tasks pause no longer.
+    /// Adds a store that was tested. From format 7 on, a known one takes the new `read_only`, and
+    /// its tasks pause no longer.
     AddStore(Location),
     /// Forgets a store and its chores.
     RemoveStore(String),
@@ -117,7 +120,9 @@ impl TaskCommand {
             Self::Cancel(_) => "cancel_task",
             Self::AddStore(_) | Self::RemoveStore(_) => "backup_store",
             Self::Pin(..) | Self::Restore { .. } | Self::Release(_) => "restore_volume",
-            Self::Schedule(..) | Self::Unschedule(_) | Self::Ran(..) | Self::Pruned(..) => "schedule",
+            Self::Schedule(..) | Self::Unschedule(_) | Self::Ran(..) | Self::Pruned(..) => {
+                "schedule"
+            }
             Self::ScheduleFrom { .. } | Self::Decided(..) => "schedule",
             Self::Cleared(_) | Self::Upkeep => "upkeep",
         }
@@ -125,12 +130,17 @@ impl TaskCommand {
 }
 
 impl MetaState {
-    pub(in crate::state) fn change_task_table(&mut self, command: &TaskCommand, now_ms: u64) -> Outcome {
+    pub(in crate::state) fn change_task_table(
+        &mut self,
+        command: &TaskCommand,
+        now_ms: u64,
+    ) -> Outcome {
         self.require_snapshots("this change")?;
         match command.clone() {
             TaskCommand::Start(work) => return self.start_task(work, now_ms).map(Answer::Row),
             TaskCommand::BackUp { backup, by_era, by_name, seen } => {
-                let same = self.task_table.fulfilling(&super::Wish::of(&backup, by_era, by_name), seen)?;
+                let same =
+                    self.task_table.fulfilling(&super::Wish::of(&backup, by_era, by_name), seen)?;
                 return same
                     .map_or_else(|| self.start_task(Work::Backup(backup), now_ms), Ok)
                     .map(Answer::Row);
@@ -144,7 +154,9 @@ impl MetaState {
             TaskCommand::Cancel(id) => self.cancel_task(id, now_ms)?,
             TaskCommand::AddStore(location) => self.add_store(location, now_ms)?,
             TaskCommand::RemoveStore(name) => self.remove_store(&name)?,
-            TaskCommand::Pin(backup, user) => return self.add_pin(backup, user, now_ms).map(Answer::Row),
+            TaskCommand::Pin(backup, user) => {
+                return self.add_pin(backup, user, now_ms).map(Answer::Row);
+            }
             TaskCommand::Restore { pin, clone, lazy } => self.restore_volume(pin, clone, lazy)?,
             TaskCommand::Release(pin) => self.release_pin(pin),
             TaskCommand::Cleared(chore) => self.remove_task_row(chore),

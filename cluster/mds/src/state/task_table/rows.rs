@@ -1,4 +1,5 @@
-//! The rows of the task table. Their JSON form is part of the tables and of commands. Times are milliseconds since 1970.
+//! The rows of the task table. Their JSON form is part of the tables and of commands. Times are
+//! milliseconds since 1970.
 
 use crate::state::json::{id, text};
 use crate::state::schedule_rule::Rule;
@@ -282,7 +283,8 @@ pub struct Schedule {
     pub prune_error: String,
 }
 
-/// Keeps a backup for a restore. The row is there before the pin in the store, so that none is forgotten.
+/// Keeps a backup for a restore. The row is there before the pin in the store, so that none is
+/// forgotten.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pin {
     /// The backup.

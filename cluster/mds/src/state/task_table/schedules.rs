@@ -1,7 +1,8 @@
 //! The rows of schedules: when each is due, and how its last run went.
 //!
-//! A row from before a restore of the metadata is **stale**: its rule may have been changed or turned off after the copy was made. So it
-//! deletes nothing from before the restore, until it is set again.
+//! A row from before a restore of the metadata is **stale**: its rule may have been changed or
+//! turned off after the copy was made. So it deletes nothing from before the restore, until it is
+//! set again.
 
 use super::{ROWS_MAX, Row, RowId, Schedule, Stage, Task, TaskCommand, TaskTable, require_room};
 use crate::state::json::{ids, text};
@@ -14,12 +15,14 @@ use serde::{Deserialize, Serialize};
 use spline_types::{Era, Level, VolumeId};
 use std::collections::BTreeSet;
 
-/// A cut that fails is tried again after this time, so that the restart of a gateway does not cost a day's backup.
+/// A cut that fails is tried again after this time, so that the restart of a gateway does not cost
+/// a day's backup.
 const RETRY_MS: u64 = 60_000;
 /// How far the clocks of two leaders may differ without a run too many.
 const SKEW_MS: u64 = 60_000;
 
-/// What follows from a run of a schedule. The leader decides it, because its rules for time zones may differ from those of the others.
+/// What follows from a run of a schedule. The leader decides it, because its rules for time zones
+/// may differ from those of the others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunResult {
     /// The rule by which it was decided.
@@ -36,12 +39,14 @@ pub struct RunResult {
 impl Schedule {
     /// What is wrong with it; empty if nothing.
     pub fn trouble(&self) -> String {
-        let mut troubles =
-            [self.error.clone(), self.prune_error.clone()].into_iter().chain(self.rule.zone().err());
+        let mut troubles = [self.error.clone(), self.prune_error.clone()]
+            .into_iter()
+            .chain(self.rule.zone().err());
         troubles.find(|text| !text.is_empty()).unwrap_or_default()
     }
 
-    /// When it runs next. A run that had to be logged as a failure without a text is not repeated: see [`MetaState::run_command`].
+    /// When it runs next. A run that had to be logged as a failure without a text is not repeated:
+    /// see [`MetaState::run_command`].
     pub fn due_ms(&self) -> u64 {
         if self.error.is_empty() && self.last_ms > 0 && self.next_ms == self.last_ms + RETRY_MS {
             return self.rule.next_after(self.last_ms);
@@ -57,11 +62,13 @@ impl TaskTable {
         all.find(|(_, schedule)| schedule.volume == volume && schedule.store.as_deref() == store)
     }
 
-    /// The schedules that are to run, the most overdue first. One whose last backup has not ended waits for that.
+    /// The schedules that are to run, the most overdue first. One whose last backup has not ended
+    /// waits for that.
     pub fn due(&self, now_ms: u64) -> Vec<RowId> {
         let scheduled = self.backups().filter(|(_, backup)| backup.scheduled);
-        let busy: BTreeSet<_> =
-            scheduled.map(|(_, backup)| (backup.address.volume, Some(&backup.address.store))).collect();
+        let busy: BTreeSet<_> = scheduled
+            .map(|(_, backup)| (backup.address.volume, Some(&backup.address.store)))
+            .collect();
         let due = self.schedules.iter().filter(|(_, schedule)| {
             let (Schedule { volume, store, rule, .. }, due_ms) = (schedule, schedule.due_ms());
             // A clock that was far ahead must not stop a schedule until that time comes.
@@ -81,12 +88,14 @@ impl MetaState {
         id <= self.agenda_floor()
     }
 
-    /// The first era of which a schedule may delete snapshots and backups. Eras tell what is from before a restore even if a clock is
-    /// wrong: each restore continues them at a new multiple of the gap.
+    /// The first era of which a schedule may delete snapshots and backups. Eras tell what is from
+    /// before a restore even if a clock is wrong: each restore continues them at a new multiple of
+    /// the gap.
     pub fn deletable_from(&self, id: RowId) -> Era {
         let schedule = self.task_table.schedules.get(&id).filter(|_| self.is_stale_schedule(id));
-        let era =
-            schedule.and_then(|row| self.owner(row.volume)).map_or(0, |volume| volume.lineage.era.get());
+        let era = schedule
+            .and_then(|row| self.owner(row.volume))
+            .map_or(0, |volume| volume.lineage.era.get());
         Era::new(era - era % RESTORE_GAP)
     }
 
@@ -106,8 +115,9 @@ impl MetaState {
         }
         if self.format_level() < rule.level() {
             return Err(Refusal::precondition(format!(
-                "a schedule with months, several days or times, or a time zone needs a newer level of the cluster: when all servers and \
-                 gateways run this build, run `spline cluster upgrade`, then try again: level={} needed={}",
+                "a schedule with months, several days or times, or a time zone needs a newer \
+                 level of the cluster: when all servers and gateways run this build, run `spline \
+                 cluster upgrade`, then try again: level={} needed={}",
                 self.level(),
                 rule.level()
             )));
@@ -116,7 +126,12 @@ impl MetaState {
     }
 
     /// The command that notes a run, unless the schedule is gone.
-    pub fn run_command(&self, id: RowId, error: Option<String>, now_ms: u64) -> Option<TaskCommand> {
+    pub fn run_command(
+        &self,
+        id: RowId,
+        error: Option<String>,
+        now_ms: u64,
+    ) -> Option<TaskCommand> {
         let schedule = self.task_table.schedules.get(&id)?;
         if self.format_level() >= Level::WORKERS {
             return Some(TaskCommand::Decided(
@@ -129,15 +144,28 @@ impl MetaState {
         Some(TaskCommand::Ran(id, error.or_else(|| spares.then(String::new))))
     }
 
-    fn judge_run(&self, id: RowId, from: Era, error: Option<String>, now_ms: u64) -> Option<RunResult> {
+    fn judge_run(
+        &self,
+        id: RowId,
+        from: Era,
+        error: Option<String>,
+        now_ms: u64,
+    ) -> Option<RunResult> {
         let Schedule { volume, store, rule, .. } = self.task_table.schedules.get(&id)?;
         let made = (self.listed_of(*volume))
-            .filter(|(id, row)| store.is_none() && error.is_none() && row.scheduled && id.era >= from)
+            .filter(|(id, row)| {
+                store.is_none() && error.is_none() && row.scheduled && id.era >= from
+            })
             .map(|(id, row)| (row.created_ms, id.era));
         let expired = rule.expired(made.collect());
 
         let retry_ms = if error.is_some() { now_ms + RETRY_MS } else { u64::MAX };
-        Some(RunResult { rule: rule.clone(), next_ms: rule.next_after(now_ms).min(retry_ms), expired, error })
+        Some(RunResult {
+            rule: rule.clone(),
+            next_ms: rule.next_after(now_ms).min(retry_ms),
+            expired,
+            error,
+        })
     }
 
     pub(super) fn set_schedule(
@@ -150,9 +178,15 @@ impl MetaState {
         store.as_ref().map(|store| self.task_table.store(store)).transpose()?;
         match self.task_table.schedule_of(volume, store.as_deref()) {
             Some((_, old)) if old.rule == rule => {}
-            Some((id, _)) => self.change_schedule(id, |old| (old.rule, old.next_ms) = (rule, next_ms)),
+            Some((id, _)) => {
+                self.change_schedule(id, |old| (old.rule, old.next_ms) = (rule, next_ms))
+            }
             None => {
-                require_room(self.task_table.schedules.len(), ROWS_MAX, "schedules, turn some off")?;
+                require_room(
+                    self.task_table.schedules.len(),
+                    ROWS_MAX,
+                    "schedules, turn some off",
+                )?;
                 let (error, prune_error) = Default::default();
                 self.add_task_row(Row::Schedule(Schedule {
                     volume,
@@ -171,7 +205,11 @@ impl MetaState {
 
     /// Judges a run as servers before level 4 do. They have only rules in UTC.
     pub(super) fn schedule_ran(&mut self, id: RowId, error: Option<String>, now_ms: u64) {
-        if self.task_table.schedules.get(&id).is_some_and(|row| row.rule.level() <= Level::SNAPSHOTS)
+        if self
+            .task_table
+            .schedules
+            .get(&id)
+            .is_some_and(|row| row.rule.level() <= Level::SNAPSHOTS)
             && let Some(result) = self.judge_run(id, Era::new(0), error, now_ms)
         {
             self.end_run(id, result, now_ms);
@@ -183,7 +221,9 @@ impl MetaState {
         let schedule = self.task_table.schedules.get(&id).filter(|row| row.rule == result.rule);
         let Some(volume) = schedule.map(|row| row.volume) else { return };
         for snapshot in result.expired.into_iter().map(|era| SnapshotId { volume, era }) {
-            if self.snapshot(snapshot).is_some_and(|row| row.scheduled) && !self.may_be_lost_layer(snapshot) {
+            if self.snapshot(snapshot).is_some_and(|row| row.scheduled)
+                && !self.may_be_lost_layer(snapshot)
+            {
                 self.hide(snapshot);
             }
         }
@@ -202,7 +242,8 @@ impl MetaState {
     /// Notes how a scheduled backup has ended. Only one that is done lets older ones expire.
     pub(super) fn tell_schedule(&mut self, id: RowId, task: &Task) {
         if let Some(backup) = task.work.backup().filter(|backup| backup.scheduled)
-            && let Some((schedule, _)) = self.task_table.schedule_of(backup.address.volume, task.work.store())
+            && let Some((schedule, _)) =
+                self.task_table.schedule_of(backup.address.volume, task.work.store())
         {
             self.change_schedule(schedule, |schedule| match task.stage {
                 Stage::Done => (schedule.unpruned, schedule.error) = (Some(id), String::new()),

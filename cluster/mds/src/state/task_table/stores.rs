@@ -1,6 +1,9 @@
-//! Backup stores, and the pins of restored volumes. A pin's row lives as long as anything reads through to its backup.
+//! Backup stores, and the pins of restored volumes. A pin's row lives as long as anything reads
+//! through to its backup.
 
-use super::{Address, Chore, Location, Pin, ROWS_MAX, Row, RowId, Store, TaskTable, Work, require_room};
+use super::{
+    Address, Chore, Location, Pin, ROWS_MAX, Row, RowId, Store, TaskTable, Work, require_room,
+};
 use crate::state::MetaState;
 use crate::state::record::Volume;
 use crate::state::refusal::Refusal;
@@ -20,8 +23,8 @@ impl Location {
         match self.read_only {
             false => Ok(()),
             true => Err(Refusal::precondition(format!(
-                "the backup store is read-only; use another one, or let the workers write to it and run `spline backup store add` \
-                 for it again: store={}",
+                "the backup store is read-only; use another one, or let the workers write to it \
+                 and run `spline backup store add` for it again: store={}",
                 self.name
             ))),
         }
@@ -50,7 +53,10 @@ impl TaskTable {
                 names()
             ))),
             _ => all().find(|store| name.is_empty() || store.name == name).ok_or_else(|| {
-                Refusal::not_found(format!("no such backup store: name={name:.64} stores={}", names()))
+                Refusal::not_found(format!(
+                    "no such backup store: name={name:.64} stores={}",
+                    names()
+                ))
             }),
         }
     }
@@ -63,14 +69,17 @@ impl TaskTable {
     /// Whether this very store was added before, read-only or not.
     ///
     /// # Errors
-    /// `Exists` if only its name or only its place is known. Under two names, one schedule would delete the backups of the other.
+    /// `Exists` if only its name or only its place is known. Under two names, one schedule would
+    /// delete the backups of the other.
     pub fn has_store(&self, new: &Location) -> Result<bool, Refusal> {
-        let clashes =
-            |old: &&Location| old.name == new.name || (&old.url, &old.endpoint) == (&new.url, &new.endpoint);
+        let clashes = |old: &&Location| {
+            old.name == new.name || (&old.url, &old.endpoint) == (&new.url, &new.endpoint)
+        };
         match self.stores().map(|store| &store.location).find(clashes) {
             Some(old) if *old != (Location { read_only: old.read_only, ..new.clone() }) => {
                 Err(Refusal::exists(format!(
-                    "a backup store of this name or at this place exists, use or remove it: name={} url={}",
+                    "a backup store of this name or at this place exists, use or remove it: \
+                     name={} url={}",
                     old.name, old.url
                 )))
             }
@@ -90,14 +99,19 @@ impl MetaState {
         self.children(SnapshotId::all_of(pin.layer)).find_map(|clone| self.owner(clone))
     }
 
-    /// Finds the store on which work depends. A flatten depends on that of the backup below its volume.
+    /// Finds the store on which work depends. A flatten depends on that of the backup below its
+    /// volume.
     pub fn store_finder<'a>(&'a self) -> impl Fn(&'a Work) -> Option<&'a str> {
-        let stores: BTreeMap<_, _> =
-            self.task_table.pins.values().map(|pin| (pin.layer, pin.backup.store.as_str())).collect();
+        let stores: BTreeMap<_, _> = self
+            .task_table
+            .pins
+            .values()
+            .map(|pin| (pin.layer, pin.backup.store.as_str()))
+            .collect();
         move |work| match work {
-            Work::Flatten(id) => {
-                self.layers(self.volume(*id)?).find_map(|layer| stores.get(&layer.id.volume).copied())
-            }
+            Work::Flatten(id) => self
+                .layers(self.volume(*id)?)
+                .find_map(|layer| stores.get(&layer.id.volume).copied()),
             _ => work.store(),
         }
     }
@@ -114,12 +128,14 @@ impl MetaState {
 
     /// A known store has passed its test, perhaps with another disk.
     fn renew_store(&mut self, Location { name, read_only, .. }: &Location) {
-        for (id, store) in self.task_table.stores.iter_mut().filter(|(_, store)| store.location.name == *name)
+        for (id, store) in
+            self.task_table.stores.iter_mut().filter(|(_, store)| store.location.name == *name)
         {
             store.location.read_only = *read_only;
             self.changed.insert(Key::TaskTable(*id));
         }
-        for (id, task) in self.task_table.open.iter_mut().filter(|(_, task)| task.work.store() == Some(name))
+        for (id, task) in
+            self.task_table.open.iter_mut().filter(|(_, task)| task.work.store() == Some(name))
         {
             task.retry_ms = 0;
             self.changed.insert(Key::TaskTable(*id));
@@ -128,12 +144,22 @@ impl MetaState {
 
     pub(super) fn remove_store(&mut self, name: &str) -> Result<(), Refusal> {
         if let Some(user) = self.store_users(name).next() {
-            return Err(Refusal::in_use(format!("the backup store is in use by {user}: store={name}")));
+            return Err(Refusal::in_use(format!(
+                "the backup store is in use by {user}: store={name}"
+            )));
         }
-        let stores =
-            self.task_table.stores.iter().filter(|(_, store)| store.location.name == name).map(|(id, _)| *id);
-        let chores =
-            self.task_table.chores.iter().filter(|(_, chore)| chore.backup.store == name).map(|(id, _)| *id);
+        let stores = self
+            .task_table
+            .stores
+            .iter()
+            .filter(|(_, store)| store.location.name == name)
+            .map(|(id, _)| *id);
+        let chores = self
+            .task_table
+            .chores
+            .iter()
+            .filter(|(_, chore)| chore.backup.store == name)
+            .map(|(id, _)| *id);
         Vec::from_iter(stores.chain(chores)).into_iter().for_each(|id| self.remove_task_row(id));
         for (id, task) in self
             .task_table
@@ -150,26 +176,35 @@ impl MetaState {
     /// What uses a store, each with the remedy.
     fn store_users(&self, name: &str) -> impl Iterator<Item = String> {
         let TaskTable { open, schedules, pins, .. } = &self.task_table;
-        let pins =
-            pins.values().filter(move |pin| pin.backup.store == name).map(|pin| match self.user_of(pin) {
-                Some(user) if user.lineage.layered => {
-                    format!("the restored volume {}, flatten or delete it", user.name)
-                }
-                Some(user) => format!(
-                    "snapshots of the restored volume {}, delete them and flatten their clones",
-                    user.name
-                ),
-                None => "a restore, wait for it".to_owned(),
-            });
-        let schedules = (schedules.values().filter(move |schedule| schedule.store.as_deref() == Some(name)))
-            .filter_map(|schedule| {
-                Some(format!("the schedule of {}, turn it off", self.volume(schedule.volume)?.name))
-            });
+        let pins = pins.values().filter(move |pin| pin.backup.store == name).map(|pin| match self
+            .user_of(pin)
+        {
+            Some(user) if user.lineage.layered => {
+                format!("the restored volume {}, flatten or delete it", user.name)
+            }
+            Some(user) => format!(
+                "snapshots of the restored volume {}, delete them and flatten their clones",
+                user.name
+            ),
+            None => "a restore, wait for it".to_owned(),
+        });
+        let schedules = (schedules
+            .values()
+            .filter(move |schedule| schedule.store.as_deref() == Some(name)))
+        .filter_map(|schedule| {
+            Some(format!("the schedule of {}, turn it off", self.volume(schedule.volume)?.name))
+        });
         let tasks = open.iter().filter(move |(_, task)| task.work.store() == Some(name));
-        pins.chain(schedules).chain(tasks.map(|(id, _)| format!("task {id}, wait for it or cancel it")))
+        pins.chain(schedules)
+            .chain(tasks.map(|(id, _)| format!("task {id}, wait for it or cancel it")))
     }
 
-    pub(super) fn add_pin(&mut self, backup: Address, user: String, now_ms: u64) -> Result<RowId, Refusal> {
+    pub(super) fn add_pin(
+        &mut self,
+        backup: Address,
+        user: String,
+        now_ms: u64,
+    ) -> Result<RowId, Refusal> {
         self.task_table.store(&backup.store)?;
         let count = self.task_table.pins.len() + self.task_table.chores.len();
         require_room(count, ROWS_MAX, "volumes that read from backups, flatten some")?;
@@ -182,7 +217,8 @@ impl MetaState {
         mut clone: NewClone,
         lazy: bool,
     ) -> Result<(), Refusal> {
-        let Some(pin) = self.task_table.pins.get(&id).filter(|pin| pin.layer == NO_LAYER).cloned() else {
+        let Some(pin) = self.task_table.pins.get(&id).filter(|pin| pin.layer == NO_LAYER).cloned()
+        else {
             return Err(Refusal::conflict(format!(
                 "the restore took too long, try again: name={}",
                 clone.name
@@ -200,7 +236,9 @@ impl MetaState {
     pub(super) fn release_pin(&mut self, id: RowId) {
         match self.task_table.pins.get(&id).filter(|pin| self.user_of(pin).is_none()).cloned() {
             // A volume that the restored copy does not know may need it.
-            Some(pin) if pin.layer == NO_LAYER && id <= self.agenda_floor() => self.remove_task_row(id),
+            Some(pin) if pin.layer == NO_LAYER && id <= self.agenda_floor() => {
+                self.remove_task_row(id)
+            }
             Some(Pin { backup, user, .. }) => {
                 self.put_task_row(id, Row::Chore(Chore { backup, pin: Some(user) }))
             }

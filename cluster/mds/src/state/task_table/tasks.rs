@@ -1,8 +1,9 @@
-//! The life of a task: ordered, taken, tried again, ended, remembered. Only the newest attempt can end it.
+//! The life of a task: ordered, taken, tried again, ended, remembered. Only the newest attempt can
+//! end it.
 
 use super::{
-    Attempt, Backup, Chore, Ending, Findings, Progress, ROWS_MAX, Row, RowId, Stage, Task, TaskTable, Work,
-    require_room,
+    Attempt, Backup, Chore, Ending, Findings, Progress, ROWS_MAX, Row, RowId, Stage, Task,
+    TaskTable, Work, require_room,
 };
 use crate::state::MetaState;
 use crate::state::recovery::Writer;
@@ -11,7 +12,8 @@ use crate::state::rows::Key;
 use spline_types::{Era, VolumeId};
 use std::collections::BTreeSet;
 
-/// With their pauses, so many failures outlast an outage of an hour. A task that kills its workers ends too.
+/// With their pauses, so many failures outlast an outage of an hour. A task that kills its workers
+/// ends too.
 pub(super) const FAILURES_MAX: u32 = 20;
 /// After so many failures a task goes behind the others. A single one may come from a restart.
 const FAILURES_LAST: u32 = 2;
@@ -48,7 +50,8 @@ impl<'a> Wish<'a> {
         match self.name {
             Some(wanted) if wanted == name && self.era.is_some_and(|wanted| wanted != era) => {
                 Err(Refusal::exists(format!(
-                    "a backup of another snapshot has this name, choose another: name={name} store={}",
+                    "a backup of another snapshot has this name, choose another: name={name} \
+                     store={}",
                     self.store
                 )))
             }
@@ -82,7 +85,8 @@ impl TaskTable {
 
     /// Whether a backup to this store has failed, and nothing has settled that. It may be full.
     pub fn has_failed_backup(&self, store: &str) -> bool {
-        let mut failed = self.ended.values().filter(|task| task.alarms && task.stage == Stage::Failed);
+        let mut failed =
+            self.ended.values().filter(|task| task.alarms && task.stage == Stage::Failed);
         failed.any(|task| task.work.backup().is_some_and(|backup| backup.address.store == store))
     }
 
@@ -94,8 +98,8 @@ impl TaskTable {
 }
 
 impl MetaState {
-    /// The attempt that should begin next. Flattens go first, because guests feel them. Tasks that keep failing go last, and take
-    /// turns: each may hold a place for a while in vain.
+    /// The attempt that should begin next. Flattens go first, because guests feel them. Tasks that
+    /// keep failing go last, and take turns: each may hold a place for a while in vain.
     pub fn next_attempt(&self, now_ms: u64) -> Option<Attempt> {
         self.next_attempt_of(now_ms, |_| true)
     }
@@ -106,7 +110,11 @@ impl MetaState {
         self.next_attempt_of(now_ms, |work| store_of(work) != Some(store))
     }
 
-    fn next_attempt_of<'a>(&'a self, now_ms: u64, fits: impl Fn(&'a Work) -> bool) -> Option<Attempt> {
+    fn next_attempt_of<'a>(
+        &'a self,
+        now_ms: u64,
+        fits: impl Fn(&'a Work) -> bool,
+    ) -> Option<Attempt> {
         let mut lanes = BTreeSet::new();
         // A longer pause than any shows that the clock was set back.
         let pauses = |task: &Task| (now_ms + 1..=now_ms + PAUSE_MAX_MS).contains(&task.retry_ms);
@@ -115,14 +123,18 @@ impl MetaState {
             _ => (true, true, task.retry_ms),
         };
         (self.task_table.open.iter())
-            .filter(|(id, task)| lanes.insert(task.work.lane()) && !pauses(task) && self.may_take(**id, task))
+            .filter(|(id, task)| {
+                lanes.insert(task.work.lane()) && !pauses(task) && self.may_take(**id, task)
+            })
             .filter(|(_, task)| fits(&task.work))
             .min_by_key(|(_, task)| rank(task))
             .map(|(id, task)| Attempt { task: *id, number: task.attempt + 1 })
     }
 
     fn may_take(&self, id: RowId, task: &Task) -> bool {
-        task.stage == Stage::Waiting && self.obstacle(&task.work).is_none() && self.moot(id, task).is_none()
+        task.stage == Stage::Waiting
+            && self.obstacle(&task.work).is_none()
+            && self.moot(id, task).is_none()
     }
 
     /// Why no attempt may begin yet.
@@ -132,10 +144,12 @@ impl MetaState {
         if self.rollback(*id).is_some() {
             return Some("it waits for the rollback of the volume".to_owned());
         }
-        // The places of its empty chunks may be guesses. The gateway's word replaces them, and what was filled there is lost.
+        // The places of its empty chunks may be guesses. The gateway's word replaces them, and what
+        // was filled there is lost.
         if clone.writer == Some(Writer::Unheard) && self.predates_restore(clone) {
             return Some(format!(
-                "the restored metadata does not know whether a gateway still writes to the volume, export it once: name={}",
+                "the restored metadata does not know whether a gateway still writes to the \
+                 volume, export it once: name={}",
                 clone.name
             ));
         }
@@ -144,7 +158,9 @@ impl MetaState {
 
     pub(super) fn start_task(&mut self, work: Work, now_ms: u64) -> Result<RowId, Refusal> {
         work.store().map(|store| self.task_table.store(store)).transpose()?;
-        work.written_store().map(|store| self.task_table.store(store)?.require_writable()).transpose()?;
+        work.written_store()
+            .map(|store| self.task_table.store(store)?.require_writable())
+            .transpose()?;
         work.backup().map(|backup| self.ready(backup.snapshot())).transpose()?;
         // A sweep or check that has begun may have passed what the caller means.
         let will_do = |task: &Task| {
@@ -156,7 +172,11 @@ impl MetaState {
             return Ok(*id);
         }
         let count = self.task_table.open.len() + self.task_table.chores.len();
-        require_room(count, ROWS_MAX, "unfinished tasks, check that workers run and reach their stores")?;
+        require_room(
+            count,
+            ROWS_MAX,
+            "unfinished tasks, check that workers run and reach their stores",
+        )?;
         Ok(self.add_task(work, now_ms))
     }
 
@@ -211,8 +231,9 @@ impl MetaState {
             .open
             .get(&id)
             .filter(|task| task.attempt + 1 == number && self.may_take(id, task));
-        let task =
-            task.cloned().ok_or_else(|| Refusal::conflict(format!("the task is not free: task={id}")))?;
+        let task = task
+            .cloned()
+            .ok_or_else(|| Refusal::conflict(format!("the task is not free: task={id}")))?;
         self.put_task_row(
             id,
             Row::Task(Box::new(Task { stage: Stage::Running, attempt: number, worker, ..task })),
@@ -227,8 +248,10 @@ impl MetaState {
         ending: Ending,
         now_ms: u64,
     ) -> Option<RowId> {
-        let task =
-            self.task_table.attempted(attempt).filter(|task| self.moot(attempt.task, task).is_none())?;
+        let task = self
+            .task_table
+            .attempted(attempt)
+            .filter(|task| self.moot(attempt.task, task).is_none())?;
         let mut task = Task { stage: Stage::Waiting, progress, ..task.clone() };
         task.failures += u32::from(!matches!(ending, Ending::Done(_) | Ending::Left));
         match ending {
@@ -237,9 +260,12 @@ impl MetaState {
             }
             Ending::Failed(error) => (task.stage, task.error) = (Stage::Failed, error),
             Ending::Hindered(error) => {
-                (task.retry_ms, task.error) = (now_ms + PAUSE_MAX_MS.min(500 << task.failures), error)
+                (task.retry_ms, task.error) =
+                    (now_ms + PAUSE_MAX_MS.min(500 << task.failures), error)
             }
-            Ending::Silent => task.error = format!("its worker fell silent: worker={}", task.worker),
+            Ending::Silent => {
+                task.error = format!("its worker fell silent: worker={}", task.worker)
+            }
             Ending::Left => {}
         }
         if task.failures >= FAILURES_MAX {
@@ -265,7 +291,8 @@ impl MetaState {
     pub(super) fn end_task(&mut self, id: RowId, mut task: Task, now_ms: u64) {
         match (&task.work, task.stage) {
             (Work::Flatten(volume), Stage::Done) => self.flattened(*volume),
-            // A backup that a restored copy shows as unfinished may have been finished, and reported so.
+            // A backup that a restored copy shows as unfinished may have been finished, and
+            // reported so.
             (Work::Backup(backup), Stage::Failed | Stage::Cancelled)
                 if task.attempt > 0 && id > self.agenda_floor() =>
             {
@@ -300,7 +327,8 @@ impl MetaState {
     }
 }
 
-/// Whether a task that ends has newer word on what an earlier one alarms of. Only an operator settles a mismatch.
+/// Whether a task that ends has newer word on what an earlier one alarms of. Only an operator
+/// settles a mismatch.
 fn supersedes(task: &Task, earlier: &Task, cluster: &str) -> bool {
     if earlier.stage == Stage::Failed {
         return task.stage != Stage::Cancelled && task.work.lane() == earlier.work.lane();
@@ -308,7 +336,9 @@ fn supersedes(task: &Task, earlier: &Task, cluster: &str) -> bool {
     // Sweeps also count the damage that others have marked.
     let covers = match (&task.work, &earlier.work) {
         (_, Work::Backup(_)) => false,
-        (Work::Sweep { all_clusters: false, .. }, Work::Sweep { all_clusters, .. }) => !all_clusters,
+        (Work::Sweep { all_clusters: false, .. }, Work::Sweep { all_clusters, .. }) => {
+            !all_clusters
+        }
         (Work::Sweep { all_clusters: false, .. }, Work::Verify { only: Some(backup), .. }) => {
             backup.cluster == cluster
         }

@@ -1,4 +1,5 @@
-//! The rules of the task table. Every command goes through its encoding, and the rows that it marks must rebuild the state.
+//! The rules of the task table. Every command goes through its encoding, and the rows that it marks
+//! must rebuild the state.
 
 use super::TaskCommand::*;
 use super::cleanup::{RESTORE_LIMIT_MS, SWEEP_EVERY_MS};
@@ -6,7 +7,9 @@ use super::tasks::{FAILURES_MAX, HISTORY_MAX};
 use super::*;
 use crate::condition::{Condition, Warning};
 use crate::state::command::{Answer, Command, Members, Outcome};
-use crate::state::snapshots::{Cut, Done, Fate, Layer, NewClone, Part, SnapshotCommand, Source, Turns};
+use crate::state::snapshots::{
+    Cut, Done, Fate, Layer, NewClone, Part, SnapshotCommand, Source, Turns,
+};
 use spline_types::{BlockSize, ChunkserverId, CopysetId, Level, OnUnavailable, SegmentIndex};
 
 const HOUR: u64 = 3_600_000;
@@ -27,7 +30,8 @@ fn address(id: &str) -> Address {
 
 fn clone(name: &str, source: Source, id: SnapshotId) -> NewClone {
     let (size, is_backup) = (1 << 30, matches!(source, Source::Backup(_)));
-    let layer = Layer { id, size, segments: [SegmentIndex::new(0)].into_iter().collect(), is_backup };
+    let layer =
+        Layer { id, size, segments: [SegmentIndex::new(0)].into_iter().collect(), is_backup };
     let (name, places) = (name.parse().unwrap(), vec![Turns(vec![SET])]);
     NewClone {
         name,
@@ -42,7 +46,11 @@ fn clone(name: &str, source: Source, id: SnapshotId) -> NewClone {
 }
 
 fn restore(pin: RowId, name: &str) -> TaskCommand {
-    Restore { pin, clone: clone(name, Source::Backup("old".into()), SnapshotId::new(0, 0)), lazy: true }
+    Restore {
+        pin,
+        clone: clone(name, Source::Backup("old".into()), SnapshotId::new(0, 0)),
+        lazy: true,
+    }
 }
 
 fn sweep() -> TaskCommand {
@@ -80,8 +88,10 @@ impl Lab {
 
     fn apply(&mut self, command: Command) -> Outcome {
         let before = self.state.clone();
-        let outcome = self.state.apply(&Command::decode(&command.encode(Level::SNAPSHOTS)).unwrap());
-        self.table.extend(self.state.take_changed().into_iter().map(|key| (key, self.state.row(key))));
+        let outcome =
+            self.state.apply(&Command::decode(&command.encode(Level::SNAPSHOTS)).unwrap());
+        self.table
+            .extend(self.state.take_changed().into_iter().map(|key| (key, self.state.row(key))));
         let rows = || self.table.iter().filter_map(|(key, row)| Some((*key, row.clone()?)));
         assert_eq!(MetaState::from_rows(rows()).unwrap().task_table, self.state.task_table);
         assert_eq!(self.state.keys().count(), rows().count());
@@ -155,7 +165,8 @@ impl Lab {
         self.end(attempt, ending)
     }
 
-    /// Buries what nothing needs, does the upkeep, and returns the pins and backups that are to be removed.
+    /// Buries what nothing needs, does the upkeep, and returns the pins and backups that are to be
+    /// removed.
     fn chores(&mut self) -> Vec<String> {
         self.change(SnapshotCommand::Bury(self.state.loose().collect()));
         self.log(Upkeep);
@@ -205,7 +216,11 @@ fn a_deleted_volume_takes_its_flatten_and_schedules_along_but_its_backup_goes_on
     assert_eq!(lab.warnings(true), "backup_unserved no_worker");
     let attempt = lab.take();
     assert_eq!(attempt.task, flatten, "it goes first");
-    lab.change(SnapshotCommand::DeleteVolume(VOLUME, lab.state.volume(VOLUME).unwrap().epoch, Fate::Delete));
+    lab.change(SnapshotCommand::DeleteVolume(
+        VOLUME,
+        lab.state.volume(VOLUME).unwrap().epoch,
+        Fate::Delete,
+    ));
     lab.end(attempt, Ending::Failed("fenced".into()));
     assert!(lab.chores().is_empty() && lab.state.task_table.schedules.is_empty());
     assert_eq!(lab.state.task_table.ended[&flatten].stage, Stage::Cancelled);
@@ -231,7 +246,11 @@ fn the_fourth_layer_orders_a_flatten() {
     let (mut lab, mut top) = (Lab::new(), VOLUME);
     for layers in 2..=4 {
         let id = lab.cut(top, "a");
-        let made = lab.change(SnapshotCommand::Clone(clone(&format!("v{layers}"), Source::Snapshot(id), id)));
+        let made = lab.change(SnapshotCommand::Clone(clone(
+            &format!("v{layers}"),
+            Source::Snapshot(id),
+            id,
+        )));
         let Answer::Volume(made) = made else { panic!("{made:?}") };
         top = made;
         assert_eq!(lab.state.task_table.flatten_of(top).is_some(), layers == 4);
@@ -245,7 +264,11 @@ fn a_backup_is_tried_for_an_hour_and_then_cleared_away() {
     lab.work(Ending::Left);
     for _ in 1..FAILURES_MAX {
         assert_eq!(lab.work(Ending::Hindered("away".into())), Stage::Waiting);
-        assert_eq!(lab.state.next_attempt(lab.now), None, "it pauses, and the next one waits behind it");
+        assert_eq!(
+            lab.state.next_attempt(lab.now),
+            None,
+            "it pauses, and the next one waits behind it"
+        );
         lab.now = lab.state.task_table.open[&first].retry_ms;
     }
     assert_eq!((lab.now / 60_000, lab.warnings(false).as_str()), (58, "task_failed"));
@@ -273,7 +296,11 @@ fn calls_that_pass_each_other_order_one_backup() {
     lab.refuses(again(true, seen), "another snapshot has this name");
     lab.work(done());
     assert_eq!(lab.log(again(false, seen)), first);
-    assert_ne!(lab.log(again(false, first)), first, "the store has not listed it, so it was deleted");
+    assert_ne!(
+        lab.log(again(false, first)),
+        first,
+        "the store has not listed it, so it was deleted"
+    );
 }
 
 #[test]
@@ -317,15 +344,23 @@ fn the_history_is_bounded_and_keeps_alarms() {
 fn only_a_run_that_succeeds_deletes_snapshots_and_only_its_own() {
     let mut lab = Lab::new();
     let schedule = lab.schedule(None);
-    let [manual, renamed, _, newest] = ["a", "auto1", "auto2", "auto3"].map(|name| lab.cut(VOLUME, name));
+    let [manual, renamed, _, newest] =
+        ["a", "auto1", "auto2", "auto3"].map(|name| lab.cut(VOLUME, name));
     lab.change(SnapshotCommand::Rename(renamed, "mine".parse().unwrap()));
     lab.now = 9 * HOUR;
     lab.log(Ran(schedule, Some("full".into())));
-    assert_eq!((lab.state.listed_of(VOLUME).count(), lab.warnings(false).as_str()), (4, "schedule_failed"));
+    assert_eq!(
+        (lab.state.listed_of(VOLUME).count(), lab.warnings(false).as_str()),
+        (4, "schedule_failed")
+    );
     assert_eq!(lab.state.task_table.due(lab.now + 60_000), [schedule]);
     lab.log(Ran(schedule, None));
-    assert_eq!(Vec::from_iter(lab.state.listed_of(VOLUME).map(|(id, _)| id)), [manual, renamed, newest]);
-    let due = [HOUR, 9 * HOUR - 1, 10 * HOUR - 1, 10 * HOUR].map(|now| lab.state.task_table.due(now).len());
+    assert_eq!(
+        Vec::from_iter(lab.state.listed_of(VOLUME).map(|(id, _)| id)),
+        [manual, renamed, newest]
+    );
+    let due = [HOUR, 9 * HOUR - 1, 10 * HOUR - 1, 10 * HOUR]
+        .map(|now| lab.state.task_table.due(now).len());
     assert_eq!((due, lab.warnings(false).as_str()), ([1, 0, 0, 1], ""));
 }
 
@@ -411,7 +446,8 @@ fn the_fields_of_format_7_keep_their_bytes() {
             r#""hurt":[],"archived_objects":2}"#,
         ),
     ] {
-        let written = String::from_utf8(Command::TaskTable(change.into(), 9).encode(Level::WORKERS)).unwrap();
+        let written =
+            String::from_utf8(Command::TaskTable(change.into(), 9).encode(Level::WORKERS)).unwrap();
         assert!(written.starts_with(r#"{"v":7,"#) && written.contains(golden), "{written}");
     }
 }
@@ -447,11 +483,16 @@ fn rows_and_commands_keep_their_bytes() {
         Pruned(id, Ok(id)),
         Upkeep,
     ];
-    let commands = commands.map(|change| Command::TaskTable(change.into(), 9).encode(Level::SNAPSHOTS));
+    let commands =
+        commands.map(|change| Command::TaskTable(change.into(), 9).encode(Level::SNAPSHOTS));
     let rows = lab.state.task_table.keys().filter_map(|key| lab.state.row(key));
-    let written: String = rows.chain(commands).map(|line| String::from_utf8(line).unwrap() + "\n").collect();
+    let written: String =
+        rows.chain(commands).map(|line| String::from_utf8(line).unwrap() + "\n").collect();
     let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/src/state/task_table/format6.jsonl");
-    assert!(std::fs::read_to_string(golden).unwrap() == written, "this needs a new version:\n{written}");
+    assert!(
+        std::fs::read_to_string(golden).unwrap() == written,
+        "this needs a new version:\n{written}"
+    );
 }
 
 mod schedules;

@@ -55,18 +55,23 @@ pub(crate) fn error(text: &str) -> String {
     format!("{kept}{}", if kept.len() < line.len() { GAP } else { "" })
 }
 
-/// Requests are not meant to hold secrets. But people paste a token in the wrong place, or write keys into a URL.
+/// Requests are not meant to hold secrets. But people paste a token in the wrong place, or write
+/// keys into a URL.
 fn without_secret(word: &str) -> String {
     if let Some((scheme, rest)) = word.split_once("://") {
-        let place =
-            rest.rsplit_once('@').map_or_else(|| rest.to_owned(), |(_, place)| format!("{GAP}@{place}"));
-        let place =
-            place.split_once('?').map_or_else(|| place.clone(), |(place, _)| format!("{place}?{GAP}"));
+        let place = rest
+            .rsplit_once('@')
+            .map_or_else(|| rest.to_owned(), |(_, place)| format!("{GAP}@{place}"));
+        let place = place
+            .split_once('?')
+            .map_or_else(|| place.clone(), |(place, _)| format!("{place}?{GAP}"));
         return format!("{scheme}://{place}");
     }
     match word.split_once(TOKEN) {
         // Its first part is no secret, and has at least so many letters.
-        Some((before, rest)) if rest.split_once('-').is_some_and(|(first, _)| first.len() >= 26) => {
+        Some((before, rest))
+            if rest.split_once('-').is_some_and(|(first, _)| first.len() >= 26) =>
+        {
             format!("{before}{TOKEN}{GAP}")
         }
         _ => word.to_owned(),
@@ -79,7 +84,10 @@ mod tests {
 
     #[test]
     fn secrets_are_left_out_and_names_stay() {
-        assert_eq!(error("bad: url=s3://id:k/e@y@bucket/a?sig=1 x"), "bad: url=s3://…@bucket/a?… x");
+        assert_eq!(
+            error("bad: url=s3://id:k/e@y@bucket/a?sig=1 x"),
+            "bad: url=s3://…@bucket/a?… x"
+        );
         assert_eq!(value(&format!("spl1-{0}-{0}", "a".repeat(32))), "spl1-…");
         for harmless in ["vm1@monday", "spl1-web-1", "s3://bucket/a"] {
             assert_eq!(value(harmless), harmless);
@@ -91,6 +99,9 @@ mod tests {
         assert_eq!(value("a\nforce=true \x1b[2J"), "a,force=true,?[2J");
         let long = "€".repeat(1000);
         let details = Details::from_iter([("name", long.as_str()); 5]).to_string();
-        assert!(details.len() < DETAILS_BYTES_MAX && details.ends_with("€… left_out=3"), "{details}");
+        assert!(
+            details.len() < DETAILS_BYTES_MAX && details.ends_with("€… left_out=3"),
+            "{details}"
+        );
     }
 }

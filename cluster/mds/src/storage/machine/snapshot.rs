@@ -1,6 +1,7 @@
 //! Snapshots of the metadata: a [`crate::storage::dump`], divided into items.
 //!
-//! Called by [`super::Machine`]. A snapshot contains its log position, so that the receiver can skip older log entries.
+//! Called by [`super::Machine`]. A snapshot contains its log position, so that the receiver can
+//! skip older log entries.
 
 use crate::storage::tables::Store;
 use bytes::Bytes;
@@ -13,7 +14,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-/// Versions of the snapshot. Unknown versions are refused. 1 to 4 were never sent, because the group had one member.
+/// Versions of the snapshot. Unknown versions are refused. 1 to 4 were never sent, because the
+/// group had one member.
 const VERSIONS: Versions = Versions::new(&[(5, Level::MANAGED)]);
 
 /// Bytes of an item. Raft accepts at most 1 MiB.
@@ -36,7 +38,8 @@ fn known(version: u32) -> io::Result<()> {
     }
 }
 
-/// The sending side. The dump is made when the transfer begins, so it is at least as new as the checkpoint.
+/// The sending side. The dump is made when the transfer begins, so it is at least as new as the
+/// checkpoint.
 pub(super) struct Source {
     store: Arc<Store>,
     dump: Bytes,
@@ -89,7 +92,9 @@ impl SnapshotSink for Sink {
             known(manifest.v)?;
             if manifest.bytes > DUMP_BYTES_MAX {
                 let bytes = manifest.bytes;
-                return Err(io::Error::other(format!("metadata snapshot is too large: bytes={bytes}")));
+                return Err(io::Error::other(format!(
+                    "metadata snapshot is too large: bytes={bytes}"
+                )));
             }
             self.bytes = manifest.bytes;
             Ok((0..manifest.bytes.div_ceil(ITEM_BYTES as u64) as u32).collect())

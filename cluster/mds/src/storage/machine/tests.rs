@@ -29,7 +29,9 @@ fn create(name: &str) -> LogCommand {
 }
 
 fn names(machine: &Machine) -> Vec<String> {
-    machine.state().read(|state| state.volumes().map(|volume: &Volume| volume.name.to_string()).collect())
+    machine
+        .state()
+        .read(|state| state.volumes().map(|volume: &Volume| volume.name.to_string()).collect())
 }
 
 #[tokio::test]
@@ -38,7 +40,8 @@ async fn a_restart_keeps_everything_and_a_replay_changes_nothing() {
     let mut first = machine(dir.path());
     assert_eq!((first.checkpoint(), first.applied()), (Checkpoint::default(), None));
     first.apply(vec![(at(1), create("a")), (at(2), create("b"))]).await.expect("applied");
-    let checkpoint = Checkpoint { position: Some(at(2)), membership: Bytes::from_static(b"\0members\xff") };
+    let checkpoint =
+        Checkpoint { position: Some(at(2)), membership: Bytes::from_static(b"\0members\xff") };
     first.begin_checkpoint().run(checkpoint.clone()).await.expect("recorded");
     first.apply(vec![(at(3), create("c"))]).await.expect("applied");
     let before = first.state().read(MetaState::clone);
@@ -47,14 +50,16 @@ async fn a_restart_keeps_everything_and_a_replay_changes_nothing() {
     assert_eq!(second.checkpoint(), checkpoint);
     assert_eq!(second.applied(), Some(at(3)));
     assert_eq!(second.state().read(MetaState::clone), before);
-    let answers = second.apply(vec![(at(3), create("c")), (at(4), create("d"))]).await.expect("applied");
+    let answers =
+        second.apply(vec![(at(3), create("c")), (at(4), create("d"))]).await.expect("applied");
     assert_eq!(answers.len(), 2);
     assert_eq!(names(&second), ["a", "b", "c", "d"]);
 }
 
 #[tokio::test]
 async fn a_snapshot_carries_the_state_and_its_position() {
-    let (from, to) = (tempfile::tempdir().expect("directory"), tempfile::tempdir().expect("directory"));
+    let (from, to) =
+        (tempfile::tempdir().expect("directory"), tempfile::tempdir().expect("directory"));
     let mut sender = machine(from.path());
     let batch = (1..=200).map(|n| (at(n), create(&format!("volume-{n:03}")))).collect();
     sender.apply(batch).await.expect("applied");
@@ -69,8 +74,12 @@ async fn a_snapshot_carries_the_state_and_its_position() {
     let checkpoint = Checkpoint { position: Some(at(150)), membership: Bytes::from_static(b"m") };
     receiver.installed(checkpoint.clone()).await.expect("installed");
     assert_eq!(names(&receiver), names(&sender));
-    // The snapshot is newer than the checkpoint: the commands in between are applied again, and skipped.
-    receiver.apply(vec![(at(151), create("volume-151")), (at(201), create("x"))]).await.expect("applied");
+    // The snapshot is newer than the checkpoint: the commands in between are applied again, and
+    // skipped.
+    receiver
+        .apply(vec![(at(151), create("volume-151")), (at(201), create("x"))])
+        .await
+        .expect("applied");
     assert_eq!(names(&receiver).len(), 201);
     drop(receiver);
     assert_eq!(machine(to.path()).checkpoint(), checkpoint);
@@ -108,7 +117,9 @@ async fn a_command_of_a_newer_version_stops_the_replica() {
 async fn a_refused_command_is_answered_as_refused() {
     let dir = tempfile::tempdir().expect("directory");
     let mut machine = machine(dir.path());
-    let answers = machine.apply(vec![(at(1), create("a")), (at(2), create("a"))]).await.expect("applied");
-    let outcome: crate::state::command::Outcome = serde_json::from_slice(&answers[1]).expect("parses");
+    let answers =
+        machine.apply(vec![(at(1), create("a")), (at(2), create("a"))]).await.expect("applied");
+    let outcome: crate::state::command::Outcome =
+        serde_json::from_slice(&answers[1]).expect("parses");
     assert_eq!(outcome.expect_err("refused").kind, crate::state::refusal::RefusalKind::Exists);
 }

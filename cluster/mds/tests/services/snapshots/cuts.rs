@@ -17,8 +17,10 @@ impl Lab {
     /// Reports a session until it gets an order, which must be this one.
     async fn expect(&self, session: SessionEra, era: u64, hold: Hold) -> SessionEra {
         let wanted = SessionEra { era, hold: hold.into(), ..session };
-        until(async || self.follow(session).await.inspect(|order| assert_eq!(*order, wanted)).is_some())
-            .await;
+        until(async || {
+            self.follow(session).await.inspect(|order| assert_eq!(*order, wanted)).is_some()
+        })
+        .await;
         wanted
     }
 
@@ -100,7 +102,10 @@ async fn the_next_term_buries_a_cut_and_a_retry_cuts_anew() {
     let settings = pb::ClusterSettings { values: [("lease".into(), "500s".into())].into() };
     pb::members_client::MembersClient::new(lab.channel.clone()).set(settings).await.unwrap();
     refused(lab.serve(&[a], cut).await.unwrap(), Code::Unavailable, "try again");
-    assert!(lab.get("a").await.unwrap().session.is_some(), "the gateway has answered the next term");
+    assert!(
+        lab.get("a").await.unwrap().session.is_some(),
+        "the gateway has answered the next term"
+    );
     lab.serve(&[a], lab.cut("a@s")).await.unwrap();
     assert_eq!(lab.list("", true).await, "a@s:2");
     lab.mds.shutdown().await;

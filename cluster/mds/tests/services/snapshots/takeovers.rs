@@ -28,7 +28,8 @@ impl Lab {
     /// Whether the source's session is lost, and whether to a takeover.
     async fn fate(&self, volume_id: u64, epoch: u64) -> (bool, bool) {
         let sessions = vec![pb::SessionRef { volume_id, epoch }];
-        let request = pb::RenewSessionsRequest { gateway: "g".into(), sessions, ..Default::default() };
+        let request =
+            pb::RenewSessionsRequest { gateway: "g".into(), sessions, ..Default::default() };
         let told = self.sessions().renew(request).await.unwrap().into_inner().sessions.remove(0);
         (told.lost, told.taken_over)
     }
@@ -67,8 +68,9 @@ async fn a_waiter_keeps_all_but_the_source_away() {
     let source = lab.write("a").await;
     lab.wait("h", None).await.unwrap();
     lab.close(source).await;
-    let roll_back =
-        async || lab.snapshots().rollback(pb::RollbackRequest { name: "a@s".into(), force: true }).await;
+    let roll_back = async || {
+        lab.snapshots().rollback(pb::RollbackRequest { name: "a@s".into(), force: true }).await
+    };
     let stop = async |waiter| {
         lab.sessions()
             .stop_waiting(pb::StopWaitingRequest { volume_id: source.volume_id, waiter })

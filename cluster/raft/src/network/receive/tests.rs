@@ -28,7 +28,8 @@ async fn connection() -> (FrameSender, FrameReceiver) {
 }
 
 async fn until_answered(peer: &mut FrameReceiver, number: u64) {
-    let wait = async { while peer.next().await.expect("frames").expect("is open").request != number {} };
+    let wait =
+        async { while peer.next().await.expect("frames").expect("is open").request != number {} };
     tokio::time::timeout(PATIENCE, wait).await.expect("is answered");
 }
 
@@ -41,7 +42,13 @@ async fn a_request_keeps_its_place_until_its_reply_is_queued() {
     let (member, intake) = (group.member.clone(), Intake::new(1 << 20, host.0.wal.clone()));
     let unanswered = || member.unanswered.load(Ordering::Relaxed);
     let ask = |number, replies: &FrameSender| {
-        dispatch(member.clone(), Request::SnapshotFinish { session: 1 }, number, replies.clone(), &intake);
+        dispatch(
+            member.clone(),
+            Request::SnapshotFinish { session: 1 },
+            number,
+            replies.clone(),
+            &intake,
+        );
     };
 
     let (full, mut slow) = connection().await;

@@ -39,15 +39,20 @@ impl Peer {
     async fn start() -> Peer {
         let (near, far) = duplex(1 << 16);
         let ((near_read, near_write), (far_read, far_write)) = (split(near), split(far));
-        let (near, far) =
-            tokio::join!(spline_wire::split(near_read, near_write), spline_wire::split(far_read, far_write));
+        let (near, far) = tokio::join!(
+            spline_wire::split(near_read, near_write),
+            spline_wire::split(far_read, far_write)
+        );
         let ((near_sender, near_receiver), (sender, receiver)) = (near.unwrap(), far.unwrap());
         let metrics = Arc::new(Metrics::register(&mut Registry::default()));
         let presence = Arc::new(Presence::new(HostId(2)));
         let link = Link::start(presence, near_sender, near_receiver, metrics.clone());
         let (requests, input) = mpsc::unbounded_channel();
-        let input = Box::pin(stream::unfold(input, |mut input| async { Some((input.recv().await?, input)) }));
-        let answers = run(To { group: GroupId(7), node: NodeId(2) }, Arc::default(), link, metrics, input);
+        let input = Box::pin(stream::unfold(input, |mut input| async {
+            Some((input.recv().await?, input))
+        }));
+        let answers =
+            run(To { group: GroupId(7), node: NodeId(2) }, Arc::default(), link, metrics, input);
         Peer { requests, sender, receiver, answers: Box::pin(answers), begun: Instant::now() }
     }
 
@@ -55,7 +60,8 @@ impl Peer {
         self.requests.send(request).expect("the stream goes on");
     }
 
-    /// Returns the next message that arrives, and the time since the start. Drives the stream meanwhile.
+    /// Returns the next message that arrives, and the time since the start. Drives the stream
+    /// meanwhile.
     async fn next(&mut self) -> (u64, AppendRequest, Duration) {
         let frame = tokio::select! {
             frame = self.receiver.next() => frame.unwrap().expect("open"),
@@ -86,12 +92,18 @@ async fn a_commit_position_alone_is_told_after_a_moment() {
     assert!(peer.is_silent(COMMIT_HOLD / 2).await);
     peer.give(append(4, 5..5));
     let (number, got, waited) = peer.next().await;
-    assert_eq!((got.entries.len(), got.leader_commit.map(|id| id.index)), (0, Some(4)), "the newest");
+    assert_eq!(
+        (got.entries.len(), got.leader_commit.map(|id| id.index)),
+        (0, Some(4)),
+        "the newest"
+    );
     assert!(
         waited >= COMMIT_HOLD && waited <= COMMIT_HOLD + TICK,
         "it waits no longer than the first: {waited:?}"
     );
-    assert!(matches!(peer.reply(number, Reply::Appended).await, Some(Ok(Ok(Some(id)))) if id.index == 4));
+    assert!(
+        matches!(peer.reply(number, Reply::Appended).await, Some(Ok(Ok(Some(id)))) if id.index == 4)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -103,7 +115,9 @@ async fn entries_carry_a_held_commit_position() {
     let (number, got, waited) = peer.next().await;
     assert_eq!((got.entries.len(), got.leader_commit.map(|id| id.index)), (2, Some(3)));
     assert!(waited < COMMIT_HOLD, "entries do not wait: {waited:?}");
-    assert!(matches!(peer.reply(number, Reply::Appended).await, Some(Ok(Ok(Some(id)))) if id.index == 5));
+    assert!(
+        matches!(peer.reply(number, Reply::Appended).await, Some(Ok(Ok(Some(id)))) if id.index == 5)
+    );
     let quiet = tokio::time::timeout(2 * COMMIT_HOLD, peer.answers.next()).await;
     assert!(quiet.is_err(), "the held message was not sent again: {quiet:?}");
 }

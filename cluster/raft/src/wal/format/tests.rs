@@ -29,8 +29,8 @@ fn batch() -> AlignedBuffer {
 
 #[test]
 fn golden_segment_header() {
-    let area =
-        SegmentHeader { log: 0x1122_3344_5566_7788, generation: 9, bytes: 64 << 20 }.encode(Level::NAMED);
+    let area = SegmentHeader { log: 0x1122_3344_5566_7788, generation: 9, bytes: 64 << 20 }
+        .encode(Level::NAMED);
     assert_eq!(area.as_ref().len(), SEGMENT_HEADER);
     assert_eq!(
         hex(&area.as_ref()[..60]),

@@ -93,7 +93,8 @@ async fn a_request_over_several_chunks_is_one() {
     let memory = Memory::default();
     let start = SEGMENT_BYTES - 5000;
     let data: Vec<u8> = (0..20_000u32).map(|n| n as u8).collect();
-    let written = execute(&memory, request(BlockOp::Write, start, 20_000), data.clone().into()).await;
+    let written =
+        execute(&memory, request(BlockOp::Write, start, 20_000), data.clone().into()).await;
     assert_eq!(written, Ok(EngineAnswer::Done));
     assert_eq!(memory.segments.lock().expect("unpoisoned").len(), 2);
     assert!(read(&memory, start, 20_000).await == data);
@@ -114,7 +115,10 @@ async fn segments_that_are_not_there_cost_no_io() {
         BlockOp::Cache,
     ] {
         let range = if op == BlockOp::Flush { 0 } else { 60 << 40 };
-        assert_eq!(execute(&memory, request(op, 0, range), Bytes::new()).await, Ok(EngineAnswer::Done));
+        assert_eq!(
+            execute(&memory, request(op, 0, range), Bytes::new()).await,
+            Ok(EngineAnswer::Done)
+        );
     }
     let status = execute(&memory, request(BlockOp::Status, 4096, 60 << 40), Bytes::new()).await;
     let hole = Extent { length: STATUS_BYTES_MAX, hole: true, zero: true };
@@ -122,8 +126,15 @@ async fn segments_that_are_not_there_cost_no_io() {
     assert!(memory.asked.lock().expect("unpoisoned").is_empty());
     assert!(memory.segments.lock().expect("unpoisoned").is_empty());
     let keep = BlockOp::WriteZeroes { no_hole: true, fast: false };
-    assert_eq!(execute(&memory, request(keep, 0, 4096), Bytes::new()).await, Ok(EngineAnswer::Done));
-    assert_eq!(memory.segments.lock().expect("unpoisoned").len(), 1, "space that is to be kept is allocated");
+    assert_eq!(
+        execute(&memory, request(keep, 0, 4096), Bytes::new()).await,
+        Ok(EngineAnswer::Done)
+    );
+    assert_eq!(
+        memory.segments.lock().expect("unpoisoned").len(),
+        1,
+        "space that is to be kept is allocated"
+    );
 }
 
 #[tokio::test]
@@ -132,7 +143,8 @@ async fn extents_of_chunks_and_holes_are_joined() {
     let chunk = u64::from(CHUNK_BYTES);
     let data = Bytes::from(vec![1; 4096]);
     execute(&memory, request(BlockOp::Write, chunk, 4096), data).await.expect("writes");
-    let status = execute(&memory, request(BlockOp::Status, 0, SEGMENT_BYTES + chunk), Bytes::new()).await;
+    let status =
+        execute(&memory, request(BlockOp::Status, 0, SEGMENT_BYTES + chunk), Bytes::new()).await;
     let hole = |length| Extent { length, hole: true, zero: true };
     let data = Extent { length: chunk, hole: false, zero: false };
     let expected = vec![hole(chunk), data, hole(SEGMENT_BYTES - chunk)];

@@ -8,8 +8,10 @@ const SIZE: u64 = 1 << 30;
 
 /// A session of the one volume, opened under a name.
 fn session(name: &str, epoch: u64) -> Arc<ClusterSession> {
-    let client =
-        ClusterClient::new(ClientConfig::default(), &mut prometheus_client::registry::Registry::default());
+    let client = ClusterClient::new(
+        ClientConfig::default(),
+        &mut prometheus_client::registry::Registry::default(),
+    );
     let opened = OpenedSession {
         name: "disk".to_owned(),
         history: 0,
@@ -95,6 +97,10 @@ async fn new_limits_are_heard_of_in_their_order() {
 #[test]
 fn a_lease_that_was_made_shorter_is_heard_of_soon() {
     for (lease, expected) in [(3, 1000), (600, 1500), (0, 100)] {
-        assert_eq!(period(Duration::from_secs(lease)), Duration::from_millis(expected), "lease={lease}");
+        assert_eq!(
+            period(Duration::from_secs(lease)),
+            Duration::from_millis(expected),
+            "lease={lease}"
+        );
     }
 }

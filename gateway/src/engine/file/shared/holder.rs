@@ -1,8 +1,10 @@
-//! Watches the record of a file that this gateway has, and gives the file back. Outlives the session, as borrowers may.
+//! Watches the record of a file that this gateway has, and gives the file back. Outlives the
+//! session, as borrowers may.
 //!
-//! Must not know the borrowers, because a restarted gateway does not know all of them. `one_writer`: every writer of this host shares
-//! the open file that has the lock, and a shared file is never unlocked, only closed. So when another open file gets the lock, the
-//! kernel has proven that none of them is left.
+//! Must not know the borrowers, because a restarted gateway does not know all of them.
+//! `one_writer`: every writer of this host shares the open file that has the lock, and a shared
+//! file is never unlocked, only closed. So when another open file gets the lock, the kernel has
+//! proven that none of them is left.
 #![allow(unsafe_code)]
 
 use super::open::now;
@@ -23,8 +25,8 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-/// How long a close waits for the kernel to drop the descriptors of a borrower that has ended: io_uring of Linux 6.1 takes a second.
-/// After that the watch gives the file back.
+/// How long a close waits for the kernel to drop the descriptors of a borrower that has ended:
+/// io_uring of Linux 6.1 takes a second. After that the watch gives the file back.
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
 
 /// Ends the watch of each record. `bounded`: a record has one.
@@ -40,7 +42,8 @@ pub(in crate::engine::file) struct Holding {
     probe: Mutex<Option<OwnedFd>>,
     /// Until then the file is given back only if somebody asks, because exports may still resume.
     kept_until: Instant,
-    /// A sync has failed. The next one would succeed, and the destination would answer flushes of lost writes (`acked_is_durable`).
+    /// A sync has failed. The next one would succeed, and the destination would answer flushes of
+    /// lost writes (`acked_is_durable`).
     is_damaged: AtomicBool,
     ended: CancellationToken,
 }
@@ -66,7 +69,8 @@ impl Holding {
 
     /// For a file that an earlier process of this gateway may have had. Blocks.
     pub(super) fn inherit(place: Place, grace: Duration) {
-        let record = place.store.peek().or_else(|| place.store.change(|record| record.clone()).ok()?);
+        let record =
+            place.store.peek().or_else(|| place.store.change(|record| record.clone()).ok()?);
         if let Some(Record { epoch, .. }) = record.filter(|record| record.is_used_by(&place.me)) {
             let (kept_until, ended) = (Instant::now() + grace, CancellationToken::new());
             Arc::new(Self {
@@ -101,7 +105,8 @@ impl Holding {
             let looked = self.step().await;
             match &looked {
                 Ok(Record { knocks, asker, .. }) if (knocks, asker) != (&seen.0, &seen.1) => {
-                    (seen, often_until) = ((*knocks, asker.clone()), Instant::now() + 3 * KNOCK_EVERY);
+                    (seen, often_until) =
+                        ((*knocks, asker.clone()), Instant::now() + 3 * KNOCK_EVERY);
                 }
                 Err(error) if told.as_ref() != Some(error) => {
                     warn!(%error, "shared file can not go to another host")
@@ -133,7 +138,8 @@ impl Holding {
         blocking(self, Self::look).await.map(drop)
     }
 
-    /// Reads the record, and loses the session if somebody asks for the file or has taken it. Blocks.
+    /// Reads the record, and loses the session if somebody asks for the file or has taken it.
+    /// Blocks.
     fn look(&self) -> Result<Record, OpenError> {
         let Place { store, me, path, .. } = &self.place;
         let file = self.file.upgrade().filter(|file| !file.standing.borrow().lost);
@@ -144,16 +150,27 @@ impl Holding {
         }
         let (goes_on, record) = store.change(|record| {
             // A record that somebody has removed is written again.
-            let ours =
-                Record { epoch: self.epoch, holder: me.clone(), state: State::Held, asker: None, knocks: 0 };
+            let ours = Record {
+                epoch: self.epoch,
+                holder: me.clone(),
+                state: State::Held,
+                asker: None,
+                knocks: 0,
+            };
             let record = record.get_or_insert(ours);
             record.expire(now());
             (record.answer(me, self.epoch), record.clone())
         })?;
         if let Some(file) = file.filter(|_| !goes_on && !self.ended.is_cancelled()) {
             match record.asker.as_ref().filter(|_| record.holder == *me) {
-                Some((destination, _)) => info!(path = %path.display(), %destination, "file is handed over"),
-                None => warn!(path = %path.display(), holder = %record.holder, "file was taken by force"),
+                Some((destination, _)) => {
+                    info!(path = %path.display(), %destination, "file is handed over")
+                }
+                None => {
+                    warn!(
+                        path = %path.display(), holder = %record.holder, "file was taken by force"
+                    )
+                }
             }
             file.running.close();
             file.standing.send_modify(|standing| standing.lost = true);
@@ -161,15 +178,19 @@ impl Holding {
         Ok(record)
     }
 
-    /// Waits for the requests of a closed engine, and drops its share of the lock, however long others refer to the engine.
+    /// Waits for the requests of a closed engine, and drops its share of the lock, however long
+    /// others refer to the engine.
     pub(in crate::engine::file) async fn let_go(&self) -> Result<(), OpenError> {
         let Some(file) = self.file.upgrade() else { return Ok(()) };
         file.running.wait().await;
         self.is_damaged.fetch_or(file.disk.is_damaged(), Ordering::AcqRel);
         let replace = |file: &File| {
             let name = reopen(&file.disk.buffered, OFlags::PATH)?;
-            // SAFETY: both descriptors are open, and stay open. The second keeps its owner, and from now on only names the file.
-            match unsafe { libc::dup3(name.as_raw_fd(), file.disk.buffered.as_raw_fd(), libc::O_CLOEXEC) } {
+            // SAFETY: both descriptors are open, and stay open. The second keeps its owner, and
+            // from now on only names the file.
+            match unsafe {
+                libc::dup3(name.as_raw_fd(), file.disk.buffered.as_raw_fd(), libc::O_CLOEXEC)
+            } {
                 -1 => Err(std::io::Error::last_os_error()),
                 _ => Ok(()),
             }
@@ -177,7 +198,8 @@ impl Holding {
         blocking(&file, move |file| Ok(replace(file))).await?.map_err(|error| self.failed(error))
     }
 
-    /// Gives the file of a released engine back, so that another host can open it as soon as its export has ended.
+    /// Gives the file of a released engine back, so that another host can open it as soon as its
+    /// export has ended.
     pub(in crate::engine::file) async fn close(self: &Arc<Self>, lost: bool) {
         // A borrower that has not heard of the loss needs the session's slot.
         let limit = if lost { Duration::ZERO } else { CLOSE_LIMIT };
@@ -186,7 +208,8 @@ impl Holding {
         }
     }
 
-    /// If the last writer of this host is gone within `limit`, syncs the file and records that. Blocks.
+    /// If the last writer of this host is gone within `limit`, syncs the file and records that.
+    /// Blocks.
     fn give_back(&self, limit: Duration) -> Result<(), OpenError> {
         let mut kept = self.probe.lock().unwrap_or_else(PoisonError::into_inner);
         if self.ended.is_cancelled() {
@@ -194,7 +217,9 @@ impl Holding {
         }
         if self.is_damaged.load(Ordering::Acquire) {
             *kept = None;
-            return Err(self.failed("a sync has failed and writes may be lost; another host needs --force"));
+            return Err(
+                self.failed("a sync has failed and writes may be lost; another host needs --force")
+            );
         }
         // NFS grants an exclusive lock only to a file that is open for writing.
         let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::NOCTTY | OFlags::NONBLOCK;
@@ -205,10 +230,12 @@ impl Holding {
             *kept = Some(probe);
             return Ok(());
         }
-        let sync = |()| fdatasync(&probe).inspect_err(|_| self.is_damaged.store(true, Ordering::Release));
+        let sync =
+            |()| fdatasync(&probe).inspect_err(|_| self.is_damaged.store(true, Ordering::Release));
         locked.and_then(sync).map_err(|error| self.failed(error))?;
         self.place.store.change(|record| {
-            // Not earlier, or an open on this host could come in between. Not later, or the destination would find the file locked.
+            // Not earlier, or an open on this host could come in between. Not later, or the
+            // destination would find the file locked.
             drop(probe);
             if let Some(record) = record {
                 record.expire(now());

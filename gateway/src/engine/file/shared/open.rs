@@ -1,7 +1,7 @@
 //! Opens a shared file for writing, and asks its holder for it if need be.
 //!
-//! Called by `Files`, on a thread of the runtime that may block. The file is locked before the record is claimed, because `holder`
-//! gives a record back whenever it gets the file's lock.
+//! Called by `Files`, on a thread of the runtime that may block. The file is locked before the
+//! record is claimed, because `holder` gives a record back whenever it gets the file's lock.
 
 use super::holder::Holding;
 use super::record::{Record, UnixTime};
@@ -15,7 +15,8 @@ use spline_types::Epoch;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant, SystemTime};
 
-/// Longest wait for the holder's word in one open. A gateway that runs needs one look and a sync; nebd tries again.
+/// Longest wait for the holder's word in one open. A gateway that runs needs one look and a sync;
+/// nebd tries again.
 const ASK_LIMIT: Duration = Duration::from_secs(3);
 
 impl Files {
@@ -46,11 +47,13 @@ impl Files {
         }
         Self::give_way(&place.path, &opened.disk.buffered, wanted)?;
         // Looks again, because the holder may have enlarged the file.
-        let opened = match self.lock_and_look(&place.path, opened.disk.buffered, true, wanted.known) {
+        let opened = match self.lock_and_look(&place.path, opened.disk.buffered, true, wanted.known)
+        {
             Err(OpenError::Held(why)) if takes => return Err(OpenError::Unavailable(why)),
             opened => opened?,
         };
-        let epoch = place.claim(claim, wanted.force)?.map_err(|obstacle| place.refusal(obstacle, takes))?;
+        let epoch =
+            place.claim(claim, wanted.force)?.map_err(|obstacle| place.refusal(obstacle, takes))?;
         let engine = self.hold(place, opened, epoch, true);
         fadvise(&engine.file.disk.buffered, 0, None, Advice::DontNeed).map_err(|error| {
             let path = engine.file.path.display();
@@ -59,8 +62,9 @@ impl Files {
         Ok(engine)
     }
 
-    /// Serves a shared file that a nebd, or the previous process, has kept open since `epoch`. If that epoch is over, the engine only
-    /// serves to recall the file: a nebd that is refused would keep writing.
+    /// Serves a shared file that a nebd, or the previous process, has kept open since `epoch`. If
+    /// that epoch is over, the engine only serves to recall the file: a nebd that is refused would
+    /// keep writing.
     pub(in crate::engine::file) fn go_on(
         &self,
         place: Place,
@@ -95,15 +99,19 @@ impl Place {
     fn claim(&self, claim: Claim, force: bool) -> Result<Result<Epoch, Obstacle>, OpenError> {
         self.store.change(|record| {
             if force && let Err(Obstacle::Holder(holder)) = self.judge(record.as_ref(), claim) {
-                tracing::warn!(path = %self.path.display(), %holder, "file is taken by force; if that host still writes, it destroys data");
+                tracing::warn!(
+                    path = %self.path.display(),
+                    %holder,
+                    "file is taken by force; if that host still writes, it destroys data"
+                );
             }
             let claimed = turns::claim(record.as_ref(), &self.me, claim, force, now())?;
             Ok(record.insert(claimed).epoch)
         })
     }
 
-    /// Asks for the file and waits until it is free. If it stays in use the question is withdrawn, so that a source which returns after
-    /// the migration was given up keeps its file.
+    /// Asks for the file and waits until it is free. If it stays in use the question is withdrawn,
+    /// so that a source which returns after the migration was given up keeps its file.
     fn ask(&self, claim: Claim) -> Result<Result<(), Obstacle>, OpenError> {
         let is_busy = |record: &Record| {
             matches!(self.judge(Some(record), claim), Err(Obstacle::Holder(_) | Obstacle::Asker(_)))
@@ -114,7 +122,9 @@ impl Place {
                 self.judge(record.as_ref(), claim)
             })
         };
-        if let decided @ (Ok(()) | Err(Obstacle::Over)) = if_busy(&|record| record.ask(&self.me, now()))? {
+        if let decided @ (Ok(()) | Err(Obstacle::Over)) =
+            if_busy(&|record| record.ask(&self.me, now()))?
+        {
             return Ok(decided);
         }
         let give_up_at = Instant::now() + ASK_LIMIT;
@@ -130,15 +140,17 @@ impl Place {
         refused(match obstacle {
             Obstacle::Over => return self.over(),
             Obstacle::Holder(holder) if takes => format!(
-                "the source has not confirmed that it no longer writes the file: path={path} source={holder}; its gateway must run, and \
-                 its export must answer or end, see its log; use --force only if that host is off"
+                "the source has not confirmed that it no longer writes the file: path={path} \
+                 source={holder}; its gateway must run, and its export must answer or end, see \
+                 its log; use --force only if that host is off"
             ),
             Obstacle::Holder(holder) => format!(
-                "file is in use by another gateway: path={path} holder={holder}; end its export, use --migrate to move its guest, or \
-                 --force if that host is off"
+                "file is in use by another gateway: path={path} holder={holder}; end its export, \
+                 use --migrate to move its guest, or --force if that host is off"
             ),
             Obstacle::Asker(asker) => format!(
-                "file is being taken over by another gateway: path={path} destination={asker}; if that one has died, try again in a minute"
+                "file is being taken over by another gateway: path={path} destination={asker}; if \
+                 that one has died, try again in a minute"
             ),
         })
     }

@@ -1,6 +1,7 @@
 //! The record of a shared file, and its bytes. Pure.
 //!
-//! A record is lines of text that an operator can read, filled up to one sector, so that a write replaces all or nothing of it.
+//! A record is lines of text that an operator can read, filled up to one sector, so that a write
+//! replaces all or nothing of it.
 //!
 //! Versions: 1, the first.
 
@@ -68,17 +69,26 @@ pub(super) struct Record {
     pub(super) state: State,
     /// The gateway that asks for the file, and until when the file is kept for it.
     pub(super) asker: Option<(Name, UnixTime)>,
-    /// Counted up from time to time by gateways that wait. While it changes, the holder looks often.
+    /// Counted up from time to time by gateways that wait. While it changes, the holder looks
+    /// often.
     pub(super) knocks: u64,
 }
 
 impl Record {
     pub(super) fn encode(&self) -> Vec<u8> {
         let Self { epoch, holder, knocks, .. } = self;
-        let asker = self.asker.as_ref().map_or("-".to_owned(), |(name, until)| format!("{name} {}", until.0));
+        let asker = self
+            .asker
+            .as_ref()
+            .map_or("-".to_owned(), |(name, until)| format!("{name} {}", until.0));
         let state = self.state.word();
         let lines = format!(
-            "spline-record {VERSION}\nepoch {epoch}\nholder {holder}\nstate {state}\nasker {asker}\nknocks {knocks}\n"
+            "spline-record {VERSION}\n\
+             epoch {epoch}\n\
+             holder {holder}\n\
+             state {state}\n\
+             asker {asker}\n\
+             knocks {knocks}\n"
         );
         let text = format!("{lines}check {:016x}", hash(&lines));
         format!("{text:width$}\n", width = BYTES - 1).into_bytes()
@@ -99,7 +109,8 @@ impl Record {
     }
 
     fn parse(text: &str) -> Option<Self> {
-        let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '));
+        let value =
+            |key: &str| text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '));
         let states = [State::Held, State::Closed, State::Yielding, State::Yielded];
         Some(Self {
             epoch: Epoch::new(value("epoch")?.parse().ok()?),
@@ -116,8 +127,9 @@ impl Record {
 
 /// FNV-1a, which is the same in every build.
 fn hash(text: &str) -> u64 {
-    text.bytes()
-        .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3))
+    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
+    })
 }
 
 #[cfg(test)]
@@ -131,7 +143,12 @@ mod tests {
 
     #[test]
     fn version_1_keeps_its_bytes_and_any_change_is_noticed() {
-        let golden = "spline-record 1\nepoch 7\nholder a#e7df2b719ce9b5f4\nstate yielding\nasker a#2a3dd117c049b1b4 7\nknocks 7\n\
+        let golden = "spline-record 1\n\
+                      epoch 7\n\
+                      holder a#e7df2b719ce9b5f4\n\
+                      state yielding\n\
+                      asker a#2a3dd117c049b1b4 7\n\
+                      knocks 7\n\
                       check 5270020a25ffe89d";
         let golden = format!("{golden:511}\n").into_bytes();
         let record = record(Name::new("a", "here"), Name::new("a", "there"), 7);
@@ -140,7 +157,10 @@ mod tests {
         for at in 0..BYTES {
             let mut changed = golden.clone();
             changed[at] ^= 1;
-            assert!(Record::decode(&changed).is_err() && Record::decode(&golden[..at]).is_err(), "at={at}");
+            assert!(
+                Record::decode(&changed).is_err() && Record::decode(&golden[..at]).is_err(),
+                "at={at}"
+            );
         }
         assert!(Record::decode(b"spline-record 2\n").is_err_and(|why| why.contains("upgrade")));
     }

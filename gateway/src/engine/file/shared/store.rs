@@ -1,7 +1,8 @@
 //! Keeps a record in a file that several hosts read and write. Everything here blocks.
 //!
-//! Must not know what a record means. NFS caches names, attributes and data. So a record is never renamed or removed; it is opened with
-//! O_CREAT, which asks the server even if the name was missing a moment ago; and it is changed under a lock, which empties the cache.
+//! Must not know what a record means. NFS caches names, attributes and data. So a record is never
+//! renamed or removed; it is opened with O_CREAT, which asks the server even if the name was
+//! missing a moment ago; and it is changed under a lock, which empties the cache.
 
 use super::record::{BYTES, Record};
 use crate::engine::OpenError;
@@ -23,17 +24,23 @@ const MODE: Mode = Mode::from_raw_mode(0o660);
 pub(super) struct Store(pub(super) PathBuf);
 
 impl Store {
-    /// Reads the record without its lock, which a host that dies would keep for a while. Only a hint; `None` if it fails.
+    /// Reads the record without its lock, which a host that dies would keep for a while. Only a
+    /// hint; `None` if it fails.
     pub(super) fn peek(&self) -> Option<Record> {
         self.open(OFlags::RDONLY).and_then(|file| read(&file)).ok()?
     }
 
-    /// Lets `change` see and change the record, as one step for all hosts. A change is durable when this returns.
-    pub(super) fn change<T>(&self, change: impl FnOnce(&mut Option<Record>) -> T) -> Result<T, OpenError> {
+    /// Lets `change` see and change the record, as one step for all hosts. A change is durable when
+    /// this returns.
+    pub(super) fn change<T>(
+        &self,
+        change: impl FnOnce(&mut Option<Record>) -> T,
+    ) -> Result<T, OpenError> {
         self.try_change(change).map_err(|error| {
             OpenError::Unavailable(format!(
-                "can not use the record of a shared file: record={} error={error}; its directory must exist, be writable and support \
-                 locks, see [[shared_files]] in the gateway's config",
+                "can not use the record of a shared file: record={} error={error}; its directory \
+                 must exist, be writable and support locks, see [[shared_files]] in the gateway's \
+                 config",
                 self.0.display()
             ))
         })
@@ -58,7 +65,8 @@ impl Store {
     }
 
     fn open(&self, access: OFlags) -> io::Result<File> {
-        Ok(open(&self.0, access | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK, MODE)?.into())
+        Ok(open(&self.0, access | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK, MODE)?
+            .into())
     }
 }
 

@@ -1,7 +1,8 @@
 //! The rules by which gateways change a record. Pure.
 //!
-//! `one_writer`: a file changes its holder only after the holder has recorded that its host no longer writes, or by force.
-//! `no_late_duplicate`: an export resumes only in the epoch that it knows.
+//! `one_writer`: a file changes its holder only after the holder has recorded that its host no
+//! longer writes, or by force. `no_late_duplicate`: an export resumes only in the epoch that it
+//! knows.
 
 #[cfg(test)]
 mod tests;
@@ -9,10 +10,11 @@ mod tests;
 use super::record::{Name, Record, State, UnixTime};
 use spline_types::Epoch;
 
-/// How long a file is kept for the gateway that has asked for it: enough for a restart, and for clocks that differ a little. After that
-/// a destination that has died keeps nobody away.
+/// How long a file is kept for the gateway that has asked for it: enough for a restart, and for
+/// clocks that differ a little. After that a destination that has died keeps nobody away.
 const KEPT_SECONDS: u64 = 60;
-/// The epoch of a new record. Exports that began before the file had a record know epoch 0, which counts as this one.
+/// The epoch of a new record. Exports that began before the file had a record know epoch 0, which
+/// counts as this one.
 pub(super) const FIRST: Epoch = Epoch::new(1);
 
 /// Why a gateway wants a file.
@@ -22,7 +24,8 @@ pub(super) enum Claim {
     Open,
     /// For an export that had it in this epoch.
     Resume(Epoch),
-    /// As `Resume`, and the file has stayed open and locked. That proves the host, even if the gateway's name has changed.
+    /// As `Resume`, and the file has stayed open and locked. That proves the host, even if the
+    /// gateway's name has changed.
     Kept(Epoch),
     /// For an export that has waited since this epoch.
     Take(Epoch),
@@ -39,7 +42,8 @@ pub(super) enum Obstacle {
     Over,
 }
 
-/// The record with which `me` has the file. With `force`, the operator vouches that no other host writes.
+/// The record with which `me` has the file. With `force`, the operator vouches that no other host
+/// writes.
 pub(super) fn claim(
     record: Option<&Record>,
     me: &Name,
@@ -47,7 +51,8 @@ pub(super) fn claim(
     force: bool,
     now: UnixTime,
 ) -> Result<Record, Obstacle> {
-    let new = |epoch| Record { epoch, holder: me.clone(), state: State::Held, asker: None, knocks: 0 };
+    let new =
+        |epoch| Record { epoch, holder: me.clone(), state: State::Held, asker: None, knocks: 0 };
     let Some(record) = record else {
         return match claim {
             Claim::Open => Ok(new(FIRST)),
@@ -87,7 +92,10 @@ impl Record {
     }
 
     fn kept_for_other(&self, me: &Name, now: UnixTime) -> Option<&Name> {
-        self.asker.as_ref().filter(|(asker, until)| asker != me && now < *until).map(|(asker, _)| asker)
+        self.asker
+            .as_ref()
+            .filter(|(asker, until)| asker != me && now < *until)
+            .map(|(asker, _)| asker)
     }
 
     /// Whether no third gateway has had the file since an export of `me` began to wait.

@@ -45,12 +45,15 @@ impl Place {
     fn knock(&self, since: Option<Epoch>) -> Result<Epoch, OpenError> {
         self.store.change(|record| match record {
             None => Err(OpenError::NotFound(format!(
-                "no gateway keeps a record of the file: path={} record={}; give the source's gateway the same [[shared_files]] and \
-                 reload it, or leave out --migrate if there is no source",
+                "no gateway keeps a record of the file: path={} record={}; give the source's \
+                 gateway the same [[shared_files]] and reload it, or leave out --migrate if there \
+                 is no source",
                 self.path.display(),
                 self.store.0.display()
             ))),
-            Some(record) if since.is_some_and(|since| !record.may_wait(&self.me, since)) => Err(self.over()),
+            Some(record) if since.is_some_and(|since| !record.may_wait(&self.me, since)) => {
+                Err(self.over())
+            }
             Some(record) => {
                 record.knocks = record.knocks.wrapping_add(1);
                 Ok(record.epoch)
@@ -102,7 +105,9 @@ impl File {
         self.read_uncached(start, &mut memory[at..at + length])
             .map_err(|error| self.fault(&spline_file::DiskError::Failed { what: "read", error }))?;
         let from = at + (range.offset() - start) as usize;
-        Ok(EngineAnswer::Data(vec![bytes::Bytes::from(memory).slice(from..from + range.length() as usize)]))
+        Ok(EngineAnswer::Data(vec![
+            bytes::Bytes::from(memory).slice(from..from + range.length() as usize),
+        ]))
     }
 
     /// The part after the end of the file reads as zeros.

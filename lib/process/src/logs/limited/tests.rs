@@ -43,7 +43,8 @@ fn connect(attempt: u32, error: &str) {
 fn a_flood_is_a_few_lines_of_text_and_its_end() {
     let (page, limiter) = (Page::default(), Arc::new(Limiter::default()));
     let format = |format| Limited::new(format, false, Arc::clone(&limiter));
-    let builder = tracing_subscriber::fmt().without_time().with_ansi(false).with_writer(page.clone());
+    let builder =
+        tracing_subscriber::fmt().without_time().with_ansi(false).with_writer(page.clone());
     tracing::subscriber::with_default(builder.map_event_format(format).finish(), || {
         for attempt in 0..1000 {
             connect(attempt, &format!("refused after {attempt} ms"));
@@ -58,10 +59,12 @@ fn a_flood_is_a_few_lines_of_text_and_its_end() {
     let refused = |attempt: u32, more: &str| {
         let error = format!("\"refused after {attempt} ms\"");
         format!(
-            "ERROR {target}: can not connect attempt={attempt} error={error} peer=\"10.0.0.1:6800\"{more}"
+            "ERROR {target}: can not connect attempt={attempt} error={error} \
+             peer=\"10.0.0.1:6800\"{more}"
         )
     };
-    let failed = |volume| format!(" WARN {target}: request failed volume=\"{volume}\" fault=\"no space\"");
+    let failed =
+        |volume| format!(" WARN {target}: request failed volume=\"{volume}\" fault=\"no space\"");
     let begin = [
         refused(0, ""),
         failed("disk1"),
@@ -69,7 +72,10 @@ fn a_flood_is_a_few_lines_of_text_and_its_end() {
         refused(2, ""),
         refused(3, " further=\"counted, one a minute is written\""),
         failed("disk2"),
-        format!("ERROR {target}: can not connect attempt=1000 error=\"no route\" peer=\"10.0.0.1:6800\""),
+        format!(
+            "ERROR {target}: can not connect attempt=1000 error=\"no route\" \
+             peer=\"10.0.0.1:6800\""
+        ),
     ];
     assert_eq!(lines[..begin.len()], begin);
     let mut end = lines.split_off(begin.len());

@@ -1,13 +1,15 @@
 //! Which pages of an area are free. Pure.
 //!
-//! Used by [`area`](super). The lowest free pages are taken first, so that the same pages are used again. If no run of free pages is long
-//! enough for a buffer, it gets several runs; so free pages can be used however they are scattered (`bounded`: at most [`RUNS_MAX`]
-//! runs). Must not know: memory.
+//! Used by [`area`](super). The lowest free pages are taken first, so that the same pages are used
+//! again. If no run of free pages is long enough for a buffer, it gets several runs; so free pages
+//! can be used however they are scattered (`bounded`: at most [`RUNS_MAX`] runs). Must not know:
+//! memory.
 
-/// Bytes of a page: the memory of the smallest request, and the alignment that the gateway needs for direct IO.
+/// Bytes of a page: the memory of the smallest request, and the alignment that the gateway needs
+/// for direct IO.
 pub const PAGE_BYTES: usize = 4096;
-/// Most runs of one buffer. Data of up to 4 MiB always fits, because it has no more pages than that. Longer data needs longer runs on
-/// average.
+/// Most runs of one buffer. Data of up to 4 MiB always fits, because it has no more pages than
+/// that. Longer data needs longer runs on average.
 pub const RUNS_MAX: usize = 1024;
 
 const BITS: usize = u64::BITS as usize;
@@ -64,7 +66,8 @@ pub struct Pages {
 impl Pages {
     /// `count` free pages.
     pub fn new(count: usize) -> Self {
-        let mut pages = Self { free: vec![0; count.div_ceil(BITS)], count, left: 0, lowest: 0, touched: 0 };
+        let mut pages =
+            Self { free: vec![0; count.div_ceil(BITS)], count, left: 0, lowest: 0, touched: 0 };
         pages.mark(Run { first: 0, count }, true);
         pages
     }
@@ -74,7 +77,8 @@ impl Pages {
         self.left
     }
 
-    /// Takes `count` pages, in one run if possible. `None` if too few pages are free, or they are in too many runs.
+    /// Takes `count` pages, in one run if possible. `None` if too few pages are free, or they are
+    /// in too many runs.
     pub fn take(&mut self, count: usize) -> Option<Runs> {
         if count == 0 || count > self.left {
             return None;
@@ -150,7 +154,8 @@ impl Pages {
         })
     }
 
-    /// The first page in `from..until` that is free, or that is taken if `free` is false. `until` if there is none.
+    /// The first page in `from..until` that is free, or that is taken if `free` is false. `until`
+    /// if there is none.
     fn find(&self, from: usize, until: usize, free: bool) -> usize {
         let mut mask = u64::MAX << (from % BITS);
         let mut at = from - from % BITS;
@@ -246,7 +251,9 @@ mod tests {
                     let Some(runs) = runs else { continue };
                     prop_assert_eq!(pages(&runs).count(), number);
                     for page in pages(&runs) {
-                        prop_assert!(!std::mem::replace(&mut owned[page], true), "page {} is taken", page);
+                        prop_assert!(
+                            !std::mem::replace(&mut owned[page], true), "page {} is taken", page
+                        );
                     }
                     taken.push(runs);
                 } else {

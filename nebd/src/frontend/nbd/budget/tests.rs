@@ -1,4 +1,5 @@
-//! Tests the budget against a model of clients that send requests, read replies, pause and disconnect.
+//! Tests the budget against a model of clients that send requests, read replies, pause and
+//! disconnect.
 
 use super::*;
 use proptest::prelude::*;
@@ -149,8 +150,11 @@ impl Model {
         while self.budget.settle(self.clients.iter().map(Client::held)) {
             let queue: Vec<ConnectionId> = self.budget.queue().collect();
             for id in queue {
-                let at =
-                    self.clients.iter().position(|client| client.id == id.0).expect("the gone do not wait");
+                let at = self
+                    .clients
+                    .iter()
+                    .position(|client| client.id == id.0)
+                    .expect("the gone do not wait");
                 self.ask(at);
             }
         }
@@ -226,7 +230,8 @@ proptest! {
             let most = COMMON_BYTES + count as u64 * SHARE_BYTES;
             prop_assert!(model.total() <= most, "total={} most={}", model.total(), most);
         }
-        // Whatever happened before: once the gateway answers and the clients read, every client gets its memory.
+        // Whatever happened before: once the gateway answers and the clients read, every client
+        // gets its memory.
         for _ in 0..=count {
             for client in &mut model.clients {
                 client.open.clear();

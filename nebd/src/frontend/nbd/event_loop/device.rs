@@ -55,29 +55,42 @@ impl EventLoop {
         match attachment.answered(self.volume.now) {
             Ok(Answered::Attached) => {
                 let device = attachment.device.to_string();
-                // The status names the supervisor. If only this process were ended, the supervisor would start it again.
-                let supervisor =
-                    rustix::process::getppid().map_or(0, |supervisor| supervisor.as_raw_nonzero().get());
+                // The status names the supervisor. If only this process were ended, the supervisor
+                // would start it again.
+                let supervisor = rustix::process::getppid()
+                    .map_or(0, |supervisor| supervisor.as_raw_nonzero().get());
                 self.publish(Kind::Device, supervisor.unsigned_abs(), vec![device])?;
             }
             Ok(Answered::Refused(why)) => anyhow::bail!(why),
             Ok(Answered::Nothing) => {}
             Err(error) => {
-                tracing::error!(%error, "the device's supervisor has ended, map the volume again before its size changes");
+                tracing::error!(
+                    %error,
+                    "the device's supervisor has ended, map the volume again before its size \
+                     changes"
+                );
                 self.poller.modify(attachment.supervisor(), SUPERVISOR, EventFlags::empty())?;
             }
         }
-        if self.attachment.as_ref().is_some_and(|attachment| attachment.ends && !attachment.is_resizing()) {
+        if self
+            .attachment
+            .as_ref()
+            .is_some_and(|attachment| attachment.ends && !attachment.is_resizing())
+        {
             self.begin_stop()?;
         }
         Ok(())
     }
 
-    /// A connection has ended. If the kernel has disconnected the device, so does the export; if not, the kernel needs a new socket.
+    /// A connection has ended. If the kernel has disconnected the device, so does the export; if
+    /// not, the kernel needs a new socket.
     pub(super) fn kernel_gone(&mut self, id: ConnectionId, said_goodbye: bool) {
         let Some(attachment) = &mut self.attachment else { return };
         let now = self.volume.now;
-        if attachment.lost(id, (!said_goodbye).then_some(now)) && said_goodbye && self.stopping.is_none() {
+        if attachment.lost(id, (!said_goodbye).then_some(now))
+            && said_goodbye
+            && self.stopping.is_none()
+        {
             tracing::info!(device = %attachment.device, "device disconnected");
             self.stopping = Some(now + super::STOP_LIMIT);
         }

@@ -1,7 +1,7 @@
 //! NBD clients' requests to a file that the gateway has lent.
 //!
-//! Part of the event loop; replaces the link for requests. Data moves between the disk and the buffers of the area without a copy. Must
-//! not know: sockets.
+//! Part of the event loop; replaces the link for requests. Data moves between the disk and the
+//! buffers of the area without a copy. Must not know: sockets.
 
 use super::{EventLoop, answer};
 use crate::backend::inflight::Limits;
@@ -12,7 +12,8 @@ use spline_types::{BlockOp, BlockRequest, Completion};
 use std::rc::Rc;
 use std::time::Instant;
 
-/// Shortest read that goes through a pipe, bytes. For smaller ones the additional system calls take longer than the copies.
+/// Shortest read that goes through a pipe, bytes. For smaller ones the additional system calls take
+/// longer than the copies.
 const PIPED_MIN: u64 = 128 << 10;
 
 impl EventLoop {
@@ -25,8 +26,9 @@ impl EventLoop {
         Ok(())
     }
 
-    /// Begins the requests that clients have sent. Gives the file back if the gateway has recalled it and no request is under way.
-    /// Returns whether a client that was behind has read so much that its requests may continue.
+    /// Begins the requests that clients have sent. Gives the file back if the gateway has recalled
+    /// it and no request is under way. Returns whether a client that was behind has read so much
+    /// that its requests may continue.
     pub(super) fn begin_all(&mut self) -> anyhow::Result<bool> {
         let mut caught_up = false;
         if !self.lent.is_there() {
@@ -45,10 +47,18 @@ impl EventLoop {
             let BlockRequest { id, op, range, .. } = entry.request;
             if op == BlockOp::Read
                 && range.length() >= PIPED_MIN
-                && let Some(data) = self.lent.cached(range).and_then(|file| self.pipes.fill(file, range))
+                && let Some(data) =
+                    self.lent.cached(range).and_then(|file| self.pipes.fill(file, range))
             {
-                if let Ok(Some((origin, Ok(_)))) = self.volume.end(id, Completion::Done(()), Vec::new()) {
-                    answer(&mut self.connections, &mut self.volume, &origin, Ok(Answer::Piped(data)));
+                if let Ok(Some((origin, Ok(_)))) =
+                    self.volume.end(id, Completion::Done(()), Vec::new())
+                {
+                    answer(
+                        &mut self.connections,
+                        &mut self.volume,
+                        &origin,
+                        Ok(Answer::Piped(data)),
+                    );
                 }
                 // The client can receive this data while the next request begins.
                 caught_up |= self.flush_clients();
@@ -94,7 +104,10 @@ impl EventLoop {
                         && done.moved < entry.request.range.length()
                     {
                         // The range extends past the end of the file. A request has at most 32 MiB.
-                        data.write(done.moved as usize, &vec![0; data.length() - done.moved as usize]);
+                        data.write(
+                            done.moved as usize,
+                            &vec![0; data.length() - done.moved as usize],
+                        );
                     }
                     (Completion::Done(()), done.extents)
                 }
@@ -105,14 +118,16 @@ impl EventLoop {
                     answer(&mut self.connections, &mut self.volume, &origin, result);
                 }
                 Ok(None) | Err(_) => {
-                    tracing::error!(request = %ended.id, "an unknown request to the volume's file ended");
+                    tracing::error!(
+                        request = %ended.id, "an unknown request to the volume's file ended"
+                    );
                 }
             }
         }
         self.landed = landed;
         if self.lent.has_bad_news() {
-            // The gateway must learn of a failed sync before the client does, because it must not lend the file again. If the gateway is
-            // away, it is told later.
+            // The gateway must learn of a failed sync before the client does, because it must not
+            // lend the file again. If the gateway is away, it is told later.
             let _ = self.report_counts();
         }
     }

@@ -48,7 +48,11 @@ fn started(flags: u32) -> (Handshake, SendQueue) {
 }
 
 /// Feeds `bytes`. Returns the last step, and the replies as (option, type, data).
-fn feed(machine: &mut Handshake, out: &mut SendQueue, bytes: &[u8]) -> (Step, Vec<(u32, u32, Vec<u8>)>) {
+fn feed(
+    machine: &mut Handshake,
+    out: &mut SendQueue,
+    bytes: &[u8],
+) -> (Step, Vec<(u32, u32, Vec<u8>)>) {
     let (_, step) = machine.advance(bytes, &export(), out);
     let sent = out.take();
     (step, replies(&sent))
@@ -81,7 +85,10 @@ fn go_tells_what_was_asked_for() {
     assert_eq!(replies[0].2, b"\0\0\0\0\0\0\x40\0\0\0\x0d\x6d", "export: size and flags");
     assert_eq!(replies[1].2, b"\0\x01disk0");
     assert_eq!(replies[2].2, b"\0\x02a disk");
-    assert_eq!(replies[3].2, b"\0\x03\0\0\0\x01\0\0\x10\0\x02\0\0\0", "block sizes: 1, 4096, 32 MiB");
+    assert_eq!(
+        replies[3].2, b"\0\x03\0\0\0\x01\0\0\x10\0\x02\0\0\0",
+        "block sizes: 1, 4096, 32 MiB"
+    );
 }
 
 #[test]
@@ -129,7 +136,10 @@ fn contexts_need_structured_replies_and_the_same_export() {
     let (mut machine, mut out) = started(3);
     let set = option(OPT_SET_META_CONTEXT, &contexts("disk0", &["x:y", "base:allocation"]));
     assert_eq!(kinds(&feed(&mut machine, &mut out, &set).1), [REP_ERR_INVALID]);
-    assert_eq!(kinds(&feed(&mut machine, &mut out, &option(OPT_STRUCTURED_REPLY, b"")).1), [REP_ACK]);
+    assert_eq!(
+        kinds(&feed(&mut machine, &mut out, &option(OPT_STRUCTURED_REPLY, b"")).1),
+        [REP_ACK]
+    );
     let (_, replies) = feed(&mut machine, &mut out, &set);
     assert_eq!(kinds(&replies), [REP_META_CONTEXT, REP_ACK]);
     assert_eq!(replies[0].2, b"\0\0\0\x01base:allocation");
@@ -144,7 +154,8 @@ fn contexts_need_structured_replies_and_the_same_export() {
 
 #[test]
 fn the_last_selection_of_contexts_counts() {
-    // A selection for another export, an empty one and a failed one also replace the previous selection.
+    // A selection for another export, an empty one and a failed one also replace the previous
+    // selection.
     let (elsewhere, empty) = (contexts("", &["base:allocation"]), contexts("disk0", &[]));
     for last in [elsewhere, empty, b"malformed".to_vec(), vec![0; OPTION_DATA_MAX + 1]] {
         let (mut machine, mut out) = started(3);
@@ -199,11 +210,16 @@ fn an_unknown_option_is_unsupported_however_long_it_is() {
     let (mut machine, mut out) = started(3);
     for length in [0, OPTION_DATA_MAX] {
         let (step, replies) = feed(&mut machine, &mut out, &option(77, &vec![9; length]));
-        assert_eq!((step, kinds(&replies)), (Step::NeedMore, vec![REP_ERR_UNSUP]), "length={length}");
+        assert_eq!(
+            (step, kinds(&replies)),
+            (Step::NeedMore, vec![REP_ERR_UNSUP]),
+            "length={length}"
+        );
     }
     let data = vec![9; 1 << 20];
     for length in [OPTION_DATA_MAX as u32 + 1, DRAIN_MAX + 1, u32::MAX] {
-        let head = [&OPTION_MAGIC.to_be_bytes()[..], &[0, 0, 0, 77], &length.to_be_bytes()].concat();
+        let head =
+            [&OPTION_MAGIC.to_be_bytes()[..], &[0, 0, 0, 77], &length.to_be_bytes()].concat();
         let (mut step, mut replies) = feed(&mut machine, &mut out, &head);
         let mut left = length as usize;
         while left > 0 {
@@ -212,7 +228,11 @@ fn an_unknown_option_is_unsupported_however_long_it_is() {
             (step, replies) = feed(&mut machine, &mut out, &data[..part]);
             left -= part;
         }
-        assert_eq!((step, kinds(&replies)), (Step::NeedMore, vec![REP_ERR_UNSUP]), "length={length}");
+        assert_eq!(
+            (step, kinds(&replies)),
+            (Step::NeedMore, vec![REP_ERR_UNSUP]),
+            "length={length}"
+        );
     }
     let (step, replies) = feed(&mut machine, &mut out, &option(OPT_GO, &info(b"disk0", &[])));
     assert!(matches!(step, Step::Enter(_)) && replies.len() == 2, "the client may go on");
@@ -238,7 +258,10 @@ fn what_can_not_be_answered_is_cut() {
 
     let (mut machine, mut out) = started(1);
     let endless = option(OPT_LIST, b"").repeat(OPTIONS_MAX as usize + 1);
-    assert_eq!(machine.advance(&endless, &export(), &mut out).1, Step::Violation(Violation::TooMany));
+    assert_eq!(
+        machine.advance(&endless, &export(), &mut out).1,
+        Step::Violation(Violation::TooMany)
+    );
 }
 
 fn conversation() -> Vec<u8> {
@@ -276,7 +299,9 @@ proptest! {
     fn how_bytes_are_cut_does_not_matter(cuts in proptest::collection::vec(1usize..2000, 1..20)) {
         let bytes = conversation();
         let whole = converse(&bytes, &mut std::iter::repeat(usize::MAX >> 1));
-        prop_assert_eq!(&whole.1, &Step::Enter(Agreed { style: Style::Structured, allocation: true }));
+        prop_assert_eq!(
+            &whole.1, &Step::Enter(Agreed { style: Style::Structured, allocation: true })
+        );
         prop_assert_eq!(&converse(&bytes, &mut std::iter::repeat(1)), &whole);
         prop_assert_eq!(&converse(&bytes, &mut cuts.iter().copied().cycle()), &whole);
     }

@@ -1,4 +1,5 @@
-//! Tests long requests from a client's socket to the in-flight table and back. The test is the gateway.
+//! Tests long requests from a client's socket to the in-flight table and back. The test is the
+//! gateway.
 
 use super::*;
 use crate::backend::export::Export;
@@ -51,7 +52,8 @@ impl Lab {
         };
         let (client, server) = UnixStream::pair().expect("pair");
         client.set_nonblocking(true).and(server.set_nonblocking(true)).expect("nonblocking");
-        let connection = Connection::new(ConnectionId(16), server.into(), volume.now, Duration::ZERO);
+        let connection =
+            Connection::new(ConnectionId(16), server.into(), volume.now, Duration::ZERO);
         let mut lab = Self { client, connection, volume };
         lab.say(b"\0\0\0\x03IHAVEOPT\0\0\0\x0b\0\0\0\0");
         lab.say(b"IHAVEOPT\0\0\0\x0a\0\0\0\x1b\0\0\0\0\0\0\0\x01\0\0\0\x0fbase:allocation");
@@ -71,7 +73,10 @@ impl Lab {
     fn heard(&mut self) -> Vec<u8> {
         self.connection.flush(true, self.volume.now).expect("sends");
         let mut bytes = Vec::new();
-        assert_eq!(self.client.read_to_end(&mut bytes).expect_err("is open").kind(), ErrorKind::WouldBlock);
+        assert_eq!(
+            self.client.read_to_end(&mut bytes).expect_err("is open").kind(),
+            ErrorKind::WouldBlock
+        );
         bytes
     }
 
@@ -80,7 +85,10 @@ impl Lab {
         assert_eq!((self.volume.inflight.len(), self.heard()), (1, Vec::new()));
         let first = self.volume.inflight.next_to_send(Limits::VOLUME).expect("a piece").request;
         self.volume.link_lost(true, || area_for(1));
-        assert_eq!(self.volume.inflight.next_to_send(Limits::VOLUME).expect("a replay").request, first);
+        assert_eq!(
+            self.volume.inflight.next_to_send(Limits::VOLUME).expect("a replay").request,
+            first
+        );
         first
     }
 

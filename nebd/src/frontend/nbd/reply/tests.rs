@@ -76,20 +76,30 @@ fn golden_error_chunks() {
         (chunks[0].kind, &chunks[0].payload[..]),
         (REPLY_TYPE_ERROR_OFFSET, &b"\0\0\0\x05\0\x03why\0\0\0\0\0\0\x10\0"[..])
     );
-    assert_eq!((chunks[1].kind, &chunks[1].payload[..]), (REPLY_TYPE_ERROR, &b"\0\0\0\x01\0\x02no"[..]));
+    assert_eq!(
+        (chunks[1].kind, &chunks[1].payload[..]),
+        (REPLY_TYPE_ERROR, &b"\0\0\0\x01\0\x02no"[..])
+    );
     assert!(chunks.iter().all(|chunk| chunk.last));
 }
 
 #[test]
 fn status_tells_extents_and_keeps_to_one_if_asked() {
-    let extents =
-        [Extent { length: 4096, hole: true, zero: true }, Extent { length: 512, hole: false, zero: false }];
+    let extents = [
+        Extent { length: 4096, hole: true, zero: true },
+        Extent { length: 512, hole: false, zero: false },
+    ];
     for (one_extent, expected) in [
         (false, &b"\0\0\0\x01\0\0\x10\0\0\0\0\x03\0\0\x02\0\0\0\0\0"[..]),
         (true, &b"\0\0\0\x01\0\0\x10\0\0\0\0\x03"[..]),
     ] {
         let mut out = SendQueue::default();
-        status(&mut out, to(true, ticket(0, 0).cookie), &Ticket { one_extent, ..ticket(0, 8192) }, &extents);
+        status(
+            &mut out,
+            to(true, ticket(0, 0).cookie),
+            &Ticket { one_extent, ..ticket(0, 8192) },
+            &extents,
+        );
         let chunks = chunks(&out.take());
         assert_eq!((chunks[0].kind, &chunks[0].payload[..]), (REPLY_TYPE_BLOCK_STATUS, expected));
     }
@@ -100,7 +110,8 @@ fn zeros_become_holes_unless_one_chunk_is_wanted() {
     let mut bytes = vec![0; 5 * 4096];
     bytes[4096] = 1;
     let sparse = chunks(&read_reply(true, &ticket(8192, bytes.len()), &bytes));
-    let kinds: Vec<_> = sparse.iter().map(|chunk| (chunk.kind, chunk.last, chunk.payload.len())).collect();
+    let kinds: Vec<_> =
+        sparse.iter().map(|chunk| (chunk.kind, chunk.last, chunk.payload.len())).collect();
     assert_eq!(kinds, [(2, false, 12), (1, false, 8 + 4096), (2, true, 12)]);
     let whole = Ticket { one_chunk: true, ..ticket(8192, bytes.len()) };
     let dense = chunks(&read_reply(true, &whole, &bytes));

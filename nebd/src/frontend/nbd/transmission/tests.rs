@@ -153,7 +153,10 @@ fn broken_streams_are_cut() {
     bad[0] = 0;
     assert!(matches!(judge(ALL, &export(), &bad, 0), Event::Violation(Violation::Magic(_))));
     let endless = request(CMD_WRITE, 0, 0, u32::MAX);
-    assert_eq!(judge(ALL, &export(), &endless, 0), Event::Violation(Violation::Payload(u32::MAX.into())));
+    assert_eq!(
+        judge(ALL, &export(), &endless, 0),
+        Event::Violation(Violation::Payload(u32::MAX.into()))
+    );
 }
 
 #[test]
@@ -213,7 +216,8 @@ fn stream() -> Vec<u8> {
 }
 
 fn events(bytes: &[u8], cuts: &mut dyn Iterator<Item = usize>) -> Vec<Event> {
-    let (mut machine, mut partial, mut got, mut at) = (Transmission::new(ALL), Vec::new(), Vec::new(), 0);
+    let (mut machine, mut partial, mut got, mut at) =
+        (Transmission::new(ALL), Vec::new(), Vec::new(), 0);
     let area = area();
     while at < bytes.len() {
         let end = bytes.len().min(at + cuts.next().expect("endless"));
@@ -267,7 +271,9 @@ proptest! {
         prop_assert!(used == REQUEST_BYTES || event == Event::Full);
         if let Event::Request(Incoming { ticket, .. }) = event {
             prop_assert!(ticket.range.end() <= SIZE);
-            prop_assert!(!ticket.op.carries_data() || ticket.range.length() <= REQUEST_BYTES_MAX.into());
+            prop_assert!(
+                !ticket.op.carries_data() || ticket.range.length() <= REQUEST_BYTES_MAX.into()
+            );
         }
     }
 }

@@ -5,7 +5,8 @@ const ACK: usize = 20;
 
 fn pair() -> (OwnedFd, Connection) {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let (theirs, ours) = socketpair(AddressFamily::UNIX, SocketType::STREAM, flags, None).expect("sockets");
+    let (theirs, ours) =
+        socketpair(AddressFamily::UNIX, SocketType::STREAM, flags, None).expect("sockets");
     (theirs, Connection::new(ours))
 }
 
@@ -22,7 +23,8 @@ fn send_with(socket: &OwnedFd, bytes: &[u8], fd: &OwnedFd, count: usize) {
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
     let fds = vec![fd.as_fd(); count];
     assert!(ancillary.push(SendAncillaryMessage::ScmRights(&fds)));
-    let sent = sendmsg(socket, &[IoSlice::new(bytes)], &mut ancillary, SendFlags::NOSIGNAL).expect("sends");
+    let sent = sendmsg(socket, &[IoSlice::new(bytes)], &mut ancillary, SendFlags::NOSIGNAL)
+        .expect("sends");
     assert_eq!(sent, bytes.len());
 }
 
@@ -48,7 +50,8 @@ fn messages_come_byte_by_byte_or_many_at_once() {
     while let Some(received) = ours.receive().expect("still open") {
         whole.push(received);
     }
-    let seen: Vec<(u32, Vec<u8>)> = whole.into_iter().map(|m| (m.header.request, m.payload)).collect();
+    let seen: Vec<(u32, Vec<u8>)> =
+        whole.into_iter().map(|m| (m.header.request, m.payload)).collect();
     let once = [(1, Vec::new()), (2, vec![7; 8])];
     assert_eq!(seen, [once.clone(), once.clone(), once].concat());
 }
@@ -71,7 +74,10 @@ fn more_descriptors_than_a_message_has_close_the_connection() {
     let (theirs, mut ours) = pair();
     let (reader, writer) = rustix::pipe::pipe().expect("pipe");
     send_with(&theirs, &message(5, &[0; 8]), &writer, DESCRIPTORS_MAX);
-    assert_eq!(ours.receive().expect("as many as allowed").expect("whole").fds.len(), DESCRIPTORS_MAX);
+    assert_eq!(
+        ours.receive().expect("as many as allowed").expect("whole").fds.len(),
+        DESCRIPTORS_MAX
+    );
     send_with(&theirs, &message(5, &[0; 8]), &writer, DESCRIPTORS_MAX + 1);
     assert!(matches!(ours.receive(), Err(Closed::Descriptors)));
     drop((ours, writer));
@@ -111,7 +117,8 @@ fn a_header_that_nothing_can_follow_closes_the_connection() {
 fn replies_bring_their_descriptor_and_wait_for_room() {
     let (theirs, mut ours) = pair();
     let (reader, writer) = rustix::pipe::pipe().expect("pipe");
-    let place = super::super::message::InflightPlace { bytes: 64, offset: 0, queues: 1, queue_size: 1 };
+    let place =
+        super::super::message::InflightPlace { bytes: 64, offset: 0, queues: 1, queue_size: 1 };
     ours.reply(Reply::inflight(place, writer));
     ours.reply(Reply::acknowledge(3, true));
     ours.flush().expect("sends");

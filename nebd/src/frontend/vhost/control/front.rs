@@ -68,12 +68,14 @@ impl Front {
         self.connection.socket()
     }
 
-    /// Whether the next message may be handled. Each message must be carried out and replied to before the next.
+    /// Whether the next message may be handled. Each message must be carried out and replied to
+    /// before the next.
     pub fn reads(&self, worker_pool: &WorkerPool) -> bool {
         worker_pool.has_obeyed() && self.reply.is_none() && !self.device.holds_up_migration()
     }
 
-    /// The events that epoll must watch for, if they have changed since the last call. They always include the end of the connection.
+    /// The events that epoll must watch for, if they have changed since the last call. They always
+    /// include the end of the connection.
     pub fn watch(&mut self, reads: bool) -> Option<EventFlags> {
         let mut wanted = EventFlags::RDHUP;
         if reads {
@@ -92,7 +94,8 @@ impl Front {
         }
     }
 
-    /// Sends replies as far as possible, then handles the next message, if there is one and `ending` is false.
+    /// Sends replies as far as possible, then handles the next message, if there is one and
+    /// `ending` is false.
     ///
     /// # Errors
     /// The connection must be closed.
@@ -112,7 +115,8 @@ impl Front {
     /// # Errors
     /// The connection must be closed.
     pub fn send(&mut self, worker_pool: &WorkerPool) -> Result<(), Ended> {
-        let obeyed = worker_pool.has_obeyed() && (!self.after_abandon || worker_pool.has_abandoned());
+        let obeyed =
+            worker_pool.has_obeyed() && (!self.after_abandon || worker_pool.has_abandoned());
         if obeyed && let Some(reply) = self.reply.take() {
             self.after_abandon = false;
             self.connection.reply(reply);
@@ -146,7 +150,8 @@ impl Front {
         }
     }
 
-    /// Tells the front-end that the config space has changed, if it listens to that. Returns whether it was told.
+    /// Tells the front-end that the config space has changed, if it listens to that. Returns
+    /// whether it was told.
     pub fn announce(&mut self) -> bool {
         let Some(channel) = self.device.channel() else { return false };
         let flags = SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
@@ -156,12 +161,14 @@ impl Front {
                 self.device.told();
                 true
             }
-            // The front-end does not read, or only half of a message was sent, after which no other can be understood.
+            // The front-end does not read, or only half of a message was sent, after which no other
+            // can be understood.
             result => {
                 let error = result.err().map(std::io::Error::from);
                 tracing::warn!(
                     ?error,
-                    "front-end cannot be told the volume's size; its guest sees the new size when the front-end restarts"
+                    "front-end cannot be told the volume's size; its guest sees the new size when \
+                     the front-end restarts"
                 );
                 self.device.close_channel();
                 false

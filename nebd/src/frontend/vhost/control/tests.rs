@@ -53,7 +53,8 @@ impl Rig {
     fn new(workers: usize) -> Self {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = dir.path().join("vhost.sock");
-        let orders: Vec<_> = (0..workers).map(|_| Arc::new(Mailbox::new().expect("eventfd"))).collect();
+        let orders: Vec<_> =
+            (0..workers).map(|_| Arc::new(Mailbox::new().expect("eventfd"))).collect();
         let (reports, stop) = (Arc::new(Mailbox::new().expect("eventfd")), eventfd());
         let (tell, serving) = channel();
         let families = Families::new(&mut Registry::default());
@@ -129,7 +130,10 @@ impl Rig {
 
     /// The next orders of a worker.
     fn told(&self, worker: usize) -> Vec<Order> {
-        assert!(is_readable(self.orders[worker].doorbell(), PATIENCE), "worker {worker} is told nothing");
+        assert!(
+            is_readable(self.orders[worker].doorbell(), PATIENCE),
+            "worker {worker} is told nothing"
+        );
         self.orders[worker].take().into()
     }
 
@@ -169,8 +173,10 @@ struct FrontEnd(UnixStream);
 
 impl FrontEnd {
     fn send(&mut self, request: u32, flags: u32, words: &[u64], fd: Option<&OwnedFd>) {
-        let mut bytes: Vec<u8> =
-            [request, flags, 8 * words.len() as u32].iter().flat_map(|word| word.to_ne_bytes()).collect();
+        let mut bytes: Vec<u8> = [request, flags, 8 * words.len() as u32]
+            .iter()
+            .flat_map(|word| word.to_ne_bytes())
+            .collect();
         words.iter().for_each(|word| bytes.extend(word.to_ne_bytes()));
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut ancillary = SendAncillaryBuffer::new(&mut space);
@@ -178,7 +184,8 @@ impl FrontEnd {
         if !fds.is_empty() {
             assert!(ancillary.push(SendAncillaryMessage::ScmRights(&fds)));
         }
-        sendmsg(&self.0, &[IoSlice::new(&bytes)], &mut ancillary, SendFlags::NOSIGNAL).expect("sends");
+        sendmsg(&self.0, &[IoSlice::new(&bytes)], &mut ancillary, SendFlags::NOSIGNAL)
+            .expect("sends");
     }
 
     fn reply(&mut self) -> (u32, Vec<u8>) {
@@ -268,8 +275,8 @@ fn the_dirty_log_is_offered() {
 fn the_serial_is_known_before_a_front_end_comes() {
     let rig = Rig::open(1);
     assert_eq!(rig.serial.get().map(String::as_str), Some("serial"));
-    let status =
-        std::fs::read_to_string(StatusFile::path(rig.dir.path(), Kind::Vhost, "disk0")).expect("reads");
+    let status = std::fs::read_to_string(StatusFile::path(rig.dir.path(), Kind::Vhost, "disk0"))
+        .expect("reads");
     assert!(status.contains(r#""serial": "serial""#), "{status}");
     rig.end().expect("ends well");
 }
@@ -277,9 +284,14 @@ fn the_serial_is_known_before_a_front_end_comes() {
 #[test]
 fn a_broken_message_closes_the_connection_and_nothing_else() {
     let rig = Rig::open(1);
-    for (request, flags, words) in
-        [(1, 0, vec![]), (1, 5, vec![]), (99, 1, vec![]), (2, 1, vec![1]), (8, 1, vec![]), (12, 1, vec![0])]
-    {
+    for (request, flags, words) in [
+        (1, 0, vec![]),
+        (1, 5, vec![]),
+        (99, 1, vec![]),
+        (2, 1, vec![1]),
+        (8, 1, vec![]),
+        (12, 1, vec![0]),
+    ] {
         let mut front = rig.connect();
         front.send(request, flags, &words, None);
         assert!(front.is_closed(), "{request} {flags} {words:?}");
@@ -390,7 +402,10 @@ fn an_acknowledgement_comes_when_the_workers_have_obeyed() {
     assert_eq!(front.number(18), 0);
     front.send(34, 9, &[], None);
     assert!(matches!(rig.told(0)[..], [Order::Abandon]));
-    assert!(!is_readable(front.0.as_fd(), GLANCE), "requests may still write into the guest's memory");
+    assert!(
+        !is_readable(front.0.as_fd(), GLANCE),
+        "requests may still write into the guest's memory"
+    );
     rig.obeyed(0, Done::Abandoned);
     assert_eq!(front.number(34), 0);
     rig.end().expect("ends well");
@@ -416,11 +431,14 @@ fn a_guest_is_told_of_a_new_size() {
     assert!(front.is_closed(), "a config space with half a word too much");
     let mut front = rig.connect();
     front.send(16, 1, &[1 << 9], None);
-    let mut bytes: Vec<u8> = [24u32, 1, 20, 0, 8, 0].iter().flat_map(|word| word.to_ne_bytes()).collect();
+    let mut bytes: Vec<u8> =
+        [24u32, 1, 20, 0, 8, 0].iter().flat_map(|word| word.to_ne_bytes()).collect();
     bytes.extend([0; 8]);
     std::io::Write::write_all(&mut front.0, &bytes).expect("sends");
     assert_eq!(front.reply().1[12..], (2u64 << 21).to_le_bytes(), "sectors");
-    assert!(!is_readable(ours.as_fd(), GLANCE) || ours.read(&mut message).is_ok_and(|count| count == 0));
+    assert!(
+        !is_readable(ours.as_fd(), GLANCE) || ours.read(&mut message).is_ok_and(|count| count == 0)
+    );
     rig.end().expect("ends well");
 }
 
@@ -491,7 +509,8 @@ fn more_messages_than_a_turn_takes_are_all_answered() {
     let mut front = rig.connect();
     front.agree();
     let count = 3 * MESSAGES_PER_TURN;
-    // All messages are in the socket before the first one is read, so that one turn could handle all of them.
+    // All messages are in the socket before the first one is read, so that one turn could handle
+    // all of them.
     (0..count).for_each(|_| front.send(17, 1, &[], None));
     for _ in 0..count {
         assert_eq!(front.reply().0, 17);

@@ -1,7 +1,8 @@
-//! The workers as control sees them: which worker serves which queue, and which orders are not carried out yet.
+//! The workers as control sees them: which worker serves which queue, and which orders are not
+//! carried out yet.
 //!
-//! Owned by `control`. Must not know: messages, sockets. `no_late_duplicate`: records whether a worker still has requests of an abandoned
-//! connection.
+//! Owned by `control`. Must not know: messages, sockets. `no_late_duplicate`: records whether a
+//! worker still has requests of an abandoned connection.
 
 use crate::frontend::vhost::order::{Done, Mailbox, Order};
 use spline_link::{Hello, Identity, Mode};
@@ -32,12 +33,14 @@ struct Member {
 #[derive(Debug)]
 pub struct WorkerPool {
     members: Vec<Member>,
-    /// The hello with which the first worker opened the volume. Names the volume by its identity once that is known.
+    /// The hello with which the first worker opened the volume. Names the volume by its identity
+    /// once that is known.
     hello: Hello,
 }
 
 impl WorkerPool {
-    /// Queue `i` belongs to worker `i % workers`. The first worker was already told to open the volume with `hello`.
+    /// Queue `i` belongs to worker `i % workers`. The first worker was already told to open the
+    /// volume with `hello`.
     pub fn new(workers: Vec<Arc<Mailbox<Order>>>, hello: Hello) -> Self {
         let members = workers.into_iter().enumerate().map(|(number, orders)| Member {
             orders,
@@ -49,16 +52,21 @@ impl WorkerPool {
             others: 0,
             stops: BTreeSet::new(),
         });
-        Self { members: members.collect(), hello: Hello { mode: Mode::Open, force: false, ..hello } }
+        Self {
+            members: members.collect(),
+            hello: Hello { mode: Mode::Open, force: false, ..hello },
+        }
     }
 
-    /// Records the volume's identity once a gateway serves it, and makes all workers open the volume. They do not wait until the guest
-    /// uses their queues, because the metadata server may be away then.
+    /// Records the volume's identity once a gateway serves it, and makes all workers open the
+    /// volume. They do not wait until the guest uses their queues, because the metadata server may
+    /// be away then.
     pub fn accepted(&mut self, identity: Identity) {
         self.hello.identity = Some(identity);
         for member in self.members.iter_mut().filter(|member| !member.joined) {
             member.joined = true;
-            let hello = Hello { instance: crate::sys::random::random_instance(), ..self.hello.clone() };
+            let hello =
+                Hello { instance: crate::sys::random::random_instance(), ..self.hello.clone() };
             member.tell(Order::Join(Box::new(hello)));
         }
     }
@@ -68,7 +76,9 @@ impl WorkerPool {
         let workers = self.members.len();
         for order in orders {
             match order {
-                Order::Start(start) => self.start(usize::from(start.queue) % workers, Order::Start(start)),
+                Order::Start(start) => {
+                    self.start(usize::from(start.queue) % workers, Order::Start(start))
+                }
                 Order::Stop { queue } => {
                     let member = &mut self.members[usize::from(queue) % workers];
                     member.stops.insert(queue);
@@ -80,10 +90,14 @@ impl WorkerPool {
                 Order::Memory { memory, rings } => {
                     let mut shares = BTreeMap::<usize, Vec<_>>::new();
                     for (queue, rings) in rings {
-                        shares.entry(usize::from(queue) % workers).or_default().push((queue, rings));
+                        shares
+                            .entry(usize::from(queue) % workers)
+                            .or_default()
+                            .push((queue, rings));
                     }
                     for (worker, rings) in shares {
-                        self.members[worker].tell(Order::Memory { memory: Arc::clone(&memory), rings });
+                        self.members[worker]
+                            .tell(Order::Memory { memory: Arc::clone(&memory), rings });
                     }
                 }
                 Order::Abandon => self.abandon(),
@@ -118,9 +132,10 @@ impl WorkerPool {
         }
     }
 
-    /// Handles a worker's report that the volume is lost. If other workers reported the same loss before the front-end connected, the
-    /// worker reopens the volume as they did. It does so once only; otherwise two hosts would take the volume from each other for ever.
-    /// Returns whether the volume is lost for now.
+    /// Handles a worker's report that the volume is lost. If other workers reported the same loss
+    /// before the front-end connected, the worker reopens the volume as they did. It does so once
+    /// only; otherwise two hosts would take the volume from each other for ever. Returns whether
+    /// the volume is lost for now.
     pub fn lost(&mut self, worker: usize) -> bool {
         let reopened = self.members.iter().any(|member| member.told_lost);
         let Some(member) = self.members.get_mut(worker) else { return false };
@@ -149,8 +164,8 @@ impl WorkerPool {
         !self.members.iter().any(|member| member.abandoning)
     }
 
-    /// Whether all orders are carried out that must be before the next message. Abandoning requests may take as long as the gateway is
-    /// away, and does not count.
+    /// Whether all orders are carried out that must be before the next message. Abandoning requests
+    /// may take as long as the gateway is away, and does not count.
     pub fn has_obeyed(&self) -> bool {
         self.members.iter().all(|member| member.others == 0 && member.stops.is_empty())
     }
@@ -175,7 +190,8 @@ mod tests {
     use spline_link::{InstanceId, VersionRange};
 
     fn worker_pool(workers: usize) -> (WorkerPool, Vec<Arc<Mailbox<Order>>>) {
-        let boxes: Vec<_> = (0..workers).map(|_| Arc::new(Mailbox::new().expect("eventfd"))).collect();
+        let boxes: Vec<_> =
+            (0..workers).map(|_| Arc::new(Mailbox::new().expect("eventfd"))).collect();
         let hello = Hello {
             versions: VersionRange::OURS,
             features: 0,

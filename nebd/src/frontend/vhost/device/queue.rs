@@ -39,8 +39,8 @@ pub struct QueueState {
     pub enabled: bool,
     /// Who has it.
     pub phase: Phase,
-    /// Its rings, unless it is stopped. A front-end that rearranges its memory may remove a region before it adds it again. So the old
-    /// rings are kept until they are found in the new memory.
+    /// Its rings, unless it is stopped. A front-end that rearranges its memory may remove a region
+    /// before it adds it again. So the old rings are kept until they are found in the new memory.
     pub rings: Option<Rings>,
     /// Readable when the guest has work.
     pub kick: Option<OwnedFd>,
@@ -73,8 +73,8 @@ impl QueueState {
         Ok(find_rings(memory, size, (at.descriptors, at.available, at.used), at.used_log)?)
     }
 
-    /// The order to start it with these `rings`. Without protocol features the front-end cannot enable queues, so the queue is enabled at
-    /// once.
+    /// The order to start it with these `rings`. Without protocol features the front-end cannot
+    /// enable queues, so the queue is enabled at once.
     pub(super) fn start(
         &mut self,
         queue: u16,
@@ -100,8 +100,8 @@ impl QueueState {
     }
 }
 
-/// A copy of a descriptor for the worker. The queue keeps the original for its next start, because the front-end may send it only once.
-/// If no copy can be made, the worker gets the original.
+/// A copy of a descriptor for the worker. The queue keeps the original for its next start, because
+/// the front-end may send it only once. If no copy can be made, the worker gets the original.
 pub(super) fn duplicate(fd: &mut Option<OwnedFd>) -> Option<OwnedFd> {
     match fd.as_ref().map(OwnedFd::try_clone) {
         Some(Ok(copy)) => Some(copy),

@@ -147,19 +147,29 @@ fn a_front_end_brings_it_up_as_qemu_does() {
     device.does(Request::SetVringBase(QueueNumber { queue: 1, number: 7 }));
     let start = device.run(1);
     assert_eq!((start.queue, start.size, start.next_available), (1, SIZE, 7));
-    assert!(start.kick.is_some() && start.call.is_some() && start.error.is_some() && start.record.is_some());
+    assert!(
+        start.kick.is_some()
+            && start.call.is_some()
+            && start.error.is_some()
+            && start.record.is_some()
+    );
     assert!(!start.enabled, "with protocol features queues start disabled");
     assert_eq!(start.features, offered & !config::LOG_ALL);
     let turn = device.does(Request::SetVringEnable { queue: 1, enabled: true });
     assert!(matches!(turn.orders[..], [Order::Enable { queue: 1, enabled: true }]));
     let turn = device.does(Request::SetVringCall { queue: 1, fd: Some(doorbell()) });
-    assert!(matches!(turn.orders[..], [Order::Doorbell { queue: 1, doorbell: Doorbell::Call, fd: Some(_) }]));
+    assert!(matches!(
+        turn.orders[..],
+        [Order::Doorbell { queue: 1, doorbell: Doorbell::Call, fd: Some(_) }]
+    ));
 }
 
 #[test]
 fn what_comes_too_early_is_refused_and_may_come_again() {
     let mut device = Device::fresh(false);
-    let kick = |device: &mut Device| device.refuses(Request::SetVringKick { queue: 0, fd: Some(doorbell()) });
+    let kick = |device: &mut Device| {
+        device.refuses(Request::SetVringKick { queue: 0, fd: Some(doorbell()) })
+    };
     assert!(matches!(kick(&mut device), Refusal::Early("size")));
     let early = device.refuses(Request::SetVringAddr { queue: 0, addresses: addresses(0) });
     assert!(matches!(early, Refusal::Early("size")));
@@ -230,7 +240,10 @@ fn features_are_judged_and_do_not_change_under_a_queue() {
     let mut device = Device::agreed(false);
     assert!(matches!(device.refuses(Request::SetFeatures(1)), Refusal::Features(1)));
     assert!(matches!(device.refuses(Request::SetFeatures(u64::MAX)), Refusal::Features(_)));
-    assert!(matches!(device.refuses(Request::SetProtocolFeatures(1 << 16)), Refusal::ProtocolFeatures(_)));
+    assert!(matches!(
+        device.refuses(Request::SetProtocolFeatures(1 << 16)),
+        Refusal::ProtocolFeatures(_)
+    ));
     device.does(Request::SetFeatures(MODERN));
     device.run(0);
     device.does(Request::SetFeatures(MODERN));
@@ -260,7 +273,8 @@ fn acknowledgements_are_sent_only_where_they_are_awaited() {
     let mut device = Device::fresh(false);
     let quiet = device.say(Request::SetOwner, true).expect("taken");
     assert!(quiet.reply.is_none(), "not negotiated");
-    let quiet = device.say(Request::SetProtocolFeatures(config::PROTOCOL_FEATURES), true).expect("taken");
+    let quiet =
+        device.say(Request::SetProtocolFeatures(config::PROTOCOL_FEATURES), true).expect("taken");
     assert!(quiet.reply.is_none(), "negotiated by this very message");
     assert_eq!(number_of(&device.say(Request::SetOwner, true).expect("taken")), 0);
     assert!(device.say(Request::SetOwner, false).expect("taken").reply.is_none());
@@ -296,7 +310,11 @@ fn messages_of_features_that_were_not_negotiated_are_refused() {
 fn a_queue_is_stopped_when_it_is_drained() {
     let mut device = Device::agreed(false);
     device.does(Request::SetVringBase(QueueNumber { queue: 2, number: 5 }));
-    assert_eq!(base_of(device.does(Request::GetVringBase { queue: 2 }).reply.as_ref()), 5, "it never ran");
+    assert_eq!(
+        base_of(device.does(Request::GetVringBase { queue: 2 }).reply.as_ref()),
+        5,
+        "it never ran"
+    );
     device.run(2);
     let turn = device.does(Request::GetVringBase { queue: 2 });
     assert!(turn.reply.is_none() && matches!(turn.orders[..], [Order::Stop { queue: 2 }]));
@@ -319,14 +337,17 @@ fn memory_may_change_under_a_running_queue() {
     let overlap = device.refuses(Request::AddMemReg(place(512, 4096), file(4096)));
     assert!(matches!(overlap, Refusal::Memory(_)));
     let turn = device.does(Request::RemMemReg(place(512, 4096)));
-    assert!(matches!(&turn.orders[..], [Order::Memory { memory, .. }] if memory.regions().len() == 1));
+    assert!(
+        matches!(&turn.orders[..], [Order::Memory { memory, .. }] if memory.regions().len() == 1)
+    );
     let turn = device.does(Request::SetMemTable(vec![(place(0, BYTES), file(BYTES))]));
     assert!(matches!(turn.orders[..], [Order::Memory { .. }]));
 }
 
 #[test]
 fn rings_stay_while_a_front_end_rearranges_the_memory_around_them() {
-    // QEMU removes a region and adds a larger one with separate messages, while the firmware's queues are running.
+    // QEMU removes a region and adds a larger one with separate messages, while the firmware's
+    // queues are running.
     let mut device = Device::agreed(false);
     let start = device.run(0);
     start.rings.used.store_u16(2, 0x77, Ordering::Release);
@@ -338,7 +359,8 @@ fn rings_stay_while_a_front_end_rearranges_the_memory_around_them() {
     assert_eq!(used(&turn), 0x77, "still the old place");
     let turn = device.does(Request::AddMemReg(place(0, 2 * BYTES), file(2 * BYTES)));
     assert_eq!(used(&turn), 0, "the new one");
-    let elsewhere = device.refuses(Request::SetVringAddr { queue: 0, addresses: addresses(1 << 20) });
+    let elsewhere =
+        device.refuses(Request::SetVringAddr { queue: 0, addresses: addresses(1 << 20) });
     assert!(matches!(elsewhere, Refusal::Ring(_)));
 }
 
@@ -374,10 +396,15 @@ fn an_inflight_region_belongs_to_queues_that_fit_it() {
     let mut device = Device::agreed(false);
     let wish = |queues, queue_size| InflightPlace { bytes: 0, offset: 0, queues, queue_size };
     for (queues, size) in [(0, 16), (17, 16), (4, 0), (4, 1025)] {
-        assert!(matches!(device.refuses(Request::GetInflightFd(wish(queues, size))), Refusal::Inflight(_)));
+        assert!(matches!(
+            device.refuses(Request::GetInflightFd(wish(queues, size))),
+            Refusal::Inflight(_)
+        ));
     }
     let turn = device.does(Request::GetInflightFd(wish(1, SIZE)));
-    let Some(Reply { body: Body::Inflight(region, fd), .. }) = turn.reply else { panic!("a region") };
+    let Some(Reply { body: Body::Inflight(region, fd), .. }) = turn.reply else {
+        panic!("a region")
+    };
     let short = InflightPlace { bytes: region.bytes - 1, ..region };
     let copy = || fd.try_clone().expect("duplicates");
     assert!(matches!(device.refuses(Request::SetInflightFd(short, copy())), Refusal::Inflight(_)));
@@ -400,7 +427,10 @@ fn a_reset_abandons_and_holds_what_comes_after() {
     device.run(0);
     let turn = device.does(Request::ResetDevice);
     assert!(matches!(turn.orders[..], [Order::Abandon]));
-    assert!(matches!(device.refuses(Request::SetVringKick { queue: 0, fd: None }), Refusal::Early("size")));
+    assert!(matches!(
+        device.refuses(Request::SetVringKick { queue: 0, fd: None }),
+        Refusal::Early("size")
+    ));
     device.prepare(0);
     assert!(device.kicked(0).orders.is_empty(), "held: the old requests may still be under way");
     let start = device.release().expect("starts");
@@ -414,7 +444,9 @@ fn a_held_queue_takes_changes_and_may_be_stopped() {
     device.prepare(0);
     device.does(Request::SetVringBase(QueueNumber { queue: 0, number: 3 }));
     assert!(device.kicked(0).orders.is_empty());
-    assert!(device.does(Request::SetVringCall { queue: 0, fd: Some(doorbell()) }).orders.is_empty());
+    assert!(
+        device.does(Request::SetVringCall { queue: 0, fd: Some(doorbell()) }).orders.is_empty()
+    );
     assert!(device.does(Request::SetVringEnable { queue: 0, enabled: true }).orders.is_empty());
     assert!(device.does(Request::AddMemReg(place(512, 4096), file(4096))).orders.is_empty());
     assert!(device.does(Request::RemMemReg(place(0, BYTES))).orders.is_empty());
@@ -423,7 +455,11 @@ fn a_held_queue_takes_changes_and_may_be_stopped() {
     device.kicked(1);
     assert_eq!(base_of(device.does(Request::GetVringBase { queue: 0 }).reply.as_ref()), 3);
     let start = started(device.release().expect("starts"));
-    assert_eq!((start.queue, start.memory.regions().len()), (1, 2), "the stopped one is not started");
+    assert_eq!(
+        (start.queue, start.memory.regions().len()),
+        (1, 2),
+        "the stopped one is not started"
+    );
     let start = started(device.kicked(0).orders);
     assert!(start.enabled && start.call.is_some());
 }
@@ -441,7 +477,9 @@ fn the_config_space_is_read_in_parts_and_never_written() {
     let whole = part(&mut device, 0, 256);
     assert_eq!(whole[..8], (export().geometry.size / 512).to_le_bytes());
     assert_eq!(part(&mut device, 34, 2), [4, 0]);
-    for (offset, bytes) in [(0, 257), (256, 1), (u32::MAX, 1), (1, u32::MAX), (u32::MAX, u32::MAX), (0, 0)] {
+    for (offset, bytes) in
+        [(0, 257), (256, 1), (u32::MAX, 1), (1, u32::MAX), (u32::MAX, u32::MAX), (0, 0)]
+    {
         assert!(part(&mut device, offset, bytes).is_empty(), "{offset}+{bytes}");
     }
     assert!(matches!(device.refuses(Request::SetConfig), Refusal::Config));
@@ -547,7 +585,10 @@ impl Told {
                     assert!(self.running.contains(queue))
                 }
                 Order::Memory { rings, .. } => {
-                    assert!(!rings.is_empty() && rings.iter().all(|(queue, _)| self.running.contains(queue)));
+                    assert!(
+                        !rings.is_empty()
+                            && rings.iter().all(|(queue, _)| self.running.contains(queue))
+                    );
                 }
                 Order::Abandon => {
                     self.running.clear();
@@ -561,8 +602,8 @@ impl Told {
 }
 
 proptest! {
-    /// `guest_cannot_crash_us`: after any messages in any order, the workers' orders are consistent, and no descriptor is leaked at the
-    /// end.
+    /// `guest_cannot_crash_us`: after any messages in any order, the workers' orders are
+    /// consistent, and no descriptor is leaked at the end.
     #[test]
     fn any_sequence_is_survived(
         scenes in prop::collection::vec((scene(), any::<bool>(), 0..4u8), 1..40),
@@ -617,15 +658,22 @@ fn a_migration_waits_for_held_queues() {
     assert!(!device.holds_up_migration());
 }
 
-/// QEMU 7.2 does so if nebd was restarted before the disk was started, as at the destination of a migration.
+/// QEMU 7.2 does so if nebd was restarted before the disk was started, as at the destination of a
+/// migration.
 #[test]
 fn a_front_end_that_reconnects_without_a_handshake_is_served() {
     let mut device = Device::fresh(false);
     device.does(Request::SetFeatures(MODERN));
-    device.does(Request::GetInflightFd(InflightPlace { bytes: 0, offset: 0, queues: 4, queue_size: SIZE }));
+    device.does(Request::GetInflightFd(InflightPlace {
+        bytes: 0,
+        offset: 0,
+        queues: 4,
+        queue_size: SIZE,
+    }));
     // It waits for the acknowledgements that it negotiated with the earlier nebd.
     for device in [&mut device, &mut Device::fresh(false)] {
-        let added = device.say(Request::AddMemReg(place(0, BYTES), file(BYTES)), true).expect("is taken");
+        let added =
+            device.say(Request::AddMemReg(place(0, BYTES), file(BYTES)), true).expect("is taken");
         assert_eq!(number_of(&added), 0);
     }
     assert!(device.run(0).record.is_some());

@@ -1,5 +1,5 @@
-//! The dirty log: marks the pages of the guest that were written, for a migration that copies its memory meanwhile (vhost-user
-//! specification, "Migration").
+//! The dirty log: marks the pages of the guest that were written, for a migration that copies its
+//! memory meanwhile (vhost-user specification, "Migration").
 //!
 //! Made by `device`, marked through `GuestMemory`. Must not know: which code writes, and why.
 

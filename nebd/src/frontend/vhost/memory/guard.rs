@@ -1,17 +1,20 @@
-//! The SIGBUS guard. A front-end may truncate a file that it has shared while the file is mapped. Touching a page that has vanished must
-//! not end this process (`guest_cannot_crash_us`).
+//! The SIGBUS guard. A front-end may truncate a file that it has shared while the file is mapped.
+//! Touching a page that has vanished must not end this process (`guest_cannot_crash_us`).
 //!
-//! Called by `mapping`. If a page of a guarded mapping has vanished, it is replaced by a private page of zeros, the mapping is marked as
-//! damaged, and the access continues. Any other SIGBUS ends the process, as it does by default. Must not know: what is mapped.
+//! Called by `mapping`. If a page of a guarded mapping has vanished, it is replaced by a private
+//! page of zeros, the mapping is marked as damaged, and the access continues. Any other SIGBUS ends
+//! the process, as it does by default. Must not know: what is mapped.
 //!
-//! The signal handler takes no lock and allocates no memory: the mappings are in a static table of atomics.
+//! The signal handler takes no lock and allocates no memory: the mappings are in a static table of
+//! atomics.
 
 use std::ptr;
 use std::sync::Once;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-/// Most mappings that are guarded at a time: several whole memory tables of 509 regions, or many of the few regions that guests usually
-/// have. A replaced memory table keeps its slots until its last request has ended, so this limits those tables too (`bounded`).
+/// Most mappings that are guarded at a time: several whole memory tables of 509 regions, or many of
+/// the few regions that guests usually have. A replaced memory table keeps its slots until its last
+/// request has ended, so this limits those tables too (`bounded`).
 const SLOTS: usize = 4096;
 
 struct Slot {
@@ -36,14 +39,16 @@ static TABLE: [Slot; SLOTS] = [const {
 static REACHED: AtomicUsize = AtomicUsize::new(0);
 static INSTALL: Once = Once::new();
 
-/// A slot of the table. Dropping it ends the guard, which must happen before the mapping is removed.
+/// A slot of the table. Dropping it ends the guard, which must happen before the mapping is
+/// removed.
 #[derive(Debug)]
 pub(super) struct Guard {
     slot: usize,
 }
 
 impl Guard {
-    /// Guards `length` bytes from `start` on, whose pages have `page` bytes. `None` if the table is full.
+    /// Guards `length` bytes from `start` on, whose pages have `page` bytes. `None` if the table is
+    /// full.
     pub(super) fn new(start: usize, length: usize, page: usize) -> Option<Self> {
         INSTALL.call_once(install);
         let slot = TABLE.iter().position(|slot| !slot.taken.swap(true, Ordering::AcqRel))?;
@@ -69,8 +74,8 @@ impl Drop for Guard {
 }
 
 fn install() {
-    // SAFETY: the structure is plain data for which zeros are a value; the handler is async-signal-safe and has the signature
-    // that SA_SIGINFO asks for.
+    // SAFETY: the structure is plain data for which zeros are a value; the handler is
+    // async-signal-safe and has the signature that SA_SIGINFO asks for.
     unsafe {
         let mut ours: libc::sigaction = std::mem::zeroed();
         ours.sa_sigaction = on_sigbus as *const () as usize;
@@ -78,22 +83,25 @@ fn install() {
         libc::sigemptyset(&raw mut ours.sa_mask);
         if libc::sigaction(libc::SIGBUS, &raw const ours, ptr::null_mut()) != 0 {
             tracing::error!(
-                "SIGBUS cannot be handled; a front-end that truncates its memory would end this process"
+                "SIGBUS cannot be handled; a front-end that truncates its memory would end this \
+                 process"
             );
         }
     }
 }
 
 extern "C" fn on_sigbus(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut libc::c_void) {
-    // SAFETY: the kernel gives a valid siginfo to a handler with SA_SIGINFO; errno is this thread's own; the mapping calls
-    // replace only pages of a mapping that is in the table, which its owner keeps mapped while it is there.
+    // SAFETY: the kernel gives a valid siginfo to a handler with SA_SIGINFO; errno is this thread's
+    // own; the mapping calls replace only pages of a mapping that is in the table, which its owner
+    // keeps mapped while it is there.
     unsafe {
         let errno = *libc::__errno_location();
         let of_memory = (libc::BUS_ADRERR..=libc::BUS_MCEERR_AR).contains(&(*info).si_code);
         if !of_memory || !replace((*info).si_addr() as usize) {
             libc::signal(libc::SIGBUS, libc::SIG_DFL);
             if (*info).si_code <= 0 {
-                // The signal was sent by a process. No access will fault again after this handler returns.
+                // The signal was sent by a process. No access will fault again after this handler
+                // returns.
                 libc::raise(libc::SIGBUS);
             }
         }
@@ -111,7 +119,8 @@ unsafe fn replace(address: usize) -> bool {
         let length = slot.length.load(Ordering::Acquire);
         let page = slot.page.load(Ordering::Acquire);
         let inside = start != 0 && address >= start && address - start < length;
-        // If the slot was reassigned meanwhile, it did not guard this access: the mapping of an access still exists.
+        // If the slot was reassigned meanwhile, it did not guard this access: the mapping of an
+        // access still exists.
         if !inside || slot.start.load(Ordering::Acquire) != start || page == 0 {
             continue;
         }
@@ -119,7 +128,8 @@ unsafe fn replace(address: usize) -> bool {
         let flags = libc::MAP_FIXED | libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
         let place = (address - address % page) as *mut libc::c_void;
         // SAFETY: the page lies in a mapping of ours, which starts and ends at multiples of `page`.
-        let placed = unsafe { libc::mmap(place, page, libc::PROT_READ | libc::PROT_WRITE, flags, -1, 0) };
+        let placed =
+            unsafe { libc::mmap(place, page, libc::PROT_READ | libc::PROT_WRITE, flags, -1, 0) };
         return placed != libc::MAP_FAILED;
     }
     false

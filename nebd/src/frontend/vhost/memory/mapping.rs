@@ -1,7 +1,8 @@
 //! One mapping of a file that a front-end shared. Only this module touches its bytes.
 //!
-//! Used by the rest of `memory` and by `record`. Every access is bounds-checked and either atomic or volatile, because the guest writes
-//! at the same time. An access past the end reads zeros or does nothing. Must not know: addresses of the guest.
+//! Used by the rest of `memory` and by `record`. Every access is bounds-checked and either atomic
+//! or volatile, because the guest writes at the same time. An access past the end reads zeros or
+//! does nothing. Must not know: addresses of the guest.
 
 use super::guard::Guard;
 use rustix::fs::FileType;
@@ -28,7 +29,8 @@ pub enum MapError {
     },
     /// The file ends before the range does.
     #[error(
-        "range extends past the end of the file: offset={offset:#x} length={length:#x} file_bytes={file:#x}"
+        "range extends past the end of the file: offset={offset:#x} length={length:#x} \
+         file_bytes={file:#x}"
     )]
     PastFile {
         /// Offset in the file.
@@ -69,7 +71,8 @@ impl Mapping {
     /// Maps `length` bytes from `offset` of a file. Neither needs to be a multiple of a page.
     ///
     /// # Errors
-    /// If the range is not within the file (as far as the file's size is known), or the kernel refuses.
+    /// If the range is not within the file (as far as the file's size is known), or the kernel
+    /// refuses.
     pub fn shared(fd: BorrowedFd<'_>, offset: u64, length: u64) -> Result<Self, MapError> {
         if length == 0 {
             return Err(MapError::Empty);
@@ -79,7 +82,9 @@ impl Mapping {
         let stat = rustix::fs::fstat(fd).map_err(io::Error::from)?;
         let file = u64::try_from(stat.st_size).unwrap_or(0);
         match FileType::from_raw_mode(stat.st_mode) {
-            FileType::RegularFile if end > file => return Err(MapError::PastFile { offset, length, file }),
+            FileType::RegularFile if end > file => {
+                return Err(MapError::PastFile { offset, length, file });
+            }
             FileType::RegularFile | FileType::CharacterDevice => {}
             _ => return Err(MapError::Kind),
         }
@@ -93,12 +98,20 @@ impl Mapping {
         let flags = MapFlags::SHARED | MapFlags::NORESERVE;
         // SAFETY: a new mapping at an address that the kernel chooses replaces nothing.
         let base = unsafe {
-            rustix::mm::mmap(ptr::null_mut(), bytes, ProtFlags::READ | ProtFlags::WRITE, flags, fd, from)
+            rustix::mm::mmap(
+                ptr::null_mut(),
+                bytes,
+                ProtFlags::READ | ProtFlags::WRITE,
+                flags,
+                fd,
+                from,
+            )
         }
         .map_err(io::Error::from)?;
         let start = NonNull::new(base.cast::<u8>().wrapping_add(lead)).ok_or(MapError::Kind)?;
         let mut mapping = Self { start, length, whole: (base, bytes), guard: None };
-        mapping.guard = Some(Guard::new(base as usize, bytes, page as usize).ok_or(MapError::TooMany)?);
+        mapping.guard =
+            Some(Guard::new(base as usize, bytes, page as usize).ok_or(MapError::TooMany)?);
         // SAFETY: this only keeps the guest's memory out of core dumps. It may fail.
         let _ = unsafe { rustix::mm::madvise(base, bytes, Advice::LinuxDontDump) };
         Ok(mapping)
@@ -114,7 +127,8 @@ impl Mapping {
         self.guard.as_ref().is_some_and(Guard::is_damaged)
     }
 
-    /// The place of `length` bytes at `at`, if they are in the mapping. For the kernel to read or write, and to check alignment.
+    /// The place of `length` bytes at `at`, if they are in the mapping. For the kernel to read or
+    /// write, and to check alignment.
     pub(super) fn pointer(&self, at: u64, length: usize) -> Option<*mut u8> {
         let at = usize::try_from(at).ok()?;
         let end = at.checked_add(length)?;
@@ -135,8 +149,9 @@ impl Mapping {
         };
         let lead = from.align_offset(size_of::<u64>()).min(into.len());
         let words = (into.len() - lead) / size_of::<u64>();
-        // SAFETY: all places lie in the range that `pointer` has checked; words are aligned, because `lead` makes them so.
-        // Volatile: the guest may write at any time, and each byte must be read once.
+        // SAFETY: all places lie in the range that `pointer` has checked; words are aligned,
+        // because `lead` makes them so. Volatile: the guest may write at any time, and each byte
+        // must be read once.
         unsafe {
             for (index, byte) in into[..lead].iter_mut().enumerate() {
                 *byte = from.add(index).read_volatile();
@@ -191,7 +206,8 @@ macro_rules! atomic_access {
             /// Loads an aligned integer at `at`. Returns 0 if it is not in the mapping.
             pub fn $load(&self, at: u64, order: Ordering) -> $int {
                 match self.place::<$int>(at) {
-                    // SAFETY: in bounds and aligned; all accesses to shared bytes that may race are atomic or volatile.
+                    // SAFETY: in bounds and aligned; all accesses to shared bytes that may race are
+                    // atomic or volatile.
                     Some(place) => unsafe { <$atomic>::from_ptr(place) }.load(order),
                     None => 0,
                 }
@@ -223,7 +239,8 @@ impl Drop for Mapping {
     }
 }
 
-/// The size of a huge page, if the file consists of them. Offsets and lengths of its mappings must be multiples of it.
+/// The size of a huge page, if the file consists of them. Offsets and lengths of its mappings must
+/// be multiples of it.
 fn page_bytes(fd: BorrowedFd<'_>) -> io::Result<u64> {
     let page = rustix::param::page_size() as u64;
     let system = rustix::fs::fstatfs(fd)?;

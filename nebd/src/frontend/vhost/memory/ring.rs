@@ -1,13 +1,14 @@
 //! One part of a virtqueue in guest memory: descriptor table, available ring or used ring.
 //!
-//! Made by [`GuestMemory::ring`](super::GuestMemory::ring), used by `queue`. Integers are little-endian (virtio 1.2, 2.7). Must not know:
-//! what the integers mean.
+//! Made by [`GuestMemory::ring`](super::GuestMemory::ring), used by `queue`. Integers are
+//! little-endian (virtio 1.2, 2.7). Must not know: what the integers mean.
 
 use super::Region;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// The bytes of a ring. They stay mapped as long as this exists. An access past the end reads zeros or does nothing.
+/// The bytes of a ring. They stay mapped as long as this exists. An access past the end reads zeros
+/// or does nothing.
 #[derive(Clone, Debug)]
 pub struct Ring {
     region: Arc<Region>,

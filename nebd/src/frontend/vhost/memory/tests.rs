@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 const PAGE: u64 = 4096;
 
 fn file(bytes: u64) -> OwnedFd {
-    let fd =
-        rustix::fs::memfd_create("guest", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING).expect("memfd");
+    let fd = rustix::fs::memfd_create("guest", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)
+        .expect("memfd");
     rustix::fs::ftruncate(&fd, bytes).expect("grows");
     fd
 }
@@ -18,7 +18,8 @@ fn place(guest_address: u64, length: u64, user_address: u64, offset: u64) -> Reg
 
 /// One region of its own file for each (guest address, length), at user address 1 TiB further up.
 fn memory(regions: &[(u64, u64)]) -> GuestMemory {
-    let table = regions.iter().map(|(at, length)| (place(*at, *length, at + (1 << 40), 0), file(*length)));
+    let table =
+        regions.iter().map(|(at, length)| (place(*at, *length, at + (1 << 40), 0), file(*length)));
     GuestMemory::map(table.collect()).expect("maps")
 }
 
@@ -71,8 +72,10 @@ fn a_range_may_span_regions_that_adjoin() {
     let memory = memory(&[(0x2000, 0x1000), (0x0, 0x2000), (0x4000, 0x1000)]);
     let mut found = vec![Segment { region: 9, offset: 9, length: 9 }];
     memory.locate(0x1ff0, 0x20, &mut found).expect("adjoining");
-    let spans =
-        [Segment { region: 0, offset: 0x1ff0, length: 0x10 }, Segment { region: 1, offset: 0, length: 0x10 }];
+    let spans = [
+        Segment { region: 0, offset: 0x1ff0, length: 0x10 },
+        Segment { region: 1, offset: 0, length: 0x10 },
+    ];
     assert_eq!(found[1..], spans);
     for (address, length) in [
         (0x2ff0, 0x11),
@@ -154,7 +157,8 @@ fn overlaps_and_crowds_are_refused() {
         let added = base.with_region(place(guest, length, user, 0), file(0x4000));
         assert!(matches!(added, Err(MemoryError::Overlap(..))), "{guest:#x}+{length:#x}");
     }
-    let table = |count: u64| (0..count).map(|n| (place(n * PAGE, PAGE, n * PAGE, 0), file(PAGE))).collect();
+    let table =
+        |count: u64| (0..count).map(|n| (place(n * PAGE, PAGE, n * PAGE, 0), file(PAGE))).collect();
     let full = GuestMemory::map(table(REGIONS_MAX as u64)).expect("as many as allowed");
     assert!(matches!(GuestMemory::map(table(REGIONS_MAX as u64 + 1)), Err(MemoryError::TooMany)));
     let more = full.with_region(place(1 << 40, PAGE, 1 << 40, 0), file(PAGE));
@@ -237,7 +241,10 @@ fn the_log_has_a_bit_for_each_page_that_was_written() {
     old.log_range(33 * PAGE, 1);
     let mut bits = [0; 26];
     rustix::io::pread(&log_file, &mut bits, 15).expect("reads");
-    assert_eq!(bits[..10], [0, 0b0011_0000, 0b1000_0000, 0xff, 0b0000_0001, 0, 0, 0, 0b1000_0000, 0]);
+    assert_eq!(
+        bits[..10],
+        [0, 0b0011_0000, 0b1000_0000, 0xff, 0b0000_0001, 0, 0, 0, 0b1000_0000, 0]
+    );
 }
 
 #[test]
@@ -272,7 +279,8 @@ fn huge_pages_are_mapped_whole() {
     let table = vec![(place(0, huge, 1 << 40, huge / 2), fd)];
     let memory = GuestMemory::map(table).expect("maps");
     let all = Segment { region: 0, offset: 0, length: huge as u32 };
-    // Where no huge page is to be had, touching one is a SIGBUS: zeros take its place, a whole huge page at a time.
+    // Where no huge page is to be had, touching one is a SIGBUS: zeros take its place, a whole huge
+    // page at a time.
     for at in [0, huge as u32 / 2, huge as u32 - 8] {
         let mut bytes = [1; 8];
         memory.read(all, at, &mut bytes);

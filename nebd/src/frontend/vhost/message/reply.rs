@@ -3,8 +3,8 @@
 //! Called by `device` and `control`. Must not know: sockets.
 
 use super::{
-    FLAG_REPLY, GET_CONFIG, GET_INFLIGHT_FD, GET_VRING_BASE, HEADER_BYTES, InflightPlace, QueueNumber,
-    SET_LOG_BASE, VERSION,
+    FLAG_REPLY, GET_CONFIG, GET_INFLIGHT_FD, GET_VRING_BASE, HEADER_BYTES, InflightPlace,
+    QueueNumber, SET_LOG_BASE, VERSION,
 };
 use std::os::fd::OwnedFd;
 

@@ -170,7 +170,10 @@ fn each_request_has_its_size_and_its_descriptors() {
         let tolerated = if request == REM_MEM_REG { 1 } else { descriptors };
         for count in [tolerated + 1, DESCRIPTORS_MAX, DESCRIPTORS_MAX + 1] {
             let refused = take(request, &right, count);
-            assert!(matches!(refused, Err(MessageError::Descriptors { .. })), "{request} with {count}");
+            assert!(
+                matches!(refused, Err(MessageError::Descriptors { .. })),
+                "{request} with {count}"
+            );
         }
         if descriptors > 0 {
             assert!(
@@ -194,7 +197,10 @@ fn requests_that_were_never_offered_are_unknown() {
 fn impossible_values_are_refused() {
     let refused = |request, words: &[u32], descriptors| {
         let refused = take(request, words, descriptors);
-        assert!(matches!(refused, Err(MessageError::Field { .. })), "{request} {words:?}: {refused:?}");
+        assert!(
+            matches!(refused, Err(MessageError::Field { .. })),
+            "{request} {words:?}: {refused:?}"
+        );
     };
     refused(SET_VRING_ENABLE, &[0, 2], 0);
     refused(SET_VRING_KICK, &[1 << 9, 0], 1);

@@ -17,7 +17,10 @@ fn chains_come_out_as_they_were_put_in() {
     driver.chain(2, &[(BUFFERS, 16, false), (BUFFERS + 64, 100, false), (BUFFERS + 512, 7, true)]);
     driver.offer(2);
     assert_eq!(queue.fetch(&mut chain), Ok(true));
-    assert_eq!((chain.head, lengths(&chain.readable), lengths(&chain.writable)), (2, vec![16, 100], vec![7]));
+    assert_eq!(
+        (chain.head, lengths(&chain.readable), lengths(&chain.writable)),
+        (2, vec![16, 100], vec![7])
+    );
     assert_eq!((chain.readable_bytes, chain.writable_bytes, queue.open()), (116, 7, 1));
     assert_eq!(queue.fetch(&mut chain), Ok(false));
     // The same chain in an indirect table, which need not be aligned.
@@ -31,7 +34,10 @@ fn chains_come_out_as_they_were_put_in() {
     driver.describe(0, BUFFERS + 0x1001, table.len() as u32, INDIRECT, 0);
     driver.offer(0);
     assert_eq!(queue.fetch(&mut chain), Ok(true));
-    assert_eq!((chain.head, lengths(&chain.readable), lengths(&chain.writable)), (0, vec![16], vec![7]));
+    assert_eq!(
+        (chain.head, lengths(&chain.readable), lengths(&chain.writable)),
+        (0, vec![16], vec![7])
+    );
     queue.add_used(0, 1);
     queue.add_used(2, 8);
     assert_eq!(driver.used(), [], "not before it is published");
@@ -54,7 +60,10 @@ fn a_chain_may_end_in_an_indirect_table() {
     driver.describe(5, BUFFERS + 0x1000, 32, INDIRECT, 0);
     driver.offer(3);
     assert_eq!(queue.fetch(&mut chain), Ok(true));
-    assert_eq!((chain.head, lengths(&chain.readable), lengths(&chain.writable)), (3, vec![16, 100], vec![7]));
+    assert_eq!(
+        (chain.head, lengths(&chain.readable), lengths(&chain.writable)),
+        (3, vec![16, 100], vec![7])
+    );
     assert_eq!((chain.readable_bytes, chain.writable_bytes), (116, 7));
 }
 
@@ -179,7 +188,8 @@ fn a_queue_goes_on_where_the_process_before_left_it() {
 }
 
 proptest! {
-    /// virtio 1.2, 2.7.7.2: a notification is due if the wanted index is among the entries used since the last check.
+    /// virtio 1.2, 2.7.7.2: a notification is due if the wanted index is among the entries used
+    /// since the last check.
     #[test]
     fn event_indexes_ask_for_the_right_notifications(batches in proptest::collection::vec((1u16..8, -3i32..10), 1..40)) {
         let mut driver = Driver::new(8);
@@ -207,7 +217,8 @@ proptest! {
         prop_assert_eq!(driver.used().last().map(|_| ()), Some(()));
     }
 
-    /// Whatever the guest writes, fetching ends, and all fetched segments are in the guest's memory.
+    /// Whatever the guest writes, fetching ends, and all fetched segments are in the guest's
+    /// memory.
     #[test]
     fn any_bytes_are_survived(
         table in proptest::collection::vec((0..3u64, any::<u16>(), 0u16..8, 0u16..12), 16),

@@ -79,8 +79,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(prop_oneof![fetch, answer], 1..14)
 }
 
-/// Runs the steps until the process dies. Returns the heads that are unanswered from the guest's view, in the order in which they were
-/// fetched.
+/// Runs the steps until the process dies. Returns the heads that are unanswered from the guest's
+/// view, in the order in which they were fetched.
 fn run(cells: &mut Mortal, mut open: Vec<u16>, steps: &[Step]) -> Vec<u16> {
     let mut track = Track::new(cells.clone(), SIZE);
     let mut recovered = Vec::new();
@@ -127,7 +127,8 @@ fn run(cells: &mut Mortal, mut open: Vec<u16>, steps: &[Step]) -> Vec<u16> {
 }
 
 proptest! {
-    /// `complete_once`: wherever the process dies, and however often, exactly the unanswered heads come back, oldest first.
+    /// `complete_once`: wherever the process dies, and however often, exactly the unanswered heads
+    /// come back, oldest first.
     #[test]
     fn exactly_the_unanswered_come_back(
         lives in prop::collection::vec((steps(), 0..60usize), 1..6),
@@ -149,7 +150,8 @@ proptest! {
         prop_assert!(recovered.iter().all(|head| fetched_once.contains(head)));
     }
 
-    /// `guest_cannot_crash_us`: with any content of the memory, recovery ends, and returns only valid heads, each once.
+    /// `guest_cannot_crash_us`: with any content of the memory, recovery ends, and returns only
+    /// valid heads, each once.
     #[test]
     fn any_bytes_are_survived(
         bytes in prop::collection::vec(any::<u8>(), USED as usize),
@@ -242,17 +244,26 @@ fn a_new_region_keeps_its_size() {
 
 #[test]
 fn impossible_regions_are_refused() {
-    for (queues, size) in [(0, 128), (17, 128), (1, 0), (1, 100), (1, 1025), (1, 2048), (u16::MAX, u16::MAX)]
+    for (queues, size) in
+        [(0, 128), (17, 128), (1, 0), (1, 100), (1, 1025), (1, 2048), (u16::MAX, u16::MAX)]
     {
         assert!(matches!(InflightRegion::create(queues, size), Err(InflightError::Shape { .. })));
     }
     let (fd, bytes) = InflightRegion::create(1, 128).expect("creates");
-    let adopt = |offset, bytes, queues, size| InflightRegion::adopt(fd.as_fd(), offset, bytes, queues, size);
+    let adopt = |offset, bytes, queues, size| {
+        InflightRegion::adopt(fd.as_fd(), offset, bytes, queues, size)
+    };
     assert!(matches!(adopt(0, bytes - 1, 1, 128), Err(InflightError::Small { .. })));
-    assert!(matches!(adopt(0, u64::MAX, 2, 128), Err(InflightError::Map(MapError::PastFile { .. }))));
+    assert!(matches!(
+        adopt(0, u64::MAX, 2, 128),
+        Err(InflightError::Map(MapError::PastFile { .. }))
+    ));
     assert!(matches!(adopt(64, bytes, 1, 128), Err(InflightError::Map(MapError::PastFile { .. }))));
     assert!(matches!(adopt(1, bytes, 1, 128), Err(InflightError::Map(_))));
-    assert!(matches!(adopt(u64::MAX - 63, bytes, 1, 128), Err(InflightError::Map(MapError::Wraps { .. }))));
+    assert!(matches!(
+        adopt(u64::MAX - 63, bytes, 1, 128),
+        Err(InflightError::Map(MapError::Wraps { .. }))
+    ));
     let region = Arc::new(adopt(0, bytes, 1, 128).expect("adopts"));
     assert!(region.queue(1, 128).is_none() && region.queue(0, 256).is_none());
     assert!(region.queue(0, 64).is_some(), "a queue may be smaller than its part");
@@ -266,16 +277,21 @@ fn a_region_that_makes_no_sense_breaks_its_queue() {
         bytes[10] = SIZE as u8;
         bytes
     };
-    for (at, value, what) in
-        [(0, 1, "features"), (8, 2, "version"), (10, 9, "descriptors"), (12, SIZE as u8, "last_batch_head")]
-    {
+    for (at, value, what) in [
+        (0, 1, "features"),
+        (8, 2, "version"),
+        (10, 9, "descriptors"),
+        (12, SIZE as u8, "last_batch_head"),
+    ] {
         let mut bytes = honest();
         bytes[at] = value;
         let refused = Track::new(Mortal::new(bytes, usize::MAX), SIZE).recover(0, &mut Vec::new());
         assert!(refused.expect_err(what).to_string().contains(what));
     }
     let mut track = Track::new(Mortal::new(honest(), usize::MAX), SIZE);
-    assert!(track.recover(SIZE + 1, &mut Vec::new()).expect_err("ahead").to_string().contains("batch"));
+    assert!(
+        track.recover(SIZE + 1, &mut Vec::new()).expect_err("ahead").to_string().contains("batch")
+    );
     let mut bytes = honest();
     // The second entry of this list does not exist.
     bytes[(HEAD_BYTES + 6) as usize] = SIZE as u8;

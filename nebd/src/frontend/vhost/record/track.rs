@@ -1,7 +1,9 @@
-//! The order of steps that keeps a queue's record correct whenever the process dies (vhost-user specification, "Inflight I/O tracking").
+//! The order of steps that keeps a queue's record correct whenever the process dies (vhost-user
+//! specification, "Inflight I/O tracking").
 //!
-//! Used by `queue` through [`QueueRecord`](super::QueueRecord). A pure core over [`Cells`]: the next process sees a store only together
-//! with all stores before it. Must not know: where the cells are.
+//! Used by `queue` through [`QueueRecord`](super::QueueRecord). A pure core over [`Cells`]: the
+//! next process sees a store only together with all stores before it. Must not know: where the
+//! cells are.
 
 use super::{ENTRY_BYTES, HEAD_BYTES, VERSION};
 use thiserror::Error;
@@ -65,7 +67,8 @@ pub enum RecordError {
 pub enum Recovered {
     /// The record is unused. The front-end says where the queue continues.
     Fresh,
-    /// The queue continues at the used index plus the number of unanswered heads, whatever the front-end says.
+    /// The queue continues at the used index plus the number of unanswered heads, whatever the
+    /// front-end says.
     Known,
 }
 
@@ -91,12 +94,17 @@ impl<C: Cells> Track<C> {
         Self { cells, size, counter: 0, last_batch_head: 0, batch: Vec::with_capacity(size.into()) }
     }
 
-    /// Reads the record when the queue starts; `used_index` comes from the used ring. Finishes a batch that the last process left
-    /// incomplete. Puts the heads that were fetched and not answered into `out`, oldest first.
+    /// Reads the record when the queue starts; `used_index` comes from the used ring. Finishes a
+    /// batch that the last process left incomplete. Puts the heads that were fetched and not
+    /// answered into `out`, oldest first.
     ///
     /// # Errors
     /// If the record is inconsistent.
-    pub fn recover(&mut self, used_index: u16, out: &mut Vec<u16>) -> Result<Recovered, RecordError> {
+    pub fn recover(
+        &mut self,
+        used_index: u16,
+        out: &mut Vec<u16>,
+    ) -> Result<Recovered, RecordError> {
         out.clear();
         self.batch.clear();
         let features = self.cells.load_u64(FEATURES);
@@ -136,7 +144,8 @@ impl<C: Cells> Track<C> {
         self.cells.store_u16(VERSION_AT, VERSION);
     }
 
-    /// Finishes the last batch, if the used ring is ahead of the record. The batch was then published, but not recorded.
+    /// Finishes the last batch, if the used ring is ahead of the record. The batch was then
+    /// published, but not recorded.
     fn finish_batch(&mut self, used_index: u16) -> Result<(), RecordError> {
         let size = self.size;
         let check = |what, value, fits: bool| {
@@ -167,7 +176,8 @@ impl<C: Cells> Track<C> {
         }
     }
 
-    /// Records that a head will be published with the batch. Must be called before the used index covers it.
+    /// Records that a head will be published with the batch. Must be called before the used index
+    /// covers it.
     pub fn batch(&mut self, head: u16) {
         if head < self.size {
             self.cells.store_u16(entry(head, NEXT), self.last_batch_head);

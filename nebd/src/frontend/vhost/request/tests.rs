@@ -21,7 +21,10 @@ fn pieces(address: u64, bytes: u32, cuts: &[u32], writable: bool) -> Vec<(u64, u
     ends.sort_unstable();
     ends.dedup();
     let starts = std::iter::once(0).chain(ends.clone());
-    starts.zip(ends).map(|(start, end)| (address + u64::from(start), end - start, writable)).collect()
+    starts
+        .zip(ends)
+        .map(|(start, end)| (address + u64::from(start), end - start, writable))
+        .collect()
 }
 
 struct Asked {
@@ -31,7 +34,13 @@ struct Asked {
 }
 
 /// Offers a request of `readable` bytes and a writable part of `writable` bytes.
-fn ask(readable: &[u8], writable: u32, cuts: (&[u32], &[u32]), writethrough: bool, export: &Export) -> Asked {
+fn ask(
+    readable: &[u8],
+    writable: u32,
+    cuts: (&[u32], &[u32]),
+    writethrough: bool,
+    export: &Export,
+) -> Asked {
     let mut driver = Driver::new(64);
     driver.put(BUFFERS, readable);
     let mut parts = Vec::new();
@@ -72,7 +81,10 @@ fn every_type_is_understood() {
     let read = Wish::Block { op: BlockOp::Read, range: range(512 * 7, 4096), fua: false };
     assert_eq!(wish_of(&header(TYPE_IN, 7), 4097), read);
     let data = [header(TYPE_OUT, 8), vec![1; 512]].concat();
-    assert_eq!(wish_of(&data, 1), Wish::Block { op: BlockOp::Write, range: range(4096, 512), fua: false });
+    assert_eq!(
+        wish_of(&data, 1),
+        Wish::Block { op: BlockOp::Write, range: range(4096, 512), fua: false }
+    );
     let flush = Wish::Block { op: BlockOp::Flush, range: ByteRange::EMPTY, fua: false };
     assert_eq!(wish_of(&header(TYPE_FLUSH, 0), 1), flush);
     assert_eq!(wish_of(&header(TYPE_GET_ID, 0), 21), Wish::Serial);
@@ -92,7 +104,10 @@ fn what_can_not_be_done_is_refused() {
     let unsupported = Wish::Refused(Fault::Unsupported);
     assert_eq!(wish_of(&header(99, 0), 1), unsupported);
     assert_eq!(wish_of(&header(TYPE_IN, 0), 512), invalid(Invalid::Alignment));
-    assert_eq!(wish_of(&[header(TYPE_OUT, 0), vec![0; 100]].concat(), 1), invalid(Invalid::Alignment));
+    assert_eq!(
+        wish_of(&[header(TYPE_OUT, 0), vec![0; 100]].concat(), 1),
+        invalid(Invalid::Alignment)
+    );
     assert_eq!(wish_of(&header(TYPE_IN, 2 << 20), 513), invalid(Invalid::PastEnd));
     assert_eq!(wish_of(&header(TYPE_IN, (2 << 20) - 1), 1025), invalid(Invalid::PastEnd));
     assert_eq!(wish_of(&header(TYPE_IN, u64::MAX / 256), 513), invalid(Invalid::PastEnd));
@@ -121,9 +136,11 @@ fn without_a_header_or_a_status_nothing_can_be_answered() {
 #[test]
 fn without_flushes_writes_are_durable_at_once() {
     let write = [header(TYPE_OUT, 0), vec![1; 512]].concat();
-    for (request, fua) in
-        [(&write, true), (&ranged(TYPE_WRITE_ZEROES, 0, 8, 0), true), (&header(TYPE_FLUSH, 0), false)]
-    {
+    for (request, fua) in [
+        (&write, true),
+        (&ranged(TYPE_WRITE_ZEROES, 0, 8, 0), true),
+        (&header(TYPE_FLUSH, 0), false),
+    ] {
         match ask(request, 1, (&[], &[]), true, &export(false)).result.expect("framed").0 {
             Wish::Block { fua: got, .. } => assert_eq!(got, fua),
             other => panic!("{other:?}"),
@@ -163,7 +180,9 @@ proptest! {
         let asked = ask(&request, writable, (&readable_cuts, &writable_cuts), false, &export(false));
         let (wish, status) = asked.result.expect("framed");
         let op = if is_write { BlockOp::Write } else { BlockOp::Read };
-        prop_assert_eq!(wish, Wish::Block { op, range: range(3 * 512, u64::from(bytes)), fua: false });
+        prop_assert_eq!(
+            wish, Wish::Block { op, range: range(3 * 512, u64::from(bytes)), fua: false }
+        );
         let data = if is_write { &asked.chain.readable } else { &asked.chain.writable };
         prop_assert_eq!(data.iter().map(|segment| segment.length).sum::<u32>(), bytes);
         if is_write {

@@ -1,4 +1,5 @@
-//! A guest's driver, for tests. It has memory, writes virtqueues by hand, and reads the used entries.
+//! A guest's driver, for tests. It has memory, writes virtqueues by hand, and reads the used
+//! entries.
 
 use crate::frontend::vhost::memory::{GuestMemory, RegionPlace, Segment};
 use crate::frontend::vhost::order::{QueueStart, Rings};
@@ -33,15 +34,21 @@ impl Driver {
     pub(crate) fn new(size: u16) -> Self {
         let fd = rustix::fs::memfd_create("guest", MemfdFlags::CLOEXEC).expect("memfd");
         rustix::fs::ftruncate(&fd, BYTES).expect("grows");
-        let place = RegionPlace { guest_address: BASE, length: BYTES, user_address: USER, offset: 0 };
+        let place =
+            RegionPlace { guest_address: BASE, length: BYTES, user_address: USER, offset: 0 };
         let memory = Arc::new(GuestMemory::map(vec![(place, fd)]).expect("maps"));
         Self { memory, size, offered: 0, seen: 0 }
     }
 
     pub(crate) fn rings(&self) -> Rings {
         let (descriptors, available, used) = RINGS;
-        find_rings(&self.memory, self.size, (USER + descriptors, USER + available, USER + used), None)
-            .expect("rings are in memory")
+        find_rings(
+            &self.memory,
+            self.size,
+            (USER + descriptors, USER + available, USER + used),
+            None,
+        )
+        .expect("rings are in memory")
     }
 
     pub(crate) fn start(&self, features: u64) -> QueueStart {
@@ -92,10 +99,14 @@ impl Driver {
     }
 
     pub(crate) fn describe(&self, at: u16, address: u64, length: u32, flags: u16, next: u16) {
-        self.put(BASE + RINGS.0 + 16 * u64::from(at), &Self::descriptor_bytes(address, length, flags, next));
+        self.put(
+            BASE + RINGS.0 + 16 * u64::from(at),
+            &Self::descriptor_bytes(address, length, flags, next),
+        );
     }
 
-    /// Writes a chain from descriptor `first` on. Each part is an address, a length, and whether it is writable.
+    /// Writes a chain from descriptor `first` on. Each part is an address, a length, and whether it
+    /// is writable.
     pub(crate) fn chain(&self, first: u16, parts: &[(u64, u32, bool)]) {
         for (number, (address, length, writable)) in parts.iter().enumerate() {
             let at = first + number as u16;

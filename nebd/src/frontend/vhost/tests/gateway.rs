@@ -1,13 +1,16 @@
-//! A gateway's end of a link, for tests. It says exactly what a test tells it to, when the test tells it to.
+//! A gateway's end of a link, for tests. It says exactly what a test tells it to, when the test
+//! tells it to.
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use spline_link::memory::SharedMemory;
 use spline_link::ring::{GatewayRing, Piece, Position, RingAnswer, RingFds};
 use spline_link::{
-    Accepted, FEATURE_RING, HEADER_BYTES, Header, Hello, Identity, InstanceId, LinkVersion, Message, Mode,
-    Refusal, Refused, VersionRange, VolumeTraits, Welcome, passing,
+    Accepted, FEATURE_RING, HEADER_BYTES, Header, Hello, Identity, InstanceId, LinkVersion,
+    Message, Mode, Refusal, Refused, VersionRange, VolumeTraits, Welcome, passing,
 };
-use spline_types::{BlockOp, BlockRequest, BlockSize, Completion, Epoch, Geometry, OnUnavailable, RequestId};
+use spline_types::{
+    BlockOp, BlockRequest, BlockSize, Completion, Epoch, Geometry, OnUnavailable, RequestId,
+};
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -121,7 +124,9 @@ fn await_readable(fd: BorrowedFd<'_>) {
 
 impl RingEnd {
     fn new(fds: Vec<OwnedFd>) -> Self {
-        let Ok([memory, to_gateway, to_nebd]) = <[OwnedFd; 3]>::try_from(fds) else { panic!("no ring came") };
+        let Ok([memory, to_gateway, to_nebd]) = <[OwnedFd; 3]>::try_from(fds) else {
+            panic!("no ring came")
+        };
         let fds = RingFds { memory, to_gateway, to_nebd };
         let (ring, doorbell) = GatewayRing::adopt(fds, Position::default()).expect("a ring");
         let (regions, pieces) = (BTreeMap::new(), BTreeMap::new());
@@ -139,7 +144,8 @@ impl RingEnd {
         while let Some(head) = self.frames.first_chunk::<HEADER_BYTES>() {
             match Header::decode(head).expect("valid").message {
                 Message::Region { number, offset, length } => {
-                    let memory = SharedMemory::map(self.fds.remove(0), offset, length).expect("maps");
+                    let memory =
+                        SharedMemory::map(self.fds.remove(0), offset, length).expect("maps");
                     assert!(self.regions.insert(number, memory).is_none(), "a number is used once");
                 }
                 Message::RegionGone { number } => {

@@ -1,7 +1,7 @@
 //! A worker's requests to a file that the gateway has lent.
 //!
-//! Part of the worker; replaces `link` for requests. Data moves between the disk and the guest's memory without a copy. Must not know:
-//! virtqueues.
+//! Part of the worker; replaces `link` for requests. Data moves between the disk and the guest's
+//! memory without a copy. Must not know: virtqueues.
 
 use super::{Carrier, Worker};
 use crate::backend::inflight::{Limits, Outcome};
@@ -16,7 +16,8 @@ use std::time::Instant;
 static ZEROS: [u8; 4096] = [0; 4096];
 
 impl Worker {
-    /// Begins the requests that the guest has made. Gives the file back if the gateway has recalled it and no request is under way.
+    /// Begins the requests that the guest has made. Gives the file back if the gateway has recalled
+    /// it and no request is under way.
     pub(super) fn begin_all(&mut self) -> anyhow::Result<()> {
         if self.recalled {
             return if self.lent.is_idle() { self.return_file() } else { Ok(()) };
@@ -36,7 +37,8 @@ impl Worker {
                     RawPiece { start: piece.iov_base.cast(), length: piece.iov_len }
                 })
             });
-            let goes_on = self.lent.begin(request, pieces, guest.map(|guest| Arc::clone(&guest.memory)));
+            let goes_on =
+                self.lent.begin(request, pieces, guest.map(|guest| Arc::clone(&guest.memory)));
             if !goes_on {
                 break;
             }
@@ -63,8 +65,11 @@ impl Worker {
         let mut landed = std::mem::take(&mut self.landed);
         self.lent.land(&mut landed);
         for ended in landed.drain(..) {
-            let Outcome::Answer(entry) = self.table.complete(ended.id, &Completion::Done(())) else {
-                tracing::error!(request = %ended.id, "an unknown request to the volume's file ended");
+            let Outcome::Answer(entry) = self.table.complete(ended.id, &Completion::Done(()))
+            else {
+                tracing::error!(
+                    request = %ended.id, "an unknown request to the volume's file ended"
+                );
                 continue;
             };
             if let (Ok(done), Asked::Guest(guest)) = (&ended.result, &entry.context)
@@ -77,15 +82,17 @@ impl Worker {
         }
         self.landed = landed;
         if self.lent.has_bad_news() {
-            // The gateway must learn of a failed sync before the guest does, because it must not lend the file again. If the gateway is
-            // away, it is told later.
+            // The gateway must learn of a failed sync before the guest does, because it must not
+            // lend the file again. If the gateway is away, it is told later.
             let _ = self.report_counts();
         }
     }
 
     /// Sends the gateway the counts of what was done with its file.
     pub(super) fn report_counts(&mut self) -> anyhow::Result<()> {
-        let (Carrier::Lent(frames), Some(link)) = (&mut self.carrier, &self.link) else { return Ok(()) };
+        let (Carrier::Lent(frames), Some(link)) = (&mut self.carrier, &self.link) else {
+            return Ok(());
+        };
         let lent = &self.lent;
         let inflight = self.table.load();
         let told = self.setup.metrics.report(|counts| {
@@ -98,7 +105,8 @@ impl Worker {
 }
 
 impl GuestRequest {
-    /// Fills the request's memory with zeros from byte `at` on, because its range extends past the end of the file.
+    /// Fills the request's memory with zeros from byte `at` on, because its range extends past the
+    /// end of the file.
     fn zero_from(&self, at: u64) {
         let mut skip = at;
         for segment in self.data.iter().filter(|_| !self.abandoned) {

@@ -1,7 +1,7 @@
 //! A worker's side of its link to the gateway.
 //!
-//! Part of the worker: sends requests, takes answers, and decides what a lost link means for unanswered requests. Must not know:
-//! virtqueues.
+//! Part of the worker: sends requests, takes answers, and decides what a lost link means for
+//! unanswered requests. Must not know: virtqueues.
 
 use super::{Carrier, DOORBELL, LINK, Worker};
 use crate::backend::inflight::Entry;
@@ -63,7 +63,9 @@ impl Worker {
             Carrier::Ring(ring) => {
                 ring.receive_frames(link, table, scratch, self.now, |event| heard.note(event))
             }
-            Carrier::Lent(frames) => frames.receive(link, scratch, self.now, |news| heard.news(news)),
+            Carrier::Lent(frames) => {
+                frames.receive(link, scratch, self.now, |news| heard.news(news))
+            }
         };
         self.act_upon(heard);
         received.or_else(|why| self.link_failed(&why))
@@ -150,13 +152,15 @@ impl Worker {
         Ok(())
     }
 
-    /// Forgets requests of an abandoned connection that a lost link leaves unsent. They must not be sent again, because their memory may
-    /// be in other use by now. A probe proves that the gateway has finished them.
+    /// Forgets requests of an abandoned connection that a lost link leaves unsent. They must not be
+    /// sent again, because their memory may be in other use by now. A probe proves that the gateway
+    /// has finished them.
     pub(super) fn drop_abandoned(&mut self) {
         let is_abandoned =
             |entry: &Entry<Asked>| matches!(&entry.context, Asked::Guest(guest) if guest.abandoned);
         let unsent = self.table.unsent();
-        let abandoned: Vec<_> = unsent.filter(|id| self.table.get(*id).is_some_and(is_abandoned)).collect();
+        let abandoned: Vec<_> =
+            unsent.filter(|id| self.table.get(*id).is_some_and(is_abandoned)).collect();
         if !abandoned.is_empty() {
             abandoned.into_iter().for_each(|id| drop(self.table.forget(id)));
             self.probe();

@@ -1,6 +1,7 @@
 //! Carries out control's orders.
 //!
-//! Part of the worker: starts and stops queues, and waits for the requests of an abandoned connection. Must not know: virtqueues, frames.
+//! Part of the worker: starts and stops queues, and waits for the requests of an abandoned
+//! connection. Must not know: virtqueues, frames.
 
 use super::served_queue::Served;
 use super::{QUEUES, Worker};
@@ -35,7 +36,8 @@ impl Worker {
             }
             Order::Doorbell { queue, doorbell, fd } => {
                 if let Some(served) = self.queues.get_mut(&queue)
-                    && let Err(why) = served.set(doorbell, fd, &self.poller, QUEUES + u64::from(queue))
+                    && let Err(why) =
+                        served.set(doorbell, fd, &self.poller, QUEUES + u64::from(queue))
                 {
                     self.break_down(queue, why);
                 }
@@ -98,7 +100,8 @@ impl Worker {
         self.report(Done::Started { queue });
     }
 
-    /// The front-end has disconnected. Its memory is not touched any more: unsent requests are forgotten, sent ones are waited for.
+    /// The front-end has disconnected. Its memory is not touched any more: unsent requests are
+    /// forgotten, sent ones are waited for.
     pub(super) fn abandon(&mut self) {
         for (_, served) in std::mem::take(&mut self.queues) {
             if served.pausing.is_some() {
@@ -120,7 +123,8 @@ impl Worker {
         }
     }
 
-    /// Sends a flush, which is harmless. Its answer proves that everything sent earlier on another link has ended.
+    /// Sends a flush, which is harmless. Its answer proves that everything sent earlier on another
+    /// link has ended.
     pub(super) fn probe(&mut self) {
         // One probe is enough: it is sent again on each new link until it is answered.
         let mut is_asked = false;

@@ -1,11 +1,14 @@
-//! How long a thread polls for the next request before it sleeps. Polling costs less than a short sleep.
+//! How long a thread polls for the next request before it sleeps. Polling costs less than a short
+//! sleep.
 //!
-//! Used by the worker. Pure: time comes as arguments. `bounded`: at most [`LONGEST`] after the last answer. There is no polling while the
-//! guest's requests come further apart than that, so an idle or slow guest costs no CPU time.
+//! Used by the worker. Pure: time comes as arguments. `bounded`: at most [`LONGEST`] after the last
+//! answer. There is no polling while the guest's requests come further apart than that, so an idle
+//! or slow guest costs no CPU time.
 
 use std::time::Duration;
 
-/// Longest polling: what a sleep and a wake-up between two processors cost, and the limit that QEMU's own threads use.
+/// Longest polling: what a sleep and a wake-up between two processors cost, and the limit that
+/// QEMU's own threads use.
 pub const LONGEST: Duration = Duration::from_micros(32);
 /// First polling, once it seems worth while.
 const SHORTEST: Duration = Duration::from_micros(4);
@@ -22,7 +25,8 @@ impl Polling {
         self.window
     }
 
-    /// Records that the guest's next request came `waited` after the last answer, whether the thread polled or slept.
+    /// Records that the guest's next request came `waited` after the last answer, whether the
+    /// thread polled or slept.
     pub fn learn(&mut self, waited: Duration) {
         if waited > LONGEST {
             self.window = Duration::ZERO;

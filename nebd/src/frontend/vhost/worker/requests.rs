@@ -1,7 +1,8 @@
 //! Turns chains into requests, and answers requests.
 //!
-//! Part of the worker. `complete_once`: each fetched chain is either admitted to the in-flight table or answered here at once. `bounded`:
-//! a chain is fetched only if the table has a place for it. Must not know: the link.
+//! Part of the worker. `complete_once`: each fetched chain is either admitted to the in-flight
+//! table or answered here at once. `bounded`: a chain is fetched only if the table has a place for
+//! it. Must not know: the link.
 
 use super::served_queue::Served;
 use super::{FETCHES_PER_TURN, SPARE_SEGMENTS_MAX, Worker};
@@ -41,7 +42,11 @@ impl Worker {
                 }
                 served.queue.ignore();
                 match served.queue.fetch(&mut chain).and_then(|any| {
-                    if any { self.take(*number, served, &mut chain).map(|()| true) } else { Ok(false) }
+                    if any {
+                        self.take(*number, served, &mut chain).map(|()| true)
+                    } else {
+                        Ok(false)
+                    }
                 }) {
                     Ok(true) => served.outside_since = None,
                     Ok(false) => break,
@@ -85,8 +90,14 @@ impl Worker {
                     &mut data,
                     if op == BlockOp::Read { &mut chain.writable } else { &mut chain.readable },
                 );
-                let guest =
-                    GuestRequest { queue: number, head: chain.head, memory, data, status, abandoned: false };
+                let guest = GuestRequest {
+                    queue: number,
+                    head: chain.head,
+                    memory,
+                    data,
+                    status,
+                    abandoned: false,
+                };
                 self.table.admit(op, range, fua, Asked::Guest(guest), self.now);
                 if let Some(answered) = self.answered.take() {
                     self.polling.learn(self.now.saturating_duration_since(answered));
@@ -115,7 +126,8 @@ impl Worker {
 
     /// Fails a request that has left the table without an answer from the gateway.
     pub(super) fn fail(&mut self, entry: Entry<Asked>, fault: Fault) {
-        let fails = fault != Fault::Fenced || self.table.unflushed().fenced(entry.request.op).is_err();
+        let fails =
+            fault != Fault::Fenced || self.table.unflushed().fenced(entry.request.op).is_err();
         if matches!(&entry.context, Asked::Guest(guest) if !guest.abandoned) && fails {
             self.setup.metrics.log(fault);
         }
@@ -133,17 +145,32 @@ impl Worker {
             Asked::Probe => return,
         };
         if request.op == BlockOp::Write && guest.memory.is_damaged() {
-            // Part of the guest's memory vanished and was replaced by zeros, which may have been written.
+            // Part of the guest's memory vanished and was replaced by zeros, which may have been
+            // written.
             self.setup.metrics.log(Fault::Internal);
             result = Err(Fault::Internal);
         }
-        self.setup.metrics.answered(request.op, request.range.length(), self.now - entry.started, &result);
+        self.setup.metrics.answered(
+            request.op,
+            request.range.length(),
+            self.now - entry.started,
+            &result,
+        );
         if !guest.abandoned
             && let Some(served) = self.queues.get_mut(&guest.queue)
         {
-            let read = if request.op == BlockOp::Read && result.is_ok() { request.range.length() } else { 0 };
-            request::answer(&guest.memory, guest.status, result.map_or_else(blk_status, |()| BlkStatus::Ok));
-            // The dirty log belongs to the current memory: a migration may have begun since the request.
+            let read = if request.op == BlockOp::Read && result.is_ok() {
+                request.range.length()
+            } else {
+                0
+            };
+            request::answer(
+                &guest.memory,
+                guest.status,
+                result.map_or_else(blk_status, |()| BlkStatus::Ok),
+            );
+            // The dirty log belongs to the current memory: a migration may have begun since the
+            // request.
             let now = served.queue.memory();
             // A read that failed may have filled a part of its buffer.
             if request.op == BlockOp::Read {
@@ -153,7 +180,9 @@ impl Worker {
             // A read has at most 32 MiB.
             served.queue.add_used(guest.head, read as u32 + 1);
         }
-        if guest.data.capacity() <= SPARE_SEGMENTS_MAX && self.spare.len() < VOLUME_INFLIGHT_REQUESTS {
+        if guest.data.capacity() <= SPARE_SEGMENTS_MAX
+            && self.spare.len() < VOLUME_INFLIGHT_REQUESTS
+        {
             guest.data.clear();
             self.spare.push(guest.data);
         }

@@ -13,7 +13,8 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-/// How long a front-end may take to map a part of the guest's memory again after it has unmapped it.
+/// How long a front-end may take to map a part of the guest's memory again after it has unmapped
+/// it.
 const REARRANGED_WITHIN: Duration = Duration::from_millis(100);
 
 /// How far the flush is that a queue needs before it stops or pauses.
@@ -33,12 +34,14 @@ pub struct Served {
     /// The rings.
     pub queue: Queue,
     enabled: bool,
-    /// The queue was enabled at some time. Requests that an earlier process fetched are then carried out, even if the queue is disabled
-    /// before it stops.
+    /// The queue was enabled at some time. Requests that an earlier process fetched are then
+    /// carried out, even if the queue is disabled before it stops.
     was_enabled: bool,
-    /// Number of heads, next to be fetched, that were requested before another session held the volume: they fail.
+    /// Number of heads, next to be fetched, that were requested before another session held the
+    /// volume: they fail.
     pub fenced: usize,
-    /// Since when the next chain refers to memory that is not mapped; the front-end may be about to map it.
+    /// Since when the next chain refers to memory that is not mapped; the front-end may be about to
+    /// map it.
     pub outside_since: Option<Instant>,
     /// The queue is corrupt. Nothing is fetched from it until it is started anew.
     pub broken: bool,
@@ -79,8 +82,9 @@ impl Served {
         served.set(Doorbell::Call, start.call, poller, token)?;
         served.set(Doorbell::Error, start.error, poller, token)?;
         served.set(Doorbell::Kick, start.kick, poller, token)?;
-        // A killed process may have shown answers to the guest without notifying it. The event index would then suppress the next
-        // notification too. A superfluous notification is harmless.
+        // A killed process may have shown answers to the guest without notifying it. The event
+        // index would then suppress the next notification too. A superfluous notification is
+        // harmless.
         served.call();
         Ok(served)
     }
@@ -98,7 +102,8 @@ impl Served {
     ) -> Result<(), QueueError> {
         let unusable = |error: io::Error| QueueError::Doorbell(error.to_string());
         if let Some(fd) = &fd {
-            // Neither reading nor writing the descriptor may block, because that would hold up the other queues.
+            // Neither reading nor writing the descriptor may block, because that would hold up the
+            // other queues.
             let flags = fcntl_getfl(fd).map_err(|error| unusable(error.into()))?;
             fcntl_setfl(fd, flags | OFlags::NONBLOCK).map_err(|error| unusable(error.into()))?;
         }
@@ -108,7 +113,8 @@ impl Served {
                     poller.add(fd.as_fd(), token, EventFlags::IN).map_err(unusable)?;
                 }
                 if let Some(old) = std::mem::replace(&mut self.kick, fd) {
-                    // Closing the descriptor would not remove it from epoll, because the front-end holds it too.
+                    // Closing the descriptor would not remove it from epoll, because the front-end
+                    // holds it too.
                     poller.remove(old.as_fd());
                 }
             }
@@ -122,10 +128,12 @@ impl Served {
         Ok(())
     }
 
-    /// Enables or disables the queue (VHOST_USER_SET_VRING_ENABLE). Returns false if that is done only after a pause has ended.
+    /// Enables or disables the queue (VHOST_USER_SET_VRING_ENABLE). Returns false if that is done
+    /// only after a pause has ended.
     ///
-    /// cloud-hypervisor migrates without stopping its queues. It disables them, and the destination continues at the available index. So
-    /// whatever the guest has offered must be answered here, also if it was not fetched yet.
+    /// cloud-hypervisor migrates without stopping its queues. It disables them, and the destination
+    /// continues at the available index. So whatever the guest has offered must be answered here,
+    /// also if it was not fetched yet.
     pub fn enable(&mut self, enabled: bool) -> bool {
         let pauses = self.enabled && !enabled && self.pausing.is_none();
         if pauses {
@@ -138,8 +146,10 @@ impl Served {
 
     /// Whether a chain that was offered before the pause is still to be fetched.
     fn has_offered(&self) -> bool {
-        let is_left =
-            |end| self.queue.orphans() > 0 || (self.queue.next_available() != end && self.queue.has_work());
+        let is_left = |end| {
+            self.queue.orphans() > 0
+                || (self.queue.next_available() != end && self.queue.has_work())
+        };
         !self.broken && !self.stopping && self.pausing.is_some_and(is_left)
     }
 
@@ -183,8 +193,8 @@ impl Served {
         }
     }
 
-    /// Whether to try a chain again that refers to memory which is not mapped. A front-end that rearranges the guest's memory unmaps a
-    /// part before it maps it again.
+    /// Whether to try a chain again that refers to memory which is not mapped. A front-end that
+    /// rearranges the guest's memory unmaps a part before it maps it again.
     pub fn may_come(&mut self, now: Instant) -> bool {
         now.saturating_duration_since(*self.outside_since.get_or_insert(now)) < REARRANGED_WITHIN
     }
@@ -198,7 +208,8 @@ impl Served {
 
     fn call(&self) {
         if let Some(call) = &self.call {
-            // A full counter has notified already. Any other error harms only the front-end that passed the descriptor.
+            // A full counter has notified already. Any other error harms only the front-end that
+            // passed the descriptor.
             let _ = rustix::io::write(call, &1u64.to_ne_bytes());
         }
     }

@@ -90,7 +90,18 @@ impl Place {
         let link = GatewayLink::unconnected();
         let (kick, call, error) = (doorbell(), doorbell(), doorbell());
         let driver = Driver::new(64);
-        Self { gateway, link, driver, kick, call, error, orders, reports, size, thread: Some(thread) }
+        Self {
+            gateway,
+            link,
+            driver,
+            kick,
+            call,
+            error,
+            orders,
+            reports,
+            size,
+            thread: Some(thread),
+        }
     }
 
     /// As [`new`](Self::new), with the queue started.
@@ -149,7 +160,10 @@ impl Place {
     fn write(&mut self, head: u16, sector: u64, from: u64, length: u32) {
         let header = self.header(head, 1, sector);
         let status = STATUS + u64::from(head);
-        self.driver.chain(head, &[(header, 16, false), (BUFFERS + from, length, false), (status, 1, true)]);
+        self.driver.chain(
+            head,
+            &[(header, 16, false), (BUFFERS + from, length, false), (status, 1, true)],
+        );
         self.kick_off(head);
     }
 
@@ -157,7 +171,8 @@ impl Place {
     fn read(&mut self, head: u16, sector: u64, to: u64, length: u32) {
         let header = self.header(head, 0, sector);
         let status = STATUS + u64::from(head);
-        self.driver.chain(head, &[(header, 16, false), (BUFFERS + to, length, true), (status, 1, true)]);
+        self.driver
+            .chain(head, &[(header, 16, false), (BUFFERS + to, length, true), (status, 1, true)]);
         self.kick_off(head);
     }
 
@@ -201,7 +216,10 @@ fn requests_are_carried_out_and_answered_once() {
     place.driver.put(BUFFERS, &[7; 4096]);
     place.write(0, 8, 0, 4096);
     let (request, data) = place.link.request();
-    assert_eq!((request.op, request.range.offset(), &data[..]), (BlockOp::Write, 4096, &[7; 4096][..]));
+    assert_eq!(
+        (request.op, request.range.offset(), &data[..]),
+        (BlockOp::Write, 4096, &[7; 4096][..])
+    );
     place.link.done(request.id, &[]);
     assert_eq!((place.used(), place.status(0)), (vec![(0, 1)], 0));
     place.read(4, 0, 8192, 512);
@@ -285,7 +303,11 @@ fn a_queue_stops_when_everything_is_answered() {
     assert_eq!(place.done(), Done::Other);
     place.write(4, 0, 0, 512);
     place.link.done(request.id, &[]);
-    assert_eq!(place.done(), Done::Stopped { queue: 0, next_available: 1 }, "the second was not fetched");
+    assert_eq!(
+        place.done(),
+        Done::Stopped { queue: 0, next_available: 1 },
+        "the second was not fetched"
+    );
     assert_eq!(place.driver.used(), [(0, 1)], "answered before it stopped");
 }
 
@@ -519,9 +541,13 @@ fn memory_is_passed_on_once_and_taken_back_when_it_is_gone() {
     place.start(None);
     place.write(0, 0, 0, 512);
     let (request, _) = place.link.request();
-    assert!(place.link.regions().contains(&1), "the new one is told before the request that names it");
+    assert!(
+        place.link.regions().contains(&1),
+        "the new one is told before the request that names it"
+    );
     place.link.done(request.id, &[]);
-    // Wait for the answer, so that no request is open when the front-end disconnects. Otherwise a probe would be sent.
+    // Wait for the answer, so that no request is open when the front-end disconnects. Otherwise a
+    // probe would be sent.
     place.used();
     // The region is withdrawn when the worker is idle, if not before.
     let deadline = Instant::now() + Duration::from_secs(20);

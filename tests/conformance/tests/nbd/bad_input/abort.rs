@@ -1,7 +1,9 @@
-//! ABORT at any point of the handshake: the server answers ACK and closes the connection. It ignores what was sent after it (NBD proto.md,
-//! "NBD_OPT_ABORT").
+//! ABORT at any point of the handshake: the server answers ACK and closes the connection. It
+//! ignores what was sent after it (NBD proto.md, "NBD_OPT_ABORT").
 
-use spline_conformance::raw::{BASE_ALLOCATION, Raw, context_data, info_data, opt, option, option_of, rep};
+use spline_conformance::raw::{
+    BASE_ALLOCATION, Raw, context_data, info_data, opt, option, option_of, rep,
+};
 use spline_conformance::stage::play;
 
 #[test]
@@ -33,7 +35,9 @@ fn nothing_behind_it_is_carried_out() -> anyhow::Result<()> {
     play(|stage| {
         let mut raw = Raw::haggling(stage.socket())?;
         let go = option(opt::GO, &info_data(stage.name(), &[]));
-        raw.send(&[option(opt::LIST, &[]), option(opt::ABORT, &[]), go, vec![0x55; 3000]].concat())?;
+        raw.send(
+            &[option(opt::LIST, &[]), option(opt::ABORT, &[]), go, vec![0x55; 3000]].concat(),
+        )?;
         raw.expect_replies(opt::LIST, &[rep::SERVER, rep::ACK])?;
         raw.expect_replies(opt::ABORT, &[rep::ACK])?;
         raw.closed()?;

@@ -1,4 +1,5 @@
-//! A wrong magic number of a request: the server closes the connection, and carries out nothing that was sent after it.
+//! A wrong magic number of a request: the server closes the connection, and carries out nothing
+//! that was sent after it.
 
 use anyhow::ensure;
 use spline_conformance::raw::{REQUEST_MAGIC, Raw, cmd, request};

@@ -1,11 +1,14 @@
-//! BLOCK_STATUS without a selected context is EINVAL. The server has one context, and selects it once however many the client requests (NBD
-//! proto.md, "Metadata querying").
+//! BLOCK_STATUS without a selected context is EINVAL. The server has one context, and selects it
+//! once however many the client requests (NBD proto.md, "Metadata querying").
 
 use anyhow::ensure;
-use spline_conformance::raw::{BASE_ALLOCATION, Raw, chunk, cmd, context_data, errno, flag, opt, rep};
+use spline_conformance::raw::{
+    BASE_ALLOCATION, Raw, chunk, cmd, context_data, errno, flag, opt, rep,
+};
 use spline_conformance::stage::{Stage, play};
 
-/// Selects the contexts in `queries` and enters transmission. The server must select `found` contexts.
+/// Selects the contexts in `queries` and enters transmission. The server must select `found`
+/// contexts.
 fn select(stage: &Stage, queries: &[&str], found: usize) -> anyhow::Result<Raw> {
     let mut raw = Raw::haggling(stage.socket())?;
     raw.expect(opt::STRUCTURED_REPLY, &[], &[rep::ACK])?;

@@ -1,5 +1,5 @@
-//! A client disconnects with requests in flight. After DISC it still gets every answer. Otherwise its requests end without an answer, and
-//! the server keeps nothing of the client.
+//! A client disconnects with requests in flight. After DISC it still gets every answer. Otherwise
+//! its requests end without an answer, and the server keeps nothing of the client.
 
 use anyhow::{Context, ensure};
 use spline_conformance::raw::{Raw, cmd, request};
@@ -10,7 +10,9 @@ fn busy(stage: &Stage) -> anyhow::Result<Raw> {
     let mut raw = Raw::entered(&stage.export)?;
     for cookie in 0..16 {
         let place = (cookie * 4096, 4096);
-        raw.send(&[&request(cmd::WRITE, 0, cookie, place)[..], &[cookie as u8 + 1; 4096]].concat())?;
+        raw.send(
+            &[&request(cmd::WRITE, 0, cookie, place)[..], &[cookie as u8 + 1; 4096]].concat(),
+        )?;
         raw.send(&request(cmd::READ, 0, 100 + cookie, (1 << 20, 65_536)))?;
     }
     raw.send(&request(cmd::FLUSH, 0, 200, (0, 0)))?;
@@ -63,7 +65,10 @@ fn going_without_a_word_leaves_nothing_behind() -> anyhow::Result<()> {
         let mut next = Raw::entered(&stage.export)?;
         // These writes were sent over the link before ours, so they have ended too.
         next.write(0, &[0x33; 65_536])?;
-        ensure!(next.read(0, 65_536)? == vec![0x33; 65_536], "a write of a client that has gone came late");
+        ensure!(
+            next.read(0, 65_536)? == vec![0x33; 65_536],
+            "a write of a client that has gone came late"
+        );
         ensure!(next.read(2 << 20, 1 << 20)? == vec![0; 1 << 20], "half a write was carried out");
         Ok(())
     })

@@ -1,5 +1,6 @@
-//! The "do not fragment" flag. Without structured replies it is EINVAL, because the server did not offer it. With them, a read is answered
-//! with one content chunk, including its holes (NBD proto.md, "NBD_CMD_FLAG_DF").
+//! The "do not fragment" flag. Without structured replies it is EINVAL, because the server did not
+//! offer it. With them, a read is answered with one content chunk, including its holes (NBD
+//! proto.md, "NBD_CMD_FLAG_DF").
 
 use anyhow::ensure;
 use spline_conformance::raw::{Raw, chunk, cmd, errno, flag};
@@ -30,7 +31,10 @@ fn one_chunk_over_data_and_holes() -> anyhow::Result<()> {
                 break;
             }
         }
-        ensure!(kinds == [chunk::OFFSET_HOLE, chunk::OFFSET_DATA, chunk::OFFSET_HOLE], "kinds={kinds:?}");
+        ensure!(
+            kinds == [chunk::OFFSET_HOLE, chunk::OFFSET_DATA, chunk::OFFSET_HOLE],
+            "kinds={kinds:?}"
+        );
         for length in [65_536u32, 256 << 10, 1 << 20] {
             let cookie = raw.ask((cmd::READ, flag::DF), (0, length), &[])?;
             let whole = raw.chunk()?;

@@ -1,5 +1,5 @@
-//! Many requests in flight with the same handle, which is a mistake of the client: each request gets one answer, and connections do not
-//! affect each other.
+//! Many requests in flight with the same handle, which is a mistake of the client: each request
+//! gets one answer, and connections do not affect each other.
 
 use anyhow::{Context, ensure};
 use spline_conformance::raw::{Raw, cmd, request};
@@ -30,7 +30,10 @@ fn each_request_is_answered_once() -> anyhow::Result<()> {
                         reads += 1;
                     }
                     (cookie, error) => {
-                        ensure!((cookie, error) == (HANDLE + 1, 0), "cookie={cookie:#x} errno={error}");
+                        ensure!(
+                            (cookie, error) == (HANDLE + 1, 0),
+                            "cookie={cookie:#x} errno={error}"
+                        );
                         flushes += 1;
                     }
                 }

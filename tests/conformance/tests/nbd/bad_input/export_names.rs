@@ -1,5 +1,6 @@
-//! Export names of every length and content. Only the export's own name and the empty one are served. For others, INFO and GO answer that
-//! they are unknown or invalid. EXPORT_NAME has no error reply, so the server closes the connection (NBD proto.md, "Option types").
+//! Export names of every length and content. Only the export's own name and the empty one are
+//! served. For others, INFO and GO answer that they are unknown or invalid. EXPORT_NAME has no
+//! error reply, so the server closes the connection (NBD proto.md, "Option types").
 
 use anyhow::ensure;
 use spline_conformance::raw::{BASE_ALLOCATION, Raw, context_data, info_data, opt, option, rep};
@@ -40,7 +41,9 @@ fn names_that_are_not_served() -> anyhow::Result<()> {
             refused(stage, &vec![b'a'; length], rep::ERR_UNKNOWN)?;
         }
         // A path is a valid name, but not that of the export.
-        for name in ["../", "../../etc/passwd", "/", ".", "*", "%s%n", "disk", " ", "\u{1f980}", "\n"] {
+        for name in
+            ["../", "../../etc/passwd", "/", ".", "*", "%s%n", "disk", " ", "\u{1f980}", "\n"]
+        {
             refused(stage, name.as_bytes(), rep::ERR_UNKNOWN)?;
         }
         let parent = [stage.name(), b"/../disk.img"].concat();
@@ -52,7 +55,9 @@ fn names_that_are_not_served() -> anyhow::Result<()> {
 fn names_that_are_no_strings() -> anyhow::Result<()> {
     play(|stage| {
         let with_nul = [stage.name(), b"\0"].concat();
-        for name in [&b"\0"[..], b"dis\0k", &with_nul, b"\xff", b"a\xc3", b"\xed\xa0\x80", b"\xc0\xaf"] {
+        for name in
+            [&b"\0"[..], b"dis\0k", &with_nul, b"\xff", b"a\xc3", b"\xed\xa0\x80", b"\xc0\xaf"]
+        {
             refused(stage, name, rep::ERR_INVALID)?;
         }
         // One byte more than a string may have.

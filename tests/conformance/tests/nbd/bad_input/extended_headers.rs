@@ -1,5 +1,5 @@
-//! Extended headers in the wrong order, with payloads that do not belong, and with lengths that fit nothing. The connection stays in step,
-//! or is closed.
+//! Extended headers in the wrong order, with payloads that do not belong, and with lengths that fit
+//! nothing. The connection stays in step, or is closed.
 
 use anyhow::ensure;
 use spline_conformance::extended::{Extended, OPTION, PAYLOAD, request};

@@ -1,4 +1,5 @@
-//! FUA with commands that write nothing: the server must accept the flag with every command (NBD proto.md, "NBD_CMD_FLAG_FUA").
+//! FUA with commands that write nothing: the server must accept the flag with every command (NBD
+//! proto.md, "NBD_CMD_FLAG_FUA").
 
 use anyhow::ensure;
 use spline_conformance::raw::{Raw, chunk, cmd, flag};

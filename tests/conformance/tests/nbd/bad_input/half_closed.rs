@@ -1,4 +1,5 @@
-//! A client closes its sending side. The server answers all complete requests, ignores an incomplete one, and closes the connection.
+//! A client closes its sending side. The server answers all complete requests, ignores an
+//! incomplete one, and closes the connection.
 
 use anyhow::ensure;
 use spline_conformance::raw::{Raw, cmd, info_data, opt, option, rep, request};
@@ -26,12 +27,17 @@ fn with_requests_in_flight() -> anyhow::Result<()> {
         let mut raw = Raw::entered(&stage.export)?;
         for cookie in 0..64u64 {
             let data = [cookie as u8; 4096];
-            raw.send(&[&request(cmd::WRITE, 0, cookie, (cookie * 4096, 4096))[..], &data].concat())?;
+            raw.send(
+                &[&request(cmd::WRITE, 0, cookie, (cookie * 4096, 4096))[..], &data].concat(),
+            )?;
         }
         raw.half_close()?;
         let mut answered = (0..64).map(|_| raw.simple()).collect::<anyhow::Result<Vec<_>>>()?;
         answered.sort_unstable();
-        ensure!(answered.iter().enumerate().all(|(at, found)| *found == (at as u64, 0)), "{answered:?}");
+        ensure!(
+            answered.iter().enumerate().all(|(at, found)| *found == (at as u64, 0)),
+            "{answered:?}"
+        );
         raw.closed()
     })
 }

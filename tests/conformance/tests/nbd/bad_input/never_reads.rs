@@ -1,4 +1,5 @@
-//! A client sends requests and never reads an answer: nebd stores a limited amount for it, and only this client waits.
+//! A client sends requests and never reads an answer: nebd stores a limited amount for it, and only
+//! this client waits.
 
 use anyhow::ensure;
 use spline_conformance::raw::{Raw, cmd, opt, option, request};
@@ -12,13 +13,19 @@ const GROWTH_KIB: u64 = 80 << 10;
 const CLIENTS: usize = 12;
 
 /// Sends until the server accepts no more. Returns the number of accepted bytes.
-fn flood(stage: &Stage, prefix: &[u8], message: &[u8], most: usize) -> anyhow::Result<(UnixStream, usize)> {
+fn flood(
+    stage: &Stage,
+    prefix: &[u8],
+    message: &[u8],
+    most: usize,
+) -> anyhow::Result<(UnixStream, usize)> {
     let mut stream = UnixStream::connect(stage.socket())?;
     stream.write_all(prefix)?;
     stream.set_nonblocking(true)?;
     let (mut sent, mut full) = (0, 0);
     let batch = message.repeat(1 + 65_536 / message.len());
-    // The buffer stays full while another connection is served, so it is the server that does not read.
+    // The buffer stays full while another connection is served, so it is the server that does not
+    // read.
     while full < 20 && sent < most {
         match stream.write(&batch[sent % message.len()..]) {
             Ok(bytes) => (sent, full) = (sent + bytes, 0),

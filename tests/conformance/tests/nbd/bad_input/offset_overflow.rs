@@ -1,11 +1,17 @@
-//! Offset plus length exceeds 2^64, so that the sum overflows to a small number: refused like every range past the end.
+//! Offset plus length exceeds 2^64, so that the sum overflows to a small number: refused like every
+//! range past the end.
 
 use anyhow::ensure;
 use spline_conformance::raw::{Raw, chunk, cmd, errno};
 use spline_conformance::stage::play;
 
-const RANGES: [(u64, u32); 5] =
-    [(u64::MAX, 1), (u64::MAX, 512), (u64::MAX - 511, 512), (u64::MAX - 4095, 8192), (1 << 63, 4096)];
+const RANGES: [(u64, u32); 5] = [
+    (u64::MAX, 1),
+    (u64::MAX, 512),
+    (u64::MAX - 511, 512),
+    (u64::MAX - 4095, 8192),
+    (1 << 63, 4096),
+];
 
 #[test]
 fn is_past_the_end() -> anyhow::Result<()> {

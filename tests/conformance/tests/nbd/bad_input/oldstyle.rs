@@ -1,5 +1,6 @@
-//! Clients with old handshakes. An oldstyle client sends requests at once, and the server closes the connection. A newstyle client without
-//! the "fixed" flag only knows EXPORT_NAME, and is served (NBD proto.md, "Newstyle negotiation").
+//! Clients with old handshakes. An oldstyle client sends requests at once, and the server closes
+//! the connection. A newstyle client without the "fixed" flag only knows EXPORT_NAME, and is served
+//! (NBD proto.md, "Newstyle negotiation").
 
 use anyhow::ensure;
 use spline_conformance::raw::{Raw, cmd, opt, option, request};
@@ -17,7 +18,9 @@ fn oldstyle_is_closed() -> anyhow::Result<()> {
 #[test]
 fn newstyle_that_is_not_fixed_is_served_by_name_only() -> anyhow::Result<()> {
     play(|stage| {
-        for other in [opt::LIST, opt::INFO, opt::GO, opt::STARTTLS, opt::STRUCTURED_REPLY, opt::ABORT, 77] {
+        for other in
+            [opt::LIST, opt::INFO, opt::GO, opt::STARTTLS, opt::STRUCTURED_REPLY, opt::ABORT, 77]
+        {
             let mut raw = Raw::greeted(stage.socket())?;
             raw.send(&0u32.to_be_bytes())?;
             raw.cut_by(&option(other, &[]))?;

@@ -2,7 +2,8 @@
 
 use anyhow::ensure;
 use spline_conformance::raw::{
-    BASE_ALLOCATION, CLIENT_FLAGS, Raw, chunk, cmd, context_data, info_data, opt, option, rep, request,
+    BASE_ALLOCATION, CLIENT_FLAGS, Raw, chunk, cmd, context_data, info_data, opt, option, rep,
+    request,
 };
 use spline_conformance::stage::play;
 

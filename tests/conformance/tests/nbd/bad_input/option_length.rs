@@ -1,8 +1,11 @@
-//! Options with wrong lengths: no data where it is required, more than was sent, far too much. If the server can skip the data, it answers
-//! with an error and the next option works. If not, it closes the connection.
+//! Options with wrong lengths: no data where it is required, more than was sent, far too much. If
+//! the server can skip the data, it answers with an error and the next option works. If not, it
+//! closes the connection.
 
 use anyhow::ensure;
-use spline_conformance::raw::{BASE_ALLOCATION, Raw, context_data, info_data, opt, option, option_of, rep};
+use spline_conformance::raw::{
+    BASE_ALLOCATION, Raw, context_data, info_data, opt, option, option_of, rep,
+};
 use spline_conformance::stage::play;
 
 const WITH_DATA: [u32; 4] = [opt::INFO, opt::GO, opt::LIST_META_CONTEXT, opt::SET_META_CONTEXT];
@@ -57,7 +60,8 @@ fn lengths_inside_the_data_that_do_not_fit() -> anyhow::Result<()> {
             };
             let mut bad = vec![[good, &b"\0"[..]].concat(), good.repeat(2)];
             // The length of the name, and after it the number of requests or queries.
-            for count in [1, name.len() as u32 - 1, name.len() as u32 + 1, 5000, 1 << 31, u32::MAX] {
+            for count in [1, name.len() as u32 - 1, name.len() as u32 + 1, 5000, 1 << 31, u32::MAX]
+            {
                 bad.push(patched(0, count));
             }
             bad.extend([2, 1 << 16, 1 << 31, u32::MAX].map(|count| patched(4 + name.len(), count)));

@@ -1,8 +1,10 @@
-//! LIST, INFO, STARTTLS, STRUCTURED_REPLY and GO in every order, and repeated. The answer to an option does not depend on the others, and
-//! GO always ends the handshake.
+//! LIST, INFO, STARTTLS, STRUCTURED_REPLY and GO in every order, and repeated. The answer to an
+//! option does not depend on the others, and GO always ends the handshake.
 
 use anyhow::ensure;
-use spline_conformance::raw::{BASE_ALLOCATION, Raw, chunk, cmd, context_data, info_data, opt, option, rep};
+use spline_conformance::raw::{
+    BASE_ALLOCATION, Raw, chunk, cmd, context_data, info_data, opt, option, rep,
+};
 use spline_conformance::stage::{Stage, play};
 
 const OPTIONS: [u32; 5] = [opt::LIST, opt::INFO, opt::STARTTLS, opt::STRUCTURED_REPLY, opt::GO];
@@ -13,7 +15,11 @@ fn orders(options: &[u32]) -> Vec<Vec<u32>> {
         let first = rest.remove(at);
         orders(&rest).into_iter().map(move |tail| [vec![first], tail].concat())
     };
-    if options.is_empty() { vec![vec![]] } else { (0..options.len()).flat_map(with_first).collect() }
+    if options.is_empty() {
+        vec![vec![]]
+    } else {
+        (0..options.len()).flat_map(with_first).collect()
+    }
 }
 
 fn say(raw: &mut Raw, stage: &Stage, name: u32) -> anyhow::Result<()> {
@@ -26,7 +32,8 @@ fn say(raw: &mut Raw, stage: &Stage, name: u32) -> anyhow::Result<()> {
     raw.expect(name, &data, &kinds).map(drop)
 }
 
-/// Sends the options in `order`, each `times` times, up to GO, and uses the export. Then sends the others, which are not valid requests.
+/// Sends the options in `order`, each `times` times, up to GO, and uses the export. Then sends the
+/// others, which are not valid requests.
 fn try_order(stage: &Stage, order: &[u32], times: usize) -> anyhow::Result<()> {
     let mut raw = Raw::haggling(stage.socket())?;
     let before: Vec<u32> = order.iter().copied().take_while(|name| *name != opt::GO).collect();
@@ -40,7 +47,10 @@ fn try_order(stage: &Stage, order: &[u32], times: usize) -> anyhow::Result<()> {
     if structured {
         let cookie = raw.ask((cmd::READ, 0), (0, 512), &[])?;
         let reply = raw.chunk()?;
-        ensure!(reply.done && reply.cookie == cookie && reply.kind == chunk::OFFSET_DATA, "{reply:?}");
+        ensure!(
+            reply.done && reply.cookie == cookie && reply.kind == chunk::OFFSET_DATA,
+            "{reply:?}"
+        );
     } else {
         raw.read(0, 512)?;
     }

@@ -1,5 +1,5 @@
-//! Ranges that end one byte after the end of the disk: ENOSPC for writes, EINVAL for other commands (NBD proto.md, "Error values"). Ranges
-//! that end exactly at the end are served.
+//! Ranges that end one byte after the end of the disk: ENOSPC for writes, EINVAL for other commands
+//! (NBD proto.md, "Error values"). Ranges that end exactly at the end are served.
 
 use anyhow::ensure;
 use spline_conformance::raw::{Raw, cmd, errno};
@@ -9,7 +9,8 @@ use spline_conformance::stage::{DISK, play};
 fn by_one_byte() -> anyhow::Result<()> {
     play(|stage| {
         let mut raw = Raw::entered(&stage.export)?;
-        for range in [(DISK, 1), (DISK - 1, 2), (DISK - 511, 512), (DISK - 4096, 4097), (0, DISK as u32 + 1)]
+        for range in
+            [(DISK, 1), (DISK - 1, 2), (DISK - 511, 512), (DISK - 4096, 4097), (0, DISK as u32 + 1)]
         {
             for command in [cmd::READ, cmd::TRIM, cmd::CACHE] {
                 raw.expect_errno((command, 0), range, &[], errno::EINVAL)?;
@@ -27,8 +28,12 @@ fn by_one_byte() -> anyhow::Result<()> {
         }
         ensure!(raw.bytes(512)?.len() == 512);
         let log = stage.export.nebd.log()?;
-        let told: Vec<_> = log.lines().filter(|line| line.contains("guest gets an error")).collect();
-        ensure!(told.len() == 1 && told[0].contains("remedy="), "one line for all of them: {told:?}");
+        let told: Vec<_> =
+            log.lines().filter(|line| line.contains("guest gets an error")).collect();
+        ensure!(
+            told.len() == 1 && told[0].contains("remedy="),
+            "one line for all of them: {told:?}"
+        );
         Ok(())
     })
 }

@@ -1,4 +1,5 @@
-//! Writes to a read-only export: EPERM. The server skips their data, and reads still work (NBD proto.md, "Transmission flags").
+//! Writes to a read-only export: EPERM. The server skips their data, and reads still work (NBD
+//! proto.md, "Transmission flags").
 
 use anyhow::ensure;
 use spline_conformance::raw::{Raw, cmd, errno, flag};

@@ -1,5 +1,6 @@
-//! STARTTLS to a server without TLS: an error, never ACK, and the session continues in plain text. What the client has already sent after
-//! it is treated as plain text, never as if it had come over TLS (NBD proto.md, "NOTLS mode").
+//! STARTTLS to a server without TLS: an error, never ACK, and the session continues in plain text.
+//! What the client has already sent after it is treated as plain text, never as if it had come over
+//! TLS (NBD proto.md, "NOTLS mode").
 
 use anyhow::ensure;
 use spline_conformance::raw::{Raw, info_data, opt, option, rep};

@@ -1,5 +1,6 @@
-//! Requests for more than 32 MiB. A read is refused. A write is refused after its data was skipped; if it is extremely long, the server
-//! closes the connection. Commands without data may cover the whole disk.
+//! Requests for more than 32 MiB. A read is refused. A write is refused after its data was skipped;
+//! if it is extremely long, the server closes the connection. Commands without data may cover the
+//! whole disk.
 
 use anyhow::ensure;
 use spline_conformance::raw::{Raw, cmd, errno, request};
@@ -23,7 +24,12 @@ fn writes_are_skipped_without_taking_memory() -> anyhow::Result<()> {
     play(|stage| {
         let mut raw = Raw::entered(&stage.export)?;
         for length in [LIMIT + 1, LIMIT + 4096] {
-            raw.expect_errno((cmd::WRITE, 0), (0, length), &vec![0xbb; length as usize], errno::EINVAL)?;
+            raw.expect_errno(
+                (cmd::WRITE, 0),
+                (0, length),
+                &vec![0xbb; length as usize],
+                errno::EINVAL,
+            )?;
         }
         ensure!(raw.read(0, 4096)? == vec![0; 4096], "a refused write was carried out");
         Ok(())

@@ -1,4 +1,5 @@
-//! Offsets and lengths without any alignment: served, because the announced minimum block size is one byte.
+//! Offsets and lengths without any alignment: served, because the announced minimum block size is
+//! one byte.
 
 use anyhow::ensure;
 use spline_conformance::pattern;

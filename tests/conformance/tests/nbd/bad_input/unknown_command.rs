@@ -1,4 +1,5 @@
-//! Unknown commands: EINVAL, and the connection stays open. The server expects no data after them, whatever their length is.
+//! Unknown commands: EINVAL, and the connection stays open. The server expects no data after them,
+//! whatever their length is.
 
 use spline_conformance::raw::{Raw, cmd, errno, flag};
 use spline_conformance::stage::play;
@@ -7,7 +8,8 @@ use spline_conformance::stage::play;
 fn is_invalid_and_the_connection_goes_on() -> anyhow::Result<()> {
     play(|stage| {
         let mut raw = Raw::entered(&stage.export)?;
-        for command in (cmd::BLOCK_STATUS + 1..40).chain([255, 256, 0x7fff, 0x8000, 0xfffe, 0xffff]) {
+        for command in (cmd::BLOCK_STATUS + 1..40).chain([255, 256, 0x7fff, 0x8000, 0xfffe, 0xffff])
+        {
             for range in [(0, 0), (0, 512), (u64::MAX, u32::MAX)] {
                 for flags in [0, flag::FUA, 0xffff] {
                     raw.expect_errno((command, flags), range, &[], errno::EINVAL)?;
@@ -18,7 +20,10 @@ fn is_invalid_and_the_connection_goes_on() -> anyhow::Result<()> {
         let mut structured = Raw::structured(&stage.export)?;
         let cookie = structured.ask((99, 0), (0, 512), &[])?;
         let chunk = structured.chunk()?;
-        anyhow::ensure!(chunk.done && chunk.cookie == cookie && chunk.errno() == errno::EINVAL, "{chunk:?}");
+        anyhow::ensure!(
+            chunk.done && chunk.cookie == cookie && chunk.errno() == errno::EINVAL,
+            "{chunk:?}"
+        );
         Ok(())
     })
 }

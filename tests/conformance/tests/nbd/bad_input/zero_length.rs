@@ -1,5 +1,6 @@
-//! Requests of length zero. The specification leaves the answer open, but the connection must stay open. This server answers success at
-//! once. It refuses offsets past the end of the disk (ENOSPC for writes, else EINVAL) and a block status (EINVAL).
+//! Requests of length zero. The specification leaves the answer open, but the connection must stay
+//! open. This server answers success at once. It refuses offsets past the end of the disk (ENOSPC
+//! for writes, else EINVAL) and a block status (EINVAL).
 
 use anyhow::ensure;
 use spline_conformance::raw::{Raw, chunk, cmd, errno, flag};
@@ -14,8 +15,11 @@ fn by_simple_replies() -> anyhow::Result<()> {
                 raw.expect_errno((command, 0), (offset, 0), &[], 0)?;
                 raw.expect_errno((command, flag::FUA), (offset, 0), &[], 0)?;
             }
-            let past =
-                if matches!(command, cmd::WRITE | cmd::WRITE_ZEROES) { errno::ENOSPC } else { errno::EINVAL };
+            let past = if matches!(command, cmd::WRITE | cmd::WRITE_ZEROES) {
+                errno::ENOSPC
+            } else {
+                errno::EINVAL
+            };
             for offset in [DISK + 1, u64::MAX] {
                 raw.expect_errno((command, 0), (offset, 0), &[], past)?;
             }
@@ -38,7 +42,9 @@ fn by_structured_replies() -> anyhow::Result<()> {
             none.done && none.cookie == cookie && none.kind == chunk::NONE && none.data.is_empty(),
             "{none:?}"
         );
-        for (command, offset) in [(cmd::READ, DISK + 1), (cmd::READ, u64::MAX), (cmd::BLOCK_STATUS, 0)] {
+        for (command, offset) in
+            [(cmd::READ, DISK + 1), (cmd::READ, u64::MAX), (cmd::BLOCK_STATUS, 0)]
+        {
             raw.ask((command, 0), (offset, 0), &[])?;
             let refused = raw.chunk()?;
             ensure!(refused.errno() == errno::EINVAL, "{refused:?}");

@@ -1,4 +1,5 @@
-//! Discards and zeroes without a range, with two ranges or half of one, with unknown flags, or above the length limit.
+//! Discards and zeroes without a range, with two ranges or half of one, with unknown flags, or
+//! above the length limit.
 
 use anyhow::ensure;
 use spline_conformance::guest::stage::{SECTORS, play};
@@ -18,8 +19,8 @@ fn of_a_wrong_number_or_size() -> anyhow::Result<()> {
                 [range(0, 8, 0), range(8, 8, 0)].concat(),
                 range(0, 8, 0).repeat(64),
             ] {
-                let status =
-                    guest.status(0, &[Piece::Out(header(kind, 0)), Piece::Out(bytes), Piece::In(1)])?;
+                let status = guest
+                    .status(0, &[Piece::Out(header(kind, 0)), Piece::Out(bytes), Piece::In(1)])?;
                 ensure!(status == IOERR || status == UNSUPP, "kind={kind} status={status}");
             }
         }
@@ -33,7 +34,9 @@ fn with_unknown_flags() -> anyhow::Result<()> {
     play(|stage| {
         let mut guest = stage.guest()?;
         guest.write(0, &[1; 4096])?;
-        let ask = |kind, flags| [Piece::Out(header(kind, 0)), Piece::Out(range(0, 8, flags)), Piece::In(1)];
+        let ask = |kind, flags| {
+            [Piece::Out(header(kind, 0)), Piece::Out(range(0, 8, flags)), Piece::In(1)]
+        };
         // A discard has no flags, zeroes have one (virtio 1.2, 5.2.6.2).
         for (kind, flags) in [
             (kind::DISCARD, 1),
@@ -58,10 +61,14 @@ fn of_lengths_beyond_all_limits() -> anyhow::Result<()> {
         let mut guest = stage.guest()?;
         guest.write(0, &[1; 4096])?;
         for kind in [kind::DISCARD, kind::WRITE_ZEROES] {
-            for (sector, sectors) in [(0, u32::MAX), (1, SECTORS as u32), (u64::MAX, u32::MAX), (0, 1 << 31)]
+            for (sector, sectors) in
+                [(0, u32::MAX), (1, SECTORS as u32), (u64::MAX, u32::MAX), (0, 1 << 31)]
             {
-                let pieces =
-                    [Piece::Out(header(kind, 0)), Piece::Out(range(sector, sectors, 0)), Piece::In(1)];
+                let pieces = [
+                    Piece::Out(header(kind, 0)),
+                    Piece::Out(range(sector, sectors, 0)),
+                    Piece::In(1),
+                ];
                 guest.expect(&pieces, IOERR)?;
             }
             let nothing = [Piece::Out(header(kind, 0)), Piece::Out(range(0, 0, 0)), Piece::In(1)];

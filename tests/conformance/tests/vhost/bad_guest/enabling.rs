@@ -40,7 +40,8 @@ fn work_that_came_before_the_queue_was_started() -> anyhow::Result<()> {
     play(|stage| {
         let mut guest = stage.guest()?;
         guest.frontend.get_vring_base(0)?;
-        let chain = guest.ask(0, &[Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)])?;
+        let chain =
+            guest.ask(0, &[Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)])?;
         guest.start_queue(0)?;
         ensure!(guest.finish(0, &chain)? == OK);
         Ok(())

@@ -1,4 +1,5 @@
-//! The driver may divide a request into buffers as it likes (virtio 1.2, 2.7.4): all these ways must work.
+//! The driver may divide a request into buffers as it likes (virtio 1.2, 2.7.4): all these ways
+//! must work.
 
 use anyhow::ensure;
 use spline_conformance::guest::stage::play;
@@ -19,9 +20,15 @@ fn cut(bytes: &[u8], lengths: &[usize]) -> Vec<Piece> {
 }
 
 /// Writes with one division and reads with another.
-fn round_trip(guest: &mut Guest, out: &[usize], status: &[Piece], reads: &[u32]) -> anyhow::Result<()> {
+fn round_trip(
+    guest: &mut Guest,
+    out: &[usize],
+    status: &[Piece],
+    reads: &[u32],
+) -> anyhow::Result<()> {
     let data = pattern(out.len() as u64, reads.len() as u64, 2048);
-    let pieces = [cut(&[header(kind::OUT, 8), data.clone()].concat(), out), status.to_vec()].concat();
+    let pieces =
+        [cut(&[header(kind::OUT, 8), data.clone()].concat(), out), status.to_vec()].concat();
     guest.expect(&pieces, OK)?;
     let mut pieces = cut(&header(kind::IN, 8), &[16]);
     pieces.extend(reads.iter().map(|length| Piece::In(*length)));
@@ -40,13 +47,25 @@ fn any_works() -> anyhow::Result<()> {
     play(|stage| {
         let mut guest = stage.guest()?;
         let status = [Piece::In(1)];
-        // Header and data in one buffer; the header in two or sixteen buffers; its end in the same buffer as data; data in odd pieces.
-        for out in [&[][..], &[8], &[1, 15], &[1; 16], &[4, 4, 20], &[15, 2], &[16, 1, 1, 509], &[16, 512, 3]]
-        {
+        // Header and data in one buffer; the header in two or sixteen buffers; its end in the same
+        // buffer as data; data in odd pieces.
+        for out in [
+            &[][..],
+            &[8],
+            &[1, 15],
+            &[1; 16],
+            &[4, 4, 20],
+            &[15, 2],
+            &[16, 1, 1, 509],
+            &[16, 512, 3],
+        ] {
             round_trip(&mut guest, out, &status, &[2048, 1])?;
         }
-        // Data and status in one buffer; the end of the data in the buffer of the status; the last data in single bytes.
-        for reads in [&[2049][..], &[1, 2048], &[2047, 2], &[512, 1537], &[2046, 1, 1, 1], &[1024, 1024, 1]] {
+        // Data and status in one buffer; the end of the data in the buffer of the status; the last
+        // data in single bytes.
+        for reads in
+            [&[2049][..], &[1, 2048], &[2047, 2], &[512, 1537], &[2046, 1, 1, 1], &[1024, 1024, 1]]
+        {
             round_trip(&mut guest, &[16], &status, reads)?;
         }
         Ok(())

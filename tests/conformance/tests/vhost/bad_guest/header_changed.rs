@@ -1,4 +1,5 @@
-//! The guest changes a request after the device has fetched it: the device carries out what it has fetched.
+//! The guest changes a request after the device has fetched it: the device carries out what it has
+//! fetched.
 
 use anyhow::ensure;
 use spline_conformance::guest::ring::{Desc, WRITE};
@@ -20,7 +21,8 @@ fn nothing_changes() -> anyhow::Result<()> {
         // Now change the header and the descriptors.
         guest.memory.write(chain.pieces[0].0, &header(kind::OUT, 800))?;
         for at in 0..3 {
-            let elsewhere = Desc { address: u64::MAX - 4, length: u32::MAX, flags: WRITE, next: 60_000 };
+            let elsewhere =
+                Desc { address: u64::MAX - 4, length: u32::MAX, flags: WRITE, next: 60_000 };
             guest.rings[0].set(&guest.memory, chain.head + at, elsewhere)?;
         }
         stage.gateway().cont()?;

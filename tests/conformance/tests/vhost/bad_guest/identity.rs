@@ -8,9 +8,13 @@ use spline_conformance::guest::{IOERR, OK, Piece, UNANSWERED, header, kind};
 fn whatever_the_buffer() -> anyhow::Result<()> {
     play(|stage| {
         let mut guest = stage.guest()?;
-        let chain = guest.ask(0, &[Piece::Out(header(kind::GET_ID, 0)), Piece::In(20), Piece::In(1)])?;
+        let chain =
+            guest.ask(0, &[Piece::Out(header(kind::GET_ID, 0)), Piece::In(20), Piece::In(1)])?;
         let (_, written) = guest.used(0)?;
-        ensure!(guest.memory.read(chain.status(), 1)? == [OK] && written == 21, "written={written}");
+        ensure!(
+            guest.memory.read(chain.status(), 1)? == [OK] && written == 21,
+            "written={written}"
+        );
         let serial = guest.memory.read(chain.pieces[1].0, 20)?;
         ensure!(
             serial[0] != 0 && serial.iter().all(|byte| *byte == 0 || (32..127).contains(byte)),

@@ -1,5 +1,6 @@
-//! Indirect descriptor tables. Valid ones work, also after other descriptors. These break the queue: bad sizes, tables in tables, tables
-//! before other descriptors, tables outside the memory, and tables that were not negotiated.
+//! Indirect descriptor tables. Valid ones work, also after other descriptors. These break the
+//! queue: bad sizes, tables in tables, tables before other descriptors, tables outside the memory,
+//! and tables that were not negotiated.
 
 use anyhow::ensure;
 use spline_conformance::guest::ring::{Desc, INDIRECT, NEXT, WRITE};
@@ -53,7 +54,11 @@ fn well_formed() -> anyhow::Result<()> {
         let (descs, status) = read(&mut guest)?;
         let rest = [Desc { next: 1, ..descs[1] }, descs[2]];
         let address = table(&mut guest, &rest, 0)?;
-        guest.rings[0].set(&guest.memory, 5, Desc { address, length: 32, flags: INDIRECT, next: 0 })?;
+        guest.rings[0].set(
+            &guest.memory,
+            5,
+            Desc { address, length: 32, flags: INDIRECT, next: 0 },
+        )?;
         point(&mut guest, Desc { next: 5, ..descs[0] })?;
         ensure!(
             guest.used(0)? == (0, 513) && guest.memory.read(status, 1)? == [OK],
@@ -66,9 +71,11 @@ fn well_formed() -> anyhow::Result<()> {
 #[test]
 fn longer_than_the_queue() -> anyhow::Result<()> {
     play(|stage| {
-        // virtio 1.2, 2.7.5.3.1 forbids this to drivers, but QEMU accepts it. The request may be served, or break the queue.
+        // virtio 1.2, 2.7.5.3.1 forbids this to drivers, but QEMU accepts it. The request may be
+        // served, or break the queue.
         let mut guest = stage.guest_as(Setup { size: 8, ..setup() })?;
-        let places = guest.place(&[Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)])?;
+        let places =
+            guest.place(&[Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)])?;
         let mut descs = vec![Desc { address: places[0].0, length: 16, flags: NEXT, next: 1 }];
         descs.extend((0..512).map(|at| Desc {
             address: places[1].0 + at,
@@ -78,7 +85,10 @@ fn longer_than_the_queue() -> anyhow::Result<()> {
         }));
         descs.push(Desc { address: places[2].0, length: 1, flags: WRITE, next: 0 });
         let address = table(&mut guest, &descs, 0)?;
-        point(&mut guest, Desc { address, length: descs.len() as u32 * 16, flags: INDIRECT, next: 0 })?;
+        point(
+            &mut guest,
+            Desc { address, length: descs.len() as u32 * 16, flags: INDIRECT, next: 0 },
+        )?;
         spline_harness::wait_until("an end", spline_conformance::guest::PATIENCE, || {
             let status = guest.memory.read(places[2].0, 1)?[0];
             ensure!(status == OK || status == UNANSWERED, "status={status}");
@@ -108,7 +118,8 @@ fn within_another() -> anyhow::Result<()> {
         stage.breaks(setup(), |guest| {
             let (descs, _) = read(guest)?;
             let inner = table(guest, &descs, 0)?;
-            let outer = table(guest, &[Desc { address: inner, length: 48, flags: INDIRECT, next: 0 }], 0)?;
+            let outer =
+                table(guest, &[Desc { address: inner, length: 48, flags: INDIRECT, next: 0 }], 0)?;
             point(guest, Desc { address: outer, length: 16, flags: INDIRECT, next: 0 })
         })?;
         stage.breaks(setup(), |guest| {
@@ -151,7 +162,9 @@ fn that_loop_or_go_astray() -> anyhow::Result<()> {
 #[test]
 fn outside_memory() -> anyhow::Result<()> {
     play(|stage| {
-        for address in [0, 0x1000, 0x3fff_fff0, 0x4000_0000 + (16 << 20) - 16, u64::MAX - 15, u64::MAX] {
+        for address in
+            [0, 0x1000, 0x3fff_fff0, 0x4000_0000 + (16 << 20) - 16, u64::MAX - 15, u64::MAX]
+        {
             stage.breaks(setup(), |guest| {
                 point(guest, Desc { address, length: 48, flags: INDIRECT, next: 0 })
             })?;

@@ -1,4 +1,5 @@
-//! Data whose length is not a multiple of a sector is refused. Empty data, and more than a request may have, does no harm.
+//! Data whose length is not a multiple of a sector is refused. Empty data, and more than a request
+//! may have, does no harm.
 
 use anyhow::ensure;
 use spline_conformance::guest::stage::play;
@@ -11,7 +12,10 @@ fn not_a_multiple_of_a_sector() -> anyhow::Result<()> {
         guest.write(0, &[1; 4096])?;
         for length in [1, 511, 513, 1000, 4095] {
             let header_of = |kind| Piece::Out(header(kind, 0));
-            guest.expect(&[header_of(kind::OUT), Piece::Out(vec![2; length]), Piece::In(1)], IOERR)?;
+            guest.expect(
+                &[header_of(kind::OUT), Piece::Out(vec![2; length]), Piece::In(1)],
+                IOERR,
+            )?;
             guest.expect(&[header_of(kind::IN), Piece::In(length as u32), Piece::In(1)], IOERR)?;
         }
         ensure!(guest.read(0, 4096)? == [1; 4096], "half a sector was written");
@@ -55,11 +59,8 @@ fn four_mebibytes_and_more_in_one_request() -> anyhow::Result<()> {
         let place = guest.place(&[Piece::Out(vec![5; 1 << 20])])?[0];
         for (count, wanted) in [(4, OK), (40, IOERR), (100, IOERR)] {
             let ends = guest.place(&[Piece::Out(header(kind::OUT, 0)), Piece::In(1)])?;
-            let desc = |(address, length): (u64, u32), flags| spline_conformance::guest::ring::Desc {
-                address,
-                length,
-                flags,
-                next: 0,
+            let desc = |(address, length): (u64, u32), flags| {
+                spline_conformance::guest::ring::Desc { address, length, flags, next: 0 }
             };
             let mut parts = vec![desc(ends[0], 0)];
             parts.extend(vec![desc(place, 0); count]);

@@ -1,4 +1,5 @@
-//! Notification descriptors that are not eventfds, or full or blocking ones: at worst the guest gets no notification.
+//! Notification descriptors that are not eventfds, or full or blocking ones: at worst the guest
+//! gets no notification.
 
 use spline_conformance::guest::message::request;
 use spline_conformance::guest::stage::play;

@@ -1,4 +1,5 @@
-//! Writes to a device that was offered as read-only (virtio 1.2, 5.2.6.2: IOERR; what is not offered: UNSUPP).
+//! Writes to a device that was offered as read-only (virtio 1.2, 5.2.6.2: IOERR; what is not
+//! offered: UNSUPP).
 
 use anyhow::ensure;
 use spline_conformance::guest::stage::play_as;
@@ -11,7 +12,10 @@ fn is_refused() -> anyhow::Result<()> {
     play_as(Shown { read_only: true, ..Shown::default() }, |stage| {
         let mut guest = stage.guest()?;
         ensure!(guest.frontend.get_features()? & feature::READ_ONLY != 0, "it does not say so");
-        guest.expect(&[Piece::Out(header(kind::OUT, 0)), Piece::Out(vec![1; 512]), Piece::In(1)], IOERR)?;
+        guest.expect(
+            &[Piece::Out(header(kind::OUT, 0)), Piece::Out(vec![1; 512]), Piece::In(1)],
+            IOERR,
+        )?;
         for kind in [kind::DISCARD, kind::WRITE_ZEROES] {
             let pieces = [Piece::Out(header(kind, 0)), Piece::Out(range(0, 8, 0)), Piece::In(1)];
             let status = guest.status(0, &pieces)?;

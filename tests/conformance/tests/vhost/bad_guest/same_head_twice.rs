@@ -1,4 +1,5 @@
-//! The guest offers the same head again before it was answered. The queue breaks, or each offer gets one answer.
+//! The guest offers the same head again before it was answered. The queue breaks, or each offer
+//! gets one answer.
 
 use anyhow::ensure;
 use spline_conformance::guest::stage::play_unlent;
@@ -33,7 +34,8 @@ fn in_one_go() -> anyhow::Result<()> {
     play_unlent(|stage| {
         let mut guest = stage.guest()?;
         stage.gateway().stop()?;
-        let chain = guest.describe(0, &[Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)])?;
+        let chain =
+            guest.describe(0, &[Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)])?;
         for _ in 0..16 {
             guest.rings[0].offer(&guest.memory, chain.head)?;
         }

@@ -1,4 +1,5 @@
-//! Requests without a buffer for the status, or with one that the device may not write, and truncated headers.
+//! Requests without a buffer for the status, or with one that the device may not write, and
+//! truncated headers.
 
 use spline_conformance::guest::stage::play;
 use spline_conformance::guest::{Piece, Setup, header, kind};
@@ -24,8 +25,11 @@ fn one_that_the_device_may_not_write() -> anyhow::Result<()> {
     play(|stage| {
         for data in [512, 1024] {
             stage.breaks(Setup::default(), |guest| {
-                let pieces =
-                    [Piece::Out(header(kind::OUT, 0)), Piece::Out(vec![1; data]), Piece::Out(vec![0xff])];
+                let pieces = [
+                    Piece::Out(header(kind::OUT, 0)),
+                    Piece::Out(vec![1; data]),
+                    Piece::Out(vec![0xff]),
+                ];
                 guest.ask(0, &pieces).map(drop)
             })?;
         }

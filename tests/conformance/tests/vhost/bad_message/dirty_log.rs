@@ -1,4 +1,5 @@
-//! The log of changed memory: impossible ones are refused, and a guest that is copied by a valid one continues where it stopped.
+//! The log of changed memory: impossible ones are refused, and a guest that is copied by a valid
+//! one continues where it stopped.
 
 use anyhow::ensure;
 use rustix::fs::MemfdFlags;
@@ -27,7 +28,8 @@ fn begin_log(guest: &Guest, bytes: u64) -> anyhow::Result<File> {
     guest.raw.call(request::SET_LOG_BASE, &u64s(&[bytes, 0]), &[log.as_fd()])?;
     guest.frontend.set_features(guest.features | feature::LOG_ALL)?;
     for (queue, ring) in guest.rings.iter().enumerate() {
-        let logged = VringConfigData { flags: 1, log_addr: Some(ring.used), ..guest.addresses(queue) };
+        let logged =
+            VringConfigData { flags: 1, log_addr: Some(ring.used), ..guest.addresses(queue) };
         guest.frontend.set_vring_addr(queue, &logged)?;
     }
     Ok(log)
@@ -45,7 +47,11 @@ fn that_is_impossible() -> anyhow::Result<()> {
         for (bytes, offset) in
             [(LOG_BYTES - 1, 0), (0, 0), (2 << 20, 0), (u64::MAX, 0), (LOG_BYTES, u64::MAX)]
         {
-            stage.guest()?.turned_down(request::SET_LOG_BASE, &u64s(&[bytes, offset]), &[log.as_fd()])?;
+            stage.guest()?.turned_down(
+                request::SET_LOG_BASE,
+                &u64s(&[bytes, offset]),
+                &[log.as_fd()],
+            )?;
         }
         // A log that vanishes harms only its front-end.
         let mut guest = stage.guest()?;
@@ -75,9 +81,12 @@ fn migrates(stage: &mut Stage) -> anyhow::Result<()> {
     begin_log(&guest, LOG_BYTES)?;
     let log = begin_log(&guest, 2 * LOG_BYTES)?;
     let mut chains = Vec::new();
-    for (queue, kind, sector, status) in
-        [(0, kind::IN, 0, OK), (1, kind::IN, 0, OK), (0, kind::GET_ID, 0, OK), (1, kind::IN, SECTORS, IOERR)]
-    {
+    for (queue, kind, sector, status) in [
+        (0, kind::IN, 0, OK),
+        (1, kind::IN, 0, OK),
+        (0, kind::GET_ID, 0, OK),
+        (1, kind::IN, SECTORS, IOERR),
+    ] {
         chains.push((queue, guest.describe(queue, &asking(kind, sector))?, status));
         guest.memory.take(2 * PAGE)?;
     }
@@ -95,7 +104,9 @@ fn migrates(stage: &mut Stage) -> anyhow::Result<()> {
     log.read_exact_at(&mut bits, 0)?;
     let marked = (0..8 * LOG_BYTES).filter(|page| bits[*page as usize / 8] >> (page % 8) & 1 == 1);
     // A front-end knows by itself what the guest has written.
-    for address in marked.map(|page| page * PAGE).chain(guest.rings.iter().map(|ring| ring.available)) {
+    for address in
+        marked.map(|page| page * PAGE).chain(guest.rings.iter().map(|ring| ring.available))
+    {
         copy.write(address, &guest.memory.read(address, PAGE as usize)?)?;
     }
     ensure!(

@@ -1,4 +1,5 @@
-//! A front-end disconnects with requests in flight: they end without an answer before requests of the next guest start.
+//! A front-end disconnects with requests in flight: they end without an answer before requests of
+//! the next guest start.
 
 use anyhow::ensure;
 use spline_conformance::guest::stage::{play, play_unlent};
@@ -23,7 +24,10 @@ fn nothing_comes_late() -> anyhow::Result<()> {
             stage.gateway().cont()?;
             let mut next = stage.guest()?;
             next.write(0, &[round; 8192])?;
-            ensure!(next.read(0, 8192)? == [round; 8192], "a write of a guest that has gone came late");
+            ensure!(
+                next.read(0, 8192)? == [round; 8192],
+                "a write of a guest that has gone came late"
+            );
             drop(memory);
         }
         Ok(())
@@ -34,7 +38,8 @@ fn nothing_comes_late() -> anyhow::Result<()> {
 fn two_at_a_time() -> anyhow::Result<()> {
     play(|stage| {
         let mut first = stage.guest()?;
-        // The second front-end is refused, or waits until the first one has disconnected. The first one does not notice.
+        // The second front-end is refused, or waits until the first one has disconnected. The first
+        // one does not notice.
         let second = std::os::unix::net::UnixStream::connect(stage.socket())?;
         for sector in 0..100 {
             first.write(sector, &[7; 512])?;

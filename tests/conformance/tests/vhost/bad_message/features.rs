@@ -1,4 +1,5 @@
-//! Features that were not offered, features that change while queues run, and protocol features that were not negotiated.
+//! Features that were not offered, features that change while queues run, and protocol features
+//! that were not negotiated.
 
 use anyhow::ensure;
 use spline_conformance::guest::message::{Verdict, request, u64s};
@@ -30,7 +31,8 @@ fn again_while_queues_run() -> anyhow::Result<()> {
         guest.frontend.set_features(guest.features)?;
         ensure!(guest.read(0, 512)? == [1; 512]);
         // Other features: an error, a closed connection, or they apply when a queue starts again.
-        let verdict = guest.raw.verdict(request::SET_FEATURES, &u64s(&[guest.features & !(1 << 13)]), &[])?;
+        let verdict =
+            guest.raw.verdict(request::SET_FEATURES, &u64s(&[guest.features & !(1 << 13)]), &[])?;
         if verdict == Verdict::Accepted {
             guest.read(0, 512)?;
         }

@@ -1,4 +1,5 @@
-//! Messages that are truncated, too short, too long or of another version, replies instead of requests, and messages sent byte by byte.
+//! Messages that are truncated, too short, too long or of another version, replies instead of
+//! requests, and messages sent byte by byte.
 
 use anyhow::ensure;
 use spline_conformance::guest::message::{PLAIN, REPLY, Raw, message, request, u32s, u64s};
@@ -22,8 +23,9 @@ fn heads_that_no_message_has() -> anyhow::Result<()> {
         ] {
             let raw = Raw::connect(stage.socket())?;
             raw.send(&u32s(&[kind, flags, size]), &[])?;
-            raw.closed()
-                .map_err(|error| error.context(format!("kind={kind} flags={flags:#x} size={size}")))?;
+            raw.closed().map_err(|error| {
+                error.context(format!("kind={kind} flags={flags:#x} size={size}"))
+            })?;
         }
         Ok(())
     })
@@ -51,7 +53,8 @@ fn bodies_of_a_wrong_length() -> anyhow::Result<()> {
             (request::GET_VRING_BASE, 0),
             (request::SET_VRING_ENABLE, 5),
         ] {
-            let guest = spline_conformance::guest::Guest::greeted(stage.socket(), Default::default())?;
+            let guest =
+                spline_conformance::guest::Guest::greeted(stage.socket(), Default::default())?;
             let mut body = vec![0; length];
             if kind == request::SET_MEM_TABLE && length > 0 {
                 body[0] = 1;

@@ -1,5 +1,5 @@
-//! The front-end returns the in-flight record with a wrong size, without a file, or full of garbage. nebd checks everything before it uses
-//! it.
+//! The front-end returns the in-flight record with a wrong size, without a file, or full of
+//! garbage. nebd checks everything before it uses it.
 
 use spline_conformance::guest::message::{Verdict, request, u64s};
 use spline_conformance::guest::ring::Doorbell;
@@ -67,19 +67,30 @@ fn of_no_file() -> anyhow::Result<()> {
 #[test]
 fn too_much_is_asked_for() -> anyhow::Result<()> {
     play(|stage| {
-        for (queues, size) in
-            [(0, 0), (0, 128), (2, 0), (17, 128), (u16::MAX, 128), (2, u16::MAX), (u16::MAX, u16::MAX)]
-        {
+        for (queues, size) in [
+            (0, 0),
+            (0, 128),
+            (2, 0),
+            (17, 128),
+            (u16::MAX, 128),
+            (2, u16::MAX),
+            (u16::MAX, u16::MAX),
+        ] {
             let guest = Guest::greeted(stage.socket(), setup())?;
-            let verdict = guest.raw.verdict(request::GET_INFLIGHT_FD, &body(0, 0, queues, size), &[])?;
+            let verdict =
+                guest.raw.verdict(request::GET_INFLIGHT_FD, &body(0, 0, queues, size), &[])?;
             // An answer without memory is an error too.
-            anyhow::ensure!(matches!(verdict, Verdict::Closed | Verdict::Refused | Verdict::Accepted));
+            anyhow::ensure!(matches!(
+                verdict,
+                Verdict::Closed | Verdict::Refused | Verdict::Accepted
+            ));
         }
         Ok(())
     })
 }
 
-/// Damages the record of a guest while it is disconnected. The device may accept the record or not, and the queue may break.
+/// Damages the record of a guest while it is disconnected. The device may accept the record or not,
+/// and the queue may break.
 fn spoilt(stage: &Stage, spoil: impl Fn(u64) -> Vec<(u64, Vec<u8>)>) -> anyhow::Result<()> {
     let mut guest = stage.guest_as(setup())?;
     guest.write(0, &[1; 512])?;
@@ -112,8 +123,8 @@ fn full_of_garbage() -> anyhow::Result<()> {
 fn wrong_version_or_corrupt_chain_links() -> anyhow::Result<()> {
     play(|stage| {
         let word = |number: u16| number.to_le_bytes().to_vec();
-        // struct QueueRegionSplit: features, version at 8, desc_num at 10, last_batch_head at 12, used_idx at 14; then of
-        // each descriptor: inflight, 5 bytes, next at 6, counter at 8.
+        // struct QueueRegionSplit: features, version at 8, desc_num at 10, last_batch_head at 12,
+        // used_idx at 14; then of each descriptor: inflight, 5 bytes, next at 6, counter at 8.
         for (at, number) in [
             (8, 0),
             (8, 2),
@@ -127,10 +138,12 @@ fn wrong_version_or_corrupt_chain_links() -> anyhow::Result<()> {
         ] {
             spoilt(stage, |_| vec![(at, word(number))])?;
         }
-        // All requests are in flight, and their links form loops or are out of range. The used index means that a batch was interrupted.
+        // All requests are in flight, and their links form loops or are out of range. The used
+        // index means that a batch was interrupted.
         for next in [0u16, 1, 127, 128, 65_535] {
             spoilt(stage, |_| {
-                let state = [&[1, 0, 0, 0, 0, 0][..], &next.to_le_bytes(), &7u64.to_le_bytes()].concat();
+                let state =
+                    [&[1, 0, 0, 0, 0, 0][..], &next.to_le_bytes(), &7u64.to_le_bytes()].concat();
                 vec![(14, word(0)), (12, word(3)), (16, state.repeat(128))]
             })?;
         }

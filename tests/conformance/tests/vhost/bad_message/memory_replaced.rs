@@ -1,4 +1,5 @@
-//! The memory changes while requests are in flight, as when memory is added to a guest: the requests still use the old memory.
+//! The memory changes while requests are in flight, as when memory is added to a guest: the
+//! requests still use the old memory.
 
 use anyhow::ensure;
 use rustix::fs::MemfdFlags;
@@ -20,7 +21,12 @@ fn in_flight() -> anyhow::Result<()> {
         stage.gateway().stop()?;
         let mut chains = Vec::new();
         for sector in 100..116 {
-            chains.push(guest.ask(0, &[Piece::Out(header(kind::IN, sector)), Piece::In(512), Piece::In(1)])?);
+            chains.push(
+                guest.ask(
+                    0,
+                    &[Piece::Out(header(kind::IN, sector)), Piece::In(512), Piece::In(1)],
+                )?,
+            );
         }
         wait_until("the requests to be fetched", PATIENCE, || {
             Ok((guest.recorded(0)?.len() == 16).then_some(()))
@@ -34,7 +40,8 @@ fn in_flight() -> anyhow::Result<()> {
             mmap_offset: 0,
             mmap_handle: more.as_raw_fd(),
         };
-        // The device may wait for the requests in flight first, but must not need the front-end for that.
+        // The device may wait for the requests in flight first, but must not need the front-end for
+        // that.
         let frontend = guest.frontend.clone();
         let regions = [guest.memory.region(), plugged];
         let plugging = std::thread::spawn(move || frontend.set_mem_table(&regions).map(drop));
@@ -46,7 +53,10 @@ fn in_flight() -> anyhow::Result<()> {
         }
         for (at, chain) in chains.iter().enumerate() {
             ensure!(guest.memory.read(chain.status(), 1)? == [OK]);
-            ensure!(guest.memory.read(chain.pieces[1].0, 512)? == data[at * 512..][..512], "sector={at}");
+            ensure!(
+                guest.memory.read(chain.pieces[1].0, 512)? == data[at * 512..][..512],
+                "sector={at}"
+            );
         }
         guest.write(0, &[9; 512])?;
         ensure!(guest.read(0, 512)? == [9; 512]);
@@ -65,7 +75,8 @@ fn the_rings_lie_nowhere_any_more() -> anyhow::Result<()> {
             ..guest.memory.region()
         };
         if guest.frontend.set_mem_table(&[elsewhere]).is_ok() {
-            let _ = guest.ask(0, &[Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)])?;
+            let _ =
+                guest.ask(0, &[Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)])?;
         }
         drop(guest);
         stage.works(false)

@@ -1,4 +1,5 @@
-//! Single memory regions: overlapping ones, removal of unknown ones, regions without a file, and as many as the device accepts.
+//! Single memory regions: overlapping ones, removal of unknown ones, regions without a file, and as
+//! many as the device accepts.
 
 use anyhow::ensure;
 use spline_conformance::guest::memory::{BYTES, GUEST, USER};
@@ -8,7 +9,8 @@ use spline_conformance::guest::{Guest, Setup};
 use std::os::fd::AsFd;
 use vhost::vhost_user::VhostUserFrontend;
 
-/// The body of ADD_MEM_REG and REM_MEM_REG: padding, guest address, size, address of the front-end, offset.
+/// The body of ADD_MEM_REG and REM_MEM_REG: padding, guest address, size, address of the front-end,
+/// offset.
 fn body(guest: u64, bytes: u64, user: u64, offset: u64) -> Vec<u8> {
     u64s(&[0, guest, bytes, user, offset])
 }
@@ -44,11 +46,16 @@ fn to_the_limit() -> anyhow::Result<()> {
         ensure!((8..=4096).contains(&slots), "slots={slots}");
         let region = |at: u64| body(GUEST + at * 4096, 4096, USER + at * 4096, at % 4096 * 4096);
         for at in 0..slots {
-            let verdict =
-                guest.raw.verdict(request::ADD_MEM_REG, &region(at), &[guest.memory.file.as_fd()])?;
+            let verdict = guest.raw.verdict(
+                request::ADD_MEM_REG,
+                &region(at),
+                &[guest.memory.file.as_fd()],
+            )?;
             ensure!(verdict == Verdict::Accepted, "at={at} of {slots}: {verdict:?}");
         }
-        guest.turned_down(request::ADD_MEM_REG, &region(slots), &[guest.memory.file.as_fd()]).map(drop)
+        guest
+            .turned_down(request::ADD_MEM_REG, &region(slots), &[guest.memory.file.as_fd()])
+            .map(drop)
     })
 }
 

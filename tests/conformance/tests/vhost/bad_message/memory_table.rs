@@ -1,4 +1,5 @@
-//! Tables of memory regions that overlap, are empty, overflow, are too many, or have no file or one that can not be mapped.
+//! Tables of memory regions that overlap, are empty, overflow, are too many, or have no file or one
+//! that can not be mapped.
 
 use spline_conformance::guest::memory::{BYTES, GUEST, USER};
 use spline_conformance::guest::message::{request, u32s, u64s};
@@ -16,7 +17,10 @@ fn table(regions: &[Region]) -> Vec<u8> {
     body
 }
 
-fn turned_down(stage: &spline_conformance::guest::stage::Stage, regions: &[Region]) -> anyhow::Result<()> {
+fn turned_down(
+    stage: &spline_conformance::guest::stage::Stage,
+    regions: &[Region],
+) -> anyhow::Result<()> {
     let guest = Guest::greeted(stage.socket(), Setup::default())?;
     let fds: Vec<BorrowedFd<'_>> = regions.iter().map(|_| guest.memory.file.as_fd()).collect();
     let verdict = guest.turned_down(request::SET_MEM_TABLE, &table(regions), &fds);
@@ -49,7 +53,8 @@ fn regions_that_no_memory_has() -> anyhow::Result<()> {
 #[test]
 fn regions_beyond_their_file() -> anyhow::Result<()> {
     play(|stage| {
-        for region in [[GUEST, BYTES + 4096, USER, 0], [GUEST, BYTES, USER, 4096], [GUEST, 4096, USER, BYTES]]
+        for region in
+            [[GUEST, BYTES + 4096, USER, 0], [GUEST, BYTES, USER, 4096], [GUEST, 4096, USER, BYTES]]
         {
             turned_down(stage, &[region])?;
         }
@@ -98,9 +103,15 @@ fn files_that_can_not_be_mapped() -> anyhow::Result<()> {
         let (socket, _other) = std::os::unix::net::UnixStream::pair()?;
         let read_only = std::fs::File::open(stage.rig.dir().join("disk.img"))?;
         let directory = std::fs::File::open(stage.rig.dir())?;
-        for fd in [reader.as_fd(), doorbell.fd(), socket.as_fd(), read_only.as_fd(), directory.as_fd()] {
+        for fd in
+            [reader.as_fd(), doorbell.fd(), socket.as_fd(), read_only.as_fd(), directory.as_fd()]
+        {
             let guest = Guest::greeted(stage.socket(), Setup::default())?;
-            guest.turned_down(request::SET_MEM_TABLE, &table(&[[GUEST, 65_536, USER, 0]]), &[fd])?;
+            guest.turned_down(
+                request::SET_MEM_TABLE,
+                &table(&[[GUEST, 65_536, USER, 0]]),
+                &[fd],
+            )?;
         }
         Ok(())
     })

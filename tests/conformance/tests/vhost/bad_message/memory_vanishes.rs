@@ -1,4 +1,5 @@
-//! A front-end truncates the memory that it has shared: nebd survives, other exports keep working, and the next guest is served.
+//! A front-end truncates the memory that it has shared: nebd survives, other exports keep working,
+//! and the next guest is served.
 
 use spline_conformance::guest::message::request;
 use spline_conformance::guest::stage::{play, play_unlent};
@@ -25,7 +26,8 @@ fn the_buffers() -> anyhow::Result<()> {
     play(|stage| {
         for kind in [kind::IN, kind::OUT] {
             let mut guest = stage.guest()?;
-            let data = if kind == kind::IN { Piece::In(65_536) } else { Piece::Out(vec![1; 65_536]) };
+            let data =
+                if kind == kind::IN { Piece::In(65_536) } else { Piece::Out(vec![1; 65_536]) };
             let chain = guest.describe(0, &[Piece::Out(header(kind, 0)), data, Piece::In(1)])?;
             // The rings stay in memory.
             guest.memory.file.set_len(4 << 20)?;

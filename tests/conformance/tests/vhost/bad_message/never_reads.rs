@@ -1,4 +1,5 @@
-//! A front-end sends requests and never reads an answer: nebd stores a limited amount for it, and only this front-end waits.
+//! A front-end sends requests and never reads an answer: nebd stores a limited amount for it, and
+//! only this front-end waits.
 
 use anyhow::ensure;
 use spline_conformance::guest::message::{PLAIN, Raw, message, request};
@@ -14,7 +15,8 @@ fn is_bounded() -> anyhow::Result<()> {
         stream.set_nonblocking(true)?;
         let (mut sent, mut full) = (0, 0);
         let mut neighbour = stage.neighbour()?;
-        // The buffer stays full while the neighbour is served, so it is the device that does not read.
+        // The buffer stays full while the neighbour is served, so it is the device that does not
+        // read.
         while full < 20 && sent < 64 << 20 {
             match stream.write(&batch[sent % 12..]) {
                 Ok(bytes) => (sent, full) = (sent + bytes, 0),

@@ -1,4 +1,5 @@
-//! Messages that come before others that they need: an error, a closed connection or no effect, but no queue starts.
+//! Messages that come before others that they need: an error, a closed connection or no effect, but
+//! no queue starts.
 
 use spline_conformance::guest::message::{Raw, Verdict, request, u32s, u64s};
 use spline_conformance::guest::ring::Doorbell;
@@ -17,7 +18,11 @@ fn everything_first() -> anyhow::Result<()> {
             (request::SET_VRING_ENABLE, u32s(&[0, 1]), none),
             (request::SET_VRING_KICK, u64s(&[0]), &[doorbell.fd()]),
             (request::SET_VRING_CALL, u64s(&[0]), &[doorbell.fd()]),
-            (request::SET_VRING_ADDR, [u32s(&[0, 0]), u64s(&[4096, 8192, 12_288, 0])].concat(), none),
+            (
+                request::SET_VRING_ADDR,
+                [u32s(&[0, 0]), u64s(&[4096, 8192, 12_288, 0])].concat(),
+                none,
+            ),
             (request::SET_VRING_BASE, u32s(&[0, 70_000]), none),
             (request::GET_CONFIG, u32s(&[0, 60, 0]), none),
             (request::GET_INFLIGHT_FD, [u64s(&[0, 0]), u32s(&[0x0080_0001])].concat(), none),

@@ -1,4 +1,5 @@
-//! RESET_DEVICE and RESET_OWNER with requests in flight: no answer arrives afterwards, and the device can be set up again.
+//! RESET_DEVICE and RESET_OWNER with requests in flight: no answer arrives afterwards, and the
+//! device can be set up again.
 
 use anyhow::ensure;
 use spline_conformance::guest::message::{Verdict, request};
@@ -15,7 +16,8 @@ fn nothing_comes_late() -> anyhow::Result<()> {
             guest.write(0, &[1; 4096])?;
             stage.gateway().stop()?;
             let read = [Piece::Out(header(kind::IN, 0)), Piece::In(4096), Piece::In(1)];
-            let chains = (0..16).map(|_| guest.ask(0, &read)).collect::<anyhow::Result<Vec<_>>>()?;
+            let chains =
+                (0..16).map(|_| guest.ask(0, &read)).collect::<anyhow::Result<Vec<_>>>()?;
             wait_until("the requests to be fetched", PATIENCE, || {
                 Ok((guest.recorded(0)?.len() == 16).then_some(()))
             })?;
@@ -37,7 +39,10 @@ fn nothing_comes_late() -> anyhow::Result<()> {
             ensure!(guest.read(0, 4096)? == [2; 4096]);
             ensure!(used == 1 && guest.rings[0].unseen(&guest.memory)? == 0, "an answer came late");
             for chain in chains {
-                ensure!(guest.memory.read(chain.status(), 1)? == [UNANSWERED], "a status came late");
+                ensure!(
+                    guest.memory.read(chain.status(), 1)? == [UNANSWERED],
+                    "a status came late"
+                );
             }
         }
         Ok(())

@@ -1,5 +1,5 @@
-//! Virtqueues outside the memory, half outside, misaligned or around the end of the address space, and at guest addresses instead of
-//! addresses of the front-end.
+//! Virtqueues outside the memory, half outside, misaligned or around the end of the address space,
+//! and at guest addresses instead of addresses of the front-end.
 
 use spline_conformance::guest::memory::{BYTES, GUEST, USER};
 use spline_conformance::guest::message::{Verdict, request, u32s, u64s};
@@ -12,10 +12,19 @@ fn is_turned_down() -> anyhow::Result<()> {
     play(|stage| {
         let good = [USER, USER + (64 << 10), USER + (32 << 10)];
         for part in 0..3 {
-            for address in
-                [0, 1, GUEST, USER - 16, USER + BYTES, USER + BYTES - 16, USER + 1, u64::MAX - 15, u64::MAX]
-            {
-                // The three parts need an alignment of 16, 2 and 4, so an odd address is wrong for all.
+            for address in [
+                0,
+                1,
+                GUEST,
+                USER - 16,
+                USER + BYTES,
+                USER + BYTES - 16,
+                USER + 1,
+                u64::MAX - 15,
+                u64::MAX,
+            ] {
+                // The three parts need an alignment of 16, 2 and 4, so an odd address is wrong for
+                // all.
                 let mut places = good;
                 places[part] = address;
                 let guest = Guest::greeted(stage.socket(), Setup::default())?;

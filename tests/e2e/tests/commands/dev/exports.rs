@@ -1,4 +1,5 @@
-//! Exports that the command line starts in the background: they are independent of the calling shell, are found again, and have metrics.
+//! Exports that the command line starts in the background: they are independent of the calling
+//! shell, are found again, and have metrics.
 
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
@@ -26,8 +27,10 @@ fn an_export_holds_nothing_of_who_started_it() -> anyhow::Result<()> {
     let (dir, caller) = (TempDir::new()?, TempDir::new()?);
     let dev = Dev::start(dir.path())?;
     dev.spline(&["volume", "create", "kept", "1G"])?;
-    // A lock, a pipe with a reader, an ignored signal and a directory. A shell that waits for the pipe forever is killed.
-    let script = "trap '' HUP USR1; umask 077; flock lock \"$0\" nbd export kept --json | cat; flock --nonblock lock true";
+    // A lock, a pipe with a reader, an ignored signal and a directory. A shell that waits for the
+    // pipe forever is killed.
+    let script = "trap '' HUP USR1; umask 077; flock lock \"$0\" nbd export kept --json | cat; \
+                  flock --nonblock lock true";
     let binary = dev.command()?;
     let mut shell = Command::new("timeout");
     shell.args(["60", "sh", "-ec", script]).arg(binary.get_program()).current_dir(caller.path());
@@ -40,7 +43,10 @@ fn an_export_holds_nothing_of_who_started_it() -> anyhow::Result<()> {
     ensure!(status.contains("SigIgn:\t0000000000001000\n"), "{status}");
     let stat = std::fs::read_to_string(process.join("stat"))?;
     // "id (name) state parent group session …"
-    ensure!(stat.split(' ').nth(5) == Some(&exported["pid"].to_string()), "no session of its own: {stat}");
+    ensure!(
+        stat.split(' ').nth(5) == Some(&exported["pid"].to_string()),
+        "no session of its own: {stat}"
+    );
     dev.spline(&["nbd", "rm", "kept"]).map(drop)
 }
 
@@ -53,10 +59,15 @@ fn what_is_exported_is_answered_again() -> anyhow::Result<()> {
     }
     // Two commands at once: one starts the export, the other one waits.
     let both: Vec<_> = (0..2)
-        .map(|_| Ok(dev.command()?.args(["nbd", "export", "twice"]).stdout(Stdio::piped()).spawn()?))
+        .map(|_| {
+            Ok(dev.command()?.args(["nbd", "export", "twice"]).stdout(Stdio::piped()).spawn()?)
+        })
         .collect::<anyhow::Result<_>>()?;
     let said: Vec<_> = both.into_iter().map(Child::wait_with_output).collect::<Result<_, _>>()?;
-    ensure!(said[0].status.success() && !said[0].stdout.is_empty() && said[0] == said[1], "{said:?}");
+    ensure!(
+        said[0].status.success() && !said[0].stdout.is_empty() && said[0] == said[1],
+        "{said:?}"
+    );
     let first = export(&dev, &["vm/web", "--metrics-listen", "127.0.0.1:0"])?;
     ensure!(export(&dev, &["vm/web"])? == first, "another export");
     // The export of `spline dev`, which has its own socket.
@@ -67,7 +78,8 @@ fn what_is_exported_is_answered_again() -> anyhow::Result<()> {
     let other = export(&dev, &["vm"])?;
     // A user who requests more space wants to use it next.
     dev.spline(&["volume", "resize", "vm", "2G"])?;
-    let size = Tool::new("nbdinfo").args(["--size", other["uri"].as_str().context("a URI")?]).run()?;
+    let size =
+        Tool::new("nbdinfo").args(["--size", other["uri"].as_str().context("a URI")?]).run()?;
     ensure!(size.trim() == (2u64 << 30).to_string(), "size={size}");
     ensure!(other["uri"] != first["uri"] && other["log"] != first["log"], "{other}");
     let said = refused(dev.command()?.args(["nbd", "export", "vm/web", "--read-only"]))?;
@@ -85,7 +97,8 @@ fn a_device_has_metrics_too_and_comes_back_as_it_was() -> anyhow::Result<()> {
     let dev = Dev::start(dir.path())?;
     dev.spline(&["volume", "create", "root", "1G"])?;
     let socket = dir.path().join("guest.sock").to_string_lossy().into_owned();
-    let export = ["vhost", "export", "root", "--metrics-listen", "127.0.0.1:0", "--socket", &socket];
+    let export =
+        ["vhost", "export", "root", "--metrics-listen", "127.0.0.1:0", "--socket", &socket];
     let export = [&export[..], &["--serial", "boot", "--queues", "6"]].concat();
     let first = dev.spline(&export)?;
     ensure!(dev.spline(&export)?["pid"] == first["pid"], "another export");

@@ -15,7 +15,10 @@ fn data_stays_over_a_stop_and_a_crash() -> anyhow::Result<()> {
     ensure!(Tool::new("nbdinfo").args(["--size", &uri]).run()?.trim() == (10u64 << 30).to_string());
     dev.qemu_io("write -P 0x71 5G 3M")?;
     ensure!(dev.end(Signal::INT)?.success(), "Ctrl-C is a clean stop");
-    ensure!(Tool::new("nbdinfo").args(["--size", &uri]).fails().is_ok(), "a clean stop ends the export");
+    ensure!(
+        Tool::new("nbdinfo").args(["--size", &uri]).fails().is_ok(),
+        "a clean stop ends the export"
+    );
 
     let mut dev = Dev::start(dir.path())?;
     dev.qemu_io("read -P 0x71 5G 3M")?;
@@ -37,7 +40,10 @@ fn begins_anew(dir: &Path) -> anyhow::Result<()> {
     let mut command = Command::new(binaries::find("spline")?);
     let refused = command.args(["dev", "--dir"]).arg(dir).output()?;
     let said = String::from_utf8_lossy(&refused.stderr);
-    ensure!(!refused.status.success() && said.contains("missing=mds") && said.contains("--fresh"), "{said}");
+    ensure!(
+        !refused.status.success() && said.contains("missing=mds") && said.contains("--fresh"),
+        "{said}"
+    );
     let dev = Dev::start_until(dir, &["--json", "--fresh"], "}")?;
     dev.qemu_io("read -P 0 5G 3M")
 }
@@ -47,7 +53,11 @@ fn the_check_finds_what_the_check_before_wrote() -> anyhow::Result<()> {
     binaries::find("spline-nebd")?;
     let dir = TempDir::new()?;
     let check = || {
-        tool::run(Command::new(binaries::find("spline")?).args(["dev", "--check", "--dir"]).arg(dir.path()))
+        tool::run(
+            Command::new(binaries::find("spline")?)
+                .args(["dev", "--check", "--dir"])
+                .arg(dir.path()),
+        )
     };
     ensure!(check()?.contains("all data is as written"));
     let second = check()?;
@@ -60,16 +70,24 @@ fn volumes_from_birth_to_death() -> anyhow::Result<()> {
     let dir = TempDir::new()?;
     let dev = Dev::start(dir.path())?;
     ensure!(
-        dev.spline(&["volume", "create", "vm/web", "1G", "--block-size", "512"])?["size_bytes"] == 1u64 << 30
+        dev.spline(&["volume", "create", "vm/web", "1G", "--block-size", "512"])?["size_bytes"]
+            == 1u64 << 30
     );
     ensure!(dev.spline(&["volume", "create", "vm/web", "1G"]).is_err(), "the name is taken");
     ensure!(dev.spline(&["volume", "resize", "vm/web", "2G"])?["size_bytes"] == 2u64 << 30);
     ensure!(dev.spline(&["volume", "resize", "vm/web", "1G"]).is_err(), "volumes do not shrink");
     dev.spline(&["volume", "rename", "vm/web", "vm/db"])?;
     let names = dev.spline(&["volume", "ls"])?;
-    let names: Vec<&str> =
-        names.as_array().context("a list")?.iter().filter_map(|volume| volume["name"].as_str()).collect();
-    ensure!(names.contains(&"vm/db") && names.contains(&"disk0") && !names.contains(&"vm/web"), "{names:?}");
+    let names: Vec<&str> = names
+        .as_array()
+        .context("a list")?
+        .iter()
+        .filter_map(|volume| volume["name"].as_str())
+        .collect();
+    ensure!(
+        names.contains(&"vm/db") && names.contains(&"disk0") && !names.contains(&"vm/web"),
+        "{names:?}"
+    );
     let info = dev.spline(&["volume", "info", "disk0"])?;
     ensure!(info["session"]["gateway"] == "dev", "{info}");
     ensure!(dev.spline(&["volume", "rm", "disk0", "--yes"]).is_err(), "it is open");

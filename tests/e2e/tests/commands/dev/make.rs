@@ -18,7 +18,8 @@ fn script(path: &Path, body: &str) -> anyhow::Result<()> {
     Ok(std::fs::set_permissions(path, PermissionsExt::from_mode(0o755))?)
 }
 
-/// Runs `make demo` with a cargo that builds nothing, and a `spline` that prints its arguments. Returns whether it succeeded, and its output.
+/// Runs `make demo` with a cargo that builds nothing, and a `spline` that prints its arguments.
+/// Returns whether it succeeded, and its output.
 fn demo(rust: &str, variables: &[&str]) -> anyhow::Result<(bool, String)> {
     let dir = TempDir::new()?;
     let (target, cargo) = (dir.path().join("a b"), dir.path().join("cargo"));
@@ -33,21 +34,31 @@ fn demo(rust: &str, variables: &[&str]) -> anyhow::Result<(bool, String)> {
         .env("CARGO_TARGET_DIR", &target)
         .env_remove("MAKEFLAGS")
         .output()?;
-    Ok((output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into()))
+    Ok((
+        output.status.success(),
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into(),
+    ))
 }
 
 #[test]
 fn the_demonstration_runs_wherever_the_build_lies() -> anyhow::Result<()> {
     for rust in [concat!(env!("CARGO_PKG_RUST_VERSION"), ".0"), "1.1000.0-nightly"] {
         let (succeeded, said) = demo(rust, &[])?;
-        ensure!(succeeded && said.contains("called: dev --check") && said.contains("make build"), "{said}");
+        ensure!(
+            succeeded && said.contains("called: dev --check") && said.contains("make build"),
+            "{said}"
+        );
     }
     Ok(())
 }
 
 #[test]
 fn the_demonstration_names_all_that_the_machine_lacks() -> anyhow::Result<()> {
-    let old = concat!("needs Rust ", env!("CARGO_PKG_RUST_VERSION"), " or later, but this is cargo 1.65.0");
+    let old = concat!(
+        "needs Rust ",
+        env!("CARGO_PKG_RUST_VERSION"),
+        " or later, but this is cargo 1.65.0"
+    );
     for (rust, variables, wanted) in [
         ("1.65.0", &[][..], &[old][..]),
         ("2.0.0", &["CARGO=no-such-cargo"], &["cargo is missing", "rustup.rs"]),
@@ -83,7 +94,10 @@ fn a_home_that_the_shell_has_not_filled_in_is_refused() -> anyhow::Result<()> {
             make.arg("-f").arg(&makefile).args([target, "BIN_DIR=.", "DESTDIR=pkg", path]);
             let output = make.current_dir(dir.path()).env_remove("MAKEFLAGS").output()?;
             let said = String::from_utf8_lossy(&output.stdout);
-            ensure!(!output.status.success() && said.contains(path) && said.contains("$HOME"), "{said}");
+            ensure!(
+                !output.status.success() && said.contains(path) && said.contains("$HOME"),
+                "{said}"
+            );
             ensure!(!dir.path().join("~").exists() && !dir.path().join("pkg").exists(), "{path}");
         }
     }

@@ -6,7 +6,8 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 use tempfile::TempDir;
 
-/// Runs a command that must end with `status`, and types `typed`. Returns its only line on standard error.
+/// Runs a command that must end with `status`, and types `typed`. Returns its only line on standard
+/// error.
 fn sentence(command: &mut Command, status: i32, typed: &str) -> anyhow::Result<String> {
     let command = command.env("RUST_BACKTRACE", "1").stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.stderr(Stdio::piped()).spawn()?;
@@ -16,7 +17,11 @@ fn sentence(command: &mut Command, status: i32, typed: &str) -> anyhow::Result<S
     }
     let output = child.wait_with_output()?;
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    ensure!(output.status.code() == Some(status), "{command:?} {} wanted={status}\n{said}", output.status);
+    ensure!(
+        output.status.code() == Some(status),
+        "{command:?} {} wanted={status}\n{said}",
+        output.status
+    );
     ensure!(said.trim_end().lines().count() == 1, "no sentence: {command:?}\n{said}");
     Ok(said)
 }
@@ -43,11 +48,14 @@ fn wrong_addresses_are_named_as_such() -> anyhow::Result<()> {
     let dev = Dev::start(dir.path())?;
     let (mds, gateway) = (dev.fact("mds")?, dev.fact("gateway_admin")?);
     let facts: serde_json::Value = serde_json::from_str(&dev.said)?;
-    let page = facts["metrics"][0].as_str().unwrap_or_default().trim_end_matches("/metrics").to_owned();
+    let page =
+        facts["metrics"][0].as_str().unwrap_or_default().trim_end_matches("/metrics").to_owned();
     let page = page.trim_start_matches("http://");
-    let volumes = |address: &str| sentence(dev.command()?.args(["volume", "ls", "--mds", address]), 1, "");
-    let gateways =
-        |address: &str| sentence(dev.command()?.args(["gateway", "status", "--admin", address]), 1, "");
+    let volumes =
+        |address: &str| sentence(dev.command()?.args(["volume", "ls", "--mds", address]), 1, "");
+    let gateways = |address: &str| {
+        sentence(dev.command()?.args(["gateway", "status", "--admin", address]), 1, "")
+    };
     for (said, why, address) in [
         (volumes(&gateway)?, "another service of Spline", gateway.as_str()),
         (gateways(&mds)?, "another service of Spline", &mds),
@@ -58,7 +66,8 @@ fn wrong_addresses_are_named_as_such() -> anyhow::Result<()> {
     }
     // The socket is that of an export, not of a gateway.
     let socket = dev.socket()?.to_string_lossy().into_owned();
-    let said = sentence(dev.command()?.args(["nbd", "export", "disk1", "--gateway", &socket]), 1, "")?;
+    let said =
+        sentence(dev.command()?.args(["nbd", "export", "disk1", "--gateway", &socket]), 1, "")?;
     ensure!(said.contains(&socket), "{said}");
     Ok(())
 }

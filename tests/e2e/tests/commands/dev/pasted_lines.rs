@@ -1,5 +1,6 @@
-//! Runs every line that `spline dev` prints for pasting, exactly as printed, in a shell without `spline` in its path. Only options that end
-//! QEMU are added. The cluster's directory has a name that needs quotes.
+//! Runs every line that `spline dev` prints for pasting, exactly as printed, in a shell without
+//! `spline` in its path. Only options that end QEMU are added. The cluster's directory has a name
+//! that needs quotes.
 
 use anyhow::{Context, ensure};
 use spline_harness::nbd::{Connection, Kind};
@@ -19,8 +20,9 @@ const IMAGE: u64 = 64 << 20;
 /// Directory of the cluster.
 const DIR: &str = "it's a disk, & more";
 
-/// The smallest guest: a boot sector that writes itself to the next sector of its disk. It uses the firmware, and so virtio. Then it ends
-/// QEMU with the debug-exit device, with [`WROTE`] or another status.
+/// The smallest guest: a boot sector that writes itself to the next sector of its disk. It uses the
+/// firmware, and so virtio. Then it ends QEMU with the debug-exit device, with [`WROTE`] or another
+/// status.
 const BOOT_SECTOR: [u8; 28] = [
     0x31, 0xc0, // xor ax, ax
     0x8e, 0xc0, // mov es, ax
@@ -62,9 +64,14 @@ impl Terminal {
         let script = format!("{}\n{line}\n", self.exports);
         // Pasted commands end soon, except for a guest that does not boot.
         let mut command = std::process::Command::new("timeout");
-        let output = command.args(["120", "sh", "-ec", &script]).current_dir(self.dir.path()).output()?;
+        let output =
+            command.args(["120", "sh", "-ec", &script]).current_dir(self.dir.path()).output()?;
         let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        ensure!(output.status.code() == Some(status), "{line}\n{} wanted={status}\n{said}", output.status);
+        ensure!(
+            output.status.code() == Some(status),
+            "{line}\n{} wanted={status}\n{said}",
+            output.status
+        );
         Ok(said)
     }
 }
@@ -93,7 +100,8 @@ fn all_work_as_printed() -> anyhow::Result<()> {
     let mut lines = lines_of(text)?;
     let mut take = |start: &str| {
         let at = lines.iter().position(|line| line.starts_with(start));
-        at.map(|at| lines.remove(at)).with_context(|| format!("no line starts with {start:?}:\n{text}"))
+        at.map(|at| lines.remove(at))
+            .with_context(|| format!("no line starts with {start:?}:\n{text}"))
     };
     let terminal = Terminal::new(&take("export ")?)?;
     let image = terminal.image();
@@ -111,10 +119,16 @@ fn all_work_as_printed() -> anyhow::Result<()> {
         let back = terminal.dir.path().join("back");
         let count = format!("count={}", IMAGE >> 20);
         let (from, to) = (format!("if={uri}"), format!("of={}", back.display()));
-        Tool::new("qemu-img").args(["dd", "-f", "raw", "-O", "raw", "bs=1M", &count, &from, &to]).run()?;
+        Tool::new("qemu-img")
+            .args(["dd", "-f", "raw", "-O", "raw", "bs=1M", &count, &from, &to])
+            .run()?;
         let format = if qcow2 { "qcow2" } else { "raw" };
         let files = [&*image.to_string_lossy(), &*back.to_string_lossy()];
-        Tool::new("qemu-img").args(["compare", "-f", format, "-F", "raw"]).args(files).run().map(drop)
+        Tool::new("qemu-img")
+            .args(["compare", "-f", format, "-F", "raw"])
+            .args(files)
+            .run()
+            .map(drop)
     };
     compare(false)?;
 

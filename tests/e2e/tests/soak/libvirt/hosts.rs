@@ -1,4 +1,5 @@
-//! Two machines with Debian's libvirt, joined by a cable of their own. The first also runs a cluster.
+//! Two machines with Debian's libvirt, joined by a cable of their own. The first also runs a
+//! cluster.
 
 use anyhow::Context;
 use spline_harness::{Machine, Tool, binaries, wait_calmly};
@@ -8,7 +9,8 @@ use std::time::Duration;
 pub(crate) const LIMIT: Duration = Duration::from_secs(120);
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 const PAGE: &str = include_str!("../../../../../docs/guides/migration.md");
-/// What libvirt needs in a container, and TCP instead of SSH. Only migrations use ports from 49152 on.
+/// What libvirt needs in a container, and TCP instead of SSH. Only migrations use ports from 49152
+/// on.
 const LIBVIRT: &str = r#"
 systemctl stop 'libvirtd*'
 printf 'auth_tcp = "none"\nhost_uuid = "%s"\n' $(cat /proc/sys/kernel/random/uuid) >>/etc/libvirt/libvirtd.conf
@@ -78,7 +80,10 @@ pub(crate) fn start() -> anyhow::Result<[Host; 2]> {
     let cable = format!("link add cable netns {first} type veth peer name cable netns {second}");
     Tool::new("ip").args(cable.split(' ')).run()?;
     for (host, number) in hosts.iter().zip(1..) {
-        host.sh(&format!("ip address add 10.0.0.{number}/24 dev cable; ip link set cable up; systemctl start spline-gateway"))?;
+        host.sh(&format!(
+            "ip address add 10.0.0.{number}/24 dev cable; ip link set cable up; systemctl start \
+             spline-gateway"
+        ))?;
     }
     hosts[0].sh(CLUSTER)?;
     hosts[0].until("spline cluster upgrade")?;

@@ -1,4 +1,5 @@
-//! The properties of disks in a guest: volumes of both block sizes, a read-only one, and one with a partitioned image.
+//! The properties of disks in a guest: volumes of both block sizes, a read-only one, and one with a
+//! partitioned image.
 
 use super::partitioned;
 use super::scripts::script;

@@ -40,12 +40,22 @@ fn serves_a_guest_from_export_to_removal() -> anyhow::Result<()> {
     let runtime_dir = cluster.dir().join("run").to_string_lossy().into_owned();
     let exported = Exported { cluster: &cluster, runtime_dir };
     let gateway = cluster.gateway_socket().to_string_lossy().into_owned();
-    let export = ["export", "vm/disk", "--queues", "2", "--serial", "a serial number", "--gateway", &gateway];
+    let export = [
+        "export",
+        "vm/disk",
+        "--queues",
+        "2",
+        "--serial",
+        "a serial number",
+        "--gateway",
+        &gateway,
+    ];
     let facts = exported.vhost(&export)?;
     let socket = facts["socket"].as_str().context("a socket")?;
     ensure!(facts["queues"] == 2 && facts["qemu"][1].to_string().contains(socket), "{facts}");
     ensure!(exported.vhost(&export)? == facts, "what is exported as it is wanted is answered");
-    let other = exported.vhost(&[&export[..], &["--read-only"]].concat()).expect_err("it is written to");
+    let other =
+        exported.vhost(&[&export[..], &["--read-only"]].concat()).expect_err("it is written to");
     ensure!(other.to_string().contains("exported already, for writing too"), "{other}");
 
     let listed = exported.vhost(&["ls"])?;

@@ -1,5 +1,5 @@
-//! All kinds of faults on the host while a guest writes and verifies data: the guest sees pauses, never an error. Reports the longest pause
-//! for each kind of fault.
+//! All kinds of faults on the host while a guest writes and verifies data: the guest sees pauses,
+//! never an error. Reports the longest pause for each kind of fault.
 
 use super::scripts::script;
 use anyhow::{Context, ensure};
@@ -87,8 +87,9 @@ impl Stage {
         let cluster = Cluster::start()?;
         cluster.create_volume("disk", &SIZE.to_string())?;
         cluster.create_volume("second", "64M")?;
-        let export =
-            |volume| VhostExport::start(cluster.dir(), &cluster.gateway_socket(), volume, Shown::default());
+        let export = |volume| {
+            VhostExport::start(cluster.dir(), &cluster.gateway_socket(), volume, Shown::default())
+        };
         let (export, second) = (export("disk")?, export("second")?);
         let machine = Machine::new([(&*export.socket, 4)]);
         let text = script(&[], include_str!("scripts/faults.sh"));

@@ -1,4 +1,5 @@
-//! File systems of a guest: created, written through four queues, trimmed, and intact after a reboot.
+//! File systems of a guest: created, written through four queues, trimmed, and intact after a
+//! reboot.
 
 use super::scripts::script;
 use anyhow::ensure;

@@ -1,9 +1,12 @@
-//! Debian's nbd-client maps an NBD export over TCP with two connections, and the gateway is killed meanwhile.
+//! Debian's nbd-client maps an NBD export over TCP with two connections, and the gateway is killed
+//! meanwhile.
 
 use super::scripts::script;
 use anyhow::ensure;
 use spline_harness::guest::Machine;
-use spline_harness::{Cluster, Guest, Process, Stalls, Tool, binaries, cluster, ports, rounds, wait_until};
+use spline_harness::{
+    Cluster, Guest, Process, Stalls, Tool, binaries, cluster, ports, rounds, wait_until,
+};
 use std::io::Write;
 
 /// Answers of the disk to wait for before and after a fault.
@@ -25,7 +28,8 @@ fn in_a_guest_sees_only_latency_when_the_gateway_dies() -> anyhow::Result<()> {
         "--runtime-dir".into(),
         cluster.dir().join("run").into(),
     ]);
-    let mut nebd = Process::new("nebd-tcp", binaries::find("spline-nebd")?, arguments, cluster.dir());
+    let mut nebd =
+        Process::new("nebd-tcp", binaries::find("spline-nebd")?, arguments, cluster.dir());
     nebd.start()?;
     wait_until("nebd to serve", cluster::START_LIMIT, || {
         nebd.assert_running()?;

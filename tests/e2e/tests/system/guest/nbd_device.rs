@@ -1,4 +1,5 @@
-//! A volume or snapshot as `/dev/nbdX` of a guest that runs Spline itself. nebd and the gateway are killed while it is in use.
+//! A volume or snapshot as `/dev/nbdX` of a guest that runs Spline itself. nebd and the gateway are
+//! killed while it is in use.
 
 use super::scripts::script;
 use anyhow::ensure;
@@ -20,7 +21,11 @@ fn programs(rig: &Rig) -> anyhow::Result<String> {
     std::fs::create_dir(&dir)?;
     for name in ["spline", "spline-gateway", "spline-nebd"] {
         // Without what only a debugger needs, which is most of them.
-        Tool::new("strip").args(["-o"]).args([dir.join(name)]).args([binaries::find(name)?]).run()?;
+        Tool::new("strip")
+            .args(["-o"])
+            .args([dir.join(name)])
+            .args([binaries::find(name)?])
+            .run()?;
     }
     let image = rig.dir().canonicalize()?.join("programs.img");
     Tool::new("mkfs.ext4").args(["-q", "-d"]).args([&dir, &image]).args(["512M"]).run()?;
@@ -30,10 +35,12 @@ fn programs(rig: &Rig) -> anyhow::Result<String> {
 #[test]
 fn outlives_nebd_and_the_gateway() -> anyhow::Result<()> {
     outlives(Suite::Bookworm)?;
-    // Linux 6.12 changes a device's size in another way. Its image and another boot take too long for `make test-system`.
+    // Linux 6.12 changes a device's size in another way. Its image and another boot take too long
+    // for `make test-system`.
     if rounds(USUAL_ROUNDS) > USUAL_ROUNDS {
         outlives(Suite::Trixie)?;
-        // This runs a whole cluster in the guest. Emulated, only the optimised binaries of `make soak` are fast enough.
+        // This runs a whole cluster in the guest. Emulated, only the optimised binaries of
+        // `make soak` are fast enough.
         a_snapshot_is_read_only_and_stays_the_same()?;
     }
     Ok(())

@@ -1,7 +1,9 @@
-//! An image with a partition table and a boot loader is converted to a volume, and boots with QEMU's BIOS.
+//! An image with a partition table and a boot loader is converted to a volume, and boots with
+//! QEMU's BIOS.
 //!
-//! The boot loader is minimal: the master boot record loads the first sector of its partition, which prints a line on the serial port. If
-//! the volume has another block size than the image was made for, neither is found.
+//! The boot loader is minimal: the master boot record loads the first sector of its partition,
+//! which prints a line on the serial port. If the volume has another block size than the image was
+//! made for, neither is found.
 
 use anyhow::Context;
 use spline_harness::guest::{Boots, Machine};
@@ -19,7 +21,8 @@ pub(crate) const SECTORS: u32 = 4000;
 /// The text that the boot sector of the partition prints.
 pub(crate) const SAID: &str = "booted from the partition";
 
-/// Loaded at 0x7c00. Reads the first sector of the first partition to 0x7e00 with the BIOS (int 13h, function 42h), and jumps there.
+/// Loaded at 0x7c00. Reads the first sector of the first partition to 0x7e00 with the BIOS (int
+/// 13h, function 42h), and jumps there.
 #[rustfmt::skip]
 const MASTER_BOOT_RECORD: [u8; 0x32] = [
     0x31, 0xc0,                   // xor ax, ax
@@ -58,7 +61,8 @@ fn image(dir: &Path) -> anyhow::Result<String> {
     file.set_len(IMAGE)?;
     file.write_all_at(&MASTER_BOOT_RECORD, 0)?;
     // Active, without cylinders and heads, type Linux, then start and length.
-    let entry = [&[0x80, 0, 0, 0, 0x83, 0, 0, 0][..], &START.to_le_bytes(), &SECTORS.to_le_bytes()].concat();
+    let entry = [&[0x80, 0, 0, 0, 0x83, 0, 0, 0][..], &START.to_le_bytes(), &SECTORS.to_le_bytes()]
+        .concat();
     file.write_all_at(&entry, 446)?;
     file.write_all_at(&[0x55, 0xaa], 510)?;
     let text = format!("{SAID}\n\0");

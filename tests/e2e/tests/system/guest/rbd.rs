@@ -1,5 +1,6 @@
-//! An image of Ceph as the disk of a guest that writes and verifies, while the gateway is upgraded and killed. Runs in `make soak`: the same
-//! faults are tested with NBD clients in `make test-system`.
+//! An image of Ceph as the disk of a guest that writes and verifies, while the gateway is upgraded
+//! and killed. Runs in `make soak`: the same faults are tested with NBD clients in
+//! `make test-system`.
 
 use super::scripts::script;
 use anyhow::Context;
@@ -27,7 +28,9 @@ fn upgraded_and_killed(ceph: Ceph, count: usize) -> anyhow::Result<Stalls> {
                 "gateway killed" => rig.gateway_mut().restart()?,
                 _ => drop(rig.upgrade(None)?),
             }
-            guest.wait_for_beats(BEATS).with_context(|| format!("beats after: round={round} {kind}"))?;
+            guest
+                .wait_for_beats(BEATS)
+                .with_context(|| format!("beats after: round={round} {kind}"))?;
             stalls.add(kind, guest.longest_gap()?);
         }
     }

@@ -1,5 +1,6 @@
-//! Snapshots of a guest with ext4 and SQLite under load. Each is cloned, and the guest mounts and checks the clone: file system and
-//! databases are sound, and no transaction is missing that was committed before the cut.
+//! Snapshots of a guest with ext4 and SQLite under load. Each is cloned, and the guest mounts and
+//! checks the clone: file system and databases are sound, and no transaction is missing that was
+//! committed before the cut.
 
 use super::scripts::script;
 use anyhow::Context;
@@ -12,10 +13,12 @@ use std::io::Write;
 fn have_every_committed_transaction() -> anyhow::Result<()> {
     let cluster = Cluster::start()?.upgraded()?;
     cluster.create_volume("disk", "256M")?;
-    let export =
-        |volume: &str| VhostExport::start(cluster.dir(), &cluster.gateway_socket(), volume, Shown::default());
+    let export = |volume: &str| {
+        VhostExport::start(cluster.dir(), &cluster.gateway_socket(), volume, Shown::default())
+    };
     let (disk, text) = (export("disk")?, script(&[], include_str!("scripts/snapshots.sh")));
-    let mut guest = Guest::start(cluster.dir(), "snapshots", &Machine::new([(&*disk.socket, 4)]), &text)?;
+    let mut guest =
+        Guest::start(cluster.dir(), "snapshots", &Machine::new([(&*disk.socket, 4)]), &text)?;
     let (count, mut committed) = (2 * rounds(1), String::new());
     for number in 0..count {
         let (snapshot, clone) = (format!("disk@{number}"), format!("clone{number}"));

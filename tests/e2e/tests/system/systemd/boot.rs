@@ -7,7 +7,8 @@ use spline_harness::Machine;
 use std::time::Duration;
 
 const GUEST: &str = "guest.service";
-/// Reads its whole disk when it starts and again when it stops, and does not retry: as strict as QEMU.
+/// Reads its whole disk when it starts and again when it stops, and does not retry: as strict as
+/// QEMU.
 const GUEST_UNIT: &str = "[Unit]
 Requires=spline-nebd@vm.service
 After=spline-nebd@vm.service
@@ -44,7 +45,10 @@ fn a_guest_finds_its_disk_at_boot_and_keeps_it_until_it_has_stopped() -> anyhow:
     machine.reboot()?;
     ensure!(machine.systemctl(&["is-system-running"])?.trim() == "running");
     let (gateway, nebd) = (active_since(&machine, GATEWAY)?, active_since(&machine, NEBD)?);
-    ensure!(gateway < nebd && nebd < active_since(&machine, GUEST)?, "each is there before who wants it");
+    ensure!(
+        gateway < nebd && nebd < active_since(&machine, GUEST)?,
+        "each is there before who wants it"
+    );
     ensure!(nebd < active_since(&machine, "spline.target")?, "the target waits for volumes");
     ensure!(read(&machine, FACTS[0])? == content, "what it read when it started");
     ensure!(!machine.path(FACTS[1]).exists());
@@ -53,10 +57,14 @@ fn a_guest_finds_its_disk_at_boot_and_keeps_it_until_it_has_stopped() -> anyhow:
     ensure!(read(&machine, FACTS[1])? == content, "what it read when the host went down");
     // Each process ran until the host shut down, and none had to be killed.
     let journal = machine.run("journalctl", &["--no-pager", "--boot=-1", "--output=cat"])?;
-    let at =
-        |text: &str| journal.find(text).with_context(|| format!("the journal lacks {text:?}:\n{journal}"));
+    let at = |text: &str| {
+        journal.find(text).with_context(|| format!("the journal lacks {text:?}:\n{journal}"))
+    };
     ensure!(at("Stopped guest.service")? < at("Stopping spline-nebd@vm.service")?, "{journal}");
-    ensure!(at("Stopped spline-nebd@vm.service")? < at("Stopping spline-gateway.service")?, "{journal}");
+    ensure!(
+        at("Stopped spline-nebd@vm.service")? < at("Stopping spline-gateway.service")?,
+        "{journal}"
+    );
     ensure!(!journal.contains("SIGKILL") && !journal.contains("Scheduled restart"), "{journal}");
     machine.finish();
     Ok(())

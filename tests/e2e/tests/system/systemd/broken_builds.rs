@@ -1,5 +1,5 @@
-//! Upgrades to builds that fail after they have proved that they can serve. Before the commit, the old gateway continues. Afterwards,
-//! systemd starts a new one. Clients see a pause and no error.
+//! Upgrades to builds that fail after they have proved that they can serve. Before the commit, the
+//! old gateway continues. Afterwards, systemd starts a new one. Clients see a pause and no error.
 
 use super::host::{self, GATEWAY, NEBD};
 use super::load::Load;
@@ -14,7 +14,8 @@ use std::time::Duration;
 const BEATS: u64 = 5;
 /// Directory of these builds.
 const PLACE: &str = "/usr/lib/spline-test";
-/// A build that fails when it takes over. If systemd starts it, it is a normal gateway, which is then upgraded to the installed build.
+/// A build that fails when it takes over. If systemd starts it, it is a normal gateway, which is
+/// then upgraded to the installed build.
 const SCRIPT: &str = "#!/bin/bash
 [ -z \"$SPLINE_HANDOVER_FD\" ] || exec $PLACE/$NAME \"$@\"
 exec -a /usr/bin/spline-gateway $PLACE/real \"$@\"
@@ -22,8 +23,8 @@ exec -a /usr/bin/spline-gateway $PLACE/real \"$@\"
 /// Time limit for the new process, so that a build that hangs does not delay the test.
 const CONFIG: &str = "upgrade_limit = \"6s\"\n";
 
-/// Builds that fail before the commit, and a part of the reported reason. Message kinds: 5 sockets, the first one after the proof; 9
-/// prepared.
+/// Builds that fail before the commit, and a part of the reported reason. Message kinds: 5 sockets,
+/// the first one after the proof; 9 prepared.
 const BEFORE: [(&str, &[&str]); 3] = [
     ("dies-at-5", &["phase=preparation", "exit status: 3"]),
     ("panics-at-5", &["phase=preparation", "exit status: 101", "a build that panics"]),
@@ -33,7 +34,8 @@ const BEFORE: [(&str, &[&str]); 3] = [
 /// Builds that fail after the commit. Message kinds: 10 commit, 11 hands over the first session.
 const AFTER: [&str; 3] = ["dies-at-10", "dies-at-11", "hangs-at-10"];
 
-/// Installs a build that fails in an upgrade as its name says, and is a normal gateway if systemd starts it.
+/// Installs a build that fails in an upgrade as its name says, and is a normal gateway if systemd
+/// starts it.
 fn install(machine: &Machine, name: &str) -> anyhow::Result<()> {
     let place = machine.path(PLACE);
     std::fs::create_dir_all(&place)?;

@@ -12,22 +12,35 @@ const BEATS: u64 = 3;
 const CHUNKSERVERS: [&str; 3] = ["disk0", "disk1", "disk2"];
 const MDS: &str = "copysets = 3\n";
 const NEBD: &str = "spline-nebd@guest0.service";
-const GUEST: &str = "[[export]]\nvolume = \"disk0\"\nlisten_unix = \"/run/spline/nebd/first.sock\"\n";
+const GUEST: &str =
+    "[[export]]\nvolume = \"disk0\"\nlisten_unix = \"/run/spline/nebd/first.sock\"\n";
 
 fn chunkserver(number: usize, name: &str) -> String {
     format!(
-        "data_dir = \"/var/lib/spline/chunkserver/{name}\"\nlisten = \"127.0.0.1:680{number}\"\nzone = \"z{number}\"\n\
-         spare_chunks = 2\nlog_segment = \"32M\"\n"
+        "data_dir = \"/var/lib/spline/chunkserver/{name}\"\n\
+         listen = \"127.0.0.1:680{number}\"\n\
+         zone = \"z{number}\"\n\
+         spare_chunks = 2\n\
+         log_segment = \"32M\"\n"
     )
 }
 
 fn start() -> anyhow::Result<Machine> {
     let machine = host::installed()?;
     host::write(&machine, "/etc/spline/mds.toml", MDS)?;
-    let mut units =
-        vec!["enable".to_owned(), "spline.target".into(), "spline-mds".into(), GATEWAY.into(), NEBD.into()];
+    let mut units = vec![
+        "enable".to_owned(),
+        "spline.target".into(),
+        "spline-mds".into(),
+        GATEWAY.into(),
+        NEBD.into(),
+    ];
     for (number, name) in CHUNKSERVERS.iter().enumerate() {
-        host::write(&machine, &format!("/etc/spline/chunkserver/{name}.toml"), &chunkserver(number, name))?;
+        host::write(
+            &machine,
+            &format!("/etc/spline/chunkserver/{name}.toml"),
+            &chunkserver(number, name),
+        )?;
         units.push(format!("spline-chunkserver@{name}"));
     }
     host::write(&machine, "/etc/spline/nebd/guest0.toml", GUEST)?;
@@ -81,8 +94,10 @@ fn units_make_a_cluster_that_survives_kills_upgrades_and_a_reboot() -> anyhow::R
     machine.run("spline", &["backup", "create", "disk0"])?;
     load.wait_for_beats(BEATS)?;
     load.finish()?;
-    let sum = machine
-        .run("sh", &["-c", "nbdcopy 'nbd+unix:///?socket=/run/spline/nebd/first.sock' - | sha256sum"])?;
+    let sum = machine.run(
+        "sh",
+        &["-c", "nbdcopy 'nbd+unix:///?socket=/run/spline/nebd/first.sock' - | sha256sum"],
+    )?;
 
     machine.reboot()?;
     wait_until_served(&machine)?;

@@ -1,4 +1,5 @@
-//! The gateway is killed or hangs: systemd starts another one, nebd repeats unanswered requests, and clients see a pause and no error.
+//! The gateway is killed or hangs: systemd starts another one, nebd repeats unanswered requests,
+//! and clients see a pause and no error.
 
 use super::host::{self, GATEWAY, LIMIT, NEBD};
 use super::load::Load;

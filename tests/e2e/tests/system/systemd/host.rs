@@ -1,4 +1,5 @@
-//! A machine with Spline installed as in docs/install/single-host.md, and one guest with two disks that are files.
+//! A machine with Spline installed as in docs/install/single-host.md, and one guest with two disks
+//! that are files.
 
 use super::load::Load;
 use anyhow::{Context, ensure};
@@ -62,7 +63,9 @@ pub(crate) fn bin_dir() -> anyhow::Result<PathBuf> {
 pub(crate) fn make(target: &str, root: &Path) -> anyhow::Result<String> {
     let mut command = Command::new("make");
     command.arg(target).arg("--directory").arg(repository());
-    command.arg(format!("DESTDIR={}", root.display())).arg(format!("BIN_DIR={}", bin_dir()?.display()));
+    command
+        .arg(format!("DESTDIR={}", root.display()))
+        .arg(format!("BIN_DIR={}", bin_dir()?.display()));
     tool::run(&mut command)
 }
 
@@ -94,7 +97,8 @@ pub(crate) fn with_a_guest_and(gateway_config: &str) -> anyhow::Result<Machine> 
     Ok(machine)
 }
 
-/// Configures, enables and starts the gateway and a guest's nebd on a machine where Spline is installed.
+/// Configures, enables and starts the gateway and a guest's nebd on a machine where Spline is
+/// installed.
 pub(crate) fn add_a_guest(machine: &Machine, gateway_config: &str) -> anyhow::Result<()> {
     write(machine, "/etc/spline/gateway.toml", &format!("{FILES_ONLY}{gateway_config}"))?;
     write(machine, "/etc/spline/nebd/vm.toml", GUEST)?;
@@ -118,8 +122,9 @@ pub(crate) fn replace(machine: &Machine, name: &str, program: &[u8]) -> anyhow::
     Ok(std::fs::rename(new, place)?)
 }
 
-/// The same build with another version number of the same length: changes every place where the version number starts. In an optimised
-/// build, its first four bytes are an operand of one instruction, and the rest is that of another.
+/// The same build with another version number of the same length: changes every place where the
+/// version number starts. In an optimised build, its first four bytes are an operand of one
+/// instruction, and the rest is that of another.
 pub(crate) fn another_build(program: &[u8], version: &str) -> anyhow::Result<(Vec<u8>, String)> {
     let (major, rest) = version.split_once('.').context("a version")?;
     let other = format!("{}.{rest}", if major == "9" { "8" } else { "9" });

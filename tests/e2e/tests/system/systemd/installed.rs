@@ -1,4 +1,5 @@
-//! `make install`: the installed files, the units according to systemd, and the permissions of users and sockets.
+//! `make install`: the installed files, the units according to systemd, and the permissions of
+//! users and sockets.
 
 use super::host::{self, BINARIES, GATEWAY, NEBD};
 use anyhow::{Context, ensure};
@@ -32,7 +33,8 @@ fn files(root: &Path) -> anyhow::Result<BTreeSet<PathBuf>> {
 }
 
 #[test]
-fn installing_again_keeps_the_configuration_and_uninstalling_leaves_nothing_else() -> anyhow::Result<()> {
+fn installing_again_keeps_the_configuration_and_uninstalling_leaves_nothing_else()
+-> anyhow::Result<()> {
     let root = tempfile::tempdir()?;
     host::make("install", root.path())?;
     let all = files(root.path())?;
@@ -43,7 +45,10 @@ fn installing_again_keeps_the_configuration_and_uninstalling_leaves_nothing_else
     let config = root.path().join("etc/spline/gateway.toml");
     std::fs::write(&config, "mds = []\n")?;
     host::make("install", root.path())?;
-    ensure!(std::fs::read_to_string(&config)? == "mds = []\n", "a configuration is never overwritten");
+    ensure!(
+        std::fs::read_to_string(&config)? == "mds = []\n",
+        "a configuration is never overwritten"
+    );
     ensure!(files(root.path())? == all, "the second installation leaves nothing of its own");
     host::make("uninstall", root.path())?;
     let left = files(root.path())?;
@@ -56,13 +61,15 @@ fn the_units_are_right_and_confined() -> anyhow::Result<()> {
     let machine = host::installed()?;
     let units = units()?;
     ensure!(units.iter().any(|unit| unit == GATEWAY), "{units:?}");
-    let said =
-        machine.run("sh", &["-c", &format!("systemd-analyze --man=no verify {} 2>&1", units.join(" "))])?;
+    let said = machine
+        .run("sh", &["-c", &format!("systemd-analyze --man=no verify {} 2>&1", units.join(" "))])?;
     ensure!(said.trim().is_empty(), "{said}");
     for unit in units.iter().filter(|unit| unit.ends_with(".service")) {
         let said = machine.run("systemd-analyze", &["--no-pager", "security", unit])?;
-        let overall =
-            said.lines().find_map(|line| line.split_once("exposure level for ")).context("a summary")?;
+        let overall = said
+            .lines()
+            .find_map(|line| line.split_once("exposure level for "))
+            .context("a summary")?;
         let level: f64 = overall.1.split_whitespace().nth(1).context("a level")?.parse()?;
         ensure!(level < EXPOSURE_MAX, "{said}");
     }
@@ -103,7 +110,8 @@ fn each_process_is_its_own_user_and_sockets_are_for_their_groups() -> anyhow::Re
         // Within its unit, the gateway may renew the host's key, and nebd does not even see it.
         let right = if unit == GATEWAY { "-w" } else { "! -x" };
         let test = format!(
-            "nsenter --mount={process}/ns/mnt setpriv --reuid={wanted} test {right} /var/lib/spline/trust"
+            "nsenter --mount={process}/ns/mnt setpriv --reuid={wanted} test {right} \
+             /var/lib/spline/trust"
         );
         machine.run("sh", &["-c", &test])?;
     }

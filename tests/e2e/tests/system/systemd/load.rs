@@ -151,8 +151,10 @@ impl Writer {
         ensure!(found.len() == slots.len(), "answers={} requests={}", found.len(), slots.len());
         for (slot, found) in slots.iter().zip(found) {
             let (offset, version) = (slot * BYTES as u64, self.versions[*slot as usize]);
-            let wanted = if version == 0 { vec![0; BYTES] } else { pattern(version, offset, BYTES) };
-            same(offset, &found, &wanted).with_context(|| format!("slot={slot} version={version}"))?;
+            let wanted =
+                if version == 0 { vec![0; BYTES] } else { pattern(version, offset, BYTES) };
+            same(offset, &found, &wanted)
+                .with_context(|| format!("slot={slot} version={version}"))?;
         }
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! The life of the Debian package of `make deb` on a bare Debian: installed, upgraded under a running guest, removed, purged.
+//! The life of the Debian package of `make deb` on a bare Debian: installed, upgraded under a
+//! running guest, removed, purged.
 
 use super::host::{self, BINARIES, GATEWAY, LIMIT, NEBD};
 use anyhow::{Context, ensure};
@@ -16,7 +17,8 @@ fn install(machine: &Machine, bin_dir: &Path) -> anyhow::Result<String> {
     let out = tempfile::tempdir()?;
     let mut make = Command::new("make");
     make.args(["deb", "--silent", "--directory"]).arg(host::repository());
-    make.arg(format!("BIN_DIR={}", bin_dir.display())).arg(format!("DEB_DIR={}", out.path().display()));
+    make.arg(format!("BIN_DIR={}", bin_dir.display()))
+        .arg(format!("DEB_DIR={}", out.path().display()));
     let said = tool::run(&mut make)?;
     let package = said.lines().find(|line| line.ends_with(".deb")).context("a package's path")?;
     std::fs::copy(package, machine.path("/root/new.deb"))?;
@@ -29,7 +31,8 @@ fn another_version(dir: &Path) -> anyhow::Result<String> {
         std::os::unix::fs::symlink(binaries::find(name)?, dir.join(name))?;
     }
     let gateway = dir.join("spline-gateway");
-    let (program, other) = host::another_build(&std::fs::read(&gateway)?, env!("CARGO_PKG_VERSION"))?;
+    let (program, other) =
+        host::another_build(&std::fs::read(&gateway)?, env!("CARGO_PKG_VERSION"))?;
     std::fs::remove_file(&gateway)?;
     std::fs::write(&gateway, &program)?;
     std::fs::set_permissions(&gateway, PermissionsExt::from_mode(0o755))?;
@@ -41,23 +44,36 @@ fn the_package_is_installed_upgraded_under_a_guest_removed_and_purged() -> anyho
     let mut machine = Machine::new()?;
     machine.boot()?;
     let said = install(&machine, &host::bin_dir()?)?;
-    ensure!(said.contains("/usr/share/doc/spline/install/single-host.md"), "says what to do next: {said}");
+    ensure!(
+        said.contains("/usr/share/doc/spline/install/single-host.md"),
+        "says what to do next: {said}"
+    );
     machine.run("test", &["-e", "/usr/share/doc/spline/install/single-host.md"])?;
     host::add_a_guest(&machine, "")?;
     let mut loads = host::loads(&machine)?;
 
     let dir = tempfile::tempdir()?;
     let version = another_version(dir.path())?;
-    let processes = || anyhow::Ok((host::main_pid(&machine, GATEWAY)?, host::main_pid(&machine, NEBD)?));
+    let processes =
+        || anyhow::Ok((host::main_pid(&machine, GATEWAY)?, host::main_pid(&machine, NEBD)?));
     let before = processes()?;
     let config = std::fs::read(machine.path("/etc/spline/gateway.toml"))?;
     let said = install(&machine, dir.path())?;
-    ensure!(said.contains("systemctl reload spline-gateway"), "says how the gateway is upgraded: {said}");
+    ensure!(
+        said.contains("systemctl reload spline-gateway"),
+        "says how the gateway is upgraded: {said}"
+    );
     ensure!(processes()? == before, "an upgrade of the package restarts nothing");
-    ensure!(std::fs::read(machine.path("/etc/spline/gateway.toml"))? == config, "the configuration stays");
+    ensure!(
+        std::fs::read(machine.path("/etc/spline/gateway.toml"))? == config,
+        "the configuration stays"
+    );
     machine.systemctl(&["reload", "spline-gateway"])?;
     host::wait_for_another(&machine, GATEWAY, &before.0)?;
-    ensure!(machine.run("spline", &["gateway", "status"])?.contains(&version), "the new gateway serves");
+    ensure!(
+        machine.run("spline", &["gateway", "status"])?.contains(&version),
+        "the new gateway serves"
+    );
     loads.iter_mut().try_for_each(|load| load.wait_for_beats(BEATS))?;
 
     let said = machine.fails("dpkg", &["--remove", PACKAGE])?;
@@ -70,7 +86,10 @@ fn the_package_is_installed_upgraded_under_a_guest_removed_and_purged() -> anyho
     machine.run("dpkg", &["--remove", PACKAGE])?;
     machine.wait_for(GATEWAY, "ActiveState", "inactive", LIMIT)?;
     machine.fails("test", &["-e", "/usr/bin/spline-gateway"])?;
-    ensure!(std::fs::read(machine.path("/etc/spline/gateway.toml"))? == config, "the configuration stays");
+    ensure!(
+        std::fs::read(machine.path("/etc/spline/gateway.toml"))? == config,
+        "the configuration stays"
+    );
 
     let said = machine.run("dpkg", &["--purge", PACKAGE])?;
     ensure!(said.contains("/var/lib/spline/images"), "names the data that it leaves: {said}");

@@ -40,7 +40,8 @@ pub(crate) fn are_told_apart(machine: &Machine) -> anyhow::Result<()> {
         ] {
             let said = machine.fails("runuser", &as_user("nobody", &command))?;
             let wanted = format!(
-                "user nobody may not {what}: use sudo, or join group spline-admin: sudo usermod -aG spline-admin nobody"
+                "user nobody may not {what}: use sudo, or join group spline-admin: sudo usermod \
+                 -aG spline-admin nobody"
             );
             ensure!(said.contains(&wanted), "{command}: {said}");
         }

@@ -31,11 +31,15 @@ fn clients_wait_while_the_gateway_is_stopped_and_go_on() -> anyhow::Result<()> {
     machine.systemctl(&["stop", SOCKET])?;
     ensure!(machine.property(GATEWAY, "ActiveState")? == "inactive", "it goes with its socket");
     drained(&machine, 1)?;
-    // The answers of a round in progress may be on their way, so only the next round can not be finished.
+    // The answers of a round in progress may be on their way, so only the next round can not be
+    // finished.
     let stopped = loads.each_ref().map(Load::beats);
     machine.wait_for(NEBD, "ActiveState", "active", LIMIT)?;
     let waiting = loads.each_ref().map(Load::beats);
-    ensure!(stopped.iter().zip(waiting).all(|(before, now)| now <= before + 1), "{stopped:?} {waiting:?}");
+    ensure!(
+        stopped.iter().zip(waiting).all(|(before, now)| now <= before + 1),
+        "{stopped:?} {waiting:?}"
+    );
     machine.systemctl(&["start", GATEWAY])?;
     beat(&mut loads)?;
     for load in loads {
@@ -56,7 +60,8 @@ fn a_restart_drains_and_clients_go_on() -> anyhow::Result<()> {
     beat(&mut loads)?;
     drained(&machine, 1)?;
 
-    // While the socket exists, a waiting client starts the gateway again, so a guest is never without one by accident.
+    // While the socket exists, a waiting client starts the gateway again, so a guest is never
+    // without one by accident.
     let before = host::main_pid(&machine, GATEWAY)?;
     machine.systemctl(&["stop", GATEWAY])?;
     host::wait_for_another(&machine, GATEWAY, &before)?;

@@ -3,7 +3,8 @@
 use super::host;
 use anyhow::{Context, ensure};
 
-/// The commands of the first block are skipped, because the test has installed the binaries under test.
+/// The commands of the first block are skipped, because the test has installed the binaries under
+/// test.
 const FIRST: &str = "make build\nsudo make install";
 
 /// The shell blocks of a page, in order.

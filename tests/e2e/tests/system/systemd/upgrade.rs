@@ -1,4 +1,5 @@
-//! `systemctl reload`: another build takes over while clients work. A build that can not serve changes nothing.
+//! `systemctl reload`: another build takes over while clients work. A build that can not serve
+//! changes nothing.
 
 use super::host::{self, GATEWAY, LIMIT, NEBD, another_build};
 use super::load::Load;
@@ -28,7 +29,8 @@ pub(crate) fn links_opened(machine: &Machine) -> anyhow::Result<usize> {
     Ok(machine.journal(NEBD)?.matches(LINK_IS_UP).count())
 }
 
-/// The score of the process for the kernel's out-of-memory killer. In a container, it may differ from the value in the unit.
+/// The score of the process for the kernel's out-of-memory killer. In a container, it may differ
+/// from the value in the unit.
 fn killed_early(machine: &Machine, pid: &str) -> anyhow::Result<String> {
     machine.run("cat", &[&format!("/proc/{pid}/oom_score_adj")])
 }
@@ -61,7 +63,8 @@ fn to_another_build_and_back_is_not_noticed() -> anyhow::Result<()> {
 }
 
 #[test]
-fn to_another_build_and_back_hands_over_the_links_of_files_that_are_not_lent() -> anyhow::Result<()> {
+fn to_another_build_and_back_hands_over_the_links_of_files_that_are_not_lent() -> anyhow::Result<()>
+{
     let (links, links_after) = to_another_build_and_back("lend_files = false\n")?;
     ensure!(links_after == links, "links are not even reconnected");
     Ok(())
@@ -130,7 +133,8 @@ fn the_one_that_took_over_is_watched_and_restarted_as_the_first_was() -> anyhow:
     Ok(())
 }
 
-/// Reloads to a build that fails, and returns the reason that the command reported, without the logs of the processes.
+/// Reloads to a build that fails, and returns the reason that the command reported, without the
+/// logs of the processes.
 pub(crate) fn reload_fails(machine: &Machine) -> anyhow::Result<String> {
     let since = machine.run("date", &["+%s.%N"])?;
     machine.fails("systemctl", &["reload", GATEWAY])?;
@@ -162,11 +166,16 @@ fn a_build_that_can_not_serve_leaves_the_old_one_serving() -> anyhow::Result<()>
         let journal = reload_fails(&machine).with_context(|| what.to_owned())?;
         ensure!(journal.contains(reason), "build={what} reason={reason:?}\n{journal}");
         ensure!(machine.property(GATEWAY, "ActiveState")? == "active", "{journal}");
-        ensure!(host::main_pid(&machine, GATEWAY)? == gateway, "build={what}: the old one serves\n{journal}");
+        ensure!(
+            host::main_pid(&machine, GATEWAY)? == gateway,
+            "build={what}: the old one serves\n{journal}"
+        );
         loads.iter_mut().try_for_each(|load| load.wait_for_beats(BEATS)).context(what)?;
     }
-    let group = machine.run("systemctl", &["show", "--value", "--property", "ControlGroup", GATEWAY])?;
-    let left = machine.run("cat", &[&format!("/sys/fs/cgroup/systemd{}/cgroup.procs", group.trim())])?;
+    let group =
+        machine.run("systemctl", &["show", "--value", "--property", "ControlGroup", GATEWAY])?;
+    let left =
+        machine.run("cat", &[&format!("/sys/fs/cgroup/systemd{}/cgroup.procs", group.trim())])?;
     ensure!(left.lines().count() == 1, "those that failed are gone: {left:?}");
     ensure!(links_opened(&machine)? == links, "nobody has noticed:\n{}", machine.journal(NEBD)?);
     host::replace(&machine, PROGRAM, &std::fs::read(binaries::find(PROGRAM)?)?)?;

@@ -1,5 +1,6 @@
-//! A chunkserver with a full disk: writes that need more space are refused with a clear error, and all other requests still work. No
-//! acknowledged write is lost, and freed space is used without a restart. Needs root to mount a file system.
+//! A chunkserver with a full disk: writes that need more space are refused with a clear error, and
+//! all other requests still work. No acknowledged write is lost, and freed space is used without a
+//! restart. Needs root to mount a file system.
 
 use anyhow::{Context, bail, ensure};
 use spline_fault::block;
@@ -9,7 +10,8 @@ use spline_harness::nbd::{Connection, Kind, errno};
 use spline_harness::small_disk::SmallDisk;
 use spline_harness::{Cluster, Export, Shape, wait_until};
 
-/// Size of the disk: room for the log's segments (five of 32 MiB), the reserve (72 MiB) and about 250 MiB of data.
+/// Size of the disk: room for the log's segments (five of 32 MiB), the reserve (72 MiB) and about
+/// 250 MiB of data.
 const DISK_BYTES: u64 = 512 << 20;
 /// One block in each of the first chunks of the volume is checked.
 const CHUNKS: usize = 64;
@@ -20,8 +22,9 @@ const CHUNK_BYTES: u64 = 16 << 20;
 const CHUNK_FILE_BYTES: usize = 16_801_792;
 /// Chunks that are written before the disk is full.
 const FIRST: usize = 6;
-/// MiB that are discarded. Until the others hear that this chunkserver is full, they may make it take slots from its reserve. The freed
-/// space first restores that (at most 72 MiB) and the spare slots.
+/// MiB that are discarded. Until the others hear that this chunkserver is full, they may make it
+/// take slots from its reserve. The freed space first restores that (at most 72 MiB) and the spare
+/// slots.
 const DISCARDED: u64 = 160;
 /// Rounds of one MiB in each of the first chunks: more data than the log's segments hold.
 const LOG_ROUNDS: usize = 30;
@@ -37,7 +40,8 @@ struct Checker {
 }
 
 impl Checker {
-    /// Writes the block of a chunk. Returns true if it was acknowledged, false if there was no room.
+    /// Writes the block of a chunk. Returns true if it was acknowledged, false if there was no
+    /// room.
     fn write(&mut self, chunk: usize) -> anyhow::Result<bool> {
         let data = block::fill(chunk as u64, self.history.begin_write(chunk));
         let offset = chunk as u64 * CHUNK_BYTES;
@@ -45,7 +49,9 @@ impl Checker {
         match error {
             0 => self.history.acknowledged(chunk),
             errno::ENOSPC => self.history.lost(chunk),
-            other => bail!("neither written nor refused for want of room: chunk={chunk} errno={other}"),
+            other => {
+                bail!("neither written nor refused for want of room: chunk={chunk} errno={other}")
+            }
         }
         Ok(error == 0)
     }
@@ -67,7 +73,8 @@ impl Checker {
             if is_full()? {
                 return Ok(written);
             }
-            let (error, _) = self.client.call(Kind::Write, BALLAST + (written << 20), 1 << 20, &data)?;
+            let (error, _) =
+                self.client.call(Kind::Write, BALLAST + (written << 20), 1 << 20, &data)?;
             ensure!(
                 matches!(error, 0 | errno::ENOSPC),
                 "neither written nor refused for want of room: errno={error}"
@@ -78,7 +85,9 @@ impl Checker {
 
     /// Writes a MiB of each of the first chunks, in this many rounds.
     fn overwrite(&mut self, rounds: usize) -> anyhow::Result<()> {
-        for (round, chunk) in (0..rounds).flat_map(|round| (0..FIRST).map(move |chunk| (round, chunk))) {
+        for (round, chunk) in
+            (0..rounds).flat_map(|round| (0..FIRST).map(move |chunk| (round, chunk)))
+        {
             let data = vec![(round + chunk) as u8 + 1; 1 << 20];
             let offset = chunk as u64 * CHUNK_BYTES + (1 << 20);
             let wrote = self.client.succeed(Kind::Write, offset, data.len() as u32, &data);
@@ -100,7 +109,8 @@ struct Lab {
 }
 
 impl Lab {
-    /// Writes a block in each of the first chunks, and waits until log and spare files are prepared.
+    /// Writes a block in each of the first chunks, and waits until log and spare files are
+    /// prepared.
     fn new() -> anyhow::Result<Self> {
         let disk = SmallDisk::mount(DISK_BYTES)?;
         let first_data_dir = Some(disk.path().join("data"));
@@ -116,7 +126,8 @@ impl Lab {
         Ok(Self { checker, _export: export, cluster, disk })
     }
 
-    /// Fills the disk, and waits until every chunkserver knows that this one has no room for another chunk.
+    /// Fills the disk, and waits until every chunkserver knows that this one has no room for
+    /// another chunk.
     fn fill(&mut self) -> anyhow::Result<()> {
         wait_until("log and pool to be prepared", RECOVERY_LIMIT, || {
             let segments = self.cluster.metric(SMALL, "spline_wal_segments_ready")?;
@@ -133,21 +144,26 @@ impl Lab {
     /// Writes new data until every chunkserver knows that this one is full. Returns how many MiB.
     fn add_ballast(&mut self) -> anyhow::Result<u64> {
         let Self { checker, cluster, .. } = self;
-        let written = checker.add_ballast(|| Ok(cluster.metric(SMALL, "spline_chunkserver_full")? == 1.0))?;
+        let written =
+            checker.add_ballast(|| Ok(cluster.metric(SMALL, "spline_chunkserver_full")? == 1.0))?;
         self.wait_until_full(true)?;
         self.cluster.wait_until_told()?;
         Ok(written)
     }
 
-    /// Fills the rest of the disk with spare files of the chunkserver, which must not run. Such directories exist, because earlier versions
-    /// made such files and reserved nothing for the log.
+    /// Fills the rest of the disk with spare files of the chunkserver, which must not run. Such
+    /// directories exist, because earlier versions made such files and reserved nothing for the
+    /// log.
     fn leave_all_to_chunks(&self) -> anyhow::Result<()> {
         self.disk.free()?;
         let (pool, zeros) = (self.disk.path().join("data/pool"), vec![0; CHUNK_FILE_BYTES]);
         for number in 1000.. {
             let file = pool.join(format!("free-{number}"));
             if let Err(error) = std::fs::write(&file, &zeros) {
-                ensure!(error.kind() == std::io::ErrorKind::StorageFull, "can not fill a disk: {error}");
+                ensure!(
+                    error.kind() == std::io::ErrorKind::StorageFull,
+                    "can not fill a disk: {error}"
+                );
                 std::fs::remove_file(&file)?;
                 break;
             }
@@ -162,7 +178,8 @@ impl Lab {
         })
     }
 
-    /// Shows that the replicas on the disk work: while another chunkserver is down, nothing is acknowledged without them.
+    /// Shows that the replicas on the disk work: while another chunkserver is down, nothing is
+    /// acknowledged without them.
     fn check_majority_and_cold_start(&mut self) -> anyhow::Result<()> {
         self.checker.verify()?;
         self.cluster.chunkservers[2].kill9()?;
@@ -180,15 +197,18 @@ fn new_chunks_are_refused_until_there_is_room_and_the_rest_goes_on() {
     let mut lab = Lab::new().expect("lab");
     let process = lab.cluster.chunkservers[SMALL].id();
     lab.fill().expect("fills");
-    let refused: Vec<usize> =
-        (FIRST + 1..FIRST + 6).filter(|chunk| !lab.checker.write(*chunk).expect("a clear answer")).collect();
+    let refused: Vec<usize> = (FIRST + 1..FIRST + 6)
+        .filter(|chunk| !lab.checker.write(*chunk).expect("a clear answer"))
+        .collect();
     assert!(!refused.is_empty(), "nothing was refused on a full disk");
     lab.checker.overwrite(LOG_ROUNDS).expect("what has its place goes on");
     lab.checker.verify().expect("nothing acknowledged is lost");
 
     lab.disk.free().expect("frees the disk");
-    wait_until("writes to go on", RECOVERY_LIMIT, || Ok(lab.checker.write(refused[0])?.then_some(())))
-        .expect("goes on by itself");
+    wait_until("writes to go on", RECOVERY_LIMIT, || {
+        Ok(lab.checker.write(refused[0])?.then_some(()))
+    })
+    .expect("goes on by itself");
     lab.wait_until_full(false).expect("cluster status says so");
     assert_eq!(lab.cluster.chunkservers[SMALL].id(), process, "without a restart");
     let said = lab.cluster.chunkservers[SMALL].log().expect("log");
@@ -228,7 +248,9 @@ fn a_disk_full_of_chunks_goes_on_and_takes_back_what_is_discarded_and_deleted() 
     lab.checker.overwrite(FEW_ROUNDS).expect("what has its place goes on");
 
     let writes_again = |lab: &mut Lab, chunk: usize| {
-        wait_until("space to be used again", RECOVERY_LIMIT, || Ok(lab.checker.write(chunk)?.then_some(())))
+        wait_until("space to be used again", RECOVERY_LIMIT, || {
+            Ok(lab.checker.write(chunk)?.then_some(()))
+        })
     };
     lab.checker
         .client

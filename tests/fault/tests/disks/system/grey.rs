@@ -1,5 +1,6 @@
-//! One host has a grey failure while a client reads and writes. Its requests are answered during the fault, and the history checker
-//! judges them. Each sick chunkserver leads some copysets and follows in the others.
+//! One host has a grey failure while a client reads and writes. Its requests are answered during
+//! the fault, and the history checker judges them. Each sick chunkserver leads some copysets and
+//! follows in the others.
 
 mod soak;
 
@@ -13,7 +14,8 @@ const DEPTH: usize = 8;
 /// Answers after which the load counts as served.
 const SOME: u64 = 300;
 
-/// Gives the chunkserver that leads most copysets a fault, and waits for answers. Then runs `check` with its host and its id.
+/// Gives the chunkserver that leads most copysets a fault, and waits for answers. Then runs `check`
+/// with its host and its id.
 fn with_sick_chunkserver(
     plan: Plan,
     fault: Fault,
@@ -87,11 +89,15 @@ fn a_follower_relays_for_a_gateway_until_its_link_is_back() -> Result<()> {
             "relayed",
             &[&format!("gateway{} reaches", site.gateway()), &format!("(chunkserver{sick})")],
         )?;
-        ensure!(site.row(&status, sick)["leaders"] != 0, "others reach it, so it leads on: {status}");
+        ensure!(
+            site.row(&status, sick)["leaders"] != 0,
+            "others reach it, so it leads on: {status}"
+        );
         load.wait_for_progress(SOME)?;
 
         site.heal(sick)?;
-        site.until("the direct way", |status| !status["warnings"].to_string().contains("relayed")).map(drop)
+        site.until("the direct way", |status| !status["warnings"].to_string().contains("relayed"))
+            .map(drop)
     })
 }
 

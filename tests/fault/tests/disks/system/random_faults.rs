@@ -1,10 +1,11 @@
-//! Upgrades, kills, suspended processes, cut connections, full and replaced disks in random order, while clients verify their data. No
-//! acknowledged write is lost, and no old data returns. Clients get no errors, except that writes may be refused while a disk is full.
-//! Sometimes another gateway takes a volume: from the moment at which it serves, clients of the first gateway only get errors, and then
-//! connect again. Needs root to mount a file system.
+//! Upgrades, kills, suspended processes, cut connections, full and replaced disks in random order,
+//! while clients verify their data. No acknowledged write is lost, and no old data returns. Clients
+//! get no errors, except that writes may be refused while a disk is full. Sometimes another gateway
+//! takes a volume: from the moment at which it serves, clients of the first gateway only get
+//! errors, and then connect again. Needs root to mount a file system.
 //!
-//! A seed determines the sequence. The test prints it at the start, and prints all steps if it fails. `SPLINE_SEED` sets the seed, and
-//! `SPLINE_SOAK_SECONDS` the duration.
+//! A seed determines the sequence. The test prints it at the start, and prints all steps if it
+//! fails. `SPLINE_SEED` sets the seed, and `SPLINE_SOAK_SECONDS` the duration.
 
 use anyhow::{Context, ensure};
 use spline_fault::bays::{Bays, SMALL_BYTES};
@@ -31,7 +32,8 @@ const LARGE: &str = "large";
 const LARGE_WEIGHT: u64 = 16;
 /// Log between two checkpoints: so little that replicas which were away often need a snapshot.
 const CHECKPOINT_LOG: &str = "4M";
-/// After so many bytes of large writes, the logs of their three copysets have lost their beginnings.
+/// After so many bytes of large writes, the logs of their three copysets have lost their
+/// beginnings.
 const PURGED_AFTER: u64 = 32 << 20;
 /// Directory for the exports of the other gateway.
 const ELSEWHERE: &str = "elsewhere";
@@ -39,7 +41,8 @@ const ELSEWHERE: &str = "elsewhere";
 const USUAL_TIME: Duration = Duration::from_secs(10);
 /// Fewest steps, even on a slow machine.
 const STEPS_MIN: usize = 6;
-/// Answers that each client gets at the end, and a client whose volume was taken by the other gateway.
+/// Answers that each client gets at the end, and a client whose volume was taken by the other
+/// gateway.
 const PROGRESS: u64 = 200;
 /// Answers that each client gets at the start, so that its volume has chunks.
 const BEGINNING: u64 = 2 * DEPTH as u64;
@@ -86,8 +89,10 @@ impl Stage {
         let other = cluster.second_gateway()?;
         let stranger = cluster.stranger()?;
         std::fs::create_dir(rig.dir().join(ELSEWHERE))?;
-        let exports =
-            DISKS.iter().map(|name| rig.serve(name, EXPORT_BYTES)).collect::<Result<Vec<_>, _>>()?;
+        let exports = DISKS
+            .iter()
+            .map(|name| rig.serve(name, EXPORT_BYTES))
+            .collect::<Result<Vec<_>, _>>()?;
         let guest = rig.export_to_guest(&rig.create(GUEST, EXPORT_BYTES)?, Shown::default())?;
         let large = rig.serve(LARGE, large::USED_BYTES + SMALL_BYTES)?;
         let large_load = LargeLoad::start(&large, seed)?;
@@ -95,7 +100,12 @@ impl Stage {
             large_load.wait_for_progress(1)?;
         }
         let start = |(export, number): (&Export, u64)| {
-            Workload::start(&export.socket, &export.volume, History::new(BLOCKS), seed.wrapping_add(number))
+            Workload::start(
+                &export.socket,
+                &export.volume,
+                History::new(BLOCKS),
+                seed.wrapping_add(number),
+            )
         };
         let loads = exports.iter().zip(1..).map(start).collect();
         let guest_load = Some(GuestLoad::start(&guest.socket, History::new(BLOCKS), seed));
@@ -127,7 +137,11 @@ impl Stage {
     }
 
     fn rooms(&self) -> impl Iterator<Item = &Room> {
-        let small = self.loads.iter().map(Workload::room).chain(self.guest_load.iter().map(GuestLoad::room));
+        let small = self
+            .loads
+            .iter()
+            .map(Workload::room)
+            .chain(self.guest_load.iter().map(GuestLoad::room));
         small.chain([self.large_load.room()])
     }
 
@@ -141,7 +155,12 @@ impl Stage {
     }
 
     /// Carries out steps until the time is over. Each step is added to `done` first.
-    fn follow(&mut self, schedule: Schedule, time: Duration, done: &mut Vec<Planned>) -> anyhow::Result<()> {
+    fn follow(
+        &mut self,
+        schedule: Schedule,
+        time: Duration,
+        done: &mut Vec<Planned>,
+    ) -> anyhow::Result<()> {
         let end = Instant::now() + time;
         for planned in schedule {
             if Instant::now() >= end && done.len() >= STEPS_MIN {
@@ -192,7 +211,8 @@ impl Stage {
             Step::TakeElsewhere(taking) => self.take_elsewhere(taking)?,
             Step::KillMetadataServer => self.cluster().mds.restart()?,
             Step::KillChunkserver(number) => {
-                // Wait until the last chunkserver has returned, because two missing ones leave no majority.
+                // Wait until the last chunkserver has returned, because two missing ones leave no
+                // majority.
                 self.cluster().wait_until_led()?;
                 self.cluster().chunkservers[number].kill9()?;
                 self.bays.keep_majority_without(cluster_of(&mut self.rig), number)?;
@@ -274,8 +294,9 @@ impl Stage {
         Ok(())
     }
 
-    /// The other gateway opens a volume, serves it, and closes it. `end` waits until the clients of the first gateway get errors, and
-    /// returns their history. At the end, the first gateway can open the volume again.
+    /// The other gateway opens a volume, serves it, and closes it. `end` waits until the clients of
+    /// the first gateway get errors, and returns their history. At the end, the first gateway can
+    /// open the volume again.
     fn work_elsewhere(
         &mut self,
         volume: &str,
@@ -308,7 +329,8 @@ impl Stage {
         Ok(history)
     }
 
-    /// If the metadata server answers too late, the upgrade is refused and the old gateway continues. Then the operator tries again.
+    /// If the metadata server answers too late, the upgrade is refused and the old gateway
+    /// continues. Then the operator tries again.
     fn upgrade(&mut self) -> anyhow::Result<()> {
         self.wait_until_steered()?;
         wait_until("the upgrade", RECOVERY_LIMIT, || match self.rig.upgrade(None) {
@@ -336,7 +358,8 @@ impl Stage {
         })
     }
 
-    /// All clients end without an error. After a restart of the whole cluster, all data is still there.
+    /// All clients end without an error. After a restart of the whole cluster, all data is still
+    /// there.
     fn finish(mut self) -> anyhow::Result<Stalls> {
         // All stop first: reading block after block takes long beside the load of the others.
         self.loads.iter().for_each(Workload::stop);
@@ -348,7 +371,9 @@ impl Stage {
         }
         let guest_load = self.guest_load.take().context("its volume is elsewhere")?;
         let mut of_guest = guest_load.finish().context(GUEST)?;
-        for nebd in self.exports.iter_mut().map(|export| &mut export.nebd).chain([&mut self.guest.nebd]) {
+        for nebd in
+            self.exports.iter_mut().map(|export| &mut export.nebd).chain([&mut self.guest.nebd])
+        {
             nebd.kill9()?;
         }
         let cluster = cluster_of(&mut self.rig);
@@ -360,7 +385,10 @@ impl Stage {
         }
         let export = self.rig.export(GUEST, false)?;
         verify(&export.socket, GUEST, &mut of_guest).context("after a cold start")?;
-        lanes.iter_mut().try_for_each(|lane| lane.verify(&self.large)).context("after a cold start")?;
+        lanes
+            .iter_mut()
+            .try_for_each(|lane| lane.verify(&self.large))
+            .context("after a cold start")?;
         check_all_sound(cluster_of(&mut self.rig))?;
         Ok(self.costs.stalls())
     }
@@ -392,8 +420,9 @@ fn random_faults_lose_nothing() {
         panic!("seed={seed} steps={steps}\n{}\n{error:#}", told(&done));
     });
     say(&format!(
-        "schedule: seed={seed} steps={steps} links_cut={cut} upgrades_refused={refused} large_mib={large_mib} \
-         large_refused={no_room} violations=0\n{stalls}"
+        "schedule: seed={seed} steps={steps} links_cut={cut} upgrades_refused={refused} \
+         large_mib={large_mib} large_refused={no_room} violations=0\n\
+         {stalls}"
     ));
 }
 

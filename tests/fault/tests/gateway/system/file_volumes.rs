@@ -1,5 +1,6 @@
-//! Volumes that are files or block devices of the host. If the file's disk is full, the log explains the guests' errors, and writes work
-//! again once there is room. Files and devices of any size are served to the last byte. Needs root for a file system and a loop device.
+//! Volumes that are files or block devices of the host. If the file's disk is full, the log
+//! explains the guests' errors, and writes work again once there is room. Files and devices of any
+//! size are served to the last byte. Needs root for a file system and a loop device.
 
 use anyhow::ensure;
 use spline_fault::workload::RECOVERY_LIMIT;
@@ -24,7 +25,9 @@ impl Device {
 
 impl Drop for Device {
     fn drop(&mut self) {
-        if let Err(error) = Tool::new("losetup").args(["--detach".as_ref(), self.0.as_os_str()]).run() {
+        if let Err(error) =
+            Tool::new("losetup").args(["--detach".as_ref(), self.0.as_os_str()]).run()
+        {
             eprintln!("can not give a loop device back: {error:#}");
         }
     }
@@ -54,12 +57,14 @@ fn guests_on_a_full_disk_get_errors_that_the_log_explains() -> anyhow::Result<()
     let said = write_through(&export).fails()?;
     ensure!(said.contains("No space left on device"), "{said}");
     // nebd reports the errors of its guests to the gateway once a second.
-    let counted = format!("spline_gateway_volume_faults_total{{volume=\"{volume}\",fault=\"no_space\"}}");
+    let counted =
+        format!("spline_gateway_volume_faults_total{{volume=\"{volume}\",fault=\"no_space\"}}");
     wait_until("the gateway to hear of it", RECOVERY_LIMIT, || {
         Ok((metrics::sum(page, &counted)? >= 6.0).then_some(()))
     })?;
     let log = rig.gateway().log()?;
-    let lines: Vec<&str> = log.lines().filter(|line| line.contains("requests of a guest fail")).collect();
+    let lines: Vec<&str> =
+        log.lines().filter(|line| line.contains("requests of a guest fail")).collect();
     let [line] = lines[..] else { anyhow::bail!("not one line for one trouble:\n{log}") };
     for part in [&volume, "no_space", "df the disk of a file"] {
         ensure!(line.contains(part), "{part:?} is not in {line}");
@@ -79,7 +84,9 @@ fn files_and_devices_are_served_to_their_last_byte() -> anyhow::Result<()> {
     // The kernel reads whole sectors only, so nobody can use the last 512 bytes.
     File::create(&large)?.set_len(8 * MIB + 512)?;
     let device = Device::over(&large)?;
-    for (path, bytes, start) in [(&small, 374_272, content.as_slice()), (&device.0, 8 * MIB, &[0; 4096])] {
+    for (path, bytes, start) in
+        [(&small, 374_272, content.as_slice()), (&device.0, 8 * MIB, &[0; 4096])]
+    {
         let path = path.canonicalize()?;
         let rig = Rig::file_below(path.parent(), "")?;
         let volume = format!("file:{}", path.display());
@@ -94,7 +101,10 @@ fn files_and_devices_are_served_to_their_last_byte() -> anyhow::Result<()> {
         for kind in [Kind::WriteZeroes, Kind::Trim] {
             client.succeed(kind, last + 256, 256, &[])?;
         }
-        ensure!(client.succeed(Kind::Read, last, 512, &[])? == [[9; 256], [0; 256]].concat(), "{volume}");
+        ensure!(
+            client.succeed(Kind::Read, last, 512, &[])? == [[9; 256], [0; 256]].concat(),
+            "{volume}"
+        );
         client.succeed(Kind::Flush, 0, 0, &[])?;
     }
     ensure!(

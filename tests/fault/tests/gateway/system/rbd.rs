@@ -1,5 +1,6 @@
-//! Images of Ceph under load while their gateway is killed, upgraded, suspended or robbed of them: clients get no errors that they should
-//! not get, no acknowledged write is lost, and nothing of a gateway that has lost an image arrives late. All cases share one Ceph cluster.
+//! Images of Ceph under load while their gateway is killed, upgraded, suspended or robbed of them:
+//! clients get no errors that they should not get, no acknowledged write is lost, and nothing of a
+//! gateway that has lost an image arrives late. All cases share one Ceph cluster.
 
 mod migration;
 
@@ -62,17 +63,32 @@ fn other_host(rig: &mut Rig, more: &str) -> anyhow::Result<Rig> {
     Rig::file_with(&format!("{}{more}", ceph(rig)?.section()))
 }
 
-/// Creates a user that may not shut out other clients, with its key in `dir`. Returns the section for a gateway's config.
+/// Creates a user that may not shut out other clients, with its key in `dir`. Returns the section
+/// for a gateway's config.
 fn weak_user(ceph: &Ceph, name: &str, dir: &Path) -> anyhow::Result<String> {
     let (client, keyring) = (format!("client.{name}"), dir.join("keyring").display().to_string());
-    ceph.ceph(&["auth", "get-or-create", &client, "mon", "allow r", "osd", OSD_RIGHTS, "-o", &keyring])?;
-    Ok(format!("[[ceph]]\nuser = {name:?}\nconfig_file = {:?}\nkeyring = {keyring:?}\n", ceph.config()))
+    ceph.ceph(&[
+        "auth",
+        "get-or-create",
+        &client,
+        "mon",
+        "allow r",
+        "osd",
+        OSD_RIGHTS,
+        "-o",
+        &keyring,
+    ])?;
+    Ok(format!(
+        "[[ceph]]\nuser = {name:?}\nconfig_file = {:?}\nkeyring = {keyring:?}\n",
+        ceph.config()
+    ))
 }
 
 /// Each reads all blocks at the end, so they do it at the same time.
 fn finish_all(loads: Vec<Workload>) -> anyhow::Result<()> {
     let ends: Vec<_> = loads.into_iter().map(|load| std::thread::spawn(|| load.finish())).collect();
-    ends.into_iter().try_for_each(|end| end.join().map_err(|_| anyhow::anyhow!("panicked"))?.map(drop))
+    ends.into_iter()
+        .try_for_each(|end| end.join().map_err(|_| anyhow::anyhow!("panicked"))?.map(drop))
 }
 
 fn killed_and_upgraded(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()> {
@@ -96,7 +112,10 @@ fn killed_and_upgraded(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()>
         }
     }
     // Otherwise Ceph would have taken the lock away after half a minute.
-    ensure!(rig.gateway().log()?.contains("takes the image's lock away"), "the killed gateway had it");
+    ensure!(
+        rig.gateway().log()?.contains("takes the image's lock away"),
+        "the killed gateway had it"
+    );
     drop(export);
     let export = rig.export("rbd:rbd/killed", false)?;
     verify(&export.socket, &export.volume, &mut history)
@@ -107,8 +126,9 @@ fn many_are_handed_over(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()
     let exports = (0..many).map(|number| rig.serve(&format!("many{number}"), EXPORT_BYTES));
     let exports = exports.collect::<anyhow::Result<Vec<Export>>>()?;
     // Few requests, so that the OSDs, which share two processors with everything else, keep up.
-    let start =
-        |export: &Export| Workload::start_with(1, &export.socket, &export.volume, History::new(BLOCKS), 1);
+    let start = |export: &Export| {
+        Workload::start_with(1, &export.socket, &export.volume, History::new(BLOCKS), 1)
+    };
     let loads: Vec<Workload> = exports.iter().map(start).collect();
     loads.iter().try_for_each(|load| load.wait_for_progress(FEW))?;
     let told = rig.upgrade(None)?;
@@ -126,7 +146,10 @@ fn taken_by_another_host(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     load.wait_for_progress(PROGRESS)?;
     let other = other_host(rig, "")?;
     let said = Export::refused(other.dir(), &other.gateway_socket(), &export.volume)?;
-    ensure!(said.contains("another Ceph client has the image") && said.contains("--force"), "{said}");
+    ensure!(
+        said.contains("another Ceph client has the image") && said.contains("--force"),
+        "{said}"
+    );
     load.wait_for_progress(PROGRESS)?;
     load.threaten();
     rig.gateway().stop()?;
@@ -147,11 +170,13 @@ fn taken_by_another_host(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Ceph shuts out a whole connection when the lock of one of its images is broken. The others go on.
+/// Ceph shuts out a whole connection when the lock of one of its images is broken. The others go
+/// on.
 fn another_image_is_taken(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()> {
     let volumes = (0..5).map(|number| rig.serve(&format!("shared{number}"), EXPORT_BYTES));
     let exports = volumes.collect::<anyhow::Result<Vec<Export>>>()?;
-    let start = |export: &Export| Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 1);
+    let start =
+        |export: &Export| Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 1);
     let mut loads: Vec<Workload> = exports.iter().map(start).collect();
     loads.iter().try_for_each(|load| load.wait_for_progress(PROGRESS))?;
     let other = other_host(rig, "")?;
@@ -170,7 +195,8 @@ fn another_image_is_taken(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<
     Ok(())
 }
 
-/// While a gateway is dead, another host writes its image and gives it back. nebd's unanswered writes are older.
+/// While a gateway is dead, another host writes its image and gives it back. nebd's unanswered
+/// writes are older.
 fn written_elsewhere(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     let export = rig.serve("elsewhere", EXPORT_BYTES)?;
     let load = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 1);
@@ -190,7 +216,8 @@ fn foreign_clients(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     load.wait_for_progress(PROGRESS)?;
     let (dir, ceph) = (tempdir()?, ceph(rig)?);
     let diff = dir.path().join("diff").display().to_string();
-    let said = ceph.rbd(&["bench", "--io-type", "write", "--io-total", "64K", "foreign"]).fails()?;
+    let said =
+        ceph.rbd(&["bench", "--io-type", "write", "--io-total", "64K", "foreign"]).fails()?;
     ensure!(said.contains("Read-only"), "{said}");
     ceph.rbd(&["snap", "create", "foreign@one"]).run()?;
     load.wait_for_progress(PROGRESS)?;
@@ -206,7 +233,9 @@ fn foreign_clients(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
 
 fn without_a_lock(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()> {
     let size = format!("{EXPORT_BYTES}B");
-    ceph(rig)?.rbd(&["create", "--size", &size, "--image-feature", "layering", "unlocked"]).run()?;
+    ceph(rig)?
+        .rbd(&["create", "--size", &size, "--image-feature", "layering", "unlocked"])
+        .run()?;
     let said = Export::refused(rig.dir(), &rig.gateway_socket(), "rbd:rbd/unlocked")?;
     ensure!(said.contains("rbd feature enable rbd/unlocked exclusive-lock"), "{said}");
     let mut other = other_host(rig, UNLOCKED)?;
@@ -233,7 +262,8 @@ fn without_a_lock(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()> {
     verify(&second.socket, &second.volume, &mut load.end_of_tenure()?)
 }
 
-/// A gateway can not take the lock of its dead predecessor then. Guests wait until the user has the right.
+/// A gateway can not take the lock of its dead predecessor then. Guests wait until the user has the
+/// right.
 fn without_the_right_to_shut_out(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     let dir = tempdir()?;
     let ceph = ceph(rig)?;
@@ -268,7 +298,8 @@ fn snapshots(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Requests wait for the OSDs. A gateway that starts without a monitor says so, and goes on when it is back.
+/// Requests wait for the OSDs. A gateway that starts without a monitor says so, and goes on when it
+/// is back.
 fn ceph_is_away(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     let export = rig.serve("away", EXPORT_BYTES)?;
     let load = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 1);

@@ -1,6 +1,7 @@
-//! A guest in QEMU moves between two hosts while it writes and verifies: on the cluster over NBD and vhost-user, and on a shared file.
-//! Gateways are killed and upgraded, and migrations are cancelled. The guest sees no error, all of its memory arrives, and the exports
-//! that it has left refuse writes.
+//! A guest in QEMU moves between two hosts while it writes and verifies: on the cluster over NBD
+//! and vhost-user, and on a shared file. Gateways are killed and upgraded, and migrations are
+//! cancelled. The guest sees no error, all of its memory arrives, and the exports that it has left
+//! refuse writes.
 
 mod load;
 mod round;
@@ -36,20 +37,27 @@ struct Stage {
 impl Stage {
     fn new(cluster: &Cluster, switch: &Namespace) -> anyhow::Result<Self> {
         let dir = cluster.dir().canonicalize()?;
-        let volumes =
-            ["over-nbd".into(), "over-vhost".into(), format!("file:{}", image(&dir, "shared")?.display())];
-        volumes[..2].iter().try_for_each(|volume| cluster.create_volume(volume, &DISK_BYTES.to_string()))?;
+        let volumes = [
+            "over-nbd".into(),
+            "over-vhost".into(),
+            format!("file:{}", image(&dir, "shared")?.display()),
+        ];
+        volumes[..2]
+            .iter()
+            .try_for_each(|volume| cluster.create_volume(volume, &DISK_BYTES.to_string()))?;
         let records = dir.join("records");
         std::fs::create_dir(&records)?;
-        let files =
-            format!("file_roots = [{dir:?}]\n[[shared_files]]\npath = {dir:?}\nrecords = {records:?}\n");
+        let files = format!(
+            "file_roots = [{dir:?}]\n[[shared_files]]\npath = {dir:?}\nrecords = {records:?}\n"
+        );
         let site = |name, number| {
             let network = switch.attach(number)?;
             Host::join(cluster, name)?;
             let host = network.within(|| Host::of(cluster, name, &files))?;
             anyhow::Ok(Site { host, network })
         };
-        let (mut source, destination, program) = (site("a", 2)?, site("b", 3)?, load::program(&dir)?);
+        let (mut source, destination, program) =
+            (site("a", 2)?, site("b", 3)?, load::program(&dir)?);
         let exports = source.on(|host| Exports::start(host, &volumes, &[]))?;
         let mut qemu = source.on(|host| Qemu::boot(&host.dir, &exports.disks(&program), SCRIPT))?;
         load::goes_on(&mut qemu)?;
@@ -57,7 +65,8 @@ impl Stage {
     }
 
     fn play(&mut self, round: Round) -> anyhow::Result<()> {
-        let mut exports = self.destination.on(|host| Exports::start(host, &self.volumes, &["--migrate"]))?;
+        let mut exports =
+            self.destination.on(|host| Exports::start(host, &self.volumes, &["--migrate"]))?;
         let disks = exports.disks(&self.program);
         let mut qemu = self.destination.on(|host| Qemu::destination(&host.dir, &disks, SCRIPT))?;
         if self.migrate(round, &mut qemu)? == Side::Source {
@@ -98,7 +107,8 @@ impl Stage {
             return Ok(Side::Source);
         }
         next.resume()?;
-        // An emulated guest needs a while for its first write. A fault before it would be the same as one at the switchover.
+        // An emulated guest needs a while for its first write. A fault before it would be the same
+        // as one at the switchover.
         wait_until("the first takeover", RECOVERY_LIMIT, || {
             let status = self.destination.on(|host| host.spline(&["gateway", "status"]))?;
             let sessions = status["sessions"].as_array().context("sessions")?;
@@ -123,10 +133,12 @@ impl Stage {
         }
     }
 
-    /// Checks that the other host gets no volume without `--migrate`, ends the guest, and reads what it has left.
+    /// Checks that the other host gets no volume without `--migrate`, ends the guest, and reads
+    /// what it has left.
     fn finish(mut self) -> anyhow::Result<String> {
         for volume in &self.volumes {
-            let said = self.destination.on(|host| Export::refused(&host.dir, &host.socket, volume))?;
+            let said =
+                self.destination.on(|host| Export::refused(&host.dir, &host.socket, volume))?;
             ensure!(said.contains("another"), "{said}");
         }
         load::goes_on(&mut self.qemu)?;
@@ -135,7 +147,9 @@ impl Stage {
         for (disk, volume) in self.volumes.iter().enumerate() {
             let export = self.destination.on(|host| host.nbd(volume, &["--migrate"]))?;
             let mut client = Connection::open(&export.socket, volume, RECOVERY_LIMIT)?;
-            written.check(disk, |offset| client.succeed(Kind::Read, offset, block::BYTES as u32, &[]))?;
+            written.check(disk, |offset| {
+                client.succeed(Kind::Read, offset, block::BYTES as u32, &[])
+            })?;
         }
         Ok(written.summary())
     }
@@ -147,7 +161,8 @@ fn image(dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
     Ok(path)
 }
 
-/// The same guest on files that QEMU opens itself. What fails here is a fault of QEMU or of the test.
+/// The same guest on files that QEMU opens itself. What fails here is a fault of QEMU or of the
+/// test.
 fn control() -> anyhow::Result<()> {
     let dirs = [spline_harness::tempdir()?, spline_harness::tempdir()?];
     let files = (0..DISKS).map(|disk| image(dirs[0].path(), &disk.to_string()).map(Disk::File));
@@ -162,7 +177,10 @@ fn control() -> anyhow::Result<()> {
         load::goes_on(&mut next)?;
         std::mem::replace(&mut qemu, next).guest.leave()?;
     }
-    report(&format!("control without Spline: {CONTROL_MOVES} moves, {}", load::finish(qemu)?.summary()));
+    report(&format!(
+        "control without Spline: {CONTROL_MOVES} moves, {}",
+        load::finish(qemu)?.summary()
+    ));
     Ok(())
 }
 

@@ -6,8 +6,8 @@ use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::{metrics, wait_until};
 use spline_trust::{Role, Settings, Stream, Trust};
 use spline_types::{
-    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, FenceTag, Level, Seq, View,
-    VolumeId,
+    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, FenceTag, Level, Seq,
+    View, VolumeId,
 };
 use spline_wire::{Frame, Greeting, Kind};
 use std::net::SocketAddr;
@@ -76,7 +76,12 @@ impl Server {
     }
 
     /// Checks that `attempt` is told `why`, and is counted under `reason`.
-    pub(super) fn refuses(&self, reason: &str, why: &str, attempt: impl Fn() -> Result<Frame>) -> Result<()> {
+    pub(super) fn refuses(
+        &self,
+        reason: &str,
+        why: &str,
+        attempt: impl Fn() -> Result<Frame>,
+    ) -> Result<()> {
         // A caller without rights is cut after two seconds, which a busy machine may need.
         let told = || {
             wait_until("a refusal", RECOVERY_LIMIT, || match attempt() {
@@ -104,7 +109,8 @@ impl Server {
 }
 
 pub(super) fn fails_with(why: &str, outcome: Result<Frame>) -> Result<()> {
-    let said = format!("{:#}", outcome.err().with_context(|| format!("was served, instead of: {why}"))?);
+    let said =
+        format!("{:#}", outcome.err().with_context(|| format!("was served, instead of: {why}"))?);
     ensure!(said.contains(why), "{said}, instead of: {why}");
     Ok(())
 }
@@ -136,7 +142,8 @@ pub(super) fn plain_text() -> Frame {
     frame(Kind::Relay, Vec::new(), vec![b'x'; 64])
 }
 
-/// A request for a chunk of a volume that the test does not use. A peek asks how far the replica is.
+/// A request for a chunk of a volume that the test does not use. A peek asks how far the replica
+/// is.
 pub(super) fn request(copyset: u32, op: ChunkOp) -> Result<Frame> {
     let length = if op == ChunkOp::Peek { 0 } else { 4096 };
     let command = ChunkCommand {
@@ -148,12 +155,18 @@ pub(super) fn request(copyset: u32, op: ChunkOp) -> Result<Frame> {
         view: View::PLAIN,
     };
     let data = if op == ChunkOp::Write { vec![7; length as usize] } else { Vec::new() };
-    Ok(frame(Kind::ChunkRequest, spline_wire::chunk::encode_request(&command, Level::NAMED).to_vec(), data))
+    Ok(frame(
+        Kind::ChunkRequest,
+        spline_wire::chunk::encode_request(&command, Level::NAMED).to_vec(),
+        data,
+    ))
 }
 
-/// Raft's message that ends a copy which never began, and so changes nothing. For the first replica on chunkserver `to`.
+/// Raft's message that ends a copy which never began, and so changes nothing. For the first replica
+/// on chunkserver `to`.
 pub(super) fn end_of_copy(copyset: u32, to: u32) -> Frame {
-    let meta = [&[3, 7][..], &copyset.to_le_bytes(), &u64::from(to).to_le_bytes(), &[0; 8]].concat();
+    let meta =
+        [&[3, 7][..], &copyset.to_le_bytes(), &u64::from(to).to_le_bytes(), &[0; 8]].concat();
     frame(Kind::RaftRequest, meta, Vec::new())
 }
 

@@ -1,4 +1,5 @@
-//! Thousands of connections that ask for nothing, from a host that has not joined. Cluster and flood are in namespaces of this test.
+//! Thousands of connections that ask for nothing, from a host that has not joined. Cluster and
+//! flood are in namespaces of this test.
 
 use anyhow::{Context, Result, ensure};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
@@ -39,17 +40,26 @@ fn spline(host: &Namespace, trust: &Path, arguments: &[&str]) -> Result<Value> {
 fn usage(server: &Process) -> Result<(usize, u64)> {
     let id = server.id().context("not running")?;
     let status = std::fs::read_to_string(format!("/proc/{id}/status"))?;
-    let memory = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).context("no RssAnon")?;
-    Ok((std::fs::read_dir(format!("/proc/{id}/fd"))?.count(), memory.trim_end_matches("kB").trim().parse()?))
+    let memory =
+        status.lines().find_map(|line| line.strip_prefix("RssAnon:")).context("no RssAnon")?;
+    Ok((
+        std::fs::read_dir(format!("/proc/{id}/fd"))?.count(),
+        memory.trim_end_matches("kB").trim().parse()?,
+    ))
 }
 
-/// Makes the connections, and checks meanwhile what they cost the server. Every second one begins a handshake, the others are silent.
+/// Makes the connections, and checks meanwhile what they cost the server. Every second one begins a
+/// handshake, the others are silent.
 fn flood(server: &Process, address: SocketAddr) -> Result<Vec<TcpStream>> {
     let unfinished = [&[22, 3, 1, 64, 0][..], &[0; 16_000]].concat();
     let (mut held, (_, before)) = (Vec::new(), usage(server)?);
     for (number, source) in SOURCES.cycle().take(CONNECTIONS).enumerate() {
-        let socket =
-            rustix::net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+        let socket = rustix::net::socket_with(
+            AddressFamily::INET,
+            SocketType::STREAM,
+            SocketFlags::CLOEXEC,
+            None,
+        )?;
         rustix::net::bind(&socket, &SocketAddr::from(([192, 0, 2, source], 0)))?;
         rustix::net::connect(&socket, &address)?;
         let mut stream = TcpStream::from(socket);
@@ -60,8 +70,16 @@ fn flood(server: &Process, address: SocketAddr) -> Result<Vec<TcpStream>> {
         held.push(stream);
         if held.len() % 100 == 0 {
             let (descriptors, memory) = usage(server)?;
-            ensure!(descriptors < DESCRIPTORS_MAX, "{} has {descriptors} descriptors", server.name());
-            ensure!(memory < before + GROWTH_KIB_MAX, "{} grew from {before} to {memory} KiB", server.name());
+            ensure!(
+                descriptors < DESCRIPTORS_MAX,
+                "{} has {descriptors} descriptors",
+                server.name()
+            );
+            ensure!(
+                memory < before + GROWTH_KIB_MAX,
+                "{} grew from {before} to {memory} KiB",
+                server.name()
+            );
         }
     }
     Ok(held)
@@ -71,41 +89,65 @@ fn flood(server: &Process, address: SocketAddr) -> Result<Vec<TcpStream>> {
 fn five_thousand_idle_connections_take_little_memory_and_keep_no_host_out() -> Result<()> {
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
-    let (root, storage) = (tempfile::Builder::new().prefix("spline-").tempdir()?, Namespace::with_switch()?);
+    let (root, storage) =
+        (tempfile::Builder::new().prefix("spline-").tempdir()?, Namespace::with_switch()?);
     let (dir, guests, stranger) = (root.path(), storage.attach(2)?, storage.attach(3)?);
-    let addresses =
-        SOURCES.map(|source| format!("address add 192.0.2.{source}/24 dev eth0")).collect::<Vec<_>>();
+    let addresses = SOURCES
+        .map(|source| format!("address add 192.0.2.{source}/24 dev eth0"))
+        .collect::<Vec<_>>();
     std::fs::write(dir.join("addresses"), addresses.join("\n"))?;
     stranger.within(|| Tool::new("ip").args(["-batch"]).args([dir.join("addresses")]).run())?;
 
-    let (home, storage_keys, guests_keys) = (dir.display(), dir.join("storage"), dir.join("guests"));
+    let (home, storage_keys, guests_keys) =
+        (dir.display(), dir.join("storage"), dir.join("guests"));
     let start = |host: &Namespace, keys: &Path, kind: &str, config: String| {
         std::fs::create_dir(dir.join(kind))?;
-        let mut server =
-            configured(dir, kind, &format!("spline-{kind}"), &format!("{config}\ntrust_dir = {keys:?}"))?;
+        let mut server = configured(
+            dir,
+            kind,
+            &format!("spline-{kind}"),
+            &format!("{config}\ntrust_dir = {keys:?}"),
+        )?;
         host.within(|| server.start()).map(|()| server)
     };
     let config = format!(
-        "data_dir = '{home}/mds'\nlisten = '{MDS}'\nmetrics_listen = '127.0.0.1:9000'\nadmin_socket = ''\ncopysets = 1\nreplicas = 1"
+        "data_dir = '{home}/mds'\n\
+         listen = '{MDS}'\n\
+         metrics_listen = '127.0.0.1:9000'\n\
+         admin_socket = ''\n\
+         copysets = 1\n\
+         replicas = 1"
     );
     let mds = start(&storage, &storage_keys, "mds", config)?;
     let config = format!(
-        "data_dir = '{home}/chunkserver'\nlisten = '{CHUNKSERVER}'\nmetrics_listen = '127.0.0.1:9001'\nmds = ['{MDS}']\n\
-         spare_chunks = 2\nlog_segment = '32M'"
+        "data_dir = '{home}/chunkserver'\n\
+         listen = '{CHUNKSERVER}'\n\
+         metrics_listen = '127.0.0.1:9001'\n\
+         mds = ['{MDS}']\n\
+         spare_chunks = 2\n\
+         log_segment = '32M'"
     );
     let chunkserver = start(&storage, &storage_keys, "chunkserver", config)?;
     let invited = spline(&storage, &storage_keys, &["host", "add", "guests"])?;
-    spline(&guests, &guests_keys, &["join", MDS, invited[0]["token"].as_str().context("no token")?])?;
-    let config = format!("link_socket = '{home}/gateway/link.sock'\nadmin_socket = ''\nmds = ['{MDS}']");
+    spline(
+        &guests,
+        &guests_keys,
+        &["join", MDS, invited[0]["token"].as_str().context("no token")?],
+    )?;
+    let config =
+        format!("link_socket = '{home}/gateway/link.sock'\nadmin_socket = ''\nmds = ['{MDS}']");
     let mut gateway = start(&guests, &guests_keys, "gateway", config)?;
     spline(&storage, &storage_keys, &["volume", "create", VOLUME, "1G"])?;
     let export = Export::start(dir, &dir.join("gateway/link.sock"), VOLUME, false)?;
-    let load = Workload::start_with(2, &export.socket, VOLUME, History::new(BLOCKS), rounds::seed()?);
+    let load =
+        Workload::start_with(2, &export.socket, VOLUME, History::new(BLOCKS), rounds::seed()?);
     load.wait_for_progress(SOME).with_context(|| gateway.log_tail())?;
 
     // The gateway may have called the chunkserver before that had loaded its certificate.
     let refusals = |port| {
-        storage.within(|| metrics::sum(([127, 0, 0, 1], port).into(), "spline_connections_refused_total"))
+        storage.within(|| {
+            metrics::sum(([127, 0, 0, 1], port).into(), "spline_connections_refused_total")
+        })
     };
     let at_start = [(&mds, 9000, refusals(9000)?), (&chunkserver, 9001, refusals(9001)?)];
 

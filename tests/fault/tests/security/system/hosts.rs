@@ -1,4 +1,5 @@
-//! The life of a cluster's trust on several hosts, while a client writes. It gets no error, and the history checker judges its reads.
+//! The life of a cluster's trust on several hosts, while a client writes. It gets no error, and the
+//! history checker judges its reads.
 
 mod stage;
 
@@ -17,7 +18,8 @@ use std::path::PathBuf;
 const SOME: u64 = 30;
 const LOOK: &[&str] = &["volume", "ls"];
 
-/// Listens at the host's network card, and prints whether a long run of the letter Q was among the first 200,000 bytes.
+/// Listens at the host's network card, and prints whether a long run of the letter Q was among the
+/// first 200,000 bytes.
 const LISTEN: &str = "
 import socket
 card = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
@@ -27,7 +29,8 @@ while len(heard) < 200000:
     heard += card.recv(70000)
 print(b'Q' * 256 in heard)";
 
-/// Shows the certificate of an NBD client to the first host's metadata server and chunkserver, and prints their alerts.
+/// Shows the certificate of an NBD client to the first host's metadata server and chunkserver, and
+/// prints their alerts.
 const SHOW: &str = "
 import socket, ssl
 tls = ssl._create_unverified_context(certfile='web/client-cert.pem', keyfile='web/client-key.pem')
@@ -46,7 +49,8 @@ fn played(play: impl FnOnce(&mut Stage) -> Result<()>) -> Result<()> {
 fn is_readable(host: &Host, client: &mut Connection) -> Result<bool> {
     let network = &host.network;
     std::thread::scope(|scope| {
-        let heard = scope.spawn(|| network.within(|| Tool::new("python3").args(["-c", LISTEN]).run()));
+        let heard =
+            scope.spawn(|| network.within(|| Tool::new("python3").args(["-c", LISTEN]).run()));
         while !heard.is_finished() {
             client.succeed(Kind::Write, 512 << 20, 16384, &[b'Q'; 16384])?;
         }
@@ -79,10 +83,15 @@ fn a_new_cluster_is_closed_and_changes_its_keys_under_load() -> Result<()> {
             "--config-dir",
             ".",
         ])?;
-        let alerts = network.within(|| Tool::new("python3").args(["-c", SHOW]).within(dir).run())?;
-        ensure!(alerts.matches("UNKNOWN_CA").count() == 2, "an NBD client's certificate counts: {alerts}");
+        let alerts =
+            network.within(|| Tool::new("python3").args(["-c", SHOW]).within(dir).run())?;
+        ensure!(
+            alerts.matches("UNKNOWN_CA").count() == 2,
+            "an NBD client's certificate counts: {alerts}"
+        );
 
-        let (keys, stolen) = (stage.hosts[GUESTS].dir.join("trust"), stage.hosts[GUESTS].dir.join("stolen"));
+        let (keys, stolen) =
+            (stage.hosts[GUESTS].dir.join("trust"), stage.hosts[GUESTS].dir.join("stolen"));
         Tool::new("cp").args(["-a"]).args([&keys, &stolen]).run()?;
         let as_thief = ["volume", "ls", "--trust-dir", stolen.to_str().context("a path")?];
         stage.hosts[GUESTS].spline(&as_thief)?;
@@ -93,7 +102,10 @@ fn a_new_cluster_is_closed_and_changes_its_keys_under_load() -> Result<()> {
         // The thief trusts the new authority too, so that the server is the one that refuses.
         let renewed = HostDir::new(&keys).load()?.context("the host has no key")?;
         let mut file = File::options().append(true).open(stolen.join("host.pem"))?;
-        renewed.authorities().iter().try_for_each(|authority| file.write_all(authority.pem().as_bytes()))?;
+        renewed
+            .authorities()
+            .iter()
+            .try_for_each(|authority| file.write_all(authority.pem().as_bytes()))?;
         wait_until("the old authority to be refused", RECOVERY_LIMIT, || {
             stage.hosts[GUESTS].is_refused(&as_thief, "refuses this host").map(Some)
         })?;
@@ -109,7 +121,9 @@ fn a_new_cluster_is_closed_and_changes_its_keys_under_load() -> Result<()> {
         })?;
         wait_until("a chunkserver to refuse it too", RECOVERY_LIMIT, || {
             let log = |at: usize| {
-                std::fs::read_to_string(stage.hosts[at].dir.join(format!("chunkserver{}.log", at + 1)))
+                std::fs::read_to_string(
+                    stage.hosts[at].dir.join(format!("chunkserver{}.log", at + 1)),
+                )
             };
             Ok((log(0)? + &log(1)? + &log(2)?).contains("revoked").then_some(()))
         })?;
@@ -133,7 +147,8 @@ fn a_chunkserver_of_another_host_may_not_report_loopback() -> Result<()> {
         stage.hosts[1].join(&stage.until_done(&["host", "add", "two"])?[0])?;
         let Host { network, dir, .. } = &stage.hosts[1];
         let (disk, trust) = (dir.join("disk"), dir.join("trust"));
-        let config = format!("data_dir = {disk:?}\ntrust_dir = {trust:?}\nlisten = '127.0.0.1:6800'\n");
+        let config =
+            format!("data_dir = {disk:?}\ntrust_dir = {trust:?}\nlisten = '127.0.0.1:6800'\n");
         let mut server = configured(dir, "chunkserver", "spline-chunkserver", &config)?;
         network.within(|| server.start())?;
         wait_until("the remedy in its log", RECOVERY_LIMIT, || {
@@ -142,7 +157,8 @@ fn a_chunkserver_of_another_host_may_not_report_loopback() -> Result<()> {
     })
 }
 
-/// `make soak` begins with the last release, and upgrades it. Otherwise the cluster is opened by a command.
+/// `make soak` begins with the last release, and upgrades it. Otherwise the cluster is opened by a
+/// command.
 #[test]
 fn an_open_cluster_is_closed_under_load() -> Result<()> {
     let released = std::env::var_os("SPLINE_RELEASED_DIR").map(PathBuf::from);
@@ -164,18 +180,24 @@ fn an_open_cluster_is_closed_under_load() -> Result<()> {
             stage.until_done(&["authority", "show"])?;
             // With one, a host would take no policy from a later leader that has none.
             let is_certified = |host: &Host| host.dir.join("trust/host.pem").exists();
-            ensure!(!stage.hosts.iter().any(is_certified), "the upgrade alone has made a certificate");
+            ensure!(
+                !stage.hosts.iter().any(is_certified),
+                "the upgrade alone has made a certificate"
+            );
         }
         let mut client = Connection::open(&export.socket, VOLUME, RECOVERY_LIMIT)?;
         wait_until("plain text on the network", RECOVERY_LIMIT, || {
             Ok(is_readable(&stage.hosts[GUESTS], &mut client)?.then_some(()))
         })?;
 
-        for lasting in [&["host", "add", "stranger"][..], &["cluster", "open"], &["authority", "replace"]] {
+        for lasting in
+            [&["host", "add", "stranger"][..], &["cluster", "open"], &["authority", "replace"]]
+        {
             stage.hosts[GUESTS].is_refused(lasting, "in plain text")?;
         }
         let invitations = wait_until("tokens from the leader's host", RECOVERY_LIMIT, || {
-            let all = stage.hosts.iter().find_map(|host| host.spline(&["host", "add", "--all"]).ok());
+            let all =
+                stage.hosts.iter().find_map(|host| host.spline(&["host", "add", "--all"]).ok());
             Ok(all.filter(|all| all.as_array().is_some_and(|all| all.len() == 3)))
         })?;
         for invitation in invitations.as_array().into_iter().flatten() {
@@ -195,7 +217,10 @@ fn an_open_cluster_is_closed_under_load() -> Result<()> {
             Ok(stage.until_done(&["cluster", "close"])?["unconfirmed"][0].is_null().then_some(()))
         })?;
         let (host, empty) = (&stage.hosts[GUESTS], tempfile::tempdir()?);
-        ensure!(!is_readable(host, &mut client)?, "data is readable on the network of a closed cluster");
+        ensure!(
+            !is_readable(host, &mut client)?,
+            "data is readable on the network of a closed cluster"
+        );
         let without_key = ["volume", "ls", "--trust-dir", empty.path().to_str().context("a path")?];
         wait_until("plain text to be refused", RECOVERY_LIMIT, || {
             host.is_refused(&without_key, "join").map(Some)

@@ -17,7 +17,9 @@ struct Disk {
 impl Disk {
     fn nbd(&self, verb: &str, flags: &[&str]) -> anyhow::Result<Output> {
         let mut command = Command::new(binaries::find("spline")?);
-        command.env("SPLINE_GATEWAY", self.rig.gateway_socket()).env("SPLINE_RUNTIME_DIR", self.rig.dir());
+        command
+            .env("SPLINE_GATEWAY", self.rig.gateway_socket())
+            .env("SPLINE_RUNTIME_DIR", self.rig.dir());
         Ok(command.args(["nbd", verb, &self.volume, "--json"]).args(flags).output()?)
     }
 }
@@ -38,8 +40,9 @@ fn other_hosts_need_allow_insecure() -> anyhow::Result<()> {
         for address in ["0.0.0.0:10809", "[::]:10809", "192.0.2.1:10809"] {
             let refused = disk.nbd("export", &["--tcp", address])?;
             let said = format!("{refused:?}");
-            let helps =
-                ["--allow-insecure", "docs/guides/nbd-tls.md", address].iter().all(|word| said.contains(word));
+            let helps = ["--allow-insecure", "docs/guides/nbd-tls.md", address]
+                .iter()
+                .all(|word| said.contains(word));
             ensure!(!refused.status.success() && helps, "{said}");
         }
         for (address, warns) in [("127.0.0.1:10809", false), ("0.0.0.0:10809", true)] {
@@ -53,7 +56,9 @@ fn other_hosts_need_allow_insecure() -> anyhow::Result<()> {
             }
         }
         let _client = other.within(|| {
-            ensure!(Tool::new("nbdinfo").args(["--size", "nbd://192.0.2.1"]).run()?.trim() == "1048576");
+            ensure!(
+                Tool::new("nbdinfo").args(["--size", "nbd://192.0.2.1"]).run()?.trim() == "1048576"
+            );
             let mut client = TcpStream::connect("192.0.2.1:10809")?;
             client.read_exact(&mut [0; 18])?;
             Ok(client)

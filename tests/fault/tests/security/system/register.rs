@@ -1,4 +1,5 @@
-//! What the metadata servers keep of hosts, through moved disks, changes of the leader, lost keys and restores.
+//! What the metadata servers keep of hosts, through moved disks, changes of the leader, lost keys
+//! and restores.
 
 mod site;
 
@@ -7,8 +8,8 @@ use site::Site;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::wait_until;
 use spline_rpc::mds::{
-    self as pb, activity_client::ActivityClient, cluster_client::ClusterClient, hosts_client::HostsClient,
-    recovery_client::RecoveryClient,
+    self as pb, activity_client::ActivityClient, cluster_client::ClusterClient,
+    hosts_client::HostsClient, recovery_client::RecoveryClient,
 };
 use spline_trust::{POLICY_FILE, Policy};
 use tonic::{Code, Status};
@@ -21,9 +22,13 @@ fn is_soak() -> bool {
 /// Makes each call of chunkserver 1 from a host.
 fn as_chunkserver(site: &Site, host: usize) -> [Result<()>; 4] {
     let (address, store_uuid) = (format!("192.0.2.{host}:6800"), "disk".to_owned());
-    let from =
-        Some(pb::ChunkserverAddress { id: 1, address: address.clone(), store_uuid: store_uuid.clone() });
-    let beat = pb::HeartbeatRequest { chunkserver_id: 1, address: address.clone(), ..Default::default() };
+    let from = Some(pb::ChunkserverAddress {
+        id: 1,
+        address: address.clone(),
+        store_uuid: store_uuid.clone(),
+    });
+    let beat =
+        pb::HeartbeatRequest { chunkserver_id: 1, address: address.clone(), ..Default::default() };
     let first = pb::RegisterRequest {
         address,
         store_uuid,
@@ -70,7 +75,8 @@ fn the_key_reaches_only_servers_that_have_joined_and_any_of_them_may_lead() -> R
         site.done(1, "cluster open")?;
         [2, 3].into_iter().try_for_each(|host| site.start(host, "mds"))?;
         wait_until("three votes", RECOVERY_LIMIT, || {
-            Ok((site.spline(1, "mds status")?.to_string().matches("\"follower\"").count() == 2).then_some(()))
+            Ok((site.spline(1, "mds status")?.to_string().matches("\"follower\"").count() == 2)
+                .then_some(()))
         })?;
         let fetch = |authorities| {
             site.call(2, async |to| {
@@ -78,7 +84,10 @@ fn the_key_reaches_only_servers_that_have_joined_and_any_of_them_may_lead() -> R
             })
         };
         let over_plain = fetch(fetch(Vec::new())?.held)?;
-        ensure!(over_plain.held.len() == 1 && over_plain.keys.is_empty(), "the key is given over plain text");
+        ensure!(
+            over_plain.held.len() == 1 && over_plain.keys.is_empty(),
+            "the key is given over plain text"
+        );
 
         site.kill(1, "mds")?;
         site.done(2, "volume create meanwhile 1G")?;
@@ -117,7 +126,9 @@ fn the_key_reaches_only_servers_that_have_joined_and_any_of_them_may_lead() -> R
 /// The policy that the chunkserver of host 2 keeps.
 fn kept(site: &Site, what: &str, fits: impl Fn(&Policy) -> bool) -> Result<Policy> {
     let path = site.path(2, "chunkserver").join(POLICY_FILE);
-    wait_until(what, RECOVERY_LIMIT, || Ok(Some(Policy::decode(&std::fs::read(&path)?)?).filter(&fits)))
+    wait_until(what, RECOVERY_LIMIT, || {
+        Ok(Some(Policy::decode(&std::fs::read(&path)?)?).filter(&fits))
+    })
 }
 
 #[test]
@@ -130,17 +141,22 @@ fn after_a_restore_new_keys_work_and_revoked_ones_do_not() -> Result<()> {
         site.spline(1, "host rm h3")?;
         site.spline(1, "host renew h2 --wait 60s")?;
         let removed = "h3".parse()?;
-        let is_out = |policy: &Policy| policy.lowest.get(&removed).is_some_and(|lowest| lowest.get() > 1);
+        let is_out =
+            |policy: &Policy| policy.lowest.get(&removed).is_some_and(|lowest| lowest.get() > 1);
         let ways: [(&[&str], &[&str]); 3] = [
             (&["mds", "trust"], &["copy"]),
             (&["mds", "trust"], &["--from-chunkservers", "--key", "copy.key"]),
             (&["mds"], &["--from-chunkservers"]),
         ];
-        for (round, (lost, arguments)) in ways.into_iter().enumerate().take(if is_soak() { 3 } else { 1 }) {
+        for (round, (lost, arguments)) in
+            ways.into_iter().enumerate().take(if is_soak() { 3 } else { 1 })
+        {
             let before = kept(site, "the revocation", is_out)?;
             site.restore(lost, arguments)?;
             site.done(1, &format!("volume create after{round} 1G"))?;
-            ensure!(is_out(&kept(site, "a new policy", |policy| policy.revision > before.revision + 1000)?));
+            ensure!(is_out(
+                &kept(site, "a new policy", |policy| policy.revision > before.revision + 1000)?
+            ));
             site.done(4, "volume ls")?;
             site.says(3, "volume ls", "revoked")?;
         }

@@ -1,6 +1,7 @@
 //! Every call, by every kind of caller, at a real metadata server and gateway.
 //!
-//! Requests are no valid messages. So a call that is allowed ends in the decoder and changes nothing, and a refusal came before that.
+//! Requests are no valid messages. So a call that is allowed ends in the decoder and changes
+//! nothing, and a refusal came before that.
 
 mod relay;
 mod site;
@@ -73,8 +74,8 @@ impl Caller {
                     "spline_calls_refused_total{{call=\"{}\",caller=\"{}\"}}",
                     right.call, self.label
                 );
-                let [before, after] =
-                    [&before, &after].map(|page| page.lines().find(|line| line.starts_with(&series)));
+                let [before, after] = [&before, &after]
+                    .map(|page| page.lines().find(|line| line.starts_with(&series)));
                 self.judge(right, &status, before != after)
                     .with_context(|| format!("{}, {}: {status}", self.name, right.call))
             })
@@ -89,7 +90,10 @@ impl Caller {
             Needs::Admin => (Code::PermissionDenied, &*refused),
             _ => (Code::Unavailable, &*refused),
         };
-        ensure!(status.code() == code && status.message().starts_with(text), "expected {code:?}: {text}");
+        ensure!(
+            status.code() == code && status.message().starts_with(text),
+            "expected {code:?}: {text}"
+        );
         ensure!(is_counted != may, "counted: {is_counted}");
         Ok(())
     }
@@ -112,7 +116,9 @@ fn each_call_is_for_its_role_alone() -> anyhow::Result<()> {
     let (site, mds) = Site::start()?;
     let gateway = site.gateway(0, "first", &mds)?;
     let servers = [(&mds, OF_MDS), (&gateway, OF_GATEWAY)];
-    assert!(RIGHTS.iter().all(|right| servers.iter().any(|(_, prefix)| right.call.starts_with(prefix))));
+    assert!(
+        RIGHTS.iter().all(|right| servers.iter().any(|(_, prefix)| right.call.starts_with(prefix)))
+    );
     let all = [
         Needs::Reader,
         Needs::Admin,
@@ -134,7 +140,10 @@ fn each_call_is_for_its_role_alone() -> anyhow::Result<()> {
         }
     }
     let log = mds.process.log()?;
-    assert!(log.contains("call refused") && log.contains("user nobody may not create a volume"), "{log}");
+    assert!(
+        log.contains("call refused") && log.contains("user nobody may not create a volume"),
+        "{log}"
+    );
 
     wait_until("the newest level", LIMIT, || {
         site.run(0, ROOT, async || {
@@ -163,21 +172,25 @@ fn each_call_is_for_its_role_alone() -> anyhow::Result<()> {
     assert!(!may_speak_raft(&site, &mds, (0, MEMBER), &Trust::none())?);
 
     let token = site.token(&mds, "late", &[])?;
-    let nobody = Caller { host: 1, uid: ROOT, may: Vec::new(), name: "192.0.2.2".into(), label: "nobody" };
-    let keyless =
-        async |to: &Server| channel::over(spline_trust::connect_to_join(to.port, &token).await?).await;
+    let nobody =
+        Caller { host: 1, uid: ROOT, may: Vec::new(), name: "192.0.2.2".into(), label: "nobody" };
+    let keyless = async |to: &Server| {
+        channel::over(spline_trust::connect_to_join(to.port, &token).await?).await
+    };
     for to in servers {
         nobody.tries(&site, to, async || plain(&to.0.port.to_string()).await)?;
         nobody.tries(&site, to, async || keyless(to.0).await)?;
     }
     assert!(!may_speak_raft(&site, &mds, (1, ROOT), &Trust::none())?);
-    let long = site
-        .run(1, ROOT, async || refusal(&keyless(&mds).await?, "spline.mds.v1.Hosts/Join", 17 << 10).await)?;
+    let long = site.run(1, ROOT, async || {
+        refusal(&keyless(&mds).await?, "spline.mds.v1.Hosts/Join", 17 << 10).await
+    })?;
     assert_eq!(long.code(), Code::OutOfRange, "{long}");
     Ok(())
 }
 
-/// Sends a wrong greeting with the first byte of raft, and waits until the server has ended the connection.
+/// Sends a wrong greeting with the first byte of raft, and waits until the server has ended the
+/// connection.
 fn may_speak_raft(
     site: &Site,
     mds: &Server,
@@ -206,15 +219,18 @@ fn a_caller_that_has_closed_is_not_root() -> anyhow::Result<()> {
         };
         // HPACK: POST, http, and the path. Then a message with the name and 1 GiB.
         let headers = frame(1, 4, 1, b"\x83\x86\x04\x1d/spline.mds.v1.Volumes/Create");
-        let message = frame(0, 1, 1, &[0, 0, 0, 0, 9, 0x0a, 1, name, 0x10, 0x80, 0x80, 0x80, 0x80, 4]);
+        let message =
+            frame(0, 1, 1, &[0, 0, 0, 0, 9, 0x0a, 1, name, 0x10, 0x80, 0x80, 0x80, 0x80, 4]);
         let mut stream = TcpStream::connect(mds.port)?;
         stream.write_all(
-            &[b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(4, 0, 0, b""), headers, message].concat(),
+            &[b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(4, 0, 0, b""), headers, message]
+                .concat(),
         )?;
         anyhow::Ok(stream)
     };
     mds.process.stop()?;
-    // A child that another test is just starting may hold the socket too, so dropping it is not enough.
+    // A child that another test is just starting may hold the socket too, so dropping it is not
+    // enough.
     site.run(0, ORDINARY, async || Ok(create(b'a')?.shutdown(Shutdown::Both)?))?;
     mds.process.cont()?;
     wait_until("the refusal", LIMIT, || {
@@ -223,8 +239,9 @@ fn a_caller_that_has_closed_is_not_root() -> anyhow::Result<()> {
     let _open = site.run(0, ROOT, async || create(b'b'))?;
     let volumes = wait_until("the same call of root", LIMIT, || {
         site.run(0, ROOT, async || {
-            let listed =
-                VolumesClient::new(plain(&mds.socket).await?).list(pb::ListVolumesRequest::default()).await?;
+            let listed = VolumesClient::new(plain(&mds.socket).await?)
+                .list(pb::ListVolumesRequest::default())
+                .await?;
             Ok(Some(listed.into_inner().volumes).filter(|volumes| !volumes.is_empty()))
         })
     })?;
@@ -238,8 +255,10 @@ fn a_server_does_not_obey_another_user_who_has_the_port() -> anyhow::Result<()> 
     let trust = Trust::none();
     trust.apply(spline_trust::Policy::default())?;
     for (uid, is_accepted) in [(ORDINARY, false), (MEMBER, true), (ROOT, true)] {
-        let listener = site.run(0, uid, async || Ok(std::net::TcpListener::bind("127.0.0.1:0")?))?;
-        let made = site.run(0, MEMBER, async || Ok(with(&trust, &listener.local_addr()?.to_string()).await?));
+        let listener =
+            site.run(0, uid, async || Ok(std::net::TcpListener::bind("127.0.0.1:0")?))?;
+        let made = site
+            .run(0, MEMBER, async || Ok(with(&trust, &listener.local_addr()?.to_string()).await?));
         assert_eq!(made.is_ok(), is_accepted, "{uid}: {made:?}");
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! `spline host add` and `spline join` as people use and misuse them, on two hosts that are network namespaces.
+//! `spline host add` and `spline join` as people use and misuse them, on two hosts that are network
+//! namespaces.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -39,8 +40,19 @@ impl Host {
     /// The host of a new cluster's metadata server.
     fn first() -> Result<Self> {
         let mut host = Self::new(Namespace::with_switch()?)?;
-        host.start("mds", &format!("data_dir = 'DIR/mds'\nlisten = '{MDS}'\nadmin_socket = 'DIR/mds.sock'\nreplicas = 1\ncopysets = 1"))?;
-        wait_until("the first certificate", LIMIT, || Ok(host.path("trust/mds").exists().then_some(())))?;
+        host.start(
+            "mds",
+            &format!(
+                "data_dir = 'DIR/mds'\n\
+                 listen = '{MDS}'\n\
+                 admin_socket = 'DIR/mds.sock'\n\
+                 replicas = 1\n\
+                 copysets = 1"
+            ),
+        )?;
+        wait_until("the first certificate", LIMIT, || {
+            Ok(host.path("trust/mds").exists().then_some(()))
+        })?;
         host.soon("authority show")?;
         Ok(host)
     }
@@ -51,8 +63,8 @@ impl Host {
 
     fn start(&mut self, kind: &str, config: &str) -> Result<()> {
         fs::create_dir(self.path(kind))?;
-        let config =
-            format!("trust_dir = 'DIR/trust'\n{config}").replace("DIR", &self.dir.path().to_string_lossy());
+        let config = format!("trust_dir = 'DIR/trust'\n{config}")
+            .replace("DIR", &self.dir.path().to_string_lossy());
         let mut server = configured(self.dir.path(), kind, &format!("spline-{kind}"), &config)?;
         self.network.within(|| server.start())?;
         self.servers.push(server);
@@ -112,7 +124,8 @@ fn refused(outcome: Result<Value>, why: &str) -> Result<()> {
 #[test]
 fn each_mistake_in_a_join_is_explained_and_costs_no_token() -> Result<()> {
     let (first, stranger) = (Host::first()?, Host::first()?);
-    let (host, third) = (Host::new(first.network.attach(2)?)?, Host::new(first.network.attach(3)?)?);
+    let (host, third) =
+        (Host::new(first.network.attach(2)?)?, Host::new(first.network.attach(3)?)?);
     let (outdated, token) = (first.token("two")?, first.token("two")?);
 
     refused(host.join(&token[..token.len() - 3]), "not a token")?;
@@ -145,7 +158,11 @@ fn each_mistake_in_a_join_is_explained_and_costs_no_token() -> Result<()> {
         .map(|entry| json!([entry["address"], entry["outcome"]]))
         .collect();
     let wanted = [(2, "failed"), (2, "ok"), (3, "failed"), (2, "failed"), (2, "ok")];
-    assert_eq!(told, wanted.map(|(host, outcome)| json!([format!("192.0.2.{host}"), outcome])), "{log}");
+    assert_eq!(
+        told,
+        wanted.map(|(host, outcome)| json!([format!("192.0.2.{host}"), outcome])),
+        "{log}"
+    );
     assert_eq!(log[1]["details"], "host=two");
 
     refused(first.spline(&format!("host rm {wider}")), "host")?;
@@ -156,7 +173,8 @@ fn each_mistake_in_a_join_is_explained_and_costs_no_token() -> Result<()> {
     join_by_name(&third, &first.token("three")?)
 }
 
-/// Passes one connection on to the metadata server. With `is_lossy`, the caller gets nothing after the server's part of the handshake.
+/// Passes one connection on to the metadata server. With `is_lossy`, the caller gets nothing after
+/// the server's part of the handshake.
 fn pass_on(mut caller: TcpStream, is_lossy: bool) -> std::io::Result<()> {
     let mut server = TcpStream::connect(MDS)?;
     let (mut from_caller, mut to_server) = (caller.try_clone()?, server.try_clone()?);
@@ -205,9 +223,19 @@ fn after_a_join_servers_and_commands_find_the_cluster() -> Result<()> {
     let mut host = Host::new(first.network.attach(2)?)?;
     let invited = first.spline("host add two --role admin")?;
     host.spline(
-        invited[0]["command"].as_str().and_then(|line| line.strip_prefix("spline ")).context("no command")?,
+        invited[0]["command"]
+            .as_str()
+            .and_then(|line| line.strip_prefix("spline "))
+            .context("no command")?,
     )?;
-    host.start("chunkserver", "data_dir = 'DIR/chunkserver'\nlisten = '192.0.2.2:6800'\nzone = 'z'\nspare_chunks = 2\nlog_segment = '32M'")?;
+    host.start(
+        "chunkserver",
+        "data_dir = 'DIR/chunkserver'\n\
+         listen = '192.0.2.2:6800'\n\
+         zone = 'z'\n\
+         spare_chunks = 2\n\
+         log_segment = '32M'",
+    )?;
     host.start("gateway", "link_socket = 'DIR/gateway.sock'\nadmin_socket = 'DIR/admin.sock'")?;
     host.spline("cluster status --wait 90")?;
     host.soon("cluster upgrade")?;
@@ -229,12 +257,20 @@ fn after_a_join_servers_and_commands_find_the_cluster() -> Result<()> {
     host.spline("mds backup today")?;
     assert_eq!(fs::metadata(host.path("today.key"))?.permissions().mode() & 0o777, 0o600);
     let entry = &first.spline("audit --host two -n 1")?[0];
-    assert_eq!([&entry["action"], &entry["user"], &entry["address"]], ["mds.backup", "root", "192.0.2.2"]);
+    assert_eq!(
+        [&entry["action"], &entry["user"], &entry["address"]],
+        ["mds.backup", "root", "192.0.2.2"]
+    );
 
     // The command line itself must not count as a speaker of plain text.
-    assert_eq!(host.spline("cluster open --for 1h 192.0.2.0/24")?["networks"], json!(["192.0.2.0/24"]));
+    assert_eq!(
+        host.spline("cluster open --for 1h 192.0.2.0/24")?["networks"],
+        json!(["192.0.2.0/24"])
+    );
     assert_eq!(host.soon("cluster close")?["closed"], true);
     refused(host.spline("host rm two"), "on another host")?;
     assert_eq!(first.spline("host rm two")?["chunkservers"], json!([1]));
-    wait_until("the host to be refused", LIMIT, || refused(host.spline("volume ls"), "revoked").map(Some))
+    wait_until("the host to be refused", LIMIT, || {
+        refused(host.spline("volume ls"), "revoked").map(Some)
+    })
 }

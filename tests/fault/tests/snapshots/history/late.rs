@@ -1,5 +1,5 @@
-//! Messages that come late: a write that arrives after its snapshot was read (`seal_before_read`), and the list of living snapshots that
-//! arrives after a newer cut (`snapshot_never_changes`).
+//! Messages that come late: a write that arrives after its snapshot was read (`seal_before_read`),
+//! and the list of living snapshots that arrives after a newer cut (`snapshot_never_changes`).
 
 use crate::stage::{close, connect, content};
 use anyhow::{Context, ensure};
@@ -10,7 +10,8 @@ use spline_harness::nbd::Kind;
 use spline_harness::{Cluster, Export, Shape, wait_until};
 use std::path::Path;
 
-/// Makes a volume for that, because any newer write would shut the late one out too. `other` is the socket of a second gateway.
+/// Makes a volume for that, because any newer write would shut the late one out too. `other` is the
+/// socket of a second gateway.
 pub(super) fn stays_out(cluster: &Cluster, other: &Path, volume: &str) -> anyhow::Result<()> {
     const BYTES: u32 = block::BYTES as u32;
     insist(cluster, &["volume", "create", volume, "1M"])?;
@@ -46,19 +47,22 @@ fn a_late_write_does_not_change_a_snapshot() {
     stays_out(&cluster, &other, "disk").unwrap_or_else(|error| panic!("{error:#}"));
 }
 
-/// The list of a deletion travels with the next heartbeat. Each round but the first begins right after one, and so has a second to be
-/// ahead of it. The list of the cut then takes its place. Lists that do arrive late are in the tests of the store.
+/// The list of a deletion travels with the next heartbeat. Each round but the first begins right
+/// after one, and so has a second to be ahead of it. The list of the cut then takes its place.
+/// Lists that do arrive late are in the tests of the store.
 #[test]
 fn a_late_list_does_not_end_a_newer_snapshot() -> anyhow::Result<()> {
     const BYTES: usize = 4096;
-    let cluster = Cluster::start_as(&Shape { copysets: Some(1), default_times: true, ..Shape::default() })?
-        .upgraded()?;
+    let cluster =
+        Cluster::start_as(&Shape { copysets: Some(1), default_times: true, ..Shape::default() })?
+            .upgraded()?;
     cluster.create_volume("disk", "1M")?;
     let export = cluster.export("disk", false)?;
     let mut client = connect(&export)?;
     let mut write = |byte| client.succeed(Kind::Write, 0, BYTES as u32, &[byte; BYTES]);
     let dropped = || cluster.metric_of_all("spline_chunkserver_maps_dropped_total");
-    let rounds = [1, 2, 3].map(|round| (round, format!("disk@old{round}"), format!("disk@new{round}")));
+    let rounds =
+        [1, 2, 3].map(|round| (round, format!("disk@old{round}"), format!("disk@new{round}")));
     for (round, old, _) in &rounds {
         write(*round)?;
         insist(&cluster, &["snapshot", "create", old])?;

@@ -1,12 +1,15 @@
-//! All metadata servers are lost, and come back from an old copy. Sometimes the catalogue of before is restored next.
+//! All metadata servers are lost, and come back from an old copy. Sometimes the catalogue of before
+//! is restored next.
 //!
 //! Of what is newer than the copy, this may be lost, and nothing else:
 //!
 //! - The name of a snapshot, and the name and size of a volume that is closed.
-//! - The layer of a clone that is closed, of a volume that was restored from a backup and of all clones above that, and of the snapshots
-//!   of these and of a flattened clone. Then a cell that the clone has not changed may give an I/O error. None gives other data.
+//! - The layer of a clone that is closed, of a volume that was restored from a backup and of all
+//!   clones above that, and of the snapshots of these and of a flattened clone. Then a cell that
+//!   the clone has not changed may give an I/O error. None gives other data.
 //!
-//! Deleted volumes and snapshots may come back, and so may sessions, for one lease. After the catalogue is restored, nothing is lost.
+//! Deleted volumes and snapshots may come back, and so may sessions, for one lease. After the
+//! catalogue is restored, nothing is lost.
 
 use super::{Kept, Stage};
 use anyhow::{Context, ensure};
@@ -71,8 +74,9 @@ impl Stage {
         self.restore_from(&self.cluster.dir().join(COPY))?;
         self.check_restored(&before, known)?;
         if let Some(probe) = &probe {
-            let is_aside =
-                |file: &str| file.strip_prefix("catalogue.").is_some_and(|end| end.parse::<u64>().is_ok());
+            let is_aside = |file: &str| {
+                file.strip_prefix("catalogue.").is_some_and(|end| end.parse::<u64>().is_ok())
+            };
             self.restore_from(&self.catalogue_with(probe, is_aside)?)?;
             known = self.names;
             self.check_restored(&before, known)?;
@@ -89,7 +93,8 @@ impl Stage {
         self.cluster.wait_until_told()
     }
 
-    /// Closes the disks whose clients might get errors, and others at random. Returns them in the order of their places.
+    /// Closes the disks whose clients might get errors, and others at random. Returns them in the
+    /// order of their places.
     fn close_some(&mut self) -> anyhow::Result<Vec<Closed>> {
         let mut closed = Vec::new();
         for at in (0..self.disks.len()).rev() {
@@ -107,7 +112,11 @@ impl Stage {
     }
 
     /// Waits for a catalogue of the first chunkserver that has this volume.
-    fn catalogue_with(&self, volume: &str, is_wanted: impl Fn(&str) -> bool) -> anyhow::Result<PathBuf> {
+    fn catalogue_with(
+        &self,
+        volume: &str,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> anyhow::Result<PathBuf> {
         wait_calmly("a catalogue", RECOVERY_LIMIT, || {
             for file in fs::read_dir(self.cluster.data_dir(0))? {
                 let file = file?;
@@ -136,15 +145,20 @@ impl Stage {
         }
         wait_calmly("the recovery", RECOVERY_LIMIT, || {
             // Its exit status is not 0 during a recovery.
-            let status: Value =
-                serde_json::from_slice(&self.cluster.command(&["cluster", "status"])?.output()?.stdout)?;
+            let status: Value = serde_json::from_slice(
+                &self.cluster.command(&["cluster", "status"])?.output()?.stdout,
+            )?;
             let warnings = &status["warnings"];
-            ensure!(list(warnings).iter().all(|warning| warning["kind"] != "recovering"), "{warnings}");
+            ensure!(
+                list(warnings).iter().all(|warning| warning["kind"] != "recovering"),
+                "{warnings}"
+            );
             Ok(warnings.as_array().map(drop))
         })
     }
 
-    /// Checks closed volumes and all snapshots, and gives these their names back. The source knows all up to the time `known`.
+    /// Checks closed volumes and all snapshots, and gives these their names back. The source knows
+    /// all up to the time `known`.
     fn check_restored(&mut self, before: &Before, known: u64) -> anyhow::Result<()> {
         for Closed { id, content, .. } in &before.closed {
             let name = self.volume_with(id)?;
@@ -162,13 +176,19 @@ impl Stage {
 
         let rows = self.spline(&["snapshot", "ls"])?;
         for kept in self.snapshots.clone() {
-            let old =
-                before.snapshots.get(&kept.name).with_context(|| format!("{} was not listed", kept.name))?;
+            let old = before
+                .snapshots
+                .get(&kept.name)
+                .with_context(|| format!("{} was not listed", kept.name))?;
             let row = list(&rows)
                 .iter()
                 .find(|row| row["volume_id"] == old["volume_id"] && row["era"] == old["era"]);
             let row = row.with_context(|| format!("a snapshot is lost: {old} now={rows}"))?;
-            ensure!(kept.cut > known || full_name(row) == kept.name, "{} is back as {row}", kept.name);
+            ensure!(
+                kept.cut > known || full_name(row) == kept.name,
+                "{} is back as {row}",
+                kept.name
+            );
             if row["name"] != old["name"] {
                 self.spline(&["snapshot", "rename", &full_name(row), text(&old["name"])])?;
             }
@@ -181,22 +201,31 @@ impl Stage {
     fn volume_with(&self, id: &Value) -> anyhow::Result<String> {
         let volumes = self.spline(&["volume", "ls"])?;
         let volume = list(&volumes).iter().find(|volume| volume["id"] == *id);
-        Ok(text(&volume.with_context(|| format!("a volume is lost: id={id} now={volumes}"))?["name"])
-            .to_owned())
+        Ok(text(
+            &volume.with_context(|| format!("a volume is lost: id={id} now={volumes}"))?["name"],
+        )
+        .to_owned())
     }
 
-    fn check_remains(&mut self, name: &str, kept: &Kept, may_lose_layer: bool) -> anyhow::Result<()> {
+    fn check_remains(
+        &mut self,
+        name: &str,
+        kept: &Kept,
+        may_lose_layer: bool,
+    ) -> anyhow::Result<()> {
         let export = Export::start(self.cluster.dir(), &self.gateways[0], name, true)?;
         let found = match may_lose_layer {
             true => stamps::read_each(&export),
             false => stamps::read_all(&export).map(|all| all.into_iter().map(Some).collect()),
         };
-        let found = found.with_context(|| format!("after a restore: name={name} was={}", kept.name))?;
+        let found =
+            found.with_context(|| format!("after a restore: name={name} was={}", kept.name))?;
         for (cell, (found, wanted)) in found.into_iter().zip(&kept.stamps).enumerate() {
             let may_fail = may_lose_layer && kept.origin.inherited.get(cell) == Some(wanted);
             ensure!(
                 found.map_or(may_fail, |found| found == *wanted),
-                "a restore has changed a cell: name={name} was={} cell={cell} before={wanted} now={found:?}",
+                "a restore has changed a cell: name={name} was={} cell={cell} before={wanted} \
+                 now={found:?}",
                 kept.name
             );
             self.lost_cells += usize::from(found.is_none());
@@ -204,7 +233,8 @@ impl Stage {
         crate::stage::close(&self.cluster, export)
     }
 
-    /// Deletes what has come back and what may be damaged. Closed volumes are opened again, or replaced.
+    /// Deletes what has come back and what may be damaged. Closed volumes are opened again, or
+    /// replaced.
     fn tidy_up(&mut self, before: Before, known: u64) -> anyhow::Result<()> {
         self.snapshots.retain(|kept| !before.may_lose_layer(kept, known));
         for Closed { at, content, .. } in before.closed {
@@ -221,7 +251,9 @@ impl Stage {
                 self.spline(&["snapshot", "rm", &name, "--yes"])?;
             }
         }
-        for name in list(&self.spline(&["volume", "ls"])?).iter().map(|volume| text(&volume["name"])) {
+        for name in
+            list(&self.spline(&["volume", "ls"])?).iter().map(|volume| text(&volume["name"]))
+        {
             if open.iter().all(|volume| volume != name) {
                 self.spline(&["volume", "rm", name, "--snapshots", "delete", "--yes", "--force"])?;
             }
@@ -235,7 +267,9 @@ impl Before {
         let Origin { created, restored, may_be_flat, .. } = snapshot.origin;
         let is_closed = self.closed.iter().any(|closed| closed.content.name == snapshot.volume());
         restored > known
-            || (created > known && !snapshot.origin.inherited.is_empty() && (is_closed || may_be_flat))
+            || (created > known
+                && !snapshot.origin.inherited.is_empty()
+                && (is_closed || may_be_flat))
     }
 }
 

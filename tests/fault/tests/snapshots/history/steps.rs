@@ -76,7 +76,9 @@ impl Stage {
         let (disk, server) = (self.random.random_range(0..2), self.random.random_range(0..3));
         match step {
             Step::UpgradeGateway => self.cut_beside(|stage| {
-                let pid = stage.spline(&["gateway", "upgrade"])?["pid"].as_u64().context("a process id")?;
+                let pid = stage.spline(&["gateway", "upgrade"])?["pid"]
+                    .as_u64()
+                    .context("a process id")?;
                 stage.cluster.gateway.follow(pid.try_into()?, RECOVERY_LIMIT)
             }),
             Step::KillGateway => self.cut_beside(|stage| stage.cluster.gateway.restart()),
@@ -99,13 +101,17 @@ impl Stage {
             }
             Step::LateWrite => {
                 let volume = self.name("late");
-                self.cut_beside(|stage| late::stays_out(&stage.cluster, &stage.gateways[1], &volume))?;
+                self.cut_beside(|stage| {
+                    late::stays_out(&stage.cluster, &stage.gateways[1], &volume)
+                })?;
                 self.remove(&volume)
             }
             Step::Delete => {
                 let kept = self.snapshot_of(disk)?;
                 self.snapshots.retain(|other| other.name != kept.name);
-                self.cut_beside(|stage| stage.spline(&["snapshot", "rm", &kept.name, "--yes"]).map(drop))
+                self.cut_beside(|stage| {
+                    stage.spline(&["snapshot", "rm", &kept.name, "--yes"]).map(drop)
+                })
             }
             Step::Rollback => {
                 let kept = self.snapshot_of(disk)?;
@@ -115,7 +121,8 @@ impl Stage {
             }
             Step::Clone | Step::Flatten => {
                 let (kept, clone) = (self.snapshot_of(server % 2)?, self.name("clone"));
-                let layers = self.spline(&["clone", &kept.name, &clone])?["volume"]["layers"].as_u64();
+                let layers =
+                    self.spline(&["clone", &kept.name, &clone])?["volume"]["layers"].as_u64();
                 let may_be_flat =
                     matches!(step, Step::Flatten) || layers.context("layers")? >= LAYERS_FLATTENED;
                 self.replace(disk, &clone, &kept, kept.origin.restored, may_be_flat)?;
@@ -184,7 +191,8 @@ impl Stage {
     fn snapshot_of(&mut self, disk: usize) -> anyhow::Result<Kept> {
         let prefix = format!("{}@", self.disks[disk].export.volume);
         loop {
-            let own: Vec<_> = self.snapshots.iter().filter(|kept| kept.name.starts_with(&prefix)).collect();
+            let own: Vec<_> =
+                self.snapshots.iter().filter(|kept| kept.name.starts_with(&prefix)).collect();
             match own.choose(&mut self.random) {
                 Some(kept) => return Ok((*kept).clone()),
                 None => self.cut_beside(|_| Ok(()))?,
@@ -224,7 +232,12 @@ impl Stage {
     ) -> anyhow::Result<()> {
         let old = self.stop(at)?;
         self.remove(&old)?;
-        let origin = Origin { created: self.names, restored, inherited: content.stamps.clone(), may_be_flat };
+        let origin = Origin {
+            created: self.names,
+            restored,
+            inherited: content.stamps.clone(),
+            may_be_flat,
+        };
         self.resume(at, clone, content, origin)
     }
 

@@ -54,8 +54,9 @@ impl Site {
     }
 
     fn worker(&self, tasks: u32) -> anyhow::Result<Process> {
-        let keys =
-            |store, secret| format!("[keys.{store}]\naccess_key = {ACCESS_KEY:?}\nsecret_key = {secret:?}\n");
+        let keys = |store, secret| {
+            format!("[keys.{store}]\naccess_key = {ACCESS_KEY:?}\nsecret_key = {secret:?}\n")
+        };
         self.cluster.start_worker(&format!(
             "tasks = {tasks}\n{}{}",
             keys("s3a", SECRET_KEY),
@@ -76,7 +77,8 @@ impl Site {
 
     /// Makes a volume with data in each eighth of its windows.
     fn create(&mut self, volume: &'static str, segments: usize) -> anyhow::Result<()> {
-        self.cluster.create_volume(volume, &format!("{}M", (segments - 1) * 1024 + (WINDOW >> 20)))?;
+        self.cluster
+            .create_volume(volume, &format!("{}M", (segments - 1) * 1024 + (WINDOW >> 20)))?;
         self.volumes.insert(volume, vec![vec![0; WINDOW]; segments]);
         self.change(volume, &[0, 1, 2, 3])
     }
@@ -84,12 +86,19 @@ impl Site {
     fn change(&mut self, volume: &str, eighths: &[usize]) -> anyhow::Result<()> {
         let export = self.cluster.export(volume, false)?;
         let mut client = stage::connect(&export)?;
-        for (segment, window) in self.volumes.get_mut(volume).context("no volume")?.iter_mut().enumerate() {
+        for (segment, window) in
+            self.volumes.get_mut(volume).context("no volume")?.iter_mut().enumerate()
+        {
             for eighth in eighths {
                 let offset = eighth * EIGHTH + self.dice.random_range(0..256) * 4096;
                 let data = &mut window[offset..][..128 << 10];
                 self.dice.fill(data);
-                client.succeed(Kind::Write, ((segment << 30) + offset) as u64, data.len() as u32, data)?;
+                client.succeed(
+                    Kind::Write,
+                    ((segment << 30) + offset) as u64,
+                    data.len() as u32,
+                    data,
+                )?;
             }
         }
         client.close()?;
@@ -117,8 +126,12 @@ impl Site {
     /// Restores every backup that counts. There must be no others.
     fn restore_all(&mut self) -> anyhow::Result<()> {
         let listed = self.spline("backup ls")?;
-        let kept: Vec<_> =
-            listed.as_array().context("no list")?.iter().filter(|one| one["deleted"] == false).collect();
+        let kept: Vec<_> = listed
+            .as_array()
+            .context("no list")?
+            .iter()
+            .filter(|one| one["deleted"] == false)
+            .collect();
         ensure!(
             kept.len() == self.backups.len() && kept.iter().all(|one| one["damaged_objects"] == 0),
             "{listed}"
@@ -139,9 +152,11 @@ impl Site {
         Ok(())
     }
 
-    /// Faults that outlast a few repetitions neither hide backups nor damage them, and refusals name their cause.
+    /// Faults that outlast a few repetitions neither hide backups nor damage them, and refusals
+    /// name their cause.
     fn meet_lasting_faults(&self, id: &str) -> anyhow::Result<()> {
-        let (list, verify) = (|| self.spline("backup ls"), || self.spline(&format!("backup verify {id}")));
+        let (list, verify) =
+            (|| self.spline("backup ls"), || self.spline(&format!("backup verify {id}")));
         let listed = wait_until("the pins of deleted volumes to go", RECOVERY_LIMIT, || {
             let is_unpinned = |backup: &Value| backup["pins"] == Value::Array(Vec::new());
             Ok(Some(list()?)
@@ -159,7 +174,9 @@ impl Site {
             (self.proxy.during(Fault::Archived, "/b/", usize::MAX, verify), "archive"),
             (self.proxy.during(Fault::Denied, "", usize::MAX, remove), "denies writes"),
             (
-                self.proxy.during(Fault::Full, "", usize::MAX, || self.spline("backup create vm1 --to s3a")),
+                self.proxy.during(Fault::Full, "", usize::MAX, || {
+                    self.spline("backup create vm1 --to s3a")
+                }),
                 "is full",
             ),
         ] {
@@ -219,12 +236,15 @@ fn backups_restore_after_one_worker_is_killed_and_one_suspended() -> anyhow::Res
     site.wait(task)?;
     site.change("small", &[1])?;
 
-    // One worker stops in the second segment, the other with its manifest under way. Each has room for one task.
+    // One worker stops in the second segment, the other with its manifest under way. Each has room
+    // for one task.
     site.proxy.hold("-1-0 ");
     let (large, large_task) = site.begin("large")?;
     let data = site.proxy.held()?;
     let lists = format!("/s/{large}/");
-    wait_until("the first list", RECOVERY_LIMIT, || Ok((site.proxy.objects(&lists) == 1).then_some(())))?;
+    wait_until("the first list", RECOVERY_LIMIT, || {
+        Ok((site.proxy.objects(&lists) == 1).then_some(()))
+    })?;
     let mut suspended = site.worker(1)?;
     site.proxy.hold("/b/");
     let (small, small_task) = site.begin("small")?;
@@ -236,7 +256,10 @@ fn backups_restore_after_one_worker_is_killed_and_one_suspended() -> anyhow::Res
     site.delete_and_sweep(&base)?;
     let (large_task, small_task) = (site.wait(large_task)?, site.wait(small_task)?);
     ensure!(large_task["attempt"] == 2 && small_task["attempt"] == 2, "{large_task} {small_task}");
-    ensure!(large_task["progress"]["read_bytes"] == WINDOW, "the first segment was read again: {large_task}");
+    ensure!(
+        large_task["progress"]["read_bytes"] == WINDOW,
+        "the first segment was read again: {large_task}"
+    );
     site.spline("backup sweep")?;
 
     // The manifest that arrives now names objects of the deleted base.

@@ -1,4 +1,5 @@
-//! Archives and images of other formats are refused, and the command in the refusal is run with the real tools.
+//! Archives and images of other formats are refused, and the command in the refusal is run with the
+//! real tools.
 
 use crate::commands::Shell;
 use anyhow::{Context, ensure};
@@ -6,18 +7,21 @@ use anyhow::{Context, ensure};
 /// Runs a line that must be refused. Returns the command that it recommends.
 fn recommended(sh: &Shell, line: &str, status: u8) -> anyhow::Result<String> {
     let said = sh.script(&format!("{line} 2>&1 || echo \"status=$?\""))?;
-    let said =
-        said.strip_suffix(&format!("\nstatus={status}\n")).with_context(|| format!("{line}: {said}"))?;
+    let said = said
+        .strip_suffix(&format!("\nstatus={status}\n"))
+        .with_context(|| format!("{line}: {said}"))?;
     let command = said.split_once("); ").and_then(|(_, remedy)| remedy.split_once(": "));
     Ok(command.with_context(|| said.to_owned())?.1.to_owned())
 }
 
 pub(super) fn loads(sh: &Shell) -> anyhow::Result<()> {
     sh.script(
-        "head -c 4K /dev/urandom > d.raw; truncate -s 1M d.raw; echo notes > README; cp d.raw \"it's a.img\"",
+        "head -c 4K /dev/urandom > d.raw; truncate -s 1M d.raw; echo notes > README; cp d.raw \
+         \"it's a.img\"",
     )?;
     let vhd = "qemu-img convert -f raw -O vpc -o subformat=fixed,force_size=on d.raw fixed";
-    let ova = "qemu-img convert -f raw -O vmdk -o subformat=streamOptimized d.raw d.vmdk; tar -cf a.ova README d.vmdk";
+    let ova = "qemu-img convert -f raw -O vmdk -o subformat=streamOptimized d.raw d.vmdk; tar -cf \
+               a.ova README d.vmdk";
     let cases = [
         ("tar -czf './a: b.tgz' README \"it's a.img\"", "'a: b.tgz'"),
         ("tar -cSf sparse --format pax d.raw", "sparse"),
@@ -35,13 +39,17 @@ pub(super) fn loads(sh: &Shell) -> anyhow::Result<()> {
         sh.script(make)?;
         let command = recommended(sh, &format!("spline volume load {input} c{number}"), 1)?;
         let command = command.replace("...", &format!("cat {input}"));
-        sh.script(&format!("{command}; spline volume save c{number} - | cmp - d.raw")).context(command)?;
+        sh.script(&format!("{command}; spline volume save c{number} - | cmp - d.raw"))
+            .context(command)?;
     }
 
     sh.script("cat d.raw d.raw d.raw | gzip | head -c -100 > cut.gz")?;
     let command = recommended(sh, "spline volume load cut.gz cut", 1)?;
     let said = sh.script(&format!("set +o pipefail; {{ {command}; }} 2>&1 || echo failed"))?;
-    ensure!(said.ends_with("failed\n") && !sh.script("spline volume ls")?.contains("cut"), "{said}");
+    ensure!(
+        said.ends_with("failed\n") && !sh.script("spline volume ls")?.contains("cut"),
+        "{said}"
+    );
 
     sh.script("cp d.raw d.img.gpg")?;
     sh.refuses("volume load d.img.gpg secret", 1, "decrypt it first")?;
@@ -59,7 +67,8 @@ pub(super) fn saves(sh: &Shell) -> anyhow::Result<()> {
         ("x.tgz", "tar -xzOf x.tgz | cmp - d.raw"),
     ] {
         let command = recommended(sh, &format!("spline volume save c0 {file}"), 2)?;
-        sh.script(&format!("test ! -e {file}; test ! -e *.partial; {command}; {check}")).context(command)?;
+        sh.script(&format!("test ! -e {file}; test ! -e *.partial; {command}; {check}"))
+            .context(command)?;
     }
     for (file, remedy) in
         [("x.img.Z", "| compress >"), ("x.img.br", "| brotli >"), ("x.avhdx", "another name")]

@@ -28,7 +28,9 @@ impl Follower {
         records: &[(Range<usize>, u8)],
     ) -> anyhow::Result<Vec<u8>> {
         let mut bytes = b"rbd diff v1\n".to_vec();
-        for (tag, name) in [(b"f", from), (b"t", to)].into_iter().filter(|(_, name)| !name.is_empty()) {
+        for (tag, name) in
+            [(b"f", from), (b"t", to)].into_iter().filter(|(_, name)| !name.is_empty())
+        {
             bytes.extend([&tag[..], &(name.len() as u32).to_le_bytes(), name.as_bytes()].concat());
         }
         bytes.extend([&b"s"[..], &size.to_le_bytes()].concat());
@@ -37,7 +39,9 @@ impl Follower {
             let data = vec![*byte; range.len()];
             self.model[range.clone()].copy_from_slice(&data);
             let (tag, data) = if *byte == 0 { (b"z", &[][..]) } else { (b"w", &data[..]) };
-            bytes.extend([&tag[..], &range.start.to_le_bytes(), &range.len().to_le_bytes(), data].concat());
+            bytes.extend(
+                [&tag[..], &range.start.to_le_bytes(), &range.len().to_le_bytes(), data].concat(),
+            );
         }
         bytes.push(b'e');
         std::fs::write(self.sh.0.dir().join("model"), &self.model)?;
@@ -61,14 +65,19 @@ fn records_keep_their_order_and_chains_their_content() -> anyhow::Result<()> {
     let (mut random, mut from) = (StdRng::seed_from_u64(seed), String::new());
     for round in 0..rounds(3) {
         // Around the border of two chunks. The image grows, then loses its second chunk.
-        let (size, to) = ([16 * MIB + 100_001, 17 * MIB, 16 * MIB - 7][round % 3], format!("s{round}"));
+        let (size, to) =
+            ([16 * MIB + 100_001, 17 * MIB, 16 * MIB - 7][round % 3], format!("s{round}"));
         let mut record = |_| {
             let start = random.random_range(size - 300_000..size);
             (start..size.min(start + (1 << random.random_range(0..18))), random.random_range(0..5))
         };
         let diff = it.diff([&from, &to], size, &(0..40).map(&mut record).collect::<Vec<_>>())?;
         let part = &diff[..random.random_range(12..diff.len())];
-        is_refusal(&begin(&it.sh, "volume load - vm1", part)?.wait_with_output()?, 1, "breaks off")?;
+        is_refusal(
+            &begin(&it.sh, "volume load - vm1", part)?.wait_with_output()?,
+            1,
+            "breaks off",
+        )?;
         it.load(&format!("vm1@{to}"))?;
         let since = if from.is_empty() { String::new() } else { format!("--from {from}") };
         it.sh.script(&format!(
@@ -89,7 +98,8 @@ fn a_diff_goes_on_after_its_own_writes_and_no_others() -> anyhow::Result<()> {
     let mut it = Follower { sh: Shell(stage::start()?), model: Vec::new() };
     it.diff(["", "a"], MIB, &[(0..MIB, 1)])?;
     it.load("vm1@a")?;
-    let records: Vec<_> = (0..100).map(|at| (at * 15_000..at * 15_000 + 3001, at as u8 % 4)).collect();
+    let records: Vec<_> =
+        (0..100).map(|at| (at * 15_000..at * 15_000 + 3001, at as u8 % 4)).collect();
     let (diff, sh) = (it.diff(["a", "b"], 2 * MIB, &records)?, &it.sh);
     sh.refuses("volume load diff other", 4, "other@a")?;
     let export = sh.0.export("vm1", false)?;
@@ -104,15 +114,20 @@ fn a_diff_goes_on_after_its_own_writes_and_no_others() -> anyhow::Result<()> {
         let before = std::mem::replace(&mut content[offset], 9);
         stage::write(&sh.0, "vm1", offset as u64, &[9])?;
         sh.refuses("volume load diff vm1", 3, "snapshot rollback vm1@a")?;
-        ensure!(stage::content(&sh.0, "vm1")? == content, "a refused diff has written: offset={offset}");
+        ensure!(
+            stage::content(&sh.0, "vm1")? == content,
+            "a refused diff has written: offset={offset}"
+        );
         stage::write(&sh.0, "vm1", offset as u64, &[before])?;
     }
     // As if a write under way had been torn, and later ones had arrived.
     stage::write(&sh.0, "vm1", 30_000, &[1; 100])?;
     for (signal, quarters) in [(Signal::INT, 2), (Signal::KILL, 3)] {
         let load = begin(sh, "volume load - vm1", &diff[..diff.len() * quarters / 4])?;
-        let arrived =
-            format!("spline volume save vm1 now --overwrite; cmp -n {} now model", quarters * 340_000);
+        let arrived = format!(
+            "spline volume save vm1 now --overwrite; cmp -n {} now model",
+            quarters * 340_000
+        );
         until(sh, "volume info vm1", |volume| !volume["session"].is_null())?;
         wait_until("a part to be written", RECOVERY_LIMIT, || sh.script(&arrived).map(Some))?;
         if signal == Signal::INT {
@@ -146,26 +161,32 @@ mod system {
     fn diffs_go_from_rbd_and_back() -> anyhow::Result<()> {
         let ceph = Ceph::start(1)?;
         let sh = Shell(stage::start()?);
-        let script =
-            |text: &str| sh.script(&format!("export CEPH_CONF='{}'; {text}", ceph.config().display()));
+        let script = |text: &str| {
+            sh.script(&format!("export CEPH_CONF='{}'; {text}", ceph.config().display()))
+        };
         script(
-        "head -c 1M /dev/urandom > a; truncate -s 16M a; head -c 1M /dev/urandom >> a; rbd import a old; rbd snap create old@a
+            "head -c 1M /dev/urandom > a; truncate -s 16M a; head -c 1M /dev/urandom >> a; rbd \
+             import a old; rbd snap create old@a
          rbd resize old --size 8M --allow-shrink; rbd resize old --size 24M
          rbd bench old --io-type write --io-pattern rand --io-size 1536 --io-total 48K
          rbd snap create old@b; rbd export old@b b
          rbd export-diff old@a - | spline volume load - vm1
-         for round in 1 2; do rbd export-diff --from-snap a old@b - | spline volume load - vm1; done
+         for round in 1 2; do rbd export-diff --from-snap a old@b - | spline volume load - vm1; \
+             done
          rbd create new --size 1M
          spline volume save vm1@a - --format rbd-diff | rbd import-diff - new
          spline volume save vm1@b a-b --from a; rbd import-diff a-b new
          rbd export new@a - | cmp - a; rbd export new@b - | cmp - b
          rbd export --export-format 2 old all",
-    )?;
+        )?;
         sh.refuses("volume load all vm2", 1, "export-diff")?;
-        // rbd writes version 2 only inside such a file: a diff for each snapshot, and one for the rest.
+        // rbd writes version 2 only inside such a file: a diff for each snapshot, and one for the
+        // rest.
         let all = std::fs::read(sh.0.dir().join("all"))?;
-        let starts: Vec<_> =
-            (0..all.len()).filter(|at| all[*at..].starts_with(b"rbd diff v2\n")).chain([all.len()]).collect();
+        let starts: Vec<_> = (0..all.len())
+            .filter(|at| all[*at..].starts_with(b"rbd diff v2\n"))
+            .chain([all.len()])
+            .collect();
         for diff in starts.windows(2) {
             std::fs::write(sh.0.dir().join("diff"), &all[diff[0]..diff[1]])?;
             sh.json("volume load diff vm2")?;

@@ -81,7 +81,8 @@ impl Stage {
 
     /// All servers are lost. One is restored at the first address, and two new ones join it.
     fn restore(&mut self, source: impl AsRef<OsStr>) -> anyhow::Result<()> {
-        let (servers, survivor) = (self.cluster.metadata_servers(), self.cluster.dir().join(SURVIVOR));
+        let (servers, survivor) =
+            (self.cluster.metadata_servers(), self.cluster.dir().join(SURVIVOR));
         servers.iter().try_for_each(|at| self.cluster.metadata_server(*at).kill9())?;
         servers[1..].iter().try_for_each(|at| self.cluster.retire_metadata_server(*at))?;
         std::fs::rename(self.cluster.metadata_dir(servers[0]), &survivor)?;
@@ -106,8 +107,9 @@ impl Stage {
     fn wait_until_recovered(&mut self) -> anyhow::Result<()> {
         wait_calmly("the restored server to know everything", RECOVERY_LIMIT, || {
             // Its exit status is not 0 during a recovery.
-            let status: Value =
-                serde_json::from_slice(&self.cluster.command(&["cluster", "status"])?.output()?.stdout)?;
+            let status: Value = serde_json::from_slice(
+                &self.cluster.command(&["cluster", "status"])?.output()?.stdout,
+            )?;
             let Some(warning) =
                 list(&status["warnings"]).iter().find(|warning| warning["kind"] == "recovering")
             else {

@@ -14,7 +14,8 @@ use spline_harness::{Cluster, Export, Shape, Tool};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Most space that the cluster may take, MiB: about 1 GiB for each disk. More means that something is never deleted.
+/// Most space that the cluster may take, MiB: about 1 GiB for each disk. More means that something
+/// is never deleted.
 const SPACE_MAX: u64 = 6 << 10;
 /// The volume with large writes and discards, which stays open all the time.
 const LARGE: &str = "large";
@@ -22,7 +23,8 @@ const LARGE: &str = "large";
 pub(crate) struct Stage {
     pub(crate) clients: Clients,
     large: (LargeLoad, Export),
-    /// A volume that no gateway has open, so that a restore learns of it from the chunkservers alone: its id and content.
+    /// A volume that no gateway has open, so that a restore learns of it from the chunkservers
+    /// alone: its id and content.
     closed: Option<(u64, Spread)>,
     pub(crate) cluster: Cluster,
     /// The chunkservers that run.
@@ -48,7 +50,14 @@ impl Stage {
         })?;
         insist(&cluster, &["cluster", "upgrade"])?;
         // With a limit, or this client would take both processors.
-        cluster.spline(&["volume", "create", LARGE, &large::USED_BYTES.to_string(), "--limit", "iops=40"])?;
+        cluster.spline(&[
+            "volume",
+            "create",
+            LARGE,
+            &large::USED_BYTES.to_string(),
+            "--limit",
+            "iops=40",
+        ])?;
         let export = cluster.export(LARGE, false)?;
         let disks = (0..3).map(|at| Ok(Disk { at, id: cluster.chunkserver_id(at)?, zone: at + 1 }));
         let mut stage = Self {
@@ -83,7 +92,8 @@ impl Stage {
         kill(self)
     }
 
-    /// Checks that everything works again. Returns the longest wait of the client that needs no metadata server.
+    /// Checks that everything works again. Returns the longest wait of the client that needs no
+    /// metadata server.
     pub(crate) fn settle(&mut self) -> anyhow::Result<Duration> {
         self.clients.go_on()?;
         self.large.0.wait_for_progress(4)?;
@@ -91,7 +101,8 @@ impl Stage {
         wait_until_healthy(&self.cluster)?;
         let longest = self.clients.steady.take_waits().iter().map(|wait| wait.time).max();
         // du fails if a file is deleted under it, but still prints the sum.
-        let said = Tool::new("sh").args(["-c", "du -sm . | cut -f1"]).within(self.cluster.dir()).run()?;
+        let said =
+            Tool::new("sh").args(["-c", "du -sm . | cut -f1"]).within(self.cluster.dir()).run()?;
         let space: u64 = said.trim().parse()?;
         ensure!(space <= SPACE_MAX, "the cluster takes too much space: mib={space}");
         let most = self.count("most MiB on disk");
@@ -103,7 +114,8 @@ impl Stage {
         self.cluster.gateway.restart()
     }
 
-    /// New clients begin. One volume of the old ones is kept closed, in place of the one before. All others are deleted.
+    /// New clients begin. One volume of the old ones is kept closed, in place of the one before.
+    /// All others are deleted.
     pub(crate) fn change_volumes(&mut self) -> anyhow::Result<()> {
         self.verify_closed()?;
         self.seed = self.seed.wrapping_add(1);
@@ -111,7 +123,8 @@ impl Stage {
         *self.count("segments") += old.spread.segments() as u64;
         *self.count("requests") += old.steady.answered();
         let [_, kept] = old.volumes();
-        let id = insist(&self.cluster, &["volume", "info", &kept])?["id"].as_u64().context("an id")?;
+        let id =
+            insist(&self.cluster, &["volume", "info", &kept])?["id"].as_u64().context("an id")?;
         self.closed = Some((id, old.close(&mut self.cluster)?));
         for volume in list(&insist(&self.cluster, &["volume", "ls"])?) {
             let name = volume["name"].as_str().context("a name")?.to_owned();

@@ -14,29 +14,50 @@ fn found(_: &str) -> String {
 
 #[test]
 fn a_bucket_needs_a_valid_endpoint_prefix_and_keys() {
-    for good in
-        ["https://s3.invalid", "http://127.0.0.1:9000", "http://[::1]", "http://[::1]:80/storage/v1/s3"]
-    {
+    for good in [
+        "https://s3.invalid",
+        "http://127.0.0.1:9000",
+        "http://[::1]",
+        "http://[::1]:80/storage/v1/s3",
+    ] {
         let location = Location::parse("s3://b/env=prod/q/", Some(good), Some("")).unwrap();
         assert_eq!(location.to_string(), format!("{good}/b/env=prod/q/"));
-        assert!(matches!(Store::open(&location, None, &Metrics::default()), Err(Error::Refused(_))));
+        assert!(matches!(
+            Store::open(&location, None, &Metrics::default()),
+            Err(Error::Refused(_))
+        ));
     }
-    for bad in
-        ["", "host", "ftp://h", "http://", "http://a b", "http://h:99999", "http://u:p@h", "http://1.2.3.999"]
-            .into_iter()
-            .chain(["http://h/a?b", "http://h/../a", "http://h//a"])
+    for bad in [
+        "",
+        "host",
+        "ftp://h",
+        "http://",
+        "http://a b",
+        "http://h:99999",
+        "http://u:p@h",
+        "http://1.2.3.999",
+    ]
+    .into_iter()
+    .chain(["http://h/a?b", "http://h/../a", "http://h//a"])
     {
         assert!(Location::parse("s3://b", Some(bad), None).is_err(), "{bad}");
     }
-    for bad in
-        ["s3://", "s3://b/../c", "s3://b//c", "relative", "/directory", "s3://b/c?region=x", "s3://b/c\n"]
-    {
+    for bad in [
+        "s3://",
+        "s3://b/../c",
+        "s3://b//c",
+        "relative",
+        "/directory",
+        "s3://b/c?region=x",
+        "s3://b/c\n",
+    ] {
         assert!(Location::parse(bad, Some("https://s3.invalid"), None).is_err(), "{bad}");
     }
 
-    for bad in
-        [Keys { session_token: Some("a\nb".into()), ..keys() }, Keys { virtual_hosted: true, ..keys() }]
-    {
+    for bad in [
+        Keys { session_token: Some("a\nb".into()), ..keys() },
+        Keys { virtual_hosted: true, ..keys() },
+    ] {
         assert!(matches!(
             open("s3://b", "http://127.0.0.1", move || Ok(bad.clone())),
             Err(Error::Refused(_))
@@ -47,20 +68,29 @@ fn a_bucket_needs_a_valid_endpoint_prefix_and_keys() {
 
 #[tokio::test]
 async fn requests_go_through_the_proxy_to_the_bucket_in_host_or_path() {
-    let proxy = Mock::start(|head| if head.contains("list-type") { listing("") } else { found(head) }).await;
+    let proxy =
+        Mock::start(|head| if head.contains("list-type") { listing("") } else { found(head) })
+            .await;
     for (endpoint, virtual_hosted, bucket, root) in [
         ("http://s3.invalid/a/b/", false, "http://s3.invalid/a/b/my", ""),
         ("http://my.invalid", false, "http://my.invalid/my", ""),
         ("http://s3.invalid:81", true, "http://my.s3.invalid:81", "/"),
         ("http://my.s3.invalid", true, "http://my.s3.invalid", "/"),
     ] {
-        let keys = Keys { proxy: Some(format!("http://u:p%40@{}", proxy.address)), virtual_hosted, ..keys() };
+        let keys = Keys {
+            proxy: Some(format!("http://u:p%40@{}", proxy.address)),
+            virtual_hosted,
+            ..keys()
+        };
         let store = open("s3://my/env=prod/ä +", endpoint, move || Ok(keys.clone())).unwrap();
         store.get("k").await.unwrap();
         store.items("f/").await.unwrap();
 
         let heard = proxy.heard();
-        assert!(heard[0].starts_with(&format!("GET {bucket}/env%3Dprod/%C3%A4%20%2B/k ")), "{heard:?}");
+        assert!(
+            heard[0].starts_with(&format!("GET {bucket}/env%3Dprod/%C3%A4%20%2B/k ")),
+            "{heard:?}"
+        );
         let query = "list-type=2&prefix=env%3Dprod%2F%C3%A4%20%2B%2Ff%2F";
         assert!(heard[1].starts_with(&format!("GET {bucket}{root}?{query} ")), "{heard:?}");
         assert!(heard[0].contains("proxy-authorization: Basic dTpwQA=="), "{heard:?}");
@@ -111,8 +141,11 @@ async fn a_new_session_token_is_taken_up_and_a_broken_file_is_not() {
     .await;
     let with_token = |token: &str| Ok(Keys { session_token: Some(token.into()), ..keys() });
     let (file, read) = tokio::sync::watch::channel(with_token("old"));
-    let store = open("s3://b", &format!("http://{}", mock.address), move || read.borrow().clone()).unwrap();
-    assert!(matches!(store.get("k").await, Err(Error::Unavailable(text)) if text.contains("has expired")));
+    let store =
+        open("s3://b", &format!("http://{}", mock.address), move || read.borrow().clone()).unwrap();
+    assert!(
+        matches!(store.get("k").await, Err(Error::Unavailable(text)) if text.contains("has expired"))
+    );
 
     let broken = Error::Refused("line 3".into());
     for content in [with_token("new"), Err(broken.clone())] {
@@ -125,7 +158,8 @@ async fn a_new_session_token_is_taken_up_and_a_broken_file_is_not() {
 
 fn parameters(names: &[&str], until: i32) -> CertificateParams {
     let mut parameters =
-        CertificateParams::new(names.iter().map(|name| name.to_string()).collect::<Vec<_>>()).unwrap();
+        CertificateParams::new(names.iter().map(|name| name.to_string()).collect::<Vec<_>>())
+            .unwrap();
     parameters.not_after = rcgen::date_time_ymd(until, 1, 1);
     parameters
 }
@@ -144,8 +178,10 @@ fn trusting(ca_text: String) -> Keys {
 
 async fn serve(certificate: &rcgen::Certificate, key: &KeyPair) -> Mock {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let key =
-        provider.key_provider.load_private_key(PrivateKeyDer::Pkcs8(key.serialize_der().into())).unwrap();
+    let key = provider
+        .key_provider
+        .load_private_key(PrivateKeyDer::Pkcs8(key.serialize_der().into()))
+        .unwrap();
     let identity = SingleCertAndKey::from(CertifiedKey::new(vec![certificate.der().clone()], key));
     let config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
@@ -158,7 +194,14 @@ async fn serve(certificate: &rcgen::Certificate, key: &KeyPair) -> Mock {
 /// The error of a read, or nothing.
 async fn complaint(server: &Mock, trusted: &rcgen::Certificate) -> String {
     let keys = trusting(trusted.pem());
-    server.store_with(keys).unwrap().get("k").await.err().map(|error| error.to_string()).unwrap_or_default()
+    server
+        .store_with(keys)
+        .unwrap()
+        .get("k")
+        .await
+        .err()
+        .map(|error| error.to_string())
+        .unwrap_or_default()
 }
 
 #[tokio::test]
@@ -174,24 +217,37 @@ async fn a_self_signed_certificate_is_trusted_if_it_is_in_the_file() {
         assert!(text.contains(words) && text.is_empty() == words.is_empty(), "{names:?}: {text}");
     }
 
-    let ((certificate, key, _), (other, other_key, _)) = (self_signed(&[], 2100), self_signed(&[], 2100));
-    assert!(complaint(&serve(&certificate, &key).await, &other).await.contains("self-signed, set ca_file"));
-    assert!(complaint(&serve(&certificate, &other_key).await, &certificate).await.contains("BadSignature"));
+    let ((certificate, key, _), (other, other_key, _)) =
+        (self_signed(&[], 2100), self_signed(&[], 2100));
+    assert!(
+        complaint(&serve(&certificate, &key).await, &other)
+            .await
+            .contains("self-signed, set ca_file")
+    );
+    assert!(
+        complaint(&serve(&certificate, &other_key).await, &certificate)
+            .await
+            .contains("BadSignature")
+    );
 }
 
 #[tokio::test]
 async fn a_private_ca_is_trusted_without_a_restart() {
     let ((ca, ca_key, ca_parameters), key) = (self_signed(&[], 2100), KeyPair::generate().unwrap());
-    let certificate = parameters(&["127.0.0.1"], 2100).signed_by(&key, &Issuer::new(ca_parameters, ca_key));
+    let certificate =
+        parameters(&["127.0.0.1"], 2100).signed_by(&key, &Issuer::new(ca_parameters, ca_key));
     let server = serve(&certificate.unwrap(), &key).await;
     let (file, read) = tokio::sync::watch::channel(self_signed(&[], 2100).0.pem());
-    let store =
-        open("s3://b", &format!("https://{}", server.address), move || Ok(trusting(read.borrow().clone())))
-            .unwrap();
+    let store = open("s3://b", &format!("https://{}", server.address), move || {
+        Ok(trusting(read.borrow().clone()))
+    })
+    .unwrap();
     assert!(store.get("k").await.unwrap_err().to_string().contains("unknown CA, set ca_file"));
 
     file.send(key.serialize_pem()).unwrap();
-    assert!(matches!(store.prepare().await, Err(Error::Refused(text)) if text.contains("no certificates")));
+    assert!(
+        matches!(store.prepare().await, Err(Error::Refused(text)) if text.contains("no certificates"))
+    );
 
     file.send(ca.pem()).unwrap();
     store.prepare().await.unwrap();

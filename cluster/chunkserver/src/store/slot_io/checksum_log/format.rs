@@ -12,7 +12,8 @@ use bytes::{Buf, BufMut};
 use spline_types::{Level, Versions};
 use std::io;
 
-/// The level from which on there is a log. Builds before it would take the outdated tables for damage.
+/// The level from which on there is a log. Builds before it would take the outdated tables for
+/// damage.
 pub(super) const FIRST_LEVEL: Level = Level::WORKERS;
 const VERSIONS: Versions = Versions::new(&[(1, Level::FIRST)]);
 const MAGIC: &[u8; 8] = b"SPLNSUMS";
@@ -21,7 +22,8 @@ const ENTRY_BYTES: usize = 9;
 /// Bytes of a record.
 pub(super) const RECORD_BYTES: usize = 4096;
 /// Most entries of a record.
-pub(in crate::store::slot_io) const RECORD_ENTRIES: usize = (RECORD_BYTES - HEADER_BYTES - 4) / ENTRY_BYTES;
+pub(in crate::store::slot_io) const RECORD_ENTRIES: usize =
+    (RECORD_BYTES - HEADER_BYTES - 4) / ENTRY_BYTES;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Record {
@@ -58,7 +60,8 @@ impl Record {
     /// If its version is unknown.
     pub(super) fn decode(bytes: &[u8; RECORD_BYTES]) -> io::Result<Option<Self>> {
         let (body, crc) = bytes.split_at(RECORD_BYTES - 4);
-        let Some(mut body) = body.strip_prefix(MAGIC).filter(|_| crc == crc32c(body).to_le_bytes()) else {
+        let Some(mut body) = body.strip_prefix(MAGIC).filter(|_| crc == crc32c(body).to_le_bytes())
+        else {
             return Ok(None);
         };
 
@@ -83,7 +86,11 @@ mod tests {
     use super::*;
 
     fn record() -> Record {
-        Record { sequence: 9, tail: 2, entries: vec![(Address::new(Slot(0x0102), 15), 0xaabb_ccdd)] }
+        Record {
+            sequence: 9,
+            tail: 2,
+            entries: vec![(Address::new(Slot(0x0102), 15), 0xaabb_ccdd)],
+        }
     }
 
     fn decode(bytes: &[u8]) -> io::Result<Option<Record>> {
@@ -92,7 +99,8 @@ mod tests {
 
     #[test]
     fn golden_bytes_of_version_1() {
-        let mut golden = b"SPLNSUMS\x01\0\0\0\x01\0\0\0\x09\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0".to_vec();
+        let mut golden =
+            b"SPLNSUMS\x01\0\0\0\x01\0\0\0\x09\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0".to_vec();
         golden.extend(b"\x02\x01\0\0\x0f\xdd\xcc\xbb\xaa");
         golden.resize(RECORD_BYTES - 4, 0);
         golden.put_u32_le(crc32c(&golden));

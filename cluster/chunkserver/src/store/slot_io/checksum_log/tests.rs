@@ -28,7 +28,8 @@ fn a_power_cut_leaves_each_checksum_as_it_was_before_or_after_the_append() {
         log.folded();
 
         let count = rng.random_range(1..=2 * RECORD_ENTRIES);
-        let mut change = || (Address::new(Slot(rng.random_range(0..20) * 64), rng.random_range(0..200)), sum);
+        let mut change =
+            || (Address::new(Slot(rng.random_range(0..20) * 64), rng.random_range(0..200)), sum);
         let changes = Vec::from_iter(std::iter::repeat_with(&mut change).take(count));
         let mut rest = &changes[..];
         let (at, bytes) = log.append(&mut rest, FIRST_LEVEL);
@@ -36,7 +37,8 @@ fn a_power_cut_leaves_each_checksum_as_it_was_before_or_after_the_append() {
 
         let is_cut = rng.random_ratio(1, 4);
         for (at, record) in (at..).step_by(RECORD_BYTES).zip(bytes.chunks(RECORD_BYTES)) {
-            let written = if is_cut { [0, 512, RECORD_BYTES][rng.random_range(0..3)] } else { RECORD_BYTES };
+            let written =
+                if is_cut { [0, 512, RECORD_BYTES][rng.random_range(0..3)] } else { RECORD_BYTES };
             file.write_all_at(&record[..written], at).expect("writes");
         }
         if !is_cut {
@@ -48,7 +50,10 @@ fn a_power_cut_leaves_each_checksum_as_it_was_before_or_after_the_append() {
         (log, found) = reopen(dir.path(), &tables);
         assert!(durable.keys().all(|at| found.contains_key(at)), "append={sum}");
         for (at, found) in &found {
-            assert!([durable.get(at), appended.get(at)].contains(&Some(found)), "append={sum} {at:?}");
+            assert!(
+                [durable.get(at), appended.get(at)].contains(&Some(found)),
+                "append={sum} {at:?}"
+            );
         }
         durable = found;
     }

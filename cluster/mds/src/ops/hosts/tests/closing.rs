@@ -57,7 +57,9 @@ fn an_opening_is_for_its_networks_and_its_time() {
     lab.must(HostCommand::SetPlain(plain, [2, 3].map(|host| (ip(host), 6800).into()).into()));
     assert_eq!(not_ready(&lab), ["10.0.0.2:6800"]);
     lab.must(HostCommand::Expire(lab.now_ms));
-    assert!(lab.warning("open").starts_with("the cluster is open for 10 min: programs in 10.0.0.2/32"));
+    assert!(
+        lab.warning("open").starts_with("the cluster is open for 10 min: programs in 10.0.0.2/32")
+    );
     lab.pass(600);
     lab.hear(2, "chunkserver", 0);
     assert_eq!((lab.warning("open"), not_ready(&lab)), (String::new(), vec![]));
@@ -94,7 +96,10 @@ fn a_change_does_not_wait_for_removed_servers_or_former_addresses() {
     let mut moved = lab.report(3, "worker", 1);
     moved.process.listen = Some((ip(3), 6721).into());
     lab.reports.note(moved, lab.now);
-    assert_eq!(behind(&lab), ["chunkserver 10.0.0.2:6800 on host2", "worker 10.0.0.4:6800 on host4"]);
+    assert_eq!(
+        behind(&lab),
+        ["chunkserver 10.0.0.2:6800 on host2", "worker 10.0.0.4:6800 on host4"]
+    );
 }
 
 #[test]
@@ -112,7 +117,11 @@ fn a_change_waits_for_all_servers_that_it_does_not_shut_out() {
     assert_eq!(behind(&lab), ["chunkserver 10.0.0.1:6800 on host1", "gateway on host3"]);
     lab.must(HostCommand::SetPlain(Plain::default(), [].into()));
     lab.pass(60);
-    assert_eq!(behind(&lab), ["chunkserver 10.0.0.1:6800 on host1"], "a silent server may still run");
+    assert_eq!(
+        behind(&lab),
+        ["chunkserver 10.0.0.1:6800 on host1"],
+        "a silent server may still run"
+    );
     lab.hear(1, "chunkserver", 1);
     assert!(behind(&lab).is_empty());
 }
@@ -138,14 +147,21 @@ fn all_hosts_get_one_name_each() {
     two_cards.process.listen = Some((ip(22), 6800).into());
     lab.reports.note(two_cards, lab.now);
     for (host, hostname) in [(1, 1), (2, 2), (3, 7), (4, 7), (5, 1)] {
-        lab.reports
-            .note(Report { hostname: Some(name(hostname)), ..lab.report(host, "gateway", 0) }, lab.now);
+        lab.reports.note(
+            Report { hostname: Some(name(hostname)), ..lab.report(host, "gateway", 0) },
+            lab.now,
+        );
     }
     let all = name_all(lab.state.register(), &lab.view().outsiders()).expect("names");
     let all: Vec<_> = all.iter().map(|(name, host)| (name.as_str(), host.has_mds)).collect();
     assert_eq!(
         all,
-        [("host-10-0-0-3", false), ("host-10-0-0-4", false), ("host-10-0-0-5", false), ("host2", true)]
+        [
+            ("host-10-0-0-3", false),
+            ("host-10-0-0-4", false),
+            ("host-10-0-0-5", false),
+            ("host2", true)
+        ]
     );
 }
 
@@ -157,9 +173,15 @@ fn no_metadata_server_is_locked_out() {
         .expect("joins");
     let token = lab.invite(3);
     refused(lab.join(token, 3), "--role mds");
-    let next =
-        [Plain::default(), Plain { until_ms: Some(u64::MAX), ..Plain::everybody() }, Plain::everybody()];
-    assert_eq!(next.map(|plain| lab.view().members_cut_by(&plain)), [vec![ip(3)], vec![ip(3)], vec![]]);
+    let next = [
+        Plain::default(),
+        Plain { until_ms: Some(u64::MAX), ..Plain::everybody() },
+        Plain::everybody(),
+    ];
+    assert_eq!(
+        next.map(|plain| lab.view().members_cut_by(&plain)),
+        [vec![ip(3)], vec![ip(3)], vec![]]
+    );
 }
 
 #[test]

@@ -3,8 +3,8 @@
 use super::*;
 use spline_trust::Policy;
 
-/// The backup is open. Since then host 2 has renewed, 3 was removed, 4 has joined, 5 has come back, and the cluster was closed. Returns
-/// the backup and the last policy.
+/// The backup is open. Since then host 2 has renewed, 3 was removed, 4 has joined, 5 has come back,
+/// and the cluster was closed. Returns the backup and the last policy.
 fn outdated() -> (Lab, Policy) {
     let mut lab = Lab::with(&[2, 3, 5]);
     lab.must(HostCommand::Remove(name(5)));

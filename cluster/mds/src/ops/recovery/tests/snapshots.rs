@@ -11,8 +11,12 @@ const B: VolumeId = VolumeId::new(3);
 const CLONE: &str = r#"{"layered":true,"source":{"volume":2},"layer":{"id":{"volume":2,"era":1},"size":2147483648,"segments":[[0,1]]}}"#;
 
 fn volume(id: u64, lineage: &str) -> (Key, String) {
-    let rest = r#""size":2147483648,"block_size":512,"on_unavailable":"wait","created_ms":1,"epoch":5"#;
-    (Key::Volume(VolumeId::new(id)), format!(r#"{{"id":{id},"name":"v{id}",{rest},"lineage":{lineage}}}"#))
+    let rest =
+        r#""size":2147483648,"block_size":512,"on_unavailable":"wait","created_ms":1,"epoch":5"#;
+    (
+        Key::Volume(VolumeId::new(id)),
+        format!(r#"{{"id":{id},"name":"v{id}",{rest},"lineage":{lineage}}}"#),
+    )
 }
 
 /// A backup in which volume 2 is in era 4, with the snapshots 1 and 2.
@@ -92,7 +96,8 @@ fn a_snapshot_lives_unless_the_backup_or_some_list_knows_its_end() {
 
 #[test]
 fn a_rollback_goes_on_only_if_it_may_be_unfinished() {
-    let row = r#"[{"order":{"roll_back":{"snapshot":1,"epoch":5,"era":4}},"copysets":1,"left":[1]}]"#;
+    let row =
+        r#"[{"order":{"roll_back":{"snapshot":1,"epoch":5,"era":4}},"copysets":1,"left":[1]}]"#;
     let newer = Some(Rollback { epoch: Epoch::new(7), era: Era::new(5), snapshot: Era::new(2) });
     for (epoch, lives, rollback, due) in [
         (5, 1, None, Some(1)),
@@ -121,8 +126,9 @@ fn a_deleted_volume_does_not_come_back_empty_and_an_import_is_not_deleted() {
 
 #[test]
 fn a_known_clone_keeps_its_layer_and_gets_segments_unless_it_was_flattened() {
-    let restored =
-        |living, whole| end(rig(&[volume(3, CLONE)]), tells(1, 5, past(4, 4, &[living]), Some(whole)));
+    let restored = |living, whole| {
+        end(rig(&[volume(3, CLONE)]), tells(1, 5, past(4, 4, &[living]), Some(whole)))
+    };
     let rig = restored(1, 0);
     assert_eq!(layers(&rig), ["v2@s1"]);
     assert_eq!([2, 3].map(|id| rig.state.segment_count(VolumeId::new(id))), [2, 2]);
@@ -147,14 +153,19 @@ fn a_clone_that_is_covered_is_flat_although_the_copy_has_its_pin() {
     let clone = r#"{"layered":true,"source":{"backup":"b"},
         "layer":{"id":{"volume":9,"era":1},"size":2147483648,"segments":[[0,1]],"is_backup":true}}"#;
     let pin = r#"{"pin":{"backup":{"store":"s","cluster":"c","volume":2,"id":"b"},"user":"u","created_ms":1,"layer":9}}"#;
-    let rows = [volume(3, clone), (Key::TaskTable(crate::state::task_table::RowId(1)), pin.to_owned())];
+    let rows =
+        [volume(3, clone), (Key::TaskTable(crate::state::task_table::RowId(1)), pin.to_owned())];
     let parent = |rig, whole| {
         let rig = end(rig, tells(1, 5, past(4, 4, &[1]), Some(whole)));
         rig.state.parent(rig.volume(3))
     };
     assert_eq!(parent(upgraded(rig(&rows)), 128), None);
     assert_eq!(parent(upgraded(rig(&rows)), 127).as_deref(), Some("backup b"));
-    assert_eq!(parent(rig(&rows), 128).as_deref(), Some("backup b"), "as the build before applies it");
+    assert_eq!(
+        parent(rig(&rows), 128).as_deref(),
+        Some("backup b"),
+        "as the build before applies it"
+    );
 }
 
 #[test]
@@ -180,15 +191,28 @@ fn a_lost_layer_of_unknown_size_grows_with_its_volume() {
         ((layer.size / SEGMENT_BYTES, layer.segments.len()), rig)
     };
     let told = || tells(1, 5, past(4, 4, &[2]), Some(1));
-    assert_eq!(resized(end(upgraded(rig(&[volume(3, CLONE)])), told())).0, (2, 2), "the copy has its size");
+    assert_eq!(
+        resized(end(upgraded(rig(&[volume(3, CLONE)])), told())).0,
+        (2, 2),
+        "the copy has its size"
+    );
     assert_eq!(resized(end(rig(&[]), told())).0, (2, 2), "as the build before applies it");
 
     let (grown, mut rig) = resized(end(upgraded(rig(&[])), told()));
     assert_eq!(grown, (5, 5));
     let gateway = crate::state::record::Gateway { level: Level::WORKERS, .."h".into() };
-    let open = Command::OpenSession { volume: B, epoch: Epoch::new(5), gateway, resumes: false, now_ms: 1 };
+    let open = Command::OpenSession {
+        volume: B,
+        epoch: Epoch::new(5),
+        gateway,
+        resumes: false,
+        now_ms: 1,
+    };
     rig.state.apply(&open).expect("opened");
-    assert_eq!(rig.state.apply(&resize(6)).map_err(|refusal| refusal.kind), Err(RefusalKind::InUse));
+    assert_eq!(
+        rig.state.apply(&resize(6)).map_err(|refusal| refusal.kind),
+        Err(RefusalKind::InUse)
+    );
 }
 
 #[test]
@@ -203,9 +227,14 @@ fn a_gateway_that_tells_late_of_no_layer_ends_the_loss() {
 fn copysets_hear_of_a_cut_that_nobody_reads_or_writes() {
     let orders_after_cut = |rig| {
         let mut rig = end(rig, tells(1, 5, past(4, 4, &[1]), None));
-        let (order, copysets) = (rig.state.pending_orders(A)[0].order.clone(), vec![CopysetId::new(1)]);
+        let (order, copysets) =
+            (rig.state.pending_orders(A)[0].order.clone(), vec![CopysetId::new(1)]);
         let Volume { epoch, lineage, .. } = rig.volume(2).clone();
-        let part = Part { id: SnapshotId { volume: A, era: lineage.era }, epoch, name: "new".parse().ok() };
+        let part = Part {
+            id: SnapshotId { volume: A, era: lineage.era },
+            epoch,
+            name: "new".parse().ok(),
+        };
         let list = Order::Living { before: part.next_era(), eras: vec![Era::FIRST, lineage.era] };
         let cut = Cut { parts: vec![part], scheduled: false, now_ms: 2 };
         for command in [
@@ -258,13 +287,21 @@ fn nobody_reads_through_a_lost_layer_before_copysets_refuse_that() {
         plan(&mut rig, TaskCommand::Start(Work::Flatten(B)));
         let readers = |rig: &Rig| {
             let opens = |id| sessions::may_open(&rig.state, &rig.volume(id).name, None).is_ok();
-            [opens(3), opens(4), rig.state.as_layer(snapshot).is_ok(), rig.state.next_attempt(2).is_some()]
+            [
+                opens(3),
+                opens(4),
+                rig.state.as_layer(snapshot).is_ok(),
+                rig.state.next_attempt(2).is_some(),
+            ]
         };
         assert_eq!(readers(&rig), [false; 4]);
-        let (order, copysets) = (rig.state.pending_orders(B)[0].order.clone(), vec![CopysetId::new(1)]);
+        let (order, copysets) =
+            (rig.state.pending_orders(B)[0].order.clone(), vec![CopysetId::new(1)]);
         let last = match is_given_up {
             true => Command::Recover { step: Step::GiveUp(copysets), now_ms: 1 },
-            false => Command::Snapshots(SnapshotCommand::Done(vec![Done { volume: B, order, copysets }])),
+            false => {
+                Command::Snapshots(SnapshotCommand::Done(vec![Done { volume: B, order, copysets }]))
+            }
         };
         rig.state.apply(&last).expect("applied");
         assert_eq!(readers(&rig), [true; 4]);
@@ -274,7 +311,9 @@ fn nobody_reads_through_a_lost_layer_before_copysets_refuse_that() {
 #[test]
 fn a_snapshot_from_before_a_flatten_does_not_take_a_forgotten_backup_for_zeros() {
     let Step::Claims(mut claims) = open_clone(2, &[(4, 1)]) else { unreachable!("a claim") };
-    claims[0].testimony.as_mut().expect("tells").layers[0].segments.insert(1, vec![CopysetId::WORKERS.get()]);
+    claims[0].testimony.as_mut().expect("tells").layers[0]
+        .segments
+        .insert(1, vec![CopysetId::WORKERS.get()]);
     let mut rig = rig(&[]);
     rig.log(Step::Claims(claims));
     let rig = end(rig, tells(1, 5, past(4, 1, &[]), Some(64)));
@@ -297,8 +336,13 @@ fn a_flatten_waits_for_a_gateway_that_may_know_other_segments() {
             rig.log(open_clone(1, &[(2, 1)]));
         } else {
             let gateway = crate::state::record::Gateway { level: Level::SNAPSHOTS, .."h".into() };
-            let open =
-                Command::OpenSession { volume: B, epoch: Epoch::new(5), gateway, resumes: false, now_ms: 1 };
+            let open = Command::OpenSession {
+                volume: B,
+                epoch: Epoch::new(5),
+                gateway,
+                resumes: false,
+                now_ms: 1,
+            };
             rig.state.apply(&open).expect("opened");
         }
         assert!(rig.state.next_attempt(2).is_some());
@@ -308,8 +352,9 @@ fn a_flatten_waits_for_a_gateway_that_may_know_other_segments() {
 #[test]
 fn a_schedule_spares_what_may_be_a_lost_layer() {
     let scheduled = [1, 2].map(|era| {
-        let row =
-            format!(r#"{{"name":"s{era}","stage":"listed","size":512,"created_ms":1,"scheduled":true}}"#);
+        let row = format!(
+            r#"{{"name":"s{era}","stage":"listed","size":512,"created_ms":1,"scheduled":true}}"#
+        );
         (Key::Snapshot(SnapshotId::new(2, era)), row)
     });
     let mut rig = end(rig(&scheduled), tells(1, 5, past(4, 1, &[]), Some(1)));

@@ -1,4 +1,5 @@
-//! Random commands beside a model of what users can read, with copysets that carry out orders late, twice and in any sequence.
+//! Random commands beside a model of what users can read, with copysets that carry out orders late,
+//! twice and in any sequence.
 
 use super::*;
 use rand::prelude::*;
@@ -26,7 +27,9 @@ impl World {
         match random.random_range(0..25) {
             0 => drop(volumes.insert(lab.create(&text).ok()?, Vec::new())),
             1..=2 => drop(lab.allocate(volume?, random.random_range(0..3)).ok()?),
-            3..=6 => self.begun.push((lab.begin(&[volume?], &text).ok()?, volumes[&volume?].clone())),
+            3..=6 => {
+                self.begun.push((lab.begin(&[volume?], &text).ok()?, volumes[&volume?].clone()))
+            }
             7..=11 => {
                 let (cut, layers) = self.begun.pop()?;
                 lab.run(FinishCut(cut.clone())).ok()?;
@@ -59,7 +62,8 @@ impl World {
             19 => lab.run(Rename(snapshot?, name(&text))).ok()?,
             20..=21 => {
                 // Only some, so that lists are made while cuts are under way.
-                let some = lab.state.snapshots(..).map(|(id, _)| id).filter(|_| random.random_bool(0.5));
+                let some =
+                    lab.state.snapshots(..).map(|(id, _)| id).filter(|_| random.random_bool(0.5));
                 lab.run(Bury(some.collect())).unwrap();
             }
             _ => self.deliver(0.5),
@@ -69,11 +73,13 @@ impl World {
 
     fn deliver(&mut self, share: f64) {
         self.sent.extend(self.lab.orders());
-        let arrived: Vec<_> = self.sent.extract_if(.., |_| self.random.random_bool(share)).collect();
+        let arrived: Vec<_> =
+            self.sent.extract_if(.., |_| self.random.random_bool(share)).collect();
         for Done { volume, order, copysets } in &arrived {
             if let Order::Living { before, eras } = order {
                 let dead = (1..before.get()).map(Era::new).filter(|era| !eras.contains(era));
-                self.dropped.extend(dead.map(|era| (copysets[0], SnapshotId { volume: *volume, era })));
+                self.dropped
+                    .extend(dead.map(|era| (copysets[0], SnapshotId { volume: *volume, era })));
             }
         }
         self.lab.run(SnapshotCommand::Done(arrived)).unwrap();
@@ -93,15 +99,25 @@ impl World {
         let state = &self.lab.state;
         for id in self.needed() {
             assert!(state.ready(id).is_ok() && !state.deletions.contains_key(&id.volume), "{id:?}");
-            assert!(COPYSETS.iter().all(|copyset| !self.dropped.contains(&(*copyset, id))), "{id:?}");
+            assert!(
+                COPYSETS.iter().all(|copyset| !self.dropped.contains(&(*copyset, id))),
+                "{id:?}"
+            );
         }
         for (id, layers) in &self.volumes {
-            assert!(state.layers(state.volume(*id).unwrap()).map(|layer| &layer.id).eq(layers), "{id}");
+            assert!(
+                state.layers(state.volume(*id).unwrap()).map(|layer| &layer.id).eq(layers),
+                "{id}"
+            );
         }
         for (id, layers) in &self.listed {
             assert_eq!(state.snapshot_named(&name(&state.title(*id))).unwrap().0, *id);
             assert!(
-                state.chain(state.as_layer(*id).ok().as_ref()).skip(1).map(|layer| &layer.id).eq(layers),
+                state
+                    .chain(state.as_layer(*id).ok().as_ref())
+                    .skip(1)
+                    .map(|layer| &layer.id)
+                    .eq(layers),
                 "{id:?}"
             );
         }
@@ -122,9 +138,11 @@ impl World {
         let state = &self.lab.state;
         assert_eq!(state.snapshots(..).map(|(id, _)| id).collect::<BTreeSet<_>>(), self.needed());
         for volume in state.owners() {
-            let past = (1..volume.lineage.era.get()).map(|era| SnapshotId::new(volume.id.get(), era));
+            let past =
+                (1..volume.lineage.era.get()).map(|era| SnapshotId::new(volume.id.get(), era));
             for id in past.filter(|id| state.snapshot(*id).is_none()) {
-                let mut copysets = state.segments(volume.id).flat_map(|(_, segment)| segment.turns());
+                let mut copysets =
+                    state.segments(volume.id).flat_map(|(_, segment)| segment.turns());
                 assert!(copysets.all(|copyset| self.dropped.contains(&(*copyset, id))), "{id:?}");
             }
         }

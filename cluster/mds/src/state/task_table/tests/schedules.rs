@@ -62,7 +62,12 @@ fn what_has_changed_since_the_leader_decided_is_not_deleted() {
 fn a_rule_with_a_zone_waits_for_its_level_and_logs_the_times_of_the_leader() {
     let mut lab = Lab::new();
     let set = |lab: &Lab| {
-        lab.state.schedule_command(VOLUME, None, "daily at 12:00 Asia/Tokyo keep 1".parse().unwrap(), 1)
+        lab.state.schedule_command(
+            VOLUME,
+            None,
+            "daily at 12:00 Asia/Tokyo keep 1".parse().unwrap(),
+            1,
+        )
     };
     assert!(set(&lab).unwrap_err().message.ends_with("level=3 needed=4"));
 
@@ -77,13 +82,21 @@ fn a_rule_with_a_zone_waits_for_its_level_and_logs_the_times_of_the_leader() {
 
     let rule = r#""rule":"every day at 12:00 Asia/Tokyo keep 1 last""#;
     for (change, golden) in [
-        (set, format!(r#"{{"schedule_from":{{"volume":{VOLUME},"store":null,{rule},"next_ms":10800000}}}}"#)),
+        (
+            set,
+            format!(
+                r#"{{"schedule_from":{{"volume":{VOLUME},"store":null,{rule},"next_ms":10800000}}}}"#
+            ),
+        ),
         (
             ran,
-            format!(r#"{{"decided":[{schedule},{{{rule},"next_ms":97200000,"expired":[1],"error":null}}]}}"#),
+            format!(
+                r#"{{"decided":[{schedule},{{{rule},"next_ms":97200000,"expired":[1],"error":null}}]}}"#
+            ),
         ),
     ] {
-        let written = String::from_utf8(Command::TaskTable(change.into(), 9).encode(Level::WORKERS)).unwrap();
+        let written =
+            String::from_utf8(Command::TaskTable(change.into(), 9).encode(Level::WORKERS)).unwrap();
         assert_eq!(written, format!(r#"{{"v":7,"command":{{"agenda":[{golden},9]}}}}"#));
     }
 }

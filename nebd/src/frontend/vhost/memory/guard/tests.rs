@@ -31,7 +31,8 @@ fn die(how: &str) {
         // SAFETY: a new mapping; reading it is what is meant to end this process.
         unsafe {
             let place =
-                rustix::mm::mmap(ptr::null_mut(), PAGE as usize, protection, flags, &other, 0).expect("maps");
+                rustix::mm::mmap(ptr::null_mut(), PAGE as usize, protection, flags, &other, 0)
+                    .expect("maps");
             rustix::fs::ftruncate(&other, 0).expect("shrinks");
             place.cast::<u8>().read_volatile();
         }

@@ -28,8 +28,9 @@ impl Place {
 
     /// Turns a new dirty log on. The used ring is logged as page 1.
     fn begin_log(&mut self) -> File {
-        let file =
-            File::from(rustix::fs::memfd_create("log", rustix::fs::MemfdFlags::CLOEXEC).expect("memfd"));
+        let file = File::from(
+            rustix::fs::memfd_create("log", rustix::fs::MemfdFlags::CLOEXEC).expect("memfd"),
+        );
         file.set_len(4096).expect("grows");
         let log = DirtyLog::map(file.as_fd(), 0, 4096).expect("maps");
         let memory = Arc::new(self.driver.memory.with_log(Some(Arc::new(log))));
@@ -84,13 +85,15 @@ fn a_stop_waits_for_requests_and_then_for_a_flush_while_gateways_come_and_go() {
     place.is_silent();
     place.welcome(OnUnavailable::Wait);
     place.complete(BlockOp::Write, Completion::Done(()));
-    place.complete(BlockOp::Flush, Completion::Failed(Fault::Unavailable(Unavailable::Unreachable)));
+    place
+        .complete(BlockOp::Flush, Completion::Failed(Fault::Unavailable(Unavailable::Unreachable)));
     place.is_silent();
     place.complete(BlockOp::Flush, Completion::Done(()));
     assert_eq!(place.done(), Done::Stopped { queue: 0, next_available: 2 });
 }
 
-/// cloud-hypervisor disables the queue, takes the last dirty log, and starts the destination at the available index.
+/// cloud-hypervisor disables the queue, takes the last dirty log, and starts the destination at the
+/// available index.
 #[test]
 fn a_queue_is_disabled_when_all_that_was_offered_is_answered_and_flushed() {
     let mut place = Place::cached();

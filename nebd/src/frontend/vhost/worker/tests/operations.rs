@@ -1,5 +1,5 @@
-//! Each operation of a guest, in flight when its gateway disappears. The next gateway must get the same request once, and the guest only
-//! one answer.
+//! Each operation of a guest, in flight when its gateway disappears. The next gateway must get the
+//! same request once, and the guest only one answer.
 
 use super::*;
 use spline_types::{BlockRequest, ByteRange};
@@ -19,7 +19,8 @@ const EACH: [(u32, u32, BlockOp); 6] = [
     (13, UNMAP, BlockOp::WriteZeroes { no_hole: false, fast: false }),
 ];
 
-/// How the gateway or its link disappears. Afterwards the next one is there. The id belongs to a request that the gateway has.
+/// How the gateway or its link disappears. Afterwards the next one is there. The id belongs to a
+/// request that the gateway has.
 type Go = fn(&mut Place, RequestId);
 
 fn lose_link(place: &mut Place, _: RequestId) {
@@ -52,7 +53,8 @@ impl Place {
                 self.driver.chain(head, &[header, (BUFFERS, 4096, false), status]);
             }
             _ => {
-                let range = [&24u64.to_le_bytes()[..], &8u32.to_le_bytes(), &flags.to_le_bytes()].concat();
+                let range =
+                    [&24u64.to_le_bytes()[..], &8u32.to_le_bytes(), &flags.to_le_bytes()].concat();
                 self.driver.put(BUFFERS, &range);
                 self.driver.chain(head, &[header, (BUFFERS, 16, false), status]);
             }
@@ -78,11 +80,19 @@ fn each_is_carried_out_once(go: Go) {
             assert_eq!(first, BlockRequest { id: first.id, op, range, fua });
             go(&mut place, first.id);
             assert_eq!(place.link.request(), (first, data), "a replay is the same request");
-            assert_eq!((place.driver.used(), place.status(head)), (vec![], 0xff), "{op:?} is not answered");
+            assert_eq!(
+                (place.driver.used(), place.status(head)),
+                (vec![], 0xff),
+                "{op:?} is not answered"
+            );
             let read = if op == BlockOp::Read { &[7; 4096][..] } else { &[] };
             place.link.done(first.id, read);
             let written = 1 + read.len() as u32;
-            assert_eq!((place.used(), place.status(head)), (vec![(head.into(), written)], 0), "{op:?}");
+            assert_eq!(
+                (place.used(), place.status(head)),
+                (vec![(head.into(), written)], 0),
+                "{op:?}"
+            );
             assert_eq!(place.driver.get(BUFFERS, read.len()), read);
             // A repeated request or answer would come before this one.
             place.ask(60, EACH[2]);

@@ -1,4 +1,5 @@
-//! The other grey failures, those of the other servers, random ones, and what must not count as one.
+//! The other grey failures, those of the other servers, random ones, and what must not count as
+//! one.
 
 use super::{DEPTH, SOME, until_demoted, with_sick_chunkserver};
 use anyhow::{Context, Result, ensure};
@@ -14,7 +15,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 fn is_demoted_by(fault: Fault, health: &str) -> Result<()> {
-    with_sick_chunkserver(Plan::default(), fault, |site, _, sick, _| until_demoted(site, sick, health))
+    with_sick_chunkserver(Plan::default(), fault, |site, _, sick, _| {
+        until_demoted(site, sick, health)
+    })
 }
 
 fn three_metadata_servers() -> Plan {
@@ -35,10 +38,14 @@ fn a_disk_that_hangs_below_the_file_system_is_drained() -> Result<()> {
 
 #[test]
 fn a_disk_that_hangs_for_long_is_rebuilt() -> Result<()> {
-    let plan =
-        Plan { chunkservers: 4, mds_config: "copysets = 6\nrebuild_after = '8s'\n", ..Plan::default() };
+    let plan = Plan {
+        chunkservers: 4,
+        mds_config: "copysets = 6\nrebuild_after = '8s'\n",
+        ..Plan::default()
+    };
     with_sick_chunkserver(plan, Fault::DeviceHangs, |site, _, sick, _| {
-        site.until("its replicas to be rebuilt", |status| site.row(status, sick)["copysets"] == 0).map(drop)
+        site.until("its replicas to be rebuilt", |status| site.row(status, sick)["copysets"] == 0)
+            .map(drop)
     })
 }
 
@@ -58,8 +65,9 @@ fn leaders_leave_a_host_that_is_reached_badly() -> Result<()> {
 fn leaders_leave_a_host_that_does_not_answer() -> Result<()> {
     [Fault::Suspended, Fault::Deaf, Fault::PeersCut].into_iter().try_for_each(|fault| {
         with_sick_chunkserver(Plan::default(), fault, |site, _, sick, id| {
-            let names_it =
-                |status: &Value| status["warnings"].to_string().contains(&format!("chunkserver {id}"));
+            let names_it = |status: &Value| {
+                status["warnings"].to_string().contains(&format!("chunkserver {id}"))
+            };
             site.until("others to lead", |status| {
                 site.row(status, sick)["leaders"] == 0 && status["exit"] == 0 && names_it(status)
             })
@@ -75,7 +83,8 @@ fn new_parts_of_a_volume_are_written_whatever_ails_the_leading_metadata_server()
             site.spline(&["volume", "resize", VOLUME, "8G"])?;
             let (load, group) = (site.load(DEPTH)?, site.spline(&["mds", "status"])?);
             let members = group["members"].as_array().context("no members")?;
-            let leader = members.iter().find(|member| member["role"] == "leader").context("no leader")?;
+            let leader =
+                members.iter().find(|member| member["role"] == "leader").context("no leader")?;
             let sick = site
                 .nodes
                 .iter()
@@ -112,8 +121,10 @@ fn a_gateway_needs_no_disk_and_reports_that_it_reaches_no_chunkserver() -> Resul
         }
 
         site.chunkservers().try_for_each(|at| site.begin(at, Fault::GatewayCut))?;
-        let status = site
-            .until_warned("guest_waits", &[VOLUME, &format!("the firewall between gateway{gateway} and")])?;
+        let status = site.until_warned(
+            "guest_waits",
+            &[VOLUME, &format!("the firewall between gateway{gateway} and")],
+        )?;
         ensure!(status["exit"] == 3, "{status}");
         site.chunkservers().try_for_each(|at| site.heal(at))?;
 
@@ -137,14 +148,23 @@ fn a_restored_volume_is_read_whatever_ails_one_of_two_workers() -> Result<()> {
         })?;
         let mut history = site.load(DEPTH)?.finish()?;
         let backup = site.spline(&["backup", "create", VOLUME])?;
-        site.spline(&["backup", "restore", backup["id"].as_str().context("no id")?, "lazy", "--lazy"])?;
+        site.spline(&[
+            "backup",
+            "restore",
+            backup["id"].as_str().context("no id")?,
+            "lazy",
+            "--lazy",
+        ])?;
         let export = Export::start(site.dir(), &site.dir().join("gateway.sock"), "lazy", false)?;
 
-        for fault in [Fault::DeviceHangs, Fault::GatewayCut, Fault::LargePacketsLost, Fault::Suspended] {
+        for fault in
+            [Fault::DeviceHangs, Fault::GatewayCut, Fault::LargePacketsLost, Fault::Suspended]
+        {
             for sick in workers {
                 site.begin(sick, fault)?;
                 let begun = Instant::now();
-                workload::verify(&export.socket, "lazy", &mut history).with_context(|| fault.to_string())?;
+                workload::verify(&export.socket, "lazy", &mut history)
+                    .with_context(|| fault.to_string())?;
                 eprintln!("{fault}: the reads took {:.1?}", begun.elapsed());
                 site.heal(sick)?;
             }
@@ -156,9 +176,15 @@ fn a_restored_volume_is_read_whatever_ails_one_of_two_workers() -> Result<()> {
 /// The leader of each copyset. Fails if a chunkserver is demoted.
 fn leaders_if_healthy(site: &Site) -> Result<Vec<Value>> {
     let status = site.status()?;
-    let is_healthy = |at| matches!(site.row(&status, at)["health"].as_str(), None | Some("ok" | ""));
+    let is_healthy =
+        |at| matches!(site.row(&status, at)["health"].as_str(), None | Some("ok" | ""));
     ensure!(site.chunkservers().all(is_healthy), "a false alarm: {status}");
-    Ok(status["copysets"].as_array().into_iter().flatten().map(|copyset| copyset["leader"].clone()).collect())
+    Ok(status["copysets"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(|copyset| copyset["leader"].clone())
+        .collect())
 }
 
 #[test]
@@ -225,7 +251,10 @@ fn full_load_with_a_scrub_a_rebuild_and_busy_processors_demotes_nobody() -> Resu
         })?;
 
         for at in site.chunkservers() {
-            ensure!(!site.nodes[at].process.log()?.contains("so others lead"), "a false alarm on host {at}");
+            ensure!(
+                !site.nodes[at].process.log()?.contains("so others lead"),
+                "a false alarm on host {at}"
+            );
         }
         load.finish().map(drop)
     })
@@ -235,48 +264,54 @@ fn full_load_with_a_scrub_a_rebuild_and_busy_processors_demotes_nobody() -> Resu
 fn random_grey_failures_lose_nothing() -> Result<()> {
     let (seed, time) = (rounds::seed()?, rounds::soak_time(Duration::from_secs(60))?);
     let mut random = StdRng::seed_from_u64(seed);
-    Site::with(Plan { mds_config: "copysets = 6\ndemote_for = '1s'\n", ..three_metadata_servers() }, |site| {
-        let (load, begun, mut faults) = (site.load(workload::DEPTH)?, Instant::now(), 0);
-        while begun.elapsed() < time {
-            // One of three is followed by a second fault, on any server.
-            let first = random.random_range(site.chunkservers());
-            let second = Some(random.random_range(0..site.gateway()))
-                .filter(|at| *at != first && random.random_ratio(1, 3));
-            let sick = Vec::from_iter(
-                [Some(first), second]
-                    .into_iter()
-                    .flatten()
-                    .map(|at| (at, *Fault::ALL.choose(&mut random).expect("some"))),
-            );
-            let flaps = if random.random_ratio(1, 3) { random.random_range(2..6) } else { 1 };
-            eprintln!("{:.0?}: {sick:?}, {flaps} times", begun.elapsed());
+    Site::with(
+        Plan { mds_config: "copysets = 6\ndemote_for = '1s'\n", ..three_metadata_servers() },
+        |site| {
+            let (load, begun, mut faults) = (site.load(workload::DEPTH)?, Instant::now(), 0);
+            while begun.elapsed() < time {
+                // One of three is followed by a second fault, on any server.
+                let first = random.random_range(site.chunkservers());
+                let second = Some(random.random_range(0..site.gateway()))
+                    .filter(|at| *at != first && random.random_ratio(1, 3));
+                let sick = Vec::from_iter(
+                    [Some(first), second]
+                        .into_iter()
+                        .flatten()
+                        .map(|at| (at, *Fault::ALL.choose(&mut random).expect("some"))),
+                );
+                let flaps = if random.random_ratio(1, 3) { random.random_range(2..6) } else { 1 };
+                eprintln!("{:.0?}: {sick:?}, {flaps} times", begun.elapsed());
 
-            for _ in 0..flaps {
-                sick.iter().try_for_each(|(at, fault)| site.begin(*at, *fault))?;
-                // The length of the fault.
-                std::thread::sleep(Duration::from_millis(random.random_range(100..6000 / flaps)));
-                if flaps == 1 && second.is_none_or(|at| !site.chunkservers().contains(&at)) {
-                    load.wait_for_progress(SOME).context("during the fault")?;
+                for _ in 0..flaps {
+                    sick.iter().try_for_each(|(at, fault)| site.begin(*at, *fault))?;
+                    // The length of the fault.
+                    std::thread::sleep(Duration::from_millis(
+                        random.random_range(100..6000 / flaps),
+                    ));
+                    if flaps == 1 && second.is_none_or(|at| !site.chunkservers().contains(&at)) {
+                        load.wait_for_progress(SOME).context("during the fault")?;
+                    }
+                    sick.iter().try_for_each(|(at, _)| site.heal(*at))?;
+                    std::thread::sleep(Duration::from_millis(random.random_range(0..1000)));
+                    faults += sick.len();
                 }
-                sick.iter().try_for_each(|(at, _)| site.heal(*at))?;
-                std::thread::sleep(Duration::from_millis(random.random_range(0..1000)));
-                faults += sick.len();
+
+                // A metadata server that starts has forgotten the demotions, so leaders come back.
+                if random.random_ratio(1, 3) {
+                    let at = random.random_range(0..site.gateway());
+                    site.nodes[at].restart()?;
+                }
+                load.wait_for_progress(SOME).context("after the fault")?;
             }
 
-            // A metadata server that starts has forgotten the demotions, so leaders come back.
-            if random.random_ratio(1, 3) {
-                let at = random.random_range(0..site.gateway());
-                site.nodes[at].restart()?;
-            }
-            load.wait_for_progress(SOME).context("after the fault")?;
-        }
-
-        eprintln!("seed={seed} faults={faults} answered={}", load.answered());
-        load.finish()?;
-        site.until("all replicas to catch up", |status| {
-            site.chunkservers()
-                .all(|at| site.row(status, at)["state"] == "up" && site.row(status, at)["lagging"] == 0)
-        })?;
-        site.spline(&["cluster", "scrub"]).map(drop)
-    })
+            eprintln!("seed={seed} faults={faults} answered={}", load.answered());
+            load.finish()?;
+            site.until("all replicas to catch up", |status| {
+                site.chunkservers().all(|at| {
+                    site.row(status, at)["state"] == "up" && site.row(status, at)["lagging"] == 0
+                })
+            })?;
+            site.spline(&["cluster", "scrub"]).map(drop)
+        },
+    )
 }

@@ -1,4 +1,5 @@
-//! An export waits for an image that another host has, and takes it over. These cases are here because they share the Ceph cluster.
+//! An export waits for an image that another host has, and takes it over. These cases are here
+//! because they share the Ceph cluster.
 
 use super::{Case, FEW, ceph};
 use anyhow::{Context, ensure};
@@ -98,7 +99,12 @@ impl Guest {
     }
 
     /// Takes over by a write. Unlike a real guest, the source goes on writing until it is fenced.
-    fn take_over(&self, waiting: &Export, kind: &'static str, stalls: &mut Stalls) -> anyhow::Result<()> {
+    fn take_over(
+        &self,
+        waiting: &Export,
+        kind: &'static str,
+        stalls: &mut Stalls,
+    ) -> anyhow::Result<()> {
         self.load.threaten();
         let begun = Instant::now();
         write(waiting, 1).with_context(|| self.destination.gateway.log_tail())?;
@@ -108,10 +114,16 @@ impl Guest {
 
     /// Checks that the source is fenced and that its writes are there. The hosts change roles.
     fn arrive(mut self, export: Export) -> anyhow::Result<Self> {
-        let mut history = self.load.end_of_tenure().with_context(|| self.source.gateway.log_tail())?;
+        let mut history =
+            self.load.end_of_tenure().with_context(|| self.source.gateway.log_tail())?;
         self.export.nebd.terminate(RECOVERY_LIMIT)?;
         verify(&export.socket, &export.volume, &mut history)?;
-        Ok(Self { load: load(&export, history)?, export, source: self.destination, destination: self.source })
+        Ok(Self {
+            load: load(&export, history)?,
+            export,
+            source: self.destination,
+            destination: self.source,
+        })
     }
 
     fn finish(self) -> anyhow::Result<()> {
@@ -195,7 +207,8 @@ fn faults_while_waiting(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()
 fn faults_during_a_takeover(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     let mut guest = Guest::start(rig, "during")?;
     for round in 0..rounds(1).min(8) as u64 {
-        for ((name, fault), at_source) in FAULTS.into_iter().flat_map(|fault| [(fault, true), (fault, false)])
+        for ((name, fault), at_source) in
+            FAULTS.into_iter().flat_map(|fault| [(fault, true), (fault, false)])
         {
             let case = format!("{name} at_source={at_source} round={round}");
             let waiting = guest.wait()?;
@@ -219,7 +232,8 @@ fn faults_during_a_takeover(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()>
     guest.finish()
 }
 
-/// Moves a guest whose source does not release the image. A busy and an idle neighbour on the source get no errors.
+/// Moves a guest whose source does not release the image. A busy and an idle neighbour on the
+/// source get no errors.
 fn by_force(
     mut guest: Guest,
     rig: &Rig,
@@ -276,7 +290,10 @@ fn dies_while_it_asks(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
         guest.destination.gateway.log_tail()
     );
     waiting.nebd.terminate(RECOVERY_LIMIT)?;
-    ensure!(metrics::page(address)?.contains("spline_gateway_ceph_sources_shut_out_total 1\n"), "is counted");
+    ensure!(
+        metrics::page(address)?.contains("spline_gateway_ceph_sources_shut_out_total 1\n"),
+        "is counted"
+    );
     guest.source.restart()?;
     let mut history = guest.load.end_of_tenure()?;
     let export = guest.destination.nbd(&waiting.volume, &[])?;
@@ -285,8 +302,9 @@ fn dies_while_it_asks(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
 }
 
 fn from_a_released_gateway(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()> {
-    let build = std::env::var_os("SPLINE_RELEASED_DIR")
-        .context("set SPLINE_RELEASED_DIR to the binaries of the last release, see make released")?;
+    let build = std::env::var_os("SPLINE_RELEASED_DIR").context(
+        "set SPLINE_RELEASED_DIR to the binaries of the last release, see make released",
+    )?;
     let mut source = host(rig, "released-a", "")?;
     source.gateway.install(build.as_ref());
     source.restart()?;
@@ -312,7 +330,8 @@ fn from_a_released_gateway(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result
     guest.arrive(waiting)?.finish()
 }
 
-/// qemu-nbd has the driver that a guest's QEMU has. It runs with librbd's cache, which nobody flushes.
+/// qemu-nbd has the driver that a guest's QEMU has. It runs with librbd's cache, which nobody
+/// flushes.
 fn from_qemu(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()> {
     spline_harness::ceph::install(&["qemu-block-extra"])?;
     let (volume, socket) = (rig.create("qemu", EXPORT_BYTES)?, rig.dir().join("qemu.sock"));
@@ -321,8 +340,10 @@ fn from_qemu(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()> {
         ceph(rig)?.config().display()
     );
     let path = socket.display().to_string();
-    let arguments = ["-t", "-e", "4", "-f", "raw", "--cache=writeback", "-x", &volume, "-k", &path, &image];
-    let nebd = Process::new("qemu-nbd", "qemu-nbd".into(), arguments.map(Into::into).into(), rig.dir());
+    let arguments =
+        ["-t", "-e", "4", "-f", "raw", "--cache=writeback", "-x", &volume, "-k", &path, &image];
+    let nebd =
+        Process::new("qemu-nbd", "qemu-nbd".into(), arguments.map(Into::into).into(), rig.dir());
     let mut qemu = Export { nebd, socket, volume };
     qemu.nebd.start()?;
     qemu.wait_until_serving()?;
@@ -336,7 +357,10 @@ fn from_qemu(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()> {
     write(&waiting, 1)?;
     stalls.add("takeover from QEMU", begun.elapsed());
     ensure!(shut_out(&destination)? == 0, "{}", destination.gateway.log_tail());
-    ensure!(connect(&qemu)?.call(Kind::Write, SPARE, 4096, &[2; 4096])?.0 != 0, "QEMU still writes");
+    ensure!(
+        connect(&qemu)?.call(Kind::Write, SPARE, 4096, &[2; 4096])?.0 != 0,
+        "QEMU still writes"
+    );
     reads(&waiting, 1)?;
     verify(&waiting.socket, &waiting.volume, &mut history)
 }

@@ -1,4 +1,5 @@
-//! Hosts that see one disk: as the same file, or each through a loop device with its own page cache and locks, as on a SAN.
+//! Hosts that see one disk: as the same file, or each through a loop device with its own page cache
+//! and locks, as on a SAN.
 
 use anyhow::{Context, ensure};
 use spline_fault::workload::{EXPORT_BYTES, RECOVERY_LIMIT};
@@ -41,7 +42,8 @@ pub(super) struct User {
 
 impl Site {
     pub(super) fn new(way: Way) -> anyhow::Result<Self> {
-        let site = Self { way, dir: spline_harness::tempdir()?, links: tempfile::tempdir_in("/dev/shm")? };
+        let site =
+            Self { way, dir: spline_harness::tempdir()?, links: tempfile::tempdir_in("/dev/shm")? };
         std::fs::create_dir(site.dir.path().join("records"))?;
         File::create(site.dir.path().join("d"))?.set_len(EXPORT_BYTES)?;
         Ok(site)
@@ -65,7 +67,11 @@ impl Site {
         std::fs::create_dir_all(self.directory(name))?;
         let _device = self.way.devices.then(|| self.attach(&disk)).transpose()?;
         let config = format!(
-            "mds = []\nfile_roots = [{dir:?}, \"/dev\"]\nfile_io = \"buffered\"\nlend_files = {lent}\n{more}"
+            "mds = []\n\
+             file_roots = [{dir:?}, \"/dev\"]\n\
+             file_io = \"buffered\"\n\
+             lend_files = {lent}\n\
+             {more}"
         );
         Ok(Side {
             host: Host::start(dir, name, &config)?,
@@ -75,7 +81,8 @@ impl Site {
     }
 
     fn attach(&self, link: &Path) -> anyhow::Result<File> {
-        let shown = Tool::new("losetup").args(["--find", "--show"]).args([self.dir.path().join("d")]).run();
+        let shown =
+            Tool::new("losetup").args(["--find", "--show"]).args([self.dir.path().join("d")]).run();
         let shown = shown.context("this test needs loop devices, as root")?;
         let device = File::open(shown.trim())?;
         // Takes effect at the last close.
@@ -111,7 +118,9 @@ impl Side {
     }
 
     pub(super) fn wait_for_log(&self, text: &str) -> anyhow::Result<()> {
-        wait_until(text, RECOVERY_LIMIT, || Ok(self.host.gateway.log()?.contains(text).then_some(())))
+        wait_until(text, RECOVERY_LIMIT, || {
+            Ok(self.host.gateway.log()?.contains(text).then_some(()))
+        })
     }
 }
 
@@ -140,7 +149,8 @@ impl User {
         mut self,
         meanwhile: impl FnOnce() -> anyhow::Result<()>,
     ) -> anyhow::Result<Self> {
-        let mut client = Connection::open(&self.export.socket, &self.export.volume, RECOVERY_LIMIT)?;
+        let mut client =
+            Connection::open(&self.export.socket, &self.export.volume, RECOVERY_LIMIT)?;
         let write = std::thread::spawn(move || client.succeed(Kind::Write, 65_536, 512, &[1; 512]));
         meanwhile()?;
         wait_until("the takeover", RECOVERY_LIMIT, || Ok(write.is_finished().then_some(())))

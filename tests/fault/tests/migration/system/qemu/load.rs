@@ -17,7 +17,10 @@ pub(super) const UNUSED: u64 = 8 << 20;
 pub(super) fn program(dir: &Path) -> anyhow::Result<Disk> {
     let (root, image) = (dir.join("program"), dir.join("program.img"));
     std::fs::create_dir(&root)?;
-    Tool::new("strip").args([env!("CARGO_BIN_EXE_stamper"), "-o"]).args([root.join("stamper")]).run()?;
+    Tool::new("strip")
+        .args([env!("CARGO_BIN_EXE_stamper"), "-o"])
+        .args([root.join("stamper")])
+        .run()?;
     Tool::new("mkfs.ext4").args(["-q", "-d"]).args([&root, &image]).args(["16M"]).run()?;
     Ok(Disk::File(image))
 }

@@ -39,14 +39,19 @@ pub(super) const SHORT: [Round; 5] = [
     Upgrade(Destination, Switchover),
 ];
 
-/// There and back so many times, with faults in between: a quarter as many of each sort, but at least one at each moment on each side.
+/// There and back so many times, with faults in between: a quarter as many of each sort, but at
+/// least one at each moment on each side.
 pub(super) fn long(trips: usize) -> Vec<Round> {
     let everywhere = |fault: fn(Side, Moment) -> Round| {
         [PreCopy, Switchover, Resumed]
             .map(|moment| [fault(Source, moment), fault(Destination, moment)])
             .concat()
     };
-    let sorts = [everywhere(Kill), [PreCopy, Switchover, Arrived].map(Cancel).to_vec(), everywhere(Upgrade)];
+    let sorts = [
+        everywhere(Kill),
+        [PreCopy, Switchover, Arrived].map(Cancel).to_vec(),
+        everywhere(Upgrade),
+    ];
     let mut faults =
         sorts.iter().flat_map(|sort| sort.iter().copied().cycle().take(sort.len().max(trips / 4)));
     let mut rounds: Vec<Round> =

@@ -20,7 +20,10 @@ pub(super) struct Site {
 
 impl Site {
     /// Runs `work` in this host's namespace.
-    pub(super) fn on<T>(&mut self, work: impl FnOnce(&mut Host) -> anyhow::Result<T>) -> anyhow::Result<T> {
+    pub(super) fn on<T>(
+        &mut self,
+        work: impl FnOnce(&mut Host) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
         self.network.within(|| work(&mut self.host))
     }
 }
@@ -34,11 +37,19 @@ pub(super) struct Exports {
 }
 
 impl Exports {
-    pub(super) fn start(host: &Host, volumes: &[String; DISKS], flags: &[&str]) -> anyhow::Result<Self> {
+    pub(super) fn start(
+        host: &Host,
+        volumes: &[String; DISKS],
+        flags: &[&str],
+    ) -> anyhow::Result<Self> {
         let nbd = host.nbd(&volumes[0], flags)?;
         let mut witness = Connection::open(&nbd.socket, &nbd.volume, RECOVERY_LIMIT)?;
         witness.succeed(Kind::Read, UNUSED, block::BYTES as u32, &[])?;
-        Ok(Self { nbd, witness, vhost: [host.vhost(&volumes[1], flags)?, host.vhost(&volumes[2], flags)?] })
+        Ok(Self {
+            nbd,
+            witness,
+            vhost: [host.vhost(&volumes[1], flags)?, host.vhost(&volumes[2], flags)?],
+        })
     }
 
     /// The guest's disks.
@@ -47,7 +58,8 @@ impl Exports {
         [Disk::Nbd(self.nbd.uri())].into_iter().chain(vhost).chain([program.clone()]).collect()
     }
 
-    /// Checks that each export answers a write with an error (`one_writer`). QEMU must have ended: a device has one front-end.
+    /// Checks that each export answers a write with an error (`one_writer`). QEMU must have ended:
+    /// a device has one front-end.
     pub(super) fn refuse_writes(&mut self) -> anyhow::Result<()> {
         let data = block::fill(UNUSED, 1);
         let (errno, _) = self.witness.call(Kind::Write, UNUSED, data.len() as u32, &data)?;
@@ -61,7 +73,8 @@ impl Exports {
 
     pub(super) fn end(mut self) -> anyhow::Result<()> {
         drop(self.witness);
-        for nebd in self.vhost.iter_mut().map(|export| &mut export.nebd).chain([&mut self.nbd.nebd]) {
+        for nebd in self.vhost.iter_mut().map(|export| &mut export.nebd).chain([&mut self.nbd.nebd])
+        {
             let status = nebd.terminate(RECOVERY_LIMIT)?;
             ensure!(status.success(), "{status}\n{}", nebd.log_tail());
         }

@@ -1,4 +1,5 @@
-//! Four hosts in network namespaces. Three have a metadata server and a chunkserver, the last has a gateway under load.
+//! Four hosts in network namespaces. Three have a metadata server and a chunkserver, the last has a
+//! gateway under load.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -36,7 +37,8 @@ impl Host {
     }
 
     pub(super) fn is_refused(&self, arguments: &[&str], why: &str) -> Result<()> {
-        let said = self.spline(arguments).err().with_context(|| format!("not refused: {arguments:?}"))?;
+        let said =
+            self.spline(arguments).err().with_context(|| format!("not refused: {arguments:?}"))?;
         ensure!(format!("{said:#}").contains(why), "{said:#}");
         Ok(())
     }
@@ -65,7 +67,12 @@ impl Stage {
         for (number, network) in (1..).zip([switch].into_iter().chain(others)) {
             let dir = root.path().join(format!("host{number}"));
             ["mds", "disk"].iter().try_for_each(|name| std::fs::create_dir_all(dir.join(name)))?;
-            hosts.push(Host { network, address: format!("192.0.2.{number}"), dir, servers: Vec::new() });
+            hosts.push(Host {
+                network,
+                address: format!("192.0.2.{number}"),
+                dir,
+                servers: Vec::new(),
+            });
         }
         Ok(Self { hosts, _dir: root })
     }
@@ -84,23 +91,39 @@ impl Stage {
                 (
                     "mds",
                     format!(
-                        "data_dir = '{home}/mds'\nlisten = '{address}:6700'\nadmin_socket = ''\ncopysets = 3\njoin = {join}\n"
+                        "data_dir = '{home}/mds'\n\
+                         listen = '{address}:6700'\n\
+                         admin_socket = ''\n\
+                         copysets = 3\n\
+                         join = {join}\n"
                     ),
                 ),
                 (
                     "chunkserver",
                     format!(
-                        "data_dir = '{home}/disk'\nlisten = '{address}:6800'\nzone = 'z{at}'\nmds = {first}\n\
-                     spare_chunks = 2\nlog_segment = '32M'\n"
+                        "data_dir = '{home}/disk'\n\
+                         listen = '{address}:6800'\n\
+                         zone = 'z{at}'\n\
+                         mds = {first}\n\
+                         spare_chunks = 2\n\
+                         log_segment = '32M'\n"
                     ),
                 ),
             ],
         };
-        let trust = if released.is_some() { String::new() } else { format!("trust_dir = '{home}/trust'\n") };
+        let trust = if released.is_some() {
+            String::new()
+        } else {
+            format!("trust_dir = '{home}/trust'\n")
+        };
         servers.clear();
         for (kind, config) in configs {
-            let mut server =
-                configured(dir, &format!("{kind}{}", at + 1), &format!("spline-{kind}"), &(config + &trust))?;
+            let mut server = configured(
+                dir,
+                &format!("{kind}{}", at + 1),
+                &format!("spline-{kind}"),
+                &(config + &trust),
+            )?;
             released.inspect(|build| server.install(build));
             network.within(|| server.start())?;
             servers.push(server);
@@ -131,9 +154,13 @@ impl Stage {
                 .count()
                 == 3
         };
-        self.until(&["cluster", "status"], |status| three(&status["chunkservers"], "state", &["up"]))?;
-        self.until(&["mds", "status"], |group| three(&group["members"], "role", &["leader", "follower"]))
-            .map(drop)
+        self.until(&["cluster", "status"], |status| {
+            three(&status["chunkservers"], "state", &["up"])
+        })?;
+        self.until(&["mds", "status"], |group| {
+            three(&group["members"], "role", &["leader", "follower"])
+        })
+        .map(drop)
     }
 
     pub(super) fn load(&self) -> Result<(Export, Workload)> {
@@ -141,12 +168,15 @@ impl Stage {
         self.until_done(&["volume", "create", VOLUME, "1G"])?;
         let dir = &self.hosts[GUESTS].dir;
         let export = Export::start(dir, &dir.join("gateway.sock"), VOLUME, false)?;
-        let load = Workload::start_with(2, &export.socket, VOLUME, History::new(BLOCKS), rounds::seed()?);
+        let load =
+            Workload::start_with(2, &export.socket, VOLUME, History::new(BLOCKS), rounds::seed()?);
         Ok((export, load))
     }
 
     pub(super) fn logs(&self) -> String {
         let servers = self.hosts.iter().flat_map(|host| &host.servers);
-        servers.map(|server| format!("---- {} ----\n{}\n", server.name(), server.log_tail())).collect()
+        servers
+            .map(|server| format!("---- {} ----\n{}\n", server.name(), server.log_tail()))
+            .collect()
     }
 }

@@ -1,4 +1,5 @@
-//! Hosts 1 to 4 in network namespaces, whose servers are started one by one. Host 1 founds the cluster.
+//! Hosts 1 to 4 in network namespaces, whose servers are started one by one. Host 1 founds the
+//! cluster.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -29,7 +30,8 @@ impl Site {
         }
         let mut site = Self { servers: BTreeMap::new(), networks, dir: tempfile::tempdir()? };
         site.start(1, "mds")?;
-        let log = |server: &Process| format!("---- {} ----\n{}\n", server.name(), server.log_tail());
+        let log =
+            |server: &Process| format!("---- {} ----\n{}\n", server.name(), server.log_tail());
         play(&mut site).with_context(|| site.servers.values().map(log).collect::<String>())
     }
 
@@ -43,15 +45,27 @@ impl Site {
         let join = if host == 1 { String::new() } else { format!("'{FIRST}'") };
         let own = match kind {
             "mds" => format!(
-                "listen = '192.0.2.{host}:6700'\nadmin_socket = ''\ncopysets = 1\nreplicas = 1\nlease = '1s'\njoin = [{join}]"
+                "listen = '192.0.2.{host}:6700'\n\
+                 admin_socket = ''\n\
+                 copysets = 1\n\
+                 replicas = 1\n\
+                 lease = '1s'\n\
+                 join = [{join}]"
             ),
             _ => format!(
-                "listen = '192.0.2.{host}:6800'\nmds = ['{FIRST}']\nspare_chunks = 2\nlog_segment = '32M'"
+                "listen = '192.0.2.{host}:6800'\n\
+                 mds = ['{FIRST}']\n\
+                 spare_chunks = 2\n\
+                 log_segment = '32M'"
             ),
         };
         let config = format!("data_dir = {data:?}\ntrust_dir = {trust:?}\n{own}\n");
-        let mut server =
-            configured(self.dir.path(), &format!("{kind}{host}"), &format!("spline-{kind}"), &config)?;
+        let mut server = configured(
+            self.dir.path(),
+            &format!("{kind}{host}"),
+            &format!("spline-{kind}"),
+            &config,
+        )?;
         self.networks[host - 1].within(|| server.start())?;
         self.servers.insert((host, kind), server);
         Ok(())
@@ -103,7 +117,10 @@ impl Site {
         let invited = self.done(by, format!("host add h{host} {flags}").trim())?;
         self.done(
             host,
-            &format!("join --again 192.0.2.{by}:6700 {}", invited[0]["token"].as_str().context("no token")?),
+            &format!(
+                "join --again 192.0.2.{by}:6700 {}",
+                invited[0]["token"].as_str().context("no token")?
+            ),
         )
         .map(drop)
     }
@@ -114,7 +131,8 @@ impl Site {
         host: usize,
         call: impl AsyncFnOnce(Channel) -> Result<Response<T>, Status>,
     ) -> Result<T> {
-        let trust = Trust::open(Settings { dir: Some(self.path(host, "trust")), ..Settings::default() })?;
+        let trust =
+            Trust::open(Settings { dir: Some(self.path(host, "trust")), ..Settings::default() })?;
         let calling = async {
             let channel = spline_rpc::channel::connect(trust, FIRST, Role::Mds, |endpoint| {
                 endpoint.timeout(RECOVERY_LIMIT)
@@ -122,7 +140,8 @@ impl Site {
             .await?;
             Ok(call(channel).await?.into_inner())
         };
-        self.networks[host - 1]
-            .within(|| tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(calling))
+        self.networks[host - 1].within(|| {
+            tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(calling)
+        })
     }
 }

@@ -1,4 +1,5 @@
-//! Users can not read their host's key. Its gateway, or its metadata server if that follows, calls the leader for them.
+//! Users can not read their host's key. Its gateway, or its metadata server if that follows, calls
+//! the leader for them.
 
 use super::site::{LIMIT, MEMBER, ORDINARY, ROOT, Server, Site, plain};
 use super::{Needs, OF_MDS, RIGHTS, refusal};
@@ -8,7 +9,9 @@ use spline_harness::wait_until;
 use spline_rpc::caller::name_user;
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::{audit_client::AuditClient, cluster_client::ClusterClient, hosts_client::HostsClient};
+use spline_rpc::mds::{
+    audit_client::AuditClient, cluster_client::ClusterClient, hosts_client::HostsClient,
+};
 use spline_rpc::mds::{recovery_client::RecoveryClient, volumes_client::VolumesClient};
 use spline_trust::{Generation, HostDir, Role};
 use tonic::{Code, Request};
@@ -21,7 +24,9 @@ fn create(site: &Site, uid: u32, by: &str, name: &str) -> anyhow::Result<()> {
         ..Default::default()
     });
     name_user(request.metadata_mut(), "alice");
-    site.run(1, uid, async || Ok(VolumesClient::new(plain(by).await?).create(request).await.map(drop)?))
+    site.run(1, uid, async || {
+        Ok(VolumesClient::new(plain(by).await?).create(request).await.map(drop)?)
+    })
 }
 
 fn assert_refused(outcome: anyhow::Result<()>, why: &str) {
@@ -31,7 +36,8 @@ fn assert_refused(outcome: anyhow::Result<()>, why: &str) {
 fn creator(site: &Site, mds: &Server, volume: &str) -> anyhow::Result<String> {
     let request = pb::ListAuditRequest { about: volume.into(), ..Default::default() };
     site.run(0, ROOT, async || {
-        let entries = AuditClient::new(plain(&mds.socket).await?).list(request).await?.into_inner().entries;
+        let entries =
+            AuditClient::new(plain(&mds.socket).await?).list(request).await?.into_inner().entries;
         entries.last().map(|entry| format!("{}@{}", entry.user, entry.host)).context("no entry")
     })
 }
@@ -54,11 +60,19 @@ fn upgraded() -> anyhow::Result<(Site, Server)> {
 fn look(site: &Site, by: &str) -> anyhow::Result<()> {
     let answer = wait_until("the list of volumes", LIMIT, || {
         site.run(1, ORDINARY, async || {
-            Ok(Some(VolumesClient::new(plain(by).await?).list(pb::ListVolumesRequest::default()).await?))
+            Ok(Some(
+                VolumesClient::new(plain(by).await?)
+                    .list(pb::ListVolumesRequest::default())
+                    .await?,
+            ))
         })
     })?;
     assert!(ClusterId::named_in(answer.metadata()).is_some());
-    assert_eq!(spline_rpc::leader::servers_in(answer.metadata()), [""; 0], "the user can not call them");
+    assert_eq!(
+        spline_rpc::leader::servers_in(answer.metadata()),
+        [""; 0],
+        "the user can not call them"
+    );
     Ok(())
 }
 
@@ -70,25 +84,39 @@ fn a_gateway_checks_and_names_the_user() -> anyhow::Result<()> {
     site.join(&mds, "compute", &[Role::Gateway])?;
     let mut gateway = site.gateway(1, "compute", &mds)?;
     look(&site, &gateway.socket)?;
-    assert_refused(create(&site, ROOT, &gateway.socket, "a"), "host compute may not create a volume");
+    assert_refused(
+        create(&site, ROOT, &gateway.socket, "a"),
+        "host compute may not create a volume",
+    );
     gateway.process.kill9()?;
 
     let trust = site.join(&mds, "desk", &[Role::Gateway, Role::Admin])?;
     let gateway = site.gateway(1, "desk", &mds)?;
     assert!(site.run(1, MEMBER, async || Ok(HostDir::new(site.path("desk")).load().is_err()))?);
-    assert_refused(create(&site, ORDINARY, &gateway.socket, "a"), "user nobody may not create a volume");
+    assert_refused(
+        create(&site, ORDINARY, &gateway.socket, "a"),
+        "user nobody may not create a volume",
+    );
     for (uid, volume, who) in [(MEMBER, "a", "daemon@desk"), (ROOT, "b", "alice@desk")] {
         create(&site, uid, &gateway.socket, volume)?;
         assert_eq!(creator(&site, &mds, volume)?, who);
     }
     assert_refused(create(&site, MEMBER, &gateway.socket, "a"), "exists");
     site.run(1, MEMBER, async || {
-        let (socket, port) = (plain(&gateway.socket).await?, plain(&gateway.port.to_string()).await?);
+        let (socket, port) =
+            (plain(&gateway.socket).await?, plain(&gateway.port.to_string()).await?);
         for right in RIGHTS.iter().filter(|right| right.call.starts_with(OF_MDS)) {
             let is_passed_on = refusal(&socket, right.call, 1).await?.code() == Code::Internal;
-            assert_eq!(is_passed_on, matches!(right.role, Needs::Reader | Needs::Admin), "{right:?}");
+            assert_eq!(
+                is_passed_on,
+                matches!(right.role, Needs::Reader | Needs::Admin),
+                "{right:?}"
+            );
         }
-        assert_eq!(refusal(&port, "spline.mds.v1.Volumes/List", 1).await?.code(), Code::Unimplemented);
+        assert_eq!(
+            refusal(&port, "spline.mds.v1.Volumes/List", 1).await?.code(),
+            Code::Unimplemented
+        );
         Ok(HostsClient::new(socket)
             .order_renewal(pb::OrderRenewalRequest { names: vec!["desk".into()] })
             .await?)
@@ -122,5 +150,9 @@ fn a_follower_calls_the_leader_for_its_users() -> anyhow::Result<()> {
         assert_eq!(creator(&site, &mds, volume)?, "daemon@second");
     }
     let dir = HostDir::new(site.path("second"));
-    wait_until("both addresses in trust_dir", LIMIT, || Ok((dir.servers().len() == 2).then_some(())))
+    wait_until(
+        "both addresses in trust_dir",
+        LIMIT,
+        || Ok((dir.servers().len() == 2).then_some(())),
+    )
 }

@@ -1,4 +1,5 @@
-//! A closed cluster on hosts that are network namespaces. Its servers see a group file of the test's own.
+//! A closed cluster on hosts that are network namespaces. Its servers see a group file of the
+//! test's own.
 
 use anyhow::Context;
 use rustix::process::Uid;
@@ -43,18 +44,31 @@ impl Site {
         let second = first.attach(2)?;
         let site = Self { hosts: [first, second], dir };
         let mds = site.mds(0, "first", "replicas = 1\ncopysets = 1\n")?;
-        wait_until("the first certificate", LIMIT, || Ok(HostDir::new(site.path("first")).load()?))?;
+        wait_until(
+            "the first certificate",
+            LIMIT,
+            || Ok(HostDir::new(site.path("first")).load()?),
+        )?;
         Ok((site, mds))
     }
 
     pub(super) fn mds(&self, at: usize, key: &str, more: &str) -> anyhow::Result<Server> {
         let data = self.path(&format!("data-{key}"));
-        self.server(at, key, "spline-mds", ("listen", 6700), &format!("data_dir = {data:?}\n{more}"))
+        self.server(
+            at,
+            key,
+            "spline-mds",
+            ("listen", 6700),
+            &format!("data_dir = {data:?}\n{more}"),
+        )
     }
 
     pub(super) fn gateway(&self, at: usize, key: &str, mds: &Server) -> anyhow::Result<Server> {
-        let more =
-            format!("link_socket = {:?}\nmds = [\"{}\"]\n", self.path(&format!("link-{key}")), mds.port);
+        let more = format!(
+            "link_socket = {:?}\nmds = [\"{}\"]\n",
+            self.path(&format!("link-{key}")),
+            mds.port
+        );
         self.server(at, key, "spline-gateway", ("admin_listen", 6710), &more)
     }
 
@@ -63,12 +77,21 @@ impl Site {
         let (data, key) = (self.path("disk"), self.path("first"));
         std::fs::create_dir(&data)?;
         let text = format!(
-            "data_dir = {data:?}\ntrust_dir = {key:?}\nlisten = \"192.0.2.1:6800\"\nzone = \"z\"\nmds = [\"{}\"]\n\
-             spare_chunks = 2\nlog_segment = \"32M\"\n",
+            "data_dir = {data:?}\n\
+             trust_dir = {key:?}\n\
+             listen = \"192.0.2.1:6800\"\n\
+             zone = \"z\"\n\
+             mds = [\"{}\"]\n\
+             spare_chunks = 2\n\
+             log_segment = \"32M\"\n",
             mds.port
         );
-        let mut process =
-            spline_harness::cluster::configured(self.dir.path(), "chunkserver", "spline-chunkserver", &text)?;
+        let mut process = spline_harness::cluster::configured(
+            self.dir.path(),
+            "chunkserver",
+            "spline-chunkserver",
+            &text,
+        )?;
         self.hosts[0].within(|| process.start())?;
         Ok(process)
     }
@@ -85,15 +108,17 @@ impl Site {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             runtime.block_on(async { tokio::time::timeout(LIMIT, work()).await? })
         };
-        self.hosts[at]
-            .within(|| std::thread::scope(|scope| scope.spawn(as_user).join()).ok().context("panicked")?)
+        self.hosts[at].within(|| {
+            std::thread::scope(|scope| scope.spawn(as_user).join()).ok().context("panicked")?
+        })
     }
 
     pub(super) fn token(&self, mds: &Server, name: &str, roles: &[Role]) -> anyhow::Result<Token> {
         let roles = roles.iter().map(Role::to_string).collect();
         let request = pb::AddHostsRequest { names: vec![name.to_owned()], roles, all: false };
         self.run(0, ROOT, async || {
-            let added = HostsClient::new(plain(&mds.socket).await?).add(request).await?.into_inner();
+            let added =
+                HostsClient::new(plain(&mds.socket).await?).add(request).await?.into_inner();
             Ok(added.tokens[0].token.parse()?)
         })
     }
@@ -102,11 +127,14 @@ impl Site {
     pub(super) fn join(&self, mds: &Server, name: &str, roles: &[Role]) -> anyhow::Result<Trust> {
         let (token, dir) = (self.token(mds, name, roles)?, HostDir::new(self.path(name)));
         let key = dir.next_key()?;
-        let request =
-            pb::JoinHostRequest { token: token.to_string(), public_key: key.public().as_bytes().to_vec() };
+        let request = pb::JoinHostRequest {
+            token: token.to_string(),
+            public_key: key.public().as_bytes().to_vec(),
+        };
         let issued = wait_until("a certificate", LIMIT, || {
             self.run(1, ROOT, async || {
-                let channel = channel::over(spline_trust::connect_to_join(mds.port, &token).await?).await?;
+                let channel =
+                    channel::over(spline_trust::connect_to_join(mds.port, &token).await?).await?;
                 Ok(Some(HostsClient::new(channel).join(request.clone()).await?.into_inner()))
             })
         })?;
@@ -134,16 +162,19 @@ impl Site {
         let [port, metrics] =
             [port, port + 3000].map(|port| SocketAddr::from(([192, 0, 2, at as u8 + 1], port)));
         let name = format!("{binary}-{key}");
-        let [socket, config] = ["sock", "toml"].map(|ending| self.path(&format!("{name}.{ending}")));
-        let own =
-            format!("{listen} = \"{port}\"\nmetrics_listen = \"{metrics}\"\nadmin_socket = {socket:?}\n");
+        let [socket, config] =
+            ["sock", "toml"].map(|ending| self.path(&format!("{name}.{ending}")));
+        let own = format!(
+            "{listen} = \"{port}\"\nmetrics_listen = \"{metrics}\"\nadmin_socket = {socket:?}\n"
+        );
         std::fs::write(&config, format!("{own}trust_dir = {:?}\n{more}", self.path(key)))?;
         let script = format!(
             "mount -n --bind {:?} /etc/group && exec {:?} --config {config:?}",
             self.path("group"),
             binaries::find(binary)?
         );
-        let arguments = ["--mount", "--propagation=private", "sh", "-c", &script].map(Into::into).into();
+        let arguments =
+            ["--mount", "--propagation=private", "sh", "-c", &script].map(Into::into).into();
         let mut process = Process::new(&name, "unshare".into(), arguments, self.dir.path());
         self.hosts[at].within(|| {
             process.start()?;

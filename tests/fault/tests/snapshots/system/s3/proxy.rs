@@ -62,7 +62,12 @@ impl Fault {
 
     fn fits(self, line: &str) -> bool {
         match self {
-            Self::Busy | Self::Failed | Self::Delayed | Self::CutAnswer | Self::Away | Self::Page => true,
+            Self::Busy
+            | Self::Failed
+            | Self::Delayed
+            | Self::CutAnswer
+            | Self::Away
+            | Self::Page => true,
             Self::Unfinished => line.contains('?'),
             Self::Denied => line.starts_with("PUT") || line.starts_with("DELETE"),
             Self::AlteredRequest => line.starts_with("PUT") && line.contains("/d/"),
@@ -73,7 +78,8 @@ impl Fault {
             // The pin of a restore would come back, and wait for an operator.
             Self::Repeated => {
                 line.starts_with("DELETE")
-                    || line.starts_with("PUT") && (!line.contains("/p/") || line.contains("-backup-"))
+                    || line.starts_with("PUT")
+                        && (!line.contains("/p/") || line.contains("-backup-"))
             }
         }
     }
@@ -87,9 +93,10 @@ impl Fault {
             Self::Hidden => error("404 Not Found", "NoSuchKey"),
             Self::Away => made_up("404 Not Found", "404 page not found"),
             Self::Page => made_up("200 OK", "<html><body>Back soon</body></html>"),
-            Self::Unfinished => {
-                made_up("200 OK", "<ListBucketResult><IsTruncated>true</IsTruncated></ListBucketResult>")
-            }
+            Self::Unfinished => made_up(
+                "200 OK",
+                "<ListBucketResult><IsTruncated>true</IsTruncated></ListBucketResult>",
+            ),
             Self::Full => error("403 Forbidden", "QuotaExceeded"),
             Self::Denied => error("403 Forbidden", "AccessDenied"),
             Self::Archived => error("403 Forbidden", "InvalidObjectState"),
@@ -100,8 +107,15 @@ impl Fault {
 
 fn made_up(status: &str, body: &str) -> Vec<u8> {
     let length = body.len();
-    format!("HTTP/1.1 {status}\r\nETag: \"0\"\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}")
-        .into_bytes()
+    format!(
+        "HTTP/1.1 {status}\r\n\
+         ETag: \"0\"\r\n\
+         Content-Length: {length}\r\n\
+         Connection: close\r\n\
+         \r\n\
+         {body}"
+    )
+    .into_bytes()
 }
 
 #[derive(Default)]
@@ -111,7 +125,8 @@ struct State {
     /// Requests whose last try met a fault. The next one meets none, so nothing may fail.
     spared: BTreeSet<String>,
     late: Vec<Vec<u8>>,
-    /// A fault for all requests that it fits and that have this in their first line, and how often it is still to happen.
+    /// A fault for all requests that it fits and that have this in their first line, and how often
+    /// it is still to happen.
     lasting: Option<(Fault, &'static str, usize)>,
     /// Puts with this in their first line wait until their sender in `held` is dropped.
     hold: Option<&'static str>,
@@ -122,7 +137,8 @@ struct State {
 }
 
 impl State {
-    /// The rarest fault that fits: at once if it never happened, else for every other request. And the repetition that is due.
+    /// The rarest fault that fits: at once if it never happened, else for every other request. And
+    /// the repetition that is due.
     fn draw(&mut self, line: &str) -> (Option<Fault>, Option<Vec<u8>>) {
         if let Some((fault, pattern, times @ 1..)) = &mut self.lasting
             && fault.fits(line)
@@ -181,10 +197,14 @@ impl Proxy {
         self.way.state().dice = None;
         let late = std::mem::take(&mut self.way.state().late);
         late.iter().try_for_each(|request| self.way.forward(request).map(drop))?;
-        Ok(Fault::ALL.into_iter().filter(|fault| !self.way.state().counts.contains_key(fault)).collect())
+        Ok(Fault::ALL
+            .into_iter()
+            .filter(|fault| !self.way.state().counts.contains_key(fault))
+            .collect())
     }
 
-    /// Runs `work` while the next requests with `pattern` in their first line meet a fault, so many `times` at most.
+    /// Runs `work` while the next requests with `pattern` in their first line meet a fault, so many
+    /// `times` at most.
     pub(super) fn during<T>(
         &self,
         fault: Fault,
@@ -204,7 +224,8 @@ impl Proxy {
         self.way.state().hold = Some(pattern);
     }
 
-    /// Waits for that put. It goes on when the result is dropped, even if its sender is dead by then.
+    /// Waits for that put. It goes on when the result is dropped, even if its sender is dead by
+    /// then.
     pub(super) fn held(&self) -> anyhow::Result<Sender<()>> {
         wait_until("a put to hold", RECOVERY_LIMIT, || Ok(self.way.state().held.pop()))
     }
@@ -229,7 +250,12 @@ impl Way {
 
     fn serve(&self, mut client: TcpStream) -> anyhow::Result<()> {
         let (line, mut request) = receive(&client, true)?;
-        if self.state().hold.take_if(|pattern| line.starts_with("PUT") && line.contains(*pattern)).is_some() {
+        if self
+            .state()
+            .hold
+            .take_if(|pattern| line.starts_with("PUT") && line.contains(*pattern))
+            .is_some()
+        {
             let (sender, release) = channel();
             self.state().held.push(sender);
             release.iter().for_each(drop);
@@ -238,14 +264,16 @@ impl Way {
         let (fault, late) = self.state().draw(&line);
         late.iter().try_for_each(|request| self.forward(request).map(drop))?;
         // Another bit each way, or the answer would undo what happened to the request.
-        let alter = |bytes: &mut [u8], bit: u8| bytes.last_mut().into_iter().for_each(|last| *last ^= bit);
+        let alter =
+            |bytes: &mut [u8], bit: u8| bytes.last_mut().into_iter().for_each(|last| *last ^= bit);
         match fault {
             Some(Fault::Delayed) => thread::sleep(Duration::from_millis(50)),
             Some(Fault::Repeated) => self.state().late.push(request.clone()),
             Some(Fault::AlteredRequest) => alter(&mut request, 1),
             _ => (),
         }
-        let mut answer = fault.and_then(Fault::answer).map_or_else(|| self.forward(&request), Ok)?;
+        let mut answer =
+            fault.and_then(Fault::answer).map_or_else(|| self.forward(&request), Ok)?;
         match fault {
             Some(Fault::Failed) => answer = made_up("500 Internal Server Error", ""),
             Some(Fault::CutAnswer) => answer.truncate(answer.len() * 9 / 10),
@@ -271,8 +299,9 @@ impl Way {
     }
 }
 
-/// A request or an answer: its first line, and all of it with `Connection: close`, which is not signed. Does not wait for the end of the
-/// connection, which SeaweedFS sometimes keeps open all the same.
+/// A request or an answer: its first line, and all of it with `Connection: close`, which is not
+/// signed. Does not wait for the end of the connection, which SeaweedFS sometimes keeps open all
+/// the same.
 fn receive(peer: &TcpStream, has_body: bool) -> anyhow::Result<(String, Vec<u8>)> {
     let (mut peer, mut head, mut body) = (BufReader::new(peer), String::new(), Vec::new());
     while !head.ends_with("\r\n\r\n") {

@@ -1,4 +1,5 @@
-//! Servers for S3, on loopback. `SPLINE_S3_SERVER` chooses one: Ceph's `radosgw` (the default) or `seaweedfs`.
+//! Servers for S3, on loopback. `SPLINE_S3_SERVER` chooses one: Ceph's `radosgw` (the default) or
+//! `seaweedfs`.
 
 use anyhow::{Context, bail, ensure};
 use serde_json::json;
@@ -29,12 +30,15 @@ impl Server {
                 let ceph = Ceph::start(1)?;
                 (radosgw(&ceph, dir.path(), address)?, Some(ceph))
             }
-            Ok("seaweedfs") => {
-                (seaweedfs(dir.path(), address).context("SeaweedFS's `weed` must be on PATH")?, None)
-            }
+            Ok("seaweedfs") => (
+                seaweedfs(dir.path(), address).context("SeaweedFS's `weed` must be on PATH")?,
+                None,
+            ),
             Ok(other) => bail!("use radosgw or seaweedfs: SPLINE_S3_SERVER={other}"),
         };
-        wait_until("the S3 server to listen", START_LIMIT, || Ok(Some(TcpStream::connect(address)?)))?;
+        wait_until("the S3 server to listen", START_LIMIT, || {
+            Ok(Some(TcpStream::connect(address)?))
+        })?;
         Ok(Self { address, _process: process, _ceph: ceph, _dir: dir })
     }
 }
@@ -49,7 +53,8 @@ fn run(program: &str, arguments: Vec<String>, dir: &Path) -> anyhow::Result<Proc
 fn radosgw(ceph: &Ceph, dir: &Path, address: SocketAddr) -> anyhow::Result<Process> {
     let config = ceph.config().display().to_string();
     let user = format!(
-        "user create --uid spline --display-name spline --access-key {ACCESS_KEY} --secret {SECRET_KEY}"
+        "user create --uid spline --display-name spline --access-key {ACCESS_KEY} --secret \
+         {SECRET_KEY}"
     );
     Tool::new("radosgw-admin").args(["-c", &config]).args(user.split(' ')).run()?;
 
@@ -59,8 +64,9 @@ fn radosgw(ceph: &Ceph, dir: &Path, address: SocketAddr) -> anyhow::Result<Proce
     wait_calmly("radosgw to make the bucket", START_LIMIT, || {
         process.assert_running()?;
         let put = format!(
-            "--fail-with-body --noproxy * -X PUT --aws-sigv4 aws:amz:us-east-1:s3 --user {ACCESS_KEY}:{SECRET_KEY} \
-             -H x-amz-content-sha256:UNSIGNED-PAYLOAD http://{address}/{BUCKET}"
+            "--fail-with-body --noproxy * -X PUT --aws-sigv4 aws:amz:us-east-1:s3 --user \
+             {ACCESS_KEY}:{SECRET_KEY} -H x-amz-content-sha256:UNSIGNED-PAYLOAD \
+             http://{address}/{BUCKET}"
         );
         Tool::new("curl").args(put.split(' ')).run().map(Some)
     })?;
@@ -73,8 +79,8 @@ fn seaweedfs(dir: &Path, address: SocketAddr) -> anyhow::Result<Process> {
         json!({"name": "spline", "credentials": credentials, "actions": ["Read", "Write", "List"]});
     fs::write(dir.join("s3.json"), json!({"identities": [identity]}).to_string())?;
     let flags = format!(
-        "-logtostderr server -ip={0} -ip.bind={0} -master.telemetry=false -master.peers=none -master.volumeSizeLimitMB=256 \
-         -volume.max=32 -s3 -s3.port={1} -s3.port.iceberg=0",
+        "-logtostderr server -ip={0} -ip.bind={0} -master.telemetry=false -master.peers=none \
+         -master.volumeSizeLimitMB=256 -volume.max=32 -s3 -s3.port={1} -s3.port.iceberg=0",
         address.ip(),
         address.port()
     );
@@ -97,11 +103,14 @@ fn seaweedfs(dir: &Path, address: SocketAddr) -> anyhow::Result<Process> {
         "s3.port.grpc",
     ];
     let free = ports::free(flags.len())?;
-    arguments.extend(flags.iter().zip(&free).map(|(flag, address)| format!("-{flag}={}", address.port())));
+    arguments.extend(
+        flags.iter().zip(&free).map(|(flag, address)| format!("-{flag}={}", address.port())),
+    );
     let mut process = run("weed", arguments, dir)?;
     wait_until("the filer to make the bucket", START_LIMIT, || {
         process.assert_running()?;
-        let (mut filer, mut answer) = (TcpStream::connect((address.ip(), free[0].port()))?, String::new());
+        let (mut filer, mut answer) =
+            (TcpStream::connect((address.ip(), free[0].port()))?, String::new());
         filer.set_read_timeout(Some(START_LIMIT))?;
         write!(filer, "POST /buckets/{BUCKET}/ HTTP/1.0\r\nContent-Length: 0\r\n\r\n")?;
         filer.read_to_string(&mut answer)?;
