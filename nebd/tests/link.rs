@@ -16,7 +16,7 @@ use cases::Place;
 use client::{Client, request};
 use gateway::Manner;
 use spline_link::{Message, Mode};
-use spline_nebd::frontend::nbd::protocol::*;
+use spline_export::nbd::*;
 use spline_types::Epoch;
 use std::io::Write;
 use std::time::{Duration, Instant};

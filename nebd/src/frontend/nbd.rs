@@ -7,8 +7,7 @@
 //! → back through [`reply`] and [`errno`]. [`receive`] and [`send_queue`] move the bytes between
 //! sockets and the [`area`], which holds the data of requests; both use [`vectored`]. Long reads of
 //! a file that is in the page cache go through [`pipes`] instead. [`budget`] bounds the memory of
-//! all clients together. [`long_request`] cuts requests of 4 GiB and more into pieces. [`protocol`]
-//! holds the numbers.
+//! all clients together. [`long_request`] cuts requests of 4 GiB and more into pieces.
 //!
 //! Must not know: the cluster. Handshake, transmission and reply are state machines over bytes and
 //! touch no socket (`guest_cannot_crash_us`).
@@ -22,7 +21,6 @@ pub mod event_loop;
 pub mod handshake;
 pub mod long_request;
 pub mod pipes;
-pub mod protocol;
 pub mod receive;
 pub mod reply;
 pub mod ring_transport;

@@ -10,7 +10,7 @@ use spline_nebd::backend::status_file::StatusFile;
 use spline_nebd::config::ExportConfig;
 use spline_nebd::config::Kind;
 use spline_nebd::frontend::Nebd;
-use spline_nebd::frontend::nbd::protocol::*;
+use spline_export::nbd::*;
 use spline_nebd::frontend::resources::Resources;
 use spline_nebd::metrics::Families;
 use spline_types::{BlockRequest, Epoch, Fault, OnUnavailable};

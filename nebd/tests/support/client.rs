@@ -1,6 +1,6 @@
 //! A minimal NBD client for tests: every byte is visible.
 
-use spline_nebd::frontend::nbd::protocol::*;
+use spline_export::nbd::*;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;

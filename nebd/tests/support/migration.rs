@@ -9,7 +9,7 @@ use spline_nebd::backend::status_file::Status;
 use spline_nebd::backend::takeover::Takeover;
 use spline_nebd::config::ExportConfig;
 use spline_nebd::frontend::Nebd;
-use spline_nebd::frontend::nbd::protocol::*;
+use spline_export::nbd::*;
 use spline_nebd::turn::Turn;
 use spline_types::{Epoch, Fault};
 

@@ -5,7 +5,7 @@ use crate::cases::Place;
 use crate::client::{Client, request};
 use crate::gateway::{FakeGateway, Manner};
 use spline_link::Message;
-use spline_nebd::frontend::nbd::protocol::*;
+use spline_export::nbd::*;
 use spline_types::{BlockOp, BlockRequest, ByteRange};
 use std::io::Write;
 

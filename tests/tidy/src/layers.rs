@@ -27,6 +27,7 @@ const NEVER: &[(&str, &[&str], &str)] = &[
         "it faces strangers, and knows only exports",
     ),
     ("spline-link", &["tokio*", "tonic*", "spline-rpc", "spline-wire"], "nebd is built with it"),
+    ("spline-export", &["tokio*", "tonic*"], "nebd is built with it"),
     ("spline-process", &["tokio*", "tonic*"], "nebd is built with it"),
     ("spline-file", &["tokio*", "tonic*", "io-uring"], "nebd is built with it"),
     (
@@ -63,6 +64,7 @@ const OPENRAFT_USER: &str = "spline-raft";
 const LEVELS: &[(&str, u8)] = &[
     ("spline-types", 0),
     ("spline-trust", 0),
+    ("spline-export", 1),
     ("spline-link", 1),
     ("spline-wire", 1),
     ("spline-rpc", 1),

@@ -11,7 +11,7 @@ use crate::frontend::nbd::budget::{CLIENT_BYTES, SHARE_BYTES};
 use crate::frontend::nbd::errno::nbd_error;
 use crate::frontend::nbd::handshake::{Handshake, Step};
 use crate::frontend::nbd::long_request;
-use crate::frontend::nbd::protocol::EXTENDED_REQUEST_BYTES;
+use spline_export::nbd::EXTENDED_REQUEST_BYTES;
 use crate::frontend::nbd::receive::{DIRECT_MIN, read_direct};
 use crate::frontend::nbd::reply::{self, To};
 use crate::frontend::nbd::send_queue::SendQueue;

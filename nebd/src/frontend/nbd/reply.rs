@@ -9,7 +9,7 @@ use crate::frontend::nbd::area::Buffer;
 use crate::frontend::nbd::errno::NbdError;
 use crate::frontend::nbd::handshake::ALLOCATION_CONTEXT;
 use crate::frontend::nbd::pipes::Piped;
-use crate::frontend::nbd::protocol::*;
+use spline_export::nbd::*;
 use crate::frontend::nbd::send_queue::SendQueue;
 use crate::frontend::nbd::transmission::{STATUS_BYTES_MAX, Style, Ticket};
 use spline_types::Extent;

@@ -10,7 +10,7 @@ use crate::backend::export::Export;
 use crate::frontend::nbd::area::{Area, Buffer, page_bytes};
 use crate::frontend::nbd::errno::{NbdError, nbd_error};
 use crate::frontend::nbd::long_request;
-use crate::frontend::nbd::protocol::*;
+use spline_export::nbd::*;
 use spline_types::limits::REQUEST_BYTES_MAX;
 use spline_types::{BlockOp, ByteRange, Extent, Fault, Invalid};
 use std::fmt;

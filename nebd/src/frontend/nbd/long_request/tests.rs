@@ -6,7 +6,7 @@ use crate::backend::export::Export;
 use crate::backend::inflight::{Inflight, Limits};
 use crate::frontend::nbd::budget::Budget;
 use crate::frontend::nbd::connection::{Connection, ConnectionId};
-use crate::frontend::nbd::protocol::*;
+use spline_export::nbd::*;
 use crate::frontend::nbd::volume::{Volume, area_for};
 use crate::metrics::Families;
 use prometheus_client::registry::Registry;

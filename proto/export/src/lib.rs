@@ -1,0 +1,6 @@
+//! What nebd, `spline-nbds` and `spline` must agree on about an export: the numbers of NBD, the
+//! address at which it listens, and its status file.
+//!
+//! Pure. Must not know: sockets, files, volumes.
+
+pub mod nbd;
