@@ -5,9 +5,7 @@
 //! proto.md. Must not know: nebd, volumes, the cluster. Limits: every read and write of the socket
 //! has the caller's timeout.
 
-pub mod address;
-
-pub use address::NbdAddress;
+pub use spline_export::NbdAddress;
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;

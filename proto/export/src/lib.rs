@@ -3,4 +3,7 @@
 //!
 //! Pure. Must not know: sockets, files, volumes.
 
+mod address;
 pub mod nbd;
+
+pub use address::NbdAddress;
