@@ -5,6 +5,7 @@
 use crate::sys::user::Account;
 use anyhow::{Context, Error, bail, ensure};
 use serde::{Deserialize, Serialize};
+use spline_export::status::Kind;
 use spline_nbd_device::Device;
 use spline_process::config::{address, duration, path};
 use spline_types::VolumeName;
@@ -459,18 +460,6 @@ pub struct Known {
     pub epoch: u64,
     /// The volume's identity, in two numbers.
     pub identity: (u64, u64),
-}
-
-/// The way in which guests use the volume.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Kind {
-    /// NBD.
-    Nbd,
-    /// A vhost-user-blk device.
-    Vhost,
-    /// A block device of this host.
-    Device,
 }
 
 #[cfg(test)]

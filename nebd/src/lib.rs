@@ -17,7 +17,6 @@ pub mod frontend;
 pub mod metrics;
 pub mod sandbox;
 pub mod sys;
-pub mod turn;
 
 pub use config::Config;
 pub use frontend::{Nebd, Serving, Stopper};

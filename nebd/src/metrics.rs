@@ -1,13 +1,13 @@
 //! Metrics of nebd, `spline_nebd_*`. Each thread has its own handles and looks them up only once,
 //! so that counting takes no lock and no look-up on the IO path.
 
-use crate::turn::Turn;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Metric, Registry};
+use spline_export::status::Turn;
 use spline_link::Counts;
 use spline_process::metrics::latency_histogram;
 use spline_types::{BlockOp, Fault};
@@ -291,10 +291,8 @@ impl Metrics {
         if self.turn.replace(Some(now)) == Some(now) {
             return;
         }
-        for (turn, name) in
-            [(Turn::Waiting, "waiting"), (Turn::Serving, "serving"), (Turn::Lost, "lost")]
-        {
-            let label = TurnLabel { owner: self.owner.clone(), turn: name };
+        for turn in [Turn::Waiting, Turn::Serving, Turn::Lost] {
+            let label = TurnLabel { owner: self.owner.clone(), turn: turn.name() };
             self.turns.get_or_create(&label).set((turn == now).into());
         }
     }

@@ -7,24 +7,14 @@
 
 pub use spline_export::NbdAddress;
 
+use spline_export::nbd::*;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-const NBDMAGIC: u64 = u64::from_be_bytes(*b"NBDMAGIC");
-const IHAVEOPT: u64 = u64::from_be_bytes(*b"IHAVEOPT");
-const OPTION_REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
-const REQUEST_MAGIC: u32 = 0x2560_9513;
-const SIMPLE_REPLY_MAGIC: u32 = 0x6744_6698;
-/// `NBD_FLAG_FIXED_NEWSTYLE | NBD_FLAG_NO_ZEROES`, the same bits in both directions.
-const HANDSHAKE_FLAGS: u16 = 0b11;
-const OPT_GO: u32 = 7;
-const REP_ACK: u32 = 1;
-const REP_INFO: u32 = 3;
-const INFO_EXPORT: u16 = 0;
-/// `NBD_FLAG_READ_ONLY` of an export's transmission flags.
-const FLAG_READ_ONLY: u16 = 2;
+/// The same bits in both directions.
+const HANDSHAKE_FLAGS: u16 = FLAG_FIXED_NEWSTYLE | FLAG_NO_ZEROES;
 /// Longest option reply that is read; longer ones are a defect of the server.
 const OPTION_REPLY_BYTES_MAX: u32 = 64 << 10;
 
@@ -64,13 +54,14 @@ pub enum NbdError {
 
 /// A request's type as NBD proto.md numbers it.
 #[derive(Clone, Copy)]
+#[repr(u16)]
 enum Command {
-    Read = 0,
-    Write = 1,
-    Disconnect = 2,
-    Flush = 3,
-    Trim = 4,
-    WriteZeroes = 6,
+    Read = CMD_READ,
+    Write = CMD_WRITE,
+    Disconnect = CMD_DISC,
+    Flush = CMD_FLUSH,
+    Trim = CMD_TRIM,
+    WriteZeroes = CMD_WRITE_ZEROES,
 }
 
 impl Command {
@@ -127,12 +118,12 @@ impl NbdClient {
     }
 
     fn handshake(mut stream: Box<dyn Duplex>, export: &str) -> Result<Self, NbdError> {
-        expect("greeting magic", read_u64(&mut stream)?, NBDMAGIC)?;
-        expect("option magic", read_u64(&mut stream)?, IHAVEOPT)?;
+        expect("greeting magic", read_u64(&mut stream)?, INIT_MAGIC)?;
+        expect("option magic", read_u64(&mut stream)?, OPTION_MAGIC)?;
         let flags = read_u16(&mut stream)?;
         expect("handshake flags", u64::from(flags & HANDSHAKE_FLAGS), u64::from(HANDSHAKE_FLAGS))?;
         let mut hello = u32::from(HANDSHAKE_FLAGS).to_be_bytes().to_vec();
-        hello.extend(IHAVEOPT.to_be_bytes());
+        hello.extend(OPTION_MAGIC.to_be_bytes());
         hello.extend(OPT_GO.to_be_bytes());
         hello.extend((export.len() as u32 + 6).to_be_bytes());
         hello.extend((export.len() as u32).to_be_bytes());

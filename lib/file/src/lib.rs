@@ -205,8 +205,8 @@ impl Disk {
         }
         let whole = Done { moved: range.length(), extents: Vec::new() };
         match op {
-            // SAFETY: the caller's promise.
             BlockOp::Read => {
+                // SAFETY: the caller's promise.
                 unsafe { self.read(range, pieces) }.map(|moved| Done { moved, ..whole })
             }
             BlockOp::Write => {

@@ -7,66 +7,44 @@
 //! rights.
 
 use anyhow::Context;
-use serde::Deserialize;
+use spline_export::NbdAddress;
+use spline_export::status::{self, Kind, Status};
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::fs::{DirEntry, File};
 use std::io::{BufReader, ErrorKind, Read};
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
 /// Longest status file that is read, bytes. Real ones have a few hundred.
 const STATUS_BYTES_MAX: u64 = 16 << 10;
 
-/// The fields of a status file that matter here.
-#[derive(Deserialize)]
-struct Status {
-    volume: String,
-    export: String,
-    sockets: Vec<String>,
-}
-
 /// The unix socket of each volume that is exported under its own name. Its nebd may have died.
 pub(crate) fn find(runtime_dir: &Path) -> anyhow::Result<BTreeMap<String, PathBuf>> {
-    let dir = runtime_dir.join("nebd");
+    let dir = status::dir(runtime_dir);
     let entries = match std::fs::read_dir(&dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeMap::new()),
         read => read.with_context(|| {
             format!("can not list exports, see --runtime-dir: path={}", dir.display())
         })?,
     };
-    Ok(entries.filter_map(|entry| export(&entry.ok()?)).collect())
+    Ok(entries.filter_map(|entry| export(runtime_dir, &entry.ok()?)).collect())
 }
 
-fn export(entry: &DirEntry) -> Option<(String, PathBuf)> {
-    let name = entry.file_name();
-    let stem = name
-        .to_str()?
-        .strip_suffix(".json")
-        .filter(|_| entry.file_type().is_ok_and(|kind| kind.is_file()))?;
-    let file = BufReader::new(File::open(entry.path()).ok()?.take(STATUS_BYTES_MAX));
-    let Status { volume, export, sockets } = serde_json::from_reader(file).ok()?;
-    let socket = decode(sockets.iter().find_map(|uri| uri.strip_prefix("nbd+unix:///?socket="))?)?;
-    // Every nebd answers to the empty name.
-    (!volume.is_empty() && export == volume && stem == stem_of(&volume)).then_some((volume, socket))
-}
-
-/// How nebd names the status file of an NBD export.
-fn stem_of(volume: &str) -> String {
-    let is_like_other_kind = volume.ends_with(".vhost") || volume.ends_with(".nbdev");
-    volume.replace('/', "+") + if is_like_other_kind { "+" } else { "" }
-}
-
-/// Undoes the percent-encoding of a URI.
-fn decode(text: &str) -> Option<PathBuf> {
-    let mut parts = text.split('%');
-    let mut bytes = Vec::from(parts.next()?);
-    for part in parts {
-        let (digits, rest) = part.split_at_checked(2)?;
-        bytes.push(u8::from_str_radix(digits, 16).ok()?);
-        bytes.extend(rest.bytes());
+fn export(runtime_dir: &Path, entry: &DirEntry) -> Option<(String, PathBuf)> {
+    let path = entry.path();
+    if path.extension()? != "json" || !entry.file_type().ok()?.is_file() {
+        return None;
     }
-    Some(OsString::from_vec(bytes).into())
+
+    let file = BufReader::new(File::open(&path).ok()?.take(STATUS_BYTES_MAX));
+    let Status { volume, export, sockets, .. } = serde_json::from_reader(file).ok()?;
+    let socket = sockets.iter().find_map(|uri| match NbdAddress::of_uri(uri)? {
+        NbdAddress::Unix(socket) => Some(socket),
+        NbdAddress::Tcp(_) => None,
+    })?;
+
+    let is_its_own = path == status::path(runtime_dir, Kind::Nbd, &volume);
+    // Every nebd answers to the empty name.
+    (!volume.is_empty() && export == volume && is_its_own).then_some((volume, socket))
 }
 
 #[cfg(test)]
@@ -84,12 +62,13 @@ mod tests {
             ("d.vhost", "d.vhost", "d.vhost", "/d"),
             ("e", "other", "other", "/e"),
             ("f", "f", "other", "/f"),
-            ("g", "g", "g", "/g%2"),
             ("", "", "", "/h"),
         ] {
             let sockets = ["nbd://127.0.0.1:1".into(), format!("nbd+unix:///?socket={socket}")];
-            let status =
-                serde_json::json!({ "volume": volume, "export": export, "sockets": sockets });
+            let status = serde_json::json!({
+                "kind": "nbd", "pid": 1, "volume": volume, "export": export, "sockets": sockets,
+                "version": "1",
+            });
             std::fs::write(dir.path().join(format!("nebd/{stem}.json")), status.to_string())
                 .unwrap();
         }

@@ -6,6 +6,7 @@ use crate::protocol::*;
 use crate::timed::Timed;
 use anyhow::{Context, ensure};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
+use spline_export::nbd::*;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;

@@ -12,6 +12,7 @@ use crate::rights::Rights;
 use crate::tls::Client;
 use crate::{exports, read_only};
 use anyhow::{Context, ensure};
+use spline_export::nbd::*;
 use spline_process::listening::is_listened_on;
 use std::collections::BTreeMap;
 use std::io::Write;

@@ -5,38 +5,11 @@
 //! [`DATA_BYTES_MAX`]. Must not know who may do what.
 
 use anyhow::ensure;
+use spline_export::nbd::*;
 use std::io::{self, ErrorKind, Read, Write};
 
 /// The server's first bytes, with the flags "fixed newstyle" and "no zeroes".
 pub(crate) const GREETING: [u8; 18] = *b"NBDMAGICIHAVEOPT\0\x03";
-const OPTION_MAGIC: [u8; 8] = *b"IHAVEOPT";
-const REPLY_MAGIC: [u8; 8] = 0x0003_e889_0455_65a9_u64.to_be_bytes();
-
-pub(crate) const FLAG_C_FIXED_NEWSTYLE: u32 = 1 << 0;
-pub(crate) const FLAG_C_NO_ZEROES: u32 = 1 << 1;
-
-pub(crate) const OPT_EXPORT_NAME: u32 = 1;
-pub(crate) const OPT_ABORT: u32 = 2;
-pub(crate) const OPT_LIST: u32 = 3;
-pub(crate) const OPT_STARTTLS: u32 = 5;
-pub(crate) const OPT_INFO: u32 = 6;
-pub(crate) const OPT_GO: u32 = 7;
-pub(crate) const OPT_STRUCTURED_REPLY: u32 = 8;
-pub(crate) const OPT_LIST_META_CONTEXT: u32 = 9;
-pub(crate) const OPT_SET_META_CONTEXT: u32 = 10;
-pub(crate) const OPT_EXTENDED_HEADERS: u32 = 11;
-
-pub(crate) const REP_ACK: u32 = 1;
-pub(crate) const REP_SERVER: u32 = 2;
-const REP_INFO: u32 = 3;
-const REP_ERR: u32 = 1 << 31;
-pub(crate) const REP_ERR_UNSUP: u32 = REP_ERR + 1;
-pub(crate) const REP_ERR_INVALID: u32 = REP_ERR + 3;
-pub(crate) const REP_ERR_TLS_REQD: u32 = REP_ERR + 5;
-pub(crate) const REP_ERR_UNKNOWN: u32 = REP_ERR + 6;
-pub(crate) const REP_ERR_EXT_HEADER_REQD: u32 = REP_ERR + 10;
-
-const INFO_EXPORT: [u8; 2] = [0, 0];
 
 /// Longest data of an option or a reply, bytes: sixteen times the longest string of the protocol.
 const DATA_BYTES_MAX: u32 = 64 << 10;
@@ -62,13 +35,14 @@ impl Ask {
     }
 
     pub(crate) fn read(from: &mut impl Read) -> anyhow::Result<Self> {
-        ensure!(array(from)? == OPTION_MAGIC, "not an option of NBD");
+        ensure!(array(from)? == OPTION_MAGIC.to_be_bytes(), "not an option of NBD");
         Ok(Self { option: number(from)?, data: data(from)? })
     }
 
     pub(crate) fn write(&self, to: &mut impl Write) -> io::Result<()> {
         to.write_all(
-            &[&OPTION_MAGIC[..], &self.option.to_be_bytes(), &prefixed(&self.data)].concat(),
+            &[&OPTION_MAGIC.to_be_bytes()[..], &self.option.to_be_bytes(), &prefixed(&self.data)]
+                .concat(),
         )
     }
 
@@ -82,7 +56,7 @@ impl Ask {
     pub(crate) fn answer(&self, to: &mut impl Write, replies: &[Reply]) -> io::Result<()> {
         let encode = |reply: &Reply| {
             [
-                &REPLY_MAGIC[..],
+                &OPTION_REPLY_MAGIC.to_be_bytes()[..],
                 &self.option.to_be_bytes(),
                 &reply.kind.to_be_bytes(),
                 &prefixed(&reply.data),
@@ -106,20 +80,20 @@ impl Reply {
 
     pub(crate) fn read(from: &mut impl Read, option: u32) -> anyhow::Result<Self> {
         ensure!(
-            array(from)? == REPLY_MAGIC && number(from)? == option,
+            array(from)? == OPTION_REPLY_MAGIC.to_be_bytes() && number(from)? == option,
             "not a reply: option={option}"
         );
         Ok(Self { kind: number(from)?, data: data(from)? })
     }
 
     pub(crate) const fn is_last(&self) -> bool {
-        self.kind == REP_ACK || self.kind & REP_ERR != 0
+        self.kind == REP_ACK || self.kind & REP_FLAG_ERROR != 0
     }
 
     /// The export's size and transmission flags, if this reply has them.
     pub(crate) fn size_and_flags(&mut self) -> Option<&mut [u8; 10]> {
         let (info, rest) = self.data.split_first_chunk_mut()?;
-        rest.try_into().ok().filter(|_| self.kind == REP_INFO && *info == INFO_EXPORT)
+        rest.try_into().ok().filter(|_| self.kind == REP_INFO && *info == INFO_EXPORT.to_be_bytes())
     }
 }
 

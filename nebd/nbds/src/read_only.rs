@@ -6,14 +6,19 @@
 
 use crate::protocol::Style;
 use anyhow::ensure;
+use spline_export::nbd::*;
 
-const FLAG_READ_ONLY: u16 = 1 << 1;
 /// Transmission flags that promise nothing forbidden: HAS_FLAGS, SEND_FLUSH, SEND_FUA, ROTATIONAL,
 /// SEND_DF, CAN_MULTI_CONN, SEND_CACHE.
-const FLAGS_KEPT: u16 = 1 | 1 << 2 | 1 << 3 | 1 << 4 | 1 << 7 | 1 << 8 | 1 << 10;
+const FLAGS_KEPT: u16 = FLAG_HAS_FLAGS
+    | FLAG_SEND_FLUSH
+    | FLAG_SEND_FUA
+    | FLAG_ROTATIONAL
+    | FLAG_SEND_DF
+    | FLAG_CAN_MULTI_CONN
+    | FLAG_SEND_CACHE;
 /// READ, DISC, FLUSH, CACHE and BLOCK_STATUS.
-const COMMANDS: [u16; 5] = [0, 2, 3, 5, 7];
-const CMD_FLAG_PAYLOAD_LEN: u16 = 1 << 5;
+const COMMANDS: [u16; 5] = [CMD_READ, CMD_DISC, CMD_FLUSH, CMD_CACHE, CMD_BLOCK_STATUS];
 
 /// The transmission flags that the client is told, given those of the export.
 pub(crate) const fn flags(of_export: u16) -> u16 {
@@ -23,8 +28,8 @@ pub(crate) const fn flags(of_export: u16) -> u16 {
 /// Magic and length of a request's header.
 const fn header(style: Style) -> (u32, usize) {
     match style {
-        Style::Simple | Style::Structured => (0x2560_9513, 28),
-        Style::Extended => (0x21e4_1c71, 32),
+        Style::Simple | Style::Structured => (REQUEST_MAGIC, REQUEST_BYTES),
+        Style::Extended => (EXTENDED_REQUEST_MAGIC, EXTENDED_REQUEST_BYTES),
     }
 }
 

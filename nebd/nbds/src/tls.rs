@@ -11,6 +11,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{CipherSuite, RootCertStore, ServerConfig, ServerConnection, StreamOwned};
+use spline_export::nbd::*;
 use spline_process::text::{self, Text};
 use std::io::Write;
 use std::net::TcpStream;

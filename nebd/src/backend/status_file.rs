@@ -1,82 +1,19 @@
-//! The status file of an export, for `spline nbd ls` and `spline vhost ls`:
-//! `<runtime_dir>/nebd/<volume>.json` for NBD, `<runtime_dir>/nebd/<volume>.vhost.json` for
-//! vhost-user-blk, `<runtime_dir>/nebd/<volume>.nbdev.json` for `/dev/nbdX`.
+//! Writes the status file of an export ([`spline_export::status`]), for `spline nbd ls` and
+//! `spline vhost ls`.
 //!
 //! Claimed before this process gives up its privileges ([`crate::frontend::resources`]), written
 //! once the volume is served, locked while the process lives, and removed when it ends. An empty
 //! file means that the export is not served yet or no longer. A file without a lock means that its
 //! process died. Must not know: the event loop.
 
-use crate::backend::takeover::Takeover;
-use crate::config::Kind;
-use crate::turn::Turn;
 use anyhow::{Context, bail};
 use rustix::fs::FlockOperation;
-use serde::{Deserialize, Serialize};
+use spline_export::status::{self, Kind, State, Status, Turn};
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-
-/// The state of the volume's clients.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum State {
-    /// They are answered.
-    Serving,
-    /// The clients wait, because the gateway is away or does not answer.
-    Waiting,
-    /// The clients get errors, because another gateway has the volume.
-    Failing,
-}
-
-impl Turn {
-    /// The turn of an export.
-    pub fn of(lost: bool, takeover: Option<&Takeover>) -> Self {
-        if lost {
-            Self::Lost
-        } else if takeover.is_some_and(Takeover::waits) {
-            Self::Waiting
-        } else {
-            Self::Serving
-        }
-    }
-}
-
-/// The content of the file.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Status {
-    /// The way in which guests use the volume.
-    pub kind: Kind,
-    /// The process; for a block device, its supervisor.
-    pub pid: u32,
-    /// The volume.
-    pub volume: String,
-    /// The export's name.
-    pub export: String,
-    /// Where clients connect: NBD URIs, or the path of the vhost-user socket or of the block
-    /// device.
-    pub sockets: Vec<String>,
-    /// Most queues of the device; vhost only.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub queues: Option<u16>,
-    /// The device's serial number; vhost only.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub serial: Option<String>,
-    /// Writes are refused.
-    #[serde(default)]
-    pub read_only: bool,
-    /// Where the process serves its metrics, if it does.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub metrics: Option<SocketAddr>,
-    /// The state of its clients.
-    pub state: State,
-    /// Whether it has the volume.
-    pub turn: Turn,
-    /// Spline's version.
-    pub version: String,
-}
 
 /// The file; dropping it removes it.
 #[derive(Debug)]
@@ -87,32 +24,18 @@ pub struct StatusFile {
     /// rest.
     pub metrics: Option<SocketAddr>,
     /// The current content; `None` before the file is written.
-    told: Option<Status>,
+    content: Option<Status>,
     /// The length of the file.
     bytes: usize,
 }
 
 impl StatusFile {
-    /// The path of the status file of `volume`. Volume names contain no `+`, so the names of
-    /// volumes with `/` stay distinct. So do the NBD export of `a.vhost` and the device of `a`.
-    pub fn path(runtime_dir: &Path, kind: Kind, volume: &str) -> PathBuf {
-        let ending = match kind {
-            Kind::Nbd if [".vhost", ".nbdev"].iter().any(|ending| volume.ends_with(ending)) => {
-                "+.json"
-            }
-            Kind::Nbd => ".json",
-            Kind::Vhost => ".vhost.json",
-            Kind::Device => ".nbdev.json",
-        };
-        runtime_dir.join("nebd").join(format!("{}{ending}", volume.replace('/', "+")))
-    }
-
     /// Creates the file, empty and locked. Replaces the file of a dead process.
     ///
     /// # Errors
     /// If a living process has the file, and those of the file system.
     pub fn claim(runtime_dir: &Path, kind: Kind, volume: &str) -> anyhow::Result<Self> {
-        let path = Self::path(runtime_dir, kind, volume);
+        let path = status::path(runtime_dir, kind, volume);
         Self::claim_path(&path).with_context(|| {
             format!("take the status file, check runtime_dir: path={}", path.display())
         })
@@ -140,7 +63,7 @@ impl StatusFile {
         }
         file.set_len(0)?;
         std::fs::rename(&partial, path)?;
-        Ok(Self { path: path.to_owned(), file, metrics: None, told: None, bytes: 0 })
+        Ok(Self { path: path.to_owned(), file, metrics: None, content: None, bytes: 0 })
     }
 
     /// Writes the file. A reader sees all of it or nothing.
@@ -152,7 +75,7 @@ impl StatusFile {
         // Spaces cover the end of a longer text.
         self.bytes = self.bytes.max(text.len());
         text.resize(self.bytes, b' ');
-        self.told = Some(status);
+        self.content = Some(status);
         // This is one call into an empty file, whose length changes only after the bytes are there.
         match self.file.write_at(&text, 0)? {
             written if written == text.len() => Ok(()),
@@ -163,8 +86,11 @@ impl StatusFile {
     /// Updates state and turn, if they have changed. The length of the file stays the same, so a
     /// reader always finds it whole.
     pub fn tell(&mut self, state: State, turn: Turn) {
-        if let Some(told) = self.told.take_if(|told| (told.state, told.turn) != (state, turn))
-            && let Err(error) = self.publish(Status { state, turn, ..told })
+        let (state, turn) = (state.name(), Some(turn.name()));
+        let is_stale = |old: &mut Status| (&*old.state, old.turn.as_deref()) != (state, turn);
+        if let Some(old) = self.content.take_if(is_stale)
+            && let Err(error) =
+                self.publish(Status { state: state.into(), turn: turn.map(Into::into), ..old })
         {
             tracing::warn!(path = %self.path.display(), %error, "status file could not be updated");
         }
@@ -229,10 +155,10 @@ mod tests {
             sockets: vec!["nbd://127.0.0.1:10809".into()],
             queues: None,
             serial: None,
-            read_only: true,
+            read_only: Some(true),
             metrics: Some(([127, 0, 0, 1], 9).into()),
-            state: State::Serving,
-            turn: Turn::Waiting,
+            state: "serving".into(),
+            turn: Some("waiting".into()),
             version: "0".into(),
         }
     }
@@ -254,6 +180,7 @@ mod tests {
             (State::Serving, Turn::Serving),
         ] {
             file.tell(state, turn);
+            let (state, turn) = (state.name().into(), Some(turn.name().into()));
             assert_eq!(read(), Status { state, turn, ..status() });
         }
         drop(file);
@@ -275,15 +202,6 @@ mod tests {
             assert!(format!("{refused:#}").contains("is a link"), "{refused:#}");
             assert_eq!(std::fs::read(path(name)).expect("reads"), b"precious");
         }
-    }
-
-    #[test]
-    fn each_export_has_a_file_of_its_own() {
-        let dir = Path::new("/run");
-        let path = |kind, volume| StatusFile::path(dir, kind, volume);
-        assert_ne!(path(Kind::Nbd, "a.vhost"), path(Kind::Vhost, "a"));
-        assert_ne!(path(Kind::Nbd, "file:/a"), path(Kind::Nbd, "a"));
-        assert_eq!(path(Kind::Vhost, "a.vhost"), Path::new("/run/nebd/a.vhost.vhost.json"));
     }
 
     #[test]

@@ -11,6 +11,7 @@ use crate::backend::status_file::open_plain;
 use crate::config::Known;
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
+use spline_export::status::Turn;
 use spline_link::{Accepted, FEATURE_WAITS, Hello, Identity, Mode};
 use spline_types::Epoch;
 use std::fs::File;
@@ -45,6 +46,17 @@ pub struct Takeover {
 }
 
 impl Takeover {
+    /// The turn of an export, which has a takeover if it is the destination of a migration.
+    pub fn turn(lost: bool, takeover: Option<&Self>) -> Turn {
+        if lost {
+            Turn::Lost
+        } else if takeover.is_some_and(Self::waits) {
+            Turn::Waiting
+        } else {
+            Turn::Serving
+        }
+    }
+
     /// The path of the file that belongs to a status file.
     pub fn path(status_file: &Path) -> PathBuf {
         status_file.with_extension("turn")

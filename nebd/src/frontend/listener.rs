@@ -7,11 +7,11 @@
 use anyhow::{Context, bail};
 use rustix::fs::Stat;
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockopt};
+use spline_export::NbdAddress;
 use spline_process::listening;
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
@@ -165,7 +165,7 @@ impl Listener {
     /// The URI for NBD clients: `nbd+unix:///?socket=…` or `nbd://…`.
     pub fn nbd_uri(&self) -> String {
         match self {
-            Self::Unix(_, file) => format!("nbd+unix:///?socket={}", percent_encode(&file.path)),
+            Self::Unix(_, file) => NbdAddress::socket_uri(&file.path),
             Self::Tcp(listener) => match listener.local_addr() {
                 Ok(address) => format!("nbd://{address}"),
                 Err(_) => "nbd://".to_owned(),
@@ -207,21 +207,6 @@ fn keep_alive(socket: BorrowedFd<'_>) -> io::Result<()> {
     sockopt::set_tcp_keepintvl(socket, KEEPALIVE_EVERY)?;
     sockopt::set_tcp_keepcnt(socket, KEEPALIVE_PROBES)?;
     Ok(sockopt::set_socket_keepalive(socket, true)?)
-}
-
-/// Encodes a path as a value in a URI's query. Bytes that could end the value, or are not ASCII,
-/// are percent-encoded (RFC 3986, 2.1 and 3.4).
-fn percent_encode(path: &Path) -> String {
-    let mut text = String::new();
-    for byte in path.as_os_str().as_bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' | b'/' | b':' => {
-                text.push(char::from(*byte));
-            }
-            _ => text += &format!("%{byte:02X}"),
-        }
-    }
-    text
 }
 
 fn socket(family: AddressFamily) -> io::Result<OwnedFd> {

@@ -4,13 +4,13 @@
 use crate::client::{Client, request};
 use crate::gateway::{FakeGateway, Manner};
 use prometheus_client::registry::Registry;
+use spline_export::nbd::*;
+use spline_export::status::Kind;
 use spline_link::{Identity, Message, Mode, Refusal};
 use spline_nebd::Config;
 use spline_nebd::backend::status_file::StatusFile;
 use spline_nebd::config::ExportConfig;
-use spline_nebd::config::Kind;
 use spline_nebd::frontend::Nebd;
-use spline_export::nbd::*;
 use spline_nebd::frontend::resources::Resources;
 use spline_nebd::metrics::Families;
 use spline_types::{BlockRequest, Epoch, Fault, OnUnavailable};
@@ -67,7 +67,7 @@ impl Place {
     }
 
     pub(crate) fn status_file(&self) -> PathBuf {
-        StatusFile::path(self.dir.path(), Kind::Nbd, "disk0")
+        spline_export::status::path(self.dir.path(), Kind::Nbd, "disk0")
     }
 
     /// A gateway and a nebd that serve clients.

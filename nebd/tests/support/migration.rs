@@ -4,13 +4,12 @@ use crate::cases::Place;
 use crate::client::Client;
 use crate::gateway::Manner;
 use prometheus_client::registry::Registry;
+use spline_export::nbd::*;
+use spline_export::status::Status;
 use spline_link::{Message, Mode, Refusal};
-use spline_nebd::backend::status_file::Status;
 use spline_nebd::backend::takeover::Takeover;
 use spline_nebd::config::ExportConfig;
 use spline_nebd::frontend::Nebd;
-use spline_export::nbd::*;
-use spline_nebd::turn::Turn;
 use spline_types::{Epoch, Fault};
 
 fn destination(place: &Place, registry: &mut Registry) -> anyhow::Result<Nebd> {
@@ -27,11 +26,11 @@ fn an_export_waits_takes_over_and_loses_the_volume_for_good() {
     gateway.lock().lets_wait = true;
     gateway.listen();
     let nebd = destination(&place, &mut registry).expect("waits");
-    let shows = |turn, name: &str| {
+    let shows = |name: &str| {
         let status: Status =
             serde_json::from_slice(&std::fs::read(place.status_file()).expect("reads"))
                 .expect("parses");
-        assert_eq!(status.turn, turn);
+        assert_eq!(status.turn.as_deref(), Some(name));
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &registry).expect("encodes");
         let set: Vec<_> = text
@@ -42,7 +41,7 @@ fn an_export_waits_takes_over_and_loses_the_volume_for_good() {
     };
     let mut client = Client::connect(&place.nbd());
     assert_eq!(client.read(1, 0, 1), [0]);
-    shows(Turn::Waiting, "waiting");
+    shows("waiting");
 
     gateway.lock().manner = Manner::Withdraw;
     client.write(2, 0, b"x");
@@ -52,14 +51,14 @@ fn an_export_waits_takes_over_and_loses_the_volume_for_good() {
     gateway.lock().manner = Manner::Answer;
     gateway.listen();
     assert_eq!(client.reply(), (2, 0));
-    shows(Turn::Serving, "serving");
+    shows("serving");
 
     gateway.kill();
     gateway.lock().refuse = Some(Refusal::Held);
     gateway.listen();
     client.send(CMD_FLUSH, 3, 0, 0);
     assert_eq!(client.reply(), (3, 0));
-    shows(Turn::Lost, "lost");
+    shows("lost");
 
     let record = Takeover::path(&place.status_file());
     let left_by_a_crash = std::fs::read(&record).expect("reads");

@@ -2,14 +2,20 @@
 //!
 //! Called by code that prints or reads the address of an export. Pure.
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use std::ffi::OsString;
 use std::fmt;
 use std::net::SocketAddr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Precedes the path of a unix socket in a URI.
 const SOCKET: &str = "?socket=";
+/// Bytes that are encoded in a status file: all that could end a value (RFC 3986, 2.1 and 3.4).
+const ENCODED_IN_STATUS: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/').remove(b':');
+/// Bytes that are encoded for people, who should recognise `volume@snapshot`.
+const ENCODED: &AsciiSet = &ENCODED_IN_STATUS.remove(b'@');
 
 /// Where an NBD server listens.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -23,16 +29,20 @@ pub enum NbdAddress {
 impl NbdAddress {
     /// The NBD URI of an export at this address (NBD uri.md).
     pub fn uri(&self, export: &str) -> String {
-        let export = percent_encode(export.as_bytes());
+        let export = percent_encode(export.as_bytes(), ENCODED);
         match self {
             Self::Unix(path) => {
-                format!(
-                    "nbd+unix:///{export}{SOCKET}{}",
-                    percent_encode(path.as_os_str().as_bytes())
-                )
+                let path = percent_encode(path.as_os_str().as_bytes(), ENCODED);
+                format!("nbd+unix:///{export}{SOCKET}{path}")
             }
             Self::Tcp(address) => format!("nbd://{address}/{export}"),
         }
+    }
+
+    /// The URI of a unix socket without an export's name, as a status file has it.
+    pub fn socket_uri(path: &Path) -> String {
+        let path = percent_encode(path.as_os_str().as_bytes(), ENCODED_IN_STATUS);
+        format!("nbd+unix:///{SOCKET}{path}")
     }
 
     /// The address in a URI as [`uri`](Self::uri) writes it, or as an older nebd does, which
@@ -40,7 +50,7 @@ impl NbdAddress {
     pub fn of_uri(uri: &str) -> Option<Self> {
         if let Some(rest) = uri.strip_prefix("nbd+unix:///") {
             let (_, path) = rest.split_once(SOCKET)?;
-            return Some(Self::Unix(OsString::from_vec(percent_decode(path)).into()));
+            return Some(Self::Unix(OsString::from_vec(percent_decode_str(path).collect()).into()));
         }
         let address = uri.strip_prefix("nbd://")?;
         address.split('/').next()?.parse().ok().map(Self::Tcp)
@@ -54,49 +64,6 @@ impl fmt::Display for NbdAddress {
             Self::Tcp(address) => write!(f, "{address}"),
         }
     }
-}
-
-/// Encodes characters that are not allowed in a URI's path or query (RFC 3986).
-fn percent_encode(bytes: &[u8]) -> String {
-    let mut out = String::with_capacity(bytes.len());
-    for byte in bytes {
-        match byte {
-            b'A'..=b'Z'
-            | b'a'..=b'z'
-            | b'0'..=b'9'
-            | b'-'
-            | b'.'
-            | b'_'
-            | b'~'
-            | b'/'
-            | b':'
-            | b'@' => {
-                out.push(char::from(*byte));
-            }
-            byte => out.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    out
-}
-
-/// Reverses [`percent_encode`]. Anything that is not an encoded byte is kept.
-fn percent_decode(text: &str) -> Vec<u8> {
-    let mut out = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((first, behind)) = rest.split_first() {
-        let digit = |at: usize| behind.get(at).and_then(|digit| char::from(*digit).to_digit(16));
-        match (first, digit(0), digit(1)) {
-            (b'%', Some(high), Some(low)) => {
-                out.push((high * 16 + low) as u8);
-                rest = &behind[2..];
-            }
-            _ => {
-                out.push(*first);
-                rest = behind;
-            }
-        }
-    }
-    out
 }
 
 #[cfg(test)]

@@ -5,5 +5,6 @@
 
 mod address;
 pub mod nbd;
+pub mod status;
 
 pub use address::NbdAddress;

@@ -14,7 +14,7 @@ const ORDERS: &[(&str, &str)] = &[
         "service node ops scheduler storage metrics config condition state activity clock",
     ),
     ("gateway/src/", "gateway service upgrade link session engine metrics config clock"),
-    ("nebd/src/", "frontend backend sandbox metrics config sys turn"),
+    ("nebd/src/", "frontend backend sandbox metrics config sys"),
 ];
 
 /// Returns complaints about the imports of one file. `path` is relative to the repository. Tests

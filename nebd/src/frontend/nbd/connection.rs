@@ -11,7 +11,6 @@ use crate::frontend::nbd::budget::{CLIENT_BYTES, SHARE_BYTES};
 use crate::frontend::nbd::errno::nbd_error;
 use crate::frontend::nbd::handshake::{Handshake, Step};
 use crate::frontend::nbd::long_request;
-use spline_export::nbd::EXTENDED_REQUEST_BYTES;
 use crate::frontend::nbd::receive::{DIRECT_MIN, read_direct};
 use crate::frontend::nbd::reply::{self, To};
 use crate::frontend::nbd::send_queue::SendQueue;
@@ -21,6 +20,7 @@ use crate::frontend::nbd::transmission::{
 use crate::frontend::nbd::volume::{Answer, Asked, Origin, Volume};
 use crate::sys::socket::{READS_PER_TURN, Received, read_after};
 use rustix::event::epoll::EventFlags;
+use spline_export::nbd::EXTENDED_REQUEST_BYTES;
 use spline_types::{BlockOp, Fault};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

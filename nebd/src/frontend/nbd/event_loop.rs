@@ -10,9 +10,8 @@ mod file;
 use crate::backend::file::{Ended, Lent};
 use crate::backend::link::lent_file::News;
 use crate::backend::link::{Link, LinkDown, Next};
-use crate::backend::status_file::{State, Status, StatusFile};
+use crate::backend::status_file::StatusFile;
 use crate::backend::takeover::Takeover;
-use crate::config::Kind;
 use crate::config::{Checked, CheckedNbd};
 use crate::frontend::device::attachment::Attachment;
 use crate::frontend::listener::{ACCEPT_PAUSE, Listener};
@@ -27,9 +26,10 @@ use crate::frontend::{STOP_LIMIT, Serving};
 use crate::sys::allocator;
 use crate::sys::poller::Poller;
 use crate::sys::socket;
-use crate::turn::Turn;
 use anyhow::Context;
 use rustix::event::epoll::EventFlags;
+use spline_export::status::Kind;
+use spline_export::status::{State, Status};
 use spline_types::{Fault, Unavailable};
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
@@ -220,7 +220,7 @@ impl EventLoop {
         } else {
             State::Serving
         };
-        let turn = Turn::of(self.volume.lost, self.takeover.as_deref());
+        let turn = Takeover::turn(self.volume.lost, self.takeover.as_deref());
         self.volume.metrics.show(turn);
         self.status_file.tell(state, turn);
     }
@@ -344,10 +344,10 @@ impl EventLoop {
             sockets: uris.clone(),
             queues: None,
             serial: None,
-            read_only: self.config.read_only,
+            read_only: Some(self.config.read_only),
             metrics: self.status_file.metrics,
-            state: State::Serving,
-            turn: Turn::of(self.volume.lost, self.takeover.as_deref()),
+            state: State::Serving.name().into(),
+            turn: Some(Takeover::turn(self.volume.lost, self.takeover.as_deref()).name().into()),
             version: spline_process::VERSION.to_owned(),
         };
         self.status_file.publish(status).context("write the status file")?;

@@ -8,9 +8,9 @@
 //! checked before use.
 
 use crate::backend::export::Export;
-use spline_export::nbd::*;
 use crate::frontend::nbd::send_queue::SendQueue;
 use crate::frontend::nbd::transmission::{Agreed, Style};
+use spline_export::nbd::*;
 use spline_types::limits::{CHUNK_BLOCK_BYTES, REQUEST_BYTES_MAX};
 use std::fmt;
 

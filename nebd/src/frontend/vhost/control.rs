@@ -13,9 +13,8 @@ pub mod front;
 pub mod worker_pool;
 
 use crate::backend::export::Export;
-use crate::backend::status_file::{State, Status};
+use crate::backend::takeover::Takeover;
 use crate::config::CheckedVhost;
-use crate::config::Kind;
 use crate::frontend::listener::ACCEPT_PAUSE;
 use crate::frontend::resources::VhostResources;
 use crate::frontend::vhost::connection::Closed;
@@ -25,10 +24,11 @@ use crate::frontend::vhost::serial;
 use crate::frontend::{STOP_LIMIT, Serving};
 use crate::metrics::Metrics;
 use crate::sys::poller::Poller;
-use crate::turn::Turn;
 use anyhow::Context;
 use front::{Ended, Front};
 use rustix::event::epoll::EventFlags;
+use spline_export::status::Kind;
+use spline_export::status::{State, Status};
 use spline_link::{Accepted, Hello, Identity};
 use spline_types::VolumeName;
 use std::collections::BTreeSet;
@@ -230,7 +230,7 @@ impl Control {
         } else {
             State::Waiting
         };
-        let turn = Turn::of(self.lost, self.resources.takeover.as_deref());
+        let turn = Takeover::turn(self.lost, self.resources.takeover.as_deref());
         self.metrics.show(turn);
         self.resources.status.tell(state, turn);
     }
@@ -272,10 +272,10 @@ impl Control {
             sockets: vec![path.clone()],
             queues: Some(self.device.queues),
             serial: Some(serial.clone()),
-            read_only: self.read_only,
+            read_only: Some(self.read_only),
             metrics: self.resources.status.metrics,
-            state: State::Serving,
-            turn: Turn::of(self.lost, self.resources.takeover.as_deref()),
+            state: State::Serving.name().into(),
+            turn: Some(Takeover::turn(self.lost, self.resources.takeover.as_deref()).name().into()),
             version: spline_process::VERSION.to_owned(),
         };
         self.resources

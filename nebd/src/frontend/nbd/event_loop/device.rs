@@ -3,12 +3,12 @@
 //! Part of the event loop; replaces the listeners. Must not know: how the kernel is told.
 
 use super::{EventLoop, SUPERVISOR};
-use crate::config::Kind;
 use crate::frontend::device::Ask;
 use crate::frontend::device::attachment::Answered;
 use crate::frontend::nbd::connection::{Connection, ConnectionId};
 use crate::frontend::nbd::handshake::kernel_flags;
 use rustix::event::epoll::EventFlags;
+use spline_export::status::Kind;
 use spline_types::OnUnavailable;
 use std::os::fd::AsFd;
 use std::time::Duration;

@@ -275,8 +275,9 @@ fn the_dirty_log_is_offered() {
 fn the_serial_is_known_before_a_front_end_comes() {
     let rig = Rig::open(1);
     assert_eq!(rig.serial.get().map(String::as_str), Some("serial"));
-    let status = std::fs::read_to_string(StatusFile::path(rig.dir.path(), Kind::Vhost, "disk0"))
-        .expect("reads");
+    let status =
+        std::fs::read_to_string(spline_export::status::path(rig.dir.path(), Kind::Vhost, "disk0"))
+            .expect("reads");
     assert!(status.contains(r#""serial": "serial""#), "{status}");
     rig.end().expect("ends well");
 }
