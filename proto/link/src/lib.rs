@@ -49,6 +49,7 @@ pub mod fault;
 pub mod frame;
 pub mod hello;
 pub mod loan;
+mod mapping;
 pub mod memory;
 pub mod passing;
 pub mod ring;
@@ -66,6 +67,7 @@ pub use error::LinkError;
 pub use frame::{HEADER_BYTES, Header, Message};
 pub use hello::{Hello, Identity, InstanceId, Mode};
 pub use loan::{Loan, Shown};
+pub use mapping::FileMapping;
 pub use version::{
     FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED, FEATURE_WAITS,
     LinkVersion, VersionRange,

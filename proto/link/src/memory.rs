@@ -1,20 +1,18 @@
 //! Memory that both sides of a link use: a mapped file.
 //!
 //! Used by [`ring`](crate::ring), by nebd for the area of its NBD clients, and by the gateway for
-//! the regions that nebd shares. The `unsafe` code of this crate is in this file. Must not know:
+//! the regions that nebd shares. Must not know:
 //! what the memory contains.
 //!
 //! `guest_cannot_crash_us`: if a file is truncated while it is mapped, touching a page that has
 //! vanished ends the process. So this module touches bytes only if the file is sealed against
 //! truncation ([`SharedMemory::is_sealed`]). In other files it copies them by system calls, which
-//! return an error instead. Accesses are atomic or volatile, because the other side writes at the
-//! same time.
+//! return an error instead.
 
+use crate::mapping::FileMapping;
 use rustix::fs::{FileType, MemfdFlags, SealFlags};
-use rustix::mm::{Advice, MapFlags, ProtFlags};
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::ptr::{self, NonNull};
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::atomic::AtomicU64;
 use thiserror::Error;
 
@@ -49,21 +47,11 @@ pub struct Vanished;
 /// A range of a file, mapped for reading and writing.
 #[derive(Debug)]
 pub struct SharedMemory {
-    fd: OwnedFd,
+    mapping: FileMapping,
     /// Offset in the file.
     offset: u64,
-    start: NonNull<u8>,
-    length: usize,
-    /// The whole pages that were mapped.
-    whole: (*mut libc::c_void, usize),
     sealed: bool,
 }
-
-// SAFETY: the memory belongs to no thread, and every access to it is atomic, volatile or the
-// kernel's.
-unsafe impl Send for SharedMemory {}
-// SAFETY: as above.
-unsafe impl Sync for SharedMemory {}
 
 impl SharedMemory {
     /// Makes new memory of `length` bytes, zeroed and sealed. /proc shows it as `name`.
@@ -90,42 +78,24 @@ impl SharedMemory {
             return Err(MemoryError::Kind);
         }
         let file = u64::try_from(stat.st_size).unwrap_or(0);
-        let outside = MemoryError::Range { offset, length, file };
-        let Some(end) = offset.checked_add(length).filter(|end| length > 0 && *end <= file) else {
-            return Err(outside);
-        };
-        let page = page_bytes(fd.as_fd())?;
-        let from = offset - offset % page.bytes;
-        let lead = (offset - from) as usize;
-        let (Some(to), Ok(length)) =
-            (end.checked_next_multiple_of(page.bytes), usize::try_from(length))
-        else {
-            return Err(outside);
-        };
-        let bytes = (to - from) as usize;
-        let (protection, flags) =
-            (ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED | MapFlags::NORESERVE);
-        // SAFETY: a new mapping at an address that the kernel chooses replaces nothing.
-        let base =
-            unsafe { rustix::mm::mmap(ptr::null_mut(), bytes, protection, flags, &fd, from) }
-                .map_err(io::Error::from)?;
-        let start = NonNull::new(base.cast::<u8>().wrapping_add(lead)).ok_or(MemoryError::Kind)?;
+        if length == 0 || offset.checked_add(length).is_none_or(|end| end > file) {
+            return Err(MemoryError::Range { offset, length, file });
+        }
+
+        let mapping = FileMapping::new(fd, offset, length)?;
         // Touching a hole in huge pages fails if no huge page is free.
-        let sealed = !page.huge && is_sealed(fd.as_fd());
-        let memory = Self { fd, offset, start, length, whole: (base, bytes), sealed };
-        // SAFETY: this only keeps guests' memory out of core dumps. It may fail.
-        let _ = unsafe { rustix::mm::madvise(base, bytes, Advice::LinuxDontDump) };
-        Ok(memory)
+        let sealed = !mapping.is_huge() && is_sealed(mapping.fd());
+        Ok(Self { mapping, offset, sealed })
     }
 
     /// Bytes.
     pub fn length(&self) -> usize {
-        self.length
+        self.mapping.length()
     }
 
     /// The file, for sharing it.
     pub fn fd(&self) -> BorrowedFd<'_> {
-        self.fd.as_fd()
+        self.mapping.fd()
     }
 
     /// Offset in its file, bytes.
@@ -141,9 +111,7 @@ impl SharedMemory {
     /// The place of `length` bytes at `at`, if they are in the memory. Only for system calls, which
     /// return `EFAULT` for a page that has vanished.
     pub fn pointer(&self, at: u64, length: usize) -> Option<*mut u8> {
-        let at = usize::try_from(at).ok()?;
-        let end = at.checked_add(length)?;
-        (end <= self.length).then(|| self.start.as_ptr().wrapping_add(at))
+        self.mapping.pointer(at, length)
     }
 
     /// Reads the bytes at `at`.
@@ -151,15 +119,14 @@ impl SharedMemory {
     /// # Errors
     /// If they are not in the memory, or have vanished.
     pub fn read(&self, at: u64, into: &mut [u8]) -> Result<(), Vanished> {
-        let from = self.pointer(at, into.len()).ok_or(Vanished)?;
         if self.sealed {
-            // SAFETY: the range was checked, and a sealed file keeps its pages.
-            unsafe { copy_out(from, into) };
-            return Ok(());
+            return self.mapping.read(at, into).ok_or(Vanished);
         }
+        self.pointer(at, into.len()).ok_or(Vanished)?;
+
         let mut have = 0;
         while have < into.len() {
-            match rustix::io::pread(&self.fd, &mut into[have..], self.offset + at + have as u64) {
+            match rustix::io::pread(self.fd(), &mut into[have..], self.offset + at + have as u64) {
                 Ok(count) if count > 0 => have += count,
                 Err(rustix::io::Errno::INTR) => {}
                 _ => return Err(Vanished),
@@ -173,21 +140,21 @@ impl SharedMemory {
     /// # Errors
     /// If the place is not in the memory, or has vanished.
     pub fn write(&self, at: u64, bytes: &[u8]) -> Result<(), Vanished> {
-        let to = self.pointer(at, bytes.len()).ok_or(Vanished)?;
         if self.sealed {
-            // SAFETY: as in `read`.
-            unsafe { copy_in(bytes, to) };
-            return Ok(());
+            return self.mapping.write(at, bytes).ok_or(Vanished);
         }
+        self.pointer(at, bytes.len()).ok_or(Vanished)?;
+
         // Writing past the end of a truncated file would make it longer again.
-        let stat = rustix::fs::fstat(&self.fd).map_err(|_| Vanished)?;
+        let stat = rustix::fs::fstat(self.fd()).map_err(|_| Vanished)?;
         let end = self.offset + at + bytes.len() as u64;
         if u64::try_from(stat.st_size).unwrap_or(0) < end {
             return Err(Vanished);
         }
+
         let mut have = 0;
         while have < bytes.len() {
-            match rustix::io::pwrite(&self.fd, &bytes[have..], self.offset + at + have as u64) {
+            match rustix::io::pwrite(self.fd(), &bytes[have..], self.offset + at + have as u64) {
                 Ok(count) if count > 0 => have += count,
                 Err(rustix::io::Errno::INTR) => {}
                 _ => return Err(Vanished),
@@ -199,94 +166,14 @@ impl SharedMemory {
     /// The eight bytes at `8 * index`. The caller has checked that they are in the memory and that
     /// it is sealed.
     pub(crate) fn cell(&self, index: usize) -> &AtomicU64 {
-        let place =
-            self.pointer(8 * index as u64, 8).filter(|place| place.cast::<u64>().is_aligned());
-        let place = place
-            .filter(|_| self.sealed)
-            .expect("a ring's cells lie in its memory, which is sealed");
-        // SAFETY: in bounds, aligned and kept; all accesses to them, by either side, are atomic.
-        unsafe { AtomicU64::from_ptr(place.cast()) }
-    }
-}
-
-impl Drop for SharedMemory {
-    fn drop(&mut self) {
-        // SAFETY: we mapped it, and nobody refers to it once its owner goes.
-        let unmapped = unsafe { rustix::mm::munmap(self.whole.0, self.whole.1) };
-        debug_assert!(unmapped.is_ok(), "{unmapped:?}");
-    }
-}
-
-/// Copies out of memory that the other side may write to.
-///
-/// # Safety
-/// As many bytes as `into` has must be mapped at `from`.
-unsafe fn copy_out(from: *const u8, into: &mut [u8]) {
-    let lead = from.align_offset(size_of::<u64>()).min(into.len());
-    let (head, rest) = into.split_at_mut(lead);
-    let (words, tail) = rest.as_chunks_mut::<{ size_of::<u64>() }>();
-    let behind = lead + words.len() * size_of::<u64>();
-    // SAFETY: all places lie in the range; words are aligned, because `lead` makes them so.
-    // Volatile: each byte is read once.
-    unsafe {
-        for (index, byte) in head.iter_mut().enumerate() {
-            *byte = from.add(index).read_volatile();
-        }
-        let first = from.add(lead).cast::<u64>();
-        for (index, word) in words.iter_mut().enumerate() {
-            *word = first.add(index).read_volatile().to_ne_bytes();
-        }
-        for (index, byte) in tail.iter_mut().enumerate() {
-            *byte = from.add(behind + index).read_volatile();
-        }
-    }
-}
-
-/// Copies into memory that the other side may read.
-///
-/// # Safety
-/// As many bytes as `bytes` has must be mapped at `to`.
-unsafe fn copy_in(bytes: &[u8], to: *mut u8) {
-    let lead = to.align_offset(size_of::<u64>()).min(bytes.len());
-    let (head, rest) = bytes.split_at(lead);
-    let (words, tail) = rest.as_chunks::<{ size_of::<u64>() }>();
-    let behind = lead + words.len() * size_of::<u64>();
-    // SAFETY: as in `copy_out`.
-    unsafe {
-        for (index, byte) in head.iter().enumerate() {
-            to.add(index).write_volatile(*byte);
-        }
-        let first = to.add(lead).cast::<u64>();
-        for (index, word) in words.iter().enumerate() {
-            first.add(index).write_volatile(u64::from_ne_bytes(*word));
-        }
-        for (index, byte) in tail.iter().enumerate() {
-            to.add(behind + index).write_volatile(*byte);
-        }
+        let cell = self.mapping.atomic(8 * index as u64).filter(|_| self.sealed);
+        cell.expect("a ring's cells lie in its memory, which is sealed")
     }
 }
 
 fn is_sealed(fd: BorrowedFd<'_>) -> bool {
     rustix::fs::fcntl_get_seals(fd).is_ok_and(|seals| seals.contains(SealFlags::SHRINK))
 }
-
-struct Page {
-    bytes: u64,
-    huge: bool,
-}
-
-/// The file's page size. Offsets and lengths of its mappings must be multiples of it.
-fn page_bytes(fd: BorrowedFd<'_>) -> io::Result<Page> {
-    let bytes = rustix::param::page_size() as u64;
-    let system = rustix::fs::fstatfs(fd)?;
-    if system.f_type as i64 != HUGETLBFS_MAGIC {
-        return Ok(Page { bytes, huge: false });
-    }
-    Ok(Page { bytes: u64::try_from(system.f_bsize).unwrap_or(bytes).max(bytes), huge: true })
-}
-
-/// statfs(2).
-const HUGETLBFS_MAGIC: i64 = 0x9584_58f6;
 
 #[cfg(test)]
 mod tests {

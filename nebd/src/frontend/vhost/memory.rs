@@ -1,8 +1,8 @@
 //! The guest's memory as the front-end shared it: where each region is, and safe access to it.
 //!
 //! Made by `device`; used by `queue`, `request` and the worker. [`mapping`] holds the bytes and is
-//! protected by [`guard`]; [`ring`] and [`dirty_log`] are views of them. The `unsafe` code of the
-//! vhost-user export is in this directory. Must not know: messages, descriptors.
+//! protected by [`guard`]; [`ring`] and [`dirty_log`] are views of them.
+//! Must not know: messages, descriptors.
 //!
 //! `guest_cannot_crash_us`: an address is checked before it becomes a [`Segment`], and the segment
 //! is checked again when it is used. Pages that vanish are replaced by zeros. `bounded`: at most
@@ -17,7 +17,7 @@ pub use dirty_log::DirtyLog;
 pub use mapping::{MapError, Mapping};
 pub use ring::Ring;
 
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use thiserror::Error;
 
@@ -78,8 +78,6 @@ pub struct OutsideMemory {
 pub struct Region {
     place: RegionPlace,
     mapping: Mapping,
-    /// Kept to be shared with the gateway.
-    file: OwnedFd,
 }
 
 impl Region {
@@ -89,8 +87,8 @@ impl Region {
             place.user_address.checked_add(place.length),
         );
         let (Some(_), Some(_)) = ends else { return Err(MemoryError::Wraps(place)) };
-        match Mapping::shared(file.as_fd(), place.offset, place.length) {
-            Ok(mapping) => Ok(Self { place, mapping, file }),
+        match Mapping::new(file, place.offset, place.length) {
+            Ok(mapping) => Ok(Self { place, mapping }),
             Err(why) => Err(MemoryError::Map { guest_address: place.guest_address, why }),
         }
     }
@@ -100,9 +98,9 @@ impl Region {
         self.place
     }
 
-    /// Its file.
+    /// Its file, to be shared with the gateway.
     pub fn file(&self) -> BorrowedFd<'_> {
-        self.file.as_fd()
+        self.mapping.fd()
     }
 
     /// Its first guest address.
