@@ -7,36 +7,39 @@ use super::queue::{FEATURE_EVENT_INDEX, FEATURE_INDIRECT};
 use super::request::{RANGE_BYTES_MAX, SECTOR_BYTES};
 use crate::backend::export::Export;
 use spline_types::limits::CHUNK_BLOCK_BYTES;
+use std::mem::offset_of;
+use virtio_bindings::virtio_blk::{virtio_blk_config as Layout, *};
+use virtio_bindings::virtio_config::{VIRTIO_F_ANY_LAYOUT, VIRTIO_F_VERSION_1};
 
-/// VIRTIO_F_VERSION_1.
-pub const VERSION_1: u64 = 1 << 32;
+/// The device follows virtio 1.
+pub const VERSION_1: u64 = 1 << VIRTIO_F_VERSION_1;
 /// VHOST_USER_F_PROTOCOL_FEATURES. Not for the driver. Once a front-end has accepted it, queues
 /// start disabled.
 pub const PROTOCOL: u64 = 1 << 30;
 /// VHOST_F_LOG_ALL: writes to the guest's memory are marked in the dirty log.
 pub const LOG_ALL: u64 = 1 << 26;
 
-/// VIRTIO_F_ANY_LAYOUT, which every device of version 1 has.
-pub const ANY_LAYOUT: u64 = 1 << 27;
+/// Buffers may be cut anywhere, as with every device of version 1.
+pub const ANY_LAYOUT: u64 = 1 << VIRTIO_F_ANY_LAYOUT;
 
-/// VIRTIO_BLK_F_SIZE_MAX.
-pub const SIZE_MAX: u64 = 1 << 1;
-/// VIRTIO_BLK_F_SEG_MAX.
-pub const SEG_MAX: u64 = 1 << 2;
-/// VIRTIO_BLK_F_RO.
-pub const READ_ONLY: u64 = 1 << 5;
-/// VIRTIO_BLK_F_BLK_SIZE.
-pub const BLK_SIZE: u64 = 1 << 6;
-/// VIRTIO_BLK_F_FLUSH.
-pub const FLUSH: u64 = 1 << 9;
-/// VIRTIO_BLK_F_TOPOLOGY.
-pub const TOPOLOGY: u64 = 1 << 10;
-/// VIRTIO_BLK_F_MQ.
-pub const MQ: u64 = 1 << 12;
-/// VIRTIO_BLK_F_DISCARD.
-pub const DISCARD: u64 = 1 << 13;
-/// VIRTIO_BLK_F_WRITE_ZEROES.
-pub const WRITE_ZEROES: u64 = 1 << 14;
+/// A segment has a limited length.
+pub const SIZE_MAX: u64 = 1 << VIRTIO_BLK_F_SIZE_MAX;
+/// A request has a limited number of segments.
+pub const SEG_MAX: u64 = 1 << VIRTIO_BLK_F_SEG_MAX;
+/// Writes are refused.
+pub const READ_ONLY: u64 = 1 << VIRTIO_BLK_F_RO;
+/// The config space has the block size.
+pub const BLK_SIZE: u64 = 1 << VIRTIO_BLK_F_BLK_SIZE;
+/// The device has a write cache.
+pub const FLUSH: u64 = 1 << VIRTIO_BLK_F_FLUSH;
+/// The config space has the best sizes of requests.
+pub const TOPOLOGY: u64 = 1 << VIRTIO_BLK_F_TOPOLOGY;
+/// The device has several queues.
+pub const MQ: u64 = 1 << VIRTIO_BLK_F_MQ;
+/// Ranges can be discarded.
+pub const DISCARD: u64 = 1 << VIRTIO_BLK_F_DISCARD;
+/// Ranges can be zeroed.
+pub const WRITE_ZEROES: u64 = 1 << VIRTIO_BLK_F_WRITE_ZEROES;
 
 /// VHOST_USER_PROTOCOL_F_MQ.
 pub const PROTOCOL_MQ: u64 = 1 << 0;
@@ -101,25 +104,30 @@ pub fn config_space(export: &Export, queues: u16) -> ConfigSpace {
     let block = export.geometry.block_size.bytes();
     let physical = CHUNK_BLOCK_BYTES.max(block);
     let range_sectors = u32::try_from(RANGE_BYTES_MAX / SECTOR_BYTES).unwrap_or(u32::MAX);
+
     let mut space = [0; CONFIG_BYTES];
     let mut put = |at: usize, bytes: &[u8]| space[at..at + bytes.len()].copy_from_slice(bytes);
-    put(0, &(export.geometry.size / SECTOR_BYTES).to_le_bytes()); // capacity
-    put(8, &SEGMENT_BYTES_MAX.to_le_bytes()); // size_max
-    put(12, &SEGMENTS_MAX.to_le_bytes()); // seg_max
-    put(20, &block.to_le_bytes()); // blk_size
-    put(24, &[(physical / block).ilog2() as u8, 0]); // topology: physical_block_exp, alignment_offset
-    put(26, &((physical / block) as u16).to_le_bytes()); // min_io_size, blocks
-    put(28, &(physical / block).to_le_bytes()); // opt_io_size, blocks
-    put(32, &[u8::from(export.traits.volatile_cache)]); // writeback
-    put(34, &queues.to_le_bytes()); // num_queues
+    put(offset_of!(Layout, capacity), &(export.geometry.size / SECTOR_BYTES).to_le_bytes());
+    put(offset_of!(Layout, size_max), &SEGMENT_BYTES_MAX.to_le_bytes());
+    put(offset_of!(Layout, seg_max), &SEGMENTS_MAX.to_le_bytes());
+    put(offset_of!(Layout, blk_size), &block.to_le_bytes());
+    put(offset_of!(Layout, physical_block_exp), &[(physical / block).ilog2() as u8]);
+    put(offset_of!(Layout, min_io_size), &((physical / block) as u16).to_le_bytes());
+    put(offset_of!(Layout, opt_io_size), &(physical / block).to_le_bytes());
+    put(offset_of!(Layout, wce), &[u8::from(export.traits.volatile_cache)]);
+    put(offset_of!(Layout, num_queues), &queues.to_le_bytes());
+
     if !export.read_only {
-        put(36, &range_sectors.to_le_bytes()); // max_discard_sectors
-        put(40, &1u32.to_le_bytes()); // max_discard_seg
+        put(offset_of!(Layout, max_discard_sectors), &range_sectors.to_le_bytes());
+        put(offset_of!(Layout, max_discard_seg), &1u32.to_le_bytes());
         let discard = u64::from(physical.max(export.traits.discard_bytes));
-        put(44, &(discard / SECTOR_BYTES).to_le_bytes()[..4]); // discard_sector_alignment
-        put(48, &range_sectors.to_le_bytes()); // max_write_zeroes_sectors
-        put(52, &1u32.to_le_bytes()); // max_write_zeroes_seg
-        put(56, &[1]); // write_zeroes_may_unmap
+        put(
+            offset_of!(Layout, discard_sector_alignment),
+            &(discard / SECTOR_BYTES).to_le_bytes()[..4],
+        );
+        put(offset_of!(Layout, max_write_zeroes_sectors), &range_sectors.to_le_bytes());
+        put(offset_of!(Layout, max_write_zeroes_seg), &1u32.to_le_bytes());
+        put(offset_of!(Layout, write_zeroes_may_unmap), &[1]);
     }
     space
 }

@@ -13,23 +13,22 @@ use crate::config::QUEUE_SIZE_MAX;
 use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 use thiserror::Error;
+use virtio_bindings::virtio_ring;
 
-/// VIRTIO_F_RING_INDIRECT_DESC.
-pub const FEATURE_INDIRECT: u64 = 1 << 28;
-/// VIRTIO_F_RING_EVENT_IDX.
-pub const FEATURE_EVENT_INDEX: u64 = 1 << 29;
+/// A descriptor may point to a table of others.
+pub const FEATURE_INDIRECT: u64 = 1 << virtio_ring::VIRTIO_RING_F_INDIRECT_DESC;
+/// Each side says at which index it wants a notification.
+pub const FEATURE_EVENT_INDEX: u64 = 1 << virtio_ring::VIRTIO_RING_F_EVENT_IDX;
 /// Most descriptors of an indirect table: as many as the largest queue has.
 const INDIRECT_MAX: usize = QUEUE_SIZE_MAX as usize;
 /// Bytes of a descriptor (virtio 1.2, 2.7.5).
 const DESCRIPTOR_BYTES: usize = 16;
 
-const FLAG_NEXT: u16 = 1;
-const FLAG_WRITE: u16 = 2;
-const FLAG_INDIRECT: u16 = 4;
-/// VIRTQ_AVAIL_F_NO_INTERRUPT.
-const NO_INTERRUPT: u16 = 1;
-/// VIRTQ_USED_F_NO_NOTIFY.
-const NO_NOTIFY: u16 = 1;
+const FLAG_NEXT: u16 = virtio_ring::VRING_DESC_F_NEXT as u16;
+const FLAG_WRITE: u16 = virtio_ring::VRING_DESC_F_WRITE as u16;
+const FLAG_INDIRECT: u16 = virtio_ring::VRING_DESC_F_INDIRECT as u16;
+const NO_INTERRUPT: u16 = virtio_ring::VRING_AVAIL_F_NO_INTERRUPT as u16;
+const NO_NOTIFY: u16 = virtio_ring::VRING_USED_F_NO_NOTIFY as u16;
 
 /// Bytes of a queue's three parts: descriptor table, available ring and used ring, including the
 /// event words.

@@ -10,6 +10,7 @@ use super::status::BlkStatus;
 use crate::backend::export::Export;
 use crate::config::SERIAL_BYTES;
 use spline_types::{BlockOp, ByteRange, Fault};
+use virtio_bindings::virtio_blk::*;
 
 /// Bytes of a request's header.
 const HEADER_BYTES: usize = 16;
@@ -19,18 +20,9 @@ pub const SECTOR_BYTES: u64 = 512;
 /// chunks.
 pub const RANGE_BYTES_MAX: u64 = 1 << 30;
 
-const TYPE_IN: u32 = 0;
-const TYPE_OUT: u32 = 1;
-const TYPE_FLUSH: u32 = 4;
-const TYPE_GET_ID: u32 = 8;
-const TYPE_DISCARD: u32 = 11;
-const TYPE_WRITE_ZEROES: u32 = 13;
-
 /// Bytes of a discard's or zeroing's range (virtio 1.2, 5.2.6, struct
 /// virtio_blk_discard_write_zeroes).
 const RANGE_BYTES: usize = 16;
-/// A flag of that structure: the space may be freed.
-const FLAG_UNMAP: u32 = 1;
 
 /// What the guest asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -91,11 +83,15 @@ fn wish(
     writethrough: bool,
 ) -> Result<Wish, Fault> {
     match kind {
-        TYPE_IN => data(BlockOp::Read, sector, chain.writable_bytes, false, export),
-        TYPE_OUT => data(BlockOp::Write, sector, chain.readable_bytes, writethrough, export),
-        TYPE_FLUSH => Ok(Wish::Block { op: BlockOp::Flush, range: ByteRange::EMPTY, fua: false }),
-        TYPE_GET_ID => Ok(Wish::Serial),
-        TYPE_DISCARD | TYPE_WRITE_ZEROES => {
+        VIRTIO_BLK_T_IN => data(BlockOp::Read, sector, chain.writable_bytes, false, export),
+        VIRTIO_BLK_T_OUT => {
+            data(BlockOp::Write, sector, chain.readable_bytes, writethrough, export)
+        }
+        VIRTIO_BLK_T_FLUSH => {
+            Ok(Wish::Block { op: BlockOp::Flush, range: ByteRange::EMPTY, fua: false })
+        }
+        VIRTIO_BLK_T_GET_ID => Ok(Wish::Serial),
+        VIRTIO_BLK_T_DISCARD | VIRTIO_BLK_T_WRITE_ZEROES => {
             let mut bytes = [0; RANGE_BYTES];
             // There must be exactly one range: the config space announces that limit.
             if chain.readable_bytes != RANGE_BYTES as u64 || !take_front(chain, memory, &mut bytes)
@@ -126,9 +122,11 @@ fn trim(
     let length = u64::from(u32::from_le_bytes([n0, n1, n2, n3])) * SECTOR_BYTES;
     let flags = u32::from_le_bytes(flags);
     let op = match (kind, flags) {
-        (TYPE_DISCARD, 0) => BlockOp::Discard,
-        (TYPE_WRITE_ZEROES, 0) => BlockOp::WriteZeroes { no_hole: true, fast: false },
-        (TYPE_WRITE_ZEROES, FLAG_UNMAP) => BlockOp::WriteZeroes { no_hole: false, fast: false },
+        (VIRTIO_BLK_T_DISCARD, 0) => BlockOp::Discard,
+        (VIRTIO_BLK_T_WRITE_ZEROES, 0) => BlockOp::WriteZeroes { no_hole: true, fast: false },
+        (VIRTIO_BLK_T_WRITE_ZEROES, VIRTIO_BLK_WRITE_ZEROES_FLAG_UNMAP) => {
+            BlockOp::WriteZeroes { no_hole: false, fast: false }
+        }
         // virtio 1.2, 5.2.6.2: unknown flags, and unmap on a discard, are unsupported.
         _ => return Err(Fault::Unsupported),
     };

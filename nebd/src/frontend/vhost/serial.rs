@@ -6,6 +6,7 @@
 use crate::config::SERIAL_BYTES;
 use spline_link::Identity;
 use spline_types::VolumeName;
+use std::hash::Hasher;
 
 /// The volume's name, if it fits. A longer name is not cut, because volumes whose names begin alike
 /// would get the same number, and a guest could mount the wrong one. Instead the number begins with
@@ -26,9 +27,9 @@ pub fn of(volume: &VolumeName, identity: Identity) -> String {
 
 /// FNV-1a, which gives the same result in every version and on every host.
 fn hash(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
-    })
+    let mut hasher = fnv::FnvHasher::default();
+    hasher.write(bytes);
+    hasher.finish()
 }
 
 #[cfg(test)]

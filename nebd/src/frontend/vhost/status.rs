@@ -1,17 +1,18 @@
 //! Translates faults into virtio-blk statuses (virtio 1.2, 5.2.6). No other code chooses a status.
 
 use spline_types::Fault;
+use virtio_bindings::virtio_blk::{VIRTIO_BLK_S_IOERR, VIRTIO_BLK_S_OK, VIRTIO_BLK_S_UNSUPP};
 
 /// The status byte of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum BlkStatus {
-    /// VIRTIO_BLK_S_OK.
-    Ok = 0,
-    /// VIRTIO_BLK_S_IOERR.
-    IoError = 1,
-    /// VIRTIO_BLK_S_UNSUPP.
-    Unsupported = 2,
+    /// Done.
+    Ok = VIRTIO_BLK_S_OK as u8,
+    /// Failed.
+    IoError = VIRTIO_BLK_S_IOERR as u8,
+    /// The device has no such operation.
+    Unsupported = VIRTIO_BLK_S_UNSUPP as u8,
 }
 
 /// The status that a guest gets for a fault.

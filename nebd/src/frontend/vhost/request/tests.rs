@@ -79,23 +79,23 @@ fn ranged(kind: u32, sector: u64, sectors: u32, flags: u32) -> Vec<u8> {
 #[test]
 fn every_type_is_understood() {
     let read = Wish::Block { op: BlockOp::Read, range: range(512 * 7, 4096), fua: false };
-    assert_eq!(wish_of(&header(TYPE_IN, 7), 4097), read);
-    let data = [header(TYPE_OUT, 8), vec![1; 512]].concat();
+    assert_eq!(wish_of(&header(VIRTIO_BLK_T_IN, 7), 4097), read);
+    let data = [header(VIRTIO_BLK_T_OUT, 8), vec![1; 512]].concat();
     assert_eq!(
         wish_of(&data, 1),
         Wish::Block { op: BlockOp::Write, range: range(4096, 512), fua: false }
     );
     let flush = Wish::Block { op: BlockOp::Flush, range: ByteRange::EMPTY, fua: false };
-    assert_eq!(wish_of(&header(TYPE_FLUSH, 0), 1), flush);
-    assert_eq!(wish_of(&header(TYPE_GET_ID, 0), 21), Wish::Serial);
+    assert_eq!(wish_of(&header(VIRTIO_BLK_T_FLUSH, 0), 1), flush);
+    assert_eq!(wish_of(&header(VIRTIO_BLK_T_GET_ID, 0), 21), Wish::Serial);
     let discard = Wish::Block { op: BlockOp::Discard, range: range(512, 1024), fua: false };
-    assert_eq!(wish_of(&ranged(TYPE_DISCARD, 1, 2, 0), 1), discard);
+    assert_eq!(wish_of(&ranged(VIRTIO_BLK_T_DISCARD, 1, 2, 0), 1), discard);
     for (flags, no_hole) in [(0, true), (1, false)] {
         let op = BlockOp::WriteZeroes { no_hole, fast: false };
         let zeroes = Wish::Block { op, range: range(512, 1024), fua: false };
-        assert_eq!(wish_of(&ranged(TYPE_WRITE_ZEROES, 1, 2, flags), 1), zeroes);
+        assert_eq!(wish_of(&ranged(VIRTIO_BLK_T_WRITE_ZEROES, 1, 2, flags), 1), zeroes);
     }
-    assert_eq!(wish_of(&header(TYPE_IN, 7), 1), Wish::Nothing);
+    assert_eq!(wish_of(&header(VIRTIO_BLK_T_IN, 7), 1), Wish::Nothing);
 }
 
 #[test]
@@ -103,23 +103,30 @@ fn what_can_not_be_done_is_refused() {
     let invalid = |what| Wish::Refused(Fault::Invalid(what));
     let unsupported = Wish::Refused(Fault::Unsupported);
     assert_eq!(wish_of(&header(99, 0), 1), unsupported);
-    assert_eq!(wish_of(&header(TYPE_IN, 0), 512), invalid(Invalid::Alignment));
+    assert_eq!(wish_of(&header(VIRTIO_BLK_T_IN, 0), 512), invalid(Invalid::Alignment));
     assert_eq!(
-        wish_of(&[header(TYPE_OUT, 0), vec![0; 100]].concat(), 1),
+        wish_of(&[header(VIRTIO_BLK_T_OUT, 0), vec![0; 100]].concat(), 1),
         invalid(Invalid::Alignment)
     );
-    assert_eq!(wish_of(&header(TYPE_IN, 2 << 20), 513), invalid(Invalid::PastEnd));
-    assert_eq!(wish_of(&header(TYPE_IN, (2 << 20) - 1), 1025), invalid(Invalid::PastEnd));
-    assert_eq!(wish_of(&header(TYPE_IN, u64::MAX / 256), 513), invalid(Invalid::PastEnd));
-    assert_eq!(wish_of(&header(TYPE_IN, u64::MAX / 512), 513), invalid(Invalid::PastEnd));
-    assert_eq!(wish_of(&ranged(TYPE_DISCARD, 0, 8, 1), 1), unsupported);
-    assert_eq!(wish_of(&ranged(TYPE_WRITE_ZEROES, 0, 8, 2), 1), unsupported);
-    assert_eq!(wish_of(&ranged(TYPE_DISCARD, 0, u32::MAX, 0), 1), invalid(Invalid::TooLarge));
-    assert_eq!(wish_of(&header(TYPE_DISCARD, 0), 1), invalid(Invalid::Flags), "no range");
-    let two = [ranged(TYPE_DISCARD, 0, 8, 0), vec![0; 16]].concat();
+    assert_eq!(wish_of(&header(VIRTIO_BLK_T_IN, 2 << 20), 513), invalid(Invalid::PastEnd));
+    assert_eq!(wish_of(&header(VIRTIO_BLK_T_IN, (2 << 20) - 1), 1025), invalid(Invalid::PastEnd));
+    assert_eq!(wish_of(&header(VIRTIO_BLK_T_IN, u64::MAX / 256), 513), invalid(Invalid::PastEnd));
+    assert_eq!(wish_of(&header(VIRTIO_BLK_T_IN, u64::MAX / 512), 513), invalid(Invalid::PastEnd));
+    assert_eq!(wish_of(&ranged(VIRTIO_BLK_T_DISCARD, 0, 8, 1), 1), unsupported);
+    assert_eq!(wish_of(&ranged(VIRTIO_BLK_T_WRITE_ZEROES, 0, 8, 2), 1), unsupported);
+    assert_eq!(
+        wish_of(&ranged(VIRTIO_BLK_T_DISCARD, 0, u32::MAX, 0), 1),
+        invalid(Invalid::TooLarge)
+    );
+    assert_eq!(wish_of(&header(VIRTIO_BLK_T_DISCARD, 0), 1), invalid(Invalid::Flags), "no range");
+    let two = [ranged(VIRTIO_BLK_T_DISCARD, 0, 8, 0), vec![0; 16]].concat();
     assert_eq!(wish_of(&two, 1), invalid(Invalid::Flags), "two ranges");
-    let write = [header(TYPE_OUT, 0), vec![1; 512]].concat();
-    for request in [&write, &ranged(TYPE_DISCARD, 0, 8, 0), &ranged(TYPE_WRITE_ZEROES, 0, 8, 0)] {
+    let write = [header(VIRTIO_BLK_T_OUT, 0), vec![1; 512]].concat();
+    for request in [
+        &write,
+        &ranged(VIRTIO_BLK_T_DISCARD, 0, 8, 0),
+        &ranged(VIRTIO_BLK_T_WRITE_ZEROES, 0, 8, 0),
+    ] {
         let asked = ask(request, 1, (&[], &[]), false, &export(true));
         assert_eq!(asked.result.expect("framed").0, Wish::Refused(Fault::ReadOnly));
     }
@@ -135,11 +142,11 @@ fn without_a_header_or_a_status_nothing_can_be_answered() {
 
 #[test]
 fn without_flushes_writes_are_durable_at_once() {
-    let write = [header(TYPE_OUT, 0), vec![1; 512]].concat();
+    let write = [header(VIRTIO_BLK_T_OUT, 0), vec![1; 512]].concat();
     for (request, fua) in [
         (&write, true),
-        (&ranged(TYPE_WRITE_ZEROES, 0, 8, 0), true),
-        (&header(TYPE_FLUSH, 0), false),
+        (&ranged(VIRTIO_BLK_T_WRITE_ZEROES, 0, 8, 0), true),
+        (&header(VIRTIO_BLK_T_FLUSH, 0), false),
     ] {
         match ask(request, 1, (&[], &[]), true, &export(false)).result.expect("framed").0 {
             Wish::Block { fua: got, .. } => assert_eq!(got, fua),
@@ -151,7 +158,8 @@ fn without_flushes_writes_are_durable_at_once() {
 #[test]
 fn the_serial_is_cut_or_filled_up() {
     for room in [0, 5, 20, 30] {
-        let asked = ask(&header(TYPE_GET_ID, 0), room + 1, (&[], &[7]), false, &export(false));
+        let asked =
+            ask(&header(VIRTIO_BLK_T_GET_ID, 0), room + 1, (&[], &[7]), false, &export(false));
         asked.driver.put(BUFFERS + (1 << 20), &[0xee; 32]);
         let written = write_serial(&asked.driver.memory, &asked.chain.writable, "disk0");
         let mut expected = b"disk0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0".to_vec();
@@ -174,8 +182,8 @@ proptest! {
         let bytes = sectors * 512;
         let payload: Vec<u8> = (0..bytes).map(|at| (at * 7 + at / 251) as u8).collect();
         let (request, writable) = match is_write {
-            true => ([header(TYPE_OUT, 3), payload.clone()].concat(), 1),
-            false => (header(TYPE_IN, 3), bytes + 1),
+            true => ([header(VIRTIO_BLK_T_OUT, 3), payload.clone()].concat(), 1),
+            false => (header(VIRTIO_BLK_T_IN, 3), bytes + 1),
         };
         let asked = ask(&request, writable, (&readable_cuts, &writable_cuts), false, &export(false));
         let (wish, status) = asked.result.expect("framed");
