@@ -1,3 +1,5 @@
+mod virtio_queue;
+
 use super::*;
 use crate::frontend::vhost::record::InflightRegion;
 use crate::frontend::vhost::tests::driver::{BASE, BUFFERS, BYTES, Driver, INDIRECT, NEXT, WRITE};

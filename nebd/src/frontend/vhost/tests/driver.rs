@@ -14,7 +14,7 @@ const USER: u64 = 0x7f00_0000_0000;
 /// Bytes of memory.
 pub(crate) const BYTES: u64 = 4 << 20;
 /// Offsets of the descriptor table, the available ring and the used ring.
-const RINGS: (u64, u64, u64) = (0, 0x8000, 0xa000);
+pub(crate) const RINGS: (u64, u64, u64) = (0, 0x8000, 0xa000);
 /// Where buffers begin, as a guest address.
 pub(crate) const BUFFERS: u64 = BASE + 0x10000;
 
@@ -38,6 +38,14 @@ impl Driver {
             RegionPlace { guest_address: BASE, length: BYTES, user_address: USER, offset: 0 };
         let memory = Arc::new(GuestMemory::map(vec![(place, fd)]).expect("maps"));
         Self { memory, size, offered: 0, seen: 0 }
+    }
+
+    /// A driver whose rings have had so many entries.
+    pub(crate) fn starting_at(size: u16, index: u16) -> Self {
+        let driver = Self { offered: index, seen: index, ..Self::new(size) };
+        driver.set_available(index);
+        driver.put(BASE + RINGS.2 + 2, &index.to_le_bytes());
+        driver
     }
 
     pub(crate) fn rings(&self) -> Rings {
