@@ -218,6 +218,7 @@ fn socket(family: AddressFamily) -> io::Result<OwnedFd> {
 mod tests {
     use super::*;
     use std::net::TcpStream;
+    use std::os::unix::ffi::OsStrExt;
     use std::os::unix::net::UnixStream;
 
     #[test]

@@ -3,7 +3,7 @@
 //!
 //! Started by `lib.rs`. Modules in the order in which a client's request meets them:
 //! [`event_loop`], one thread for all clients → [`connection`] → [`handshake`], then
-//! [`transmission`] → [`volume`] → [`ring_transport`] through [`carrier`], or `event_loop/file.rs`
+//! [`transmission`] → [`volume`] → [`ring_transport`], or `event_loop/file.rs`
 //! → back through [`reply`] and [`errno`]. [`receive`] and [`send_queue`] move the bytes between
 //! sockets and the [`area`], which holds the data of requests; both use [`vectored`]. Long reads of
 //! a file that is in the page cache go through [`pipes`] instead. [`budget`] bounds the memory of
@@ -14,7 +14,6 @@
 
 pub mod area;
 pub mod budget;
-pub mod carrier;
 pub mod connection;
 pub mod errno;
 pub mod event_loop;

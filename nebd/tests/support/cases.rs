@@ -8,7 +8,6 @@ use spline_export::nbd::*;
 use spline_export::status::Kind;
 use spline_link::{Identity, Message, Mode, Refusal};
 use spline_nebd::Config;
-use spline_nebd::backend::status_file::StatusFile;
 use spline_nebd::config::ExportConfig;
 use spline_nebd::frontend::Nebd;
 use spline_nebd::frontend::resources::Resources;

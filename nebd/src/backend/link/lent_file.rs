@@ -20,7 +20,8 @@ pub enum News {
 /// The frames of such a link.
 #[derive(Debug)]
 pub struct LentLink {
-    frames: Frames,
+    /// What the socket carries.
+    pub frames: Frames,
     /// False for gateways of earlier versions, which do not know this frame.
     takes_counts: bool,
 }
@@ -69,13 +70,5 @@ impl LentLink {
             Header { message: Message::Counts, payload: payload.len() as u32 }.encode().to_vec();
         frame.extend(payload);
         self.frames.tell(link, &frame, &[])
-    }
-
-    /// Sends a frame after everything else.
-    ///
-    /// # Errors
-    /// As [`receive`](Self::receive).
-    pub fn say(&mut self, message: &Message, link: &Link) -> Result<(), LinkDown> {
-        self.frames.tell(link, &Header::bare(message.clone()).encode(), &[]).map(drop)
     }
 }

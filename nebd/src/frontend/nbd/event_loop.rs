@@ -7,19 +7,18 @@
 mod device;
 mod file;
 
-use crate::backend::file::{Ended, Lent};
-use crate::backend::link::lent_file::News;
 use crate::backend::link::{Link, LinkDown, Next};
 use crate::backend::status_file::StatusFile;
 use crate::backend::takeover::Takeover;
+use crate::backend::{Backend, DOORBELL, LINK, Transport};
 use crate::config::{Checked, CheckedNbd};
 use crate::frontend::device::attachment::Attachment;
 use crate::frontend::listener::{ACCEPT_PAUSE, Listener};
 use crate::frontend::nbd::area::Buffer;
-use crate::frontend::nbd::carrier::Carrier;
 use crate::frontend::nbd::connection::{Connection, ConnectionId, Cut};
 use crate::frontend::nbd::pipes::Pipes;
 use crate::frontend::nbd::receive::SCRATCH_BYTES;
+use crate::frontend::nbd::ring_transport::RingStream;
 use crate::frontend::nbd::volume::{Answer, Origin, Volume, area_for};
 use crate::frontend::resources::NbdResources;
 use crate::frontend::{STOP_LIMIT, Serving};
@@ -39,9 +38,6 @@ use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
 const STOP: u64 = 0;
-const LINK: u64 = 1;
-/// The doorbell of the link's ring, and completions of a lent file.
-const DOORBELL: u64 = 2;
 /// Answers of a device's supervisor.
 const SUPERVISOR: u64 = 3;
 const LISTENERS: u64 = 4;
@@ -51,8 +47,6 @@ const CONNECTIONS: u64 = 16;
 const ROUNDS_PER_TURN: usize = 16;
 /// Clients accepted from one listener before other events are handled.
 const ACCEPTS_PER_TURN: usize = 16;
-/// Quiet time after which memory is given back.
-const IDLE_AFTER: Duration = Duration::from_secs(1);
 
 /// What an event loop is made of.
 pub struct Setup {
@@ -84,14 +78,7 @@ pub struct EventLoop {
     accept_paused: Option<Instant>,
     connections: BTreeMap<ConnectionId, Connection>,
     next_connection: u64,
-    link: Link,
-    carrier: Carrier,
-    /// The volume's file, if the gateway has lent it.
-    lent: Lent<Option<Rc<Buffer>>>,
-    /// The gateway has asked for its file back.
-    recalled: bool,
-    /// Requests to the file that ended in this turn. Empty between turns; kept for its memory.
-    landed: Vec<Ended>,
+    backend: Backend<RingStream, Option<Rc<Buffer>>>,
     pipes: Rc<Pipes>,
     volume: Volume,
     scratch: Vec<u8>,
@@ -102,12 +89,6 @@ pub struct EventLoop {
     /// Clients may connect. Stays set when the loop stops.
     is_open: bool,
     stopping: Option<Instant>,
-    /// When unused memory is given back; `None` if that is done.
-    idle_at: Option<Instant>,
-    /// Clients wait for the gateway, and the status file says so.
-    waits: bool,
-    /// When to look at that again.
-    look_at: Instant,
     turn: usize,
 }
 
@@ -123,7 +104,9 @@ impl EventLoop {
         if let Some(attachment) = &resources.attachment {
             poller.add(attachment.supervisor(), SUPERVISOR, EventFlags::IN)?;
         }
-        let lent = Lent::new(config.volume.to_string(), resources.ring, &poller, DOORBELL)?;
+        let name = config.volume.to_string();
+        let backend = Backend::new(Some(link), name, resources.ring, &poller, Instant::now())?;
+
         Ok(Self {
             config,
             nbd,
@@ -134,11 +117,7 @@ impl EventLoop {
             accept_paused: None,
             connections: BTreeMap::new(),
             next_connection: CONNECTIONS,
-            link,
-            carrier: Carrier::default(),
-            lent,
-            recalled: false,
-            landed: Vec::new(),
+            backend,
             pipes: Rc::default(),
             volume,
             scratch: vec![0; SCRATCH_BYTES],
@@ -147,9 +126,6 @@ impl EventLoop {
             status_file: resources.status,
             is_open: false,
             stopping: None,
-            idle_at: None,
-            waits: false,
-            look_at: Instant::now() + IDLE_AFTER,
             turn: 0,
         })
     }
@@ -162,20 +138,18 @@ impl EventLoop {
         let mut ready = Vec::new();
         let mut more = false;
         while !self.is_done() {
-            let timeout = match more {
-                true => Some(Duration::ZERO),
-                false => {
-                    self.next_deadline().map(|at| at.saturating_duration_since(Instant::now()))
-                }
+            let timeout = if more {
+                Some(Duration::ZERO)
+            } else {
+                self.next_deadline().map(|at| at.saturating_duration_since(Instant::now()))
             };
             self.poller.wait(&mut ready, timeout).context("wait for events")?;
             self.volume.now = Instant::now();
             self.turn = self.turn.wrapping_add(1);
-            if ready.is_empty() && !more {
+            if self.backend.woke(self.volume.now, more || !ready.is_empty()) {
                 self.rest()?;
-            } else {
-                self.idle_at = Some(self.volume.now + IDLE_AFTER);
             }
+
             for (token, flags) in &ready {
                 match *token {
                     STOP => self.begin_stop()?,
@@ -189,33 +163,31 @@ impl EventLoop {
                     connection => self.client_ready(ConnectionId(connection), *flags),
                 }
             }
+
             self.deadlines()?;
             more = self.settle()?;
-            if self.waits || self.volume.now >= self.look_at {
+            if self.backend.is_update_due(self.volume.now) {
                 self.tell_state();
                 self.report_counts()?;
             }
         }
-        self.part();
+
+        self.backend.detach(&self.volume.metrics, self.volume.inflight.load());
         if let Some(takeover) = &self.takeover {
             takeover.end();
         }
         Ok(())
     }
 
-    /// Updates the status file. Runs once a second while anything happens, once more after that,
-    /// and continuously while clients wait.
+    /// Updates the status file.
     fn tell_state(&mut self) {
-        self.look_at = self.volume.now + IDLE_AFTER;
-        let oldest = self.volume.inflight.oldest();
-        let is_late = oldest.is_some_and(|started| self.volume.now >= started + IDLE_AFTER);
-        self.waits = is_late || (!self.link.is_up() && !self.lent.is_there());
-        if let Some(attachment) = self.attachment.as_mut().filter(|_| !self.waits) {
+        let waits = self.backend.update_waits(self.volume.now, self.volume.inflight.oldest());
+        if let Some(attachment) = self.attachment.as_mut().filter(|_| !waits) {
             attachment.resize(self.volume.export.geometry.size);
         }
         let state = if self.volume.lost {
             State::Failing
-        } else if self.waits {
+        } else if waits {
             State::Waiting
         } else {
             State::Serving
@@ -231,30 +203,19 @@ impl EventLoop {
         }
         self.stopping.is_some_and(|limit| {
             let idle = self.volume.inflight.is_empty() && self.connections.is_empty();
-            idle || (!self.link.is_up() && !self.lent.is_there()) || self.volume.now >= limit
+            idle || self.backend.is_cut_off() || self.volume.now >= limit
         })
     }
 
     fn next_deadline(&self) -> Option<Instant> {
-        let patience = self.link.patience().and_then(|(down_since, limit)| {
-            self.volume.inflight.oldest().map(|started| started.max(down_since) + limit)
-        });
+        let backend = self.backend.deadline(|| self.volume.inflight.oldest());
         let handshakes = self.connections.values().filter_map(Connection::deadline).min();
         let stuck = self.first_stuck().map(|(_, since)| since + self.nbd.stuck_limit);
         let device = self.attachment.as_ref().and_then(Attachment::deadline);
-        [
-            self.link.deadline(),
-            patience,
-            handshakes,
-            stuck,
-            device,
-            self.accept_paused,
-            self.stopping,
-            self.idle_at,
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+        [backend, handshakes, stuck, device, self.accept_paused, self.stopping]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     fn begin_stop(&mut self) -> anyhow::Result<()> {
@@ -274,17 +235,15 @@ impl EventLoop {
     }
 
     fn link_ready(&mut self) -> anyhow::Result<()> {
-        if self.link.is_greeting() {
-            match self.link.greet(self.volume.now) {
+        if self.backend.is_greeting() {
+            match self.backend.greet(self.volume.now) {
                 Ok(None) => return Ok(()),
                 Ok(Some(accepted)) => {
-                    self.volume.accepted(&accepted, self.link.is_read_only());
-                    if let Err(why) = self.take_file() {
+                    let read_only = self.backend.link().is_some_and(Link::is_read_only);
+                    self.volume.accepted(&accepted, read_only);
+                    if let Err(why) = self.backend.attach(accepted.version, &self.poller) {
                         return self.link_failed(&why);
                     }
-                    self.carrier =
-                        Carrier::new(&mut self.link, &self.poller, DOORBELL, accepted.version)
-                            .context("watch the doorbell of a link")?;
                     self.tell_state();
                     if !self.is_open && self.stopping.is_none() {
                         self.open_resources()?;
@@ -293,29 +252,30 @@ impl EventLoop {
                 Err(why) => return self.link_failed(&why),
             }
         }
-        let Self { link, carrier, volume, connections, scratch, recalled, .. } = self;
-        if let Some(frames) = carrier.lent() {
-            let received = frames.receive(link, scratch, volume.now, |news| match news {
-                News::Resized(size) => volume.resized(size),
-                News::Recall => *recalled = true,
-            });
-            return received.or_else(|why| self.link_failed(&why));
-        }
-        let received = carrier.receive(link, volume, scratch, |volume, origin, result| {
-            answer(connections, volume, &origin, result);
-        });
+
+        let Self { backend, volume, connections, scratch, .. } = self;
+        let received = match backend.ring() {
+            Some((ring, link)) => {
+                ring.receive_frames(link, volume, scratch, &mut |volume, origin, result| {
+                    answer(connections, volume, &origin, result);
+                })
+            }
+            None => backend.receive_news(scratch, volume.now, |size| volume.resized(size)),
+        };
         received.or_else(|why| self.link_failed(&why))
     }
 
     /// Takes completions of the lent file and of the link's ring.
     fn take_answers(&mut self) -> anyhow::Result<()> {
         self.take_landed();
-        if self.carrier.has_answers() {
+        if self.backend.ring_has_answers() {
             self.volume.now = Instant::now();
         }
-        let Self { carrier, volume, connections, .. } = self;
-        let received = carrier.take_answers(volume, |volume, origin, result| {
-            answer(connections, volume, &origin, result);
+
+        let Some((ring, _)) = self.backend.ring() else { return Ok(()) };
+        ring.link().ring.wake();
+        let received = ring.receive(&mut self.volume, &mut |volume, origin, result| {
+            answer(&mut self.connections, volume, &origin, result);
         });
         received.or_else(|why| self.link_failed(&why))
     }
@@ -358,18 +318,17 @@ impl EventLoop {
     }
 
     fn link_failed(&mut self, why: &LinkDown) -> anyhow::Result<()> {
-        if self.link.is_up() {
+        if self.backend.is_up() {
             let clients = self.nbd.max_connections;
-            // The recall is void without a gateway: the clients still need the file.
-            self.recalled = false;
-            if self.lent.is_there() {
+            if self.backend.lent.is_there() {
                 self.volume.metrics.link_up.set(0);
             } else {
-                self.volume.link_lost(self.carrier.is_shared(), || area_for(clients));
+                self.volume.link_lost(self.backend.ring().is_some(), || area_for(clients));
             }
-            self.carrier.close(&self.poller);
         }
-        match self.link.fail(why, self.volume.inflight.at_stake(), self.volume.now) {
+
+        let waiting = self.volume.inflight.at_stake();
+        match self.backend.fail(why, waiting, self.volume.now, &self.poller) {
             Next::Retry => self.drop_abandoned(),
             Next::GiveUp(reason) => anyhow::bail!(reason),
             Next::Fenced => {
@@ -504,13 +463,12 @@ impl EventLoop {
     fn deadlines(&mut self) -> anyhow::Result<()> {
         let now = self.volume.now;
         if let Err(why) =
-            self.link.tick(now, &self.poller, LINK, || self.volume.inflight.has_changes())
+            self.backend.tick(now, &self.poller, || self.volume.inflight.has_changes())
         {
             self.link_failed(&why)?;
         }
-        if let Some((down_since, limit)) = self.link.patience()
-            && let Some(cutoff) = now.checked_sub(limit)
-        {
+
+        if let Some((down_since, cutoff)) = self.backend.expiry(now) {
             let fault = Fault::Unavailable(Unavailable::Unreachable);
             while let Some(entry) = self.volume.inflight.expire(down_since, cutoff) {
                 let result = self.volume.failed(&entry, fault);
@@ -555,7 +513,7 @@ impl EventLoop {
     fn want_back(&mut self) {
         if self.volume.lost && !self.volume.inflight.is_empty() {
             self.volume.lost = false;
-            self.link.reopen(self.volume.now);
+            self.backend.reopen(self.volume.now);
         }
     }
 
@@ -583,14 +541,15 @@ impl EventLoop {
             self.take_stock();
             self.resume_stalled();
             let mut caught_up = self.begin_all()?;
-            if let Err(why) = self.carrier.flush(&self.link, &mut self.volume, &self.poller, LINK) {
+            let send = |ring: &mut RingStream, link: &Link| ring.flush(link, &mut self.volume);
+            if let Err(why) = self.backend.flush(&self.poller, send) {
                 self.link_failed(&why)?;
             }
-            self.volume.metrics.link_wakeups.inc_by(self.carrier.new_doorbells());
+            self.volume.metrics.link_wakeups.inc_by(self.backend.new_doorbells());
             self.want_back();
             caught_up |= self.flush_clients();
             let more = self.take_stock() | self.volume.area.is_relieved() | caught_up;
-            if !more && !self.lent.has_landed() && self.carrier.sleep() {
+            if !more && !self.backend.lent.has_landed() && self.backend.sleep() {
                 self.volume.metrics.inflight.set(self.volume.inflight.len() as i64);
                 return Ok(false);
             }
@@ -643,20 +602,16 @@ impl EventLoop {
 
     /// Gives memory back after a quiet time.
     fn rest(&mut self) -> anyhow::Result<()> {
-        if self.idle_at.is_some_and(|at| at <= self.volume.now) {
-            self.idle_at = None;
-            self.connections.values_mut().for_each(Connection::shrink);
-            if self.volume.inflight.is_empty() {
-                self.scratch = vec![0; SCRATCH_BYTES];
-            }
-            self.volume.area.rest();
-            self.pipes.rest();
-            allocator::trim();
-            if let Err(why) = self.carrier.rest(&self.link) {
-                self.link_failed(&why)?;
-            }
+        self.connections.values_mut().for_each(Connection::shrink);
+        if self.volume.inflight.is_empty() {
+            self.scratch = vec![0; SCRATCH_BYTES];
         }
-        Ok(())
+        self.volume.area.rest();
+        self.pipes.rest();
+        allocator::trim();
+
+        let Some((ring, link)) = self.backend.ring() else { return Ok(()) };
+        ring.forget_areas(link).or_else(|why| self.link_failed(&why))
     }
 }
 

@@ -8,13 +8,12 @@
 
 use super::area::Area;
 use super::volume::{Answer, Origin, Volume};
+use crate::backend::Transport;
 use crate::backend::link::frames::{LinkRing, News};
 use crate::backend::link::{Link, LinkDown};
-use crate::sys::poller::Poller;
-use spline_link::ring::{NebdRing, Piece};
+use spline_link::ring::Piece;
 use spline_link::{Header, Message};
 use spline_types::Fault;
-use std::io;
 use std::os::fd::BorrowedFd;
 use std::rc::Rc;
 
@@ -28,32 +27,17 @@ pub struct RingStream {
     pieces: Vec<Piece>,
 }
 
-impl RingStream {
-    /// For a link that has just come up. `left_over` is what followed the welcome; events of the
-    /// ring's doorbell carry `token`.
-    ///
-    /// # Errors
-    /// Those of epoll_ctl.
-    pub fn new(
-        ring: Box<NebdRing>,
-        left_over: Vec<u8>,
-        poller: &Poller,
-        token: u64,
-    ) -> io::Result<Self> {
-        let link = LinkRing::new(ring, left_over, poller, token)?;
-        Ok(Self { link, known: Vec::new(), next_number: 0, pieces: Vec::new() })
+impl Transport for RingStream {
+    fn new(link: LinkRing) -> Self {
+        Self { link, known: Vec::new(), next_number: 0, pieces: Vec::new() }
     }
 
-    /// The ring and its frames.
-    pub fn link(&mut self) -> &mut LinkRing {
+    fn link(&mut self) -> &mut LinkRing {
         &mut self.link
     }
+}
 
-    /// The socket had no room for a frame.
-    pub fn is_full(&self) -> bool {
-        self.link.frames.full
-    }
-
+impl RingStream {
     /// Puts unsent requests into the ring, oldest first, as far as there is room, and shows them to
     /// the gateway.
     ///
@@ -123,14 +107,6 @@ impl RingStream {
         link: &Link,
     ) -> Result<bool, LinkDown> {
         self.link.frames.tell(link, &Header::bare(message).encode(), fds)
-    }
-
-    /// Sends a frame after everything else.
-    ///
-    /// # Errors
-    /// Those of the socket.
-    pub fn say(&mut self, message: Message, link: &Link) -> Result<(), LinkDown> {
-        self.tell(message, &[], link).map(|_| ())
     }
 
     /// Takes completions. Each answered request goes to `answer`, exactly once (`complete_once`).

@@ -8,15 +8,14 @@
 
 use super::memory::{GuestMemory, Region, Segment};
 use super::pending_request::{Asked, Event, end};
+use crate::backend::Transport;
 use crate::backend::inflight::Inflight;
 use crate::backend::link::frames::{LinkRing, News};
 use crate::backend::link::{Link, LinkDown};
-use crate::sys::poller::Poller;
 use spline_link::passing::FDS_MAX;
-use spline_link::ring::{NebdRing, PIECES_MAX, Piece};
+use spline_link::ring::{PIECES_MAX, Piece};
 use spline_link::{Header, Message};
 use spline_types::BlockOp;
-use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
@@ -48,38 +47,17 @@ pub struct RingStream {
     pieces: Vec<Piece>,
 }
 
-impl RingStream {
-    /// For a link that has just come up. `left_over` is what followed the welcome; events of the
-    /// ring's doorbell carry `token`.
-    ///
-    /// # Errors
-    /// Those of epoll_ctl.
-    pub fn new(
-        ring: Box<NebdRing>,
-        left_over: Vec<u8>,
-        poller: &Poller,
-        token: u64,
-    ) -> io::Result<Self> {
-        let link = LinkRing::new(ring, left_over, poller, token)?;
-        Ok(Self {
-            link,
-            known: Vec::new(),
-            next_number: 0,
-            notices: Vec::new(),
-            pieces: Vec::new(),
-        })
+impl Transport for RingStream {
+    fn new(link: LinkRing) -> Self {
+        Self { link, known: Vec::new(), next_number: 0, notices: Vec::new(), pieces: Vec::new() }
     }
 
-    /// The ring and its frames.
-    pub fn link(&mut self) -> &mut LinkRing {
+    fn link(&mut self) -> &mut LinkRing {
         &mut self.link
     }
+}
 
-    /// The socket had no room for a frame.
-    pub fn is_full(&self) -> bool {
-        self.link.frames.full
-    }
-
+impl RingStream {
     /// Puts unsent requests into the ring, oldest first, as far as there is room, and shows them to
     /// the gateway.
     ///

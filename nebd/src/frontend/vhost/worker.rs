@@ -25,12 +25,11 @@ mod stop;
 
 use crate::backend::export::Export;
 use crate::backend::file::uring::Ring;
-use crate::backend::file::{Ended, Lent};
 use crate::backend::inflight::unflushed::Unflushed;
 use crate::backend::inflight::{Entry, Inflight, Limits};
 use crate::backend::link::Link;
-use crate::backend::link::lent_file::LentLink;
 use crate::backend::takeover::Takeover;
+use crate::backend::{Backend, DOORBELL, LINK, Transport};
 use crate::frontend::vhost::memory::{GuestMemory, Segment};
 use crate::frontend::vhost::order::{Done, Doorbell, Mailbox, Order, Report};
 use crate::frontend::vhost::pending_request::Asked;
@@ -43,7 +42,7 @@ use anyhow::{Context, anyhow};
 use polling::Polling;
 use rustix::event::epoll::EventFlags;
 use served_queue::{LastFlush, Served};
-use spline_link::{Header, Hello, Message};
+use spline_link::Hello;
 use spline_types::{Fault, Unavailable};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -53,9 +52,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 const ORDERS: u64 = 0;
-const LINK: u64 = 1;
-/// The doorbell of the link's ring, and completions of a lent file.
-const DOORBELL: u64 = 2;
 /// Queues are numbered from here up.
 const QUEUES: u64 = 16;
 /// Chains fetched from one queue before the next queue gets its turn.
@@ -66,21 +62,8 @@ const ROUNDS_PER_TURN: usize = 16;
 const SCRATCH_BYTES: usize = 128 << 10;
 /// How often to look at a queue whose driver has no descriptor to notify with.
 const LOOK_EVERY: Duration = Duration::from_millis(1);
-/// Quiet time after which memory is given back.
-const IDLE_AFTER: Duration = Duration::from_secs(1);
 /// Longest list of segments that is kept for reuse; longer ones are rare.
 const SPARE_SEGMENTS_MAX: usize = 64;
-
-/// The way of requests to the volume.
-#[derive(Debug)]
-enum Carrier {
-    /// There is no link.
-    None,
-    /// A ring in shared memory.
-    Ring(RingStream),
-    /// None: this process has the volume's file. The link only carries news and counts.
-    Lent(LentLink),
-}
 
 /// What a worker is made of.
 #[derive(Debug)]
@@ -113,15 +96,7 @@ pub struct Setup {
 pub struct Worker {
     setup: Setup,
     poller: Poller,
-    link: Option<Link>,
-    carrier: Carrier,
-    /// The volume's file, if the gateway has lent it.
-    lent: Lent<Option<Arc<GuestMemory>>>,
-    /// The gateway has asked for its file back.
-    recalled: bool,
-    /// Requests to the file that ended in this turn. Empty between turns; kept for its memory.
-    landed: Vec<Ended>,
-    watching_out: bool,
+    backend: Backend<RingStream, Option<Arc<GuestMemory>>>,
     table: Inflight<Asked>,
     queues: BTreeMap<u16, Served>,
     /// Queues that could not be started, each with the index at which it would have continued.
@@ -148,38 +123,6 @@ pub struct Worker {
     polling: Polling,
     /// Since when no request is unanswered; the guest's next request is awaited.
     answered: Option<Instant>,
-    /// When unused memory is given back; `None` if that is done.
-    idle_at: Option<Instant>,
-    /// The guest waits for the gateway, and control knows.
-    waits: bool,
-    /// When to look at that again.
-    look_at: Instant,
-}
-
-impl Carrier {
-    fn has_answers(&mut self) -> bool {
-        match self {
-            Self::Ring(ring) => ring.link().has_answers(),
-            Self::None | Self::Lent(_) => false,
-        }
-    }
-
-    /// Announces that the worker is about to sleep. Returns false if a completion has come and it
-    /// must not.
-    fn sleep(&mut self) -> bool {
-        match self {
-            Self::Ring(ring) => ring.link().sleep(),
-            Self::None | Self::Lent(_) => true,
-        }
-    }
-
-    /// Whether the link's socket has no room for a frame. It is then watched until it has.
-    fn is_full(&self) -> bool {
-        match self {
-            Self::None | Self::Lent(_) => false,
-            Self::Ring(ring) => ring.is_full(),
-        }
-    }
 }
 
 impl Worker {
@@ -192,20 +135,18 @@ impl Worker {
         let poller = Poller::new().context("create an epoll instance")?;
         poller.add(setup.orders.doorbell(), ORDERS, EventFlags::IN)?;
         let volume = setup.metrics.volume().to_owned();
-        let lent = Lent::new(volume, ring, &poller, DOORBELL).context("prepare for a lent file")?;
         let now = Instant::now();
+        let link = open.map(|hello| {
+            Link::new(setup.gateway.clone(), hello, now).sharing(setup.takeover.clone())
+        });
+        let backend =
+            Backend::new(link, volume, ring, &poller, now).context("prepare for a lent file")?;
+
         Ok(Self {
-            link: open.map(|hello| {
-                Link::new(setup.gateway.clone(), hello, now).sharing(setup.takeover.clone())
-            }),
             table: Inflight::sharing(Limits::VOLUME, Arc::clone(&setup.unflushed)),
             setup,
             poller,
-            carrier: Carrier::None,
-            lent,
-            recalled: false,
-            landed: Vec::new(),
-            watching_out: false,
+            backend,
             queues: BTreeMap::new(),
             not_started: BTreeMap::new(),
             chain: Chain::default(),
@@ -221,9 +162,6 @@ impl Worker {
             now,
             polling: Polling::default(),
             answered: None,
-            idle_at: None,
-            waits: false,
-            look_at: now + IDLE_AFTER,
         })
     }
 
@@ -232,7 +170,7 @@ impl Worker {
         let reports = Arc::clone(&self.setup.reports);
         let served = catch_unwind(AssertUnwindSafe(|| {
             let result = self.serve();
-            self.part();
+            self.backend.detach(&self.setup.metrics, self.table.load());
             result
         }));
         // Without this report control would wait for ever for its orders to be carried out.
@@ -246,11 +184,10 @@ impl Worker {
             let timeout = if more { Some(Duration::ZERO) } else { self.timeout() };
             self.poller.wait(&mut ready, timeout).context("wait for events")?;
             self.now = Instant::now();
-            if ready.is_empty() && !more {
+            if self.backend.woke(self.now, more || !ready.is_empty()) {
                 self.rest();
-            } else {
-                self.idle_at = Some(self.now + IDLE_AFTER);
             }
+
             for (token, flags) in &ready {
                 match *token {
                     ORDERS => self.obey_all(),
@@ -260,9 +197,10 @@ impl Worker {
                     queue => self.kicked((queue - QUEUES) as u16, *flags),
                 }
             }
+
             self.deadlines()?;
             more = self.settle()?;
-            if self.waits || self.now >= self.look_at {
+            if self.backend.is_update_due(self.now) {
                 self.tell_state();
                 self.report_counts()?;
             }
@@ -270,14 +208,11 @@ impl Worker {
         Ok(())
     }
 
-    /// Tells control whether the guest waits for the gateway. Runs once a second while anything
-    /// happens, once more after that, and continuously while the guest waits.
+    /// Tells control whether the guest waits for the gateway.
     fn tell_state(&mut self) {
-        self.look_at = self.now + IDLE_AFTER;
-        let is_late = self.table.oldest().is_some_and(|started| self.now >= started + IDLE_AFTER);
-        let is_away = self.link.as_ref().is_some_and(|link| !link.is_up());
-        let waits = is_late || (is_away && !self.lent.is_there());
-        if std::mem::replace(&mut self.waits, waits) != waits {
+        let waited = self.backend.waits();
+        let waits = self.backend.update_waits(self.now, self.table.oldest());
+        if waits != waited {
             self.setup.reports.put(Report::Waits { worker: self.setup.number, waits });
         }
     }
@@ -306,16 +241,12 @@ impl Worker {
     }
 
     fn timeout(&self) -> Option<Duration> {
-        let patience =
-            self.link.as_ref().and_then(Link::patience).and_then(|(down_since, limit)| {
-                self.table.oldest().map(|started| started.max(down_since) + limit)
-            });
         let look = |served: &Served| {
             served.is_open() && (served.has_no_kick() || served.outside_since.is_some())
         };
         let look = self.queues.values().any(look);
         let look = look.then(|| self.now + LOOK_EVERY);
-        [self.link.as_ref().and_then(Link::deadline), patience, look, self.idle_at]
+        [self.backend.deadline(|| self.table.oldest()), look]
             .into_iter()
             .flatten()
             .min()
@@ -338,14 +269,11 @@ impl Worker {
 
     fn deadlines(&mut self) -> anyhow::Result<()> {
         let now = self.now;
-        if let Some(link) = &mut self.link
-            && let Err(why) = link.tick(now, &self.poller, LINK, || self.table.has_changes())
-        {
+        if let Err(why) = self.backend.tick(now, &self.poller, || self.table.has_changes()) {
             self.link_failed(&why)?;
         }
-        if let Some((down_since, limit)) = self.link.as_ref().and_then(Link::patience)
-            && let Some(cutoff) = now.checked_sub(limit)
-        {
+
+        if let Some((down_since, cutoff)) = self.backend.expiry(now) {
             while let Some(entry) = self.table.expire(down_since, cutoff) {
                 self.fail(entry, Fault::Unavailable(Unavailable::Unreachable));
             }
@@ -363,7 +291,7 @@ impl Worker {
             self.flush()?;
             self.queues.values_mut().for_each(Served::publish);
             let more = (room && (self.look() || self.listen_all())) | self.has_answers();
-            if !more && self.carrier.sleep() {
+            if !more && self.backend.sleep() {
                 self.finish();
                 return Ok(false);
             }
@@ -384,9 +312,10 @@ impl Worker {
     /// requests.
     fn finish(&mut self) {
         self.setup.metrics.inflight.set(self.table.len() as i64);
-        if let Carrier::Ring(ring) = &mut self.carrier {
+        if let Some((ring, _)) = self.backend.ring() {
             self.setup.metrics.link_wakeups.inc_by(ring.link().new_doorbells());
         }
+
         let flushed = self.queues.iter().filter(|(_, served)| served.last_flush == LastFlush::Over);
         let flushed: Vec<u16> = flushed.map(|(queue, _)| *queue).collect();
         for queue in flushed {
@@ -410,40 +339,19 @@ impl Worker {
 
     /// Gives memory back after a quiet time.
     fn rest(&mut self) {
-        if self.idle_at.is_some_and(|at| at <= self.now) {
-            self.idle_at = None;
-            if self.table.is_empty() {
-                self.scratch = vec![0; SCRATCH_BYTES];
-                self.spare = Vec::new();
-                self.answers = Vec::new();
-                if let Carrier::Ring(ring) = &mut self.carrier {
-                    ring.forget_memories();
-                }
-                allocator::trim();
+        if self.table.is_empty() {
+            self.scratch = vec![0; SCRATCH_BYTES];
+            self.spare = Vec::new();
+            self.answers = Vec::new();
+            if let Some((ring, _)) = self.backend.ring() {
+                ring.forget_memories();
             }
+            allocator::trim();
         }
     }
 
     fn has_answers(&mut self) -> bool {
-        self.carrier.has_answers() || self.lent.has_landed()
-    }
-
-    /// Says goodbye, so that the gateway may close the session. Does not wait for room in the
-    /// socket.
-    fn part(&mut self) {
-        if !self.lent.is_idle() {
-            // The gateway waits until the kernel has finished these requests.
-            return;
-        }
-        let _ = self.report_counts();
-        self.lent.give_back();
-        let Some(mut link) = self.link.take() else { return };
-        link.hold(None);
-        let Some(socket) = link.socket() else { return };
-        match rustix::io::write(socket, &Header::bare(Message::Detach).encode()) {
-            Ok(_) => link.end(),
-            Err(error) => tracing::debug!(%error, "goodbye to the gateway not sent"),
-        }
+        self.backend.ring_has_answers() || self.backend.lent.has_landed()
     }
 }
 

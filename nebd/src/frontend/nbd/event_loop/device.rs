@@ -24,8 +24,10 @@ impl EventLoop {
         let now = self.volume.now;
         let attachment = self.attachment.as_mut().filter(|attachment| attachment.is_due(now));
         let (Some(attachment), None) = (attachment, self.stopping) else { return Ok(()) };
+        let Some(link) = self.backend.link() else { return Ok(()) };
+
         let export = &self.volume.export;
-        let dead = match self.link.on_unavailable() {
+        let dead = match link.on_unavailable() {
             OnUnavailable::Wait => DEAD_MAX,
             OnUnavailable::FailAfter(limit) => limit.max(DEAD_MIN),
         };
@@ -34,7 +36,7 @@ impl EventLoop {
             block: export.geometry.block_size.bytes(),
             flags: kernel_flags(export),
             dead_seconds: dead.as_secs(),
-            known: self.link.known(),
+            known: link.known(),
         };
         let id = ConnectionId(self.next_connection);
         self.next_connection += 1;

@@ -5,7 +5,6 @@
 
 use super::{EventLoop, answer};
 use crate::backend::inflight::Limits;
-use crate::backend::link::LinkDown;
 use crate::frontend::nbd::volume::Answer;
 use spline_file::RawPiece;
 use spline_types::{BlockOp, BlockRequest, Completion};
@@ -17,38 +16,28 @@ use std::time::Instant;
 const PIPED_MIN: u64 = 128 << 10;
 
 impl EventLoop {
-    /// Accepts the volume's file, if the gateway has just lent it.
-    pub(super) fn take_file(&mut self) -> Result<(), LinkDown> {
-        if let Some(loan) = self.link.take_loan() {
-            self.lent.take(loan)?;
-            self.link.hold(self.lent.shown()?);
-        }
-        Ok(())
-    }
-
     /// Begins the requests that clients have sent. Gives the file back if the gateway has recalled
     /// it and no request is under way. Returns whether a client that was behind has read so much
     /// that its requests may continue.
     pub(super) fn begin_all(&mut self) -> anyhow::Result<bool> {
         let mut caught_up = false;
-        if !self.lent.is_there() {
+        if !self.backend.lent.is_there() {
             return Ok(false);
         }
-        if self.recalled {
-            if self.lent.is_idle() {
-                self.return_file()?;
-            }
+        if self.backend.is_recalled() {
+            self.backend.return_file().or_else(|why| self.link_failed(&why))?;
             return Ok(false);
         }
+
         while let Some(entry) = self.volume.inflight.peek_to_send(Limits::VOLUME)
-            && self.lent.may_begin(&entry.request)
+            && self.backend.lent.may_begin(&entry.request)
         {
             let Some(entry) = self.volume.inflight.next_to_send(Limits::VOLUME) else { break };
             let BlockRequest { id, op, range, .. } = entry.request;
             if op == BlockOp::Read
                 && range.length() >= PIPED_MIN
                 && let Some(data) =
-                    self.lent.cached(range).and_then(|file| self.pipes.fill(file, range))
+                    self.backend.lent.cached(range).and_then(|file| self.pipes.fill(file, range))
             {
                 if let Ok(Some((origin, Ok(_)))) =
                     self.volume.end(id, Completion::Done(()), Vec::new())
@@ -70,30 +59,22 @@ impl EventLoop {
             let pieces = data
                 .flat_map(|data| data.pointers(0..data.length()))
                 .map(|(start, length)| RawPiece { start, length });
-            let goes_on = self.lent.begin(request, pieces, buffer.as_ref().map(Rc::clone));
+            let goes_on = self.backend.lent.begin(request, pieces, buffer.as_ref().map(Rc::clone));
             if !goes_on {
                 break;
             }
         }
-        self.lent.submit();
+        self.backend.lent.submit();
         Ok(caught_up)
-    }
-
-    fn return_file(&mut self) -> anyhow::Result<()> {
-        self.recalled = false;
-        self.lent.give_back();
-        self.link.hold(None);
-        self.link_failed(&LinkDown::Recalled)
     }
 
     /// Takes requests that have ended, and answers the clients.
     pub(super) fn take_landed(&mut self) {
-        if !self.lent.has_landed() {
+        if !self.backend.lent.has_landed() {
             return;
         }
         self.volume.now = Instant::now();
-        let mut landed = std::mem::take(&mut self.landed);
-        self.lent.land(&mut landed);
+        let mut landed = self.backend.take_completions();
         for ended in landed.drain(..) {
             let (completion, found) = match ended.result {
                 Ok(done) => {
@@ -124,8 +105,9 @@ impl EventLoop {
                 }
             }
         }
-        self.landed = landed;
-        if self.lent.has_bad_news() {
+        self.backend.recycle(landed);
+
+        if self.backend.lent.has_bad_news() {
             // The gateway must learn of a failed sync before the client does, because it must not
             // lend the file again. If the gateway is away, it is told later.
             let _ = self.report_counts();
@@ -134,26 +116,7 @@ impl EventLoop {
 
     /// Sends the gateway the counts of what was done with its file.
     pub(super) fn report_counts(&mut self) -> anyhow::Result<()> {
-        let (Some(frames), link) = (self.carrier.lent(), &self.link) else { return Ok(()) };
-        let lent = &self.lent;
-        let inflight = self.volume.inflight.load();
-        let told = self.volume.metrics.report(|counts| {
-            (counts.inflight, counts.inflight_bytes) = inflight;
-            counts.is_damaged = lent.is_damaged();
-            frames.report(link, counts)
-        });
+        let told = self.backend.report(&self.volume.metrics, self.volume.inflight.load());
         told.or_else(|why| self.link_failed(&why))
-    }
-
-    /// Gives the volume back before this process ends.
-    pub(super) fn part(&mut self) {
-        if !self.lent.is_idle() {
-            // The gateway waits until the kernel has finished these requests.
-            return;
-        }
-        let _ = self.report_counts();
-        self.lent.give_back();
-        self.link.hold(None);
-        self.carrier.detach(&mut self.link);
     }
 }

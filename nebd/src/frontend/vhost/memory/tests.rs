@@ -1,6 +1,7 @@
 use super::*;
 use proptest::prelude::*;
 use rustix::fs::{MemfdFlags, SealFlags};
+use std::os::fd::AsFd;
 use std::sync::atomic::Ordering;
 
 const PAGE: u64 = 4096;

@@ -3,9 +3,8 @@
 //! Part of the worker; replaces `link` for requests. Data moves between the disk and the guest's
 //! memory without a copy. Must not know: virtqueues.
 
-use super::{Carrier, Worker};
+use super::Worker;
 use crate::backend::inflight::{Limits, Outcome};
-use crate::backend::link::LinkDown;
 use crate::frontend::vhost::pending_request::{Asked, GuestRequest};
 use spline_file::RawPiece;
 use spline_types::{BlockOp, Completion};
@@ -19,11 +18,12 @@ impl Worker {
     /// Begins the requests that the guest has made. Gives the file back if the gateway has recalled
     /// it and no request is under way.
     pub(super) fn begin_all(&mut self) -> anyhow::Result<()> {
-        if self.recalled {
-            return if self.lent.is_idle() { self.return_file() } else { Ok(()) };
+        if self.backend.is_recalled() {
+            return self.backend.return_file().or_else(|why| self.link_failed(&why));
         }
+
         while let Some(entry) = self.table.peek_to_send(Limits::VOLUME)
-            && self.lent.may_begin(&entry.request)
+            && self.backend.lent.may_begin(&entry.request)
         {
             let Some(entry) = self.table.next_to_send(Limits::VOLUME) else { break };
             let (request, guest) = match &entry.context {
@@ -37,33 +37,26 @@ impl Worker {
                     RawPiece { start: piece.iov_base.cast(), length: piece.iov_len }
                 })
             });
-            let goes_on =
-                self.lent.begin(request, pieces, guest.map(|guest| Arc::clone(&guest.memory)));
+            let goes_on = self.backend.lent.begin(
+                request,
+                pieces,
+                guest.map(|guest| Arc::clone(&guest.memory)),
+            );
             if !goes_on {
                 break;
             }
         }
-        self.lent.submit();
+        self.backend.lent.submit();
         Ok(())
-    }
-
-    fn return_file(&mut self) -> anyhow::Result<()> {
-        self.recalled = false;
-        self.lent.give_back();
-        if let Some(link) = &mut self.link {
-            link.hold(None);
-        }
-        self.link_failed(&LinkDown::Recalled)
     }
 
     /// Takes requests that have ended, and answers the guest.
     pub(super) fn take_landed(&mut self) {
-        if !self.lent.has_landed() {
+        if !self.backend.lent.has_landed() {
             return;
         }
         self.now = Instant::now();
-        let mut landed = std::mem::take(&mut self.landed);
-        self.lent.land(&mut landed);
+        let mut landed = self.backend.take_completions();
         for ended in landed.drain(..) {
             let Outcome::Answer(entry) = self.table.complete(ended.id, &Completion::Done(()))
             else {
@@ -80,8 +73,9 @@ impl Worker {
             }
             self.answer(entry, ended.result.map(drop));
         }
-        self.landed = landed;
-        if self.lent.has_bad_news() {
+        self.backend.recycle(landed);
+
+        if self.backend.lent.has_bad_news() {
             // The gateway must learn of a failed sync before the guest does, because it must not
             // lend the file again. If the gateway is away, it is told later.
             let _ = self.report_counts();
@@ -90,16 +84,7 @@ impl Worker {
 
     /// Sends the gateway the counts of what was done with its file.
     pub(super) fn report_counts(&mut self) -> anyhow::Result<()> {
-        let (Carrier::Lent(frames), Some(link)) = (&mut self.carrier, &self.link) else {
-            return Ok(());
-        };
-        let lent = &self.lent;
-        let inflight = self.table.load();
-        let told = self.setup.metrics.report(|counts| {
-            (counts.inflight, counts.inflight_bytes) = inflight;
-            counts.is_damaged = lent.is_damaged();
-            frames.report(link, counts)
-        });
+        let told = self.backend.report(&self.setup.metrics, self.table.load());
         told.or_else(|why| self.link_failed(&why))
     }
 }

@@ -59,15 +59,13 @@ impl Worker {
             Order::Abandon => return self.abandon(),
             Order::Join(hello) => {
                 let gateway = self.setup.gateway.clone();
-                self.link.get_or_insert_with(|| {
+                self.backend.join(|| {
                     Link::new(gateway, *hello, self.now).sharing(self.setup.takeover.clone())
                 });
             }
             Order::Reopen => {
-                if std::mem::take(&mut self.lost)
-                    && let Some(link) = &mut self.link
-                {
-                    link.reopen(self.now);
+                if std::mem::take(&mut self.lost) {
+                    self.backend.reopen(self.now);
                 }
             }
             Order::End => {

@@ -7,6 +7,7 @@ use crate::frontend::vhost::tests::gateway::{Gateway, GatewayLink};
 use crate::metrics::Families;
 use prometheus_client::registry::Registry;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
+use spline_link::Message;
 use spline_link::{Identity, Mode, Refusal, VolumeTraits};
 use spline_types::{BlockOp, BlockSize, Epoch, Geometry, OnUnavailable, RequestId};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
