@@ -1,5 +1,6 @@
 //! The side of the guests: the NBD server, the vhost-user-blk device, and `/dev/nbdX`.
 
+pub mod connection_id;
 pub mod device;
 pub mod listener;
 pub mod nbd;

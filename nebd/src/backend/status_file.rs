@@ -6,10 +6,11 @@
 //! file means that the export is not served yet or no longer. A file without a lock means that its
 //! process died. Must not know: the event loop.
 
+use crate::sys::file::open_plain;
 use anyhow::{Context, bail};
 use rustix::fs::FlockOperation;
 use spline_export::status::{self, Kind, State, Status, Turn};
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
@@ -118,19 +119,6 @@ impl Drop for StatusFile {
             );
         }
     }
-}
-
-/// Opens a file, unless its name leads to another one. Root starts nebds too, and the directory
-/// belongs to nebd's user.
-pub(crate) fn open_plain(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
-    let strange =
-        || io::Error::other(format!("{} is a link or no regular file, remove it", path.display()));
-    let opened = options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path);
-    let file = opened.map_err(|error| {
-        if error.raw_os_error() == Some(libc::ELOOP) { strange() } else { error }
-    })?;
-    let found = file.metadata()?;
-    if found.is_file() && found.nlink() <= 1 { Ok(file) } else { Err(strange()) }
 }
 
 /// Locks the file. Returns false if another process has locked it.

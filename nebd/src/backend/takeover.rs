@@ -7,8 +7,8 @@
 //! and so cannot take the volume from a later holder. The file is not synced, because no guest
 //! outlives its host. Must not know: requests.
 
-use crate::backend::status_file::open_plain;
 use crate::config::Known;
+use crate::sys::file::open_plain;
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 use spline_export::status::Turn;

@@ -12,7 +12,7 @@ use libfuzzer_sys::fuzz_target;
 use rustix::fs::MemfdFlags;
 use spline_nebd::backend::export::Export;
 use spline_nebd::frontend::vhost::memory::{GuestMemory, RegionPlace, Segment};
-use spline_nebd::frontend::vhost::order::QueueStart;
+use spline_nebd::frontend::vhost::queue::QueueStart;
 use spline_nebd::frontend::vhost::queue::{
     Chain, FEATURE_EVENT_INDEX, FEATURE_INDIRECT, Queue, find_rings,
 };

@@ -4,7 +4,7 @@
 //! Owned by the event loop of the NBD server. Must not know: requests, the gateway.
 
 use super::{Ask, DATAGRAM_BYTES, Told};
-use crate::frontend::nbd::connection::ConnectionId;
+use crate::frontend::connection_id::ConnectionId;
 use crate::sys::socket;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use spline_link::passing;

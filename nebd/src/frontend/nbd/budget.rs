@@ -16,7 +16,7 @@
 //! enough of these requests. So all clients together never hold more than the common memory and one
 //! share for each allowed client.
 
-use crate::frontend::nbd::connection::ConnectionId;
+use crate::frontend::connection_id::ConnectionId;
 use spline_types::limits::{REQUEST_BYTES_MAX, VOLUME_INFLIGHT_BYTES};
 use std::collections::VecDeque;
 

@@ -7,6 +7,7 @@
 //! [`CLIENT_BYTES`]. If it leaves more than [`UNSENT_MAX`] bytes of replies unread, nothing more is
 //! read from it. [`budget`](super::budget) limits all clients together.
 
+use crate::frontend::connection_id::ConnectionId;
 use crate::frontend::nbd::budget::{CLIENT_BYTES, SHARE_BYTES};
 use crate::frontend::nbd::errno::nbd_error;
 use crate::frontend::nbd::handshake::{Handshake, Step};
@@ -37,10 +38,6 @@ pub const UNSENT_MAX: usize = 4 << 20;
 /// more than a header, so that the data after it is read directly into its buffer instead of being
 /// copied.
 const SCRATCH_OF_LARGE: usize = 4 << 10;
-
-/// The id of a connection. Ids are never reused.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct ConnectionId(pub u64);
 
 /// Why nebd closes a connection.
 #[derive(Debug, Error)]

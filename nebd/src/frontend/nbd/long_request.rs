@@ -16,9 +16,6 @@ const PIECE_BYTES_MAX: u64 = u32::MAX as u64;
 /// discarded in two halves.
 const CUT_BYTES: u64 = 1 << 30;
 
-/// [`Ticket::done`] of a new request.
-pub const NOTHING: Extent = Extent { length: 0, hole: false, zero: false };
-
 /// The range that is carried out next. For most requests that is all.
 pub fn piece(ticket: &Ticket) -> ByteRange {
     let start = ticket.range.offset() + ticket.done.length;

@@ -9,7 +9,6 @@
 use crate::backend::export::Export;
 use crate::frontend::nbd::area::{Area, Buffer, page_bytes};
 use crate::frontend::nbd::errno::{NbdError, nbd_error};
-use crate::frontend::nbd::long_request;
 use spline_export::nbd::*;
 use spline_types::limits::REQUEST_BYTES_MAX;
 use spline_types::{BlockOp, ByteRange, Extent, Fault, Invalid};
@@ -57,7 +56,7 @@ pub struct Ticket {
     pub op: BlockOp,
     /// Where.
     pub range: ByteRange,
-    /// The front of the range that earlier pieces of a [`long_request`] request have covered; for a
+    /// The front of the range that earlier pieces of a long request have covered; for a
     /// status, with its state.
     pub done: Extent,
     /// The write must be durable before it is answered.
@@ -360,7 +359,7 @@ impl Transmission {
             cookie: raw.cookie,
             op,
             range,
-            done: long_request::NOTHING,
+            done: NOTHING,
             fua: op.modifies() && raw.flags & CMD_FLAG_FUA != 0,
             one_chunk: raw.flags & CMD_FLAG_DF != 0,
             one_extent: raw.flags & CMD_FLAG_REQ_ONE != 0,
@@ -411,6 +410,9 @@ impl Raw {
         })
     }
 }
+
+/// [`Ticket::done`] of a new request.
+pub const NOTHING: Extent = Extent { length: 0, hole: false, zero: false };
 
 #[cfg(test)]
 mod tests;

@@ -7,9 +7,9 @@
 use crate::backend::export::Export;
 use crate::backend::inflight::{Entry, Inflight, Outcome};
 use crate::backend::link::LinkDown;
+use crate::frontend::connection_id::ConnectionId;
 use crate::frontend::nbd::area::{Area, Buffer};
 use crate::frontend::nbd::budget::{Budget, COMMON_BYTES, SHARE_BYTES};
-use crate::frontend::nbd::connection::ConnectionId;
 use crate::frontend::nbd::pipes::Piped;
 use crate::frontend::nbd::transmission::{STATUS_BYTES_MAX, Ticket};
 use crate::metrics::Metrics;

@@ -4,56 +4,15 @@
 //! Used by `control`, `device` and `worker`. Each order is answered by exactly one
 //! [`Report::Obeyed`].
 
-use super::memory::{GuestMemory, Ring};
+use super::memory::GuestMemory;
 use super::queue::QueueError;
-use super::record::QueueRecord;
+use crate::frontend::vhost::queue::{QueueStart, Rings};
 use rustix::event::EventfdFlags;
 use spline_link::{Accepted, Hello};
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, Mutex, PoisonError};
-
-/// The three parts of a virtqueue.
-#[derive(Clone, Debug)]
-pub struct Rings {
-    /// Descriptor table.
-    pub descriptors: Ring,
-    /// Available ring, written by the guest.
-    pub available: Ring,
-    /// Used ring: ours.
-    pub used: Ring,
-    /// The guest address that is marked in the dirty log for writes to the used ring, if they must
-    /// be logged (VHOST_VRING_F_LOG).
-    pub used_log: Option<u64>,
-}
-
-/// Everything that a worker needs to serve a queue.
-#[derive(Debug)]
-pub struct QueueStart {
-    /// Number of the queue.
-    pub queue: u16,
-    /// Number of descriptors, a power of two.
-    pub size: u16,
-    /// The guest's memory.
-    pub memory: Arc<GuestMemory>,
-    /// Where the queue is in that memory.
-    pub rings: Rings,
-    /// The index at which to start fetching, unless `record` has a newer one.
-    pub next_available: u16,
-    /// Features that the driver has accepted.
-    pub features: u64,
-    /// Whether it is served at once (VHOST_USER_SET_VRING_ENABLE).
-    pub enabled: bool,
-    /// Becomes readable when the guest has work. Without it the queue is polled every millisecond.
-    pub kick: Option<OwnedFd>,
-    /// Notifies the guest. Without it the guest polls.
-    pub call: Option<OwnedFd>,
-    /// Tells the front-end that the queue is corrupt.
-    pub error: Option<OwnedFd>,
-    /// The record of unanswered heads, for the process that comes after this one.
-    pub record: Option<QueueRecord>,
-}
 
 /// The purpose of a queue's descriptor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -3,9 +3,10 @@
 //! Part of the event loop; replaces the listeners. Must not know: how the kernel is told.
 
 use super::{EventLoop, SUPERVISOR};
+use crate::frontend::connection_id::ConnectionId;
 use crate::frontend::device::Ask;
 use crate::frontend::device::attachment::Answered;
-use crate::frontend::nbd::connection::{Connection, ConnectionId};
+use crate::frontend::nbd::connection::Connection;
 use crate::frontend::nbd::handshake::kernel_flags;
 use rustix::event::epoll::EventFlags;
 use spline_export::status::Kind;

@@ -4,8 +4,9 @@
 use super::*;
 use crate::backend::export::Export;
 use crate::backend::inflight::{Inflight, Limits};
+use crate::frontend::connection_id::ConnectionId;
 use crate::frontend::nbd::budget::Budget;
-use crate::frontend::nbd::connection::{Connection, ConnectionId};
+use crate::frontend::nbd::connection::Connection;
 use crate::frontend::nbd::volume::{Volume, area_for};
 use crate::metrics::Families;
 use prometheus_client::registry::Registry;

@@ -10,7 +10,7 @@ fn ticket(offset: u64, length: usize) -> Ticket {
         cookie: 0x0102_0304_0506_0708,
         op: BlockOp::Read,
         range: ByteRange::new(offset, length as u64).expect("fits"),
-        done: crate::frontend::nbd::long_request::NOTHING,
+        done: crate::frontend::nbd::transmission::NOTHING,
         fua: false,
         one_chunk: false,
         one_extent: false,

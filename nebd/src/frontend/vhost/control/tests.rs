@@ -2,7 +2,7 @@ use super::*;
 use crate::backend::status_file::StatusFile;
 use crate::frontend::listener::Listener;
 use crate::frontend::vhost::memory::RegionPlace;
-use crate::frontend::vhost::order::QueueStart;
+use crate::frontend::vhost::queue::QueueStart;
 use crate::frontend::vhost::tests::gateway::Gateway;
 use crate::metrics::Families;
 use prometheus_client::registry::Registry;

@@ -1,7 +1,7 @@
 use super::*;
 use crate::frontend::vhost::memory::RegionPlace;
 use crate::frontend::vhost::message::decode;
-use crate::frontend::vhost::order::QueueStart;
+use crate::frontend::vhost::queue::QueueStart;
 use proptest::prelude::*;
 use rustix::event::EventfdFlags;
 use rustix::fs::MemfdFlags;

@@ -6,9 +6,10 @@
 use super::served_queue::Served;
 use super::{QUEUES, Worker};
 use crate::backend::link::Link;
-use crate::frontend::vhost::order::{Done, Order, QueueStart, Report};
+use crate::frontend::vhost::order::{Done, Order, Report};
 use crate::frontend::vhost::pending_request::Asked;
 use crate::frontend::vhost::queue::QueueError;
+use crate::frontend::vhost::queue::QueueStart;
 use spline_types::{BlockOp, ByteRange};
 
 impl Worker {

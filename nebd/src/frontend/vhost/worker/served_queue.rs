@@ -3,7 +3,8 @@
 //! Called by the worker. Must not know: requests, the link.
 
 use crate::frontend::vhost::config::FLUSH;
-use crate::frontend::vhost::order::{Doorbell, QueueStart};
+use crate::frontend::vhost::order::Doorbell;
+use crate::frontend::vhost::queue::QueueStart;
 use crate::frontend::vhost::queue::{Queue, QueueError};
 use crate::sys::poller::Poller;
 use rustix::event::epoll::EventFlags;
