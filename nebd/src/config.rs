@@ -138,7 +138,7 @@ impl Default for ExportConfig {
 /// dies.
 pub const EXPORTS_MAX: usize = 64;
 /// Most NBD clients that a config may allow. Each may hold its own share of memory in addition to
-/// the common one ([`crate::frontend::nbd::budget`]).
+/// the common one ([`crate::frontend::nbd::memory_budget`]).
 const CONNECTIONS_MAX: usize = 1024;
 /// Longest export name or description, bytes, so that every client can show it whole.
 const TEXT_BYTES_MAX: usize = 256;

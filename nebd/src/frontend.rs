@@ -11,13 +11,13 @@ use crate::backend::export::Export;
 use crate::backend::inflight::{Inflight, Limits};
 use crate::backend::link::Link;
 use crate::config::{Checked, CheckedNbd};
-use crate::frontend::nbd::budget::Budget;
 use crate::frontend::nbd::event_loop::{EventLoop, Setup};
 use crate::frontend::nbd::volume::{Volume, area_for};
 use crate::frontend::resources::{NbdResources, Resources};
 use crate::metrics::Families;
 use crate::sys::random::random_instance;
 use anyhow::{Context, anyhow};
+use nbd::memory_budget::Budget;
 use rustix::event::EventfdFlags;
 use spline_link::{
     FEATURE_LEND, FEATURE_RING, FEATURE_SHARED, FEATURE_WAITS, Hello, Identity, Mode, VersionRange,

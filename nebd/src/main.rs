@@ -9,8 +9,8 @@ use spline_nebd::frontend::Nebd;
 use spline_nebd::frontend::device::supervisor;
 use spline_nebd::frontend::resources::Resources;
 use spline_nebd::metrics::Families;
-use spline_nebd::sandbox::confine::{self, Reach};
-use spline_nebd::sandbox::notify::Notifier;
+use spline_nebd::sandbox::confinement::{self, Reach};
+use spline_nebd::sandbox::notifier::Notifier;
 use spline_nebd::sandbox::porter;
 use spline_nebd::sandbox::porter::event_loop::Orders;
 use spline_nebd::sandbox::porter::grant::Grant;
@@ -233,7 +233,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     if let Some(porter) = &mut porter {
         porter.brief(&reach).context("start nebd's porter")?;
     }
-    let confinement = confine::enter(config.user.as_deref(), config.confine, &reach)?;
+    let confinement = confinement::enter(config.user.as_deref(), config.confine, &reach)?;
     let mut registry = Registry::default();
     confinement.register(&mut registry);
     let families = Families::new(&mut registry);

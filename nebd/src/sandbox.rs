@@ -1,5 +1,5 @@
 //! How nebd gives up its privileges, and the processes and files that it needs once it has.
 
-pub mod confine;
-pub mod notify;
+pub mod confinement;
+pub mod notifier;
 pub mod porter;

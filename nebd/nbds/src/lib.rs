@@ -5,21 +5,21 @@
 //! Knows: TLS, NBD's handshake and request headers, nebd's status files. Must never know: the
 //! gateway, the cluster and its authority.
 //!
-//! Modules in the order of a client: [`listen`] (only without systemd) → [`session`] → `tls` →
-//! `rights`, [`access`] → `options` → `exports` → `nebd` → `relay` → `read_only`. They speak
-//! `protocol` over `timed` sockets. [`keys`] makes certificates for `spline`.
+//! Modules in the order of a client: [`listener`] (only without systemd) → [`session`] → `tls` →
+//! `rights`, [`access`] → `options` → `exports` → `nebd_connection` → `relay` → `read_only`. They speak
+//! `protocol` over `deadline_socket` sockets. [`keys`] makes certificates for `spline`.
 #![forbid(unsafe_code)]
 
 pub mod access;
+mod deadline_socket;
 mod exports;
 pub mod keys;
-pub mod listen;
-mod nebd;
+pub mod listener;
+mod nebd_connection;
 mod options;
 mod protocol;
 mod read_only;
 mod relay;
 mod rights;
 pub mod session;
-mod timed;
 mod tls;

@@ -3,7 +3,7 @@
 
 use anyhow::Context;
 use clap::Parser;
-use spline_nbds::listen::{self, Limits};
+use spline_nbds::listener::{self, Limits};
 use spline_nbds::session::{self, Settings};
 use spline_process::config::address;
 use spline_process::{environment, flags, logs};
@@ -48,7 +48,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     flags.settings.check()?;
     // The path, not the running file: after an update, new clients get the new build.
     let program = std::env::current_exe().context("can not find this program")?;
-    listen::run(address, flags.limits, || {
+    listener::run(address, flags.limits, || {
         let mut command = Command::new(&program);
         flags.settings.pass_to(&mut command);
         command.args(flags.log_json.then_some("--log-json"));

@@ -6,7 +6,7 @@
 //! know: requests.
 
 use crate::access::Right;
-use crate::nebd::Nebd;
+use crate::nebd_connection::Nebd;
 use crate::protocol::*;
 use crate::rights::Rights;
 use crate::tls::Client;

@@ -3,8 +3,8 @@
 //! Called by `main`. Must not know: the bytes of NBD and TLS.
 
 use crate::access::Access;
+use crate::deadline_socket::Timed;
 use crate::rights::Rights;
-use crate::timed::Timed;
 use crate::{options, relay, tls};
 use rustix::net::sockopt;
 use spline_process::config::path;

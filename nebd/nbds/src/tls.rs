@@ -4,8 +4,8 @@
 //! and no plain text counts as the client's. Must not know: exports, rights.
 
 use crate::access::Fingerprint;
+use crate::deadline_socket::Timed;
 use crate::protocol::*;
-use crate::timed::Timed;
 use anyhow::{Context, bail, ensure};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};

@@ -4,26 +4,26 @@
 //! Started by `lib.rs`. Modules in the order in which a client's request meets them:
 //! [`event_loop`], one thread for all clients → [`connection`] → [`handshake`], then
 //! [`transmission`] → [`volume`] → [`ring_transport`], or `event_loop/file.rs`
-//! → back through [`reply`] and [`errno`]. [`receive`] and [`send_queue`] move the bytes between
-//! sockets and the [`area`], which holds the data of requests; both use [`vectored`]. Long reads of
-//! a file that is in the page cache go through [`pipes`] instead. [`budget`] bounds the memory of
+//! → back through [`reply`] and [`errno`]. [`socket_reader`] and [`send_queue`] move the bytes between
+//! sockets and the [`buffer_area`], which holds the data of requests; both use [`vectored`]. Long reads of
+//! a file that is in the page cache go through [`pipes`] instead. [`memory_budget`] bounds the memory of
 //! all clients together. [`long_request`] cuts requests of 4 GiB and more into pieces.
 //!
 //! Must not know: the cluster. Handshake, transmission and reply are state machines over bytes and
 //! touch no socket (`guest_cannot_crash_us`).
 
-pub mod area;
-pub mod budget;
+pub mod buffer_area;
 pub mod connection;
 pub mod errno;
 pub mod event_loop;
 pub mod handshake;
 pub mod long_request;
+pub mod memory_budget;
 pub mod pipes;
-pub mod receive;
 pub mod reply;
 pub mod ring_transport;
 pub mod send_queue;
+pub mod socket_reader;
 pub mod transmission;
 pub mod vectored;
 pub mod volume;

@@ -6,7 +6,7 @@
 //! different workers share no lock.
 //!
 //! Modules in the order in which a front-end meets them: [`control`] over [`connection`] and
-//! [`message`] → [`device`] with [`config`], [`serial`], [`memory`] and [`record`] → [`order`] →
+//! [`message`] → [`device`] with [`config`], [`serial`], [`memory`] and [`inflight_record`] → [`order`] →
 //! [`worker`]. In the order in which a request meets them: [`worker`] → [`queue`] → [`request`] →
 //! [`ring_transport`], which leads to the gateway, or [`lent`](crate::backend::file), which leads
 //! to the disk → back through [`status`].
@@ -19,12 +19,12 @@ pub mod config;
 pub mod connection;
 pub mod control;
 pub mod device;
+pub mod inflight_record;
 pub mod memory;
 pub mod message;
 pub mod order;
 pub mod pending_request;
 pub mod queue;
-pub mod record;
 pub mod request;
 pub mod ring_transport;
 pub mod serial;

@@ -1,6 +1,6 @@
 //! Becoming another user, for good.
 //!
-//! Called by [`confine`](crate::sandbox::confine). Uses the C library, because it changes all
+//! Called by [`confinement`](crate::sandbox::confinement). Uses the C library, because it changes all
 //! threads of a process and knows every source of user names that the machine has.
 
 use anyhow::{Context, ensure};

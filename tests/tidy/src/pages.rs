@@ -159,7 +159,7 @@ mod tests {
             "docs/a.md",
             "docs/b.md",
             "nebd",
-            "nebd/src/frontend/nbd/budget.rs",
+            "nebd/src/frontend/nbd/memory_budget.rs",
             "README.md",
         ] {
             tree.paths.insert(path.into());
@@ -178,7 +178,7 @@ mod tests {
             "# Here\n\
              [a](b.md) [`b`](../docs/b.md#the-nebd-again) [c](#here) [d](b.md#same-1) \
              ![e](../README.md)",
-            "`nebd/src/frontend/nbd/budget.rs`, `nbd/budget.rs`, `budget.rs`, `docs/`, `nebd`",
+            "`nebd/src/frontend/nbd/memory_budget.rs`, `nbd/budget.rs`, `budget.rs`, `docs/`, `nebd`",
             "[web](https://example.org/none.md#none)",
             "`/etc/spline/none.rs`, `none/none.toml`, `none.toml`, `nebd/*.rs`, `a [b](none.md)`, \
              `target/debug/none`",

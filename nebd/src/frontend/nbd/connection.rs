@@ -5,16 +5,16 @@
 //!
 //! `bounded`: a client may have [`REQUESTS_MAX`] unanswered requests, which hold at most
 //! [`CLIENT_BYTES`]. If it leaves more than [`UNSENT_MAX`] bytes of replies unread, nothing more is
-//! read from it. [`budget`](super::budget) limits all clients together.
+//! read from it. [`memory_budget`](super::memory_budget) limits all clients together.
 
 use crate::frontend::connection_id::ConnectionId;
-use crate::frontend::nbd::budget::{CLIENT_BYTES, SHARE_BYTES};
 use crate::frontend::nbd::errno::nbd_error;
 use crate::frontend::nbd::handshake::{Handshake, Step};
 use crate::frontend::nbd::long_request;
-use crate::frontend::nbd::receive::{DIRECT_MIN, read_direct};
+use crate::frontend::nbd::memory_budget::{CLIENT_BYTES, SHARE_BYTES};
 use crate::frontend::nbd::reply::{self, To};
 use crate::frontend::nbd::send_queue::SendQueue;
+use crate::frontend::nbd::socket_reader::{DIRECT_MIN, read_direct};
 use crate::frontend::nbd::transmission::{
     Agreed, Event, Incoming, Room, Style, Ticket, Transmission,
 };

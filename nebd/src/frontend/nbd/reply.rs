@@ -5,7 +5,7 @@
 //! structured replies were negotiated, all reads and errors use them. Other successes stay simple,
 //! as the specification allows. With extended headers every reply is made of chunks.
 
-use crate::frontend::nbd::area::Buffer;
+use crate::frontend::nbd::buffer_area::Buffer;
 use crate::frontend::nbd::errno::NbdError;
 use crate::frontend::nbd::handshake::ALLOCATION_CONTEXT;
 use crate::frontend::nbd::pipes::Piped;

@@ -6,7 +6,7 @@
 //! data of unanswered writes. Must not know: NBD's bytes, clients. `complete_once`: a completion
 //! that matches no sent request ends the link.
 
-use super::area::Area;
+use super::buffer_area::Area;
 use super::volume::{Answer, Origin, Volume};
 use crate::backend::Transport;
 use crate::backend::link::frames::{LinkRing, News};

@@ -4,7 +4,7 @@
 //! Used by [`connection`](super::connection), which limits the queue by checking
 //! [`SendQueue::bytes`] (`bounded`). Must not know: what the bytes mean.
 
-use crate::frontend::nbd::area::Buffer;
+use crate::frontend::nbd::buffer_area::Buffer;
 use crate::frontend::nbd::pipes::Piped;
 use crate::frontend::nbd::vectored::Outgoing;
 use std::collections::VecDeque;
@@ -243,7 +243,7 @@ impl SendQueue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::frontend::nbd::area::Area;
+    use crate::frontend::nbd::buffer_area::Area;
     use std::io::Read;
     use std::os::fd::AsFd;
     use std::os::unix::net::UnixStream;

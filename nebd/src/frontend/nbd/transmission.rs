@@ -7,7 +7,7 @@
 //! request's buffer is taken only within the connection's [`Room`].
 
 use crate::backend::export::Export;
-use crate::frontend::nbd::area::{Area, Buffer, page_bytes};
+use crate::frontend::nbd::buffer_area::{Area, Buffer, page_bytes};
 use crate::frontend::nbd::errno::{NbdError, nbd_error};
 use spline_export::nbd::*;
 use spline_types::limits::REQUEST_BYTES_MAX;

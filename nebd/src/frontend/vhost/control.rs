@@ -9,7 +9,7 @@
 //! Other front-ends wait in the socket's backlog, and the log says so. The thread sleeps while
 //! there are no messages.
 
-pub mod front;
+pub mod front_end;
 pub mod worker_pool;
 
 use crate::backend::export::Export;
@@ -25,7 +25,7 @@ use crate::frontend::{STOP_LIMIT, Serving};
 use crate::metrics::Metrics;
 use crate::sys::poller::Poller;
 use anyhow::Context;
-use front::{Ended, Front};
+use front_end::{Ended, Front};
 use rustix::event::epoll::EventFlags;
 use spline_export::status::Kind;
 use spline_export::status::{State, Status};
@@ -401,9 +401,9 @@ impl Control {
         for _ in 0..MESSAGES_PER_TURN {
             let Some(front) = &mut self.front else { return Ok(()) };
             match front.step(&mut self.worker_pool, self.stopping.is_some()) {
-                Ok(front::Step::Idle) => break,
-                Ok(front::Step::Message) => {}
-                Ok(front::Step::Refused(reason)) => {
+                Ok(front_end::Step::Idle) => break,
+                Ok(front_end::Step::Message) => {}
+                Ok(front_end::Step::Refused(reason)) => {
                     self.metrics.refused_messages.inc();
                     tracing::warn!(
                         volume = %self.volume, %reason, "message of the front-end refused"

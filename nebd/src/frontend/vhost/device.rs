@@ -12,10 +12,10 @@ pub mod refusal;
 pub use refusal::Refusal;
 
 use super::config::{self, ConfigSpace};
+use super::inflight_record::{InflightRegion, QueueRecord};
 use super::memory::{DirtyLog, GuestMemory, REGIONS_MAX};
 use super::message::{Body, Header, InflightPlace, QueueAddresses, QueueNumber, Reply, Request};
 use super::order::{Doorbell, Order};
-use super::record::{InflightRegion, QueueRecord};
 use crate::backend::export::Export;
 use queue::{Phase, QueueState};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

@@ -1,7 +1,7 @@
 //! The guest's memory as the front-end shared it: where each region is, and safe access to it.
 //!
 //! Made by `device`; used by `queue`, `request` and the worker. [`mapping`] holds the bytes and is
-//! protected by [`guard`]; [`ring`] and [`dirty_log`] are views of them.
+//! protected by [`sigbus_guard`]; [`ring`] and [`dirty_log`] are views of them.
 //! Must not know: messages, descriptors.
 //!
 //! `guest_cannot_crash_us`: an address is checked before it becomes a [`Segment`], and the segment
@@ -9,9 +9,9 @@
 //! [`REGIONS_MAX`] regions.
 
 pub mod dirty_log;
-mod guard;
 pub mod mapping;
 pub mod ring;
+mod sigbus_guard;
 
 pub use dirty_log::DirtyLog;
 pub use mapping::{MapError, Mapping};

@@ -6,8 +6,8 @@
 //! checked, then used. If the rings are corrupt, an error is returned and only this queue ends.
 //! `complete_once`: a head is used once for each time it was fetched.
 
+use super::inflight_record::{QueueRecord, RecordError, Recovered};
 use super::memory::{GuestMemory, OutsideMemory, Ring, Segment};
-use super::record::{QueueRecord, RecordError, Recovered};
 use crate::config::QUEUE_SIZE_MAX;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;

@@ -7,7 +7,7 @@
 //! Its parts: `orders` carries out control's orders. `requests` turns chains into requests and
 //! answers them, over [`served_queue`] queues. `link` sends requests to the gateway; `file` carries
 //! them out instead if the gateway has lent the volume's file. [`polling`] decides how long the
-//! worker polls the queues before it sleeps. `stop` flushes before a queue stops or pauses.
+//! worker polls the queues before it sleeps. `last_flush` flushes before a queue stops or pauses.
 //!
 //! `complete_once`: a chain leaves the in-flight table when it is answered, and only then is it
 //! marked as used. `no_late_duplicate`: when a front-end disconnects, its requests are waited for.
@@ -16,12 +16,12 @@
 //! chain for which there is none stays in its queue.
 
 mod file;
+mod last_flush;
 mod link;
 mod orders;
 pub mod polling;
 mod requests;
 pub mod served_queue;
-mod stop;
 
 use crate::backend::export::Export;
 use crate::backend::file::uring::Ring;

@@ -4,7 +4,7 @@
 //! Used by the porter's [`event_loop`](super::event_loop). nebds share a user and a directory, and
 //! Landlock gives such rights for whole directories only.
 
-use crate::sandbox::confine::Reach;
+use crate::sandbox::confinement::Reach;
 use rustix::fs::{Mode, OFlags, fstat, lstat, open};
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;

@@ -9,7 +9,7 @@
 use super::event_loop::{Desk, Gone, Orders, answer};
 use super::files::Files;
 use super::{ANSWER_LIMIT, Answer, CURRENT, Porter, wait_for_outcome};
-use crate::sandbox::confine::{self, Reach};
+use crate::sandbox::confinement::{self, Reach};
 use crate::sys::socket::retry;
 use anyhow::Context;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -121,7 +121,7 @@ fn prepare(
         renamed: renamed.map(|(from, to)| (from.into(), to.into())),
     };
     let desk = Desk::new(orders, Files::note(&reach).context("look at nebd's files")?, asks)?;
-    confine::enter_as_porter(user, &reach)?;
+    confinement::enter_as_porter(user, &reach)?;
     Ok(desk)
 }
 

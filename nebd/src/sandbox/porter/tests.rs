@@ -4,7 +4,7 @@ use super::event_loop::{Desk, Gone, Orders};
 use super::files::Files;
 use super::grant::{Grant, Overreach};
 use super::*;
-use crate::sandbox::confine::Reach;
+use crate::sandbox::confinement::Reach;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use spline_link::{
@@ -91,7 +91,7 @@ impl Rig {
         let orders = Orders { gateway: path("gateway"), grants: grants.to_vec(), nebd: 1 };
         let desk = Desk::new(orders, Files::note(&reach).expect("notes"), heard).expect("makes");
         let desk = std::thread::spawn(move || {
-            crate::sandbox::confine::enter_as_porter(None, &reach).expect("confines");
+            crate::sandbox::confinement::enter_as_porter(None, &reach).expect("confines");
             desk.work(None).expect("works")
         });
         Self { dir, gateway, porter: Porter(asks), desk }

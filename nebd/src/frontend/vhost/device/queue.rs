@@ -4,12 +4,12 @@
 
 use super::Refusal;
 use crate::frontend::vhost::config;
+use crate::frontend::vhost::inflight_record::QueueRecord;
 use crate::frontend::vhost::memory::GuestMemory;
 use crate::frontend::vhost::message::QueueAddresses;
 use crate::frontend::vhost::order::{Doorbell, Order};
 use crate::frontend::vhost::queue::find_rings;
 use crate::frontend::vhost::queue::{QueueStart, Rings};
-use crate::frontend::vhost::record::QueueRecord;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 mod virtio_queue;
 
 use super::*;
-use crate::frontend::vhost::record::InflightRegion;
+use crate::frontend::vhost::inflight_record::InflightRegion;
 use crate::frontend::vhost::tests::driver::{BASE, BUFFERS, BYTES, Driver, INDIRECT, NEXT, WRITE};
 use proptest::prelude::*;
 use std::os::fd::AsFd;

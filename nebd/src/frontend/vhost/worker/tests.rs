@@ -1,7 +1,7 @@
 //! A worker between a guest's virtqueues and a gateway's end of the link, step by step.
 
 use super::*;
-use crate::frontend::vhost::record::InflightRegion;
+use crate::frontend::vhost::inflight_record::InflightRegion;
 use crate::frontend::vhost::tests::driver::{BUFFERS, Driver};
 use crate::frontend::vhost::tests::gateway::{Gateway, GatewayLink};
 use crate::metrics::Families;

@@ -1,6 +1,6 @@
 //! Which system calls are refused, and how.
 //!
-//! Called by [`confine`](crate::sandbox::confine). This is a deny list: it names system calls that
+//! Called by [`confinement`](crate::sandbox::confinement). This is a deny list: it names system calls that
 //! nebd never makes. An allow list would have to follow the calls of the C library and the Rust
 //! library for memory, threads and time, which change with their versions. An update of a library
 //! could then end nebd and take a guest's disk away.

@@ -2,8 +2,8 @@
 //!
 //! Called by `options`. Must not know: TLS, rights.
 
+use crate::deadline_socket::Timed;
 use crate::protocol::*;
-use crate::timed::Timed;
 use anyhow::{Context, ensure};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 use spline_export::nbd::*;

@@ -4,7 +4,7 @@
 //! Called by [`connection`](super::connection), which reads everything else through one shared
 //! buffer ([`read_after`](crate::sys::socket::read_after)). Must not know: what the bytes mean.
 
-use super::area::Buffer;
+use super::buffer_area::Buffer;
 use super::vectored::Incoming;
 use crate::sys::socket::{Received, retry};
 use std::io;
@@ -51,7 +51,7 @@ pub fn read_direct(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::frontend::nbd::area::Area;
+    use crate::frontend::nbd::buffer_area::Area;
     use crate::sys::socket::read_after;
     use std::io::Write;
     use std::os::fd::AsFd;

@@ -2,7 +2,7 @@
 //! (vhost-user specification, "Inflight I/O tracking", split virtqueues). The front-end keeps the
 //! memory while nebd is away, and gives it to the next nebd.
 //!
-//! Made by `device`, updated by `queue`. [`track`] defines the order of the steps. Must not know:
+//! Made by `device`, updated by `queue`. [`tracker`] defines the order of the steps. Must not know:
 //! what the descriptors mean. `complete_once`: after a crash, exactly the heads that were fetched
 //! and not answered come back.
 //!
@@ -10,9 +10,9 @@
 //! u64 | version u16 | descriptors u16 | last_batch_head u16 | used_index u16, then for each
 //! descriptor inflight u8 | reserved 5 | next u16 | counter u64.
 
-pub mod track;
+pub mod tracker;
 
-pub use track::{RecordError, Recovered, Track};
+pub use tracker::{RecordError, Recovered, Track};
 
 use super::memory::{MapError, Mapping};
 use crate::config::{QUEUE_SIZE_MAX, QUEUES_MAX};
@@ -22,7 +22,7 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use thiserror::Error;
-use track::Cells;
+use tracker::Cells;
 
 /// Alignment of each queue's part, the same as in libvhost-user.
 const ALIGN: u64 = 64;
