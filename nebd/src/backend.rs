@@ -14,7 +14,7 @@ pub mod takeover;
 use crate::metrics::Metrics;
 use crate::sys::poller::Poller;
 use file::uring::Ring;
-use file::{Ended, Lent};
+use file::{Ended, LentFile};
 use link::frames::{Frames, LinkRing};
 use link::lent_file::{LentLink, News};
 use link::{Link, LinkDown, Next};
@@ -58,7 +58,7 @@ pub struct Backend<T, K> {
     /// The link's socket is watched for room.
     watching_out: bool,
     /// The volume's file, if the gateway has lent it.
-    pub lent: Lent<K>,
+    pub lent: LentFile<K>,
     /// The gateway has asked for its file back.
     recalled: bool,
     /// Kept for its memory.
@@ -87,7 +87,7 @@ impl<T: Transport, K> Backend<T, K> {
             link,
             carrier: Carrier::None,
             watching_out: false,
-            lent: Lent::new(volume, uring, poller, DOORBELL)?,
+            lent: LentFile::new(volume, uring, poller, DOORBELL)?,
             recalled: false,
             completions: Vec::new(),
             idle_at: None,
@@ -237,7 +237,7 @@ impl<T: Transport, K> Backend<T, K> {
     /// [`recycle`](Self::recycle).
     pub fn take_completions(&mut self) -> Vec<Ended> {
         let mut completions = std::mem::take(&mut self.completions);
-        self.lent.land(&mut completions);
+        self.lent.reap(&mut completions);
         completions
     }
 

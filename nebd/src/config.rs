@@ -1,6 +1,6 @@
 //! The config of one nebd process: where its gateway is, and the exports that it serves.
 //!
-//! Read and checked once by `main`. Everything after that uses [`Checked`], one for each export.
+//! Read and checked once by `main`. Everything after that uses [`ExportSettings`], one for each export.
 
 use crate::sys::user::Account;
 use anyhow::{Context, Error, bail, ensure};
@@ -155,7 +155,7 @@ pub const SERIAL_BYTES: usize = 20;
 
 /// The checked config of one export, with what it needs from the config of its process.
 #[derive(Clone, Debug)]
-pub struct Checked {
+pub struct ExportSettings {
     /// The gateway's unix socket.
     pub gateway_socket: PathBuf,
     /// Directory of the status files.
@@ -175,14 +175,14 @@ pub struct Checked {
     /// Wait for the volume, and take it over once.
     pub migrate: bool,
     /// What the kernel knows of the volume, if this process takes over its device from another one.
-    pub known: Option<Known>,
+    pub known: Option<KnownSession>,
     /// Served over NBD.
-    pub nbd: Option<CheckedNbd>,
+    pub nbd: Option<NbdSettings>,
     /// Served as a vhost-user-blk device. At least one of the two is set.
-    pub vhost: Option<CheckedVhost>,
+    pub vhost: Option<VhostSettings>,
 }
 
-impl Checked {
+impl ExportSettings {
     /// The block device of this host, if the volume is used through one.
     pub fn device(&self) -> Option<Device> {
         self.nbd.as_ref().and_then(|nbd| nbd.device)
@@ -197,7 +197,7 @@ impl Checked {
 
 /// How an export is served over NBD.
 #[derive(Clone, Debug)]
-pub struct CheckedNbd {
+pub struct NbdSettings {
     /// Unix socket for clients.
     pub listen_unix: Option<PathBuf>,
     /// TCP address for clients.
@@ -214,7 +214,7 @@ pub struct CheckedNbd {
     pub stuck_limit: Duration,
 }
 
-impl CheckedNbd {
+impl NbdSettings {
     /// How the volume is used.
     pub fn kind(&self) -> Kind {
         if self.device.is_some() { Kind::Device } else { Kind::Nbd }
@@ -223,7 +223,7 @@ impl CheckedNbd {
 
 /// How an export is served as a vhost-user-blk device.
 #[derive(Clone, Debug)]
-pub struct CheckedVhost {
+pub struct VhostSettings {
     /// Unix socket for the front-end.
     pub socket: PathBuf,
     /// Most queues, 1 to 16.
@@ -262,7 +262,7 @@ impl Config {
     ///
     /// # Errors
     /// The first mistake, and how to correct it.
-    pub fn check(&self) -> anyhow::Result<Vec<Checked>> {
+    pub fn check(&self) -> anyhow::Result<Vec<ExportSettings>> {
         ensure!(
             !self.exports.is_empty(),
             "no volume given: use --volume, or [[export]] with volume = \"disk0\""
@@ -320,7 +320,7 @@ fn distinct<T: Eq + std::hash::Hash + std::fmt::Debug>(
 }
 
 impl ExportConfig {
-    fn check(&self, process: &Config) -> anyhow::Result<Checked> {
+    fn check(&self, process: &Config) -> anyhow::Result<ExportSettings> {
         if self.volume.is_empty() {
             bail!("no volume given: set volume, such as volume = \"disk0\"");
         }
@@ -364,7 +364,7 @@ impl ExportConfig {
             "with migrate a volume is served in one way only; leave out vhost_socket, or \
              listen_unix and listen_tcp"
         );
-        Ok(Checked {
+        Ok(ExportSettings {
             gateway_socket: process.gateway_socket.clone(),
             runtime_dir: process.runtime_dir.clone(),
             volume,
@@ -380,7 +380,7 @@ impl ExportConfig {
         })
     }
 
-    fn check_nbd(&self) -> anyhow::Result<Option<CheckedNbd>> {
+    fn check_nbd(&self) -> anyhow::Result<Option<NbdSettings>> {
         if let Some(address) = self.listen_tcp
             && !address.ip().is_loopback()
             && !self.allow_insecure
@@ -406,7 +406,7 @@ impl ExportConfig {
         if self.listen_unix.is_none() && self.listen_tcp.is_none() && device.is_none() {
             return Ok(None);
         }
-        Ok(Some(CheckedNbd {
+        Ok(Some(NbdSettings {
             device,
             listen_unix: self.listen_unix.clone(),
             listen_tcp: self.listen_tcp,
@@ -416,7 +416,7 @@ impl ExportConfig {
         }))
     }
 
-    fn check_vhost(&self) -> anyhow::Result<Option<CheckedVhost>> {
+    fn check_vhost(&self) -> anyhow::Result<Option<VhostSettings>> {
         let Self { vhost_queues: queues, vhost_queue_size_max: size, serial, .. } = self;
         ensure!(
             (1..=QUEUES_MAX).contains(queues),
@@ -442,7 +442,7 @@ impl ExportConfig {
         let Some(socket) = self.vhost_socket.clone() else { return Ok(None) };
         let threads = self.vhost_threads.unwrap_or_else(|| default_threads(*queues));
         let serial = Some(serial.clone()).filter(|serial| !serial.is_empty());
-        Ok(Some(CheckedVhost { socket, queues: *queues, queue_size_max: *size, threads, serial }))
+        Ok(Some(VhostSettings { socket, queues: *queues, queue_size_max: *size, threads, serial }))
     }
 }
 
@@ -455,7 +455,7 @@ fn default_threads(queues: u16) -> u16 {
 /// no use any more once another host has written the volume, or another volume has its name. So
 /// each nebd tells the supervisor, and learns it from the supervisor when it starts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Known {
+pub struct KnownSession {
     /// The session's epoch.
     pub epoch: u64,
     /// The volume's identity, in two numbers.

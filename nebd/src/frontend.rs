@@ -10,7 +10,7 @@ pub mod vhost;
 use crate::backend::export::Export;
 use crate::backend::inflight::{Inflight, Limits};
 use crate::backend::link::Link;
-use crate::config::{Checked, CheckedNbd};
+use crate::config::{ExportSettings, NbdSettings};
 use crate::frontend::nbd::event_loop::{EventLoop, Setup};
 use crate::frontend::nbd::volume::{Volume, area_for};
 use crate::frontend::resources::{NbdResources, Resources};
@@ -39,7 +39,7 @@ pub struct Serving {
     pub uris: Vec<String>,
 }
 
-/// One way of serving a volume, in operation: over NBD, or as a vhost-user-blk device. Dropping it
+/// One way of serving a volume, in flight: over NBD, or as a vhost-user-blk device. Dropping it
 /// stops it.
 #[derive(Debug)]
 pub struct Nebd {
@@ -72,7 +72,7 @@ impl Stopper {
     }
 }
 
-impl Checked {
+impl ExportSettings {
     /// The first hello of a link to the gateway.
     pub(crate) fn hello(&self) -> Hello {
         let known = self.known.as_ref();
@@ -110,7 +110,7 @@ impl Nebd {
     /// # Errors
     /// If there are no descriptors or threads left.
     pub fn spawn(
-        export: &Checked,
+        export: &ExportSettings,
         resources: Resources,
         families: &Families,
     ) -> anyhow::Result<Vec<Self>> {
@@ -133,14 +133,14 @@ impl Nebd {
     }
 
     fn spawn_nbd(
-        export: Checked,
-        nbd: CheckedNbd,
+        export: ExportSettings,
+        nbd: NbdSettings,
         resources: NbdResources,
         families: &Families,
     ) -> anyhow::Result<Self> {
         let stop = Stopper::new()?;
         let (tell, serving) = channel();
-        let export = Checked { read_only: export.nbd_is_read_only(), ..export };
+        let export = ExportSettings { read_only: export.nbd_is_read_only(), ..export };
         let metrics = families.of(export.volume.as_str(), "nbd");
         let must_stop = stop.descriptor()?;
         let thread = Builder::new().name("nbd".into()).spawn(move || {

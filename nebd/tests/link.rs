@@ -12,26 +12,26 @@ mod migration;
 #[path = "support/operations.rs"]
 mod operations;
 
-use cases::Place;
+use cases::Paths;
 use client::{Client, request};
-use gateway::Manner;
-use spline_link::{Message, Mode};
+use gateway::Behaviour;
 use spline_export::nbd::*;
+use spline_link::{Message, Mode};
 use spline_types::Epoch;
 use std::io::Write;
 use std::time::{Duration, Instant};
 
 #[test]
 fn what_was_withdrawn_is_sent_again_on_the_same_link_before_what_is_new() {
-    let (place, _nebd) = Place::serving();
-    let gateway = &place.gateway;
-    gateway.lock().manner = Manner::Withdraw;
-    let mut client = Client::connect(&place.nbd());
+    let (paths, _nebd) = Paths::serving();
+    let gateway = &paths.gateway;
+    gateway.lock().manner = Behaviour::Withdraw;
+    let mut client = Client::connect(&paths.nbd());
     for cookie in 1..=3u64 {
         client.write(cookie, cookie * 4096, &[cookie as u8; 5000]);
     }
     gateway.wait("the old process withdrew them", |control| control.answered == 3);
-    gateway.lock().manner = Manner::Answer;
+    gateway.lock().manner = Behaviour::Answer;
     gateway.say(&Message::Renewed { epoch: Epoch::new(7) });
     client.write(4, 4 * 4096, &[4; 4096]);
     let mut answered: Vec<_> = (0..4).map(|_| client.reply()).collect();
@@ -51,28 +51,28 @@ fn what_was_withdrawn_is_sent_again_on_the_same_link_before_what_is_new() {
 }
 
 #[test]
-fn each_operation_that_is_withdrawn_for_a_hand_over_is_carried_out_once_on_the_same_link() {
-    operations::each_is_carried_out_once(Manner::Withdraw, 0, |gateway| {
-        gateway.lock().manner = Manner::Answer;
+fn each_operation_that_is_withdrawn_for_a_handover_is_executed_once_on_the_same_link() {
+    operations::each_is_executed_once(Behaviour::Withdraw, 0, |gateway| {
+        gateway.lock().manner = Behaviour::Answer;
         gateway.say(&Message::Renewed { epoch: Epoch::new(7) });
     });
 }
 
 #[test]
 fn answers_may_come_in_any_order() {
-    let (place, _nebd) = Place::serving();
-    let gateway = &place.gateway;
-    let mut client = Client::connect(&place.nbd());
+    let (paths, _nebd) = Paths::serving();
+    let gateway = &paths.gateway;
+    let mut client = Client::connect(&paths.nbd());
     for block in 0..8u64 {
         client.write(block, block * 4096, &[block as u8 + 1; 4096]);
         assert_eq!(client.reply(), (block, 0));
     }
-    gateway.lock().manner = Manner::Delay;
+    gateway.lock().manner = Behaviour::Delay;
     for block in 0..8u64 {
         client.send(CMD_READ, block, block * 4096, 4096);
     }
     gateway.wait("all came", |control| control.received.len() == 16);
-    gateway.lock().manner = Manner::Backwards;
+    gateway.lock().manner = Behaviour::Backwards;
     for block in (0..8u64).rev() {
         assert_eq!(client.reply(), (block, 0));
         assert_eq!(client.data(4096), [block as u8 + 1; 4096]);
@@ -81,14 +81,15 @@ fn answers_may_come_in_any_order() {
 
 #[test]
 fn a_gateway_that_writes_nonsense_into_the_ring_is_left_and_tried_again() {
-    let (place, _nebd) = Place::serving();
-    let mut client = Client::connect(&place.nbd());
-    for (round, manner) in [Manner::Lie, Manner::Overpay, Manner::Miscount].into_iter().enumerate()
+    let (paths, _nebd) = Paths::serving();
+    let mut client = Client::connect(&paths.nbd());
+    for (round, manner) in
+        [Behaviour::Lie, Behaviour::Overpay, Behaviour::Miscount].into_iter().enumerate()
     {
-        place.gateway.lock().manner = manner;
+        paths.gateway.lock().manner = manner;
         client.send(CMD_READ, round as u64, 0, 4096);
-        place.gateway.wait("nebd comes back", |control| control.links.len() == round + 2);
-        place.gateway.lock().manner = Manner::Answer;
+        paths.gateway.wait("nebd comes back", |control| control.links.len() == round + 2);
+        paths.gateway.lock().manner = Behaviour::Answer;
         assert_eq!(client.reply(), (round as u64, 0));
         assert_eq!(client.data(4096), [0; 4096]);
     }
@@ -96,27 +97,27 @@ fn a_gateway_that_writes_nonsense_into_the_ring_is_left_and_tried_again() {
 
 #[test]
 fn no_late_duplicate() {
-    let (place, _nebd) = Place::serving();
-    let gateway = &place.gateway;
-    gateway.lock().manner = Manner::Hold;
-    let mut client = Client::connect(&place.nbd());
+    let (paths, _nebd) = Paths::serving();
+    let gateway = &paths.gateway;
+    gateway.lock().manner = Behaviour::Hold;
+    let mut client = Client::connect(&paths.nbd());
     client.send(CMD_READ, 1, 0, 64 << 10);
     client.write(2, 1 << 20, &[2; 64 << 10]);
     gateway.wait("both came", |control| control.received.len() == 2);
     let late = gateway.lock().regions[0].clone();
     gateway.kill();
-    gateway.lock().manner = Manner::Answer;
+    gateway.lock().manner = Behaviour::Answer;
     gateway.listen();
     assert_eq!(client.reply(), (1, 0));
     assert_eq!(client.data(64 << 10), vec![0; 64 << 10]);
     assert_eq!(client.reply(), (2, 0));
     // The memory of both requests is free. A newer write must not get memory in which the first
     // link's gateway may still put the data of its read.
-    gateway.lock().manner = Manner::Delay;
+    gateway.lock().manner = Behaviour::Delay;
     client.write(3, 2 << 20, &[3; 64 << 10]);
     gateway.wait("the newer one came", |control| control.received.len() == 5);
     late.write(0, &vec![0xee; 64 << 10]).expect("its memory is still there");
-    gateway.lock().manner = Manner::Answer;
+    gateway.lock().manner = Behaviour::Answer;
     assert_eq!(client.reply(), (3, 0));
     assert!(client.read(4, 2 << 20, 64 << 10) == vec![3; 64 << 10]);
     assert!(client.read(5, 1 << 20, 64 << 10) == vec![2; 64 << 10]);
@@ -124,9 +125,9 @@ fn no_late_duplicate() {
 
 #[test]
 fn data_that_changes_under_a_reply_can_not_break_the_stream() {
-    let (place, nebd) = Place::serving();
-    let gateway = &place.gateway;
-    let mut client = Client::connect_structured(&place.nbd());
+    let (paths, nebd) = Paths::serving();
+    let gateway = &paths.gateway;
+    let mut client = Client::connect_structured(&paths.nbd());
     client.send(CMD_READ, 1, 0, 256 << 10);
     assert_eq!(client.chunks(1), 256 << 10);
     let memory = gateway.lock().regions[0].clone();
@@ -159,9 +160,9 @@ fn data_that_changes_under_a_reply_can_not_break_the_stream() {
 
 #[test]
 fn data_lies_where_direct_io_takes_it_and_leaves_nothing_behind() {
-    let (place, _nebd) = Place::serving();
-    let gateway = &place.gateway;
-    let mut client = Client::connect(&place.nbd());
+    let (paths, _nebd) = Paths::serving();
+    let gateway = &paths.gateway;
+    let mut client = Client::connect(&paths.nbd());
     for (cookie, length) in [(1, 512), (2, 4096), (3, 3 << 20), (4, 32 << 20)] {
         let data = vec![cookie as u8; length];
         client.write(cookie, 0, &data);

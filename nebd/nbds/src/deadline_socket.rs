@@ -10,12 +10,12 @@ use std::os::fd::AsFd;
 use std::time::Instant;
 
 /// A non-blocking socket that waits until its deadline.
-pub(crate) struct Timed<S> {
+pub(crate) struct DeadlineSocket<S> {
     pub(crate) socket: S,
     pub(crate) deadline: Instant,
 }
 
-impl<S: AsFd> Timed<S> {
+impl<S: AsFd> DeadlineSocket<S> {
     pub(crate) fn new(socket: S, deadline: Instant) -> io::Result<Self> {
         rustix::io::ioctl_fionbio(&socket, true)?;
         Ok(Self { socket, deadline })
@@ -41,13 +41,13 @@ impl<S: AsFd> Timed<S> {
     }
 }
 
-impl<S: AsFd + Read> Read for Timed<S> {
+impl<S: AsFd + Read> Read for DeadlineSocket<S> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.when(PollFlags::IN, |socket| socket.read(buffer))
     }
 }
 
-impl<S: AsFd + Write> Write for Timed<S> {
+impl<S: AsFd + Write> Write for DeadlineSocket<S> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.when(PollFlags::OUT, |socket| socket.write(bytes))
     }

@@ -2,7 +2,7 @@
 //!
 //! Called by `options`. Must not know: TLS, rights.
 
-use crate::deadline_socket::Timed;
+use crate::deadline_socket::DeadlineSocket;
 use crate::protocol::*;
 use anyhow::{Context, ensure};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
@@ -16,7 +16,7 @@ use std::time::Instant;
 const REPLIES_MAX: usize = 32;
 
 /// A connection that takes options.
-pub(crate) struct Nebd(Timed<UnixStream>);
+pub(crate) struct Nebd(DeadlineSocket<UnixStream>);
 
 impl Nebd {
     /// Connects, and agrees on `style`.
@@ -26,19 +26,19 @@ impl Nebd {
         let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
         connect(&socket, &SocketAddrUnix::new(path)?)
             .context("can not connect, start it with `spline export start`")?;
-        let mut nebd = Self(Timed::new(socket.into(), deadline)?);
+        let mut nebd = Self(DeadlineSocket::new(socket.into(), deadline)?);
         ensure!(array(&mut nebd.0)? == GREETING, "not the greeting of a nebd");
         nebd.0.write_all(&(FLAG_C_FIXED_NEWSTYLE | FLAG_C_NO_ZEROES).to_be_bytes())?;
         match style {
             Style::Simple => {}
-            Style::Structured => nebd.agree(&Ask::bare(OPT_STRUCTURED_REPLY))?,
-            Style::Extended => nebd.agree(&Ask::bare(OPT_EXTENDED_HEADERS))?,
+            Style::Structured => nebd.agree(&OptionRequest::bare(OPT_STRUCTURED_REPLY))?,
+            Style::Extended => nebd.agree(&OptionRequest::bare(OPT_EXTENDED_HEADERS))?,
         }
         Ok(nebd)
     }
 
     /// Sends an option, and returns all its replies.
-    pub(crate) fn ask(&mut self, ask: &Ask) -> anyhow::Result<Vec<Reply>> {
+    pub(crate) fn ask(&mut self, ask: &OptionRequest) -> anyhow::Result<Vec<Reply>> {
         ask.write(&mut self.0)?;
         let mut replies = Vec::new();
         while !replies.last().is_some_and(Reply::is_last) {
@@ -49,7 +49,7 @@ impl Nebd {
     }
 
     /// Sends an option that must be accepted.
-    pub(crate) fn agree(&mut self, ask: &Ask) -> anyhow::Result<()> {
+    pub(crate) fn agree(&mut self, ask: &OptionRequest) -> anyhow::Result<()> {
         ensure!(
             is_accepted(&self.ask(ask)?),
             "nebd refuses what the client was promised: option={}",
@@ -61,7 +61,7 @@ impl Nebd {
     /// Waits until nebd has closed the connection, so that it no longer counts against
     /// `max_connections`.
     pub(crate) fn leave(mut self) {
-        if self.ask(&Ask::bare(OPT_ABORT)).is_ok() {
+        if self.ask(&OptionRequest::bare(OPT_ABORT)).is_ok() {
             let _ = self.0.read(&mut [0]);
         }
     }

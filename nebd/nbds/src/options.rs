@@ -32,7 +32,7 @@ const REFUSALS_LOGGED: u8 = 4;
 const PROBE_DIVISOR: u32 = 4;
 
 /// The export that a client has chosen.
-pub(crate) struct Chosen {
+pub(crate) struct ChosenExport {
     pub(crate) volume: String,
     pub(crate) right: Right,
     pub(crate) style: Style,
@@ -46,8 +46,8 @@ struct Options<'a> {
     deadline: Instant,
     style: Style,
     /// The last SET_META_CONTEXT, if it was accepted.
-    contexts: Option<Ask>,
-    chosen: Option<Chosen>,
+    contexts: Option<OptionRequest>,
+    chosen: Option<ChosenExport>,
     refusals: u8,
 }
 
@@ -57,7 +57,7 @@ pub(crate) fn negotiate(
     client: &mut Client,
     rights: &mut Rights,
     runtime_dir: &Path,
-) -> anyhow::Result<Option<Chosen>> {
+) -> anyhow::Result<Option<ChosenExport>> {
     let stream = &mut client.stream;
     let (exports, deadline) = (exports::find(runtime_dir)?, stream.sock.deadline);
     let mut options = Options {
@@ -70,7 +70,7 @@ pub(crate) fn negotiate(
         refusals: 0,
     };
     while options.chosen.is_none() {
-        let ask = Ask::read(stream)?;
+        let ask = OptionRequest::read(stream)?;
         match ask.option {
             OPT_ABORT => {
                 // A client need not wait for the answer.
@@ -88,7 +88,7 @@ pub(crate) fn negotiate(
 }
 
 impl Options<'_> {
-    fn answer(&mut self, ask: &Ask) -> anyhow::Result<Vec<Reply>> {
+    fn answer(&mut self, ask: &OptionRequest) -> anyhow::Result<Vec<Reply>> {
         Ok(match ask.option {
             OPT_STARTTLS => refusal(REP_ERR_INVALID, "TLS is in use already"),
             OPT_LIST | OPT_STRUCTURED_REPLY | OPT_EXTENDED_HEADERS if !ask.data.is_empty() => {
@@ -147,13 +147,16 @@ impl Options<'_> {
             self.style != Style::Extended,
             "extended headers need NBD_OPT_GO, not NBD_OPT_EXPORT_NAME"
         );
-        let go = Ask { option: OPT_GO, data: [&prefixed(name)[..], &0u16.to_be_bytes()].concat() };
+        let go = OptionRequest {
+            option: OPT_GO,
+            data: [&prefixed(name)[..], &0u16.to_be_bytes()].concat(),
+        };
         let found = self.about_export(&go)?.iter_mut().find_map(Reply::size_and_flags).copied();
         found.filter(|_| self.chosen.is_some()).context("it asks for an unknown export")
     }
 
     /// The one place where an export's name meets the client's rights.
-    fn about_export(&mut self, ask: &Ask) -> anyhow::Result<Vec<Reply>> {
+    fn about_export(&mut self, ask: &OptionRequest) -> anyhow::Result<Vec<Reply>> {
         let Some(volume) = ask.export() else {
             return Ok(refusal(REP_ERR_INVALID, "option data is malformed"));
         };
@@ -168,7 +171,12 @@ impl Options<'_> {
         }))
     }
 
-    fn pass_on(&mut self, ask: &Ask, volume: &str, right: Right) -> anyhow::Result<Vec<Reply>> {
+    fn pass_on(
+        &mut self,
+        ask: &OptionRequest,
+        volume: &str,
+        right: Right,
+    ) -> anyhow::Result<Vec<Reply>> {
         let socket = self
             .exports
             .get(volume)
@@ -187,7 +195,7 @@ impl Options<'_> {
             }
         }
         if ask.option == OPT_GO && is_accepted(&replies) {
-            self.chosen = Some(Chosen {
+            self.chosen = Some(ChosenExport {
                 volume: volume.to_owned(),
                 right,
                 style: self.style,

@@ -24,12 +24,12 @@ pub(crate) enum Style {
 
 /// An option, which a client sends.
 #[derive(Clone, Debug)]
-pub(crate) struct Ask {
+pub(crate) struct OptionRequest {
     pub(crate) option: u32,
     pub(crate) data: Vec<u8>,
 }
 
-impl Ask {
+impl OptionRequest {
     pub(crate) const fn bare(option: u32) -> Self {
         Self { option, data: Vec::new() }
     }

@@ -7,7 +7,7 @@
 //! batch. Must not know: what requests and replies mean.
 
 use crate::access::Right;
-use crate::options::Chosen;
+use crate::options::ChosenExport;
 use crate::read_only;
 use crate::rights::{LOOK_EVERY, Rights};
 use crate::tls::Client;
@@ -27,7 +27,7 @@ const UNSENT_BYTES_MAX: usize = 2 * BATCH_BYTES;
 
 /// Bytes of NBD from and to the client.
 #[derive(Default)]
-pub(crate) struct Passed {
+pub(crate) struct Traffic {
     pub(crate) received: u64,
     pub(crate) sent: u64,
 }
@@ -35,7 +35,7 @@ pub(crate) struct Passed {
 struct Relay {
     tls: ServerConnection,
     client: TcpStream,
-    export: Chosen,
+    export: ChosenExport,
     /// Takes each read, and is free again right after it.
     batch: Vec<u8>,
     /// Decrypted bytes. nebd has those before `written`, and may get those before `allowed`.
@@ -44,11 +44,15 @@ struct Relay {
     allowed: usize,
     client_has_ended: bool,
     nebd_has_ended: bool,
-    passed: Passed,
+    passed: Traffic,
 }
 
 /// Serves the client. An error says why it was cut.
-pub(crate) fn run(client: Client, export: Chosen, mut rights: Rights) -> anyhow::Result<Passed> {
+pub(crate) fn run(
+    client: Client,
+    export: ChosenExport,
+    mut rights: Rights,
+) -> anyhow::Result<Traffic> {
     let StreamOwned { conn: mut tls, sock } = client.stream;
     tls.set_buffer_limit(None);
     rustix::net::sockopt::set_socket_send_buffer_size(&export.nebd, BATCH_BYTES)?;
@@ -62,7 +66,7 @@ pub(crate) fn run(client: Client, export: Chosen, mut rights: Rights) -> anyhow:
         allowed: 0,
         client_has_ended: false,
         nebd_has_ended: false,
-        passed: Passed::default(),
+        passed: Traffic::default(),
     };
     match relay.run(&mut rights) {
         Err(error) if !error.downcast_ref().is_some_and(is_gone) => Err(error),

@@ -3,7 +3,7 @@
 //! Called by `main`. Must not know: the bytes of NBD and TLS.
 
 use crate::access::Access;
-use crate::deadline_socket::Timed;
+use crate::deadline_socket::DeadlineSocket;
 use crate::rights::Rights;
 use crate::{options, relay, tls};
 use rustix::net::sockopt;
@@ -70,7 +70,7 @@ pub fn serve(socket: TcpStream, settings: &Settings) -> anyhow::Result<()> {
     address.set_ip(address.ip().to_canonical());
     tune(&socket)?;
     let config = tls::config(&settings.certificate)?;
-    let known = tls::accept(Timed::new(socket, deadline)?, config)
+    let known = tls::accept(DeadlineSocket::new(socket, deadline)?, config)
         .and_then(|(stream, certificate)| Ok((stream, Rights::of(certificate, &settings.access)?)));
     match known {
         Ok((stream, rights)) => {
@@ -97,7 +97,7 @@ fn serve_known(
     let volume = chosen.volume.clone();
     tracing::info!(%volume, right = %chosen.right, "client is served");
     spline_process::memory::keep_freed();
-    let relay::Passed { received, sent } = relay::run(client, chosen, rights)?;
+    let relay::Traffic { received, sent } = relay::run(client, chosen, rights)?;
     tracing::info!(%volume, received_bytes = received, sent_bytes = sent, "connection has ended");
     Ok(())
 }

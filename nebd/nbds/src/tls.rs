@@ -4,7 +4,7 @@
 //! and no plain text counts as the client's. Must not know: exports, rights.
 
 use crate::access::Fingerprint;
-use crate::deadline_socket::Timed;
+use crate::deadline_socket::DeadlineSocket;
 use crate::protocol::*;
 use anyhow::{Context, bail, ensure};
 use rustls::pki_types::pem::PemObject;
@@ -23,7 +23,7 @@ const PLAIN_OPTIONS_MAX: u32 = 16;
 
 /// A client with a certificate of this server's authority.
 pub(crate) struct Client {
-    pub(crate) stream: StreamOwned<ServerConnection, Timed<TcpStream>>,
+    pub(crate) stream: StreamOwned<ServerConnection, DeadlineSocket<TcpStream>>,
     /// It wants no padding after the answer to EXPORT_NAME.
     pub(crate) no_zeroes: bool,
 }
@@ -79,7 +79,7 @@ fn config_of(pem: &[u8]) -> anyhow::Result<ServerConfig> {
 
 /// Greets a client and takes it through TLS's handshake.
 pub(crate) fn accept(
-    mut socket: Timed<TcpStream>,
+    mut socket: DeadlineSocket<TcpStream>,
     config: Arc<ServerConfig>,
 ) -> anyhow::Result<(Client, Fingerprint)> {
     let no_zeroes = until_starttls(&mut socket).context("it has not started TLS")?;
@@ -94,7 +94,7 @@ pub(crate) fn accept(
 }
 
 /// Returns [`Client::no_zeroes`].
-fn until_starttls(socket: &mut Timed<TcpStream>) -> anyhow::Result<bool> {
+fn until_starttls(socket: &mut DeadlineSocket<TcpStream>) -> anyhow::Result<bool> {
     socket.write_all(&GREETING)?;
     let flags = number(socket)?;
     ensure!(
@@ -102,7 +102,7 @@ fn until_starttls(socket: &mut Timed<TcpStream>) -> anyhow::Result<bool> {
         "not a client of fixed newstyle NBD: flags={flags:#x}"
     );
     for _ in 0..PLAIN_OPTIONS_MAX {
-        let ask = Ask::read(socket)?;
+        let ask = OptionRequest::read(socket)?;
         let replies = match ask.option {
             OPT_STARTTLS if !ask.data.is_empty() => {
                 refusal(REP_ERR_INVALID, "option takes no data")

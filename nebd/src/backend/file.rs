@@ -19,7 +19,7 @@ pub mod threads;
 pub mod uring;
 
 use crate::sys::poller::Poller;
-use requests::{Flight, Flights};
+use requests::{Operation, Operations};
 use rustix::event::epoll::EventFlags;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
@@ -65,12 +65,12 @@ struct File {
 
 /// One thread's access to the lent file, if there is one. `K` keeps the memory of a request mapped.
 #[derive(Debug)]
-pub struct Lent<K> {
+pub struct LentFile<K> {
     volume: String,
     ring: Option<Ring>,
     threads: Threads,
     file: Option<Arc<File>>,
-    flights: Flights<K>,
+    operations: Operations<K>,
     /// Number of requests that other threads carry out.
     helped: usize,
     damage_told: bool,
@@ -89,7 +89,7 @@ pub struct Lent<K> {
     ended: Vec<Ended>,
 }
 
-impl<K> Lent<K> {
+impl<K> LentFile<K> {
     /// Without a file. `ring` was made before this process confined itself; `None` if io_uring is
     /// not available.
     ///
@@ -102,7 +102,7 @@ impl<K> Lent<K> {
         token: u64,
     ) -> io::Result<Self> {
         let threads = Threads::new()?;
-        // Edge-triggered: completions are looked for in every turn, so events only need to wake the
+        // Edge-triggered: completions are looked for in every iteration, so events only need to wake the
         // thread.
         let flags = EventFlags::IN | EventFlags::ET;
         poller.add(threads.doorbell(), token, flags)?;
@@ -114,7 +114,7 @@ impl<K> Lent<K> {
             ring,
             threads,
             file: None,
-            flights: Flights::default(),
+            operations: Operations::default(),
             helped: 0,
             damage_told: false,
             syncing: None,
@@ -137,7 +137,7 @@ impl<K> Lent<K> {
     }
 
     /// Whether a sync has failed since the last call. Returns true once for each file.
-    pub fn has_bad_news(&mut self) -> bool {
+    pub fn has_new_sync_failure(&mut self) -> bool {
         self.is_damaged() && !std::mem::replace(&mut self.damage_told, true)
     }
 
@@ -189,13 +189,13 @@ impl<K> Lent<K> {
 
     /// Whether no request is under way.
     pub fn is_idle(&self) -> bool {
-        self.flights.count() == 0 && self.ended.is_empty()
+        self.operations.count() == 0 && self.ended.is_empty()
     }
 
     /// Whether a request can begin now. If not, it must wait for another one that uses the same
     /// pages.
     pub fn may_begin(&self, request: &BlockRequest) -> bool {
-        self.flights.may_take(request.op, request.range)
+        self.operations.may_take(request.op, request.range)
     }
 
     /// The file, if a read can take all its data from the page cache.
@@ -220,7 +220,7 @@ impl<K> Lent<K> {
         if count >= BURST || bytes >= BURST_BYTES {
             self.submit();
         }
-        bytes < BURST_BYTES || !self.has_landed()
+        bytes < BURST_BYTES || !self.has_completions()
     }
 
     fn prepare(
@@ -235,83 +235,84 @@ impl<K> Lent<K> {
         if file.disk.is_damaged() && (request.op.modifies() || request.op == BlockOp::Flush) {
             return self.end(request.id, Err(DiskError::Damaged));
         }
-        let slot = self.flights.add(request, pieces, keep);
+        let index = self.operations.add(request, pieces, keep);
         match request.op {
-            BlockOp::Flush => self.sync(slot),
+            BlockOp::Flush => self.sync(index),
             BlockOp::Write
                 if request.range.length() <= COPIED_MAX
                     && self.ring.is_some()
-                    && !file.disk.takes_direct(request.range, &self.flights[slot].pieces) =>
+                    && !file.disk.takes_direct(request.range, &self.operations[index].pieces) =>
             {
-                self.short.push(slot);
+                self.short.push(index);
             }
-            _ => self.start(slot),
+            _ => self.start(index),
         }
     }
 
     /// Syncs the file for a flush, or for a write that must be durable. One at a time.
-    fn sync(&mut self, slot: u32) {
+    fn sync(&mut self, index: u32) {
         match self.syncing {
-            Some(_) => self.late.push(slot),
+            Some(_) => self.late.push(index),
             None => {
-                self.syncing = Some((slot, Vec::new()));
-                self.start(slot);
+                self.syncing = Some((index, Vec::new()));
+                self.start(index);
             }
         }
     }
 
     /// Starts a request: by io_uring or on another thread.
-    fn start(&mut self, slot: u32) {
+    fn start(&mut self, index: u32) {
         let Some(file) = &self.file else { return };
-        let flight = &mut self.flights[slot];
-        let BlockRequest { op, range, .. } = flight.request;
-        let direct = op.carries_data() && file.disk.takes_direct(range, &flight.pieces);
+        let operation = &mut self.operations[index];
+        let BlockRequest { op, range, .. } = operation.request;
+        let direct = op.carries_data() && file.disk.takes_direct(range, &operation.pieces);
         if !direct {
             // Of several durable writes through the page cache, the kernel tells only one that data
             // was lost.
-            flight.sync_after();
+            operation.sync_after();
         }
         let is_quick = op == BlockOp::Flush || (op.carries_data() && !range.is_empty());
         let may_begin = is_quick
             && (op != BlockOp::Write || {
-                flight.part = file.disk.begin_write(range, direct);
-                flight.part.is_some()
+                operation.part = file.disk.begin_write(range, direct);
+                operation.part.is_some()
             });
         match &mut self.ring {
             Some(ring) if may_begin && ring.takes_more() => {
-                // SAFETY: the memory is the flight's, which stays until the kernel or a thread has
+                // SAFETY: the memory is the operation's, which stays until the kernel or a thread has
                 // ended it.
-                unsafe { ring.push(slot, flight, direct) };
+                unsafe { ring.push(index, operation, direct) };
             }
-            _ => self.help(slot),
+            _ => self.help(index),
         }
     }
 
     /// Carries out a short write through the page cache.
-    fn copy(&mut self, slot: u32) {
+    fn copy(&mut self, index: u32) {
         let Some(file) = &self.file else { return };
-        let flight = &mut self.flights[slot];
-        flight.sync_after();
-        let range = flight.request.range;
-        flight.part = file.disk.begin_write(range, false);
-        if flight.part.is_none() {
-            return self.help(slot);
+        let operation = &mut self.operations[index];
+        operation.sync_after();
+        let range = operation.request.range;
+        operation.part = file.disk.begin_write(range, false);
+        if operation.part.is_none() {
+            return self.help(index);
         }
-        // SAFETY: the memory is the flight's, and nobody refers to a guest's memory.
-        let written = unsafe { file.disk.carry_out(BlockOp::Write, range, false, &flight.pieces) };
-        self.finish(slot, written);
+        // SAFETY: the memory is the operation's, and nobody refers to a guest's memory.
+        let written =
+            unsafe { file.disk.carry_out(BlockOp::Write, range, false, &operation.pieces) };
+        self.finish(index, written);
     }
 
     /// Gives a request to another thread.
-    fn help(&mut self, slot: u32) {
+    fn help(&mut self, index: u32) {
         if let Some(file) = &self.file {
             self.helped += 1;
-            let flight = &mut self.flights[slot];
+            let operation = &mut self.operations[index];
             // The thread waits until it may write.
-            flight.part = None;
+            operation.part = None;
             // The thread must not sync the file while io_uring does.
-            flight.sync_after();
-            self.threads.give(Job::new(slot, &self.flights[slot], file));
+            operation.sync_after();
+            self.threads.give(Job::new(index, &self.operations[index], file));
         }
     }
 
@@ -319,9 +320,9 @@ impl<K> Lent<K> {
     pub fn submit(&mut self) {
         self.begun = (0, 0);
         let mut short = std::mem::take(&mut self.short);
-        let is_copied = short.len() <= COPIED_TOGETHER && self.flights.count() == short.len();
-        for slot in short.drain(..) {
-            if is_copied { self.copy(slot) } else { self.start(slot) }
+        let is_copied = short.len() <= COPIED_TOGETHER && self.operations.count() == short.len();
+        for index in short.drain(..) {
+            if is_copied { self.copy(index) } else { self.start(index) }
         }
         self.short = short;
         let Some(ring) = &mut self.ring else { return };
@@ -331,53 +332,53 @@ impl<K> Lent<K> {
         tracing::error!(
             volume = %self.volume, %error, "io_uring failed, threads serve the file from now on"
         );
-        ring.unsent().into_iter().for_each(|slot| self.help(slot));
+        ring.unsent().into_iter().for_each(|index| self.help(index));
     }
 
     /// Whether any request has ended.
-    pub fn has_landed(&mut self) -> bool {
+    pub fn has_completions(&mut self) -> bool {
         !self.ended.is_empty()
-            || self.ring.as_mut().is_some_and(Ring::has_landed)
-            || (self.helped > 0 && self.threads.has_landed())
+            || self.ring.as_mut().is_some_and(Ring::has_completions)
+            || (self.helped > 0 && self.threads.has_completions())
     }
 
     /// Takes the requests that have ended.
-    pub fn land(&mut self, ended: &mut Vec<Ended>) {
+    pub fn reap(&mut self, ended: &mut Vec<Ended>) {
         let mut answers = std::mem::take(&mut self.answers);
         answers.extend(self.ring.iter_mut().flat_map(Ring::completions));
-        for (slot, answer) in answers.drain(..) {
-            let (Some(flight), Some(file)) = (self.flights.get(slot), &self.file) else {
+        for (index, answer) in answers.drain(..) {
+            let (Some(operation), Some(file)) = (self.operations.get(index), &self.file) else {
                 tracing::error!(
-                    volume = %self.volume, slot, "io_uring completed an unknown operation"
+                    volume = %self.volume, index, "io_uring completed an unknown operation"
                 );
                 continue;
             };
-            match judge(flight, answer, &file.disk) {
-                Judged::Ended(result) => self.finish(slot, result),
-                Judged::Again => self.help(slot),
+            match judge(operation, answer, &file.disk) {
+                Verdict::Ended(result) => self.finish(index, result),
+                Verdict::Again => self.help(index),
             }
         }
         self.answers = answers;
         if self.helped > 0 {
-            for (slot, result) in self.threads.take() {
+            for (index, result) in self.threads.take() {
                 self.helped -= 1;
-                self.finish(slot, result);
+                self.finish(index, result);
             }
         }
         ended.append(&mut self.ended);
     }
 
-    fn finish(&mut self, slot: u32, result: Result<Done, DiskError>) {
-        let flight = &mut self.flights[slot];
-        if std::mem::take(&mut flight.syncs_after) && result.is_ok() {
-            flight.request.op = BlockOp::Flush;
-            flight.part = None;
-            self.sync(slot);
+    fn finish(&mut self, index: u32, result: Result<Done, DiskError>) {
+        let operation = &mut self.operations[index];
+        if std::mem::take(&mut operation.syncs_after) && result.is_ok() {
+            operation.request.op = BlockOp::Flush;
+            operation.part = None;
+            self.sync(index);
             return self.submit();
         }
-        let id = flight.request.id;
-        self.flights.remove(slot);
-        match self.syncing.take_if(|(syncing, _)| *syncing == slot) {
+        let id = operation.request.id;
+        self.operations.remove(index);
+        match self.syncing.take_if(|(syncing, _)| *syncing == index) {
             Some((_, others)) => self.synced(id, others, result),
             None => self.end(id, result),
         }
@@ -388,9 +389,9 @@ impl<K> Lent<K> {
     fn synced(&mut self, id: RequestId, others: Vec<u32>, result: Result<Done, DiskError>) {
         // The kernel may have reported the lost data to another thread of this process.
         let result = if self.is_damaged() { result.and(Err(DiskError::Damaged)) } else { result };
-        for slot in others {
-            let id = self.flights[slot].request.id;
-            self.flights.remove(slot);
+        for index in others {
+            let id = self.operations[index].request.id;
+            self.operations.remove(index);
             self.end(id, result.clone());
         }
         self.end(id, result);
@@ -407,20 +408,20 @@ impl<K> Lent<K> {
 }
 
 /// The meaning of the kernel's answer to an operation.
-enum Judged {
+enum Verdict {
     Ended(Result<Done, DiskError>),
     /// A thread repeats the whole operation: it was interrupted or incomplete, or needs another
     /// system call.
     Again,
 }
 
-fn judge<K>(flight: &Flight<K>, answer: i32, disk: &Disk) -> Judged {
-    let BlockRequest { op, range, fua, .. } = flight.request;
+fn judge<K>(operation: &Operation<K>, answer: i32, disk: &Disk) -> Verdict {
+    let BlockRequest { op, range, fua, .. } = operation.request;
     if answer >= 0 && (op == BlockOp::Flush || answer as u64 == range.length()) {
-        return Judged::Ended(Ok(Done { moved: range.length(), extents: Vec::new() }));
+        return Verdict::Ended(Ok(Done { moved: range.length(), extents: Vec::new() }));
     }
     if answer >= 0 {
-        return Judged::Again;
+        return Verdict::Again;
     }
     let error = Errno::from_raw_os_error(-answer);
     let must_sync = op == BlockOp::Flush || (op == BlockOp::Write && fua);
@@ -430,11 +431,11 @@ fn judge<K>(flight: &Flight<K>, answer: i32, disk: &Disk) -> Judged {
         || (op != BlockOp::Flush
             && matches!(error, Errno::AGAIN | Errno::INVAL | Errno::FAULT | Errno::NOMEM));
     if !must_sync || harmless || (op == BlockOp::Write && is_full(error)) {
-        return Judged::Again;
+        return Verdict::Again;
     }
     // A second sync could succeed although data is missing.
     disk.damage();
-    Judged::Ended(Err(DiskError::Failed { what: op.name(), error }))
+    Verdict::Ended(Err(DiskError::Failed { what: op.name(), error }))
 }
 
 /// Turns an error into the fault for the guest, and logs it.

@@ -2,8 +2,8 @@
 //! for ever.
 //!
 //! Used by the event loop and by vhost workers; each has its own link. Requests of NBD clients
-//! travel over it through [`nbd::ringed`](crate::frontend::nbd::ring_transport), those of guests
-//! through [`vhost::ringed`](crate::frontend::vhost::ring_transport). If the gateway has lent the
+//! travel over it through [`nbd::ring_transport`](crate::frontend::nbd::ring_transport), those of guests
+//! through [`vhost::ring_transport`](crate::frontend::vhost::ring_transport). If the gateway has lent the
 //! volume's file, the link carries no requests ([`lent_file`]). Must not know: NBD, virtio,
 //! requests.
 //!
@@ -17,7 +17,7 @@ mod tests;
 
 use crate::backend::inflight::Limits;
 use crate::backend::takeover::Takeover;
-use crate::config::Known;
+use crate::config::KnownSession;
 use crate::sandbox::porter::{self, Answer};
 use crate::sys::poller::Poller;
 use crate::sys::socket;
@@ -115,7 +115,7 @@ enum State {
         socket: OwnedFd,
         deadline: Instant,
         ring: Option<Box<NebdRing>>,
-        asked: Option<Asked>,
+        porter_call: Option<PorterCall>,
     },
     Up {
         socket: OwnedFd,
@@ -127,7 +127,7 @@ enum State {
 
 /// A hello that the porter says. Until it has answered, the link's socket leads to the porter.
 #[derive(Debug)]
-struct Asked {
+struct PorterCall {
     answer: Answer,
     /// Where the socket that leads to the gateway is to be watched.
     poller: Poller,
@@ -180,7 +180,7 @@ pub struct Link {
     /// then end the service of the volume only by recalling the file.
     shown: Option<Shown>,
     /// The last logged reason for a failed attempt. Each reason is logged once.
-    told: Option<String>,
+    logged_reason: Option<String>,
     /// For the destination of a migration.
     takeover: Option<Arc<Takeover>>,
     /// A link that waited was replaced without a pause. That is done once, so that a faulty gateway
@@ -206,7 +206,7 @@ impl Link {
             came: Vec::new(),
             loan: None,
             shown: None,
-            told: None,
+            logged_reason: None,
             takeover: None,
             hurried: false,
             hello,
@@ -270,10 +270,10 @@ impl Link {
     }
 
     /// The session of the last welcome, and its volume. `None` before the first.
-    pub fn known(&self) -> Option<Known> {
+    pub fn known(&self) -> Option<KnownSession> {
         match (self.hello.mode, self.hello.identity) {
             (Mode::Resume { epoch }, Some(identity)) => {
-                Some(Known { epoch: epoch.get(), identity: identity.parts() })
+                Some(KnownSession { epoch: epoch.get(), identity: identity.parts() })
             }
             _ => None,
         }
@@ -323,12 +323,13 @@ impl Link {
                 self.hello.features |= FEATURE_CHANGES;
             }
         }
-        let (socket, ring, asked) = match porter::current() {
+        let (socket, ring, porter_call) = match porter::current() {
             Some(porter) => {
-                let asked = Asked { answer: Answer::default(), poller: poller.clone(), token };
+                let porter_call =
+                    PorterCall { answer: Answer::default(), poller: poller.clone(), token };
                 let said = self.say_hello(|hello, fds| porter.link(hello, fds));
                 let (socket, ring) = said.map_err(|error| self.without_porter(error))?;
-                (socket, ring, Some(asked))
+                (socket, ring, Some(porter_call))
             }
             None => {
                 let socket = socket::unix()?;
@@ -341,7 +342,7 @@ impl Link {
         };
         poller.add(socket.as_fd(), token, EventFlags::IN)?;
         self.greeting.clear();
-        self.state = State::Greeting { socket, deadline: now + WELCOME_TIMEOUT, ring, asked };
+        self.state = State::Greeting { socket, deadline: now + WELCOME_TIMEOUT, ring, porter_call };
         Ok(())
     }
 
@@ -377,16 +378,16 @@ impl Link {
 
     /// Reads from the gateway or the porter. Returns whether no more will come.
     fn hear(&mut self) -> io::Result<bool> {
-        let State::Greeting { socket, asked, .. } = &mut self.state else { return Ok(false) };
-        if let Some(asked) = asked {
-            let Some(Answer { bytes, mut fds }) = asked.answer.read(socket.as_fd())? else {
+        let State::Greeting { socket, porter_call, .. } = &mut self.state else { return Ok(false) };
+        if let Some(porter_call) = porter_call {
+            let Some(Answer { bytes, mut fds }) = porter_call.answer.read(socket.as_fd())? else {
                 return Ok(false);
             };
             if let Ok(Some((Welcome::Accepted(_), _))) = Welcome::decode(&bytes) {
                 // The kernel drops the last descriptors if this process has reached its limit.
                 let is_socket = |fd: &OwnedFd| rustix::net::sockopt::socket_type(fd).is_ok();
                 *socket = fds.pop().filter(is_socket).ok_or(Errno::MFILE)?;
-                asked.poller.add(socket.as_fd(), asked.token, EventFlags::IN)?;
+                porter_call.poller.add(socket.as_fd(), porter_call.token, EventFlags::IN)?;
             }
             (self.greeting, self.came) = (bytes, fds);
             return Ok(true);
@@ -499,7 +500,7 @@ impl Link {
             self.hello.features &= !FEATURE_WAITS;
         }
         self.served = true;
-        self.told = None;
+        self.logged_reason = None;
         tracing::info!(
             epoch = %accepted.epoch,
             size = accepted.geometry.size,
@@ -597,7 +598,7 @@ impl Link {
     /// Logs why the volume is not served, once for each reason.
     fn tell(&mut self, why: &LinkDown, next: &Next, waiting: usize) {
         let reason = why.to_string();
-        if self.told.as_ref() == Some(&reason) {
+        if self.logged_reason.as_ref() == Some(&reason) {
             return;
         }
         let path = self.path.display();
@@ -632,7 +633,7 @@ impl Link {
             }
             _ => tracing::info!(%reason, gateway = %path, "waiting for the gateway"),
         }
-        self.told = Some(reason);
+        self.logged_reason = Some(reason);
     }
 
     /// Ends the link for good. The caller has said goodbye

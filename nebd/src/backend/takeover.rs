@@ -7,7 +7,7 @@
 //! and so cannot take the volume from a later holder. The file is not synced, because no guest
 //! outlives its host. Must not know: requests.
 
-use crate::config::Known;
+use crate::config::KnownSession;
 use crate::sys::file::open_plain;
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
@@ -23,18 +23,18 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// Version of the file, newest first. An empty file means that no gateway has accepted the export
 /// yet.
 ///
-/// 1: [`Welcomed`] as JSON, filled up with spaces.
+/// 1: [`LastWelcome`] as JSON, filled up with spaces.
 const VERSION: u32 = 1;
 /// Bytes of the file. Always the same, so that one write replaces all of it.
 const FILE_BYTES: usize = 160;
 
 /// The last welcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-struct Welcomed {
+struct LastWelcome {
     version: u32,
     /// The session is that of the source.
     waits: bool,
-    session: Known,
+    session: KnownSession,
 }
 
 /// How far the takeover has come.
@@ -42,7 +42,7 @@ struct Welcomed {
 pub struct Takeover {
     path: PathBuf,
     file: File,
-    last: Mutex<Option<Welcomed>>,
+    last: Mutex<Option<LastWelcome>>,
 }
 
 impl Takeover {
@@ -71,7 +71,7 @@ impl Takeover {
         let open = || {
             let file = open_plain(File::options().read(true).write(true).create(true), path)?;
             let text = io::read_to_string((&file).take(FILE_BYTES as u64))?;
-            let last: Option<Welcomed> =
+            let last: Option<LastWelcome> =
                 (!text.is_empty()).then(|| serde_json::from_str(&text)).transpose()?;
             let version = last.map_or(VERSION, |last| last.version);
             ensure!(version == VERSION, "a newer nebd wrote it: version={version}");
@@ -85,7 +85,7 @@ impl Takeover {
         })
     }
 
-    fn last(&self) -> MutexGuard<'_, Option<Welcomed>> {
+    fn last(&self) -> MutexGuard<'_, Option<LastWelcome>> {
         self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -102,7 +102,7 @@ impl Takeover {
     /// Makes the hello of a link that still waits continue from the last welcome of any link.
     pub fn update(&self, hello: &mut Hello) {
         let last = self.last().filter(|_| hello.features & FEATURE_WAITS != 0);
-        let Some(Welcomed { waits, session, .. }) = last else { return };
+        let Some(LastWelcome { waits, session, .. }) = last else { return };
         hello.mode = Mode::Resume { epoch: Epoch::new(session.epoch) };
         hello.identity = Identity::new(session.identity.0, session.identity.1);
         if !waits {
@@ -115,7 +115,8 @@ impl Takeover {
     /// # Errors
     /// If the file cannot be written. The link must not be used then.
     pub fn welcomed(&self, accepted: &Accepted) -> io::Result<()> {
-        let session = Known { epoch: accepted.epoch.get(), identity: accepted.identity.parts() };
+        let session =
+            KnownSession { epoch: accepted.epoch.get(), identity: accepted.identity.parts() };
         self.record(accepted.features & FEATURE_WAITS != 0, session).map_err(|error| {
             io::Error::other(format!(
                 "the session cannot be recorded, check runtime_dir: path={} error={error}",
@@ -124,14 +125,14 @@ impl Takeover {
         })
     }
 
-    fn record(&self, waits: bool, session: Known) -> io::Result<()> {
+    fn record(&self, waits: bool, session: KnownSession) -> io::Result<()> {
         let mut last = self.last();
         let waited = last.map(|last| last.waits);
         if waits && waited == Some(false) {
             // A slow thread has read a welcome from before the takeover.
             return Ok(());
         }
-        let welcomed = Welcomed { version: VERSION, waits, session };
+        let welcomed = LastWelcome { version: VERSION, waits, session };
         let text = format!("{:FILE_BYTES$}", serde_json::to_string(&welcomed)?);
         self.file.write_all_at(text.as_bytes(), 0)?;
         *last = Some(welcomed);
@@ -194,8 +195,8 @@ mod tests {
     use super::*;
     use spline_link::{InstanceId, VersionRange};
 
-    fn session(epoch: u64) -> Known {
-        Known { epoch, identity: (1, 2) }
+    fn session(epoch: u64) -> KnownSession {
+        KnownSession { epoch, identity: (1, 2) }
     }
 
     /// The mode of a new link's hello, and whether it waits.
@@ -244,7 +245,7 @@ mod tests {
     fn golden_file() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = dir.path().join("a.turn");
-        let largest = Known { epoch: u64::MAX, identity: (u64::MAX, u64::MAX) };
+        let largest = KnownSession { epoch: u64::MAX, identity: (u64::MAX, u64::MAX) };
         for known in [largest, session(4)] {
             Takeover::open(&path).expect("opens").record(false, known).expect("writes");
         }

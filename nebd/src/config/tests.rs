@@ -8,7 +8,7 @@ fn config(exports: Vec<ExportConfig>) -> Config {
     Config { exports, ..Config::default() }
 }
 
-fn one(export: ExportConfig) -> anyhow::Result<Checked> {
+fn one(export: ExportConfig) -> anyhow::Result<ExportSettings> {
     Ok(config(vec![export]).check()?.remove(0))
 }
 

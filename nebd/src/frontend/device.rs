@@ -11,7 +11,7 @@
 pub mod attachment;
 pub mod supervisor;
 
-use crate::config::Known;
+use crate::config::KnownSession;
 use serde::{Deserialize, Serialize};
 
 /// Bytes of the longest datagram.
@@ -20,7 +20,7 @@ const DATAGRAM_BYTES: usize = 1 << 10;
 /// What nebd asks of the supervisor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Ask {
+pub enum Request {
     /// Connect the device to the socket that comes with this.
     Attach {
         /// Bytes of the volume.
@@ -32,7 +32,7 @@ pub enum Ask {
         /// How long requests wait while no nebd serves the device, seconds.
         dead_seconds: u64,
         /// For the next nebd.
-        known: Option<Known>,
+        known: Option<KnownSession>,
     },
     /// Tell the kernel the volume's new size, in bytes.
     Resize(u64),
@@ -40,7 +40,7 @@ pub enum Ask {
 
 /// The supervisor's answer.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Told {
+pub struct Reply {
     /// Why it did not work.
     pub error: Option<String>,
     /// The size that the kernel knows now, in bytes.

@@ -8,7 +8,7 @@
 use crate::backend::file::uring::Ring;
 use crate::backend::status_file::StatusFile;
 use crate::backend::takeover::Takeover;
-use crate::config::Checked;
+use crate::config::ExportSettings;
 use crate::frontend::device::attachment::Attachment;
 use crate::frontend::listener::Listener;
 use spline_export::status::Kind;
@@ -58,7 +58,7 @@ impl Resources {
     ///
     /// # Errors
     /// If another process has one of them, or it cannot be made.
-    pub fn take(export: &Checked) -> anyhow::Result<Self> {
+    pub fn take(export: &ExportSettings) -> anyhow::Result<Self> {
         let volume = export.volume.as_str();
         let status = |kind| StatusFile::claim(&export.runtime_dir, kind, volume);
         // Status files come first: if another nebd serves the same volume, its sockets must not be
@@ -120,7 +120,7 @@ impl Resources {
 }
 
 /// The right to take the volume over, if the export has it.
-fn takeover(export: &Checked, status: &StatusFile) -> anyhow::Result<Option<Arc<Takeover>>> {
+fn takeover(export: &ExportSettings, status: &StatusFile) -> anyhow::Result<Option<Arc<Takeover>>> {
     let path = Takeover::path(status.location());
     if export.migrate {
         return Ok(Some(Arc::new(Takeover::open(&path)?)));

@@ -34,7 +34,7 @@ pub mod worker;
 #[cfg(test)]
 mod tests;
 
-use crate::config::{Checked, CheckedVhost};
+use crate::config::{ExportSettings, VhostSettings};
 use crate::frontend::resources::VhostResources;
 use crate::frontend::{Nebd, Stopper};
 use crate::metrics::Families;
@@ -51,8 +51,8 @@ use std::thread::Builder;
 /// # Errors
 /// If there are no descriptors or threads left.
 pub(crate) fn spawn(
-    export: &Checked,
-    device: CheckedVhost,
+    export: &ExportSettings,
+    device: VhostSettings,
     mut resources: VhostResources,
     families: &Families,
 ) -> anyhow::Result<Nebd> {

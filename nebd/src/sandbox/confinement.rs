@@ -103,7 +103,7 @@ pub fn enter(user: Option<&str>, confine: bool, reach: &Reach) -> anyhow::Result
         check_places(name, reach)?;
     }
     if confine {
-        let restricted = restrict(Part::Nebd, &Places::new())?;
+        let restricted = restrict(Part::Nebd, &AllowedDirs::new())?;
         confinement = Confinement { user: confinement.user, ..restricted };
     }
     let Confinement { landlock, seccomp, .. } = confinement;
@@ -133,13 +133,13 @@ pub(crate) fn enter_as_porter(user: Option<&str>, reach: &Reach) -> anyhow::Resu
 }
 
 /// The directories that stay in reach, and what may be done in each.
-type Places = BTreeMap<PathBuf, (PathFd, BitFlags<AccessFs>)>;
+type AllowedDirs = BTreeMap<PathBuf, (PathFd, BitFlags<AccessFs>)>;
 
-fn places(reach: &Reach) -> Places {
+fn places(reach: &Reach) -> AllowedDirs {
     let removed = reach.removed.iter().map(|path| (path, AccessFs::RemoveFile.into()));
     let renamed =
         reach.renamed.iter().map(|(_, path)| (path, AccessFs::RemoveFile | AccessFs::MakeReg));
-    let mut places = Places::new();
+    let mut places = AllowedDirs::new();
     for (path, rights) in removed.chain(renamed) {
         let dir = directory(path);
         match PathFd::new(dir) {
@@ -187,7 +187,7 @@ fn check_places(user: &str, reach: &Reach) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// If privileges cannot be renounced, which every kernel since 3.5 allows.
-fn restrict(part: Part, places: &Places) -> anyhow::Result<Confinement> {
+fn restrict(part: Part, places: &AllowedDirs) -> anyhow::Result<Confinement> {
     rustix::thread::set_no_new_privs(true)?;
     let landlock = shut_files(places).unwrap_or_else(|error| {
         tracing::warn!(%error, "Landlock failed, files stay in reach");
@@ -204,7 +204,7 @@ fn restrict(part: Part, places: &Places) -> anyhow::Result<Confinement> {
     })
 }
 
-fn shut_files(places: &Places) -> Result<RulesetStatus, landlock::RulesetError> {
+fn shut_files(places: &AllowedDirs) -> Result<RulesetStatus, landlock::RulesetError> {
     let mut ruleset = Ruleset::default()
         .handle_access(AccessFs::from_all(LANDLOCK))?
         .handle_access(AccessNet::from_all(LANDLOCK))?

@@ -11,7 +11,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
 /// Reads from one socket before the others get their turn.
-pub const READS_PER_TURN: usize = 4;
+pub const READS_PER_ITERATION: usize = 4;
 /// Send buffer that is asked for, bytes: a large request then takes few calls. The system may allow
 /// less.
 const SEND_BUFFER_BYTES: usize = 1 << 20;

@@ -2,7 +2,7 @@
 //! the gateway gets.
 
 use crate::client::{Client, request};
-use crate::gateway::{FakeGateway, Manner};
+use crate::gateway::{Behaviour, FakeGateway};
 use prometheus_client::registry::Registry;
 use spline_export::nbd::*;
 use spline_export::status::Kind;
@@ -21,12 +21,12 @@ use std::time::Duration;
 
 const SIZE: u64 = 64 << 20;
 
-pub(crate) struct Place {
+pub(crate) struct Paths {
     dir: tempfile::TempDir,
     pub(crate) gateway: FakeGateway,
 }
 
-impl Place {
+impl Paths {
     pub(crate) fn new() -> Self {
         let dir = tempfile::tempdir().expect("temporary directory");
         let gateway = FakeGateway::new(&dir.path().join("gateway.sock"), SIZE);
@@ -71,18 +71,18 @@ impl Place {
 
     /// A gateway and a nebd that serve clients.
     pub(crate) fn serving() -> (Self, Nebd) {
-        let place = Self::new();
-        place.gateway.listen();
-        let mut nebd = place.spawn();
+        let paths = Self::new();
+        paths.gateway.listen();
+        let mut nebd = paths.spawn();
         nebd.wait_ready().expect("no error").expect("is ready");
-        (place, nebd)
+        (paths, nebd)
     }
 }
 
 #[test]
 fn what_is_written_is_read_back_by_another_client() {
-    let (place, _nebd) = Place::serving();
-    let (mut one, mut two) = (Client::connect(&place.nbd()), Client::connect(&place.nbd()));
+    let (paths, _nebd) = Paths::serving();
+    let (mut one, mut two) = (Client::connect(&paths.nbd()), Client::connect(&paths.nbd()));
     for (cookie, length) in [(1, 1), (2, 4096), (3, 100_000), (4, 9 << 20)] {
         let data: Vec<u8> = (0..length).map(|at| (at * 7 + cookie as usize) as u8).collect();
         one.write(cookie, 513, &data);
@@ -100,17 +100,17 @@ fn what_is_written_is_read_back_by_another_client() {
 
 #[test]
 fn replay_before_new() {
-    let (place, _nebd) = Place::serving();
-    let gateway = &place.gateway;
-    gateway.lock().manner = Manner::Hold;
-    let mut client = Client::connect(&place.nbd());
+    let (paths, _nebd) = Paths::serving();
+    let gateway = &paths.gateway;
+    gateway.lock().manner = Behaviour::Hold;
+    let mut client = Client::connect(&paths.nbd());
     for cookie in 1..=3u64 {
         client.write(cookie, cookie * 4096, &[cookie as u8; 4096]);
     }
     gateway.wait("the first link has three requests", |control| control.received.len() == 3);
     gateway.kill();
     client.write(4, 4 * 4096, &[4; 4096]);
-    gateway.lock().manner = Manner::Answer;
+    gateway.lock().manner = Behaviour::Answer;
     gateway.listen();
     let mut answered: Vec<_> = (0..4).map(|_| client.reply()).collect();
     answered.sort_unstable();
@@ -131,15 +131,15 @@ fn replay_before_new() {
 
 #[test]
 fn a_leaving_gateway_withdraws_and_the_guest_learns_nothing() {
-    let (place, _nebd) = Place::serving();
-    let gateway = &place.gateway;
-    gateway.lock().manner = Manner::Withdraw;
-    let mut client = Client::connect(&place.nbd());
+    let (paths, _nebd) = Paths::serving();
+    let gateway = &paths.gateway;
+    gateway.lock().manner = Behaviour::Withdraw;
+    let mut client = Client::connect(&paths.nbd());
     client.write(1, 0, b"abc");
     gateway.wait("the request was withdrawn", |control| control.received.len() == 1);
     gateway.say(&Message::Leaving);
     client.send(CMD_FLUSH, 2, 0, 0);
-    gateway.lock().manner = Manner::Answer;
+    gateway.lock().manner = Behaviour::Answer;
     gateway.kill();
     gateway.listen();
     let mut answered = [client.reply(), client.reply()];
@@ -150,38 +150,38 @@ fn a_leaving_gateway_withdraws_and_the_guest_learns_nothing() {
 
 #[test]
 fn faults_become_errors_and_the_connection_goes_on() {
-    let (place, _nebd) = Place::serving();
-    let mut client = Client::connect(&place.nbd());
+    let (paths, _nebd) = Paths::serving();
+    let mut client = Client::connect(&paths.nbd());
     for (fault, error) in [(Fault::NoSpace, 28), (Fault::Fenced, 108), (Fault::Corrupt, 5)] {
-        place.gateway.lock().manner = Manner::Fail(fault);
+        paths.gateway.lock().manner = Behaviour::Fail(fault);
         client.send(CMD_READ, 7, 0, 512);
         assert_eq!(client.reply(), (7, error));
     }
-    place.gateway.lock().manner = Manner::Answer;
+    paths.gateway.lock().manner = Behaviour::Answer;
     assert_eq!(client.read(8, 0, 2), [0, 0]);
 }
 
 #[test]
 fn only_the_guest_writes_to_its_disk_unless_the_volume_is_shared() {
     for (shared, error) in [(false, 1), (true, 0)] {
-        let place = Place::new();
-        place.gateway.listen();
-        let vhost_socket = Some(place.nbd().with_extension("vhost"));
+        let paths = Paths::new();
+        paths.gateway.listen();
+        let vhost_socket = Some(paths.nbd().with_extension("vhost"));
         let own = ExportConfig {
             vhost_socket,
             vhost_threads: Some(1),
             shared,
             ..ExportConfig::default()
         };
-        let mut parts = place.spawn_as(&mut Registry::default(), own);
+        let mut parts = paths.spawn_as(&mut Registry::default(), own);
         for part in &mut parts {
             part.wait_ready().expect("no error").expect("is ready");
         }
-        let mut client = Client::connect(&place.nbd());
+        let mut client = Client::connect(&paths.nbd());
         client.write(1, 0, &[1; 512]);
         assert_eq!(client.reply(), (1, error), "shared={shared}");
         // The gateway decides by this whether another writer is allowed.
-        let mut writers = place.gateway.lock().writers.clone();
+        let mut writers = paths.gateway.lock().writers.clone();
         writers.sort_unstable();
         assert_eq!(writers, [shared, true], "shared={shared}");
     }
@@ -189,33 +189,33 @@ fn only_the_guest_writes_to_its_disk_unless_the_volume_is_shared() {
 
 #[test]
 fn a_lying_gateway_is_left_and_tried_again() {
-    let (place, _nebd) = Place::serving();
-    place.gateway.lock().manner = Manner::Lie;
-    let mut client = Client::connect(&place.nbd());
+    let (paths, _nebd) = Paths::serving();
+    paths.gateway.lock().manner = Behaviour::Lie;
+    let mut client = Client::connect(&paths.nbd());
     client.send(CMD_READ, 1, 0, 16);
-    place.gateway.wait("nebd comes back", |control| control.links.len() > 1);
-    place.gateway.lock().manner = Manner::Answer;
+    paths.gateway.wait("nebd comes back", |control| control.links.len() > 1);
+    paths.gateway.lock().manner = Behaviour::Answer;
     assert_eq!(client.reply(), (1, 0));
 }
 
 #[test]
 fn fail_after_ends_the_wait_while_no_gateway_is_there() {
-    let place = Place::new();
-    place.gateway.lock().on_unavailable = OnUnavailable::FailAfter(Duration::from_millis(200));
-    place.gateway.listen();
-    let mut nebd = place.spawn();
+    let paths = Paths::new();
+    paths.gateway.lock().on_unavailable = OnUnavailable::FailAfter(Duration::from_millis(200));
+    paths.gateway.listen();
+    let mut nebd = paths.spawn();
     nebd.wait_ready().expect("no error").expect("is ready");
-    let mut client = Client::connect(&place.nbd());
-    place.gateway.lock().manner = Manner::Hold;
+    let mut client = Client::connect(&paths.nbd());
+    paths.gateway.lock().manner = Behaviour::Hold;
     client.send(CMD_READ, 1, 0, 512);
-    place.gateway.wait("the request came", |control| control.received.len() == 1);
-    place.gateway.kill();
+    paths.gateway.wait("the request came", |control| control.received.len() == 1);
+    paths.gateway.kill();
     assert_eq!(client.reply(), (1, 5));
     client.send(CMD_READ, 2, 0, 512);
     assert_eq!(client.reply(), (2, 5));
-    place.gateway.lock().manner = Manner::Answer;
-    place.gateway.listen();
-    place.gateway.wait("nebd is back", |control| control.links.len() == 2);
+    paths.gateway.lock().manner = Behaviour::Answer;
+    paths.gateway.listen();
+    paths.gateway.wait("nebd is back", |control| control.links.len() == 2);
     assert_eq!(client.read(3, 0, 1), [0]);
 }
 
@@ -224,31 +224,31 @@ fn a_refused_volume_ends_the_start_with_the_reason() {
     for refusal in
         [Refusal::NotFound, Refusal::Held, Refusal::Replaced, Refusal::Version, Refusal::Internal]
     {
-        let place = Place::new();
-        place.gateway.lock().refuse = Some(refusal);
-        place.gateway.listen();
-        let error = place.spawn().wait_ready().expect_err("refused");
+        let paths = Paths::new();
+        paths.gateway.lock().refuse = Some(refusal);
+        paths.gateway.listen();
+        let error = paths.spawn().wait_ready().expect_err("refused");
         assert!(error.to_string().contains(&format!("refused as {refusal:?}")), "{error:#}");
-        assert!(!place.nbd().exists());
+        assert!(!paths.nbd().exists());
     }
 }
 
 #[test]
 fn clients_are_let_in_only_once_the_gateway_serves() {
-    let place = Place::new();
-    let mut nebd = place.spawn();
-    place.gateway.lock().refuse = Some(Refusal::Unavailable);
-    place.gateway.listen();
-    place.gateway.wait("nebd was told to wait", |control| !control.links.is_empty());
-    assert!(UnixStream::connect(place.nbd()).is_err());
-    assert!(std::fs::read(place.status_file()).expect("claimed").is_empty());
-    place.gateway.lock().refuse = None;
+    let paths = Paths::new();
+    let mut nebd = paths.spawn();
+    paths.gateway.lock().refuse = Some(Refusal::Unavailable);
+    paths.gateway.listen();
+    paths.gateway.wait("nebd was told to wait", |control| !control.links.is_empty());
+    assert!(UnixStream::connect(paths.nbd()).is_err());
+    assert!(std::fs::read(paths.status_file()).expect("claimed").is_empty());
+    paths.gateway.lock().refuse = None;
     let uris = nebd.wait_ready().expect("no error").expect("is ready");
-    assert_eq!(uris, [format!("nbd+unix:///?socket={}", place.nbd().display())]);
-    Client::connect(&place.nbd());
-    assert!(!std::fs::read(place.status_file()).expect("is there").is_empty());
+    assert_eq!(uris, [format!("nbd+unix:///?socket={}", paths.nbd().display())]);
+    Client::connect(&paths.nbd());
+    assert!(!std::fs::read(paths.status_file()).expect("is there").is_empty());
     assert_eq!(
-        place.gateway.lock().links.last(),
+        paths.gateway.lock().links.last(),
         Some(&Mode::Open),
         "it never had the volume before"
     );
@@ -256,20 +256,20 @@ fn clients_are_let_in_only_once_the_gateway_serves() {
 
 #[test]
 fn a_stop_while_waiting_for_the_gateway_is_no_error() {
-    let place = Place::new();
-    let mut nebd = place.spawn();
+    let paths = Paths::new();
+    let mut nebd = paths.spawn();
     nebd.stopper().expect("has one").stop();
     assert!(nebd.wait_ready().expect("no error").is_none());
 }
 
 #[test]
 fn a_lost_session_fails_everything_as_shutting_down() {
-    let (place, _nebd) = Place::serving();
-    place.gateway.lock().manner = Manner::Hold;
-    let mut client = Client::connect(&place.nbd());
+    let (paths, _nebd) = Paths::serving();
+    paths.gateway.lock().manner = Behaviour::Hold;
+    let mut client = Client::connect(&paths.nbd());
     client.send(CMD_READ, 1, 0, 512);
-    place.gateway.wait("the request came", |control| control.received.len() == 1);
-    place.gateway.say(&Message::Lost);
+    paths.gateway.wait("the request came", |control| control.received.len() == 1);
+    paths.gateway.say(&Message::Lost);
     assert_eq!(client.reply(), (1, 108));
     client.write(2, 0, b"x");
     assert_eq!(client.reply(), (2, 108));
@@ -277,42 +277,42 @@ fn a_lost_session_fails_everything_as_shutting_down() {
 
 #[test]
 fn a_resumed_session_that_is_held_elsewhere_is_lost() {
-    let (place, _nebd) = Place::serving();
-    place.gateway.kill();
-    place.gateway.lock().refuse = Some(Refusal::Held);
-    place.gateway.listen();
-    let mut client = Client::connect(&place.nbd());
+    let (paths, _nebd) = Paths::serving();
+    paths.gateway.kill();
+    paths.gateway.lock().refuse = Some(Refusal::Held);
+    paths.gateway.listen();
+    let mut client = Client::connect(&paths.nbd());
     client.send(CMD_READ, 1, 0, 512);
     assert_eq!(client.reply(), (1, 108));
 }
 
 #[test]
 fn after_a_loss_only_clients_that_come_later_are_served() {
-    let (place, _nebd) = Place::serving();
-    place.gateway.lock().manner = Manner::Hold;
-    let mut old = Client::connect(&place.nbd());
+    let (paths, _nebd) = Paths::serving();
+    paths.gateway.lock().manner = Behaviour::Hold;
+    let mut old = Client::connect(&paths.nbd());
     old.write(1, 0, b"old");
-    place.gateway.wait("the request came", |control| control.received.len() == 1);
-    place.gateway.kill();
-    place.gateway.lock().manner = Manner::Answer;
-    place.gateway.lock().refuse = Some(Refusal::Held);
-    place.gateway.listen();
+    paths.gateway.wait("the request came", |control| control.received.len() == 1);
+    paths.gateway.kill();
+    paths.gateway.lock().manner = Behaviour::Answer;
+    paths.gateway.lock().refuse = Some(Refusal::Held);
+    paths.gateway.listen();
     assert_eq!(old.reply(), (1, 108));
     // While another gateway has the volume, nobody is served, and nebd does not try again by
     // itself.
-    let mut early = Client::connect(&place.nbd());
+    let mut early = Client::connect(&paths.nbd());
     early.send(CMD_READ, 2, 0, 512);
     assert_eq!(early.reply(), (2, 108));
-    let asked = place.gateway.lock().links.len();
-    place.gateway.lock().refuse = None;
+    let asked = paths.gateway.lock().links.len();
+    paths.gateway.lock().refuse = None;
     for client in [&mut old, &mut early] {
         client.send(CMD_READ, 3, 0, 512);
         assert_eq!(client.reply(), (3, 108));
     }
-    assert_eq!(place.gateway.lock().links.len(), asked);
-    let mut late = Client::connect(&place.nbd());
+    assert_eq!(paths.gateway.lock().links.len(), asked);
+    let mut late = Client::connect(&paths.nbd());
     assert_eq!(late.read(4, 0, 3), [0; 3], "what the old one wrote was not replayed");
-    let control = place.gateway.lock();
+    let control = paths.gateway.lock();
     let resumed = Mode::Resume { epoch: Epoch::new(1) };
     assert_eq!(control.links, [Mode::Open, resumed, Mode::Open, Mode::Open]);
     drop(control);
@@ -324,39 +324,39 @@ fn after_a_loss_only_clients_that_come_later_are_served() {
 
 #[test]
 fn what_waited_does_not_go_to_another_volume_of_the_name() {
-    let (place, _nebd) = Place::serving();
-    let gateway = &place.gateway;
+    let (paths, _nebd) = Paths::serving();
+    let gateway = &paths.gateway;
     let first = gateway.lock().identity;
-    gateway.lock().manner = Manner::Hold;
-    let mut old = Client::connect(&place.nbd());
+    gateway.lock().manner = Behaviour::Hold;
+    let mut old = Client::connect(&paths.nbd());
     old.write(1, 0, b"old");
     gateway.wait("the request came", |control| control.received.len() == 1);
     gateway.kill();
     old.write(2, 4096, b"old");
     let mut control = gateway.lock();
-    (control.manner, control.identity) = (Manner::Answer, Identity::new(0, 2).expect("not 0"));
+    (control.manner, control.identity) = (Behaviour::Answer, Identity::new(0, 2).expect("not 0"));
     drop(control);
     gateway.listen();
     let mut answered = [old.reply(), old.reply()];
     answered.sort_unstable();
     assert_eq!(answered, [(1, 108), (2, 108)]);
     // New clients are not served with the other volume either, because they may know the first one.
-    let mut late = Client::connect(&place.nbd());
+    let mut late = Client::connect(&paths.nbd());
     late.send(CMD_READ, 3, 0, 512);
     assert_eq!(late.reply(), (3, 108));
     assert_eq!(gateway.lock().received.len(), 1, "nothing went to the other volume");
     gateway.lock().identity = first;
-    let mut back = Client::connect(&place.nbd());
+    let mut back = Client::connect(&paths.nbd());
     assert_eq!(back.read(4, 0, 3), [0; 3], "the name is its own again");
 }
 
 #[test]
 fn a_resized_volume_is_served_to_its_new_end() {
-    let (place, _nebd) = Place::serving();
-    let mut client = Client::connect(&place.nbd());
+    let (paths, _nebd) = Paths::serving();
+    let mut client = Client::connect(&paths.nbd());
     client.send(CMD_READ, 1, SIZE - 512, 1024);
     assert_eq!(client.reply(), (1, 22));
-    place.gateway.say(&Message::Resized { size: SIZE / 2 });
+    paths.gateway.say(&Message::Resized { size: SIZE / 2 });
     // An answer on the same link comes after the message about the size.
     assert_eq!(client.read(2, 0, 1), [0]);
     client.write(3, SIZE / 2, b"x");
@@ -365,47 +365,47 @@ fn a_resized_volume_is_served_to_its_new_end() {
 
 #[test]
 fn a_client_that_never_reads_stalls_only_itself() {
-    let (place, _nebd) = Place::serving();
-    let _greedy = greedy(&place, 50);
-    place.gateway.wait("its first reads came", |control| !control.received.is_empty());
-    let mut polite = Client::connect(&place.nbd());
+    let (paths, _nebd) = Paths::serving();
+    let _greedy = greedy(&paths, 50);
+    paths.gateway.wait("its first reads came", |control| !control.received.is_empty());
+    let mut polite = Client::connect(&paths.nbd());
     for cookie in 0..50 {
         assert_eq!(polite.read(cookie, 4096, 4096), vec![0; 4096]);
     }
     let asked =
-        place.gateway.lock().received.iter().filter(|(_, r)| r.range.length() == 8 << 20).count();
+        paths.gateway.lock().received.iter().filter(|(_, r)| r.range.length() == 8 << 20).count();
     assert!(asked < 20, "its unread replies hold it back: asked={asked}");
 }
 
 #[test]
 fn a_half_closed_client_still_gets_its_answers() {
-    let (place, _nebd) = Place::serving();
-    place.gateway.lock().manner = Manner::Hold;
-    let mut client = Client::connect(&place.nbd());
+    let (paths, _nebd) = Paths::serving();
+    paths.gateway.lock().manner = Behaviour::Hold;
+    let mut client = Client::connect(&paths.nbd());
     // The same cookie twice: the server answers both requests.
     client.write(7, 0, b"abc");
     client.write(7, 0, b"abd");
     client.stream.shutdown(Shutdown::Write).expect("closes its side");
-    place.gateway.wait("both came", |control| control.received.len() == 2);
-    place.gateway.kill();
-    place.gateway.lock().manner = Manner::Answer;
-    place.gateway.listen();
+    paths.gateway.wait("both came", |control| control.received.len() == 2);
+    paths.gateway.kill();
+    paths.gateway.lock().manner = Behaviour::Answer;
+    paths.gateway.listen();
     assert_eq!([client.reply(), client.reply()], [(7, 0), (7, 0)]);
     assert_eq!(client.closed(), 0);
-    let mut next = Client::connect(&place.nbd());
+    let mut next = Client::connect(&paths.nbd());
     assert_eq!(next.read(1, 0, 3), b"abd");
 }
 
 #[test]
 fn a_client_that_breaks_the_protocol_is_cut_and_others_are_not() {
-    let (place, _nebd) = Place::serving();
-    let mut good = Client::connect(&place.nbd());
-    let mut garbage = Client::connect(&place.nbd());
+    let (paths, _nebd) = Paths::serving();
+    let mut good = Client::connect(&paths.nbd());
+    let mut garbage = Client::connect(&paths.nbd());
     garbage.stream.write_all(&[0x55; 28]).expect("writes");
     assert_eq!(garbage.closed(), 0);
-    let mut silent = Client::knock(&place.nbd());
+    let mut silent = Client::knock(&paths.nbd());
     assert_eq!(silent.closed(), 0, "a handshake that takes too long");
-    let mut oldstyle = Client::knock(&place.nbd());
+    let mut oldstyle = Client::knock(&paths.nbd());
     oldstyle.stream.write_all(&request(CMD_READ, 0, 0, 512)).expect("writes");
     assert_eq!(oldstyle.closed(), 0);
     assert_eq!(good.read(1, 0, 1), [0]);
@@ -413,8 +413,8 @@ fn a_client_that_breaks_the_protocol_is_cut_and_others_are_not() {
 
 #[test]
 fn too_long_writes_are_refused_and_the_stream_stays_in_step() {
-    let (place, _nebd) = Place::serving();
-    let mut client = Client::connect(&place.nbd());
+    let (paths, _nebd) = Paths::serving();
+    let mut client = Client::connect(&paths.nbd());
     client.write(1, 0, &vec![1; (32 << 20) + 1]);
     assert_eq!(client.reply(), (1, 22));
     assert_eq!(client.read(2, 0, 1), [0]);
@@ -422,26 +422,26 @@ fn too_long_writes_are_refused_and_the_stream_stays_in_step() {
 
 #[test]
 fn a_clean_stop_says_goodbye_and_leaves_nothing_behind() {
-    let (place, nebd) = Place::serving();
-    let mut client = Client::connect(&place.nbd());
+    let (paths, nebd) = Paths::serving();
+    let mut client = Client::connect(&paths.nbd());
     client.write(1, 0, b"abc");
     assert_eq!(client.reply(), (1, 0));
     nebd.shutdown().expect("ends well");
     assert_eq!(client.closed(), 0);
-    place.gateway.wait("nebd said goodbye", |control| control.detached);
-    assert!(!place.nbd().exists());
-    assert!(!place.status_file().exists());
+    paths.gateway.wait("nebd said goodbye", |control| control.detached);
+    assert!(!paths.nbd().exists());
+    assert!(!paths.status_file().exists());
 }
 
 /// A client that asks for 8 MiB `count` times and reads none of it.
-fn greedy(place: &Place, count: usize) -> Client {
-    let mut client = Client::connect(&place.nbd());
+fn greedy(paths: &Paths, count: usize) -> Client {
+    let mut client = Client::connect(&paths.nbd());
     client.stream.write_all(&request(CMD_READ, 1, 0, 8 << 20).repeat(count)).expect("writes");
     client
 }
 
-fn asked_for(place: &Place, length: u64) -> usize {
-    place
+fn asked_for(paths: &Paths, length: u64) -> usize {
+    paths
         .gateway
         .lock()
         .received
@@ -458,31 +458,31 @@ fn page(registry: &Registry) -> String {
 
 #[test]
 fn clients_that_never_read_share_one_budget() {
-    let (place, _nebd) = Place::serving();
-    let _greedy: Vec<_> = (0..10).map(|_| greedy(&place, 50)).collect();
-    place.gateway.wait("the budget is used up", |control| control.received.len() >= 8);
-    let mut polite = Client::connect(&place.nbd());
+    let (paths, _nebd) = Paths::serving();
+    let _greedy: Vec<_> = (0..10).map(|_| greedy(&paths, 50)).collect();
+    paths.gateway.wait("the budget is used up", |control| control.received.len() >= 8);
+    let mut polite = Client::connect(&paths.nbd());
     for cookie in 0..20 {
         assert!(polite.read(cookie, 4096, 2 << 20) == vec![0; 2 << 20], "its share is its own");
     }
     // There are 64 MiB, and 2 MiB for each of the ten clients.
-    assert!((8..=10).contains(&asked_for(&place, 8 << 20)), "{}", asked_for(&place, 8 << 20));
+    assert!((8..=10).contains(&asked_for(&paths, 8 << 20)), "{}", asked_for(&paths, 8 << 20));
 }
 
 #[test]
 fn a_client_that_takes_nothing_is_not_cut_and_holds_up_nobody_s_small_requests() {
-    let place = Place::new();
-    place.gateway.listen();
+    let paths = Paths::new();
+    paths.gateway.listen();
     let mut registry = Registry::default();
-    let mut nebd = place.spawn_counted(&mut registry);
+    let mut nebd = paths.spawn_counted(&mut registry);
     nebd.wait_ready().expect("no error").expect("is ready");
-    let mut paused: Vec<_> = (0..2).map(|_| greedy(&place, 4)).collect();
-    place.gateway.wait("both hold what they may", |control| control.received.len() == 8);
-    let mut large = Client::connect(&place.nbd());
+    let mut paused: Vec<_> = (0..2).map(|_| greedy(&paths, 4)).collect();
+    paths.gateway.wait("both hold what they may", |control| control.received.len() == 8);
+    let mut large = Client::connect(&paths.nbd());
     large.send(CMD_READ, 9, 0, 32 << 20);
     // A client's own share is enough for this, even after a large request that waits, and for as
     // long as that takes.
-    let mut small = Client::connect(&place.nbd());
+    let mut small = Client::connect(&paths.nbd());
     let data = vec![7; 2 << 20];
     let mut rounds = 0;
     while !page(&registry).contains("stuck_clients_total{volume=\"disk0\",thread=\"nbd\"} 2") {
@@ -491,7 +491,7 @@ fn a_client_that_takes_nothing_is_not_cut_and_holds_up_nobody_s_small_requests()
         rounds += 1;
         assert!(rounds < 100_000, "nobody is told of the paused clients");
     }
-    assert_eq!(asked_for(&place, 32 << 20), 0, "there is no memory for it");
+    assert_eq!(asked_for(&paths, 32 << 20), 0, "there is no memory for it");
     for client in &mut paused {
         for _ in 0..4 {
             assert_eq!(client.reply(), (1, 0));
@@ -504,57 +504,57 @@ fn a_client_that_takes_nothing_is_not_cut_and_holds_up_nobody_s_small_requests()
 
 #[test]
 fn a_large_request_gets_its_turn_among_many_busy_clients() {
-    let place = Place::new();
+    let paths = Paths::new();
     // The link must not be the limit here.
-    place.gateway.lock().bytes_max = 1 << 30;
-    place.gateway.lock().manner = Manner::Hold;
-    place.gateway.listen();
-    let mut nebd = place.spawn();
+    paths.gateway.lock().bytes_max = 1 << 30;
+    paths.gateway.lock().manner = Behaviour::Hold;
+    paths.gateway.listen();
+    let mut nebd = paths.spawn();
     nebd.wait_ready().expect("no error").expect("is ready");
-    let mut busy: Vec<_> = (0..40).map(|_| Client::connect(&place.nbd())).collect();
+    let mut busy: Vec<_> = (0..40).map(|_| Client::connect(&paths.nbd())).collect();
     for client in &mut busy {
         client.send(CMD_READ, 1, 0, 1 << 20);
     }
-    place.gateway.wait("all are busy", |control| control.received.len() == 40);
-    let mut large = Client::connect(&place.nbd());
+    paths.gateway.wait("all are busy", |control| control.received.len() == 40);
+    let mut large = Client::connect(&paths.nbd());
     large.send(CMD_READ, 2, 0, 32 << 20);
-    place.gateway.wait("the large one came", |control| control.received.len() == 41);
+    paths.gateway.wait("the large one came", |control| control.received.len() == 41);
 }
 
 #[test]
 fn a_client_that_must_read_first_does_not_hold_its_turn() {
-    let (place, _nebd) = Place::serving();
-    let _greedy = [greedy(&place, 4), greedy(&place, 3)];
-    place.gateway.wait("both hold what they may", |control| control.received.len() == 7);
-    let mut behind = Client::connect(&place.nbd());
+    let (paths, _nebd) = Paths::serving();
+    let _greedy = [greedy(&paths, 4), greedy(&paths, 3)];
+    paths.gateway.wait("both hold what they may", |control| control.received.len() == 7);
+    let mut behind = Client::connect(&paths.nbd());
     // Sent together with the first request, so that it waits for memory before there is anything to
     // read.
     let both = [request(CMD_READ, 1, 0, 8 << 20), request(CMD_READ, 2, 0, 20 << 20)].concat();
     behind.stream.write_all(&both).expect("writes");
-    place.gateway.wait("its first came", |control| control.received.len() == 8);
-    let mut other = Client::connect(&place.nbd());
+    paths.gateway.wait("its first came", |control| control.received.len() == 8);
+    let mut other = Client::connect(&paths.nbd());
     assert!(other.read(3, 0, 4 << 20) == vec![0; 4 << 20]);
 }
 
 #[test]
 fn what_dropped_clients_asked_for_counts_until_it_is_answered() {
-    let (place, _nebd) = Place::serving();
-    let gateway = &place.gateway;
-    gateway.lock().manner = Manner::Hold;
+    let (paths, _nebd) = Paths::serving();
+    let gateway = &paths.gateway;
+    gateway.lock().manner = Behaviour::Hold;
     for count in 1..=5 {
-        let mut dropped = Client::connect(&place.nbd());
+        let mut dropped = Client::connect(&paths.nbd());
         dropped.write(1, 0, &vec![1; 8 << 20]);
         gateway.wait("the write came", |control| control.received.len() == count);
     }
-    gateway.lock().manner = Manner::Answer;
-    let _greedy: Vec<_> = (0..4).map(|_| greedy(&place, 50)).collect();
+    gateway.lock().manner = Behaviour::Answer;
+    let _greedy: Vec<_> = (0..4).map(|_| greedy(&paths, 50)).collect();
     gateway.wait("the rest is used up", |control| control.received.len() >= 8);
-    let mut polite = Client::connect(&place.nbd());
+    let mut polite = Client::connect(&paths.nbd());
     for cookie in 0..20 {
         assert_eq!(polite.read(cookie, 4096, 4096), vec![0; 4096]);
     }
     // There are 24 MiB left, and 2 MiB for each of the four clients.
-    let reads = asked_for(&place, 8 << 20) - 5;
+    let reads = asked_for(&paths, 8 << 20) - 5;
     assert!((3..=4).contains(&reads), "reads={reads}");
     // The next gateway answers the requests of disconnected clients, which frees their memory.
     gateway.kill();

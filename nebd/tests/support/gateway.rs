@@ -24,7 +24,7 @@ use std::time::Duration;
 /// What the gateway does with requests.
 #[allow(dead_code, reason = "not every test that shares this file needs all of it")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Manner {
+pub(crate) enum Behaviour {
     Answer,
     /// Takes requests and does not answer them.
     Hold,
@@ -45,7 +45,7 @@ pub(crate) enum Manner {
 #[allow(dead_code, reason = "not every test that shares this file needs all of it")]
 #[derive(Debug)]
 pub(crate) struct Control {
-    pub(crate) manner: Manner,
+    pub(crate) manner: Behaviour,
     pub(crate) refuse: Option<Refusal>,
     pub(crate) on_unavailable: OnUnavailable,
     /// Most data of requests that nebd may have unanswered.
@@ -86,7 +86,7 @@ impl FakeGateway {
     /// A gateway that does not listen yet.
     pub(crate) fn new(path: &Path, size: u64) -> Self {
         let control = Control {
-            manner: Manner::Answer,
+            manner: Behaviour::Answer,
             refuse: None,
             on_unavailable: OnUnavailable::Wait,
             bytes_max: 64 << 20,
@@ -166,7 +166,7 @@ impl FakeGateway {
 
     fn serve(&self, mut stream: UnixStream) {
         let Some((number, ring)) = self.greet(&mut stream) else { return };
-        Ringed::new(self.clone(), number, stream, ring).serve();
+        RingLink::new(self.clone(), number, stream, ring).serve();
     }
 
     fn greet(&self, stream: &mut UnixStream) -> Option<(usize, RingFds)> {
@@ -221,7 +221,7 @@ impl FakeGateway {
     }
 
     /// Records a request. Returns the current manner.
-    fn note(&self, link: usize, request: BlockRequest) -> Manner {
+    fn note(&self, link: usize, request: BlockRequest) -> Behaviour {
         let mut control = self.lock();
         control.received.push((link, request));
         self.shared.1.notify_all();
@@ -236,22 +236,24 @@ impl FakeGateway {
     /// Carries a request out, if the manner allows. Returns its result and data.
     fn answer(
         &self,
-        manner: Manner,
+        manner: Behaviour,
         request: &BlockRequest,
         payload: &[u8],
     ) -> Option<(RequestId, Completion, Vec<u8>)> {
         let mut control = self.lock();
         let (id, completion) = match manner {
-            Manner::Hold | Manner::Delay => return None,
-            Manner::Answer | Manner::Backwards | Manner::Overpay | Manner::Miscount => {
+            Behaviour::Hold | Behaviour::Delay => return None,
+            Behaviour::Answer | Behaviour::Backwards | Behaviour::Overpay | Behaviour::Miscount => {
                 (request.id, Completion::Done(()))
             }
-            Manner::Withdraw => (request.id, Completion::Withdrawn),
-            Manner::Fail(fault) => (request.id, Completion::Failed(fault)),
-            Manner::Lie => (RequestId::new(request.id.get() + 1000), Completion::Done(())),
+            Behaviour::Withdraw => (request.id, Completion::Withdrawn),
+            Behaviour::Fail(fault) => (request.id, Completion::Failed(fault)),
+            Behaviour::Lie => (RequestId::new(request.id.get() + 1000), Completion::Done(())),
         };
         let data = match manner {
-            Manner::Answer | Manner::Backwards => execute(&mut control.image, request, payload),
+            Behaviour::Answer | Behaviour::Backwards => {
+                execute(&mut control.image, request, payload)
+            }
             _ => Vec::new(),
         };
         Some((id, completion, data))
@@ -272,7 +274,7 @@ fn receive(
 }
 
 /// A link that is served.
-struct Ringed {
+struct RingLink {
     gateway: FakeGateway,
     number: usize,
     stream: UnixStream,
@@ -287,7 +289,7 @@ struct Ringed {
     held: Vec<(BlockRequest, Vec<Piece>)>,
 }
 
-impl Ringed {
+impl RingLink {
     fn new(gateway: FakeGateway, number: usize, stream: UnixStream, fds: RingFds) -> Self {
         let (memory, to_nebd) =
             (fds.memory.try_clone().expect("clones"), fds.to_nebd.try_clone().expect("clones"));
@@ -325,7 +327,7 @@ impl Ringed {
             }
             for (request, pieces) in taken {
                 self.gateway.lock().pieces.extend_from_slice(&pieces);
-                if self.gateway.note(self.number, request) != Manner::Hold {
+                if self.gateway.note(self.number, request) != Behaviour::Hold {
                     self.held.push((request, pieces));
                 }
             }
@@ -384,7 +386,7 @@ impl Ringed {
 
     fn answer(&mut self) {
         let manner = self.gateway.lock().manner;
-        if manner == Manner::Backwards {
+        if manner == Behaviour::Backwards {
             self.held.reverse();
         }
         for (request, pieces) in std::mem::take(&mut self.held) {
@@ -413,9 +415,9 @@ impl Ringed {
                 rest = behind;
             }
             assert!(rest.is_empty(), "there is room");
-            let is_status = request.op == BlockOp::Status || manner == Manner::Overpay;
+            let is_status = request.op == BlockOp::Status || manner == Behaviour::Overpay;
             let payload = if is_status { data.len().max(12) as u32 } else { 0 };
-            if manner == Manner::Miscount {
+            if manner == Behaviour::Miscount {
                 // The counter of completions, then nebd's doorbell.
                 self.memory.write(24 * 8, &u64::MAX.to_le_bytes()).expect("is there");
                 rustix::io::write(&self.to_nebd, b"!").expect("rings");
@@ -432,15 +434,15 @@ impl Ringed {
 }
 
 fn execute(image: &mut [u8], request: &BlockRequest, payload: &[u8]) -> Vec<u8> {
-    let place = request.range.offset() as usize..request.range.end() as usize;
+    let paths = request.range.offset() as usize..request.range.end() as usize;
     match request.op {
-        BlockOp::Read => image[place].to_vec(),
+        BlockOp::Read => image[paths].to_vec(),
         BlockOp::Write => {
-            image[place].copy_from_slice(payload);
+            image[paths].copy_from_slice(payload);
             Vec::new()
         }
         BlockOp::Discard | BlockOp::WriteZeroes { .. } => {
-            image[place].fill(0);
+            image[paths].fill(0);
             Vec::new()
         }
         BlockOp::Status => extents::encode(&allocation(image, request.range)),

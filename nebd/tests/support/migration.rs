@@ -1,8 +1,8 @@
 //! nebd as the destination and as the source of a migration.
 
-use crate::cases::Place;
+use crate::cases::Paths;
 use crate::client::Client;
-use crate::gateway::Manner;
+use crate::gateway::Behaviour;
 use prometheus_client::registry::Registry;
 use spline_export::nbd::*;
 use spline_export::status::Status;
@@ -12,8 +12,8 @@ use spline_nebd::config::ExportConfig;
 use spline_nebd::frontend::Nebd;
 use spline_types::{Epoch, Fault};
 
-fn destination(place: &Place, registry: &mut Registry) -> anyhow::Result<Nebd> {
-    let mut nebd = place
+fn destination(paths: &Paths, registry: &mut Registry) -> anyhow::Result<Nebd> {
+    let mut nebd = paths
         .spawn_as(registry, ExportConfig { migrate: true, ..ExportConfig::default() })
         .remove(0);
     nebd.wait_ready().map(|_| nebd)
@@ -21,14 +21,14 @@ fn destination(place: &Place, registry: &mut Registry) -> anyhow::Result<Nebd> {
 
 #[test]
 fn an_export_waits_takes_over_and_loses_the_volume_for_good() {
-    let (place, mut registry) = (Place::new(), Registry::default());
-    let gateway = &place.gateway;
+    let (paths, mut registry) = (Paths::new(), Registry::default());
+    let gateway = &paths.gateway;
     gateway.lock().lets_wait = true;
     gateway.listen();
-    let nebd = destination(&place, &mut registry).expect("waits");
+    let nebd = destination(&paths, &mut registry).expect("waits");
     let shows = |name: &str| {
         let status: Status =
-            serde_json::from_slice(&std::fs::read(place.status_file()).expect("reads"))
+            serde_json::from_slice(&std::fs::read(paths.status_file()).expect("reads"))
                 .expect("parses");
         assert_eq!(status.turn.as_deref(), Some(name));
         let mut text = String::new();
@@ -39,16 +39,16 @@ fn an_export_waits_takes_over_and_loses_the_volume_for_good() {
             .collect();
         assert!(matches!(set[..], [line] if line.contains(name)), "{set:?}");
     };
-    let mut client = Client::connect(&place.nbd());
+    let mut client = Client::connect(&paths.nbd());
     assert_eq!(client.read(1, 0, 1), [0]);
     shows("waiting");
 
-    gateway.lock().manner = Manner::Withdraw;
+    gateway.lock().manner = Behaviour::Withdraw;
     client.write(2, 0, b"x");
     gateway.wait("the write is withdrawn", |control| control.answered == 2);
     gateway.kill();
     gateway.lock().lets_wait = false;
-    gateway.lock().manner = Manner::Answer;
+    gateway.lock().manner = Behaviour::Answer;
     gateway.listen();
     assert_eq!(client.reply(), (2, 0));
     shows("serving");
@@ -60,14 +60,14 @@ fn an_export_waits_takes_over_and_loses_the_volume_for_good() {
     assert_eq!(client.reply(), (3, 0));
     shows("lost");
 
-    let record = Takeover::path(&place.status_file());
+    let record = Takeover::path(&paths.status_file());
     let left_by_a_crash = std::fs::read(&record).expect("reads");
     nebd.shutdown().expect("ends cleanly");
     assert!(!record.exists());
     std::fs::write(&record, left_by_a_crash).expect("writes");
     // A refusal does not make the next start a new migration.
     for _ in 0..2 {
-        let said = destination(&place, &mut Registry::default()).expect_err("held").to_string();
+        let said = destination(&paths, &mut Registry::default()).expect_err("held").to_string();
         assert!(said.contains("disk0.turn"), "{said}");
     }
     let resume = |epoch| Mode::Resume { epoch: Epoch::new(epoch) };
@@ -77,27 +77,27 @@ fn an_export_waits_takes_over_and_loses_the_volume_for_good() {
 
 #[test]
 fn a_refusal_is_passed_on_without_a_guess() {
-    let place = Place::new();
-    place.gateway.lock().refuse = Some(Refusal::Held);
-    place.gateway.listen();
-    let said = destination(&place, &mut Registry::default()).expect_err("held").to_string();
+    let paths = Paths::new();
+    paths.gateway.lock().refuse = Some(Refusal::Held);
+    paths.gateway.listen();
+    let said = destination(&paths, &mut Registry::default()).expect_err("held").to_string();
     assert!(said.contains("refused as Held") && !said.contains("too old"), "{said}");
 }
 
 #[test]
 fn flushes_of_a_source_succeed_until_a_write_has_failed() {
-    let (place, _nebd) = Place::serving();
-    let mut client = Client::connect(&place.nbd());
-    place.gateway.lock().manner = Manner::Fail(Fault::Fenced);
+    let (paths, _nebd) = Paths::serving();
+    let mut client = Client::connect(&paths.nbd());
+    paths.gateway.lock().manner = Behaviour::Fail(Fault::Fenced);
     client.send(CMD_FLUSH, 1, 0, 0);
     assert_eq!(client.reply(), (1, 0));
-    place.gateway.lock().manner = Manner::Hold;
-    place.gateway.say(&Message::Lost);
+    paths.gateway.lock().manner = Behaviour::Hold;
+    paths.gateway.say(&Message::Lost);
     for (command, length, error) in
         [(CMD_READ, 512, 108), (CMD_FLUSH, 0, 0), (CMD_TRIM, 4096, 108), (CMD_FLUSH, 0, 108)]
     {
         client.send(command, 2, 0, length);
         assert_eq!(client.reply(), (2, error), "command={command}");
     }
-    assert_eq!(place.gateway.lock().links, [Mode::Open], "it does not ask for the volume again");
+    assert_eq!(paths.gateway.lock().links, [Mode::Open], "it does not ask for the volume again");
 }

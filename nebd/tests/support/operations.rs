@@ -1,11 +1,11 @@
 //! Each operation of a client, in flight when its gateway disappears. The next gateway must carry
 //! out the same request once, and the client must get only one answer.
 
-use crate::cases::Place;
+use crate::cases::Paths;
 use crate::client::{Client, request};
-use crate::gateway::{FakeGateway, Manner};
-use spline_link::Message;
+use crate::gateway::{Behaviour, FakeGateway};
 use spline_export::nbd::*;
+use spline_link::Message;
 use spline_types::{BlockOp, BlockRequest, ByteRange};
 use std::io::Write;
 
@@ -41,10 +41,10 @@ const PLACE: std::ops::Range<usize> = 4608..14336;
 
 /// Sends each operation to a gateway that behaves as `manner` says and then disappears by `go`.
 /// After `links` more links everything must be carried out.
-pub(crate) fn each_is_carried_out_once(manner: Manner, links: usize, go: impl Fn(&FakeGateway)) {
-    let (place, _nebd) = Place::serving();
-    let gateway = &place.gateway;
-    let mut client = Client::connect(&place.nbd());
+pub(crate) fn each_is_executed_once(manner: Behaviour, links: usize, go: impl Fn(&FakeGateway)) {
+    let (paths, _nebd) = Paths::serving();
+    let gateway = &paths.gateway;
+    let mut client = Client::connect(&paths.nbd());
     for what in EACH {
         let (command, flags, op, fua) = what;
         client.write(1, 0, &IMAGE);
@@ -62,7 +62,7 @@ pub(crate) fn each_is_carried_out_once(manner: Manner, links: usize, go: impl Fn
         bytes.resize(bytes.len() + if op == BlockOp::Write { PLACE.len() } else { 0 }, WRITTEN);
         client.stream.write_all(&bytes).expect("writes");
         gateway.wait("the gateway has it", |control| {
-            let withdrawn = manner != Manner::Withdraw || control.answered == came + 1;
+            let withdrawn = manner != Behaviour::Withdraw || control.answered == came + 1;
             control.received.len() == came + 1 && withdrawn
         });
         go(gateway);
@@ -90,19 +90,19 @@ pub(crate) fn each_is_carried_out_once(manner: Manner, links: usize, go: impl Fn
 
 /// Starts the next gateway, which answers requests.
 fn next(gateway: &FakeGateway) {
-    gateway.lock().manner = Manner::Answer;
+    gateway.lock().manner = Behaviour::Answer;
     gateway.kill();
     gateway.listen();
 }
 
 #[test]
-fn each_operation_of_a_lost_link_is_carried_out_once() {
-    each_is_carried_out_once(Manner::Hold, 1, next);
+fn each_operation_of_a_lost_link_is_executed_once() {
+    each_is_executed_once(Behaviour::Hold, 1, next);
 }
 
 #[test]
-fn each_operation_that_a_leaving_gateway_withdraws_is_carried_out_once_by_the_next() {
-    each_is_carried_out_once(Manner::Withdraw, 1, |gateway| {
+fn each_operation_that_a_leaving_gateway_withdraws_is_executed_once_by_the_next() {
+    each_is_executed_once(Behaviour::Withdraw, 1, |gateway| {
         gateway.say(&Message::Leaving);
         next(gateway);
     });

@@ -76,14 +76,14 @@ pub trait Cells {
 
 /// Numbers of places, each a power of two.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Places {
+pub struct Capacity {
     /// For requests, and for completions.
     pub entries: u64,
     /// Of pieces.
     pub pieces: u64,
 }
 
-impl Places {
+impl Capacity {
     /// The numbers of every real ring.
     pub const REAL: Self = Self { entries: ENTRIES, pieces: PIECES };
 
@@ -126,7 +126,7 @@ pub struct Position {
 #[derive(Debug)]
 pub struct NebdEnd<C> {
     cells: C,
-    places: Places,
+    places: Capacity,
     /// Requests written. The gateway can see the first `shown` of them.
     submitted: u64,
     shown: u64,
@@ -142,7 +142,7 @@ pub struct NebdEnd<C> {
 
 impl<C: Cells> NebdEnd<C> {
     /// Makes a new ring in zeroed memory.
-    pub fn new(cells: C, places: Places) -> Self {
+    pub fn new(cells: C, places: Capacity) -> Self {
         cells.store(CELL_PLACES, places.packed(), Ordering::Relaxed);
         cells.store(CELL_MAGIC, MAGIC, Ordering::Release);
         let pieces_until = vec![0; places.entries as usize];
@@ -286,7 +286,7 @@ impl<C: Cells> NebdEnd<C> {
 #[derive(Debug)]
 pub struct GatewayEnd<C> {
     cells: C,
-    places: Places,
+    places: Capacity,
     position: Position,
     /// Completions that nebd can see.
     shown: u64,
@@ -302,7 +302,7 @@ impl<C: Cells> GatewayEnd<C> {
     ///
     /// # Errors
     /// If it is not a valid ring.
-    pub fn new(cells: C, places: Places, position: Position) -> Result<Self, LinkError> {
+    pub fn new(cells: C, places: Capacity, position: Position) -> Result<Self, LinkError> {
         let magic = cells.load(CELL_MAGIC, Ordering::Acquire);
         if magic != MAGIC {
             return Err(LinkError::Mismatch { field: "ring_magic", value: magic });
@@ -349,8 +349,8 @@ impl<C: Cells> GatewayEnd<C> {
         let (request, listed) = entry::decode(&cells)?;
         pieces.clear();
         match listed {
-            entry::Listed::Inline(inline, count) => pieces.extend_from_slice(&inline[..count]),
-            entry::Listed::From(first, count) => {
+            entry::PieceList::Inline(inline, count) => pieces.extend_from_slice(&inline[..count]),
+            entry::PieceList::From(first, count) => {
                 for number in 0..count as u64 {
                     let at = self.places.piece_cell(first.wrapping_add(number));
                     let cells =

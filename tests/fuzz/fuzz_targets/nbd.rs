@@ -16,7 +16,7 @@ use replies::{Expected, Replies};
 use spline_nebd::backend::export::Export;
 use spline_nebd::backend::inflight::{Inflight, Limits, Outcome};
 use spline_nebd::frontend::connection_id::ConnectionId;
-use spline_nebd::frontend::nbd::connection::{Connection, Cut};
+use spline_nebd::frontend::nbd::connection::{Connection, Disconnect};
 use spline_nebd::frontend::nbd::memory_budget::Budget;
 use spline_nebd::frontend::nbd::socket_reader::SCRATCH_BYTES;
 use spline_nebd::frontend::nbd::volume::{Answer, Origin, Volume, area_for};
@@ -149,8 +149,8 @@ impl Session<'_> {
         }
     }
 
-    fn cut(&mut self, cut: &Cut) -> bool {
-        assert!(matches!(cut, Cut::Protocol(_)), "{cut}");
+    fn cut(&mut self, cut: &Disconnect) -> bool {
+        assert!(matches!(cut, Disconnect::Protocol(_)), "{cut}");
         self.connection.part();
         self.hear(&[]);
         false

@@ -11,7 +11,7 @@ use libfuzzer_sys::fuzz_target;
 use rustix::event::EventfdFlags;
 use rustix::fs::MemfdFlags;
 use spline_nebd::backend::export::Export;
-use spline_nebd::frontend::vhost::device::{Device, Shape, Turn};
+use spline_nebd::frontend::vhost::device::{Device, Effects, Shape};
 use spline_nebd::frontend::vhost::message::{HEADER_BYTES, Header, PAYLOAD_BYTES_MAX, Request};
 use spline_nebd::frontend::vhost::order::Order;
 use spline_nebd::frontend::vhost::queue::QueueStart;
@@ -98,13 +98,13 @@ fn play(mut bytes: &[u8]) {
             continue;
         };
         match device.message(&header, request) {
-            Ok(turn) => workers.obey(&mut device, turn),
+            Ok(effects) => workers.execute(&mut device, effects),
             // The connection is closed.
             Err(_) => break,
         }
     }
     let orders = device.wind_down();
-    workers.obey(&mut device, Turn { orders, ..Turn::default() });
+    workers.execute(&mut device, Effects { orders, ..Effects::default() });
     assert!(workers.running.is_empty(), "still served: {:?}", workers.running);
 }
 
@@ -116,12 +116,12 @@ struct Workers {
 }
 
 impl Workers {
-    fn obey(&mut self, device: &mut Device, turn: Turn) {
-        if let Some(reply) = turn.reply {
+    fn execute(&mut self, device: &mut Device, effects: Effects) {
+        if let Some(reply) = effects.reply {
             let (bytes, _) = reply.encode();
             assert!(bytes.len() <= HEADER_BYTES + PAYLOAD_BYTES_MAX as usize);
         }
-        for order in turn.orders {
+        for order in effects.orders {
             match order {
                 Order::Start(start) => self.start(*start),
                 Order::Stop { queue } => {

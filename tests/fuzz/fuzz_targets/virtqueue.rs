@@ -11,12 +11,12 @@
 use libfuzzer_sys::fuzz_target;
 use rustix::fs::MemfdFlags;
 use spline_nebd::backend::export::Export;
-use spline_nebd::frontend::vhost::memory::{GuestMemory, RegionPlace, Segment};
+use spline_nebd::frontend::vhost::memory::{GuestMemory, RegionLayout, Segment};
 use spline_nebd::frontend::vhost::queue::QueueStart;
 use spline_nebd::frontend::vhost::queue::{
     Chain, FEATURE_EVENT_INDEX, FEATURE_INDIRECT, Queue, find_rings,
 };
-use spline_nebd::frontend::vhost::request::{self, Wish};
+use spline_nebd::frontend::vhost::request::{self, Command};
 use spline_nebd::frontend::vhost::status::BlkStatus;
 use spline_types::{BlockOp, BlockSize, Geometry};
 use std::collections::HashSet;
@@ -46,15 +46,15 @@ thread_local! {
 fn guest() -> Guest {
     let fd = rustix::fs::memfd_create("guest", MemfdFlags::CLOEXEC).expect("memfd");
     rustix::fs::ftruncate(&fd, BYTES).expect("grows");
-    let place = |from: u64, until: u64| RegionPlace {
+    let layout = |from: u64, until: u64| RegionLayout {
         guest_address: from,
         length: until - from,
         user_address: USER + from,
         offset: from,
     };
     let again: OwnedFd = fd.try_clone().expect("duplicates");
-    let memory =
-        GuestMemory::map(vec![(place(0, FIRST), fd), (place(FIRST, BYTES), again)]).expect("maps");
+    let memory = GuestMemory::map(vec![(layout(0, FIRST), fd), (layout(FIRST, BYTES), again)])
+        .expect("maps");
     let export = Export {
         name: "disk0".into(),
         description: String::new(),
@@ -81,7 +81,7 @@ fn put(memory: &GuestMemory, address: u64, bytes: &[u8]) {
 }
 
 fn check(memory: &GuestMemory, segments: &[Segment], bytes: u64) {
-    let lengths: Vec<u64> = memory.regions().map(|region| region.place().length).collect();
+    let lengths: Vec<u64> = memory.regions().map(|region| region.layout().length).collect();
     for segment in segments {
         let end = segment.offset + u64::from(segment.length);
         assert!(segment.length > 0 && end <= lengths[segment.region as usize], "{segment:?}");
@@ -137,10 +137,10 @@ fn run(guest: &Guest, (features, size, step): (u8, u8, u8), rest: &[u8]) {
         );
         answer(guest, &mut queue, &mut chain, features & 4 != 0);
         // The guest writes meanwhile.
-        if let Some((place, change)) = later.split_at_checked(2) {
+        if let Some((layout, change)) = later.split_at_checked(2) {
             let change = &change[..change.len().min(usize::from(step) % 24)];
             later = &later[2 + change.len()..];
-            put(&guest.memory, u64::from(u16::from_le_bytes([place[0], place[1]])), change);
+            put(&guest.memory, u64::from(u16::from_le_bytes([layout[0], layout[1]])), change);
         }
         if turn % 3 == u16::from(features >> 6) % 3 {
             open.drain(..).for_each(|head| queue.add_used(head, 1));
@@ -156,15 +156,14 @@ fn answer(guest: &Guest, queue: &mut Queue, chain: &mut Chain, writethrough: boo
     let memory = Arc::clone(queue.memory());
     check(&memory, &chain.readable, chain.readable_bytes);
     check(&memory, &chain.writable, chain.writable_bytes);
-    let Ok((wish, status)) = request::understand(chain, &memory, &guest.export, writethrough)
-    else {
+    let Ok((command, status)) = request::parse(chain, &memory, &guest.export, writethrough) else {
         return;
     };
     check(&memory, &[status], 1);
     check(&memory, &chain.readable, chain.readable_bytes);
     check(&memory, &chain.writable, chain.writable_bytes);
-    match wish {
-        Wish::Block { op, range, fua } => {
+    match command {
+        Command::Block { op, range, fua } => {
             assert!(range.end() <= SIZE, "{op:?} {range:?}");
             assert!(!fua || op.modifies(), "{op:?}");
             match op {
@@ -174,8 +173,8 @@ fn answer(guest: &Guest, queue: &mut Queue, chain: &mut Chain, writethrough: boo
                 _ => assert!(!range.is_empty() && range.length() <= request::RANGE_BYTES_MAX),
             }
         }
-        Wish::Serial => assert!(request::write_serial(&memory, &chain.writable, "serial") <= 20),
-        Wish::Nothing | Wish::Refused(_) => {}
+        Command::Serial => assert!(request::write_serial(&memory, &chain.writable, "serial") <= 20),
+        Command::Nothing | Command::Refused(_) => {}
     }
     request::answer(&memory, status, BlkStatus::Ok);
 }

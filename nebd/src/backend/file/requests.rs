@@ -8,7 +8,7 @@ use std::ops::{Index, IndexMut};
 
 /// One request under way.
 #[derive(Debug)]
-pub(super) struct Flight<K> {
+pub(super) struct Operation<K> {
     pub(super) request: BlockRequest,
     /// Its memory.
     pub(super) pieces: Vec<RawPiece>,
@@ -16,11 +16,11 @@ pub(super) struct Flight<K> {
     pub(super) part: Option<PartWrite>,
     /// After the request has succeeded, the file must be synced before the request is answered.
     pub(super) syncs_after: bool,
-    /// Keeps that memory mapped; `None` if the slot is free.
+    /// Keeps that memory mapped; `None` if the index is free.
     keep: Option<K>,
 }
 
-impl<K> Flight<K> {
+impl<K> Operation<K> {
     /// Makes a request that must be durable end with a sync of the file, instead of being durable
     /// by itself.
     pub(super) fn sync_after(&mut self) {
@@ -57,25 +57,25 @@ impl Claim {
     }
 }
 
-/// All requests under way, by slot.
+/// All requests under way, by index.
 #[derive(Debug)]
-pub(super) struct Flights<K> {
-    slots: Vec<Flight<K>>,
-    /// By slot.
+pub(super) struct Operations<K> {
+    indexes: Vec<Operation<K>>,
+    /// By index.
     claims: Vec<Claim>,
     free: Vec<u32>,
 }
 
-impl<K> Default for Flights<K> {
+impl<K> Default for Operations<K> {
     fn default() -> Self {
-        Self { slots: Vec::new(), claims: Vec::new(), free: Vec::new() }
+        Self { indexes: Vec::new(), claims: Vec::new(), free: Vec::new() }
     }
 }
 
-impl<K> Flights<K> {
+impl<K> Operations<K> {
     /// Number of requests.
     pub(super) fn count(&self) -> usize {
-        self.slots.len() - self.free.len()
+        self.indexes.len() - self.free.len()
     }
 
     /// Whether a request conflicts with none of them.
@@ -84,7 +84,7 @@ impl<K> Flights<K> {
         !self.claims.iter().any(|other| claim.meets(other))
     }
 
-    /// Adds a request. Returns its slot.
+    /// Adds a request. Returns its index.
     pub(super) fn add(
         &mut self,
         request: &BlockRequest,
@@ -95,62 +95,68 @@ impl<K> Flights<K> {
         let request = *request;
         let keep = Some(keep);
         match self.free.pop() {
-            Some(slot) => {
-                let flight = &mut self.slots[slot as usize];
-                flight.request = request;
-                flight.keep = keep;
-                flight.part = None;
-                flight.syncs_after = false;
-                flight.pieces.clear();
-                flight.pieces.extend(pieces);
-                self.claims[slot as usize] = claim;
-                slot
+            Some(index) => {
+                let operation = &mut self.indexes[index as usize];
+                operation.request = request;
+                operation.keep = keep;
+                operation.part = None;
+                operation.syncs_after = false;
+                operation.pieces.clear();
+                operation.pieces.extend(pieces);
+                self.claims[index as usize] = claim;
+                index
             }
             None => {
                 let pieces = pieces.into_iter().collect();
-                self.slots.push(Flight { request, pieces, part: None, syncs_after: false, keep });
+                self.indexes.push(Operation {
+                    request,
+                    pieces,
+                    part: None,
+                    syncs_after: false,
+                    keep,
+                });
                 self.claims.push(claim);
-                // There are at most as many slots as places in the in-flight table.
-                (self.slots.len() - 1) as u32
+                // There are at most as many indexes as places in the in-flight table.
+                (self.indexes.len() - 1) as u32
             }
         }
     }
 
-    /// The request of a slot, if one is under way there.
-    pub(super) fn get(&self, slot: u32) -> Option<&Flight<K>> {
-        self.slots.get(slot as usize).filter(|flight| flight.keep.is_some())
+    /// The request of an index, if one is under way there.
+    pub(super) fn get(&self, index: u32) -> Option<&Operation<K>> {
+        self.indexes.get(index as usize).filter(|operation| operation.keep.is_some())
     }
 
-    /// Frees the slot of a request that has ended.
-    pub(super) fn remove(&mut self, slot: u32) {
-        let flight = &mut self.slots[slot as usize];
-        flight.part = None;
-        if flight.keep.take().is_some() {
-            self.claims[slot as usize] = Claim::NONE;
-            self.free.push(slot);
+    /// Frees the index of a request that has ended.
+    pub(super) fn remove(&mut self, index: u32) {
+        let operation = &mut self.indexes[index as usize];
+        operation.part = None;
+        if operation.keep.take().is_some() {
+            self.claims[index as usize] = Claim::NONE;
+            self.free.push(index);
         }
     }
 }
 
-impl<K> Index<u32> for Flights<K> {
-    type Output = Flight<K>;
+impl<K> Index<u32> for Operations<K> {
+    type Output = Operation<K>;
 
-    fn index(&self, slot: u32) -> &Flight<K> {
-        &self.slots[slot as usize]
+    fn index(&self, index: u32) -> &Operation<K> {
+        &self.indexes[index as usize]
     }
 }
 
-impl<K> IndexMut<u32> for Flights<K> {
-    fn index_mut(&mut self, slot: u32) -> &mut Flight<K> {
-        &mut self.slots[slot as usize]
+impl<K> IndexMut<u32> for Operations<K> {
+    fn index_mut(&mut self, index: u32) -> &mut Operation<K> {
+        &mut self.indexes[index as usize]
     }
 }
 
-impl<K> Drop for Flights<K> {
+impl<K> Drop for Operations<K> {
     fn drop(&mut self) {
         // The kernel may still use this memory, so it stays mapped until the process ends.
-        for flight in &mut self.slots {
-            std::mem::forget(flight.keep.take());
+        for operation in &mut self.indexes {
+            std::mem::forget(operation.keep.take());
         }
     }
 }

@@ -26,7 +26,7 @@ fn loan(file: &std::fs::File, syncs: OwnedFd) -> (Loan, OwnedFd) {
 }
 
 struct Borrower {
-    lent: Lent<Memory>,
+    lent: LentFile<Memory>,
     poller: Poller,
     file: std::fs::File,
     next: u64,
@@ -35,7 +35,7 @@ struct Borrower {
 impl Borrower {
     fn new(ring: Option<Ring>) -> Self {
         let poller = Poller::new().expect("an epoll instance");
-        let lent = Lent::new("disk".into(), ring, &poller, 1).expect("prepares");
+        let lent = LentFile::new("disk".into(), ring, &poller, 1).expect("prepares");
         let file = tempfile::tempfile().expect("creates");
         file.set_len(BYTES).expect("sizes");
         Self { lent, poller, file, next: 0 }
@@ -77,11 +77,11 @@ impl Borrower {
     fn next(&mut self) -> Ended {
         let (mut ready, mut ended) = (Vec::new(), Vec::new());
         while ended.is_empty() {
-            if !self.lent.has_landed() {
+            if !self.lent.has_completions() {
                 self.poller.wait(&mut ready, Some(Duration::from_secs(30))).expect("waits");
             }
             // A thread may finish what io_uring cannot do.
-            self.lent.land(&mut ended);
+            self.lent.reap(&mut ended);
         }
         assert_eq!(ended.len(), 1);
         ended.remove(0)
@@ -140,10 +140,10 @@ fn flushes_that_come_together_share_a_sync_and_each_is_answered() {
             (0..9).map(|_| borrower.begin(BlockOp::Flush, 0, &nothing)).collect();
         let (mut ready, mut ended) = (Vec::new(), Vec::new());
         while !waiting.is_empty() {
-            if !borrower.lent.has_landed() {
+            if !borrower.lent.has_completions() {
                 borrower.poller.wait(&mut ready, Some(Duration::from_secs(30))).expect("waits");
             }
-            borrower.lent.land(&mut ended);
+            borrower.lent.reap(&mut ended);
             for ended in ended.drain(..) {
                 ended.result.expect("syncs");
                 waiting.remove(waiting.iter().position(|id| *id == ended.id).expect("once each"));
@@ -160,10 +160,10 @@ fn a_sync_that_fails_is_told_once_and_ends_all_writing() {
         let unsyncable = std::fs::File::open("/dev/null").expect("opens").into();
         borrower.lent.take(loan(&borrower.file, unsyncable).0).expect("takes");
         let data: Memory = Rc::new(vec![1; 512]);
-        assert!(!borrower.lent.has_bad_news());
+        assert!(!borrower.lent.has_new_sync_failure());
         borrower.begin(BlockOp::Flush, 0, &data);
         assert_eq!(borrower.next().result, Err(Fault::Internal));
-        assert!(borrower.lent.has_bad_news() && !borrower.lent.has_bad_news());
+        assert!(borrower.lent.has_new_sync_failure() && !borrower.lent.has_new_sync_failure());
         for (op, result) in
             [(BlockOp::Write, Some(Fault::Internal)), (BlockOp::Flush, Some(Fault::Internal))]
         {
@@ -214,13 +214,13 @@ fn a_sync_is_not_repeated_after_an_error() {
     {
         let disk = Disk::new(reopened(&file, OFlags::RDWR), None, reopened(&file, OFlags::RDONLY))
             .expect("a disk");
-        let mut flights = Flights::default();
+        let mut operations = Operations::default();
         let range = ByteRange::new(0, 0).expect("fits");
         let request = BlockRequest { id: RequestId::new(1), op: BlockOp::Flush, range, fua: false };
-        let slot = flights.add(&request, [], ());
-        let judged = judge(&flights[slot], -error.raw_os_error(), &disk);
+        let index = operations.add(&request, [], ());
+        let judged = judge(&operations[index], -error.raw_os_error(), &disk);
         assert_eq!(
-            (matches!(judged, Judged::Again), disk.is_damaged()),
+            (matches!(judged, Verdict::Again), disk.is_damaged()),
             (is_again, !is_again),
             "{error}"
         );

@@ -5,7 +5,7 @@
 //! `bounded`: [`THREADS_MAX`] threads.
 
 use super::File;
-use super::requests::Flight;
+use super::requests::Operation;
 use rustix::event::EventfdFlags;
 use spline_file::{DiskError, Done, RawPiece};
 use spline_types::BlockRequest;
@@ -25,7 +25,7 @@ const STACK_BYTES: usize = 64 << 10;
 /// A request for a thread.
 #[derive(Debug)]
 pub(super) struct Job {
-    slot: u32,
+    index: u32,
     request: BlockRequest,
     pieces: Vec<RawPiece>,
     /// With the pipe that tells gateways that something may still run.
@@ -33,11 +33,11 @@ pub(super) struct Job {
 }
 
 impl Job {
-    pub(super) fn new<K>(slot: u32, flight: &Flight<K>, file: &Arc<File>) -> Self {
+    pub(super) fn new<K>(index: u32, operation: &Operation<K>, file: &Arc<File>) -> Self {
         Self {
-            slot,
-            request: flight.request,
-            pieces: flight.pieces.clone(),
+            index,
+            request: operation.request,
+            pieces: operation.pieces.clone(),
             file: Arc::clone(file),
         }
     }
@@ -75,7 +75,7 @@ impl Shared {
         loop {
             if let Some(job) = state.jobs.pop_front() {
                 drop(state);
-                let Job { slot, request, pieces, file } = job;
+                let Job { index, request, pieces, file } = job;
                 // SAFETY: the thread that gave the job keeps its memory mapped until it is
                 // answered; nobody refers to a guest's memory.
                 let result =
@@ -84,7 +84,7 @@ impl Shared {
                 // back at once.
                 drop(file);
                 state = self.state();
-                state.ended.push((slot, result));
+                state.ended.push((index, result));
                 // Writing fails only if the counter is full; then the reader is awake already.
                 let _ = rustix::io::write(&self.doorbell, &1u64.to_ne_bytes());
                 continue;
@@ -144,7 +144,7 @@ impl Threads {
         }
     }
 
-    pub(super) fn has_landed(&self) -> bool {
+    pub(super) fn has_completions(&self) -> bool {
         !self.0.state().ended.is_empty()
     }
 

@@ -6,7 +6,7 @@
 //! IORING_REGISTER_RESTRICTIONS), so that they hold even for a guest that has taken over this
 //! process. Used by [`file`](super).
 
-use super::requests::Flight;
+use super::requests::Operation;
 use crate::sys::uring::REGISTER_LEFT;
 use io_uring::register::Restriction;
 use io_uring::squeue::Flags;
@@ -37,7 +37,7 @@ const EMPTY: [RawFd; 4] = [-1; 4];
 pub struct Ring {
     ring: IoUring,
     is_on: bool,
-    /// Slots that were queued and that the kernel has not taken, oldest first.
+    /// Indexes that were queued and that the kernel has not taken, oldest first.
     queued: Vec<u32>,
     /// The kernel accepts nothing more.
     is_broken: bool,
@@ -118,11 +118,11 @@ impl Ring {
     /// Queues a read, write or flush.
     ///
     /// # Safety
-    /// The flight's memory must stay mapped, and its list of pieces in place, until the operation
+    /// The operation's memory must stay mapped, and its list of pieces in place, until the operation
     /// has ended.
-    pub(super) unsafe fn push<K>(&mut self, slot: u32, flight: &Flight<K>, direct: bool) {
-        let entry = entry(flight, direct).user_data(slot.into());
-        self.queued.push(slot);
+    pub(super) unsafe fn push<K>(&mut self, index: u32, operation: &Operation<K>, direct: bool) {
+        let entry = entry(operation, direct).user_data(index.into());
+        self.queued.push(index);
         // SAFETY: the caller's promise.
         while !self.is_broken && unsafe { self.ring.submission().push(&entry) }.is_err() {
             if self.enter().is_err() {
@@ -167,19 +167,19 @@ impl Ring {
     }
 
     /// Whether any operation has ended.
-    pub(super) fn has_landed(&mut self) -> bool {
+    pub(super) fn has_completions(&mut self) -> bool {
         !self.ring.completion().is_empty()
     }
 
-    /// Slots whose operations have ended, with the kernel's results.
+    /// Indexes whose operations have ended, with the kernel's results.
     pub(super) fn completions(&mut self) -> impl Iterator<Item = (u32, i32)> + '_ {
         self.ring.completion().map(|entry| (entry.user_data() as u32, entry.result()))
     }
 }
 
-fn entry<K>(flight: &Flight<K>, direct: bool) -> squeue::Entry {
-    let request = &flight.request;
-    let pieces = &flight.pieces;
+fn entry<K>(operation: &Operation<K>, direct: bool) -> squeue::Entry {
+    let request = &operation.request;
+    let pieces = &operation.pieces;
     let fd = types::Fixed(if direct { DIRECT } else { BUFFERED });
     let at = request.range.offset();
     let flags = write_flags(request.fua);

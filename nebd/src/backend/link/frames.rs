@@ -1,12 +1,12 @@
 //! Frames without a payload over a link's socket, and a link's ring: the part that NBD clients'
 //! requests and guests' requests share.
 //!
-//! Used by `nbd::ringed`, `vhost::ringed` and [`lent_file`](super::lent_file). Must not know:
+//! Used by `nbd::ring_transport`, `vhost::ring_transport` and [`lent_file`](super::lent_file). Must not know:
 //! requests and their data.
 
 use super::{Link, LinkDown, not_ours};
 use crate::sys::poller::Poller;
-use crate::sys::socket::{READS_PER_TURN, Received, read_after};
+use crate::sys::socket::{READS_PER_ITERATION, Received, read_after};
 use rustix::event::epoll::EventFlags;
 use spline_link::ring::NebdRing;
 use spline_link::{HEADER_BYTES, Header, Message, passing};
@@ -81,7 +81,7 @@ impl LinkRing {
     }
 
     /// The next news from the socket; `None` if there is nothing more for now. `reads` counts the
-    /// reads of a turn.
+    /// reads of an iteration.
     ///
     /// # Errors
     /// The link ended; the caller calls [`Link::fail`].
@@ -160,7 +160,7 @@ impl Frames {
         }
     }
 
-    /// The next frame. At most [`READS_PER_TURN`] reads are made in a turn; `reads` counts them.
+    /// The next frame. At most [`READS_PER_ITERATION`] reads are made in an iteration; `reads` counts them.
     ///
     /// # Errors
     /// Those of the socket, or if the bytes are not a frame.
@@ -176,7 +176,7 @@ impl Frames {
                 self.partial = rest.to_vec();
                 return Ok(Frame::Said(message));
             }
-            let Some(socket) = link.socket().filter(|_| *reads < READS_PER_TURN) else {
+            let Some(socket) = link.socket().filter(|_| *reads < READS_PER_ITERATION) else {
                 return Ok(Frame::Nothing);
             };
             *reads += 1;

@@ -3,7 +3,7 @@
 //!
 //! Owned by the event loop of the NBD server. Must not know: requests, the gateway.
 
-use super::{Ask, DATAGRAM_BYTES, Told};
+use super::{DATAGRAM_BYTES, Reply, Request};
 use crate::frontend::connection_id::ConnectionId;
 use crate::sys::socket;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
@@ -27,7 +27,7 @@ pub struct Attachment {
     supervisor: OwnedFd,
     /// The connection whose other end was given to the kernel.
     client: Option<ConnectionId>,
-    asked: Option<Ask>,
+    asked: Option<Request>,
     /// The size that the kernel knows. `None` until the device was connected once.
     size: Option<u64>,
     /// When to offer the next socket.
@@ -38,7 +38,7 @@ pub struct Attachment {
 
 /// The supervisor's answer, as the event loop needs it.
 #[derive(Debug)]
-pub enum Answered {
+pub enum AttachResult {
     /// The device is there for the first time.
     Attached,
     /// It can not be connected.
@@ -87,7 +87,7 @@ impl Attachment {
     ///
     /// # Errors
     /// If there is no descriptor left, or the supervisor has ended.
-    pub fn attach(&mut self, client: ConnectionId, ask: Ask) -> io::Result<OwnedFd> {
+    pub fn attach(&mut self, client: ConnectionId, ask: Request) -> io::Result<OwnedFd> {
         let (ours, kernels) =
             socketpair(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
         rustix::io::ioctl_fionbio(&ours, true)?;
@@ -104,7 +104,7 @@ impl Attachment {
         if self.asked.is_none()
             && self.client.is_some()
             && self.size.is_some_and(|known| known < size)
-            && let Err(error) = self.tell(Ask::Resize(size), &[])
+            && let Err(error) = self.tell(Request::Resize(size), &[])
         {
             tracing::warn!(
                 device = %self.device,
@@ -118,10 +118,10 @@ impl Attachment {
     /// Whether the kernel may be about to change the device's size. If the socket dies meanwhile,
     /// the device may hang until a reboot.
     pub fn is_resizing(&self) -> bool {
-        matches!(self.asked, Some(Ask::Resize(_)))
+        matches!(self.asked, Some(Request::Resize(_)))
     }
 
-    fn tell(&mut self, ask: Ask, sockets: &[BorrowedFd<'_>]) -> io::Result<()> {
+    fn tell(&mut self, ask: Request, sockets: &[BorrowedFd<'_>]) -> io::Result<()> {
         passing::send(self.supervisor.as_fd(), &serde_json::to_vec(&ask)?, sockets)?;
         self.asked = Some(ask);
         Ok(())
@@ -142,24 +142,24 @@ impl Attachment {
     ///
     /// # Errors
     /// If the supervisor has ended. The device works on without it, but can not be resized.
-    pub fn answered(&mut self, now: Instant) -> io::Result<Answered> {
+    pub fn answered(&mut self, now: Instant) -> io::Result<AttachResult> {
         let mut bytes = [0; DATAGRAM_BYTES];
         let length = match passing::receive(self.supervisor.as_fd(), &mut bytes, &mut Vec::new()) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                return Ok(Answered::Nothing);
+                return Ok(AttachResult::Nothing);
             }
             received => received?,
         };
-        let told: Told = serde_json::from_slice(&bytes[..length])?;
+        let told: Reply = serde_json::from_slice(&bytes[..length])?;
         let is_new = self.size.is_none();
         Ok(match (self.asked.take(), told.error) {
-            (Some(Ask::Attach { .. }), None) => {
+            (Some(Request::Attach { .. }), None) => {
                 self.size = Some(told.size);
-                if is_new { Answered::Attached } else { Answered::Nothing }
+                if is_new { AttachResult::Attached } else { AttachResult::Nothing }
             }
-            (Some(Ask::Attach { .. }), Some(error)) if is_new => Answered::Refused(error),
-            (Some(Ask::Resize(size)), error) => {
+            (Some(Request::Attach { .. }), Some(error)) if is_new => AttachResult::Refused(error),
+            (Some(Request::Resize(size)), error) => {
                 // Not tried twice.
                 self.size = Some(size);
                 if let Some(error) = error {
@@ -169,7 +169,7 @@ impl Attachment {
                         "device keeps its size until the volume is mapped again"
                     );
                 }
-                Answered::Nothing
+                AttachResult::Nothing
             }
             (_, error) => {
                 tracing::warn!(
@@ -178,7 +178,7 @@ impl Attachment {
                     "kernel does not take the device's new socket, trying again"
                 );
                 self.again_at = Some(now + LONG_PAUSE);
-                Answered::Nothing
+                AttachResult::Nothing
             }
         })
     }
@@ -201,7 +201,7 @@ mod tests {
     }
 
     /// What the supervisor hears, with the socket that comes with it.
-    fn heard(supervisor: &OwnedFd) -> (Ask, Option<OwnedFd>) {
+    fn heard(supervisor: &OwnedFd) -> (Request, Option<OwnedFd>) {
         let (mut bytes, mut sockets) = ([0; DATAGRAM_BYTES], Vec::new());
         let length =
             passing::receive(supervisor.as_fd(), &mut bytes, &mut sockets).expect("an ask");
@@ -209,13 +209,13 @@ mod tests {
     }
 
     fn tell(supervisor: &OwnedFd, error: Option<&str>, size: u64) {
-        let told = Told { error: error.map(str::to_owned), size };
+        let told = Reply { error: error.map(str::to_owned), size };
         passing::send(supervisor.as_fd(), &serde_json::to_vec(&told).expect("json"), &[])
             .expect("sends");
     }
 
-    const ATTACH: Ask =
-        Ask::Attach { size: 4096, block: 512, flags: 1, dead_seconds: 30, known: None };
+    const ATTACH: Request =
+        Request::Attach { size: 4096, block: 512, flags: 1, dead_seconds: 30, known: None };
 
     #[test]
     fn the_kernel_gets_a_new_socket_when_one_has_died() {
@@ -232,7 +232,7 @@ mod tests {
         let mut kernels = UnixStream::from(kernels.expect("a socket"));
         assert_eq!(kernels.read(&mut [0; 1]).expect("the other end is ours"), 0);
         tell(&supervisor, None, 4096);
-        assert!(matches!(attachment.answered(now), Ok(Answered::Attached)));
+        assert!(matches!(attachment.answered(now), Ok(AttachResult::Attached)));
 
         assert!(!attachment.lost(ConnectionId(3), Some(now)), "another client");
         assert!(attachment.lost(ConnectionId(7), Some(now)));
@@ -241,7 +241,7 @@ mod tests {
         heard(&supervisor);
         tell(&supervisor, Some("busy"), 4096);
         assert!(
-            matches!(attachment.answered(now), Ok(Answered::Nothing)),
+            matches!(attachment.answered(now), Ok(AttachResult::Nothing)),
             "an error is not the end any more"
         );
         assert!(!attachment.is_due(now + PAUSE) && attachment.is_due(now + LONG_PAUSE));
@@ -258,7 +258,7 @@ mod tests {
         attachment.attach(ConnectionId(7), ATTACH).expect("asks");
         tell(&supervisor, Some("in use"), 0);
         assert!(
-            matches!(attachment.answered(Instant::now()), Ok(Answered::Refused(why)) if why == "in use")
+            matches!(attachment.answered(Instant::now()), Ok(AttachResult::Refused(why)) if why == "in use")
         );
     }
 
@@ -275,7 +275,7 @@ mod tests {
         attachment.answered(now).expect("told");
         attachment.resize(4096);
         attachment.resize(8192);
-        assert_eq!(heard(&supervisor).0, Ask::Resize(4096));
+        assert_eq!(heard(&supervisor).0, Request::Resize(4096));
         assert!(attachment.is_resizing());
         tell(&supervisor, None, 4096);
         attachment.answered(now).expect("told");

@@ -9,8 +9,8 @@
 //! stays, and its requests wait for the next supervisor, so a restart of the service goes
 //! unnoticed.
 
-use super::{Ask, DATAGRAM_BYTES, Told};
-use crate::config::Known;
+use super::{DATAGRAM_BYTES, Reply, Request};
+use crate::config::KnownSession;
 use anyhow::{Context, bail, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
@@ -51,7 +51,7 @@ pub fn keep(device: Device, volume: &str) -> anyhow::Result<()> {
         kernel: Kernel::open()?,
         device,
         backend: backend(volume),
-        first: First::default(),
+        first: FirstAttach::default(),
     };
     supervisor.first.admit(serde_json::from_str(&supervisor.known()).ok())?;
     if let Some(taken) = device.taken().filter(|taken| taken.backend != supervisor.backend) {
@@ -125,10 +125,10 @@ fn signal(process: &Child, signal: Signal) {
 /// anybody. The next nebd may open whatever the supervisor remembers, so no later word of a nebd
 /// changes it.
 #[derive(Default)]
-struct First(OnceCell<(u64, u64)>);
+struct FirstAttach(OnceCell<(u64, u64)>);
 
-impl First {
-    fn admit(&self, known: Option<Known>) -> anyhow::Result<()> {
+impl FirstAttach {
+    fn admit(&self, known: Option<KnownSession>) -> anyhow::Result<()> {
         let is_same = known.is_none_or(|it| *self.0.get_or_init(|| it.identity) == it.identity);
         ensure!(is_same, "the device shows another volume, unmap it first");
         Ok(())
@@ -136,7 +136,7 @@ impl First {
 }
 
 struct Supervisor {
-    first: First,
+    first: FirstAttach,
     kernel: Kernel,
     device: Device,
     backend: String,
@@ -170,9 +170,9 @@ impl Supervisor {
                 Ok(length) => {
                     let done = serde_json::from_slice(&bytes[..length])
                         .map_err(anyhow::Error::from)
-                        .and_then(|ask| self.carry_out(ask, sockets.pop()));
+                        .and_then(|ask| self.execute(ask, sockets.pop()));
                     let size = self.device.taken().map_or(0, |taken| taken.size);
-                    let told = Told { error: done.err().map(|error| format!("{error:#}")), size };
+                    let told = Reply { error: done.err().map(|error| format!("{error:#}")), size };
                     // If nebd has ended meanwhile, the next receive says so.
                     let _ = passing::send(asks.as_fd(), &serde_json::to_vec(&told)?, &[]);
                 }
@@ -186,9 +186,9 @@ impl Supervisor {
         }
     }
 
-    fn carry_out(&self, ask: Ask, socket: Option<OwnedFd>) -> anyhow::Result<()> {
+    fn execute(&self, ask: Request, socket: Option<OwnedFd>) -> anyhow::Result<()> {
         match ask {
-            Ask::Attach { size, block, flags, dead_seconds, known } => {
+            Request::Attach { size, block, flags, dead_seconds, known } => {
                 self.first.admit(known)?;
                 let socket = socket.context("no socket came with it")?;
                 if self.is_attached() {
@@ -216,7 +216,7 @@ impl Supervisor {
                 }
                 self.device.tune().with_context(|| format!("set the timer of {}", self.device))
             }
-            Ask::Resize(size) => {
+            Request::Resize(size) => {
                 // A file system on a device that has become shorter is damaged.
                 let now = self.device.taken().map_or(0, |taken| taken.size);
                 if size > now {
@@ -276,8 +276,9 @@ mod tests {
 
     #[test]
     fn a_device_stays_with_its_first_volume() {
-        let first = First::default();
-        let admits = |epoch, id| first.admit(Some(Known { epoch, identity: (0, id) })).is_ok();
+        let first = FirstAttach::default();
+        let admits =
+            |epoch, id| first.admit(Some(KnownSession { epoch, identity: (0, id) })).is_ok();
         assert_eq!([admits(1, 7), admits(2, 8), admits(2, 7)], [true, false, true]);
     }
 

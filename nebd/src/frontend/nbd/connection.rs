@@ -12,14 +12,14 @@ use crate::frontend::nbd::errno::nbd_error;
 use crate::frontend::nbd::handshake::{Handshake, Step};
 use crate::frontend::nbd::long_request;
 use crate::frontend::nbd::memory_budget::{CLIENT_BYTES, SHARE_BYTES};
-use crate::frontend::nbd::reply::{self, To};
+use crate::frontend::nbd::reply::{self, ReplyTarget};
 use crate::frontend::nbd::send_queue::SendQueue;
 use crate::frontend::nbd::socket_reader::{DIRECT_MIN, read_direct};
 use crate::frontend::nbd::transmission::{
-    Agreed, Event, Incoming, Room, Style, Ticket, Transmission,
+    Allowance, Event, Incoming, Negotiated, Style, Ticket, Transmission,
 };
-use crate::frontend::nbd::volume::{Answer, Asked, Origin, Volume};
-use crate::sys::socket::{READS_PER_TURN, Received, read_after};
+use crate::frontend::nbd::volume::{Answer, Origin, PendingRequest, Volume};
+use crate::sys::socket::{READS_PER_ITERATION, Received, read_after};
 use rustix::event::epoll::EventFlags;
 use spline_export::nbd::EXTENDED_REQUEST_BYTES;
 use spline_types::{BlockOp, Fault};
@@ -29,7 +29,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 use thiserror::Error;
 
-/// Most unanswered requests of one client: half of the volume's, so that one client cannot shut out
+/// Most unanswered requests of one client: half of the volume's, so that one client cannot starve
 /// the others.
 pub const REQUESTS_MAX: usize = 512;
 /// Unread bytes of replies after which no more requests are read from a client.
@@ -41,7 +41,7 @@ const SCRATCH_OF_LARGE: usize = 4 << 10;
 
 /// Why nebd closes a connection.
 #[derive(Debug, Error)]
-pub enum Cut {
+pub enum Disconnect {
     /// The socket failed.
     #[error("socket failed: {0}")]
     Io(#[from] io::Error),
@@ -100,7 +100,7 @@ impl Connection {
 
     /// The kernel's connection. It knows the volume already, and needs no handshake.
     pub fn of_kernel(id: ConnectionId, socket: OwnedFd, now: Instant) -> Self {
-        let machine = Transmission::new(Agreed::default());
+        let machine = Transmission::new(Negotiated::default());
         Self::begin(id, socket, Phase::Transmission(machine), SendQueue::default(), now)
     }
 
@@ -209,8 +209,8 @@ impl Connection {
     ///
     /// # Errors
     /// The connection must be closed.
-    pub fn receive(&mut self, volume: &mut Volume, scratch: &mut [u8]) -> Result<(), Cut> {
-        for _ in 0..READS_PER_TURN {
+    pub fn receive(&mut self, volume: &mut Volume, scratch: &mut [u8]) -> Result<(), Disconnect> {
+        for _ in 0..READS_PER_ITERATION {
             if self.stalled || self.ending {
                 return Ok(());
             }
@@ -260,7 +260,7 @@ impl Connection {
     ///
     /// # Errors
     /// The connection must be closed.
-    pub fn resume(&mut self, volume: &mut Volume) -> Result<(), Cut> {
+    pub fn resume(&mut self, volume: &mut Volume) -> Result<(), Disconnect> {
         self.stalled = self.out.bytes() > UNSENT_MAX;
         if self.stalled {
             // The client must read its replies first. Meanwhile other clients must not wait for its
@@ -325,11 +325,11 @@ impl Connection {
         if self.out.is_empty() {
             self.is_active(volume.now);
         }
-        let to = To::of(self.style(), ticket);
+        let to = ReplyTarget::of(self.style(), ticket);
         match result {
             Ok(Answer::Done) => reply::done(&mut self.out, to),
             Ok(Answer::Data(data)) => reply::data(&mut self.out, to, ticket, &data),
-            Ok(Answer::Piped(data)) => reply::piped(&mut self.out, to, ticket, data),
+            Ok(Answer::PipedData(data)) => reply::piped(&mut self.out, to, ticket, data),
             Ok(Answer::Extents(extents)) => reply::status(&mut self.out, to, ticket, &extents),
             Err(fault) => self.fail(ticket, fault),
         }
@@ -341,7 +341,7 @@ impl Connection {
     ///
     /// # Errors
     /// The connection must be closed.
-    pub fn flush(&mut self, again: bool, now: Instant) -> Result<bool, Cut> {
+    pub fn flush(&mut self, again: bool, now: Instant) -> Result<bool, Disconnect> {
         if self.out.is_empty() || (self.watched.contains(EventFlags::OUT) && !again) {
             return Ok(false);
         }
@@ -381,19 +381,19 @@ impl Connection {
     fn style(&self) -> Style {
         match &self.phase {
             Phase::Handshake { .. } => Style::Simple,
-            Phase::Transmission(machine) => machine.agreed().style,
+            Phase::Transmission(machine) => machine.negotiated().style,
         }
     }
 
     fn fail(&mut self, ticket: &Ticket, fault: Fault) {
         let read_at = (ticket.op == BlockOp::Read).then(|| ticket.range.offset());
-        let to = To::of(self.style(), ticket);
+        let to = ReplyTarget::of(self.style(), ticket);
         let error = nbd_error(ticket.op, fault);
         reply::failed(&mut self.out, to, error, &fault.to_string(), read_at);
     }
 
     /// Handles `input`, and keeps the part that cannot be handled yet.
-    fn take(&mut self, volume: &mut Volume, input: &[u8]) -> Result<(), Cut> {
+    fn take(&mut self, volume: &mut Volume, input: &[u8]) -> Result<(), Disconnect> {
         let mut used = 0;
         loop {
             let (taken, more) = match &self.phase {
@@ -414,25 +414,27 @@ impl Connection {
         }
     }
 
-    fn haggle(&mut self, volume: &Volume, input: &[u8]) -> Result<(usize, bool), Cut> {
+    fn haggle(&mut self, volume: &Volume, input: &[u8]) -> Result<(usize, bool), Disconnect> {
         let Phase::Handshake { machine, .. } = &mut self.phase else { return Ok((0, false)) };
         let (taken, step) = machine.advance(input, &volume.export, &mut self.out);
         match step {
             Step::NeedMore => return Ok((taken, false)),
-            Step::Enter(agreed) => self.phase = Phase::Transmission(Transmission::new(agreed)),
+            Step::Enter(negotiated) => {
+                self.phase = Phase::Transmission(Transmission::new(negotiated))
+            }
             Step::Abort => self.ending = true,
-            Step::Violation(violation) => return Err(Cut::Protocol(violation.to_string())),
+            Step::Violation(violation) => return Err(Disconnect::Protocol(violation.to_string())),
         }
         Ok((taken, true))
     }
 
-    fn serve(&mut self, volume: &mut Volume, input: &[u8]) -> Result<(usize, bool), Cut> {
+    fn serve(&mut self, volume: &mut Volume, input: &[u8]) -> Result<(usize, bool), Disconnect> {
         let held = self.held();
         // The room left by the client's own limit, and by the budget of all clients.
         let own = CLIENT_BYTES.saturating_sub(held);
         let common = volume.budget.room(self.id, held);
         let bytes = own.min(common);
-        let room = Room { requests: REQUESTS_MAX - self.open, bytes, area: &volume.area };
+        let room = Allowance { requests: REQUESTS_MAX - self.open, bytes, area: &volume.area };
         let Phase::Transmission(machine) = &mut self.phase else { return Ok((0, false)) };
         let (taken, event) = machine.advance(input, &volume.export, room);
         match event {
@@ -463,14 +465,14 @@ impl Connection {
                 self.submit(volume, incoming);
             }
             Event::Nothing(ticket) if ticket.op == BlockOp::Read => {
-                reply::nothing(&mut self.out, To::of(machine.agreed().style, &ticket));
+                reply::nothing(&mut self.out, ReplyTarget::of(machine.negotiated().style, &ticket));
             }
             Event::Nothing(ticket) => {
-                reply::done(&mut self.out, To::of(machine.agreed().style, &ticket))
+                reply::done(&mut self.out, ReplyTarget::of(machine.negotiated().style, &ticket))
             }
             Event::Refused(refused) => {
-                let to = To {
-                    style: machine.agreed().style,
+                let to = ReplyTarget {
+                    style: machine.negotiated().style,
                     cookie: refused.cookie,
                     offset: refused.offset,
                 };
@@ -480,7 +482,7 @@ impl Connection {
                 volume.metrics.refused(refused.fault);
             }
             Event::Disconnect => (self.ending, self.said_goodbye) = (true, true),
-            Event::Violation(violation) => return Err(Cut::Protocol(violation.to_string())),
+            Event::Violation(violation) => return Err(Disconnect::Protocol(violation.to_string())),
         }
         Ok((taken, true))
     }
@@ -509,7 +511,7 @@ impl Connection {
 
     fn admit(&self, volume: &mut Volume, Incoming { ticket, data }: Incoming) {
         let origin = Origin { connection: self.id, ticket };
-        let asked = Asked { origin, data: data.map(Rc::new) };
+        let asked = PendingRequest { origin, data: data.map(Rc::new) };
         // Two clients with the same number would only share what the volume's limits leave to one.
         let client = self.id.0 as u16;
         volume.inflight.admit_of(

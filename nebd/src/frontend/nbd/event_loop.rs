@@ -1,7 +1,7 @@
 //! The event loop of the NBD server: one thread that owns all clients, the link and the volume. If
 //! the gateway has lent the volume's file, `file` carries out the requests instead of the link.
 //!
-//! Started by `lib.rs`. Each turn handles everything that is ready, then sends the results in as
+//! Started by `lib.rs`. Each iteration handles everything that is ready, then sends the results in as
 //! few calls as possible. Must not know: the bytes of NBD or of the link.
 
 mod device;
@@ -11,14 +11,14 @@ use crate::backend::link::{Link, LinkDown, Next};
 use crate::backend::status_file::StatusFile;
 use crate::backend::takeover::Takeover;
 use crate::backend::{Backend, DOORBELL, LINK, Transport};
-use crate::config::{Checked, CheckedNbd};
+use crate::config::{ExportSettings, NbdSettings};
 use crate::frontend::connection_id::ConnectionId;
 use crate::frontend::device::attachment::Attachment;
 use crate::frontend::listener::{ACCEPT_PAUSE, Listener};
 use crate::frontend::nbd::buffer_area::Buffer;
-use crate::frontend::nbd::connection::{Connection, Cut};
+use crate::frontend::nbd::connection::{Connection, Disconnect};
 use crate::frontend::nbd::pipes::Pipes;
-use crate::frontend::nbd::ring_transport::RingStream;
+use crate::frontend::nbd::ring_transport::RingTransport;
 use crate::frontend::nbd::socket_reader::SCRATCH_BYTES;
 use crate::frontend::nbd::volume::{Answer, Origin, Volume, area_for};
 use crate::frontend::resources::NbdResources;
@@ -45,16 +45,16 @@ const LISTENERS: u64 = 4;
 /// Connections are numbered from here up; smaller tokens are those above.
 const CONNECTIONS: u64 = 16;
 /// Rounds of answering and sending before clients' sockets are read again.
-const ROUNDS_PER_TURN: usize = 16;
+const ROUNDS_PER_ITERATION: usize = 16;
 /// Clients accepted from one listener before other events are handled.
-const ACCEPTS_PER_TURN: usize = 16;
+const ACCEPTS_PER_ITERATION: usize = 16;
 
 /// What an event loop is made of.
 pub struct Setup {
     /// The export.
-    pub config: Checked,
+    pub config: ExportSettings,
     /// How it is served over NBD.
-    pub nbd: CheckedNbd,
+    pub nbd: NbdSettings,
     /// Sockets and the status file, already bound.
     pub resources: NbdResources,
     /// The link to the gateway, not connected yet.
@@ -69,8 +69,8 @@ pub struct Setup {
 
 /// Everything that the thread owns.
 pub struct EventLoop {
-    config: Checked,
-    nbd: CheckedNbd,
+    config: ExportSettings,
+    nbd: NbdSettings,
     poller: Poller,
     stop: OwnedFd,
     listeners: Vec<Listener>,
@@ -79,7 +79,7 @@ pub struct EventLoop {
     accept_paused: Option<Instant>,
     connections: BTreeMap<ConnectionId, Connection>,
     next_connection: u64,
-    backend: Backend<RingStream, Option<Rc<Buffer>>>,
+    backend: Backend<RingTransport, Option<Rc<Buffer>>>,
     pipes: Rc<Pipes>,
     volume: Volume,
     scratch: Vec<u8>,
@@ -90,7 +90,7 @@ pub struct EventLoop {
     /// Clients may connect. Stays set when the loop stops.
     is_open: bool,
     stopping: Option<Instant>,
-    turn: usize,
+    iteration: usize,
 }
 
 impl EventLoop {
@@ -127,7 +127,7 @@ impl EventLoop {
             status_file: resources.status,
             is_open: false,
             stopping: None,
-            turn: 0,
+            iteration: 0,
         })
     }
 
@@ -146,7 +146,7 @@ impl EventLoop {
             };
             self.poller.wait(&mut ready, timeout).context("wait for events")?;
             self.volume.now = Instant::now();
-            self.turn = self.turn.wrapping_add(1);
+            self.iteration = self.iteration.wrapping_add(1);
             if self.backend.woke(self.volume.now, more || !ready.is_empty()) {
                 self.rest()?;
             }
@@ -155,7 +155,7 @@ impl EventLoop {
                 match *token {
                     STOP => self.begin_stop()?,
                     LINK => self.link_ready()?,
-                    // `settle` looks for completions in every turn.
+                    // `settle` looks for completions in every iteration.
                     DOORBELL => {}
                     SUPERVISOR => self.supervisor_ready()?,
                     listener if listener < CONNECTIONS => {
@@ -268,7 +268,7 @@ impl EventLoop {
 
     /// Takes completions of the lent file and of the link's ring.
     fn take_answers(&mut self) -> anyhow::Result<()> {
-        self.take_landed();
+        self.answer_completions();
         if self.backend.ring_has_answers() {
             self.volume.now = Instant::now();
         }
@@ -348,7 +348,7 @@ impl EventLoop {
     }
 
     fn accept(&mut self, number: usize) {
-        for _ in 0..ACCEPTS_PER_TURN {
+        for _ in 0..ACCEPTS_PER_ITERATION {
             let Some(listener) = self.listeners.get(number) else { return };
             match listener.accept() {
                 Ok(None) => return,
@@ -417,17 +417,19 @@ impl EventLoop {
 
     /// The client's unanswered requests stay in the in-flight table until they are answered; the
     /// answers are dropped.
-    fn drop_client(&mut self, id: ConnectionId, cut: Option<&Cut>) {
+    fn drop_client(&mut self, id: ConnectionId, cut: Option<&Disconnect>) {
         match cut {
-            Some(Cut::Protocol(reason)) => {
+            Some(Disconnect::Protocol(reason)) => {
                 self.volume.metrics.protocol_errors.inc();
                 tracing::warn!(client = id.0, %reason, "client disconnected by nebd");
             }
-            Some(Cut::Io(error)) => tracing::debug!(client = id.0, %error, "client disconnected"),
+            Some(Disconnect::Io(error)) => {
+                tracing::debug!(client = id.0, %error, "client disconnected")
+            }
             None => tracing::debug!(client = id.0, "client disconnected"),
         }
         if let Some(mut connection) = self.connections.remove(&id) {
-            if matches!(cut, Some(Cut::Protocol(_))) {
+            if matches!(cut, Some(Disconnect::Protocol(_))) {
                 connection.part();
             }
             let said_goodbye = connection.has_said_goodbye();
@@ -484,7 +486,7 @@ impl EventLoop {
         let late =
             |connection: &Connection| connection.deadline().is_some_and(|deadline| deadline <= now);
         while let Some(id) = self.connections.iter().find(|(_, c)| late(c)).map(|(id, _)| *id) {
-            self.drop_client(id, Some(&Cut::Protocol("handshake took too long".to_owned())));
+            self.drop_client(id, Some(&Disconnect::Protocol("handshake took too long".to_owned())));
         }
         while let Some((id, since)) = self.first_stuck()
             && since + self.nbd.stuck_limit <= now
@@ -529,7 +531,7 @@ impl EventLoop {
     }
 
     /// Tells the budget what clients hold. Returns whether a waiting client may try again.
-    fn take_stock(&mut self) -> bool {
+    fn update_budget(&mut self) -> bool {
         self.volume.budget.settle(self.connections.values().map(Connection::held))
     }
 
@@ -537,20 +539,20 @@ impl EventLoop {
     /// forgets finished clients, until nothing is left to do. Returns true if it stopped early and
     /// must be called again at once.
     fn settle(&mut self) -> anyhow::Result<bool> {
-        for _ in 0..ROUNDS_PER_TURN {
+        for _ in 0..ROUNDS_PER_ITERATION {
             self.take_answers()?;
-            self.take_stock();
+            self.update_budget();
             self.resume_stalled();
             let mut caught_up = self.begin_all()?;
-            let send = |ring: &mut RingStream, link: &Link| ring.flush(link, &mut self.volume);
+            let send = |ring: &mut RingTransport, link: &Link| ring.flush(link, &mut self.volume);
             if let Err(why) = self.backend.flush(&self.poller, send) {
                 self.link_failed(&why)?;
             }
             self.volume.metrics.link_wakeups.inc_by(self.backend.new_doorbells());
             self.want_back();
             caught_up |= self.flush_clients();
-            let more = self.take_stock() | self.volume.area.is_relieved() | caught_up;
-            if !more && !self.backend.lent.has_landed() && self.backend.sleep() {
+            let more = self.update_budget() | self.volume.area.is_relieved() | caught_up;
+            if !more && !self.backend.lent.has_completions() && self.backend.sleep() {
                 self.volume.metrics.inflight.set(self.volume.inflight.len() as i64);
                 return Ok(false);
             }
@@ -559,12 +561,12 @@ impl EventLoop {
     }
 
     /// Resumes clients that wait for room. Those that wait for the common budget come in their
-    /// order; the others follow, a different one first in each turn.
+    /// order; the others follow, a different one first in each iteration.
     fn resume_stalled(&mut self) {
         let mut stalled: Vec<ConnectionId> =
             self.connections.iter().filter(|(_, c)| c.is_stalled()).map(|(id, _)| *id).collect();
         if !stalled.is_empty() {
-            let first = self.turn % stalled.len();
+            let first = self.iteration % stalled.len();
             stalled.rotate_left(first);
         }
         let queue: Vec<ConnectionId> = self.volume.budget.queue().collect();
@@ -626,6 +628,6 @@ fn answer(
 ) {
     match connections.get_mut(&origin.connection) {
         Some(connection) => connection.answer(&origin.ticket, result, volume),
-        None => volume.budget.buried(origin.ticket.holds()),
+        None => volume.budget.release_abandoned(origin.ticket.holds()),
     }
 }

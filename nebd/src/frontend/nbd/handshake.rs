@@ -9,7 +9,7 @@
 
 use crate::backend::export::Export;
 use crate::frontend::nbd::send_queue::SendQueue;
-use crate::frontend::nbd::transmission::{Agreed, Style};
+use crate::frontend::nbd::transmission::{Negotiated, Style};
 use spline_export::nbd::*;
 use spline_types::limits::{CHUNK_BLOCK_BYTES, REQUEST_BYTES_MAX};
 use std::fmt;
@@ -29,7 +29,7 @@ pub enum Step {
     /// More bytes are needed.
     NeedMore,
     /// The handshake is over; requests follow.
-    Enter(Agreed),
+    Enter(Negotiated),
     /// The client ended the handshake, and has its last reply.
     Abort,
     /// The client broke the protocol and must be disconnected.
@@ -267,11 +267,11 @@ impl Handshake {
         if !self.no_zeroes {
             out.push(&[0; 124]);
         }
-        Step::Enter(self.agreed(name))
+        Step::Enter(self.negotiated(name))
     }
 
-    fn agreed(&self, name: &str) -> Agreed {
-        Agreed {
+    fn negotiated(&self, name: &str) -> Negotiated {
+        Negotiated {
             style: self.style,
             allocation: self.style.has_chunks() && self.allocation_for.as_deref() == Some(name),
         }
@@ -322,7 +322,7 @@ impl Handshake {
             reply(out, option, REP_INFO, &[&INFO_BLOCK_SIZE.to_be_bytes(), &sizes]);
         }
         reply(out, option, REP_ACK, &[]);
-        (option == OPT_GO).then(|| Step::Enter(self.agreed(name)))
+        (option == OPT_GO).then(|| Step::Enter(self.negotiated(name)))
     }
 
     /// NBD_OPT_LIST_META_CONTEXT and NBD_OPT_SET_META_CONTEXT.

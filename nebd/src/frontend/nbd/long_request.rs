@@ -6,7 +6,7 @@
 //! next one repeats no more. `bounded`, `complete_once`: one piece at a time is in the in-flight
 //! table, and its ticket is all the state. Only the last piece, or one that fails, is answered.
 
-use crate::frontend::nbd::transmission::Ticket;
+use crate::frontend::nbd::transmission::{NOTHING, Ticket};
 use crate::frontend::nbd::volume::Answer;
 use spline_types::{ByteRange, Extent};
 

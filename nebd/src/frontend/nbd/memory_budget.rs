@@ -113,7 +113,7 @@ impl Budget {
     }
 
     /// Records that a disconnected client's request, which held `bytes`, was answered.
-    pub fn buried(&mut self, bytes: u64) {
+    pub fn release_abandoned(&mut self, bytes: u64) {
         self.orphaned = self.orphaned.saturating_sub(bytes);
         self.taken = self.taken.saturating_sub(bytes);
         self.moved = true;

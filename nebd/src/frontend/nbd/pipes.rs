@@ -41,10 +41,10 @@ pub struct Pipes {
 impl Pipes {
     /// Puts the file's data into a pipe. `None` if there is no pipe for it, or the data does not
     /// fit or is not all there.
-    pub fn fill(self: &Rc<Self>, file: BorrowedFd<'_>, range: ByteRange) -> Option<Piped> {
+    pub fn fill(self: &Rc<Self>, file: BorrowedFd<'_>, range: ByteRange) -> Option<PipedData> {
         let length = usize::try_from(range.length()).ok().filter(|length| *length <= PIPE_BYTES)?;
         let pipe = self.empty.borrow_mut().pop().or_else(|| self.another())?;
-        let mut piped = Piped { pipes: Rc::clone(self), pipe: Some(pipe), length: 0 };
+        let mut piped = PipedData { pipes: Rc::clone(self), pipe: Some(pipe), length: 0 };
         let mut at = range.offset();
         while piped.length < length {
             let into = piped.pipe.as_ref()?.into.as_fd();
@@ -85,14 +85,14 @@ impl Pipes {
 
 /// Data in a pipe, on its way to a client.
 #[derive(Debug)]
-pub struct Piped {
+pub struct PipedData {
     pipes: Rc<Pipes>,
     /// There until this is dropped.
     pipe: Option<Pipe>,
     length: usize,
 }
 
-impl Piped {
+impl PipedData {
     /// Bytes that are left.
     pub fn length(&self) -> usize {
         self.length
@@ -110,7 +110,7 @@ impl Piped {
     }
 }
 
-impl Drop for Piped {
+impl Drop for PipedData {
     fn drop(&mut self) {
         match self.pipe.take() {
             Some(pipe) if self.length == 0 => self.pipes.empty.borrow_mut().push(pipe),
@@ -179,7 +179,7 @@ mod tests {
                 "at={at} length={length}"
             );
         }
-        let full: Vec<Piped> =
+        let full: Vec<PipedData> =
             std::iter::from_fn(|| pipes.fill(file.as_fd(), range(0, MIB))).collect();
         assert!((1..=PIPES_MAX).contains(&full.len()), "count={}", full.len());
         drop(full);

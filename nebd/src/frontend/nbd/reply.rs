@@ -8,7 +8,7 @@
 use crate::frontend::nbd::buffer_area::Buffer;
 use crate::frontend::nbd::errno::NbdError;
 use crate::frontend::nbd::handshake::ALLOCATION_CONTEXT;
-use crate::frontend::nbd::pipes::Piped;
+use crate::frontend::nbd::pipes::PipedData;
 use crate::frontend::nbd::send_queue::SendQueue;
 use crate::frontend::nbd::transmission::{STATUS_BYTES_MAX, Style, Ticket};
 use spline_export::nbd::*;
@@ -28,7 +28,7 @@ const _: () = assert!(32 + 8 + 16 * EXTENTS_MAX as u64 <= STATUS_BYTES_MAX);
 
 /// What each header of a reply is made from.
 #[derive(Clone, Copy, Debug)]
-pub struct To {
+pub struct ReplyTarget {
     /// The form of the header.
     pub style: Style,
     /// The client's id for the request.
@@ -37,7 +37,7 @@ pub struct To {
     pub offset: u64,
 }
 
-impl To {
+impl ReplyTarget {
     /// For the reply to an accepted request.
     pub fn of(style: Style, ticket: &Ticket) -> Self {
         Self { style, cookie: ticket.cookie, offset: ticket.range.offset() }
@@ -45,7 +45,7 @@ impl To {
 }
 
 /// A success without data.
-pub fn done(out: &mut SendQueue, to: To) {
+pub fn done(out: &mut SendQueue, to: ReplyTarget) {
     match to.style {
         Style::Extended => nothing(out, to),
         Style::Simple | Style::Structured => simple(out, to, 0),
@@ -53,7 +53,13 @@ pub fn done(out: &mut SendQueue, to: To) {
 }
 
 /// A failure. `read_at` is the offset of a failed read.
-pub fn failed(out: &mut SendQueue, to: To, error: NbdError, text: &str, read_at: Option<u64>) {
+pub fn failed(
+    out: &mut SendQueue,
+    to: ReplyTarget,
+    error: NbdError,
+    text: &str,
+    read_at: Option<u64>,
+) {
     if !to.style.has_chunks() {
         return simple(out, to, error as u32);
     }
@@ -73,7 +79,7 @@ pub fn failed(out: &mut SendQueue, to: To, error: NbdError, text: &str, read_at:
 }
 
 /// A successful read of zero bytes.
-pub fn nothing(out: &mut SendQueue, to: To) {
+pub fn nothing(out: &mut SendQueue, to: ReplyTarget) {
     match to.style.has_chunks() {
         true => chunk(out, to, REPLY_TYPE_NONE, true, 0),
         false => simple(out, to, 0),
@@ -82,7 +88,7 @@ pub fn nothing(out: &mut SendQueue, to: To) {
 
 /// A successful read of `data`, which is as long as the ticket's range and not empty. The gateway
 /// may still change the bytes, so what is found in them only decides how they are sent.
-pub fn data(out: &mut SendQueue, to: To, ticket: &Ticket, data: &Rc<Buffer>) {
+pub fn data(out: &mut SendQueue, to: ReplyTarget, ticket: &Ticket, data: &Rc<Buffer>) {
     if !to.style.has_chunks() {
         simple(out, to, 0);
         return out.push_buffer(data, 0..data.length());
@@ -110,7 +116,7 @@ pub fn data(out: &mut SendQueue, to: To, ticket: &Ticket, data: &Rc<Buffer>) {
 
 /// A successful read of data that is in a pipe. All of it is sent as data, because looking for
 /// zeros would take a copy.
-pub fn piped(out: &mut SendQueue, to: To, ticket: &Ticket, data: Piped) {
+pub fn piped(out: &mut SendQueue, to: ReplyTarget, ticket: &Ticket, data: PipedData) {
     match to.style.has_chunks() {
         true => data_head(out, to, ticket.range.offset(), true, data.length()),
         false => simple(out, to, 0),
@@ -119,7 +125,7 @@ pub fn piped(out: &mut SendQueue, to: To, ticket: &Ticket, data: Piped) {
 }
 
 /// A successful block status. `extents` start at the ticket's offset and stay within its range.
-pub fn status(out: &mut SendQueue, to: To, ticket: &Ticket, extents: &[Extent]) {
+pub fn status(out: &mut SendQueue, to: ReplyTarget, ticket: &Ticket, extents: &[Extent]) {
     let limit = if ticket.one_extent { 1 } else { EXTENTS_MAX };
     let kept = &extents[..extents.len().min(limit)];
     let extended = to.style == Style::Extended;
@@ -145,7 +151,7 @@ pub fn status(out: &mut SendQueue, to: To, ticket: &Ticket, extents: &[Extent]) 
     }
 }
 
-fn simple(out: &mut SendQueue, to: To, error: u32) {
+fn simple(out: &mut SendQueue, to: ReplyTarget, error: u32) {
     let mut head = [0; 16];
     head[..4].copy_from_slice(&SIMPLE_REPLY_MAGIC.to_be_bytes());
     head[4..8].copy_from_slice(&error.to_be_bytes());
@@ -153,7 +159,7 @@ fn simple(out: &mut SendQueue, to: To, error: u32) {
     out.push(&head);
 }
 
-fn chunk(out: &mut SendQueue, to: To, kind: u16, last: bool, length: usize) {
+fn chunk(out: &mut SendQueue, to: ReplyTarget, kind: u16, last: bool, length: usize) {
     let flags = if last { REPLY_FLAG_DONE } else { 0 };
     let mut head = [0; 32];
     head[4..6].copy_from_slice(&flags.to_be_bytes());
@@ -173,7 +179,7 @@ fn chunk(out: &mut SendQueue, to: To, kind: u16, last: bool, length: usize) {
 
 fn data_chunk(
     out: &mut SendQueue,
-    to: To,
+    to: ReplyTarget,
     offset: u64,
     last: bool,
     data: &Rc<Buffer>,
@@ -183,7 +189,7 @@ fn data_chunk(
     out.push_buffer(data, part);
 }
 
-fn data_head(out: &mut SendQueue, to: To, offset: u64, last: bool, length: usize) {
+fn data_head(out: &mut SendQueue, to: ReplyTarget, offset: u64, last: bool, length: usize) {
     chunk(out, to, REPLY_TYPE_OFFSET_DATA, last, 8 + length);
     out.push(&offset.to_be_bytes());
 }

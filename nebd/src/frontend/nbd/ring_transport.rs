@@ -19,7 +19,7 @@ use std::rc::Rc;
 
 /// A ring, and the regions that the gateway knows.
 #[derive(Debug)]
-pub struct RingStream {
+pub struct RingTransport {
     link: LinkRing,
     /// Areas that were shared, with the numbers of their regions; few.
     known: Vec<(u32, Rc<Area>)>,
@@ -27,7 +27,7 @@ pub struct RingStream {
     pieces: Vec<Piece>,
 }
 
-impl Transport for RingStream {
+impl Transport for RingTransport {
     fn new(link: LinkRing) -> Self {
         Self { link, known: Vec::new(), next_number: 0, pieces: Vec::new() }
     }
@@ -37,7 +37,7 @@ impl Transport for RingStream {
     }
 }
 
-impl RingStream {
+impl RingTransport {
     /// Puts unsent requests into the ring, oldest first, as far as there is room, and shows them to
     /// the gateway.
     ///

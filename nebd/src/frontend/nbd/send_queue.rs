@@ -5,7 +5,7 @@
 //! [`SendQueue::bytes`] (`bounded`). Must not know: what the bytes mean.
 
 use crate::frontend::nbd::buffer_area::Buffer;
-use crate::frontend::nbd::pipes::Piped;
+use crate::frontend::nbd::pipes::PipedData;
 use crate::frontend::nbd::vectored::Outgoing;
 use std::collections::VecDeque;
 use std::io;
@@ -24,13 +24,13 @@ enum Part {
     /// The next bytes of `own`.
     Own(usize),
     Shared(Rc<Buffer>, Range<usize>),
-    Piped(Piped),
+    PipedData(PipedData),
 }
 
 impl Part {
     fn shared(&self) -> Option<&Rc<Buffer>> {
         match self {
-            Self::Own(_) | Self::Piped(_) => None,
+            Self::Own(_) | Self::PipedData(_) => None,
             Self::Shared(data, _) => Some(data),
         }
     }
@@ -99,10 +99,10 @@ impl SendQueue {
     }
 
     /// Appends data that is in a pipe.
-    pub fn push_piped(&mut self, data: Piped) {
+    pub fn push_piped(&mut self, data: PipedData) {
         self.bytes += data.length();
         self.held += data.length();
-        self.parts.push_back(Part::Piped(data));
+        self.parts.push_back(Part::PipedData(data));
     }
 
     /// `length` bytes were appended to `own`.
@@ -123,7 +123,7 @@ impl SendQueue {
     pub fn write_to(&mut self, socket: BorrowedFd<'_>) -> io::Result<bool> {
         while self.bytes > 0 {
             let (offered, result) = match self.parts.front_mut() {
-                Some(Part::Piped(data)) => (data.length(), data.send(socket)),
+                Some(Part::PipedData(data)) => (data.length(), data.send(socket)),
                 _ => {
                     let outgoing = self.gather();
                     (outgoing.bytes(), outgoing.send(socket))
@@ -156,7 +156,7 @@ impl SendQueue {
                     outgoing.push(front)
                 }
                 Part::Shared(data, range) => outgoing.push_buffer(data, range.clone()),
-                Part::Piped(_) => false,
+                Part::PipedData(_) => false,
             };
             if !fitted {
                 break;
@@ -185,7 +185,7 @@ impl SendQueue {
                     all.extend_from_slice(front);
                 }
                 Part::Shared(data, range) => all.extend_from_slice(&data.to_vec()[range.clone()]),
-                Part::Piped(_) => panic!("can only be sent"),
+                Part::PipedData(_) => panic!("can only be sent"),
             }
         }
         *self = Self::default();
@@ -210,7 +210,7 @@ impl SendQueue {
                     range.len()
                 }
                 // The pipe knows what is left in it. Nothing after it was sent.
-                Part::Piped(data) => {
+                Part::PipedData(data) => {
                     self.held -= std::mem::take(&mut sent);
                     data.length()
                 }

@@ -4,7 +4,7 @@
 //! Called by `connection`. Must not know: sockets, the link, the encoding of replies. Each request
 //! is parsed once and checked against the export here. The result is a request for the gateway, or
 //! a refusal. `guest_cannot_crash_us`: no length is used before it is checked. `bounded`: a
-//! request's buffer is taken only within the connection's [`Room`].
+//! request's buffer is taken only within the connection's [`Allowance`].
 
 use crate::backend::export::Export;
 use crate::frontend::nbd::buffer_area::{Area, Buffer, page_bytes};
@@ -40,7 +40,7 @@ impl Style {
 
 /// What the handshake agreed upon.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Agreed {
+pub struct Negotiated {
     /// The form of requests and replies.
     pub style: Style,
     /// Block status with base:allocation.
@@ -111,7 +111,7 @@ pub struct Refused {
 
 /// What a connection may still accept.
 #[derive(Clone, Copy, Debug)]
-pub struct Room<'a> {
+pub struct Allowance<'a> {
     /// Requests.
     pub requests: usize,
     /// Memory for requests and their answers, bytes.
@@ -176,12 +176,12 @@ enum State {
 /// The state machine of one connection's requests.
 #[derive(Debug)]
 pub struct Transmission {
-    agreed: Agreed,
+    negotiated: Negotiated,
     state: State,
 }
 
 /// The header of a request, not checked yet.
-struct Raw {
+struct RawHeader {
     flags: u16,
     command: u16,
     cookie: u64,
@@ -193,17 +193,22 @@ struct Raw {
 
 impl Transmission {
     /// Starts with what the handshake agreed upon.
-    pub fn new(agreed: Agreed) -> Self {
-        Self { agreed, state: State::Header }
+    pub fn new(negotiated: Negotiated) -> Self {
+        Self { negotiated, state: State::Header }
     }
 
     /// What the handshake agreed upon.
-    pub fn agreed(&self) -> Agreed {
-        self.agreed
+    pub fn negotiated(&self) -> Negotiated {
+        self.negotiated
     }
 
     /// Parses at most one request from `input`. Returns how many bytes it used, and the result.
-    pub fn advance(&mut self, input: &[u8], export: &Export, room: Room<'_>) -> (usize, Event) {
+    pub fn advance(
+        &mut self,
+        input: &[u8],
+        export: &Export,
+        room: Allowance<'_>,
+    ) -> (usize, Event) {
         match &mut self.state {
             State::Header => self.header(input, export, room),
             State::Payload { incoming, have } => {
@@ -266,13 +271,13 @@ impl Transmission {
         }
     }
 
-    fn header(&mut self, input: &[u8], export: &Export, room: Room<'_>) -> (usize, Event) {
-        let extended = self.agreed.style == Style::Extended;
+    fn header(&mut self, input: &[u8], export: &Export, room: Allowance<'_>) -> (usize, Event) {
+        let extended = self.negotiated.style == Style::Extended;
         let used = if extended { EXTENDED_REQUEST_BYTES } else { REQUEST_BYTES };
         let Some((head, length)) = input.get(..used).and_then(<[u8]>::split_first_chunk) else {
             return (0, Event::NeedMore);
         };
-        let raw = match Raw::parse(head, length, extended) {
+        let raw = match RawHeader::parse(head, length, extended) {
             Ok(raw) => raw,
             Err(violation) => return (used, Event::Violation(violation)),
         };
@@ -313,7 +318,7 @@ impl Transmission {
         }
     }
 
-    fn refuse(&mut self, raw: &Raw, fault: Fault) -> Event {
+    fn refuse(&mut self, raw: &RawHeader, fault: Fault) -> Event {
         let op = raw.op().unwrap_or(BlockOp::Flush);
         let refused =
             Refused { cookie: raw.cookie, offset: raw.offset, error: nbd_error(op, fault), fault };
@@ -326,13 +331,13 @@ impl Transmission {
 
     /// Checks a request against the export. No later code checks it again (proto.md, "Request
     /// types" and "Error values").
-    fn check(&self, raw: &Raw, export: &Export) -> Result<Ticket, Fault> {
+    fn check(&self, raw: &RawHeader, export: &Export) -> Result<Ticket, Fault> {
         let op = raw.op().ok_or(Fault::Invalid(Invalid::Flags))?;
         // The specification allows FUA with every command.
         let known = CMD_FLAG_FUA
             | match op {
-                BlockOp::Read if self.agreed.style.has_chunks() => CMD_FLAG_DF,
-                BlockOp::Write if self.agreed.style == Style::Extended => CMD_FLAG_PAYLOAD_LEN,
+                BlockOp::Read if self.negotiated.style.has_chunks() => CMD_FLAG_DF,
+                BlockOp::Write if self.negotiated.style == Style::Extended => CMD_FLAG_PAYLOAD_LEN,
                 BlockOp::WriteZeroes { .. } => CMD_FLAG_NO_HOLE | CMD_FLAG_FAST_ZERO,
                 BlockOp::Status => CMD_FLAG_REQ_ONE,
                 _ => 0,
@@ -343,7 +348,7 @@ impl Transmission {
         let nothing_asked = raw.offset == 0 && raw.length == 0;
         let fits = match op {
             BlockOp::Flush => nothing_asked,
-            BlockOp::Status => self.agreed.allocation && raw.length > 0,
+            BlockOp::Status => self.negotiated.allocation && raw.length > 0,
             _ => true,
         };
         if !fits {
@@ -367,7 +372,7 @@ impl Transmission {
     }
 }
 
-impl Raw {
+impl RawHeader {
     /// Both forms of a header have the same fields, and differ in the size of the last one,
     /// `length`.
     fn parse(head: &[u8; 24], length: &[u8], extended: bool) -> Result<Self, Violation> {

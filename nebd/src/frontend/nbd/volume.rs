@@ -10,7 +10,7 @@ use crate::backend::link::LinkDown;
 use crate::frontend::connection_id::ConnectionId;
 use crate::frontend::nbd::buffer_area::{Area, Buffer};
 use crate::frontend::nbd::memory_budget::{Budget, COMMON_BYTES, SHARE_BYTES};
-use crate::frontend::nbd::pipes::Piped;
+use crate::frontend::nbd::pipes::PipedData;
 use crate::frontend::nbd::transmission::{STATUS_BYTES_MAX, Ticket};
 use crate::metrics::Metrics;
 use spline_link::memory::MemoryError;
@@ -33,7 +33,7 @@ pub struct Origin {
 
 /// What the in-flight table keeps for a client's request.
 #[derive(Debug)]
-pub struct Asked {
+pub struct PendingRequest {
     /// Whom to answer.
     pub origin: Origin,
     /// A write's data, kept for a replay, or the buffer for the result of a read or a status.
@@ -49,7 +49,7 @@ pub enum Answer {
     /// As many bytes as the client asked for.
     Data(Rc<Buffer>),
     /// The same, in a pipe.
-    Piped(Piped),
+    PipedData(PipedData),
     /// At least one extent. They start at the requested offset and do not extend past the requested
     /// end.
     Extents(Vec<Extent>),
@@ -64,7 +64,7 @@ pub struct Volume {
     /// What clients are told of the volume.
     pub export: Export,
     /// The unanswered requests.
-    pub inflight: Inflight<Asked>,
+    pub inflight: Inflight<PendingRequest>,
     /// The memory for clients' data.
     pub budget: Budget,
     /// Holds the data of new requests.
@@ -74,7 +74,7 @@ pub struct Volume {
     pub lost: bool,
     /// Counters.
     pub metrics: Metrics,
-    /// When this turn of the event loop began.
+    /// When this iteration of the event loop began.
     pub now: Instant,
 }
 
@@ -217,7 +217,7 @@ impl Volume {
     ///
     /// # Errors
     /// `fault`, unless only a needless flush was fenced.
-    pub fn failed(&self, entry: &Entry<Asked>, fault: Fault) -> Result<Answer, Fault> {
+    pub fn failed(&self, entry: &Entry<PendingRequest>, fault: Fault) -> Result<Answer, Fault> {
         let request = &entry.request;
         let result = self.inflight.unflushed().ended(
             request,

@@ -14,7 +14,7 @@ pub mod worker_pool;
 
 use crate::backend::export::Export;
 use crate::backend::takeover::Takeover;
-use crate::config::CheckedVhost;
+use crate::config::VhostSettings;
 use crate::frontend::listener::ACCEPT_PAUSE;
 use crate::frontend::resources::VhostResources;
 use crate::frontend::vhost::connection::Closed;
@@ -25,7 +25,7 @@ use crate::frontend::{STOP_LIMIT, Serving};
 use crate::metrics::Metrics;
 use crate::sys::poller::Poller;
 use anyhow::Context;
-use front_end::{Ended, Front};
+use front_end::{Ended, FrontEnd};
 use rustix::event::epoll::EventFlags;
 use spline_export::status::Kind;
 use spline_export::status::{State, Status};
@@ -46,7 +46,7 @@ const FRONT: u64 = 3;
 /// away.
 const SLOW_AFTER: Duration = Duration::from_secs(5);
 /// Messages handled before reports from workers are looked at again.
-const MESSAGES_PER_TURN: usize = 64;
+const MESSAGES_PER_ITERATION: usize = 64;
 
 /// What control is made of.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ pub struct Setup {
     /// [`Report::Accepted`] on.
     pub export: Export,
     /// The device's part of the config.
-    pub device: CheckedVhost,
+    pub device: VhostSettings,
     /// Where the front-end connects.
     pub resources: VhostResources,
     /// The hello with which the first worker opens the volume.
@@ -87,7 +87,7 @@ struct Control {
     export: Export,
     /// The config refuses writes, even if the volume allows them.
     read_only: bool,
-    device: CheckedVhost,
+    device: VhostSettings,
     resources: VhostResources,
     worker_pool: WorkerPool,
     reports: Arc<Mailbox<Report>>,
@@ -98,7 +98,7 @@ struct Control {
     volume: VolumeName,
     poller: Poller,
     open: bool,
-    front: Option<Front>,
+    front: Option<FrontEnd>,
     /// Another gateway has taken the volume. The next front-end reopens it.
     lost: bool,
     accept_paused: Option<Instant>,
@@ -197,7 +197,7 @@ impl Control {
                     self.grown(size);
                     self.announce();
                 }
-                Report::Obeyed { worker, done } => self.obeyed(worker, done)?,
+                Report::Executed { worker, done } => self.obeyed(worker, done)?,
                 Report::Broken { queue, why } => {
                     tracing::warn!(
                         volume = %self.volume, queue, reason = %why,
@@ -364,14 +364,14 @@ impl Control {
     }
 
     fn greet(&mut self, socket: OwnedFd) -> anyhow::Result<()> {
-        let CheckedVhost { queues, queue_size_max, .. } = self.device;
+        let VhostSettings { queues, queue_size_max, .. } = self.device;
         let shape = Shape { queues, queue_size_max };
         if let Err(error) = self.poller.add(socket.as_fd(), FRONT, EventFlags::IN) {
             tracing::error!(%error, "front-end cannot be watched");
             return Ok(());
         }
         self.front =
-            Some(Front::new(socket, &self.export, shape, !self.worker_pool.has_abandoned()));
+            Some(FrontEnd::new(socket, &self.export, shape, !self.worker_pool.has_abandoned()));
         self.metrics.connects.inc();
         self.metrics.connections.set(1);
         tracing::info!(
@@ -398,7 +398,7 @@ impl Control {
 
     /// Handles messages and sends replies, as far as possible now.
     fn proceed(&mut self) -> anyhow::Result<()> {
-        for _ in 0..MESSAGES_PER_TURN {
+        for _ in 0..MESSAGES_PER_ITERATION {
             let Some(front) = &mut self.front else { return Ok(()) };
             match front.step(&mut self.worker_pool, self.stopping.is_some()) {
                 Ok(front_end::Step::Idle) => break,
@@ -412,7 +412,7 @@ impl Control {
                 Err(ended) => return self.part(&ended),
             }
         }
-        // The last message of this turn may have left a reply. It must be sent, because no further
+        // The last message of this iteration may have left a reply. It must be sent, because no further
         // message is read before it.
         if let Some(front) = &mut self.front
             && let Err(ended) = front.send(&self.worker_pool)

@@ -14,7 +14,7 @@ pub use refusal::Refusal;
 use super::config::{self, ConfigSpace};
 use super::inflight_record::{InflightRegion, QueueRecord};
 use super::memory::{DirtyLog, GuestMemory, REGIONS_MAX};
-use super::message::{Body, Header, InflightPlace, QueueAddresses, QueueNumber, Reply, Request};
+use super::message::{Body, Header, InflightLayout, QueueAddresses, QueueNumber, Reply, Request};
 use super::order::{Doorbell, Order};
 use crate::backend::export::Export;
 use queue::{Phase, QueueState};
@@ -32,7 +32,7 @@ pub struct Shape {
 
 /// The result of a message. The reply is sent once the workers have carried out the orders.
 #[derive(Debug, Default)]
-pub struct Turn {
+pub struct Effects {
     /// The reply, if the front-end waits for one.
     pub reply: Option<Reply>,
     /// Orders for the workers, in this order.
@@ -87,18 +87,20 @@ impl Device {
     ///
     /// # Errors
     /// The request is refused, and the front-end asked for no reply: the connection must be closed.
-    pub fn message(&mut self, header: &Header, request: Request) -> Result<Turn, Refusal> {
+    pub fn message(&mut self, header: &Header, request: Request) -> Result<Effects, Refusal> {
         // Protocol features do not apply to the message that sets them.
         let before =
             matches!(request, Request::SetProtocolFeatures(_)).then(|| self.refuse(header));
-        let result = self.obey(header.request, request);
+        let result = self.execute(header.request, request);
         let told = before.unwrap_or_else(|| self.refuse(header));
         match result {
-            Ok(turn) if told.is_none() || turn.reply.is_some() => Ok(turn),
-            Ok(turn) => Ok(Turn { reply: Some(Reply::acknowledge(header.request, true)), ..turn }),
+            Ok(effects) if told.is_none() || effects.reply.is_some() => Ok(effects),
+            Ok(effects) => {
+                Ok(Effects { reply: Some(Reply::acknowledge(header.request, true)), ..effects })
+            }
             Err(refusal) => match told {
                 Some(reply) => {
-                    Ok(Turn { reply: Some(reply), orders: Vec::new(), refused: Some(refusal) })
+                    Ok(Effects { reply: Some(reply), orders: Vec::new(), refused: Some(refusal) })
                 }
                 None => Err(refusal),
             },
@@ -114,7 +116,7 @@ impl Device {
         waits.then(|| Reply::acknowledge(header.request, false))
     }
 
-    fn obey(&mut self, asked: u32, request: Request) -> Result<Turn, Refusal> {
+    fn execute(&mut self, asked: u32, request: Request) -> Result<Effects, Refusal> {
         match request {
             Request::GetFeatures => Ok(number(asked, self.offered)),
             Request::SetFeatures(features) => self.set_features(features),
@@ -132,18 +134,18 @@ impl Device {
                 self.needs(config::PROTOCOL_CONFIGURE_MEM_SLOTS)?;
                 Ok(number(asked, REGIONS_MAX as u64))
             }
-            Request::AddMemReg(place, fd) => {
+            Request::AddMemReg(layout, fd) => {
                 self.needs(config::PROTOCOL_CONFIGURE_MEM_SLOTS)?;
-                self.remap(self.memory.with_region(place, fd)?)
+                self.remap(self.memory.with_region(layout, fd)?)
             }
-            Request::RemMemReg(place) => {
+            Request::RemMemReg(layout) => {
                 self.needs(config::PROTOCOL_CONFIGURE_MEM_SLOTS)?;
-                self.remap(self.memory.without_region(place)?)
+                self.remap(self.memory.without_region(layout)?)
             }
             Request::SetLogBase { bytes, offset, fd } => self.set_log(bytes, offset, &fd),
             // The descriptor is for notifications about changes of the log. None are sent;
             // front-ends look at the log itself.
-            Request::SetLogFd(_) => Ok(Turn::default()),
+            Request::SetLogFd(_) => Ok(Effects::default()),
             Request::SetVringNum(size) => self.set_size(size),
             Request::SetVringAddr { queue, addresses } => self.set_addresses(queue, addresses),
             Request::SetVringBase(base) => self.set_base(base),
@@ -155,12 +157,12 @@ impl Device {
             Request::SetBackendReqFd(fd) => {
                 self.needs(config::PROTOCOL_BACKEND_REQ)?;
                 self.channel = Some(fd);
-                Ok(Turn::default())
+                Ok(Effects::default())
             }
             Request::GetConfig { offset, bytes, flags } => self.config(offset, bytes, flags),
             Request::SetConfig => Err(Refusal::Config),
-            Request::GetInflightFd(place) => self.create_inflight(place),
-            Request::SetInflightFd(place, fd) => self.adopt_inflight(place, fd.as_fd()),
+            Request::GetInflightFd(layout) => self.create_inflight(layout),
+            Request::SetInflightFd(layout, fd) => self.adopt_inflight(layout, fd.as_fd()),
         }
     }
 
@@ -178,20 +180,20 @@ impl Device {
 
     /// SET_OWNER on a connection in use: the front-end begins again, as QEMU does for another
     /// device, and will send everything anew.
-    fn begin(&mut self) -> Turn {
+    fn begin(&mut self) -> Effects {
         if !self.is_serving() {
             self.memory = Arc::default();
             self.log = None;
             self.inflight = None;
         }
-        Turn::default()
+        Effects::default()
     }
 
     fn is_serving(&self) -> bool {
         self.queues.iter().any(|queue| queue.phase != Phase::Stopped)
     }
 
-    fn set_features(&mut self, features: u64) -> Result<Turn, Refusal> {
+    fn set_features(&mut self, features: u64) -> Result<Effects, Refusal> {
         // QEMU itself offers ANY_LAYOUT to old drivers. FLUSH is harmless; a driver may have
         // accepted it when another gateway served the volume.
         let unknown = features & !(self.offered | config::ANY_LAYOUT | config::FLUSH);
@@ -204,20 +206,20 @@ impl Device {
         }
         let before = std::mem::replace(&mut self.features, features);
         if changed & config::LOG_ALL == 0 {
-            return Ok(Turn::default());
+            return Ok(Effects::default());
         }
-        let turn = self.remap(GuestMemory::clone(&self.memory));
-        if turn.is_err() {
+        let effects = self.remap(GuestMemory::clone(&self.memory));
+        if effects.is_err() {
             self.features = before;
         }
-        turn
+        effects
     }
 
-    fn set_protocol_features(&mut self, features: u64) -> Result<Turn, Refusal> {
+    fn set_protocol_features(&mut self, features: u64) -> Result<Effects, Refusal> {
         match features & !config::PROTOCOL_FEATURES {
             0 => {
                 self.protocol = Some(features);
-                Ok(Turn::default())
+                Ok(Effects::default())
             }
             unknown => Err(Refusal::ProtocolFeatures(unknown)),
         }
@@ -225,7 +227,7 @@ impl Device {
 
     /// Replaces the guest's memory, with the dirty log if everything must be logged. Running queues
     /// continue with their rings in the new memory.
-    fn remap(&mut self, memory: GuestMemory) -> Result<Turn, Refusal> {
+    fn remap(&mut self, memory: GuestMemory) -> Result<Effects, Refusal> {
         let log = self.log.clone().filter(|_| self.features & config::LOG_ALL != 0);
         if let Some(log) = &log
             && !log.covers(memory.guest_end())
@@ -251,18 +253,18 @@ impl Device {
         } else {
             vec![Order::Memory { memory, rings: moved }]
         };
-        Ok(Turn { orders, ..Turn::default() })
+        Ok(Effects { orders, ..Effects::default() })
     }
 
-    fn set_log(&mut self, bytes: u64, offset: u64, fd: &OwnedFd) -> Result<Turn, Refusal> {
+    fn set_log(&mut self, bytes: u64, offset: u64, fd: &OwnedFd) -> Result<Effects, Refusal> {
         self.needs(config::PROTOCOL_LOG_SHMFD)?;
         let log = DirtyLog::map(fd.as_fd(), offset, bytes).map_err(Refusal::Log)?;
         if !log.covers(self.memory.guest_end()) {
             return Err(Refusal::LogSize(self.memory.guest_end()));
         }
         self.log = Some(Arc::new(log));
-        let turn = self.remap(GuestMemory::clone(&self.memory))?;
-        Ok(Turn { reply: Some(Reply::log(bytes, offset)), ..turn })
+        let effects = self.remap(GuestMemory::clone(&self.memory))?;
+        Ok(Effects { reply: Some(Reply::log(bytes, offset)), ..effects })
     }
 
     fn queue(&mut self, queue: u32) -> Result<(u16, &mut QueueState), Refusal> {
@@ -280,23 +282,23 @@ impl Device {
         }
     }
 
-    fn set_size(&mut self, QueueNumber { queue, number }: QueueNumber) -> Result<Turn, Refusal> {
+    fn set_size(&mut self, QueueNumber { queue, number }: QueueNumber) -> Result<Effects, Refusal> {
         let limit = self.shape.queue_size_max;
         let state = self.stopped(queue, "size")?;
         match u16::try_from(number) {
             Ok(size) if size.is_power_of_two() && size <= limit => state.size = Some(size),
             _ => return Err(Refusal::Size { size: number, limit }),
         }
-        Ok(Turn::default())
+        Ok(Effects::default())
     }
 
-    fn set_base(&mut self, QueueNumber { queue, number }: QueueNumber) -> Result<Turn, Refusal> {
+    fn set_base(&mut self, QueueNumber { queue, number }: QueueNumber) -> Result<Effects, Refusal> {
         let state = self.stopped(queue, "base")?;
         state.next_available = u16::try_from(number).map_err(|_| Refusal::Base(number))?;
-        Ok(Turn::default())
+        Ok(Effects::default())
     }
 
-    fn set_addresses(&mut self, queue: u32, addresses: QueueAddresses) -> Result<Turn, Refusal> {
+    fn set_addresses(&mut self, queue: u32, addresses: QueueAddresses) -> Result<Effects, Refusal> {
         let memory = Arc::clone(&self.memory);
         let (number, state) = self.queue(queue)?;
         if state.size.is_none() {
@@ -304,7 +306,7 @@ impl Device {
         }
         let before = state.addresses.replace(addresses);
         if state.phase == Phase::Stopped {
-            return Ok(Turn::default());
+            return Ok(Effects::default());
         }
         // For a running queue, this switches the logging of its used ring.
         match state.find(&memory) {
@@ -312,7 +314,7 @@ impl Device {
                 state.rings = Some(rings.clone());
                 let order = Order::Memory { memory, rings: vec![(number, rings)] };
                 let orders = if state.phase == Phase::Held { Vec::new() } else { vec![order] };
-                Ok(Turn { orders, ..Turn::default() })
+                Ok(Effects { orders, ..Effects::default() })
             }
             Err(refusal) => {
                 state.addresses = before;
@@ -326,22 +328,22 @@ impl Device {
         queue: u32,
         doorbell: Doorbell,
         fd: Option<OwnedFd>,
-    ) -> Result<Turn, Refusal> {
+    ) -> Result<Effects, Refusal> {
         let (queue, state) = self.queue(queue)?;
         let ours = state.doorbell(doorbell);
         *ours = fd;
         if state.phase != Phase::Running {
-            return Ok(Turn::default());
+            return Ok(Effects::default());
         }
         let ours = state.doorbell(doorbell);
         // The device does not keep the kick, because a queue that was stopped needs a new one to
         // start.
         let fd = if doorbell == Doorbell::Kick { ours.take() } else { queue::duplicate(ours) };
-        Ok(Turn { orders: vec![Order::Doorbell { queue, doorbell, fd }], ..Turn::default() })
+        Ok(Effects { orders: vec![Order::Doorbell { queue, doorbell, fd }], ..Effects::default() })
     }
 
     /// Sets the kick descriptor, which also starts the queue.
-    fn kick(&mut self, queue: u32, fd: Option<OwnedFd>) -> Result<Turn, Refusal> {
+    fn kick(&mut self, queue: u32, fd: Option<OwnedFd>) -> Result<Effects, Refusal> {
         let memory = Arc::clone(&self.memory);
         let (number, state) = self.queue(queue)?;
         if state.phase != Phase::Stopped {
@@ -354,7 +356,7 @@ impl Device {
         state.rings = Some(rings);
         state.phase = Phase::Held;
         let orders = if self.held { Vec::new() } else { self.start_held()? };
-        Ok(Turn { orders, ..Turn::default() })
+        Ok(Effects { orders, ..Effects::default() })
     }
 
     /// The record of a queue's unanswered heads, if the front-end has provided memory for it.
@@ -385,32 +387,32 @@ impl Device {
         Ok(orders)
     }
 
-    fn enable(&mut self, queue: u32, enabled: bool) -> Result<Turn, Refusal> {
+    fn enable(&mut self, queue: u32, enabled: bool) -> Result<Effects, Refusal> {
         let (queue, state) = self.queue(queue)?;
         state.enabled = enabled;
         match state.phase {
             Phase::Running => {
-                Ok(Turn { orders: vec![Order::Enable { queue, enabled }], ..Turn::default() })
+                Ok(Effects { orders: vec![Order::Enable { queue, enabled }], ..Effects::default() })
             }
-            _ => Ok(Turn::default()),
+            _ => Ok(Effects::default()),
         }
     }
 
     /// GET_VRING_BASE. The reply comes at once, or from [`drained`](Self::drained).
-    fn stop(&mut self, queue: u32) -> Result<Turn, Refusal> {
+    fn stop(&mut self, queue: u32) -> Result<Effects, Refusal> {
         let (number, state) = self.queue(queue)?;
         match state.phase {
             Phase::Running => {
                 state.phase = Phase::Stopping;
-                Ok(Turn { orders: vec![Order::Stop { queue: number }], ..Turn::default() })
+                Ok(Effects { orders: vec![Order::Stop { queue: number }], ..Effects::default() })
             }
             Phase::Stopping => Err(Refusal::Serving("base")),
             Phase::Held | Phase::Stopped => {
                 state.phase = Phase::Stopped;
                 state.rings = None;
-                Ok(Turn {
+                Ok(Effects {
                     reply: Some(Reply::base(queue, state.next_available)),
-                    ..Turn::default()
+                    ..Effects::default()
                 })
             }
         }
@@ -430,7 +432,7 @@ impl Device {
 
     /// Resets everything except what belongs to the connection: memory, the dirty log, protocol
     /// features and the channel.
-    fn reset(&mut self) -> Turn {
+    fn reset(&mut self) -> Effects {
         let serving =
             self.queues.iter().any(|queue| matches!(queue.phase, Phase::Running | Phase::Stopping));
         self.queues.iter_mut().for_each(|queue| *queue = QueueState::default());
@@ -438,7 +440,10 @@ impl Device {
         self.inflight = None;
         self.memory = Arc::new(self.memory.with_log(None));
         self.held |= serving;
-        Turn { orders: if serving { vec![Order::Abandon] } else { Vec::new() }, ..Turn::default() }
+        Effects {
+            orders: if serving { vec![Order::Abandon] } else { Vec::new() },
+            ..Effects::default()
+        }
     }
 
     /// Whether the guest migrates while a queue is held. No message is taken then: the queue would
@@ -474,7 +479,7 @@ impl Device {
         orders
     }
 
-    fn config(&mut self, offset: u32, bytes: u32, flags: u32) -> Result<Turn, Refusal> {
+    fn config(&mut self, offset: u32, bytes: u32, flags: u32) -> Result<Effects, Refusal> {
         self.needs(config::PROTOCOL_CONFIG)?;
         // The part that was read includes the capacity, the only field that changes.
         self.space_known |= offset == 0 && bytes as usize >= size_of::<u64>();
@@ -482,33 +487,33 @@ impl Device {
         let part = self.space.get(offset as usize..usize::try_from(end).unwrap_or(usize::MAX));
         // An empty part tells the front-end that the range is invalid.
         let part = part.unwrap_or_default().to_vec();
-        Ok(Turn { reply: Some(Reply::config(offset, flags, part)), ..Turn::default() })
+        Ok(Effects { reply: Some(Reply::config(offset, flags, part)), ..Effects::default() })
     }
 
-    fn create_inflight(&mut self, wish: InflightPlace) -> Result<Turn, Refusal> {
-        let InflightPlace { queues, queue_size, .. } = wish;
+    fn create_inflight(&mut self, command: InflightLayout) -> Result<Effects, Refusal> {
+        let InflightLayout { queues, queue_size, .. } = command;
         self.needs(config::PROTOCOL_INFLIGHT_SHMFD)?;
         let (fd, bytes) = InflightRegion::create(queues, queue_size)?;
-        let place = InflightPlace { bytes, offset: 0, queues, queue_size };
+        let layout = InflightLayout { bytes, offset: 0, queues, queue_size };
         // The record is used from now on, whether or not the front-end sends it back with
         // SET_INFLIGHT_FD.
-        self.adopt_inflight(place, fd.as_fd())?;
-        Ok(Turn { reply: Some(Reply::inflight(place, fd)), ..Turn::default() })
+        self.adopt_inflight(layout, fd.as_fd())?;
+        Ok(Effects { reply: Some(Reply::inflight(layout, fd)), ..Effects::default() })
     }
 
     fn adopt_inflight(
         &mut self,
-        place: InflightPlace,
+        layout: InflightLayout,
         fd: BorrowedFd<'_>,
-    ) -> Result<Turn, Refusal> {
+    ) -> Result<Effects, Refusal> {
         self.needs(config::PROTOCOL_INFLIGHT_SHMFD)?;
         if self.is_serving() {
             return Err(Refusal::Serving("inflight_region"));
         }
-        let InflightPlace { bytes, offset, queues, queue_size } = place;
+        let InflightLayout { bytes, offset, queues, queue_size } = layout;
         self.inflight =
             Some(Arc::new(InflightRegion::adopt(fd, offset, bytes, queues, queue_size)?));
-        Ok(Turn::default())
+        Ok(Effects::default())
     }
 
     /// Takes over changes of the volume. Returns whether the config space has changed.
@@ -543,8 +548,8 @@ impl Device {
     }
 }
 
-fn number(request: u32, number: u64) -> Turn {
-    Turn { reply: Some(Reply { request, body: Body::Number(number) }), ..Turn::default() }
+fn number(request: u32, number: u64) -> Effects {
+    Effects { reply: Some(Reply { request, body: Body::Number(number) }), ..Effects::default() }
 }
 
 #[cfg(test)]

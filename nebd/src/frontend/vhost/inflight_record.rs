@@ -12,7 +12,7 @@
 
 pub mod tracker;
 
-pub use tracker::{RecordError, Recovered, Track};
+pub use tracker::{RecordError, Recovered, Tracker};
 
 use super::memory::{MapError, Mapping};
 use crate::config::{QUEUE_SIZE_MAX, QUEUES_MAX};
@@ -141,7 +141,7 @@ impl InflightRegion {
     pub fn queue(self: &Arc<Self>, index: u16, size: u16) -> Option<QueueRecord> {
         let fits = index < self.queues && size <= self.queue_size;
         let start = part_bytes(self.queue_size) * u64::from(index);
-        fits.then(|| Track::new(Part { region: Arc::clone(self), start }, self.queue_size))
+        fits.then(|| Tracker::new(Part { region: Arc::clone(self), start }, self.queue_size))
     }
 }
 
@@ -153,7 +153,7 @@ pub struct Part {
 }
 
 /// The record of one queue.
-pub type QueueRecord = Track<Part>;
+pub type QueueRecord = Tracker<Part>;
 
 impl Cells for Part {
     fn load_u8(&self, at: u64) -> u8 {

@@ -27,7 +27,7 @@ pub const REGIONS_MAX: usize = 509;
 /// The place of a region (vhost-user specification, "Memory regions description"). All values in
 /// bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct RegionPlace {
+pub struct RegionLayout {
     /// First address for the guest's drivers.
     pub guest_address: u64,
     /// Bytes.
@@ -51,7 +51,7 @@ pub enum MemoryError {
     },
     /// The range exceeds 64 bits.
     #[error("region wraps: guest_address={:#x} user_address={:#x} length={:#x}", .0.guest_address, .0.user_address, .0.length)]
-    Wraps(RegionPlace),
+    Wraps(RegionLayout),
     /// Two regions share guest or user addresses.
     #[error("regions overlap: guest_addresses={0:#x},{1:#x}")]
     Overlap(u64, u64),
@@ -60,7 +60,7 @@ pub enum MemoryError {
     TooMany,
     /// The region to be removed does not exist.
     #[error("no such region: guest_address={:#x} user_address={:#x} length={:#x}", .0.guest_address, .0.user_address, .0.length)]
-    Unknown(RegionPlace),
+    Unknown(RegionLayout),
 }
 
 /// An address or range that is not in the guest's memory, or is misaligned.
@@ -76,26 +76,26 @@ pub struct OutsideMemory {
 /// One region, mapped.
 #[derive(Debug)]
 pub struct Region {
-    place: RegionPlace,
+    layout: RegionLayout,
     mapping: Mapping,
 }
 
 impl Region {
-    fn map(place: RegionPlace, file: OwnedFd) -> Result<Self, MemoryError> {
+    fn map(layout: RegionLayout, file: OwnedFd) -> Result<Self, MemoryError> {
         let ends = (
-            place.guest_address.checked_add(place.length),
-            place.user_address.checked_add(place.length),
+            layout.guest_address.checked_add(layout.length),
+            layout.user_address.checked_add(layout.length),
         );
-        let (Some(_), Some(_)) = ends else { return Err(MemoryError::Wraps(place)) };
-        match Mapping::new(file, place.offset, place.length) {
-            Ok(mapping) => Ok(Self { place, mapping }),
-            Err(why) => Err(MemoryError::Map { guest_address: place.guest_address, why }),
+        let (Some(_), Some(_)) = ends else { return Err(MemoryError::Wraps(layout)) };
+        match Mapping::new(file, layout.offset, layout.length) {
+            Ok(mapping) => Ok(Self { layout, mapping }),
+            Err(why) => Err(MemoryError::Map { guest_address: layout.guest_address, why }),
         }
     }
 
     /// Where it lies.
-    pub fn place(&self) -> RegionPlace {
-        self.place
+    pub fn layout(&self) -> RegionLayout {
+        self.layout
     }
 
     /// Its file, to be shared with the gateway.
@@ -105,16 +105,16 @@ impl Region {
 
     /// Its first guest address.
     pub fn guest_address(&self) -> u64 {
-        self.place.guest_address
+        self.layout.guest_address
     }
 
     fn guest_end(&self) -> u64 {
-        self.place.guest_address + self.place.length
+        self.layout.guest_address + self.layout.length
     }
 
     fn overlaps(&self, other: &Self) -> bool {
-        let ours = &self.place;
-        let theirs = &other.place;
+        let ours = &self.layout;
+        let theirs = &other.layout;
         let apart =
             |a: u64, a_length: u64, b: u64, b_length: u64| a + a_length <= b || b + b_length <= a;
         !apart(ours.guest_address, ours.length, theirs.guest_address, theirs.length)
@@ -156,27 +156,27 @@ impl GuestMemory {
     ///
     /// # Errors
     /// If a region cannot be mapped, regions overlap, or there are too many.
-    pub fn map(table: Vec<(RegionPlace, OwnedFd)>) -> Result<Self, MemoryError> {
+    pub fn map(table: Vec<(RegionLayout, OwnedFd)>) -> Result<Self, MemoryError> {
         if table.len() > REGIONS_MAX {
             return Err(MemoryError::TooMany);
         }
         let mut memory = Self::default();
-        for (place, fd) in table {
-            memory.add(place, fd)?;
+        for (layout, fd) in table {
+            memory.add(layout, fd)?;
         }
         Ok(memory)
     }
 
-    fn add(&mut self, place: RegionPlace, fd: OwnedFd) -> Result<(), MemoryError> {
+    fn add(&mut self, layout: RegionLayout, fd: OwnedFd) -> Result<(), MemoryError> {
         if self.regions.len() >= REGIONS_MAX {
             return Err(MemoryError::TooMany);
         }
-        let region = Region::map(place, fd)?;
+        let region = Region::map(layout, fd)?;
         if let Some(other) = self.regions.iter().find(|other| other.overlaps(&region)) {
-            return Err(MemoryError::Overlap(other.guest_address(), place.guest_address));
+            return Err(MemoryError::Overlap(other.guest_address(), layout.guest_address));
         }
         let position =
-            self.regions.partition_point(|other| other.guest_address() < place.guest_address);
+            self.regions.partition_point(|other| other.guest_address() < layout.guest_address);
         self.regions.insert(position, Arc::new(region));
         Ok(())
     }
@@ -185,9 +185,9 @@ impl GuestMemory {
     ///
     /// # Errors
     /// As [`map`](Self::map).
-    pub fn with_region(&self, place: RegionPlace, fd: OwnedFd) -> Result<Self, MemoryError> {
+    pub fn with_region(&self, layout: RegionLayout, fd: OwnedFd) -> Result<Self, MemoryError> {
         let mut memory = self.clone();
-        memory.add(place, fd)?;
+        memory.add(layout, fd)?;
         Ok(memory)
     }
 
@@ -195,10 +195,11 @@ impl GuestMemory {
     ///
     /// # Errors
     /// If there is no such region.
-    pub fn without_region(&self, place: RegionPlace) -> Result<Self, MemoryError> {
-        let is =
-            |region: &Arc<Region>| RegionPlace { offset: place.offset, ..region.place } == place;
-        let position = self.regions.iter().position(is).ok_or(MemoryError::Unknown(place))?;
+    pub fn without_region(&self, layout: RegionLayout) -> Result<Self, MemoryError> {
+        let is = |region: &Arc<Region>| {
+            RegionLayout { offset: layout.offset, ..region.layout } == layout
+        };
+        let position = self.regions.iter().position(is).ok_or(MemoryError::Unknown(layout))?;
         let mut memory = self.clone();
         memory.regions.remove(position);
         Ok(memory)
@@ -308,9 +309,9 @@ impl GuestMemory {
     pub fn ring(&self, user_address: u64, length: u64, align: u64) -> Result<Ring, OutsideMemory> {
         let outside = OutsideMemory { address: user_address, length };
         let holds = |region: &&Arc<Region>| {
-            let start = user_address.checked_sub(region.place.user_address)?;
+            let start = user_address.checked_sub(region.layout.user_address)?;
             let end = start.checked_add(length)?;
-            (length > 0 && end <= region.place.length).then_some(start)
+            (length > 0 && end <= region.layout.length).then_some(start)
         };
         let region = self.regions.iter().find(|region| holds(region).is_some()).ok_or(outside)?;
         let start = holds(&region).ok_or(outside)?;

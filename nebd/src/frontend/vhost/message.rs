@@ -10,7 +10,7 @@ pub mod reply;
 
 pub use reply::{Body, Reply, config_changed};
 
-use super::memory::RegionPlace;
+use super::memory::RegionLayout;
 use std::os::fd::OwnedFd;
 use thiserror::Error;
 
@@ -175,7 +175,7 @@ pub struct QueueAddresses {
 /// Size and place of the memory for an in-flight record (vhost-user specification, "Inflight
 /// description").
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct InflightPlace {
+pub struct InflightLayout {
     /// Bytes.
     pub bytes: u64,
     /// Offset in its file.
@@ -198,10 +198,10 @@ pub enum Request {
     ResetOwner,
     ResetDevice,
     GetQueueNum,
-    SetMemTable(Vec<(RegionPlace, OwnedFd)>),
+    SetMemTable(Vec<(RegionLayout, OwnedFd)>),
     GetMaxMemSlots,
-    AddMemReg(RegionPlace, OwnedFd),
-    RemMemReg(RegionPlace),
+    AddMemReg(RegionLayout, OwnedFd),
+    RemMemReg(RegionLayout),
     SetLogBase { bytes: u64, offset: u64, fd: OwnedFd },
     SetLogFd(OwnedFd),
     SetVringNum(QueueNumber),
@@ -215,8 +215,8 @@ pub enum Request {
     SetBackendReqFd(OwnedFd),
     GetConfig { offset: u32, bytes: u32, flags: u32 },
     SetConfig,
-    GetInflightFd(InflightPlace),
-    SetInflightFd(InflightPlace, OwnedFd),
+    GetInflightFd(InflightLayout),
+    SetInflightFd(InflightLayout, OwnedFd),
 }
 
 impl Request {
@@ -410,8 +410,8 @@ impl Fields<'_> {
         Ok(Request::SetVringAddr { queue, addresses })
     }
 
-    fn region(&mut self) -> Result<RegionPlace, MessageError> {
-        Ok(RegionPlace {
+    fn region(&mut self) -> Result<RegionLayout, MessageError> {
+        Ok(RegionLayout {
             guest_address: self.u64()?,
             length: self.u64()?,
             user_address: self.u64()?,
@@ -442,8 +442,8 @@ impl Fields<'_> {
         Ok((offset, bytes, flags))
     }
 
-    fn inflight(&mut self) -> Result<InflightPlace, MessageError> {
-        Ok(InflightPlace {
+    fn inflight(&mut self) -> Result<InflightLayout, MessageError> {
+        Ok(InflightLayout {
             bytes: self.u64()?,
             offset: self.u64()?,
             queues: self.u16()?,

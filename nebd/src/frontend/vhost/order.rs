@@ -2,7 +2,7 @@
 //! both.
 //!
 //! Used by `control`, `device` and `worker`. Each order is answered by exactly one
-//! [`Report::Obeyed`].
+//! [`Report::Executed`].
 
 use super::memory::GuestMemory;
 use super::queue::QueueError;
@@ -82,7 +82,7 @@ pub enum Report {
         size: u64,
     },
     /// An order was carried out.
-    Obeyed {
+    Executed {
         /// Who.
         worker: usize,
         /// What.

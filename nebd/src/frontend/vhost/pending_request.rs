@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 /// What the in-flight table keeps for a request.
 #[derive(Debug)]
-pub enum Asked {
+pub enum PendingRequest {
     /// A guest's request.
     Guest(GuestRequest),
     /// A request of the worker itself. Its answer proves that everything sent earlier on another
@@ -42,7 +42,7 @@ pub struct GuestRequest {
 /// What has come.
 pub enum Event {
     /// A request has ended.
-    Ended(Entry<Asked>, Result<(), Fault>),
+    Ended(Entry<PendingRequest>, Result<(), Fault>),
     /// The volume has a new size, bytes.
     Resized(u64),
     /// Another gateway process has taken the link over. Withdrawn requests must be sent again.
@@ -53,7 +53,7 @@ pub enum Event {
 pub(super) fn end(
     id: RequestId,
     completion: Completion,
-    table: &mut Inflight<Asked>,
+    table: &mut Inflight<PendingRequest>,
     on: &mut impl FnMut(Event),
 ) -> Result<(), LinkDown> {
     let result = match completion {

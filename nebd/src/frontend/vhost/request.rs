@@ -26,7 +26,7 @@ const RANGE_BYTES: usize = 16;
 
 /// What the guest asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Wish {
+pub enum Command {
     /// A request for the volume. Its data is the rest of the chain's readable part for a write, or
     /// of its writable part for a read.
     Block {
@@ -52,12 +52,12 @@ pub enum Wish {
 /// # Errors
 /// `QueueError::Framing` if there is no room for header or status byte. The request then cannot be
 /// answered.
-pub fn understand(
+pub fn parse(
     chain: &mut Chain,
     memory: &GuestMemory,
     export: &Export,
     writethrough: bool,
-) -> Result<(Wish, Segment), QueueError> {
+) -> Result<(Command, Segment), QueueError> {
     let framing = QueueError::Framing {
         head: chain.head,
         readable: chain.readable_bytes,
@@ -70,27 +70,27 @@ pub fn understand(
     let status = take_last_byte(chain).ok_or(framing)?;
     let [t0, t1, t2, t3, _, _, _, _, sector @ ..] = header;
     let kind = u32::from_le_bytes([t0, t1, t2, t3]);
-    let wish = wish(kind, u64::from_le_bytes(sector), chain, memory, export, writethrough);
-    Ok((wish.unwrap_or_else(Wish::Refused), status))
+    let command = command(kind, u64::from_le_bytes(sector), chain, memory, export, writethrough);
+    Ok((command.unwrap_or_else(Command::Refused), status))
 }
 
-fn wish(
+fn command(
     kind: u32,
     sector: u64,
     chain: &mut Chain,
     memory: &GuestMemory,
     export: &Export,
     writethrough: bool,
-) -> Result<Wish, Fault> {
+) -> Result<Command, Fault> {
     match kind {
         VIRTIO_BLK_T_IN => data(BlockOp::Read, sector, chain.writable_bytes, false, export),
         VIRTIO_BLK_T_OUT => {
             data(BlockOp::Write, sector, chain.readable_bytes, writethrough, export)
         }
         VIRTIO_BLK_T_FLUSH => {
-            Ok(Wish::Block { op: BlockOp::Flush, range: ByteRange::EMPTY, fua: false })
+            Ok(Command::Block { op: BlockOp::Flush, range: ByteRange::EMPTY, fua: false })
         }
-        VIRTIO_BLK_T_GET_ID => Ok(Wish::Serial),
+        VIRTIO_BLK_T_GET_ID => Ok(Command::Serial),
         VIRTIO_BLK_T_DISCARD | VIRTIO_BLK_T_WRITE_ZEROES => {
             let mut bytes = [0; RANGE_BYTES];
             // There must be exactly one range: the config space announces that limit.
@@ -104,7 +104,13 @@ fn wish(
     }
 }
 
-fn data(op: BlockOp, sector: u64, bytes: u64, fua: bool, export: &Export) -> Result<Wish, Fault> {
+fn data(
+    op: BlockOp,
+    sector: u64,
+    bytes: u64,
+    fua: bool,
+    export: &Export,
+) -> Result<Command, Fault> {
     if !bytes.is_multiple_of(SECTOR_BYTES) {
         return Err(Fault::Invalid(spline_types::Invalid::Alignment));
     }
@@ -116,7 +122,7 @@ fn trim(
     bytes: &[u8; RANGE_BYTES],
     writethrough: bool,
     export: &Export,
-) -> Result<Wish, Fault> {
+) -> Result<Command, Fault> {
     let [s0, s1, s2, s3, s4, s5, s6, s7, n0, n1, n2, n3, flags @ ..] = *bytes;
     let sector = u64::from_le_bytes([s0, s1, s2, s3, s4, s5, s6, s7]);
     let length = u64::from(u32::from_le_bytes([n0, n1, n2, n3])) * SECTOR_BYTES;
@@ -136,7 +142,13 @@ fn trim(
     block(op, sector, length, writethrough && op != BlockOp::Discard, export)
 }
 
-fn block(op: BlockOp, sector: u64, length: u64, fua: bool, export: &Export) -> Result<Wish, Fault> {
+fn block(
+    op: BlockOp,
+    sector: u64,
+    length: u64,
+    fua: bool,
+    export: &Export,
+) -> Result<Command, Fault> {
     let past_end = Fault::Invalid(spline_types::Invalid::PastEnd);
     let offset = sector.checked_mul(SECTOR_BYTES).ok_or(past_end)?;
     let range = ByteRange::new(offset, length).ok_or(past_end)?;
@@ -145,9 +157,9 @@ fn block(op: BlockOp, sector: u64, length: u64, fua: bool, export: &Export) -> R
     }
     export.geometry.check(op, range)?;
     if range.is_empty() {
-        return Ok(Wish::Nothing);
+        return Ok(Command::Nothing);
     }
-    Ok(Wish::Block { op, range, fua })
+    Ok(Command::Block { op, range, fua })
 }
 
 /// Removes bytes from the front of the readable part. Returns false, and removes nothing, if there

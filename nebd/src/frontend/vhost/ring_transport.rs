@@ -7,7 +7,7 @@
 //! ends the link.
 
 use super::memory::{GuestMemory, Region, Segment};
-use super::pending_request::{Asked, Event, end};
+use super::pending_request::{Event, PendingRequest, end};
 use crate::backend::Transport;
 use crate::backend::inflight::Inflight;
 use crate::backend::link::frames::{LinkRing, News};
@@ -23,7 +23,7 @@ use std::time::Instant;
 /// A guest's memory that requests name, and the numbers of its regions on this link. Other owners
 /// keep the memory mapped.
 #[derive(Debug)]
-struct Known {
+struct SharedRegions {
     memory: Weak<GuestMemory>,
     regions: Vec<(Weak<Region>, u32)>,
 }
@@ -37,17 +37,17 @@ enum Notice {
 
 /// A ring, and the guest's memory that the gateway knows.
 #[derive(Debug)]
-pub struct RingStream {
+pub struct RingTransport {
     link: LinkRing,
     /// The newest last.
-    known: Vec<Known>,
+    known: Vec<SharedRegions>,
     next_number: u32,
     /// Frames for which the socket had no room.
     notices: Vec<Notice>,
     pieces: Vec<Piece>,
 }
 
-impl Transport for RingStream {
+impl Transport for RingTransport {
     fn new(link: LinkRing) -> Self {
         Self { link, known: Vec::new(), next_number: 0, notices: Vec::new(), pieces: Vec::new() }
     }
@@ -57,13 +57,17 @@ impl Transport for RingStream {
     }
 }
 
-impl RingStream {
+impl RingTransport {
     /// Puts unsent requests into the ring, oldest first, as far as there is room, and shows them to
     /// the gateway.
     ///
     /// # Errors
     /// The link ended; the caller calls [`Link::fail`].
-    pub fn flush(&mut self, link: &Link, table: &mut Inflight<Asked>) -> Result<(), LinkDown> {
+    pub fn flush(
+        &mut self,
+        link: &Link,
+        table: &mut Inflight<PendingRequest>,
+    ) -> Result<(), LinkDown> {
         self.link.frames.full = false;
         if !self.notices.is_empty() && !self.tell(link)? {
             return Ok(());
@@ -73,11 +77,12 @@ impl RingStream {
             let request = entry.request;
             let context = &entry.context;
             self.pieces.clear();
-            if let Asked::Guest(guest) = context
+            if let PendingRequest::Guest(guest) = context
                 && matches!(request.op, BlockOp::Read | BlockOp::Write)
             {
-                let is_it =
-                    |known: &Known| std::ptr::eq(known.memory.as_ptr(), Arc::as_ptr(&guest.memory));
+                let is_it = |known: &SharedRegions| {
+                    std::ptr::eq(known.memory.as_ptr(), Arc::as_ptr(&guest.memory))
+                };
                 let known = match self.known.iter().rposition(is_it) {
                     Some(known) => known,
                     None => self.learn(&guest.memory),
@@ -109,7 +114,7 @@ impl RingStream {
             });
             regions.push((Arc::downgrade(region), number));
         }
-        self.known.push(Known { memory: Arc::downgrade(memory), regions });
+        self.known.push(SharedRegions { memory: Arc::downgrade(memory), regions });
         self.known.len() - 1
     }
 
@@ -123,7 +128,7 @@ impl RingStream {
     /// Forgets memories that no request and no queue uses any more, and withdraws the regions that
     /// only they had.
     pub fn forget_memories(&mut self) {
-        let is_gone = |known: &Known| known.memory.strong_count() == 0;
+        let is_gone = |known: &SharedRegions| known.memory.strong_count() == 0;
         let (gone, left): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.known).into_iter().partition(is_gone);
         self.known = left;
@@ -159,7 +164,7 @@ impl RingStream {
     /// The link ended; the caller calls [`Link::fail`].
     pub fn receive(
         &mut self,
-        table: &mut Inflight<Asked>,
+        table: &mut Inflight<PendingRequest>,
         mut on: impl FnMut(Event),
     ) -> Result<(), LinkDown> {
         while let Some(answer) = self.link.ring.pop()? {
@@ -178,7 +183,7 @@ impl RingStream {
     pub fn receive_frames(
         &mut self,
         link: &mut Link,
-        table: &mut Inflight<Asked>,
+        table: &mut Inflight<PendingRequest>,
         scratch: &mut [u8],
         now: Instant,
         mut on: impl FnMut(Event),
@@ -206,8 +211,8 @@ impl Notice {
     fn frame(&self) -> Header {
         Header::bare(match self {
             Self::Region(number, region) => {
-                let place = region.place();
-                Message::Region { number: *number, offset: place.offset, length: place.length }
+                let layout = region.layout();
+                Message::Region { number: *number, offset: layout.offset, length: layout.length }
             }
             Self::Gone(number) => Message::RegionGone { number: *number },
         })

@@ -1,6 +1,6 @@
 //! A worker: one thread that serves a group of a guest's queues, with its own link to the gateway.
 //!
-//! Started by `vhost`; takes orders from `control`. Each turn fetches chains from the queues, sends
+//! Started by `vhost`; takes orders from `control`. Each iteration fetches chains from the queues, sends
 //! them as requests, takes answers and shows them to the guest, each in as few calls as possible.
 //! Shares no lock with other workers. Must not know: vhost-user messages, sockets of front-ends.
 //!
@@ -32,16 +32,16 @@ use crate::backend::takeover::Takeover;
 use crate::backend::{Backend, DOORBELL, LINK, Transport};
 use crate::frontend::vhost::memory::{GuestMemory, Segment};
 use crate::frontend::vhost::order::{Done, Doorbell, Mailbox, Order, Report};
-use crate::frontend::vhost::pending_request::Asked;
+use crate::frontend::vhost::pending_request::PendingRequest;
 use crate::frontend::vhost::queue::{Chain, QueueError};
-use crate::frontend::vhost::ring_transport::RingStream;
+use crate::frontend::vhost::ring_transport::RingTransport;
 use crate::metrics::Metrics;
 use crate::sys::allocator;
 use crate::sys::poller::Poller;
 use anyhow::{Context, anyhow};
 use polling::Polling;
 use rustix::event::epoll::EventFlags;
-use served_queue::{LastFlush, Served};
+use served_queue::{LastFlush, ServedQueue};
 use spline_link::Hello;
 use spline_types::{Fault, Unavailable};
 use std::collections::BTreeMap;
@@ -55,9 +55,9 @@ const ORDERS: u64 = 0;
 /// Queues are numbered from here up.
 const QUEUES: u64 = 16;
 /// Chains fetched from one queue before the next queue gets its turn.
-const FETCHES_PER_TURN: usize = 64;
+const FETCHES_PER_ITERATION: usize = 64;
 /// Rounds of fetching and answering before orders and the link are looked at again.
-const ROUNDS_PER_TURN: usize = 16;
+const ROUNDS_PER_ITERATION: usize = 16;
 /// Bytes of the buffer for frames from the link's socket.
 const SCRATCH_BYTES: usize = 128 << 10;
 /// How often to look at a queue whose driver has no descriptor to notify with.
@@ -96,15 +96,15 @@ pub struct Setup {
 pub struct Worker {
     setup: Setup,
     poller: Poller,
-    backend: Backend<RingStream, Option<Arc<GuestMemory>>>,
-    table: Inflight<Asked>,
-    queues: BTreeMap<u16, Served>,
+    backend: Backend<RingTransport, Option<Arc<GuestMemory>>>,
+    table: Inflight<PendingRequest>,
+    queues: BTreeMap<u16, ServedQueue>,
     /// Queues that could not be started, each with the index at which it would have continued.
     not_started: BTreeMap<u16, u16>,
     chain: Chain,
     spare: Vec<Vec<Segment>>,
-    /// Requests that ended in this turn. Empty between turns; kept for its memory.
-    answers: Vec<(Entry<Asked>, Result<(), Fault>)>,
+    /// Requests that ended in this iteration. Empty between iterations; kept for its memory.
+    answers: Vec<(Entry<PendingRequest>, Result<(), Fault>)>,
     scratch: Vec<u8>,
     /// A gateway has told the volume's size and traits. Before that no request can be checked.
     known: bool,
@@ -190,9 +190,9 @@ impl Worker {
 
             for (token, flags) in &ready {
                 match *token {
-                    ORDERS => self.obey_all(),
+                    ORDERS => self.execute_orders(),
                     LINK => self.link_ready()?,
-                    // `settle` looks for completions in every turn.
+                    // `settle` looks for completions in every iteration.
                     DOORBELL => {}
                     queue => self.kicked((queue - QUEUES) as u16, *flags),
                 }
@@ -241,7 +241,7 @@ impl Worker {
     }
 
     fn timeout(&self) -> Option<Duration> {
-        let look = |served: &Served| {
+        let look = |served: &ServedQueue| {
             served.is_open() && (served.has_no_kick() || served.outside_since.is_some())
         };
         let look = self.queues.values().any(look);
@@ -284,12 +284,12 @@ impl Worker {
     /// Fetches, sends and answers until nothing is left to do. Returns true if it stopped early and
     /// must be called again at once.
     fn settle(&mut self) -> anyhow::Result<bool> {
-        for _ in 0..ROUNDS_PER_TURN {
+        for _ in 0..ROUNDS_PER_ITERATION {
             self.take_answers()?;
             let room = self.fetch_all();
             self.begin_last_flushes();
             self.flush()?;
-            self.queues.values_mut().for_each(Served::publish);
+            self.queues.values_mut().for_each(ServedQueue::publish);
             let more = (room && (self.look() || self.listen_all())) | self.has_answers();
             if !more && self.backend.sleep() {
                 self.finish();
@@ -351,7 +351,7 @@ impl Worker {
     }
 
     fn has_answers(&mut self) -> bool {
-        self.backend.ring_has_answers() || self.backend.lent.has_landed()
+        self.backend.ring_has_answers() || self.backend.lent.has_completions()
     }
 }
 

@@ -9,7 +9,7 @@ use std::process::Command;
 /// unconfined.
 fn confined<T: Send + 'static>(inside: impl FnOnce(Confinement) -> T + Send + 'static) -> T {
     let thread = std::thread::spawn(move || {
-        let confinement = restrict(Part::Nebd, &Places::new()).expect("confines");
+        let confinement = restrict(Part::Nebd, &AllowedDirs::new()).expect("confines");
         inside(confinement)
     });
     thread.join().expect("what is tried inside goes as expected")
@@ -43,8 +43,9 @@ fn both_layers_hold_on_this_kernel() {
 
 #[test]
 fn each_layer_alone_opens_no_file() {
-    let landlock =
-        || assert_ne!(shut_files(&Places::new()).expect("restricts"), RulesetStatus::NotEnforced);
+    let landlock = || {
+        assert_ne!(shut_files(&AllowedDirs::new()).expect("restricts"), RulesetStatus::NotEnforced)
+    };
     let seccomp = || seccomp::install(Part::Nebd).expect("restricts");
     let layers: [(fn(), Errno); 2] = [(landlock, Errno::ACCESS), (seccomp, Errno::PERM)];
     for (restrict, expected) in layers {

@@ -5,7 +5,7 @@
 //! nothing waits for nebd.
 
 use super::files::Files;
-use super::grant::{Grant, Overreach, Used};
+use super::grant::{Grant, GrantViolation, Used};
 use super::{Answer, DONE, FAILED, LINK, PUBLISH, REMOVE};
 use crate::config::{EXPORTS_MAX, QUEUES_MAX};
 use crate::sys::socket::{self, retry};
@@ -53,7 +53,7 @@ pub(super) enum Gone {
 }
 
 /// All that a porter and its standby share.
-pub(super) struct Desk {
+pub(super) struct SharedState {
     orders: Orders,
     files: Files,
     pub(super) asks: OwnedFd,
@@ -61,16 +61,17 @@ pub(super) struct Desk {
     ledger: File,
 }
 
-impl Desk {
+impl SharedState {
     pub(super) fn new(orders: Orders, files: Files, asks: OwnedFd) -> io::Result<Self> {
-        let desk = Self {
+        let shared = Self {
             orders,
             files,
             asks,
             ledger: memfd_create("ledger", MemfdFlags::CLOEXEC)?.into(),
         };
-        (0..desk.orders.grants.len()).try_for_each(|grant| desk.record(grant, Used::default()))?;
-        Ok(desk)
+        (0..shared.orders.grants.len())
+            .try_for_each(|grant| shared.record(grant, Used::default()))?;
+        Ok(shared)
     }
 
     /// Works until nebd or the other end of `standby` is gone. nebd repeats the hellos that were
@@ -130,10 +131,10 @@ impl Desk {
             },
             [REMOVE, path @ ..] => match Path::new(OsStr::from_bytes(path)) {
                 path if self.files.names(path) => self.files.remove(path),
-                path => Err(self.refuse(Overreach::File, &path.to_string_lossy())),
+                path => Err(self.refuse(GrantViolation::File, &path.to_string_lossy())),
             },
             [PUBLISH] => self.files.publish(),
-            _ => Err(self.refuse(Overreach::Unknown, "")),
+            _ => Err(self.refuse(GrantViolation::Unknown, "")),
         };
         answer(&asker, done.map(|()| Answer::default()));
         Ok(None)
@@ -141,12 +142,12 @@ impl Desk {
 
     fn call(&self, bytes: &[u8], fds: &[OwnedFd]) -> io::Result<Call> {
         let Ok(Some((asked, _))) = Hello::decode(bytes) else {
-            return Err(self.refuse(Overreach::Unknown, ""));
+            return Err(self.refuse(GrantViolation::Unknown, ""));
         };
         let refuse = |overreach| self.refuse(overreach, asked.volume.as_str());
         let grants = &self.orders.grants;
         let grant = grants.iter().position(|it| it.volume == asked.volume);
-        let grant = grant.ok_or_else(|| refuse(Overreach::Volume))?;
+        let grant = grant.ok_or_else(|| refuse(GrantViolation::Volume))?;
         let hello = grants[grant].admit(self.used(grant)?, asked.clone()).map_err(refuse)?;
         if (hello.force, hello.features) != (asked.force, asked.features) {
             tracing::info!(
@@ -193,8 +194,8 @@ impl Desk {
         None
     }
 
-    /// The log is the witness. A counter would be in nebd's hands.
-    fn refuse(&self, asked: Overreach, name: &str) -> io::Error {
+    /// The log is the evidence. A counter would be in nebd's hands.
+    fn refuse(&self, asked: GrantViolation, name: &str) -> io::Error {
         tracing::error!(
             nebd = self.orders.nebd,
             %asked,

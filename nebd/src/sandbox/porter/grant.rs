@@ -3,8 +3,8 @@
 //!
 //! Used by the porter's [`event_loop`](super::event_loop). Must not know: sockets.
 
-use crate::config::Checked;
-use crate::config::Known;
+use crate::config::ExportSettings;
+use crate::config::KnownSession;
 use serde::{Deserialize, Serialize};
 use spline_link::{
     Accepted, FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED,
@@ -27,21 +27,21 @@ pub struct Grant {
     pub(super) force: bool,
     pub(super) migrate: bool,
     /// The volume that a block device shows already. Its supervisor lets no nebd change that.
-    pub(super) known: Option<Known>,
+    pub(super) known: Option<KnownSession>,
 }
 
 /// What the welcomes so far have made of a grant.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Used {
     /// The last session. Its volume is the only one from then on, whichever volume gets the name.
-    session: Option<Known>,
+    session: Option<KnownSession>,
     /// The export has had the volume, so it may not take it from anybody any more.
     had_it: bool,
 }
 
 /// What a nebd has asked for, and a sound one never does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
-pub(super) enum Overreach {
+pub(super) enum GrantViolation {
     #[error("a volume that it was not started for")]
     Volume,
     #[error("another volume of the same name")]
@@ -62,30 +62,30 @@ pub(super) enum Overreach {
 
 impl Grant {
     /// The rights of `export`.
-    pub fn of(export: &Checked) -> Self {
-        let Checked { read_only, shared, force, migrate, known, .. } = *export;
+    pub fn of(export: &ExportSettings) -> Self {
+        let ExportSettings { read_only, shared, force, migrate, known, .. } = *export;
         Self { volume: export.volume.clone(), read_only, shared, force, migrate, known }
     }
 
     /// The hello to say instead of `hello`, which names this grant's volume. A right that is used
     /// up is left out instead of refused: a sound thread asks for it if it has not heard of another
     /// thread's welcome yet.
-    pub(super) fn admit(&self, used: Used, mut hello: Hello) -> Result<Hello, Overreach> {
+    pub(super) fn admit(&self, used: Used, mut hello: Hello) -> Result<Hello, GrantViolation> {
         let identity =
             used.session.or(self.known).and_then(|it| Identity::new(it.identity.0, it.identity.1));
         let asked = [
             (
                 hello.versions != VersionRange::OURS || hello.features & !KNOWN != 0,
-                Overreach::Unknown,
+                GrantViolation::Unknown,
             ),
             (
                 identity.zip(hello.identity).is_some_and(|(ours, asked)| ours != asked),
-                Overreach::Identity,
+                GrantViolation::Identity,
             ),
-            (!hello.read_only && self.read_only, Overreach::Write),
-            (hello.features & FEATURE_SHARED != 0 && !self.shared, Overreach::Shared),
-            (hello.force && !self.force, Overreach::Force),
-            (hello.features & MIGRATES != 0 && !self.migrate, Overreach::Migrate),
+            (!hello.read_only && self.read_only, GrantViolation::Write),
+            (hello.features & FEATURE_SHARED != 0 && !self.shared, GrantViolation::Shared),
+            (hello.force && !self.force, GrantViolation::Force),
+            (hello.features & MIGRATES != 0 && !self.migrate, GrantViolation::Migrate),
         ];
         if let Some((_, overreach)) = asked.into_iter().find(|(is, _)| *is) {
             return Err(overreach);
@@ -114,10 +114,11 @@ impl Grant {
         used: Used,
         hello: &Hello,
         accepted: &Accepted,
-    ) -> Result<Used, Overreach> {
-        let session = Known { epoch: accepted.epoch.get(), identity: accepted.identity.parts() };
+    ) -> Result<Used, GrantViolation> {
+        let session =
+            KnownSession { epoch: accepted.epoch.get(), identity: accepted.identity.parts() };
         if used.session.is_some_and(|first| first.identity != session.identity) {
-            return Err(Overreach::Identity);
+            return Err(GrantViolation::Identity);
         }
         let waits = accepted.features & FEATURE_WAITS != 0;
         if waits && used.had_it {

@@ -6,7 +6,7 @@
 //! when nebd ends, and only then: they ignore the signals that stop nebd, which needs them while it
 //! stops.
 
-use super::event_loop::{Desk, Gone, Orders, answer};
+use super::event_loop::{Gone, Orders, SharedState, answer};
 use super::files::Files;
 use super::{ANSWER_LIMIT, Answer, CURRENT, Porter, wait_for_outcome};
 use crate::sandbox::confinement::{self, Reach};
@@ -55,10 +55,10 @@ pub unsafe fn start(orders: Orders, user: Option<&str>) -> io::Result<Started> {
     }
     drop((asks, briefing));
     match prepare(orders, user, heard, &briefed) {
-        Ok(desk) => {
+        Ok(shared) => {
             answer(&briefed, Ok(Answer::default()));
             drop(briefed);
-            if let Err(error) = serve(&desk) {
+            if let Err(error) = serve(&shared) {
                 tracing::error!(%error, "nebd's porter has failed");
                 std::thread::sleep(FAILURE_PAUSE);
             }
@@ -107,7 +107,7 @@ fn prepare(
     user: Option<&str>,
     asks: OwnedFd,
     briefed: &UnixStream,
-) -> anyhow::Result<Desk> {
+) -> anyhow::Result<SharedState> {
     for signal in [libc::SIGTERM, libc::SIGINT, libc::SIGHUP] {
         // SAFETY: no handler is installed.
         unsafe { libc::signal(signal, libc::SIG_IGN) };
@@ -120,20 +120,21 @@ fn prepare(
         removed: removed.into_iter().map(PathBuf::from).collect(),
         renamed: renamed.map(|(from, to)| (from.into(), to.into())),
     };
-    let desk = Desk::new(orders, Files::note(&reach).context("look at nebd's files")?, asks)?;
+    let shared =
+        SharedState::new(orders, Files::note(&reach).context("look at nebd's files")?, asks)?;
     confinement::enter_as_porter(user, &reach)?;
-    Ok(desk)
+    Ok(shared)
 }
 
 /// Returns, in porter and standby, when nebd has ended.
-fn serve(desk: &Desk) -> io::Result<()> {
+fn serve(shared: &SharedState) -> io::Result<()> {
     loop {
         let (porter, standby) = UnixStream::pair()?;
         // SAFETY: the porter starts no thread.
         match unsafe { fork() } {
             Ok(Some(pid)) => {
                 drop(standby);
-                let gone = desk.work(Some(porter.as_fd()))?;
+                let gone = shared.work(Some(porter.as_fd()))?;
                 drop(porter);
                 reap(pid);
                 if gone == Gone::Nebd {
@@ -143,14 +144,14 @@ fn serve(desk: &Desk) -> io::Result<()> {
             }
             Ok(None) => {
                 drop(porter);
-                if !hangs_up(&standby, None) || hangs_up(&desk.asks, Some(Duration::ZERO)) {
+                if !hangs_up(&standby, None) || hangs_up(&shared.asks, Some(Duration::ZERO)) {
                     return Ok(());
                 }
                 tracing::warn!("nebd's porter has died, its standby continues");
             }
             Err(error) => {
                 tracing::warn!(%error, "nebd's porter works without a standby");
-                return desk.work(None).map(drop);
+                return shared.work(None).map(drop);
             }
         }
     }

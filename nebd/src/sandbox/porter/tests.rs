@@ -1,8 +1,8 @@
 //! A porter in a thread, between a test that asks like a nebd and answers like a gateway.
 
-use super::event_loop::{Desk, Gone, Orders};
+use super::event_loop::{Gone, Orders, SharedState};
 use super::files::Files;
-use super::grant::{Grant, Overreach};
+use super::grant::{Grant, GrantViolation};
 use super::*;
 use crate::sandbox::confinement::Reach;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -72,7 +72,7 @@ struct Rig {
     dir: tempfile::TempDir,
     gateway: UnixListener,
     porter: Porter,
-    desk: JoinHandle<Gone>,
+    shared: JoinHandle<Gone>,
 }
 
 impl Rig {
@@ -89,12 +89,13 @@ impl Rig {
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None);
         let (asks, heard) = pair.expect("pairs");
         let orders = Orders { gateway: path("gateway"), grants: grants.to_vec(), nebd: 1 };
-        let desk = Desk::new(orders, Files::note(&reach).expect("notes"), heard).expect("makes");
-        let desk = std::thread::spawn(move || {
+        let shared =
+            SharedState::new(orders, Files::note(&reach).expect("notes"), heard).expect("makes");
+        let shared = std::thread::spawn(move || {
             crate::sandbox::confinement::enter_as_porter(None, &reach).expect("confines");
-            desk.work(None).expect("works")
+            shared.work(None).expect("works")
         });
-        Self { dir, gateway, porter: Porter(asks), desk }
+        Self { dir, gateway, porter: Porter(asks), shared }
     }
 
     /// Whether the porter connects to the gateway before it answers on `asked`.
@@ -124,7 +125,7 @@ impl Rig {
         heard
     }
 
-    fn refuses(&self, kind: u8, body: &[u8], why: Overreach) {
+    fn refuses(&self, kind: u8, body: &[u8], why: GrantViolation) {
         let asked = self.porter.ask(kind, body, &[]).expect("asks").into();
         assert!(!self.connects(&asked), "the gateway hears of {why}");
         assert_eq!(
@@ -142,26 +143,26 @@ fn no_gateway_hears_of_what_nebd_was_not_started_for() {
     rig.heard(&hello("own"), &welcome(1, 0));
     for _gateway in 0..2 {
         for (hello, why) in [
-            (hello("other"), Overreach::Volume),
-            (resumed("other", 1), Overreach::Volume),
-            (Hello { read_only: true, ..hello("own@monday") }, Overreach::Volume),
-            (Hello { identity: Identity::new(0, 8), ..hello("own") }, Overreach::Identity),
-            (hello("golden"), Overreach::Write),
-            (with(FEATURE_SHARED), Overreach::Shared),
-            (Hello { force: true, ..hello("own") }, Overreach::Force),
-            (with(FEATURE_WAITS), Overreach::Migrate),
-            (with(FEATURE_CHANGES), Overreach::Migrate),
-            (with(1 << 40), Overreach::Unknown),
+            (hello("other"), GrantViolation::Volume),
+            (resumed("other", 1), GrantViolation::Volume),
+            (Hello { read_only: true, ..hello("own@monday") }, GrantViolation::Volume),
+            (Hello { identity: Identity::new(0, 8), ..hello("own") }, GrantViolation::Identity),
+            (hello("golden"), GrantViolation::Write),
+            (with(FEATURE_SHARED), GrantViolation::Shared),
+            (Hello { force: true, ..hello("own") }, GrantViolation::Force),
+            (with(FEATURE_WAITS), GrantViolation::Migrate),
+            (with(FEATURE_CHANGES), GrantViolation::Migrate),
+            (with(1 << 40), GrantViolation::Unknown),
             (
                 Hello { versions: VersionRange { min: 3, max: 99 }, ..hello("own") },
-                Overreach::Unknown,
+                GrantViolation::Unknown,
             ),
         ] {
             rig.refuses(LINK, &hello.encode(), why);
         }
         // Half a hello, whose name nebd could complete on the link.
-        rig.refuses(LINK, &hello("owner").encode()[..59], Overreach::Unknown);
-        rig.refuses(99, &[], Overreach::Unknown);
+        rig.refuses(LINK, &hello("owner").encode()[..59], GrantViolation::Unknown);
+        rig.refuses(99, &[], GrantViolation::Unknown);
         assert_eq!(rig.heard(&resumed("own", 1), &welcome(1, 0)), resumed("own", 1));
         let path = rig.dir.path().join("gateway");
         std::fs::remove_file(&path).expect("removes");
@@ -179,13 +180,13 @@ fn a_name_stays_with_its_first_volume_and_a_snapshot_is_first_opened_by_its_name
 
 #[test]
 fn a_block_device_keeps_its_snapshot_whatever_that_is_called_now() {
-    let known = Some(crate::config::Known { epoch: 1, identity: (0, 7) });
+    let known = Some(crate::config::KnownSession { epoch: 1, identity: (0, 7) });
     let rig = Rig::new(&[Grant { known, ..grant("own@monday") }]);
     let own = resumed("own@monday", 1);
     rig.refuses(
         LINK,
         &Hello { identity: Identity::new(0, 8), ..own.clone() }.encode(),
-        Overreach::Identity,
+        GrantViolation::Identity,
     );
     assert_eq!(rig.heard(&own, &welcome(1, 0)), own);
 }
@@ -226,7 +227,7 @@ fn a_silent_gateway_holds_no_other_link_up_and_the_porter_keeps_nothing_open() {
     assert!(is_closed(slow));
     drop(rig.porter);
     assert!(is_closed(silent));
-    assert_eq!(rig.desk.join().expect("ends"), Gone::Nebd);
+    assert_eq!(rig.shared.join().expect("ends"), Gone::Nebd);
 }
 
 #[test]
@@ -235,7 +236,7 @@ fn only_its_own_files_are_removed_and_renamed() {
     let path = |name| rig.dir.path().join(name);
     let remove = |name| rig.porter.have_done(REMOVE, path(name).as_os_str().as_bytes());
     for name in ["other", "gateway", "own/../other"] {
-        rig.refuses(REMOVE, path(name).as_os_str().as_bytes(), Overreach::File);
+        rig.refuses(REMOVE, path(name).as_os_str().as_bytes(), GrantViolation::File);
     }
     rig.porter.publish_pid().expect("renames");
     for name in ["own", "pid"] {

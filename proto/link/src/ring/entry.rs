@@ -68,7 +68,7 @@ pub(super) fn decode_answer(cells: [u64; ANSWER_CELLS]) -> Result<RingAnswer, Li
 }
 
 /// Where a request's pieces are stored.
-pub(super) enum Listed {
+pub(super) enum PieceList {
     /// Within the request; the second value is their number.
     Inline([Piece; PIECES_INLINE], usize),
     /// Among the pieces, from this number on; the second value is how many there are.
@@ -99,7 +99,9 @@ pub(super) fn encode(
 }
 
 /// Decodes a request that was copied out of the ring.
-pub(super) fn decode(cells: &[u64; SUBMISSION_CELLS]) -> Result<(BlockRequest, Listed), LinkError> {
+pub(super) fn decode(
+    cells: &[u64; SUBMISSION_CELLS],
+) -> Result<(BlockRequest, PieceList), LinkError> {
     let (op, flags) = (cells[1] as u8, u16::from((cells[1] >> 8) as u8));
     zero("reserved", cells[1] >> 16 & 0xffff)?;
     let (op, fua) = decode_op(op, flags)?;
@@ -115,9 +117,9 @@ pub(super) fn decode(cells: &[u64; SUBMISSION_CELLS]) -> Result<(BlockRequest, L
     let listed = match count <= PIECES_INLINE {
         true => {
             let inline = [Piece::decode([cells[4], cells[5]]), Piece::decode([cells[6], cells[7]])];
-            Listed::Inline(inline, count)
+            PieceList::Inline(inline, count)
         }
-        false => Listed::From(cells[4], count),
+        false => PieceList::From(cells[4], count),
     };
     Ok((BlockRequest { id: RequestId::new(cells[0]), op, range, fua }, listed))
 }

@@ -11,7 +11,7 @@
 //! descriptor. nebd watches the other end for edges too. The gateway never reads a socket of
 //! nebd's, because a reader in nebd could hold the kernel's lock that a second reader waits for.
 
-use super::{Cells, GatewayEnd, NebdEnd, Piece, Places, Position, RingAnswer};
+use super::{Capacity, Cells, GatewayEnd, NebdEnd, Piece, Position, RingAnswer};
 use crate::error::LinkError;
 use crate::memory::{MemoryError, SharedMemory};
 use rustix::event::EventfdFlags;
@@ -94,7 +94,7 @@ impl NebdRing {
     /// # Errors
     /// If there is no memory or descriptor left.
     pub fn create() -> Result<(Self, RingFds), RingError> {
-        let memory = SharedMemory::create("spline-ring", Places::REAL.bytes())?;
+        let memory = SharedMemory::create("spline-ring", Capacity::REAL.bytes())?;
         let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
         let to_gateway = rustix::event::eventfd(0, flags).map_err(io::Error::from)?;
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
@@ -105,7 +105,7 @@ impl NebdRing {
             to_gateway: to_gateway.try_clone()?,
             to_nebd,
         };
-        let end = NebdEnd::new(MappedCells(memory), Places::REAL);
+        let end = NebdEnd::new(MappedCells(memory), Capacity::REAL);
         Ok((Self { end, to_gateway, doorbell, sleeps: 0, doorbells: 0 }, fds))
     }
 
@@ -201,13 +201,13 @@ impl GatewayRing {
     /// # Errors
     /// If it is not a valid ring, or its memory could vanish.
     pub fn adopt(fds: RingFds, position: Position) -> Result<(Self, OwnedFd), RingError> {
-        let memory = SharedMemory::map(fds.memory, 0, Places::REAL.bytes() as u64)?;
+        let memory = SharedMemory::map(fds.memory, 0, Capacity::REAL.bytes() as u64)?;
         if !memory.is_sealed() {
             return Err(RingError::NotSealed);
         }
         check_eventfd(&fds.to_gateway)?;
         check_socket(&fds.to_nebd)?;
-        let end = GatewayEnd::new(MappedCells(memory), Places::REAL, position)?;
+        let end = GatewayEnd::new(MappedCells(memory), Capacity::REAL, position)?;
         Ok((Self { end, to_nebd: fds.to_nebd }, fds.to_gateway))
     }
 

@@ -10,13 +10,13 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, fence};
 
-const SMALL: Places = Places { entries: 4, pieces: 8 };
+const SMALL: Capacity = Capacity { entries: 4, pieces: 8 };
 
 #[derive(Clone, Debug)]
 struct Plain(Arc<[AtomicU64]>);
 
 impl Plain {
-    fn new(places: Places) -> Self {
+    fn new(places: Capacity) -> Self {
         Self((0..places.bytes() / 8).map(|_| AtomicU64::new(0)).collect())
     }
 }
@@ -55,7 +55,7 @@ fn pieces(count: usize) -> Vec<Piece> {
 
 #[test]
 fn the_layout_is_as_written() {
-    assert_eq!(Places::REAL.bytes(), 4096 + 1024 * 64 + 1024 * 16 + 8192 * 16);
+    assert_eq!(Capacity::REAL.bytes(), 4096 + 1024 * 64 + 1024 * 16 + 8192 * 16);
     let (mut nebd, mut gateway, cells) = pair();
     nebd.push(&request(3, BlockOp::Write, 1024), &pieces(2));
     nebd.push(&request(4, BlockOp::Read, 1536), &pieces(3));
@@ -175,7 +175,7 @@ fn what_is_no_ring_is_refused() {
     let (_, other) = NebdRing::create().expect("creates");
     let swapped = RingFds { memory: fds.to_nebd, to_gateway: fds.to_gateway, to_nebd: fds.memory };
     assert!(matches!(GatewayRing::adopt(swapped, Position::default()), Err(RingError::Memory(_))));
-    let memory = SharedMemory::create("no ring", Places::REAL.bytes()).expect("creates");
+    let memory = SharedMemory::create("no ring", Capacity::REAL.bytes()).expect("creates");
     let memory = memory.fd().try_clone_to_owned().expect("clones");
     let no_ring = RingFds { memory, ..other };
     assert!(matches!(
@@ -185,7 +185,7 @@ fn what_is_no_ring_is_refused() {
     let (_, other) = NebdRing::create().expect("creates");
     let loose =
         rustix::fs::memfd_create("loose", rustix::fs::MemfdFlags::CLOEXEC).expect("creates");
-    rustix::fs::ftruncate(&loose, Places::REAL.bytes() as u64).expect("sizes");
+    rustix::fs::ftruncate(&loose, Capacity::REAL.bytes() as u64).expect("sizes");
     let unsealed = RingFds { memory: loose, ..other };
     assert!(matches!(GatewayRing::adopt(unsealed, Position::default()), Err(RingError::NotSealed)));
     let (_, other) = NebdRing::create().expect("creates");
@@ -336,7 +336,7 @@ mod model {
     use loom::sync::atomic::{AtomicBool, AtomicU64 as LoomU64, fence as loom_fence};
     use loom::sync::{Arc as LoomArc, Condvar, Mutex};
 
-    const TINY: Places = Places { entries: 2, pieces: 2 };
+    const TINY: Capacity = Capacity { entries: 2, pieces: 2 };
 
     /// Contains only the cells that matter, because loom explores every one of them.
     #[derive(Clone)]

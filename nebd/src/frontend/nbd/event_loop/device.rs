@@ -4,8 +4,8 @@
 
 use super::{EventLoop, SUPERVISOR};
 use crate::frontend::connection_id::ConnectionId;
-use crate::frontend::device::Ask;
-use crate::frontend::device::attachment::Answered;
+use crate::frontend::device::Request;
+use crate::frontend::device::attachment::AttachResult;
 use crate::frontend::nbd::connection::Connection;
 use crate::frontend::nbd::handshake::kernel_flags;
 use rustix::event::epoll::EventFlags;
@@ -32,7 +32,7 @@ impl EventLoop {
             OnUnavailable::Wait => DEAD_MAX,
             OnUnavailable::FailAfter(limit) => limit.max(DEAD_MIN),
         };
-        let ask = Ask::Attach {
+        let ask = Request::Attach {
             size: export.geometry.size,
             block: export.geometry.block_size.bytes(),
             flags: kernel_flags(export),
@@ -56,7 +56,7 @@ impl EventLoop {
     pub(super) fn supervisor_ready(&mut self) -> anyhow::Result<()> {
         let Some(attachment) = &mut self.attachment else { return Ok(()) };
         match attachment.answered(self.volume.now) {
-            Ok(Answered::Attached) => {
+            Ok(AttachResult::Attached) => {
                 let device = attachment.device.to_string();
                 // The status names the supervisor. If only this process were ended, the supervisor
                 // would start it again.
@@ -64,8 +64,8 @@ impl EventLoop {
                     .map_or(0, |supervisor| supervisor.as_raw_nonzero().get());
                 self.publish(Kind::Device, supervisor.unsigned_abs(), vec![device])?;
             }
-            Ok(Answered::Refused(why)) => anyhow::bail!(why),
-            Ok(Answered::Nothing) => {}
+            Ok(AttachResult::Refused(why)) => anyhow::bail!(why),
+            Ok(AttachResult::Nothing) => {}
             Err(error) => {
                 tracing::error!(
                     %error,

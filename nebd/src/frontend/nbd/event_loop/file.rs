@@ -46,7 +46,7 @@ impl EventLoop {
                         &mut self.connections,
                         &mut self.volume,
                         &origin,
-                        Ok(Answer::Piped(data)),
+                        Ok(Answer::PipedData(data)),
                     );
                 }
                 // The client can receive this data while the next request begins.
@@ -69,13 +69,13 @@ impl EventLoop {
     }
 
     /// Takes requests that have ended, and answers the clients.
-    pub(super) fn take_landed(&mut self) {
-        if !self.backend.lent.has_landed() {
+    pub(super) fn answer_completions(&mut self) {
+        if !self.backend.lent.has_completions() {
             return;
         }
         self.volume.now = Instant::now();
-        let mut landed = self.backend.take_completions();
-        for ended in landed.drain(..) {
+        let mut completions = self.backend.take_completions();
+        for ended in completions.drain(..) {
             let (completion, found) = match ended.result {
                 Ok(done) => {
                     let entry = self.volume.inflight.sent(ended.id);
@@ -105,9 +105,9 @@ impl EventLoop {
                 }
             }
         }
-        self.backend.recycle(landed);
+        self.backend.recycle(completions);
 
-        if self.backend.lent.has_bad_news() {
+        if self.backend.lent.has_new_sync_failure() {
             // The gateway must learn of a failed sync before the client does, because it must not
             // lend the file again. If the gateway is away, it is told later.
             let _ = self.report_counts();

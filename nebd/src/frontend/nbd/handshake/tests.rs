@@ -80,7 +80,7 @@ fn go_tells_what_was_asked_for() {
     let (mut machine, mut out) = started(3);
     let wanted = [INFO_NAME, INFO_DESCRIPTION, INFO_BLOCK_SIZE, 999];
     let (step, replies) = feed(&mut machine, &mut out, &option(OPT_GO, &info(b"", &wanted)));
-    assert_eq!(step, Step::Enter(Agreed { style: Style::Simple, allocation: false }));
+    assert_eq!(step, Step::Enter(Negotiated { style: Style::Simple, allocation: false }));
     assert_eq!(kinds(&replies), [REP_INFO, REP_INFO, REP_INFO, REP_INFO, REP_ACK]);
     assert_eq!(replies[0].2, b"\0\0\0\0\0\0\x40\0\0\0\x0d\x6d", "export: size and flags");
     assert_eq!(replies[1].2, b"\0\x01disk0");
@@ -110,7 +110,7 @@ fn export_name_is_answered_in_the_old_way() {
     for (flags, length) in [(1u32, 134), (3, 10), (0, 134)] {
         let (mut machine, mut out) = started(flags);
         let (_, step) = machine.advance(&option(OPT_EXPORT_NAME, b"disk0"), &export(), &mut out);
-        assert_eq!(step, Step::Enter(Agreed::default()));
+        assert_eq!(step, Step::Enter(Negotiated::default()));
         assert_eq!(out.take().len(), length);
     }
     for name in [&b"other"[..], b"dis\0k", b"\xff", &[b'a'; 4096], &[b'a'; 4097], &[b'a'; 9000]] {
@@ -149,7 +149,7 @@ fn contexts_need_structured_replies_and_the_same_export() {
         assert_eq!(kinds(&feed(&mut machine, &mut out, &list).1), expected);
     }
     let (step, _) = feed(&mut machine, &mut out, &option(OPT_GO, &info(b"disk0", &[])));
-    assert_eq!(step, Step::Enter(Agreed { style: Style::Structured, allocation: true }));
+    assert_eq!(step, Step::Enter(Negotiated { style: Style::Structured, allocation: true }));
 }
 
 #[test]
@@ -164,7 +164,7 @@ fn the_last_selection_of_contexts_counts() {
         feed(&mut machine, &mut out, &option(OPT_SET_META_CONTEXT, &first));
         feed(&mut machine, &mut out, &option(OPT_SET_META_CONTEXT, &last));
         let (step, _) = feed(&mut machine, &mut out, &option(OPT_GO, &info(b"disk0", &[])));
-        assert_eq!(step, Step::Enter(Agreed { style: Style::Structured, allocation: false }));
+        assert_eq!(step, Step::Enter(Negotiated { style: Style::Structured, allocation: false }));
     }
 }
 
@@ -300,7 +300,7 @@ proptest! {
         let bytes = conversation();
         let whole = converse(&bytes, &mut std::iter::repeat(usize::MAX >> 1));
         prop_assert_eq!(
-            &whole.1, &Step::Enter(Agreed { style: Style::Structured, allocation: true })
+            &whole.1, &Step::Enter(Negotiated { style: Style::Structured, allocation: true })
         );
         prop_assert_eq!(&converse(&bytes, &mut std::iter::repeat(1)), &whole);
         prop_assert_eq!(&converse(&bytes, &mut cuts.iter().copied().cycle()), &whole);

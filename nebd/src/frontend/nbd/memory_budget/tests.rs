@@ -45,7 +45,7 @@ fn what_the_gone_leave_behind_counts_until_it_is_answered() {
     budget.wait(C);
     budget.settle([CLIENT_BYTES].into_iter());
     assert_eq!(budget.room(C, 0), 0, "whoever is connected holds the rest");
-    budget.buried(SHARE_BYTES);
+    budget.release_abandoned(SHARE_BYTES);
     assert!(budget.settle([CLIENT_BYTES].into_iter()));
     assert_eq!(budget.room(C, 0), SHARE_BYTES);
 }
@@ -220,7 +220,7 @@ proptest! {
                 }
                 Step::Take(at) => model.clients[at % count].unread = 0,
                 Step::Go(at) => model.go(at % count),
-                Step::Bury if !model.orphans.is_empty() => model.budget.buried(model.orphans.remove(0)),
+                Step::Bury if !model.orphans.is_empty() => model.budget.release_abandoned(model.orphans.remove(0)),
                 Step::Bury => {}
             }
             model.settle();
@@ -238,7 +238,7 @@ proptest! {
                 client.unread = 0;
             }
             while let Some(bytes) = model.orphans.pop() {
-                model.budget.buried(bytes);
+                model.budget.release_abandoned(bytes);
             }
             model.settle();
             (0..count).for_each(|at| model.ask(at));

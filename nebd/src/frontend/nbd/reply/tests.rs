@@ -17,8 +17,12 @@ fn ticket(offset: u64, length: usize) -> Ticket {
     }
 }
 
-fn to(structured: bool, cookie: u64) -> To {
-    To { style: if structured { Style::Structured } else { Style::Simple }, cookie, offset: 0 }
+fn to(structured: bool, cookie: u64) -> ReplyTarget {
+    ReplyTarget {
+        style: if structured { Style::Structured } else { Style::Simple },
+        cookie,
+        offset: 0,
+    }
 }
 
 #[derive(Debug, PartialEq)]

@@ -6,11 +6,11 @@ use spline_link::VolumeTraits;
 use spline_types::{BlockSize, Geometry};
 
 const SIZE: u64 = 1 << 30;
-const ALL: Agreed = Agreed { style: Style::Structured, allocation: true };
+const ALL: Negotiated = Negotiated { style: Style::Structured, allocation: true };
 
 /// Room for `requests` requests that hold `bytes`.
-fn room(area: &Rc<Area>, requests: usize, bytes: u64) -> Room<'_> {
-    Room { requests, bytes, area }
+fn room(area: &Rc<Area>, requests: usize, bytes: u64) -> Allowance<'_> {
+    Allowance { requests, bytes, area }
 }
 
 fn area() -> Rc<Area> {
@@ -38,8 +38,8 @@ fn request(command: u16, flags: u16, offset: u64, length: u32) -> Vec<u8> {
 }
 
 /// The result of a complete request.
-fn judge(agreed: Agreed, export: &Export, head: &[u8], payload: usize) -> Event {
-    let mut machine = Transmission::new(agreed);
+fn judge(negotiated: Negotiated, export: &Export, head: &[u8], payload: usize) -> Event {
+    let mut machine = Transmission::new(negotiated);
     let bytes = [head, &vec![7; payload]].concat();
     let (used, event) = machine.advance(&bytes, export, room(&area(), 16, 64 << 20));
     if !matches!(event, Event::Full | Event::Violation(_)) {
@@ -134,7 +134,7 @@ fn wrong_requests_get_the_error_of_the_specification() {
 
 #[test]
 fn what_was_not_agreed_is_refused() {
-    let plain = Agreed::default();
+    let plain = Negotiated::default();
     let df = judge(plain, &export(), &request(CMD_READ, CMD_FLAG_DF, 0, 512), 0);
     assert_eq!(error_of(&df), Some(NbdError::Inval));
     let status = judge(plain, &export(), &request(CMD_BLOCK_STATUS, 0, 0, 512), 0);
@@ -264,10 +264,10 @@ proptest! {
         length in any::<u32>(), structured in any::<bool>(),
     ) {
         let style = if structured { Style::Structured } else { Style::Simple };
-        let agreed = Agreed { style, allocation: structured };
+        let negotiated = Negotiated { style, allocation: structured };
         let offset = if near { offset % (SIZE + 10) } else { offset };
         let head = request(command, flags, offset, length);
-        let (used, event) = Transmission::new(agreed).advance(&head, &export(), room(&area(), 16, 64 << 20));
+        let (used, event) = Transmission::new(negotiated).advance(&head, &export(), room(&area(), 16, 64 << 20));
         prop_assert!(used == REQUEST_BYTES || event == Event::Full);
         if let Event::Request(Incoming { ticket, .. }) = event {
             prop_assert!(ticket.range.end() <= SIZE);

@@ -118,7 +118,7 @@ fn replies_bring_their_descriptor_and_wait_for_room() {
     let (theirs, mut ours) = pair();
     let (reader, writer) = rustix::pipe::pipe().expect("pipe");
     let place =
-        super::super::message::InflightPlace { bytes: 64, offset: 0, queues: 1, queue_size: 1 };
+        super::super::message::InflightLayout { bytes: 64, offset: 0, queues: 1, queue_size: 1 };
     ours.reply(Reply::inflight(place, writer));
     ours.reply(Reply::acknowledge(3, true));
     ours.flush().expect("sends");

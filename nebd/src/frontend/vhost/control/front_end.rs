@@ -27,7 +27,7 @@ pub enum Ended {
     Refused(#[from] Refusal),
 }
 
-/// The result of [`Front::step`].
+/// The result of [`FrontEnd::step`].
 #[derive(Debug)]
 pub enum Step {
     /// There was no message, or something must be waited for first.
@@ -40,7 +40,7 @@ pub enum Step {
 
 /// The front-end.
 #[derive(Debug)]
-pub struct Front {
+pub struct FrontEnd {
     connection: Connection,
     /// Its device.
     pub device: Device,
@@ -51,7 +51,7 @@ pub struct Front {
     watched: EventFlags,
 }
 
-impl Front {
+impl FrontEnd {
     /// For a non-blocking socket that is watched for input. `held` is explained at [`Device::new`].
     pub fn new(socket: OwnedFd, export: &Export, shape: Shape, held: bool) -> Self {
         Self {
@@ -135,12 +135,12 @@ impl Front {
             }
         };
         tracing::trace!(?request, "message");
-        let turn = self.device.message(&header, request)?;
-        self.after_abandon = turn.orders.iter().any(|order| matches!(order, Order::Abandon));
-        self.hold(turn.reply);
-        worker_pool.order(turn.orders);
+        let effects = self.device.message(&header, request)?;
+        self.after_abandon = effects.orders.iter().any(|order| matches!(order, Order::Abandon));
+        self.hold(effects.reply);
+        worker_pool.order(effects.orders);
         self.catch_up();
-        Ok(turn.refused.map_or(Step::Message, |refusal| Step::Refused(refusal.to_string())))
+        Ok(effects.refused.map_or(Step::Message, |refusal| Step::Refused(refusal.to_string())))
     }
 
     /// Tells the front-end that the config space has changed, if it may have an old copy.

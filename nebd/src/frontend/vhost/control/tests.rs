@@ -1,7 +1,7 @@
 use super::*;
 use crate::backend::status_file::StatusFile;
 use crate::frontend::listener::Listener;
-use crate::frontend::vhost::memory::RegionPlace;
+use crate::frontend::vhost::memory::RegionLayout;
 use crate::frontend::vhost::queue::QueueStart;
 use crate::frontend::vhost::tests::gateway::Gateway;
 use crate::metrics::Families;
@@ -66,7 +66,7 @@ impl Rig {
                 traits: VolumeTraits::default(),
                 read_only: false,
             },
-            device: CheckedVhost {
+            device: VhostSettings {
                 socket: path.clone(),
                 queues: 4,
                 queue_size_max: 128,
@@ -125,7 +125,7 @@ impl Rig {
     }
 
     fn obeyed(&self, worker: usize, done: Done) {
-        self.reports.put(Report::Obeyed { worker, done });
+        self.reports.put(Report::Executed { worker, done });
     }
 
     /// The next orders of a worker.
@@ -156,10 +156,10 @@ impl Rig {
         !is_readable(self.orders[worker].doorbell(), GLANCE)
     }
 
-    fn connect(&self) -> FrontEnd {
+    fn connect(&self) -> FakeFrontEnd {
         let socket = UnixStream::connect(&self.path).expect("connects");
         socket.set_read_timeout(Some(PATIENCE)).expect("sets");
-        FrontEnd(socket)
+        FakeFrontEnd(socket)
     }
 
     fn end(self) -> anyhow::Result<()> {
@@ -169,9 +169,9 @@ impl Rig {
 }
 
 /// A front-end that sends what a test tells it to.
-struct FrontEnd(UnixStream);
+struct FakeFrontEnd(UnixStream);
 
-impl FrontEnd {
+impl FakeFrontEnd {
     fn send(&mut self, request: u32, flags: u32, words: &[u64], fd: Option<&OwnedFd>) {
         let mut bytes: Vec<u8> = [request, flags, 8 * words.len() as u32]
             .iter()
@@ -215,7 +215,7 @@ impl FrontEnd {
         self.send(2, 1, &[1 << 32 | 1 << 30], None);
         let memory = rustix::fs::memfd_create("guest", MemfdFlags::CLOEXEC).expect("memfd");
         rustix::fs::ftruncate(&memory, BYTES).expect("grows");
-        let place = RegionPlace { guest_address: 0, length: BYTES, user_address: USER, offset: 0 };
+        let place = RegionLayout { guest_address: 0, length: BYTES, user_address: USER, offset: 0 };
         self.send(
             5,
             1,
@@ -509,8 +509,8 @@ fn more_messages_than_a_turn_takes_are_all_answered() {
     let rig = Rig::open(1);
     let mut front = rig.connect();
     front.agree();
-    let count = 3 * MESSAGES_PER_TURN;
-    // All messages are in the socket before the first one is read, so that one turn could handle
+    let count = 3 * MESSAGES_PER_ITERATION;
+    // All messages are in the socket before the first one is read, so that one iteration could handle
     // all of them.
     (0..count).for_each(|_| front.send(17, 1, &[], None));
     for _ in 0..count {

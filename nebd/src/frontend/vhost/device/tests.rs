@@ -1,5 +1,5 @@
 use super::*;
-use crate::frontend::vhost::memory::RegionPlace;
+use crate::frontend::vhost::memory::RegionLayout;
 use crate::frontend::vhost::message::decode;
 use crate::frontend::vhost::queue::QueueStart;
 use proptest::prelude::*;
@@ -38,8 +38,8 @@ fn doorbell() -> OwnedFd {
     rustix::event::eventfd(0, EventfdFlags::CLOEXEC).expect("eventfd")
 }
 
-fn place(page: u64, bytes: u64) -> RegionPlace {
-    RegionPlace {
+fn layout(page: u64, bytes: u64) -> RegionLayout {
+    RegionLayout {
         guest_address: GUEST + page * 4096,
         length: bytes,
         user_address: USER + page * 4096,
@@ -63,11 +63,11 @@ impl Device {
         let mut device = Self::fresh(held);
         device.does(Request::SetFeatures(MODERN));
         device.does(Request::SetProtocolFeatures(config::PROTOCOL_FEATURES));
-        device.does(Request::SetMemTable(vec![(place(0, BYTES), file(BYTES))]));
+        device.does(Request::SetMemTable(vec![(layout(0, BYTES), file(BYTES))]));
         device
     }
 
-    fn say(&mut self, request: Request, need_reply: bool) -> Result<Turn, Refusal> {
+    fn say(&mut self, request: Request, need_reply: bool) -> Result<Effects, Refusal> {
         // The number matters only for requests with a reply of their own.
         let number = match &request {
             Request::GetFeatures => 1,
@@ -78,7 +78,7 @@ impl Device {
         self.message(&Header { request: number, need_reply, payload: 0 }, request)
     }
 
-    fn does(&mut self, request: Request) -> Turn {
+    fn does(&mut self, request: Request) -> Effects {
         self.say(request, false).expect("is not refused")
     }
 
@@ -91,7 +91,7 @@ impl Device {
         self.does(Request::SetVringAddr { queue, addresses: addresses(queue) });
     }
 
-    fn kicked(&mut self, queue: u32) -> Turn {
+    fn kicked(&mut self, queue: u32) -> Effects {
         self.does(Request::SetVringKick { queue, fd: Some(doorbell()) })
     }
 
@@ -108,8 +108,8 @@ fn started(mut orders: Vec<Order>) -> QueueStart {
     }
 }
 
-fn number_of(turn: &Turn) -> u64 {
-    match &turn.reply {
+fn number_of(effects: &Effects) -> u64 {
+    match &effects.reply {
         Some(Reply { body: Body::Number(number), .. }) => *number,
         other => panic!("a number, not {other:?}"),
     }
@@ -136,14 +136,14 @@ fn a_front_end_brings_it_up_as_qemu_does() {
     device.does(Request::SetVringCall { queue: 1, fd: Some(doorbell()) });
     device.does(Request::SetVringErr { queue: 1, fd: Some(doorbell()) });
     device.does(Request::SetFeatures(offered & !config::LOG_ALL));
-    let wish = InflightPlace { bytes: 0, offset: 0, queues: 4, queue_size: SIZE };
+    let command = InflightLayout { bytes: 0, offset: 0, queues: 4, queue_size: SIZE };
     let Some(Reply { body: Body::Inflight(region, fd), .. }) =
-        device.does(Request::GetInflightFd(wish)).reply
+        device.does(Request::GetInflightFd(command)).reply
     else {
         panic!("a region")
     };
     device.does(Request::SetInflightFd(region, fd));
-    device.does(Request::SetMemTable(vec![(place(0, BYTES), file(BYTES))]));
+    device.does(Request::SetMemTable(vec![(layout(0, BYTES), file(BYTES))]));
     device.does(Request::SetVringBase(QueueNumber { queue: 1, number: 7 }));
     let start = device.run(1);
     assert_eq!((start.queue, start.size, start.next_available), (1, SIZE, 7));
@@ -155,11 +155,11 @@ fn a_front_end_brings_it_up_as_qemu_does() {
     );
     assert!(!start.enabled, "with protocol features queues start disabled");
     assert_eq!(start.features, offered & !config::LOG_ALL);
-    let turn = device.does(Request::SetVringEnable { queue: 1, enabled: true });
-    assert!(matches!(turn.orders[..], [Order::Enable { queue: 1, enabled: true }]));
-    let turn = device.does(Request::SetVringCall { queue: 1, fd: Some(doorbell()) });
+    let effects = device.does(Request::SetVringEnable { queue: 1, enabled: true });
+    assert!(matches!(effects.orders[..], [Order::Enable { queue: 1, enabled: true }]));
+    let effects = device.does(Request::SetVringCall { queue: 1, fd: Some(doorbell()) });
     assert!(matches!(
-        turn.orders[..],
+        effects.orders[..],
         [Order::Doorbell { queue: 1, doorbell: Doorbell::Call, fd: Some(_) }]
     ));
 }
@@ -177,7 +177,7 @@ fn what_comes_too_early_is_refused_and_may_come_again() {
     assert!(matches!(kick(&mut device), Refusal::Early("addresses")));
     device.does(Request::SetVringAddr { queue: 0, addresses: addresses(0) });
     assert!(matches!(kick(&mut device), Refusal::Early("memory")));
-    device.does(Request::SetMemTable(vec![(place(0, BYTES), file(BYTES))]));
+    device.does(Request::SetMemTable(vec![(layout(0, BYTES), file(BYTES))]));
     started(device.kicked(0).orders);
 }
 
@@ -231,7 +231,7 @@ fn rings_outside_memory_or_misaligned_are_refused() {
         device.run(0);
         let refused = device.refuses(Request::SetVringAddr { queue: 0, addresses: bad });
         assert!(matches!(refused, Refusal::Ring(_)), "{bad:?} while it runs");
-        device.does(Request::SetMemTable(vec![(place(0, BYTES), file(BYTES))]));
+        device.does(Request::SetMemTable(vec![(layout(0, BYTES), file(BYTES))]));
     }
 }
 
@@ -261,7 +261,7 @@ fn features_are_judged_and_do_not_change_under_a_queue() {
 fn without_protocol_features_a_queue_starts_enabled() {
     let mut device = Device::fresh(false);
     device.does(Request::SetFeatures(config::VERSION_1));
-    device.does(Request::SetMemTable(vec![(place(0, BYTES), file(BYTES))]));
+    device.does(Request::SetMemTable(vec![(layout(0, BYTES), file(BYTES))]));
     assert!(device.run(0).enabled);
     let mut device = Device::agreed(false);
     device.does(Request::SetVringEnable { queue: 0, enabled: true });
@@ -290,13 +290,13 @@ fn acknowledgements_are_sent_only_where_they_are_awaited() {
 fn messages_of_features_that_were_not_negotiated_are_refused() {
     let mut device = Device::fresh(false);
     device.does(Request::SetProtocolFeatures(0));
-    let wish = InflightPlace { bytes: 128, offset: 0, queues: 1, queue_size: 4 };
+    let command = InflightLayout { bytes: 128, offset: 0, queues: 1, queue_size: 4 };
     for request in [
         Request::GetMaxMemSlots,
-        Request::AddMemReg(place(0, 4096), file(4096)),
-        Request::RemMemReg(place(0, 4096)),
-        Request::GetInflightFd(wish),
-        Request::SetInflightFd(wish, file(4096)),
+        Request::AddMemReg(layout(0, 4096), file(4096)),
+        Request::RemMemReg(layout(0, 4096)),
+        Request::GetInflightFd(command),
+        Request::SetInflightFd(command, file(4096)),
         Request::ResetDevice,
         Request::SetBackendReqFd(doorbell()),
         Request::SetLogBase { bytes: 4096, offset: 0, fd: file(4096) },
@@ -316,8 +316,8 @@ fn a_queue_is_stopped_when_it_is_drained() {
         "it never ran"
     );
     device.run(2);
-    let turn = device.does(Request::GetVringBase { queue: 2 });
-    assert!(turn.reply.is_none() && matches!(turn.orders[..], [Order::Stop { queue: 2 }]));
+    let effects = device.does(Request::GetVringBase { queue: 2 });
+    assert!(effects.reply.is_none() && matches!(effects.orders[..], [Order::Stop { queue: 2 }]));
     assert!(device.drained(1, 9).is_none(), "another queue");
     assert_eq!(base_of(device.drained(2, 77).as_ref()), 77);
     assert!(device.drained(2, 78).is_none(), "only once");
@@ -331,17 +331,17 @@ fn memory_may_change_under_a_running_queue() {
     let mut device = Device::agreed(false);
     device.run(0);
     device.prepare(1);
-    let turn = device.does(Request::AddMemReg(place(512, 4096), file(4096)));
-    let [Order::Memory { memory, rings }] = &turn.orders[..] else { panic!("{turn:?}") };
+    let effects = device.does(Request::AddMemReg(layout(512, 4096), file(4096)));
+    let [Order::Memory { memory, rings }] = &effects.orders[..] else { panic!("{effects:?}") };
     assert_eq!((memory.regions().len(), rings.len(), rings[0].0), (2, 1, 0));
-    let overlap = device.refuses(Request::AddMemReg(place(512, 4096), file(4096)));
+    let overlap = device.refuses(Request::AddMemReg(layout(512, 4096), file(4096)));
     assert!(matches!(overlap, Refusal::Memory(_)));
-    let turn = device.does(Request::RemMemReg(place(512, 4096)));
+    let effects = device.does(Request::RemMemReg(layout(512, 4096)));
     assert!(
-        matches!(&turn.orders[..], [Order::Memory { memory, .. }] if memory.regions().len() == 1)
+        matches!(&effects.orders[..], [Order::Memory { memory, .. }] if memory.regions().len() == 1)
     );
-    let turn = device.does(Request::SetMemTable(vec![(place(0, BYTES), file(BYTES))]));
-    assert!(matches!(turn.orders[..], [Order::Memory { .. }]));
+    let effects = device.does(Request::SetMemTable(vec![(layout(0, BYTES), file(BYTES))]));
+    assert!(matches!(effects.orders[..], [Order::Memory { .. }]));
 }
 
 #[test]
@@ -351,14 +351,14 @@ fn rings_stay_while_a_front_end_rearranges_the_memory_around_them() {
     let mut device = Device::agreed(false);
     let start = device.run(0);
     start.rings.used.store_u16(2, 0x77, Ordering::Release);
-    let used = |turn: &Turn| match &turn.orders[..] {
+    let used = |effects: &Effects| match &effects.orders[..] {
         [Order::Memory { rings, .. }] => rings[0].1.used.load_u16(2, Ordering::Acquire),
         other => panic!("{other:?}"),
     };
-    let turn = device.does(Request::RemMemReg(place(0, BYTES)));
-    assert_eq!(used(&turn), 0x77, "still the old place");
-    let turn = device.does(Request::AddMemReg(place(0, 2 * BYTES), file(2 * BYTES)));
-    assert_eq!(used(&turn), 0, "the new one");
+    let effects = device.does(Request::RemMemReg(layout(0, BYTES)));
+    assert_eq!(used(&effects), 0x77, "still the old place");
+    let effects = device.does(Request::AddMemReg(layout(0, 2 * BYTES), file(2 * BYTES)));
+    assert_eq!(used(&effects), 0, "the new one");
     let elsewhere =
         device.refuses(Request::SetVringAddr { queue: 0, addresses: addresses(1 << 20) });
     assert!(matches!(elsewhere, Refusal::Ring(_)));
@@ -373,42 +373,42 @@ fn logging_is_switched_while_queues_run() {
     assert!(matches!(device.refuses(log(63)), Refusal::LogSize(_)));
     assert!(matches!(device.refuses(log(4097)), Refusal::Log(_)));
     assert!(matches!(device.refuses(log(0)), Refusal::Log(_)));
-    let turn = device.does(log(64));
-    assert!(matches!(turn.reply, Some(Reply { request: 6, body: Body::Log { bytes: 64, .. } })));
-    let is_logged = |turn: &Turn| match &turn.orders[..] {
+    let effects = device.does(log(64));
+    assert!(matches!(effects.reply, Some(Reply { request: 6, body: Body::Log { bytes: 64, .. } })));
+    let is_logged = |effects: &Effects| match &effects.orders[..] {
         [Order::Memory { memory, .. }] => memory.is_logged(),
         other => panic!("{other:?}"),
     };
-    assert!(!is_logged(&turn), "not asked for yet");
+    assert!(!is_logged(&effects), "not asked for yet");
     assert!(is_logged(&device.does(Request::SetFeatures(MODERN | config::LOG_ALL))));
     let logged = QueueAddresses { used_log: Some(0x1234), ..addresses(0) };
-    let turn = device.does(Request::SetVringAddr { queue: 0, addresses: logged });
-    let [Order::Memory { rings, .. }] = &turn.orders[..] else { panic!("{turn:?}") };
+    let effects = device.does(Request::SetVringAddr { queue: 0, addresses: logged });
+    let [Order::Memory { rings, .. }] = &effects.orders[..] else { panic!("{effects:?}") };
     assert_eq!(rings[0].1.used_log, Some(0x1234));
-    let larger = device.refuses(Request::AddMemReg(place(0x1000, 4096), file(4096)));
+    let larger = device.refuses(Request::AddMemReg(layout(0x1000, 4096), file(4096)));
     assert!(matches!(larger, Refusal::LogSize(_)), "the log must grow first");
     assert!(!is_logged(&device.does(Request::SetFeatures(MODERN))));
-    device.does(Request::AddMemReg(place(0x1000, 4096), file(4096)));
+    device.does(Request::AddMemReg(layout(0x1000, 4096), file(4096)));
 }
 
 #[test]
 fn an_inflight_region_belongs_to_queues_that_fit_it() {
     let mut device = Device::agreed(false);
-    let wish = |queues, queue_size| InflightPlace { bytes: 0, offset: 0, queues, queue_size };
+    let command = |queues, queue_size| InflightLayout { bytes: 0, offset: 0, queues, queue_size };
     for (queues, size) in [(0, 16), (17, 16), (4, 0), (4, 1025)] {
         assert!(matches!(
-            device.refuses(Request::GetInflightFd(wish(queues, size))),
+            device.refuses(Request::GetInflightFd(command(queues, size))),
             Refusal::Inflight(_)
         ));
     }
-    let turn = device.does(Request::GetInflightFd(wish(1, SIZE)));
-    let Some(Reply { body: Body::Inflight(region, fd), .. }) = turn.reply else {
+    let effects = device.does(Request::GetInflightFd(command(1, SIZE)));
+    let Some(Reply { body: Body::Inflight(region, fd), .. }) = effects.reply else {
         panic!("a region")
     };
-    let short = InflightPlace { bytes: region.bytes - 1, ..region };
+    let short = InflightLayout { bytes: region.bytes - 1, ..region };
     let copy = || fd.try_clone().expect("duplicates");
     assert!(matches!(device.refuses(Request::SetInflightFd(short, copy())), Refusal::Inflight(_)));
-    let past = InflightPlace { offset: 64, ..region };
+    let past = InflightLayout { offset: 64, ..region };
     assert!(matches!(device.refuses(Request::SetInflightFd(past, copy())), Refusal::Inflight(_)));
     device.does(Request::SetInflightFd(region, copy()));
     device.prepare(1);
@@ -416,7 +416,10 @@ fn an_inflight_region_belongs_to_queues_that_fit_it() {
     assert!(matches!(refused, Refusal::InflightShape { queue: 1, .. }), "the region has one queue");
     assert!(device.run(0).record.is_some());
     assert!(matches!(device.refuses(Request::SetInflightFd(region, copy())), Refusal::Serving(_)));
-    assert!(matches!(device.refuses(Request::GetInflightFd(wish(1, SIZE))), Refusal::Serving(_)));
+    assert!(matches!(
+        device.refuses(Request::GetInflightFd(command(1, SIZE))),
+        Refusal::Serving(_)
+    ));
 }
 
 #[test]
@@ -425,8 +428,8 @@ fn a_reset_abandons_and_holds_what_comes_after() {
     assert!(device.does(Request::ResetDevice).orders.is_empty(), "nothing is served");
     device.does(Request::SetFeatures(MODERN));
     device.run(0);
-    let turn = device.does(Request::ResetDevice);
-    assert!(matches!(turn.orders[..], [Order::Abandon]));
+    let effects = device.does(Request::ResetDevice);
+    assert!(matches!(effects.orders[..], [Order::Abandon]));
     assert!(matches!(
         device.refuses(Request::SetVringKick { queue: 0, fd: None }),
         Refusal::Early("size")
@@ -448,9 +451,9 @@ fn a_held_queue_takes_changes_and_may_be_stopped() {
         device.does(Request::SetVringCall { queue: 0, fd: Some(doorbell()) }).orders.is_empty()
     );
     assert!(device.does(Request::SetVringEnable { queue: 0, enabled: true }).orders.is_empty());
-    assert!(device.does(Request::AddMemReg(place(512, 4096), file(4096))).orders.is_empty());
-    assert!(device.does(Request::RemMemReg(place(0, BYTES))).orders.is_empty());
-    assert!(device.does(Request::AddMemReg(place(0, BYTES), file(BYTES))).orders.is_empty());
+    assert!(device.does(Request::AddMemReg(layout(512, 4096), file(4096))).orders.is_empty());
+    assert!(device.does(Request::RemMemReg(layout(0, BYTES))).orders.is_empty());
+    assert!(device.does(Request::AddMemReg(layout(0, BYTES), file(BYTES))).orders.is_empty());
     device.prepare(1);
     device.kicked(1);
     assert_eq!(base_of(device.does(Request::GetVringBase { queue: 0 }).reply.as_ref()), 3);
@@ -497,70 +500,70 @@ fn the_config_space_is_read_in_parts_and_never_written() {
 
 /// The descriptors and data of an arbitrary message.
 #[derive(Clone, Copy, Debug)]
-enum Brings {
+enum Attachments {
     Nothing,
     Pipe,
     Memory,
 }
 
-type Words = (u32, Vec<u64>, Brings);
+type Payload = (u32, Vec<u64>, Attachments);
 
 /// A sequence of messages. Most are valid, so that the invalid ones meet a device that is in use.
-fn scene() -> impl Strategy<Value = Vec<Words>> {
+fn scene() -> impl Strategy<Value = Vec<Payload>> {
     let start = |queue: u64| {
         let at = USER + queue * 3 * 4096;
         vec![
-            (8, vec![queue | 16 << 32], Brings::Nothing),
-            (9, vec![queue, at, at + 8192, at + 4096, 0], Brings::Nothing),
-            (12, vec![queue], Brings::Pipe),
+            (8, vec![queue | 16 << 32], Attachments::Nothing),
+            (9, vec![queue, at, at + 8192, at + 4096, 0], Attachments::Nothing),
+            (12, vec![queue], Attachments::Pipe),
         ]
     };
     prop_oneof![
         3 => (0..2u64).prop_map(start),
-        1 => (0..2u64).prop_map(|queue| vec![(11, vec![queue], Brings::Nothing)]),
-        1 => Just(vec![(34, Vec::new(), Brings::Nothing)]),
+        1 => (0..2u64).prop_map(|queue| vec![(11, vec![queue], Attachments::Nothing)]),
+        1 => Just(vec![(34, Vec::new(), Attachments::Nothing)]),
         6 => words().prop_map(|words| vec![words]),
     ]
 }
 
-fn words() -> impl Strategy<Value = Words> {
+fn words() -> impl Strategy<Value = Payload> {
     let queue = prop_oneof![8 => 0..2u64, 1 => 2..6u64];
     let region = |page: u64, bytes: u64| vec![GUEST + page * 4096, bytes, USER + page * 4096, 0];
     let ring = prop_oneof![9 => (0..8u64).prop_map(|page| USER + page * 4096), 1 => any::<u64>()];
     prop_oneof![
-        1 => (1..45u32).prop_map(|request| (request, Vec::new(), Brings::Nothing)),
+        1 => (1..45u32).prop_map(|request| (request, Vec::new(), Attachments::Nothing)),
         1 => prop_oneof![Just(MODERN), Just(MODERN | config::LOG_ALL), Just(0), any::<u64>()]
-            .prop_map(|features| (2, vec![features], Brings::Nothing)),
+            .prop_map(|features| (2, vec![features], Attachments::Nothing)),
         1 => prop_oneof![8 => Just(config::PROTOCOL_FEATURES), 1 => Just(8u64), 1 => any::<u64>()]
-            .prop_map(|features| (16, vec![features], Brings::Nothing)),
-        4 => Just((5, [vec![1], region(0, BYTES)].concat(), Brings::Memory)),
+            .prop_map(|features| (16, vec![features], Attachments::Nothing)),
+        4 => Just((5, [vec![1], region(0, BYTES)].concat(), Attachments::Memory)),
         1 => (0..4u64, 37..39u32).prop_map(move |(page, request)| {
             let message = [vec![0], region(page * 256, BYTES)].concat();
-            (request, message, if request == 37 { Brings::Memory } else { Brings::Nothing })
+            (request, message, if request == 37 { Attachments::Memory } else { Attachments::Nothing })
         }),
-        1 => (0..200u64).prop_map(|bytes| (6, vec![bytes, 0], Brings::Memory)),
+        1 => (0..200u64).prop_map(|bytes| (6, vec![bytes, 0], Attachments::Memory)),
         1 => (queue.clone(), prop_oneof![4 => Just(16u64), 1 => any::<u32>().prop_map(u64::from)], 8..12u32)
             .prop_filter("addresses have a message of their own", |(.., request)| *request != 9)
-            .prop_map(|(queue, number, request)| (request, vec![queue | number << 32], Brings::Nothing)),
+            .prop_map(|(queue, number, request)| (request, vec![queue | number << 32], Attachments::Nothing)),
         4 => (queue.clone(), ring.clone(), ring.clone(), ring, any::<bool>()).prop_map(
             |(queue, descriptors, used, available, log)| {
-                (9, vec![queue | u64::from(log) << 32, descriptors, used, available, 77], Brings::Nothing)
+                (9, vec![queue | u64::from(log) << 32, descriptors, used, available, 77], Attachments::Nothing)
             }
         ),
-        4 => (queue.clone(), 12..15u32).prop_map(|(queue, request)| (request, vec![queue], Brings::Pipe)),
-        1 => (queue.clone(), 12..15u32).prop_map(|(queue, request)| (request, vec![queue | 256], Brings::Nothing)),
-        1 => (queue, 0..3u64).prop_map(|(queue, on)| (18, vec![queue | on << 32], Brings::Nothing)),
-        1 => Just((21, Vec::new(), Brings::Pipe)),
+        4 => (queue.clone(), 12..15u32).prop_map(|(queue, request)| (request, vec![queue], Attachments::Pipe)),
+        1 => (queue.clone(), 12..15u32).prop_map(|(queue, request)| (request, vec![queue | 256], Attachments::Nothing)),
+        1 => (queue, 0..3u64).prop_map(|(queue, on)| (18, vec![queue | on << 32], Attachments::Nothing)),
+        1 => Just((21, Vec::new(), Attachments::Pipe)),
         1 => (0..6u64, 0..20u64, 31..33u32).prop_map(|(queues, size, request)| {
             let message = vec![BYTES, 0, queues | size << 16];
-            (request, message, if request == 32 { Brings::Memory } else { Brings::Nothing })
+            (request, message, if request == 32 { Attachments::Memory } else { Attachments::Nothing })
         }),
     ]
 }
 
 /// What the workers were told: the queues that they have.
 #[derive(Debug, Default)]
-struct Told {
+struct WorkerQueues {
     running: BTreeSet<u16>,
     stopping: Option<u16>,
     abandoning: bool,
@@ -568,7 +571,7 @@ struct Told {
     orders: Vec<Order>,
 }
 
-impl Told {
+impl WorkerQueues {
     fn take(&mut self, orders: Vec<Order>) {
         for order in orders {
             match &order {
@@ -611,7 +614,7 @@ proptest! {
     ) {
         let (reader, writer) = rustix::pipe::pipe().expect("pipe");
         let mut device = if held { Device::fresh(true) } else { Device::agreed(false) };
-        let mut told = Told { abandoning: held, ..Told::default() };
+        let mut told = WorkerQueues { abandoning: held, ..WorkerQueues::default() };
         let messages = scenes
             .into_iter()
             .flat_map(|(scene, need_reply, pace)| scene.into_iter().map(move |words| (words, need_reply, pace)));
@@ -622,14 +625,14 @@ proptest! {
                 .collect();
             payload.iter().for_each(|word| bytes.extend(word.to_ne_bytes()));
             let fds = match brings {
-                Brings::Nothing => Vec::new(),
-                Brings::Pipe => vec![writer.try_clone().expect("duplicates")],
-                Brings::Memory => vec![file(BYTES)],
+                Attachments::Nothing => Vec::new(),
+                Attachments::Pipe => vec![writer.try_clone().expect("duplicates")],
+                Attachments::Memory => vec![file(BYTES)],
             };
             if let Ok((header, request)) = decode(&bytes, fds)
-                && let Ok(turn) = device.message(&header, request)
+                && let Ok(effects) = device.message(&header, request)
             {
-                told.take(turn.orders);
+                told.take(effects.orders);
             }
             // Control handles no other message before the queue has stopped.
             if let Some(queue) = told.stopping.take() {
@@ -664,7 +667,7 @@ fn a_migration_waits_for_held_queues() {
 fn a_front_end_that_reconnects_without_a_handshake_is_served() {
     let mut device = Device::fresh(false);
     device.does(Request::SetFeatures(MODERN));
-    device.does(Request::GetInflightFd(InflightPlace {
+    device.does(Request::GetInflightFd(InflightLayout {
         bytes: 0,
         offset: 0,
         queues: 4,
@@ -673,7 +676,7 @@ fn a_front_end_that_reconnects_without_a_handshake_is_served() {
     // It waits for the acknowledgements that it negotiated with the earlier nebd.
     for device in [&mut device, &mut Device::fresh(false)] {
         let added =
-            device.say(Request::AddMemReg(place(0, BYTES), file(BYTES)), true).expect("is taken");
+            device.say(Request::AddMemReg(layout(0, BYTES), file(BYTES)), true).expect("is taken");
         assert_eq!(number_of(&added), 0);
     }
     assert!(device.run(0).record.is_some());

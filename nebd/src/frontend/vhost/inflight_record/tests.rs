@@ -11,12 +11,12 @@ const USED: u64 = part_bytes(SIZE);
 
 /// Memory that outlives a process, which dies after a number of stores.
 #[derive(Clone, Debug)]
-struct Mortal {
+struct CrashingMemory {
     bytes: Rc<RefCell<Vec<u8>>>,
     stores_left: Rc<RefCell<usize>>,
 }
 
-impl Mortal {
+impl CrashingMemory {
     fn new(bytes: Vec<u8>, stores: usize) -> Self {
         Self { bytes: Rc::new(RefCell::new(bytes)), stores_left: Rc::new(RefCell::new(stores)) }
     }
@@ -42,7 +42,7 @@ impl Mortal {
     }
 }
 
-impl Cells for Mortal {
+impl Cells for CrashingMemory {
     fn load_u8(&self, at: u64) -> u8 {
         self.load::<1>(at)[0]
     }
@@ -81,8 +81,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
 /// Runs the steps until the process dies. Returns the heads that are unanswered from the guest's
 /// view, in the order in which they were fetched.
-fn run(cells: &mut Mortal, mut open: Vec<u16>, steps: &[Step]) -> Vec<u16> {
-    let mut track = Track::new(cells.clone(), SIZE);
+fn run(cells: &mut CrashingMemory, mut open: Vec<u16>, steps: &[Step]) -> Vec<u16> {
+    let mut track = Tracker::new(cells.clone(), SIZE);
     let mut recovered = Vec::new();
     track.recover(cells.used(), &mut recovered).expect("an honest record");
     if !cells.lives() {
@@ -138,14 +138,14 @@ proptest! {
         bytes[USED as usize..].copy_from_slice(&first_used.to_ne_bytes());
         let (mut open, mut fetched_once) = (Vec::new(), BTreeSet::new());
         for (steps, stores) in lives {
-            let mut cells = Mortal::new(bytes, stores);
+            let mut cells = CrashingMemory::new(bytes, stores);
             open = run(&mut cells, open, &steps);
             fetched_once.extend(open.iter().copied());
             bytes = cells.bytes.borrow().clone();
         }
-        let cells = Mortal::new(bytes, usize::MAX);
+        let cells = CrashingMemory::new(bytes, usize::MAX);
         let mut recovered = Vec::new();
-        Track::new(cells.clone(), SIZE).recover(cells.used(), &mut recovered).expect("an honest record");
+        Tracker::new(cells.clone(), SIZE).recover(cells.used(), &mut recovered).expect("an honest record");
         prop_assert_eq!(&recovered, &open);
         prop_assert!(recovered.iter().all(|head| fetched_once.contains(head)));
     }
@@ -168,7 +168,7 @@ proptest! {
             bytes[14..16].copy_from_slice(&used.wrapping_sub(ahead).to_ne_bytes());
         }
         let mut out = Vec::new();
-        let mut track = Track::new(Mortal::new(bytes, usize::MAX), SIZE);
+        let mut track = Tracker::new(CrashingMemory::new(bytes, usize::MAX), SIZE);
         if track.recover(used, &mut out).is_ok() {
             let heads: BTreeSet<u16> = out.iter().copied().collect();
             prop_assert_eq!(heads.len(), out.len());
@@ -190,11 +190,11 @@ fn each_store_may_be_the_last() {
     let steps = [Step::Fetch(3), Step::Answer(vec![1, 0]), Step::Fetch(2)];
     let mut seen = BTreeSet::new();
     for stores in 0..60 {
-        let mut cells = Mortal::new(vec![0; USED as usize + 2], stores);
+        let mut cells = CrashingMemory::new(vec![0; USED as usize + 2], stores);
         let open = run(&mut cells, Vec::new(), &steps);
-        let survivor = Mortal::new(cells.bytes.borrow().clone(), usize::MAX);
+        let survivor = CrashingMemory::new(cells.bytes.borrow().clone(), usize::MAX);
         let mut recovered = Vec::new();
-        Track::new(survivor.clone(), SIZE)
+        Tracker::new(survivor.clone(), SIZE)
             .recover(survivor.used(), &mut recovered)
             .expect("an honest record");
         assert_eq!(recovered, open, "died after {stores} stores");
@@ -285,16 +285,17 @@ fn a_region_that_makes_no_sense_breaks_its_queue() {
     ] {
         let mut bytes = honest();
         bytes[at] = value;
-        let refused = Track::new(Mortal::new(bytes, usize::MAX), SIZE).recover(0, &mut Vec::new());
+        let refused =
+            Tracker::new(CrashingMemory::new(bytes, usize::MAX), SIZE).recover(0, &mut Vec::new());
         assert!(refused.expect_err(what).to_string().contains(what));
     }
-    let mut track = Track::new(Mortal::new(honest(), usize::MAX), SIZE);
+    let mut track = Tracker::new(CrashingMemory::new(honest(), usize::MAX), SIZE);
     assert!(
         track.recover(SIZE + 1, &mut Vec::new()).expect_err("ahead").to_string().contains("batch")
     );
     let mut bytes = honest();
     // The second entry of this list does not exist.
     bytes[(HEAD_BYTES + 6) as usize] = SIZE as u8;
-    let mut track = Track::new(Mortal::new(bytes, usize::MAX), SIZE);
+    let mut track = Tracker::new(CrashingMemory::new(bytes, usize::MAX), SIZE);
     assert!(track.recover(2, &mut Vec::new()).expect_err("nowhere").to_string().contains("next"));
 }

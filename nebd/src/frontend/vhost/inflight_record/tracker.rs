@@ -74,7 +74,7 @@ pub enum Recovered {
 
 /// The record of one queue.
 #[derive(Debug)]
-pub struct Track<C> {
+pub struct Tracker<C> {
     cells: C,
     /// Number of descriptors that it has entries for.
     size: u16,
@@ -88,7 +88,7 @@ const fn entry(head: u16, field: u64) -> u64 {
     HEAD_BYTES + ENTRY_BYTES * head as u64 + field
 }
 
-impl<C: Cells> Track<C> {
+impl<C: Cells> Tracker<C> {
     /// For a queue's part with `size` entries. [`recover`](Self::recover) must be called first.
     pub fn new(cells: C, size: u16) -> Self {
         Self { cells, size, counter: 0, last_batch_head: 0, batch: Vec::with_capacity(size.into()) }

@@ -13,37 +13,37 @@ use std::sync::Once;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// Most mappings that are guarded at a time: several whole memory tables of 509 regions, or many of
-/// the few regions that guests usually have. A replaced memory table keeps its slots until its last
+/// the few regions that guests usually have. A replaced memory table keeps its entries until its last
 /// request has ended, so this limits those tables too (`bounded`).
-const SLOTS: usize = 4096;
+const ENTRIES: usize = 4096;
 
-struct Slot {
+struct Entry {
     taken: AtomicBool,
-    /// First address; 0 while the slot is unused. Written last, cleared first.
+    /// First address; 0 while the entry is unused. Written last, cleared first.
     start: AtomicUsize,
     length: AtomicUsize,
     page: AtomicUsize,
     damaged: AtomicBool,
 }
 
-static TABLE: [Slot; SLOTS] = [const {
-    Slot {
+static TABLE: [Entry; ENTRIES] = [const {
+    Entry {
         taken: AtomicBool::new(false),
         start: AtomicUsize::new(0),
         length: AtomicUsize::new(0),
         page: AtomicUsize::new(0),
         damaged: AtomicBool::new(false),
     }
-}; SLOTS];
-/// Slots from here on were never used.
+}; ENTRIES];
+/// Entries from here on were never used.
 static REACHED: AtomicUsize = AtomicUsize::new(0);
 static INSTALL: Once = Once::new();
 
-/// A slot of the table. Dropping it ends the guard, which must happen before the mapping is
+/// An entry of the table. Dropping it ends the guard, which must happen before the mapping is
 /// removed.
 #[derive(Debug)]
 pub(super) struct Guard {
-    slot: usize,
+    entry: usize,
 }
 
 impl Guard {
@@ -51,25 +51,25 @@ impl Guard {
     /// full.
     pub(super) fn new(start: usize, length: usize, page: usize) -> Option<Self> {
         INSTALL.call_once(install);
-        let slot = TABLE.iter().position(|slot| !slot.taken.swap(true, Ordering::AcqRel))?;
-        REACHED.fetch_max(slot + 1, Ordering::AcqRel);
-        TABLE[slot].damaged.store(false, Ordering::Release);
-        TABLE[slot].length.store(length, Ordering::Release);
-        TABLE[slot].page.store(page, Ordering::Release);
-        TABLE[slot].start.store(start, Ordering::Release);
-        Some(Self { slot })
+        let entry = TABLE.iter().position(|entry| !entry.taken.swap(true, Ordering::AcqRel))?;
+        REACHED.fetch_max(entry + 1, Ordering::AcqRel);
+        TABLE[entry].damaged.store(false, Ordering::Release);
+        TABLE[entry].length.store(length, Ordering::Release);
+        TABLE[entry].page.store(page, Ordering::Release);
+        TABLE[entry].start.store(start, Ordering::Release);
+        Some(Self { entry })
     }
 
     /// Whether a page of it has vanished.
     pub(super) fn is_damaged(&self) -> bool {
-        TABLE[self.slot].damaged.load(Ordering::Acquire)
+        TABLE[self.entry].damaged.load(Ordering::Acquire)
     }
 }
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        TABLE[self.slot].start.store(0, Ordering::Release);
-        TABLE[self.slot].taken.store(false, Ordering::Release);
+        TABLE[self.entry].start.store(0, Ordering::Release);
+        TABLE[self.entry].taken.store(false, Ordering::Release);
     }
 }
 
@@ -114,17 +114,17 @@ extern "C" fn on_sigbus(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut libc
 /// # Safety
 /// Only for an address whose access has just raised SIGBUS.
 unsafe fn replace(address: usize) -> bool {
-    for slot in TABLE.iter().take(REACHED.load(Ordering::Acquire)) {
-        let start = slot.start.load(Ordering::Acquire);
-        let length = slot.length.load(Ordering::Acquire);
-        let page = slot.page.load(Ordering::Acquire);
+    for entry in TABLE.iter().take(REACHED.load(Ordering::Acquire)) {
+        let start = entry.start.load(Ordering::Acquire);
+        let length = entry.length.load(Ordering::Acquire);
+        let page = entry.page.load(Ordering::Acquire);
         let inside = start != 0 && address >= start && address - start < length;
-        // If the slot was reassigned meanwhile, it did not guard this access: the mapping of an
+        // If the entry was reassigned meanwhile, it did not guard this access: the mapping of an
         // access still exists.
-        if !inside || slot.start.load(Ordering::Acquire) != start || page == 0 {
+        if !inside || entry.start.load(Ordering::Acquire) != start || page == 0 {
             continue;
         }
-        slot.damaged.store(true, Ordering::Release);
+        entry.damaged.store(true, Ordering::Release);
         let flags = libc::MAP_FIXED | libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
         let place = (address - address % page) as *mut libc::c_void;
         // SAFETY: the page lies in a mapping of ours, which starts and ends at multiples of `page`.

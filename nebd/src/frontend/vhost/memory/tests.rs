@@ -13,14 +13,14 @@ fn file(bytes: u64) -> OwnedFd {
     fd
 }
 
-fn place(guest_address: u64, length: u64, user_address: u64, offset: u64) -> RegionPlace {
-    RegionPlace { guest_address, length, user_address, offset }
+fn layout(guest_address: u64, length: u64, user_address: u64, offset: u64) -> RegionLayout {
+    RegionLayout { guest_address, length, user_address, offset }
 }
 
 /// One region of its own file for each (guest address, length), at user address 1 TiB further up.
 fn memory(regions: &[(u64, u64)]) -> GuestMemory {
     let table =
-        regions.iter().map(|(at, length)| (place(*at, *length, at + (1 << 40), 0), file(*length)));
+        regions.iter().map(|(at, length)| (layout(*at, *length, at + (1 << 40), 0), file(*length)));
     GuestMemory::map(table.collect()).expect("maps")
 }
 
@@ -30,7 +30,7 @@ fn bytes_are_found_where_they_are() {
     rustix::io::pwrite(&fd, b"here", 3 * PAGE + 10).expect("writes");
     // Neither the offset nor the length is a multiple of a page.
     let memory = GuestMemory::map(vec![(
-        place(0x1000, PAGE - 3, 0x7000, 3 * PAGE + 3),
+        layout(0x1000, PAGE - 3, 0x7000, 3 * PAGE + 3),
         fd.try_clone().expect("clones"),
     )])
     .expect("maps");
@@ -114,7 +114,7 @@ proptest! {
         prop_assert_eq!(memory.locate(address, length, &mut found).is_ok(), whole);
         let mut at = address;
         for segment in &found {
-            let region = memory.regions().nth(segment.region as usize).expect("a region").place();
+            let region = memory.regions().nth(segment.region as usize).expect("a region").layout();
             prop_assert_eq!(region.guest_address + segment.offset, at);
             prop_assert!(segment.offset + u64::from(segment.length) <= region.length);
             at += u64::from(segment.length);
@@ -125,22 +125,22 @@ proptest! {
 
 #[test]
 fn impossible_regions_are_refused() {
-    let refused = |place: RegionPlace, fd: OwnedFd| match GuestMemory::map(vec![(place, fd)]) {
-        Ok(_) => panic!("taken: {place:?}"),
+    let refused = |layout: RegionLayout, fd: OwnedFd| match GuestMemory::map(vec![(layout, fd)]) {
+        Ok(_) => panic!("taken: {layout:?}"),
         Err(error) => error.to_string(),
     };
-    assert!(refused(place(0, 0, 0, 0), file(PAGE)).contains("zero"));
-    assert!(refused(place(u64::MAX - 1, PAGE, 0, 0), file(PAGE)).contains("wraps"));
-    assert!(refused(place(0, PAGE, u64::MAX - 1, 0), file(PAGE)).contains("wraps"));
-    assert!(refused(place(0, PAGE, 0, u64::MAX - 1), file(PAGE)).contains("wraps"));
-    assert!(refused(place(0, PAGE + 1, 0, 0), file(PAGE)).contains("past the end of the file"));
-    assert!(refused(place(0, PAGE, 0, 1), file(PAGE)).contains("past the end of the file"));
-    assert!(refused(place(0, u64::MAX, 0, 0), file(PAGE)).contains("past the end of the file"));
+    assert!(refused(layout(0, 0, 0, 0), file(PAGE)).contains("zero"));
+    assert!(refused(layout(u64::MAX - 1, PAGE, 0, 0), file(PAGE)).contains("wraps"));
+    assert!(refused(layout(0, PAGE, u64::MAX - 1, 0), file(PAGE)).contains("wraps"));
+    assert!(refused(layout(0, PAGE, 0, u64::MAX - 1), file(PAGE)).contains("wraps"));
+    assert!(refused(layout(0, PAGE + 1, 0, 0), file(PAGE)).contains("past the end of the file"));
+    assert!(refused(layout(0, PAGE, 0, 1), file(PAGE)).contains("past the end of the file"));
+    assert!(refused(layout(0, u64::MAX, 0, 0), file(PAGE)).contains("past the end of the file"));
     let (pipe, _other) = rustix::pipe::pipe().expect("pipe");
-    assert!(refused(place(0, PAGE, 0, 0), pipe).contains("is not a file that can be mapped"));
+    assert!(refused(layout(0, PAGE, 0, 0), pipe).contains("is not a file that can be mapped"));
     let sealed = file(PAGE);
     rustix::fs::fcntl_add_seals(&sealed, SealFlags::WRITE).expect("seals");
-    assert!(refused(place(0, PAGE, 0, 0), sealed).contains("mapping failed"));
+    assert!(refused(layout(0, PAGE, 0, 0), sealed).contains("mapping failed"));
 }
 
 #[test]
@@ -155,21 +155,22 @@ fn overlaps_and_crowds_are_refused() {
         (0x9000, 0x1000, user + 0x4000),
         (0x9000, 0x1000, user + 0x5fff),
     ] {
-        let added = base.with_region(place(guest, length, user, 0), file(0x4000));
+        let added = base.with_region(layout(guest, length, user, 0), file(0x4000));
         assert!(matches!(added, Err(MemoryError::Overlap(..))), "{guest:#x}+{length:#x}");
     }
-    let table =
-        |count: u64| (0..count).map(|n| (place(n * PAGE, PAGE, n * PAGE, 0), file(PAGE))).collect();
+    let table = |count: u64| {
+        (0..count).map(|n| (layout(n * PAGE, PAGE, n * PAGE, 0), file(PAGE))).collect()
+    };
     let full = GuestMemory::map(table(REGIONS_MAX as u64)).expect("as many as allowed");
     assert!(matches!(GuestMemory::map(table(REGIONS_MAX as u64 + 1)), Err(MemoryError::TooMany)));
-    let more = full.with_region(place(1 << 40, PAGE, 1 << 40, 0), file(PAGE));
+    let more = full.with_region(layout(1 << 40, PAGE, 1 << 40, 0), file(PAGE));
     assert!(matches!(more, Err(MemoryError::TooMany)));
 }
 
 #[test]
 fn regions_come_and_go_and_others_stay_mapped() {
     let first = memory(&[(0, PAGE), (2 * PAGE, PAGE)]);
-    let second = first.with_region(place(PAGE, PAGE, PAGE, 0), file(PAGE)).expect("adds");
+    let second = first.with_region(layout(PAGE, PAGE, PAGE, 0), file(PAGE)).expect("adds");
     assert_eq!(second.guest_end(), 3 * PAGE);
     let mut found = Vec::new();
     second.locate(0, 3 * PAGE as u32, &mut found).expect("no gap");
@@ -180,11 +181,11 @@ fn regions_come_and_go_and_others_stay_mapped() {
     let mut bytes = [0; 6];
     first.read(Segment { region: 1, offset: 0, length: 6 }, 0, &mut bytes);
     assert_eq!(&bytes, b"shared");
-    let gone = place(PAGE, PAGE, PAGE, 77);
+    let gone = layout(PAGE, PAGE, PAGE, 77);
     let third = second.without_region(gone).expect("the offset does not matter");
     assert_eq!(third.regions().len(), 2);
     assert!(matches!(third.without_region(gone), Err(MemoryError::Unknown(_))));
-    let moved = place(0, PAGE, 1 + (1 << 40), 0);
+    let moved = layout(0, PAGE, 1 + (1 << 40), 0);
     assert!(matches!(third.without_region(moved), Err(MemoryError::Unknown(_))));
 }
 
@@ -219,7 +220,7 @@ fn rings_are_found_by_the_front_ends_addresses() {
 
 #[test]
 fn a_ring_must_be_aligned_in_our_memory_too() {
-    let odd = GuestMemory::map(vec![(place(0, PAGE, 0x7000, 1), file(2 * PAGE))]).expect("maps");
+    let odd = GuestMemory::map(vec![(layout(0, PAGE, 0x7000, 1), file(2 * PAGE))]).expect("maps");
     assert!(odd.ring(0x7000, 64, 16).is_err());
 }
 
@@ -251,7 +252,7 @@ fn the_log_has_a_bit_for_each_page_that_was_written() {
 #[test]
 fn a_page_that_vanishes_becomes_zeros() {
     let fd = file(4 * PAGE);
-    let table = vec![(place(0, 4 * PAGE, 1 << 40, 0), fd.try_clone().expect("clones"))];
+    let table = vec![(layout(0, 4 * PAGE, 1 << 40, 0), fd.try_clone().expect("clones"))];
     let memory = GuestMemory::map(table).expect("maps");
     let healthy = self::memory(&[(0, PAGE)]);
     let all = Segment { region: 0, offset: 0, length: 4 * PAGE as u32 };
@@ -277,7 +278,7 @@ fn huge_pages_are_mapped_whole() {
     assert!(huge > PAGE);
     rustix::fs::ftruncate(&fd, 2 * huge).expect("grows");
     // Starts and ends inside of a huge page each.
-    let table = vec![(place(0, huge, 1 << 40, huge / 2), fd)];
+    let table = vec![(layout(0, huge, 1 << 40, huge / 2), fd)];
     let memory = GuestMemory::map(table).expect("maps");
     let all = Segment { region: 0, offset: 0, length: huge as u32 };
     // Where no huge page is to be had, touching one is a SIGBUS: zeros take its place, a whole huge

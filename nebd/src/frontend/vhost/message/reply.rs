@@ -3,7 +3,7 @@
 //! Called by `device` and `control`. Must not know: sockets.
 
 use super::{
-    FLAG_REPLY, GET_CONFIG, GET_INFLIGHT_FD, GET_VRING_BASE, HEADER_BYTES, InflightPlace,
+    FLAG_REPLY, GET_CONFIG, GET_INFLIGHT_FD, GET_VRING_BASE, HEADER_BYTES, InflightLayout,
     QueueNumber, SET_LOG_BASE, VERSION,
 };
 use std::os::fd::OwnedFd;
@@ -28,7 +28,7 @@ pub enum Body {
         bytes: Vec<u8>,
     },
     /// New memory for an in-flight record.
-    Inflight(InflightPlace, OwnedFd),
+    Inflight(InflightLayout, OwnedFd),
     /// The dirty log is in use.
     Log {
         /// Its bytes.
@@ -65,8 +65,8 @@ impl Reply {
     }
 
     /// The reply to GET_INFLIGHT_FD.
-    pub fn inflight(place: InflightPlace, fd: OwnedFd) -> Self {
-        Self { request: GET_INFLIGHT_FD, body: Body::Inflight(place, fd) }
+    pub fn inflight(layout: InflightLayout, fd: OwnedFd) -> Self {
+        Self { request: GET_INFLIGHT_FD, body: Body::Inflight(layout, fd) }
     }
 
     /// The reply to SET_LOG_BASE.
@@ -92,11 +92,11 @@ impl Reply {
                 payload.extend(flags.to_ne_bytes());
                 payload.extend(bytes);
             }
-            Body::Inflight(place, file) => {
-                payload.extend(place.bytes.to_ne_bytes());
-                payload.extend(place.offset.to_ne_bytes());
-                payload.extend(place.queues.to_ne_bytes());
-                payload.extend(place.queue_size.to_ne_bytes());
+            Body::Inflight(layout, file) => {
+                payload.extend(layout.bytes.to_ne_bytes());
+                payload.extend(layout.offset.to_ne_bytes());
+                payload.extend(layout.queues.to_ne_bytes());
+                payload.extend(layout.queue_size.to_ne_bytes());
                 // Padding at the end of the C structure that other programs use.
                 payload.extend([0; 4]);
                 fd = Some(file);
@@ -119,8 +119,8 @@ pub fn config_changed() -> [u8; HEADER_BYTES] {
 
 fn header(request: u32, flags: u32, payload: u32) -> [u8; HEADER_BYTES] {
     let mut bytes = [0; HEADER_BYTES];
-    for (place, word) in bytes.chunks_exact_mut(4).zip([request, flags, payload]) {
-        place.copy_from_slice(&word.to_ne_bytes());
+    for (layout, word) in bytes.chunks_exact_mut(4).zip([request, flags, payload]) {
+        layout.copy_from_slice(&word.to_ne_bytes());
     }
     bytes
 }

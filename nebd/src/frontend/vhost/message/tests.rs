@@ -45,14 +45,14 @@ fn golden_bytes_of_requests() {
     }
     let (_, request) = decode(&bytes, fds(1)).expect("SET_MEM_TABLE");
     let Request::SetMemTable(table) = request else { panic!("{request:?}") };
-    let place = RegionPlace {
+    let layout = RegionLayout {
         guest_address: 0x10_0000,
         length: 0x8000,
         user_address: 0x7f00_0000_0000,
         offset: 0x2000,
     };
     assert_eq!(table.len(), 1);
-    assert_eq!(table[0].0, place);
+    assert_eq!(table[0].0, layout);
 }
 
 #[test]
@@ -80,8 +80,8 @@ fn golden_bytes_of_replies() {
         bytes(Reply::log(0x1000, 0)),
         [6, 0, 0, 0, 5, 0, 0, 0, 16, 0, 0, 0, 0, 16, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]
     );
-    let place = InflightPlace { bytes: 0x880, offset: 0, queues: 1, queue_size: 128 };
-    let (inflight, sent) = Reply::inflight(place, fd()).encode();
+    let layout = InflightLayout { bytes: 0x880, offset: 0, queues: 1, queue_size: 128 };
+    let (inflight, sent) = Reply::inflight(layout, fd()).encode();
     assert!(sent.is_some());
     #[rustfmt::skip]
     assert_eq!(inflight, [

@@ -200,8 +200,8 @@ proptest! {
         for head in 0..8 {
             driver.chain(head, &[(BUFFERS, 1, true)]);
         }
-        for (count, wish) in batches {
-            let wanted = total.wrapping_add(wish as u16);
+        for (count, command) in batches {
+            let wanted = total.wrapping_add(command as u16);
             driver.want(wanted);
             for head in 0..count {
                 driver.offer(head);

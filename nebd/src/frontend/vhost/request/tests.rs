@@ -27,9 +27,9 @@ fn pieces(address: u64, bytes: u32, cuts: &[u32], writable: bool) -> Vec<(u64, u
         .collect()
 }
 
-struct Asked {
+struct Fixture {
     driver: Driver,
-    result: Result<(Wish, Segment), QueueError>,
+    result: Result<(Command, Segment), QueueError>,
     chain: Chain,
 }
 
@@ -40,7 +40,7 @@ fn ask(
     cuts: (&[u32], &[u32]),
     writethrough: bool,
     export: &Export,
-) -> Asked {
+) -> Fixture {
     let mut driver = Driver::new(64);
     driver.put(BUFFERS, readable);
     let mut parts = Vec::new();
@@ -55,15 +55,15 @@ fn ask(
     let mut queue = driver.queue();
     let mut chain = Chain::default();
     queue.fetch(&mut chain).expect("a sound chain");
-    let result = understand(&mut chain, &driver.memory, export, writethrough);
-    Asked { driver, result, chain }
+    let result = parse(&mut chain, &driver.memory, export, writethrough);
+    Fixture { driver, result, chain }
 }
 
 fn header(kind: u32, sector: u64) -> Vec<u8> {
     [&kind.to_le_bytes()[..], &[0; 4], &sector.to_le_bytes()].concat()
 }
 
-fn wish_of(readable: &[u8], writable: u32) -> Wish {
+fn wish_of(readable: &[u8], writable: u32) -> Command {
     ask(readable, writable, (&[], &[]), false, &export(false)).result.expect("framed").0
 }
 
@@ -78,30 +78,30 @@ fn ranged(kind: u32, sector: u64, sectors: u32, flags: u32) -> Vec<u8> {
 
 #[test]
 fn every_type_is_understood() {
-    let read = Wish::Block { op: BlockOp::Read, range: range(512 * 7, 4096), fua: false };
+    let read = Command::Block { op: BlockOp::Read, range: range(512 * 7, 4096), fua: false };
     assert_eq!(wish_of(&header(VIRTIO_BLK_T_IN, 7), 4097), read);
     let data = [header(VIRTIO_BLK_T_OUT, 8), vec![1; 512]].concat();
     assert_eq!(
         wish_of(&data, 1),
-        Wish::Block { op: BlockOp::Write, range: range(4096, 512), fua: false }
+        Command::Block { op: BlockOp::Write, range: range(4096, 512), fua: false }
     );
-    let flush = Wish::Block { op: BlockOp::Flush, range: ByteRange::EMPTY, fua: false };
+    let flush = Command::Block { op: BlockOp::Flush, range: ByteRange::EMPTY, fua: false };
     assert_eq!(wish_of(&header(VIRTIO_BLK_T_FLUSH, 0), 1), flush);
-    assert_eq!(wish_of(&header(VIRTIO_BLK_T_GET_ID, 0), 21), Wish::Serial);
-    let discard = Wish::Block { op: BlockOp::Discard, range: range(512, 1024), fua: false };
+    assert_eq!(wish_of(&header(VIRTIO_BLK_T_GET_ID, 0), 21), Command::Serial);
+    let discard = Command::Block { op: BlockOp::Discard, range: range(512, 1024), fua: false };
     assert_eq!(wish_of(&ranged(VIRTIO_BLK_T_DISCARD, 1, 2, 0), 1), discard);
     for (flags, no_hole) in [(0, true), (1, false)] {
         let op = BlockOp::WriteZeroes { no_hole, fast: false };
-        let zeroes = Wish::Block { op, range: range(512, 1024), fua: false };
+        let zeroes = Command::Block { op, range: range(512, 1024), fua: false };
         assert_eq!(wish_of(&ranged(VIRTIO_BLK_T_WRITE_ZEROES, 1, 2, flags), 1), zeroes);
     }
-    assert_eq!(wish_of(&header(VIRTIO_BLK_T_IN, 7), 1), Wish::Nothing);
+    assert_eq!(wish_of(&header(VIRTIO_BLK_T_IN, 7), 1), Command::Nothing);
 }
 
 #[test]
 fn what_can_not_be_done_is_refused() {
-    let invalid = |what| Wish::Refused(Fault::Invalid(what));
-    let unsupported = Wish::Refused(Fault::Unsupported);
+    let invalid = |what| Command::Refused(Fault::Invalid(what));
+    let unsupported = Command::Refused(Fault::Unsupported);
     assert_eq!(wish_of(&header(99, 0), 1), unsupported);
     assert_eq!(wish_of(&header(VIRTIO_BLK_T_IN, 0), 512), invalid(Invalid::Alignment));
     assert_eq!(
@@ -128,7 +128,7 @@ fn what_can_not_be_done_is_refused() {
         &ranged(VIRTIO_BLK_T_WRITE_ZEROES, 0, 8, 0),
     ] {
         let asked = ask(request, 1, (&[], &[]), false, &export(true));
-        assert_eq!(asked.result.expect("framed").0, Wish::Refused(Fault::ReadOnly));
+        assert_eq!(asked.result.expect("framed").0, Command::Refused(Fault::ReadOnly));
     }
 }
 
@@ -149,7 +149,7 @@ fn without_flushes_writes_are_durable_at_once() {
         (&header(VIRTIO_BLK_T_FLUSH, 0), false),
     ] {
         match ask(request, 1, (&[], &[]), true, &export(false)).result.expect("framed").0 {
-            Wish::Block { fua: got, .. } => assert_eq!(got, fua),
+            Command::Block { fua: got, .. } => assert_eq!(got, fua),
             other => panic!("{other:?}"),
         }
     }
@@ -186,10 +186,10 @@ proptest! {
             false => (header(VIRTIO_BLK_T_IN, 3), bytes + 1),
         };
         let asked = ask(&request, writable, (&readable_cuts, &writable_cuts), false, &export(false));
-        let (wish, status) = asked.result.expect("framed");
+        let (command, status) = asked.result.expect("framed");
         let op = if is_write { BlockOp::Write } else { BlockOp::Read };
         prop_assert_eq!(
-            wish, Wish::Block { op, range: range(3 * 512, u64::from(bytes)), fua: false }
+            command, Command::Block { op, range: range(3 * 512, u64::from(bytes)), fua: false }
         );
         let data = if is_write { &asked.chain.readable } else { &asked.chain.writable };
         prop_assert_eq!(data.iter().map(|segment| segment.length).sum::<u32>(), bytes);

@@ -1,7 +1,7 @@
 //! A guest's driver, for tests. It has memory, writes virtqueues by hand, and reads the used
 //! entries.
 
-use crate::frontend::vhost::memory::{GuestMemory, RegionPlace, Segment};
+use crate::frontend::vhost::memory::{GuestMemory, RegionLayout, Segment};
 use crate::frontend::vhost::queue::{FEATURE_EVENT_INDEX, FEATURE_INDIRECT, Queue, find_rings};
 use crate::frontend::vhost::queue::{QueueStart, Rings};
 use rustix::fs::MemfdFlags;
@@ -34,9 +34,9 @@ impl Driver {
     pub(crate) fn new(size: u16) -> Self {
         let fd = rustix::fs::memfd_create("guest", MemfdFlags::CLOEXEC).expect("memfd");
         rustix::fs::ftruncate(&fd, BYTES).expect("grows");
-        let place =
-            RegionPlace { guest_address: BASE, length: BYTES, user_address: USER, offset: 0 };
-        let memory = Arc::new(GuestMemory::map(vec![(place, fd)]).expect("maps"));
+        let layout =
+            RegionLayout { guest_address: BASE, length: BYTES, user_address: USER, offset: 0 };
+        let memory = Arc::new(GuestMemory::map(vec![(layout, fd)]).expect("maps"));
         Self { memory, size, offered: 0, seen: 0 }
     }
 

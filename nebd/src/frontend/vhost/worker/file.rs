@@ -5,7 +5,7 @@
 
 use super::Worker;
 use crate::backend::inflight::{Limits, Outcome};
-use crate::frontend::vhost::pending_request::{Asked, GuestRequest};
+use crate::frontend::vhost::pending_request::{GuestRequest, PendingRequest};
 use spline_file::RawPiece;
 use spline_types::{BlockOp, Completion};
 use std::sync::Arc;
@@ -27,8 +27,8 @@ impl Worker {
         {
             let Some(entry) = self.table.next_to_send(Limits::VOLUME) else { break };
             let (request, guest) = match &entry.context {
-                Asked::Guest(guest) => (&entry.request, Some(guest)),
-                Asked::Probe | Asked::LastFlush(_) => (&entry.request, None),
+                PendingRequest::Guest(guest) => (&entry.request, Some(guest)),
+                PendingRequest::Probe | PendingRequest::LastFlush(_) => (&entry.request, None),
             };
             let data = guest.filter(|_| request.op.carries_data());
             let pieces = data.into_iter().flat_map(|guest| {
@@ -51,13 +51,13 @@ impl Worker {
     }
 
     /// Takes requests that have ended, and answers the guest.
-    pub(super) fn take_landed(&mut self) {
-        if !self.backend.lent.has_landed() {
+    pub(super) fn answer_completions(&mut self) {
+        if !self.backend.lent.has_completions() {
             return;
         }
         self.now = Instant::now();
-        let mut landed = self.backend.take_completions();
-        for ended in landed.drain(..) {
+        let mut completions = self.backend.take_completions();
+        for ended in completions.drain(..) {
             let Outcome::Answer(entry) = self.table.complete(ended.id, &Completion::Done(()))
             else {
                 tracing::error!(
@@ -65,7 +65,7 @@ impl Worker {
                 );
                 continue;
             };
-            if let (Ok(done), Asked::Guest(guest)) = (&ended.result, &entry.context)
+            if let (Ok(done), PendingRequest::Guest(guest)) = (&ended.result, &entry.context)
                 && entry.request.op == BlockOp::Read
                 && done.moved < entry.request.range.length()
             {
@@ -73,9 +73,9 @@ impl Worker {
             }
             self.answer(entry, ended.result.map(drop));
         }
-        self.backend.recycle(landed);
+        self.backend.recycle(completions);
 
-        if self.backend.lent.has_bad_news() {
+        if self.backend.lent.has_new_sync_failure() {
             // The gateway must learn of a failed sync before the guest does, because it must not
             // lend the file again. If the gateway is away, it is told later.
             let _ = self.report_counts();

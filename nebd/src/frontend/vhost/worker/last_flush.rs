@@ -6,7 +6,7 @@
 
 use super::Worker;
 use super::served_queue::LastFlush;
-use crate::frontend::vhost::pending_request::Asked;
+use crate::frontend::vhost::pending_request::PendingRequest;
 use spline_types::{BlockOp, ByteRange, Fault};
 
 impl Worker {
@@ -26,10 +26,10 @@ impl Worker {
                     BlockOp::Flush,
                     ByteRange::EMPTY,
                     false,
-                    Asked::LastFlush(*queue),
+                    PendingRequest::LastFlush(*queue),
                     self.now,
                 );
-                served.last_flush = LastFlush::Asked;
+                served.last_flush = LastFlush::PendingRequest;
             }
         }
     }

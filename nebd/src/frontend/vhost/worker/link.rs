@@ -8,7 +8,7 @@ use crate::backend::Transport;
 use crate::backend::inflight::Entry;
 use crate::backend::link::{Link, LinkDown, Next};
 use crate::frontend::vhost::order::Report;
-use crate::frontend::vhost::pending_request::{Asked, Event};
+use crate::frontend::vhost::pending_request::{Event, PendingRequest};
 use spline_link::Accepted;
 use spline_types::Fault;
 use std::sync::atomic::Ordering;
@@ -16,13 +16,13 @@ use std::time::Instant;
 
 /// What one read of the link brought.
 #[derive(Default)]
-struct Heard {
-    ended: Vec<(Entry<Asked>, Result<(), Fault>)>,
+struct Events {
+    ended: Vec<(Entry<PendingRequest>, Result<(), Fault>)>,
     resized: Option<u64>,
     renewed: bool,
 }
 
-impl Heard {
+impl Events {
     fn note(&mut self, event: Event) {
         match event {
             Event::Ended(entry, result) => self.ended.push((entry, result)),
@@ -46,15 +46,15 @@ impl Worker {
             }
         }
 
-        let mut heard = Heard { ended: std::mem::take(&mut self.answers), ..Heard::default() };
+        let mut events = Events { ended: std::mem::take(&mut self.answers), ..Events::default() };
         let Self { backend, table, scratch, .. } = self;
         let received = match backend.ring() {
             Some((ring, link)) => {
-                ring.receive_frames(link, table, scratch, self.now, |event| heard.note(event))
+                ring.receive_frames(link, table, scratch, self.now, |event| events.note(event))
             }
-            None => backend.receive_news(scratch, self.now, |size| heard.resized = Some(size)),
+            None => backend.receive_news(scratch, self.now, |size| events.resized = Some(size)),
         };
-        self.act_upon(heard);
+        self.handle(events);
         received.or_else(|why| self.link_failed(&why))
     }
 
@@ -72,28 +72,28 @@ impl Worker {
 
     /// Takes completions of the lent file and of the link's ring.
     pub(super) fn take_answers(&mut self) -> anyhow::Result<()> {
-        self.take_landed();
+        self.answer_completions();
         let Some((ring, _)) = self.backend.ring() else { return Ok(()) };
         ring.link().ring.wake();
-        let mut heard = Heard { ended: std::mem::take(&mut self.answers), ..Heard::default() };
-        let received = ring.receive(&mut self.table, |event| heard.note(event));
-        self.act_upon(heard);
+        let mut events = Events { ended: std::mem::take(&mut self.answers), ..Events::default() };
+        let received = ring.receive(&mut self.table, |event| events.note(event));
+        self.handle(events);
         received.or_else(|why| self.link_failed(&why))
     }
 
-    fn act_upon(&mut self, mut heard: Heard) {
-        if !heard.ended.is_empty() {
+    fn handle(&mut self, mut events: Events) {
+        if !events.ended.is_empty() {
             self.now = Instant::now();
         }
-        if let Some(size) = heard.resized {
+        if let Some(size) = events.resized {
             self.setup.size.fetch_max(size, Ordering::AcqRel);
             self.setup.reports.put(Report::Resized { size });
         }
-        for (entry, result) in heard.ended.drain(..) {
+        for (entry, result) in events.ended.drain(..) {
             self.answer(entry, result);
         }
-        self.answers = heard.ended;
-        if heard.renewed {
+        self.answers = events.ended;
+        if events.renewed {
             let replays = self.table.renew();
             self.setup.metrics.replays.inc_by(replays as u64);
             self.drop_abandoned();
@@ -128,8 +128,7 @@ impl Worker {
     /// sent again, because their memory may be in other use by now. A probe proves that the gateway
     /// has finished them.
     pub(super) fn drop_abandoned(&mut self) {
-        let is_abandoned =
-            |entry: &Entry<Asked>| matches!(&entry.context, Asked::Guest(guest) if guest.abandoned);
+        let is_abandoned = |entry: &Entry<PendingRequest>| matches!(&entry.context, PendingRequest::Guest(guest) if guest.abandoned);
         let unsent = self.table.unsent();
         let abandoned: Vec<_> =
             unsent.filter(|id| self.table.get(*id).is_some_and(is_abandoned)).collect();

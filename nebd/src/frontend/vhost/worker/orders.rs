@@ -3,27 +3,27 @@
 //! Part of the worker: starts and stops queues, and waits for the requests of an abandoned
 //! connection. Must not know: virtqueues, frames.
 
-use super::served_queue::Served;
+use super::served_queue::ServedQueue;
 use super::{QUEUES, Worker};
 use crate::backend::link::Link;
 use crate::frontend::vhost::order::{Done, Order, Report};
-use crate::frontend::vhost::pending_request::Asked;
+use crate::frontend::vhost::pending_request::PendingRequest;
 use crate::frontend::vhost::queue::QueueError;
 use crate::frontend::vhost::queue::QueueStart;
 use spline_types::{BlockOp, ByteRange};
 
 impl Worker {
     pub(super) fn report(&self, done: Done) {
-        self.setup.reports.put(Report::Obeyed { worker: self.setup.number, done });
+        self.setup.reports.put(Report::Executed { worker: self.setup.number, done });
     }
 
-    pub(super) fn obey_all(&mut self) {
+    pub(super) fn execute_orders(&mut self) {
         for order in self.setup.orders.take() {
-            self.obey(order);
+            self.execute(order);
         }
     }
 
-    pub(super) fn obey(&mut self, order: Order) {
+    pub(super) fn execute(&mut self, order: Order) {
         match order {
             Order::Start(start) => return self.start(*start),
             Order::Stop { queue } => {
@@ -80,7 +80,7 @@ impl Worker {
     pub(super) fn start(&mut self, start: QueueStart) {
         let queue = start.queue;
         let next_available = start.next_available;
-        match Served::new(start, &self.poller, QUEUES + u64::from(queue)) {
+        match ServedQueue::new(start, &self.poller, QUEUES + u64::from(queue)) {
             Ok(mut served) => {
                 self.setup.metrics.resubmitted.inc_by(served.queue.orphans() as u64);
                 if self.was_lost {
@@ -112,7 +112,7 @@ impl Worker {
         let unsent: Vec<_> = self.table.unsent().collect();
         unsent.into_iter().for_each(|id| drop(self.table.forget(id)));
         self.table.contexts_mut(|asked| {
-            if let Asked::Guest(guest) = asked {
+            if let PendingRequest::Guest(guest) = asked {
                 guest.abandoned = true;
             }
         });
@@ -127,9 +127,15 @@ impl Worker {
     pub(super) fn probe(&mut self) {
         // One probe is enough: it is sent again on each new link until it is answered.
         let mut is_asked = false;
-        self.table.contexts_mut(|asked| is_asked |= matches!(asked, Asked::Probe));
+        self.table.contexts_mut(|asked| is_asked |= matches!(asked, PendingRequest::Probe));
         if !self.lost && !is_asked {
-            self.table.admit(BlockOp::Flush, ByteRange::EMPTY, false, Asked::Probe, self.now);
+            self.table.admit(
+                BlockOp::Flush,
+                ByteRange::EMPTY,
+                false,
+                PendingRequest::Probe,
+                self.now,
+            );
         }
     }
 

@@ -4,12 +4,12 @@
 //! table or answered here at once. `bounded`: a chain is fetched only if the table has a place for
 //! it. Must not know: the link.
 
-use super::served_queue::Served;
-use super::{FETCHES_PER_TURN, SPARE_SEGMENTS_MAX, Worker};
+use super::served_queue::ServedQueue;
+use super::{FETCHES_PER_ITERATION, SPARE_SEGMENTS_MAX, Worker};
 use crate::backend::inflight::Entry;
-use crate::frontend::vhost::pending_request::{Asked, GuestRequest};
+use crate::frontend::vhost::pending_request::{GuestRequest, PendingRequest};
 use crate::frontend::vhost::queue::{Chain, QueueError};
-use crate::frontend::vhost::request::{self, Wish, understand};
+use crate::frontend::vhost::request::{self, Command, parse};
 use crate::frontend::vhost::status::{BlkStatus, blk_status};
 use spline_link::ring::PIECES_MAX;
 use spline_types::limits::VOLUME_INFLIGHT_REQUESTS;
@@ -35,7 +35,7 @@ impl Worker {
         let mut room = true;
         let mut queues = std::mem::take(&mut self.queues);
         for (number, served) in &mut queues {
-            for _ in 0..FETCHES_PER_TURN {
+            for _ in 0..FETCHES_PER_ITERATION {
                 room = self.table.has_room(BlockOp::Flush, ByteRange::EMPTY);
                 if !room || !served.is_open() {
                     break;
@@ -70,21 +70,22 @@ impl Worker {
     pub(super) fn take(
         &mut self,
         number: u16,
-        served: &mut Served,
+        served: &mut ServedQueue,
         chain: &mut Chain,
     ) -> Result<(), QueueError> {
         let memory = Arc::clone(served.queue.memory());
         self.setup.export.geometry.size = self.setup.size.load(Ordering::Acquire);
-        let understood = match memory.is_damaged() {
+        let parsed = match memory.is_damaged() {
             true => Err(QueueError::Truncated),
-            false => understand(chain, &memory, &self.setup.export, served.writethrough),
+            false => parse(chain, &memory, &self.setup.export, served.writethrough),
         };
-        let (wish, status) = understood.inspect_err(|_| served.queue.forget(chain.head))?;
-        let wish = if pieces_of(chain) > PIECES_MAX { Wish::Refused(TOO_LARGE) } else { wish };
+        let (command, status) = parsed.inspect_err(|_| served.queue.forget(chain.head))?;
+        let command =
+            if pieces_of(chain) > PIECES_MAX { Command::Refused(TOO_LARGE) } else { command };
         let fenced = self.lost || served.fenced > 0;
         served.fenced = served.fenced.saturating_sub(1);
-        let (written, outcome) = match wish {
-            Wish::Block { op, range, fua } if !fenced => {
+        let (written, outcome) = match command {
+            Command::Block { op, range, fua } if !fenced => {
                 let mut data = self.spare.pop().unwrap_or_default();
                 std::mem::swap(
                     &mut data,
@@ -98,22 +99,22 @@ impl Worker {
                     status,
                     abandoned: false,
                 };
-                self.table.admit(op, range, fua, Asked::Guest(guest), self.now);
+                self.table.admit(op, range, fua, PendingRequest::Guest(guest), self.now);
                 if let Some(answered) = self.answered.take() {
                     self.polling.learn(self.now.saturating_duration_since(answered));
                 }
                 return Ok(());
             }
-            Wish::Block { op, .. } => (0, self.table.unflushed().fenced(op)),
-            Wish::Serial => {
+            Command::Block { op, .. } => (0, self.table.unflushed().fenced(op)),
+            Command::Serial => {
                 let serial = self.setup.serial.get().map_or("", String::as_str);
                 let written = request::write_serial(&memory, &chain.writable, serial);
                 // After the write: the front-end may copy the page as soon as it is marked.
                 memory.log(&chain.writable, &memory);
                 (written, Ok(()))
             }
-            Wish::Nothing => (0, Ok(())),
-            Wish::Refused(fault) => (0, Err(fault)),
+            Command::Nothing => (0, Ok(())),
+            Command::Refused(fault) => (0, Err(fault)),
         };
         if let Err(fault) = outcome {
             self.setup.metrics.refused(fault);
@@ -125,24 +126,24 @@ impl Worker {
     }
 
     /// Fails a request that has left the table without an answer from the gateway.
-    pub(super) fn fail(&mut self, entry: Entry<Asked>, fault: Fault) {
+    pub(super) fn fail(&mut self, entry: Entry<PendingRequest>, fault: Fault) {
         let fails =
             fault != Fault::Fenced || self.table.unflushed().fenced(entry.request.op).is_err();
-        if matches!(&entry.context, Asked::Guest(guest) if !guest.abandoned) && fails {
+        if matches!(&entry.context, PendingRequest::Guest(guest) if !guest.abandoned) && fails {
             self.setup.metrics.log(fault);
         }
         self.answer(entry, Err(fault));
     }
 
     /// Answers a request that has left the table, unless its front-end has disconnected.
-    pub(super) fn answer(&mut self, entry: Entry<Asked>, mut result: Result<(), Fault>) {
+    pub(super) fn answer(&mut self, entry: Entry<PendingRequest>, mut result: Result<(), Fault>) {
         let request = &entry.request;
         let volatile_cache = self.setup.export.traits.volatile_cache;
         result = self.table.unflushed().ended(request, entry.mark, volatile_cache, result);
         let mut guest = match entry.context {
-            Asked::Guest(guest) => guest,
-            Asked::LastFlush(queue) => return self.end_last_flush(queue, result),
-            Asked::Probe => return,
+            PendingRequest::Guest(guest) => guest,
+            PendingRequest::LastFlush(queue) => return self.end_last_flush(queue, result),
+            PendingRequest::Probe => return,
         };
         if request.op == BlockOp::Write && guest.memory.is_damaged() {
             // Part of the guest's memory vanished and was replaced by zeros, which may have been

@@ -24,14 +24,14 @@ pub enum LastFlush {
     /// Not begun.
     Due,
     /// In the in-flight table.
-    Asked,
+    PendingRequest,
     /// Ended, or not needed.
     Over,
 }
 
 /// The queue.
 #[derive(Debug)]
-pub struct Served {
+pub struct ServedQueue {
     /// The rings.
     pub queue: Queue,
     enabled: bool,
@@ -59,7 +59,7 @@ pub struct Served {
     error: Option<OwnedFd>,
 }
 
-impl Served {
+impl ServedQueue {
     /// Takes over a queue. Events of its kick descriptor carry `token`.
     ///
     /// # Errors

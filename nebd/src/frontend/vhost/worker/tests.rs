@@ -22,7 +22,7 @@ const HEADERS: u64 = BUFFERS + (2 << 20);
 mod migration;
 mod operations;
 
-struct Place {
+struct Setting {
     gateway: Gateway,
     link: GatewayLink,
     driver: Driver,
@@ -45,7 +45,7 @@ fn await_ready(fd: BorrowedFd<'_>, what: &str) {
     assert!(poll(&mut fds, Some(&patience)).expect("polls") > 0, "waited too long for {what}");
 }
 
-impl Place {
+impl Setting {
     /// A worker whose link is up; its queue is not started.
     fn new(on_unavailable: OnUnavailable) -> Self {
         let mut place = Self::unwelcomed();
@@ -145,7 +145,7 @@ impl Place {
 
     fn done(&mut self) -> Done {
         match self.report() {
-            Report::Obeyed { done, .. } => done,
+            Report::Executed { done, .. } => done,
             other => panic!("not obeyed: {other:?}"),
         }
     }
@@ -199,7 +199,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for Setting {
     fn drop(&mut self) {
         // Otherwise the worker would wait until its volume is given back.
         self.link = GatewayLink::unconnected();
@@ -212,8 +212,8 @@ impl Drop for Place {
 }
 
 #[test]
-fn requests_are_carried_out_and_answered_once() {
-    let mut place = Place::serving();
+fn requests_are_executed_and_answered_once() {
+    let mut place = Setting::serving();
     place.driver.put(BUFFERS, &[7; 4096]);
     place.write(0, 8, 0, 4096);
     let (request, data) = place.link.request();
@@ -237,7 +237,7 @@ fn requests_are_carried_out_and_answered_once() {
 
 #[test]
 fn a_guest_that_is_early_waits_until_the_volume_is_known() {
-    let mut place = Place::unwelcomed();
+    let mut place = Setting::unwelcomed();
     place.start(None);
     place.write(0, 8, 0, 512);
     // The second order is carried out after the turn that has seen the first one and the request.
@@ -254,7 +254,7 @@ fn a_guest_that_is_early_waits_until_the_volume_is_known() {
 
 #[test]
 fn a_guest_may_use_what_another_worker_has_heard_of() {
-    let mut place = Place::serving();
+    let mut place = Setting::serving();
     let end = place.size.load(Ordering::Acquire);
     place.write(0, end / 512, 0, 512);
     assert_eq!((place.used(), place.status(0)), (vec![(0, 1)], 1), "past the end");
@@ -269,7 +269,7 @@ fn a_guest_may_use_what_another_worker_has_heard_of() {
 
 #[test]
 fn replay_before_new() {
-    let mut place = Place::serving();
+    let mut place = Setting::serving();
     place.driver.put(BUFFERS, &[1; 512]);
     place.write(0, 0, 0, 512);
     place.read(4, 1, 4096, 512);
@@ -295,7 +295,7 @@ fn replay_before_new() {
 
 #[test]
 fn a_queue_stops_when_everything_is_answered() {
-    let mut place = Place::serving();
+    let mut place = Setting::serving();
     place.write(0, 0, 0, 512);
     let (request, _) = place.link.request();
     place.orders.put(Order::Stop { queue: 0 });
@@ -314,7 +314,7 @@ fn a_queue_stops_when_everything_is_answered() {
 
 #[test]
 fn what_an_abandoned_connection_sent_is_waited_for() {
-    let mut place = Place::serving();
+    let mut place = Setting::serving();
     place.read(0, 0, 0, 512);
     let (request, _) = place.link.request();
     place.orders.put(Order::Abandon);
@@ -331,7 +331,7 @@ fn what_an_abandoned_connection_sent_is_waited_for() {
 
 #[test]
 fn what_an_abandoned_connection_sent_is_not_sent_again() {
-    let mut place = Place::serving();
+    let mut place = Setting::serving();
     place.write(0, 0, 0, 512);
     place.link.request();
     place.link.hang_up();
@@ -342,7 +342,7 @@ fn what_an_abandoned_connection_sent_is_not_sent_again() {
     assert_eq!(probe.op, BlockOp::Flush, "its memory may hold anything by now");
     link.done(probe.id, &[]);
     let reports: Vec<_> = std::iter::from_fn(|| match place.report() {
-        Report::Obeyed { done: Done::Abandoned, .. } => None,
+        Report::Executed { done: Done::Abandoned, .. } => None,
         other => Some(other),
     })
     .collect();
@@ -353,7 +353,7 @@ fn what_an_abandoned_connection_sent_is_not_sent_again() {
 
 #[test]
 fn a_broken_queue_is_told_and_can_be_started_anew() {
-    let mut place = Place::serving();
+    let mut place = Setting::serving();
     place.driver.describe(0, BUFFERS, 16, 1, 0);
     place.kick_off(0);
     assert!(matches!(place.report(), Report::Broken { queue: 0, why: QueueError::Loop(0) }));
@@ -370,7 +370,7 @@ fn a_broken_queue_is_told_and_can_be_started_anew() {
 
 #[test]
 fn a_lost_volume_fails_requests_until_it_is_had_again() {
-    let mut place = Place::serving();
+    let mut place = Setting::serving();
     place.write(0, 0, 0, 512);
     place.link.request();
     place.link.say(Message::Lost);
@@ -391,7 +391,7 @@ fn a_lost_volume_fails_requests_until_it_is_had_again() {
 
 #[test]
 fn requests_fail_when_the_policy_says_so() {
-    let mut place = Place::new(OnUnavailable::FailAfter(Duration::from_millis(50)));
+    let mut place = Setting::new(OnUnavailable::FailAfter(Duration::from_millis(50)));
     place.start(None);
     place.write(0, 0, 0, 512);
     place.link.request();
@@ -404,7 +404,7 @@ fn requests_fail_when_the_policy_says_so() {
 fn a_worker_that_comes_after_another_carries_out_what_that_left() {
     let (fd, length) = InflightRegion::create(1, 64).expect("creates");
     let region = || Arc::new(InflightRegion::adopt(fd.as_fd(), 0, length, 1, 64).expect("adopts"));
-    let mut place = Place::new(OnUnavailable::Wait);
+    let mut place = Setting::new(OnUnavailable::Wait);
     place.start(Some(&region()));
     place.driver.put(BUFFERS, &[5; 512]);
     for head in [8, 0, 4] {
@@ -414,7 +414,7 @@ fn a_worker_that_comes_after_another_carries_out_what_that_left() {
     place.link.done(sent[1].id, &[]);
     assert_eq!(place.used(), [(0, 1)]);
     // The process dies here. The guest's memory and the record stay.
-    let mut next = Place::new(OnUnavailable::Wait);
+    let mut next = Setting::new(OnUnavailable::Wait);
     std::mem::swap(&mut next.driver, &mut place.driver);
     next.start(Some(&region()));
     for sector in [8, 4] {
@@ -431,7 +431,7 @@ fn a_worker_that_comes_after_another_carries_out_what_that_left() {
 
 #[test]
 fn it_says_goodbye() {
-    let mut place = Place::serving();
+    let mut place = Setting::serving();
     let mut link = std::mem::replace(&mut place.link, GatewayLink::unconnected());
     place.orders.put(Order::End);
     assert!(link.says_goodbye());
@@ -442,7 +442,7 @@ fn it_says_goodbye() {
 
 #[test]
 fn a_worker_that_joins_a_served_volume_does_not_give_it_up() {
-    let mut place = Place::with(None);
+    let mut place = Setting::with(None);
     let hello = Hello { identity: Identity::new(0, 1), ..Gateway::hello(true) };
     place.orders.put(Order::Join(Box::new(hello)));
     assert_eq!(place.done(), Done::Other);
@@ -453,7 +453,7 @@ fn a_worker_that_joins_a_served_volume_does_not_give_it_up() {
 
 #[test]
 fn a_guest_that_a_killed_process_did_not_notify_is_notified_at_the_start() {
-    let mut place = Place::new(OnUnavailable::Wait);
+    let mut place = Setting::new(OnUnavailable::Wait);
     place.start(None);
     await_ready(place.call.as_fd(), "a notification");
 }
@@ -462,7 +462,7 @@ fn a_guest_that_a_killed_process_did_not_notify_is_notified_at_the_start() {
 fn what_was_asked_before_another_had_the_volume_is_not_written_over_what_that_one_wrote() {
     let (fd, length) = InflightRegion::create(1, 64).expect("creates");
     let region = Arc::new(InflightRegion::adopt(fd.as_fd(), 0, length, 1, 64).expect("adopts"));
-    let mut place = Place::new(OnUnavailable::Wait);
+    let mut place = Setting::new(OnUnavailable::Wait);
     place.start(Some(&region));
     place.write(0, 0, 0, 512);
     place.link.request();
@@ -484,7 +484,7 @@ fn what_was_asked_before_another_had_the_volume_is_not_written_over_what_that_on
 
 #[test]
 fn a_chain_waits_a_moment_for_memory_that_was_taken_away() {
-    let mut place = Place::serving();
+    let mut place = Setting::serving();
     place.write(0, 0, 0, 512);
     let (request, _) = place.link.request();
     place.link.done(request.id, &[]);
@@ -497,7 +497,7 @@ fn a_chain_waits_a_moment_for_memory_that_was_taken_away() {
 
 #[test]
 fn what_a_gateway_withdrew_is_sent_again_on_the_same_link() {
-    let mut place = Place::serving();
+    let mut place = Setting::serving();
     for head in [0, 4, 8] {
         place.write(head, u64::from(head), u64::from(head) * 512, 512);
     }
@@ -527,7 +527,7 @@ fn what_a_gateway_withdrew_is_sent_again_on_the_same_link() {
 
 #[test]
 fn memory_is_passed_on_once_and_taken_back_when_it_is_gone() {
-    let mut place = Place::serving();
+    let mut place = Setting::serving();
     for head in [0, 4] {
         place.write(head, 0, 0, 512);
         let (request, _) = place.link.request();
@@ -567,7 +567,7 @@ fn memory_is_passed_on_once_and_taken_back_when_it_is_gone() {
 
 #[test]
 fn an_answer_that_nobody_asked_for_cuts_the_link() {
-    let mut place = Place::serving();
+    let mut place = Setting::serving();
     place.write(0, 0, 0, 512);
     let (request, _) = place.link.request();
     place.link.done(RequestId::new(request.id.get() + 1), &[]);

@@ -63,9 +63,9 @@ fn a_sigbus_of_others_still_ends_the_process() {
 fn places_in_the_table_come_back() {
     let fd = file(PAGE);
     let reached = REACHED.load(Ordering::Acquire);
-    for _ in 0..SLOTS * 2 {
+    for _ in 0..ENTRIES * 2 {
         drop(Mapping::shared(fd.as_fd(), 0, PAGE).expect("there is always a place"));
     }
     // Other tests map at the same time.
-    assert!(REACHED.load(Ordering::Acquire) < reached + SLOTS / 2);
+    assert!(REACHED.load(Ordering::Acquire) < reached + ENTRIES / 2);
 }

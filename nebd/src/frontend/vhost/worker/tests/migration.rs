@@ -7,7 +7,7 @@ use spline_types::Completion;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
-impl Place {
+impl Setting {
     /// A worker that has answered a write from a volatile cache.
     fn cached() -> Self {
         let mut place = Self::unwelcomed();
@@ -40,7 +40,7 @@ impl Place {
         file
     }
 
-    /// Checks that nothing is reported during a whole turn of the worker.
+    /// Checks that nothing is reported during a whole iteration of the worker.
     fn is_silent(&mut self) {
         for _ in 0..2 {
             self.orders.put(Order::Doorbell { queue: 0, doorbell: Doorbell::Error, fd: None });
@@ -58,7 +58,7 @@ impl Place {
 #[test]
 fn a_read_from_before_the_log_is_marked_in_the_newest_one_however_it_ends() {
     for completion in [Completion::Done(()), Completion::Failed(Fault::Corrupt)] {
-        let mut place = Place::serving();
+        let mut place = Setting::serving();
         place.read(0, 0, 4000, 512);
         place.complete(BlockOp::Read, Completion::Withdrawn);
         place.begin_log();
@@ -76,7 +76,7 @@ fn a_read_from_before_the_log_is_marked_in_the_newest_one_however_it_ends() {
 
 #[test]
 fn a_stop_waits_for_requests_and_then_for_a_flush_while_gateways_come_and_go() {
-    let mut place = Place::cached();
+    let mut place = Setting::cached();
     place.begin_log();
     place.write(4, 0, 0, 512);
     place.link.request();
@@ -96,7 +96,7 @@ fn a_stop_waits_for_requests_and_then_for_a_flush_while_gateways_come_and_go() {
 /// available index.
 #[test]
 fn a_queue_is_disabled_when_all_that_was_offered_is_answered_and_flushed() {
-    let mut place = Place::cached();
+    let mut place = Setting::cached();
     place.begin_log();
     place.write(4, 0, 0, 512);
     let (under_way, _) = place.link.request();
@@ -112,7 +112,7 @@ fn a_queue_is_disabled_when_all_that_was_offered_is_answered_and_flushed() {
     place.link.done(under_way.id, &[]);
     let (flush, _) = place.link.request();
     assert_eq!(flush.op, BlockOp::Flush, "what is offered later waits");
-    assert!(!place.reports.take().iter().any(|report| matches!(report, Report::Obeyed { .. })));
+    assert!(!place.reports.take().iter().any(|report| matches!(report, Report::Executed { .. })));
     place.link.done(flush.id, &[]);
     assert_eq!((place.done(), place.driver.used()), (Done::Other, vec![(8, 1), (4, 1)]));
 
@@ -130,7 +130,7 @@ fn a_queue_is_disabled_when_all_that_was_offered_is_answered_and_flushed() {
 fn a_pause_is_reported_also_if_the_front_end_leaves_or_the_process_ends() {
     let stopped = Done::Stopped { queue: 0, next_available: 1 };
     for (order, done) in [(Order::Abandon, Done::Abandoned), (Order::Stop { queue: 0 }, stopped)] {
-        let mut place = Place::serving();
+        let mut place = Setting::serving();
         place.write(0, 0, 0, 512);
         let (request, _) = place.link.request();
         place.orders.put(Order::Enable { queue: 0, enabled: false });
@@ -149,7 +149,7 @@ fn a_pause_is_reported_also_if_the_front_end_leaves_or_the_process_ends() {
 
 #[test]
 fn a_log_that_comes_after_the_start_gets_the_used_ring() {
-    let mut place = Place::serving();
+    let mut place = Setting::serving();
     place.orders.put(Order::Enable { queue: 0, enabled: false });
     assert_eq!(place.done(), Done::Other);
 
@@ -160,7 +160,7 @@ fn a_log_that_comes_after_the_start_gets_the_used_ring() {
 
 #[test]
 fn a_paused_guest_is_flushed_too_and_only_once() {
-    let mut place = Place::cached();
+    let mut place = Setting::cached();
     place.orders.put(Order::Stop { queue: 0 });
     place.complete(BlockOp::Flush, Completion::Done(()));
     assert_eq!(place.done(), Done::Stopped { queue: 0, next_available: 1 });
@@ -173,7 +173,7 @@ fn a_paused_guest_is_flushed_too_and_only_once() {
 #[test]
 fn a_flush_of_a_lost_volume_succeeds_only_if_all_was_flushed() {
     for was_flushed in [true, false] {
-        let mut place = Place::cached();
+        let mut place = Setting::cached();
         if was_flushed {
             place.offer_flush(4);
             place.complete(BlockOp::Flush, Completion::Done(()));

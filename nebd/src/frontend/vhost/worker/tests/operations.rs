@@ -21,25 +21,25 @@ const EACH: [(u32, u32, BlockOp); 6] = [
 
 /// How the gateway or its link disappears. Afterwards the next one is there. The id belongs to a
 /// request that the gateway has.
-type Go = fn(&mut Place, RequestId);
+type Go = fn(&mut Setting, RequestId);
 
-fn lose_link(place: &mut Place, _: RequestId) {
+fn lose_link(place: &mut Setting, _: RequestId) {
     place.link.hang_up();
     place.welcome(OnUnavailable::Wait);
 }
 
-fn withdraw_and_leave(place: &mut Place, id: RequestId) {
+fn withdraw_and_leave(place: &mut Setting, id: RequestId) {
     place.link.withdraw(id);
     place.link.say(Message::Leaving);
     lose_link(place, id);
 }
 
-fn withdraw_and_hand_over(place: &mut Place, id: RequestId) {
+fn withdraw_and_handover(place: &mut Setting, id: RequestId) {
     place.link.withdraw(id);
     place.link.say(Message::Renewed { epoch: Epoch::new(9) });
 }
 
-impl Place {
+impl Setting {
     /// Offers a request with data at `BUFFERS`, for eight sectors from sector 24 on.
     fn ask(&mut self, head: u16, (kind, flags, op): (u32, u32, BlockOp)) {
         let header = self.header(head, kind, if op.carries_data() { 24 } else { 0 });
@@ -64,9 +64,9 @@ impl Place {
 }
 
 /// Sends each operation to a gateway, which then disappears by `go`.
-fn each_is_carried_out_once(go: Go) {
+fn each_is_executed_once(go: Go) {
     for features in [FLUSHES, 0] {
-        let mut place = Place::new(OnUnavailable::Wait);
+        let mut place = Setting::new(OnUnavailable::Wait);
         place.start_with(features, None);
         for (number, what) in EACH.into_iter().enumerate() {
             let (op, head) = (what.2, 4 * number as u16);
@@ -106,16 +106,16 @@ fn each_is_carried_out_once(go: Go) {
 }
 
 #[test]
-fn each_operation_of_a_lost_link_is_carried_out_once() {
-    each_is_carried_out_once(lose_link);
+fn each_operation_of_a_lost_link_is_executed_once() {
+    each_is_executed_once(lose_link);
 }
 
 #[test]
-fn each_operation_that_a_leaving_gateway_withdraws_is_carried_out_once_by_the_next() {
-    each_is_carried_out_once(withdraw_and_leave);
+fn each_operation_that_a_leaving_gateway_withdraws_is_executed_once_by_the_next() {
+    each_is_executed_once(withdraw_and_leave);
 }
 
 #[test]
-fn each_operation_that_is_withdrawn_for_a_hand_over_is_carried_out_once_on_the_same_link() {
-    each_is_carried_out_once(withdraw_and_hand_over);
+fn each_operation_that_is_withdrawn_for_a_handover_is_executed_once_on_the_same_link() {
+    each_is_executed_once(withdraw_and_handover);
 }
