@@ -5,10 +5,10 @@
 //! unanswered requests in an [`inflight`] table. Must not know: NBD, virtio.
 
 pub mod export;
-pub mod file;
+pub(crate) mod file;
 pub mod inflight;
 pub mod link;
-pub mod status_file;
+pub(crate) mod status_file;
 pub mod takeover;
 
 use crate::metrics::Metrics;

@@ -2,7 +2,7 @@
 
 pub mod connection_id;
 pub mod device;
-pub mod listener;
+pub(crate) mod listener;
 pub mod nbd;
 pub mod resources;
 pub mod vhost;

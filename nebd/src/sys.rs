@@ -1,9 +1,9 @@
 //! Thin wrappers of the operating system.
 
 pub mod allocator;
-pub mod file;
-pub mod poller;
+pub(crate) mod file;
+pub(crate) mod poller;
 pub(crate) mod random;
-pub mod socket;
-pub mod uring;
-pub mod user;
+pub(crate) mod socket;
+pub(crate) mod uring;
+pub(crate) mod user;

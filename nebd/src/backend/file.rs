@@ -15,8 +15,8 @@
 mod requests;
 #[cfg(test)]
 mod tests;
-pub mod threads;
-pub mod uring;
+mod threads;
+pub(crate) mod uring;
 
 use crate::sys::poller::Poller;
 use requests::{Operation, Operations};

@@ -7,7 +7,7 @@
 //! completion finds nothing. `replay_before_new`: requests are sent in the order in which they were
 //! admitted, and a lost link makes all sent requests unsent again. `bounded`: [`Limits`].
 
-pub mod unflushed;
+pub(crate) mod unflushed;
 
 use spline_types::limits::VOLUME_INFLIGHT_REQUESTS;
 use spline_types::{BlockOp, BlockRequest, ByteRange, Completion, RequestId};

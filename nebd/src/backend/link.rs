@@ -10,8 +10,8 @@
 //! `replay_before_new`: when a link is lost, its owner makes the in-flight table send all
 //! unanswered requests again, oldest first, before new ones.
 
-pub mod frames;
-pub mod lent_file;
+pub(crate) mod frames;
+pub(crate) mod lent_file;
 #[cfg(test)]
 mod tests;
 

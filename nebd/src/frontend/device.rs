@@ -8,7 +8,7 @@
 //!
 //! The device outlives both. While no nebd serves it, requests wait in the kernel.
 
-pub mod attachment;
+pub(crate) mod attachment;
 pub mod supervisor;
 
 use crate::config::KnownSession;

@@ -21,7 +21,7 @@ use std::time::Duration;
 const SOCKET_MODE: u32 = 0o660;
 /// Pause after accepting a client failed. It fails when no descriptors are left, which lasts a
 /// while.
-pub const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
+pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
 /// Connections that may wait to be accepted. nebd accepts fewer than this in one iteration.
 const BACKLOG: i32 = 128;
 /// Silence after which the kernel checks that a TCP client's host is alive. Without the check, a

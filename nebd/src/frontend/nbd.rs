@@ -12,18 +12,18 @@
 //! Must not know: the cluster. Handshake, transmission and reply are state machines over bytes and
 //! touch no socket (`guest_cannot_crash_us`).
 
-pub mod buffer_area;
+mod buffer_area;
 pub mod connection;
-pub mod errno;
-pub mod event_loop;
-pub mod handshake;
-pub mod long_request;
+mod errno;
+pub(crate) mod event_loop;
+mod handshake;
+mod long_request;
 pub mod memory_budget;
-pub mod pipes;
-pub mod reply;
-pub mod ring_transport;
-pub mod send_queue;
+mod pipes;
+mod reply;
+pub(crate) mod ring_transport;
+mod send_queue;
 pub mod socket_reader;
 pub mod transmission;
-pub mod vectored;
+mod vectored;
 pub mod volume;

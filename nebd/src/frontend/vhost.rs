@@ -15,21 +15,21 @@
 //! frames, the cluster. `guest_cannot_crash_us`: bytes written by the guest are copied once, then
 //! checked, then used.
 
-pub mod config;
-pub mod connection;
-pub mod control;
+mod config;
+mod connection;
+mod control;
 pub mod device;
 pub mod inflight_record;
 pub mod memory;
 pub mod message;
 pub mod order;
-pub mod pending_request;
+mod pending_request;
 pub mod queue;
 pub mod request;
-pub mod ring_transport;
-pub mod serial;
+pub(crate) mod ring_transport;
+pub(crate) mod serial;
 pub mod status;
-pub mod worker;
+mod worker;
 
 #[cfg(test)]
 mod tests;

@@ -22,7 +22,7 @@
 //! this process's files at its end. Then dead sockets and empty status files stay behind; readers
 //! skip them and the next start replaces them.
 
-pub mod seccomp;
+mod seccomp;
 
 use crate::sys::user::Account;
 use landlock::{

@@ -11,13 +11,13 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
 /// Reads from one socket before the others get their turn.
-pub const READS_PER_ITERATION: usize = 4;
+pub(crate) const READS_PER_ITERATION: usize = 4;
 /// Send buffer that is asked for, bytes: a large request then takes few calls. The system may allow
 /// less.
 const SEND_BUFFER_BYTES: usize = 1 << 20;
 
 /// Asks for a larger send buffer. Without it everything works, in more calls.
-pub fn widen(socket: BorrowedFd<'_>) {
+pub(crate) fn widen(socket: BorrowedFd<'_>) {
     if let Err(error) = rustix::net::sockopt::set_socket_send_buffer_size(socket, SEND_BUFFER_BYTES)
     {
         tracing::debug!(%error, "socket keeps its send buffer");
@@ -59,7 +59,7 @@ pub enum Received {
 ///
 /// # Errors
 /// Those of read.
-pub fn read_after(
+pub(crate) fn read_after(
     socket: BorrowedFd<'_>,
     partial: &mut Vec<u8>,
     scratch: &mut [u8],

@@ -2,7 +2,7 @@
 
 /// The operations of io_uring_register that stay allowed: to enable the ring, and to change its
 /// table of files.
-pub const REGISTER_LEFT: [u8; 2] = [REGISTER_FILES_UPDATE, REGISTER_ENABLE_RINGS];
+pub(crate) const REGISTER_LEFT: [u8; 2] = [REGISTER_FILES_UPDATE, REGISTER_ENABLE_RINGS];
 
 const REGISTER_FILES_UPDATE: u8 = 6;
 

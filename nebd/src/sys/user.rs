@@ -15,7 +15,7 @@ const ACCOUNT_BYTES: usize = 64 << 10;
 
 /// A user of this machine.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Account {
+pub(crate) struct Account {
     name: CString,
     uid: u32,
     gid: u32,
@@ -26,7 +26,7 @@ impl Account {
     ///
     /// # Errors
     /// If there is no such user.
-    pub fn find(name: &str) -> anyhow::Result<Self> {
+    pub(crate) fn find(name: &str) -> anyhow::Result<Self> {
         let text = CString::new(name).context("user's name has a zero byte")?;
         let mut strings = vec![0; ACCOUNT_BYTES];
         let mut entry = MaybeUninit::<libc::passwd>::zeroed();
@@ -58,7 +58,7 @@ impl Account {
     ///
     /// # Errors
     /// Those of the file system.
-    pub fn own(&self, files: &[PathBuf]) -> anyhow::Result<()> {
+    pub(crate) fn own(&self, files: &[PathBuf]) -> anyhow::Result<()> {
         if self.is_current() {
             return Ok(());
         }
@@ -81,7 +81,7 @@ impl Account {
     ///
     /// # Errors
     /// If this process runs neither as root nor as that user.
-    pub fn check(&self) -> anyhow::Result<()> {
+    pub(crate) fn check(&self) -> anyhow::Result<()> {
         let name = CStr::to_string_lossy(&self.name);
         let may_change =
             || capabilities(None).is_ok_and(|has| has.effective.contains(CapabilitySet::SETUID));
@@ -97,7 +97,7 @@ impl Account {
     ///
     /// # Errors
     /// If this process runs neither as root nor as that user.
-    pub fn become_it(&self) -> anyhow::Result<()> {
+    pub(crate) fn become_it(&self) -> anyhow::Result<()> {
         if self.is_current() {
             return self.give_up_capabilities();
         }

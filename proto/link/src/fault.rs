@@ -8,7 +8,7 @@ use spline_types::{Completion, Fault, Invalid, Unavailable};
 const WITHDRAWN: u16 = u16::MAX;
 
 /// The code of a fault; never 0 and never the withdrawn code.
-pub const fn fault_code(fault: Fault) -> u16 {
+pub(crate) const fn fault_code(fault: Fault) -> u16 {
     match fault {
         Fault::Invalid(Invalid::PastEnd) => 1,
         Fault::Invalid(Invalid::TooLarge) => 2,
@@ -31,7 +31,7 @@ pub const fn fault_code(fault: Fault) -> u16 {
 ///
 /// # Errors
 /// `Unknown` for a code that is not in the list.
-pub const fn fault_from_code(code: u16) -> Result<Fault, LinkError> {
+pub(crate) const fn fault_from_code(code: u16) -> Result<Fault, LinkError> {
     Ok(match code {
         1 => Fault::Invalid(Invalid::PastEnd),
         2 => Fault::Invalid(Invalid::TooLarge),

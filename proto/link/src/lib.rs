@@ -43,9 +43,9 @@
 //! of them.
 
 pub mod counts;
-pub mod error;
+mod error;
 pub mod extents;
-pub mod fault;
+mod fault;
 pub mod frame;
 pub mod hello;
 pub mod loan;
@@ -54,7 +54,7 @@ pub mod memory;
 pub mod passing;
 pub mod ring;
 pub mod sender;
-pub mod version;
+mod version;
 pub mod welcome;
 
 mod fields;

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 /// News from the gateway.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum News {
+pub(crate) enum News {
     /// The volume has a new size, bytes.
     Resized(u64),
     /// The gateway wants its file back.
@@ -19,7 +19,7 @@ pub enum News {
 
 /// The frames of such a link.
 #[derive(Debug)]
-pub struct LentLink {
+pub(crate) struct LentLink {
     /// What the socket carries.
     pub frames: Frames,
     /// False for gateways of earlier versions, which do not know this frame.
@@ -28,7 +28,7 @@ pub struct LentLink {
 
 impl LentLink {
     /// For a link that has just come up. `left_over` is what followed the welcome.
-    pub fn new(left_over: Vec<u8>, version: LinkVersion) -> Self {
+    pub(crate) fn new(left_over: Vec<u8>, version: LinkVersion) -> Self {
         Self { frames: Frames::new(left_over), takes_counts: version >= LinkVersion::V5 }
     }
 
@@ -36,7 +36,7 @@ impl LentLink {
     ///
     /// # Errors
     /// The link ended; the caller calls [`Link::fail`].
-    pub fn receive(
+    pub(crate) fn receive(
         &mut self,
         link: &mut Link,
         scratch: &mut [u8],
@@ -61,7 +61,7 @@ impl LentLink {
     ///
     /// # Errors
     /// As [`receive`](Self::receive).
-    pub fn report(&mut self, link: &Link, counts: &Counts) -> Result<bool, LinkDown> {
+    pub(crate) fn report(&mut self, link: &Link, counts: &Counts) -> Result<bool, LinkDown> {
         if !self.takes_counts {
             return Ok(true);
         }

@@ -15,7 +15,7 @@
 //! read's data to its buffer. So once such a link is gone, its area is [retired](Area::retire): its
 //! pages are never handed out again.
 
-pub mod pages;
+mod pages;
 
 use pages::{PAGE_BYTES, Pages, RUNS_MAX, Run, Runs};
 use rustix::fs::{FallocateFlags, fallocate};
@@ -29,7 +29,7 @@ use std::rc::Rc;
 const _: () = assert!(RUNS_MAX <= PIECES_MAX);
 
 /// Memory for `length` bytes of data, in whole pages.
-pub const fn page_bytes(length: u64) -> u64 {
+pub(crate) const fn page_bytes(length: u64) -> u64 {
     length.next_multiple_of(PAGE_BYTES as u64)
 }
 

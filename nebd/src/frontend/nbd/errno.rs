@@ -22,7 +22,7 @@ pub enum NbdError {
 }
 
 /// The error that a client gets when `op` ends with `fault`.
-pub const fn nbd_error(op: BlockOp, fault: Fault) -> NbdError {
+pub(crate) const fn nbd_error(op: BlockOp, fault: Fault) -> NbdError {
     match fault {
         Fault::Invalid(Invalid::PastEnd) => match op {
             BlockOp::Write | BlockOp::WriteZeroes { .. } => NbdError::NoSpace,

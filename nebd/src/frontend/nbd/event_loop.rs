@@ -50,7 +50,7 @@ const ROUNDS_PER_ITERATION: usize = 16;
 const ACCEPTS_PER_ITERATION: usize = 16;
 
 /// What an event loop is made of.
-pub struct Setup {
+pub(crate) struct Setup {
     /// The export.
     pub config: ExportSettings,
     /// How it is served over NBD.
@@ -68,7 +68,7 @@ pub struct Setup {
 }
 
 /// Everything that the thread owns.
-pub struct EventLoop {
+pub(crate) struct EventLoop {
     config: ExportSettings,
     nbd: NbdSettings,
     poller: Poller,
@@ -98,7 +98,7 @@ impl EventLoop {
     ///
     /// # Errors
     /// If there is no descriptor left.
-    pub fn new(setup: Setup) -> anyhow::Result<Self> {
+    pub(crate) fn new(setup: Setup) -> anyhow::Result<Self> {
         let Setup { config, nbd, resources, link, volume, stop, serving } = setup;
         let poller = Poller::new()?;
         poller.add(stop.as_fd(), STOP, EventFlags::IN)?;
@@ -135,7 +135,7 @@ impl EventLoop {
     ///
     /// # Errors
     /// If the gateway refuses the volume, nebd cannot listen for clients, or epoll fails.
-    pub fn run(mut self) -> anyhow::Result<()> {
+    pub(crate) fn run(mut self) -> anyhow::Result<()> {
         let mut ready = Vec::new();
         let mut more = false;
         while !self.is_done() {

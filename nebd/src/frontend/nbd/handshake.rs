@@ -15,17 +15,17 @@ use spline_types::limits::{CHUNK_BLOCK_BYTES, REQUEST_BYTES_MAX};
 use std::fmt;
 
 /// Longest option data that is parsed, bytes: the longest name, and the lists that may follow it.
-pub const OPTION_DATA_MAX: usize = STRING_BYTES_MAX + 1024;
+pub(crate) const OPTION_DATA_MAX: usize = STRING_BYTES_MAX + 1024;
 /// Longest data of a known option that is skipped, bytes, so that the client gets an error reply.
 /// Unknown options may have any length, because their content is not known. Skipping them takes no
 /// memory, and the handshake has a deadline.
-pub const DRAIN_MAX: u32 = 64 << 10;
+pub(crate) const DRAIN_MAX: u32 = 64 << 10;
 /// Most options of one handshake. No client needs more, and each one causes a reply.
-pub const OPTIONS_MAX: u32 = 256;
+pub(crate) const OPTIONS_MAX: u32 = 256;
 
 /// The result of the bytes so far.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Step {
+pub(crate) enum Step {
     /// More bytes are needed.
     NeedMore,
     /// The handshake is over; requests follow.
@@ -38,7 +38,7 @@ pub enum Step {
 
 /// Why a client is disconnected during the handshake.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Violation {
+pub(crate) enum Violation {
     /// Unknown client flags.
     ClientFlags(u32),
     /// Bytes that are not an option.
@@ -80,7 +80,7 @@ enum State {
 
 /// The state machine of one connection's handshake.
 #[derive(Debug)]
-pub struct Handshake {
+pub(crate) struct Handshake {
     state: State,
     fixed: bool,
     no_zeroes: bool,
@@ -92,7 +92,7 @@ pub struct Handshake {
 
 impl Handshake {
     /// Starts a handshake by queueing the server's greeting.
-    pub fn start(out: &mut SendQueue) -> Self {
+    pub(crate) fn start(out: &mut SendQueue) -> Self {
         out.push(&INIT_MAGIC.to_be_bytes());
         out.push(&OPTION_MAGIC.to_be_bytes());
         out.push(&(FLAG_FIXED_NEWSTYLE | FLAG_NO_ZEROES).to_be_bytes());
@@ -107,7 +107,12 @@ impl Handshake {
     }
 
     /// Parses `input` and queues replies. Returns how many bytes it used, and the result.
-    pub fn advance(&mut self, input: &[u8], export: &Export, out: &mut SendQueue) -> (usize, Step) {
+    pub(crate) fn advance(
+        &mut self,
+        input: &[u8],
+        export: &Export,
+        out: &mut SendQueue,
+    ) -> (usize, Step) {
         let mut used = 0;
         loop {
             let (taken, step) = match self.state {
@@ -356,7 +361,7 @@ impl Handshake {
 }
 
 /// The id of `base:allocation` in replies.
-pub const ALLOCATION_CONTEXT: u32 = 1;
+pub(crate) const ALLOCATION_CONTEXT: u32 = 1;
 
 /// Reads big-endian fields from the front of an option. Each is `None` if too few bytes are left.
 struct Fields<'a>(&'a [u8]);
@@ -458,7 +463,7 @@ fn refuse(out: &mut SendQueue, option: u32, error: u32, text: &str) {
 }
 
 /// The transmission flags that Linux knows as a client.
-pub fn kernel_flags(export: &Export) -> u16 {
+pub(crate) fn kernel_flags(export: &Export) -> u16 {
     let mut flags = FLAG_HAS_FLAGS | FLAG_SEND_FLUSH | FLAG_SEND_FUA;
     flags |=
         if export.read_only { FLAG_READ_ONLY } else { FLAG_SEND_TRIM | FLAG_SEND_WRITE_ZEROES };

@@ -17,7 +17,7 @@ const PIECE_BYTES_MAX: u64 = u32::MAX as u64;
 const CUT_BYTES: u64 = 1 << 30;
 
 /// The range that is carried out next. For most requests that is all.
-pub fn piece(ticket: &Ticket) -> ByteRange {
+pub(crate) fn piece(ticket: &Ticket) -> ByteRange {
     let start = ticket.range.offset() + ticket.done.length;
     let length = match ticket.range.end() - start {
         rest @ ..=PIECE_BYTES_MAX => rest,
@@ -32,7 +32,7 @@ pub fn piece(ticket: &Ticket) -> ByteRange {
 ///
 /// A status goes on only while it finds one extent. It may cover less than was asked, so no list
 /// need be kept.
-pub fn next(ticket: &Ticket, answer: &mut Answer) -> Option<Ticket> {
+pub(crate) fn next(ticket: &Ticket, answer: &mut Answer) -> Option<Ticket> {
     if ticket.range.length() <= PIECE_BYTES_MAX {
         return None;
     }

@@ -32,7 +32,7 @@ struct Pipe {
 
 /// All pipes of one thread.
 #[derive(Debug, Default)]
-pub struct Pipes {
+pub(crate) struct Pipes {
     empty: RefCell<Vec<Pipe>>,
     /// Those in use and those in `empty`.
     count: Cell<usize>,
@@ -41,7 +41,11 @@ pub struct Pipes {
 impl Pipes {
     /// Puts the file's data into a pipe. `None` if there is no pipe for it, or the data does not
     /// fit or is not all there.
-    pub fn fill(self: &Rc<Self>, file: BorrowedFd<'_>, range: ByteRange) -> Option<PipedData> {
+    pub(crate) fn fill(
+        self: &Rc<Self>,
+        file: BorrowedFd<'_>,
+        range: ByteRange,
+    ) -> Option<PipedData> {
         let length = usize::try_from(range.length()).ok().filter(|length| *length <= PIPE_BYTES)?;
         let pipe = self.empty.borrow_mut().pop().or_else(|| self.another())?;
         let mut piped = PipedData { pipes: Rc::clone(self), pipe: Some(pipe), length: 0 };
@@ -77,7 +81,7 @@ impl Pipes {
     }
 
     /// Closes the pipes that are not in use.
-    pub fn rest(&self) {
+    pub(crate) fn rest(&self) {
         let unused = self.empty.take();
         self.count.set(self.count.get() - unused.len());
     }

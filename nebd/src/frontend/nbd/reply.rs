@@ -28,7 +28,7 @@ const _: () = assert!(32 + 8 + 16 * EXTENTS_MAX as u64 <= STATUS_BYTES_MAX);
 
 /// What each header of a reply is made from.
 #[derive(Clone, Copy, Debug)]
-pub struct ReplyTarget {
+pub(crate) struct ReplyTarget {
     /// The form of the header.
     pub style: Style,
     /// The client's id for the request.
@@ -39,13 +39,13 @@ pub struct ReplyTarget {
 
 impl ReplyTarget {
     /// For the reply to an accepted request.
-    pub fn of(style: Style, ticket: &Ticket) -> Self {
+    pub(crate) fn of(style: Style, ticket: &Ticket) -> Self {
         Self { style, cookie: ticket.cookie, offset: ticket.range.offset() }
     }
 }
 
 /// A success without data.
-pub fn done(out: &mut SendQueue, to: ReplyTarget) {
+pub(crate) fn done(out: &mut SendQueue, to: ReplyTarget) {
     match to.style {
         Style::Extended => nothing(out, to),
         Style::Simple | Style::Structured => simple(out, to, 0),
@@ -53,7 +53,7 @@ pub fn done(out: &mut SendQueue, to: ReplyTarget) {
 }
 
 /// A failure. `read_at` is the offset of a failed read.
-pub fn failed(
+pub(crate) fn failed(
     out: &mut SendQueue,
     to: ReplyTarget,
     error: NbdError,
@@ -79,7 +79,7 @@ pub fn failed(
 }
 
 /// A successful read of zero bytes.
-pub fn nothing(out: &mut SendQueue, to: ReplyTarget) {
+pub(crate) fn nothing(out: &mut SendQueue, to: ReplyTarget) {
     match to.style.has_chunks() {
         true => chunk(out, to, REPLY_TYPE_NONE, true, 0),
         false => simple(out, to, 0),
@@ -88,7 +88,7 @@ pub fn nothing(out: &mut SendQueue, to: ReplyTarget) {
 
 /// A successful read of `data`, which is as long as the ticket's range and not empty. The gateway
 /// may still change the bytes, so what is found in them only decides how they are sent.
-pub fn data(out: &mut SendQueue, to: ReplyTarget, ticket: &Ticket, data: &Rc<Buffer>) {
+pub(crate) fn data(out: &mut SendQueue, to: ReplyTarget, ticket: &Ticket, data: &Rc<Buffer>) {
     if !to.style.has_chunks() {
         simple(out, to, 0);
         return out.push_buffer(data, 0..data.length());
@@ -116,7 +116,7 @@ pub fn data(out: &mut SendQueue, to: ReplyTarget, ticket: &Ticket, data: &Rc<Buf
 
 /// A successful read of data that is in a pipe. All of it is sent as data, because looking for
 /// zeros would take a copy.
-pub fn piped(out: &mut SendQueue, to: ReplyTarget, ticket: &Ticket, data: PipedData) {
+pub(crate) fn piped(out: &mut SendQueue, to: ReplyTarget, ticket: &Ticket, data: PipedData) {
     match to.style.has_chunks() {
         true => data_head(out, to, ticket.range.offset(), true, data.length()),
         false => simple(out, to, 0),
@@ -125,7 +125,7 @@ pub fn piped(out: &mut SendQueue, to: ReplyTarget, ticket: &Ticket, data: PipedD
 }
 
 /// A successful block status. `extents` start at the ticket's offset and stay within its range.
-pub fn status(out: &mut SendQueue, to: ReplyTarget, ticket: &Ticket, extents: &[Extent]) {
+pub(crate) fn status(out: &mut SendQueue, to: ReplyTarget, ticket: &Ticket, extents: &[Extent]) {
     let limit = if ticket.one_extent { 1 } else { EXTENTS_MAX };
     let kept = &extents[..extents.len().min(limit)];
     let extended = to.style == Style::Extended;

@@ -19,7 +19,7 @@ use std::rc::Rc;
 
 /// A ring, and the regions that the gateway knows.
 #[derive(Debug)]
-pub struct RingTransport {
+pub(crate) struct RingTransport {
     link: LinkRing,
     /// Areas that were shared, with the numbers of their regions; few.
     known: Vec<(u32, Rc<Area>)>,
@@ -43,7 +43,7 @@ impl RingTransport {
     ///
     /// # Errors
     /// The link ended; the caller calls [`Link::fail`].
-    pub fn flush(&mut self, link: &Link, volume: &mut Volume) -> Result<(), LinkDown> {
+    pub(crate) fn flush(&mut self, link: &Link, volume: &mut Volume) -> Result<(), LinkDown> {
         self.link.frames.full = false;
         while let Some(window) = link.window() {
             let Some(entry) = volume.inflight.peek_to_send(window) else { break };
@@ -88,7 +88,7 @@ impl RingTransport {
     ///
     /// # Errors
     /// The link ended; the caller calls [`Link::fail`].
-    pub fn forget_areas(&mut self, link: &Link) -> Result<(), LinkDown> {
+    pub(crate) fn forget_areas(&mut self, link: &Link) -> Result<(), LinkDown> {
         while let Some(at) = self.known.iter().position(|(_, area)| Rc::strong_count(area) == 1) {
             let number = self.known[at].0;
             if !self.tell(Message::RegionGone { number }, &[], link)? {
@@ -113,7 +113,7 @@ impl RingTransport {
     ///
     /// # Errors
     /// The link ended; the caller calls [`Link::fail`].
-    pub fn receive(
+    pub(crate) fn receive(
         &mut self,
         volume: &mut Volume,
         answer: &mut impl FnMut(&mut Volume, Origin, Result<Answer, Fault>),
@@ -132,7 +132,7 @@ impl RingTransport {
     ///
     /// # Errors
     /// The link ended; the caller calls [`Link::fail`].
-    pub fn receive_frames(
+    pub(crate) fn receive_frames(
         &mut self,
         link: &mut Link,
         volume: &mut Volume,

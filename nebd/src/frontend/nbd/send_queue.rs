@@ -38,7 +38,7 @@ impl Part {
 
 /// The queue.
 #[derive(Debug, Default)]
-pub struct SendQueue {
+pub(crate) struct SendQueue {
     parts: VecDeque<Part>,
     /// Copied pieces, one after the other. The first `own_sent` bytes are sent.
     own: Vec<u8>,
@@ -51,22 +51,22 @@ pub struct SendQueue {
 
 impl SendQueue {
     /// Bytes not yet sent.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Memory held by unsent bytes.
-    pub fn held(&self) -> usize {
+    pub(crate) fn held(&self) -> usize {
         self.held
     }
 
     /// Whether everything is sent.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.bytes == 0
     }
 
     /// Appends a copy of `data`.
-    pub fn push(&mut self, data: &[u8]) {
+    pub(crate) fn push(&mut self, data: &[u8]) {
         self.own.extend_from_slice(data);
         self.pushed(data.len());
     }
@@ -74,7 +74,7 @@ impl SendQueue {
     /// Appends a part of `data`, without copying it unless the buffer is small. All parts of a
     /// large buffer are kept as references, because copies of some parts next to a buffer that is
     /// kept for others would take up to twice its memory. Parts of one buffer follow each other.
-    pub fn push_buffer(&mut self, data: &Rc<Buffer>, range: Range<usize>) {
+    pub(crate) fn push_buffer(&mut self, data: &Rc<Buffer>, range: Range<usize>) {
         if data.length() <= COPY_MAX {
             let at = self.own.len();
             let length = range.len();
@@ -99,7 +99,7 @@ impl SendQueue {
     }
 
     /// Appends data that is in a pipe.
-    pub fn push_piped(&mut self, data: PipedData) {
+    pub(crate) fn push_piped(&mut self, data: PipedData) {
         self.bytes += data.length();
         self.held += data.length();
         self.parts.push_back(Part::PipedData(data));
@@ -120,7 +120,7 @@ impl SendQueue {
     ///
     /// # Errors
     /// Those of writev, except `EAGAIN`, which only means that not everything is sent.
-    pub fn write_to(&mut self, socket: BorrowedFd<'_>) -> io::Result<bool> {
+    pub(crate) fn write_to(&mut self, socket: BorrowedFd<'_>) -> io::Result<bool> {
         while self.bytes > 0 {
             let (offered, result) = match self.parts.front_mut() {
                 Some(Part::PipedData(data)) => (data.length(), data.send(socket)),
@@ -166,7 +166,7 @@ impl SendQueue {
     }
 
     /// Gives unused memory back. Unsent bytes stay.
-    pub fn shrink(&mut self) {
+    pub(crate) fn shrink(&mut self) {
         self.drop_sent();
         self.own.shrink_to_fit();
         self.parts.shrink_to_fit();
@@ -174,7 +174,7 @@ impl SendQueue {
 
     /// Removes and returns everything, for tests.
     #[cfg(test)]
-    pub fn take(&mut self) -> Vec<u8> {
+    pub(crate) fn take(&mut self) -> Vec<u8> {
         let mut all = Vec::new();
         let mut own = &self.own[self.own_sent..];
         for part in &self.parts {

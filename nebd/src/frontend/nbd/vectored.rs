@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 /// Most pieces of one call: well below the kernel's limit of 1024, and 2 KiB of stack.
-pub const PIECES_MAX: usize = 128;
+pub(crate) const PIECES_MAX: usize = 128;
 
 /// A list of pieces of memory, each borrowed for `'a`.
 struct Pieces<'a> {
@@ -53,26 +53,26 @@ impl<'a> Pieces<'a> {
 }
 
 /// Pieces to send.
-pub struct Outgoing<'a>(Pieces<'a>);
+pub(crate) struct Outgoing<'a>(Pieces<'a>);
 
 impl<'a> Outgoing<'a> {
     /// Nothing yet.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(Pieces::new())
     }
 
     /// Appends own bytes. Returns false if there is no room for another piece.
-    pub fn push(&mut self, bytes: &'a [u8]) -> bool {
+    pub(crate) fn push(&mut self, bytes: &'a [u8]) -> bool {
         self.0.push(bytes.as_ptr().cast_mut(), bytes.len())
     }
 
     /// Appends a part of a buffer. Returns false if there was no room for all of it.
-    pub fn push_buffer(&mut self, buffer: &'a Buffer, part: Range<usize>) -> bool {
+    pub(crate) fn push_buffer(&mut self, buffer: &'a Buffer, part: Range<usize>) -> bool {
         self.0.push_buffer(buffer, part)
     }
 
     /// Bytes in all.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.0.bytes
     }
 
@@ -80,7 +80,7 @@ impl<'a> Outgoing<'a> {
     ///
     /// # Errors
     /// Those of writev.
-    pub fn send(&self, socket: BorrowedFd<'_>) -> io::Result<usize> {
+    pub(crate) fn send(&self, socket: BorrowedFd<'_>) -> io::Result<usize> {
         // SAFETY: each piece is borrowed for 'a, ours or mapped by a borrowed Buffer; writev only
         // reads them.
         let sent =
@@ -90,26 +90,26 @@ impl<'a> Outgoing<'a> {
 }
 
 /// Pieces to receive into.
-pub struct Incoming<'a>(Pieces<'a>);
+pub(crate) struct Incoming<'a>(Pieces<'a>);
 
 impl<'a> Incoming<'a> {
     /// Nowhere yet.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(Pieces::new())
     }
 
     /// Appends own memory. Returns false if there is no room for another piece.
-    pub fn push(&mut self, bytes: &'a mut [u8]) -> bool {
+    pub(crate) fn push(&mut self, bytes: &'a mut [u8]) -> bool {
         self.0.push(bytes.as_mut_ptr(), bytes.len())
     }
 
     /// Appends a part of a buffer. Returns false if there was no room for all of it.
-    pub fn push_buffer(&mut self, buffer: &'a Buffer, part: Range<usize>) -> bool {
+    pub(crate) fn push_buffer(&mut self, buffer: &'a Buffer, part: Range<usize>) -> bool {
         self.0.push_buffer(buffer, part)
     }
 
     /// Bytes in all.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.0.bytes
     }
 
@@ -117,7 +117,7 @@ impl<'a> Incoming<'a> {
     ///
     /// # Errors
     /// Those of readv.
-    pub fn receive(self, socket: BorrowedFd<'_>) -> io::Result<usize> {
+    pub(crate) fn receive(self, socket: BorrowedFd<'_>) -> io::Result<usize> {
         // SAFETY: each piece is borrowed mutably for 'a, or mapped writable by a borrowed
         // GuestMemory or Buffer, to which no references exist; readv writes no more than their
         // lengths.

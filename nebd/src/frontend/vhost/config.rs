@@ -12,54 +12,54 @@ use virtio_bindings::virtio_blk::{virtio_blk_config as Layout, *};
 use virtio_bindings::virtio_config::{VIRTIO_F_ANY_LAYOUT, VIRTIO_F_VERSION_1};
 
 /// The device follows virtio 1.
-pub const VERSION_1: u64 = 1 << VIRTIO_F_VERSION_1;
+pub(crate) const VERSION_1: u64 = 1 << VIRTIO_F_VERSION_1;
 /// VHOST_USER_F_PROTOCOL_FEATURES. Not for the driver. Once a front-end has accepted it, queues
 /// start disabled.
-pub const PROTOCOL: u64 = 1 << 30;
+pub(crate) const PROTOCOL: u64 = 1 << 30;
 /// VHOST_F_LOG_ALL: writes to the guest's memory are marked in the dirty log.
-pub const LOG_ALL: u64 = 1 << 26;
+pub(crate) const LOG_ALL: u64 = 1 << 26;
 
 /// Buffers may be cut anywhere, as with every device of version 1.
-pub const ANY_LAYOUT: u64 = 1 << VIRTIO_F_ANY_LAYOUT;
+pub(crate) const ANY_LAYOUT: u64 = 1 << VIRTIO_F_ANY_LAYOUT;
 
 /// A segment has a limited length.
-pub const SIZE_MAX: u64 = 1 << VIRTIO_BLK_F_SIZE_MAX;
+pub(crate) const SIZE_MAX: u64 = 1 << VIRTIO_BLK_F_SIZE_MAX;
 /// A request has a limited number of segments.
-pub const SEG_MAX: u64 = 1 << VIRTIO_BLK_F_SEG_MAX;
+pub(crate) const SEG_MAX: u64 = 1 << VIRTIO_BLK_F_SEG_MAX;
 /// Writes are refused.
-pub const READ_ONLY: u64 = 1 << VIRTIO_BLK_F_RO;
+pub(crate) const READ_ONLY: u64 = 1 << VIRTIO_BLK_F_RO;
 /// The config space has the block size.
-pub const BLK_SIZE: u64 = 1 << VIRTIO_BLK_F_BLK_SIZE;
+pub(crate) const BLK_SIZE: u64 = 1 << VIRTIO_BLK_F_BLK_SIZE;
 /// The device has a write cache.
-pub const FLUSH: u64 = 1 << VIRTIO_BLK_F_FLUSH;
+pub(crate) const FLUSH: u64 = 1 << VIRTIO_BLK_F_FLUSH;
 /// The config space has the best sizes of requests.
-pub const TOPOLOGY: u64 = 1 << VIRTIO_BLK_F_TOPOLOGY;
+pub(crate) const TOPOLOGY: u64 = 1 << VIRTIO_BLK_F_TOPOLOGY;
 /// The device has several queues.
-pub const MQ: u64 = 1 << VIRTIO_BLK_F_MQ;
+pub(crate) const MQ: u64 = 1 << VIRTIO_BLK_F_MQ;
 /// Ranges can be discarded.
-pub const DISCARD: u64 = 1 << VIRTIO_BLK_F_DISCARD;
+pub(crate) const DISCARD: u64 = 1 << VIRTIO_BLK_F_DISCARD;
 /// Ranges can be zeroed.
-pub const WRITE_ZEROES: u64 = 1 << VIRTIO_BLK_F_WRITE_ZEROES;
+pub(crate) const WRITE_ZEROES: u64 = 1 << VIRTIO_BLK_F_WRITE_ZEROES;
 
 /// VHOST_USER_PROTOCOL_F_MQ.
-pub const PROTOCOL_MQ: u64 = 1 << 0;
+pub(crate) const PROTOCOL_MQ: u64 = 1 << 0;
 /// VHOST_USER_PROTOCOL_F_LOG_SHMFD.
-pub const PROTOCOL_LOG_SHMFD: u64 = 1 << 1;
+pub(crate) const PROTOCOL_LOG_SHMFD: u64 = 1 << 1;
 /// VHOST_USER_PROTOCOL_F_REPLY_ACK.
-pub const PROTOCOL_REPLY_ACK: u64 = 1 << 3;
+pub(crate) const PROTOCOL_REPLY_ACK: u64 = 1 << 3;
 /// VHOST_USER_PROTOCOL_F_BACKEND_REQ.
-pub const PROTOCOL_BACKEND_REQ: u64 = 1 << 5;
+pub(crate) const PROTOCOL_BACKEND_REQ: u64 = 1 << 5;
 /// VHOST_USER_PROTOCOL_F_CONFIG.
-pub const PROTOCOL_CONFIG: u64 = 1 << 9;
+pub(crate) const PROTOCOL_CONFIG: u64 = 1 << 9;
 /// VHOST_USER_PROTOCOL_F_INFLIGHT_SHMFD.
-pub const PROTOCOL_INFLIGHT_SHMFD: u64 = 1 << 12;
+pub(crate) const PROTOCOL_INFLIGHT_SHMFD: u64 = 1 << 12;
 /// VHOST_USER_PROTOCOL_F_RESET_DEVICE.
-pub const PROTOCOL_RESET_DEVICE: u64 = 1 << 13;
+pub(crate) const PROTOCOL_RESET_DEVICE: u64 = 1 << 13;
 /// VHOST_USER_PROTOCOL_F_CONFIGURE_MEM_SLOTS.
-pub const PROTOCOL_CONFIGURE_MEM_SLOTS: u64 = 1 << 15;
+pub(crate) const PROTOCOL_CONFIGURE_MEM_SLOTS: u64 = 1 << 15;
 
 /// The protocol features that every front-end is offered.
-pub const PROTOCOL_FEATURES: u64 = PROTOCOL_MQ
+pub(crate) const PROTOCOL_FEATURES: u64 = PROTOCOL_MQ
     | PROTOCOL_LOG_SHMFD
     | PROTOCOL_REPLY_ACK
     | PROTOCOL_BACKEND_REQ
@@ -70,7 +70,7 @@ pub const PROTOCOL_FEATURES: u64 = PROTOCOL_MQ
 
 /// Bytes of the config space, the most that a front-end may ask for (VHOST_USER_MAX_CONFIG_SIZE).
 /// Fields of features that are not offered are zero.
-pub const CONFIG_BYTES: usize = 256;
+pub(crate) const CONFIG_BYTES: usize = 256;
 /// Most bytes of one segment, and most segments of one request, so that a request stays within the
 /// gateway's limits.
 const SEGMENT_BYTES_MAX: u32 = 256 << 10;
@@ -82,10 +82,10 @@ const _: () = assert!(
 );
 
 /// The config space.
-pub type ConfigSpace = [u8; CONFIG_BYTES];
+pub(crate) type ConfigSpace = [u8; CONFIG_BYTES];
 
 /// The features that the driver and the front-end may accept.
-pub fn features(export: &Export) -> u64 {
+pub(crate) fn features(export: &Export) -> u64 {
     let mut features = VERSION_1 | FEATURE_INDIRECT | FEATURE_EVENT_INDEX | PROTOCOL | LOG_ALL;
     features |= SIZE_MAX | SEG_MAX | BLK_SIZE | TOPOLOGY | MQ;
     if export.traits.volatile_cache {
@@ -100,7 +100,7 @@ pub fn features(export: &Export) -> u64 {
 /// Multiples of it are written without reading first, and no larger size is better, short of a
 /// whole chunk. If the optimal size were larger, mkfs.xfs and mkfs.ext4 would take the disk for a
 /// RAID and align their structures to stripes.
-pub fn config_space(export: &Export, queues: u16) -> ConfigSpace {
+pub(crate) fn config_space(export: &Export, queues: u16) -> ConfigSpace {
     let block = export.geometry.block_size.bytes();
     let physical = CHUNK_BLOCK_BYTES.max(block);
     let range_sectors = u32::try_from(RANGE_BYTES_MAX / SECTOR_BYTES).unwrap_or(u32::MAX);

@@ -19,11 +19,11 @@ use thiserror::Error;
 
 /// Most unread replies, bytes. A front-end waits for each reply, so one with more than this reads
 /// none.
-pub const UNSENT_MAX: usize = 64 << 10;
+pub(crate) const UNSENT_MAX: usize = 64 << 10;
 
 /// Why a connection is closed.
 #[derive(Debug, Error)]
-pub enum Closed {
+pub(crate) enum Closed {
     /// The front-end closed it between two messages.
     #[error("front-end closed the connection")]
     Gone,
@@ -46,7 +46,7 @@ pub enum Closed {
 
 /// A complete message.
 #[derive(Debug)]
-pub struct Received {
+pub(crate) struct Received {
     /// Its header.
     pub header: Header,
     /// What follows it.
@@ -66,7 +66,7 @@ struct Outgoing {
 
 /// The connection.
 #[derive(Debug)]
-pub struct Connection {
+pub(crate) struct Connection {
     socket: OwnedFd,
     /// The part of the next message that has come.
     partial: Vec<u8>,
@@ -76,17 +76,17 @@ pub struct Connection {
 
 impl Connection {
     /// Over a non-blocking unix stream socket.
-    pub fn new(socket: OwnedFd) -> Self {
+    pub(crate) fn new(socket: OwnedFd) -> Self {
         Self { socket, partial: Vec::new(), fds: Vec::new(), out: VecDeque::new() }
     }
 
     /// The socket, to be watched.
-    pub fn socket(&self) -> BorrowedFd<'_> {
+    pub(crate) fn socket(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
 
     /// Whether replies wait for room in the socket.
-    pub fn is_behind(&self) -> bool {
+    pub(crate) fn is_behind(&self) -> bool {
         !self.out.is_empty()
     }
 
@@ -94,7 +94,7 @@ impl Connection {
     ///
     /// # Errors
     /// The connection must be closed.
-    pub fn receive(&mut self) -> Result<Option<Received>, Closed> {
+    pub(crate) fn receive(&mut self) -> Result<Option<Received>, Closed> {
         loop {
             // Nothing is read past the end of the message, so that descriptors stay with their
             // message.
@@ -153,7 +153,7 @@ impl Connection {
     }
 
     /// Queues a reply; [`flush`](Self::flush) sends it.
-    pub fn reply(&mut self, reply: Reply) {
+    pub(crate) fn reply(&mut self, reply: Reply) {
         let (bytes, fd) = reply.encode();
         self.out.push_back(Outgoing { bytes, sent: 0, fd });
     }
@@ -162,7 +162,7 @@ impl Connection {
     ///
     /// # Errors
     /// The connection must be closed.
-    pub fn flush(&mut self) -> Result<(), Closed> {
+    pub(crate) fn flush(&mut self) -> Result<(), Closed> {
         while let Some(first) = self.out.front_mut() {
             match send(self.socket.as_fd(), &first.bytes[first.sent..], first.fd.as_ref()) {
                 Ok(sent) => {

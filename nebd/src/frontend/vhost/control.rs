@@ -9,8 +9,8 @@
 //! Other front-ends wait in the socket's backlog, and the log says so. The thread sleeps while
 //! there are no messages.
 
-pub mod front_end;
-pub mod worker_pool;
+mod front_end;
+mod worker_pool;
 
 use crate::backend::export::Export;
 use crate::backend::takeover::Takeover;
@@ -50,7 +50,7 @@ const MESSAGES_PER_ITERATION: usize = 64;
 
 /// What control is made of.
 #[derive(Debug)]
-pub struct Setup {
+pub(crate) struct Setup {
     /// What the guest is told of the volume. Its size and traits are known from the first
     /// [`Report::Accepted`] on.
     pub export: Export,
@@ -79,7 +79,7 @@ pub struct Setup {
 /// # Errors
 /// If a worker has ended, for example because the gateway refuses the volume, if nebd cannot listen
 /// for front-ends, or if epoll fails.
-pub fn run(setup: Setup) -> anyhow::Result<()> {
+pub(crate) fn run(setup: Setup) -> anyhow::Result<()> {
     Control::new(setup)?.run()
 }
 

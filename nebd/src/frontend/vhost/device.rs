@@ -6,8 +6,8 @@
 //! impossible values, are refused and change nothing. `no_late_duplicate`: queues are held and not
 //! started while workers still have requests of an abandoned connection.
 
-pub mod queue;
-pub mod refusal;
+mod queue;
+mod refusal;
 
 pub use refusal::Refusal;
 

@@ -10,7 +10,7 @@
 //! u64 | version u16 | descriptors u16 | last_batch_head u16 | used_index u16, then for each
 //! descriptor inflight u8 | reserved 5 | next u16 | counter u64.
 
-pub mod tracker;
+mod tracker;
 
 pub use tracker::{RecordError, Recovered, Tracker};
 

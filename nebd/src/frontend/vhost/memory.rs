@@ -8,9 +8,9 @@
 //! is checked again when it is used. Pages that vanish are replaced by zeros. `bounded`: at most
 //! [`REGIONS_MAX`] regions.
 
-pub mod dirty_log;
-pub mod mapping;
-pub mod ring;
+mod dirty_log;
+mod mapping;
+mod ring;
 mod sigbus_guard;
 
 pub use dirty_log::DirtyLog;

@@ -6,7 +6,7 @@
 //! descriptors are checked once, here. Descriptors that a message does not need are closed.
 //! Integers are in the machine's byte order, because both ends are on one host.
 
-pub mod reply;
+mod reply;
 
 pub use reply::{Body, Reply, config_changed};
 

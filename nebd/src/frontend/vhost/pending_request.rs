@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 /// What the in-flight table keeps for a request.
 #[derive(Debug)]
-pub enum PendingRequest {
+pub(crate) enum PendingRequest {
     /// A guest's request.
     Guest(GuestRequest),
     /// A request of the worker itself. Its answer proves that everything sent earlier on another
@@ -23,7 +23,7 @@ pub enum PendingRequest {
 
 /// A guest's request.
 #[derive(Debug)]
-pub struct GuestRequest {
+pub(crate) struct GuestRequest {
     /// The queue that it came from.
     pub queue: u16,
     /// Its chain.
@@ -40,7 +40,7 @@ pub struct GuestRequest {
 }
 
 /// What has come.
-pub enum Event {
+pub(crate) enum Event {
     /// A request has ended.
     Ended(Entry<PendingRequest>, Result<(), Fault>),
     /// The volume has a new size, bytes.

@@ -37,7 +37,7 @@ enum Notice {
 
 /// A ring, and the guest's memory that the gateway knows.
 #[derive(Debug)]
-pub struct RingTransport {
+pub(crate) struct RingTransport {
     link: LinkRing,
     /// The newest last.
     known: Vec<SharedRegions>,
@@ -63,7 +63,7 @@ impl RingTransport {
     ///
     /// # Errors
     /// The link ended; the caller calls [`Link::fail`].
-    pub fn flush(
+    pub(crate) fn flush(
         &mut self,
         link: &Link,
         table: &mut Inflight<PendingRequest>,
@@ -127,7 +127,7 @@ impl RingTransport {
 
     /// Forgets memories that no request and no queue uses any more, and withdraws the regions that
     /// only they had.
-    pub fn forget_memories(&mut self) {
+    pub(crate) fn forget_memories(&mut self) {
         let is_gone = |known: &SharedRegions| known.memory.strong_count() == 0;
         let (gone, left): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.known).into_iter().partition(is_gone);
@@ -162,7 +162,7 @@ impl RingTransport {
     ///
     /// # Errors
     /// The link ended; the caller calls [`Link::fail`].
-    pub fn receive(
+    pub(crate) fn receive(
         &mut self,
         table: &mut Inflight<PendingRequest>,
         mut on: impl FnMut(Event),
@@ -180,7 +180,7 @@ impl RingTransport {
     ///
     /// # Errors
     /// The link ended; the caller calls [`Link::fail`].
-    pub fn receive_frames(
+    pub(crate) fn receive_frames(
         &mut self,
         link: &mut Link,
         table: &mut Inflight<PendingRequest>,

@@ -12,7 +12,7 @@ use std::hash::Hasher;
 /// would get the same number, and a guest could mount the wrong one. Instead the number begins with
 /// `_`, as no name does. It is derived from the volume's id, which `spline volume info` shows. For
 /// a file it is derived from the path, because a copied file has another inode.
-pub fn of(volume: &VolumeName, identity: Identity) -> String {
+pub(crate) fn of(volume: &VolumeName, identity: Identity) -> String {
     let name = volume.as_str();
     if name.len() <= SERIAL_BYTES {
         return name.to_owned();

@@ -19,9 +19,9 @@ mod file;
 mod last_flush;
 mod link;
 mod orders;
-pub mod polling;
+mod polling;
 mod requests;
-pub mod served_queue;
+mod served_queue;
 
 use crate::backend::export::Export;
 use crate::backend::file::uring::Ring;
@@ -67,7 +67,7 @@ const SPARE_SEGMENTS_MAX: usize = 64;
 
 /// What a worker is made of.
 #[derive(Debug)]
-pub struct Setup {
+pub(crate) struct Setup {
     /// The worker's number, from 0. It serves the queues whose number has this remainder when
     /// divided by the number of workers.
     pub number: usize,
@@ -93,7 +93,7 @@ pub struct Setup {
 }
 
 /// Everything that the thread owns.
-pub struct Worker {
+pub(crate) struct Worker {
     setup: Setup,
     poller: Poller,
     backend: Backend<RingTransport, Option<Arc<GuestMemory>>>,
@@ -131,7 +131,11 @@ impl Worker {
     ///
     /// # Errors
     /// If there is no descriptor left.
-    pub fn new(setup: Setup, open: Option<Hello>, ring: Option<Ring>) -> anyhow::Result<Self> {
+    pub(crate) fn new(
+        setup: Setup,
+        open: Option<Hello>,
+        ring: Option<Ring>,
+    ) -> anyhow::Result<Self> {
         let poller = Poller::new().context("create an epoll instance")?;
         poller.add(setup.orders.doorbell(), ORDERS, EventFlags::IN)?;
         let volume = setup.metrics.volume().to_owned();
@@ -166,7 +170,7 @@ impl Worker {
     }
 
     /// Runs until it is told to end, and reports its end.
-    pub fn run(mut self) {
+    pub(crate) fn run(mut self) {
         let reports = Arc::clone(&self.setup.reports);
         let served = catch_unwind(AssertUnwindSafe(|| {
             let result = self.serve();

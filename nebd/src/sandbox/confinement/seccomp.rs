@@ -25,7 +25,7 @@ use std::io;
 
 /// The process that is confined.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Part {
+pub(crate) enum Part {
     /// The one that serves guests.
     Nebd,
     /// Its [`porter`](crate::sandbox::porter).
@@ -226,7 +226,7 @@ const NEWEST: u32 = late::FILE_SETATTR as u32;
 ///
 /// # Errors
 /// If the kernel has no seccomp, or seccompiler does not support this architecture.
-pub fn install(part: Part) -> anyhow::Result<()> {
+pub(crate) fn install(part: Part) -> anyhow::Result<()> {
     // Not logged, because libraries try new calls regularly, `clone3` for each thread.
     load(&unknown(), 0).context("filter of unknown calls")?;
     load(&known(part)?, libc::SECCOMP_FILTER_FLAG_LOG).context("filter of known calls")

@@ -7,16 +7,16 @@
 
 /// Bytes of a page: the memory of the smallest request, and the alignment that the gateway needs
 /// for direct IO.
-pub const PAGE_BYTES: usize = 4096;
+pub(crate) const PAGE_BYTES: usize = 4096;
 /// Most runs of one buffer. Data of up to 4 MiB always fits, because it has no more pages than
 /// that. Longer data needs longer runs on average.
-pub const RUNS_MAX: usize = 1024;
+pub(crate) const RUNS_MAX: usize = 1024;
 
 const BITS: usize = u64::BITS as usize;
 
 /// Adjacent pages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Run {
+pub(crate) struct Run {
     /// Number of the first page.
     pub first: usize,
     /// Number of pages, never 0.
@@ -25,14 +25,14 @@ pub struct Run {
 
 impl Run {
     /// The number after that of the last page.
-    pub const fn end(self) -> usize {
+    pub(crate) const fn end(self) -> usize {
         self.first + self.count
     }
 }
 
 /// The pages of one buffer, in the order of their bytes.
 #[derive(PartialEq, Eq, Debug)]
-pub enum Runs {
+pub(crate) enum Runs {
     /// The usual case, without an allocation.
     One(Run),
     /// More of them.
@@ -41,7 +41,7 @@ pub enum Runs {
 
 impl Runs {
     /// All runs.
-    pub fn as_slice(&self) -> &[Run] {
+    pub(crate) fn as_slice(&self) -> &[Run] {
         match self {
             Self::One(run) => std::slice::from_ref(run),
             Self::Many(runs) => runs,
@@ -51,7 +51,7 @@ impl Runs {
 
 /// The pages of an area.
 #[derive(Debug)]
-pub struct Pages {
+pub(crate) struct Pages {
     /// One bit for each page, set while it is free.
     free: Vec<u64>,
     count: usize,
@@ -65,7 +65,7 @@ pub struct Pages {
 
 impl Pages {
     /// `count` free pages.
-    pub fn new(count: usize) -> Self {
+    pub(crate) fn new(count: usize) -> Self {
         let mut pages =
             Self { free: vec![0; count.div_ceil(BITS)], count, left: 0, lowest: 0, touched: 0 };
         pages.mark(Run { first: 0, count }, true);
@@ -73,13 +73,14 @@ impl Pages {
     }
 
     /// Number of free pages.
-    pub fn left(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn left(&self) -> usize {
         self.left
     }
 
     /// Takes `count` pages, in one run if possible. `None` if too few pages are free, or they are
     /// in too many runs.
-    pub fn take(&mut self, count: usize) -> Option<Runs> {
+    pub(crate) fn take(&mut self, count: usize) -> Option<Runs> {
         if count == 0 || count > self.left {
             return None;
         }
@@ -96,13 +97,13 @@ impl Pages {
     }
 
     /// Makes taken pages free again.
-    pub fn give(&mut self, run: Run) {
+    pub(crate) fn give(&mut self, run: Run) {
         self.mark(run, true);
         self.lowest = self.lowest.min(run.first);
     }
 
     /// Free runs that were used since the last call. The caller returns them to the system.
-    pub fn cool(&mut self) -> Vec<Run> {
+    pub(crate) fn cool(&mut self) -> Vec<Run> {
         let runs: Vec<Run> = self.runs(self.touched).collect();
         if let Some(last) = runs.last().filter(|last| last.end() == self.touched) {
             self.touched = last.first;

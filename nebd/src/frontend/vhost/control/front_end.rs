@@ -15,7 +15,7 @@ use thiserror::Error;
 
 /// Why a connection ends.
 #[derive(Debug, Error)]
-pub enum Ended {
+pub(crate) enum Ended {
     /// The socket says so.
     #[error(transparent)]
     Closed(#[from] Closed),
@@ -29,7 +29,7 @@ pub enum Ended {
 
 /// The result of [`FrontEnd::step`].
 #[derive(Debug)]
-pub enum Step {
+pub(crate) enum Step {
     /// There was no message, or something must be waited for first.
     Idle,
     /// It handled a message.
@@ -40,7 +40,7 @@ pub enum Step {
 
 /// The front-end.
 #[derive(Debug)]
-pub struct FrontEnd {
+pub(crate) struct FrontEnd {
     connection: Connection,
     /// Its device.
     pub device: Device,
@@ -53,7 +53,7 @@ pub struct FrontEnd {
 
 impl FrontEnd {
     /// For a non-blocking socket that is watched for input. `held` is explained at [`Device::new`].
-    pub fn new(socket: OwnedFd, export: &Export, shape: Shape, held: bool) -> Self {
+    pub(crate) fn new(socket: OwnedFd, export: &Export, shape: Shape, held: bool) -> Self {
         Self {
             connection: Connection::new(socket),
             device: Device::new(export, shape, held),
@@ -64,19 +64,19 @@ impl FrontEnd {
     }
 
     /// The socket, to be watched.
-    pub fn socket(&self) -> BorrowedFd<'_> {
+    pub(crate) fn socket(&self) -> BorrowedFd<'_> {
         self.connection.socket()
     }
 
     /// Whether the next message may be handled. Each message must be carried out and replied to
     /// before the next.
-    pub fn reads(&self, worker_pool: &WorkerPool) -> bool {
+    pub(crate) fn reads(&self, worker_pool: &WorkerPool) -> bool {
         worker_pool.has_obeyed() && self.reply.is_none() && !self.device.holds_up_migration()
     }
 
     /// The events that epoll must watch for, if they have changed since the last call. They always
     /// include the end of the connection.
-    pub fn watch(&mut self, reads: bool) -> Option<EventFlags> {
+    pub(crate) fn watch(&mut self, reads: bool) -> Option<EventFlags> {
         let mut wanted = EventFlags::RDHUP;
         if reads {
             wanted |= EventFlags::IN;
@@ -88,7 +88,7 @@ impl FrontEnd {
     }
 
     /// Keeps a reply until the workers have carried out their orders.
-    pub fn hold(&mut self, reply: Option<Reply>) {
+    pub(crate) fn hold(&mut self, reply: Option<Reply>) {
         if reply.is_some() {
             self.reply = reply;
         }
@@ -99,7 +99,11 @@ impl FrontEnd {
     ///
     /// # Errors
     /// The connection must be closed.
-    pub fn step(&mut self, worker_pool: &mut WorkerPool, ending: bool) -> Result<Step, Ended> {
+    pub(crate) fn step(
+        &mut self,
+        worker_pool: &mut WorkerPool,
+        ending: bool,
+    ) -> Result<Step, Ended> {
         self.send(worker_pool)?;
         if ending || !self.reads(worker_pool) {
             return Ok(Step::Idle);
@@ -114,7 +118,7 @@ impl FrontEnd {
     ///
     /// # Errors
     /// The connection must be closed.
-    pub fn send(&mut self, worker_pool: &WorkerPool) -> Result<(), Ended> {
+    pub(crate) fn send(&mut self, worker_pool: &WorkerPool) -> Result<(), Ended> {
         let obeyed =
             worker_pool.has_obeyed() && (!self.after_abandon || worker_pool.has_abandoned());
         if obeyed && let Some(reply) = self.reply.take() {
@@ -144,7 +148,7 @@ impl FrontEnd {
     }
 
     /// Tells the front-end that the config space has changed, if it may have an old copy.
-    pub fn catch_up(&mut self) {
+    pub(crate) fn catch_up(&mut self) {
         if self.device.is_behind() {
             self.announce();
         }
@@ -152,7 +156,7 @@ impl FrontEnd {
 
     /// Tells the front-end that the config space has changed, if it listens to that. Returns
     /// whether it was told.
-    pub fn announce(&mut self) -> bool {
+    pub(crate) fn announce(&mut self) -> bool {
         let Some(channel) = self.device.channel() else { return false };
         let flags = SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
         let bytes = config_changed();

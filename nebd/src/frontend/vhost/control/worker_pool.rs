@@ -31,7 +31,7 @@ struct Member {
 
 /// All workers of an export.
 #[derive(Debug)]
-pub struct WorkerPool {
+pub(crate) struct WorkerPool {
     members: Vec<Member>,
     /// The hello with which the first worker opened the volume. Names the volume by its identity
     /// once that is known.
@@ -41,7 +41,7 @@ pub struct WorkerPool {
 impl WorkerPool {
     /// Queue `i` belongs to worker `i % workers`. The first worker was already told to open the
     /// volume with `hello`.
-    pub fn new(workers: Vec<Arc<Mailbox<Order>>>, hello: Hello) -> Self {
+    pub(crate) fn new(workers: Vec<Arc<Mailbox<Order>>>, hello: Hello) -> Self {
         let members = workers.into_iter().enumerate().map(|(number, orders)| Member {
             orders,
             joined: number == 0,
@@ -61,7 +61,7 @@ impl WorkerPool {
     /// Records the volume's identity once a gateway serves it, and makes all workers open the
     /// volume. They do not wait until the guest uses their queues, because the metadata server may
     /// be away then.
-    pub fn accepted(&mut self, identity: Identity) {
+    pub(crate) fn accepted(&mut self, identity: Identity) {
         self.hello.identity = Some(identity);
         for member in self.members.iter_mut().filter(|member| !member.joined) {
             member.joined = true;
@@ -72,7 +72,7 @@ impl WorkerPool {
     }
 
     /// Sends orders to the workers that they concern.
-    pub fn order(&mut self, orders: Vec<Order>) {
+    pub(crate) fn order(&mut self, orders: Vec<Order>) {
         let workers = self.members.len();
         for order in orders {
             match order {
@@ -115,7 +115,7 @@ impl WorkerPool {
     }
 
     /// Makes all workers abandon their queues, including those that were still to be stopped.
-    pub fn abandon(&mut self) {
+    pub(crate) fn abandon(&mut self) {
         for member in self.members.iter_mut().filter(|member| member.busy) {
             member.stops.clear();
             member.busy = false;
@@ -125,7 +125,7 @@ impl WorkerPool {
     }
 
     /// Reopens the lost volume for a front-end that connected afterwards.
-    pub fn reopen(&mut self) {
+    pub(crate) fn reopen(&mut self) {
         for member in self.members.iter_mut().filter(|member| member.joined) {
             member.told_lost = std::mem::replace(&mut member.lost, false);
             member.tell(Order::Reopen);
@@ -136,7 +136,7 @@ impl WorkerPool {
     /// before the front-end connected, the worker reopens the volume as they did. It does so once
     /// only; otherwise two hosts would take the volume from each other for ever. Returns whether
     /// the volume is lost for now.
-    pub fn lost(&mut self, worker: usize) -> bool {
+    pub(crate) fn lost(&mut self, worker: usize) -> bool {
         let reopened = self.members.iter().any(|member| member.told_lost);
         let Some(member) = self.members.get_mut(worker) else { return false };
         member.lost = !reopened || std::mem::replace(&mut member.told_lost, true);
@@ -147,7 +147,7 @@ impl WorkerPool {
     }
 
     /// Records that a worker has carried out an order.
-    pub fn obeyed(&mut self, worker: usize, done: Done) {
+    pub(crate) fn obeyed(&mut self, worker: usize, done: Done) {
         let Some(member) = self.members.get_mut(worker) else { return };
         match done {
             Done::Started { .. } => {}
@@ -160,18 +160,18 @@ impl WorkerPool {
     }
 
     /// Whether all requests of abandoned connections have ended.
-    pub fn has_abandoned(&self) -> bool {
+    pub(crate) fn has_abandoned(&self) -> bool {
         !self.members.iter().any(|member| member.abandoning)
     }
 
     /// Whether all orders are carried out that must be before the next message. Abandoning requests
     /// may take as long as the gateway is away, and does not count.
-    pub fn has_obeyed(&self) -> bool {
+    pub(crate) fn has_obeyed(&self) -> bool {
         self.members.iter().all(|member| member.others == 0 && member.stops.is_empty())
     }
 
     /// Whether all orders are carried out.
-    pub fn is_quiet(&self) -> bool {
+    pub(crate) fn is_quiet(&self) -> bool {
         self.has_obeyed() && self.has_abandoned()
     }
 }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 /// The state of the queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Phase {
+pub(crate) enum Phase {
     /// Nobody.
     #[default]
     Stopped,
@@ -29,7 +29,7 @@ pub enum Phase {
 
 /// One queue. The worker owns the kick of a running queue, and copies of the other descriptors.
 #[derive(Debug, Default)]
-pub struct QueueState {
+pub(crate) struct QueueState {
     /// Number of descriptors, a power of two.
     pub size: Option<u16>,
     /// Where its rings are.
@@ -53,7 +53,7 @@ pub struct QueueState {
 
 impl QueueState {
     /// The descriptor for one purpose.
-    pub fn doorbell(&mut self, doorbell: Doorbell) -> &mut Option<OwnedFd> {
+    pub(crate) fn doorbell(&mut self, doorbell: Doorbell) -> &mut Option<OwnedFd> {
         match doorbell {
             Doorbell::Kick => &mut self.kick,
             Doorbell::Call => &mut self.call,
@@ -65,7 +65,7 @@ impl QueueState {
     ///
     /// # Errors
     /// If their addresses were not set, or are not in the memory.
-    pub fn find(&self, memory: &Arc<GuestMemory>) -> Result<Rings, Refusal> {
+    pub(crate) fn find(&self, memory: &Arc<GuestMemory>) -> Result<Rings, Refusal> {
         let size = self.size.ok_or(Refusal::Early("size"))?;
         let at = self.addresses.ok_or(Refusal::Early("addresses"))?;
         if memory.regions().len() == 0 {

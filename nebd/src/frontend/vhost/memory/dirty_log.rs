@@ -7,7 +7,7 @@ use super::mapping::{MapError, Mapping};
 use std::os::fd::BorrowedFd;
 
 /// Bytes for each bit of the log (VHOST_LOG_PAGE).
-pub const LOG_PAGE_BYTES: u64 = 4096;
+pub(crate) const LOG_PAGE_BYTES: u64 = 4096;
 /// Guest memory for each byte of the log, bytes.
 const BYTES_PER_BYTE: u64 = 8 * LOG_PAGE_BYTES;
 

@@ -9,25 +9,25 @@ use std::time::Duration;
 
 /// Longest polling: what a sleep and a wake-up between two processors cost, and the limit that
 /// QEMU's own threads use.
-pub const LONGEST: Duration = Duration::from_micros(32);
+pub(crate) const LONGEST: Duration = Duration::from_micros(32);
 /// First polling, once it seems worth while.
 const SHORTEST: Duration = Duration::from_micros(4);
 
 /// The polling time, adapted to the guest.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Polling {
+pub(crate) struct Polling {
     window: Duration,
 }
 
 impl Polling {
     /// How long to poll now.
-    pub fn window(&self) -> Duration {
+    pub(crate) fn window(&self) -> Duration {
         self.window
     }
 
     /// Records that the guest's next request came `waited` after the last answer, whether the
     /// thread polled or slept.
-    pub fn learn(&mut self, waited: Duration) {
+    pub(crate) fn learn(&mut self, waited: Duration) {
         if waited > LONGEST {
             self.window = Duration::ZERO;
         } else if waited > self.window {

@@ -20,7 +20,7 @@ const REARRANGED_WITHIN: Duration = Duration::from_millis(100);
 
 /// How far the flush is that a queue needs before it stops or pauses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum LastFlush {
+pub(crate) enum LastFlush {
     /// Not begun.
     Due,
     /// In the in-flight table.
@@ -31,7 +31,7 @@ pub enum LastFlush {
 
 /// The queue.
 #[derive(Debug)]
-pub struct ServedQueue {
+pub(crate) struct ServedQueue {
     /// The rings.
     pub queue: Queue,
     enabled: bool,
@@ -64,7 +64,11 @@ impl ServedQueue {
     ///
     /// # Errors
     /// If its record makes no sense, or the front-end passed something other than an eventfd.
-    pub fn new(mut start: QueueStart, poller: &Poller, token: u64) -> Result<Self, QueueError> {
+    pub(crate) fn new(
+        mut start: QueueStart,
+        poller: &Poller,
+        token: u64,
+    ) -> Result<Self, QueueError> {
         let mut served = Self {
             queue: Queue::start(&mut start)?,
             enabled: start.enabled,
@@ -94,7 +98,7 @@ impl ServedQueue {
     ///
     /// # Errors
     /// If it cannot be used because the front-end passed something other than an eventfd.
-    pub fn set(
+    pub(crate) fn set(
         &mut self,
         doorbell: Doorbell,
         fd: Option<OwnedFd>,
@@ -135,7 +139,7 @@ impl ServedQueue {
     /// cloud-hypervisor migrates without stopping its queues. It disables them, and the destination
     /// continues at the available index. So whatever the guest has offered must be answered here,
     /// also if it was not fetched yet.
-    pub fn enable(&mut self, enabled: bool) -> bool {
+    pub(crate) fn enable(&mut self, enabled: bool) -> bool {
         let pauses = self.enabled && !enabled && self.pausing.is_none();
         if pauses {
             self.pausing = Some(self.queue.available());
@@ -155,24 +159,24 @@ impl ServedQueue {
     }
 
     /// Whether the queue has no descriptor for notifications and must be polled.
-    pub fn has_no_kick(&self) -> bool {
+    pub(crate) fn has_no_kick(&self) -> bool {
         self.kick.is_none()
     }
 
     /// Whether chains may be fetched now.
-    pub fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         // Requests that an earlier process fetched must be answered before the queue may stop.
         let left = self.stopping && self.was_enabled && self.queue.orphans() > 0;
         !self.broken && (left || (self.enabled && !self.stopping) || self.has_offered())
     }
 
     /// Whether looking for chains is worth while: the next one does not wait for memory.
-    pub fn can_fetch(&self) -> bool {
+    pub(crate) fn can_fetch(&self) -> bool {
         self.is_open() && self.outside_since.is_none()
     }
 
     /// Whether it was told to stop or pause, and has no unanswered request left.
-    pub fn is_drained(&self) -> bool {
+    pub(crate) fn is_drained(&self) -> bool {
         let nothing_left = self.queue.orphans() == 0 || self.broken || !self.was_enabled;
         (self.stopping || self.pausing.is_some())
             && self.queue.open() == 0
@@ -184,7 +188,7 @@ impl ServedQueue {
     ///
     /// # Errors
     /// If the descriptor is not an eventfd.
-    pub fn kicked(&mut self) -> io::Result<()> {
+    pub(crate) fn kicked(&mut self) -> io::Result<()> {
         let Some(kick) = &self.kick else { return Ok(()) };
         let mut count = [0; 8];
         match rustix::io::read(kick, &mut count) {
@@ -196,12 +200,12 @@ impl ServedQueue {
 
     /// Whether to try a chain again that refers to memory which is not mapped. A front-end that
     /// rearranges the guest's memory unmaps a part before it maps it again.
-    pub fn may_come(&mut self, now: Instant) -> bool {
+    pub(crate) fn may_come(&mut self, now: Instant) -> bool {
         now.saturating_duration_since(*self.outside_since.get_or_insert(now)) < REARRANGED_WITHIN
     }
 
     /// Shows answers to the guest, and notifies it if it asked for that.
-    pub fn publish(&mut self) {
+    pub(crate) fn publish(&mut self) {
         if self.queue.publish() {
             self.call();
         }
@@ -216,7 +220,7 @@ impl ServedQueue {
     }
 
     /// Stops fetching from the queue and tells the front-end.
-    pub fn break_down(&mut self) {
+    pub(crate) fn break_down(&mut self) {
         self.broken = true;
         if let Some(error) = &self.error {
             let _ = rustix::io::write(error, &1u64.to_ne_bytes());
@@ -224,7 +228,7 @@ impl ServedQueue {
     }
 
     /// Ends it: its kicks wake the worker no more.
-    pub fn end(mut self, poller: &Poller) {
+    pub(crate) fn end(mut self, poller: &Poller) {
         if let Some(kick) = self.kick.take() {
             poller.remove(kick.as_fd());
         }
