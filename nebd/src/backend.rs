@@ -293,7 +293,8 @@ impl<T: Transport, K> Backend<T, K> {
         [link.and_then(Link::deadline), expiry, self.idle_at].into_iter().flatten().min()
     }
 
-    /// Notes that the thread woke. Returns true once after a quiet time: memory is to be given back.
+    /// Notes that the thread woke. Returns true once after a quiet time: memory is to be given
+    /// back.
     pub fn woke(&mut self, now: Instant, has_work: bool) -> bool {
         if has_work {
             self.idle_at = Some(now + IDLE_AFTER);

@@ -1,6 +1,7 @@
 //! The config of one nebd process: where its gateway is, and the exports that it serves.
 //!
-//! Read and checked once by `main`. Everything after that uses [`ExportSettings`], one for each export.
+//! Read and checked once by `main`. Everything after that uses [`ExportSettings`], one for each
+//! export.
 
 use crate::sys::user::Account;
 use anyhow::{Context, Error, bail, ensure};

@@ -6,8 +6,8 @@
 //! gateway, the cluster and its authority.
 //!
 //! Modules in the order of a client: [`listener`] (only without systemd) → [`session`] → `tls` →
-//! `rights`, [`access`] → `options` → `exports` → `nebd_connection` → `relay` → `read_only`. They speak
-//! `protocol` over `deadline_socket` sockets. [`keys`] makes certificates for `spline`.
+//! `rights`, [`access`] → `options` → `exports` → `nebd_connection` → `relay` → `read_only`. They
+//! speak `protocol` over `deadline_socket` sockets. [`keys`] makes certificates for `spline`.
 #![forbid(unsafe_code)]
 
 pub mod access;

@@ -102,8 +102,8 @@ impl<K> LentFile<K> {
         token: u64,
     ) -> io::Result<Self> {
         let threads = Threads::new()?;
-        // Edge-triggered: completions are looked for in every iteration, so events only need to wake the
-        // thread.
+        // Edge-triggered: completions are looked for in every iteration, so events only need to
+        // wake the thread.
         let flags = EventFlags::IN | EventFlags::ET;
         poller.add(threads.doorbell(), token, flags)?;
         if let Some(ring) = &ring {
@@ -279,8 +279,8 @@ impl<K> LentFile<K> {
             });
         match &mut self.ring {
             Some(ring) if may_begin && ring.takes_more() => {
-                // SAFETY: the memory is the operation's, which stays until the kernel or a thread has
-                // ended it.
+                // SAFETY: the memory is the operation's, which stays until the kernel or a thread
+                // has ended it.
                 unsafe { ring.push(index, operation, direct) };
             }
             _ => self.help(index),

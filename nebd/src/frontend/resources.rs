@@ -1,9 +1,9 @@
 //! What an export must have before nebd gives up its privileges: its sockets, its status files, and
 //! an io_uring for each thread, in case the gateway lends the volume's file.
 //!
-//! Taken by `main` before [`crate::sandbox::confinement`]. The threads that serve the export open the
-//! sockets and write the status files once the gateway has accepted the volume. Must not know: the
-//! protocols, the gateway.
+//! Taken by `main` before [`crate::sandbox::confinement`]. The threads that serve the export open
+//! the sockets and write the status files once the gateway has accepted the volume. Must not know:
+//! the protocols, the gateway.
 
 use crate::backend::file::uring::Ring;
 use crate::backend::status_file::StatusFile;

@@ -6,10 +6,10 @@
 //! different workers share no lock.
 //!
 //! Modules in the order in which a front-end meets them: [`control`] over [`connection`] and
-//! [`message`] → [`device`] with [`config`], [`serial`], [`memory`] and [`inflight_record`] → [`order`] →
-//! [`worker`]. In the order in which a request meets them: [`worker`] → [`queue`] → [`request`] →
-//! [`ring_transport`], which leads to the gateway, or [`lent`](crate::backend::file), which leads
-//! to the disk → back through [`status`].
+//! [`message`] → [`device`] with [`config`], [`serial`], [`memory`] and [`inflight_record`] →
+//! [`order`] → [`worker`]. In the order in which a request meets them: [`worker`] → [`queue`] →
+//! [`request`] → [`ring_transport`], which leads to the gateway, or [`lent`](crate::backend::file),
+//! which leads to the disk → back through [`status`].
 //!
 //! Knows: vhost-user, virtqueues, guest memory. Must not know: NBD, the link's encoding beyond its
 //! frames, the cluster. `guest_cannot_crash_us`: bytes written by the guest are copied once, then

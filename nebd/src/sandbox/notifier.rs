@@ -1,9 +1,9 @@
 //! Reports that nebd is ready, by systemd's notify socket and the pid file, although it is confined
 //! by then.
 //!
-//! Made by `main` before [`crate::sandbox::confinement`]. systemd listens to the main process only, so
-//! nebd connects to it beforehand. A datagram socket can send to any other, so it is closed as soon
-//! as it has been used. The [`porter`] renames and removes the pid file.
+//! Made by `main` before [`crate::sandbox::confinement`]. systemd listens to the main process only,
+//! so nebd connects to it beforehand. A datagram socket can send to any other, so it is closed as
+//! soon as it has been used. The [`porter`] renames and removes the pid file.
 
 use crate::sandbox::porter;
 use spline_process::environment;

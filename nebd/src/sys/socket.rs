@@ -2,7 +2,8 @@
 //! message.
 //!
 //! Called by [`link`](crate::backend::link) and by the NBD server
-//! ([`nbd::socket_reader`](crate::frontend::nbd::socket_reader)). Must not know: what the bytes mean.
+//! ([`nbd::socket_reader`](crate::frontend::nbd::socket_reader)). Must not know: what the bytes
+//! mean.
 
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};

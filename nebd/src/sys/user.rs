@@ -1,7 +1,7 @@
 //! Becoming another user, for good.
 //!
-//! Called by [`confinement`](crate::sandbox::confinement). Uses the C library, because it changes all
-//! threads of a process and knows every source of user names that the machine has.
+//! Called by [`confinement`](crate::sandbox::confinement). Uses the C library, because it changes
+//! all threads of a process and knows every source of user names that the machine has.
 
 use anyhow::{Context, ensure};
 use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};

@@ -7,10 +7,12 @@
 //! Modules: [`graph`] reads `cargo metadata`; [`layers`] and [`licences`] check it; [`source`] and
 //! [`modules`] check Rust files; [`pages`] checks `*.md`.
 
+pub mod cycles;
 pub mod graph;
 pub mod layers;
 pub mod licences;
 pub mod modules;
+pub mod names;
 pub mod pages;
 pub mod source;
 

@@ -20,10 +20,9 @@ const ORDERS: &[(&str, &str)] = &[
 /// Returns complaints about the imports of one file. `path` is relative to the repository. Tests
 /// and comments may name anything.
 pub fn check(path: &str, text: &str) -> Vec<String> {
-    let found = ORDERS.iter().find_map(|(dir, order)| Some((path.strip_prefix(dir)?, order)));
-    let Some((inner, order)) = found else { return Vec::new() };
+    let Some((_, inner, order)) = split(path) else { return Vec::new() };
     let own = inner.split(['/', '.']).next().unwrap_or_default();
-    if matches!(own, "lib" | "main") || inner.split(['/', '.']).any(|part| part == "tests") {
+    if matches!(own, "lib" | "main") || is_test(path) {
         return Vec::new();
     }
 
@@ -34,8 +33,7 @@ pub fn check(path: &str, text: &str) -> Vec<String> {
         )];
     }
 
-    let before_tests = text.lines().take_while(|line| !line.ends_with("mod tests {"));
-    let code = (1..).zip(before_tests).filter(|(_, line)| !line.trim_start().starts_with("//"));
+    let code = product_lines(text);
     let imports =
         code.flat_map(|(number, line)| imported(line).map(move |module| (number, module)));
     imports
@@ -44,6 +42,22 @@ pub fn check(path: &str, text: &str) -> Vec<String> {
             format!("{path}: line {number}: {own} may import only {allowed:?}, not crate::{module}")
         })
         .collect()
+}
+
+/// For a file of a large crate: the crate's source folder, the rest of the path, and the order.
+pub(crate) fn split(path: &str) -> Option<(&'static str, &str, &'static str)> {
+    ORDERS.iter().find_map(|(dir, order)| Some((*dir, path.strip_prefix(dir)?, *order)))
+}
+
+/// Whether a file holds only tests.
+pub(crate) fn is_test(path: &str) -> bool {
+    path.split(['/', '.']).any(|part| part == "tests")
+}
+
+/// The lines that are neither comments nor tests, with their numbers.
+pub(crate) fn product_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let before_tests = text.lines().take_while(|line| !line.ends_with("mod tests {"));
+    (1..).zip(before_tests).filter(|(_, line)| !line.trim_start().starts_with("//"))
 }
 
 /// What follows each `crate::` in a line. A group in braces counts as an empty name, which no order

@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 
 /// Most lines of a file. Aim for at most 300.
 pub const LINES_MAX: usize = 800;
+/// Most columns of a comment. rustfmt limits those of code.
+const COLUMNS_MAX: usize = 100;
 
 /// Words that code must not contain. Each is written in two parts, so that this file passes the
 /// check.
@@ -65,6 +67,7 @@ pub fn check(path: &str, text: &str) -> Vec<String> {
     let mut complain = |what: String| complaints.push(format!("{path}: {what}"));
     let name = path.rsplit('/').next().unwrap_or(path);
     let lines = text.lines().count();
+
     if lines > LINES_MAX {
         complain(format!("too long, split it: lines={lines} limit={LINES_MAX}"));
     }
@@ -75,11 +78,17 @@ pub fn check(path: &str, text: &str) -> Vec<String> {
     if name != "tests.rs" && !text.starts_with("//! ") {
         complain("no module documentation in the first line".into());
     }
+
+    let is_wide = |line: &str| line.chars().count() > COLUMNS_MAX;
+    if let Some(at) = text.lines().position(|it| it.trim_start().starts_with("//") && is_wide(it)) {
+        complain(format!("line {}: comment has more than {COLUMNS_MAX} columns", at + 1));
+    }
     for (word, instead) in BANNED {
         if let Some(at) = text.lines().position(|line| line.contains(word)) {
             complain(format!("line {}: {word} is banned: {instead}", at + 1));
         }
     }
+
     if !GENERATED_TYPES.iter().any(|place| path.contains(place)) {
         for word in GENERATED.iter().filter(|word| text.contains(**word)) {
             complain(format!(
@@ -87,6 +96,7 @@ pub fn check(path: &str, text: &str) -> Vec<String> {
             ));
         }
     }
+
     let is_system = path.contains("/system/") || path.contains("/soak/");
     if !is_system && SUITES.iter().any(|suite| path.starts_with(suite)) {
         let ordinary = text.split("\nmod system {").next().unwrap_or(text);
@@ -145,6 +155,7 @@ mod tests {
         let long = format!("//! Long.\n{}", "\n".repeat(LINES_MAX));
         for (path, text) in [
             ("a/src/long.rs", long.as_str()),
+            ("a/src/wide.rs", &format!("//! {}", "a".repeat(COLUMNS_MAX - 3))),
             ("a/src/b/mod.rs", "//! M.\n"),
             ("a/src/b.rs", "fn f() {}\n"),
             ("a/src/b.rs", "//! B.\nuse spline_rpc::mds as pb;\n"),

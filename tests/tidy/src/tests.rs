@@ -2,7 +2,8 @@
 
 use crate::graph::{Graph, root};
 use crate::pages::Tree;
-use crate::{layers, licences, modules, source};
+use crate::{cycles, layers, licences, modules, names, source};
+use std::collections::BTreeMap;
 
 fn none(complaints: Vec<String>) {
     assert!(complaints.is_empty(), "\n{}\n", complaints.join("\n"));
@@ -18,17 +19,26 @@ fn licences_are_allowed() {
     none(licences::check(&Graph::read(&root()).expect("cargo metadata")));
 }
 
-#[test]
-fn source_files_keep_the_rules() {
+/// The text of each Rust file.
+fn sources() -> BTreeMap<String, String> {
     let root = root();
     let files = source::rust_files(&root).expect("reads");
     assert!(files.len() > 50, "found too few files: {}", files.len());
-    let judge = |file: &std::path::PathBuf| {
-        let text = std::fs::read_to_string(root.join(file)).expect("reads");
-        let path = file.to_string_lossy();
-        [source::check(&path, &text), modules::check(&path, &text)].concat()
-    };
-    none(files.iter().flat_map(judge).collect());
+
+    let text = |file| std::fs::read_to_string(root.join(file)).expect("reads");
+    files.iter().map(|file| (file.to_string_lossy().into_owned(), text(file))).collect()
+}
+
+#[test]
+fn source_files_keep_the_rules() {
+    let checks = [source::check, modules::check, names::check];
+    let judge = |(path, text): (&String, &String)| checks.map(|check| check(path, text)).concat();
+    none(sources().iter().flat_map(judge).collect());
+}
+
+#[test]
+fn modules_import_in_no_cycle() {
+    none(cycles::check(&sources()));
 }
 
 #[test]

@@ -118,8 +118,8 @@ impl Ring {
     /// Queues a read, write or flush.
     ///
     /// # Safety
-    /// The operation's memory must stay mapped, and its list of pieces in place, until the operation
-    /// has ended.
+    /// The operation's memory must stay mapped, and its list of pieces in place, until the
+    /// operation has ended.
     pub(super) unsafe fn push<K>(&mut self, index: u32, operation: &Operation<K>, direct: bool) {
         let entry = entry(operation, direct).user_data(index.into());
         self.queued.push(index);

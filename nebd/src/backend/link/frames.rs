@@ -1,8 +1,8 @@
 //! Frames without a payload over a link's socket, and a link's ring: the part that NBD clients'
 //! requests and guests' requests share.
 //!
-//! Used by `nbd::ring_transport`, `vhost::ring_transport` and [`lent_file`](super::lent_file). Must not know:
-//! requests and their data.
+//! Used by `nbd::ring_transport`, `vhost::ring_transport` and [`lent_file`](super::lent_file). Must
+//! not know: requests and their data.
 
 use super::{Link, LinkDown, not_ours};
 use crate::sys::poller::Poller;
@@ -160,7 +160,8 @@ impl Frames {
         }
     }
 
-    /// The next frame. At most [`READS_PER_ITERATION`] reads are made in an iteration; `reads` counts them.
+    /// The next frame. At most [`READS_PER_ITERATION`] reads are made in an iteration; `reads`
+    /// counts them.
     ///
     /// # Errors
     /// Those of the socket, or if the bytes are not a frame.

@@ -1,8 +1,8 @@
 //! The event loop of the NBD server: one thread that owns all clients, the link and the volume. If
 //! the gateway has lent the volume's file, `file` carries out the requests instead of the link.
 //!
-//! Started by `lib.rs`. Each iteration handles everything that is ready, then sends the results in as
-//! few calls as possible. Must not know: the bytes of NBD or of the link.
+//! Started by `lib.rs`. Each iteration handles everything that is ready, then sends the results in
+//! as few calls as possible. Must not know: the bytes of NBD or of the link.
 
 mod device;
 mod file;

@@ -1,8 +1,8 @@
 //! Vectored socket calls over this process's own memory and memory that is shared with the gateway.
 //!
-//! Used by `send_queue` and `socket_reader`. The gateway may change an [`buffer_area`](super::buffer_area) at any time.
-//! So no reference to an area's bytes is ever made here; the kernel copies whatever they are. One
-//! of the few places with `unsafe`.
+//! Used by `send_queue` and `socket_reader`. The gateway may change an
+//! [`buffer_area`](super::buffer_area) at any time. So no reference to an area's bytes is ever made
+//! here; the kernel copies whatever they are. One of the few places with `unsafe`.
 
 use crate::frontend::nbd::buffer_area::Buffer;
 use std::io;

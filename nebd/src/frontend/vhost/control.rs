@@ -412,8 +412,8 @@ impl Control {
                 Err(ended) => return self.part(&ended),
             }
         }
-        // The last message of this iteration may have left a reply. It must be sent, because no further
-        // message is read before it.
+        // The last message of this iteration may have left a reply. It must be sent, because no
+        // further message is read before it.
         if let Some(front) = &mut self.front
             && let Err(ended) = front.send(&self.worker_pool)
         {

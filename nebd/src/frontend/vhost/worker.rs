@@ -1,8 +1,9 @@
 //! A worker: one thread that serves a group of a guest's queues, with its own link to the gateway.
 //!
-//! Started by `vhost`; takes orders from `control`. Each iteration fetches chains from the queues, sends
-//! them as requests, takes answers and shows them to the guest, each in as few calls as possible.
-//! Shares no lock with other workers. Must not know: vhost-user messages, sockets of front-ends.
+//! Started by `vhost`; takes orders from `control`. Each iteration fetches chains from the queues,
+//! sends them as requests, takes answers and shows them to the guest, each in as few calls as
+//! possible. Shares no lock with other workers. Must not know: vhost-user messages, sockets of
+//! front-ends.
 //!
 //! Its parts: `orders` carries out control's orders. `requests` turns chains into requests and
 //! answers them, over [`served_queue`] queues. `link` sends requests to the gateway; `file` carries

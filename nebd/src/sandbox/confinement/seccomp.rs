@@ -1,9 +1,9 @@
 //! Which system calls are refused, and how.
 //!
-//! Called by [`confinement`](crate::sandbox::confinement). This is a deny list: it names system calls that
-//! nebd never makes. An allow list would have to follow the calls of the C library and the Rust
-//! library for memory, threads and time, which change with their versions. An update of a library
-//! could then end nebd and take a guest's disk away.
+//! Called by [`confinement`](crate::sandbox::confinement). This is a deny list: it names system
+//! calls that nebd never makes. An allow list would have to follow the calls of the C library and
+//! the Rust library for memory, threads and time, which change with their versions. An update of a
+//! library could then end nebd and take a guest's disk away.
 //! - Listed calls return EPERM, and the kernel's log names them (`audit: type=1326`).
 //! - Calls newer than these lists return ENOSYS, as on an older kernel. Libraries are prepared for
 //!   that, and nothing new is allowed by default. `clone3` returns ENOSYS too, because a filter

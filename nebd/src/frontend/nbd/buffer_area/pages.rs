@@ -1,9 +1,9 @@
 //! Which pages of an area are free. Pure.
 //!
-//! Used by [`buffer_area`](super). The lowest free pages are taken first, so that the same pages are used
-//! again. If no run of free pages is long enough for a buffer, it gets several runs; so free pages
-//! can be used however they are scattered (`bounded`: at most [`RUNS_MAX`] runs). Must not know:
-//! memory.
+//! Used by [`buffer_area`](super). The lowest free pages are taken first, so that the same pages
+//! are used again. If no run of free pages is long enough for a buffer, it gets several runs; so
+//! free pages can be used however they are scattered (`bounded`: at most [`RUNS_MAX`] runs). Must
+//! not know: memory.
 
 /// Bytes of a page: the memory of the smallest request, and the alignment that the gateway needs
 /// for direct IO.

@@ -510,8 +510,8 @@ fn more_messages_than_a_turn_takes_are_all_answered() {
     let mut front = rig.connect();
     front.agree();
     let count = 3 * MESSAGES_PER_ITERATION;
-    // All messages are in the socket before the first one is read, so that one iteration could handle
-    // all of them.
+    // All messages are in the socket before the first one is read, so that one iteration could
+    // handle all of them.
     (0..count).for_each(|_| front.send(17, 1, &[], None));
     for _ in 0..count {
         assert_eq!(front.reply().0, 17);

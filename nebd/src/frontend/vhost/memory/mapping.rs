@@ -1,8 +1,8 @@
 //! One mapping of a file that a front-end shared, protected by the SIGBUS guard.
 //!
-//! Used by the rest of `memory` and by `inflight_record`. The guest writes at the same time, so bytes are
-//! copied or accessed atomically. An access past the end reads zeros or does nothing. Must not know:
-//! addresses of the guest.
+//! Used by the rest of `memory` and by `inflight_record`. The guest writes at the same time, so
+//! bytes are copied or accessed atomically. An access past the end reads zeros or does nothing.
+//! Must not know: addresses of the guest.
 
 use super::sigbus_guard::Guard;
 use rustix::fs::FileType;

@@ -13,8 +13,8 @@ use std::sync::Once;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// Most mappings that are guarded at a time: several whole memory tables of 509 regions, or many of
-/// the few regions that guests usually have. A replaced memory table keeps its entries until its last
-/// request has ended, so this limits those tables too (`bounded`).
+/// the few regions that guests usually have. A replaced memory table keeps its entries until its
+/// last request has ended, so this limits those tables too (`bounded`).
 const ENTRIES: usize = 4096;
 
 struct Entry {
