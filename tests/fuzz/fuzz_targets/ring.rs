@@ -3,13 +3,13 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use spline_link::ring::{Cells, GatewayEnd, NebdEnd, Piece, Places, Position, RingAnswer};
+use spline_link::ring::{Capacity, Cells, GatewayEnd, NebdEnd, Piece, Position, RingAnswer};
 use spline_types::{BlockOp, BlockRequest, ByteRange, Completion, RequestId};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
-const PLACES: Places = Places { entries: 4, pieces: 8 };
+const PLACES: Capacity = Capacity { entries: 4, pieces: 8 };
 
 #[derive(Clone)]
 struct Memory(Rc<[Cell<u64>]>);
