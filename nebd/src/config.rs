@@ -281,6 +281,7 @@ impl Config {
             );
             Account::find(user)?.check().context("user")?;
         }
+
         let mut checked = Vec::new();
         for export in &self.exports {
             let context = || format!("export of volume={:?}", export.volume);
@@ -291,6 +292,7 @@ impl Config {
             "an export with nbd_device needs a process of its own: exports={}",
             checked.len()
         );
+
         distinct("volume", self.exports.iter().map(|export| &export.volume))?;
         distinct(
             "socket",
@@ -326,6 +328,7 @@ impl ExportConfig {
             bail!("no volume given: set volume, such as volume = \"disk0\"");
         }
         let volume: VolumeName = self.volume.parse().map_err(Error::msg).context("volume")?;
+
         let listens =
             self.listen_unix.is_some() || self.listen_tcp.is_some() || self.vhost_socket.is_some();
         match (self.nbd_device.as_str(), listens) {
@@ -338,6 +341,7 @@ impl ExportConfig {
             ),
             _ => {}
         }
+
         for (key, text) in [("name", &self.name), ("description", &self.description)] {
             let plain = text.len() <= TEXT_BYTES_MAX && !text.chars().any(char::is_control);
             ensure!(
@@ -345,6 +349,7 @@ impl ExportConfig {
                 "{key} must have at most {TEXT_BYTES_MAX} bytes and no control characters"
             );
         }
+
         let others = [
             ("force", self.force),
             ("shared", self.shared),
@@ -365,6 +370,7 @@ impl ExportConfig {
             "with migrate a volume is served in one way only; leave out vhost_socket, or \
              listen_unix and listen_tcp"
         );
+
         Ok(ExportSettings {
             gateway_socket: process.gateway_socket.clone(),
             runtime_dir: process.runtime_dir.clone(),
@@ -402,6 +408,7 @@ impl ExportConfig {
         {
             ensure!((1..=3600).contains(&seconds), "{key} must be 1 to 3600: {key}={seconds}");
         }
+
         let device = Some(self.nbd_device.as_str()).filter(|device| !device.is_empty());
         let device = device.map(str::parse).transpose().context("nbd_device")?;
         if self.listen_unix.is_none() && self.listen_tcp.is_none() && device.is_none() {
@@ -440,6 +447,7 @@ impl ExportConfig {
                 && serial.chars().all(|c| c == ' ' || c.is_ascii_graphic()),
             "serial must have at most {SERIAL_BYTES} printable ASCII characters: serial={serial:?}"
         );
+
         let Some(socket) = self.vhost_socket.clone() else { return Ok(None) };
         let threads = self.vhost_threads.unwrap_or_else(|| default_threads(*queues));
         let serial = Some(serial.clone()).filter(|serial| !serial.is_empty());

@@ -143,6 +143,7 @@ impl Nebd {
         let export = ExportSettings { read_only: export.nbd_is_read_only(), ..export };
         let metrics = families.of(export.volume.as_str(), "nbd");
         let must_stop = stop.descriptor()?;
+
         let thread = Builder::new().name("nbd".into()).spawn(move || {
             let now = Instant::now();
             let mut hello = export.hello();

@@ -191,12 +191,16 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         config.expand_paths()
     };
     // `--print-config` works before any export is configured.
-    let check = |config: &Config| match flags.common.print_config && config.exports.is_empty() {
-        true => Ok(()),
-        false => config.check().map(drop),
+    let check = |config: &Config| {
+        if flags.common.print_config && config.exports.is_empty() {
+            Ok(())
+        } else {
+            config.check().map(drop)
+        }
     };
     let Some(config) = flags.common.start("nebd", overrides, check)? else { return Ok(()) };
     let mut exports = config.check()?;
+
     if let Some((export, device)) =
         exports.iter().find_map(|export| Some((export, export.device()?)))
         && flags.kept.is_none()
@@ -207,6 +211,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         let known = serde_json::from_str(known).context("what the kernel knows")?;
         exports.iter_mut().for_each(|export| export.known = Some(known));
     }
+
     let grants = exports.iter().map(Grant::of).collect();
     let orders =
         Orders { gateway: config.gateway_socket.clone(), grants, nebd: std::process::id() };
@@ -214,6 +219,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     let porter =
         config.confine.then(|| unsafe { porter::process::start(orders, config.user.as_deref()) });
     let mut porter = porter.transpose().context("start nebd's porter")?;
+
     let stop = Stop::install()?;
     let mut resources = exports.iter().map(Resources::take).collect::<anyhow::Result<Vec<_>>>()?;
     let metrics_listen = config.metrics_listen.map(listen_for_scrapers).transpose()?;
@@ -224,6 +230,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     let pid_file = flags.common.prepare_pid_file()?;
     // SAFETY: no other thread was started yet.
     let notifier = unsafe { Notifier::new(pid_file) };
+
     // From here on this process can reach only what it already has. No other thread was started
     // before, so every thread is confined.
     let reach = Reach {
@@ -234,6 +241,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         porter.brief(&reach).context("start nebd's porter")?;
     }
     let confinement = confinement::enter(config.user.as_deref(), config.confine, &reach)?;
+
     let mut registry = Registry::default();
     confinement.register(&mut registry);
     let families = Families::new(&mut registry);
@@ -244,6 +252,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     }
     let _metrics =
         metrics_listen.map(|listener| metrics::serve_on(listener, registry)).transpose()?;
+
     let stoppers =
         running.iter().map(|(_, nebd)| nebd.stopper()).collect::<anyhow::Result<Vec<_>>>()?;
     std::thread::Builder::new().name("signals".into()).stack_size(WAITER_STACK_BYTES).spawn(
@@ -252,6 +261,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
             stoppers.iter().for_each(spline_nebd::frontend::Stopper::stop);
         },
     )?;
+
     let parts = running.len();
     let (tell, events) = channel();
     for (volume, nebd) in running {
@@ -300,6 +310,7 @@ fn tend(
     let mut alive = parts;
     let mut serving = Vec::new();
     let mut last = Ok(());
+
     for (volume, event) in events {
         match event {
             Event::Serving(places) => {

@@ -31,18 +31,21 @@ fn what_was_withdrawn_is_sent_again_on_the_same_link_before_what_is_new() {
         client.write(cookie, cookie * 4096, &[cookie as u8; 5000]);
     }
     gateway.wait("the old process withdrew them", |control| control.answered == 3);
+
     gateway.lock().manner = Behaviour::Answer;
     gateway.say(&Message::Renewed { epoch: Epoch::new(7) });
     client.write(4, 4 * 4096, &[4; 4096]);
     let mut answered: Vec<_> = (0..4).map(|_| client.reply()).collect();
     answered.sort_unstable();
     assert_eq!(answered, [(1, 0), (2, 0), (3, 0), (4, 0)], "complete_once");
+
     let control = gateway.lock();
     assert_eq!(control.links, [Mode::Open], "the link stayed");
     let blocks: Vec<u64> = control.received.iter().map(|(_, r)| r.range.offset() / 4096).collect();
     assert_eq!(blocks, [1, 2, 3, 1, 2, 3, 4]);
     drop(control);
     assert_eq!(client.read(5, 3 * 4096, 1), [3]);
+
     // A nebd that reconnects names the last session that it was told of.
     gateway.kill();
     gateway.listen();
@@ -130,6 +133,7 @@ fn data_that_changes_under_a_reply_can_not_break_the_stream() {
     let mut client = Client::connect_structured(&paths.nbd());
     client.send(CMD_READ, 1, 0, 256 << 10);
     assert_eq!(client.chunks(1), 256 << 10);
+
     let memory = gateway.lock().regions[0].clone();
     let stop = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -169,6 +173,7 @@ fn data_lies_where_direct_io_takes_it_and_leaves_nothing_behind() {
         assert_eq!(client.reply(), (cookie, 0));
         assert!(client.read(cookie, 0, length as u32) == data);
     }
+
     let control = gateway.lock();
     assert!(control.pieces.iter().all(|piece| piece.offset % 4096 == 0), "{:?}", control.pieces);
     assert_eq!(
@@ -178,6 +183,7 @@ fn data_lies_where_direct_io_takes_it_and_leaves_nothing_behind() {
     );
     let memory = control.regions[0].clone();
     drop(control);
+
     let resident = || rustix::fs::fstat(memory.fd()).expect("stats").st_blocks * 512;
     let late = Instant::now() + Duration::from_secs(20);
     while resident() > 0 {

@@ -33,9 +33,10 @@ macro_rules! checked_text {
             type Error = String;
 
             fn try_from(text: String) -> Result<Self, String> {
-                match $is_valid(&text) {
-                    true => Ok(Self(text)),
-                    false => Err(format!("not {}: value={text:?}; {}", $what, $remedy)),
+                if $is_valid(&text) {
+                    Ok(Self(text))
+                } else {
+                    Err(format!("not {}: value={text:?}; {}", $what, $remedy))
                 }
             }
         }

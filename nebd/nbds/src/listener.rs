@@ -58,6 +58,7 @@ pub fn run(
         .with_context(|| format!("can not listen, see --listen: address={address}"))?;
     listener.set_nonblocking(true)?;
     let _announced = ready::announce(&format!("nbds://{}", listener.local_addr()?), None)?;
+
     let mut running: Vec<(IpAddr, Child)> = Vec::new();
     loop {
         let mut watched =

@@ -59,7 +59,8 @@ pub(crate) fn negotiate(
     runtime_dir: &Path,
 ) -> anyhow::Result<Option<ChosenExport>> {
     let stream = &mut client.stream;
-    let (exports, deadline) = (exports::find(runtime_dir)?, stream.sock.deadline);
+    let exports = exports::find(runtime_dir)?;
+    let deadline = stream.sock.deadline;
     let mut options = Options {
         rights,
         exports,
@@ -69,6 +70,7 @@ pub(crate) fn negotiate(
         chosen: None,
         refusals: 0,
     };
+
     while options.chosen.is_none() {
         let ask = OptionRequest::read(stream)?;
         match ask.option {
@@ -188,12 +190,14 @@ impl Options<'_> {
         {
             nebd.agree(contexts)?;
         }
+
         let mut replies = nebd.ask(ask)?;
         if right == Right::Read {
             for [.., high, low] in replies.iter_mut().filter_map(Reply::size_and_flags) {
                 [*high, *low] = read_only::flags(u16::from_be_bytes([*high, *low])).to_be_bytes();
             }
         }
+
         if ask.option == OPT_GO && is_accepted(&replies) {
             self.chosen = Some(ChosenExport {
                 volume: volume.to_owned(),

@@ -77,7 +77,8 @@ mod tests {
     fn a_right_survives_an_editor_and_a_mistake_but_not_a_second_without_it() {
         assert!(LOOK_EVERY * u32::from(MISSES_MAX) < Duration::from_secs(1));
         let dir = tempfile::tempdir().unwrap();
-        let (path, certificate) = (dir.path().join("access"), Fingerprint::of(b"a"));
+        let path = dir.path().join("access");
+        let certificate = Fingerprint::of(b"a");
         let [write, read] = ["write", "read"]
             .map(|key| format!("[a]\ncertificate = '{certificate}'\n{key} = ['v']"));
         std::fs::write(&path, &write).unwrap();

@@ -25,16 +25,37 @@ const KEEPALIVE_PROBES: u32 = 6;
 #[derive(clap::Args, Debug)]
 pub struct Settings {
     /// The file that says which client may use which volumes
-    #[arg(long, default_value = "/etc/spline/nbd-access.toml", value_name = "FILE", value_parser = path::parser())]
+    #[arg(
+        long,
+        default_value = "/etc/spline/nbd-access.toml",
+        value_name = "FILE",
+        value_parser = path::parser()
+    )]
     access: PathBuf,
     /// This server's key and certificate, from `spline nbd client add` or `spline nbd certify`
-    #[arg(long, default_value = "/etc/spline/nbd/server.pem", value_name = "FILE", value_parser = path::parser())]
+    #[arg(
+        long,
+        default_value = "/etc/spline/nbd/server.pem",
+        value_name = "FILE",
+        value_parser = path::parser()
+    )]
     certificate: PathBuf,
     /// Directory of the exports' status files
-    #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = "/run/spline", value_name = "DIR", value_parser = path::parser())]
+    #[arg(
+        long,
+        env = "SPLINE_RUNTIME_DIR",
+        default_value = "/run/spline",
+        value_name = "DIR",
+        value_parser = path::parser()
+    )]
     runtime_dir: PathBuf,
     /// Seconds in which a client must have shown its certificate and chosen an export
-    #[arg(long, default_value_t = 10, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(
+        long,
+        default_value_t = 10,
+        value_name = "SECONDS",
+        value_parser = clap::value_parser!(u64).range(1..=3600)
+    )]
     handshake_seconds: u64,
 }
 

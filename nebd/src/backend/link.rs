@@ -316,6 +316,7 @@ impl Link {
         if !matches!(self.state, State::Down { .. }) {
             return Err(LinkDown::Timeout);
         }
+
         if let Some(takeover) = &self.takeover {
             takeover.update(&mut self.hello);
             self.hello.features &= !FEATURE_CHANGES;
@@ -323,6 +324,7 @@ impl Link {
                 self.hello.features |= FEATURE_CHANGES;
             }
         }
+
         let (socket, ring, porter_call) = match porter::current() {
             Some(porter) => {
                 let porter_call =
@@ -340,6 +342,7 @@ impl Link {
                 (socket, ring, None)
             }
         };
+
         poller.add(socket.as_fd(), token, EventFlags::IN)?;
         self.greeting.clear();
         self.state = State::Greeting { socket, deadline: now + WELCOME_TIMEOUT, ring, porter_call };
@@ -392,6 +395,7 @@ impl Link {
             (self.greeting, self.came) = (bytes, fds);
             return Ok(true);
         }
+
         let mut buffer = [0; GREETING_BYTES];
         match passing::receive(socket.as_fd(), &mut buffer, &mut self.came) {
             Ok(count) => {
@@ -481,6 +485,7 @@ impl Link {
         if !with_ring && self.loan.is_none() && self.shown.is_none() {
             return Err(LinkDown::NoRing);
         }
+
         let state = std::mem::replace(&mut self.state, State::Down { retry_at: now });
         if let State::Greeting { socket, ring, .. } = state {
             self.ring = ring.filter(|_| with_ring);
@@ -491,6 +496,7 @@ impl Link {
             }
             self.state = State::Up { socket, since: now, leaving: None };
         }
+
         self.window =
             Limits { requests: accepted.requests_max as usize, bytes: accepted.bytes_max };
         self.on_unavailable = accepted.on_unavailable;
@@ -501,6 +507,7 @@ impl Link {
         }
         self.served = true;
         self.logged_reason = None;
+
         tracing::info!(
             epoch = %accepted.epoch,
             size = accepted.geometry.size,
@@ -532,12 +539,14 @@ impl Link {
         let takes_over = was_up
             && self.hello.features & FEATURE_WAITS != 0
             && matches!(why, LinkDown::Closed | LinkDown::Io(_));
+
         self.ring = None;
         self.loan = None;
         self.came.clear();
         // Closing the socket also takes it out of epoll.
         self.state = State::Down { retry_at: now + self.backoff };
         self.greeting = Vec::new();
+
         if was_up {
             self.down_since = now;
             match self.shown {
@@ -562,6 +571,7 @@ impl Link {
         {
             self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
         }
+
         let next = self.judge(why);
         if next != Next::Retry {
             self.state = State::Ended;
@@ -601,6 +611,7 @@ impl Link {
         if self.logged_reason.as_ref() == Some(&reason) {
             return;
         }
+
         let path = self.path.display();
         match why {
             LinkDown::Refused(_) if self.shown.is_some() => tracing::error!(

@@ -134,8 +134,10 @@ fn the_file_is_read_as_documented() {
         std::fs::write(&path, text).expect("writes");
         spline_process::config::load::<Config>(Some(&path))
     };
+
     let config = read(text).expect("reads");
     assert_eq!(config.check().expect("good").len(), 2);
+
     // What is printed is a config file.
     let printed = spline_process::config::print(&config).expect("prints");
     assert_eq!(read(&printed).expect("reads"), config);
@@ -143,6 +145,7 @@ fn the_file_is_read_as_documented() {
         printed.contains("metrics_listen = \"\"") && printed.contains("listen_tcp = \"\""),
         "{printed}"
     );
+
     assert!(read("[[export]]\nvolume = \"a\"\nlisten_unxi = \"/a\"\n").is_err());
     assert!(read("[[export]]\nforce = true\n").is_err(), "a flag only");
 }

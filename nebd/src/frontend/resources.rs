@@ -65,6 +65,7 @@ impl Resources {
         // touched.
         let nbd_status = export.nbd.as_ref().map(|nbd| status(nbd.kind())).transpose()?;
         let vhost_status = export.vhost.as_ref().map(|_| status(Kind::Vhost)).transpose()?;
+
         let nbd = match (&export.nbd, nbd_status) {
             (Some(nbd), Some(status)) => {
                 let unix = nbd.listen_unix.as_deref().map(Listener::unix);
@@ -82,6 +83,7 @@ impl Resources {
             }
             _ => None,
         };
+
         let vhost = match (&export.vhost, vhost_status) {
             (Some(vhost), Some(status)) => {
                 let listener = Listener::unix(&vhost.socket)?;

@@ -63,6 +63,7 @@ pub(crate) fn spawn(
     let size = Arc::default();
     let serial = Arc::default();
     let unflushed = Arc::default();
+
     let mut mailboxes = Vec::new();
     let mut workers = Vec::new();
     for number in 0..usize::from(device.threads) {
@@ -84,6 +85,7 @@ pub(crate) fn spawn(
         let open = (number == 0).then(|| hello.clone());
         workers.push((thread, worker::Worker::new(setup, open, resources.rings.pop())?));
     }
+
     let stop = Stopper::new()?;
     let (tell, serving) = channel();
     let setup = control::Setup {

@@ -94,6 +94,7 @@ pub fn enter(user: Option<&str>, confine: bool, reach: &Reach) -> anyhow::Result
     // Before Linux 6.4, rustix reads this from /proc when it is first asked, which is out of reach
     // later.
     let _ = rustix::param::page_size();
+
     let mut confinement = Confinement::default();
     if let Some(name) = user {
         let account = Account::find(name)?;
@@ -106,6 +107,7 @@ pub fn enter(user: Option<&str>, confine: bool, reach: &Reach) -> anyhow::Result
         let restricted = restrict(Part::Nebd, &AllowedDirs::new())?;
         confinement = Confinement { user: confinement.user, ..restricted };
     }
+
     let Confinement { landlock, seccomp, .. } = confinement;
     match (confine, landlock && seccomp) {
         (false, _) => tracing::warn!(user, "not confined, because the config turns it off"),

@@ -108,6 +108,7 @@ fn replay_before_new() {
         client.write(cookie, cookie * 4096, &[cookie as u8; 4096]);
     }
     gateway.wait("the first link has three requests", |control| control.received.len() == 3);
+
     gateway.kill();
     client.write(4, 4 * 4096, &[4; 4096]);
     gateway.lock().manner = Behaviour::Answer;
@@ -115,6 +116,7 @@ fn replay_before_new() {
     let mut answered: Vec<_> = (0..4).map(|_| client.reply()).collect();
     answered.sort_unstable();
     assert_eq!(answered, [(1, 0), (2, 0), (3, 0), (4, 0)], "complete_once");
+
     let control = gateway.lock();
     assert_eq!(control.links, [Mode::Open, Mode::Resume { epoch: Epoch::new(1) }]);
     let on = |link| {
@@ -293,11 +295,13 @@ fn after_a_loss_only_clients_that_come_later_are_served() {
     let mut old = Client::connect(&paths.nbd());
     old.write(1, 0, b"old");
     paths.gateway.wait("the request came", |control| control.received.len() == 1);
+
     paths.gateway.kill();
     paths.gateway.lock().manner = Behaviour::Answer;
     paths.gateway.lock().refuse = Some(Refusal::Held);
     paths.gateway.listen();
     assert_eq!(old.reply(), (1, 108));
+
     // While another gateway has the volume, nobody is served, and nebd does not try again by
     // itself.
     let mut early = Client::connect(&paths.nbd());
@@ -310,12 +314,14 @@ fn after_a_loss_only_clients_that_come_later_are_served() {
         assert_eq!(client.reply(), (3, 108));
     }
     assert_eq!(paths.gateway.lock().links.len(), asked);
+
     let mut late = Client::connect(&paths.nbd());
     assert_eq!(late.read(4, 0, 3), [0; 3], "what the old one wrote was not replayed");
     let control = paths.gateway.lock();
     let resumed = Mode::Resume { epoch: Epoch::new(1) };
     assert_eq!(control.links, [Mode::Open, resumed, Mode::Open, Mode::Open]);
     drop(control);
+
     old.send(CMD_READ, 5, 0, 512);
     assert_eq!(old.reply(), (5, 108));
     late.write(6, 0, b"new");
@@ -476,10 +482,12 @@ fn a_client_that_takes_nothing_is_not_cut_and_holds_up_nobody_s_small_requests()
     let mut registry = Registry::default();
     let mut nebd = paths.spawn_counted(&mut registry);
     nebd.wait_ready().expect("no error").expect("is ready");
+
     let mut paused: Vec<_> = (0..2).map(|_| greedy(&paths, 4)).collect();
     paths.gateway.wait("both hold what they may", |control| control.received.len() == 8);
     let mut large = Client::connect(&paths.nbd());
     large.send(CMD_READ, 9, 0, 32 << 20);
+
     // A client's own share is enough for this, even after a large request that waits, and for as
     // long as that takes.
     let mut small = Client::connect(&paths.nbd());
@@ -492,6 +500,7 @@ fn a_client_that_takes_nothing_is_not_cut_and_holds_up_nobody_s_small_requests()
         assert!(rounds < 100_000, "nobody is told of the paused clients");
     }
     assert_eq!(asked_for(&paths, 32 << 20), 0, "there is no memory for it");
+
     for client in &mut paused {
         for _ in 0..4 {
             assert_eq!(client.reply(), (1, 0));

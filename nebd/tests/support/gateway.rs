@@ -182,15 +182,18 @@ impl FakeGateway {
                 break hello;
             }
         };
+
         let mut control = self.lock();
         control.links.push(hello.mode);
         control.writers.push(!hello.read_only);
         control.waiters.push(hello.features & FEATURE_WAITS != 0);
         control.epoch += 1;
+
         assert_eq!(hello.features & FEATURE_RING, FEATURE_RING);
         let [memory, to_gateway, to_nebd] =
             <[OwnedFd; 3]>::try_from(fds).expect("a hello brings a ring");
         let ring = RingFds { memory, to_gateway, to_nebd };
+
         let replaced = hello.identity.is_some_and(|known| known != control.identity);
         let welcome = match control.refuse.or(replaced.then_some(Refusal::Replaced)) {
             Some(refusal) => {
@@ -213,6 +216,7 @@ impl FakeGateway {
                 bytes_max: control.bytes_max,
             }),
         };
+
         let number = control.links.len() - 1;
         drop(control);
         self.shared.1.notify_all();

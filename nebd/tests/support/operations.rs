@@ -45,6 +45,7 @@ pub(crate) fn each_is_executed_once(manner: Behaviour, links: usize, go: impl Fn
     let (paths, _nebd) = Paths::serving();
     let gateway = &paths.gateway;
     let mut client = Client::connect(&paths.nbd());
+
     for what in EACH {
         let (command, flags, op, fua) = what;
         client.write(1, 0, &IMAGE);

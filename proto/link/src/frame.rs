@@ -124,6 +124,7 @@ impl Header {
         let mut bytes = [0; HEADER_BYTES];
         put(&mut bytes, 0, &FRAME_MAGIC.to_le_bytes());
         put(&mut bytes, 32, &self.payload.to_le_bytes());
+
         match &self.message {
             Message::Request(request) => {
                 let (op, flags) = op_code(request);
@@ -178,6 +179,7 @@ impl Header {
         within("payload", payload.into(), REQUEST_BYTES_MAX.into())?;
         zero("reserved", u16_at(bytes, 38).into())?;
         zero("reserved", u64_at(bytes, 40))?;
+
         let message = match bytes[4] {
             KIND_REQUEST => Message::Request(decode_request(bytes, payload)?),
             KIND_REPLY => decode_reply(bytes, payload)?,
@@ -205,6 +207,7 @@ impl Header {
             }
             other => return Err(LinkError::Unknown { field: "kind", value: other.into() }),
         };
+
         if !matches!(message, Message::Request(_) | Message::Reply { .. }) {
             zero("payload", payload.into())?;
         }

@@ -150,6 +150,7 @@ impl Hello {
         if !(VersionRange::OURS.min..=VersionRange::OURS.max).contains(&versions.min) {
             return Err(mismatch(versions));
         }
+
         if bytes.len() < HELLO_FIXED_BYTES {
             return Ok(None);
         }
@@ -166,16 +167,19 @@ impl Hello {
         if identity.is_none() && mode != Mode::Open {
             return Err(LinkError::Mismatch { field: "identity", value: 0 });
         }
+
         // An unknown flag, or `force` in a resumed link.
         let known = if mode == Mode::Open { FLAG_READ_ONLY | FLAG_FORCE } else { FLAG_READ_ONLY };
         zero("flags", u64::from(bytes[17] & !known))?;
         zero("reserved", u32_at(bytes, 20).into())?;
+
         let name_len = u16_at(bytes, 18);
         within("name_len", name_len.into(), VOLUME_NAME_BYTES_MAX as u64)?;
         let end = HELLO_FIXED_BYTES + usize::from(name_len);
         let Some(name) = bytes.get(HELLO_FIXED_BYTES..end) else { return Ok(None) };
         let name = std::str::from_utf8(name)
             .map_err(|_| LinkError::Text("volume name is not UTF-8".to_owned()))?;
+
         let hello = Self {
             versions,
             features: u64_at(bytes, 8),

@@ -68,7 +68,8 @@ mod tests {
         let (passed, mut kept) = UnixStream::pair().expect("opens");
         assert_eq!(send(ours.as_fd(), b"plain", &[]).expect("sends"), 5);
         assert_eq!(send(ours.as_fd(), b"with", &[passed.as_fd(), ours.as_fd()]).expect("sends"), 4);
-        let (mut bytes, mut fds) = ([0; 64], Vec::new());
+        let mut bytes = [0; 64];
+        let mut fds = Vec::new();
         let mut have = receive(theirs.as_fd(), &mut bytes, &mut fds).expect("came");
         while have < 9 {
             have += receive(theirs.as_fd(), &mut bytes[have..], &mut fds).expect("came");

@@ -142,6 +142,7 @@ fn golden_frames_v3() {
             "53504c4601050300090000000000000000100000000000000020000000000000000000000000{tail}"
         )
     );
+
     let write = BlockRequest { op: BlockOp::Write, fua: false, ..zeroes };
     assert_eq!(
         hex(&Header::request(write).encode()),
@@ -149,11 +150,13 @@ fn golden_frames_v3() {
             "53504c4601020000090000000000000000100000000000000020000000000000002000000000{tail}"
         )
     );
+
     let fenced = Header::reply(RequestId::new(9), Completion::Failed(Fault::Fenced), 0);
     assert_eq!(
         hex(&fenced.encode()),
         format!("53504c46020000000900000000000000{}4000{tail}", "0".repeat(40))
     );
+
     let resized = Header::bare(Message::Resized { size: 1 << 20 });
     assert_eq!(
         hex(&resized.encode()),
@@ -296,7 +299,11 @@ proptest! {
     }
 
     #[test]
-    fn headers_never_panic(mut bytes in any::<[u8; HEADER_BYTES]>(), magic in any::<bool>(), kind in 0u8..12) {
+    fn headers_never_panic(
+        mut bytes in any::<[u8; HEADER_BYTES]>(),
+        magic in any::<bool>(),
+        kind in 0u8..12,
+    ) {
         if magic {
             bytes[..4].copy_from_slice(b"SPLF");
             bytes[4] = kind;
@@ -322,7 +329,10 @@ proptest! {
     }
 
     #[test]
-    fn greetings_never_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..128), side in 0u8..3) {
+    fn greetings_never_panic(
+        mut bytes in proptest::collection::vec(any::<u8>(), 0..128),
+        side in 0u8..3,
+    ) {
         if bytes.len() >= 4 && side < 2 {
             bytes[..4].copy_from_slice(if side == 0 { b"SPLH" } else { b"SPLW" });
         }

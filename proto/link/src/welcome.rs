@@ -197,6 +197,7 @@ impl Accepted {
                 u32::try_from(limit.as_millis()).unwrap_or(u32::MAX).max(1)
             }
         };
+
         put(bytes, 4, &(self.version as u16).to_le_bytes());
         put(bytes, 8, &self.features.to_le_bytes());
         put(bytes, 16, &self.epoch.get().to_le_bytes());
@@ -221,6 +222,7 @@ impl Accepted {
             LinkVersion::V6 => within("discard_shift", discard_shift.into(), 31)?,
             _ => zero("reserved", discard_shift.into())?,
         }
+
         let size = u64_at(bytes, 24);
         within("size", size, VOLUME_BYTES_MAX)?;
         let raw_block = u32_at(bytes, 32);
@@ -228,6 +230,7 @@ impl Accepted {
             .ok_or(LinkError::Unknown { field: "block_size", value: raw_block.into() })?;
         let flags = u32_at(bytes, 36);
         zero("flags", u64::from(flags & !FLAGS_KNOWN))?;
+
         let request_bytes_max = u32_at(bytes, 44);
         within("request_bytes_max", request_bytes_max.into(), REQUEST_BYTES_MAX.into())?;
         let requests_max = u32_at(bytes, 48);
@@ -238,6 +241,7 @@ impl Accepted {
         if bytes_max < request_bytes_max.into() {
             return Err(LinkError::Mismatch { field: "bytes_max", value: bytes_max });
         }
+
         Ok(Self {
             version,
             features: u64_at(bytes, 8),

@@ -63,6 +63,7 @@ fn own(fd: &OwnedFd, length: u64, size: u16, steps: &[u8]) {
     let mut record = record(fd, length, size);
     let mut heads = Vec::new();
     assert_eq!(record.recover(0, &mut heads), Ok(Recovered::Fresh));
+
     // Unanswered requests, oldest first; those in a batch that the guest does not see yet; and what
     // the guest has seen.
     let (mut open, mut batch, mut used): (Vec<u16>, Vec<u16>, u16) = (Vec::new(), Vec::new(), 0);

@@ -165,6 +165,7 @@ impl Session<'_> {
             check(&entry.request, data);
             requests.push(entry.request);
         }
+
         let mut expected = Vec::new();
         for request in requests {
             let Outcome::Answer(entry) =

@@ -82,6 +82,7 @@ fn play(mut bytes: &[u8]) {
     let held = bytes.first().is_some_and(|byte| byte & 1 != 0);
     let mut device = Device::new(&export, SHAPE, held);
     let mut workers = Workers { held, ..Workers::default() };
+
     while let [request, flags, choice, length, rest @ ..] = bytes {
         let (payload, behind) = rest.split_at(rest.len().min(usize::from(*length)));
         bytes = behind;
@@ -103,6 +104,7 @@ fn play(mut bytes: &[u8]) {
             Err(_) => break,
         }
     }
+
     let orders = device.wind_down();
     workers.execute(&mut device, Effects { orders, ..Effects::default() });
     assert!(workers.running.is_empty(), "still served: {:?}", workers.running);

@@ -99,6 +99,7 @@ fn run(guest: &Guest, (features, size, step): (u8, u8, u8), rest: &[u8]) {
     put(&guest.memory, 0, &[0; BYTES as usize]);
     let (now, mut later) = rest.split_at(rest.len() - rest.len() * usize::from(step) / 512);
     put(&guest.memory, 0, now);
+
     let rings = find_rings(&guest.memory, size, (USER, USER + AVAILABLE, USER + USED), None)
         .expect("in memory");
     let mut start = QueueStart {
@@ -116,6 +117,7 @@ fn run(guest: &Guest, (features, size, step): (u8, u8, u8), rest: &[u8]) {
         record: None,
     };
     let mut queue = Queue::start(&mut start).expect("nothing was recorded");
+
     let mut chain = Chain::default();
     let mut open: Vec<u16> = Vec::new();
     // Answers may change the rings, so this loop needs a limit.
@@ -147,6 +149,7 @@ fn run(guest: &Guest, (features, size, step): (u8, u8, u8), rest: &[u8]) {
             queue.publish();
         }
     }
+
     open.drain(..).for_each(|head| queue.add_used(head, 1));
     queue.publish();
     assert_eq!(queue.open(), 0);

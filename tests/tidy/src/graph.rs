@@ -111,8 +111,10 @@ mod tests {
         let metadata = json!({
             "workspace_members": ["a"],
             "packages": [
-                {"id": "a", "name": "a", "license": null}, {"id": "b", "name": "b", "license": "MIT"},
-                {"id": "c", "name": "c", "license": "MIT"}, {"id": "d", "name": "d", "license": "MIT"},
+                {"id": "a", "name": "a", "license": null},
+                {"id": "b", "name": "b", "license": "MIT"},
+                {"id": "c", "name": "c", "license": "MIT"},
+                {"id": "d", "name": "d", "license": "MIT"},
             ],
             "resolve": {"nodes": [
                 {"id": "a", "deps": [dep("b", Value::Null), dep("d", json!("dev"))]},

@@ -178,7 +178,8 @@ mod tests {
             "# Here\n\
              [a](b.md) [`b`](../docs/b.md#the-nebd-again) [c](#here) [d](b.md#same-1) \
              ![e](../README.md)",
-            "`nebd/src/frontend/nbd/memory_budget.rs`, `nbd/budget.rs`, `budget.rs`, `docs/`, `nebd`",
+            "`nebd/src/frontend/nbd/memory_budget.rs`, `nbd/budget.rs`, `budget.rs`, \
+             `docs/`, `nebd`",
             "[web](https://example.org/none.md#none)",
             "`/etc/spline/none.rs`, `none/none.toml`, `none.toml`, `nebd/*.rs`, `a [b](none.md)`, \
              `target/debug/none`",

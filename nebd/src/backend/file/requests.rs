@@ -94,6 +94,7 @@ impl<K> Operations<K> {
         let claim = Claim::of(request.op, request.range);
         let request = *request;
         let keep = Some(keep);
+
         match self.free.pop() {
             Some(index) => {
                 let operation = &mut self.indexes[index as usize];

@@ -122,6 +122,7 @@ impl Threads {
         if state.resting >= state.jobs.len() || state.threads == THREADS_MAX {
             return self.0.more.notify_one();
         }
+
         let shared = Arc::clone(&self.0);
         let thread = std::thread::Builder::new().name("file-io".into()).stack_size(STACK_BYTES);
         match thread.spawn(move || shared.work()) {

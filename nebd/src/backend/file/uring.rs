@@ -69,6 +69,7 @@ impl Ring {
         // interrupting it.
         builder.setup_coop_taskrun().setup_single_issuer();
         let ring = builder.build(SUBMISSIONS).or_else(|_| old.build(SUBMISSIONS))?;
+
         let mut probe = Probe::new();
         ring.submitter().register_probe(&mut probe)?;
         let needed = [
@@ -84,6 +85,7 @@ impl Ring {
         {
             return Err(io::ErrorKind::Unsupported.into());
         }
+
         ring.submitter().register_files(&EMPTY)?;
         let left = REGISTER_LEFT.map(Restriction::register_op);
         let mut allowed: Vec<_> = needed.map(Restriction::sqe_op).into_iter().chain(left).collect();
@@ -224,14 +226,17 @@ mod tests {
             Err(error) => return eprintln!("no io_uring here: {error}"),
         };
         let file = || tempfile::tempfile().expect("creates");
-        let (secret, (_, alive)) = (file(), std::io::pipe().expect("a pipe"));
+        let secret = file();
+        let (_, alive) = std::io::pipe().expect("a pipe");
         let disk = Disk::new(file().into(), None, file().into()).expect("a disk");
         ring.attach(&disk, alive.as_fd()).expect("takes a file");
+
         let nothing = std::ptr::null_mut();
         assert_eq!(
             answer(&mut ring, &opcode::Read::new(types::Fixed(BUFFERED), nothing, 0).build()),
             0
         );
+
         let refused = -libc::EACCES;
         let unregistered = types::Fd(secret.as_raw_fd());
         assert_eq!(
@@ -245,6 +250,7 @@ mod tests {
         assert_eq!(answer(&mut ring, &socket), refused);
         let connect = opcode::Connect::new(types::Fixed(BUFFERED), std::ptr::null(), 0).build();
         assert_eq!(answer(&mut ring, &connect), refused);
+
         // Nor can the limits be lifted, or another kind of thing be registered.
         assert!(ring.ring.submitter().register_restrictions(&mut []).is_err());
         assert!(ring.ring.submitter().register_personality().is_err());

@@ -138,6 +138,7 @@ proptest! {
         let limits = Limits { requests: 16, bytes: 40_000 };
         let mut table = Inflight::new(limits);
         let (mut open, mut on_link, mut last_sent) = (BTreeSet::new(), Vec::new(), 0);
+
         for step in steps {
             let completion = match step {
                 Step::Fail(_) => Completion::Failed(Fault::Internal),
@@ -150,7 +151,8 @@ proptest! {
                 }
                 Step::Admit => prop_assert!(open.len() >= 9),
                 Step::Send => {
-                    if let Some(entry) = table.next_to_send(Limits { requests: 4, bytes: 1 << 20 }) {
+                    let window = Limits { requests: 4, bytes: 1 << 20 };
+                    if let Some(entry) = table.next_to_send(window) {
                         let id = entry.request.id;
                         prop_assert!(id.get() > last_sent, "order on one link");
                         last_sent = id.get();
@@ -180,8 +182,10 @@ proptest! {
             }
             prop_assert_eq!(table.len(), open.len());
         }
+
         table.link_lost();
-        let left: Vec<_> = std::iter::from_fn(|| table.next_to_send(WIDE).map(|e| e.request.id)).collect();
+        let left: Vec<_> =
+            std::iter::from_fn(|| table.next_to_send(WIDE).map(|e| e.request.id)).collect();
         prop_assert_eq!(left, open.into_iter().collect::<Vec<_>>());
     }
 }

@@ -152,6 +152,7 @@ impl Attachment {
             received => received?,
         };
         let told: Reply = serde_json::from_slice(&bytes[..length])?;
+
         let is_new = self.size.is_none();
         Ok(match (self.asked.take(), told.error) {
             (Some(Request::Attach { .. }), None) => {
@@ -202,7 +203,8 @@ mod tests {
 
     /// What the supervisor hears, with the socket that comes with it.
     fn heard(supervisor: &OwnedFd) -> (Request, Option<OwnedFd>) {
-        let (mut bytes, mut sockets) = ([0; DATAGRAM_BYTES], Vec::new());
+        let mut bytes = [0; DATAGRAM_BYTES];
+        let mut sockets = Vec::new();
         let length =
             passing::receive(supervisor.as_fd(), &mut bytes, &mut sockets).expect("an ask");
         (serde_json::from_slice(&bytes[..length]).expect("json"), sockets.pop())
@@ -257,9 +259,8 @@ mod tests {
         attachment.begin(Instant::now());
         attachment.attach(ConnectionId(7), ATTACH).expect("asks");
         tell(&supervisor, Some("in use"), 0);
-        assert!(
-            matches!(attachment.answered(Instant::now()), Ok(AttachResult::Refused(why)) if why == "in use")
-        );
+        let result = attachment.answered(Instant::now());
+        assert!(matches!(result, Ok(AttachResult::Refused(why)) if why == "in use"));
     }
 
     #[test]

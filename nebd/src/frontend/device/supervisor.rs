@@ -47,6 +47,7 @@ pub fn keep(device: Device, volume: &str) -> anyhow::Result<()> {
     if let Err(error) = configure_io_flusher_behavior(true) {
         tracing::info!(%error, "nebd may wait for memory that its own device must free");
     }
+
     let supervisor = Supervisor {
         kernel: Kernel::open()?,
         device,
@@ -57,12 +58,14 @@ pub fn keep(device: Device, volume: &str) -> anyhow::Result<()> {
     if let Some(taken) = device.taken().filter(|taken| taken.backend != supervisor.backend) {
         bail!("{device} is in use, choose another device: backend={:?}", taken.backend);
     }
+
     let mut pause = Duration::ZERO;
     let mut flags: Vec<OsString> = std::env::args_os().skip(1).collect();
     if !flags.iter().any(|flag| flag.to_string_lossy().starts_with("--volume")) {
         // Whatever the config says by the time nebd is started again.
         flags.extend(["--volume".into(), volume.into()]);
     }
+
     loop {
         let (ours, theirs) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
@@ -163,7 +166,8 @@ impl Supervisor {
     fn answer(&self, asks: &OwnedFd, stop: &UnixStream) -> anyhow::Result<()> {
         loop {
             wait(&[asks, stop], None)?;
-            let (mut bytes, mut sockets) = ([0; DATAGRAM_BYTES], Vec::new());
+            let mut bytes = [0; DATAGRAM_BYTES];
+            let mut sockets = Vec::new();
             match passing::receive(asks.as_fd(), &mut bytes, &mut sockets) {
                 // nebd has ended, or was never able to ask.
                 Ok(0) => return Ok(()),

@@ -435,6 +435,7 @@ impl Connection {
         let common = volume.budget.room(self.id, held);
         let bytes = own.min(common);
         let room = Allowance { requests: REQUESTS_MAX - self.open, bytes, area: &volume.area };
+
         let Phase::Transmission(machine) = &mut self.phase else { return Ok((0, false)) };
         let (taken, event) = machine.advance(input, &volume.export, room);
         match event {
@@ -449,6 +450,7 @@ impl Connection {
             }
             _ => volume.budget.leave(self.id),
         }
+
         match event {
             Event::Full => {}
             Event::NeedMore => {

@@ -155,10 +155,11 @@ impl Handshake {
             self.state = State::Drain { option, left };
             return (taken, if taken == 0 { None } else { Some(Step::NeedMore) });
         }
-        match is_known(option) {
-            true => refuse(out, option, REP_ERR_TOO_BIG, "option is too long"),
+        if is_known(option) {
+            refuse(out, option, REP_ERR_TOO_BIG, "option is too long")
+        } else {
             // "Too big" would suggest that a shorter option of this kind is supported.
-            false => refuse_unknown(out, option),
+            refuse_unknown(out, option)
         }
         self.state = State::Option;
         (taken, None)
@@ -177,6 +178,7 @@ impl Handshake {
         else {
             return (0, None);
         };
+
         if magic != OPTION_MAGIC {
             return violation(Violation::OptionMagic(magic));
         }
@@ -194,6 +196,7 @@ impl Handshake {
         if length as usize <= OPTION_DATA_MAX && input.len() < OPTION_BYTES + length as usize {
             return (0, None);
         }
+
         self.options += 1;
         if self.options > OPTIONS_MAX {
             return violation(Violation::TooMany);
@@ -206,6 +209,7 @@ impl Handshake {
             self.state = State::Drain { option, left: length };
             return (OPTION_BYTES, None);
         }
+
         let end = OPTION_BYTES + length as usize;
         (end, self.answer(option, &input[OPTION_BYTES..end], export, out))
     }
@@ -310,6 +314,7 @@ impl Handshake {
             refuse(out, option, REP_ERR_UNKNOWN, "export name is not served here");
             return None;
         }
+
         let size = export.geometry.size.to_be_bytes();
         let flags = self.flags(export).to_be_bytes();
         reply(out, option, REP_INFO, &[&INFO_EXPORT.to_be_bytes(), &size, &flags]);
@@ -326,6 +331,7 @@ impl Handshake {
                 [BLOCK_BYTES_MIN, preferred, REQUEST_BYTES_MAX].map(u32::to_be_bytes).concat();
             reply(out, option, REP_INFO, &[&INFO_BLOCK_SIZE.to_be_bytes(), &sizes]);
         }
+
         reply(out, option, REP_ACK, &[]);
         (option == OPT_GO).then(|| Step::Enter(self.negotiated(name)))
     }
@@ -342,12 +348,14 @@ impl Handshake {
         if !export.answers_to(name) {
             return refuse(out, option, REP_ERR_UNKNOWN, "export name is not served here");
         }
+
         let chosen = if set {
             queries.contains(&BASE_ALLOCATION)
         } else {
             queries.is_empty()
                 || queries.iter().any(|query| matches!(*query, "base:" | BASE_ALLOCATION))
         };
+
         if chosen {
             // The id has a meaning only in an answer to SET_META_CONTEXT.
             let id = if set { ALLOCATION_CONTEXT } else { 0 };

@@ -148,10 +148,12 @@ mod tests {
 
     #[test]
     fn data_arrives_in_order_between_other_replies() {
-        let (pipes, (file, bytes)) = (Rc::<Pipes>::default(), file(2 * MIB));
+        let pipes = Rc::<Pipes>::default();
+        let (file, bytes) = file(2 * MIB);
         let (ours, mut theirs) = UnixStream::pair().expect("pair");
         ours.set_nonblocking(true).expect("nonblocking");
-        let (mut queue, mut expected) = (SendQueue::default(), Vec::new());
+        let mut queue = SendQueue::default();
+        let mut expected = Vec::new();
         for (at, length) in [(0, MIB), (5000, 200_000), (MIB, MIB), (4096, 1)] {
             queue.push(b"head");
             queue.push_piped(pipes.fill(file.as_fd(), range(at, length)).expect("a pipe"));
@@ -176,7 +178,8 @@ mod tests {
 
     #[test]
     fn what_a_pipe_can_not_carry_is_left_to_others() {
-        let (pipes, (file, _)) = (Rc::<Pipes>::default(), file(2 * MIB));
+        let pipes = Rc::<Pipes>::default();
+        let (file, _) = file(2 * MIB);
         for (at, length) in [(100, MIB), (0, MIB + 1), (2 * MIB - 4096, 8192), (2 * MIB, 512)] {
             assert!(
                 pipes.fill(file.as_fd(), range(at, length)).is_none(),

@@ -80,9 +80,10 @@ pub(crate) fn failed(
 
 /// A successful read of zero bytes.
 pub(crate) fn nothing(out: &mut SendQueue, to: ReplyTarget) {
-    match to.style.has_chunks() {
-        true => chunk(out, to, REPLY_TYPE_NONE, true, 0),
-        false => simple(out, to, 0),
+    if to.style.has_chunks() {
+        chunk(out, to, REPLY_TYPE_NONE, true, 0)
+    } else {
+        simple(out, to, 0)
     }
 }
 
@@ -117,9 +118,10 @@ pub(crate) fn data(out: &mut SendQueue, to: ReplyTarget, ticket: &Ticket, data: 
 /// A successful read of data that is in a pipe. All of it is sent as data, because looking for
 /// zeros would take a copy.
 pub(crate) fn piped(out: &mut SendQueue, to: ReplyTarget, ticket: &Ticket, data: PipedData) {
-    match to.style.has_chunks() {
-        true => data_head(out, to, ticket.range.offset(), true, data.length()),
-        false => simple(out, to, 0),
+    if to.style.has_chunks() {
+        data_head(out, to, ticket.range.offset(), true, data.length())
+    } else {
+        simple(out, to, 0)
     }
     out.push_piped(data);
 }
@@ -129,9 +131,10 @@ pub(crate) fn status(out: &mut SendQueue, to: ReplyTarget, ticket: &Ticket, exte
     let limit = if ticket.one_extent { 1 } else { EXTENTS_MAX };
     let kept = &extents[..extents.len().min(limit)];
     let extended = to.style == Style::Extended;
-    match extended {
-        true => chunk(out, to, REPLY_TYPE_BLOCK_STATUS_EXT, true, 8 + 16 * kept.len()),
-        false => chunk(out, to, REPLY_TYPE_BLOCK_STATUS, true, 4 + 8 * kept.len()),
+    if extended {
+        chunk(out, to, REPLY_TYPE_BLOCK_STATUS_EXT, true, 8 + 16 * kept.len())
+    } else {
+        chunk(out, to, REPLY_TYPE_BLOCK_STATUS, true, 4 + 8 * kept.len())
     }
     out.push(&ALLOCATION_CONTEXT.to_be_bytes());
     if extended {

@@ -259,7 +259,8 @@ mod tests {
     fn a_buffer_is_held_until_nothing_of_it_is_left_to_send() {
         let (ours, mut theirs) = UnixStream::pair().expect("pair");
         ours.set_nonblocking(true).expect("nonblocking");
-        let (mut queue, size) = (SendQueue::default(), 8 << 20);
+        let mut queue = SendQueue::default();
+        let size = 8 << 20;
         let data = buffer(size);
         queue.push(b"head");
         queue.push_buffer(&data, 0..1 << 20);
@@ -295,7 +296,9 @@ mod tests {
         ours.set_nonblocking(true).expect("nonblocking");
         let (large, small) = (buffer(1_000_000), buffer(700));
         let bytes = large.to_vec();
-        let (mut queue, mut expected) = (SendQueue::default(), Vec::new());
+
+        let mut queue = SendQueue::default();
+        let mut expected = Vec::new();
         for round in 0..200usize {
             queue.push(&[round as u8; 100]);
             expected.extend_from_slice(&[round as u8; 100]);
@@ -306,7 +309,9 @@ mod tests {
             expected.extend_from_slice(&bytes[3..700]);
         }
         assert_eq!(queue.bytes(), expected.len());
-        let (mut got, mut buffer) = (Vec::new(), vec![0; 70_000]);
+
+        let mut got = Vec::new();
+        let mut buffer = vec![0; 70_000];
         while got.len() < expected.len() {
             queue.write_to(ours.as_fd()).expect("writes");
             let read = theirs.read(&mut buffer).expect("reads");
@@ -314,6 +319,7 @@ mod tests {
         }
         assert!(got == expected && queue.is_empty() && queue.held() == 0);
         assert!(queue.write_to(ours.as_fd()).expect("writes nothing"));
+
         drop(theirs);
         queue.push(b"x");
         assert!(queue.write_to(ours.as_fd()).is_err());

@@ -61,18 +61,21 @@ mod tests {
     fn left_overs_come_first_and_payloads_go_straight() {
         let (ours, mut theirs) = UnixStream::pair().expect("pair");
         ours.set_nonblocking(true).expect("nonblocking");
-        let (mut scratch, mut partial) = ([0; 64], b"ab".to_vec());
+        let mut scratch = [0; 64];
+        let mut partial = b"ab".to_vec();
         assert_eq!(
             read_after(ours.as_fd(), &mut partial, &mut scratch).expect("reads"),
             Received::Nothing
         );
         assert_eq!(partial, b"ab");
+
         theirs.write_all(b"cdefgh").expect("writes");
         let got = read_after(ours.as_fd(), &mut partial, &mut scratch[..4]).expect("reads");
         assert_eq!(
             (got, &scratch[..4]),
             (Received::Bytes { count: 4, drained: false }, &b"abcd"[..])
         );
+
         let area = Area::create(1 << 20).expect("creates");
         let payload = area.take(4).expect("fits");
         payload.write(0, b">");
@@ -81,6 +84,7 @@ mod tests {
         assert_eq!((&payload.to_vec()[..], scratch[0]), (&b">efg"[..], b'h'));
         let got = read_direct(ours.as_fd(), &payload, 1, &mut scratch).expect("reads");
         assert_eq!(got, (0, Received::Nothing));
+
         drop(theirs);
         assert_eq!(
             read_after(ours.as_fd(), &mut partial, &mut scratch).expect("reads"),

@@ -281,6 +281,7 @@ impl Transmission {
             Ok(raw) => raw,
             Err(violation) => return (used, Event::Violation(violation)),
         };
+
         if raw.command == CMD_DISC {
             return (used, Event::Disconnect);
         }
@@ -345,6 +346,7 @@ impl Transmission {
         if raw.flags & !known != 0 {
             return Err(Fault::Invalid(Invalid::Flags));
         }
+
         let nothing_asked = raw.offset == 0 && raw.length == 0;
         let fits = match op {
             BlockOp::Flush => nothing_asked,
@@ -354,12 +356,14 @@ impl Transmission {
         if !fits {
             return Err(Fault::Invalid(Invalid::Flags));
         }
+
         if op.modifies() && export.read_only {
             return Err(Fault::ReadOnly);
         }
         let range =
             ByteRange::new(raw.offset, raw.length).ok_or(Fault::Invalid(Invalid::PastEnd))?;
         export.geometry.check(op, range)?;
+
         Ok(Ticket {
             cookie: raw.cookie,
             op,

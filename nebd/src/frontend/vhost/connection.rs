@@ -130,6 +130,7 @@ impl Connection {
             let mut slices = [IoSliceMut::new(&mut self.partial[have..])];
             recvmsg(&self.socket, &mut slices, &mut ancillary, flags)
         };
+
         let received = result.as_ref().map_or(0, |received| received.bytes);
         self.partial.truncate(have + received);
         for message in ancillary.drain() {
@@ -137,6 +138,7 @@ impl Connection {
                 self.fds.extend(fds);
             }
         }
+
         match result {
             Ok(received) if received.flags.contains(ReturnFlags::CTRUNC) => {
                 Err(Closed::Descriptors)

@@ -116,6 +116,7 @@ impl Control {
         let poller = Poller::new().context("create an epoll instance")?;
         poller.add(setup.stop.as_fd(), STOP, EventFlags::IN)?;
         poller.add(setup.reports.doorbell(), REPORTS, EventFlags::IN)?;
+
         Ok(Self {
             read_only: setup.export.read_only,
             export: setup.export,
@@ -263,6 +264,7 @@ impl Control {
         self.resources.listener.open()?;
         self.poller.add(self.resources.listener.socket(), LISTENER, EventFlags::empty())?;
         self.open = true;
+
         let path = self.device.socket.display().to_string();
         let status = Status {
             kind: Kind::Vhost,
@@ -282,6 +284,7 @@ impl Control {
             .status
             .publish(status)
             .context("write the status file, check runtime_dir")?;
+
         // The receiver may be gone.
         let _ = self.serving.send(Serving { uris: vec![path] });
         self.watch_listener()

@@ -234,6 +234,7 @@ impl Device {
         {
             return Err(Refusal::LogSize(memory.guest_end()));
         }
+
         let memory = Arc::new(memory.with_log(log));
         let mut moved = Vec::new();
         for (number, queue) in (0..).zip(&mut self.queues) {
@@ -247,6 +248,7 @@ impl Device {
                 moved.push((number, rings));
             }
         }
+
         self.memory = Arc::clone(&memory);
         let orders = if moved.is_empty() {
             Vec::new()

@@ -50,7 +50,10 @@ pub enum MemoryError {
         why: MapError,
     },
     /// The range exceeds 64 bits.
-    #[error("region wraps: guest_address={:#x} user_address={:#x} length={:#x}", .0.guest_address, .0.user_address, .0.length)]
+    #[error(
+        "region wraps: guest_address={:#x} user_address={:#x} length={:#x}",
+        .0.guest_address, .0.user_address, .0.length
+    )]
     Wraps(RegionLayout),
     /// Two regions share guest or user addresses.
     #[error("regions overlap: guest_addresses={0:#x},{1:#x}")]
@@ -59,7 +62,10 @@ pub enum MemoryError {
     #[error("too many regions: limit={REGIONS_MAX}")]
     TooMany,
     /// The region to be removed does not exist.
-    #[error("no such region: guest_address={:#x} user_address={:#x} length={:#x}", .0.guest_address, .0.user_address, .0.length)]
+    #[error(
+        "no such region: guest_address={:#x} user_address={:#x} length={:#x}",
+        .0.guest_address, .0.user_address, .0.length
+    )]
     Unknown(RegionLayout),
 }
 

@@ -188,7 +188,8 @@ pub struct InflightLayout {
 
 /// A front-end's request. The names are those of the specification without VHOST_USER_.
 #[derive(Debug)]
-#[allow(missing_docs)] // The specification says what they mean; fields that are not plain have their own types.
+// The specification says what they mean; fields that are not plain have their own types.
+#[allow(missing_docs)]
 pub enum Request {
     GetFeatures,
     SetFeatures(u64),

@@ -198,6 +198,7 @@ impl Queue {
             table: Vec::new(),
             table_at: Vec::new(),
         };
+
         queue.used = queue.rings.used.load_u16(2, Ordering::Acquire);
         queue.published = queue.used;
         if let Some(record) = &mut queue.record {
@@ -265,6 +266,7 @@ impl Queue {
             self.take(head);
             return Ok(true);
         }
+
         let available = self.available();
         let next = self.next_available;
         let size = self.size;
@@ -275,6 +277,7 @@ impl Queue {
         if waiting > size {
             return Err(QueueError::AvailableIndex { available, next, size });
         }
+
         let at = 4 + 2 * usize::from(next % size);
         let head = self.rings.available.load_u16(at, Ordering::Relaxed);
         self.walk(head, chain)?;
@@ -299,11 +302,13 @@ impl Queue {
         if self.in_use[usize::from(head / 64)] & 1 << (head % 64) != 0 {
             return Err(QueueError::HeadInUse(head));
         }
+
         chain.head = head;
         chain.readable.clear();
         chain.writable.clear();
         chain.readable_bytes = 0;
         chain.writable_bytes = 0;
+
         let mut at = head;
         for _ in 0..self.size {
             let descriptor = self.descriptor(at);
@@ -465,9 +470,10 @@ impl Chain {
         if descriptor.length == 0 {
             return Ok(());
         }
-        let (segments, bytes) = match writable {
-            true => (&mut self.writable, &mut self.writable_bytes),
-            false => (&mut self.readable, &mut self.readable_bytes),
+        let (segments, bytes) = if writable {
+            (&mut self.writable, &mut self.writable_bytes)
+        } else {
+            (&mut self.readable, &mut self.readable_bytes)
         };
         memory.locate(descriptor.address, descriptor.length, segments)?;
         // Cannot overflow: at most 2048 descriptors of 4 GiB, those of the queue and of one

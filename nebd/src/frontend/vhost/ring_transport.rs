@@ -72,6 +72,7 @@ impl RingTransport {
         if !self.notices.is_empty() && !self.tell(link)? {
             return Ok(());
         }
+
         while let Some(window) = link.window() {
             let Some(entry) = table.peek_to_send(window) else { break };
             let request = entry.request;
@@ -95,6 +96,7 @@ impl RingTransport {
             self.link.ring.push(&request, &self.pieces);
             table.next_to_send(window);
         }
+
         self.link.ring.publish();
         Ok(())
     }

@@ -57,6 +57,7 @@ mod tests {
             "_12",
             "it stays with the volume"
         );
+
         assert_eq!(serial("file:/a.img", (66, 7)), "file:/a.img");
         assert_eq!(serial("file:/srv/images/a.img", (66, 7)), "_f7fcd7385ac21fb67");
         assert_eq!(
@@ -64,6 +65,7 @@ mod tests {
             serial("file:/srv/images/a.img", (66, 7)),
             "copied back"
         );
+
         let longest = [(0, u64::MAX), (u64::MAX, u64::MAX), (u64::MAX, 1)];
         let many =
             (0..10_000).map(|number| serial(&format!("file:/srv/images/{number}.img"), (66, 7)));

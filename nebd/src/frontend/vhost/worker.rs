@@ -260,9 +260,10 @@ impl Worker {
 
     fn kicked(&mut self, queue: u16, flags: EventFlags) {
         let Some(served) = self.queues.get_mut(&queue) else { return };
-        let result = match flags.intersects(EventFlags::ERR | EventFlags::HUP) {
-            true => Err(std::io::ErrorKind::BrokenPipe.into()),
-            false => served.kicked(),
+        let result = if flags.intersects(EventFlags::ERR | EventFlags::HUP) {
+            Err(std::io::ErrorKind::BrokenPipe.into())
+        } else {
+            served.kicked()
         };
         if let Err(error) = result {
             // epoll would report the broken descriptor for ever.

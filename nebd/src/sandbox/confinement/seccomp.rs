@@ -236,6 +236,7 @@ pub(crate) fn install(part: Part) -> anyhow::Result<()> {
 fn known(part: Part) -> anyhow::Result<BpfProgram> {
     let mut rules: BTreeMap<i64, Vec<SeccompRule>> =
         NEVER.iter().chain(NEVER_HERE).map(|call| (*call, Vec::new())).collect();
+
     let executable =
         || only_if(2, SeccompCmpOp::MaskedEq(libc::PROT_EXEC as u64), libc::PROT_EXEC as u64);
     let not_unix = || only_if(0, SeccompCmpOp::Ne, libc::AF_UNIX as u64);
@@ -246,6 +247,7 @@ fn known(part: Part) -> anyhow::Result<BpfProgram> {
         only_if(at, SeccompCmpOp::MaskedEq(libc::MSG_FASTOPEN as u64), libc::MSG_FASTOPEN as u64)
     };
     let command = |command| only_if(1, SeccompCmpOp::Eq, command);
+
     let conditional = [
         // A datagram socket sends to any address without connect().
         (libc::SYS_socket, no_stream()?),
@@ -282,6 +284,7 @@ fn known(part: Part) -> anyhow::Result<BpfProgram> {
         ),
     ];
     rules.extend(conditional);
+
     if part == Part::Nebd {
         rules.extend(PORTER_ONLY.iter().map(|call| (*call, Vec::new())));
         // Threads, not processes.
@@ -290,6 +293,7 @@ fn known(part: Part) -> anyhow::Result<BpfProgram> {
             vec![only_if(0, SeccompCmpOp::MaskedEq(libc::CLONE_THREAD as u64), 0)?],
         );
     }
+
     let arch = std::env::consts::ARCH.try_into()?;
     let refused = SeccompAction::Errno(libc::EPERM as u32);
     Ok(SeccompFilter::new(rules, SeccompAction::Allow, refused, arch)?.try_into()?)

@@ -168,6 +168,7 @@ fn no_socket_is_reached_in_any_way() {
         crate::frontend::listener::Listener::tcp("127.0.0.1:0".parse().expect("an address"))
             .expect("binds");
     let unused = crate::sys::socket::unix().expect("creates");
+
     by_seccomp_alone(|| {
         for family in
             [AddressFamily::UNIX, AddressFamily::INET, AddressFamily::INET6, AddressFamily::NETLINK]

@@ -144,6 +144,7 @@ impl SharedState {
         let Ok(Some((asked, _))) = Hello::decode(bytes) else {
             return Err(self.refuse(GrantViolation::Unknown, ""));
         };
+
         let refuse = |overreach| self.refuse(overreach, asked.volume.as_str());
         let grants = &self.orders.grants;
         let grant = grants.iter().position(|it| it.volume == asked.volume);
@@ -155,6 +156,7 @@ impl SharedState {
                 "export has had the volume, so this link may not take it from another gateway"
             );
         }
+
         let gateway = socket::unix()?;
         if let Err(error) =
             sender::name(gateway.as_fd(), self.orders.nebd, crate::sys::random::random_instance().0)

@@ -50,9 +50,10 @@ impl Files {
         let (_, file) =
             self.own.iter().find(|(name, _)| name == path).ok_or(ErrorKind::NotFound)?;
         let (ours, found) = (fstat(file)?, lstat(path)?);
-        match (ours.st_dev, ours.st_ino) == (found.st_dev, found.st_ino) {
-            true => Ok(()),
-            false => Err(io::Error::other("another process has replaced the file")),
+        if (ours.st_dev, ours.st_ino) == (found.st_dev, found.st_ino) {
+            Ok(())
+        } else {
+            Err(io::Error::other("another process has replaced the file"))
         }
     }
 }

@@ -90,6 +90,7 @@ impl Grant {
         if let Some((_, overreach)) = asked.into_iter().find(|(is, _)| *is) {
             return Err(overreach);
         }
+
         hello.identity = identity.or(hello.identity);
         if self.volume.snapshot().is_some() && identity.is_none() {
             // A gateway opens a snapshot by its identity, whatever the name. That may come from an

@@ -141,6 +141,7 @@ fn no_gateway_hears_of_what_nebd_was_not_started_for() {
     let mut rig = Rig::new(&[rich, grant("own"), Grant { read_only: true, ..grant("golden") }]);
     let with = |features| Hello { features, ..hello("own") };
     rig.heard(&hello("own"), &welcome(1, 0));
+
     for _gateway in 0..2 {
         for (hello, why) in [
             (hello("other"), GrantViolation::Volume),

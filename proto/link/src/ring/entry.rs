@@ -114,12 +114,11 @@ pub(super) fn decode(
     let count = cells[1] >> 32;
     within("pieces", count, super::PIECES_MAX as u64)?;
     let count = count as usize;
-    let listed = match count <= PIECES_INLINE {
-        true => {
-            let inline = [Piece::decode([cells[4], cells[5]]), Piece::decode([cells[6], cells[7]])];
-            PieceList::Inline(inline, count)
-        }
-        false => PieceList::From(cells[4], count),
+    let listed = if count <= PIECES_INLINE {
+        let inline = [Piece::decode([cells[4], cells[5]]), Piece::decode([cells[6], cells[7]])];
+        PieceList::Inline(inline, count)
+    } else {
+        PieceList::From(cells[4], count)
     };
     Ok((BlockRequest { id: RequestId::new(cells[0]), op, range, fua }, listed))
 }

@@ -282,9 +282,10 @@ impl GatewayRing {
 /// Refuses a descriptor that is not an eventfd, because watching it could have other effects.
 fn check_eventfd(doorbell: &OwnedFd) -> io::Result<()> {
     let link = rustix::fs::readlink(format!("/proc/self/fd/{}", doorbell.as_raw_fd()), Vec::new())?;
-    match link.as_bytes() == b"anon_inode:[eventfd]" {
-        true => Ok(()),
-        false => Err(io::Error::new(io::ErrorKind::InvalidInput, "not an eventfd")),
+    if link.as_bytes() == b"anon_inode:[eventfd]" {
+        Ok(())
+    } else {
+        Err(io::Error::new(io::ErrorKind::InvalidInput, "not an eventfd"))
     }
 }
 

@@ -170,11 +170,13 @@ fn what_is_no_ring_is_refused() {
         let refused = GatewayEnd::new(cells, SMALL, Position::default()).expect_err("is no ring");
         assert!(refused.to_string().contains(field), "{refused}");
     }
+
     let (mut ring, fds) = NebdRing::create().expect("creates");
     ring.push(&request(1, BlockOp::Flush, 0), &[]);
     let (_, other) = NebdRing::create().expect("creates");
     let swapped = RingFds { memory: fds.to_nebd, to_gateway: fds.to_gateway, to_nebd: fds.memory };
     assert!(matches!(GatewayRing::adopt(swapped, Position::default()), Err(RingError::Memory(_))));
+
     let memory = SharedMemory::create("no ring", Capacity::REAL.bytes()).expect("creates");
     let memory = memory.fd().try_clone_to_owned().expect("clones");
     let no_ring = RingFds { memory, ..other };
@@ -182,12 +184,14 @@ fn what_is_no_ring_is_refused() {
         GatewayRing::adopt(no_ring, Position::default()),
         Err(RingError::Contract(_))
     ));
+
     let (_, other) = NebdRing::create().expect("creates");
     let loose =
         rustix::fs::memfd_create("loose", rustix::fs::MemfdFlags::CLOEXEC).expect("creates");
     rustix::fs::ftruncate(&loose, Capacity::REAL.bytes() as u64).expect("sizes");
     let unsealed = RingFds { memory: loose, ..other };
     assert!(matches!(GatewayRing::adopt(unsealed, Position::default()), Err(RingError::NotSealed)));
+
     let (_, other) = NebdRing::create().expect("creates");
     let datagrams = OwnedFd::from(std::os::unix::net::UnixDatagram::unbound().expect("opens"));
     let tcp = OwnedFd::from(std::net::TcpListener::bind("127.0.0.1:0").expect("listens"));
@@ -238,6 +242,7 @@ fn each_ring_of_a_doorbell_is_an_event_of_its_own_however_rarely_it_is_emptied()
     use rustix::event::{Timespec, epoll};
     let (mut nebd, fds) = NebdRing::create().expect("creates");
     let (mut gateway, _doorbell) = GatewayRing::adopt(fds, Position::default()).expect("adopts");
+
     let watch = epoll::create(epoll::CreateFlags::CLOEXEC).expect("creates");
     let edges = epoll::EventFlags::IN | epoll::EventFlags::ET;
     epoll::add(&watch, nebd.doorbell(), epoll::EventData::new_u64(0), edges).expect("adds");
@@ -248,6 +253,7 @@ fn each_ring_of_a_doorbell_is_an_event_of_its_own_however_rarely_it_is_emptied()
             .expect("waits")
             == 1
     };
+
     for id in 0..1000 {
         nebd.push(&request(id, BlockOp::Flush, 0), &[]);
         nebd.publish();
@@ -289,7 +295,10 @@ proptest! {
     #[test]
     fn a_gateway_survives_any_cells(
         writes in prop::collection::vec((0usize..600, any::<u64>()), 0..40),
-        counters in prop::collection::vec((prop::sample::select(vec![8usize, 16, 24, 32]), 0u64..12), 0..8),
+        counters in prop::collection::vec(
+            (prop::sample::select(vec![8usize, 16, 24, 32]), 0u64..12),
+            0..8,
+        ),
         op in 0u64..9,
         count in 0u64..6,
     ) {
@@ -464,6 +473,7 @@ mod model {
             let mut gateway = GatewayEnd::new(cells, TINY, Position::default()).expect("ours");
             move || serve(&mut gateway, &doorbells, count, true, &mut Vec::new())
         });
+
         let (mut asked, mut heard) = (0, 0);
         while heard < count {
             while asked < count && nebd.has_room(0).expect("valid") {
@@ -537,6 +547,7 @@ mod model {
             let doorbells = Doorbells::clone(&doorbells);
             move || freeze_and_go_on(cells, &doorbells, count, stop)
         });
+
         let mut to_ask: Vec<u64> = (100..100 + count).rev().collect();
         let (mut asked, mut answered, mut withdrawn) = (Vec::new(), Vec::new(), Vec::new());
         while answered.len() < count as usize {
@@ -558,6 +569,7 @@ mod model {
                 None => await_answer(&mut nebd, &doorbells),
             }
         }
+
         let taken = gateways.join().expect("ends");
         assert_eq!(taken, asked, "each is taken once");
         answered.sort_unstable();
@@ -599,6 +611,7 @@ mod model {
                 self.1.store(true, Ordering::Relaxed);
             }
         }
+
         let both_slept = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
         let seen = std::sync::Arc::clone(&both_slept);
         let mut model = loom::model::Builder::new();

@@ -183,9 +183,10 @@ impl Pages {
             *word ^= mask;
             at += many;
         }
-        match free {
-            true => self.left += run.count,
-            false => self.left -= run.count,
+        if free {
+            self.left += run.count;
+        } else {
+            self.left -= run.count;
         }
     }
 }
@@ -239,10 +240,13 @@ mod tests {
     proptest! {
         #[test]
         fn pages_have_one_owner_and_all_come_back(
-            count in 1usize..700, steps in proptest::collection::vec((any::<bool>(), 1usize..200), 1..120),
+            count in 1usize..700,
+            steps in proptest::collection::vec((any::<bool>(), 1usize..200), 1..120),
         ) {
             let mut free = Pages::new(count);
-            let (mut owned, mut taken) = (vec![false; count], Vec::new());
+            let mut owned = vec![false; count];
+            let mut taken = Vec::new();
+
             for (takes, number) in steps {
                 if takes || taken.is_empty() {
                     let left = owned.iter().filter(|owned| !**owned).count();
@@ -265,6 +269,7 @@ mod tests {
                 let used = owned.iter().rposition(|owned| *owned).map_or(0, |last| last + 1);
                 prop_assert!(free.touched >= used);
             }
+
             for runs in taken {
                 runs.as_slice().iter().for_each(|run| free.give(*run));
             }

@@ -75,6 +75,7 @@ impl EventLoop {
                 self.poller.modify(attachment.supervisor(), SUPERVISOR, EventFlags::empty())?;
             }
         }
+
         if self
             .attachment
             .as_ref()

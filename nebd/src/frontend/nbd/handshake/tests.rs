@@ -191,6 +191,7 @@ fn malformed_options_are_refused_and_the_client_may_go_on() {
         assert_eq!((step, replies.len()), (Step::NeedMore, 1), "option {number}");
         assert_eq!((replies[0].0, replies[0].1), (number, error));
     }
+
     for length in [0, 255, 256, 4096, 4097] {
         let (step, replies) =
             feed(&mut machine, &mut out, &option(OPT_INFO, &info(&vec![b'a'; length], &[])));
@@ -201,6 +202,7 @@ fn malformed_options_are_refused_and_the_client_may_go_on() {
         };
         assert_eq!((step, kinds(&replies)), (Step::NeedMore, expected), "name of {length} bytes");
     }
+
     let extra = [info(b"disk0", &[]), vec![0]].concat();
     assert_eq!(kinds(&feed(&mut machine, &mut out, &option(OPT_GO, &extra)).1), [REP_ERR_INVALID]);
 }
@@ -216,6 +218,7 @@ fn an_unknown_option_is_unsupported_however_long_it_is() {
             "length={length}"
         );
     }
+
     let data = vec![9; 1 << 20];
     for length in [OPTION_DATA_MAX as u32 + 1, DRAIN_MAX + 1, u32::MAX] {
         let head =
@@ -234,6 +237,7 @@ fn an_unknown_option_is_unsupported_however_long_it_is() {
             "length={length}"
         );
     }
+
     let (step, replies) = feed(&mut machine, &mut out, &option(OPT_GO, &info(b"disk0", &[])));
     assert!(matches!(step, Step::Enter(_)) && replies.len() == 2, "the client may go on");
 }
@@ -315,6 +319,7 @@ proptest! {
         let (mut machine, mut out) = started(1);
         machine.advance(&noise, &export(), &mut out);
         let (mut machine, mut out) = started(1);
-        machine.advance(&[option(OPT_STRUCTURED_REPLY, b""), option(number, &data), noise].concat(), &export(), &mut out);
+        let input = [option(OPT_STRUCTURED_REPLY, b""), option(number, &data), noise].concat();
+        machine.advance(&input, &export(), &mut out);
     }
 }

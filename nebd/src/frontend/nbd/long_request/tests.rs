@@ -51,15 +51,18 @@ impl Lab {
             metrics: Families::new(&mut Registry::default()).of("a", "nbd"),
             now: Instant::now(),
         };
+
         let (client, server) = UnixStream::pair().expect("pair");
         client.set_nonblocking(true).and(server.set_nonblocking(true)).expect("nonblocking");
         let connection =
             Connection::new(ConnectionId(16), server.into(), volume.now, Duration::ZERO);
         let mut lab = Self { client, connection, volume };
+
         lab.say(b"\0\0\0\x03IHAVEOPT\0\0\0\x0b\0\0\0\0");
         lab.say(b"IHAVEOPT\0\0\0\x0a\0\0\0\x1b\0\0\0\0\0\0\0\x01\0\0\0\x0fbase:allocation");
         lab.say(b"IHAVEOPT\0\0\0\x07\0\0\0\x06\0\0\0\0\0\0");
         lab.heard();
+
         for byte in message(EXTENDED_REQUEST_MAGIC, flags, command, &[offset, length]) {
             lab.say(&[byte]);
         }

@@ -113,6 +113,7 @@ impl Model {
         let Some(bytes) = client.wants else { return };
         let (id, held) = (ConnectionId(client.id), client.held());
         let (own, common) = (CLIENT_BYTES.saturating_sub(held), self.budget.room(id, held));
+
         if bytes > own.min(common) {
             if bytes <= own {
                 assert!(
@@ -131,6 +132,7 @@ impl Model {
             }
             return;
         }
+
         if held + bytes > SHARE_BYTES {
             assert!(
                 self.order.front().is_none_or(|first| *first == client.id),
@@ -138,6 +140,7 @@ impl Model {
                 self.order
             );
         }
+
         self.order.retain(|other| *other != client.id);
         self.budget.leave(id);
         client.open.push(bytes);
@@ -220,7 +223,9 @@ proptest! {
                 }
                 Step::Take(at) => model.clients[at % count].unread = 0,
                 Step::Go(at) => model.go(at % count),
-                Step::Bury if !model.orphans.is_empty() => model.budget.release_abandoned(model.orphans.remove(0)),
+                Step::Bury if !model.orphans.is_empty() => {
+                    model.budget.release_abandoned(model.orphans.remove(0))
+                }
                 Step::Bury => {}
             }
             model.settle();
@@ -230,6 +235,7 @@ proptest! {
             let most = COMMON_BYTES + count as u64 * SHARE_BYTES;
             prop_assert!(model.total() <= most, "total={} most={}", model.total(), most);
         }
+
         // Whatever happened before: once the gateway answers and the clients read, every client
         // gets its memory.
         for _ in 0..=count {

@@ -138,8 +138,10 @@ proptest! {
         offset in 0u64..20_000,
         runs in proptest::collection::vec((any::<bool>(), 1usize..12_000), 1..12),
     ) {
-        let bytes: Vec<u8> =
-            runs.iter().flat_map(|(zero, length)| std::iter::repeat_n(u8::from(!zero), *length)).collect();
+        let bytes: Vec<u8> = runs
+            .iter()
+            .flat_map(|(zero, length)| std::iter::repeat_n(u8::from(!zero), *length))
+            .collect();
         let chunks = chunks(&read_reply(true, &ticket(offset, bytes.len()), &bytes));
         let (mut got, mut at) = (vec![0xee; bytes.len()], offset);
         for (number, chunk) in chunks.iter().enumerate() {
@@ -148,7 +150,8 @@ proptest! {
             prop_assert_eq!(place, at, "chunks follow each other");
             let from = (place - offset) as usize;
             let length = if chunk.kind == REPLY_TYPE_OFFSET_HOLE {
-                let length = u32::from_be_bytes(chunk.payload[8..12].try_into().expect("four bytes"));
+                let length =
+                    u32::from_be_bytes(chunk.payload[8..12].try_into().expect("four bytes"));
                 got[from..from + length as usize].fill(0);
                 u64::from(length)
             } else {

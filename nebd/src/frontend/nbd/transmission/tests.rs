@@ -267,7 +267,8 @@ proptest! {
         let negotiated = Negotiated { style, allocation: structured };
         let offset = if near { offset % (SIZE + 10) } else { offset };
         let head = request(command, flags, offset, length);
-        let (used, event) = Transmission::new(negotiated).advance(&head, &export(), room(&area(), 16, 64 << 20));
+        let (used, event) =
+            Transmission::new(negotiated).advance(&head, &export(), room(&area(), 16, 64 << 20));
         prop_assert!(used == REQUEST_BYTES || event == Event::Full);
         if let Event::Request(Incoming { ticket, .. }) = event {
             prop_assert!(ticket.range.end() <= SIZE);

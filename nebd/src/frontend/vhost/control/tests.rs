@@ -58,6 +58,7 @@ impl Rig {
         let (reports, stop) = (Arc::new(Mailbox::new().expect("eventfd")), eventfd());
         let (tell, serving) = channel();
         let families = Families::new(&mut Registry::default());
+
         let setup = Setup {
             export: Export {
                 name: "disk0".into(),
@@ -87,6 +88,7 @@ impl Rig {
             serving: tell,
             serial: Arc::default(),
         };
+
         let serial = Arc::clone(&setup.serial);
         let thread = std::thread::spawn(move || run(setup));
         let metrics = families.of("disk0", "vhost");
@@ -420,14 +422,17 @@ fn a_guest_is_told_of_a_new_size() {
     let (mut ours, theirs) = UnixStream::pair().expect("sockets");
     front.send(21, 9, &[], Some(&theirs.into()));
     assert_eq!(front.number(21), 0);
+
     rig.reports.put(Report::Resized { size: 2 << 30 });
     rig.accept(2 << 30);
     // An old report: another worker's gateway said this before the volume grew.
     rig.accept(1 << 30);
+
     let mut message = [0; 12];
     ours.set_read_timeout(Some(PATIENCE)).expect("sets");
     ours.read_exact(&mut message).expect("is told");
     assert_eq!(message, crate::frontend::vhost::message::config_changed());
+
     front.send(24, 1, &[8 << 32, 0], None);
     assert!(front.is_closed(), "a config space with half a word too much");
     let mut front = rig.connect();

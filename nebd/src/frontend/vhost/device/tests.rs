@@ -127,6 +127,7 @@ fn a_front_end_brings_it_up_as_qemu_does() {
     let mut device = Device::fresh(false);
     let offered = number_of(&device.does(Request::GetFeatures));
     assert_eq!(offered, config::features(&export()));
+
     device.does(Request::SetProtocolFeatures(config::PROTOCOL_FEATURES));
     device.does(Request::SetOwner);
     assert_eq!(number_of(&device.does(Request::GetQueueNum)), 4);
@@ -135,6 +136,7 @@ fn a_front_end_brings_it_up_as_qemu_does() {
     // QEMU with masked interrupts sends the call descriptor long before the rest of the queue.
     device.does(Request::SetVringCall { queue: 1, fd: Some(doorbell()) });
     device.does(Request::SetVringErr { queue: 1, fd: Some(doorbell()) });
+
     device.does(Request::SetFeatures(offered & !config::LOG_ALL));
     let command = InflightLayout { bytes: 0, offset: 0, queues: 4, queue_size: SIZE };
     let Some(Reply { body: Body::Inflight(region, fd), .. }) =
@@ -143,6 +145,7 @@ fn a_front_end_brings_it_up_as_qemu_does() {
         panic!("a region")
     };
     device.does(Request::SetInflightFd(region, fd));
+
     device.does(Request::SetMemTable(vec![(layout(0, BYTES), file(BYTES))]));
     device.does(Request::SetVringBase(QueueNumber { queue: 1, number: 7 }));
     let start = device.run(1);
@@ -155,6 +158,7 @@ fn a_front_end_brings_it_up_as_qemu_does() {
     );
     assert!(!start.enabled, "with protocol features queues start disabled");
     assert_eq!(start.features, offered & !config::LOG_ALL);
+
     let effects = device.does(Request::SetVringEnable { queue: 1, enabled: true });
     assert!(matches!(effects.orders[..], [Order::Enable { queue: 1, enabled: true }]));
     let effects = device.does(Request::SetVringCall { queue: 1, fd: Some(doorbell()) });
@@ -191,6 +195,7 @@ fn sizes_and_indexes_that_no_queue_has_are_refused() {
     for number in [1, 2, 256] {
         device.does(Request::SetVringNum(QueueNumber { queue: 0, number }));
     }
+
     let refused = device.refuses(Request::SetVringBase(QueueNumber { queue: 0, number: 65536 }));
     assert!(matches!(refused, Refusal::Base(65536)));
     for queue in [4, 255, 65536, u32::MAX] {
@@ -401,6 +406,7 @@ fn an_inflight_region_belongs_to_queues_that_fit_it() {
             Refusal::Inflight(_)
         ));
     }
+
     let effects = device.does(Request::GetInflightFd(command(1, SIZE)));
     let Some(Reply { body: Body::Inflight(region, fd), .. }) = effects.reply else {
         panic!("a region")
@@ -410,11 +416,13 @@ fn an_inflight_region_belongs_to_queues_that_fit_it() {
     assert!(matches!(device.refuses(Request::SetInflightFd(short, copy())), Refusal::Inflight(_)));
     let past = InflightLayout { offset: 64, ..region };
     assert!(matches!(device.refuses(Request::SetInflightFd(past, copy())), Refusal::Inflight(_)));
+
     device.does(Request::SetInflightFd(region, copy()));
     device.prepare(1);
     let refused = device.refuses(Request::SetVringKick { queue: 1, fd: Some(doorbell()) });
     assert!(matches!(refused, Refusal::InflightShape { queue: 1, .. }), "the region has one queue");
     assert!(device.run(0).record.is_some());
+
     assert!(matches!(device.refuses(Request::SetInflightFd(region, copy())), Refusal::Serving(_)));
     assert!(matches!(
         device.refuses(Request::GetInflightFd(command(1, SIZE))),
@@ -480,17 +488,20 @@ fn the_config_space_is_read_in_parts_and_never_written() {
     let whole = part(&mut device, 0, 256);
     assert_eq!(whole[..8], (export().geometry.size / 512).to_le_bytes());
     assert_eq!(part(&mut device, 34, 2), [4, 0]);
+
     for (offset, bytes) in
         [(0, 257), (256, 1), (u32::MAX, 1), (1, u32::MAX), (u32::MAX, u32::MAX), (0, 0)]
     {
         assert!(part(&mut device, offset, bytes).is_empty(), "{offset}+{bytes}");
     }
     assert!(matches!(device.refuses(Request::SetConfig), Refusal::Config));
+
     assert!(!device.update(&export()));
     let mut larger = export();
     larger.geometry.size *= 2;
     assert!(device.update(&larger) && !device.update(&larger));
     assert_eq!(part(&mut device, 0, 8), (larger.geometry.size / 512).to_le_bytes());
+
     assert!(device.channel().is_none());
     device.does(Request::SetBackendReqFd(doorbell()));
     assert!(device.channel().is_some());
@@ -530,6 +541,7 @@ fn words() -> impl Strategy<Value = Payload> {
     let queue = prop_oneof![8 => 0..2u64, 1 => 2..6u64];
     let region = |page: u64, bytes: u64| vec![GUEST + page * 4096, bytes, USER + page * 4096, 0];
     let ring = prop_oneof![9 => (0..8u64).prop_map(|page| USER + page * 4096), 1 => any::<u64>()];
+
     prop_oneof![
         1 => (1..45u32).prop_map(|request| (request, Vec::new(), Attachments::Nothing)),
         1 => prop_oneof![Just(MODERN), Just(MODERN | config::LOG_ALL), Just(0), any::<u64>()]
@@ -539,24 +551,36 @@ fn words() -> impl Strategy<Value = Payload> {
         4 => Just((5, [vec![1], region(0, BYTES)].concat(), Attachments::Memory)),
         1 => (0..4u64, 37..39u32).prop_map(move |(page, request)| {
             let message = [vec![0], region(page * 256, BYTES)].concat();
-            (request, message, if request == 37 { Attachments::Memory } else { Attachments::Nothing })
+            let fds = if request == 37 { Attachments::Memory } else { Attachments::Nothing };
+            (request, message, fds)
         }),
         1 => (0..200u64).prop_map(|bytes| (6, vec![bytes, 0], Attachments::Memory)),
-        1 => (queue.clone(), prop_oneof![4 => Just(16u64), 1 => any::<u32>().prop_map(u64::from)], 8..12u32)
+        1 => (
+            queue.clone(),
+            prop_oneof![4 => Just(16u64), 1 => any::<u32>().prop_map(u64::from)],
+            8..12u32,
+        )
             .prop_filter("addresses have a message of their own", |(.., request)| *request != 9)
-            .prop_map(|(queue, number, request)| (request, vec![queue | number << 32], Attachments::Nothing)),
+            .prop_map(|(queue, number, request)| {
+                (request, vec![queue | number << 32], Attachments::Nothing)
+            }),
         4 => (queue.clone(), ring.clone(), ring.clone(), ring, any::<bool>()).prop_map(
             |(queue, descriptors, used, available, log)| {
-                (9, vec![queue | u64::from(log) << 32, descriptors, used, available, 77], Attachments::Nothing)
+                let message = vec![queue | u64::from(log) << 32, descriptors, used, available, 77];
+                (9, message, Attachments::Nothing)
             }
         ),
-        4 => (queue.clone(), 12..15u32).prop_map(|(queue, request)| (request, vec![queue], Attachments::Pipe)),
-        1 => (queue.clone(), 12..15u32).prop_map(|(queue, request)| (request, vec![queue | 256], Attachments::Nothing)),
-        1 => (queue, 0..3u64).prop_map(|(queue, on)| (18, vec![queue | on << 32], Attachments::Nothing)),
+        4 => (queue.clone(), 12..15u32)
+            .prop_map(|(queue, request)| (request, vec![queue], Attachments::Pipe)),
+        1 => (queue.clone(), 12..15u32)
+            .prop_map(|(queue, request)| (request, vec![queue | 256], Attachments::Nothing)),
+        1 => (queue, 0..3u64)
+            .prop_map(|(queue, on)| (18, vec![queue | on << 32], Attachments::Nothing)),
         1 => Just((21, Vec::new(), Attachments::Pipe)),
         1 => (0..6u64, 0..20u64, 31..33u32).prop_map(|(queues, size, request)| {
             let message = vec![BYTES, 0, queues | size << 16];
-            (request, message, if request == 32 { Attachments::Memory } else { Attachments::Nothing })
+            let fds = if request == 32 { Attachments::Memory } else { Attachments::Nothing };
+            (request, message, fds)
         }),
     ]
 }
@@ -615,11 +639,13 @@ proptest! {
         let (reader, writer) = rustix::pipe::pipe().expect("pipe");
         let mut device = if held { Device::fresh(true) } else { Device::agreed(false) };
         let mut told = WorkerQueues { abandoning: held, ..WorkerQueues::default() };
-        let messages = scenes
-            .into_iter()
-            .flat_map(|(scene, need_reply, pace)| scene.into_iter().map(move |words| (words, need_reply, pace)));
+
+        let messages = scenes.into_iter().flat_map(|(scene, need_reply, pace)| {
+            scene.into_iter().map(move |words| (words, need_reply, pace))
+        });
         for ((request, payload, brings), need_reply, pace) in messages {
-            let mut bytes: Vec<u8> = [request, if need_reply { 9 } else { 1 }, 8 * payload.len() as u32]
+            let flags = if need_reply { 9 } else { 1 };
+            let mut bytes: Vec<u8> = [request, flags, 8 * payload.len() as u32]
                 .iter()
                 .flat_map(|word| word.to_ne_bytes())
                 .collect();
@@ -644,6 +670,7 @@ proptest! {
                 told.take(device.release().expect("what was held can be started"));
             }
         }
+
         drop((device, told, writer));
         prop_assert_eq!(rustix::io::read(&reader, &mut [0; 1]).expect("end of file"), 0);
     }

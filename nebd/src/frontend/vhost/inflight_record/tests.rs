@@ -89,6 +89,7 @@ fn run(cells: &mut CrashingMemory, mut open: Vec<u16>, steps: &[Step]) -> Vec<u1
         return open;
     }
     assert_eq!(recovered, open);
+
     for step in steps {
         match step {
             Step::Fetch(count) => {
@@ -145,7 +146,9 @@ proptest! {
         }
         let cells = CrashingMemory::new(bytes, usize::MAX);
         let mut recovered = Vec::new();
-        Tracker::new(cells.clone(), SIZE).recover(cells.used(), &mut recovered).expect("an honest record");
+        Tracker::new(cells.clone(), SIZE)
+            .recover(cells.used(), &mut recovered)
+            .expect("an honest record");
         prop_assert_eq!(&recovered, &open);
         prop_assert!(recovered.iter().all(|head| fetched_once.contains(head)));
     }
@@ -211,12 +214,14 @@ fn a_record_lies_as_the_specification_says() {
     let mut record = region.queue(1, 4).expect("has queue 1");
     let mut open = Vec::new();
     assert_eq!(record.recover(7, &mut open).expect("fresh"), Recovered::Fresh);
+
     for head in [2, 0, 3] {
         record.fetched(head);
     }
     record.batch(3);
     record.batch(2);
     record.published(9);
+
     let mut seen = [0; 256];
     region.mapping.read(0, &mut seen);
     assert_eq!(seen[..128], [0; 128], "queue 0 was never started");
@@ -229,6 +234,7 @@ fn a_record_lies_as_the_specification_says() {
         0, 0, 0, 0, 0, 0,  0, 0,  2, 0, 0, 0, 0, 0, 0, 0,
     ];
     assert_eq!(seen[128..208], expected);
+
     let again = Arc::new(InflightRegion::adopt(fd.as_fd(), 0, bytes, 2, 4).expect("adopts"));
     let mut record = again.queue(1, 4).expect("has queue 1");
     assert_eq!(record.recover(9, &mut open).expect("known"), Recovered::Known);
@@ -277,6 +283,7 @@ fn a_region_that_makes_no_sense_breaks_its_queue() {
         bytes[10] = SIZE as u8;
         bytes
     };
+
     for (at, value, what) in [
         (0, 1, "features"),
         (8, 2, "version"),
@@ -289,10 +296,12 @@ fn a_region_that_makes_no_sense_breaks_its_queue() {
             Tracker::new(CrashingMemory::new(bytes, usize::MAX), SIZE).recover(0, &mut Vec::new());
         assert!(refused.expect_err(what).to_string().contains(what));
     }
+
     let mut track = Tracker::new(CrashingMemory::new(honest(), usize::MAX), SIZE);
     assert!(
         track.recover(SIZE + 1, &mut Vec::new()).expect_err("ahead").to_string().contains("batch")
     );
+
     let mut bytes = honest();
     // The second entry of this list does not exist.
     bytes[(HEAD_BYTES + 6) as usize] = SIZE as u8;

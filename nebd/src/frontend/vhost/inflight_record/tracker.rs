@@ -107,6 +107,7 @@ impl<C: Cells> Tracker<C> {
     ) -> Result<Recovered, RecordError> {
         out.clear();
         self.batch.clear();
+
         let features = self.cells.load_u64(FEATURES);
         let recovered = match self.cells.load_u16(VERSION_AT) {
             0 if features == 0 => {
@@ -119,6 +120,7 @@ impl<C: Cells> Tracker<C> {
             }
             version => return Err(RecordError::Version { version, features }),
         };
+
         let mut open: Vec<(u64, u16)> = (0..self.size)
             .filter(|head| self.cells.load_u8(entry(*head, INFLIGHT)) != 0)
             .map(|head| (self.cells.load_u64(entry(head, COUNTER)), head))

@@ -108,7 +108,8 @@ proptest! {
             next += (gap + pages) * PAGE;
         }
         let memory = memory(&regions);
-        let is_memory = |byte: u64| regions.iter().any(|(at, bytes)| (*at..at + bytes).contains(&byte));
+        let is_memory =
+            |byte: u64| regions.iter().any(|(at, bytes)| (*at..at + bytes).contains(&byte));
         let whole = length > 0 && (address..address + u64::from(length)).all(is_memory);
         let mut found = Vec::new();
         prop_assert_eq!(memory.locate(address, length, &mut found).is_ok(), whole);
@@ -195,6 +196,7 @@ fn rings_are_found_by_the_front_ends_addresses() {
     let user = 0x8000 + (1 << 40);
     let ring = memory.ring(user + 16, 64, 16).expect("inside");
     assert_eq!((ring.length(), ring.guest_address()), (64, 0x8010));
+
     ring.store_u16(2, 0x0102, Ordering::Release);
     let mut bytes = [0; 2];
     ring.read(2, &mut bytes);
@@ -202,6 +204,7 @@ fn rings_are_found_by_the_front_ends_addresses() {
     ring.store_u64(8, 7, Ordering::Relaxed);
     assert_eq!((ring.load_u64(8, Ordering::Acquire), ring.load_u32(12, Ordering::Relaxed)), (7, 0));
     ring.write(62, b"zz");
+
     for (address, length, align) in [
         (user + 8, 64, 16),
         (user + 2 * PAGE - 16, 32, 16),
@@ -214,6 +217,7 @@ fn rings_are_found_by_the_front_ends_addresses() {
     ] {
         assert!(memory.ring(address, length, align).is_err(), "{address:#x}+{length:#x}");
     }
+
     drop(memory);
     assert_eq!(ring.load_u16(2, Ordering::Relaxed), 0x0102, "a ring keeps its memory");
 }

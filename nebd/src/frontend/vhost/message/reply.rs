@@ -106,6 +106,7 @@ impl Reply {
                 payload.extend(offset.to_ne_bytes());
             }
         }
+
         let mut message = header(self.request, VERSION | FLAG_REPLY, payload.len() as u32).to_vec();
         message.append(&mut payload);
         (message, fd)

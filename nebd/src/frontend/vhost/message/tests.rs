@@ -80,6 +80,7 @@ fn golden_bytes_of_replies() {
         bytes(Reply::log(0x1000, 0)),
         [6, 0, 0, 0, 5, 0, 0, 0, 16, 0, 0, 0, 0, 16, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]
     );
+
     let layout = InflightLayout { bytes: 0x880, offset: 0, queues: 1, queue_size: 128 };
     let (inflight, sent) = Reply::inflight(layout, fd()).encode();
     assert!(sent.is_some());
@@ -88,6 +89,7 @@ fn golden_bytes_of_replies() {
         31, 0, 0, 0, 5, 0, 0, 0, 24, 0, 0, 0,
         0x80, 8, 0, 0, 0, 0, 0, 0,  0, 0, 0, 0, 0, 0, 0, 0,  1, 0, 128, 0,  0, 0, 0, 0,
     ]);
+
     assert_eq!(config_changed(), [2, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]);
 }
 
@@ -236,7 +238,8 @@ proptest! {
         size in any::<u32>(),
     ) {
         let size = if honest_size { payload.len() as u32 } else { size };
-        let mut bytes: Vec<u8> = [request, flags, size].iter().flat_map(|word| word.to_ne_bytes()).collect();
+        let mut bytes: Vec<u8> =
+            [request, flags, size].iter().flat_map(|word| word.to_ne_bytes()).collect();
         bytes.extend(payload);
         let _ = decode(&bytes, fds(descriptors));
     }

@@ -16,6 +16,7 @@ fn chains_come_out_as_they_were_put_in() {
     let mut queue = driver.queue();
     let mut chain = Chain::default();
     assert_eq!(queue.fetch(&mut chain), Ok(false));
+
     driver.chain(2, &[(BUFFERS, 16, false), (BUFFERS + 64, 100, false), (BUFFERS + 512, 7, true)]);
     driver.offer(2);
     assert_eq!(queue.fetch(&mut chain), Ok(true));
@@ -25,6 +26,7 @@ fn chains_come_out_as_they_were_put_in() {
     );
     assert_eq!((chain.readable_bytes, chain.writable_bytes, queue.open()), (116, 7, 1));
     assert_eq!(queue.fetch(&mut chain), Ok(false));
+
     // The same chain in an indirect table, which need not be aligned.
     let table: Vec<u8> = [
         Driver::descriptor_bytes(BUFFERS, 16, NEXT, 2),
@@ -40,6 +42,7 @@ fn chains_come_out_as_they_were_put_in() {
         (chain.head, lengths(&chain.readable), lengths(&chain.writable)),
         (0, vec![16], vec![7])
     );
+
     queue.add_used(0, 1);
     queue.add_used(2, 8);
     assert_eq!(driver.used(), [], "not before it is published");
@@ -160,6 +163,7 @@ fn a_queue_goes_on_where_the_process_before_left_it() {
         start.record = region().queue(0, 8);
         Queue::start(&mut start).expect("starts")
     };
+
     let mut queue = start(&driver);
     let mut chain = Chain::default();
     for head in [3, 1, 6, 2] {
@@ -174,6 +178,7 @@ fn a_queue_goes_on_where_the_process_before_left_it() {
     driver.chain(5, &[(BUFFERS, 16, false)]);
     driver.offer(5);
     drop(queue);
+
     let mut queue = start(&driver);
     assert_eq!(queue.orphans(), 3);
     let mut heads = Vec::new();
@@ -181,6 +186,7 @@ fn a_queue_goes_on_where_the_process_before_left_it() {
         heads.push(chain.head);
     }
     assert_eq!(heads, [3, 6, 2, 5], "what was not answered, oldest first, then what is new");
+
     for head in heads {
         queue.add_used(head, 0);
     }
@@ -193,7 +199,9 @@ proptest! {
     /// virtio 1.2, 2.7.7.2: a notification is due if the wanted index is among the entries used
     /// since the last check.
     #[test]
-    fn event_indexes_ask_for_the_right_notifications(batches in proptest::collection::vec((1u16..8, -3i32..10), 1..40)) {
+    fn event_indexes_ask_for_the_right_notifications(
+        batches in proptest::collection::vec((1u16..8, -3i32..10), 1..40),
+    ) {
         let mut driver = Driver::new(8);
         let mut queue = driver.queue_with_events();
         let (mut chain, mut total) = (Chain::default(), 0u16);
@@ -231,7 +239,11 @@ proptest! {
         let mut queue = driver.queue();
         driver.put(BUFFERS, &indirect);
         for (at, (place, length, flags, next)) in table.iter().enumerate() {
-            let address = match place { 0 => BUFFERS, 1 => BASE + BYTES - 1000, _ => u64::MAX - 100 };
+            let address = match place {
+                0 => BUFFERS,
+                1 => BASE + BYTES - 1000,
+                _ => u64::MAX - 100,
+            };
             driver.describe(at as u16, address, u32::from(*length), *flags, *next);
         }
         for head in heads {

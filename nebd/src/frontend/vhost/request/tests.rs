@@ -112,6 +112,7 @@ fn what_can_not_be_done_is_refused() {
     assert_eq!(wish_of(&header(VIRTIO_BLK_T_IN, (2 << 20) - 1), 1025), invalid(Invalid::PastEnd));
     assert_eq!(wish_of(&header(VIRTIO_BLK_T_IN, u64::MAX / 256), 513), invalid(Invalid::PastEnd));
     assert_eq!(wish_of(&header(VIRTIO_BLK_T_IN, u64::MAX / 512), 513), invalid(Invalid::PastEnd));
+
     assert_eq!(wish_of(&ranged(VIRTIO_BLK_T_DISCARD, 0, 8, 1), 1), unsupported);
     assert_eq!(wish_of(&ranged(VIRTIO_BLK_T_WRITE_ZEROES, 0, 8, 2), 1), unsupported);
     assert_eq!(
@@ -121,6 +122,7 @@ fn what_can_not_be_done_is_refused() {
     assert_eq!(wish_of(&header(VIRTIO_BLK_T_DISCARD, 0), 1), invalid(Invalid::Flags), "no range");
     let two = [ranged(VIRTIO_BLK_T_DISCARD, 0, 8, 0), vec![0; 16]].concat();
     assert_eq!(wish_of(&two, 1), invalid(Invalid::Flags), "two ranges");
+
     let write = [header(VIRTIO_BLK_T_OUT, 0), vec![1; 512]].concat();
     for request in [
         &write,
@@ -181,16 +183,20 @@ proptest! {
     ) {
         let bytes = sectors * 512;
         let payload: Vec<u8> = (0..bytes).map(|at| (at * 7 + at / 251) as u8).collect();
-        let (request, writable) = match is_write {
-            true => ([header(VIRTIO_BLK_T_OUT, 3), payload.clone()].concat(), 1),
-            false => (header(VIRTIO_BLK_T_IN, 3), bytes + 1),
+        let (request, writable) = if is_write {
+            ([header(VIRTIO_BLK_T_OUT, 3), payload.clone()].concat(), 1)
+        } else {
+            (header(VIRTIO_BLK_T_IN, 3), bytes + 1)
         };
-        let asked = ask(&request, writable, (&readable_cuts, &writable_cuts), false, &export(false));
+
+        let asked =
+            ask(&request, writable, (&readable_cuts, &writable_cuts), false, &export(false));
         let (command, status) = asked.result.expect("framed");
         let op = if is_write { BlockOp::Write } else { BlockOp::Read };
         prop_assert_eq!(
             command, Command::Block { op, range: range(3 * 512, u64::from(bytes)), fua: false }
         );
+
         let data = if is_write { &asked.chain.readable } else { &asked.chain.writable };
         prop_assert_eq!(data.iter().map(|segment| segment.length).sum::<u32>(), bytes);
         if is_write {
@@ -202,6 +208,7 @@ proptest! {
             }
             prop_assert_eq!(got, payload);
         }
+
         answer(&asked.driver.memory, status, BlkStatus::IoError);
         let last = if is_write { 0 } else { u64::from(bytes) };
         prop_assert_eq!(asked.driver.get(BUFFERS + (1 << 20) + last, 1), [1]);

@@ -128,7 +128,10 @@ impl Worker {
     /// sent again, because their memory may be in other use by now. A probe proves that the gateway
     /// has finished them.
     pub(super) fn drop_abandoned(&mut self) {
-        let is_abandoned = |entry: &Entry<PendingRequest>| matches!(&entry.context, PendingRequest::Guest(guest) if guest.abandoned);
+        let is_abandoned = |entry: &Entry<PendingRequest>| match &entry.context {
+            PendingRequest::Guest(guest) => guest.abandoned,
+            PendingRequest::Probe | PendingRequest::LastFlush(_) => false,
+        };
         let unsent = self.table.unsent();
         let abandoned: Vec<_> =
             unsent.filter(|id| self.table.get(*id).is_some_and(is_abandoned)).collect();

@@ -30,6 +30,7 @@ impl Worker {
         if !self.known && !self.lost {
             return false;
         }
+
         let mut broken = Vec::new();
         let mut chain = std::mem::take(&mut self.chain);
         let mut room = true;
@@ -58,6 +59,7 @@ impl Worker {
                 }
             }
         }
+
         self.chain = chain;
         self.queues = queues;
         for (queue, why) in broken {
@@ -75,13 +77,15 @@ impl Worker {
     ) -> Result<(), QueueError> {
         let memory = Arc::clone(served.queue.memory());
         self.setup.export.geometry.size = self.setup.size.load(Ordering::Acquire);
-        let parsed = match memory.is_damaged() {
-            true => Err(QueueError::Truncated),
-            false => parse(chain, &memory, &self.setup.export, served.writethrough),
+        let parsed = if memory.is_damaged() {
+            Err(QueueError::Truncated)
+        } else {
+            parse(chain, &memory, &self.setup.export, served.writethrough)
         };
         let (command, status) = parsed.inspect_err(|_| served.queue.forget(chain.head))?;
         let command =
             if pieces_of(chain) > PIECES_MAX { Command::Refused(TOO_LARGE) } else { command };
+
         let fenced = self.lost || served.fenced > 0;
         served.fenced = served.fenced.saturating_sub(1);
         let (written, outcome) = match command {
@@ -116,6 +120,7 @@ impl Worker {
             Command::Nothing => (0, Ok(())),
             Command::Refused(fault) => (0, Err(fault)),
         };
+
         if let Err(fault) = outcome {
             self.setup.metrics.refused(fault);
         }
@@ -140,6 +145,7 @@ impl Worker {
         let request = &entry.request;
         let volatile_cache = self.setup.export.traits.volatile_cache;
         result = self.table.unflushed().ended(request, entry.mark, volatile_cache, result);
+
         let mut guest = match entry.context {
             PendingRequest::Guest(guest) => guest,
             PendingRequest::LastFlush(queue) => return self.end_last_flush(queue, result),
@@ -151,12 +157,14 @@ impl Worker {
             self.setup.metrics.log(Fault::Internal);
             result = Err(Fault::Internal);
         }
+
         self.setup.metrics.answered(
             request.op,
             request.range.length(),
             self.now - entry.started,
             &result,
         );
+
         if !guest.abandoned
             && let Some(served) = self.queues.get_mut(&guest.queue)
         {
@@ -181,6 +189,7 @@ impl Worker {
             // A read has at most 32 MiB.
             served.queue.add_used(guest.head, read as u32 + 1);
         }
+
         if guest.data.capacity() <= SPARE_SEGMENTS_MAX
             && self.spare.len() < VOLUME_INFLIGHT_REQUESTS
         {

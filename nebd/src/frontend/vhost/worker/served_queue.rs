@@ -112,6 +112,7 @@ impl ServedQueue {
             let flags = fcntl_getfl(fd).map_err(|error| unusable(error.into()))?;
             fcntl_setfl(fd, flags | OFlags::NONBLOCK).map_err(|error| unusable(error.into()))?;
         }
+
         match doorbell {
             Doorbell::Kick => {
                 if let Some(fd) = &fd {

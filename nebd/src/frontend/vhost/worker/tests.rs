@@ -86,6 +86,7 @@ impl Setting {
             orders: Arc::clone(&orders),
             reports: Arc::clone(&reports),
         };
+
         let worker = Worker::new(setup, hello, None).expect("makes");
         let thread = std::thread::spawn(|| worker.run());
         let link = GatewayLink::unconnected();
@@ -406,6 +407,7 @@ fn a_worker_that_comes_after_another_carries_out_what_that_left() {
     let region = || Arc::new(InflightRegion::adopt(fd.as_fd(), 0, length, 1, 64).expect("adopts"));
     let mut place = Setting::new(OnUnavailable::Wait);
     place.start(Some(&region()));
+
     place.driver.put(BUFFERS, &[5; 512]);
     for head in [8, 0, 4] {
         place.write(head, u64::from(head), 0, 512);
@@ -413,6 +415,7 @@ fn a_worker_that_comes_after_another_carries_out_what_that_left() {
     let sent: Vec<_> = (0..3).map(|_| place.link.request().0).collect();
     place.link.done(sent[1].id, &[]);
     assert_eq!(place.used(), [(0, 1)]);
+
     // The process dies here. The guest's memory and the record stay.
     let mut next = Setting::new(OnUnavailable::Wait);
     std::mem::swap(&mut next.driver, &mut place.driver);
@@ -422,6 +425,7 @@ fn a_worker_that_comes_after_another_carries_out_what_that_left() {
         assert_eq!((request.range.offset(), &data[..]), (sector * 512, &[5; 512][..]));
         next.link.done(request.id, &[]);
     }
+
     let mut used = next.used();
     while used.len() < 2 {
         used.extend(next.used());
@@ -502,10 +506,12 @@ fn what_a_gateway_withdrew_is_sent_again_on_the_same_link() {
         place.write(head, u64::from(head), u64::from(head) * 512, 512);
     }
     let ids: Vec<_> = (0..3).map(|_| place.link.request().0.id).collect();
+
     place.link.withdraw(ids[2]);
     place.link.done(ids[1], &[]);
     place.link.withdraw(ids[0]);
     assert_eq!(place.used(), [(4, 1)], "the guest hears nothing of the others");
+
     place.link.say(Message::Renewed { epoch: Epoch::new(9) });
     for (id, head) in [(ids[0], 0), (ids[2], 8)] {
         let (request, _) = place.link.request();
@@ -517,6 +523,7 @@ fn what_a_gateway_withdrew_is_sent_again_on_the_same_link() {
         used.extend(place.used());
     }
     assert_eq!(used, [(0, 1), (8, 1)]);
+
     // The next link resumes the session of the gateway process that took over.
     place.link.hang_up();
     let (link, mode) = place.gateway.accept(OnUnavailable::Wait);
@@ -535,6 +542,7 @@ fn memory_is_passed_on_once_and_taken_back_when_it_is_gone() {
         place.used();
     }
     assert_eq!(place.link.regions(), [0]);
+
     // The guest starts again with other memory, and the front-end keeps none of the old.
     place.orders.put(Order::Stop { queue: 0 });
     assert_eq!(place.done(), Done::Stopped { queue: 0, next_available: 2 });
@@ -550,12 +558,14 @@ fn memory_is_passed_on_once_and_taken_back_when_it_is_gone() {
     // Wait for the answer, so that no request is open when the front-end disconnects. Otherwise a
     // probe would be sent.
     place.used();
+
     // The region is withdrawn when the worker is idle, if not before.
     let deadline = Instant::now() + Duration::from_secs(20);
     while place.link.regions() != [1] {
         assert!(Instant::now() < deadline, "the old region is not taken back");
         std::thread::sleep(Duration::from_millis(10));
     }
+
     place.orders.put(Order::Abandon);
     assert_eq!(place.done(), Done::Abandoned);
     place.driver = Driver::new(64);

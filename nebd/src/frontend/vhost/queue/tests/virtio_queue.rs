@@ -125,7 +125,8 @@ proptest! {
             prop_assert_eq!(ours.listen(), theirs.enable_notification(&memory).expect("in memory"));
 
             let used_bytes = ring_bytes(SIZE).2 as usize;
-            let [our_ring, their_ring] = drivers.each_ref().map(|it| it.get(BASE + RINGS.2, used_bytes));
+            let [our_ring, their_ring] =
+                drivers.each_ref().map(|it| it.get(BASE + RINGS.2, used_bytes));
             prop_assert_eq!(our_ring, their_ring);
         }
     }
