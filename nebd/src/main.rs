@@ -174,7 +174,7 @@ impl<T: Clone> Override<T> for Option<T> {
 
 /// A change in the life of an export.
 enum Event {
-    /// Clients may connect, at these places.
+    /// Clients may connect, at these addresses.
     Serving(Vec<String>),
     /// The export has ended: it was stopped, or `result` says why it cannot continue.
     Ended { served: bool, result: anyhow::Result<()> },

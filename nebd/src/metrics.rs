@@ -270,7 +270,7 @@ pub struct Metrics {
     pub protocol_errors: Counter,
     /// Times that the log named a client as stuck.
     pub stuck: Counter,
-    /// Requests that an earlier process left unanswered and that are carried out again.
+    /// Requests that an earlier process left unanswered and that are executed again.
     pub resubmitted: Counter,
     /// Virtqueues that were corrupt.
     pub broken_queues: Counter,

@@ -71,7 +71,7 @@ pub struct LentFile<K> {
     threads: Threads,
     file: Option<Arc<File>>,
     operations: Operations<K>,
-    /// Number of requests that other threads carry out.
+    /// Number of requests that other threads execute.
     helped: usize,
     damage_told: bool,
     /// The flush that runs, and other flushes that end with it. Only one runs at a time, because
@@ -287,7 +287,7 @@ impl<K> LentFile<K> {
         }
     }
 
-    /// Carries out a short write through the page cache.
+    /// Executes a short write through the page cache.
     fn copy(&mut self, index: u32) {
         let Some(file) = &self.file else { return };
         let operation = &mut self.operations[index];

@@ -72,7 +72,7 @@ pub enum Outcome<C> {
     Unknown,
 }
 
-/// Low bits of a request's id, which are its place in the table. The bits above count up, apart
+/// Low bits of a request's id, which are its index in the table. The bits above count up, apart
 /// from those that number the client.
 const PLACE_BITS: u32 = 12;
 /// Most requests that a table can hold.

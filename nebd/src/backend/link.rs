@@ -365,7 +365,7 @@ impl Link {
 
     /// Handles an ask that did not reach the porter. If porter and standby were killed together,
     /// requests would wait for ever. Then this process ends as if it had been killed with them, and
-    /// the next nebd carries the requests out.
+    /// the next nebd executes the requests.
     fn without_porter(&self, error: io::Error) -> io::Error {
         if error.kind() != io::ErrorKind::BrokenPipe {
             return error;

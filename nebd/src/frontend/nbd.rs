@@ -1,7 +1,7 @@
 //! The NBD server: proto.md of NetworkBlockDevice/nbd, fixed newstyle, with its extension for
 //! extended headers, without TLS.
 //!
-//! Started by `lib.rs`. Modules in the order in which a client's request meets them:
+//! Started by [`frontend`](super). Modules in the order in which a client's request meets them:
 //! [`event_loop`], one thread for all clients → [`connection`] → [`handshake`], then
 //! [`transmission`] → [`volume`] → [`ring_transport`], or `event_loop/file.rs` → back through
 //! [`reply`] and [`errno`]. [`socket_reader`] and [`send_queue`] move the bytes between sockets and

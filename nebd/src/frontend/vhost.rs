@@ -1,15 +1,15 @@
 //! The vhost-user-blk export: a guest's virtio disk (virtio 1.2, 5.2) over QEMU's vhost-user
 //! protocol.
 //!
-//! Called by `lib.rs`. One thread, [`control`], speaks vhost-user with the front-end. Workers serve
-//! the queues: each has a group of them and a link of its own to the gateway, so that queues of
-//! different workers share no lock.
+//! Called by [`frontend`](super). One thread, [`control`], speaks vhost-user with the front-end.
+//! Workers serve the queues: each has a group of them and a link of its own to the gateway, so that
+//! queues of different workers share no lock.
 //!
 //! Modules in the order in which a front-end meets them: [`control`] over [`connection`] and
 //! [`message`] → [`device`] with [`config`], [`serial`], [`memory`] and [`inflight_record`] →
 //! [`order`] → [`worker`]. In the order in which a request meets them: [`worker`] → [`queue`] →
-//! [`request`] → [`ring_transport`], which leads to the gateway, or [`lent`](crate::backend::file),
-//! which leads to the disk → back through [`status`].
+//! [`request`] → [`ring_transport`], which leads to the gateway, or a lent
+//! [`file`](crate::backend::file), which leads to the disk → back through [`status`].
 //!
 //! Knows: vhost-user, virtqueues, guest memory. Must not know: NBD, the link's encoding beyond its
 //! frames, the cluster. `guest_cannot_crash_us`: bytes written by the guest are copied once, then

@@ -34,7 +34,7 @@ const LINK: u8 = 1;
 const REMOVE: u8 = 2;
 /// Asks to give the pid file its name.
 const PUBLISH: u8 = 3;
-/// The outcome of an ask that was carried out.
+/// The outcome of an ask that was executed.
 const DONE: u8 = 0;
 /// The outcome of any other ask. The body says why.
 const FAILED: u8 = 1;
@@ -108,7 +108,7 @@ fn wait_for_outcome(mut answer: &UnixStream) -> io::Result<()> {
     body(&bytes).map(drop)
 }
 
-/// The body of a whole answer, if the ask was carried out.
+/// The body of a whole answer, if the ask was executed.
 fn body(answer: &[u8]) -> io::Result<&[u8]> {
     match answer {
         [DONE, body @ ..] => Ok(body),

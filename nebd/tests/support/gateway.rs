@@ -28,7 +28,7 @@ pub(crate) enum Behaviour {
     Answer,
     /// Takes requests and does not answer them.
     Hold,
-    /// Carries out requests only once the manner has changed.
+    /// Executes requests only once the manner has changed.
     Delay,
     /// Answers the requests that it has, the newest first.
     Backwards,
@@ -237,7 +237,7 @@ impl FakeGateway {
         self.shared.1.notify_all();
     }
 
-    /// Carries a request out, if the manner allows. Returns its result and data.
+    /// Executes a request, if the manner allows. Returns its result and data.
     fn answer(
         &self,
         manner: Behaviour,

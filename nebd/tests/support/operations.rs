@@ -1,5 +1,5 @@
-//! Each operation of a client, in flight when its gateway disappears. The next gateway must carry
-//! out the same request once, and the client must get only one answer.
+//! Each operation of a client, in flight when its gateway disappears. The next gateway must
+//! execute the same request once, and the client must get only one answer.
 
 use crate::cases::Paths;
 use crate::client::{Client, request};
@@ -40,7 +40,7 @@ const WRITTEN: u8 = 0x55;
 const PLACE: std::ops::Range<usize> = 4608..14336;
 
 /// Sends each operation to a gateway that behaves as `manner` says and then disappears by `go`.
-/// After `links` more links everything must be carried out.
+/// After `links` more links everything must be executed.
 pub(crate) fn each_is_executed_once(manner: Behaviour, links: usize, go: impl Fn(&FakeGateway)) {
     let (paths, _nebd) = Paths::serving();
     let gateway = &paths.gateway;

@@ -2,9 +2,9 @@
 //! and status.
 //!
 //! Layout (912 bytes): requests in flight u32 | flags u32 | bytes in flight u64. Then for each
-//! operation, in the order of
-//! [`BlockOp::place`]: bytes of successful requests u64 | nanoseconds of all requests u64 | requests by latency u32 × 20 | failed
-//! requests by fault u32 × 8, in the order of [`Fault::place`].
+//! operation, in the order of [`BlockOp::place`]: bytes of successful requests u64 | nanoseconds of
+//! all requests u64 | requests by latency u32 × 20 | failed requests by fault u32 × 8, in the order
+//! of [`Fault::place`].
 
 use crate::error::LinkError;
 use crate::fields::{put, u32_at, u64_at, zero};

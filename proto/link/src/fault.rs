@@ -4,7 +4,7 @@
 use crate::error::LinkError;
 use spline_types::{Completion, Fault, Invalid, Unavailable};
 
-/// The request was not carried out, because the gateway is leaving.
+/// The request was not executed, because the gateway is leaving.
 const WITHDRAWN: u16 = u16::MAX;
 
 /// The code of a fault; never 0 and never the withdrawn code.

@@ -1,4 +1,4 @@
-//! Little-endian fields at fixed places of a message. The caller has checked the length of the
+//! Little-endian fields at fixed offsets of a message. The caller has checked the length of the
 //! message.
 
 use crate::error::LinkError;

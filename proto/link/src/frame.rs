@@ -36,7 +36,7 @@ const FLAG_FAST: u16 = 4;
 /// The content of a frame.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Message {
-    /// nebd: carry out this request. A write's payload is as long as its range; other requests have
+    /// nebd: execute this request. A write's payload is as long as its range; other requests have
     /// none.
     Request(BlockRequest),
     /// Gateway: the result of a request. The payload is a successful read's data, or a successful

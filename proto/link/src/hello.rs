@@ -4,8 +4,9 @@
 //! Layout (56 bytes, then the name): magic u32 | version_min u16 | version_max u16 | features u64 |
 //! mode u8 | flags u8 | name_len u16 | reserved u32 | instance u64 | epoch u64 (0 unless resumed) |
 //! identity u128 (0 unless known, never 0 if resumed) | name. A hello is read before both sides
-//! have agreed on a version. So magic and versions are at the same place in every version. The rest
-//! has the layout of `version_min`, which every gateway can read that shares a version with nebd.
+//! have agreed on a version. So magic and versions are at the same offset in every version. The
+//! rest has the layout of `version_min`, which every gateway can read that shares a version with
+//! nebd.
 
 use crate::error::LinkError;
 use crate::fields::{put, u16_at, u32_at, u64_at, u128_at, within, zero};

@@ -1,24 +1,27 @@
 //! The protocol between nebd and gateway, over one unix stream socket.
 //!
 //! Used by nebd's `link` and the gateway's `link`. Codecs are pure: bytes in, bytes out, without a
-//! clock or tokio. Four modules need the kernel: [`memory`], [`ring::shared`], [`passing`] and
-//! [`sender`].
+//! clock or tokio. These need the kernel: [`FileMapping`], [`memory`], [`ring::shared`],
+//! [`passing`] and [`sender`].
 //!
 //! A connection starts with one [`Hello`] from nebd and one [`Welcome`] from the gateway. If the
 //! hello was accepted, both sides then send frames, each a [`Header`] of 48 bytes and its payload:
 //!
-//! | who | message | meaning |
-//! |---|---|---|
-//! | nebd | `Request` | carry out this request; a write's payload follows |
-//! | nebd | `Detach` | nebd ends: answer earlier requests, give the volume back, then close the link, for which nebd waits |
-//! | gateway | `Reply` | the result of a request; a read's data or a status's extents follow; `Withdrawn` means replay it |
-//! | gateway | `Resized` | the volume has a new size |
-//! | gateway | `Leaving` | this gateway ends; replay unanswered requests on the next link |
-//! | gateway | `Lost` | another gateway has the volume; nothing will be answered any more |
-//! | nebd | `Region`, `RegionGone` | shares memory that requests in the ring may name, with its descriptor; withdraws it |
-//! | gateway | `Renewed` | another gateway process has taken the link over; send withdrawn requests again |
-//! | gateway | `Recall` | give the lent file back: finish its requests, close the file, then the link |
-//! | nebd | `Counts` | what was done with a lent file since the last report |
+//! - `Request` from nebd: execute this request; a write's payload follows.
+//! - `Detach` from nebd: nebd ends: answer earlier requests, give the volume back, then close the
+//!   link, for which nebd waits.
+//! - `Reply` from the gateway: the result of a request; a read's data or a status's extents follow;
+//!   `Withdrawn` means replay it.
+//! - `Resized` from the gateway: the volume has a new size.
+//! - `Leaving` from the gateway: this gateway ends; replay unanswered requests on the next link.
+//! - `Lost` from the gateway: another gateway has the volume; nothing will be answered any more.
+//! - `Region`, `RegionGone` from nebd: shares memory that requests in the ring may name, with its
+//!   descriptor; withdraws it.
+//! - `Renewed` from the gateway: another gateway process has taken the link over; send withdrawn
+//!   requests again.
+//! - `Recall` from the gateway: give the lent file back: finish its requests, close the file, then
+//!   the link.
+//! - `Counts` from nebd: what was done with a lent file since the last report.
 //!
 //! If both sides support it, `Request` and `Reply` do not travel over the socket but in a [`ring`]
 //! in shared memory, and their data is in regions that nebd has shared. A nebd without a ring is

@@ -1,8 +1,7 @@
 //! Memory that both sides of a link use: a mapped file.
 //!
 //! Used by [`ring`](crate::ring), by nebd for the area of its NBD clients, and by the gateway for
-//! the regions that nebd shares. Must not know:
-//! what the memory contains.
+//! the regions that nebd shares. Must not know: what the memory contains.
 //!
 //! `guest_cannot_crash_us`: if a file is truncated while it is mapped, touching a page that has
 //! vanished ends the process. So this module touches bytes only if the file is sealed against
@@ -108,8 +107,8 @@ impl SharedMemory {
         self.sealed
     }
 
-    /// The place of `length` bytes at `at`, if they are in the memory. Only for system calls, which
-    /// return `EFAULT` for a page that has vanished.
+    /// The address of `length` bytes at `at`, if they are in the memory. Only for system calls,
+    /// which return `EFAULT` for a page that has vanished.
     pub fn pointer(&self, at: u64, length: usize) -> Option<*mut u8> {
         self.mapping.pointer(at, length)
     }
@@ -138,7 +137,7 @@ impl SharedMemory {
     /// Writes `bytes` at `at`.
     ///
     /// # Errors
-    /// If the place is not in the memory, or has vanished.
+    /// If the range is not in the memory, or has vanished.
     pub fn write(&self, at: u64, bytes: &[u8]) -> Result<(), Vanished> {
         if self.sealed {
             return self.mapping.write(at, bytes).ok_or(Vanished);

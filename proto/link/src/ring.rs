@@ -6,15 +6,15 @@
 //! ring: a request names [`Piece`]s of regions that both sides have mapped.
 //!
 //! Layout, in little-endian cells of eight bytes and lines of 64 bytes: cell 0 magic and version,
-//! cell 1 the number of places. Then follow, each in its own line, `submitted` (requests of nebd),
+//! cell 1 the number of entries. Then follow, each in its own line, `submitted` (requests of nebd),
 //! `taken` (requests taken by the gateway), `answered` (completions of the gateway), `heard`
 //! (completions taken by nebd), `gateway_sleeps` and in the next cell `gateway_processor` (always
 //! 0; a nebd of an earlier build would move to the processor named here), `nebd_sleeps`. From byte
 //! 4096 on follow the requests, eight cells each (id | op u8, flags u8, zero u16, pieces u32 |
 //! offset | length | two pieces, or the number of the first one among the pieces), then the
 //! completions, two cells each (id | status u16, zero u16, payload u32), then the pieces, two cells
-//! each (region u32, length u32 | offset). Counters only grow. An entry's place is its number
-//! modulo the number of places.
+//! each (region u32, length u32 | offset). Counters only grow. An entry's index is its number
+//! modulo the number of entries.
 //!
 //! `guest_cannot_crash_us`: every cell that the other side writes is read once, then checked, then
 //! used. Its counters are never trusted. `bounded`: at most [`ENTRIES`] requests are unanswered,
@@ -74,7 +74,7 @@ pub trait Cells {
     fn fence(&self);
 }
 
-/// Numbers of places, each a power of two.
+/// Numbers of entries, each a power of two.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Capacity {
     /// For requests, and for completions.
@@ -136,7 +136,7 @@ pub struct NebdEnd<C> {
     /// Pieces written, and how many of them the gateway had taken when nebd last looked.
     pieces: u64,
     pieces_taken: u64,
-    /// For each place, the number after the request's last piece.
+    /// For each entry, the number after the request's last piece.
     pieces_until: Vec<u64>,
 }
 
@@ -175,8 +175,8 @@ impl<C: Cells> NebdEnd<C> {
             return Err(LinkError::Mismatch { field: "taken", value: taken });
         }
         if let Some(last) = taken.checked_sub(1) {
-            // This place was not reused since: otherwise more requests would be unanswered than
-            // there are places.
+            // This entry was not reused since: otherwise more requests would be unanswered than
+            // there are entries.
             self.pieces_taken = self.pieces_until[(last % self.places.entries) as usize];
         }
         Ok(self.pieces_fit(pieces))
@@ -293,7 +293,7 @@ pub struct GatewayEnd<C> {
     /// As last seen.
     submitted: u64,
     heard: u64,
-    /// Requests whose places nebd may use again.
+    /// Requests whose entries nebd may use again.
     given_back: u64,
 }
 
@@ -372,7 +372,7 @@ impl<C: Cells> GatewayEnd<C> {
         let submitted = self.cells.load(CELL_SUBMITTED, Ordering::Acquire);
         let taken = self.position.taken;
         let answered = self.position.answered;
-        // There cannot be more unanswered requests than places.
+        // There cannot be more unanswered requests than entries.
         if submitted < taken || submitted - answered > self.places.entries {
             return Err(LinkError::Mismatch { field: "submitted", value: submitted });
         }
@@ -402,7 +402,7 @@ impl<C: Cells> GatewayEnd<C> {
         Ok(())
     }
 
-    /// Frees the places of taken requests and shows completions to nebd. Returns true if nebd
+    /// Frees the entries of taken requests and shows completions to nebd. Returns true if nebd
     /// sleeps and its doorbell must be rung.
     #[must_use]
     pub fn publish(&mut self) -> bool {

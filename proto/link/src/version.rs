@@ -43,7 +43,7 @@ pub const FEATURE_HOLDS: u64 = 8;
 /// In a hello: this export is the destination of a migration, and has not had the volume yet. In a
 /// welcome: it waits, and the epoch is that of the source's session. The gateway serves reads. At
 /// the first change it withdraws that request and ends the link; the next welcome lacks this bit.
-/// So nebd knows its own session before any of its writes is carried out (`no_late_duplicate`).
+/// So nebd knows its own session before any of its writes is executed (`no_late_duplicate`).
 pub const FEATURE_WAITS: u64 = 16;
 
 /// In a hello with [`FEATURE_WAITS`]: a client waits for a change. Only such a link makes a

@@ -12,7 +12,7 @@ pub(super) struct Operation<K> {
     pub(super) request: BlockRequest,
     /// Its memory.
     pub(super) pieces: Vec<RawPiece>,
-    /// Set for a write that io_uring or this thread carries out.
+    /// Set for a write that io_uring or this thread executes.
     pub(super) part: Option<PartWrite>,
     /// After the request has succeeded, the file must be synced before the request is answered.
     pub(super) syncs_after: bool,
@@ -117,7 +117,7 @@ impl<K> Operations<K> {
                     keep,
                 });
                 self.claims.push(claim);
-                // There are at most as many indexes as places in the in-flight table.
+                // There are at most as many indexes as entries in the in-flight table.
                 (self.indexes.len() - 1) as u32
             }
         }

@@ -1,4 +1,4 @@
-//! Threads that carry out requests to a lent file with blocking system calls: those that io_uring
+//! Threads that execute requests to a lent file with blocking system calls: those that io_uring
 //! cannot do, or all of them where io_uring is not available.
 //!
 //! Used by [`file`](super). Threads start when they are needed and end after [`REST`] without work.

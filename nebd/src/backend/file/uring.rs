@@ -185,7 +185,7 @@ fn entry<K>(operation: &Operation<K>, direct: bool) -> squeue::Entry {
     let fd = types::Fixed(if direct { DIRECT } else { BUFFERED });
     let at = request.range.offset();
     let flags = write_flags(request.fua);
-    // If there are more pieces, a thread carries out the request again.
+    // If there are more pieces, a thread executes the request again.
     let count = pieces.len().min(PIECES_MAX) as u32;
     match (request.op, pieces.as_slice()) {
         (BlockOp::Read, [piece]) => {

@@ -35,7 +35,7 @@ fn a_lost_link_replays_oldest_first_before_new() {
         [] as [u32; 0],
         "withdrawn requests wait for the next link"
     );
-    // The new request reuses the place of the second one, and is still sent last.
+    // The new request reuses the entry of the second one, and is still sent last.
     write(&mut table, 9, now);
     assert_eq!(table.link_lost(), 3);
     assert_eq!(send_all(&mut table, WIDE), [1, 3, 4, 9]);

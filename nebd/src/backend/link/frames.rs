@@ -52,8 +52,8 @@ pub enum News {
     /// Another gateway process has taken the link over, with a session of this epoch. Withdrawn
     /// requests must be sent again.
     Renewed(Epoch),
-    /// The link has ended. Completions in the ring still count: these requests must not be carried
-    /// out again.
+    /// The link has ended. Completions in the ring still count: these requests must not be
+    /// executed again.
     Ended(LinkDown),
 }
 

@@ -148,7 +148,7 @@ impl Buffer {
         }));
     }
 
-    /// The places of a part of the buffer in the area, in order: offset and length in bytes. A
+    /// The ranges of a part of the buffer in the area, in order: offset and length in bytes. A
     /// range that exceeds the buffer is cut.
     fn places(&self, part: Range<usize>) -> impl Iterator<Item = (u64, usize)> {
         let mut skip = part.start;
@@ -163,7 +163,7 @@ impl Buffer {
         })
     }
 
-    /// The places of a part of the buffer in this process's memory, for system calls only.
+    /// The addresses of a part of the buffer in this process's memory, for system calls only.
     pub(crate) fn pointers(&self, part: Range<usize>) -> impl Iterator<Item = (*mut u8, usize)> {
         self.places(part)
             .filter_map(|(at, length)| Some((self.area.memory.pointer(at, length)?, length)))
@@ -174,7 +174,7 @@ impl Buffer {
         for (offset, length) in self.places(at..at.saturating_add(bytes.len())) {
             let (front, rest) = bytes.split_at(length);
             bytes = rest;
-            // Cannot fail: the area is sealed against shrinking, and the place is within it.
+            // Cannot fail: the area is sealed against shrinking, and the range is within it.
             let written = self.area.memory.write(offset, front);
             debug_assert_eq!(written, Ok(()));
         }

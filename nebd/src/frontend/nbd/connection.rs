@@ -303,7 +303,7 @@ impl Connection {
     }
 
     /// Answers a request of this connection that has just left the in-flight table. If it was a
-    /// piece of a [`long_request`] one, the next piece takes its place there instead.
+    /// piece of a [`long_request`] one, the next piece takes its entry there instead.
     pub fn answer(
         &mut self,
         ticket: &Ticket,

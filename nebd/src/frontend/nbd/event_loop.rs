@@ -1,8 +1,8 @@
 //! The event loop of the NBD server: one thread that owns all clients, the link and the volume. If
-//! the gateway has lent the volume's file, `file` carries out the requests instead of the link.
+//! the gateway has lent the volume's file, `file` executes the requests instead of the link.
 //!
-//! Started by `lib.rs`. Each iteration handles everything that is ready, then sends the results in
-//! as few calls as possible. Must not know: the bytes of NBD or of the link.
+//! Started by [`frontend`](crate::frontend). Each iteration handles everything that is ready, then
+//! sends the results in as few calls as possible. Must not know: the bytes of NBD or of the link.
 
 mod device;
 mod file;
@@ -63,7 +63,7 @@ pub(crate) struct Setup {
     pub volume: Volume,
     /// Becomes readable when the loop must end.
     pub stop: OwnedFd,
-    /// Receives the places where clients connect, once they may.
+    /// Receives the addresses where clients connect, once they may.
     pub serving: Sender<Serving>,
 }
 

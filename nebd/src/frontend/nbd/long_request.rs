@@ -1,5 +1,5 @@
 //! Requests of 4 GiB and more, which only extended headers can express. They have no data, and are
-//! carried out piece by piece.
+//! executed piece by piece.
 //!
 //! Called by `connection`. Pure. Must not know: the link, the bytes of NBD. A piece is no longer
 //! than a compact request can be, so a gateway that leaves waits for no more than that, and the
@@ -16,7 +16,7 @@ const PIECE_BYTES_MAX: u64 = u32::MAX as u64;
 /// discarded in two halves.
 const CUT_BYTES: u64 = 1 << 30;
 
-/// The range that is carried out next. For most requests that is all.
+/// The range that is executed next. For most requests that is all.
 pub(crate) fn piece(ticket: &Ticket) -> ByteRange {
     let start = ticket.range.offset() + ticket.done.length;
     let length = match ticket.range.end() - start {

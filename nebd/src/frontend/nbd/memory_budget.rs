@@ -41,7 +41,7 @@ pub struct Budget {
     orphaned: u64,
     /// Clients whose request did not fit the budget, the longest waiting first.
     waiting: VecDeque<ConnectionId>,
-    /// Clients whose request found no place in the in-flight table, the longest waiting first.
+    /// Clients whose request found no free entry in the in-flight table, the longest waiting first.
     parked: VecDeque<ConnectionId>,
     /// Since the last call of [`settle`](Self::settle), something has changed that may let a
     /// waiting client continue.
@@ -85,13 +85,13 @@ impl Budget {
         self.moved |= remove(&mut self.waiting, id);
     }
 
-    /// Whether a client's request may enter the in-flight table, if the table has a place.
+    /// Whether a client's request may enter the in-flight table, if the table has a free entry.
     pub fn may_enter(&self, id: ConnectionId) -> bool {
         self.parked.front().is_none_or(|first| *first == id)
     }
 
-    /// Records that a client's request found no place in the table. No other request enters before
-    /// it.
+    /// Records that a client's request found no free entry in the table. No other request enters
+    /// before it.
     pub fn park(&mut self, id: ConnectionId) {
         if !self.parked.contains(&id) {
             self.parked.push_back(id);

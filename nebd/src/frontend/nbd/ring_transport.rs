@@ -1,10 +1,10 @@
 //! NBD clients' requests over a link's ring. Requests and completions are in shared memory; their
 //! data is in an area that the gateway maps.
 //!
-//! Called by [`carrier`](super::carrier) once the link is up. An area is shared as a region before
-//! the first request that names it. That may be the area of an earlier link too, if it holds the
-//! data of unanswered writes. Must not know: NBD's bytes, clients. `complete_once`: a completion
-//! that matches no sent request ends the link.
+//! Called by [`event_loop`](super::event_loop) once the link is up. An area is shared as a region
+//! before the first request that names it. That may be the area of an earlier link too, if it holds
+//! the data of unanswered writes. Must not know: NBD's bytes, clients. `complete_once`: a
+//! completion that matches no sent request ends the link.
 
 use super::buffer_area::Area;
 use super::volume::{Answer, Origin, Volume};

@@ -1,7 +1,7 @@
 //! Control: the thread of a vhost-user-blk export that speaks with its front-end.
 //!
 //! Started by `vhost`. It accepts one front-end at a time and has `device` check each message. It
-//! sends the resulting orders to the workers, and the reply once they have carried them out. It
+//! sends the resulting orders to the workers, and the reply once they have executed them. It
 //! shares nothing with workers except mailboxes. Must not know: virtqueues, requests.
 //!
 //! `guest_cannot_crash_us`: a front-end that breaks the protocol loses its connection, and the next
@@ -68,7 +68,7 @@ pub(crate) struct Setup {
     pub metrics: Metrics,
     /// Becomes readable when the thread must end.
     pub stop: OwnedFd,
-    /// Receives the place where front-ends connect, once they may.
+    /// Receives the address where front-ends connect, once they may.
     pub serving: Sender<Serving>,
     /// The device's serial number, for the workers. Set before a front-end connects.
     pub serial: Arc<OnceLock<String>>,
@@ -104,7 +104,7 @@ struct Control {
     accept_paused: Option<Instant>,
     /// Workers whose queues wait for the gateway.
     waiting_workers: BTreeSet<usize>,
-    /// No message is read from the front-end, because the last one is not carried out yet.
+    /// No message is read from the front-end, because the last one is not executed yet.
     waits: bool,
     /// When that began; `None` once it was logged.
     waiting_since: Option<Instant>,

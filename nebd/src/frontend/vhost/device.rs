@@ -30,7 +30,7 @@ pub struct Shape {
     pub queue_size_max: u16,
 }
 
-/// The result of a message. The reply is sent once the workers have carried out the orders.
+/// The result of a message. The reply is sent once the workers have executed the orders.
 #[derive(Debug, Default)]
 pub struct Effects {
     /// The reply, if the front-end waits for one.
@@ -83,7 +83,7 @@ impl Device {
         }
     }
 
-    /// Carries out a request, or refuses it with a reply.
+    /// Executes a request, or refuses it with a reply.
     ///
     /// # Errors
     /// The request is refused, and the front-end asked for no reply: the connection must be closed.

@@ -1,8 +1,8 @@
 //! The guest's memory as the front-end shared it: where each region is, and safe access to it.
 //!
 //! Made by `device`; used by `queue`, `request` and the worker. [`mapping`] holds the bytes and is
-//! protected by [`sigbus_guard`]; [`ring`] and [`dirty_log`] are views of them.
-//! Must not know: messages, descriptors.
+//! protected by [`sigbus_guard`]; [`ring`] and [`dirty_log`] are views of them. Must not know:
+//! messages, descriptors.
 //!
 //! `guest_cannot_crash_us`: an address is checked before it becomes a [`Segment`], and the segment
 //! is checked again when it is used. Pages that vanish are replaced by zeros. `bounded`: at most
@@ -24,7 +24,7 @@ use thiserror::Error;
 /// Most regions of one guest, the same as in Linux's vhost (VHOST_USER_GET_MAX_MEM_SLOTS).
 pub const REGIONS_MAX: usize = 509;
 
-/// The place of a region (vhost-user specification, "Memory regions description"). All values in
+/// The layout of a region (vhost-user specification, "Memory regions description"). All values in
 /// bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RegionLayout {
@@ -197,7 +197,7 @@ impl GuestMemory {
         Ok(memory)
     }
 
-    /// A copy without the region at this place. The offset is ignored (VHOST_USER_REM_MEM_REG).
+    /// A copy without the region with this layout. The offset is ignored (VHOST_USER_REM_MEM_REG).
     ///
     /// # Errors
     /// If there is no such region.

@@ -172,7 +172,7 @@ pub struct QueueAddresses {
     pub used_log: Option<u64>,
 }
 
-/// Size and place of the memory for an in-flight record (vhost-user specification, "Inflight
+/// Size and offset of the memory for an in-flight record (vhost-user specification, "Inflight
 /// description").
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct InflightLayout {

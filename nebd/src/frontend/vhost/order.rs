@@ -30,7 +30,7 @@ pub enum Doorbell {
 pub enum Order {
     /// Serve a queue.
     Start(Box<QueueStart>),
-    /// Fetch nothing more from a queue. Carried out once all fetched requests are answered; the
+    /// Fetch nothing more from a queue. Executed once all fetched requests are answered; the
     /// report has the next available index.
     Stop {
         /// The queue.
@@ -45,7 +45,7 @@ pub enum Order {
         /// The descriptor.
         fd: Option<OwnedFd>,
     },
-    /// Start or pause serving a queue. A pause is carried out once all chains that were offered
+    /// Start or pause serving a queue. A pause is executed once all chains that were offered
     /// before it are answered and flushed.
     Enable {
         /// The queue.
@@ -61,7 +61,7 @@ pub enum Order {
         rings: Vec<(u16, Rings)>,
     },
     /// The front-end has disconnected or reset the device. Queues end at once, and answers to their
-    /// requests are dropped. Carried out once no request is left.
+    /// requests are dropped. Executed once no request is left.
     Abandon,
     /// Open the volume with this hello, as another worker has.
     Join(Box<Hello>),
@@ -81,7 +81,7 @@ pub enum Report {
         /// Bytes.
         size: u64,
     },
-    /// An order was carried out.
+    /// An order was executed.
     Executed {
         /// Who.
         worker: usize,
@@ -111,7 +111,7 @@ pub enum Report {
     Ended(anyhow::Result<()>),
 }
 
-/// The order that was carried out.
+/// The order that was executed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Done {
     /// [`Order::Start`].

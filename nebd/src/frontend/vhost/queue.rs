@@ -211,7 +211,7 @@ impl Queue {
         Ok(queue)
     }
 
-    /// Continues with other memory, or with rings at other places.
+    /// Continues with other memory, or with rings at other addresses.
     pub fn remap(&mut self, memory: &Arc<GuestMemory>, rings: Rings) {
         self.memory = Arc::clone(memory);
         self.rings = rings;

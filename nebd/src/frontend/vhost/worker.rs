@@ -5,15 +5,15 @@
 //! possible. Shares no lock with other workers. Must not know: vhost-user messages, sockets of
 //! front-ends.
 //!
-//! Its parts: `orders` carries out control's orders. `requests` turns chains into requests and
-//! answers them, over [`served_queue`] queues. `link` sends requests to the gateway; `file` carries
-//! them out instead if the gateway has lent the volume's file. [`polling`] decides how long the
-//! worker polls the queues before it sleeps. `last_flush` flushes before a queue stops or pauses.
+//! Its parts: `orders` executes control's orders. `requests` turns chains into requests and answers
+//! them, for each [`served_queue`]. `link` sends requests to the gateway; `file` executes them
+//! instead if the gateway has lent the volume's file. [`polling`] decides how long the worker polls
+//! the queues before it sleeps. `last_flush` flushes before a queue stops or pauses.
 //!
 //! `complete_once`: a chain leaves the in-flight table when it is answered, and only then is it
 //! marked as used. `no_late_duplicate`: when a front-end disconnects, its requests are waited for.
 //! If the link was lost meanwhile, the worker sends a probe on the next link; the gateway answers
-//! it only after all requests of the old link have ended. `bounded`: by the places of the table; a
+//! it only after all requests of the old link have ended. `bounded`: by the entries of the table; a
 //! chain for which there is none stays in its queue.
 
 mod file;
@@ -178,7 +178,7 @@ impl Worker {
             self.backend.detach(&self.setup.metrics, self.table.load());
             result
         }));
-        // Without this report control would wait for ever for its orders to be carried out.
+        // Without this report control would wait for ever for its orders to be executed.
         reports.put(Report::Ended(served.unwrap_or_else(|_| Err(anyhow!("a worker panicked")))));
     }
 

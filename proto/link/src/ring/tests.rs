@@ -461,7 +461,7 @@ mod model {
         }
     }
 
-    /// nebd sends `count` requests through a single place, and both sides sleep whenever they may.
+    /// nebd sends `count` requests through a single entry, and both sides sleep whenever they may.
     /// A lost doorbell would be a deadlock, which loom finds. A memory order that is too weak would
     /// show a stale id.
     fn run(count: u64) {
@@ -504,9 +504,9 @@ mod model {
         asleep: bool,
     }
 
-    /// Hands a ring over like two gateway processes do (`gateway/src/link/ring.rs`). The old
-    /// process withdraws the requests that it has taken, publishes that and passes its position on.
-    /// The next process continues from there and looks before it sleeps. One thread plays both,
+    /// Hands a ring over like two gateway processes do (`gateway/src/link/ring/handover.rs`). The
+    /// old process withdraws the requests that it has taken, publishes that and passes its position
+    /// on. The next process continues from there and looks before it sleeps. One thread plays both,
     /// because the first finishes before it passes the link on. Returns the requests that each has
     /// taken.
     fn freeze_and_go_on(

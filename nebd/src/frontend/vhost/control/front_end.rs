@@ -44,7 +44,7 @@ pub(crate) struct FrontEnd {
     connection: Connection,
     /// Its device.
     pub device: Device,
-    /// The reply to send once the workers have carried out their orders.
+    /// The reply to send once the workers have executed their orders.
     reply: Option<Reply>,
     /// The reply must also wait for the end of abandoned requests.
     after_abandon: bool,
@@ -68,7 +68,7 @@ impl FrontEnd {
         self.connection.socket()
     }
 
-    /// Whether the next message may be handled. Each message must be carried out and replied to
+    /// Whether the next message may be handled. Each message must be executed and replied to
     /// before the next.
     pub(crate) fn reads(&self, worker_pool: &WorkerPool) -> bool {
         worker_pool.has_obeyed() && self.reply.is_none() && !self.device.holds_up_migration()
@@ -87,7 +87,7 @@ impl FrontEnd {
         (std::mem::replace(&mut self.watched, wanted) != wanted).then_some(wanted)
     }
 
-    /// Keeps a reply until the workers have carried out their orders.
+    /// Keeps a reply until the workers have executed their orders.
     pub(crate) fn hold(&mut self, reply: Option<Reply>) {
         if reply.is_some() {
             self.reply = reply;

@@ -1,5 +1,5 @@
 //! The workers as control sees them: which worker serves which queue, and which orders are not
-//! carried out yet.
+//! executed yet.
 //!
 //! Owned by `control`. Must not know: messages, sockets. `no_late_duplicate`: records whether a
 //! worker still has requests of an abandoned connection.
@@ -23,7 +23,7 @@ struct Member {
     busy: bool,
     /// The worker still has requests of an abandoned connection.
     abandoning: bool,
-    /// Number of other orders that are not carried out yet.
+    /// Number of other orders that are not executed yet.
     others: usize,
     /// Queues that the worker was told to stop.
     stops: BTreeSet<u16>,
@@ -146,7 +146,7 @@ impl WorkerPool {
         member.lost
     }
 
-    /// Records that a worker has carried out an order.
+    /// Records that a worker has executed an order.
     pub(crate) fn obeyed(&mut self, worker: usize, done: Done) {
         let Some(member) = self.members.get_mut(worker) else { return };
         match done {
@@ -164,13 +164,13 @@ impl WorkerPool {
         !self.members.iter().any(|member| member.abandoning)
     }
 
-    /// Whether all orders are carried out that must be before the next message. Abandoning requests
+    /// Whether all orders are executed that must be before the next message. Abandoning requests
     /// may take as long as the gateway is away, and does not count.
     pub(crate) fn has_obeyed(&self) -> bool {
         self.members.iter().all(|member| member.others == 0 && member.stops.is_empty())
     }
 
-    /// Whether all orders are carried out.
+    /// Whether all orders are executed.
     pub(crate) fn is_quiet(&self) -> bool {
         self.has_obeyed() && self.has_abandoned()
     }

@@ -1,4 +1,4 @@
-//! Carries out control's orders.
+//! Executes control's orders.
 //!
 //! Part of the worker: starts and stops queues, and waits for the requests of an abandoned
 //! connection. Must not know: virtqueues, frames.

@@ -1,8 +1,8 @@
 //! Turns chains into requests, and answers requests.
 //!
 //! Part of the worker. `complete_once`: each fetched chain is either admitted to the in-flight
-//! table or answered here at once. `bounded`: a chain is fetched only if the table has a place for
-//! it. Must not know: the link.
+//! table or answered here at once. `bounded`: a chain is fetched only if the table has a free entry
+//! for it. Must not know: the link.
 
 use super::served_queue::ServedQueue;
 use super::{FETCHES_PER_ITERATION, SPARE_SEGMENTS_MAX, Worker};

@@ -36,7 +36,7 @@ pub(crate) struct ServedQueue {
     pub queue: Queue,
     enabled: bool,
     /// The queue was enabled at some time. Requests that an earlier process fetched are then
-    /// carried out, even if the queue is disabled before it stops.
+    /// executed, even if the queue is disabled before it stops.
     was_enabled: bool,
     /// Number of heads, next to be fetched, that were requested before another session held the
     /// volume: they fail.

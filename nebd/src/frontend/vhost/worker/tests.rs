@@ -241,7 +241,7 @@ fn a_guest_that_is_early_waits_until_the_volume_is_known() {
     let mut place = Setting::unwelcomed();
     place.start(None);
     place.write(0, 8, 0, 512);
-    // The second order is carried out after the turn that has seen the first one and the request.
+    // The second order is executed after the iteration that has seen the first one and the request.
     for _ in 0..2 {
         place.orders.put(Order::Enable { queue: 0, enabled: true });
         assert_eq!(place.done(), Done::Other);
@@ -300,7 +300,7 @@ fn a_queue_stops_when_everything_is_answered() {
     place.write(0, 0, 0, 512);
     let (request, _) = place.link.request();
     place.orders.put(Order::Stop { queue: 0 });
-    // This is carried out after the stop was seen.
+    // This is executed after the stop was seen.
     place.orders.put(Order::Enable { queue: 0, enabled: true });
     assert_eq!(place.done(), Done::Other);
     place.write(4, 0, 0, 512);
