@@ -178,8 +178,8 @@ mod tests {
             "# Here\n\
              [a](b.md) [`b`](../docs/b.md#the-nebd-again) [c](#here) [d](b.md#same-1) \
              ![e](../README.md)",
-            "`nebd/src/frontend/nbd/memory_budget.rs`, `nbd/budget.rs`, `budget.rs`, \
-             `docs/`, `nebd`",
+            "`nebd/src/frontend/nbd/memory_budget.rs`, `nbd/memory_budget.rs`, \
+             `memory_budget.rs`, `docs/`, `nebd`",
             "[web](https://example.org/none.md#none)",
             "`/etc/spline/none.rs`, `none/none.toml`, `none.toml`, `nebd/*.rs`, `a [b](none.md)`, \
              `target/debug/none`",
@@ -200,8 +200,8 @@ mod tests {
             "`nebd/none.rs`",
             "`nebd/none`",
             "`none.rs`",
-            "`dget.rs/budget.rs`",
-            "`bd/budget.rs`",
+            "`dget.rs/memory_budget.rs`",
+            "`bd/memory_budget.rs`",
         ] {
             assert_eq!(complaints(text).len(), 1, "{text}");
         }
