@@ -154,6 +154,7 @@ mod tests {
         ours.set_nonblocking(true).expect("nonblocking");
         let mut queue = SendQueue::default();
         let mut expected = Vec::new();
+
         for (at, length) in [(0, MIB), (5000, 200_000), (MIB, MIB), (4096, 1)] {
             queue.push(b"head");
             queue.push_piped(pipes.fill(file.as_fd(), range(at, length)).expect("a pipe"));

@@ -144,6 +144,7 @@ proptest! {
             .collect();
         let chunks = chunks(&read_reply(true, &ticket(offset, bytes.len()), &bytes));
         let (mut got, mut at) = (vec![0xee; bytes.len()], offset);
+
         for (number, chunk) in chunks.iter().enumerate() {
             prop_assert_eq!(chunk.last, number + 1 == chunks.len());
             let place = u64::from_be_bytes(chunk.payload[..8].try_into().expect("eight bytes"));
