@@ -29,7 +29,7 @@ pub mod topology;
 pub mod view;
 
 use crate::config::Config;
-use crate::state::replicas::Reason;
+use crate::state::record::Reason;
 pub use cancel::Cause;
 use rand::Rng;
 use round::Round;

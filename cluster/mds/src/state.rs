@@ -13,6 +13,7 @@ pub mod command;
 mod copysets;
 pub mod hosts;
 pub(crate) mod json;
+pub mod key;
 pub mod members;
 pub mod placement;
 pub mod record;
@@ -27,9 +28,9 @@ pub mod task_table;
 mod volumes;
 
 use command::{Answer, Command, Outcome};
+use key::Key;
 use record::{Chunkserver, Copyset, Counters, Deletion, Segment, Volume};
 use refusal::Refusal;
-use rows::Key;
 use spline_types::{ChunkserverId, CopysetId, Level, SegmentIndex, VolumeId, VolumeName};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -5,7 +5,7 @@
 
 use super::Config;
 use crate::state::MetaState;
-use crate::state::members::Settings;
+use crate::state::record::members::Settings;
 use serde_json::Value;
 use spline_types::Level;
 

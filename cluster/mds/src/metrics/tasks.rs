@@ -1,6 +1,7 @@
 //! The metrics of tasks, workers and schedules. Registered by [`crate::metrics`].
 
-use crate::state::task_table::{Stage, TaskTable};
+use crate::state::record::tasks::Stage;
+use crate::state::task_table::TaskTable;
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
 use prometheus_client::registry::Registry;
 

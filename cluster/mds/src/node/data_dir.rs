@@ -10,7 +10,7 @@ use crate::node::members::identity::{self, Identity, random_id};
 use crate::node::peers;
 use crate::ops::hosts::own_certificate::uses_trust_dir;
 use crate::state::command::Command;
-use crate::state::members::MemberId;
+use crate::state::record::members::MemberId;
 use crate::storage::log::MetaLog;
 use crate::storage::machine::Machine;
 use crate::storage::tables::Store;

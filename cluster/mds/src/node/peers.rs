@@ -2,7 +2,7 @@
 
 use crate::node::members::identity::Identity;
 use crate::node::members::peer_info::{PeerInfo, Receiver};
-use crate::state::members::MemberId;
+use crate::state::record::members::MemberId;
 use crate::state::refusal::Refusal;
 use crate::storage::log::Revision;
 use spline_rpc::cluster_id::ClusterId;

@@ -28,7 +28,7 @@ use crate::ops::leadership::Leaderships;
 use crate::state::MetaState;
 use crate::state::command::Command;
 use crate::state::hosts::HostCommand;
-use crate::state::members::MemberId;
+use crate::state::record::members::MemberId;
 use crate::state::refusal::Refusal;
 use futures_util::future::BoxFuture;
 use keyring::Keyring;

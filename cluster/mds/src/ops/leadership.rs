@@ -14,7 +14,7 @@ use crate::ops::tasks::Tasks;
 use crate::ops::volume::Volumes;
 use crate::state::MetaState;
 use crate::state::command::Command;
-use crate::state::members::Settings;
+use crate::state::record::members::Settings;
 use crate::state::refusal::Refusal;
 use crate::storage::log::MetaLog;
 use spline_types::Level;

@@ -20,7 +20,7 @@ use crate::ops::chunkservers::orders::Place;
 use crate::ops::context::Context;
 use crate::state::MetaState;
 use crate::state::command::Command;
-use crate::state::recovery::{Claim, Step};
+use crate::state::command::recovery::{Claim, Step};
 use crate::state::refusal::Refusal;
 use inventory::{Census, Holdings, Loss, Missing};
 use spline_types::{CopysetId, VolumeId};

@@ -6,10 +6,11 @@
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::state::MetaState;
+use crate::state::command::snapshots::{Fate, NewVolume, SnapshotCommand};
 use crate::state::command::{Answer, Command};
 use crate::state::record::Volume;
+use crate::state::record::snapshots::PendingOrder;
 use crate::state::refusal::Refusal;
-use crate::state::snapshots::{Fate, NewVolume, PendingOrder, SnapshotCommand};
 use spline_types::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 use spline_types::{
     BlockSize, Level, LimitChanges, OnUnavailable, VolumeId, VolumeLimits, VolumeName,

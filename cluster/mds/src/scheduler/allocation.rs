@@ -216,8 +216,8 @@ fn shares(state: &MetaState, topology: &Topology) -> BTreeMap<ChunkserverId, u64
 mod tests {
     use super::*;
     use crate::scheduler::topology::{Heartbeat, ReplicaReport};
+    use crate::state::key::Key;
     use crate::state::refusal::RefusalKind;
-    use crate::state::rows::Key;
     use std::collections::BTreeSet;
 
     /// Two chunkservers whose rows have these further fields. The first has the even ones of 1000

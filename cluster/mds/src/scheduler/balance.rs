@@ -8,7 +8,7 @@ use super::create::SIZE_RATIO_MAX;
 use super::leaders::SETTLE;
 use super::load::REPLICA_BYTES;
 use super::round::{COPIES_MAX, Ordered, Round};
-use crate::state::replicas::Reason;
+use crate::state::record::Reason;
 use spline_types::ChunkserverId;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -5,7 +5,7 @@ use super::round::Round;
 use super::view::Moving;
 use super::{CopysetView, Operator, recover};
 use crate::scheduler::topology::ServerState;
-use crate::state::replicas::Reason;
+use crate::state::record::Reason;
 use spline_types::ChunkserverId;
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 //! then.
 
 use super::{CopysetView, View};
-use crate::state::replicas::Reason;
+use crate::state::record::Reason;
 use spline_types::ChunkserverId;
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! The rules that forbid a change which is due, in words for an operator.
 
-use crate::state::replicas::Reason;
+use crate::state::record::Reason;
 
 /// Why a change can not be made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -6,7 +6,7 @@ use super::obstacle::Rule;
 use super::round::{Ordered, Round};
 use super::{CopysetView, View};
 use crate::scheduler::topology::ServerState;
-use crate::state::replicas::Reason;
+use crate::state::record::Reason;
 use spline_types::ChunkserverId;
 use std::collections::BTreeSet;
 

@@ -3,7 +3,7 @@
 use super::domains::Shared;
 use super::round::{COPIES_MAX, Round};
 use super::{CopysetView, recover};
-use crate::state::replicas::Reason;
+use crate::state::record::Reason;
 use spline_types::ChunkserverId;
 
 /// Orders changes for copysets that [`recover`] has nothing to do for.

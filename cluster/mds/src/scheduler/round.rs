@@ -5,7 +5,7 @@ use super::domains::{Domains, Shared};
 use super::load::Loads;
 use super::obstacle::Rule;
 use super::{CopysetView, Limits, Operator, View, leaders, recover};
-use crate::state::replicas::Reason;
+use crate::state::record::Reason;
 use spline_types::{ChunkserverId, CopysetId};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -8,7 +8,7 @@ pub(super) use layer::Audited;
 
 use super::Service;
 use crate::state::MetaState;
-use crate::state::audit::{End, Entry};
+use crate::state::record::audit::{End, Entry};
 use crate::state::refusal::Refusal;
 use spline_rpc::mds as pb;
 use std::sync::Arc;

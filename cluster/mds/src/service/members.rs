@@ -4,7 +4,7 @@
 use super::{Service, millis};
 use crate::node::members::status::Server;
 use crate::node::peers::{card_of, message_of};
-use crate::state::members::MemberId;
+use crate::state::record::members::MemberId;
 use crate::state::refusal::Refusal;
 use spline_rpc::mds as pb;
 use tonic::{Request, Response, Status};

@@ -4,8 +4,8 @@
 use super::volumes::volume;
 use super::{Service, name};
 use crate::ops::snapshot::{Origin, SnapshotInfo};
+use crate::state::record::snapshots::{SnapshotId, Stage};
 use crate::state::refusal::Refusal;
-use crate::state::snapshots::{SnapshotId, Stage};
 use spline_rpc::mds as pb;
 use tonic::{Request, Response, Status};
 

@@ -3,8 +3,8 @@
 
 use super::{Service, name};
 use crate::ops::volume::VolumeInfo;
+use crate::state::command::snapshots::Fate;
 use crate::state::refusal::Refusal;
-use crate::state::snapshots::Fate;
 use spline_rpc::mds as pb;
 use spline_types::{BlockSize, OnUnavailable, VolumeLimits};
 use tonic::{Request, Response, Status};

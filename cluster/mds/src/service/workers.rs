@@ -8,10 +8,9 @@ use crate::ops::tasks::relay::{Question, Reply};
 use crate::ops::tasks::work::{Orders, Report};
 use crate::ops::tasks::worker_registry::{Stalls, Worker};
 use crate::state::MetaState;
+use crate::state::command::tasks::Ending;
+use crate::state::record::tasks::{Address, Attempt, Findings, Location, Progress, RowId, Work};
 use crate::state::refusal::Refusal;
-use crate::state::task_table::{
-    Address, Attempt, Ending, Findings, Location, Progress, RowId, Work,
-};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::store_question::Question as Asked;
 use spline_rpc::mds::task_order::Work as Told;

@@ -4,6 +4,11 @@
 //! on time, load or chance are made before the command is logged, and are part of it, so that
 //! `apply` is deterministic (`replicas_identical`). Must never know: how the state changes.
 
+pub mod recovery;
+pub mod replicas;
+pub mod snapshots;
+pub mod tasks;
+
 use crate::state::json::{block_size, id, ids, text};
 use crate::state::record::Gateway;
 use crate::state::refusal::Refusal;
@@ -12,6 +17,7 @@ use spline_types::{
     BlockSize, ChunkserverId, CopysetId, Epoch, Level, LimitChanges, OnUnavailable, ReplicaId,
     SegmentIndex, Versions, VolumeId, VolumeLimits, VolumeName,
 };
+use std::net::SocketAddr;
 
 /// Versions of the encoding. Unknown versions are refused.
 const VERSIONS: Versions = Versions::new(&[
@@ -53,18 +59,18 @@ pub enum Command {
         level: Level,
     },
     /// Changes the metadata servers or their settings.
-    Members(crate::state::members::MemberCommand),
+    Members(crate::state::command::MemberCommand),
     /// Changes hosts, authorities or who may speak plain text. Not before version 6.
     Hosts(Box<crate::state::hosts::HostCommand>),
     /// Changes snapshots or clones. Not before version 6.
-    Snapshots(crate::state::snapshots::SnapshotCommand),
+    Snapshots(crate::state::command::snapshots::SnapshotCommand),
     /// Changes tasks, backup stores or schedules, at this time in milliseconds since 1970. Not
     /// before version 6.
     #[serde(rename = "agenda")]
-    TaskTable(Box<crate::state::task_table::TaskCommand>, u64),
+    TaskTable(Box<crate::state::command::tasks::TaskCommand>, u64),
     /// Writes an entry of the audit log, unless the change that comes with it is refused. Not
     /// before version 6. Returns what that does.
-    Audit(Box<crate::state::audit::Entry>, Option<Box<Command>>),
+    Audit(Box<crate::state::record::audit::Entry>, Option<Box<Command>>),
     /// All processes know the next level, so formats are written in its versions from now on.
     /// Returns `Done`.
     RaiseLevel {
@@ -84,7 +90,7 @@ pub enum Command {
     /// A step that brings restored metadata up to date. Not before version 5. Returns `Done`.
     Recover {
         /// The step.
-        step: crate::state::recovery::Step,
+        step: crate::state::command::recovery::Step,
         /// Wall clock, milliseconds since 1970.
         now_ms: u64,
     },
@@ -254,7 +260,7 @@ pub enum Command {
         reports: Vec<LeaderReport>,
     },
     /// Changes where replicas are or may be. Not before version 5. Returns `Done`.
-    Place(crate::state::replicas::Decision),
+    Place(crate::state::command::replicas::Decision),
     /// Starts to replace a replica. Returns `Done`.
     StartReplace {
         /// The copyset.
@@ -316,7 +322,7 @@ pub enum Answer {
     /// The chunkserver's id.
     Chunkserver(#[serde(with = "id")] ChunkserverId),
     /// A row of the task table.
-    Row(crate::state::task_table::RowId),
+    Row(crate::state::record::tasks::RowId),
 }
 
 /// The result of a command, which `apply` returns to the proposer.
@@ -397,6 +403,22 @@ impl Command {
             Self::AbortReplace { .. } => "abort_replace",
         }
     }
+}
+
+/// A change of the metadata servers. Not before version 5. Returns `Done`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MemberCommand {
+    /// Gives the next id to the directory with this uuid, unless it has one.
+    Join(String, SocketAddr),
+    /// Changes the address of a server.
+    Move(MemberId, SocketAddr),
+    /// Begins to remove a server.
+    Leave(MemberId),
+    /// Forgets a server that has left the raft group.
+    Forget(MemberId),
+    /// Changes these settings.
+    Set(Settings),
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
 //! Carries out commands about chunkservers and copysets.
 
 use super::MetaState;
+use super::key::Key;
+use super::record::{Change, Reason};
 use super::record::{Chunkserver, Copyset, Replacing};
-use super::replicas::{Change, Reason, forgotten};
-use super::rows::Key;
+use super::replicas::forgotten;
 use crate::state::command::{Answer, LeaderReport, Members, Outcome};
 use crate::state::refusal::Refusal;
 use spline_types::{ChunkserverId, CopysetId, ReplicaId};

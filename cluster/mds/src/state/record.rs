@@ -3,14 +3,21 @@
 //! Called by [`crate::state`], and read by all code that uses the state. Their JSON form is the
 //! format of the tables, see [`crate::storage::tables::FORMATS`].
 
+pub mod audit;
+pub mod members;
+pub mod snapshots;
+pub mod tasks;
+
 pub use super::segment::Segment;
 use crate::state::json::{block_size, id, ids, text};
 use serde::{Deserialize, Serialize};
+use spline_types::CopysetId;
 use spline_types::{
     BlockSize, ChunkserverId, Epoch, Level, OnUnavailable, ReplicaId, VolumeId, VolumeLimits,
     VolumeName,
 };
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 /// Values that exist once in the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,11 +37,11 @@ pub struct Counters {
     #[serde(default)]
     pub election_max_ms: u64,
     /// The metadata servers.
-    #[serde(default, skip_serializing_if = "super::members::Roster::is_empty")]
-    pub members: super::members::Roster,
+    #[serde(default, skip_serializing_if = "super::record::members::Roster::is_empty")]
+    pub members: super::record::members::Roster,
     /// Settings that hold on all of them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub settings: crate::state::members::Settings,
+    pub settings: crate::state::record::members::Settings,
     /// Addresses of the metadata servers before the last restore.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_members: Vec<std::net::SocketAddr>,
@@ -47,7 +54,7 @@ pub struct Counters {
     pub epoch_floor: u64,
     /// The last restore. Not before format 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub restored: Option<super::recovery::Restored>,
+    pub restored: Option<super::record::Restored>,
     /// New copysets get higher ids than this, for the same reason. 0 before format 5.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub copyset_floor: u32,
@@ -101,10 +108,10 @@ pub struct Volume {
     pub run: Option<Run>,
     /// Who may have written since the backup that was restored. Not before format 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub writer: Option<super::recovery::Writer>,
+    pub writer: Option<super::record::Writer>,
     /// Its era, and what it was cloned from. Not before format 6.
     #[serde(default, skip_serializing_if = "is_zero")]
-    pub lineage: super::snapshots::Lineage,
+    pub lineage: super::record::snapshots::Lineage,
 }
 
 impl Volume {
@@ -231,7 +238,7 @@ pub struct Copyset {
     pub replacing: Option<Replacing>,
     /// Takes the place of `replacing` from format 5 on. [`Copyset::change`] reads both.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub changing: Option<super::replicas::Change>,
+    pub changing: Option<super::record::Change>,
     /// Number of chunks, including deleted ones that are not removed yet. Not stored, but counted
     /// when the state is loaded.
     #[serde(skip)]
@@ -254,4 +261,71 @@ pub struct Replacing {
 pub struct Deletion {
     /// Number of chunks in each copyset that has not yet reported their removal.
     pub remaining: BTreeMap<u32, u32>,
+}
+
+/// What the counters say about the last restore.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restored {
+    /// The rows may still be out of date.
+    pub recovering: bool,
+    /// The last volume id that the backup knew. A volume with a lower id and without a row was
+    /// deleted.
+    pub last_volume: u64,
+    /// Copysets for which no census waits any more.
+    #[serde(with = "ids")]
+    pub given_up: BTreeSet<CopysetId>,
+}
+
+/// What is known about the last writer of a volume. Has no meaning once the volume is opened after
+/// the restore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Writer {
+    /// It may still write to segments that only it knows, so the volume needs another census before
+    /// it is opened.
+    Unheard,
+    /// It has told all segments.
+    Heard,
+}
+
+/// Why the members of a copyset change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Reason {
+    /// A replica is lost.
+    Repair,
+    /// A chunkserver is drained.
+    Drain,
+    /// The copyset has too few or too many members.
+    Replicas,
+    /// Two members are in one zone, or on one host.
+    Zone,
+    /// A chunkserver is fuller than another.
+    Balance,
+}
+
+impl Reason {
+    /// The name for people and metric labels.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Repair => "repair",
+            Self::Drain => "drain",
+            Self::Replicas => "replicas",
+            Self::Zone => "zone",
+            Self::Balance => "balance",
+        }
+    }
+}
+
+/// A change of a copyset's members that is under way.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Change {
+    /// The new replicas.
+    #[serde(with = "ids")]
+    pub add: Vec<ReplicaId>,
+    /// The replicas that leave when the new ones have caught up.
+    #[serde(with = "ids")]
+    pub remove: Vec<ReplicaId>,
+    /// Why.
+    pub reason: Reason,
 }

@@ -7,10 +7,9 @@
 
 mod eras;
 mod layers;
-mod step;
 
+use super::key::Key;
 use super::record::{Chunkserver, Copyset, Run, Segment, Session, Volume};
-use super::rows::Key;
 use super::task_table::IDS_PER_MS;
 use super::{MetaState, RESTORE_GAP};
 use crate::state::command::{Answer, Command, Outcome};
@@ -20,9 +19,6 @@ use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES, SEGMENT_CHUNKS};
 use spline_types::{
     BlockSize, ChunkserverId, CopysetId, Epoch, Level, OnUnavailable, SegmentIndex, VolumeId,
     VolumeLimits, VolumeName,
-};
-pub use step::{
-    Claim, Covers, Found, Group, Past, Restored, Rollback, Step, Testimony, ToldLayer, Writer,
 };
 
 impl MetaState {

@@ -7,135 +7,15 @@
 pub mod hosts;
 
 use super::MetaState;
+use super::key::Key;
 use super::record::{Chunkserver, Copyset};
-use super::rows::Key;
-use crate::state::command::{Answer, Members, Outcome};
+use crate::state::command::replicas::Decision;
+use crate::state::command::{Answer, Outcome};
 use crate::state::json::{id, ids};
+use crate::state::record::{Change, Reason};
 use crate::state::refusal::Refusal;
-use serde::{Deserialize, Serialize};
 use spline_types::{ChunkserverId, CopysetId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// Why the members of a copyset change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Reason {
-    /// A replica is lost.
-    Repair,
-    /// A chunkserver is drained.
-    Drain,
-    /// The copyset has too few or too many members.
-    Replicas,
-    /// Two members are in one zone, or on one host.
-    Zone,
-    /// A chunkserver is fuller than another.
-    Balance,
-}
-
-impl Reason {
-    /// The name for people and metric labels.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Repair => "repair",
-            Self::Drain => "drain",
-            Self::Replicas => "replicas",
-            Self::Zone => "zone",
-            Self::Balance => "balance",
-        }
-    }
-}
-
-/// A change of a copyset's members that is under way.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Change {
-    /// The new replicas.
-    #[serde(with = "ids")]
-    pub add: Vec<ReplicaId>,
-    /// The replicas that leave when the new ones have caught up.
-    #[serde(with = "ids")]
-    pub remove: Vec<ReplicaId>,
-    /// Why.
-    pub reason: Reason,
-}
-
-/// What the next leader of the metadata must know about a chunkserver before it has heard from it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Observation {
-    /// The chunkserver.
-    #[serde(with = "id")]
-    pub chunkserver: ChunkserverId,
-    /// See [`Chunkserver::silent_since_ms`].
-    pub silent_since_ms: u64,
-    /// See [`Chunkserver::full`].
-    pub full: bool,
-}
-
-/// A command about the places of replicas.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Decision {
-    /// Starts a change. Refused while the copyset has one.
-    StartChange {
-        /// The copyset.
-        #[serde(with = "id")]
-        copyset: CopysetId,
-        /// The members on which the decision was based. Refused if they have changed.
-        members: Members,
-        /// Who gets a new replica.
-        add: Members,
-        /// Whose replica is removed.
-        remove: Members,
-        /// Why.
-        reason: Reason,
-    },
-    /// Ends the change of a copyset, unless its new replicas vote already.
-    CancelChange(#[serde(with = "id")] CopysetId),
-    /// Creates further copysets.
-    AddCopysets {
-        /// The number of copysets on which the decision was based. Refused if it has changed.
-        existing: usize,
-        /// The members of each.
-        copysets: Vec<Members>,
-    },
-    /// Lets the next member bootstrap a copyset that never had a leader. Raft allows that several
-    /// do, with the same members.
-    NextFounder(#[serde(with = "id")] CopysetId),
-    /// Records who is silent and who is full.
-    Observe(Vec<Observation>),
-    /// Has all replicas moved away from chunkservers.
-    Drain(Members),
-    /// Ends drain and maintenance.
-    Keep(Members),
-    /// Lets chunkservers be away. Refused if a copyset has no majority without them and the others
-    /// that may be away.
-    Maintain {
-        /// The chunkservers.
-        chunkservers: Members,
-        /// Wall clock, milliseconds since 1970.
-        now_ms: u64,
-        /// The end, likewise.
-        until_ms: u64,
-    },
-    /// Forgets chunkservers. Refused if one holds a replica.
-    Forget(Members),
-}
-
-impl Decision {
-    /// A short name for logs and metric labels.
-    pub const fn name(&self) -> &'static str {
-        match self {
-            Self::StartChange { .. } => "start_change",
-            Self::CancelChange(_) => "cancel_change",
-            Self::AddCopysets { .. } => "add_copysets",
-            Self::NextFounder(_) => "next_founder",
-            Self::Observe(_) => "observe",
-            Self::Drain(_) => "drain",
-            Self::Keep(_) => "keep",
-            Self::Maintain { .. } => "maintain",
-            Self::Forget(_) => "forget",
-        }
-    }
-}
 
 /// Which chunkserver holds which copysets. Not stored.
 #[derive(Clone, Debug, Default, Eq)]

@@ -4,25 +4,19 @@
 //! Called by [`crate::state`]. Must never know: readers and gateways, which are soft state of
 //! [`crate::ops::snapshot`].
 //!
-//! Parts: `record` has the rows and `command` the commands. `cuts` makes and names snapshots,
+//! Parts: `snapshots` has the rows and `snapshots` the commands. `cuts` makes and names snapshots,
 //! `clones` keeps layers, `deletion` deletes, `pending_orders` has what copysets must do.
 
 mod clones;
-mod command;
 mod cuts;
 mod deletion;
 mod pending_orders;
-mod record;
 
 pub use clones::Located;
-pub use command::{Cut, Done, Fate, NewClone, NewVolume, Part, SnapshotCommand, Turns};
-pub use record::{
-    Layer, Lineage, Order, PendingOrder, SegmentSet, Snapshot, SnapshotId, Source, Stage,
-};
 
 use super::MetaState;
+use super::key::Key;
 use super::record::Volume;
-use super::rows::Key;
 use crate::state::command::{Answer, Outcome};
 use crate::state::refusal::Refusal;
 use spline_types::{CopysetId, Level, VolumeId, VolumeName};

@@ -4,27 +4,19 @@
 //! Called by [`crate::state`]. Nothing of it is written before format 6. Must never know: which
 //! workers live, what a store contains.
 //!
-//! Parts: `rows` has the rows and `command` the commands; `tasks`, `stores` and `schedules` carry
+//! Parts: `tasks` has the rows and `tasks` the commands; `tasks`, `stores` and `schedules` carry
 //! them out; `cleanup` ends what has lost its purpose.
 
 mod cleanup;
-mod command;
-mod rows;
 mod schedules;
 mod stores;
 mod tasks;
 
-pub use command::{Ending, TaskCommand};
-pub use rows::{
-    Address, Attempt, Backup, Chore, Findings, Location, Pin, Progress, RowId, Schedule, Stage,
-    Store, Task, Work,
-};
-pub use schedules::RunResult;
 pub use tasks::Wish;
 
 use super::MetaState;
-use super::rows::Key;
-use super::snapshots::SnapshotId;
+use super::key::Key;
+use super::record::snapshots::SnapshotId;
 use crate::state::refusal::Refusal;
 use serde::{Deserialize, Serialize};
 use spline_types::VolumeId;
@@ -191,6 +183,56 @@ fn require_room(count: usize, limit: usize, what: &str) -> Result<(), Refusal> {
     match count < limit {
         true => Ok(()),
         false => Err(Refusal::no_space(format!("the cluster has too many {what}: limit={limit}"))),
+    }
+}
+
+impl MetaState {
+    pub(in crate::state) fn change_task_table(
+        &mut self,
+        command: &TaskCommand,
+        now_ms: u64,
+    ) -> Outcome {
+        self.require_snapshots("this change")?;
+        match command.clone() {
+            TaskCommand::Start(work) => return self.start_task(work, now_ms).map(Answer::Row),
+            TaskCommand::BackUp { backup, by_era, by_name, seen } => {
+                let same = self.task_table.fulfilling(
+                    &crate::state::task_table::Wish::of(&backup, by_era, by_name),
+                    seen,
+                )?;
+                return same
+                    .map_or_else(|| self.start_task(Work::Backup(backup), now_ms), Ok)
+                    .map(Answer::Row);
+            }
+            TaskCommand::Take(attempt, worker) => self.take_task(attempt, worker)?,
+            TaskCommand::End(attempt, progress, ending) => {
+                return Ok(self
+                    .end_attempt(attempt, progress, ending, now_ms)
+                    .map_or(Answer::Done, Answer::Row));
+            }
+            TaskCommand::Cancel(id) => self.cancel_task(id, now_ms)?,
+            TaskCommand::AddStore(location) => self.add_store(location, now_ms)?,
+            TaskCommand::RemoveStore(name) => self.remove_store(&name)?,
+            TaskCommand::Pin(backup, user) => {
+                return self.add_pin(backup, user, now_ms).map(Answer::Row);
+            }
+            TaskCommand::Restore { pin, clone, lazy } => self.restore_volume(pin, clone, lazy)?,
+            TaskCommand::Release(pin) => self.release_pin(pin),
+            TaskCommand::Cleared(chore) => self.remove_task_row(chore),
+            TaskCommand::Schedule(volume, store, rule) => {
+                let next_ms = rule.next_after(now_ms);
+                self.set_schedule(volume, store, rule, next_ms)?;
+            }
+            TaskCommand::ScheduleFrom { volume, store, rule, next_ms } => {
+                self.set_schedule(volume, store, rule, next_ms)?;
+            }
+            TaskCommand::Decided(id, result) => self.end_run(id, result, now_ms),
+            TaskCommand::Unschedule(ids) => ids.into_iter().for_each(|id| self.remove_task_row(id)),
+            TaskCommand::Ran(id, error) => self.schedule_ran(id, error, now_ms),
+            TaskCommand::Pruned(id, result) => self.schedule_pruned(id, result),
+            TaskCommand::Upkeep => self.keep_up(now_ms),
+        }
+        Ok(Answer::Done)
     }
 }
 

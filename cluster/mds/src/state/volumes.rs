@@ -1,9 +1,10 @@
 //! Carries out commands about volumes, sessions and segments.
 
 use super::MetaState;
+use super::command::snapshots::NewVolume;
+use super::key::Key;
+use super::record::snapshots::Lineage;
 use super::record::{Deletion, Gateway, Run, Segment, Session, Volume};
-use super::rows::Key;
-use super::snapshots::{Lineage, NewVolume};
 use crate::state::command::{Answer, Outcome};
 use crate::state::refusal::Refusal;
 use spline_types::limits::SEGMENT_CHUNKS;

@@ -3,8 +3,8 @@
 pub(crate) mod text;
 
 use crate::clock::unix_ms;
-use crate::state::audit::{End, Entry};
 use crate::state::command::Command;
+use crate::state::record::audit::{End, Entry};
 use crate::storage::audit::text::Details;
 use spline_rpc::caller::Who;
 use spline_types::Level;

@@ -11,9 +11,10 @@
 //! | end | CRC-32C of everything before it (u32) |
 
 use crate::state::MetaState;
-use crate::state::rows::{Key, Loading};
-use crate::state::snapshots::SnapshotId;
-use crate::state::task_table::RowId;
+use crate::state::key::Key;
+use crate::state::record::snapshots::SnapshotId;
+use crate::state::record::tasks::RowId;
+use crate::state::rows::Loading;
 use crate::storage::tables::{Store, check_format};
 use bytes::{Buf, BufMut, TryGetError};
 use spline_raft::LogPosition;

@@ -7,9 +7,10 @@
 
 use crate::state::MetaState;
 use crate::state::json;
-use crate::state::rows::{Key, Loading};
-use crate::state::snapshots::SnapshotId;
-use crate::state::task_table::RowId;
+use crate::state::key::Key;
+use crate::state::record::snapshots::SnapshotId;
+use crate::state::record::tasks::RowId;
+use crate::state::rows::Loading;
 use redb::{
     Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction,
 };

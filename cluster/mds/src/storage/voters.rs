@@ -4,7 +4,7 @@
 //! number bears no more losses than the odd one below it.
 
 use crate::metrics::MemberCounts;
-use crate::state::members::{MemberId, Roster};
+use crate::state::record::members::{MemberId, Roster};
 use crate::state::refusal::Refusal;
 use spline_raft::{Group, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -209,7 +209,7 @@ fn list(ids: &BTreeSet<MemberId>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::members::Member;
+    use crate::state::record::members::Member;
 
     /// One word for each server; the first one leads. `v`: votes, `l`: learns, `-`: not in the
     /// group, `?`: silent, `x`: leaving.

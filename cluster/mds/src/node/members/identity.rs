@@ -1,7 +1,7 @@
 //! The file `member.json`: which metadata server a data directory is. An emptied directory has
 //! forgotten its votes, so it becomes another server.
 
-use crate::state::members::MemberId;
+use crate::state::record::members::MemberId;
 use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
 use spline_types::{Level, Versions};

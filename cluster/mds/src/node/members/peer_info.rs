@@ -1,7 +1,7 @@
 //! Cards: what metadata servers tell each other beside raft. Raft does not say where a server has
 //! moved, that one was removed, or that one runs on an old copy. Has no side effects.
 
-use crate::state::members::MemberId;
+use crate::state::record::members::MemberId;
 use crate::storage::log::Revision;
 use spline_types::Level;
 use std::net::SocketAddr;

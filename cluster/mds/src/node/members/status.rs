@@ -2,7 +2,7 @@
 //! it knows.
 
 use super::Members;
-use crate::state::members::MemberId;
+use crate::state::record::members::MemberId;
 use crate::storage::voters::Voters;
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -127,7 +127,7 @@ pub(super) async fn gather(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::rows::Key;
+    use crate::state::key::Key;
     use crate::storage::tables::Store;
 
     const BOOK: [ChunkserverId; 3] =

@@ -8,10 +8,10 @@ use crate::clock::unix_ms;
 use crate::scheduler::topology::{ServerState, Topology};
 use crate::scheduler::{Limits, View, leaders, leave};
 use crate::state::MetaState;
+use crate::state::command::replicas::Decision;
 use crate::state::command::{Command, Members};
 use crate::state::record::Chunkserver;
 use crate::state::refusal::Refusal;
-use crate::state::replicas::Decision;
 use spline_types::ChunkserverId;
 use std::time::{Duration, Instant};
 

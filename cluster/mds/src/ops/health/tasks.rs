@@ -4,7 +4,8 @@ use super::words::LINES_MAX;
 use crate::condition::{Condition, Writes};
 use crate::ops::tasks::worker_registry::WorkerRegistry;
 use crate::state::MetaState;
-use crate::state::task_table::{Attempt, RowId, Stage, Task, TaskTable};
+use crate::state::record::tasks::{Attempt, RowId, Stage, Task};
+use crate::state::task_table::TaskTable;
 use std::time::Instant;
 
 /// A task that is still tried is warned of after so many failures. Fewer come from an ordinary

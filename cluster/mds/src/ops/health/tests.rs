@@ -3,8 +3,8 @@ use crate::condition::Warning;
 use crate::scheduler::topology::{
     GatewayReport, HealthReport, Heartbeat, ReplicaReport, Unsound, VolumeWait,
 };
+use crate::state::command::replicas::Decision;
 use crate::state::command::{Command, Members};
-use crate::state::replicas::Decision;
 use spline_types::{CopysetId, Level, ReplicaId, VolumeId};
 use std::time::Duration;
 

@@ -7,7 +7,7 @@ use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::ops::hosts::key_holder::Holder;
 use crate::state::hosts::{HostCommand, Plain, Register};
-use crate::state::members::MemberId;
+use crate::state::record::members::MemberId;
 use crate::state::refusal::Refusal;
 use futures_util::future::join_all;
 use spline_rpc::hosts::{Process, follow};

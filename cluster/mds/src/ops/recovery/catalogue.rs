@@ -5,8 +5,8 @@
 
 use crate::ops::context::Context;
 use crate::state::MetaState;
+use crate::state::key::Key;
 use crate::state::refusal::Refusal;
-use crate::state::rows::Key;
 use crate::storage::log::Revision;
 use spline_types::ChunkserverId;
 use std::time::{Duration, Instant};

@@ -8,8 +8,9 @@ use crate::config::REPLICAS_MAX;
 use crate::ops::chunkservers::orders::Place;
 use crate::state::MetaState;
 use crate::state::command::Command;
+use crate::state::command::recovery::{Covers, Found, Group, Past, Step};
+use crate::state::record::Writer;
 use crate::state::record::{Chunkserver, Volume};
-use crate::state::recovery::{Covers, Found, Group, Past, Step, Writer};
 use spline_types::{
     ChunkserverId, CopysetId, Epoch, ReplicaId, SegmentIndex, VolumeId, VolumeName,
 };

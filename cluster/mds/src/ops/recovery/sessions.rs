@@ -6,8 +6,9 @@
 
 use super::Recovery;
 use crate::state::MetaState;
+use crate::state::command::recovery::Claim;
+use crate::state::record::Writer;
 use crate::state::record::{Gateway, Volume};
-use crate::state::recovery::{Claim, Writer};
 use crate::state::refusal::Refusal;
 use spline_types::limits::SEGMENT_BYTES;
 use spline_types::{Epoch, SegmentIndex, VolumeId, VolumeName};

@@ -6,11 +6,12 @@ use super::inventory::{Census, Holdings, Inventory};
 use super::{Recovery, sessions};
 use crate::ops::chunkservers::orders::Place;
 use crate::state::MetaState;
+use crate::state::command::recovery::{Claim, Group, Step, Testimony};
 use crate::state::command::{Answer, Command};
+use crate::state::key::Key;
 use crate::state::record::Volume;
-use crate::state::recovery::{Claim, Group, Step, Testimony, Writer};
+use crate::state::record::Writer;
 use crate::state::refusal::RefusalKind;
-use crate::state::rows::Key;
 use proptest::prelude::*;
 use spline_types::limits::SEGMENT_BYTES;
 use spline_types::{

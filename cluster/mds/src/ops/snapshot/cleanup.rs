@@ -6,7 +6,9 @@
 
 use super::Snapshots;
 use crate::ops::leadership::Leaderships;
-use crate::state::snapshots::{Done, Order, SnapshotCommand, Tally};
+use crate::state::command::snapshots::{Done, SnapshotCommand};
+use crate::state::record::snapshots::Order;
+use crate::state::snapshots::Tally;
 use spline_types::{CopysetId, Epoch, VolumeId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};

@@ -4,9 +4,10 @@ use super::{Origin, Reader, Snapshots};
 use crate::clock::unix_ms;
 use crate::ops::volume::{VolumeInfo, check_count, check_name, check_size, no_such_volume};
 use crate::state::MetaState;
+use crate::state::command::snapshots::{NewClone, SnapshotCommand, Turns};
 use crate::state::record::Volume;
+use crate::state::record::snapshots::{SegmentSet, SnapshotId, Source};
 use crate::state::refusal::{Refusal, RefusalKind};
-use crate::state::snapshots::{NewClone, SegmentSet, SnapshotCommand, SnapshotId, Source, Turns};
 use spline_types::{VolumeId, VolumeName};
 use std::time::Instant;
 

@@ -3,8 +3,8 @@
 use super::Snapshots;
 use crate::ops::volume::no_such_volume;
 use crate::state::MetaState;
+use crate::state::record::snapshots::{Snapshot, SnapshotId, Stage};
 use crate::state::refusal::Refusal;
-use crate::state::snapshots::{Snapshot, SnapshotId, Stage};
 use spline_types::{VolumeId, VolumeName};
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};

@@ -4,9 +4,11 @@ use super::Tasks;
 use super::relay::{Question, random_id};
 use crate::ops::snapshot::Origin;
 use crate::state::MetaState;
+use crate::state::command::tasks::TaskCommand;
+use crate::state::record::snapshots::SnapshotId;
+use crate::state::record::tasks::{Address, Backup, RowId, Work};
 use crate::state::refusal::Refusal;
-use crate::state::snapshots::SnapshotId;
-use crate::state::task_table::{Address, Backup, RowId, TaskCommand, Wish, Work};
+use crate::state::task_table::Wish;
 use spline_types::{SnapshotName, VolumeName};
 
 /// A request for a backup.

@@ -4,8 +4,8 @@
 use super::Tasks;
 use super::relay::{Question, Reply};
 use crate::state::MetaState;
+use crate::state::record::tasks::{Address, Location};
 use crate::state::refusal::Refusal;
-use crate::state::task_table::{Address, Location};
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 
 impl Tasks {

@@ -4,8 +4,8 @@
 use super::Tasks;
 use super::worker_registry::QUESTION_SILENCE;
 use crate::state::MetaState;
+use crate::state::record::tasks::{Address, Location};
 use crate::state::refusal::Refusal;
-use crate::state::task_table::{Address, Location};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;

@@ -6,9 +6,11 @@ use super::relay::{Listed, Question, Reply, random_id};
 use crate::clock::unix_ms;
 use crate::ops::volume::{check_count, check_name, check_size};
 use crate::state::MetaState;
+use crate::state::command::snapshots::NewClone;
+use crate::state::command::tasks::TaskCommand;
+use crate::state::record::snapshots::{Layer, SegmentSet, SnapshotId, Source};
+use crate::state::record::tasks::RowId;
 use crate::state::refusal::{Refusal, RefusalKind};
-use crate::state::snapshots::{Layer, NewClone, SegmentSet, SnapshotId, Source};
-use crate::state::task_table::{RowId, TaskCommand};
 use spline_types::limits::SEGMENT_BYTES;
 use spline_types::{BlockSize, Level, OnUnavailable, VolumeName};
 

@@ -7,9 +7,10 @@ use crate::clock::unix_ms;
 use crate::ops::audit;
 use crate::ops::snapshot::Origin;
 use crate::state::MetaState;
+use crate::state::command::tasks::TaskCommand;
+use crate::state::record::tasks::{Address, Backup, RowId, Schedule, Work};
 use crate::state::refusal::Refusal;
 use crate::state::schedule_rule::{Rule, name_at};
-use crate::state::task_table::{Address, Backup, RowId, Schedule, TaskCommand, Work};
 use spline_types::limits::{VOLUME_BACKUPS_MAX, VOLUME_SNAPSHOTS_MAX};
 use spline_types::{Era, VolumeName};
 

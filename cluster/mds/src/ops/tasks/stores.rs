@@ -3,8 +3,9 @@
 use super::relay::{Question, Reply};
 use super::{TEXT_MAX, Tasks};
 use crate::state::MetaState;
+use crate::state::command::tasks::TaskCommand;
+use crate::state::record::tasks::Location;
 use crate::state::refusal::Refusal;
-use crate::state::task_table::{Location, TaskCommand};
 use spline_types::Level;
 use std::time::Duration;
 

@@ -7,8 +7,9 @@ use super::worker_registry::{Stalls, Worker};
 use crate::clock::unix_ms;
 use crate::state::MetaState;
 use crate::state::command::Answer;
+use crate::state::command::tasks::{Ending, TaskCommand};
+use crate::state::record::tasks::{Attempt, Location, Progress};
 use crate::state::refusal::{Refusal, RefusalKind};
-use crate::state::task_table::{Attempt, Ending, Location, Progress, TaskCommand};
 use spline_types::Level;
 use std::time::{Duration, Instant};
 

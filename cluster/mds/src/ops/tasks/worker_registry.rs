@@ -5,8 +5,8 @@
 //! generated types.
 
 use super::relay::{Question, Reply};
+use crate::state::record::tasks::{Attempt, Location, Progress};
 use crate::state::refusal::Refusal;
-use crate::state::task_table::{Attempt, Location, Progress};
 use spline_types::ChunkserverId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -251,7 +251,7 @@ impl WorkerRegistry {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::task_table::RowId;
+    use crate::state::record::tasks::RowId;
 
     fn worker(id: u64) -> Worker {
         Worker {

@@ -6,8 +6,8 @@ use super::{
 };
 use crate::state::MetaState;
 use crate::state::command::{Answer, Outcome};
+use crate::state::key::Key;
 use crate::state::refusal::Refusal;
-use crate::state::rows::Key;
 use serde::{Deserialize, Serialize};
 use spline_trust::{Certificate, Fingerprint, Generation, HostName, Role, SecretHash};
 use std::collections::{BTreeMap, BTreeSet};

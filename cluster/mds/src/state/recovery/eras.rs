@@ -4,8 +4,8 @@
 //! [`Past`] is logged, a volume keeps the era of the backup, because an older snapshot without a
 //! row was deleted. No order goes out before the recovery ends.
 
-use super::{Past, Rollback};
-use crate::state::snapshots::{Order, Snapshot, SnapshotId, Stage};
+use crate::state::command::recovery::{Past, Rollback};
+use crate::state::record::snapshots::{Order, Snapshot, SnapshotId, Stage};
 use crate::state::{MetaState, RESTORE_GAP};
 use spline_types::limits::VOLUME_SNAPSHOTS_MAX;
 use spline_types::{Era, Level, VolumeId};

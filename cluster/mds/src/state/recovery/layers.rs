@@ -4,12 +4,13 @@
 //! what. If nobody tells, its layer is *lost*: it names a dead snapshot of the clone itself. So the
 //! clone's own blocks can be read, and the others give errors, not zeros.
 
-use super::{Covers, Testimony, ToldLayer, Writer};
 use crate::state::MetaState;
+use crate::state::command::recovery::{Covers, Testimony, ToldLayer};
 use crate::state::placement::SEGMENT_COPYSETS;
+use crate::state::record::Writer;
+use crate::state::record::snapshots::{Layer, Snapshot, SnapshotId, Source};
 use crate::state::record::{Segment, Volume};
 use crate::state::refusal::Refusal;
-use crate::state::snapshots::{Layer, Snapshot, SnapshotId, Source};
 use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES};
 use spline_types::{CopysetId, Level, SegmentIndex, VolumeId};
 

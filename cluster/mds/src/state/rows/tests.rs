@@ -3,12 +3,12 @@
 
 use super::*;
 use crate::state::command::Command;
+use crate::state::command::MemberCommand;
+use crate::state::command::recovery::Step;
+use crate::state::command::replicas::Decision;
+use crate::state::command::snapshots::SnapshotCommand;
+use crate::state::command::tasks::TaskCommand;
 use crate::state::hosts::HostCommand;
-use crate::state::members::MemberCommand;
-use crate::state::recovery::Step;
-use crate::state::replicas::Decision;
-use crate::state::snapshots::SnapshotCommand;
-use crate::state::task_table::TaskCommand;
 
 /// A command on each line.
 const COMMANDS: &str = include_str!("commands.jsonl");

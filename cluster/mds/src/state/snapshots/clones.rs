@@ -1,8 +1,10 @@
 //! Clones and their layers. A volume has at most one layer in its life; its content and each of its
 //! snapshots say whether they need it.
 
-use super::{Layer, Lineage, NewClone, NewVolume, SnapshotId, Source, Turns, with_any_volume};
+use super::with_any_volume;
 use crate::state::MetaState;
+use crate::state::command::snapshots::{NewClone, NewVolume, Turns};
+use crate::state::record::snapshots::{Layer, Lineage, SnapshotId, Source};
 use crate::state::record::{Segment, Volume};
 use crate::state::refusal::Refusal;
 use spline_types::limits::{LAYERS_MAX, SEGMENT_BYTES};

@@ -1,9 +1,11 @@
 //! Makes snapshots and names them. `VOLUME@SNAPSHOT` is unique, also among deleted volumes that had
 //! the same name.
 
-use super::{Cut, Part, Snapshot, SnapshotId, Stage, gone};
+use super::gone;
 use crate::state::MetaState;
+use crate::state::command::snapshots::{Cut, Part};
 use crate::state::record::Volume;
+use crate::state::record::snapshots::{Snapshot, SnapshotId, Stage};
 use crate::state::refusal::Refusal;
 use spline_types::limits::{VOLUME_NAME_BYTES_MAX, VOLUME_SNAPSHOTS_MAX};
 use spline_types::{Epoch, Era, SnapshotName, VolumeId, VolumeName};

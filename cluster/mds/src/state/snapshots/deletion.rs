@@ -2,9 +2,10 @@
 //! it. A volume with snapshots is retired: it loses its name and its content, and is erased with
 //! the last of them.
 
-use super::{Fate, Snapshot, SnapshotId, Stage};
 use crate::state::MetaState;
+use crate::state::command::snapshots::Fate;
 use crate::state::command::{Answer, Outcome};
+use crate::state::record::snapshots::{Snapshot, SnapshotId, Stage};
 use crate::state::refusal::Refusal;
 use spline_types::{Epoch, Era, VolumeId};
 use std::collections::BTreeSet;

@@ -1,10 +1,12 @@
 //! Rollbacks and lists of living snapshots: orders that stay in the state until each copyset of the
 //! volume has carried them out.
 
-use super::{Done, Order, PendingOrder, SnapshotId, mark, with_any_volume};
+use super::{mark, with_any_volume};
 use crate::state::MetaState;
+use crate::state::command::snapshots::Done;
+use crate::state::key::Key;
+use crate::state::record::snapshots::{Order, PendingOrder, SnapshotId};
 use crate::state::refusal::Refusal;
-use crate::state::rows::Key;
 use spline_types::{CopysetId, Epoch, Era, Level, VolumeId};
 use std::collections::BTreeSet;
 use std::mem::discriminant;

@@ -4,8 +4,9 @@
 //! So the many ways in which a volume or a layer ends need not know the task table.
 
 use super::stores::NO_LAYER;
-use super::{Pin, Row, RowId, Stage, Store, Task, TaskTable, Work};
+use super::{Row, TaskTable};
 use crate::state::MetaState;
+use crate::state::record::tasks::{Pin, RowId, Stage, Store, Task, Work};
 
 pub(super) const SWEEP_EVERY_MS: u64 = 24 * 3600 * 1000;
 /// A restore that has made no volume by then was broken off. No worker still writes its pin.

@@ -4,14 +4,16 @@
 //! turned off after the copy was made. So it deletes nothing from before the restore, until it is
 //! set again.
 
-use super::{ROWS_MAX, Row, RowId, Schedule, Stage, Task, TaskCommand, TaskTable, require_room};
+use super::{ROWS_MAX, Row, TaskTable, require_room};
+use crate::state::command::tasks::RunResult;
+use crate::state::command::tasks::TaskCommand;
 use crate::state::json::{ids, text};
+use crate::state::key::Key;
+use crate::state::record::snapshots::SnapshotId;
+use crate::state::record::tasks::{RowId, Schedule, Stage, Task};
 use crate::state::refusal::Refusal;
-use crate::state::rows::Key;
 use crate::state::schedule_rule::Rule;
-use crate::state::snapshots::SnapshotId;
 use crate::state::{MetaState, RESTORE_GAP};
-use serde::{Deserialize, Serialize};
 use spline_types::{Era, Level, VolumeId};
 use std::collections::BTreeSet;
 
@@ -20,21 +22,6 @@ use std::collections::BTreeSet;
 const RETRY_MS: u64 = 60_000;
 /// How far the clocks of two leaders may differ without a run too many.
 const SKEW_MS: u64 = 60_000;
-
-/// What follows from a run of a schedule. The leader decides it, because its rules for time zones
-/// may differ from those of the others.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RunResult {
-    /// The rule by which it was decided.
-    #[serde(with = "text")]
-    rule: Rule,
-    next_ms: u64,
-    /// The snapshots to delete.
-    #[serde(with = "ids")]
-    expired: Vec<Era>,
-    /// Why the run has failed.
-    error: Option<String>,
-}
 
 impl Schedule {
     /// What is wrong with it; empty if nothing.

@@ -1,14 +1,14 @@
 //! Backup stores, and the pins of restored volumes. A pin's row lives as long as anything reads
 //! through to its backup.
 
-use super::{
-    Address, Chore, Location, Pin, ROWS_MAX, Row, RowId, Store, TaskTable, Work, require_room,
-};
+use super::{ROWS_MAX, Row, TaskTable, require_room};
 use crate::state::MetaState;
+use crate::state::command::snapshots::NewClone;
+use crate::state::key::Key;
 use crate::state::record::Volume;
+use crate::state::record::snapshots::SnapshotId;
+use crate::state::record::tasks::{Address, Chore, Location, Pin, RowId, Store, Work};
 use crate::state::refusal::Refusal;
-use crate::state::rows::Key;
-use crate::state::snapshots::{NewClone, SnapshotId};
 use spline_types::{Level, VolumeId};
 use std::collections::BTreeMap;
 

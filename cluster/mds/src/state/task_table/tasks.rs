@@ -1,14 +1,15 @@
 //! The life of a task: ordered, taken, tried again, ended, remembered. Only the newest attempt can
 //! end it.
 
-use super::{
-    Attempt, Backup, Chore, Ending, Findings, Progress, ROWS_MAX, Row, RowId, Stage, Task,
-    TaskTable, Work, require_room,
-};
+use super::{ROWS_MAX, Row, TaskTable, require_room};
 use crate::state::MetaState;
-use crate::state::recovery::Writer;
+use crate::state::command::tasks::Ending;
+use crate::state::key::Key;
+use crate::state::record::Writer;
+use crate::state::record::tasks::{
+    Attempt, Backup, Chore, Findings, Progress, RowId, Stage, Task, Work,
+};
 use crate::state::refusal::Refusal;
-use crate::state::rows::Key;
 use spline_types::{Era, VolumeId};
 use std::collections::BTreeSet;
 

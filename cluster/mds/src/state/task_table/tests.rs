@@ -1,15 +1,14 @@
 //! The rules of the task table. Every command goes through its encoding, and the rows that it marks
 //! must rebuild the state.
 
-use super::TaskCommand::*;
 use super::cleanup::{RESTORE_LIMIT_MS, SWEEP_EVERY_MS};
 use super::tasks::{FAILURES_MAX, HISTORY_MAX};
 use super::*;
 use crate::condition::{Condition, Warning};
+use crate::state::command::snapshots::{Cut, Done, Fate, NewClone, Part, SnapshotCommand, Turns};
+use crate::state::command::tasks::TaskCommand::*;
 use crate::state::command::{Answer, Command, Members, Outcome};
-use crate::state::snapshots::{
-    Cut, Done, Fate, Layer, NewClone, Part, SnapshotCommand, Source, Turns,
-};
+use crate::state::record::snapshots::{Layer, Source};
 use spline_types::{BlockSize, ChunkserverId, CopysetId, Level, OnUnavailable, SegmentIndex};
 
 const HOUR: u64 = 3_600_000;

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::ops::hosts::admin::name_all;
-use crate::state::members::MemberCommand;
+use crate::state::command::MemberCommand;
 
 fn open() -> Lab {
     let mut lab = Lab::with(&[1]);

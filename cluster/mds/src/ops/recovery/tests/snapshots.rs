@@ -2,9 +2,11 @@
 
 use super::*;
 use crate::ops::recovery::inventory::Covered;
-use crate::state::recovery::{Past, Rollback, ToldLayer};
-use crate::state::snapshots::{Cut, Done, Order, Part, SnapshotCommand, SnapshotId};
-use crate::state::task_table::{TaskCommand, Work};
+use crate::state::command::recovery::{Past, Rollback, ToldLayer};
+use crate::state::command::snapshots::{Cut, Done, Part, SnapshotCommand};
+use crate::state::command::tasks::TaskCommand;
+use crate::state::record::snapshots::{Order, SnapshotId};
+use crate::state::record::tasks::Work;
 
 const A: VolumeId = VolumeId::new(2);
 const B: VolumeId = VolumeId::new(3);
@@ -154,7 +156,7 @@ fn a_clone_that_is_covered_is_flat_although_the_copy_has_its_pin() {
         "layer":{"id":{"volume":9,"era":1},"size":2147483648,"segments":[[0,1]],"is_backup":true}}"#;
     let pin = r#"{"pin":{"backup":{"store":"s","cluster":"c","volume":2,"id":"b"},"user":"u","created_ms":1,"layer":9}}"#;
     let rows =
-        [volume(3, clone), (Key::TaskTable(crate::state::task_table::RowId(1)), pin.to_owned())];
+        [volume(3, clone), (Key::TaskTable(crate::state::record::tasks::RowId(1)), pin.to_owned())];
     let parent = |rig, whole| {
         let rig = end(rig, tells(1, 5, past(4, 4, &[1]), Some(whole)));
         rig.state.parent(rig.volume(3))

@@ -5,39 +5,14 @@
 //! repeated.
 
 use crate::state::json::{block_size, id, ids, text};
+use crate::state::record::snapshots::SnapshotId;
 use crate::state::record::{Chunkserver, Gateway};
-use crate::state::snapshots::SnapshotId;
 use serde::{Deserialize, Serialize};
 use spline_types::{
     BlockSize, ChunkserverId, CopysetId, Epoch, Era, OnUnavailable, ReplicaId, VolumeId,
     VolumeLimits, VolumeName,
 };
 use std::collections::{BTreeMap, BTreeSet};
-
-/// What the counters say about the last restore.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Restored {
-    /// The rows may still be out of date.
-    pub recovering: bool,
-    /// The last volume id that the backup knew. A volume with a lower id and without a row was
-    /// deleted.
-    pub last_volume: u64,
-    /// Copysets for which no census waits any more.
-    #[serde(with = "ids")]
-    pub given_up: BTreeSet<CopysetId>,
-}
-
-/// What is known about the last writer of a volume. Has no meaning once the volume is opened after
-/// the restore.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Writer {
-    /// It may still write to segments that only it knows, so the volume needs another census before
-    /// it is opened.
-    Unheard,
-    /// It has told all segments.
-    Heard,
-}
 
 /// A step of a recovery.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

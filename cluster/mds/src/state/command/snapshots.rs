@@ -1,7 +1,7 @@
 //! The commands about snapshots and clones. None is written before version 6.
 
-use super::{Layer, Order, SnapshotId, Source};
 use crate::state::json::{block_size, id, ids, optional_text, text};
+use crate::state::record::snapshots::{Layer, Order, SnapshotId, Source};
 use serde::{Deserialize, Serialize};
 use spline_types::{
     BlockSize, CopysetId, Epoch, OnUnavailable, SnapshotName, VolumeId, VolumeLimits, VolumeName,

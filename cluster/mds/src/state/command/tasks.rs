@@ -1,12 +1,15 @@
 //! The commands of the task table. None is written before version 6.
 
-use super::{Address, Attempt, Backup, Findings, Location, Progress, RowId, RunResult, Work};
 use crate::state::MetaState;
+use crate::state::command::snapshots::NewClone;
 use crate::state::command::{Answer, Outcome};
 use crate::state::json::{id, text};
+use crate::state::record::tasks::{
+    Address, Attempt, Backup, Findings, Location, Progress, RowId, Work,
+};
 use crate::state::schedule_rule::Rule;
-use crate::state::snapshots::NewClone;
 use serde::{Deserialize, Serialize};
+use spline_types::Era;
 use spline_types::VolumeId;
 
 /// A change of the task table. Returns `Done` unless it says otherwise.
@@ -129,50 +132,17 @@ impl TaskCommand {
     }
 }
 
-impl MetaState {
-    pub(in crate::state) fn change_task_table(
-        &mut self,
-        command: &TaskCommand,
-        now_ms: u64,
-    ) -> Outcome {
-        self.require_snapshots("this change")?;
-        match command.clone() {
-            TaskCommand::Start(work) => return self.start_task(work, now_ms).map(Answer::Row),
-            TaskCommand::BackUp { backup, by_era, by_name, seen } => {
-                let same =
-                    self.task_table.fulfilling(&super::Wish::of(&backup, by_era, by_name), seen)?;
-                return same
-                    .map_or_else(|| self.start_task(Work::Backup(backup), now_ms), Ok)
-                    .map(Answer::Row);
-            }
-            TaskCommand::Take(attempt, worker) => self.take_task(attempt, worker)?,
-            TaskCommand::End(attempt, progress, ending) => {
-                return Ok(self
-                    .end_attempt(attempt, progress, ending, now_ms)
-                    .map_or(Answer::Done, Answer::Row));
-            }
-            TaskCommand::Cancel(id) => self.cancel_task(id, now_ms)?,
-            TaskCommand::AddStore(location) => self.add_store(location, now_ms)?,
-            TaskCommand::RemoveStore(name) => self.remove_store(&name)?,
-            TaskCommand::Pin(backup, user) => {
-                return self.add_pin(backup, user, now_ms).map(Answer::Row);
-            }
-            TaskCommand::Restore { pin, clone, lazy } => self.restore_volume(pin, clone, lazy)?,
-            TaskCommand::Release(pin) => self.release_pin(pin),
-            TaskCommand::Cleared(chore) => self.remove_task_row(chore),
-            TaskCommand::Schedule(volume, store, rule) => {
-                let next_ms = rule.next_after(now_ms);
-                self.set_schedule(volume, store, rule, next_ms)?;
-            }
-            TaskCommand::ScheduleFrom { volume, store, rule, next_ms } => {
-                self.set_schedule(volume, store, rule, next_ms)?;
-            }
-            TaskCommand::Decided(id, result) => self.end_run(id, result, now_ms),
-            TaskCommand::Unschedule(ids) => ids.into_iter().for_each(|id| self.remove_task_row(id)),
-            TaskCommand::Ran(id, error) => self.schedule_ran(id, error, now_ms),
-            TaskCommand::Pruned(id, result) => self.schedule_pruned(id, result),
-            TaskCommand::Upkeep => self.keep_up(now_ms),
-        }
-        Ok(Answer::Done)
-    }
+/// What follows from a run of a schedule. The leader decides it, because its rules for time zones
+/// may differ from those of the others.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunResult {
+    /// The rule by which it was decided.
+    #[serde(with = "text")]
+    pub(in crate::state) rule: Rule,
+    pub(in crate::state) next_ms: u64,
+    /// The snapshots to delete.
+    #[serde(with = "ids")]
+    pub(in crate::state) expired: Vec<Era>,
+    /// Why the run has failed.
+    pub(in crate::state) error: Option<String>,
 }
