@@ -1,7 +1,9 @@
 //! One metadata server: its data directory, its place in the group, and its restore.
 
 pub(crate) mod data_dir;
+pub mod identity;
 pub mod members;
+pub mod peer_info;
 pub mod peers;
 pub mod restore;
 

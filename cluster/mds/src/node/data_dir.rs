@@ -6,7 +6,7 @@
 use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::node::Retired;
-use crate::node::members::identity::{self, Identity, random_id};
+use crate::node::identity::{self, Identity, random_id};
 use crate::node::peers;
 use crate::ops::hosts::own_certificate::uses_trust_dir;
 use crate::state::command::Command;

@@ -1,18 +1,18 @@
 //! The metadata servers as a group: who they are, where they are, and who votes.
 //!
-//! Called by [`crate::service`] and [`crate::Mds`]. This file exchanges [`peer_info`]s with the
+//! Called by [`crate::service`] and [`crate::Mds`]. This file exchanges [`crate::node::peer_info`]s with the
 //! others. `leader` has the work of the leader, which [`crate::storage::voters`] decides.
-//! [`status`] is what operators see, [`identity`] what the data directory says. Must never know:
+//! [`status`] is what operators see, [`crate::node::identity`] what the data directory says. Must never know:
 //! volumes, chunkservers, generated types.
 
-pub mod identity;
 mod leader;
-pub mod peer_info;
 pub mod status;
 
-pub use peer_info::PeerInfo;
+pub use crate::node::peer_info::PeerInfo;
 
 use crate::clock::unix_ms;
+use crate::node::identity::Identity;
+use crate::node::peer_info::{Dismissal, Receiver};
 use crate::node::peers::Peer;
 use crate::ops::hosts::MemberGroup;
 use crate::ops::leadership::Leaderships;
@@ -22,8 +22,6 @@ use crate::storage::log::Revision;
 use crate::storage::voters::{member_of, node_of};
 use futures_util::future::BoxFuture;
 use futures_util::future::join_all;
-use identity::Identity;
-use peer_info::{Dismissal, Receiver};
 use spline_raft::{Address, Group, RaftHost, Role};
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::leader::Failure;

@@ -1,7 +1,7 @@
 //! Calls of other metadata servers, and the message for a card.
 
-use crate::node::members::identity::Identity;
-use crate::node::members::peer_info::{PeerInfo, Receiver};
+use crate::node::identity::Identity;
+use crate::node::peer_info::{PeerInfo, Receiver};
 use crate::state::record::members::MemberId;
 use crate::state::refusal::Refusal;
 use crate::storage::log::Revision;

@@ -6,10 +6,10 @@
 
 use crate::config::Config;
 use crate::metrics::Metrics;
-use crate::ops::hosts::reports::Reports;
-use crate::ops::session::lease::Leases;
-use crate::ops::session::waiters::Waiters;
-use crate::ops::tasks::worker_registry::WorkerRegistry;
+use crate::ops::soft_state::host_reports::Reports;
+use crate::ops::soft_state::leases::Leases;
+use crate::ops::soft_state::waiters::Waiters;
+use crate::ops::soft_state::worker_registry::WorkerRegistry;
 use crate::scheduler::topology::Topology;
 use crate::state::refusal::Refusal;
 use crate::storage::log::{MetaLog, Revision};
@@ -52,7 +52,7 @@ pub struct Context {
     /// The metrics.
     pub metrics: Metrics,
     /// The census after a restore, and the catalogue.
-    pub recovery: crate::ops::recovery::Recovery,
+    pub recovery: crate::ops::soft_state::recovery::Recovery,
     leases: Mutex<Leases>,
     topology: Mutex<Topology>,
     worker_registry: Mutex<WorkerRegistry>,

@@ -1,9 +1,9 @@
 //! Security between hosts: tokens, certificates, the authority, and the policy.
 //!
 //! Called by [`crate::service`] and [`crate::Mds`]. Decisions are in the
-//! [register](crate::state::hosts), so the next leader carries them on; [`reports`] belong to a
+//! [register](crate::state::hosts), so the next leader carries them on; [`crate::ops::soft_state::host_reports`] belong to a
 //! term. `admin` serves operators, `certificates` and `policy_sync` serve hosts. `background` is
-//! what a server does unasked, as `plan` decides. [`keyring`] has the secrets, [`own_certificate`]
+//! what a server does unasked, as `trust_plan` decides. [`keyring`] has the secrets, [`own_certificate`]
 //! this host's certificate, [`workers`] the role of workers. Locks: the reports come last. Must
 //! never know: generated types, how TLS works.
 
@@ -13,10 +13,8 @@ mod certificates;
 mod key_holder;
 pub mod keyring;
 pub mod own_certificate;
-pub mod plan;
 pub mod policy;
 mod policy_sync;
-pub mod reports;
 pub mod workers;
 
 pub use admin::Invited;
@@ -105,10 +103,6 @@ fn may_have_keys(state: &MetaState, who: &Who, role: Role) -> bool {
     is_listed && (register.phase().is_none() || state.members().is_at(from))
 }
 
-fn internal(error: spline_trust::TrustError) -> Refusal {
-    Refusal::internal(error.to_string())
-}
-
 async fn log(context: &Context, command: HostCommand) -> Result<(), Refusal> {
     context.is_newest()?;
     context.meta_log.propose(Command::Hosts(Box::new(command))).await.map(drop)
@@ -156,16 +150,6 @@ pub async fn claim(context: &Context, who: &Who, id: ChunkserverId) -> Result<()
             && state.chunkserver(id).is_some()
     });
     if is_free { log(context, HostCommand::Claim(host.clone(), id.get())).await } else { Ok(()) }
-}
-
-/// `a, b and 3 more`, so that a message fits on a screen.
-pub(crate) fn named(all: &[impl ToString]) -> String {
-    const NAMED_MAX: usize = 8;
-    let some = all.iter().take(NAMED_MAX).map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    match all.len().saturating_sub(NAMED_MAX) {
-        0 => some,
-        more => format!("{some} and {more} more"),
-    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Recovery after a restore: asks chunkservers and gateways what has happened since the backup was
 //! made.
 //!
-//! Until the first [`inventory`] ends, nothing is opened, created or ordered. Open volumes go on,
+//! Until the first [`crate::ops::soft_state::inventory`] ends, nothing is opened, created or ordered. Open volumes go on,
 //! and their gateways tell their segments. A gateway that does not, because it is old or cut off,
 //! may fill more chunks afterwards. So its volumes are counted once more when they are next opened.
 //! The log says whether a census is due; the answers are soft state. [`catalogue`] prepares for the
@@ -11,24 +11,19 @@
 //! never know: generated types.
 
 pub mod catalogue;
-pub mod inventory;
 pub(crate) mod sessions;
 
 use crate::clock::unix_ms;
-use crate::condition::{Condition, Writes};
-use crate::ops::chunkservers::orders::Place;
+use crate::ops::address_book::Place;
 use crate::ops::context::Context;
+use crate::ops::soft_state::inventory::{Holdings, Loss};
 use crate::state::MetaState;
 use crate::state::command::Command;
 use crate::state::command::recovery::{Claim, Step};
 use crate::state::refusal::Refusal;
-use inventory::{Census, Holdings, Loss, Missing};
 use spline_types::{CopysetId, VolumeId};
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Display;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
-use tokio::sync::Notify;
+use std::sync::Arc;
+use std::time::Duration;
 
 /// Gateways get one lease to claim their volumes, but time for two renewals, and not so long that
 /// operators despair.
@@ -36,11 +31,6 @@ const GRACE: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs
 /// How long an open waits for the census of its volume. Gateways give a call 3 s, and chunkservers
 /// ask for work each second.
 const RECOUNT_PATIENCE: Duration = Duration::from_secs(2);
-/// An open relies on a census that began at most so long ago, because the volume's gateway may have
-/// written since. Enough for the census of a large cluster and the next attempt to open.
-const RECOUNT_LIFE: Duration = Duration::from_secs(10);
-/// Most ids that a warning names.
-const NAMED_MAX: usize = 8;
 
 /// What a chunkserver should tell next. The default is nothing.
 #[derive(Clone, Debug, Default)]
@@ -53,120 +43,6 @@ pub struct Question {
     pub volumes: Vec<VolumeId>,
     /// Addresses that are certain.
     pub book: Vec<Place>,
-}
-
-/// The census under way.
-#[derive(Default)]
-struct Round {
-    /// Tells answers to this census from older ones. 0: there is none.
-    number: u64,
-    census: Census,
-    /// The volumes that are counted again.
-    only: Vec<VolumeId>,
-    /// Those that wait for the next round.
-    next: BTreeSet<VolumeId>,
-    begun: Option<Instant>,
-    /// Volumes of earlier rounds, and when these began.
-    counted: BTreeMap<VolumeId, Instant>,
-}
-
-impl Round {
-    fn end(&mut self) {
-        let Self { only, next, begun, mut counted, .. } = std::mem::take(self);
-        counted.retain(|_, begun| begun.elapsed() < RECOUNT_LIFE);
-        counted.extend(only.into_iter().filter_map(|volume| Some((volume, begun?))));
-        (self.next, self.counted) = (next, counted);
-    }
-}
-
-/// The soft state of a recovery.
-pub struct Recovery {
-    since: Instant,
-    round: Mutex<Round>,
-    concluding: tokio::sync::Mutex<()>,
-    concluded: Notify,
-    catalogue: catalogue::Cache,
-}
-
-impl Default for Recovery {
-    fn default() -> Self {
-        let (round, concluding, concluded, catalogue) = Default::default();
-        Self { since: Instant::now(), round, concluding, concluded, catalogue }
-    }
-}
-
-impl Recovery {
-    /// Locks the round, and begins one if it is due.
-    fn round(&self, state: &MetaState) -> MutexGuard<'_, Round> {
-        let mut round = self.round.lock().unwrap_or_else(PoisonError::into_inner);
-        if round.number == 0 && (state.is_recovering() || !round.next.is_empty()) {
-            round.number = rand::random::<u64>().max(1);
-            round.begun = Some(Instant::now());
-            round.only = std::mem::take(&mut round.next).into_iter().collect();
-        }
-        round
-    }
-
-    /// Whether a volume was counted so recently that it may be opened.
-    pub fn has_counted(&self, state: &MetaState, volume: VolumeId, now: Instant) -> bool {
-        self.round(state)
-            .counted
-            .get(&volume)
-            .is_some_and(|begun| now.saturating_duration_since(*begun) < RECOUNT_LIFE)
-    }
-
-    /// Reads the census while the rows may be out of date; `None` afterwards.
-    pub fn meanwhile<T>(&self, state: &MetaState, look: impl FnOnce(&Census) -> T) -> Option<T> {
-        state.is_recovering().then(|| look(&self.round(state).census))
-    }
-
-    /// Adds the recovery to the condition of the cluster.
-    pub fn amend(&self, state: &MetaState, mut condition: Condition) -> Condition {
-        if state.is_recovering() {
-            condition.writes = condition.writes.max(Writes::Unknown);
-            condition
-                .warnings
-                .retain(|warning| !matches!(warning.kind, "no_copysets" | "unknown_replicas"));
-        }
-        if let Some(text) = self.warning(state) {
-            condition.warn(Writes::GoOn, "recovering", text);
-            condition.warnings.rotate_right(1);
-        }
-        condition
-    }
-
-    /// What the recovery waits for.
-    fn warning(&self, state: &MetaState) -> Option<String> {
-        let round = self.round(state);
-        let Missing { copysets, servers } =
-            (round.number != 0).then(|| round.census.missing(state))?;
-        let effect = match round.only.len() + round.next.len() {
-            0 => "open volumes go on, everything else waits".to_owned(),
-            count => format!("the first opening of {count} of the volumes waits"),
-        };
-        let awaited = match (copysets.is_empty(), servers.is_empty()) {
-            (true, true) => {
-                return Some(format!(
-                    "the metadata was restored; {effect} some seconds for the gateways"
-                ));
-            }
-            (true, false) => format!("chunkservers {}", named(&servers)),
-            (false, _) => format!("the leaders of copysets {}", named(&copysets)),
-        };
-        Some(format!(
-            "the metadata was restored; {effect} for {awaited}: start all chunkservers, with this \
-             build, because older ones do not answer; if their disks are lost, run spline mds \
-             accept-loss"
-        ))
-    }
-}
-
-fn named(ids: &[impl Display]) -> String {
-    let some: Vec<_> = ids.iter().take(NAMED_MAX).map(ToString::to_string).collect();
-    match ids.len() - some.len() {
-        0 => some.join(", "),
-        more => format!("{} and {more} more", some.join(", ")),
-    }
 }
 
 /// Takes the answer of a chunkserver to census `number`, and returns the next question.

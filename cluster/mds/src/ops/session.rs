@@ -5,9 +5,7 @@
 //! volume's epoch, so two gateways that open at the same time get different epochs. The lease only
 //! decides which gateway may try. Renewals are not logged. Must never know: generated types.
 
-pub mod lease;
 mod takeover;
-pub mod waiters;
 
 use crate::clock::unix_ms;
 use crate::ops::context::Context;

@@ -15,7 +15,6 @@ mod cut_coordinator;
 mod list;
 mod readers;
 
-pub(crate) use cleanup::keep_tidy;
 pub use cut::{Cut, Origin};
 pub use cut_coordinator::{Hold, SessionEra};
 pub use list::SnapshotInfo;

@@ -3,8 +3,8 @@
 
 use super::tasks::{shown, shown_if_any};
 use super::{Service, name};
+use crate::ops::soft_state::store_query::Listed;
 use crate::ops::tasks::backups::{Ordered, Wanted};
-use crate::ops::tasks::relay::Listed;
 use crate::ops::tasks::restores::Restored;
 use crate::ops::tasks::stores::Added;
 use crate::state::record::tasks::{Address, Location};

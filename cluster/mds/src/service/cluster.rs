@@ -4,8 +4,9 @@
 mod status;
 
 use super::{Service, millis};
+use crate::ops::address_book::Place;
 use crate::ops::chunkservers::Reporter;
-use crate::ops::chunkservers::orders::{self, Digests, MemberChange, Orders, Place};
+use crate::ops::chunkservers::orders::{self, Digests, MemberChange, Orders};
 use crate::ops::chunkservers::registration::{Caller, Registration};
 use crate::ops::chunkservers::scrub::{Check, Report, Stage};
 use crate::ops::hosts;

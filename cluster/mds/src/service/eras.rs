@@ -1,7 +1,6 @@
 //! The service `Eras`: gateways take part in cuts, and readers keep snapshots. Also the messages
 //! for layers, and for orders to copysets.
 
-use super::sessions::segment;
 use super::snapshots::{id, snapshot};
 use super::{Service, millis, name};
 use crate::ops::snapshot::{Hold, Reader, SessionEra, SnapshotInfo, if_found};
@@ -10,6 +9,7 @@ use crate::state::record::snapshots::{Layer, Order, SnapshotId};
 use crate::state::refusal::Refusal;
 use crate::state::snapshots::Located;
 use spline_rpc::mds as pb;
+use spline_types::SegmentIndex;
 use spline_types::{CopysetId, Epoch, Era, VolumeId};
 use tonic::{Request, Response, Status};
 
@@ -160,4 +160,11 @@ pub(super) fn order_done(done: &pb::EraOrder) -> Option<(CopysetId, VolumeId, Or
         },
     };
     Some((CopysetId::new(done.copyset), VolumeId::new(done.volume_id), order))
+}
+
+pub(super) fn segment(index: SegmentIndex, copysets: &[CopysetId]) -> pb::Segment {
+    pb::Segment {
+        index: index.get(),
+        copysets: copysets.iter().map(|copyset| copyset.get()).collect(),
+    }
 }

@@ -2,11 +2,11 @@
 //! restored server is told.
 
 use super::{Service, name};
-use crate::ops::chunkservers::orders::Place;
+use crate::ops::address_book::Place;
 use crate::ops::context::Context;
-use crate::ops::recovery::inventory::{Covered, Holdings, Inventory};
 use crate::ops::recovery::{self, catalogue};
 use crate::ops::session::check_gateway;
+use crate::ops::soft_state::inventory::{Covered, Holdings, Inventory};
 use crate::ops::volume::check_size;
 use crate::state::MetaState;
 use crate::state::command::recovery::{Claim, Group, Past, Rollback, Testimony, ToldLayer};

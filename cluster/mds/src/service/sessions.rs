@@ -4,12 +4,13 @@ use super::volumes::volume;
 use super::{Service, millis, name};
 use crate::ops::leadership::Leadership;
 use crate::ops::session::{Opened, Renewed};
+use crate::service::eras::segment;
 use crate::state::record::Gateway;
 use crate::state::refusal::Refusal;
 use crate::storage::log::Revision;
 use spline_rpc::leader::unreached_in;
 use spline_rpc::mds as pb;
-use spline_types::{CopysetId, Epoch, Level, SegmentIndex, VolumeId, VolumeName};
+use spline_types::{Epoch, Level, SegmentIndex, VolumeId, VolumeName};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -148,13 +149,6 @@ impl pb::sessions_server::Sessions for Service {
             Ok(segment(index, &copysets))
         })
         .await
-    }
-}
-
-pub(super) fn segment(index: SegmentIndex, copysets: &[CopysetId]) -> pb::Segment {
-    pb::Segment {
-        index: index.get(),
-        copysets: copysets.iter().map(|copyset| copyset.get()).collect(),
     }
 }
 

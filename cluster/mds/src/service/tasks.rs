@@ -2,8 +2,8 @@
 
 use super::{Service, name};
 use crate::ops::leadership::Leadership;
+use crate::ops::soft_state::worker_registry::Worker;
 use crate::ops::tasks::schedules::ShownSchedule;
-use crate::ops::tasks::worker_registry::Worker;
 use crate::state::record::tasks::{Attempt, Findings, Progress, RowId, Stage, Task};
 use crate::state::refusal::Refusal;
 use spline_rpc::mds as pb;

@@ -5,9 +5,9 @@
 
 use super::scrub::Check;
 use crate::config::Config;
+use crate::ops::address_book::{Place, book};
 use crate::scheduler::topology::Topology;
 use crate::state::MetaState;
-use crate::state::record::Chunkserver;
 use spline_types::{ChunkserverId, CopysetId, ReplicaId, VolumeId};
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -93,18 +93,6 @@ pub struct Orders {
     pub usage_wanted: Vec<CopysetId>,
     /// Rows of copysets and deletions that were looked at for this heartbeat, each counted once.
     pub rows: usize,
-}
-
-/// The address and identity of a chunkserver.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Place {
-    /// Its id.
-    pub id: ChunkserverId,
-    /// `host:port`.
-    pub address: String,
-    /// The uuid of its data directory. If a chunkserver with another uuid answers at this address,
-    /// it is the wrong one.
-    pub store_uuid: String,
 }
 
 /// The orders for chunkserver `id`. `transfers` are the transfers of leadership in progress, each
@@ -204,13 +192,4 @@ fn unless_known<T: Hash>(list: &mut Vec<T>, known: u64) -> u64 {
         list.clear();
     }
     digest
-}
-
-/// The addresses of all chunkservers. Omits stores that have lost their address to another one.
-pub fn book(state: &MetaState) -> Vec<Place> {
-    let place = |server: &Chunkserver| {
-        let address = server.address.clone()?;
-        Some(Place { id: server.id, address, store_uuid: server.store_uuid.clone() })
-    };
-    state.chunkservers().filter(|server| !server.gone).filter_map(place).collect()
 }

@@ -4,7 +4,7 @@
 //! Must never know: which formats a level changes.
 
 use super::Cluster;
-use crate::ops::session::lease::Leases;
+use crate::ops::soft_state::leases::Leases;
 use crate::scheduler::topology::Topology;
 use crate::state::command::Command;
 use crate::state::record::Volume;

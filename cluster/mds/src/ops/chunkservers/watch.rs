@@ -12,7 +12,7 @@ use crate::ops::health::changes::{Change, Told};
 use crate::ops::health::survey::{Health, Share, Survey};
 use crate::ops::health::time_left::Goal;
 use crate::ops::health::{Past, Scene, condition};
-use crate::ops::hosts::plan::View;
+use crate::ops::trust_plan::View;
 use crate::scheduler::topology::{Cause, Heartbeat, ServerState, Topology};
 use crate::scheduler::view::server_state;
 use crate::state::MetaState;

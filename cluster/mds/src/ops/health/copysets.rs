@@ -7,7 +7,7 @@ use super::survey::{Health, Survey, Trouble};
 use super::time_left::{Goal, Speeds};
 use super::words::{LINES_MAX, NAMED_MAX, are, have, span};
 use crate::condition::{Condition, Writes};
-use crate::ops::hosts::named;
+use crate::ops::trust_plan::named;
 use crate::state::MetaState;
 use crate::state::placement::has_enough;
 use spline_types::{ByteSize, CopysetId, Level};

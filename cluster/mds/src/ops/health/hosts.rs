@@ -3,9 +3,9 @@
 
 use super::words::{LINES_MAX, span};
 use crate::condition::Condition;
-use crate::ops::hosts::named;
-use crate::ops::hosts::plan::View;
-use crate::ops::hosts::reports::outward;
+use crate::ops::soft_state::host_reports::outward;
+use crate::ops::trust_plan::View;
+use crate::ops::trust_plan::named;
 use std::time::Duration;
 
 impl Condition {

@@ -6,7 +6,7 @@
 use super::Scene;
 use super::words::{LINES_MAX, names, span};
 use crate::condition::{Condition, Writes};
-use crate::ops::session::lease::Leases;
+use crate::ops::soft_state::leases::Leases;
 use crate::scheduler::topology::{Cause, Demotion, GatewayReport, VolumeWait};
 use crate::state::MetaState;
 use spline_types::{ChunkserverId, CopysetId};

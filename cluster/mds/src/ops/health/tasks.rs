@@ -2,7 +2,7 @@
 
 use super::words::LINES_MAX;
 use crate::condition::{Condition, Writes};
-use crate::ops::tasks::worker_registry::WorkerRegistry;
+use crate::ops::soft_state::worker_registry::WorkerRegistry;
 use crate::state::MetaState;
 use crate::state::record::tasks::{Attempt, RowId, Stage, Task};
 use crate::state::task_table::TaskTable;

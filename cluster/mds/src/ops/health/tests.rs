@@ -355,8 +355,8 @@ fn replicas_on_one_host_are_told_whatever_their_zones() {
 
 #[test]
 fn a_worker_on_loopback_is_told_if_the_cluster_has_other_hosts() {
-    use crate::ops::hosts::plan::View;
-    use crate::ops::hosts::reports::{Process, Report, Reports};
+    use crate::ops::soft_state::host_reports::{Process, Report, Reports};
+    use crate::ops::trust_plan::View;
 
     let (state, now) = (MetaState::default(), Instant::now());
     let told = |processes: &[(&str, &str, &str)]| {

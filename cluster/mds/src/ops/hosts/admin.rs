@@ -1,11 +1,13 @@
 //! What operators do: they add and remove hosts, open and close the cluster, and replace the
 //! authority.
 
-use super::plan::{Outsider, View};
-use super::{Hosts, internal, log, named, workers};
+use super::{Hosts, log, workers};
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
-use crate::state::hosts::{HOSTS_MAX, HostCommand, Invitation, Plain, Register, Roles};
+use crate::ops::trust_plan::name_all;
+use crate::ops::trust_plan::{Outsider, View};
+use crate::ops::trust_plan::{internal, named};
+use crate::state::hosts::{HOSTS_MAX, HostCommand, Invitation, Plain, Roles};
 use crate::state::refusal::Refusal;
 use spline_trust::{HostName, Network, Role, Token};
 use spline_types::ChunkserverId;
@@ -60,29 +62,6 @@ impl Context {
         let left = self.reports().unsettled_for(Instant::now());
         tokio::time::sleep(left).await;
     }
-}
-
-/// The hosts' names: those of their kernels, or made of an address where that name is unknown or
-/// not unique.
-pub(super) fn name_all(
-    register: &Register,
-    outsiders: &[Outsider],
-) -> Result<BTreeMap<HostName, Outsider>, Refusal> {
-    let is_unique = |name: &HostName| {
-        outsiders.iter().filter(|other| other.hostname.as_ref() == Some(name)).count() == 1
-            && register.hosts.get(name).is_none_or(|row| row.current.is_none())
-    };
-    let name = |host: &Outsider| {
-        let address = host
-            .addresses
-            .first()
-            .map(IpAddr::to_string)
-            .unwrap_or_default()
-            .replace(['.', ':'], "-");
-        let made = || format!("host-{}", address.trim_end_matches('-')).parse().map_err(internal);
-        Ok((host.hostname.clone().filter(is_unique).map_or_else(made, Ok)?, host.clone()))
-    };
-    outsiders.iter().map(name).collect()
 }
 
 /// The roles of a host for which `asked` were named. A metadata server passes on the calls of its

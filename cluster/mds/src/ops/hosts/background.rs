@@ -1,11 +1,13 @@
 //! What a metadata server does unasked. Each applies the policy and fetches keys. The leader makes
-//! the first authority, and logs what [`plan`] finds due.
+//! the first authority, and logs what [`trust_plan`] finds due.
 
 use super::keyring::{self, Keys};
-use super::{Hosts, internal, log, plan, policy};
+use super::{Hosts, log, policy};
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::ops::hosts::key_holder::Holder;
+use crate::ops::trust_plan;
+use crate::ops::trust_plan::internal;
 use crate::state::hosts::{HostCommand, Plain, Register};
 use crate::state::record::members::MemberId;
 use crate::state::refusal::Refusal;
@@ -144,7 +146,7 @@ impl Hosts {
         self.prepare(context).await?;
         let grace = (context.config.lease * GRACE_LEASES).clamp(GRACE.0, GRACE.1);
         for command in context.meta_log.peek(|state| {
-            plan::due(state, &mut context.reports(), grace, Instant::now(), unix_ms())
+            trust_plan::due(state, &mut context.reports(), grace, Instant::now(), unix_ms())
         }) {
             let news = match &command {
                 HostCommand::Expire(_) => {

@@ -1,10 +1,11 @@
 //! Gives certificates to hosts that join or renew. A certificate is signed after the log has given
 //! it a generation.
 
-use super::reports::outward;
-use super::{Hosts, internal, log, policy};
+use super::{Hosts, log, policy};
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
+use crate::ops::soft_state::host_reports::outward;
+use crate::ops::trust_plan::internal;
 use crate::state::hosts::{HostCommand, Signing};
 use crate::state::refusal::Refusal;
 use spline_trust::{Authority, Certificate, Generation, Host, HostName, Policy, PublicKey, Token};

@@ -2,11 +2,11 @@
 //! for it.
 
 use super::certificates::signing;
-use super::reports::{Shown, outward};
 use super::{Certified, Hosts, log, workers};
 use crate::clock::unix_ms;
 use crate::config::Config;
 use crate::ops::context::Context;
+use crate::ops::soft_state::host_reports::{Shown, outward};
 use crate::state::hosts::{HostCommand, Register};
 use anyhow::{Context as _, ensure};
 use spline_trust::{Credentials, DEFAULT_DIR, HostName, Role, Settings, Trust, TrustError};

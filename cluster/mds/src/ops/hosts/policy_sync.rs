@@ -1,9 +1,9 @@
 //! Takes the report of a process, and answers with the policy and whether its key is due.
 
-use super::reports::{Report, Shown};
 use super::{Hosts, log, policy};
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
+use crate::ops::soft_state::host_reports::{Report, Shown};
 use crate::state::hosts::{HostCommand, Issued, Register, Signing};
 use crate::state::refusal::Refusal;
 use spline_rpc::caller::Who;

@@ -4,11 +4,11 @@ mod closing;
 mod restoring;
 mod workers;
 
-use super::plan::{self, View};
 use super::policy_sync::{Standing, standing};
-use super::reports::{Process, Report, Reports, Shown};
 use super::{keyring, own_certificate, policy};
 use crate::condition::Condition;
+use crate::ops::soft_state::host_reports::{Process, Report, Reports, Shown};
+use crate::ops::trust_plan::{self, View};
 use crate::state::MetaState;
 use crate::state::command::Command;
 use crate::state::hosts::{HostCommand, HostRow, Invitation, Plain, Signing};
@@ -92,7 +92,7 @@ impl Lab {
     fn pass(&mut self, seconds: u64) {
         self.now += Duration::from_secs(seconds);
         self.now_ms += seconds * 1000;
-        for command in plan::due(
+        for command in trust_plan::due(
             &self.state,
             &mut self.reports,
             Duration::from_secs(60),

@@ -1,11 +1,12 @@
 //! The role `worker`. Before level 4 the role `gateway` includes it. When the level is raised, the
 //! hosts that run a worker get it.
 
-use super::admin::name_all;
-use super::plan::View;
-use super::{Hosts, log, named};
+use super::{Hosts, log};
 use crate::ops::context::Context;
-use crate::ops::tasks::worker_registry::Worker;
+use crate::ops::soft_state::worker_registry::Worker;
+use crate::ops::trust_plan::View;
+use crate::ops::trust_plan::name_all;
+use crate::ops::trust_plan::named;
 use crate::state::MetaState;
 use crate::state::hosts::{HostCommand, HostRow, Roles};
 use crate::state::refusal::Refusal;
@@ -111,20 +112,6 @@ impl View<'_> {
         let coming =
             invited().filter(|(name, _)| outsiders.get(*name).is_some_and(|host| host.has_worker));
         Some(HostCommand::WorkerRole(workers.chain(coming).map(|(name, _)| name.clone()).collect()))
-    }
-
-    /// The hosts on which a worker runs although they lack the role.
-    pub fn workers_without_role(&self) -> Vec<&HostName> {
-        let register = self.state.register();
-        let lacks = |row: &HostRow| {
-            let is_included = !register.has_worker_role && row.roles.contains(&Role::Gateway);
-            row.current.is_some() && !is_included && !row.roles.contains(&Role::Worker)
-        };
-        let hosts = self.reports.by_host(self.now).into_iter();
-        hosts
-            .filter(|(_, reports)| reports.iter().any(|report| report.process.is_worker()))
-            .filter_map(|(name, _)| register.hosts.get(name).is_some_and(lacks).then_some(name))
-            .collect()
     }
 }
 

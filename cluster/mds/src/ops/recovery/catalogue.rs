@@ -4,6 +4,7 @@
 //! Called by [`crate::service`]. Must never know: generated types, the format of a copy.
 
 use crate::ops::context::Context;
+use crate::ops::soft_state::recovery::Catalogue;
 use crate::state::MetaState;
 use crate::state::key::Key;
 use crate::state::refusal::Refusal;
@@ -18,19 +19,6 @@ const KEEPERS: usize = 3;
 const BYTES_PER_SECOND: u64 = 400_000;
 /// Least and most seconds between two catalogues.
 const PAUSE: (u64, u64) = (5, 60);
-
-/// A catalogue.
-#[derive(Clone, Debug)]
-pub struct Catalogue {
-    /// It is at least this new.
-    pub revision: Revision,
-    /// Its rows.
-    pub data: Vec<u8>,
-}
-
-/// The last catalogue, and when the next one may be made.
-#[derive(Default)]
-pub(super) struct Cache(tokio::sync::Mutex<Option<(Catalogue, Instant)>>);
 
 /// A backup, with every change that was acknowledged before the call.
 ///

@@ -2,9 +2,10 @@
 
 mod snapshots;
 
-use super::inventory::{Census, Holdings, Inventory};
-use super::{Recovery, sessions};
-use crate::ops::chunkservers::orders::Place;
+use super::sessions;
+use crate::ops::address_book::Place;
+use crate::ops::soft_state::inventory::{Census, Holdings, Inventory};
+use crate::ops::soft_state::recovery::Recovery;
 use crate::state::MetaState;
 use crate::state::command::recovery::{Claim, Group, Step, Testimony};
 use crate::state::command::{Answer, Command};
@@ -354,7 +355,11 @@ fn a_count_is_as_old_as_its_first_answer() {
     assert!(!recovery.has_counted(&rig.state, volume, begun));
     recovery.round(&rig.state).end();
     assert!(recovery.has_counted(&rig.state, volume, begun));
-    assert!(!recovery.has_counted(&rig.state, volume, begun + super::RECOUNT_LIFE));
+    assert!(!recovery.has_counted(
+        &rig.state,
+        volume,
+        begun + crate::ops::soft_state::recovery::RECOUNT_LIFE
+    ));
 }
 
 #[test]

@@ -5,13 +5,11 @@
 //! number of snapshots.
 
 use super::Snapshots;
-use crate::ops::leadership::Leaderships;
 use crate::state::command::snapshots::{Done, SnapshotCommand};
 use crate::state::record::snapshots::Order;
-use crate::state::snapshots::Tally;
 use spline_types::{CopysetId, Epoch, VolumeId};
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::PoisonError;
 use std::time::Instant;
 
 /// Most snapshots that one command buries. Each may change the list of a volume, and other commands
@@ -26,19 +24,8 @@ const COPYSET_ORDERS_MAX: usize = 16;
 /// Since when nobody holds a provisional volume.
 pub(super) type Unheld = BTreeMap<(VolumeId, Epoch), Instant>;
 
-/// Tidies whenever this server leads, until the task is aborted.
-pub(crate) async fn keep_tidy(terms: Arc<Leaderships>) {
-    loop {
-        tokio::time::sleep(crate::ops::TICK).await;
-        match terms.current().await {
-            Ok(term) => term.snapshots.tidy().await,
-            Err(_) => terms.metrics.snapshots.set(Tally::default(), 0),
-        }
-    }
-}
-
 impl Snapshots {
-    async fn tidy(&self) {
+    pub(in crate::ops) async fn tidy(&self) {
         let readers = self.readers().prune(Instant::now());
         self.context
             .metrics

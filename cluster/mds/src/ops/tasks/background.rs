@@ -5,80 +5,22 @@
 //! stops.
 
 use super::Tasks;
-use super::relay::Question;
 use crate::clock::unix_ms;
-use crate::ops::TICK;
-use crate::ops::leadership::{Leadership, Leaderships};
+use crate::ops::soft_state::store_query::Question;
 use crate::state::command::tasks::{Ending, TaskCommand};
 use crate::state::record::tasks::{Chore, RowId, Stage};
 use crate::state::refusal::Refusal;
 use crate::state::task_table::TaskTable;
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
-use tokio::task::{AbortHandle, JoinSet};
-
-/// Most duties at a time. Each tick begins more, so a thousand schedules of the same hour take some
-/// seconds.
-const DUTIES_MAX: usize = 128;
-/// The pause after a duty has failed, most likely for a store that is away.
-const PAUSE: Duration = Duration::from_secs(10);
+use std::collections::BTreeSet;
+use std::time::Instant;
 
 /// Something that may have to wait, and must not hold up the rest.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Duty {
+pub(in crate::ops) enum Duty {
     /// The chores and expired backups of a store.
     Tidy(String),
     /// A schedule.
     Run(RowId),
-}
-
-/// Does the duties whenever this server leads.
-pub async fn keep(terms: Arc<Leaderships>) {
-    loop {
-        match terms.current().await {
-            Ok(term) => serve(&terms, &term).await,
-            Err(_) => tokio::time::sleep(TICK).await,
-        }
-        terms.metrics.tasks.clear();
-    }
-}
-
-/// Returns when the term is over, and drops its duties.
-async fn serve(terms: &Leaderships, term: &Arc<Leadership>) {
-    let (mut running, mut busy) = (JoinSet::new(), BTreeMap::<Duty, AbortHandle>::new());
-    while terms.last().is_some_and(|last| Arc::ptr_eq(&last, term)) {
-        while running.try_join_next().is_some() {}
-        // Before the rows are read, or a duty that ends in between would be done twice.
-        busy.retain(|_, duty| !duty.is_finished());
-        let due = term
-            .tasks
-            .tick()
-            .await
-            .inspect_err(|refusal| tracing::warn!(%refusal, "could not look after tasks"));
-        for duty in due.unwrap_or_default() {
-            if busy.len() < DUTIES_MAX {
-                busy.entry(duty.clone())
-                    .or_insert_with(|| running.spawn(carry_out(Arc::clone(term), duty)));
-            }
-        }
-        tokio::time::sleep(TICK).await;
-    }
-    term.tasks.over.store(true, Ordering::Relaxed);
-}
-
-async fn carry_out(term: Arc<Leadership>, duty: Duty) {
-    let result = match &duty {
-        Duty::Tidy(store) => term.tasks.tidy(store).await,
-        Duty::Run(schedule) => term.tasks.run_schedule(*schedule).await,
-    };
-    if let Err(refusal) = result {
-        tracing::warn!(
-            ?duty, %refusal, "could not tidy a backup store or run a schedule, trying again"
-        );
-        tokio::time::sleep(PAUSE).await;
-    }
 }
 
 /// The schedules whose expired backups are still to be deleted, with their stores.
@@ -96,7 +38,7 @@ fn has_failed(task_table: &TaskTable, backup: &str) -> bool {
 
 impl Tasks {
     /// Does what only needs the log, and returns the duties.
-    async fn tick(&self) -> Result<Vec<Duty>, Refusal> {
+    pub(in crate::ops) async fn tick(&self) -> Result<Vec<Duty>, Refusal> {
         let (context, now) = (&self.context, Instant::now());
         let workers = context.worker_registry().living(now).count();
         context
@@ -137,7 +79,7 @@ impl Tasks {
     }
 
     /// Tries everything, because a failure may concern only one volume. Returns the first failure.
-    async fn tidy(&self, store: &str) -> Result<(), Refusal> {
+    pub(in crate::ops) async fn tidy(&self, store: &str) -> Result<(), Refusal> {
         let mut needs_sweep = false;
         let mut result = self.do_chores(store, &mut needs_sweep).await;
         if needs_sweep {

@@ -1,8 +1,9 @@
 //! Orders, deletes and checks backups.
 
 use super::Tasks;
-use super::relay::{Question, random_id};
+use super::relay::random_id;
 use crate::ops::snapshot::Origin;
+use crate::ops::soft_state::store_query::Question;
 use crate::state::MetaState;
 use crate::state::command::tasks::TaskCommand;
 use crate::state::record::snapshots::SnapshotId;

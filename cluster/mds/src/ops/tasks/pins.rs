@@ -2,7 +2,7 @@
 //! it was read-only or full.
 
 use super::Tasks;
-use super::relay::{Question, Reply};
+use crate::ops::soft_state::store_query::{Question, Reply};
 use crate::state::MetaState;
 use crate::state::record::tasks::{Address, Location};
 use crate::state::refusal::Refusal;

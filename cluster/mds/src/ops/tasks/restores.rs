@@ -2,8 +2,9 @@
 //! then makes the volume.
 
 use super::Tasks;
-use super::relay::{Listed, Question, Reply, random_id};
+use super::relay::random_id;
 use crate::clock::unix_ms;
+use crate::ops::soft_state::store_query::{Listed, Question, Reply};
 use crate::ops::volume::{check_count, check_name, check_size};
 use crate::state::MetaState;
 use crate::state::command::snapshots::NewClone;

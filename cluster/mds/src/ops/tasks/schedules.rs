@@ -2,10 +2,10 @@
 //! those that a schedule has made.
 
 use super::Tasks;
-use super::relay::{Listed, Question};
 use crate::clock::unix_ms;
 use crate::ops::audit;
 use crate::ops::snapshot::Origin;
+use crate::ops::soft_state::store_query::{Listed, Question};
 use crate::state::MetaState;
 use crate::state::command::tasks::TaskCommand;
 use crate::state::record::tasks::{Address, Backup, RowId, Schedule, Work};
@@ -111,7 +111,7 @@ impl Tasks {
     }
 
     /// Runs a schedule that is due. If the leader changes before that is logged, it runs once more.
-    pub(super) async fn run_schedule(&self, id: RowId) -> Result<(), Refusal> {
+    pub(in crate::ops) async fn run_schedule(&self, id: RowId) -> Result<(), Refusal> {
         let look = |state: &MetaState| {
             let schedule = state.task_table().schedules.get(&id)?;
             Some((state.volume(schedule.volume)?.name.clone(), schedule.store.clone()))

@@ -1,7 +1,7 @@
 //! Adds, tests and removes backup stores.
 
-use super::relay::{Question, Reply};
 use super::{TEXT_MAX, Tasks};
+use crate::ops::soft_state::store_query::{Question, Reply};
 use crate::state::MetaState;
 use crate::state::command::tasks::TaskCommand;
 use crate::state::record::tasks::Location;

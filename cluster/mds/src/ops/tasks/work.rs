@@ -2,9 +2,9 @@
 //! the other.
 
 use super::Tasks;
-use super::relay::Question;
-use super::worker_registry::{Stalls, Worker};
 use crate::clock::unix_ms;
+use crate::ops::soft_state::store_query::Question;
+use crate::ops::soft_state::worker_registry::{Stalls, Worker};
 use crate::state::MetaState;
 use crate::state::command::Answer;
 use crate::state::command::tasks::{Ending, TaskCommand};

@@ -1,9 +1,11 @@
 //! The messages of the service `Hosts`.
 
 use crate::clock::unix_ms;
-use crate::ops::hosts::plan::View;
-use crate::ops::hosts::reports::{MEMORY, Process, Report, Reports, SIGHTINGS_MAX, Shown};
 use crate::ops::hosts::{Certified, Invited};
+use crate::ops::soft_state::host_reports::{
+    MEMORY, Process, Report, Reports, SIGHTINGS_MAX, Shown,
+};
+use crate::ops::trust_plan::View;
 use crate::state::hosts::HostRow;
 use crate::state::refusal::Refusal;
 use spline_rpc::caller::Who;

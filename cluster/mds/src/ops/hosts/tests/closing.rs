@@ -1,7 +1,7 @@
 //! From an open cluster to a closed one.
 
 use super::*;
-use crate::ops::hosts::admin::name_all;
+use crate::ops::trust_plan::name_all;
 use crate::state::command::MemberCommand;
 
 fn open() -> Lab {

@@ -3,7 +3,7 @@
 use super::*;
 use crate::ops::hosts::admin::roles_for;
 use crate::ops::hosts::workers::{check_roles, too_old};
-use crate::ops::tasks::worker_registry::Worker;
+use crate::ops::soft_state::worker_registry::Worker;
 
 fn raise(lab: &mut Lab, level: Level) {
     lab.state.apply(&Command::RaiseLevel { level, force: false }).expect("is raised");

@@ -1,7 +1,7 @@
 //! Snapshots, rollbacks and clones of which the backup knows nothing, or too much.
 
 use super::*;
-use crate::ops::recovery::inventory::Covered;
+use crate::ops::soft_state::inventory::Covered;
 use crate::state::command::recovery::{Past, Rollback, ToldLayer};
 use crate::state::command::snapshots::{Cut, Done, Part, SnapshotCommand};
 use crate::state::command::tasks::TaskCommand;

@@ -95,9 +95,9 @@ pub struct Reports {
     pub misplaced: BTreeMap<(ChunkserverId, HostName), Instant>,
     /// Since when this leader knows that a generation is in use whose predecessor is still
     /// accepted.
-    pub(super) used: BTreeMap<(HostName, Generation), Instant>,
+    pub(in crate::ops) used: BTreeMap<(HostName, Generation), Instant>,
     /// When this leader last saw the census of a restore, or began.
-    pub(super) recovered: Instant,
+    pub(in crate::ops) recovered: Instant,
     /// The leader.
     pub own: Own,
     tokens: Vec<(Option<IpAddr>, Instant)>,

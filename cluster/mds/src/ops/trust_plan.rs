@@ -3,9 +3,11 @@
 //!
 //! Has no side effects: callers pass the time.
 
-use super::reports::{MEMORY, Process, Report, Reports, outward};
+use super::soft_state::host_reports::{MEMORY, Process, Report, Reports, outward};
 use crate::state::MetaState;
+use crate::state::hosts::Register;
 use crate::state::hosts::{ADDRESSES_MAX, HostCommand, HostRow, Phase, Plain};
+use crate::state::refusal::Refusal;
 use spline_rpc::hosts::COMMAND;
 use spline_trust::{HostName, Role};
 use std::collections::{BTreeMap, BTreeSet};
@@ -120,7 +122,7 @@ impl View<'_> {
                 if what.is_empty() {
                     place
                 } else {
-                    format!("{place} ({})", super::named(&Vec::from_iter(what)))
+                    format!("{place} ({})", super::trust_plan::named(&Vec::from_iter(what)))
                 }
             };
         all.into_iter().map(line).collect()
@@ -333,4 +335,57 @@ pub fn due(
         .chain(view.worker_role())
         .chain(is_merged.then_some(HostCommand::Merged))
         .collect()
+}
+
+/// The hosts' names: those of their kernels, or made of an address where that name is unknown or
+/// not unique.
+pub(super) fn name_all(
+    register: &Register,
+    outsiders: &[Outsider],
+) -> Result<BTreeMap<HostName, Outsider>, Refusal> {
+    let is_unique = |name: &HostName| {
+        outsiders.iter().filter(|other| other.hostname.as_ref() == Some(name)).count() == 1
+            && register.hosts.get(name).is_none_or(|row| row.current.is_none())
+    };
+    let name = |host: &Outsider| {
+        let address = host
+            .addresses
+            .first()
+            .map(IpAddr::to_string)
+            .unwrap_or_default()
+            .replace(['.', ':'], "-");
+        let made = || format!("host-{}", address.trim_end_matches('-')).parse().map_err(internal);
+        Ok((host.hostname.clone().filter(is_unique).map_or_else(made, Ok)?, host.clone()))
+    };
+    outsiders.iter().map(name).collect()
+}
+
+/// `a, b and 3 more`, so that a message fits on a screen.
+pub(crate) fn named(all: &[impl ToString]) -> String {
+    const NAMED_MAX: usize = 8;
+    let some = all.iter().take(NAMED_MAX).map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    match all.len().saturating_sub(NAMED_MAX) {
+        0 => some,
+        more => format!("{some} and {more} more"),
+    }
+}
+
+pub(in crate::ops) fn internal(error: spline_trust::TrustError) -> Refusal {
+    Refusal::internal(error.to_string())
+}
+
+impl View<'_> {
+    /// The hosts on which a worker runs although they lack the role.
+    pub fn workers_without_role(&self) -> Vec<&HostName> {
+        let register = self.state.register();
+        let lacks = |row: &HostRow| {
+            let is_included = !register.has_worker_role && row.roles.contains(&Role::Gateway);
+            row.current.is_some() && !is_included && !row.roles.contains(&Role::Worker)
+        };
+        let hosts = self.reports.by_host(self.now).into_iter();
+        hosts
+            .filter(|(_, reports)| reports.iter().any(|report| report.process.is_worker()))
+            .filter_map(|(name, _)| register.hosts.get(name).is_some_and(lacks).then_some(name))
+            .collect()
+    }
 }

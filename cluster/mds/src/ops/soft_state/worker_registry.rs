@@ -4,7 +4,7 @@
 //! Soft state of one term; callers pass the time. Its lock is taken last. Must never know: the log,
 //! generated types.
 
-use super::relay::{Question, Reply};
+use crate::ops::soft_state::store_query::{Question, Reply};
 use crate::state::record::tasks::{Attempt, Location, Progress};
 use crate::state::refusal::Refusal;
 use spline_types::ChunkserverId;
@@ -15,9 +15,9 @@ use tokio::sync::oneshot;
 
 /// Workers call each second. After this much silence one counts as dead, and its tasks go to
 /// others.
-pub(super) const SILENCE: Duration = Duration::from_secs(10);
+pub(in crate::ops) const SILENCE: Duration = Duration::from_secs(10);
 /// A question goes to another worker sooner: somebody waits, and little is lost if both answer.
-pub(super) const QUESTION_SILENCE: Duration = Duration::from_secs(3);
+pub(in crate::ops) const QUESTION_SILENCE: Duration = Duration::from_secs(3);
 /// Every gateway that reads a backup is told of all workers.
 const WORKERS_MAX: u32 = 256;
 /// Each question holds a call open, and may be answered with a long list.
@@ -90,7 +90,7 @@ impl WorkerRegistry {
     }
 
     /// Notes a call, and the questions that the worker still has.
-    pub(super) fn hear(
+    pub(in crate::ops) fn hear(
         &mut self,
         worker: &Worker,
         answering: &[u64],
@@ -121,7 +121,7 @@ impl WorkerRegistry {
     }
 
     /// Notes what a worker that was just heard waits for.
-    pub(super) fn hear_stalls(&mut self, worker: u64, stalls: Stalls) {
+    pub(in crate::ops) fn hear_stalls(&mut self, worker: u64, stalls: Stalls) {
         self.members.entry(worker).and_modify(|member| member.stalls = stalls);
     }
 
@@ -140,11 +140,11 @@ impl WorkerRegistry {
             .any(|member| now < member.heard + SILENCE && member.stalls.stores.contains(store))
     }
 
-    pub(super) fn leave(&mut self, worker: u64) {
+    pub(in crate::ops) fn leave(&mut self, worker: u64) {
         self.members.remove(&worker);
     }
 
-    pub(super) fn has(&self, worker: u64) -> bool {
+    pub(in crate::ops) fn has(&self, worker: u64) -> bool {
         self.members.contains_key(&worker)
     }
 
@@ -159,7 +159,7 @@ impl WorkerRegistry {
         now >= self.began + QUESTION_SILENCE && self.living(now).next().is_none()
     }
 
-    pub(super) fn advance(&mut self, attempt: Attempt, progress: Progress, now: Instant) {
+    pub(in crate::ops) fn advance(&mut self, attempt: Attempt, progress: Progress, now: Instant) {
         self.attempts.insert(attempt, (now, progress));
     }
 
@@ -170,7 +170,7 @@ impl WorkerRegistry {
 
     /// Of all running attempts, those that are silent. One that this term has not heard of gets the
     /// full time.
-    pub(super) fn silent(
+    pub(in crate::ops) fn silent(
         &mut self,
         running: impl Iterator<Item = Attempt>,
         now: Instant,
@@ -187,7 +187,7 @@ impl WorkerRegistry {
     }
 
     /// Queues a question. It is withdrawn when the receiver is dropped.
-    pub(super) fn ask(
+    pub(in crate::ops) fn ask(
         &mut self,
         store: Location,
         question: Question,
@@ -214,7 +214,11 @@ impl WorkerRegistry {
     }
 
     /// Gives a worker the oldest questions that nobody has.
-    pub(super) fn hand_out(&mut self, worker: u64, now: Instant) -> Vec<(u64, Location, Question)> {
+    pub(in crate::ops) fn hand_out(
+        &mut self,
+        worker: u64,
+        now: Instant,
+    ) -> Vec<(u64, Location, Question)> {
         self.questions.retain(|_, asked| !asked.reply.is_closed());
         let mut held = BTreeMap::<String, usize>::new();
         for asked in self

@@ -1,11 +1,11 @@
 //! A census: what chunkservers have told about their replicas, who is missing, and which steps
 //! bring the state up to date.
 //!
-//! Called by [`super::Recovery`]. Pure, and soft state: a new leader counts again. Must never know:
+//! Called by [`crate::ops::soft_state::recovery::Recovery`]. Pure, and soft state: a new leader counts again. Must never know:
 //! the log, clocks, generated types.
 
 use crate::config::REPLICAS_MAX;
-use crate::ops::chunkservers::orders::Place;
+use crate::ops::address_book::Place;
 use crate::state::MetaState;
 use crate::state::command::Command;
 use crate::state::command::recovery::{Covers, Found, Group, Past, Step};
