@@ -4,12 +4,12 @@
 //! are part of the view, so a new leader continues where the old one stopped. Must never know: the
 //! log, the network, clocks.
 //!
-//! In this order: `cancel` ends changes, `recover` replaces lost and drained replicas, `replica`
+//! In this order: `cancel` ends changes, `rebuild` replaces lost and drained replicas, `replica_count`
 //! corrects the number, hosts and zones of members, `create` adds copysets, `balance` evens out
 //! disks, [`leaders`] spreads leadership. They read the [`view`], and order through `round`, which
 //! has the throttles and the safety rules. `load` counts what each chunkserver holds, `domains`
-//! keeps replicas apart. [`obstacle`] tells why a change has no place, [`leave`] whether
-//! chunkservers can be spared. [`memory`] adds to the view what a leader remembers of earlier
+//! keeps replicas apart. [`obstacle`] tells why a change has no place, [`removal`] whether
+//! chunkservers can be spared. [`operator_history`] adds to the view what a leader remembers of earlier
 //! rounds.
 
 pub mod allocation;
@@ -18,12 +18,12 @@ mod cancel;
 mod create;
 mod domains;
 pub mod leaders;
-pub mod leave;
 mod load;
-pub mod memory;
 pub mod obstacle;
-mod recover;
-mod replica;
+pub mod operator_history;
+mod rebuild;
+pub mod removal;
+mod replica_count;
 mod round;
 pub mod topology;
 pub mod view;
@@ -110,7 +110,7 @@ pub fn plan(view: &View, limits: Limits, random: &mut impl Rng) -> Plan {
     let mut round = Round::new(view, limits);
     cancel::pointless(&mut round);
     leaders::evacuate(&mut round);
-    if recover::repair(&mut round) == round::Ordered::Throttled {
+    if rebuild::repair(&mut round) == round::Ordered::Throttled {
         cancel::balancing(&mut round);
     }
     let is_whole = view
@@ -118,8 +118,8 @@ pub fn plan(view: &View, limits: Limits, random: &mut impl Rng) -> Plan {
         .iter()
         .all(|copyset| view.is_whole(copyset) || view.is_beyond_repair(copyset));
     if view.is_managed {
-        recover::drain(&mut round);
-        replica::correct(&mut round);
+        rebuild::drain(&mut round);
+        replica_count::correct(&mut round);
         create::grow(&mut round, random);
         if is_whole && round.operators.is_empty() {
             balance::even_out(&mut round);

@@ -6,16 +6,16 @@
 //! have had a leader, which replicas are being replaced. Must never know: generated types.
 //!
 //! Parts: [`registration`] decides which chunkservers may join, [`orders`] answers heartbeats,
-//! [`upgrade`] raises the cluster's level, [`scrub`] follows a check of all disks, [`watch`] makes
+//! [`upgrade`] raises the cluster's level, [`scrub`] follows a check of all disks, [`status`] makes
 //! the status, [`crate::metrics::heartbeats`] has the metrics of heartbeats.
 
 pub mod disks;
 pub mod orders;
 pub mod registration;
 pub mod scrub;
+pub mod status;
 mod tick;
 pub mod upgrade;
-pub mod watch;
 
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
@@ -67,7 +67,7 @@ pub struct Cluster {
     /// Held while copysets are created, so that simultaneous heartbeats do not create them twice.
     forming: Arc<tokio::sync::Mutex<()>>,
     plans: Arc<tick::Plans>,
-    watch: Arc<Mutex<watch::Watch>>,
+    watch: Arc<Mutex<status::Watch>>,
     scrubs: Arc<Mutex<Scrubs>>,
 }
 

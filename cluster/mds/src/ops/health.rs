@@ -5,19 +5,19 @@
 //! the time. Must never know: the log, the network, generated types.
 //!
 //! Parts: [`survey`] looks at all copysets; `copysets` and `servers` make warnings of that, in the
-//! phrases of `words`; [`time_left`] reckons the time that copies take; [`changes`] logs. `tasks`
+//! phrases of `phrases`; [`time_left`] reckons the time that copies take; [`transitions`] logs. `tasks`
 //! warns of workers, tasks, backups and schedules, `hosts` of security, `stalls` of guests that
 //! wait and of sick disks and links.
 
-pub mod changes;
 mod copysets;
 mod hosts;
+mod phrases;
 mod servers;
 mod stalls;
 pub mod survey;
 mod tasks;
 pub mod time_left;
-mod words;
+pub mod transitions;
 
 use crate::condition::{Condition, Writes};
 use crate::config::Config;

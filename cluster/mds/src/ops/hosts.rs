@@ -4,18 +4,18 @@
 //! [register](crate::state::hosts), so the next leader carries them on; [`crate::ops::soft_state::host_reports`] belong to a
 //! term. `admin` serves operators, `certificates` and `policy_sync` serve hosts. `background` is
 //! what a server does unasked, as `trust_plan` decides. [`keyring`] has the secrets, [`own_certificate`]
-//! this host's certificate, [`workers`] the role of workers. Locks: the reports come last. Must
+//! this host's certificate, [`worker_role`] the role of workers. Locks: the reports come last. Must
 //! never know: generated types, how TLS works.
 
 mod admin;
 mod background;
 mod certificates;
-mod key_holder;
+mod key_client;
 pub mod keyring;
 pub mod own_certificate;
 pub mod policy;
 mod policy_sync;
-pub mod workers;
+pub mod worker_role;
 
 pub use admin::Invited;
 pub use certificates::Certified;

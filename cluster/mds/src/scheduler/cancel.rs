@@ -3,7 +3,7 @@
 
 use super::round::Round;
 use super::view::Moving;
-use super::{CopysetView, Operator, recover};
+use super::{CopysetView, Operator, rebuild};
 use crate::scheduler::topology::ServerState;
 use crate::state::record::Reason;
 use spline_types::ChunkserverId;
@@ -80,7 +80,7 @@ fn cause(round: &Round, copyset: &CopysetView, change: &Moving) -> Option<Cause>
     if !view.is_complete {
         return None;
     }
-    let lost = recover::lost(round, copyset);
+    let lost = rebuild::lost(round, copyset);
     if change.remove.is_some_and(|id| {
         lost.contains(&id) || (change.reason == Reason::Repair && !view.takes_part(copyset, id))
     }) {

@@ -4,7 +4,7 @@
 use super::domains::{Domains, Shared};
 use super::load::Loads;
 use super::obstacle::Rule;
-use super::{CopysetView, Limits, Operator, View, leaders, recover};
+use super::{CopysetView, Limits, Operator, View, leaders, rebuild};
 use crate::state::record::Reason;
 use spline_types::{ChunkserverId, CopysetId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,7 +48,7 @@ impl<'a> Round<'a> {
             view,
             limits,
             domains: Domains::new(view, limits.replicas),
-            is_mass_silence: recover::is_mass_silence(view, &loads),
+            is_mass_silence: rebuild::is_mass_silence(view, &loads),
             loads,
             operators: Vec::new(),
             obstacles: BTreeMap::new(),

@@ -1,6 +1,6 @@
 //! Tables: a view in, operators out.
 
-use super::memory::Memory;
+use super::operator_history::Memory;
 use super::view::Moving;
 use super::*;
 use crate::scheduler::topology::ServerState::{Down, Gone, Up};

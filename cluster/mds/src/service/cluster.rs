@@ -188,7 +188,7 @@ impl pb::cluster_server::Cluster for Service {
         self.serve("cluster.upgrade", async {
             self.members.know_newest_level()?;
             if !asked.force {
-                crate::ops::hosts::workers::require_newest(&term.context)?;
+                crate::ops::hosts::worker_role::require_newest(&term.context)?;
             }
             let (from, level) = term.cluster.raise_level(asked.force).await?;
             self.hosts.introduce_worker_role(&term.context).await;

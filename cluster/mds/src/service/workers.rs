@@ -6,7 +6,7 @@ use crate::ops::context::Context;
 use crate::ops::soft_state::store_query::{Question, Reply};
 use crate::ops::soft_state::worker_registry::{Stalls, Worker};
 use crate::ops::tasks::clipped;
-use crate::ops::tasks::work::{Orders, Report};
+use crate::ops::tasks::worker_poll::{Orders, Report};
 use crate::state::MetaState;
 use crate::state::command::tasks::Ending;
 use crate::state::record::tasks::{Address, Attempt, Findings, Location, Progress, RowId, Work};

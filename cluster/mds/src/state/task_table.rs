@@ -5,12 +5,12 @@
 //! workers live, what a store contains.
 //!
 //! Parts: `tasks` has the rows and `tasks` the commands; `tasks`, `stores` and `schedules` carry
-//! them out; `cleanup` ends what has lost its purpose.
+//! them out; `upkeep` ends what has lost its purpose.
 
-mod cleanup;
 mod schedules;
 mod stores;
 mod tasks;
+mod upkeep;
 
 pub use tasks::Wish;
 

@@ -6,7 +6,7 @@
 use super::Cluster;
 use crate::clock::unix_ms;
 use crate::scheduler::topology::{ServerState, Topology};
-use crate::scheduler::{Limits, View, leaders, leave};
+use crate::scheduler::{Limits, View, leaders, removal};
 use crate::state::MetaState;
 use crate::state::command::replicas::Decision;
 use crate::state::command::{Command, Members};
@@ -59,14 +59,14 @@ pub struct Disks {
     pub is_complete: bool,
     /// They may have a replica that becomes a member although no row says so.
     pub in_doubt: bool,
-    /// See [`leave::dependent`].
+    /// See [`removal::dependent`].
     pub dependent: usize,
     /// See [`crate::scheduler::Plan::obstacles`].
     pub obstacles: Vec<String>,
 }
 
 impl Cluster {
-    /// The chunkservers that `what` names, or all. For `within`, see [`leave::dependent`].
+    /// The chunkservers that `what` names, or all. For `within`, see [`removal::dependent`].
     ///
     /// # Errors
     /// `NotFound` if it names none.
@@ -96,7 +96,7 @@ impl Cluster {
                     || ids.iter().any(|id| {
                         may_yet_vote(state, &self.context.topology(), *id, Instant::now())
                     }),
-                dependent: leave::dependent(&view, &ids, within),
+                dependent: removal::dependent(&view, &ids, within),
                 obstacles: self.plans.memory().obstacles.clone(),
             })
         };
@@ -196,7 +196,7 @@ fn commands(
             ));
         }
         Wish::Drain => {
-            leave::may_drain(view, ids, limits).map_err(Refusal::precondition)?;
+            removal::may_drain(view, ids, limits).map_err(Refusal::precondition)?;
             Decision::Drain(chunkservers)
         }
         Wish::Lose => {
@@ -220,7 +220,7 @@ fn commands(
             )));
         }
         Wish::Maintain(time) => {
-            leave::may_maintain(view, ids).map_err(Refusal::precondition)?;
+            removal::may_maintain(view, ids).map_err(Refusal::precondition)?;
             let now_ms = unix_ms();
             Decision::Maintain { chunkservers, now_ms, until_ms: now_ms + time.as_millis() as u64 }
         }

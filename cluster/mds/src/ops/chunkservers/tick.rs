@@ -4,7 +4,7 @@
 
 use super::Cluster;
 use crate::clock::unix_ms;
-use crate::scheduler::memory::Memory;
+use crate::scheduler::operator_history::Memory;
 use crate::scheduler::topology::ServerState;
 use crate::scheduler::{self, Limits, Operator, View};
 use crate::state::MetaState;

@@ -3,9 +3,9 @@
 //! Called by [`super::condition`].
 
 use super::Scene;
+use super::phrases::{LINES_MAX, NAMED_MAX, are, have, span};
 use super::survey::{Health, Survey, Trouble};
 use super::time_left::{Goal, Speeds};
-use super::words::{LINES_MAX, NAMED_MAX, are, have, span};
 use crate::condition::{Condition, Writes};
 use crate::ops::trust_plan::named;
 use crate::state::MetaState;

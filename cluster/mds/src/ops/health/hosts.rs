@@ -1,7 +1,7 @@
 //! Warnings of plain text, of certificates, of the authority, and of workers that other hosts can
 //! not reach.
 
-use super::words::{LINES_MAX, span};
+use super::phrases::{LINES_MAX, span};
 use crate::condition::Condition;
 use crate::ops::soft_state::host_reports::outward;
 use crate::ops::trust_plan::View;

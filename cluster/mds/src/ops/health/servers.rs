@@ -4,8 +4,8 @@
 //! Called by [`super::condition`]. A chunkserver without replicas does no harm, so most warnings
 //! leave it out.
 
+use super::phrases::{LINES_MAX, are, have, names, span};
 use super::survey::{Survey, Trouble};
-use super::words::{LINES_MAX, are, have, names, span};
 use super::{Scene, is_unspecified};
 use crate::condition::{Condition, Writes};
 use crate::scheduler::topology::Unsound;

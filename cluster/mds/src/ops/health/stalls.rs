@@ -4,7 +4,7 @@
 //! of themselves.
 
 use super::Scene;
-use super::words::{LINES_MAX, names, span};
+use super::phrases::{LINES_MAX, names, span};
 use crate::condition::{Condition, Writes};
 use crate::ops::soft_state::leases::Leases;
 use crate::scheduler::topology::{Cause, Demotion, GatewayReport, VolumeWait};

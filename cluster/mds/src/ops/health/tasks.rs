@@ -1,6 +1,6 @@
 //! Warnings about workers, tasks, backups and schedules.
 
-use super::words::LINES_MAX;
+use super::phrases::LINES_MAX;
 use crate::condition::{Condition, Writes};
 use crate::ops::soft_state::worker_registry::WorkerRegistry;
 use crate::state::MetaState;

@@ -1,7 +1,7 @@
 //! What operators do: they add and remove hosts, open and close the cluster, and replace the
 //! authority.
 
-use super::{Hosts, log, workers};
+use super::{Hosts, log, worker_role};
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::ops::trust_plan::name_all;
@@ -85,7 +85,7 @@ pub(super) fn roles_for(
     }
     if !is_restricted
         && seen.is_some_and(|host| host.has_worker)
-        && workers::is_storable(view.state)
+        && worker_role::is_storable(view.state)
     {
         roles.insert(Role::Worker);
     }
@@ -112,7 +112,7 @@ impl Hosts {
                 names.len()
             )));
         }
-        context.meta_log.peek(|state| workers::check_roles(state, &roles))?;
+        context.meta_log.peek(|state| worker_role::check_roles(state, &roles))?;
         context.reports().own.is_inviting = true;
         self.prepare(context).await?;
         while Self::is_too_early(context) {

@@ -5,7 +5,7 @@ use super::keyring::{self, Keys};
 use super::{Hosts, log, policy};
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
-use crate::ops::hosts::key_holder::Holder;
+use crate::ops::hosts::key_client::Holder;
 use crate::ops::trust_plan;
 use crate::ops::trust_plan::internal;
 use crate::state::hosts::{HostCommand, Plain, Register};

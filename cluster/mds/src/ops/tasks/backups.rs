@@ -1,7 +1,7 @@
 //! Orders, deletes and checks backups.
 
 use super::Tasks;
-use super::relay::random_id;
+use super::store_queries::random_id;
 use crate::ops::snapshot::Origin;
 use crate::ops::soft_state::store_query::Question;
 use crate::state::MetaState;

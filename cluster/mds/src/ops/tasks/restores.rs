@@ -2,7 +2,7 @@
 //! then makes the volume.
 
 use super::Tasks;
-use super::relay::random_id;
+use super::store_queries::random_id;
 use crate::clock::unix_ms;
 use crate::ops::soft_state::store_query::{Listed, Question, Reply};
 use crate::ops::volume::{check_count, check_name, check_size};

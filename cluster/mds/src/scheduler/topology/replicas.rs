@@ -2,7 +2,7 @@
 //!
 //! A part of [`Topology`]. No question about one copyset looks at the others.
 
-use super::pace::Pace;
+use super::follower_lag::Pace;
 use super::{Heartbeat, ReplicaReport, Topology};
 use spline_types::{ChunkserverId, CopysetId, ReplicaId};
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
 //! The answer to `Status`.
 
 use super::raw;
-use crate::ops::chunkservers::watch::{Left, ServerStatus, Status};
+use crate::ops::chunkservers::status::{Left, ServerStatus, Status};
 use crate::ops::health::survey::Health;
 use crate::scheduler::topology::Cause;
 use crate::service::millis;

@@ -1,8 +1,8 @@
 //! The rules of the task table. Every command goes through its encoding, and the rows that it marks
 //! must rebuild the state.
 
-use super::cleanup::{RESTORE_LIMIT_MS, SWEEP_EVERY_MS};
 use super::tasks::{FAILURES_MAX, HISTORY_MAX};
+use super::upkeep::{RESTORE_LIMIT_MS, SWEEP_EVERY_MS};
 use super::*;
 use crate::condition::{Condition, Warning};
 use crate::state::command::snapshots::{Cut, Done, Fate, NewClone, Part, SnapshotCommand, Turns};

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::ops::hosts::admin::roles_for;
-use crate::ops::hosts::workers::{check_roles, too_old};
+use crate::ops::hosts::worker_role::{check_roles, too_old};
 use crate::ops::soft_state::worker_registry::Worker;
 
 fn raise(lab: &mut Lab, level: Level) {

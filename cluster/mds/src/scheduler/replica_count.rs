@@ -2,11 +2,11 @@
 
 use super::domains::Shared;
 use super::round::{COPIES_MAX, Round};
-use super::{CopysetView, recover};
+use super::{CopysetView, rebuild};
 use crate::state::record::Reason;
 use spline_types::ChunkserverId;
 
-/// Orders changes for copysets that [`recover`] has nothing to do for.
+/// Orders changes for copysets that [`rebuild`] has nothing to do for.
 pub(super) fn correct(round: &mut Round) {
     let (view, domains, wanted) = (round.view, round.domains, round.limits.replicas);
     for copyset in view.copysets.iter().filter(|_| view.is_complete) {
@@ -16,7 +16,7 @@ pub(super) fn correct(round: &mut Round) {
         let is_right = members.len() == wanted && (1..servers.len()).all(is_apart);
         if is_right
             || members.iter().any(|id| view.server_is(*id, |server| server.is_draining))
-            || !recover::lost(round, copyset).is_empty()
+            || !rebuild::lost(round, copyset).is_empty()
         {
             continue;
         }

@@ -1,0 +1,154 @@
+//! Volumes and their segments, from creation to deletion.
+
+use super::*;
+
+#[tokio::test]
+async fn volumes_are_created_grown_renamed_and_deleted() {
+    let dir = tempfile::tempdir().expect("directory");
+    let mut lab = Lab::start(config(dir.path())).await;
+    let created = lab.create("a", GIB).await.expect("created");
+    assert_eq!((created.id, created.block_size, created.on_unavailable.as_str()), (1, 512, "wait"));
+    assert_eq!(lab.create("a", GIB).await, Err(Code::AlreadyExists));
+    assert_eq!(lab.create("../x", GIB).await, Err(Code::InvalidArgument));
+    assert_eq!(lab.create("file:/srv/x", GIB).await, Err(Code::InvalidArgument), "a local file");
+    assert_eq!(lab.create("b", 1000).await, Err(Code::InvalidArgument));
+    assert_eq!(lab.create("b", (64 << 40) + 4096).await, Err(Code::InvalidArgument));
+    lab.create("b", 1 << 20).await.expect("created");
+    let resize = |size_bytes| pb::ResizeVolumeRequest { name: "a".into(), size_bytes };
+    assert_eq!(
+        lab.volumes.resize(resize(2 * GIB)).await.expect("grown").into_inner().size_bytes,
+        2 * GIB
+    );
+    let shrink = lab.volumes.resize(resize(GIB)).await.expect_err("refused");
+    assert_eq!(shrink.code(), Code::FailedPrecondition);
+    assert!(shrink.message().contains("can not shrink"), "{}", shrink.message());
+    let rename =
+        |to: &str| pb::RenameVolumeRequest { name: "a".into(), new_name: to.into(), force: false };
+    assert_eq!(
+        lab.volumes.rename(rename("b")).await.expect_err("refused").code(),
+        Code::AlreadyExists
+    );
+    let refused = lab.volumes.rename(rename("file:c")).await.expect_err("a local file");
+    assert!(
+        refused.code() == Code::InvalidArgument && refused.message().contains("choose another"),
+        "{refused}"
+    );
+    lab.volumes.rename(rename("c")).await.expect("renamed");
+    assert_eq!(lab.get("a").await, Err(Code::NotFound));
+    lab.volumes
+        .delete(pb::DeleteVolumeRequest {
+            name: "b".into(),
+            force: false,
+            snapshots: String::new(),
+        })
+        .await
+        .expect("deleted");
+    let listed = lab
+        .volumes
+        .list(pb::ListVolumesRequest::default())
+        .await
+        .expect("lists")
+        .into_inner()
+        .volumes;
+    assert_eq!(listed.iter().map(|volume| volume.name.as_str()).collect::<Vec<_>>(), ["c"]);
+    let again = lab.create("b", 1 << 20).await.expect("created");
+    assert_eq!(again.id, 3, "ids are not reused");
+    for (after, limit, names, next) in
+        [("", 0, "bc", None), ("", 1, "b", Some("b")), ("b", 1, "c", None), ("a", 9, "bc", None)]
+    {
+        let request = pb::ListVolumesRequest { after: after.into(), limit };
+        let page = lab.volumes.list(request).await.expect("lists").into_inner();
+        let listed: String = page.volumes.into_iter().map(|volume| volume.name).collect();
+        assert_eq!((listed.as_str(), page.next.as_deref()), (names, next));
+    }
+    let mut text = String::new();
+    encode(&mut text, &lab.registry).expect("encodes");
+    assert!(
+        text.contains(r#"spline_mds_requests_total{method="volumes.create",code="ok"} 3"#),
+        "{text}"
+    );
+    assert!(
+        text.contains(r#"spline_mds_commands_total{command="rename_volume",outcome="exists"} 1"#),
+        "{text}"
+    );
+    lab.mds.shutdown().await;
+}
+
+/// The gateway keeps serving a guest, but can not reach the metadata server.
+#[tokio::test]
+async fn a_volume_whose_gateway_is_silent_is_deleted_and_renamed_by_force_only() {
+    let dir = tempfile::tempdir().expect("directory");
+    let mut lab =
+        Lab::start(Config { lease: Duration::from_millis(100), ..config(dir.path()) }).await;
+    lab.create("a", GIB).await.expect("created");
+    lab.open("a", "g1", false).await.expect("opened");
+    let start = Instant::now();
+    while lab.get("a").await.expect("there").session.expect("open").lease_left_ms > 0 {
+        assert!(start.elapsed() < LIMIT, "the lease does not run out");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let rename = |force| pb::RenameVolumeRequest { name: "a".into(), new_name: "b".into(), force };
+    let delete = |name: &str, force| pb::DeleteVolumeRequest {
+        name: name.into(),
+        force,
+        snapshots: String::new(),
+    };
+    for refused in [
+        lab.volumes.rename(rename(false)).await.expect_err("a guest may write"),
+        lab.volumes.delete(delete("a", false)).await.expect_err("a guest may write"),
+    ] {
+        assert_eq!(refused.code(), Code::FailedPrecondition);
+        assert!(
+            refused
+                .message()
+                .contains("use --force if that host is gone for good: name=a gateway=g1"),
+            "{refused}"
+        );
+    }
+    lab.volumes.rename(rename(true)).await.expect("the host is gone for good");
+    lab.volumes.delete(delete("b", true)).await.expect("the host is gone for good");
+    lab.mds.shutdown().await;
+}
+
+#[tokio::test]
+async fn segments_are_allocated_once_and_their_space_comes_back() {
+    let dir = tempfile::tempdir().expect("directory");
+    let mut lab = Lab::start(config(dir.path())).await;
+    let volume = lab.create("a", 2 * GIB).await.expect("created").id;
+    let epoch = lab.open("a", "g1", false).await.expect("opened").epoch;
+    assert_eq!(lab.allocate(volume, epoch, 0).await, Err(Code::Unavailable), "no copysets yet");
+    lab.lead_all().await;
+    let copysets = lab.allocate(volume, epoch, 0).await.expect("allocated");
+    assert_eq!(copysets.len(), 64);
+    assert_eq!(lab.allocate(volume, epoch, 0).await, Ok(copysets.clone()), "idempotent");
+    assert_eq!(lab.allocate(volume, epoch, 2).await, Err(Code::InvalidArgument), "past the end");
+    let reopened = lab.open("a", "g1", false).await.expect("opened");
+    assert_eq!(reopened.segments, [pb::Segment { index: 0, copysets }]);
+    assert_eq!(lab.allocate(volume, epoch, 1).await, Err(Code::FailedPrecondition), "an old epoch");
+    let close = pb::CloseSessionRequest { volume_id: volume, epoch: reopened.epoch };
+    lab.sessions.close(close).await.expect("closed");
+    lab.volumes
+        .delete(pb::DeleteVolumeRequest {
+            name: "a".into(),
+            force: false,
+            snapshots: String::new(),
+        })
+        .await
+        .expect("deleted");
+    for (id, port) in [(1, 7001), (2, 7002), (3, 7003)] {
+        let reply = lab.heartbeat(id, port, Vec::new()).await;
+        assert_eq!(reply.reclaims.len(), 1, "for the copyset of the segment that it leads");
+        let routes =
+            lab.cluster.routes(pb::RoutesRequest::default()).await.expect("routes").into_inner();
+        let done = routes.routes.iter().filter(|route| route.leader == id).map(|route| {
+            let members: Vec<u64> = route.members.iter().copied().map(u64::from).collect();
+            pb::CopysetReport {
+                reclaimed_volumes: vec![volume],
+                ..leads(route.copyset, 1, &members)
+            }
+        });
+        let reply = lab.heartbeat(id, port, done.collect()).await;
+        assert_eq!(reply.reclaims, []);
+    }
+    lab.mds.shutdown().await;
+}
