@@ -79,7 +79,7 @@ impl MetaState {
                 self.changed.insert(Key::Counters);
                 Ok(Answer::Done)
             }
-            Command::Hosts(command) => self.change_hosts(command),
+            Command::Hosts(command) => self.change_hosts(command).map(|()| Answer::Done),
             Command::Members(command) => self.change_members(command),
             Command::Snapshots(command) => self.change_snapshots(command),
             Command::TaskTable(command, now_ms) => self.change_task_table(command, *now_ms),

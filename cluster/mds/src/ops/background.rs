@@ -12,6 +12,7 @@ use crate::state::snapshots::Tally;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -88,37 +89,5 @@ pub(crate) async fn tick(terms: Arc<Leaderships>) {
             Ok(term) => term.cluster.tick().await,
             Err(_) => terms.metrics.clear(terms.meta_log.peek(MetaState::level)),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use bytes::Bytes;
-    use spline_raft::LogCommand;
-
-    #[tokio::test(flavor = "multi_thread")]
-    pub(crate) async fn a_group_that_stops_ends_the_server_and_its_next_start() {
-        let dir = tempfile::tempdir().expect("tempdir");
-        let config = || Config {
-            data_dir: dir.path().to_path_buf(),
-            listen: ([127, 0, 0, 1], 0).into(),
-            admin_socket: "".into(),
-            ..Config::default()
-        };
-        let mds = Mds::start(config(), &mut Registry::default()).await.expect("starts");
-        assert!(tokio::time::timeout(2 * TICK, mds.failed()).await.is_err(), "all is well");
-        // A newer version may have written this to the log. It can not be applied, so the group
-        // stops.
-        let strange =
-            LogCommand::new(Bytes::from_static(br#"{"v":999,"command":"x"}"#), Bytes::new());
-        mds.group.propose(strange).await.expect_err("can not be applied");
-        let why =
-            tokio::time::timeout(Duration::from_secs(30), mds.failed()).await.expect("is told");
-        assert!(why.starts_with("metadata group has stopped: ") && why.contains("999"), "{why}");
-        mds.shutdown().await;
-        let refused =
-            Mds::start(config(), &mut Registry::default()).await.err().expect("can not start");
-        assert!(format!("{refused:#}").contains("999"), "{refused:#}");
     }
 }

@@ -51,7 +51,7 @@ pub struct Tasks {
     /// The backups that are being deleted.
     deleting: Mutex<Vec<Weak<Address>>>,
     /// Workers call another term by now.
-    over: AtomicBool,
+    pub(in crate::ops) over: AtomicBool,
 }
 
 impl Tasks {

@@ -68,7 +68,7 @@ impl View<'_> {
             .chain(self.reports.own.address)
     }
 
-    pub(super) fn is_settled(&self) -> bool {
+    pub(in crate::ops) fn is_settled(&self) -> bool {
         self.reports.unsettled_for(self.now).is_zero()
     }
 
@@ -339,7 +339,7 @@ pub fn due(
 
 /// The hosts' names: those of their kernels, or made of an address where that name is unknown or
 /// not unique.
-pub(super) fn name_all(
+pub(in crate::ops) fn name_all(
     register: &Register,
     outsiders: &[Outsider],
 ) -> Result<BTreeMap<HostName, Outsider>, Refusal> {

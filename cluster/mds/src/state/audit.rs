@@ -7,7 +7,7 @@
 use super::MetaState;
 use super::key::Key;
 use crate::state::command::{Answer, Command, Outcome};
-use crate::state::record::audit::{End, Entry};
+use crate::state::record::audit::Entry;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -73,6 +73,7 @@ impl MetaState {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::record::audit::End;
     use spline_types::{Level, VolumeId};
 
     fn command(call: u64, end: End, change: Option<Command>) -> Command {

@@ -11,6 +11,8 @@ pub mod tasks;
 
 use crate::state::json::{block_size, id, ids, text};
 use crate::state::record::Gateway;
+use crate::state::record::members::MemberId;
+use crate::state::record::members::Settings;
 use crate::state::refusal::Refusal;
 use serde::{Deserialize, Serialize};
 use spline_types::{

@@ -1,7 +1,7 @@
 //! The keys of the rows, by which the state tells the tables what has changed.
 
+use crate::state::json::id;
 use crate::state::record::snapshots::SnapshotId;
-use crate::state::record::{Chunkserver, Copyset, Counters, Deletion, Segment, Volume};
 use serde::{Deserialize, Serialize};
 use spline_types::{ChunkserverId, CopysetId, SegmentIndex, VolumeId};
 

@@ -5,7 +5,7 @@ use super::MetaState;
 use super::key::Key;
 use crate::state::command::MemberCommand;
 use crate::state::command::{Answer, Outcome};
-use crate::state::record::members::{Member, MemberId, Roster, Settings};
+use crate::state::record::members::{Member, Roster, Settings};
 use crate::state::refusal::Refusal;
 use std::net::SocketAddr;
 
@@ -80,6 +80,7 @@ impl MetaState {
 mod tests {
     use super::*;
     use crate::state::command::Command;
+    use crate::state::record::members::MemberId;
     use spline_types::Level;
 
     #[test]

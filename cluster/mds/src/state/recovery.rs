@@ -12,10 +12,17 @@ use super::key::Key;
 use super::record::{Chunkserver, Copyset, Run, Segment, Session, Volume};
 use super::task_table::IDS_PER_MS;
 use super::{MetaState, RESTORE_GAP};
+use crate::state::command::recovery::Claim;
+use crate::state::command::recovery::Found;
+use crate::state::command::recovery::Group;
+use crate::state::command::recovery::Step;
+use crate::state::command::recovery::Testimony;
 use crate::state::command::{Answer, Command, Outcome};
 use crate::state::placement::SEGMENT_COPYSETS;
+use crate::state::record::Restored;
+use crate::state::record::Writer;
 use crate::state::refusal::Refusal;
-use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES, SEGMENT_CHUNKS};
+use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES};
 use spline_types::{
     BlockSize, ChunkserverId, CopysetId, Epoch, Level, OnUnavailable, SegmentIndex, VolumeId,
     VolumeLimits, VolumeName,

@@ -11,7 +11,6 @@ use super::key::Key;
 use super::record::{Chunkserver, Copyset};
 use crate::state::command::replicas::Decision;
 use crate::state::command::{Answer, Outcome};
-use crate::state::json::{id, ids};
 use crate::state::record::{Change, Reason};
 use crate::state::refusal::Refusal;
 use spline_types::{ChunkserverId, CopysetId, ReplicaId};

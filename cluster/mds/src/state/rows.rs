@@ -5,7 +5,7 @@
 
 use super::MetaState;
 use super::record::{Chunkserver, Copyset, Counters, Deletion, Segment, Volume};
-use crate::state::json::{id, ids};
+use crate::state::json::ids;
 use crate::state::key::Key;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,6 @@ use super::{
     Roles, Signing,
 };
 use crate::state::MetaState;
-use crate::state::command::{Answer, Outcome};
 use crate::state::key::Key;
 use crate::state::refusal::Refusal;
 use serde::{Deserialize, Serialize};
@@ -70,7 +69,7 @@ pub enum HostCommand {
 }
 
 impl MetaState {
-    pub(in crate::state) fn change_hosts(&mut self, command: &HostCommand) -> Outcome {
+    pub(in crate::state) fn change_hosts(&mut self, command: &HostCommand) -> Result<(), Refusal> {
         let mut register = self.register.clone();
         register.apply(command)?;
         if let HostCommand::Join(hash, signing, Some(from)) = command
@@ -88,7 +87,7 @@ impl MetaState {
             self.register = register;
             self.changed.insert(Key::Hosts);
         }
-        Ok(Answer::Done)
+        Ok(())
     }
 }
 

@@ -3,8 +3,17 @@
 mod random;
 
 use super::*;
+use crate::state::command::snapshots::Cut;
+use crate::state::command::snapshots::Done;
+use crate::state::command::snapshots::Fate;
+use crate::state::command::snapshots::NewClone;
+use crate::state::command::snapshots::NewVolume;
+use crate::state::command::snapshots::Part;
+use crate::state::command::snapshots::Turns;
 use crate::state::command::{Command, Members};
 use crate::state::record::Gateway;
+use crate::state::record::snapshots::Order;
+use crate::state::record::snapshots::Source;
 use crate::state::refusal::RefusalKind as Kind;
 use crate::storage::tables::Store;
 use SnapshotCommand::{Abandon, BeginCut, Bury, DeleteVolume, FinishCut, Hide, Rename, RollBack};

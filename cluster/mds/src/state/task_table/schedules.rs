@@ -7,7 +7,6 @@
 use super::{ROWS_MAX, Row, TaskTable, require_room};
 use crate::state::command::tasks::RunResult;
 use crate::state::command::tasks::TaskCommand;
-use crate::state::json::{ids, text};
 use crate::state::key::Key;
 use crate::state::record::snapshots::SnapshotId;
 use crate::state::record::tasks::{RowId, Schedule, Stage, Task};

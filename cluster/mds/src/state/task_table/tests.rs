@@ -6,9 +6,16 @@ use super::upkeep::{RESTORE_LIMIT_MS, SWEEP_EVERY_MS};
 use super::*;
 use crate::condition::{Condition, Warning};
 use crate::state::command::snapshots::{Cut, Done, Fate, NewClone, Part, SnapshotCommand, Turns};
+use crate::state::command::tasks::Ending;
 use crate::state::command::tasks::TaskCommand::*;
 use crate::state::command::{Answer, Command, Members, Outcome};
+use crate::state::record::audit::End;
 use crate::state::record::snapshots::{Layer, Source};
+use crate::state::record::tasks::Address;
+use crate::state::record::tasks::Attempt;
+use crate::state::record::tasks::Findings;
+use crate::state::record::tasks::Location;
+use crate::state::record::tasks::Progress;
 use spline_types::{BlockSize, ChunkserverId, CopysetId, Level, OnUnavailable, SegmentIndex};
 
 const HOUR: u64 = 3_600_000;
