@@ -55,10 +55,11 @@ pub struct MetaState {
     copysets: BTreeMap<CopysetId, Copyset>,
     places: replicas::Places,
     register: hosts::Register,
-    snapshots: snapshots::Snapshots,
+    snapshots: snapshots::SnapshotTable,
     task_table: task_table::TaskTable,
     audit: audit::Log,
-    /// Rows that have changed since the last [`MetaState::take_changed`].
+    /// Rows that have changed since the last [`MetaState::take_changed`]. The snapshots and the
+    /// task table note those that their own methods change.
     changed: BTreeSet<Key>,
 }
 
@@ -286,7 +287,10 @@ impl MetaState {
 
     /// Returns the rows that have changed since the last call.
     pub fn take_changed(&mut self) -> BTreeSet<Key> {
-        std::mem::take(&mut self.changed)
+        let mut changed = std::mem::take(&mut self.changed);
+        changed.extend(std::mem::take(&mut self.snapshots.changed));
+        changed.extend(std::mem::take(&mut self.task_table.changed));
+        changed
     }
 }
 

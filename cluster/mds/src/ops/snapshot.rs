@@ -149,7 +149,10 @@ impl Snapshots {
     /// `NotFound` if it is dead for sure. `Unavailable` in any doubt, so that guests wait.
     pub async fn keep(&self, id: SnapshotId, reader: Reader) -> Result<(), Refusal> {
         let kept = self.context.meta_log.read(|state| {
-            let granted = state.ready(id).map(|_| self.readers().grant(id, reader, Instant::now()));
+            let granted = state
+                .snapshots()
+                .ready(id)
+                .map(|_| self.readers().grant(id, reader, Instant::now()));
             state.require_recovered().and(granted)
         });
         match kept.await? {

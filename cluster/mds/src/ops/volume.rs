@@ -64,10 +64,11 @@ impl VolumeInfo {
             lease_left: Duration::ZERO,
             waiter: None,
             bytes_stored: 0,
-            snapshots: state.listed_of(volume.id).count() as u32,
+            snapshots: state.snapshots().listed_of(volume.id).count() as u32,
             parent: state.parent(volume),
             layers: state.layers(volume).count() as u32,
             rollback: state
+                .snapshots()
                 .rollback(volume.id)
                 .map(|(to, pending_order)| (state.title(to), pending_order.clone())),
         }

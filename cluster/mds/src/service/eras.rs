@@ -79,7 +79,7 @@ fn opened(
         .owner(id.volume)
         .ok_or_else(|| Refusal::internal(format!("a snapshot has no volume: id={}", id.volume)))?;
     Ok(pb::OpenSnapshotReply {
-        snapshot: Some(snapshot(SnapshotInfo::of(state, id, state.ready(id)?))),
+        snapshot: Some(snapshot(SnapshotInfo::of(state, id, state.snapshots().ready(id)?))),
         block_size: volume.block_size.bytes(),
         on_unavailable: volume.on_unavailable.to_string(),
         layers: layers(state, state.chain(Some(&top))),

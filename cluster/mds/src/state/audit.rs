@@ -41,6 +41,23 @@ impl Log {
         self.rows.insert(number, (entry.call, row.into()));
         self.numbers.insert(entry.call, number);
     }
+
+    /// Adds an entry, or replaces that of the same call. Returns the rows that have changed.
+    fn append(&mut self, entry: &Entry) -> Vec<Key> {
+        let next = self.rows.last_key_value().map_or(1, |(last, _)| last + 1);
+        let number = self.numbers.get(&entry.call).copied().unwrap_or(next);
+        let row = serde_json::to_vec(entry).expect("entries hold only what JSON can write");
+        self.put(number, entry, &row);
+
+        let mut changed = vec![Key::Audit(number)];
+        if self.rows.len() > ENTRIES_MAX
+            && let Some((oldest, (call, _))) = self.rows.pop_first()
+        {
+            self.numbers.remove(&call);
+            changed.push(Key::Audit(oldest));
+        }
+        changed
+    }
 }
 
 impl MetaState {
@@ -51,21 +68,7 @@ impl MetaState {
 
     pub(super) fn apply_audited(&mut self, entry: &Entry, change: Option<&Command>) -> Outcome {
         let answer = change.map_or(Ok(Answer::Done), |change| self.apply(change))?;
-        let log = &mut self.audit;
-        let next = log.rows.last_key_value().map_or(1, |(last, _)| last + 1);
-        let number = log.numbers.get(&entry.call).copied().unwrap_or(next);
-        log.put(
-            number,
-            entry,
-            &serde_json::to_vec(entry).expect("entries hold only what JSON can write"),
-        );
-        self.changed.insert(Key::Audit(number));
-        if log.rows.len() > ENTRIES_MAX
-            && let Some((oldest, (call, _))) = log.rows.pop_first()
-        {
-            log.numbers.remove(&call);
-            self.changed.insert(Key::Audit(oldest));
-        }
+        self.changed.extend(self.audit.append(entry));
         Ok(answer)
     }
 }

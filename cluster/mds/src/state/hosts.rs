@@ -182,6 +182,11 @@ impl HostRow {
 }
 
 impl Register {
+    /// The name in the certificate of a chunkserver's host, if the cluster has seen one.
+    pub fn host_name(&self, id: spline_types::ChunkserverId) -> Option<&str> {
+        self.owners.get(&id.get()).map(|name| name.as_str())
+    }
+
     /// Whether the cluster has an authority.
     pub fn exists(&self) -> bool {
         !self.authorities.is_empty()

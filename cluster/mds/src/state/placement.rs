@@ -275,16 +275,5 @@ fn choose(slots: &[Slot], share: u64, random: &mut impl Rng) -> Vec<Slot> {
     chosen
 }
 
-/// How often each chunkserver occurs.
-pub fn count_replicas<'a>(
-    copysets: impl IntoIterator<Item = &'a [ChunkserverId]>,
-) -> BTreeMap<ChunkserverId, usize> {
-    let mut counts = BTreeMap::new();
-    for member in copysets.into_iter().flatten() {
-        *counts.entry(*member).or_insert(0) += 1;
-    }
-    counts
-}
-
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,7 @@
 //! Converts the state to rows and back, for the tables and for snapshots.
 //!
 //! Called by [`crate::storage::tables`] and [`crate::storage::dump`]. Names and chunk counts are
-//! not stored: [`MetaState::from_rows`] computes them again.
+//! not stored: [`Loading`] computes them again.
 
 use super::MetaState;
 use super::record::{Chunkserver, Copyset, Counters, Deletion, Segment, Volume};
@@ -29,7 +29,7 @@ impl Loading {
     /// Fails if rows contradict each other.
     pub(crate) fn finish(mut self) -> Result<MetaState, String> {
         self.0.derive()?;
-        self.0.changed.clear();
+        self.0.take_changed();
         Ok(self.0)
     }
 }
@@ -60,7 +60,7 @@ impl MetaState {
             Key::Counters => Some(write(&self.counters)),
             Key::Hosts => self.register.exists().then(|| write(&self.register)),
             Key::Volume(id) => self.owner(id).map(write),
-            Key::Snapshot(id) => self.snapshot(id).map(write),
+            Key::Snapshot(id) => self.snapshots.get(id).map(write),
             Key::PendingOrders(id) => self.snapshots.pending_orders.get(&id).map(write),
             Key::Audit(number) => self.audit.row(number),
             Key::TaskTable(id) => self.task_table.row(id).as_ref().map(write),
@@ -77,6 +77,7 @@ impl MetaState {
     ///
     /// # Errors
     /// Names a row that can not be read or contradicts others.
+    #[cfg(test)]
     pub fn from_rows(rows: impl IntoIterator<Item = (Key, Vec<u8>)>) -> Result<Self, String> {
         let mut loading = Loading::default();
         rows.into_iter().try_for_each(|(key, row)| loading.put(key, &row))?;
@@ -89,9 +90,9 @@ impl MetaState {
             Key::Hosts => self.register = read(key, row)?,
             Key::Volume(_) => self.put_volume(read::<Volume>(key, row)?),
             Key::Snapshot(id) => self.snapshots.set(id, Some(read(key, row)?)),
-            Key::PendingOrders(id) => self.put_pending_orders(id, read(key, row)?),
+            Key::PendingOrders(id) => self.snapshots.put_pending_orders(id, read(key, row)?),
             Key::Audit(number) => self.audit.put(number, &read(key, row)?, row),
-            Key::TaskTable(id) => self.put_task_row(id, read(key, row)?),
+            Key::TaskTable(id) => self.task_table.put(id, read(key, row)?),
             Key::Segment(id, index) => {
                 let SegmentRow(turns) = read(key, row)?;
                 let segment = Segment::new(&turns).ok_or_else(|| {

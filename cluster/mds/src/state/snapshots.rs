@@ -29,9 +29,9 @@ use spline_types::{CopysetId, Level, VolumeId, VolumeName};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{RangeBounds, RangeInclusive};
 
-/// The rows and their indexes.
+/// The snapshots, the orders to copysets about them, and their indexes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Snapshots {
+pub struct SnapshotTable {
     pub(super) rows: BTreeMap<SnapshotId, Snapshot>,
     pub(super) pending_orders: BTreeMap<VolumeId, Vec<PendingOrder>>,
     /// Deleted volumes that still have snapshots.
@@ -45,6 +45,8 @@ pub(super) struct Snapshots {
     loose: BTreeSet<SnapshotId>,
     provisional: BTreeSet<VolumeId>,
     listed: usize,
+    /// Rows that have changed since the last [`MetaState::take_changed`].
+    pub(super) changed: BTreeSet<Key>,
 }
 
 /// How many there are of each.
@@ -61,6 +63,11 @@ pub struct Tally {
 }
 
 impl MetaState {
+    /// The snapshots.
+    pub fn snapshots(&self) -> &SnapshotTable {
+        &self.snapshots
+    }
+
     pub(super) fn change_snapshots(&mut self, command: &SnapshotCommand) -> Outcome {
         self.require_snapshots("this change")?;
         match command {
@@ -68,10 +75,12 @@ impl MetaState {
             SnapshotCommand::FinishCut(cut) => self.finish_cut(cut)?,
             SnapshotCommand::TakeSession(volume, epoch) => self.take_session(*volume, *epoch)?,
             SnapshotCommand::Rename(id, name) => self.rename_snapshot(*id, name)?,
-            SnapshotCommand::Hide(id) => self.hide(*id),
+            SnapshotCommand::Hide(id) => self.snapshots.mark_deleted(*id),
             SnapshotCommand::Bury(ids) => self.bury(ids),
             SnapshotCommand::RollBack(id, epoch) => self.roll_back(*id, *epoch)?,
-            SnapshotCommand::Done(done) => done.iter().for_each(|done| self.carried_out(done)),
+            SnapshotCommand::Done(done) => {
+                done.iter().for_each(|done| self.snapshots.note_done(done))
+            }
             SnapshotCommand::Clone(clone) => return self.create_clone(clone).map(Answer::Volume),
             SnapshotCommand::DeleteVolume(volume, epoch, fate) => {
                 self.delete_with(*volume, *epoch, *fate)?
@@ -104,44 +113,6 @@ impl MetaState {
         }
     }
 
-    /// A snapshot in any stage.
-    pub fn snapshot(&self, id: SnapshotId) -> Option<&Snapshot> {
-        self.snapshots.rows.get(&id)
-    }
-
-    /// A snapshot that may be read.
-    ///
-    /// # Errors
-    /// `NotFound`.
-    pub fn ready(&self, id: SnapshotId) -> Result<&Snapshot, Refusal> {
-        self.snapshot(id).filter(|row| row.stage != Stage::Cutting).ok_or_else(|| gone(id))
-    }
-
-    fn listed(&self, id: SnapshotId) -> Result<&Snapshot, Refusal> {
-        self.snapshot(id).filter(|row| row.stage == Stage::Listed).ok_or_else(|| gone(id))
-    }
-
-    /// The snapshots in a range, in any stage.
-    pub fn snapshots(
-        &self,
-        range: impl RangeBounds<SnapshotId>,
-    ) -> impl DoubleEndedIterator<Item = (SnapshotId, &Snapshot)> {
-        self.snapshots.rows.range(range).map(|(id, row)| (*id, row))
-    }
-
-    /// The snapshots of a volume in any stage, the oldest first.
-    pub fn snapshots_of(
-        &self,
-        volume: VolumeId,
-    ) -> impl DoubleEndedIterator<Item = (SnapshotId, &Snapshot)> {
-        self.snapshots(SnapshotId::all_of(volume))
-    }
-
-    /// The listed ones of them.
-    pub fn listed_of(&self, volume: VolumeId) -> impl Iterator<Item = (SnapshotId, &Snapshot)> {
-        self.snapshots_of(volume).filter(|(_, row)| row.stage == Stage::Listed)
-    }
-
     /// A volume, even if it was deleted and only its snapshots live.
     pub fn owner(&self, id: VolumeId) -> Option<&Volume> {
         self.volumes.get(&id).or_else(|| self.snapshots.retired.get(&id))
@@ -159,37 +130,9 @@ impl MetaState {
         retired.map(|(_, id)| id).chain(self.names.get(name)).copied().collect()
     }
 
-    /// The snapshots that are not listed and have no clone.
-    pub fn loose(&self) -> impl Iterator<Item = SnapshotId> {
-        self.snapshots.loose.iter().copied()
-    }
-
     /// The provisional volumes.
     pub fn provisional(&self) -> impl Iterator<Item = &Volume> {
         self.snapshots.provisional.iter().filter_map(|id| self.volume(*id))
-    }
-
-    /// The figures for gauges.
-    pub fn tally(&self) -> Tally {
-        let Snapshots { rows, listed, children, owed, .. } = &self.snapshots;
-        Tally {
-            listed: *listed,
-            hidden: rows.len() - listed,
-            clones: children.len(),
-            orders: owed.len(),
-        }
-    }
-
-    /// Adds or replaces the row of a snapshot.
-    pub(super) fn put_snapshot(&mut self, id: SnapshotId, row: Snapshot) {
-        self.snapshots.set(id, Some(row));
-        self.changed.insert(Key::Snapshot(id));
-    }
-
-    /// Removes the row of a snapshot. Copysets are not told.
-    pub(super) fn remove_snapshot(&mut self, id: SnapshotId) {
-        self.snapshots.set(id, None);
-        self.changed.insert(Key::Snapshot(id));
     }
 
     /// Adds or replaces the row of a volume. Needed for every change of its name, its layer, or
@@ -225,7 +168,88 @@ impl MetaState {
     }
 }
 
-impl Snapshots {
+impl SnapshotTable {
+    /// A snapshot in any stage.
+    pub fn get(&self, id: SnapshotId) -> Option<&Snapshot> {
+        self.rows.get(&id)
+    }
+
+    /// A snapshot that may be read.
+    ///
+    /// # Errors
+    /// `NotFound`.
+    pub fn ready(&self, id: SnapshotId) -> Result<&Snapshot, Refusal> {
+        self.get(id).filter(|row| row.stage != Stage::Cutting).ok_or_else(|| gone(id))
+    }
+
+    fn listed(&self, id: SnapshotId) -> Result<&Snapshot, Refusal> {
+        self.get(id).filter(|row| row.stage == Stage::Listed).ok_or_else(|| gone(id))
+    }
+
+    /// The snapshots in a range, in any stage.
+    pub fn range(
+        &self,
+        range: impl RangeBounds<SnapshotId>,
+    ) -> impl DoubleEndedIterator<Item = (SnapshotId, &Snapshot)> {
+        self.rows.range(range).map(|(id, row)| (*id, row))
+    }
+
+    /// The snapshots of a volume in any stage, the oldest first.
+    pub fn of_volume(
+        &self,
+        volume: VolumeId,
+    ) -> impl DoubleEndedIterator<Item = (SnapshotId, &Snapshot)> {
+        self.range(SnapshotId::all_of(volume))
+    }
+
+    /// The listed ones of them.
+    pub fn listed_of(&self, volume: VolumeId) -> impl Iterator<Item = (SnapshotId, &Snapshot)> {
+        self.of_volume(volume).filter(|(_, row)| row.stage == Stage::Listed)
+    }
+
+    /// The snapshots that are not listed and have no clone.
+    pub fn loose(&self) -> impl Iterator<Item = SnapshotId> {
+        self.loose.iter().copied()
+    }
+
+    /// The figures for gauges.
+    pub fn tally(&self) -> Tally {
+        let SnapshotTable { rows, listed, children, owed, .. } = self;
+        Tally {
+            listed: *listed,
+            hidden: rows.len() - listed,
+            clones: children.len(),
+            orders: owed.len(),
+        }
+    }
+
+    /// Adds or replaces the row of a snapshot.
+    pub(super) fn put(&mut self, id: SnapshotId, row: Snapshot) {
+        self.set(id, Some(row));
+        self.changed.insert(Key::Snapshot(id));
+    }
+
+    /// Removes the row of a snapshot. Copysets are not told.
+    pub(super) fn remove(&mut self, id: SnapshotId) {
+        self.set(id, None);
+        self.changed.insert(Key::Snapshot(id));
+    }
+
+    /// The clones that need these layers, for their content or a snapshot. They may be deleted.
+    pub fn children(&self, layers: RangeInclusive<SnapshotId>) -> impl Iterator<Item = VolumeId> {
+        self.children.range(with_any_volume(layers)).map(|(_, clone)| *clone)
+    }
+
+    pub(super) fn mark_deleted(&mut self, id: SnapshotId) {
+        if let Ok(row) = self.listed(id) {
+            self.put(id, Snapshot { stage: Stage::Hidden, ..row.clone() });
+        }
+    }
+
+    fn ids_of(&self, volume: VolumeId) -> Vec<SnapshotId> {
+        self.of_volume(volume).map(|(id, _)| id).collect()
+    }
+
     pub(super) fn set(&mut self, id: SnapshotId, row: Option<Snapshot>) {
         let count = |row: &Option<Snapshot>| {
             usize::from(row.as_ref().is_some_and(|row| row.stage == Stage::Listed))

@@ -73,6 +73,8 @@ pub struct TaskTable {
     pub chores: BTreeMap<RowId, Chore>,
     /// The snapshots that open tasks read.
     needed: BTreeSet<(SnapshotId, RowId)>,
+    /// Rows that have changed since the last [`MetaState::take_changed`].
+    pub(super) changed: BTreeSet<Key>,
 }
 
 impl TaskTable {
@@ -132,6 +134,34 @@ impl TaskTable {
             .or_else(|| self.pins.get(&id).cloned().map(Row::Pin))
             .or_else(|| self.chores.get(&id).cloned().map(Row::Chore))
     }
+
+    pub(super) fn put(&mut self, id: RowId, row: Row) {
+        self.remove(id);
+        match row {
+            Row::Last(last) => self.last = Some(last),
+            Row::Task(task) if matches!(task.stage, Stage::Waiting | Stage::Running) => {
+                self.needed.extend(task.work.backup().map(|backup| (backup.snapshot(), id)));
+                self.open.insert(id, *task);
+            }
+            Row::Task(task) => drop(self.ended.insert(id, *task)),
+            Row::Store(store) => drop(self.stores.insert(id, store)),
+            Row::Schedule(schedule) => drop(self.schedules.insert(id, schedule)),
+            Row::Pin(pin) => drop(self.pins.insert(id, pin)),
+            Row::Chore(chore) => drop(self.chores.insert(id, chore)),
+        }
+    }
+
+    fn remove(&mut self, id: RowId) {
+        if let Some(Task { work: Work::Backup(backup), .. }) = self.open.remove(&id) {
+            self.needed.remove(&(backup.snapshot(), id));
+        }
+        self.ended.remove(&id);
+        self.stores.remove(&id);
+        self.schedules.remove(&id);
+        self.pins.remove(&id);
+        self.chores.remove(&id);
+        self.changed.insert(Key::TaskTable(id));
+    }
 }
 
 impl Backup {
@@ -155,39 +185,9 @@ impl MetaState {
 
     fn add_task_row(&mut self, row: Row) -> RowId {
         let id = RowId(self.task_table.last().max(self.agenda_floor()).0 + 1);
-        self.put_task_row(COUNTER, Row::Last(id));
-        self.put_task_row(id, row);
+        self.task_table.put(COUNTER, Row::Last(id));
+        self.task_table.put(id, row);
         id
-    }
-
-    pub(super) fn put_task_row(&mut self, id: RowId, row: Row) {
-        self.remove_task_row(id);
-        let task_table = &mut self.task_table;
-        match row {
-            Row::Last(last) => task_table.last = Some(last),
-            Row::Task(task) if matches!(task.stage, Stage::Waiting | Stage::Running) => {
-                task_table.needed.extend(task.work.backup().map(|backup| (backup.snapshot(), id)));
-                task_table.open.insert(id, *task);
-            }
-            Row::Task(task) => drop(task_table.ended.insert(id, *task)),
-            Row::Store(store) => drop(task_table.stores.insert(id, store)),
-            Row::Schedule(schedule) => drop(task_table.schedules.insert(id, schedule)),
-            Row::Pin(pin) => drop(task_table.pins.insert(id, pin)),
-            Row::Chore(chore) => drop(task_table.chores.insert(id, chore)),
-        }
-    }
-
-    fn remove_task_row(&mut self, id: RowId) {
-        let task_table = &mut self.task_table;
-        if let Some(Task { work: Work::Backup(backup), .. }) = task_table.open.remove(&id) {
-            task_table.needed.remove(&(backup.snapshot(), id));
-        }
-        task_table.ended.remove(&id);
-        task_table.stores.remove(&id);
-        task_table.schedules.remove(&id);
-        task_table.pins.remove(&id);
-        task_table.chores.remove(&id);
-        self.changed.insert(Key::TaskTable(id));
     }
 }
 
@@ -230,7 +230,7 @@ impl MetaState {
             }
             TaskCommand::Restore { pin, clone, lazy } => self.restore_volume(pin, clone, lazy)?,
             TaskCommand::Release(pin) => self.release_pin(pin),
-            TaskCommand::Cleared(chore) => self.remove_task_row(chore),
+            TaskCommand::Cleared(chore) => self.task_table.remove(chore),
             TaskCommand::Schedule(volume, store, rule) => {
                 let next_ms = rule.next_after(now_ms);
                 self.set_schedule(volume, store, rule, next_ms)?;
@@ -239,9 +239,11 @@ impl MetaState {
                 self.set_schedule(volume, store, rule, next_ms)?;
             }
             TaskCommand::Decided(id, result) => self.end_run(id, result, now_ms),
-            TaskCommand::Unschedule(ids) => ids.into_iter().for_each(|id| self.remove_task_row(id)),
+            TaskCommand::Unschedule(ids) => {
+                ids.into_iter().for_each(|id| self.task_table.remove(id))
+            }
             TaskCommand::Ran(id, error) => self.schedule_ran(id, error, now_ms),
-            TaskCommand::Pruned(id, result) => self.schedule_pruned(id, result),
+            TaskCommand::Pruned(id, result) => self.task_table.schedule_pruned(id, result),
             TaskCommand::Upkeep => self.keep_up(now_ms),
         }
         Ok(Answer::Done)

@@ -109,7 +109,7 @@ pub fn admit(
 /// The zone of the host's other disks, else the host's name. If the disks disagree, the oldest with
 /// a real zone decides.
 fn zone_of_host<'a>(state: &'a MetaState, host: Option<&'a str>, address: &str) -> Option<&'a str> {
-    let is_there = |server: &&Chunkserver| match host.zip(state.host_name(server.id)) {
+    let is_there = |server: &&Chunkserver| match host.zip(state.register().host_name(server.id)) {
         Some((host, owner)) => host == owner,
         None => server.address_host() == Some(host_of(address)),
     };
@@ -126,7 +126,7 @@ fn zone_of_host<'a>(state: &'a MetaState, host: Option<&'a str>, address: &str) 
 /// first.
 pub(super) fn kept_zone(state: &MetaState, known: &Chunkserver) -> String {
     let is_lost = known.zone == DEFAULT_ZONE && state.history() > 0;
-    let host = state.host_name(known.id);
+    let host = state.register().host_name(known.id);
     if !is_lost && host != Some(known.zone.as_str()) {
         return known.zone.clone();
     }

@@ -77,7 +77,8 @@ pub(super) fn warn_of_absent(condition: &mut Condition, scene: &Scene, survey: &
 
 fn silence(scene: &Scene, server: &Chunkserver) -> String {
     let Chunkserver { id, zone, .. } = server;
-    let host = scene.state.host_name(*id).or(server.address_host()).unwrap_or("no address");
+    let host =
+        scene.state.register().host_name(*id).or(server.address_host()).unwrap_or("no address");
     let unit = scene
         .topology
         .last_report(*id)

@@ -224,7 +224,11 @@ fn demotion_text(scene: &Scene, id: ChunkserverId, demotion: &Demotion) -> Strin
 
 /// `chunkserver 1 (host11)`.
 fn server(scene: &Scene, id: ChunkserverId) -> String {
-    let host = scene.state.host_name(id).or_else(|| scene.state.chunkserver(id)?.address_host());
+    let host = scene
+        .state
+        .register()
+        .host_name(id)
+        .or_else(|| scene.state.chunkserver(id)?.address_host());
     format!("chunkserver {id} ({})", host.unwrap_or("no address"))
 }
 

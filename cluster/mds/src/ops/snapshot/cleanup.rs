@@ -30,7 +30,7 @@ impl Snapshots {
         self.context
             .metrics
             .snapshots
-            .set(self.context.meta_log.peek(|state| state.tally()), readers);
+            .set(self.context.meta_log.peek(|state| state.snapshots().tally()), readers);
         if self.may_change("tidying").await.is_err() {
             return;
         }
@@ -73,9 +73,9 @@ impl Snapshots {
     pub(super) async fn bury(&self) {
         let _one = self.burying.lock().await;
         let dead = self.context.meta_log.peek(|state| {
-            let unneeded = state.loose().filter(|id| state.needs(*id).next().is_none());
+            let unneeded = state.snapshots().loose().filter(|id| state.needs(*id).next().is_none());
             let (hidden, mut dead): (Vec<_>, Vec<_>) =
-                unneeded.partition(|id| state.ready(*id).is_ok());
+                unneeded.partition(|id| state.snapshots().ready(*id).is_ok());
             dead.retain(|id| !self.board.is_taken(id.volume));
             dead.truncate(BURIED_MAX);
             dead.extend(self.readers().doom(hidden, BURIED_MAX - dead.len(), Instant::now()));
@@ -98,7 +98,7 @@ impl Snapshots {
         let mut news: BTreeMap<_, Vec<_>> = BTreeMap::new();
         self.context.meta_log.peek(|state| {
             let is_new = |(copyset, volume, order): &(_, _, _)| {
-                state.pending_orders(*volume).iter().any(|pending_order| {
+                state.snapshots().pending_orders(*volume).iter().any(|pending_order| {
                     pending_order.order == *order && pending_order.left.contains(copyset)
                 })
             };
@@ -120,6 +120,7 @@ impl Snapshots {
         self.context.meta_log.peek(|state| {
             let of = |&copyset: &CopysetId| {
                 state
+                    .snapshots()
                     .orders_for(copyset)
                     .take(COPYSET_ORDERS_MAX)
                     .map(move |(volume, order)| (copyset, volume, order.clone()))

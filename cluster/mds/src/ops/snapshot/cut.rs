@@ -119,7 +119,7 @@ impl Snapshots {
                 return Ok(Cut { ids, existed: false });
             };
             turn.post(&[]);
-            if meta_log.peek(|state| ids.iter().any(|id| state.snapshot(*id).is_some())) {
+            if meta_log.peek(|state| ids.iter().any(|id| state.snapshots().get(*id).is_some())) {
                 self.log(SnapshotCommand::Bury(ids)).await?;
             }
             self.overcome(setback, force, until).await?;
@@ -309,7 +309,8 @@ fn may_answer(state: &MetaState, part: &Part) -> Result<(), Refusal> {
     }
     // The next term has buried it. Gateways call that one, so their silence here means nothing.
     state
-        .snapshot(part.id)
+        .snapshots()
+        .get(part.id)
         .map(drop)
         .ok_or_else(|| Refusal::unavailable("the leader's term ended during the cut, try again"))
 }
@@ -348,8 +349,9 @@ fn wanted(state: &MetaState, names: &[VolumeName], origin: Origin) -> Result<Vec
 
 /// The wanted snapshots, if an earlier cut has made them all.
 fn existing(state: &MetaState, wanted: &[Wanted]) -> Result<Option<Vec<SnapshotId>>, Refusal> {
-    let find =
-        |(volume, name): &Wanted| state.listed_of(*volume).find(|(_, row)| row.name == *name);
+    let find = |(volume, name): &Wanted| {
+        state.snapshots().listed_of(*volume).find(|(_, row)| row.name == *name)
+    };
     let found: Vec<_> = wanted.iter().filter_map(find).collect();
     let Some((id, first)) = found.first() else { return Ok(None) };
     match found.len() == wanted.len()

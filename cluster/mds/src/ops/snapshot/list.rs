@@ -31,7 +31,12 @@ impl SnapshotInfo {
     pub fn of(state: &MetaState, id: SnapshotId, row: &Snapshot) -> Self {
         let volume =
             state.owner(id.volume).map(|volume| volume.name.to_string()).unwrap_or_default();
-        Self { id, volume, row: row.clone(), children: state.children(id..=id).count() as u32 }
+        Self {
+            id,
+            volume,
+            row: row.clone(),
+            children: state.snapshots().children(id..=id).count() as u32,
+        }
     }
 }
 
@@ -43,7 +48,7 @@ impl Snapshots {
     pub async fn get(&self, id: SnapshotId) -> Result<SnapshotInfo, Refusal> {
         self.context
             .meta_log
-            .read(|state| Ok(SnapshotInfo::of(state, id, state.ready(id)?)))
+            .read(|state| Ok(SnapshotInfo::of(state, id, state.snapshots().ready(id)?)))
             .await?
     }
 
@@ -61,12 +66,14 @@ impl Snapshots {
         let page = |state: &MetaState| {
             let rows: Vec<_> = match volume {
                 None => state
-                    .snapshots((after.map_or(Unbounded, Excluded), Unbounded))
+                    .snapshots()
+                    .range((after.map_or(Unbounded, Excluded), Unbounded))
                     .take(PAGE_ROWS)
                     .collect(),
                 Some(name) => {
-                    let all =
-                        owners(state, name)?.into_iter().flat_map(|id| state.snapshots_of(id));
+                    let all = owners(state, name)?
+                        .into_iter()
+                        .flat_map(|id| state.snapshots().of_volume(id));
                     all.filter(|(id, _)| Some(*id) > after).take(PAGE_ROWS).collect()
                 }
             };
@@ -91,7 +98,7 @@ impl Snapshots {
                 Some(_) => vec![state.snapshot_named(name).map(|(id, _)| id..=id)?],
                 None => owners(state, name)?.into_iter().map(SnapshotId::all_of).collect(),
             };
-            let clones = layers.into_iter().flat_map(|layers| state.children(layers));
+            let clones = layers.into_iter().flat_map(|layers| state.snapshots().children(layers));
             Ok(clones.filter_map(|id| Some(state.owner(id)?.name.clone())).collect())
         };
         self.context.meta_log.read(names).await?

@@ -128,7 +128,7 @@ impl Tasks {
             id: random_id(),
         };
         self.context.meta_log.peek(|state| {
-            let row = state.ready(snapshot)?;
+            let row = state.snapshots().ready(snapshot)?;
             let name =
                 name.or(row.name.as_ref().map(SnapshotName::as_str)).unwrap_or_default().to_owned();
             let volume = state

@@ -177,3 +177,14 @@ fn a_segment_lies_in_few_copysets_with_different_leaders() {
     assert!(placed.iter().all(|id| id.get() % 3 != 0), "{placed:?}");
     assert_eq!(place_chunks(&[], 64, &mut random), None);
 }
+
+/// How often each chunkserver occurs.
+fn count_replicas<'a>(
+    copysets: impl IntoIterator<Item = &'a [ChunkserverId]>,
+) -> BTreeMap<ChunkserverId, usize> {
+    let mut counts = BTreeMap::new();
+    for member in copysets.into_iter().flatten() {
+        *counts.entry(*member).or_insert(0) += 1;
+    }
+    counts
+}

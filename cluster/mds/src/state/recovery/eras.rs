@@ -43,12 +43,13 @@ impl MetaState {
         };
         let (id, era) = (volume.id, self.era_reached(volume.id).max(past.era).max(past.before));
         self.note_eras();
-        let rows: Vec<_> = self.snapshots_of(id).map(|(id, row)| (id, row.clone())).collect();
+        let rows: Vec<_> =
+            self.snapshots.of_volume(id).map(|(id, row)| (id, row.clone())).collect();
         for (snapshot, row) in rows {
             if !past.lives(snapshot.era) {
-                self.remove_snapshot(snapshot);
+                self.snapshots.remove(snapshot);
             } else if row.stage == Stage::Cutting && past.era > snapshot.era {
-                self.list_found(snapshot, row);
+                self.snapshots.list_found(snapshot, row);
             }
         }
         for era in past.candidates(era) {
@@ -71,10 +72,10 @@ impl MetaState {
     /// Adds a snapshot, unless the rows know it or its deletion.
     pub(super) fn find_snapshot(&mut self, id: SnapshotId, size: u64, now_ms: u64) {
         let Some(lineage) = self.owner(id.volume).map(|volume| &volume.lineage) else { return };
-        if self.is_recovering() && id.era >= lineage.era && self.snapshot(id).is_none() {
+        if self.is_recovering() && id.era >= lineage.era && self.snapshots.get(id).is_none() {
             let layered = lineage.layer.is_some();
             self.note_eras();
-            self.list_found(
+            self.snapshots.list_found(
                 id,
                 Snapshot {
                     name: None,
@@ -88,27 +89,13 @@ impl MetaState {
         }
     }
 
-    /// Lists a snapshot, as `found-ERA` if it has no name. A hidden one would be deleted, although
-    /// an unknown clone may need it.
-    fn list_found(&mut self, id: SnapshotId, row: Snapshot) {
-        let further = (2..u32::MAX).map(|number| format!("found-{}-{number}", id.era));
-        let found = std::iter::once(format!("found-{}", id.era))
-            .chain(further)
-            .filter_map(|name| name.parse().ok());
-        let mut names = row.name.clone().into_iter().chain(found);
-        let name = names.find(|name| {
-            self.listed_of(id.volume).all(|(_, other)| other.name.as_ref() != Some(name))
-        });
-        self.put_snapshot(id, Snapshot { name, stage: Stage::Listed, ..row });
-    }
-
     /// The cluster has had eras, so it was upgraded, perhaps after the backup was made.
     pub(super) fn note_eras(&mut self) {
         self.counters.level = self.counters.level.max(Level::SNAPSHOTS);
     }
 
     fn era_reached(&self, id: VolumeId) -> Era {
-        let newest = self.snapshots_of(id).next_back().map(|(id, _)| after(id.era));
+        let newest = self.snapshots.of_volume(id).next_back().map(|(id, _)| after(id.era));
         newest.max(self.owner(id).map(|volume| volume.lineage.era)).unwrap_or(Era::FIRST)
     }
 
@@ -128,15 +115,16 @@ impl MetaState {
         }
         self.end_layers(&all);
         for id in all {
-            if self.volume(id).is_none() && self.snapshots_of(id).next().is_none() {
+            if self.volume(id).is_none() && self.snapshots.of_volume(id).next().is_none() {
                 self.erase_volume(id);
                 continue;
             }
             let due = self
+                .snapshots
                 .pending_orders(id)
                 .iter()
                 .filter(|pending_order| self.is_due(id, &pending_order.order));
-            self.put_pending_orders(id, due.cloned().collect());
+            self.snapshots.put_pending_orders(id, due.cloned().collect());
             self.order_list(id);
         }
     }
@@ -146,7 +134,7 @@ impl MetaState {
     pub(super) fn is_due(&self, volume: VolumeId, order: &Order) -> bool {
         let Order::RollBack { snapshot: era, epoch, .. } = *order else { return false };
         self.owner(volume).is_some_and(|row| row.epoch <= epoch)
-            && (era < Era::FIRST || self.snapshot(SnapshotId { volume, era }).is_some())
+            && (era < Era::FIRST || self.snapshots.get(SnapshotId { volume, era }).is_some())
     }
 }
 

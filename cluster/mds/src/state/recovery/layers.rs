@@ -60,6 +60,7 @@ impl MetaState {
             return Ok(());
         };
         let mut left = self
+            .snapshots
             .pending_orders(lost.id.volume)
             .iter()
             .flat_map(|pending_order| &pending_order.left);
@@ -77,7 +78,7 @@ impl MetaState {
     /// only bring back one that lives.
     pub(in crate::state) fn may_be_lost_layer(&self, snapshot: SnapshotId) -> bool {
         // The history is the time of the last restore.
-        self.snapshot(snapshot).is_some_and(|row| row.created_ms <= self.history())
+        self.snapshots.get(snapshot).is_some_and(|row| row.created_ms <= self.history())
             && self.owners().any(Volume::has_lost_layer)
     }
 
@@ -102,7 +103,7 @@ impl MetaState {
         let mut clone = volume;
         for layer in &told.layers {
             self.find_layer(layer, now_ms)?;
-            let is_usable = layer.id.volume != clone && self.ready(layer.id).is_ok();
+            let is_usable = layer.id.volume != clone && self.snapshots.ready(layer.id).is_ok();
             let is_wanted = |row: &Volume| match row.lineage.source {
                 None => self.is_recovering() || is_usable,
                 Some(_) => row.has_lost_layer() && is_usable,
@@ -148,10 +149,11 @@ impl MetaState {
     fn set_layer(&mut self, id: VolumeId, layer: Option<Layer>) {
         let layered = layer.is_some();
         let rows: Vec<_> = self
-            .snapshots_of(id)
+            .snapshots
+            .of_volume(id)
             .map(|(id, row)| (id, Snapshot { layered, ..row.clone() }))
             .collect();
-        rows.into_iter().for_each(|(id, row)| self.put_snapshot(id, row));
+        rows.into_iter().for_each(|(id, row)| self.snapshots.put(id, row));
         self.note_eras();
         self.change_volume(id, |Volume { lineage, .. }| {
             if let Some(layer) = &layer {
@@ -166,6 +168,7 @@ impl MetaState {
         let is_covered =
             |layer: &Layer| whole >= layer.chunk_counts().map(|(_, count)| count).sum::<u32>();
         let rolls_back = self
+            .snapshots
             .pending_orders(id)
             .iter()
             .any(|pending_order| self.is_due(id, &pending_order.order));
@@ -212,7 +215,7 @@ impl MetaState {
     fn is_dead(&self, layer: &Layer) -> bool {
         match layer.is_backup {
             true => self.task_table.layer(layer.id.volume).is_none(),
-            false => self.snapshot(layer.id).is_none(),
+            false => self.snapshots.get(layer.id).is_none(),
         }
     }
 

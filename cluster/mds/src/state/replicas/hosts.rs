@@ -14,23 +14,20 @@ impl Chunkserver {
 }
 
 impl MetaState {
-    /// The name in the certificate of a chunkserver's host, if the cluster has seen one.
-    pub fn host_name(&self, id: ChunkserverId) -> Option<&str> {
-        self.register().owners.get(&id.get()).map(|name| name.as_str())
-    }
-
-    /// The host of each chunkserver: its [name](Self::host_name), else that of another one with the
+    /// The host of each chunkserver: its [name](crate::state::hosts::Register::host_name), else that of another one with the
     /// same IP address, else that address. Empty if there is none of these.
     pub fn hosts_by_chunkserver(&self) -> BTreeMap<ChunkserverId, &str> {
         let living = self.chunkservers().filter(|server| !server.gone);
         let names: BTreeMap<&str, &str> = living
-            .filter_map(|server| Some((server.address_host()?, self.host_name(server.id)?)))
+            .filter_map(|server| {
+                Some((server.address_host()?, self.register.host_name(server.id)?))
+            })
             .collect();
 
         let hosts = self.chunkservers().map(|server| {
             let by_address =
                 server.address_host().map(|host| names.get(host).copied().unwrap_or(host));
-            (server.id, self.host_name(server.id).or(by_address).unwrap_or_default())
+            (server.id, self.register.host_name(server.id).or(by_address).unwrap_or_default())
         });
         hosts.collect()
     }

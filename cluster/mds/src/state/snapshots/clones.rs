@@ -36,11 +36,6 @@ impl MetaState {
         }
     }
 
-    /// The clones that need these layers, for their content or a snapshot. They may be deleted.
-    pub fn children(&self, layers: RangeInclusive<SnapshotId>) -> impl Iterator<Item = VolumeId> {
-        self.snapshots.children.range(with_any_volume(layers)).map(|(_, clone)| *clone)
-    }
-
     /// The layers below the content of a volume, the nearest first.
     pub fn layers<'a>(&'a self, volume: &'a Volume) -> impl Iterator<Item = &'a Layer> {
         self.chain(volume.lineage.layer.as_ref().filter(|_| volume.lineage.layered))
@@ -49,7 +44,7 @@ impl MetaState {
     /// A layer and those below it.
     pub fn chain<'a>(&'a self, top: Option<&'a Layer>) -> impl Iterator<Item = &'a Layer> {
         let below = |layer: &&Layer| {
-            self.snapshot(layer.id).filter(|row| row.layered)?;
+            self.snapshots.get(layer.id).filter(|row| row.layered)?;
             self.owner(layer.id.volume)?.lineage.layer.as_ref()
         };
         // The longest is that of a snapshot of the deepest clone.
@@ -61,7 +56,7 @@ impl MetaState {
     /// # Errors
     /// `NotFound`; as [`MetaState::require_loss_known`].
     pub fn as_layer(&self, id: SnapshotId) -> Result<Layer, Refusal> {
-        let size = self.ready(id)?.size;
+        let size = self.snapshots.ready(id)?.size;
         let all = self.segments(id.volume).map(|(index, _)| index);
         let segments =
             all.take_while(|index| u64::from(index.get()) * SEGMENT_BYTES < size).collect();
@@ -123,8 +118,8 @@ impl MetaState {
 
     fn may_clone(&self, NewClone { size, source, layer, .. }: &NewClone) -> Result<(), Refusal> {
         match source {
-            Source::Snapshot(_) => self.listed(layer.id).map(drop)?,
-            Source::Volume(_) => self.ready(layer.id).map(drop)?,
+            Source::Snapshot(_) => self.snapshots.listed(layer.id).map(drop)?,
+            Source::Volume(_) => self.snapshots.ready(layer.id).map(drop)?,
             Source::Backup(_) => {}
         }
         if *size < layer.size {
@@ -154,7 +149,7 @@ impl MetaState {
         if self
             .owner(id)
             .is_some_and(|volume| volume.lineage.layer.is_some() && !volume.lineage.layered)
-            && self.snapshots_of(id).all(|(_, row)| !row.layered)
+            && self.snapshots.of_volume(id).all(|(_, row)| !row.layered)
         {
             self.change_volume(id, |volume| volume.lineage.layer = None);
         }

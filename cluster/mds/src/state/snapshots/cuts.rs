@@ -1,6 +1,7 @@
 //! Makes snapshots and names them. `VOLUME@SNAPSHOT` is unique, also among deleted volumes that had
 //! the same name.
 
+use super::SnapshotTable;
 use super::gone;
 use crate::state::MetaState;
 use crate::state::command::snapshots::{Cut, Part};
@@ -30,7 +31,8 @@ impl MetaState {
     }
 
     fn find(&self, volume: &VolumeName, name: &SnapshotName) -> Option<(SnapshotId, &Snapshot)> {
-        let mut listed = self.owners_named(volume).into_iter().flat_map(|id| self.listed_of(id));
+        let mut listed =
+            self.owners_named(volume).into_iter().flat_map(|id| self.snapshots.listed_of(id));
         listed.find(|(_, row)| row.name.as_ref() == Some(name))
     }
 
@@ -39,7 +41,7 @@ impl MetaState {
         let volume = self
             .owner(id.volume)
             .map_or_else(|| format!("volume {}", id.volume), |row| row.name.to_string());
-        match self.snapshot(id).and_then(|row| row.name.as_ref()) {
+        match self.snapshots.get(id).and_then(|row| row.name.as_ref()) {
             Some(name) => format!("{volume}@{name}"),
             None => volume,
         }
@@ -75,7 +77,7 @@ impl MetaState {
         volume: VolumeId,
         to: &VolumeName,
     ) -> Result<(), Refusal> {
-        self.listed_of(volume).try_for_each(|(id, row)| {
+        self.snapshots.listed_of(volume).try_for_each(|(id, row)| {
             row.name.iter().try_for_each(|name| self.may_name(id, to, name))
         })
     }
@@ -85,10 +87,13 @@ impl MetaState {
         id: SnapshotId,
         name: &SnapshotName,
     ) -> Result<(), Refusal> {
-        let row =
-            Snapshot { name: Some(name.clone()), scheduled: false, ..self.listed(id)?.clone() };
+        let row = Snapshot {
+            name: Some(name.clone()),
+            scheduled: false,
+            ..self.snapshots.listed(id)?.clone()
+        };
         self.may_name(id, &self.owner(id.volume).ok_or_else(|| gone(id))?.name, name)?;
-        self.put_snapshot(id, row);
+        self.snapshots.put(id, row);
         Ok(())
     }
 
@@ -122,7 +127,7 @@ impl MetaState {
         }
         for (part, row) in cut.parts.iter().zip(rows) {
             self.change_volume(part.id.volume, |volume| volume.lineage.era = part.next_era());
-            self.put_snapshot(part.id, row);
+            self.snapshots.put(part.id, row);
         }
         Ok(())
     }
@@ -135,13 +140,13 @@ impl MetaState {
                 volume.name
             )));
         }
-        let count = self.snapshots_of(volume.id).count();
+        let count = self.snapshots.of_volume(volume.id).count();
         if count >= VOLUME_SNAPSHOTS_MAX {
             return Err(Refusal::no_space(format!(
                 "the volume has too many snapshots, delete some, or flatten the clones that keep \
                  hidden ones: name={} hidden={} limit={VOLUME_SNAPSHOTS_MAX}",
                 volume.name,
-                count - self.listed_of(volume.id).count()
+                count - self.snapshots.listed_of(volume.id).count()
             )));
         }
         Ok(())
@@ -151,7 +156,8 @@ impl MetaState {
         let mut rows = Vec::new();
         for part in &cut.parts {
             let volume = self.volume_of(part)?;
-            let Some(row) = self.snapshot(part.id).filter(|row| row.stage == Stage::Cutting) else {
+            let Some(row) = self.snapshots.get(part.id).filter(|row| row.stage == Stage::Cutting)
+            else {
                 return Err(Refusal::conflict(format!(
                     "the cut was given up: name={}",
                     volume.name
@@ -162,7 +168,7 @@ impl MetaState {
             rows.push((part.id, Snapshot { stage, size: volume.size, ..row.clone() }));
         }
         for (id, row) in rows {
-            self.put_snapshot(id, row);
+            self.snapshots.put(id, row);
             self.announce_cut(id.volume);
         }
         Ok(())
@@ -179,5 +185,21 @@ impl Part {
     /// The era that begins.
     pub const fn next_era(&self) -> Era {
         Era::new(self.id.era.get().saturating_add(1))
+    }
+}
+
+impl SnapshotTable {
+    /// Lists a snapshot, as `found-ERA` if it has no name. A hidden one would be deleted, although
+    /// an unknown clone may need it.
+    pub(in crate::state) fn list_found(&mut self, id: SnapshotId, row: Snapshot) {
+        let further = (2..u32::MAX).map(|number| format!("found-{}-{number}", id.era));
+        let found = std::iter::once(format!("found-{}", id.era))
+            .chain(further)
+            .filter_map(|name| name.parse().ok());
+        let mut names = row.name.clone().into_iter().chain(found);
+        let name = names.find(|name| {
+            self.listed_of(id.volume).all(|(_, other)| other.name.as_ref() != Some(name))
+        });
+        self.put(id, Snapshot { name, stage: Stage::Listed, ..row });
     }
 }

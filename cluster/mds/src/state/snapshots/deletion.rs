@@ -5,7 +5,7 @@
 use crate::state::MetaState;
 use crate::state::command::snapshots::Fate;
 use crate::state::command::{Answer, Outcome};
-use crate::state::record::snapshots::{Snapshot, SnapshotId, Stage};
+use crate::state::record::snapshots::SnapshotId;
 use crate::state::refusal::Refusal;
 use spline_types::{Epoch, Era, VolumeId};
 use std::collections::BTreeSet;
@@ -13,33 +13,31 @@ use std::collections::BTreeSet;
 impl MetaState {
     /// What keeps a snapshot that is hidden, beside readers, in words for people.
     pub fn needs(&self, id: SnapshotId) -> impl Iterator<Item = String> {
-        let clones = self.children(id..=id).filter_map(|clone| self.owner(clone)).map(|clone| {
-            match clone.lineage.layered {
-                true => format!("clone {}", clone.name),
-                false => format!("snapshots of clone {}", clone.name),
-            }
-        });
-        let rollback =
-            self.rollback(id.volume).filter(|(to, _)| *to == id).map(|_| "a rollback".to_owned());
+        let clones =
+            self.snapshots.children(id..=id).filter_map(|clone| self.owner(clone)).map(|clone| {
+                match clone.lineage.layered {
+                    true => format!("clone {}", clone.name),
+                    false => format!("snapshots of clone {}", clone.name),
+                }
+            });
+        let rollback = self
+            .snapshots
+            .rollback(id.volume)
+            .filter(|(to, _)| *to == id)
+            .map(|_| "a rollback".to_owned());
         clones.chain(rollback).chain(self.task_table.needs(id))
-    }
-
-    pub(in crate::state) fn hide(&mut self, id: SnapshotId) {
-        if let Ok(row) = self.listed(id) {
-            self.put_snapshot(id, Snapshot { stage: Stage::Hidden, ..row.clone() });
-        }
     }
 
     pub(super) fn bury(&mut self, ids: &[SnapshotId]) {
         let mut volumes = BTreeSet::new();
         for id in ids {
             if self.snapshots.loose.contains(id) && self.needs(*id).next().is_none() {
-                self.remove_snapshot(*id);
+                self.snapshots.remove(*id);
                 volumes.insert(id.volume);
             }
         }
         for id in volumes {
-            if self.volume(id).is_none() && self.snapshots_of(id).next().is_none() {
+            if self.volume(id).is_none() && self.snapshots.of_volume(id).next().is_none() {
                 self.erase_volume(id);
             } else {
                 self.settle(id);
@@ -50,7 +48,7 @@ impl MetaState {
 
     pub(in crate::state) fn delete_volume(&mut self, id: VolumeId, epoch: Epoch) -> Outcome {
         let name = &self.at_epoch(id, epoch)?.name;
-        if let count @ 1.. = self.listed_of(id).count() {
+        if let count @ 1.. = self.snapshots.listed_of(id).count() {
             return Err(Refusal::in_use(format!(
                 "the volume has snapshots, say what becomes of them with --snapshots delete or \
                  --snapshots keep: name={name} snapshots={count}"
@@ -68,7 +66,10 @@ impl MetaState {
     ) -> Result<(), Refusal> {
         self.at_epoch(id, epoch)?;
         if fate == Fate::Delete {
-            self.ids_of(id).into_iter().for_each(|snapshot| self.hide(snapshot));
+            self.snapshots
+                .ids_of(id)
+                .into_iter()
+                .for_each(|snapshot| self.snapshots.mark_deleted(snapshot));
         }
         self.retire(id);
         Ok(())
@@ -85,7 +86,7 @@ impl MetaState {
 
     /// Deletes a volume, but not its snapshots.
     pub(in crate::state) fn retire(&mut self, id: VolumeId) {
-        if self.snapshots_of(id).next().is_none() {
+        if self.snapshots.of_volume(id).next().is_none() {
             return self.erase_volume(id);
         }
         self.change_volume(id, |volume| {
@@ -96,13 +97,9 @@ impl MetaState {
 
     /// Removes a volume with all its snapshots, and has copysets free its chunks.
     pub(in crate::state) fn erase_volume(&mut self, id: VolumeId) {
-        self.ids_of(id).into_iter().for_each(|snapshot| self.remove_snapshot(snapshot));
-        self.put_pending_orders(id, Vec::new());
+        self.snapshots.ids_of(id).into_iter().for_each(|snapshot| self.snapshots.remove(snapshot));
+        self.snapshots.put_pending_orders(id, Vec::new());
         self.free_segments(id);
         self.take_volume(id);
-    }
-
-    fn ids_of(&self, volume: VolumeId) -> Vec<SnapshotId> {
-        self.snapshots_of(volume).map(|(id, _)| id).collect()
     }
 }

@@ -1,6 +1,7 @@
 //! Rollbacks and lists of living snapshots: orders that stay in the state until each copyset of the
 //! volume has carried them out.
 
+use super::SnapshotTable;
 use super::{mark, with_any_volume};
 use crate::state::MetaState;
 use crate::state::command::snapshots::Done;
@@ -11,23 +12,21 @@ use spline_types::{CopysetId, Epoch, Era, Level, VolumeId};
 use std::collections::BTreeSet;
 use std::mem::discriminant;
 
-impl MetaState {
+impl SnapshotTable {
     /// The orders about a volume that some copyset has not carried out.
     pub fn pending_orders(&self, volume: VolumeId) -> &[PendingOrder] {
-        self.snapshots.pending_orders.get(&volume).map_or(&[], Vec::as_slice)
+        self.pending_orders.get(&volume).map_or(&[], Vec::as_slice)
     }
 
     /// What a copyset has to do, in this sequence.
     pub fn orders_for(&self, copyset: CopysetId) -> impl Iterator<Item = (VolumeId, &Order)> {
-        self.snapshots.owed.range(with_any_volume(copyset..=copyset)).flat_map(
-            |(copyset, volume)| {
-                let own = self
-                    .pending_orders(*volume)
-                    .iter()
-                    .filter(|pending_order| pending_order.left.contains(copyset));
-                own.map(|pending_order| (*volume, &pending_order.order))
-            },
-        )
+        self.owed.range(with_any_volume(copyset..=copyset)).flat_map(|(copyset, volume)| {
+            let own = self
+                .pending_orders(*volume)
+                .iter()
+                .filter(|pending_order| pending_order.left.contains(copyset));
+            own.map(|pending_order| (*volume, &pending_order.order))
+        })
     }
 
     /// The rollback that is under way, and its snapshot.
@@ -40,12 +39,69 @@ impl MetaState {
         })
     }
 
+    fn order_in(&mut self, id: VolumeId, order: Order, left: BTreeSet<CopysetId>) {
+        let mut pending_orders = self.pending_orders(id).to_vec();
+        pending_orders
+            .retain(|pending_order| discriminant(&pending_order.order) != discriminant(&order));
+        pending_orders.push(PendingOrder { order, copysets: left.len() as u32, left });
+        pending_orders.sort_by(|a, b| a.order.cmp(&b.order));
+        self.put_pending_orders(id, pending_orders);
+    }
+
+    pub(super) fn note_done(&mut self, Done { volume, order, copysets }: &Done) {
+        let Some(pending_orders) = self.pending_orders.get_mut(volume) else { return };
+        let Some(at) =
+            pending_orders.iter().position(|pending_order| pending_order.order == *order)
+        else {
+            return;
+        };
+        for copyset in copysets {
+            pending_orders[at].left.remove(copyset);
+            let owes =
+                pending_orders.iter().any(|pending_order| pending_order.left.contains(copyset));
+            mark(&mut self.owed, (*copyset, *volume), owes);
+        }
+        pending_orders.retain(|pending_order| !pending_order.left.is_empty());
+        if pending_orders.is_empty() {
+            self.pending_orders.remove(volume);
+        }
+        self.changed.insert(Key::PendingOrders(*volume));
+    }
+
+    /// Replaces the pending orders of a volume.
+    pub(in crate::state) fn put_pending_orders(
+        &mut self,
+        id: VolumeId,
+        mut pending_orders: Vec<PendingOrder>,
+    ) {
+        for pending_order in self.pending_orders.remove(&id).into_iter().flatten() {
+            pending_order
+                .left
+                .iter()
+                .for_each(|copyset| mark(&mut self.owed, (*copyset, id), false));
+            self.changed.insert(Key::PendingOrders(id));
+        }
+        pending_orders.retain(|pending_order| !pending_order.left.is_empty());
+        if !pending_orders.is_empty() {
+            self.owed.extend(
+                pending_orders
+                    .iter()
+                    .flat_map(|pending_order| &pending_order.left)
+                    .map(|copyset| (*copyset, id)),
+            );
+            self.pending_orders.insert(id, pending_orders);
+            self.changed.insert(Key::PendingOrders(id));
+        }
+    }
+}
+
+impl MetaState {
     /// Checks that the content of a volume is not half rolled back.
     ///
     /// # Errors
     /// The message for a refusal.
     pub fn require_no_rollback(&self, volume: VolumeId) -> Result<(), String> {
-        let Some((to, pending_order)) = self.rollback(volume) else { return Ok(()) };
+        let Some((to, pending_order)) = self.snapshots.rollback(volume) else { return Ok(()) };
         Err(format!(
             "the volume is being rolled back, try again when that has ended: snapshot={} \
              copysets_left={}",
@@ -55,8 +111,8 @@ impl MetaState {
     }
 
     pub(super) fn roll_back(&mut self, to: SnapshotId, epoch: Epoch) -> Result<(), Refusal> {
-        self.listed(to)?;
-        if self.rollback(to.volume).is_some_and(|(running, _)| running == to) {
+        self.snapshots.listed(to)?;
+        if self.snapshots.rollback(to.volume).is_some_and(|(running, _)| running == to) {
             return Ok(());
         }
         self.require_no_rollback(to.volume).map_err(Refusal::in_use)?;
@@ -74,8 +130,8 @@ impl MetaState {
         (volume.epoch, volume.session, volume.run) = (epoch, None, None);
         (volume.lineage.era, volume.lineage.layered) = (era, true);
         self.put_volume(volume);
-        self.void_flatten(to.volume);
-        if self.snapshot(to).is_none_or(|row| !row.layered) {
+        self.task_table.void_flatten(to.volume);
+        if self.snapshots.get(to).is_none_or(|row| !row.layered) {
             self.flattened(to.volume);
         }
         self.counters.last_epoch = self.counters.last_epoch.max(epoch.get());
@@ -97,6 +153,7 @@ impl MetaState {
     pub(in crate::state) fn order_list_in(&mut self, id: VolumeId, copysets: &[CopysetId]) {
         if let Some(list) = self.list(id) {
             let lists = self
+                .snapshots
                 .pending_orders(id)
                 .iter()
                 .filter(|pending_order| matches!(pending_order.order, Order::Living { .. }));
@@ -105,7 +162,7 @@ impl MetaState {
                 .chain(copysets)
                 .copied()
                 .collect();
-            self.order_in(id, list, left);
+            self.snapshots.order_in(id, list, left);
         }
     }
 
@@ -127,68 +184,13 @@ impl MetaState {
         let before = self.owner(id)?.lineage.era;
         (before > Era::FIRST).then(|| Order::Living {
             before,
-            eras: self.snapshots_of(id).map(|(id, _)| id.era).collect(),
+            eras: self.snapshots.of_volume(id).map(|(id, _)| id.era).collect(),
         })
     }
 
     /// Gives an order to all copysets of a volume, in place of an older one of its kind.
     pub(in crate::state) fn order(&mut self, id: VolumeId, order: Order) {
         let all = self.segments(id).flat_map(|(_, segment)| segment.turns()).copied().collect();
-        self.order_in(id, order, all);
-    }
-
-    fn order_in(&mut self, id: VolumeId, order: Order, left: BTreeSet<CopysetId>) {
-        let mut pending_orders = self.pending_orders(id).to_vec();
-        pending_orders
-            .retain(|pending_order| discriminant(&pending_order.order) != discriminant(&order));
-        pending_orders.push(PendingOrder { order, copysets: left.len() as u32, left });
-        pending_orders.sort_by(|a, b| a.order.cmp(&b.order));
-        self.put_pending_orders(id, pending_orders);
-    }
-
-    pub(super) fn carried_out(&mut self, Done { volume, order, copysets }: &Done) {
-        let Some(pending_orders) = self.snapshots.pending_orders.get_mut(volume) else { return };
-        let Some(at) =
-            pending_orders.iter().position(|pending_order| pending_order.order == *order)
-        else {
-            return;
-        };
-        for copyset in copysets {
-            pending_orders[at].left.remove(copyset);
-            let owes =
-                pending_orders.iter().any(|pending_order| pending_order.left.contains(copyset));
-            mark(&mut self.snapshots.owed, (*copyset, *volume), owes);
-        }
-        pending_orders.retain(|pending_order| !pending_order.left.is_empty());
-        if pending_orders.is_empty() {
-            self.snapshots.pending_orders.remove(volume);
-        }
-        self.changed.insert(Key::PendingOrders(*volume));
-    }
-
-    /// Replaces the pending orders of a volume.
-    pub(in crate::state) fn put_pending_orders(
-        &mut self,
-        id: VolumeId,
-        mut pending_orders: Vec<PendingOrder>,
-    ) {
-        for pending_order in self.snapshots.pending_orders.remove(&id).into_iter().flatten() {
-            pending_order
-                .left
-                .iter()
-                .for_each(|copyset| mark(&mut self.snapshots.owed, (*copyset, id), false));
-            self.changed.insert(Key::PendingOrders(id));
-        }
-        pending_orders.retain(|pending_order| !pending_order.left.is_empty());
-        if !pending_orders.is_empty() {
-            self.snapshots.owed.extend(
-                pending_orders
-                    .iter()
-                    .flat_map(|pending_order| &pending_order.left)
-                    .map(|copyset| (*copyset, id)),
-            );
-            self.snapshots.pending_orders.insert(id, pending_orders);
-            self.changed.insert(Key::PendingOrders(id));
-        }
+        self.snapshots.order_in(id, order, all);
     }
 }

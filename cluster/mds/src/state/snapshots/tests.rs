@@ -156,12 +156,12 @@ impl Lab {
     fn delete(&mut self, id: SnapshotId) -> bool {
         self.run(Hide(id)).unwrap();
         self.run(Bury(vec![id])).unwrap();
-        self.state.snapshot(id).is_none()
+        self.state.snapshots().get(id).is_none()
     }
 
     fn orders(&self) -> Vec<Done> {
         let of = |copyset| {
-            self.state.orders_for(copyset).map(move |(volume, order)| Done {
+            self.state.snapshots().orders_for(copyset).map(move |(volume, order)| Done {
                 volume,
                 order: order.clone(),
                 copysets: vec![copyset],
@@ -287,7 +287,7 @@ fn the_snapshots_of_a_cluster_are_limited() {
     let mut lab = Lab::new();
     let a = lab.written("a");
     let mut cut = lab.begin(&[a], "").unwrap();
-    let row = lab.state.snapshot(cut.parts[0].id).unwrap();
+    let row = lab.state.snapshots().get(cut.parts[0].id).unwrap();
     lab.state.snapshots.rows =
         (1..cuts::SNAPSHOTS_MAX as u64).map(|id| (SnapshotId::new(id, 1), row.clone())).collect();
     for expected in [Ok(()), Err(Kind::NoSpace)] {

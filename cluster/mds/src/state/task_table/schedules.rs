@@ -66,6 +66,31 @@ impl TaskTable {
             .map(|(_, id)| id)
             .collect()
     }
+
+    /// Notes how a scheduled backup has ended. Only one that is done lets older ones expire.
+    pub(super) fn tell_schedule(&mut self, id: RowId, task: &Task) {
+        if let Some(backup) = task.work.backup().filter(|backup| backup.scheduled)
+            && let Some((schedule, _)) = self.schedule_of(backup.address.volume, task.work.store())
+        {
+            self.change_schedule(schedule, |schedule| match task.stage {
+                Stage::Done => (schedule.unpruned, schedule.error) = (Some(id), String::new()),
+                Stage::Failed => schedule.error = format!("task {id} has failed"),
+                _ => {}
+            });
+        }
+    }
+
+    pub(super) fn schedule_pruned(&mut self, id: RowId, result: Result<RowId, String>) {
+        self.change_schedule(id, |schedule| {
+            schedule.unpruned.take_if(|task| result == Ok(*task));
+            schedule.prune_error = result.err().unwrap_or_default();
+        });
+    }
+
+    fn change_schedule(&mut self, id: RowId, change: impl FnOnce(&mut Schedule)) {
+        self.schedules.entry(id).and_modify(change);
+        self.changed.insert(Key::TaskTable(id));
+    }
 }
 
 impl MetaState {
@@ -138,7 +163,7 @@ impl MetaState {
         now_ms: u64,
     ) -> Option<RunResult> {
         let Schedule { volume, store, rule, .. } = self.task_table.schedules.get(&id)?;
-        let made = (self.listed_of(*volume))
+        let made = (self.snapshots.listed_of(*volume))
             .filter(|(id, row)| {
                 store.is_none() && error.is_none() && row.scheduled && id.era >= from
             })
@@ -165,7 +190,7 @@ impl MetaState {
         match self.task_table.schedule_of(volume, store.as_deref()) {
             Some((_, old)) if old.rule == rule => {}
             Some((id, _)) => {
-                self.change_schedule(id, |old| (old.rule, old.next_ms) = (rule, next_ms))
+                self.task_table.change_schedule(id, |old| (old.rule, old.next_ms) = (rule, next_ms))
             }
             None => {
                 require_room(
@@ -207,14 +232,14 @@ impl MetaState {
         let schedule = self.task_table.schedules.get(&id).filter(|row| row.rule == result.rule);
         let Some(volume) = schedule.map(|row| row.volume) else { return };
         for snapshot in result.expired.into_iter().map(|era| SnapshotId { volume, era }) {
-            if self.snapshot(snapshot).is_some_and(|row| row.scheduled)
+            if self.snapshots.get(snapshot).is_some_and(|row| row.scheduled)
                 && !self.may_be_lost_layer(snapshot)
             {
-                self.hide(snapshot);
+                self.snapshots.mark_deleted(snapshot);
             }
         }
 
-        self.change_schedule(id, |schedule| {
+        self.task_table.change_schedule(id, |schedule| {
             (schedule.last_ms, schedule.next_ms) = (now_ms, result.next_ms);
             match result.error {
                 Some(error) => schedule.error = error,
@@ -223,31 +248,5 @@ impl MetaState {
                 None => {}
             }
         });
-    }
-
-    /// Notes how a scheduled backup has ended. Only one that is done lets older ones expire.
-    pub(super) fn tell_schedule(&mut self, id: RowId, task: &Task) {
-        if let Some(backup) = task.work.backup().filter(|backup| backup.scheduled)
-            && let Some((schedule, _)) =
-                self.task_table.schedule_of(backup.address.volume, task.work.store())
-        {
-            self.change_schedule(schedule, |schedule| match task.stage {
-                Stage::Done => (schedule.unpruned, schedule.error) = (Some(id), String::new()),
-                Stage::Failed => schedule.error = format!("task {id} has failed"),
-                _ => {}
-            });
-        }
-    }
-
-    pub(super) fn schedule_pruned(&mut self, id: RowId, result: Result<RowId, String>) {
-        self.change_schedule(id, |schedule| {
-            schedule.unpruned.take_if(|task| result == Ok(*task));
-            schedule.prune_error = result.err().unwrap_or_default();
-        });
-    }
-
-    fn change_schedule(&mut self, id: RowId, change: impl FnOnce(&mut Schedule)) {
-        self.task_table.schedules.entry(id).and_modify(change);
-        self.changed.insert(Key::TaskTable(id));
     }
 }

@@ -91,12 +91,25 @@ impl TaskTable {
     pub fn layer(&self, id: VolumeId) -> Option<&Address> {
         self.pins.values().find(|pin| pin.layer == id && id != NO_LAYER).map(|pin| &pin.backup)
     }
+
+    /// A known store has passed its test, perhaps with another disk.
+    fn renew_store(&mut self, Location { name, read_only, .. }: &Location) {
+        for (id, store) in self.stores.iter_mut().filter(|(_, store)| store.location.name == *name)
+        {
+            store.location.read_only = *read_only;
+            self.changed.insert(Key::TaskTable(*id));
+        }
+        for (id, task) in self.open.iter_mut().filter(|(_, task)| task.work.store() == Some(name)) {
+            task.retry_ms = 0;
+            self.changed.insert(Key::TaskTable(*id));
+        }
+    }
 }
 
 impl MetaState {
     /// The volume that needs a pin, for its content or a snapshot. It may be deleted.
     pub fn user_of(&self, pin: &Pin) -> Option<&Volume> {
-        self.children(SnapshotId::all_of(pin.layer)).find_map(|clone| self.owner(clone))
+        self.snapshots.children(SnapshotId::all_of(pin.layer)).find_map(|clone| self.owner(clone))
     }
 
     /// Finds the store on which work depends. A flatten depends on that of the backup below its
@@ -121,25 +134,9 @@ impl MetaState {
             require_room(self.task_table.stores.len(), STORES_MAX, "backup stores, remove one")?;
             self.add_task_row(Row::Store(Store { location, swept_ms: now_ms }));
         } else if self.format_level() >= Level::WORKERS {
-            self.renew_store(&location);
+            self.task_table.renew_store(&location);
         }
         Ok(())
-    }
-
-    /// A known store has passed its test, perhaps with another disk.
-    fn renew_store(&mut self, Location { name, read_only, .. }: &Location) {
-        for (id, store) in
-            self.task_table.stores.iter_mut().filter(|(_, store)| store.location.name == *name)
-        {
-            store.location.read_only = *read_only;
-            self.changed.insert(Key::TaskTable(*id));
-        }
-        for (id, task) in
-            self.task_table.open.iter_mut().filter(|(_, task)| task.work.store() == Some(name))
-        {
-            task.retry_ms = 0;
-            self.changed.insert(Key::TaskTable(*id));
-        }
     }
 
     pub(super) fn remove_store(&mut self, name: &str) -> Result<(), Refusal> {
@@ -160,7 +157,7 @@ impl MetaState {
             .iter()
             .filter(|(_, chore)| chore.backup.store == name)
             .map(|(id, _)| *id);
-        Vec::from_iter(stores.chain(chores)).into_iter().for_each(|id| self.remove_task_row(id));
+        Vec::from_iter(stores.chain(chores)).into_iter().for_each(|id| self.task_table.remove(id));
         for (id, task) in self
             .task_table
             .ended
@@ -226,7 +223,7 @@ impl MetaState {
         };
         clone.layer.id = self.backup_layer_id();
         let volume = self.create_clone(&clone)?;
-        self.put_task_row(id, Row::Pin(Pin { layer: clone.layer.id.volume, ..pin }));
+        self.task_table.put(id, Row::Pin(Pin { layer: clone.layer.id.volume, ..pin }));
         if !lazy {
             self.add_task(Work::Flatten(volume), clone.now_ms);
         }
@@ -237,10 +234,10 @@ impl MetaState {
         match self.task_table.pins.get(&id).filter(|pin| self.user_of(pin).is_none()).cloned() {
             // A volume that the restored copy does not know may need it.
             Some(pin) if pin.layer == NO_LAYER && id <= self.agenda_floor() => {
-                self.remove_task_row(id)
+                self.task_table.remove(id)
             }
             Some(Pin { backup, user, .. }) => {
-                self.put_task_row(id, Row::Chore(Chore { backup, pin: Some(user) }))
+                self.task_table.put(id, Row::Chore(Chore { backup, pin: Some(user) }))
             }
             None => {}
         }

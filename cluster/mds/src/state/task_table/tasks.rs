@@ -96,6 +96,27 @@ impl TaskTable {
         let running = self.open.iter().filter(|(_, task)| task.stage == Stage::Running);
         running.map(|(id, task)| Attempt { task: *id, number: task.attempt })
     }
+
+    /// Makes a volume's flatten begin anew, because a rollback takes away what it has filled.
+    pub(in crate::state) fn void_flatten(&mut self, volume: VolumeId) {
+        if let Some(id) = self.flatten_of(volume) {
+            self.open.entry(id).and_modify(|task| task.stage = Stage::Waiting);
+            self.changed.insert(Key::TaskTable(id));
+        }
+    }
+
+    /// Makes room for one more. Alarms stay, unless they fill half of the history.
+    fn trim_history(&mut self) {
+        let ended = &self.ended;
+        if ended.len() >= HISTORY_MAX {
+            let spares_alarms = ended.values().filter(|task| task.alarms).count() < HISTORY_MAX / 2;
+            if let Some((id, _)) =
+                ended.iter().min_by_key(|(_, task)| (spares_alarms && task.alarms, task.ended_ms))
+            {
+                self.remove(*id);
+            }
+        }
+    }
 }
 
 impl MetaState {
@@ -142,7 +163,7 @@ impl MetaState {
     pub fn obstacle(&self, work: &Work) -> Option<String> {
         let Work::Flatten(id) = work else { return None };
         let clone = self.volume(*id)?;
-        if self.rollback(*id).is_some() {
+        if self.snapshots.rollback(*id).is_some() {
             return Some("it waits for the rollback of the volume".to_owned());
         }
         // The places of its empty chunks may be guesses. The gateway's word replaces them, and what
@@ -162,7 +183,7 @@ impl MetaState {
         work.written_store()
             .map(|store| self.task_table.store(store)?.require_writable())
             .transpose()?;
-        work.backup().map(|backup| self.ready(backup.snapshot())).transpose()?;
+        work.backup().map(|backup| self.snapshots.ready(backup.snapshot())).transpose()?;
         // A sweep or check that has begun may have passed what the caller means.
         let will_do = |task: &Task| {
             task.work == work && (task.stage == Stage::Waiting || matches!(work, Work::Flatten(_)))
@@ -214,14 +235,6 @@ impl MetaState {
         }
     }
 
-    /// Makes a volume's flatten begin anew, because a rollback takes away what it has filled.
-    pub(in crate::state) fn void_flatten(&mut self, volume: VolumeId) {
-        if let Some(id) = self.task_table.flatten_of(volume) {
-            self.task_table.open.entry(id).and_modify(|task| task.stage = Stage::Waiting);
-            self.changed.insert(Key::TaskTable(id));
-        }
-    }
-
     pub(super) fn take_task(
         &mut self,
         Attempt { task: id, number }: Attempt,
@@ -235,7 +248,7 @@ impl MetaState {
         let task = task
             .cloned()
             .ok_or_else(|| Refusal::conflict(format!("the task is not free: task={id}")))?;
-        self.put_task_row(
+        self.task_table.put(
             id,
             Row::Task(Box::new(Task { stage: Stage::Running, attempt: number, worker, ..task })),
         );
@@ -273,7 +286,7 @@ impl MetaState {
             task.stage = Stage::Failed;
         }
         match task.stage {
-            Stage::Waiting => self.put_task_row(attempt.task, Row::Task(task.into())),
+            Stage::Waiting => self.task_table.put(attempt.task, Row::Task(task.into())),
             _ => self.end_task(attempt.task, task, now_ms),
         }
         Some(attempt.task)
@@ -283,7 +296,7 @@ impl MetaState {
         let task = self.task_table.task(id)?.clone();
         match self.task_table.open.contains_key(&id) {
             true => self.end_task(id, Task { stage: Stage::Cancelled, ..task }, now_ms),
-            false => self.put_task_row(id, Row::Task(Box::new(Task { alarms: false, ..task }))),
+            false => self.task_table.put(id, Row::Task(Box::new(Task { alarms: false, ..task }))),
         }
         Ok(())
     }
@@ -301,30 +314,17 @@ impl MetaState {
             }
             _ => {}
         }
-        self.tell_schedule(id, &task);
+        self.task_table.tell_schedule(id, &task);
         for (id, earlier) in &mut self.task_table.ended {
             if earlier.alarms && supersedes(&task, earlier, &self.counters.cluster) {
                 earlier.alarms = false;
                 self.changed.insert(Key::TaskTable(*id));
             }
         }
-        self.trim_history();
+        self.task_table.trim_history();
         task.ended_ms = now_ms;
         task.alarms = task.stage == Stage::Failed || task.findings.are_bad();
-        self.put_task_row(id, Row::Task(task.into()));
-    }
-
-    /// Makes room for one more. Alarms stay, unless they fill half of the history.
-    fn trim_history(&mut self) {
-        let ended = &self.task_table.ended;
-        if ended.len() >= HISTORY_MAX {
-            let spares_alarms = ended.values().filter(|task| task.alarms).count() < HISTORY_MAX / 2;
-            if let Some((id, _)) =
-                ended.iter().min_by_key(|(_, task)| (spares_alarms && task.alarms, task.ended_ms))
-            {
-                self.remove_task_row(*id);
-            }
-        }
+        self.task_table.put(id, Row::Task(task.into()));
     }
 }
 

@@ -174,7 +174,7 @@ impl Lab {
     /// Buries what nothing needs, does the upkeep, and returns the pins and backups that are to be
     /// removed.
     fn chores(&mut self) -> Vec<String> {
-        self.change(SnapshotCommand::Bury(self.state.loose().collect()));
+        self.change(SnapshotCommand::Bury(self.state.snapshots().loose().collect()));
         self.log(Upkeep);
         self.state
             .task_table
@@ -203,7 +203,7 @@ fn a_rollback_voids_the_attempt_and_the_pin_goes_with_the_last_snapshot() {
     lab.change(SnapshotCommand::RollBack(snapshot, lab.state.volume(VOLUME).unwrap().epoch));
     assert_eq!(lab.end(first, done()), Stage::Waiting);
     assert_eq!(lab.state.next_attempt(lab.now), None, "its fills might be rolled back");
-    let order = lab.state.pending_orders(VOLUME)[0].order.clone();
+    let order = lab.state.snapshots().pending_orders(VOLUME)[0].order.clone();
     lab.change(SnapshotCommand::Done(vec![Done { volume: VOLUME, order, copysets: vec![SET] }]));
     let second = lab.take();
     assert_eq!([lab.end(first, done()), lab.end(second, done())], [Stage::Running, Stage::Done]);
@@ -356,13 +356,13 @@ fn only_a_run_that_succeeds_deletes_snapshots_and_only_its_own() {
     lab.now = 9 * HOUR;
     lab.log(Ran(schedule, Some("full".into())));
     assert_eq!(
-        (lab.state.listed_of(VOLUME).count(), lab.warnings(false).as_str()),
+        (lab.state.snapshots().listed_of(VOLUME).count(), lab.warnings(false).as_str()),
         (4, "schedule_failed")
     );
     assert_eq!(lab.state.task_table.due(lab.now + 60_000), [schedule]);
     lab.log(Ran(schedule, None));
     assert_eq!(
-        Vec::from_iter(lab.state.listed_of(VOLUME).map(|(id, _)| id)),
+        Vec::from_iter(lab.state.snapshots().listed_of(VOLUME).map(|(id, _)| id)),
         [manual, renamed, newest]
     );
     let due = [HOUR, 9 * HOUR - 1, 10 * HOUR - 1, 10 * HOUR]

@@ -88,14 +88,14 @@ impl MetaState {
                         self.add_task(work, now_ms);
                     }
                 }
-                Step::Unschedule => self.remove_task_row(id),
+                Step::Unschedule => self.task_table.remove(id),
                 Step::Release => self.release_pin(id),
                 Step::Sweep(Store { location, .. }) => {
                     let work = Work::Sweep { store: location.name.clone(), all_clusters: false };
                     if self.task_table.open.values().all(|task| task.work != work) {
                         self.add_task(work, now_ms);
                     }
-                    self.put_task_row(id, Row::Store(Store { location, swept_ms: now_ms }));
+                    self.task_table.put(id, Row::Store(Store { location, swept_ms: now_ms }));
                 }
             }
         }

@@ -62,7 +62,7 @@ fn end(mut rig: Rig, last: Holdings) -> Rig {
 }
 
 fn titles(rig: &Rig) -> Vec<String> {
-    rig.state.listed_of(A).map(|(id, _)| rig.state.title(id)).collect()
+    rig.state.snapshots().listed_of(A).map(|(id, _)| rig.state.title(id)).collect()
 }
 
 fn open_clone(era: u64, layers: &[(u64, u64)]) -> Step {
@@ -92,7 +92,10 @@ fn a_snapshot_lives_unless_the_backup_or_some_list_knows_its_end() {
         let before = rig.volume(2).lineage.era;
         assert!(before.get() > 8 + (1 << 20) && rig.state.level() == Level::SNAPSHOTS);
         let list = Order::Living { before, eras: [2, 5, 6, 7].map(Era::new).into() };
-        assert_eq!(Vec::from_iter(rig.state.orders_for(CopysetId::new(2))), [(A, &list)]);
+        assert_eq!(
+            Vec::from_iter(rig.state.snapshots().orders_for(CopysetId::new(2))),
+            [(A, &list)]
+        );
     }
 }
 
@@ -110,7 +113,11 @@ fn a_rollback_goes_on_only_if_it_may_be_unfinished() {
     ] {
         let past = Past { rollback, ..past(4 + u64::from(rollback.is_some()), 4, &[lives]) };
         let rig = end(rig(&[(Key::PendingOrders(A), row.into())]), tells(1, epoch, past, None));
-        assert_eq!(rig.state.rollback(A).map(|(to, _)| to.era.get()), due, "epoch={epoch}");
+        assert_eq!(
+            rig.state.snapshots().rollback(A).map(|(to, _)| to.era.get()),
+            due,
+            "epoch={epoch}"
+        );
         assert_eq!(titles(&rig), [format!("v2@s{lives}")]);
     }
 }
@@ -230,7 +237,7 @@ fn copysets_hear_of_a_cut_that_nobody_reads_or_writes() {
     let orders_after_cut = |rig| {
         let mut rig = end(rig, tells(1, 5, past(4, 4, &[1]), None));
         let (order, copysets) =
-            (rig.state.pending_orders(A)[0].order.clone(), vec![CopysetId::new(1)]);
+            (rig.state.snapshots().pending_orders(A)[0].order.clone(), vec![CopysetId::new(1)]);
         let Volume { epoch, lineage, .. } = rig.volume(2).clone();
         let part = Part {
             id: SnapshotId { volume: A, era: lineage.era },
@@ -246,7 +253,9 @@ fn copysets_hear_of_a_cut_that_nobody_reads_or_writes() {
         ] {
             rig.state.apply(&Command::Snapshots(command)).expect("applied");
         }
-        Vec::from_iter(rig.state.orders_for(CopysetId::new(1)).map(|(_, order)| *order == list))
+        Vec::from_iter(
+            rig.state.snapshots().orders_for(CopysetId::new(1)).map(|(_, order)| *order == list),
+        )
     };
     assert_eq!(orders_after_cut(upgraded(rig(&[]))), [true]);
     assert!(orders_after_cut(rig(&[])).is_empty(), "as the build before applies it");
@@ -258,7 +267,7 @@ fn a_gateway_tells_layers_and_cuts_that_have_left_no_trace() {
     rig.log(open_clone(2, &[(9, 1), (2, 4)]));
     let rig = end(rig, tells(1, 5, past(3, 1, &[]), Some(0)));
     assert_eq!(layers(&rig), ["found-9@found-1", "v2@found-4"]);
-    assert!(rig.state.ready(SnapshotId::new(3, 1)).expect("is found").layered);
+    assert!(rig.state.snapshots().ready(SnapshotId::new(3, 1)).expect("is found").layered);
 }
 
 #[test]
@@ -298,7 +307,7 @@ fn nobody_reads_through_a_lost_layer_before_copysets_refuse_that() {
         };
         assert_eq!(readers(&rig), [false; 4]);
         let (order, copysets) =
-            (rig.state.pending_orders(B)[0].order.clone(), vec![CopysetId::new(1)]);
+            (rig.state.snapshots().pending_orders(B)[0].order.clone(), vec![CopysetId::new(1)]);
         let last = match is_given_up {
             true => Command::Recover { step: Step::GiveUp(copysets), now_ms: 1 },
             false => {
@@ -319,7 +328,7 @@ fn a_snapshot_from_before_a_flatten_does_not_take_a_forgotten_backup_for_zeros()
     let mut rig = rig(&[]);
     rig.log(Step::Claims(claims));
     let rig = end(rig, tells(1, 5, past(4, 1, &[]), Some(64)));
-    assert!(rig.state.ready(SnapshotId::new(3, 1)).expect("is found").layered);
+    assert!(rig.state.snapshots().ready(SnapshotId::new(3, 1)).expect("is found").layered);
     let clone = rig.volume(3);
     assert!(clone.has_lost_layer() && layers(&rig).is_empty());
     assert_eq!(clone.lineage.layer.as_ref().map(|layer| layer.is_backup), Some(false));

@@ -48,7 +48,7 @@ impl World {
                 lab.run(RollBack(id, lab.epoch(id.volume))).ok()?;
                 volumes.insert(id.volume, listed[&id].clone());
             }
-            16 if lab.state.rollback(volume?).is_none() => {
+            16 if lab.state.snapshots().rollback(volume?).is_none() => {
                 lab.state.flattened(volume?);
                 volumes.insert(volume?, Vec::new());
             }
@@ -62,8 +62,12 @@ impl World {
             19 => lab.run(Rename(snapshot?, name(&text))).ok()?,
             20..=21 => {
                 // Only some, so that lists are made while cuts are under way.
-                let some =
-                    lab.state.snapshots(..).map(|(id, _)| id).filter(|_| random.random_bool(0.5));
+                let some = lab
+                    .state
+                    .snapshots()
+                    .range(..)
+                    .map(|(id, _)| id)
+                    .filter(|_| random.random_bool(0.5));
                 lab.run(Bury(some.collect())).unwrap();
             }
             _ => self.deliver(0.5),
@@ -98,7 +102,10 @@ impl World {
     fn nothing_needed_is_dead(&self) {
         let state = &self.lab.state;
         for id in self.needed() {
-            assert!(state.ready(id).is_ok() && !state.deletions.contains_key(&id.volume), "{id:?}");
+            assert!(
+                state.snapshots().ready(id).is_ok() && !state.deletions.contains_key(&id.volume),
+                "{id:?}"
+            );
             assert!(
                 COPYSETS.iter().all(|copyset| !self.dropped.contains(&(*copyset, id))),
                 "{id:?}"
@@ -132,15 +139,18 @@ impl World {
     fn the_rest_goes(&mut self) {
         // One round for rollbacks, and one for each snapshot of a chain.
         for _ in 0..LAYERS_MAX + 2 {
-            self.lab.run(Bury(self.lab.state.loose().collect())).unwrap();
+            self.lab.run(Bury(self.lab.state.snapshots().loose().collect())).unwrap();
             self.deliver(1.0);
         }
         let state = &self.lab.state;
-        assert_eq!(state.snapshots(..).map(|(id, _)| id).collect::<BTreeSet<_>>(), self.needed());
+        assert_eq!(
+            state.snapshots().range(..).map(|(id, _)| id).collect::<BTreeSet<_>>(),
+            self.needed()
+        );
         for volume in state.owners() {
             let past =
                 (1..volume.lineage.era.get()).map(|era| SnapshotId::new(volume.id.get(), era));
-            for id in past.filter(|id| state.snapshot(*id).is_none()) {
+            for id in past.filter(|id| state.snapshots().get(*id).is_none()) {
                 let mut copysets =
                     state.segments(volume.id).flat_map(|(_, segment)| segment.turns());
                 assert!(copysets.all(|copyset| self.dropped.contains(&(*copyset, id))), "{id:?}");

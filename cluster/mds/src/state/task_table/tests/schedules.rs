@@ -11,7 +11,7 @@ impl Lab {
 
     fn run(&mut self, schedule: RowId) -> Vec<SnapshotId> {
         self.log(self.state.run_command(schedule, None, self.now).unwrap());
-        self.state.listed_of(VOLUME).map(|(id, _)| id).collect()
+        self.state.snapshots().listed_of(VOLUME).map(|(id, _)| id).collect()
     }
 }
 
@@ -50,12 +50,12 @@ fn what_has_changed_since_the_leader_decided_is_not_deleted() {
 
     lab.log(Schedule(VOLUME, None, "every 1h keep 9".parse().unwrap()));
     lab.log(decided.clone());
-    assert_eq!(lab.state.listed_of(VOLUME).count(), 3);
+    assert_eq!(lab.state.snapshots().listed_of(VOLUME).count(), 3);
 
     lab.schedule(None);
     lab.change(SnapshotCommand::Rename(renamed, "mine".parse().unwrap()));
     lab.log(decided);
-    assert_eq!(lab.state.listed_of(VOLUME).count(), 2);
+    assert_eq!(lab.state.snapshots().listed_of(VOLUME).count(), 2);
 }
 
 #[test]
