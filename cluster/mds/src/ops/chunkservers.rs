@@ -25,7 +25,7 @@ use crate::scheduler::topology::{Heartbeat, ReplicaReport, Topology, demotions};
 use crate::state::MetaState;
 use crate::state::command::{Answer, Command, LeaderReport, Members};
 use crate::state::placement::{Shape, plan_copysets};
-use crate::state::record::Copyset;
+use crate::state::record::{Chunkserver, Copyset};
 use crate::state::refusal::{Refusal, RefusalKind};
 use crate::storage::log::Revision;
 use orders::{Digests, Orders};
@@ -129,17 +129,29 @@ impl Cluster {
     /// # Errors
     /// `NotFound` for an unknown id. `Precondition` if the id belongs to another store, or if the
     /// address is new and other hosts can not reach it or another chunkserver may still use it.
-    pub async fn heartbeat(
-        &self,
-        from: Reporter,
-        mut heartbeat: Heartbeat,
-    ) -> Result<Orders, Refusal> {
-        let Reporter { id, ref store_uuid, ref address, ref zone, caller, seen, level, scrub, has } =
-            from;
-        self.context.seen(seen)?;
-        self.follow_level(level, heartbeat.newest_level).await?;
-        let zone = zone.trim();
+    pub async fn heartbeat(&self, from: Reporter, heartbeat: Heartbeat) -> Result<Orders, Refusal> {
+        self.context.seen(from.seen)?;
+        self.follow_level(from.level, heartbeat.newest_level).await?;
+
+        let known = self.authenticate(&from).await?;
+        self.update_address(&from, &known).await?;
+        self.update_zone(&from, known, &heartbeat).await?;
+        let leading = self.record_report(&from, heartbeat);
+
+        // Orders from old rows would cut new peers off, and create or delete the wrong replicas.
+        self.context.meta_log.peek(MetaState::require_recovered)?;
+        self.learn(&leading).await;
+        self.form_copysets().await;
+        Ok(self.orders(&from))
+    }
+
+    /// The row of the sender. Refuses one that is unknown or has another disk. One that a restore
+    /// has forgotten is added again, and must repeat its report.
+    async fn authenticate(&self, from: &Reporter) -> Result<Chunkserver, Refusal> {
+        let Reporter { id, ref store_uuid, ref address, .. } = *from;
+        let zone = from.zone.trim();
         check_address(address)?;
+
         let known = self.context.meta_log.read(|state| state.chunkserver(id).cloned()).await?;
         let Some(known) = known else {
             if self.context.meta_log.peek(|state| state.has_forgotten(id)) {
@@ -169,6 +181,7 @@ impl Cluster {
                 "no such chunkserver, register first: id={id}"
             )));
         };
+
         if !store_uuid.is_empty() && known.store_uuid != *store_uuid {
             self.context.topology().unknown_came(id, address, Instant::now());
             return Err(Refusal::precondition(format!(
@@ -177,18 +190,39 @@ impl Cluster {
                 known.store_uuid
             )));
         }
-        if known.address.as_ref() != Some(address) {
-            caller.is_reached_at(address)?;
-            let is_free = self.context.meta_log.peek(|state| {
-                is_free(state, &self.context.topology(), address, &known.store_uuid, Instant::now())
-            });
-            is_free.map_err(|refusal| Refusal::precondition(refusal.message))?;
-            let moved = Command::MoveChunkserver { chunkserver: id, address: address.to_owned() };
-            self.context.meta_log.propose(moved).await?;
-            tracing::info!(%id, address, "chunkserver moved");
+        Ok(known)
+    }
+
+    /// Logs a new address, if others can reach it and no other chunkserver may use it.
+    async fn update_address(&self, from: &Reporter, known: &Chunkserver) -> Result<(), Refusal> {
+        let Reporter { id, ref address, caller, .. } = *from;
+        if known.address.as_ref() == Some(address) {
+            return Ok(());
         }
+
+        caller.is_reached_at(address)?;
+        let is_free = self.context.meta_log.peek(|state| {
+            is_free(state, &self.context.topology(), address, &known.store_uuid, Instant::now())
+        });
+        is_free.map_err(|refusal| Refusal::precondition(refusal.message))?;
+
+        let moved = Command::MoveChunkserver { chunkserver: id, address: address.to_owned() };
+        self.context.meta_log.propose(moved).await?;
+        tracing::info!(%id, address, "chunkserver moved");
+        Ok(())
+    }
+
+    /// Logs a new zone, or that a chunkserver which was removed is back.
+    async fn update_zone(
+        &self,
+        from: &Reporter,
+        known: Chunkserver,
+        heartbeat: &Heartbeat,
+    ) -> Result<(), Refusal> {
+        let (id, address, zone) = (from.id, &from.address, from.zone.trim());
         let kept = self.context.meta_log.peek(|state| kept_zone(state, &known));
         let zone = if zone.is_empty() { &kept } else { zone };
+
         // One that was removed because its disk hangs is not back yet.
         let hangs =
             heartbeat.health.is_some_and(|health| demotions::hangs(&health, &self.context.config));
@@ -219,31 +253,30 @@ impl Cluster {
                 }
             }
         }
+        Ok(())
+    }
+
+    /// Stores the report in the soft state. Returns the replicas that lead, without their usage.
+    fn record_report(&self, from: &Reporter, mut heartbeat: Heartbeat) -> Vec<ReplicaReport> {
+        let Reporter { id, ref address, caller, .. } = *from;
         // Only a warning, because a metadata server in a container takes its own host for another
         // one.
         heartbeat.misled = caller == Caller::Elsewhere && caller.is_reached_at(address).is_err();
-        let counts = &self.context.metrics.heartbeats;
+
+        let metrics = &self.context.metrics.heartbeats;
         let mut leading = Vec::new();
         for replica in heartbeat.replicas.iter_mut().filter(|replica| replica.leader) {
             // The usage may be large, and is not logged.
             let usage = std::mem::take(&mut replica.usage);
-            counts.usage_pairs.inc_by(usage.len() as u64);
+            metrics.usage_pairs.inc_by(usage.len() as u64);
             leading.push(replica.clone());
             replica.usage = usage;
         }
+
         self.context.topology().report(id, heartbeat, Instant::now());
         self.context.topology().judge_health(id, &self.context.config, Instant::now());
         self.context.has_reported();
-        // Orders from old rows would cut new peers off, and create or delete the wrong replicas.
-        self.context.meta_log.peek(MetaState::require_recovered)?;
-        self.learn(&leading).await;
-        self.form_copysets().await;
-        self.scrubs().report(id, scrub);
-        let scrub = self.scrubs().order(id);
-        let orders = self.orders(id, has);
-        counts.rows.inc_by(orders.rows as u64);
-        counts.listed.inc_by((orders.book.len() + orders.assignments.len()) as u64);
-        Ok(Orders { scrub, ..orders })
+        leading
     }
 
     /// Removes a chunkserver whose disk an operator has declared lost. Returns in how many copysets
@@ -356,20 +389,30 @@ impl Cluster {
         }
     }
 
-    fn orders(&self, id: ChunkserverId, has: Digests) -> Orders {
+    /// The answer to a heartbeat, with the check that the chunkserver should make of its disk.
+    fn orders(&self, from: &Reporter) -> Orders {
+        self.scrubs().report(from.id, from.scrub);
+        let scrub = self.scrubs().order(from.id);
+
         let now = Instant::now();
-        self.context.meta_log.peek(|state| {
+        let orders = self.context.meta_log.peek(|state| {
             let topology = self.context.topology();
+            let transfers = self.transfers_in_flight();
             orders::orders(
                 state,
                 &topology,
-                &self.transfers_in_flight(),
-                id,
-                has,
+                &transfers,
+                from.id,
+                from.has,
                 &self.context.config,
                 now,
             )
-        })
+        });
+
+        let metrics = &self.context.metrics.heartbeats;
+        metrics.rows.inc_by(orders.rows as u64);
+        metrics.listed.inc_by((orders.book.len() + orders.assignments.len()) as u64);
+        Orders { scrub, ..orders }
     }
 
     /// Creates the copysets once enough chunkservers are up.
