@@ -7,6 +7,7 @@
 
 mod leader;
 pub mod status;
+mod step_down;
 
 pub use crate::node::peer_info::PeerInfo;
 

@@ -1,6 +1,7 @@
 //! What the leader does for the group: it admits and removes servers, changes settings, and hands
 //! over when it can not go on.
 
+use super::step_down::{Backoff, StallDetector};
 use super::{CARD_LIFE, Members, PeerInfo};
 use crate::config::may_be_stored;
 use crate::ops::context::Context;
@@ -15,18 +16,11 @@ use rand::seq::SliceRandom;
 use spline_raft::Role;
 use spline_types::Level;
 use std::net::SocketAddr;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How often the leader looks at the group. That also keeps its term alive.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// A leader hands over if it has applied nothing for so long although it could. Raft notices a log
-/// that hangs sooner.
-const STUCK_AFTER: Duration = Duration::from_secs(2);
-/// A leader hands over for a gateway only after so long, because a change costs all others a pause.
-/// The time doubles with each such hand-over, in case no server is reached by all.
-const LEADS_AT_LEAST: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(600);
 /// Longest wait for a step. One that has lost its majority is planned again.
 const STEP_LIMIT: Duration = Duration::from_secs(10);
 
@@ -242,47 +236,49 @@ impl Members {
     /// Sets the gauges and raft's thresholds, and hands over if the tables hang or a gateway does
     /// not reach this leader, until the task is aborted. Never waits for the disk.
     pub async fn keep_watch(self: Arc<Self>) {
-        let (mut moved, mut leads_since) = ((None, Instant::now()), Instant::now());
-        let mut at_least = *LEADS_AT_LEAST.start();
+        let mut backoff = Backoff::new(Instant::now());
+        let mut stall = StallDetector::new(Instant::now());
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             let leads = self.terms.current().await.is_ok();
-            self.terms.metrics.members(leads.then(|| Voters::of(&self.group).counts()));
-            if let Ok(config) =
-                self.terms.meta_log.peek(|state| self.terms.config.with(state.settings()))
-            {
-                self.host.set_thresholds(config.thresholds());
-            }
+            self.set_gauges_and_thresholds(leads);
+            self.step_down_if_unreached(leads, &mut backoff).await;
+            self.step_down_if_stalled(&mut stall).await;
+        }
+    }
 
-            if !leads {
-                leads_since = Instant::now();
-            } else if leads_since.elapsed() >= at_least && self.hand_over_for_gateway().await {
-                let is_relapse = leads_since.elapsed() < 2 * *LEADS_AT_LEAST.end();
-                at_least = if is_relapse {
-                    (2 * at_least).min(*LEADS_AT_LEAST.end())
-                } else {
-                    *LEADS_AT_LEAST.start()
-                };
-                leads_since = Instant::now();
-            }
+    fn set_gauges_and_thresholds(&self, leads: bool) {
+        self.terms.metrics.members(leads.then(|| Voters::of(&self.group).counts()));
+        if let Ok(config) =
+            self.terms.meta_log.peek(|state| self.terms.config.with(state.settings()))
+        {
+            self.host.set_thresholds(config.thresholds());
+        }
+    }
 
-            let status = self.group.status();
-            let applied = status.applied.map(|applied| applied.index);
-            let could = self
-                .group
-                .progress()
-                .iter()
-                .any(|other| status.voters.contains(&other.node) && other.matched > applied);
-            if !could || applied != moved.0 {
-                moved = (applied, Instant::now());
-            } else if moved.1.elapsed() >= STUCK_AFTER {
-                tracing::warn!(
-                    "this metadata server applies nothing and lets another one lead, check its \
-                     disk"
-                );
-                self.hand_over().await;
-                moved.1 = Instant::now();
-            }
+    async fn step_down_if_unreached(&self, leads: bool, backoff: &mut Backoff) {
+        if !leads {
+            backoff.note_following(Instant::now());
+        } else if backoff.is_over(Instant::now()) && self.hand_over_for_gateway().await {
+            backoff.note_handed_over(Instant::now());
+        }
+    }
+
+    async fn step_down_if_stalled(&self, stall: &mut StallDetector) {
+        let status = self.group.status();
+        let applied = status.applied.map(|applied| applied.index);
+        let could_apply = self
+            .group
+            .progress()
+            .iter()
+            .any(|other| status.voters.contains(&other.node) && other.matched > applied);
+
+        if stall.observe(applied, could_apply, Instant::now()) {
+            tracing::warn!(
+                "this metadata server applies nothing and lets another one lead, check its disk"
+            );
+            self.hand_over().await;
+            stall.restart(Instant::now());
         }
     }
 
