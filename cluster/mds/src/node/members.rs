@@ -9,7 +9,7 @@ mod leader;
 pub mod status;
 mod step_down;
 
-pub use crate::node::peer_info::PeerInfo;
+use crate::node::peer_info::PeerInfo;
 
 use crate::clock::unix_ms;
 use crate::node::identity::Identity;

@@ -221,7 +221,7 @@ fn install(state: &MetaState, dir: &Path) -> std::io::Result<()> {
             .try_for_each(|entry| remove(&entry.path()))?;
         File::open(&log)?.sync_all()?;
     }
-    remove(&dir.join(members::identity::FILE))?;
+    remove(&dir.join(super::identity::FILE))?;
     File::open(dir)?.sync_all()?;
     fs::rename(&unfinished, dir.join(TABLES))?;
     File::open(dir)?.sync_all()

@@ -4,13 +4,6 @@
 //! Called by serde's derives (`#[serde(with = "…")]`). Must never know: what is written.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
-use spline_types::ChunkserverId;
-use spline_types::CopysetId;
-use spline_types::Epoch;
-use spline_types::Era;
-use spline_types::Level;
-use spline_types::SegmentIndex;
-use spline_types::VolumeId;
 
 /// An id, and the number that represents it.
 pub(crate) trait Id: Copy {

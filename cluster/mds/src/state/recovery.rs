@@ -22,7 +22,7 @@ use crate::state::placement::SEGMENT_COPYSETS;
 use crate::state::record::Restored;
 use crate::state::record::Writer;
 use crate::state::refusal::Refusal;
-use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES};
+use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES, SEGMENT_CHUNKS};
 use spline_types::{
     BlockSize, ChunkserverId, CopysetId, Epoch, Level, OnUnavailable, SegmentIndex, VolumeId,
     VolumeLimits, VolumeName,

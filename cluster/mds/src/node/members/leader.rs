@@ -2,8 +2,9 @@
 //! over when it can not go on.
 
 use super::step_down::{Backoff, StallDetector};
-use super::{CARD_LIFE, Members, PeerInfo};
+use super::{CARD_LIFE, Members};
 use crate::config::may_be_stored;
+use crate::node::peer_info::PeerInfo;
 use crate::ops::context::Context;
 use crate::state::MetaState;
 use crate::state::command::Command;

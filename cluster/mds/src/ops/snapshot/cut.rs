@@ -9,10 +9,10 @@ use super::cut_coordinator::Turn;
 use super::{Hold, Reader, SessionEra, Snapshots, if_found, require_heard};
 use crate::clock::unix_ms;
 use crate::ops::volume::no_such_volume;
+use crate::state::command::snapshots as commands;
 use crate::state::command::snapshots::{Part, SnapshotCommand};
 use crate::state::record::snapshots::SnapshotId;
 use crate::state::refusal::{Refusal, RefusalKind};
-use crate::state::snapshots as rows;
 use crate::state::{MetaState, named};
 use spline_types::{SnapshotName, VolumeId, VolumeName};
 use std::collections::BTreeSet;
@@ -57,7 +57,7 @@ pub struct Cut {
 type Wanted = (VolumeId, Option<SnapshotName>);
 
 struct Attempt {
-    cut: rows::Cut,
+    cut: commands::Cut,
     /// The parts whose volumes are open.
     open: Vec<Part>,
 }
@@ -186,7 +186,7 @@ impl Snapshots {
             parts.push(part);
         }
         Ok(Attempt {
-            cut: rows::Cut { parts, scheduled: origin == Origin::Schedule, now_ms: unix_ms() },
+            cut: commands::Cut { parts, scheduled: origin == Origin::Schedule, now_ms: unix_ms() },
             open,
         })
     }
