@@ -5,8 +5,8 @@
 
 use super::CopysetView;
 use super::create::SIZE_RATIO_MAX;
-use super::leaders::SETTLE;
 use super::load::REPLICA_BYTES;
+use super::round::SETTLE;
 use super::round::{COPIES_MAX, Ordered, Round};
 use crate::state::record::Reason;
 use spline_types::ChunkserverId;

@@ -3,20 +3,12 @@
 //! hands over all of it, whatever else is going on.
 
 use super::round::Round;
-use super::{CopysetView, Limits, Operator, View};
+use super::{Limits, View};
+use crate::scheduler::round::{
+    RAPID_TRANSFERS_MAX, SETTLE, TRANSFERS_MAX, heir, should_lead, transfer,
+};
 use spline_types::ChunkserverId;
 use std::collections::BTreeMap;
-use std::time::Duration;
-
-/// Most transfers at the same time that nobody waits for. Each one delays the writes of its copyset
-/// for a round trip.
-pub const TRANSFERS_MAX: usize = 4;
-/// Most transfers at the same time if guests or an operator wait: all leaders of a usual
-/// chunkserver.
-pub const RAPID_TRANSFERS_MAX: usize = 64;
-/// A chunkserver gets no work that can wait for this long after its start, because its replicas may
-/// still be catching up.
-pub const SETTLE: Duration = Duration::from_secs(10);
 
 /// The most copysets that a chunkserver may lead without a transfer, if its share is `share`.
 fn tolerated(share: f64) -> usize {
@@ -25,11 +17,6 @@ fn tolerated(share: f64) -> usize {
 
 /// More than the error of a sum of shares, less than any real difference between two.
 const ROUNDING: f64 = 1e-6;
-
-/// Writes that need new space might wait on a leader that is full.
-fn should_lead(view: &View, id: ChunkserverId) -> bool {
-    view.server_is(id, |server| server.takes_leaders() && !server.full)
-}
 
 /// The fair share of leadership of each chunkserver, in proportion to its replicas.
 fn shares(view: &View) -> BTreeMap<ChunkserverId, f64> {
@@ -45,30 +32,6 @@ fn shares(view: &View) -> BTreeMap<ChunkserverId, f64> {
         able().for_each(|member| *shares.entry(*member).or_insert(0.0) += part);
     }
     shares
-}
-
-fn transfer(round: &mut Round, copyset: &CopysetView, from: ChunkserverId, to: ChunkserverId) {
-    round.loads.at(from).leads -= 1;
-    round.loads.at(to).leads += 1;
-    round.transfers += 1;
-    round.taken.insert(copyset.id);
-    round.operators.push(Operator::Transfer { copyset: copyset.id, to });
-}
-
-/// The best member to take over from a leader that has to go.
-fn heir(round: &Round, copyset: &CopysetView, from: ChunkserverId) -> Option<ChunkserverId> {
-    let view = round.view;
-    let others =
-        copyset.members.iter().copied().filter(|id| *id != from && view.is_sound(copyset, *id));
-    let is_fresh = |id| view.server_is(id, |server| server.up_for < SETTLE);
-    let best = others
-        .min_by_key(|id| (!should_lead(view, *id), is_fresh(*id), round.loads.of(*id).leads, *id));
-    best.filter(|_| round.transfers < RAPID_TRANSFERS_MAX)
-}
-
-/// Orders a transfer away from `from`. Returns whether that is possible.
-pub(super) fn hand_over(round: &mut Round, copyset: &CopysetView, from: ChunkserverId) -> bool {
-    heir(round, copyset, from).map(|to| transfer(round, copyset, from, to)).is_some()
 }
 
 /// Orders the transfers that guests or an operator wait for.

@@ -1,26 +1,12 @@
 //! Replaces replicas that are lost, on a chunkserver that has been silent for long, or on one that
 //! is drained.
 
-use super::load::Loads;
+use super::CopysetView;
 use super::obstacle::Rule;
 use super::round::{Ordered, Round};
-use super::{CopysetView, View};
 use crate::scheduler::topology::ServerState;
 use crate::state::record::Reason;
 use spline_types::ChunkserverId;
-use std::collections::BTreeSet;
-
-/// Whether more than one host and more than a fifth of the chunkservers are silent. Rebuilding all
-/// that would flood the others, and probably in vain. Chunkservers that are away on purpose, or
-/// were rebuilt already, do not count.
-pub(super) fn is_mass_silence(view: &View, loads: &Loads) -> bool {
-    let silent = view.servers.iter().filter(|(id, server)| {
-        server.state == ServerState::Down && !server.is_maintained && loads.of(**id).replicas > 0
-    });
-    let hosts: Vec<&str> = silent.map(|(_, server)| server.host.as_str()).collect();
-    let all = view.servers.values().filter(|server| server.state != ServerState::Gone).count();
-    5 * hosts.len() > all && BTreeSet::from_iter(hosts).len() > 1
-}
 
 fn is_overdue(round: &Round, id: ChunkserverId) -> bool {
     round.view.server_is(id, |server| {

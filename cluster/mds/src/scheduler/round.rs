@@ -4,10 +4,12 @@
 use super::domains::{Domains, Shared};
 use super::load::Loads;
 use super::obstacle::Rule;
-use super::{CopysetView, Limits, Operator, View, leaders, rebuild};
+use super::{CopysetView, Limits, Operator, View};
+use crate::scheduler::topology::ServerState;
 use crate::state::record::Reason;
 use spline_types::{ChunkserverId, CopysetId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// Most copies that a chunkserver takes at once, and most that it gives. The second one uses the
 /// disk while the first begins or ends; more would only make each take longer.
@@ -48,7 +50,7 @@ impl<'a> Round<'a> {
             view,
             limits,
             domains: Domains::new(view, limits.replicas),
-            is_mass_silence: rebuild::is_mass_silence(view, &loads),
+            is_mass_silence: is_mass_silence(view, &loads),
             loads,
             operators: Vec::new(),
             obstacles: BTreeMap::new(),
@@ -72,9 +74,7 @@ impl<'a> Round<'a> {
 
     /// How many more operators may start.
     pub(super) fn room(&self) -> usize {
-        self.limits
-            .operators_max
-            .saturating_sub(self.changes + self.transfers.min(leaders::TRANSFERS_MAX))
+        self.limits.operators_max.saturating_sub(self.changes + self.transfers.min(TRANSFERS_MAX))
     }
 
     /// How full a chunkserver is with `more` bytes.
@@ -202,11 +202,7 @@ impl<'a> Round<'a> {
         if remove == Some(leader)
             || (reason != Reason::Repair && view.server_is(leader, |server| server.is_maintained))
         {
-            return if leaders::hand_over(self, copyset, leader) {
-                Ordered::Yes
-            } else {
-                Ordered::No
-            };
+            return if hand_over(self, copyset, leader) { Ordered::Yes } else { Ordered::No };
         }
         if self.loads.of(leader).gives + add.len() > COPIES_MAX {
             return Ordered::Throttled;
@@ -217,4 +213,62 @@ impl<'a> Round<'a> {
         self.operators.push(Operator::Change { copyset: copyset.id, add, remove, reason });
         Ordered::Yes
     }
+}
+
+/// Most transfers at the same time that nobody waits for. Each one delays the writes of its copyset
+/// for a round trip.
+pub const TRANSFERS_MAX: usize = 4;
+
+/// Most transfers at the same time if guests or an operator wait: all leaders of a usual
+/// chunkserver.
+pub const RAPID_TRANSFERS_MAX: usize = 64;
+
+/// A chunkserver gets no work that can wait for this long after its start, because its replicas may
+/// still be catching up.
+pub const SETTLE: Duration = Duration::from_secs(10);
+
+/// Writes that need new space might wait on a leader that is full.
+pub(super) fn should_lead(view: &View, id: ChunkserverId) -> bool {
+    view.server_is(id, |server| server.takes_leaders() && !server.full)
+}
+
+pub(super) fn transfer(
+    round: &mut Round,
+    copyset: &CopysetView,
+    from: ChunkserverId,
+    to: ChunkserverId,
+) {
+    round.loads.at(from).leads -= 1;
+    round.loads.at(to).leads += 1;
+    round.transfers += 1;
+    round.taken.insert(copyset.id);
+    round.operators.push(Operator::Transfer { copyset: copyset.id, to });
+}
+
+/// The best member to take over from a leader that has to go.
+fn heir(round: &Round, copyset: &CopysetView, from: ChunkserverId) -> Option<ChunkserverId> {
+    let view = round.view;
+    let others =
+        copyset.members.iter().copied().filter(|id| *id != from && view.is_sound(copyset, *id));
+    let is_fresh = |id| view.server_is(id, |server| server.up_for < SETTLE);
+    let best = others
+        .min_by_key(|id| (!should_lead(view, *id), is_fresh(*id), round.loads.of(*id).leads, *id));
+    best.filter(|_| round.transfers < RAPID_TRANSFERS_MAX)
+}
+
+/// Orders a transfer away from `from`. Returns whether that is possible.
+pub(super) fn hand_over(round: &mut Round, copyset: &CopysetView, from: ChunkserverId) -> bool {
+    heir(round, copyset, from).map(|to| transfer(round, copyset, from, to)).is_some()
+}
+
+/// Whether more than one host and more than a fifth of the chunkservers are silent. Rebuilding all
+/// that would flood the others, and probably in vain. Chunkservers that are away on purpose, or
+/// were rebuilt already, do not count.
+fn is_mass_silence(view: &View, loads: &Loads) -> bool {
+    let silent = view.servers.iter().filter(|(id, server)| {
+        server.state == ServerState::Down && !server.is_maintained && loads.of(**id).replicas > 0
+    });
+    let hosts: Vec<&str> = silent.map(|(_, server)| server.host.as_str()).collect();
+    let all = view.servers.values().filter(|server| server.state != ServerState::Gone).count();
+    5 * hosts.len() > all && BTreeSet::from_iter(hosts).len() > 1
 }
