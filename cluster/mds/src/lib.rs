@@ -86,16 +86,16 @@ impl Mds {
             node::data_dir::open(&config, advertised, &metrics, registry).await?;
         tell_without_effect(&meta_log, &config);
         let people = listening::for_people(&config.admin_socket);
-        let terms = Arc::new(Leaderships::new(meta_log, config, metrics));
+        let leaderships = Arc::new(Leaderships::new(meta_log, config, metrics));
         let members = Arc::new(Members::new(
-            Arc::clone(&terms),
+            Arc::clone(&leaderships),
             host.clone(),
             group.clone(),
             identity.clone(),
             advertised,
         ));
         let hosts = Arc::new(ops::hosts::Hosts::new(
-            Arc::clone(&terms),
+            Arc::clone(&leaderships),
             members.clone(),
             spline_trust::current(),
             advertised,
@@ -104,7 +104,7 @@ impl Mds {
         let missed = members.greet_all(&mut BTreeMap::new()).await;
         if let Some(other) =
             missed.iter().find(|failure| matches!(failure, Failure::OtherCluster { .. }))
-            && terms.meta_log.peek(|state| {
+            && leaderships.meta_log.peek(|state| {
                 !state.cluster().is_empty()
                     && state.members().is_empty()
                     && state.copyset_count() == 0
@@ -118,8 +118,9 @@ impl Mds {
         }
         let id = identity.cluster.parse().map_err(anyhow::Error::msg)?;
         let guard = service::listener::guard(address, group.clone(), registry);
-        let router = Service::new(Arc::clone(&terms), Arc::clone(&members), Arc::clone(&hosts))
-            .router(&id, guard);
+        let router =
+            Service::new(Arc::clone(&leaderships), Arc::clone(&members), Arc::clone(&hosts))
+                .router(&id, guard);
         let peers = service::listener::Peers {
             host: host.clone(),
             identity: identity.on_the_wire(),
@@ -129,9 +130,9 @@ impl Mds {
         let serving =
             tokio::spawn(service::listener::serve(listener, people, router, peers, stopped));
         let mut tasks = JoinSet::new();
-        tasks.spawn(ops::background::keep_tidy(Arc::clone(&terms)));
-        tasks.spawn(ops::background::keep(Arc::clone(&terms)));
-        tasks.spawn(ops::background::tick(terms));
+        tasks.spawn(ops::background::keep_tidy(Arc::clone(&leaderships)));
+        tasks.spawn(ops::background::keep(Arc::clone(&leaderships)));
+        tasks.spawn(ops::background::tick(leaderships));
         tasks.spawn(hosts.keep());
         tasks.spawn(Arc::clone(&members).keep_greeting());
         tasks.spawn(Arc::clone(&members).keep_seats());

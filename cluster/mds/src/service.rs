@@ -45,22 +45,22 @@ const REQUEST_BYTES_MAX: usize = 64 << 20;
 /// Serves all services.
 #[derive(Clone)]
 pub struct Service {
-    terms: Arc<Leaderships>,
+    leaderships: Arc<Leaderships>,
     members: Arc<Members>,
     hosts: Arc<Hosts>,
     board: activity::Board,
 }
 
 impl Service {
-    /// Serves within the terms of this server.
-    pub fn new(terms: Arc<Leaderships>, members: Arc<Members>, hosts: Arc<Hosts>) -> Self {
-        Self { terms, members, hosts, board: activity::Board::default() }
+    /// Serves within the leaderships of this server.
+    pub fn new(leaderships: Arc<Leaderships>, members: Arc<Members>, hosts: Arc<Hosts>) -> Self {
+        Self { leaderships, members, hosts, board: activity::Board::default() }
     }
 
-    /// The term in which a request is served. If this server does not lead, the answer tells the
+    /// The leadership in which a request is served. If this server does not lead, the answer tells the
     /// caller of the others.
-    async fn term(&self) -> Result<Arc<Leadership>, Status> {
-        self.terms.current().await.map_err(|refusal| match refusal.kind {
+    async fn leadership(&self) -> Result<Arc<Leadership>, Status> {
+        self.leaderships.current().await.map_err(|refusal| match refusal.kind {
             RefusalKind::Unavailable => {
                 leader::not_leader(self.members.why_not_leading(), &self.members.addresses())
             }
@@ -70,12 +70,12 @@ impl Service {
 
     /// The services as a tonic router. `id` is the id of the cluster.
     pub fn router(self, id: &ClusterId, callers: Guard) -> Routes {
-        let strangers = self.terms.metrics.strangers.clone();
-        let terms = Arc::clone(&self.terms);
+        let strangers = self.leaderships.metrics.strangers.clone();
+        let leaderships = Arc::clone(&self.leaderships);
         let refused: Refused = Arc::new(move |other| {
             strangers.inc();
-            if let Some(term) = terms.last() {
-                term.context.topology().stranger_came(Instant::now());
+            if let Some(leadership) = leaderships.last() {
+                leadership.context.topology().stranger_came(Instant::now());
             }
             tracing::warn!(
                 cluster = %other.answered,
@@ -84,7 +84,7 @@ impl Service {
                  refused; is data_dir mounted, and do they have the right address?"
             );
         });
-        let layers = Layers { id, refused, callers, terms: Arc::clone(&self.terms) };
+        let layers = Layers { id, refused, callers, leaderships: Arc::clone(&self.leaderships) };
         let audit = pb::audit_server::AuditServer::new(self.clone());
         let members = pb::members_server::MembersServer::new(self.clone());
         let recovery = pb::recovery_server::RecoveryServer::new(self.clone())
@@ -131,7 +131,7 @@ impl Service {
         let start = Instant::now();
         let result = work.await;
         let code = result.as_ref().map_or_else(|refusal| refusal.kind.name(), |_| "ok");
-        self.terms.metrics.request(method, code, start.elapsed());
+        self.leaderships.metrics.request(method, code, start.elapsed());
         let respond = |message| {
             let mut response = Response::new(message);
             leader::name_servers(response.metadata_mut(), &self.members.addresses());
@@ -154,12 +154,12 @@ struct Layers<'a> {
     id: &'a ClusterId,
     refused: Refused,
     callers: Guard,
-    terms: Arc<Leaderships>,
+    leaderships: Arc<Leaderships>,
 }
 
 impl Layers<'_> {
     fn around<S>(&self, service: S) -> Named<Guarded<audit::Audited<S>>> {
-        let guarded = Guarded::new(audit::Audited::new(service, &self.terms), &self.callers);
+        let guarded = Guarded::new(audit::Audited::new(service, &self.leaderships), &self.callers);
         Named::new(guarded, self.id.clone(), Arc::clone(&self.refused))
     }
 }

@@ -39,7 +39,7 @@ const CARD_LIFE: Duration = Duration::from_secs(3);
 
 /// This server among the others.
 pub struct Members {
-    terms: Arc<Leaderships>,
+    leaderships: Arc<Leaderships>,
     host: RaftHost,
     group: Group,
     identity: Identity,
@@ -87,14 +87,24 @@ impl MemberGroup for Members {
 impl Members {
     /// Others reach this server at `address`.
     pub fn new(
-        terms: Arc<Leaderships>,
+        leaderships: Arc<Leaderships>,
         host: RaftHost,
         group: Group,
         identity: Identity,
         address: SocketAddr,
     ) -> Self {
         let (cards, unreached_leader, dismissal, changing) = Default::default();
-        Self { terms, host, group, identity, address, cards, unreached_leader, dismissal, changing }
+        Self {
+            leaderships,
+            host,
+            group,
+            identity,
+            address,
+            cards,
+            unreached_leader,
+            dismissal,
+            changing,
+        }
     }
 
     fn me(&self) -> MemberId {
@@ -102,7 +112,7 @@ impl Members {
     }
 
     fn roster(&self) -> Roster {
-        self.terms.meta_log.peek(|state| state.members().clone())
+        self.leaderships.meta_log.peek(|state| state.members().clone())
     }
 
     fn cards(&self) -> MutexGuard<'_, BTreeMap<MemberId, (PeerInfo, Instant)>> {
@@ -148,7 +158,7 @@ impl Members {
     /// The addresses for clients, the leader's first. None if there has only been this server.
     pub fn addresses(&self) -> Vec<String> {
         let mut all = self.others();
-        if self.terms.meta_log.peek(|state| !state.members().is_empty()) {
+        if self.leaderships.meta_log.peek(|state| !state.members().is_empty()) {
             all.push((self.me(), self.address));
         }
         let leader = self.group.status().leader.map(member_of);
@@ -179,7 +189,7 @@ impl Members {
             .into_iter()
             .find(|other| other.node == node_of(id))
             .and_then(|other| other.matched);
-        let Revision { history, index } = self.terms.meta_log.revision();
+        let Revision { history, index } = self.leaderships.meta_log.revision();
         let unreached = *self.unreached_leader.lock().unwrap_or_else(PoisonError::into_inner);
         PeerInfo {
             id: self.me(),
@@ -188,7 +198,7 @@ impl Members {
                 .map(|(leader, _)| leader),
             revision: Revision { history: history.max(self.identity.history), index },
             leads: self.group.status().role == Role::Leader,
-            is_confirmed: self.terms.age.is_confirmed(),
+            is_confirmed: self.leaderships.freshness.is_confirmed(),
             to: Receiver {
                 store: store.to_owned(),
                 is_removed: self.roster().has_removed(id),
@@ -225,7 +235,7 @@ impl Members {
         // If this server is elected, it has all of that leader's committed entries. So its data is
         // no old copy either.
         if card.is_confirmed && card.leads {
-            self.terms.age.confirm();
+            self.leaderships.freshness.confirm();
         }
         let mut cards = self.cards();
         if cards.len() < 2 * MEMBERS_MAX || cards.contains_key(&card.id) {
@@ -253,7 +263,7 @@ impl Members {
         let heard = self.cards().values().filter(|(_, came)| came.elapsed() < CARD_LIFE).count();
         if heard < wanted.len().max(1) {
             let others = self
-                .terms
+                .leaderships
                 .config
                 .join
                 .iter()
@@ -262,7 +272,9 @@ impl Members {
                 others.map(|address| (address.clone(), self.card_for(MemberId::default(), ""))),
             );
         }
-        for former in self.terms.meta_log.peek(|state| state.former_members(unix_ms()).to_vec()) {
+        for former in
+            self.leaderships.meta_log.peek(|state| state.former_members(unix_ms()).to_vec())
+        {
             if former != self.address
                 && wanted.iter().all(|(address, _)| *address != former.to_string())
             {
@@ -305,7 +317,7 @@ impl Members {
             .and_then(|heard| *heard)
             .expect("this object has the sender");
         let retired = Identity { retired: Some(dismissal.to_string()), ..self.identity.clone() };
-        if let Err(error) = retired.save(&self.terms.config.data_dir) {
+        if let Err(error) = retired.save(&self.leaderships.config.data_dir) {
             tracing::warn!(
                 error = format!("{error:#}"),
                 "can not mark the directory, do not start a server on it again"

@@ -17,12 +17,12 @@ use std::time::Duration;
 use tokio::task::{AbortHandle, JoinSet};
 
 /// Tidies whenever this server leads, until the task is aborted.
-pub(crate) async fn keep_tidy(terms: Arc<Leaderships>) {
+pub(crate) async fn keep_tidy(leaderships: Arc<Leaderships>) {
     loop {
         tokio::time::sleep(crate::ops::TICK).await;
-        match terms.current().await {
-            Ok(term) => term.snapshots.tidy().await,
-            Err(_) => terms.metrics.snapshots.set(Tally::default(), 0),
+        match leaderships.current().await {
+            Ok(leadership) => leadership.snapshots.tidy().await,
+            Err(_) => leaderships.metrics.snapshots.set(Tally::default(), 0),
         }
     }
 }
@@ -35,24 +35,24 @@ const DUTIES_MAX: usize = 128;
 const PAUSE: Duration = Duration::from_secs(10);
 
 /// Does the duties whenever this server leads.
-pub async fn keep(terms: Arc<Leaderships>) {
+pub async fn keep(leaderships: Arc<Leaderships>) {
     loop {
-        match terms.current().await {
-            Ok(term) => serve(&terms, &term).await,
+        match leaderships.current().await {
+            Ok(leadership) => serve(&leaderships, &leadership).await,
             Err(_) => tokio::time::sleep(TICK).await,
         }
-        terms.metrics.tasks.clear();
+        leaderships.metrics.tasks.clear();
     }
 }
 
-/// Returns when the term is over, and drops its duties.
-async fn serve(terms: &Leaderships, term: &Arc<Leadership>) {
+/// Returns when the leadership is over, and drops its duties.
+async fn serve(leaderships: &Leaderships, leadership: &Arc<Leadership>) {
     let (mut running, mut busy) = (JoinSet::new(), BTreeMap::<Duty, AbortHandle>::new());
-    while terms.last().is_some_and(|last| Arc::ptr_eq(&last, term)) {
+    while leaderships.last().is_some_and(|last| Arc::ptr_eq(&last, leadership)) {
         while running.try_join_next().is_some() {}
         // Before the rows are read, or a duty that ends in between would be done twice.
         busy.retain(|_, duty| !duty.is_finished());
-        let due = term
+        let due = leadership
             .tasks
             .tick()
             .await
@@ -60,18 +60,18 @@ async fn serve(terms: &Leaderships, term: &Arc<Leadership>) {
         for duty in due.unwrap_or_default() {
             if busy.len() < DUTIES_MAX {
                 busy.entry(duty.clone())
-                    .or_insert_with(|| running.spawn(carry_out(Arc::clone(term), duty)));
+                    .or_insert_with(|| running.spawn(carry_out(Arc::clone(leadership), duty)));
             }
         }
         tokio::time::sleep(TICK).await;
     }
-    term.tasks.over.store(true, Ordering::Relaxed);
+    leadership.tasks.over.store(true, Ordering::Relaxed);
 }
 
-async fn carry_out(term: Arc<Leadership>, duty: Duty) {
+async fn carry_out(leadership: Arc<Leadership>, duty: Duty) {
     let result = match &duty {
-        Duty::Tidy(store) => term.tasks.tidy(store).await,
-        Duty::Run(schedule) => term.tasks.run_schedule(*schedule).await,
+        Duty::Tidy(store) => leadership.tasks.tidy(store).await,
+        Duty::Run(schedule) => leadership.tasks.run_schedule(*schedule).await,
     };
     if let Err(refusal) = result {
         tracing::warn!(
@@ -82,12 +82,12 @@ async fn carry_out(term: Arc<Leadership>, duty: Duty) {
 }
 
 /// Runs the schedulers whenever this server leads.
-pub(crate) async fn tick(terms: Arc<Leaderships>) {
+pub(crate) async fn tick(leaderships: Arc<Leaderships>) {
     loop {
         tokio::time::sleep(TICK).await;
-        match terms.current().await {
-            Ok(term) => term.cluster.tick().await,
-            Err(_) => terms.metrics.clear(terms.meta_log.peek(MetaState::level)),
+        match leaderships.current().await {
+            Ok(leadership) => leadership.cluster.tick().await,
+            Err(_) => leaderships.metrics.clear(leaderships.meta_log.peek(MetaState::level)),
         }
     }
 }

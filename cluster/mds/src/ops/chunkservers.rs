@@ -30,7 +30,8 @@ use crate::state::refusal::{Refusal, RefusalKind};
 use crate::storage::log::Revision;
 use orders::{Digests, Orders};
 use registration::{
-    Caller, DEFAULT_ZONE, Registration, admit, check_address, check_text, is_free, kept_zone,
+    Caller, DEFAULT_ZONE, Registration, admit, check_address, check_text, ensure_address_free,
+    kept_zone,
 };
 use scrub::{RATE_MIN, Report, Scrubs, Stage};
 use spline_types::{ChunkserverId, CopysetId, Level, VolumeId, VolumeName};
@@ -200,11 +201,17 @@ impl Cluster {
             return Ok(());
         }
 
-        caller.is_reached_at(address)?;
-        let is_free = self.context.meta_log.peek(|state| {
-            is_free(state, &self.context.topology(), address, &known.store_uuid, Instant::now())
+        caller.ensure_reached_at(address)?;
+        let free = self.context.meta_log.peek(|state| {
+            ensure_address_free(
+                state,
+                &self.context.topology(),
+                address,
+                &known.store_uuid,
+                Instant::now(),
+            )
         });
-        is_free.map_err(|refusal| Refusal::precondition(refusal.message))?;
+        free.map_err(|refusal| Refusal::precondition(refusal.message))?;
 
         let moved = Command::MoveChunkserver { chunkserver: id, address: address.to_owned() };
         self.context.meta_log.propose(moved).await?;
@@ -261,7 +268,8 @@ impl Cluster {
         let Reporter { id, ref address, caller, .. } = *from;
         // Only a warning, because a metadata server in a container takes its own host for another
         // one.
-        heartbeat.misled = caller == Caller::Elsewhere && caller.is_reached_at(address).is_err();
+        heartbeat.misled =
+            caller == Caller::Elsewhere && caller.ensure_reached_at(address).is_err();
 
         let metrics = &self.context.metrics.heartbeats;
         let mut leading = Vec::new();
@@ -330,7 +338,7 @@ impl Cluster {
                  rate={rate}"
             )));
         }
-        self.context.is_newest()?;
+        self.context.ensure_newest()?;
         let look =
             |state: &MetaState| volume.map(|name| state.volume_named(name).map(|volume| volume.id));
         let found = self.context.meta_log.read(look).await?;

@@ -21,16 +21,16 @@ use tokio::sync::Notify;
 /// How often a call that waits for chunkservers checks whether it has waited long enough.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// Whether this server's data is the newest. That outlasts a term.
+/// Whether this server's data is the newest. That outlasts a leadership.
 #[derive(Debug, Default)]
-pub struct Age {
+pub struct Freshness {
     /// Set once a newer revision than this server's was seen, which proves that this server runs on
     /// an old copy.
     newer: OnceLock<Revision>,
     confirmed: AtomicBool,
 }
 
-impl Age {
+impl Freshness {
     /// Notes that half of the chunkservers knew nothing newer, as this server or its leader has
     /// heard.
     pub fn confirm(&self) {
@@ -43,7 +43,7 @@ impl Age {
     }
 }
 
-/// Shared by all operations of one term.
+/// Shared by all operations of one leadership.
 pub struct Context {
     /// Replicated state.
     pub meta_log: MetaLog,
@@ -60,16 +60,21 @@ pub struct Context {
     waiters: Mutex<Waiters>,
     /// Notified of each report.
     reported: Notify,
-    age: Arc<Age>,
+    freshness: Arc<Freshness>,
 }
 
 impl Context {
     /// Starts with empty soft state.
-    pub fn new(meta_log: MetaLog, config: Config, metrics: Metrics, age: Arc<Age>) -> Self {
+    pub fn new(
+        meta_log: MetaLog,
+        config: Config,
+        metrics: Metrics,
+        freshness: Arc<Freshness>,
+    ) -> Self {
         let now = Instant::now();
         let leases = Mutex::new(Leases::new(config.lease, now));
         let mut topology = Topology::new(config.down_after, now);
-        if age.newer.get().is_some() {
+        if freshness.newer.get().is_some() {
             topology.set_outdated();
         }
         let topology = Mutex::new(topology);
@@ -84,7 +89,7 @@ impl Context {
             reported: Notify::new(),
             worker_registry: Mutex::new(WorkerRegistry::new(now)),
             reports: Mutex::new(Reports::new(now)),
-            age,
+            freshness,
         }
     }
 
@@ -95,20 +100,23 @@ impl Context {
     /// `Unavailable`, with the remedy.
     pub fn seen(&self, revision: Revision) -> Result<(), Refusal> {
         let own = self.meta_log.revision();
-        if revision > own && self.age.newer.set(revision).is_ok() {
+        if revision > own && self.freshness.newer.set(revision).is_ok() {
             let refusal = outdated(revision, own);
             tracing::error!("{refusal}");
             self.topology().set_outdated();
         }
-        self.is_newest()
+        self.ensure_newest()
     }
 
     /// Checks that this server does not run on an old copy.
     ///
     /// # Errors
     /// `Unavailable`, with the remedy.
-    pub fn is_newest(&self) -> Result<(), Refusal> {
-        self.age.newer.get().map_or(Ok(()), |newer| Err(outdated(*newer, self.meta_log.revision())))
+    pub fn ensure_newest(&self) -> Result<(), Refusal> {
+        self.freshness
+            .newer
+            .get()
+            .map_or(Ok(()), |newer| Err(outdated(*newer, self.meta_log.revision())))
     }
 
     /// Waits until half of the chunkservers have reported, and none of them knew a newer state.
@@ -141,8 +149,8 @@ impl Context {
         loop {
             let reported = self.reported.notified();
             let now = Instant::now();
-            self.is_newest()?;
-            if self.age.is_confirmed() {
+            self.ensure_newest()?;
+            if self.freshness.is_confirmed() {
                 return Ok(true);
             }
             let (heard, servers) = self.heard();
@@ -168,11 +176,11 @@ impl Context {
 
     /// Notifies waiting calls that a chunkserver has reported.
     pub fn has_reported(&self) {
-        if !self.age.is_confirmed()
+        if !self.freshness.is_confirmed()
             && let (heard, servers) = self.heard()
             && 2 * heard >= servers
         {
-            self.age.confirm();
+            self.freshness.confirm();
         }
         self.reported.notify_waiters();
     }

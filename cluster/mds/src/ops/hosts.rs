@@ -2,7 +2,7 @@
 //!
 //! Called by [`crate::service`] and [`crate::Mds`]. Decisions are in the
 //! [register](crate::state::hosts), so the next leader carries them on; [`crate::ops::soft_state::host_reports`] belong to a
-//! term. `admin` serves operators, `certificates` and `policy_sync` serve hosts. `background` is
+//! leadership. `admin` serves operators, `certificates` and `policy_sync` serve hosts. `background` is
 //! what a server does unasked, as `trust_plan` decides. [`keyring`] has the secrets, [`own_certificate`]
 //! this host's certificate, [`worker_role`] the role of workers. Locks: the reports come last. Must
 //! never know: generated types, how TLS works.
@@ -51,9 +51,9 @@ pub trait MemberGroup: Send + Sync {
     fn hand_over_to<'a>(&'a self, wanted: &'a [MemberId]) -> BoxFuture<'a, bool>;
 }
 
-/// The operations on hosts. They outlast a term, because the keys do.
+/// The operations on hosts. They outlast a leadership, because the keys do.
 pub struct Hosts {
-    terms: Arc<Leaderships>,
+    leaderships: Arc<Leaderships>,
     members: Arc<dyn MemberGroup>,
     trust: Trust,
     /// The keys of the authorities.
@@ -67,18 +67,18 @@ pub struct Hosts {
 impl Hosts {
     /// Reads the keys. Others reach this server at `address`.
     pub fn new(
-        terms: Arc<Leaderships>,
+        leaderships: Arc<Leaderships>,
         members: Arc<dyn MemberGroup>,
         trust: Trust,
         address: SocketAddr,
     ) -> Self {
-        let keyring = Keyring::open(&terms.config.data_dir);
-        Self { terms, members, trust, keyring, address, making: Default::default() }
+        let keyring = Keyring::open(&leaderships.config.data_dir);
+        Self { leaderships, members, trust, keyring, address, making: Default::default() }
     }
 
     /// Whether a caller gets the authorities' keys, as a metadata server or for an admin's backup.
     pub fn may_have_keys(&self, who: &Who, role: Role) -> bool {
-        self.terms.meta_log.peek(|state| may_have_keys(state, who, role))
+        self.leaderships.meta_log.peek(|state| may_have_keys(state, who, role))
     }
 
     /// The addresses of the metadata servers, the leader's first.
@@ -104,7 +104,7 @@ fn may_have_keys(state: &MetaState, who: &Who, role: Role) -> bool {
 }
 
 async fn log(context: &Context, command: HostCommand) -> Result<(), Refusal> {
-    context.is_newest()?;
+    context.ensure_newest()?;
     context.meta_log.propose(Command::Hosts(Box::new(command))).await.map(drop)
 }
 

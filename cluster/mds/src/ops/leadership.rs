@@ -1,4 +1,4 @@
-//! Terms: the times in which this server leads. Leases, reports and transfers belong to one term.
+//! A leadership is a time in which this server leads without a pause. Leases, reports and transfers belong to one leadership.
 //! The next one begins with none, and gives every session a full lease.
 //!
 //! Called by [`crate::service`] for each request, and by the tasks of [`crate::Mds`]. Must never
@@ -7,7 +7,7 @@
 use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::ops::chunkservers::Cluster;
-use crate::ops::context::{Age, Context};
+use crate::ops::context::{Context, Freshness};
 use crate::ops::session::Sessions;
 use crate::ops::snapshot::Snapshots;
 use crate::ops::tasks::Tasks;
@@ -21,11 +21,11 @@ use spline_types::Level;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A term also ends if the server could not serve for this long, because it was suspended or had no
+/// A leadership also ends if the server could not serve for this long, because it was suspended or had no
 /// majority. Gateways and chunkservers were silent meanwhile, through no fault of theirs.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// The operations of one term, with their soft state.
+/// The operations of one leadership, with their soft state.
 pub struct Leadership {
     /// What they share.
     pub context: Arc<Context>,
@@ -56,14 +56,14 @@ impl Leadership {
 }
 
 struct Running {
-    term: Arc<Leadership>,
+    leadership: Arc<Leadership>,
     number: u64,
-    /// The stored settings with which it began. Other ones begin another term.
+    /// The stored settings with which it began. Other ones begin another leadership.
     settings: Settings,
     checked: Instant,
 }
 
-/// Begins and ends the terms of this server.
+/// Begins and ends the leaderships of this server.
 pub struct Leaderships {
     /// Replicated state.
     pub meta_log: MetaLog,
@@ -72,17 +72,17 @@ pub struct Leaderships {
     /// The metrics.
     pub metrics: Metrics,
     /// Whether the data is the newest.
-    pub age: Arc<Age>,
+    pub freshness: Arc<Freshness>,
     running: Mutex<Option<Running>>,
 }
 
 impl Leaderships {
-    /// Starts without a term.
+    /// Starts without a leadership.
     pub fn new(meta_log: MetaLog, config: Config, metrics: Metrics) -> Self {
-        Self { meta_log, config, metrics, age: Arc::default(), running: Mutex::default() }
+        Self { meta_log, config, metrics, freshness: Arc::default(), running: Mutex::default() }
     }
 
-    /// The present term. Must be called several times a second, or the term ends.
+    /// The present leadership. Must be called several times a second, or the leadership ends.
     ///
     /// # Errors
     /// `Unavailable` if this server does not lead.
@@ -92,25 +92,25 @@ impl Leaderships {
         })?;
         self.reach_oldest_level().await?;
         self.meta_log.peek(|state| {
-            let mut slot = self.running();
-            if let Some(running) = slot.as_mut()
+            let mut current = self.running();
+            if let Some(running) = current.as_mut()
                 && running.number >= number
                 && running.settings == *state.settings()
                 && running.checked.elapsed() < PAUSE_MAX
             {
                 running.checked = Instant::now();
-                return Ok(Arc::clone(&running.term));
+                return Ok(Arc::clone(&running.leadership));
             }
             let config = self.config.in_effect(state).map_err(Refusal::internal)?;
             let context = Context::new(
                 self.meta_log.within(number),
                 config,
                 self.metrics.clone(),
-                Arc::clone(&self.age),
+                Arc::clone(&self.freshness),
             );
-            let term = Arc::new(Leadership::new(Arc::new(context)));
-            *slot = Some(Running {
-                term: Arc::clone(&term),
+            let leadership = Arc::new(Leadership::new(Arc::new(context)));
+            *current = Some(Running {
+                leadership: Arc::clone(&leadership),
                 number,
                 settings: state.settings().clone(),
                 checked: Instant::now(),
@@ -119,13 +119,13 @@ impl Leaderships {
                 term = number,
                 "this metadata server leads, and gives every session a full lease"
             );
-            Ok(term)
+            Ok(leadership)
         })
     }
 
-    /// The last term, which may be over. For notes that decide nothing.
+    /// The last leadership, which may be over. For notes that decide nothing.
     pub fn last(&self) -> Option<Arc<Leadership>> {
-        self.running().as_ref().map(|running| Arc::clone(&running.term))
+        self.running().as_ref().map(|running| Arc::clone(&running.leadership))
     }
 
     fn running(&self) -> MutexGuard<'_, Option<Running>> {

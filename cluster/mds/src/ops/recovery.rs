@@ -54,7 +54,7 @@ pub async fn attend(
     number: u64,
     holdings: Holdings,
 ) -> Result<Question, Refusal> {
-    context.is_newest()?;
+    context.ensure_newest()?;
     let census = context.meta_log.peek(|state| context.recovery.round(state).number);
     if census == 0 || census != number {
         return Ok(Question { census, ..Question::default() });
@@ -83,7 +83,7 @@ pub async fn attend(
 /// # Errors
 /// `Unavailable`, also for a testimony that names a copyset which the census has not found yet.
 pub async fn claim(context: &Context, claims: Vec<Claim>) -> Result<(), Refusal> {
-    context.is_newest()?;
+    context.ensure_newest()?;
     if claims.is_empty() || context.meta_log.peek(|state| state.restored().is_none()) {
         return Ok(());
     }
@@ -122,7 +122,7 @@ pub async fn recount(context: &Context, volume: VolumeId) -> Result<(), Refusal>
 /// # Errors
 /// `Precondition` if nobody is missing, or has had the time to answer.
 pub async fn accept_loss(context: &Arc<Context>, is_confirmed: bool) -> Result<Loss, Refusal> {
-    context.is_newest()?;
+    context.ensure_newest()?;
     let (number, loss) = context.meta_log.peek(|state| {
         let (round, left) = (context.recovery.round(state), grace_left(context, state));
         // A complete census ends with the next call of a chunkserver, unless there is none.

@@ -117,7 +117,7 @@ impl Sessions {
         for _ in 0..OPEN_ROUNDS {
             let read = self.context.meta_log.read(|state| {
                 let volume = state.volume_named(name).ok_or_else(|| no_such_volume(name))?;
-                is_known(volume, known)?;
+                ensure_same_volume(volume, known)?;
                 check(state, volume)?;
                 let is_counted = !restored::is_unheard(state, volume)
                     || self.context.recovery.has_counted(state, volume.id, Instant::now());
@@ -351,7 +351,7 @@ pub(crate) fn check_gateway(gateway: &Gateway) -> Result<(), Refusal> {
 /// Refuses if the name belongs to another volume than the one that the caller knows, because its
 /// requests are meant for that one. The volume keeps its id, even if it is renamed while the
 /// session is being opened.
-fn is_known(volume: &Volume, known: Option<VolumeId>) -> Result<(), Refusal> {
+fn ensure_same_volume(volume: &Volume, known: Option<VolumeId>) -> Result<(), Refusal> {
     match known {
         Some(known) if known != volume.id => Err(Refusal::replaced(format!(
             "another volume has this name now, unanswered requests are not carried out: name={} \

@@ -37,7 +37,7 @@ use tokio::sync::Notify;
 /// Most characters of a caller's text that are kept in a row or repeated in an answer.
 const TEXT_MAX: usize = 1024;
 
-/// The operations of one term.
+/// The operations of one leadership.
 pub struct Tasks {
     context: Arc<Context>,
     snapshots: Snapshots,
@@ -50,7 +50,7 @@ pub struct Tasks {
     adding: tokio::sync::Mutex<()>,
     /// The backups that are being deleted.
     deleting: Mutex<Vec<Weak<Address>>>,
-    /// Workers call another term by now.
+    /// Workers call another leadership by now.
     pub(in crate::ops) over: AtomicBool,
 }
 

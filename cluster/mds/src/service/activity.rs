@@ -48,7 +48,7 @@ impl Service {
         method: &'static str,
         put: impl FnOnce(&mut Posted, Instant),
     ) -> Result<Response<pb::ActivityReceipt>, Status> {
-        self.term().await?;
+        self.leadership().await?;
         self.serve(method, async {
             let (mut posted, now) = (self.board.lock(), Instant::now());
             put(&mut posted, now);
@@ -65,7 +65,7 @@ impl pb::activity_server::Activity for Service {
         request: Request<pb::VolumesActivity>,
     ) -> Result<Response<pb::ActivityReceipt>, Status> {
         let (who, report) = (Who::of(&request), request.into_inner());
-        let context = &self.term().await?.context;
+        let context = &self.leadership().await?.context;
         let waits = context.meta_log.peek(|state| waits_of_older_build(state, &report));
         if !waits.is_empty() {
             let (gateway, host) = (legible(report.gateway.clone()), host_of(&who));
@@ -85,7 +85,7 @@ impl pb::activity_server::Activity for Service {
         request: Request<pb::GatewayWaits>,
     ) -> Result<Response<pb::ActivityReceipt>, Status> {
         let (who, told) = (Who::of(&request), request.into_inner());
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("activity.report_waits", async {
             let pair = |pair: &pb::Relayed| {
                 (ChunkserverId::new(pair.chunkserver_id), ChunkserverId::new(pair.relay_id))
@@ -97,7 +97,7 @@ impl pb::activity_server::Activity for Service {
                 relayed: told.relayed.iter().map(pair).collect(),
                 is_older: false,
             };
-            term.context.topology().report_gateway(report, Instant::now());
+            leadership.context.topology().report_gateway(report, Instant::now());
             Ok(pb::ActivityReceipt::default())
         })
         .await
@@ -109,7 +109,7 @@ impl pb::activity_server::Activity for Service {
     ) -> Result<Response<pb::ActivityReceipt>, Status> {
         let (who, report) = (Who::of(&request), request.into_inner());
         let id = ChunkserverId::new(report.chunkserver_id);
-        crate::ops::hosts::check_owner(&self.term().await?.context, &who, id)?;
+        crate::ops::hosts::check_owner(&self.leadership().await?.context, &who, id)?;
         self.post("activity.report_disk", |posted, now| {
             posted.disks.put(report.chunkserver_id, report, now)
         })
@@ -121,9 +121,9 @@ impl pb::activity_server::Activity for Service {
         request: Request<pb::TopRequest>,
     ) -> Result<Response<pb::TopReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("activity.top", async {
-            let (context, now) = (&term.context, Instant::now());
+            let (context, now) = (&leadership.context, Instant::now());
             let (settled, gateways, reports) = {
                 let mut posted = self.board.lock();
                 (posted.watchers.look(now), posted.gateways.current(now), posted.disks.current(now))

@@ -25,9 +25,9 @@ impl pb::audit_server::Audit for Service {
         request: Request<pb::ListAuditRequest>,
     ) -> Result<Response<pb::ListAuditReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("audit.list", async {
-            let level = term.context.meta_log.peek(MetaState::format_level);
+            let level = leadership.context.meta_log.peek(MetaState::format_level);
             if level < crate::storage::audit::LEVEL {
                 return Err(Refusal::precondition(format!(
                     "until `spline cluster upgrade`, the audit log is only in the journals of the \
@@ -36,7 +36,7 @@ impl pb::audit_server::Audit for Service {
                     crate::storage::audit::LEVEL
                 )));
             }
-            page(&asked, &term.context.meta_log.read(|state| rows(&asked, state)).await?)
+            page(&asked, &leadership.context.meta_log.read(|state| rows(&asked, state)).await?)
         })
         .await
     }

@@ -20,11 +20,13 @@ impl pb::backups_server::Backups for Service {
         request: Request<pb::BackupStore>,
     ) -> Result<Response<pb::AddStoreReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("backups.add_store", async {
             let pb::BackupStore { name, url, endpoint, region, read_only } = asked;
-            let Added { existed, read_only, warnings } =
-                term.tasks.add_store(Location { name, url, endpoint, region, read_only }).await?;
+            let Added { existed, read_only, warnings } = leadership
+                .tasks
+                .add_store(Location { name, url, endpoint, region, read_only })
+                .await?;
             Ok(pb::AddStoreReply { existed, read_only, warnings })
         })
         .await
@@ -34,9 +36,9 @@ impl pb::backups_server::Backups for Service {
         &self,
         _: Request<pb::ListStoresRequest>,
     ) -> Result<Response<pb::ListStoresReply>, Status> {
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("backups.list_stores", async {
-            let stores = term.context.meta_log.read(|state| {
+            let stores = leadership.context.meta_log.read(|state| {
                 state.task_table().stores().map(|row| store(&row.location)).collect()
             });
             Ok(pb::ListStoresReply { stores: stores.await? })
@@ -49,9 +51,9 @@ impl pb::backups_server::Backups for Service {
         request: Request<pb::RemoveStoreRequest>,
     ) -> Result<Response<pb::ExistedReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("backups.remove_store", async {
-            Ok(pb::ExistedReply { existed: term.tasks.remove_store(&asked.name).await? })
+            Ok(pb::ExistedReply { existed: leadership.tasks.remove_store(&asked.name).await? })
         })
         .await
     }
@@ -61,7 +63,7 @@ impl pb::backups_server::Backups for Service {
         request: Request<pb::CreateBackupRequest>,
     ) -> Result<Response<pb::CreateBackupReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("backups.create", async {
             let source = name(&asked.source)?;
             let name = (!asked.name.is_empty()).then(|| asked.name.parse()).transpose();
@@ -69,8 +71,8 @@ impl pb::backups_server::Backups for Service {
                 Refusal::invalid(format!("backups are named like snapshots: {why}"))
             })?;
             let wanted = Wanted { source, store: asked.store, name, full: asked.full };
-            let Ordered { address, task, existed } = term.tasks.back_up(&wanted).await?;
-            let task = shown_if_any(&term, task).await?;
+            let Ordered { address, task, existed } = leadership.tasks.back_up(&wanted).await?;
+            let task = shown_if_any(&leadership, task).await?;
             Ok(pb::CreateBackupReply { id: address.id, task, existed, store: address.store })
         })
         .await
@@ -81,10 +83,10 @@ impl pb::backups_server::Backups for Service {
         request: Request<pb::ListBackupsRequest>,
     ) -> Result<Response<pb::BackupList>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("backups.list", async {
             let (backups, failures) =
-                term.tasks.backups(&asked.store, &asked.volume, asked.partial).await?;
+                leadership.tasks.backups(&asked.store, &asked.volume, asked.partial).await?;
             let failures = failures.into_iter().map(|refusal| refusal.message).collect();
             Ok(pb::BackupList { backups: backups.into_iter().map(message).collect(), failures })
         })
@@ -96,11 +98,11 @@ impl pb::backups_server::Backups for Service {
         request: Request<pb::DeleteBackupRequest>,
     ) -> Result<Response<pb::ExistedReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("backups.delete", async {
             let existed = match asked.pin.as_str() {
-                "" => term.tasks.delete_backup(&asked.store, &asked.id).await?,
-                pin => term.tasks.remove_pin(&asked.store, &asked.id, pin).await?,
+                "" => leadership.tasks.delete_backup(&asked.store, &asked.id).await?,
+                pin => leadership.tasks.remove_pin(&asked.store, &asked.id, pin).await?,
             };
             Ok(pb::ExistedReply { existed })
         })
@@ -112,19 +114,19 @@ impl pb::backups_server::Backups for Service {
         request: Request<pb::RestoreBackupRequest>,
     ) -> Result<Response<pb::RestoreBackupReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("backups.restore", async {
             let (name, size) =
                 (name(&asked.volume)?, Some(asked.size_bytes).filter(|size| *size > 0));
             if asked.unused {
-                term.tasks.require_unused(&asked.id, &name).await?;
+                leadership.tasks.require_unused(&asked.id, &name).await?;
             }
             let Restored { existed, unpinned, archived, task } =
-                term.tasks.restore(&asked.store, &asked.id, &name, size, asked.lazy).await?;
-            let volume = Some(super::volumes::volume(&term.volumes.get(&name).await?));
+                leadership.tasks.restore(&asked.store, &asked.id, &name, size, asked.lazy).await?;
+            let volume = Some(super::volumes::volume(&leadership.volumes.get(&name).await?));
             Ok(pb::RestoreBackupReply {
                 volume,
-                task: shown_if_any(&term, task).await?,
+                task: shown_if_any(&leadership, task).await?,
                 existed,
                 unpinned,
                 archived,
@@ -138,10 +140,11 @@ impl pb::backups_server::Backups for Service {
         request: Request<pb::VerifyBackupsRequest>,
     ) -> Result<Response<pb::Task>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("backups.verify", async {
             let percent = if asked.percent == 0 { 100 } else { asked.percent };
-            shown(&term, term.tasks.verify(&asked.store, &asked.id, percent).await?).await
+            shown(&leadership, leadership.tasks.verify(&asked.store, &asked.id, percent).await?)
+                .await
         })
         .await
     }
@@ -151,9 +154,10 @@ impl pb::backups_server::Backups for Service {
         request: Request<pb::SweepStoreRequest>,
     ) -> Result<Response<pb::Task>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("backups.sweep", async {
-            shown(&term, term.tasks.sweep(&asked.store, asked.all_clusters).await?).await
+            shown(&leadership, leadership.tasks.sweep(&asked.store, asked.all_clusters).await?)
+                .await
         })
         .await
     }

@@ -28,7 +28,10 @@ const REFUSAL_CHARS_MAX: usize = 400;
 
 impl Service {
     fn caller(&self, who: &Who) -> Caller {
-        Caller::of(who.address.map(|address| (address, 0).into()), Some(self.terms.config.listen))
+        Caller::of(
+            who.address.map(|address| (address, 0).into()),
+            Some(self.leaderships.config.listen),
+        )
     }
 }
 
@@ -50,24 +53,28 @@ impl pb::cluster_server::Cluster for Service {
             newest_level: Level::new(asked.newest_level),
             host: who.host.as_ref().map(|host| host.name.to_string()),
         };
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("cluster.register", async {
             let is_named = |store: &String| {
                 *store == asked.store_uuid || Some(store) == asked.replaces.as_ref()
             };
-            let named: Vec<_> = term.context.meta_log.peek(|state| {
+            let named: Vec<_> = leadership.context.meta_log.peek(|state| {
                 state
                     .chunkservers()
                     .filter(|server| is_named(&server.store_uuid))
                     .map(|server| server.id)
                     .collect()
             });
-            named.into_iter().try_for_each(|id| hosts::check_owner(&term.context, &who, id))?;
-            let id = term.cluster.register(asked, caller).await?;
-            hosts::claim(&term.context, &who, id).await?;
-            term.cluster.form_copysets().await;
-            let (cluster_id, level) =
-                term.context.meta_log.peek(|state| (state.cluster().to_owned(), state.level()));
+            named
+                .into_iter()
+                .try_for_each(|id| hosts::check_owner(&leadership.context, &who, id))?;
+            let id = leadership.cluster.register(asked, caller).await?;
+            hosts::claim(&leadership.context, &who, id).await?;
+            leadership.cluster.form_copysets().await;
+            let (cluster_id, level) = leadership
+                .context
+                .meta_log
+                .peek(|state| (state.cluster().to_owned(), state.level()));
             Ok(pb::RegisterReply { chunkserver_id: id.get(), cluster_id, level: level.get() })
         })
         .await
@@ -80,9 +87,9 @@ impl pb::cluster_server::Cluster for Service {
         let caller = self.caller(&Who::of(&request));
         let (who, asked) = (Who::of(&request), request.into_inner());
         let id = ChunkserverId::new(asked.chunkserver_id);
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("cluster.heartbeat", async {
-            hosts::check_owner(&term.context, &who, id)?;
+            hosts::check_owner(&leadership.context, &who, id)?;
             let led = asked.copysets.iter().filter(|report| report.leader);
             let led: Vec<_> = led.map(|report| CopysetId::new(report.id)).collect();
             let done = asked.copysets.iter().flat_map(|report| &report.orders_done);
@@ -119,17 +126,17 @@ impl pb::cluster_server::Cluster for Service {
                 scrub: asked.scrub.map(scrub_report),
                 has: Digests { book: asked.book_digest, assignments: asked.assignments_digest },
             };
-            let orders = term.cluster.heartbeat(from, heartbeat).await?;
-            hosts::claim(&term.context, &who, id).await?;
+            let orders = leadership.cluster.heartbeat(from, heartbeat).await?;
+            hosts::claim(&leadership.context, &who, id).await?;
             // Not reached during a recovery, when lists may lack snapshots.
-            let era_orders = term.snapshots.exchange(&led, done).await;
-            let now = term.context.meta_log.revision();
-            let level = term.context.meta_log.peek(MetaState::level).get();
+            let era_orders = leadership.snapshots.exchange(&led, done).await;
+            let now = leadership.context.meta_log.revision();
+            let level = leadership.context.meta_log.peek(MetaState::level).get();
             Ok(pb::HeartbeatReply {
                 history: now.history,
                 revision: now.index,
                 level,
-                thresholds: Some(thresholds(term.context.config.thresholds())),
+                thresholds: Some(thresholds(leadership.context.config.thresholds())),
                 era_orders: era_orders.into_iter().map(super::eras::copyset_order).collect(),
                 ..heartbeat_reply(orders)
             })
@@ -142,20 +149,23 @@ impl pb::cluster_server::Cluster for Service {
         request: Request<pb::RoutesRequest>,
     ) -> Result<Response<pb::RoutesReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("cluster.routes", async {
             let now = Instant::now();
-            term.context
+            leadership
+                .context
                 .meta_log
                 .read(|state| {
                     super::recovery::confirmed(
-                        &term.context,
+                        &leadership.context,
                         state,
-                        routes_reply(state, &term.context.topology(), &asked.copysets, now),
+                        routes_reply(state, &leadership.context.topology(), &asked.copysets, now),
                     )
                 })
                 .await
-                .map(|reply| super::workers::with_workers(&term.context, &asked.copysets, reply))
+                .map(|reply| {
+                    super::workers::with_workers(&leadership.context, &asked.copysets, reply)
+                })
         })
         .await
     }
@@ -165,7 +175,7 @@ impl pb::cluster_server::Cluster for Service {
         request: Request<pb::RemoveChunkserverRequest>,
     ) -> Result<Response<pb::RemoveChunkserverReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("cluster.remove", async {
             if !asked.lost {
                 return Err(Refusal::invalid(
@@ -173,7 +183,8 @@ impl pb::cluster_server::Cluster for Service {
                      that with spline cluster rm ID --lost",
                 ));
             }
-            let copysets = term.cluster.lose(ChunkserverId::new(asked.chunkserver_id)).await?;
+            let copysets =
+                leadership.cluster.lose(ChunkserverId::new(asked.chunkserver_id)).await?;
             Ok(pb::RemoveChunkserverReply { copysets })
         })
         .await
@@ -184,14 +195,14 @@ impl pb::cluster_server::Cluster for Service {
         request: Request<pb::UpgradeClusterRequest>,
     ) -> Result<Response<pb::UpgradeClusterReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("cluster.upgrade", async {
             self.members.know_newest_level()?;
             if !asked.force {
-                crate::ops::hosts::worker_role::require_newest(&term.context)?;
+                crate::ops::hosts::worker_role::require_newest(&leadership.context)?;
             }
-            let (from, level) = term.cluster.raise_level(asked.force).await?;
-            self.hosts.introduce_worker_role(&term.context).await;
+            let (from, level) = leadership.cluster.raise_level(asked.force).await?;
+            self.hosts.introduce_worker_role(&leadership.context).await;
             Ok(pb::UpgradeClusterReply { level: level.get(), from: from.get() })
         })
         .await
@@ -202,14 +213,14 @@ impl pb::cluster_server::Cluster for Service {
         request: Request<pb::ScrubRequest>,
     ) -> Result<Response<pb::ScrubReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("cluster.scrub", async {
             let volume = Some(&asked.volume)
                 .filter(|name| !name.is_empty())
                 .map(|name| super::name(name))
                 .transpose()?;
-            term.cluster.scrub(volume.as_ref(), asked.bytes_per_second).await?;
-            term.cluster.scrub_status().await.map(scrub_reply)
+            leadership.cluster.scrub(volume.as_ref(), asked.bytes_per_second).await?;
+            leadership.cluster.scrub_status().await.map(scrub_reply)
         })
         .await
     }
@@ -218,9 +229,9 @@ impl pb::cluster_server::Cluster for Service {
         &self,
         _: Request<pb::ScrubStatusRequest>,
     ) -> Result<Response<pb::ScrubReply>, Status> {
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("cluster.scrub_status", async {
-            term.cluster.scrub_status().await.map(scrub_reply)
+            leadership.cluster.scrub_status().await.map(scrub_reply)
         })
         .await
     }
@@ -229,8 +240,9 @@ impl pb::cluster_server::Cluster for Service {
         &self,
         _: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusReply>, Status> {
-        let term = self.term().await?;
-        self.serve("cluster.status", async { term.cluster.status().await.map(status::reply) }).await
+        let leadership = self.leadership().await?;
+        self.serve("cluster.status", async { leadership.cluster.status().await.map(status::reply) })
+            .await
     }
 }
 

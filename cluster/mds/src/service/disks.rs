@@ -12,11 +12,11 @@ type Reply = Result<Response<pb::DisksReply>, Status>;
 #[tonic::async_trait]
 impl pb::disks_server::Disks for Service {
     async fn look(&self, request: Request<pb::LookAtDisksRequest>) -> Reply {
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         let asked = request.into_inner();
         let within = asked.heard_within_ms.map_or(Duration::MAX, Duration::from_millis);
         self.serve("disks.look", async {
-            term.cluster.disks(asked.what.as_deref(), within).await.map(reply)
+            leadership.cluster.disks(asked.what.as_deref(), within).await.map(reply)
         })
         .await
     }
@@ -51,17 +51,18 @@ impl pb::disks_server::Disks for Service {
         &self,
         _: Request<pb::BalanceLeadersRequest>,
     ) -> Result<Response<pb::BalanceLeadersReply>, Status> {
-        let term = self.term().await?;
-        let balance =
-            async { Ok(pb::BalanceLeadersReply { even: term.cluster.balance_leaders().await? }) };
+        let leadership = self.leadership().await?;
+        let balance = async {
+            Ok(pb::BalanceLeadersReply { even: leadership.cluster.balance_leaders().await? })
+        };
         self.serve("disks.balance_leaders", balance).await
     }
 }
 
 impl Service {
     async fn grant(&self, method: &'static str, wish: Wish, what: &str) -> Reply {
-        let term = self.term().await?;
-        self.serve(method, async { term.cluster.grant(wish, what).await.map(reply) }).await
+        let leadership = self.leadership().await?;
+        self.serve(method, async { leadership.cluster.grant(wish, what).await.map(reply) }).await
     }
 }
 

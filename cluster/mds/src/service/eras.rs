@@ -20,10 +20,10 @@ impl pb::eras_server::Eras for Service {
         request: Request<pb::FollowErasRequest>,
     ) -> Result<Response<pb::FollowErasReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("eras.follow", async {
             let sessions: Vec<_> = asked.sessions.iter().map(told).collect();
-            let orders = term.snapshots.follow(&sessions).await?;
+            let orders = leadership.snapshots.follow(&sessions).await?;
             Ok(pb::FollowErasReply { orders: orders.into_iter().map(session_order).collect() })
         })
         .await
@@ -34,15 +34,18 @@ impl pb::eras_server::Eras for Service {
         request: Request<pb::OpenSnapshotRequest>,
     ) -> Result<Response<pb::OpenSnapshotReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("eras.open_snapshot", async {
-            term.context.may_decide().await?;
+            leadership.context.may_decide().await?;
             let id = match asked.known {
                 Some(known) => id(known),
-                None => term.snapshots.id_of(&name(&asked.name)?).await?,
+                None => leadership.snapshots.id_of(&name(&asked.name)?).await?,
             };
-            term.snapshots.keep(id, Reader::Client(asked.reader)).await?;
-            term.context.meta_log.peek(|state| opened(state, id, millis(term.context.config.lease)))
+            leadership.snapshots.keep(id, Reader::Client(asked.reader)).await?;
+            leadership
+                .context
+                .meta_log
+                .peek(|state| opened(state, id, millis(leadership.context.config.lease)))
         })
         .await
     }
@@ -52,16 +55,16 @@ impl pb::eras_server::Eras for Service {
         request: Request<pb::KeepSnapshotRequest>,
     ) -> Result<Response<pb::KeepSnapshotReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("eras.keep_snapshot", async {
             let id = asked
                 .snapshot
                 .map(id)
                 .ok_or_else(|| Refusal::invalid("name the snapshot to keep"))?;
             let reader = Reader::Client(asked.reader);
-            let kept = term.snapshots.keep(id, reader).await;
+            let kept = leadership.snapshots.keep(id, reader).await;
             if asked.done {
-                term.snapshots.release(id, reader);
+                leadership.snapshots.release(id, reader);
             }
             Ok(pb::KeepSnapshotReply { gone: if_found(kept)?.is_none() })
         })

@@ -31,7 +31,7 @@ impl pb::hosts_server::Hosts for Service {
     ) -> Result<Response<pb::AddHostsReply>, Status> {
         let known = require_known(&request);
         let asked = request.into_inner();
-        let context = &self.term().await?.context;
+        let context = &self.leadership().await?.context;
         self.serve("hosts.add", async {
             known?;
             let roles = parse_all::<Role>(&asked.roles)?.into_iter().collect();
@@ -49,7 +49,7 @@ impl pb::hosts_server::Hosts for Service {
         &self,
         _: Request<pb::ListHostsRequest>,
     ) -> Result<Response<pb::ListHostsReply>, Status> {
-        let context = &self.term().await?.context;
+        let context = &self.leadership().await?.context;
         self.serve("hosts.list", async {
             self.hosts.prepare(context).await?;
             Ok(context.view(messages::list))
@@ -63,7 +63,7 @@ impl pb::hosts_server::Hosts for Service {
     ) -> Result<Response<pb::RemoveHostReply>, Status> {
         let who = Who::of(&request);
         let asked = request.into_inner();
-        let context = &self.term().await?.context;
+        let context = &self.leadership().await?.context;
         self.serve("hosts.remove", async {
             let name: HostName = parse(&asked.name)?;
             if who.address.is_some() && who.host.is_some_and(|host| host.name == name) {
@@ -83,7 +83,7 @@ impl pb::hosts_server::Hosts for Service {
         request: Request<pb::OrderRenewalRequest>,
     ) -> Result<Response<pb::OrderRenewalReply>, Status> {
         let asked = request.into_inner();
-        let context = &self.term().await?.context;
+        let context = &self.leadership().await?.context;
         self.serve("hosts.order_renewal", async {
             let names = self.hosts.order_renewal(context, parse_all(&asked.names)?).await?;
             Ok(pb::OrderRenewalReply { names: texts(names) })
@@ -96,7 +96,7 @@ impl pb::hosts_server::Hosts for Service {
         request: Request<pb::MoveDisksRequest>,
     ) -> Result<Response<pb::MoveDisksReply>, Status> {
         let asked = request.into_inner();
-        let context = &self.term().await?.context;
+        let context = &self.leadership().await?.context;
         self.serve("hosts.move_disks", async {
             self.hosts.give(context, parse(&asked.host)?, asked.chunkservers).await?;
             Ok(pb::MoveDisksReply {})
@@ -109,7 +109,7 @@ impl pb::hosts_server::Hosts for Service {
         request: Request<pb::CloseClusterRequest>,
     ) -> Result<Response<pb::PlainNetworks>, Status> {
         let asked = request.into_inner();
-        let context = &self.term().await?.context;
+        let context = &self.leadership().await?.context;
         self.serve("hosts.close", async {
             self.hosts.close(context, asked.force).await?;
             Ok(pb::PlainNetworks {
@@ -126,7 +126,7 @@ impl pb::hosts_server::Hosts for Service {
     ) -> Result<Response<pb::PlainNetworks>, Status> {
         let known = require_known(&request);
         let asked = request.into_inner();
-        let context = &self.term().await?.context;
+        let context = &self.leadership().await?.context;
         self.serve("hosts.open", async {
             known?;
             let time = (asked.seconds > 0).then(|| Duration::from_secs(asked.seconds));
@@ -143,7 +143,7 @@ impl pb::hosts_server::Hosts for Service {
         &self,
         _: Request<pb::ShowAuthorityRequest>,
     ) -> Result<Response<pb::AuthorityInfo>, Status> {
-        let context = &self.term().await?.context;
+        let context = &self.leadership().await?.context;
         self.serve("hosts.show_authority", async {
             self.hosts.prepare(context).await?;
             Ok(context.view(messages::authority))
@@ -156,7 +156,7 @@ impl pb::hosts_server::Hosts for Service {
         request: Request<pb::ReplaceAuthorityRequest>,
     ) -> Result<Response<pb::AuthorityInfo>, Status> {
         let known = require_known(&request);
-        let context = &self.term().await?.context;
+        let context = &self.leadership().await?.context;
         self.serve("hosts.replace_authority", async {
             known?;
             self.hosts.replace(context).await?;
@@ -170,7 +170,7 @@ impl pb::hosts_server::Hosts for Service {
         request: Request<pb::JoinHostRequest>,
     ) -> Result<Response<pb::HostCertificate>, Status> {
         let (who, asked) = (Who::of(&request), request.into_inner());
-        let context = &self.term().await?.context;
+        let context = &self.leadership().await?.context;
         self.serve("hosts.join", async {
             let token = parse(&asked.token)?;
             let certified = self
@@ -187,7 +187,7 @@ impl pb::hosts_server::Hosts for Service {
         request: Request<pb::FollowPolicyRequest>,
     ) -> Result<Response<pb::FollowPolicyReply>, Status> {
         let (who, asked) = (Who::of(&request), request.into_inner());
-        let context = &self.term().await?.context;
+        let context = &self.leadership().await?.context;
         self.serve("hosts.follow", async {
             let report = messages::report(&who, &asked)?;
             let kept = Some(&asked.policy)
@@ -211,7 +211,7 @@ impl pb::hosts_server::Hosts for Service {
         request: Request<pb::RenewHostRequest>,
     ) -> Result<Response<pb::HostCertificate>, Status> {
         let (who, asked) = (Who::of(&request), request.into_inner());
-        let context = &self.term().await?.context;
+        let context = &self.leadership().await?.context;
         self.serve("hosts.renew", async {
             if !who.is_known() {
                 return Err(Refusal::unavailable("a key is renewed only over TLS"));

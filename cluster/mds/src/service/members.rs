@@ -15,14 +15,14 @@ impl pb::members_server::Members for Service {
         &self,
         request: Request<pb::MemberCard>,
     ) -> Result<Response<pb::JoinReply>, Status> {
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("members.join", async {
             let card = card_of(request.into_inner())?;
             if card.store.is_empty() {
                 return Err(Refusal::invalid("store_uuid must not be empty"));
             }
-            let MemberId(id) = self.members.join(&term.context, card).await?;
-            Ok(term.context.meta_log.peek(|state| pb::JoinReply {
+            let MemberId(id) = self.members.join(&leadership.context, card).await?;
+            Ok(leadership.context.meta_log.peek(|state| pb::JoinReply {
                 id,
                 cluster_id: state.cluster().to_owned(),
                 history: state.history(),
@@ -42,9 +42,9 @@ impl pb::members_server::Members for Service {
         &self,
         request: Request<pb::ListMembersRequest>,
     ) -> Result<Response<pb::ListMembersReply>, Status> {
-        let leads = match self.term().await {
+        let leads = match self.leadership().await {
             Err(status) if request.get_ref().from_leader => return Err(status),
-            term => term.is_ok(),
+            leadership => leadership.is_ok(),
         };
         let overview = self.members.overview(leads);
         let members = overview.servers.into_iter().map(member).collect();
@@ -60,9 +60,9 @@ impl pb::members_server::Members for Service {
         &self,
         request: Request<pb::RemoveMemberRequest>,
     ) -> Result<Response<pb::RemoveMemberReply>, Status> {
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("members.remove", async {
-            self.members.remove(&term.context, MemberId(request.into_inner().id)).await?;
+            self.members.remove(&leadership.context, MemberId(request.into_inner().id)).await?;
             Ok(pb::RemoveMemberReply {})
         })
         .await
@@ -72,11 +72,11 @@ impl pb::members_server::Members for Service {
         &self,
         request: Request<pb::ClusterSettings>,
     ) -> Result<Response<pb::ClusterSettings>, Status> {
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("members.set", async {
             let all = self
                 .members
-                .set(&term.context, request.into_inner().values.into_iter().collect())
+                .set(&leadership.context, request.into_inner().values.into_iter().collect())
                 .await?;
             Ok(pb::ClusterSettings { values: all.into_iter().collect() })
         })
@@ -87,7 +87,7 @@ impl pb::members_server::Members for Service {
         &self,
         _: Request<pb::SettingsRequest>,
     ) -> Result<Response<pb::ClusterSettings>, Status> {
-        let values = self.term().await?.context.config.settings().into_iter().collect();
+        let values = self.leadership().await?.context.config.settings().into_iter().collect();
         self.serve("members.settings", async { Ok(pb::ClusterSettings { values }) }).await
     }
 }

@@ -36,9 +36,9 @@ impl pb::recovery_server::Recovery for Service {
         &self,
         request: Request<pb::BackupRequest>,
     ) -> Result<Response<Pieces>, Status> {
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("recovery.backup", async {
-            let all = catalogue::backup(&term.context).await?;
+            let all = catalogue::backup(&leadership.context).await?;
             let mut keys = super::keys::for_backup(&self.hosts, &Who::of(&request));
             let pieces = (0..all.len()).step_by(PIECE_BYTES).map(move |at| pb::BackupPiece {
                 data: all[at..all.len().min(at + PIECE_BYTES)].to_vec(),
@@ -54,9 +54,10 @@ impl pb::recovery_server::Recovery for Service {
         &self,
         request: Request<pb::AcceptLossRequest>,
     ) -> Result<Response<pb::AcceptLossReply>, Status> {
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("recovery.accept_loss", async {
-            let loss = recovery::accept_loss(&term.context, request.into_inner().confirmed).await?;
+            let loss =
+                recovery::accept_loss(&leadership.context, request.into_inner().confirmed).await?;
             Ok(pb::AcceptLossReply {
                 copysets: loss.missing.copysets.iter().map(|id| id.get()).collect(),
                 chunkservers: loss.missing.servers.iter().map(|id| id.get()).collect(),
@@ -72,14 +73,14 @@ impl pb::recovery_server::Recovery for Service {
         request: Request<pb::AttendRequest>,
     ) -> Result<Response<pb::AttendReply>, Status> {
         let (who, asked) = (Who::of(&request), request.into_inner());
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("recovery.attend", async {
             let from =
                 place(asked.from.ok_or_else(|| Refusal::invalid("the call names no chunkserver"))?);
-            crate::ops::hosts::check_owner(&term.context, &who, from.id)?;
+            crate::ops::hosts::check_owner(&leadership.context, &who, from.id)?;
             let kept = asked.catalogue.unwrap_or_default();
             let newer = catalogue::newer(
-                &term.context,
+                &leadership.context,
                 from.id,
                 Revision { history: kept.history, index: kept.revision },
             )
@@ -95,8 +96,8 @@ impl pb::recovery_server::Recovery for Service {
                 inventories: asked.inventories.into_iter().map(inventory).collect(),
             };
             let id = holdings.from.id;
-            let question = recovery::attend(&term.context, asked.census, holdings).await?;
-            crate::ops::hosts::claim(&term.context, &who, id).await?;
+            let question = recovery::attend(&leadership.context, asked.census, holdings).await?;
+            crate::ops::hosts::claim(&leadership.context, &who, id).await?;
             let address = |Place { id, address, store_uuid }| pb::ChunkserverAddress {
                 id: id.get(),
                 address,
@@ -122,9 +123,9 @@ impl pb::recovery_server::Recovery for Service {
         &self,
         request: Request<pb::TestifyRequest>,
     ) -> Result<Response<pb::TestifyReply>, Status> {
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("recovery.testify", async {
-            recovery::claim(&term.context, vec![claim(request.into_inner())?]).await?;
+            recovery::claim(&leadership.context, vec![claim(request.into_inner())?]).await?;
             Ok(pb::TestifyReply {})
         })
         .await

@@ -15,14 +15,14 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 impl Service {
-    /// As [`Service::term`], with the request's message. A follower first notes whether the gateway
+    /// As [`Service::leadership`], with the request's message. A follower first notes whether the gateway
     /// misses the leader.
-    async fn term_for_gateway<T>(
+    async fn leadership_for_gateway<T>(
         &self,
         request: Request<T>,
     ) -> Result<(Arc<Leadership>, T), Status> {
         self.members.note_unreached(&unreached_in(request.metadata()));
-        Ok((self.term().await?, request.into_inner()))
+        Ok((self.leadership().await?, request.into_inner()))
     }
 }
 
@@ -32,12 +32,13 @@ impl pb::sessions_server::Sessions for Service {
         &self,
         request: Request<pb::OpenSessionRequest>,
     ) -> Result<Response<pb::OpenSessionReply>, Status> {
-        let (term, asked) = self.term_for_gateway(request).await?;
+        let (leadership, asked) = self.leadership_for_gateway(request).await?;
         self.serve("sessions.open", async {
             let (force, newest) = (asked.force, asked.newest_epoch.map(Epoch::new));
-            let Opener { name, gateway, resumes, known } = Opener::of(&term, asked)?;
-            let opened = term.sessions.open(&name, &gateway, force, resumes, known, newest).await?;
-            Ok(reply(&term, &opened, Level::FIRST))
+            let Opener { name, gateway, resumes, known } = Opener::of(&leadership, asked)?;
+            let opened =
+                leadership.sessions.open(&name, &gateway, force, resumes, known, newest).await?;
+            Ok(reply(&leadership, &opened, Level::FIRST))
         })
         .await
     }
@@ -46,15 +47,15 @@ impl pb::sessions_server::Sessions for Service {
         &self,
         request: Request<pb::WaitForVolumeRequest>,
     ) -> Result<Response<pb::OpenSessionReply>, Status> {
-        let (term, asked) = self.term_for_gateway(request).await?;
+        let (leadership, asked) = self.leadership_for_gateway(request).await?;
         self.serve("sessions.wait", async {
             let Opener { name, gateway, resumes, known } =
-                Opener::of(&term, asked.open.unwrap_or_default())?;
-            let opened = term
+                Opener::of(&leadership, asked.open.unwrap_or_default())?;
+            let opened = leadership
                 .sessions
                 .wait(&name, &gateway, resumes, known, asked.waiter, asked.segments_known)
                 .await?;
-            Ok(reply(&term, &opened, Level::SNAPSHOTS))
+            Ok(reply(&leadership, &opened, Level::SNAPSHOTS))
         })
         .await
     }
@@ -63,9 +64,9 @@ impl pb::sessions_server::Sessions for Service {
         &self,
         request: Request<pb::StopWaitingRequest>,
     ) -> Result<Response<pb::StopWaitingReply>, Status> {
-        let (term, asked) = self.term_for_gateway(request).await?;
+        let (leadership, asked) = self.leadership_for_gateway(request).await?;
         self.serve("sessions.stop_waiting", async {
-            term.context.waiters().release(VolumeId::new(asked.volume_id), asked.waiter);
+            leadership.context.waiters().release(VolumeId::new(asked.volume_id), asked.waiter);
             Ok(pb::StopWaitingReply {})
         })
         .await
@@ -75,11 +76,11 @@ impl pb::sessions_server::Sessions for Service {
         &self,
         request: Request<pb::OpenSessionRequest>,
     ) -> Result<Response<pb::OpenSessionReply>, Status> {
-        let (term, asked) = self.term_for_gateway(request).await?;
+        let (leadership, asked) = self.leadership_for_gateway(request).await?;
         self.serve("sessions.take_over", async {
-            let Opener { name, gateway, resumes, known } = Opener::of(&term, asked)?;
-            let opened = term.sessions.take_over(&name, &gateway, resumes, known).await?;
-            Ok(reply(&term, &opened, Level::SNAPSHOTS))
+            let Opener { name, gateway, resumes, known } = Opener::of(&leadership, asked)?;
+            let opened = leadership.sessions.take_over(&name, &gateway, resumes, known).await?;
+            Ok(reply(&leadership, &opened, Level::SNAPSHOTS))
         })
         .await
     }
@@ -88,16 +89,16 @@ impl pb::sessions_server::Sessions for Service {
         &self,
         request: Request<pb::RenewSessionsRequest>,
     ) -> Result<Response<pb::RenewSessionsReply>, Status> {
-        let (term, asked) = self.term_for_gateway(request).await?;
+        let (leadership, asked) = self.leadership_for_gateway(request).await?;
         self.serve("sessions.renew", async {
-            term.context.seen(Revision { history: asked.history, index: asked.revision })?;
+            leadership.context.seen(Revision { history: asked.history, index: asked.revision })?;
             let sessions: Vec<_> = asked
                 .sessions
                 .iter()
                 .map(|session| (VolumeId::new(session.volume_id), Epoch::new(session.epoch)))
                 .collect();
             let gateway = Gateway { id: asked.gateway, place: asked.place, level: Level::FIRST };
-            let judged = term.sessions.renew(&gateway, &sessions).await?;
+            let judged = leadership.sessions.renew(&gateway, &sessions).await?;
             let renewed = sessions.iter().zip(judged).filter_map(|((id, epoch), renewed)| {
                 let of = pb::RenewedSession {
                     volume_id: id.get(),
@@ -110,14 +111,14 @@ impl pb::sessions_server::Sessions for Service {
                         Some(pb::RenewedSession { size_bytes, name, limits, ..of })
                     }
                     Renewed::Lost => {
-                        let taken_over = term.context.waiters().was_taken_over(*id, *epoch);
+                        let taken_over = leadership.context.waiters().was_taken_over(*id, *epoch);
                         Some(pb::RenewedSession { lost: true, taken_over, ..of })
                     }
                     Renewed::Unknown => None,
                 }
             });
-            let lease_ms = millis(term.context.config.lease);
-            let Revision { history, index: revision } = term.context.meta_log.revision();
+            let lease_ms = millis(leadership.context.config.lease);
+            let Revision { history, index: revision } = leadership.context.meta_log.revision();
             Ok(pb::RenewSessionsReply { lease_ms, sessions: renewed.collect(), history, revision })
         })
         .await
@@ -127,9 +128,12 @@ impl pb::sessions_server::Sessions for Service {
         &self,
         request: Request<pb::CloseSessionRequest>,
     ) -> Result<Response<pb::CloseSessionReply>, Status> {
-        let (term, asked) = self.term_for_gateway(request).await?;
+        let (leadership, asked) = self.leadership_for_gateway(request).await?;
         self.serve("sessions.close", async {
-            term.sessions.close(VolumeId::new(asked.volume_id), Epoch::new(asked.epoch)).await?;
+            leadership
+                .sessions
+                .close(VolumeId::new(asked.volume_id), Epoch::new(asked.epoch))
+                .await?;
             Ok(pb::CloseSessionReply {})
         })
         .await
@@ -139,10 +143,10 @@ impl pb::sessions_server::Sessions for Service {
         &self,
         request: Request<pb::AllocateSegmentRequest>,
     ) -> Result<Response<pb::Segment>, Status> {
-        let (term, asked) = self.term_for_gateway(request).await?;
+        let (leadership, asked) = self.leadership_for_gateway(request).await?;
         self.serve("sessions.allocate_segment", async {
             let index = SegmentIndex::new(asked.index);
-            let copysets = term
+            let copysets = leadership
                 .sessions
                 .allocate(VolumeId::new(asked.volume_id), Epoch::new(asked.epoch), index)
                 .await?;
@@ -161,8 +165,8 @@ struct Opener {
 }
 
 impl Opener {
-    fn of(term: &Leadership, asked: pb::OpenSessionRequest) -> Result<Self, Refusal> {
-        term.context.seen(Revision { history: asked.history, index: asked.revision })?;
+    fn of(leadership: &Leadership, asked: pb::OpenSessionRequest) -> Result<Self, Refusal> {
+        leadership.context.seen(Revision { history: asked.history, index: asked.revision })?;
         Ok(Self {
             name: name(&asked.volume)?,
             gateway: Gateway {
@@ -177,8 +181,8 @@ impl Opener {
 }
 
 /// The segments have the form of `level`: the first one names the copyset of every chunk.
-fn reply(term: &Leadership, opened: &Opened, level: Level) -> pb::OpenSessionReply {
-    let now = term.context.meta_log.revision();
+fn reply(leadership: &Leadership, opened: &Opened, level: Level) -> pb::OpenSessionReply {
+    let now = leadership.context.meta_log.revision();
     pb::OpenSessionReply {
         volume: Some(volume(&opened.info)),
         epoch: opened.epoch.get(),

@@ -16,13 +16,13 @@ impl pb::snapshots_server::Snapshots for Service {
         request: Request<pb::CreateSnapshotsRequest>,
     ) -> Result<Response<pb::CreateSnapshotsReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("snapshots.create", async {
             let names = asked.names.iter().map(|text| name(text)).collect::<Result<Vec<_>, _>>()?;
-            let cut = term.snapshots.cut(&names, Origin::Manual, asked.force).await?;
+            let cut = leadership.snapshots.cut(&names, Origin::Manual, asked.force).await?;
             let mut snapshots = Vec::new();
             for id in cut.ids {
-                snapshots.push(snapshot(term.snapshots.get(id).await?));
+                snapshots.push(snapshot(leadership.snapshots.get(id).await?));
             }
             Ok(pb::CreateSnapshotsReply { snapshots, existed: cut.existed })
         })
@@ -34,11 +34,11 @@ impl pb::snapshots_server::Snapshots for Service {
         request: Request<pb::ListSnapshotsRequest>,
     ) -> Result<Response<pb::ListSnapshotsReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("snapshots.list", async {
             let of = (!asked.volume.is_empty()).then(|| name(&asked.volume)).transpose()?;
             let (page, next) =
-                term.snapshots.list(of.as_ref(), asked.hidden, asked.after.map(id)).await?;
+                leadership.snapshots.list(of.as_ref(), asked.hidden, asked.after.map(id)).await?;
             let next =
                 next.map(|id| pb::SnapshotRef { volume_id: id.volume.get(), era: id.era.get() });
             Ok(pb::ListSnapshotsReply { snapshots: page.into_iter().map(snapshot).collect(), next })
@@ -51,10 +51,10 @@ impl pb::snapshots_server::Snapshots for Service {
         request: Request<pb::RenameSnapshotRequest>,
     ) -> Result<Response<pb::Snapshot>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("snapshots.rename", async {
             let new_name = asked.new_name.parse().map_err(Refusal::invalid)?;
-            term.snapshots.rename(&name(&asked.name)?, new_name).await.map(snapshot)
+            leadership.snapshots.rename(&name(&asked.name)?, new_name).await.map(snapshot)
         })
         .await
     }
@@ -64,9 +64,9 @@ impl pb::snapshots_server::Snapshots for Service {
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<pb::DeleteSnapshotReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("snapshots.delete", async {
-            let needs = term.snapshots.delete(&name(&asked.name)?).await?;
+            let needs = leadership.snapshots.delete(&name(&asked.name)?).await?;
             Ok(pb::DeleteSnapshotReply {
                 existed: needs.is_some(),
                 needed_by: needs.unwrap_or_default(),
@@ -80,9 +80,9 @@ impl pb::snapshots_server::Snapshots for Service {
         request: Request<pb::RollbackRequest>,
     ) -> Result<Response<pb::Volume>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("snapshots.rollback", async {
-            Ok(volume(&term.snapshots.roll_back(&name(&asked.name)?, asked.force).await?))
+            Ok(volume(&leadership.snapshots.roll_back(&name(&asked.name)?, asked.force).await?))
         })
         .await
     }
@@ -92,10 +92,10 @@ impl pb::snapshots_server::Snapshots for Service {
         request: Request<pb::CreateCloneRequest>,
     ) -> Result<Response<pb::CreateCloneReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("snapshots.create_clone", async {
             let size = Some(asked.size_bytes).filter(|size| *size > 0);
-            let (clone, existed) = term
+            let (clone, existed) = leadership
                 .snapshots
                 .create_clone(&name(&asked.source)?, &name(&asked.name)?, size)
                 .await?;
@@ -109,9 +109,9 @@ impl pb::snapshots_server::Snapshots for Service {
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<pb::ChildrenReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("snapshots.children", async {
-            let clones = term.snapshots.children(&name(&asked.name)?).await?;
+            let clones = leadership.snapshots.children(&name(&asked.name)?).await?;
             Ok(pb::ChildrenReply { volumes: clones.iter().map(ToString::to_string).collect() })
         })
         .await

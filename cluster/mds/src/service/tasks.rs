@@ -17,10 +17,10 @@ impl pb::tasks_server::Tasks for Service {
         request: Request<pb::FlattenRequest>,
     ) -> Result<Response<pb::FlattenReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("tasks.flatten", async {
-            let id = term.tasks.flatten(&name(&asked.volume)?).await?;
-            Ok(pb::FlattenReply { task: shown_if_any(&term, id).await? })
+            let id = leadership.tasks.flatten(&name(&asked.volume)?).await?;
+            Ok(pb::FlattenReply { task: shown_if_any(&leadership, id).await? })
         })
         .await
     }
@@ -30,16 +30,16 @@ impl pb::tasks_server::Tasks for Service {
         request: Request<pb::ListTasksRequest>,
     ) -> Result<Response<pb::ListTasksReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("tasks.list", async {
-            let tasks = term
+            let tasks = leadership
                 .tasks
                 .list(asked.ended)
                 .await?
                 .into_iter()
-                .map(|(id, row)| task(&term, id, row))
+                .map(|(id, row)| task(&leadership, id, row))
                 .collect();
-            let workers = term
+            let workers = leadership
                 .context
                 .worker_registry()
                 .living(Instant::now())
@@ -52,8 +52,8 @@ impl pb::tasks_server::Tasks for Service {
 
     async fn get(&self, request: Request<pb::TaskRequest>) -> Result<Response<pb::Task>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
-        self.serve("tasks.get", async { shown(&term, RowId(asked.id)).await }).await
+        let leadership = self.leadership().await?;
+        self.serve("tasks.get", async { shown(&leadership, RowId(asked.id)).await }).await
     }
 
     async fn cancel(
@@ -61,10 +61,10 @@ impl pb::tasks_server::Tasks for Service {
         request: Request<pb::TaskRequest>,
     ) -> Result<Response<pb::Task>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("tasks.cancel", async {
-            term.tasks.cancel(RowId(asked.id)).await?;
-            shown(&term, RowId(asked.id)).await
+            leadership.tasks.cancel(RowId(asked.id)).await?;
+            shown(&leadership, RowId(asked.id)).await
         })
         .await
     }
@@ -77,14 +77,15 @@ impl pb::schedules_server::Schedules for Service {
         request: Request<pb::SetScheduleRequest>,
     ) -> Result<Response<pb::SetScheduleReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("schedules.set", async {
             let (volume, store) =
                 (name(&asked.volume)?, asked.backups.then_some(asked.store.as_str()));
             let row = match asked.rule.trim().eq_ignore_ascii_case("off") {
-                true => term.tasks.unschedule(&volume, store).await.map(|()| None)?,
+                true => leadership.tasks.unschedule(&volume, store).await.map(|()| None)?,
                 false => {
-                    term.tasks
+                    leadership
+                        .tasks
                         .schedule(&volume, store, asked.rule.parse().map_err(Refusal::invalid)?)
                         .await?
                 }
@@ -99,10 +100,10 @@ impl pb::schedules_server::Schedules for Service {
         request: Request<pb::ListSchedulesRequest>,
     ) -> Result<Response<pb::ListSchedulesReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("schedules.list", async {
             let only = (!asked.volume.is_empty()).then(|| name(&asked.volume)).transpose()?;
-            let all = term.tasks.schedules(only.as_ref(), asked.backups).await?;
+            let all = leadership.tasks.schedules(only.as_ref(), asked.backups).await?;
             Ok(pb::ListSchedulesReply { schedules: all.iter().map(schedule).collect() })
         })
         .await
@@ -110,19 +111,19 @@ impl pb::schedules_server::Schedules for Service {
 }
 
 /// The message for a task as it is now.
-pub(super) async fn shown(term: &Leadership, id: RowId) -> Result<pb::Task, Refusal> {
-    Ok(task(term, id, term.tasks.get(id).await?))
+pub(super) async fn shown(leadership: &Leadership, id: RowId) -> Result<pb::Task, Refusal> {
+    Ok(task(leadership, id, leadership.tasks.get(id).await?))
 }
 
 pub(super) async fn shown_if_any(
-    term: &Leadership,
+    leadership: &Leadership,
     id: Option<RowId>,
 ) -> Result<Option<pb::Task>, Refusal> {
     let Some(id) = id else { return Ok(None) };
-    shown(term, id).await.map(Some)
+    shown(leadership, id).await.map(Some)
 }
 
-fn task(term: &Leadership, id: RowId, task: Task) -> pb::Task {
+fn task(leadership: &Leadership, id: RowId, task: Task) -> pb::Task {
     let Progress { done, total, read, sent } = task.progress;
     let Findings {
         base,
@@ -163,7 +164,7 @@ fn task(term: &Leadership, id: RowId, task: Task) -> pb::Task {
         backup: task.work.backup().map(|backup| backup.address.id.clone()).unwrap_or_default(),
         outcome: (task.stage == Stage::Done).then_some(outcome),
         stalled: task.stage == Stage::Running
-            && term.context.worker_registry().stall(attempt).is_some(),
+            && leadership.context.worker_registry().stall(attempt).is_some(),
     }
 }
 

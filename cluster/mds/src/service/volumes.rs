@@ -16,7 +16,7 @@ impl pb::volumes_server::Volumes for Service {
         request: Request<pb::CreateVolumeRequest>,
     ) -> Result<Response<pb::Volume>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("volumes.create", async {
             let block_size = match asked.block_size {
                 0 => BlockSize::B512,
@@ -31,7 +31,7 @@ impl pb::volumes_server::Volumes for Service {
             let limits: VolumeLimits = asked.limits.parse().map_err(Refusal::invalid)?;
             let (name, size) = (name(&asked.name)?, asked.size_bytes);
             Ok(volume(
-                &term
+                &leadership
                     .volumes
                     .create(name, size, block_size, on_unavailable, limits, asked.provisional)
                     .await?,
@@ -45,11 +45,11 @@ impl pb::volumes_server::Volumes for Service {
         request: Request<pb::ListVolumesRequest>,
     ) -> Result<Response<pb::ListVolumesReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("volumes.list", async {
             let after = (!asked.after.is_empty()).then(|| name(&asked.after)).transpose()?;
             let limit = if asked.limit == 0 { usize::MAX } else { asked.limit as usize };
-            let (page, has_more) = term.volumes.list(after.as_ref(), limit).await?;
+            let (page, has_more) = leadership.volumes.list(after.as_ref(), limit).await?;
             let next = page.last().filter(|_| has_more).map(|last| last.volume.name.to_string());
             Ok(pb::ListVolumesReply { volumes: page.iter().map(volume).collect(), next })
         })
@@ -61,9 +61,9 @@ impl pb::volumes_server::Volumes for Service {
         request: Request<pb::GetVolumeRequest>,
     ) -> Result<Response<pb::Volume>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("volumes.get", async {
-            Ok(volume(&term.volumes.get(&name(&asked.name)?).await?))
+            Ok(volume(&leadership.volumes.get(&name(&asked.name)?).await?))
         })
         .await
     }
@@ -73,9 +73,9 @@ impl pb::volumes_server::Volumes for Service {
         request: Request<pb::ResizeVolumeRequest>,
     ) -> Result<Response<pb::Volume>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("volumes.resize", async {
-            Ok(volume(&term.volumes.resize(&name(&asked.name)?, asked.size_bytes).await?))
+            Ok(volume(&leadership.volumes.resize(&name(&asked.name)?, asked.size_bytes).await?))
         })
         .await
     }
@@ -85,10 +85,10 @@ impl pb::volumes_server::Volumes for Service {
         request: Request<pb::RenameVolumeRequest>,
     ) -> Result<Response<pb::Volume>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("volumes.rename", async {
             let (old, new) = (name(&asked.name)?, name(&asked.new_name)?);
-            Ok(volume(&term.volumes.rename(&old, new, asked.force).await?))
+            Ok(volume(&leadership.volumes.rename(&old, new, asked.force).await?))
         })
         .await
     }
@@ -98,10 +98,10 @@ impl pb::volumes_server::Volumes for Service {
         request: Request<pb::SetLimitsRequest>,
     ) -> Result<Response<pb::Volume>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("volumes.set_limits", async {
             let changes = asked.changes.parse().map_err(Refusal::invalid)?;
-            Ok(volume(&term.volumes.set_limits(&name(&asked.name)?, changes).await?))
+            Ok(volume(&leadership.volumes.set_limits(&name(&asked.name)?, changes).await?))
         })
         .await
     }
@@ -111,7 +111,7 @@ impl pb::volumes_server::Volumes for Service {
         request: Request<pb::DeleteVolumeRequest>,
     ) -> Result<Response<pb::DeleteVolumeReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("volumes.delete", async {
             let fate = match asked.snapshots.as_str() {
                 "" => None,
@@ -123,7 +123,7 @@ impl pb::volumes_server::Volumes for Service {
                     )));
                 }
             };
-            term.volumes.delete(&name(&asked.name)?, asked.force, fate).await?;
+            leadership.volumes.delete(&name(&asked.name)?, asked.force, fate).await?;
             Ok(pb::DeleteVolumeReply {})
         })
         .await

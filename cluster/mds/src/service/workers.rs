@@ -32,16 +32,18 @@ impl pb::workers_server::Workers for Service {
         request: Request<pb::PollWorkRequest>,
     ) -> Result<Response<pb::PollWorkReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("workers.poll", async {
-            let Orders { begin, stop, questions } = term.tasks.poll(&report(asked)?).await?;
+            let Orders { begin, stop, questions } = leadership.tasks.poll(&report(asked)?).await?;
             let stopped = |Attempt { task, number }| pb::TaskAttempt {
                 task: task.0,
                 attempt: number,
                 progress: None,
             };
             Ok(pb::PollWorkReply {
-                orders: Vec::from_iter(term.context.meta_log.peek(|state| order(state, begin?))),
+                orders: Vec::from_iter(
+                    leadership.context.meta_log.peek(|state| order(state, begin?)),
+                ),
                 stop: stop.into_iter().map(stopped).collect(),
                 questions: questions.into_iter().map(question).collect(),
             })
@@ -54,7 +56,7 @@ impl pb::workers_server::Workers for Service {
         request: Request<pb::FinishTaskRequest>,
     ) -> Result<Response<pb::WorkReceipt>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("workers.finish", async {
             let (attempt, progress) = attempt(asked.attempt.unwrap_or_default());
             let ending = match asked.failure {
@@ -62,7 +64,7 @@ impl pb::workers_server::Workers for Service {
                 Some(failure) if failure.transient => Ending::Hindered(clipped(&failure.message)),
                 Some(failure) => Ending::Failed(clipped(&failure.message)),
             };
-            term.tasks.finish(attempt, progress, ending).await.map(|()| pb::WorkReceipt {})
+            leadership.tasks.finish(attempt, progress, ending).await.map(|()| pb::WorkReceipt {})
         })
         .await
     }
@@ -72,7 +74,7 @@ impl pb::workers_server::Workers for Service {
         request: Request<pb::StoreAnswer>,
     ) -> Result<Response<pb::WorkReceipt>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("workers.answer", async {
             let backups = asked.backups.into_iter().map(listed).collect();
             let segments = asked.segments.into_iter().map(SegmentIndex::new).collect();
@@ -89,7 +91,7 @@ impl pb::workers_server::Workers for Service {
                 is_new: asked.is_new,
             };
             let answer = asked.failure.map(refusal).map_or(Ok(reply), Err);
-            term.context.worker_registry().answer(asked.question, answer);
+            leadership.context.worker_registry().answer(asked.question, answer);
             Ok(pb::WorkReceipt {})
         })
         .await
@@ -100,17 +102,17 @@ impl pb::workers_server::Workers for Service {
         request: Request<pb::FindLayerRequest>,
     ) -> Result<Response<pb::FindLayerReply>, Status> {
         let asked = request.into_inner();
-        let term = self.term().await?;
+        let leadership = self.leadership().await?;
         self.serve("workers.find_layer", async {
-            let found = term
+            let found = leadership
                 .context
                 .meta_log
                 .read(|state| layer(state, VolumeId::new(asked.volume_id)))
                 .await?;
             if found.is_err() {
                 // Guests get errors for a layer that is gone, so an old copy must not say that.
-                term.context.may_decide().await?;
-                term.context.meta_log.peek(MetaState::require_recovered)?;
+                leadership.context.may_decide().await?;
+                leadership.context.meta_log.peek(MetaState::require_recovered)?;
             }
             found
         })

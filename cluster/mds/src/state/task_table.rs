@@ -179,12 +179,12 @@ impl MetaState {
 
     /// Rows up to this id are from before the last restore of the metadata. Later ones begin above
     /// the ids that the copy does not know.
-    fn agenda_floor(&self) -> RowId {
+    fn task_floor(&self) -> RowId {
         RowId(self.history() * IDS_PER_MS)
     }
 
     fn add_task_row(&mut self, row: Row) -> RowId {
-        let id = RowId(self.task_table.last().max(self.agenda_floor()).0 + 1);
+        let id = RowId(self.task_table.last().max(self.task_floor()).0 + 1);
         self.task_table.put(COUNTER, Row::Last(id));
         self.task_table.put(id, row);
         id

@@ -42,7 +42,7 @@ impl MetaState {
         lineage: Lineage,
     ) -> Result<VolumeId, Refusal> {
         let NewVolume { ref name, size, block_size, on_unavailable, limits, now_ms } = *new;
-        self.name_is_free(name)?;
+        self.ensure_name_is_free(name)?;
         let id = VolumeId::new(self.counters.last_volume + 1);
         self.counters.last_volume = id.get();
         let epoch = before_first(self.counters.last_epoch);
@@ -81,7 +81,7 @@ impl MetaState {
 
     pub(super) fn rename_volume(&mut self, id: VolumeId, name: &VolumeName) -> Outcome {
         if self.existing(id)?.name != *name {
-            self.name_is_free(name)?;
+            self.ensure_name_is_free(name)?;
             self.may_rename(id, name)?;
         }
         self.change_volume(id, |volume| {
@@ -269,7 +269,7 @@ impl MetaState {
         Ok(volume)
     }
 
-    fn name_is_free(&self, name: &VolumeName) -> Result<(), Refusal> {
+    fn ensure_name_is_free(&self, name: &VolumeName) -> Result<(), Refusal> {
         match self.names.contains_key(name) {
             true => Err(Refusal::exists(format!("a volume of this name exists: name={name}"))),
             false => Ok(()),

@@ -20,7 +20,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How often the leader looks at the group. That also keeps its term alive.
+/// How often the leader looks at the group. That also keeps its leadership alive.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// Longest wait for a step. One that has lost its majority is planned again.
 const STEP_LIMIT: Duration = Duration::from_secs(10);
@@ -89,7 +89,7 @@ impl Members {
             check_clients(context)?;
             let config = context
                 .meta_log
-                .peek(|state| self.terms.config.in_effect(state))
+                .peek(|state| self.leaderships.config.in_effect(state))
                 .map_err(Refusal::internal)?;
             let (mut settings, level) =
                 (config.settings(), context.meta_log.peek(MetaState::level));
@@ -111,7 +111,7 @@ impl Members {
     /// # Errors
     /// `NotFound`; `Precondition` if the others can not go on without it.
     pub async fn remove(&self, context: &Context, id: MemberId) -> Result<(), Refusal> {
-        context.is_newest()?;
+        context.ensure_newest()?;
         let _one = self.changing.lock().await;
         let roster = self.roster();
         match roster.servers.get(&id) {
@@ -139,7 +139,7 @@ impl Members {
         let _one = self.changing.lock().await;
         let before = context
             .meta_log
-            .peek(|state| self.terms.config.in_effect(state))
+            .peek(|state| self.leaderships.config.in_effect(state))
             .map_err(Refusal::internal)?;
         let config = before.with(&changes).map_err(Refusal::invalid)?;
         config.check().map_err(Refusal::invalid)?;
@@ -173,7 +173,7 @@ impl Members {
         };
         let old: Vec<String> =
             self.book().into_keys().filter(|id| !knows(id)).map(|id| id.to_string()).collect();
-        if old.is_empty() || self.terms.meta_log.peek(MetaState::level) >= level {
+        if old.is_empty() || self.leaderships.meta_log.peek(MetaState::level) >= level {
             return Ok(());
         }
         Err(Refusal::precondition(format!(
@@ -187,9 +187,10 @@ impl Members {
     pub async fn keep_seats(self: Arc<Self>) {
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
-            let Ok(term) = self.terms.current().await else { continue };
-            if term.context.is_newest().is_ok() && self.group.status().is_settled {
-                let stepped = tokio::time::timeout(STEP_LIMIT, self.step(&term.context)).await;
+            let Ok(leadership) = self.leaderships.current().await else { continue };
+            if leadership.context.ensure_newest().is_ok() && self.group.status().is_settled {
+                let stepped =
+                    tokio::time::timeout(STEP_LIMIT, self.step(&leadership.context)).await;
                 if let Err(error) = stepped.unwrap_or_else(|late| Err(late.into())) {
                     tracing::warn!(%error, "metadata servers could not be changed yet");
                 }
@@ -241,7 +242,7 @@ impl Members {
         let mut stall = StallDetector::new(Instant::now());
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
-            let leads = self.terms.current().await.is_ok();
+            let leads = self.leaderships.current().await.is_ok();
             self.set_gauges_and_thresholds(leads);
             self.step_down_if_unreached(leads, &mut backoff).await;
             self.step_down_if_stalled(&mut stall).await;
@@ -249,9 +250,9 @@ impl Members {
     }
 
     fn set_gauges_and_thresholds(&self, leads: bool) {
-        self.terms.metrics.members(leads.then(|| Voters::of(&self.group).counts()));
+        self.leaderships.metrics.members(leads.then(|| Voters::of(&self.group).counts()));
         if let Ok(config) =
-            self.terms.meta_log.peek(|state| self.terms.config.with(state.settings()))
+            self.leaderships.meta_log.peek(|state| self.leaderships.config.with(state.settings()))
         {
             self.host.set_thresholds(config.thresholds());
         }

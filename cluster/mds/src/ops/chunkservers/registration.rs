@@ -79,11 +79,11 @@ pub fn admit(
     }
     let same_store = state.chunkservers().find(|server| server.store_uuid == *store_uuid);
     let same_address = state.chunkservers().find(|server| server.address.as_ref() == Some(address));
-    if let Err(refusal) = caller.is_reached_at(address) {
+    if let Err(refusal) = caller.ensure_reached_at(address) {
         // A cluster that runs on a single host works with such an address.
         same_address.ok_or(refusal)?;
     }
-    is_free(state, topology, address, store_uuid, now)?;
+    ensure_address_free(state, topology, address, store_uuid, now)?;
     // The empty directory may be the mount point of a disk that is not mounted. Then no data is
     // lost, and the old store will return.
     let owner =
@@ -147,7 +147,7 @@ fn ago(silence: Duration) -> String {
 /// Refuses an address while the chunkserver of another store may still use it. Otherwise peers and
 /// gateways would send requests for one chunkserver to the other, and acknowledged writes would be
 /// stored on fewer disks than promised.
-pub(super) fn is_free(
+pub(super) fn ensure_address_free(
     state: &MetaState,
     topology: &Topology,
     address: &str,
@@ -194,7 +194,7 @@ impl Caller {
     }
 
     /// Refuses an address with which other hosts would reach themselves, or nobody.
-    pub(super) fn is_reached_at(self, address: &str) -> Result<(), Refusal> {
+    pub(super) fn ensure_reached_at(self, address: &str) -> Result<(), Refusal> {
         let ip = address.parse::<SocketAddr>().ok().map(|address| address.ip().to_canonical());
         let only_itself = ip
             .is_some_and(|ip| ip.is_unspecified() || (ip.is_loopback() && self == Self::Elsewhere));
@@ -255,10 +255,10 @@ mod tests {
             ("storage2:0", false, false),
             ("[::ffff:0.0.0.0]:6800", false, false),
         ] {
-            assert_eq!(here.is_reached_at(address).is_ok(), from_here, "{address}");
-            assert_eq!(elsewhere.is_reached_at(address).is_ok(), from_elsewhere, "{address}");
+            assert_eq!(here.ensure_reached_at(address).is_ok(), from_here, "{address}");
+            assert_eq!(elsewhere.ensure_reached_at(address).is_ok(), from_elsewhere, "{address}");
         }
-        let refused = here.is_reached_at("0.0.0.0:6800").expect_err("leads nowhere");
+        let refused = here.ensure_reached_at("0.0.0.0:6800").expect_err("leads nowhere");
         assert!(
             refused.kind == RefusalKind::Precondition && refused.message.contains("set advertise")
         );

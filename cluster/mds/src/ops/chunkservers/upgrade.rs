@@ -29,7 +29,7 @@ impl Cluster {
         if level >= Level::newest() {
             return Ok((level, level));
         }
-        self.context.is_newest()?;
+        self.context.ensure_newest()?;
         let next = Level::newest();
         let now = Instant::now();
         self.context

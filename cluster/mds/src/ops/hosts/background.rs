@@ -53,17 +53,19 @@ impl Hosts {
     /// If a new cluster can not be closed.
     pub async fn start(&self) -> Result<(), Refusal> {
         self.apply_policy();
-        if self.members.is_alone() && self.terms.meta_log.peek(|state| state.members().is_empty()) {
-            let terms = &self.terms;
+        if self.members.is_alone()
+            && self.leaderships.meta_log.peek(|state| state.members().is_empty())
+        {
+            let leaderships = &self.leaderships;
             let context = Context::new(
-                terms.meta_log.clone(),
-                terms.config.clone(),
-                terms.metrics.clone(),
-                Arc::clone(&terms.age),
+                leaderships.meta_log.clone(),
+                leaderships.config.clone(),
+                leaderships.metrics.clone(),
+                Arc::clone(&leaderships.freshness),
             );
             return self.prepare(&context).await.or_else(|refusal| {
                 let is_new =
-                    terms.meta_log.peek(|state| state.is_new() && !state.register().exists());
+                    leaderships.meta_log.peek(|state| state.is_new() && !state.register().exists());
                 if is_new { Err(refusal) } else { Ok(()) }
             });
         }
@@ -123,7 +125,7 @@ impl Hosts {
     /// directory has nothing to report.
     async fn report(&self) {
         if self.trust.dir().is_some() {
-            let meta_log = self.terms.meta_log.clone();
+            let meta_log = self.leaderships.meta_log.clone();
             let cluster = Box::new(move || meta_log.peek(|state| state.cluster().parse().ok()));
             let leader = Arc::new(Leader::new(vec![self.address.to_string()], ASK_EVERY));
             follow(leader, Process { name: "mds", listen: Some(self.address), cluster }).await;
@@ -131,15 +133,17 @@ impl Hosts {
     }
 
     async fn lead(&self) -> Result<(), Refusal> {
-        let (term, has_key) = (self.terms.current().await.ok(), self.has_newest_key());
-        self.terms.meta_log.peek(|state| {
-            self.terms.metrics.hosts.set(
-                term.as_ref().map(|_| state.register()),
+        let (leadership, has_key) = (self.leaderships.current().await.ok(), self.has_newest_key());
+        self.leaderships.meta_log.peek(|state| {
+            self.leaderships.metrics.hosts.set(
+                leadership.as_ref().map(|_| state.register()),
                 has_key,
                 unix_ms(),
             )
         });
-        let Some(context) = term.as_ref().map(|term| &term.context) else { return Ok(()) };
+        let Some(context) = leadership.as_ref().map(|leadership| &leadership.context) else {
+            return Ok(());
+        };
         if context.meta_log.peek(|state| state.format_level() < Level::SNAPSHOTS) {
             return Ok(());
         }
@@ -198,7 +202,7 @@ impl Hosts {
     }
 
     pub(super) async fn make_authority(&self, context: &Context) -> Result<Certificate, Refusal> {
-        context.is_newest()?;
+        context.ensure_newest()?;
         let authority = Authority::generate().map_err(internal)?;
         let certificate = authority.certificate().clone();
         let kept =
@@ -207,7 +211,7 @@ impl Hosts {
     }
 
     pub(super) fn has_newest_key(&self) -> bool {
-        self.terms
+        self.leaderships
             .meta_log
             .peek(|state| state.register().newest())
             .is_some_and(|newest| self.keyring.get(newest).is_some())
@@ -223,8 +227,10 @@ impl Hosts {
         let is_due = |register: &Register| {
             register.revision > applied && issuer.is_none_or(|issuer| register.knows(issuer))
         };
-        if let Some(policy) =
-            self.terms.meta_log.peek(|state| is_due(state.register()).then(|| policy::of(state)))
+        if let Some(policy) = self
+            .leaderships
+            .meta_log
+            .peek(|state| is_due(state.register()).then(|| policy::of(state)))
             && let Err(error) = self.trust.apply(policy)
         {
             tracing::warn!(%error, "the policy could not be applied");
@@ -235,7 +241,7 @@ impl Hosts {
     /// If it can not get that, because its host has not joined, it lets a server lead that has it:
     /// otherwise no host could ever join.
     async fn exchange_keys(&self, asking: &mut Asking) {
-        let (trusted, retired) = self.terms.meta_log.peek(|state| {
+        let (trusted, retired) = self.leaderships.meta_log.peek(|state| {
             (Vec::from_iter(state.register().trusted()), state.register().retired.clone())
         });
         let Some(newest) = trusted.last().copied() else { return };
@@ -243,9 +249,12 @@ impl Hosts {
             .into_iter()
             .filter(|authority| self.keyring.get(*authority).is_none())
             .collect();
-        let term = self.terms.current().await.ok();
-        let others =
-            if term.is_some() || !wanted.is_empty() { self.members.others() } else { Vec::new() };
+        let leadership = self.leaderships.current().await.ok();
+        let others = if leadership.is_some() || !wanted.is_empty() {
+            self.members.others()
+        } else {
+            Vec::new()
+        };
         asking.others = (others.into_iter())
             .map(|other| {
                 (other, asking.others.remove(&other).unwrap_or_else(|| (Holder::new(other.1), 0)))
@@ -262,9 +271,9 @@ impl Hosts {
         if let Err(error) = self.keyring.update(fetched, retired).await {
             tracing::warn!("{error:#}");
         }
-        let Some(term) = term else { return };
+        let Some(leadership) = leadership else { return };
         let lacking = asking.others.iter().filter(|(_, (_, lacked))| *lacked >= LACKING_ROUNDS);
-        term.context.reports().own.others_lack_key =
+        leadership.context.reports().own.others_lack_key =
             lacking.map(|((_, address), _)| *address).collect();
         if self.keyring.get(newest).is_none()
             && asking.handed_over.is_none_or(|at| at.elapsed() >= HAND_OVER_EVERY)

@@ -66,7 +66,7 @@ impl Hosts {
             register.trusts(shown.issuer)
                 && register.hosts.get(&shown.host).is_none_or(|row| row.lowest <= shown.generation)
         };
-        self.terms.meta_log.peek(|state| accepts(state.register())).then_some(shown)
+        self.leaderships.meta_log.peek(|state| accepts(state.register())).then_some(shown)
     }
 
     /// Whether processes of this host have yet to learn that the cluster is open. With a

@@ -83,7 +83,7 @@ impl Hosts {
         mut report: Report,
         kept: Option<Policy>,
     ) -> Result<Orders, Refusal> {
-        context.is_newest()?;
+        context.ensure_newest()?;
         let revision = report.revision;
         let is_witness = who.address.is_none()
             || who.host.as_ref().is_some_and(|host| host.roles.contains(&Role::Chunkserver));
@@ -123,8 +123,8 @@ impl Hosts {
     /// too low.
     async fn overtake(&self, context: &Context, revision: u64) -> Result<(), Refusal> {
         let own = context.meta_log.peek(|state| {
-            let is_restored =
-                state.is_recovering() || (state.history() > 0 && self.terms.age.is_confirmed());
+            let is_restored = state.is_recovering()
+                || (state.history() > 0 && self.leaderships.age.is_confirmed());
             Some(state.register().revision).filter(|own| is_restored && (1..revision).contains(own))
         });
         match own.filter(|own| *own < u64::MAX / 2) {

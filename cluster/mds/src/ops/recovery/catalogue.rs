@@ -86,7 +86,7 @@ pub(super) fn keepers(
 }
 
 async fn dump(context: &Context, keep: fn(&Key) -> bool) -> Result<Vec<u8>, Refusal> {
-    context.is_newest()?;
+    context.ensure_newest()?;
     context.meta_log.read(|_| ()).await?;
     let store = context.meta_log.store();
     let dumped = tokio::task::spawn_blocking(move || store.dump(keep))

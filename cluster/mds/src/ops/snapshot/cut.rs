@@ -278,7 +278,7 @@ impl Snapshots {
     /// # Errors
     /// `Unavailable` from an old copy.
     pub async fn follow(&self, sessions: &[SessionEra]) -> Result<Vec<SessionEra>, Refusal> {
-        self.context.is_newest()?;
+        self.context.ensure_newest()?;
         let until = Instant::now() + FOLLOW_LIMIT;
         let mut listener = self.board.listen(sessions.iter().map(|told| told.volume).collect());
         loop {
@@ -307,7 +307,7 @@ fn may_answer(state: &MetaState, part: &Part) -> Result<(), Refusal> {
             state.title(part.id)
         )));
     }
-    // The next term has buried it. Gateways call that one, so their silence here means nothing.
+    // The next leadership has buried it. Gateways call that one, so their silence here means nothing.
     state
         .snapshots()
         .get(part.id)

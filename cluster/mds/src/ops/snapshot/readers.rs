@@ -1,5 +1,5 @@
 //! Leases of those who read a snapshot. They keep a hidden one alive, and are soft state of one
-//! term.
+//! leadership.
 //!
 //! Called by [`super::Snapshots`], which passes the time. A reader that loses its lease gets
 //! errors, never wrong data. Must never know: the log, the network.

@@ -1,5 +1,5 @@
 //! What processes have told the leader of their certificates and their callers. Soft state of one
-//! term.
+//! leadership.
 //!
 //! Has no side effects: callers pass the time.
 

@@ -1,5 +1,5 @@
 //! Leases of the gateways that wait for a volume, as destinations of a migration. They are soft
-//! state of one term.
+//! state of one leadership.
 //!
 //! Called by [`crate::ops::session`] and [`crate::ops::volume`], which pass the time. A lease only
 //! keeps others away from a volume that a guest may be reading. Whether a takeover is safe is

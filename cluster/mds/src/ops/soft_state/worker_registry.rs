@@ -1,7 +1,7 @@
 //! What the leader knows of workers: who lives, how far their attempts are, and the questions that
 //! wait for them.
 //!
-//! Soft state of one term; callers pass the time. Its lock is taken last. Must never know: the log,
+//! Soft state of one leadership; callers pass the time. Its lock is taken last. Must never know: the log,
 //! generated types.
 
 use crate::ops::soft_state::store_query::{Question, Reply};
@@ -78,7 +78,7 @@ pub struct WorkerRegistry {
 impl WorkerRegistry {
     /// Knows of nobody yet.
     pub fn new(began: Instant) -> Self {
-        // An answer to a question of another term must not fit one of this term.
+        // An answer to a question of another leadership must not fit one of this leadership.
         let last_question = rand::random::<u64>() / 2;
         Self {
             began,
@@ -168,7 +168,7 @@ impl WorkerRegistry {
         self.attempts.get(&attempt).map(|(_, progress)| *progress).unwrap_or_default()
     }
 
-    /// Of all running attempts, those that are silent. One that this term has not heard of gets the
+    /// Of all running attempts, those that are silent. One that this leadership has not heard of gets the
     /// full time.
     pub(in crate::ops) fn silent(
         &mut self,

@@ -91,7 +91,7 @@ impl Tasks {
             return self.ordered_by(task).await.map(Some);
         }
         for backup in self.backups_of(wish.store, wish.volume).await?.into_iter().rev() {
-            if backup.is_sound() && wish.is_met_by(backup.era, &backup.name)? {
+            if backup.is_sound() && wish.matches(backup.era, &backup.name)? {
                 return Ok(Some(Ordered { address: backup.address, task: None, existed: true }));
             }
         }

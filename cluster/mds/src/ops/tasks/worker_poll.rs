@@ -50,7 +50,7 @@ impl Tasks {
     /// `Precondition` for a worker that is too old, or one too many.
     pub async fn poll(&self, report: &Report) -> Result<Orders, Refusal> {
         let Report { worker, running, answering, .. } = report;
-        self.context.is_newest()?;
+        self.context.ensure_newest()?;
         worker
             .newest_level
             .is_enough_for(self.context.meta_log.peek(MetaState::level))

@@ -38,17 +38,20 @@ pub(crate) struct Audited<S> {
 }
 
 struct Recorder {
-    terms: Arc<Leaderships>,
+    leaderships: Arc<Leaderships>,
     /// Of the log and of the journal.
     rations: Mutex<[Ration; 2]>,
 }
 
 impl<S> Audited<S> {
-    pub(crate) fn new(inner: S, terms: &Arc<Leaderships>) -> Self {
+    pub(crate) fn new(inner: S, leaderships: &Arc<Leaderships>) -> Self {
         let rations = Mutex::new(
             [FAILURES_LOGGED, FAILURES_TOLD].map(|rate| Ration::new(rate, Instant::now())),
         );
-        Self { inner, recorder: Arc::new(Recorder { terms: Arc::clone(terms), rations }) }
+        Self {
+            inner,
+            recorder: Arc::new(Recorder { leaderships: Arc::clone(leaderships), rations }),
+        }
     }
 }
 
@@ -135,15 +138,15 @@ impl Recorder {
         if !may_log && !may_tell {
             call.forget();
         }
-        let term = self.terms.last().filter(|_| may_log);
+        let leadership = self.leaderships.last().filter(|_| may_log);
         if !crate::ops::audit::end(
             call,
             error.as_ref().map(Status::message),
-            term.as_ref().map(|term| &*term.context),
+            leadership.as_ref().map(|leadership| &*leadership.context),
         )
         .await
         {
-            self.terms.metrics.unaudited.inc();
+            self.leaderships.metrics.unaudited.inc();
         }
     }
 

@@ -96,7 +96,7 @@ impl TaskTable {
 impl MetaState {
     /// Whether a schedule is from before the last restore of the metadata.
     pub fn is_stale_schedule(&self, id: RowId) -> bool {
-        id <= self.agenda_floor()
+        id <= self.task_floor()
     }
 
     /// The first era of which a schedule may delete snapshots and backups. Eras tell what is from

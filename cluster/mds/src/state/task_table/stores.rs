@@ -233,7 +233,7 @@ impl MetaState {
     pub(super) fn release_pin(&mut self, id: RowId) {
         match self.task_table.pins.get(&id).filter(|pin| self.user_of(pin).is_none()).cloned() {
             // A volume that the restored copy does not know may need it.
-            Some(pin) if pin.layer == NO_LAYER && id <= self.agenda_floor() => {
+            Some(pin) if pin.layer == NO_LAYER && id <= self.task_floor() => {
                 self.task_table.remove(id)
             }
             Some(Pin { backup, user, .. }) => {

@@ -47,7 +47,7 @@ impl<'a> Wish<'a> {
     ///
     /// # Errors
     /// `Exists` if it has the name, but is of another snapshot.
-    pub fn is_met_by(&self, era: Era, name: &str) -> Result<bool, Refusal> {
+    pub fn matches(&self, era: Era, name: &str) -> Result<bool, Refusal> {
         match self.name {
             Some(wanted) if wanted == name && self.era.is_some_and(|wanted| wanted != era) => {
                 Err(Refusal::exists(format!(
@@ -69,7 +69,7 @@ impl TaskTable {
         for (id, task) in self.open.iter().chain(done) {
             if let Work::Backup(Backup { address, era, name, .. }) = &task.work
                 && (address.volume, address.store.as_str()) == (wish.volume, wish.store)
-                && wish.is_met_by(*era, name)?
+                && wish.matches(*era, name)?
             {
                 return Ok(Some(*id));
             }
@@ -308,7 +308,7 @@ impl MetaState {
             // A backup that a restored copy shows as unfinished may have been finished, and
             // reported so.
             (Work::Backup(backup), Stage::Failed | Stage::Cancelled)
-                if task.attempt > 0 && id > self.agenda_floor() =>
+                if task.attempt > 0 && id > self.task_floor() =>
             {
                 self.add_task_row(Row::Chore(Chore { backup: backup.address.clone(), pin: None }));
             }

@@ -31,13 +31,13 @@ impl MetaState {
             Work::Flatten(volume) => match self.volume(volume) {
                 Some(volume) if !volume.lineage.layered => Some((Stage::Done, "")),
                 // Its worker may have other segments than the volume has now.
-                Some(_) => (id <= self.agenda_floor())
+                Some(_) => (id <= self.task_floor())
                     .then_some((Stage::Cancelled, "the metadata was restored, a new task goes on")),
                 None => Some((Stage::Cancelled, "the volume was deleted")),
             },
             // The numbers of further attempts may have been used, and with them their keys in the
             // store.
-            Work::Backup(_) if id <= self.agenda_floor() => Some((
+            Work::Backup(_) if id <= self.task_floor() => Some((
                 Stage::Failed,
                 "the metadata was restored; `spline backup ls` shows whether the backup was \
                  finished",

@@ -98,7 +98,7 @@ async fn the_next_term_buries_a_cut_and_a_retry_cuts_anew() {
     let a = lab.write("a").await;
     let cut = lab.begin("a@s", true);
     let a = lab.expect(a, 2, Hold::None).await;
-    // Other settings begin another term.
+    // Other settings begin another leadership.
     let settings = pb::ClusterSettings { values: [("lease".into(), "500s".into())].into() };
     pb::members_client::MembersClient::new(lab.channel.clone()).set(settings).await.unwrap();
     refused(lab.serve(&[a], cut).await.unwrap(), Code::Unavailable, "try again");
