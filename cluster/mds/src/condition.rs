@@ -4,12 +4,12 @@
 /// What happens to writes of the worst affected guests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Writes {
-    /// They are carried out.
+    /// They are executed.
     #[default]
     GoOn,
     /// Unknown, because this metadata server has just started, or a gateway is silent.
     Unknown,
-    /// Writes that need new space fail; others are carried out.
+    /// Writes that need new space fail; others are executed.
     Refused,
     /// Reads and writes wait.
     Wait,

@@ -131,11 +131,11 @@ impl Mds {
             tokio::spawn(service::listener::serve(listener, people, router, peers, stopped));
         let mut tasks = JoinSet::new();
         tasks.spawn(ops::background::keep_tidy(Arc::clone(&leaderships)));
-        tasks.spawn(ops::background::keep(Arc::clone(&leaderships)));
+        tasks.spawn(ops::background::keep_running_jobs(Arc::clone(&leaderships)));
         tasks.spawn(ops::background::tick(leaderships));
         tasks.spawn(hosts.keep());
         tasks.spawn(Arc::clone(&members).keep_greeting());
-        tasks.spawn(Arc::clone(&members).keep_seats());
+        tasks.spawn(Arc::clone(&members).keep_voters());
         tasks.spawn(Arc::clone(&members).keep_watch());
         tracing::info!(%address, "metadata server is ready");
         Ok(Mds { address, host, group, stop, serving, members, tasks })

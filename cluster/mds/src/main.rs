@@ -47,12 +47,12 @@ struct Flags {
     replicas: Option<u32>,
     /// A task to carry out instead of serving.
     #[command(subcommand)]
-    deed: Option<Deed>,
+    action: Option<Action>,
 }
 
 /// Tasks that the program can carry out instead of serving.
 #[derive(Subcommand)]
-enum Deed {
+enum Action {
     /// Bring lost metadata back, as a group of one server. Start the server afterwards: it asks
     /// chunkservers and gateways what has happened since the copy was made. Refused while a
     /// majority of the old servers answers
@@ -109,7 +109,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     let check = |config: &Config| config.check().map_err(anyhow::Error::msg);
     let Some(config) = flags.common.start("mds", overrides, check)? else { return Ok(()) };
     spline_trust::install(spline_mds::ops::hosts::own_certificate::trust_for(&config)?);
-    if let Some(Deed::Restore { copy, key, .. }) = &flags.deed {
+    if let Some(Action::Restore { copy, key, .. }) = &flags.action {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
         let source = copy
             .as_deref()

@@ -10,7 +10,7 @@ pub mod tasks;
 
 use crate::condition::{Condition, Warning, Writes};
 use crate::state::command::Outcome;
-use heartbeats::Counts;
+use heartbeats::HeartbeatMetrics;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -78,13 +78,13 @@ pub struct Metrics {
     /// Number of audited calls whose outcome is not in the audit log.
     pub unaudited: Counter,
     /// What heartbeats cost.
-    pub heartbeats: Counts,
+    pub heartbeats: HeartbeatMetrics,
     /// Snapshots and clones.
-    pub snapshots: crate::metrics::snapshots::Counts,
+    pub snapshots: snapshots::SnapshotMetrics,
     /// Hosts and their certificates.
-    pub hosts: crate::metrics::hosts::Figures,
+    pub hosts: hosts::HostMetrics,
     /// Tasks, workers and schedules.
-    pub tasks: crate::metrics::tasks::Figures,
+    pub tasks: tasks::TaskMetrics,
     requests: Family<Request, Counter>,
     request_seconds: Family<Method, Histogram>,
     operators_started: Family<Method, Counter>,
@@ -104,7 +104,7 @@ pub struct Metrics {
 
 /// The metadata servers, as their leader sees them.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct MemberCounts {
+pub struct MemberMetrics {
     /// Those that vote.
     pub voters: usize,
     /// Those of them that answer and have caught up.
@@ -143,10 +143,10 @@ impl Metrics {
             apply: ApplyMetrics { commands: Family::default(), seconds: latency_histogram() },
             strangers: Counter::default(),
             unaudited: Counter::default(),
-            heartbeats: Counts::new(registry),
-            snapshots: crate::metrics::snapshots::Counts::new(registry),
-            tasks: crate::metrics::tasks::Figures::new(registry),
-            hosts: crate::metrics::hosts::Figures::new(registry),
+            heartbeats: HeartbeatMetrics::new(registry),
+            snapshots: snapshots::SnapshotMetrics::new(registry),
+            tasks: tasks::TaskMetrics::new(registry),
+            hosts: hosts::HostMetrics::new(registry),
             requests: Family::default(),
             request_seconds: Family::new_with_constructor(latency_histogram),
             operators_started: Family::default(),
@@ -212,10 +212,10 @@ impl Metrics {
     }
 
     /// Sets the gauges of the metadata servers; `None` if this one does not lead.
-    pub fn members(&self, counts: Option<MemberCounts>) {
+    pub fn members(&self, counts: Option<MemberMetrics>) {
         self.leader.set(counts.is_some().into());
 
-        let MemberCounts { voters, answering, learners } = counts.unwrap_or_default();
+        let MemberMetrics { voters, answering, learners } = counts.unwrap_or_default();
         for (state, count) in [("voters", voters), ("answering", answering), ("learners", learners)]
         {
             self.members.get_or_create(&State { state }).set(count as i64);

@@ -110,7 +110,7 @@ pub fn plan(view: &View, limits: Limits, random: &mut impl Rng) -> Plan {
     let mut round = Round::new(view, limits);
     cancel::pointless(&mut round);
     leaders::evacuate(&mut round);
-    if rebuild::repair(&mut round) == round::Ordered::Throttled {
+    if rebuild::repair(&mut round) == round::OrderOutcome::Throttled {
         cancel::balancing(&mut round);
     }
     let is_whole = view

@@ -48,13 +48,13 @@ pub struct Service {
     leaderships: Arc<Leaderships>,
     members: Arc<Members>,
     hosts: Arc<Hosts>,
-    board: activity::Board,
+    activity: activity::ActivityStore,
 }
 
 impl Service {
     /// Serves within the leaderships of this server.
     pub fn new(leaderships: Arc<Leaderships>, members: Arc<Members>, hosts: Arc<Hosts>) -> Self {
-        Self { leaderships, members, hosts, board: activity::Board::default() }
+        Self { leaderships, members, hosts, activity: activity::ActivityStore::default() }
     }
 
     /// The leadership in which a request is served. If this server does not lead, the answer tells the
@@ -122,7 +122,7 @@ impl Service {
             .add_service(layers.around(cluster))
     }
 
-    /// Carries out a request, counts it and measures its time. Converts a refusal to a status.
+    /// Executes a request, counts it and measures its time. Converts a refusal to a status.
     async fn serve<T>(
         &self,
         method: &'static str,

@@ -1,4 +1,4 @@
-//! The metadata as a deterministic state machine: [`MetaState::apply`] carries out one [`Command`].
+//! The metadata as a deterministic state machine: [`MetaState::apply`] applies one [`Command`].
 //!
 //! Called by [`crate::storage::machine`] (apply), and read by the operations. Commands contain all
 //! times and choices, so that every replica and every replay has the same result
@@ -6,7 +6,7 @@
 //! clocks, randomness, raft.
 //!
 //! Parts: [`record`] defines the rows, `rows` converts them to and from JSON, `volumes` and
-//! `copysets` carry out commands.
+//! `copysets` apply commands.
 
 pub mod audit;
 pub mod command;
@@ -53,7 +53,7 @@ pub struct MetaState {
     unreclaimed: BTreeSet<(CopysetId, VolumeId)>,
     chunkservers: BTreeMap<ChunkserverId, Chunkserver>,
     copysets: BTreeMap<CopysetId, Copyset>,
-    places: replicas::Places,
+    placement: replicas::PlacementIndex,
     register: hosts::Register,
     snapshots: snapshots::SnapshotTable,
     task_table: task_table::TaskTable,
@@ -64,7 +64,7 @@ pub struct MetaState {
 }
 
 impl MetaState {
-    /// Carries out a command, or refuses it without any change.
+    /// Applies a command, or refuses it without any change.
     pub fn apply(&mut self, command: &Command) -> Outcome {
         self.may_apply(command)?;
         match command {

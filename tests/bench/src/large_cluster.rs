@@ -75,12 +75,12 @@ pub fn table(servers: u32, rounds: u32, watched: Duration) -> anyhow::Result<Str
 
 fn wait_for_usage(fleet: &Chunkservers, copysets: usize) -> anyhow::Result<()> {
     wait_until("the usage of all copysets to be delivered", START_LIMIT, || {
-        let counts = fleet.counts();
+        let metrics = fleet.metrics();
         ensure!(
-            counts.whole.len() == copysets,
+            metrics.whole.len() == copysets,
             "delivered={} failure={:?}",
-            counts.whole.len(),
-            counts.failure
+            metrics.whole.len(),
+            metrics.failure
         );
         Ok(Some(()))
     })
@@ -156,7 +156,7 @@ impl Server {
         fleet.take();
         self.process.start()?;
         wait_until("a heartbeat to be answered", START_LIMIT, || {
-            Ok((fleet.counts().answers > 0).then_some(()))
+            Ok((fleet.metrics().answers > 0).then_some(()))
         })?;
         let leads = Instant::now();
         opener.open()?;
@@ -184,16 +184,16 @@ impl Server {
         };
         let (before, _, begun) = (counters()?, fleet.take(), Instant::now());
         std::thread::sleep(watched);
-        let (after, counts, seconds) = (counters()?, fleet.take(), begun.elapsed().as_secs_f64());
-        ensure!(counts.failure.is_none(), "a heartbeat failed: {:?}", counts.failure);
+        let (after, metrics, seconds) = (counters()?, fleet.take(), begun.elapsed().as_secs_f64());
+        ensure!(metrics.failure.is_none(), "a heartbeat failed: {:?}", metrics.failure);
         let [rows, pairs, busy] = [0, 1, 2].map(|at| (after[at] - before[at]) / seconds);
         Ok(vec![
-            ("heartbeats a second", counts.answers as f64 / seconds),
+            ("heartbeats a second", metrics.answers as f64 / seconds),
             ("rows looked at for them, a second", rows),
             ("pairs of volume and copyset reported, a second", pairs),
-            ("heartbeats, kB/s", counts.sent as f64 / 1e3 / seconds),
-            ("answers, kB/s", counts.received as f64 / 1e3 / seconds),
-            ("answers with addresses or assignments, a second", counts.lists as f64 / seconds),
+            ("heartbeats, kB/s", metrics.sent as f64 / 1e3 / seconds),
+            ("answers, kB/s", metrics.received as f64 / 1e3 / seconds),
+            ("answers with addresses or assignments, a second", metrics.lists as f64 / seconds),
             ("CPU time, % of a processor", 100.0 * busy),
         ])
     }

@@ -7,13 +7,13 @@ use prometheus_client::registry::Registry;
 
 /// The counters. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct Counts {
+pub struct HeartbeatMetrics {
     pub(crate) rows: Counter,
     pub(crate) usage_pairs: Counter,
     pub(crate) listed: Counter,
 }
 
-impl Counts {
+impl HeartbeatMetrics {
     /// Registers them.
     pub fn new(registry: &mut Registry) -> Self {
         let counts = Self::default();

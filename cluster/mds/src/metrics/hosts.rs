@@ -8,7 +8,7 @@ type Label = [(&'static str, &'static str); 1];
 
 /// The metrics.
 #[derive(Clone, Debug, Default)]
-pub struct Figures {
+pub struct HostMetrics {
     hosts: Family<Label, Gauge>,
     certificates: Family<Label, Counter>,
     refusals: Family<Label, Counter>,
@@ -16,18 +16,18 @@ pub struct Figures {
     has_key: Gauge,
 }
 
-impl Figures {
+impl HostMetrics {
     /// Registers them.
     pub fn new(registry: &mut Registry) -> Self {
-        let figures = Self::default();
+        let metrics = Self::default();
         for cause in ["join", "renewal", "own"] {
-            figures.certificates.get_or_create(&[("cause", cause)]).inc_by(0);
+            metrics.certificates.get_or_create(&[("cause", cause)]).inc_by(0);
         }
         for reason in ["token", "rate", "owner"] {
-            figures.refusals.get_or_create(&[("reason", reason)]).inc_by(0);
+            metrics.refusals.get_or_create(&[("reason", reason)]).inc_by(0);
         }
-        figures.set(None, false, 0);
-        let (mds, all) = (registry.sub_registry_with_prefix("spline_mds"), figures.clone());
+        metrics.set(None, false, 0);
+        let (mds, all) = (registry.sub_registry_with_prefix("spline_mds"), metrics.clone());
         mds.register("hosts", "Hosts, by state; 0 unless this server leads", all.hosts);
         mds.register("certificates", "Certificates issued, by cause", all.certificates);
         mds.register(
@@ -45,7 +45,7 @@ impl Figures {
             "1 if this server has the key of the newest authority",
             all.has_key,
         );
-        figures
+        metrics
     }
 
     pub(crate) fn issued(&self, cause: &'static str) {

@@ -15,7 +15,7 @@ type Label = [(&'static str, &'static str); 1];
 
 /// The metrics. Clones share them.
 #[derive(Clone, Debug)]
-pub struct Counts {
+pub struct SnapshotMetrics {
     snapshots: Family<Label, Gauge>,
     clones: Gauge,
     readers: Gauge,
@@ -24,7 +24,7 @@ pub struct Counts {
     seconds: Histogram,
 }
 
-impl Counts {
+impl SnapshotMetrics {
     /// Registers them.
     pub fn new(registry: &mut Registry) -> Self {
         let (snapshots, clones, readers, orders, attempts) = Default::default();

@@ -9,21 +9,21 @@ type Labels = [(&'static str, &'static str); 2];
 
 /// The metrics. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct Figures {
+pub struct TaskMetrics {
     workers: Gauge,
     tasks: Family<Labels, Gauge>,
     attempts: Family<Labels, Counter>,
     runs: Family<Labels, Counter>,
     delay: Gauge,
     pins: Gauge,
-    chores: Gauge,
+    cleanups: Gauge,
 }
 
-impl Figures {
+impl TaskMetrics {
     /// Registers them.
     pub fn new(registry: &mut Registry) -> Self {
-        let figures = Self::default();
-        let Self { workers, tasks, attempts, runs, delay, pins, chores } = figures.clone();
+        let metrics = Self::default();
+        let Self { workers, tasks, attempts, runs, delay, pins, cleanups } = metrics.clone();
         let mds = registry.sub_registry_with_prefix("spline_mds");
         mds.register("workers", "Workers that report", workers);
         mds.register("tasks", "Unfinished tasks, by kind and state", tasks);
@@ -38,9 +38,9 @@ impl Figures {
         mds.register(
             "backup_chores",
             "Pins and unfinished backups that are still to be removed",
-            chores,
+            cleanups,
         );
-        figures
+        metrics
     }
 
     pub(crate) fn attempt_ended(&self, kind: &'static str, outcome: &'static str) {
@@ -74,11 +74,11 @@ impl Figures {
         self.delay.set((delay_ms.unwrap_or(0) / 1000) as i64);
         self.workers.set(workers as i64);
         self.pins.set(task_table.pins.len() as i64);
-        let chores = task_table
-            .chores
+        let cleanups = task_table
+            .cleanups
             .values()
-            .filter(|chore| !task_table.is_read_only(&chore.backup.store));
-        self.chores.set(chores.count() as i64);
+            .filter(|cleanup| !task_table.is_read_only(&cleanup.backup.store));
+        self.cleanups.set(cleanups.count() as i64);
     }
 
     /// Takes back what only the leader knows.

@@ -34,8 +34,8 @@ use tokio::sync::watch;
 
 /// How often the other servers are greeted.
 const GREET_EVERY: Duration = Duration::from_secs(1);
-/// How long a card says more about a server than its row does: three greetings.
-const CARD_LIFE: Duration = Duration::from_secs(3);
+/// How long a peer info says more about a server than its row does: three greetings.
+const PEER_INFO_LIFE: Duration = Duration::from_secs(3);
 
 /// This server among the others.
 pub struct Members {
@@ -44,8 +44,8 @@ pub struct Members {
     group: Group,
     identity: Identity,
     address: SocketAddr,
-    /// The last card of each other server, and when it came.
-    cards: Mutex<BTreeMap<MemberId, (PeerInfo, Instant)>>,
+    /// The last peer info of each other server, and when it came.
+    peer_infos: Mutex<BTreeMap<MemberId, (PeerInfo, Instant)>>,
     /// The leader that a gateway has last failed to reach, and when.
     unreached_leader: Mutex<Option<(MemberId, Instant)>>,
     dismissal: watch::Sender<Option<Dismissal>>,
@@ -54,12 +54,12 @@ pub struct Members {
     changing: tokio::sync::Mutex<()>,
 }
 
-/// The cards of the servers of `cluster` that answer at `addresses`.
+/// The peer infos of the servers of `cluster` that answer at `addresses`.
 pub async fn answering(addresses: &[String], cluster: &str) -> Vec<PeerInfo> {
     let cluster = cluster.parse::<ClusterId>().ok();
-    let card = PeerInfo::of_outsider(String::new(), (Ipv4Addr::UNSPECIFIED, 0).into());
+    let peer_info = PeerInfo::of_outsider(String::new(), (Ipv4Addr::UNSPECIFIED, 0).into());
     let peers: Vec<Peer> = addresses.iter().map(|address| Peer::new(address)).collect();
-    join_all(peers.iter().map(|peer| peer.greet(cluster.as_ref(), card.clone())))
+    join_all(peers.iter().map(|peer| peer.greet(cluster.as_ref(), peer_info.clone())))
         .await
         .into_iter()
         .flatten()
@@ -93,14 +93,14 @@ impl Members {
         identity: Identity,
         address: SocketAddr,
     ) -> Self {
-        let (cards, unreached_leader, dismissal, changing) = Default::default();
+        let (peer_infos, unreached_leader, dismissal, changing) = Default::default();
         Self {
             leaderships,
             host,
             group,
             identity,
             address,
-            cards,
+            peer_infos,
             unreached_leader,
             dismissal,
             changing,
@@ -115,8 +115,8 @@ impl Members {
         self.leaderships.meta_log.peek(|state| state.members().clone())
     }
 
-    fn cards(&self) -> MutexGuard<'_, BTreeMap<MemberId, (PeerInfo, Instant)>> {
-        self.cards.lock().unwrap_or_else(PoisonError::into_inner)
+    fn peer_infos(&self) -> MutexGuard<'_, BTreeMap<MemberId, (PeerInfo, Instant)>> {
+        self.peer_infos.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether this server has the only vote.
@@ -124,14 +124,14 @@ impl Members {
         self.group.status().voters == [self.group.node()]
     }
 
-    /// Whether raft may talk to a server. It may once the two have exchanged cards, which show
+    /// Whether raft may talk to a server. It may once the two have exchanged peer infos, which show
     /// whether one runs on an old copy.
     pub fn has_met(&self, store: &str) -> bool {
         self.dismissal.borrow().is_none()
-            && self.cards().values().any(|(card, _)| card.store == store)
+            && self.peer_infos().values().any(|(peer_info, _)| peer_info.store == store)
     }
 
-    /// The other servers. A server that lags knows new ones only by their cards.
+    /// The other servers. A server that lags knows new ones only by their peer infos.
     fn book(&self) -> BTreeMap<MemberId, Address> {
         let roster = self.roster();
         let mut book: BTreeMap<_, _> = (roster.servers.iter())
@@ -139,11 +139,14 @@ impl Members {
                 (*id, Address { socket: member.address, store: member.store.clone() })
             })
             .collect();
-        let mut cards = self.cards();
-        cards.retain(|id, _| !roster.has_removed(*id));
-        for (id, (card, came)) in cards.iter() {
-            if came.elapsed() < CARD_LIFE || !book.contains_key(id) {
-                book.insert(*id, Address { socket: card.address, store: card.store.clone() });
+        let mut peer_infos = self.peer_infos();
+        peer_infos.retain(|id, _| !roster.has_removed(*id));
+        for (id, (peer_info, came)) in peer_infos.iter() {
+            if came.elapsed() < PEER_INFO_LIFE || !book.contains_key(id) {
+                book.insert(
+                    *id,
+                    Address { socket: peer_info.address, store: peer_info.store.clone() },
+                );
             }
         }
         book.remove(&self.me());
@@ -181,8 +184,8 @@ impl Members {
         }
     }
 
-    /// This server's card for the server with this id and directory.
-    fn card_for(&self, id: MemberId, store: &str) -> PeerInfo {
+    /// This server's peer info for the server with this id and directory.
+    fn peer_info_for(&self, id: MemberId, store: &str) -> PeerInfo {
         let has = self
             .group
             .progress()
@@ -194,7 +197,7 @@ impl Members {
         PeerInfo {
             id: self.me(),
             unreached_leader: unreached
-                .filter(|(_, at)| at.elapsed() < CARD_LIFE)
+                .filter(|(_, at)| at.elapsed() < PEER_INFO_LIFE)
                 .map(|(leader, _)| leader),
             revision: Revision { history: history.max(self.identity.history), index },
             leads: self.group.status().role == Role::Leader,
@@ -208,9 +211,9 @@ impl Members {
         }
     }
 
-    /// Takes the card of another server, and returns this one's.
-    pub fn meet(&self, card: PeerInfo) -> PeerInfo {
-        let own = self.card_for(card.id, &card.store);
+    /// Takes the peer info of another server, and returns this one's.
+    pub fn meet(&self, peer_info: PeerInfo) -> PeerInfo {
+        let own = self.peer_info_for(peer_info.id, &peer_info.store);
         // Read before the log's end: a server that has the only vote by then has all that the
         // sender can have had.
         let is_alone = self.is_alone();
@@ -220,28 +223,33 @@ impl Members {
             .flatten()
             .map(|end| end.index)
             .fold(own.revision.index, u64::max);
-        if let Some(dismissal) = card.dismisses(&own, index, is_alone && card.store != own.store) {
+        if let Some(dismissal) =
+            peer_info.dismisses(&own, index, is_alone && peer_info.store != own.store)
+        {
             self.dismissal.send_replace(Some(dismissal));
             return own;
         }
-        let is_another =
-            self.roster().servers.get(&card.id).is_some_and(|member| member.store != card.store);
-        let is_peer = card.id >= MemberId::FIRST
-            && card.id != own.id
-            && card.revision.history == own.revision.history;
-        if !is_peer || is_another || own.to.is_removed || card.to.store != own.store {
+        let is_another = self
+            .roster()
+            .servers
+            .get(&peer_info.id)
+            .is_some_and(|member| member.store != peer_info.store);
+        let is_peer = peer_info.id >= MemberId::FIRST
+            && peer_info.id != own.id
+            && peer_info.revision.history == own.revision.history;
+        if !is_peer || is_another || own.to.is_removed || peer_info.to.store != own.store {
             return own;
         }
         // If this server is elected, it has all of that leader's committed entries. So its data is
         // no old copy either.
-        if card.is_confirmed && card.leads {
+        if peer_info.is_confirmed && peer_info.leads {
             self.leaderships.freshness.confirm();
         }
-        let mut cards = self.cards();
-        if cards.len() < 2 * MEMBERS_MAX || cards.contains_key(&card.id) {
-            cards.insert(card.id, (card, Instant::now()));
+        let mut peer_infos = self.peer_infos();
+        if peer_infos.len() < 2 * MEMBERS_MAX || peer_infos.contains_key(&peer_info.id) {
+            peer_infos.insert(peer_info.id, (peer_info, Instant::now()));
         }
-        drop(cards);
+        drop(peer_infos);
         self.tell_raft();
         own
     }
@@ -257,10 +265,11 @@ impl Members {
         let mut wanted: Vec<_> = self
             .book()
             .into_iter()
-            .map(|(id, at)| (at.socket.to_string(), self.card_for(id, &at.store)))
+            .map(|(id, at)| (at.socket.to_string(), self.peer_info_for(id, &at.store)))
             .collect();
         // Servers that have moved find each other through `join`.
-        let heard = self.cards().values().filter(|(_, came)| came.elapsed() < CARD_LIFE).count();
+        let heard =
+            self.peer_infos().values().filter(|(_, came)| came.elapsed() < PEER_INFO_LIFE).count();
         if heard < wanted.len().max(1) {
             let others = self
                 .leaderships
@@ -269,7 +278,8 @@ impl Members {
                 .iter()
                 .filter(|address| **address != self.address.to_string());
             wanted.extend(
-                others.map(|address| (address.clone(), self.card_for(MemberId::default(), ""))),
+                others
+                    .map(|address| (address.clone(), self.peer_info_for(MemberId::default(), ""))),
             );
         }
         for former in
@@ -278,7 +288,7 @@ impl Members {
             if former != self.address
                 && wanted.iter().all(|(address, _)| *address != former.to_string())
             {
-                wanted.push((former.to_string(), self.card_for(MemberId::default(), "")));
+                wanted.push((former.to_string(), self.peer_info_for(MemberId::default(), "")));
             }
         }
         let addresses: BTreeSet<&String> = wanted.iter().map(|(address, _)| address).collect();
@@ -290,8 +300,8 @@ impl Members {
             .collect();
         let cluster = self.identity.cluster.parse::<ClusterId>().ok();
         let (peers, cluster) = (&*peers, cluster.as_ref());
-        let greet = |(address, card): (String, PeerInfo)| async move {
-            peers[&address].greet(cluster, card).await.map(|answer| self.meet(answer)).err()
+        let greet = |(address, peer_info): (String, PeerInfo)| async move {
+            peers[&address].greet(cluster, peer_info).await.map(|answer| self.meet(answer)).err()
         };
         join_all(wanted.into_iter().map(greet)).await.into_iter().flatten().collect()
     }

@@ -1,4 +1,4 @@
-//! Cards: what metadata servers tell each other beside raft. Raft does not say where a server has
+//! Peer infos: what metadata servers tell each other beside raft. Raft does not say where a server has
 //! moved, that one was removed, or that one runs on an old copy. Has no side effects.
 
 use crate::state::record::members::MemberId;
@@ -31,7 +31,7 @@ pub struct PeerInfo {
     pub to: Receiver,
 }
 
-/// What the sender of a card knows of the receiver.
+/// What the sender of a peer info knows of the receiver.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Receiver {
     /// The uuid of its directory; empty if it is unknown.
@@ -66,7 +66,7 @@ pub enum Dismissal {
 }
 
 impl PeerInfo {
-    /// The card of a process that is no member.
+    /// The peer info of a process that is no member.
     pub fn of_outsider(store: String, address: SocketAddr) -> Self {
         Self {
             id: MemberId::default(),
@@ -82,7 +82,7 @@ impl PeerInfo {
         }
     }
 
-    /// Whether this card ends its receiver. That has the card `own`, and its log up to `index`;
+    /// Whether this peer info ends its receiver. That has the peer info `own`, and its log up to `index`;
     /// `is_alone` if it has the only vote.
     pub fn dismisses(&self, own: &Self, index: u64, is_alone: bool) -> Option<Dismissal> {
         if self.revision.history > own.revision.history {
@@ -107,14 +107,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_newer_history_or_a_card_for_this_directory_ends_it() {
-        let card = |history, to| PeerInfo {
+    fn only_a_newer_history_or_a_peer_info_for_this_directory_ends_it() {
+        let peer_info = |history, to| PeerInfo {
             revision: Revision { history, index: 50 },
             to,
             ..PeerInfo::of_outsider("me".into(), ([127, 0, 0, 1], 1).into())
         };
-        let own = card(5, Receiver::default());
-        let deposed = card(5, Receiver { store: "me".into(), is_removed: false, has_index: 55 });
+        let own = peer_info(5, Receiver::default());
+        let deposed =
+            peer_info(5, Receiver { store: "me".into(), is_removed: false, has_index: 55 });
         assert_eq!(deposed.dismisses(&own, 51, false), None, "entries that were never committed");
         for (history, store, is_removed, has_index, is_alone, expected) in [
             (5, "me", false, 20, false, None),
@@ -126,7 +127,7 @@ mod tests {
             (5, "another", true, 21, true, None),
             (6, "", false, 0, false, Some(Dismissal::Restored)),
         ] {
-            let heard = card(history, Receiver { store: store.into(), is_removed, has_index });
+            let heard = peer_info(history, Receiver { store: store.into(), is_removed, has_index });
             assert_eq!(heard.dismisses(&own, 20, is_alone), expected, "{heard:?}");
         }
     }

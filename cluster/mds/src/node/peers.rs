@@ -1,4 +1,4 @@
-//! Calls of other metadata servers, and the message for a card.
+//! Calls of other metadata servers, and the message for a peer info.
 
 use crate::node::identity::Identity;
 use crate::node::peer_info::{PeerInfo, Receiver};
@@ -13,11 +13,11 @@ use spline_types::Level;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// Longest wait for a card. The next greeting is due then.
+/// Longest wait for a peer info. The next greeting is due then.
 const GREET_LIMIT: Duration = Duration::from_secs(1);
 /// Longest wait for an id. A leader that has just started first waits for its chunkservers.
 const JOIN_LIMIT: Duration = Duration::from_secs(10);
-/// Longest uuid and version in a card, bytes.
+/// Longest uuid and version in a peer info, bytes.
 const TEXT_BYTES_MAX: usize = 64;
 
 /// The connection to one other server.
@@ -31,22 +31,22 @@ impl Peer {
         Self(Leader::new(vec![address.to_owned()], GREET_LIMIT))
     }
 
-    /// Exchanges cards.
+    /// Exchanges peer infos.
     ///
     /// # Errors
     /// If no server of this cluster answers there.
     pub async fn greet(
         &self,
         cluster: Option<&ClusterId>,
-        card: PeerInfo,
+        peer_info: PeerInfo,
     ) -> Result<PeerInfo, Failure> {
         let call = Call { cluster, repeat: Repeat::Harmless };
-        let asked = self.0.ask(call, message_of(card), |channel, request| async move {
+        let asked = self.0.ask(call, message_of(peer_info), |channel, request| async move {
             MembersClient::new(channel).greet(request).await
         });
         let late = |_| Failure::Unreachable { tried: "no answer in time".to_owned() };
         let answer = tokio::time::timeout(GREET_LIMIT, asked).await.map_err(late)??;
-        card_of(answer.message)
+        peer_info_of(answer.message)
             .map_err(|refusal| Failure::Refused { address: answer.address, status: refusal.into() })
     }
 }
@@ -60,11 +60,11 @@ pub async fn join(
     identity: &mut Identity,
     address: SocketAddr,
 ) -> Result<(), Failure> {
-    let card = message_of(PeerInfo::of_outsider(identity.store.clone(), address));
+    let peer_info = message_of(PeerInfo::of_outsider(identity.store.clone(), address));
     let call = Call { cluster: None, repeat: Repeat::Harmless };
     let leader = Leader::new(others, JOIN_LIMIT);
     let reply = leader
-        .ask(call, card, |channel, request| async move {
+        .ask(call, peer_info, |channel, request| async move {
             MembersClient::new(channel).join(request).await
         })
         .await?
@@ -74,26 +74,26 @@ pub async fn join(
     Ok(())
 }
 
-pub(crate) fn message_of(card: PeerInfo) -> pb::MemberCard {
+pub(crate) fn message_of(peer_info: PeerInfo) -> pb::MemberCard {
     pb::MemberCard {
-        id: card.id.0,
-        store_uuid: card.store,
-        address: card.address.to_string(),
-        version: card.version,
-        newest_level: card.newest_level.get(),
-        history: card.revision.history,
-        revision: card.revision.index,
-        leads: card.leads,
-        confirmed: card.is_confirmed,
-        unreached_leader: card.unreached_leader.unwrap_or_default().0,
-        to_store_uuid: card.to.store,
-        to_is_removed: card.to.is_removed,
-        to_has_index: card.to.has_index,
+        id: peer_info.id.0,
+        store_uuid: peer_info.store,
+        address: peer_info.address.to_string(),
+        version: peer_info.version,
+        newest_level: peer_info.newest_level.get(),
+        history: peer_info.revision.history,
+        revision: peer_info.revision.index,
+        leads: peer_info.leads,
+        confirmed: peer_info.is_confirmed,
+        unreached_leader: peer_info.unreached_leader.unwrap_or_default().0,
+        to_store_uuid: peer_info.to.store,
+        to_is_removed: peer_info.to.is_removed,
+        to_has_index: peer_info.to.has_index,
     }
 }
 
-pub(crate) fn card_of(card: pb::MemberCard) -> Result<PeerInfo, Refusal> {
-    if [&card.store_uuid, &card.version]
+pub(crate) fn peer_info_of(peer_info: pb::MemberCard) -> Result<PeerInfo, Refusal> {
+    if [&peer_info.store_uuid, &peer_info.version]
         .iter()
         .any(|text| text.len() > TEXT_BYTES_MAX || text.contains(char::is_control))
     {
@@ -102,21 +102,22 @@ pub(crate) fn card_of(card: pb::MemberCard) -> Result<PeerInfo, Refusal> {
         )));
     }
     let wrong =
-        |_| Refusal::invalid(format!("address must be ip:port: address={:?}", card.address));
+        |_| Refusal::invalid(format!("address must be ip:port: address={:?}", peer_info.address));
     Ok(PeerInfo {
-        address: card.address.parse().map_err(wrong)?,
-        id: MemberId(card.id),
-        store: card.store_uuid,
-        version: card.version,
-        newest_level: Level::new(card.newest_level),
-        revision: Revision { history: card.history, index: card.revision },
-        leads: card.leads,
-        is_confirmed: card.confirmed,
-        unreached_leader: Some(MemberId(card.unreached_leader)).filter(|id| *id >= MemberId::FIRST),
+        address: peer_info.address.parse().map_err(wrong)?,
+        id: MemberId(peer_info.id),
+        store: peer_info.store_uuid,
+        version: peer_info.version,
+        newest_level: Level::new(peer_info.newest_level),
+        revision: Revision { history: peer_info.history, index: peer_info.revision },
+        leads: peer_info.leads,
+        is_confirmed: peer_info.confirmed,
+        unreached_leader: Some(MemberId(peer_info.unreached_leader))
+            .filter(|id| *id >= MemberId::FIRST),
         to: Receiver {
-            store: card.to_store_uuid,
-            is_removed: card.to_is_removed,
-            has_index: card.to_has_index,
+            store: peer_info.to_store_uuid,
+            is_removed: peer_info.to_is_removed,
+            has_index: peer_info.to_has_index,
         },
     })
 }

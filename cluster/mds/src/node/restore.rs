@@ -176,9 +176,10 @@ async fn require_dead(state: &MetaState, config: &Config) -> anyhow::Result<()> 
     let known = servers.values().map(|member| member.address).chain([config.listen]);
     let addresses: Vec<_> =
         known.map(|address| address.to_string()).chain(config.join.iter().cloned()).collect();
-    let cards = members::answering(&addresses, state.cluster()).await;
-    let mut running: BTreeSet<_> = cards.iter().map(|card| card.address.to_string()).collect();
-    // A closed cluster gives no card to a host that it does not know. Then a port that is open must
+    let peer_infos = members::answering(&addresses, state.cluster()).await;
+    let mut running: BTreeSet<_> =
+        peer_infos.iter().map(|peer_info| peer_info.address.to_string()).collect();
+    // A closed cluster gives no peer info to a host that it does not know. Then a port that is open must
     // count.
     for address in
         servers.values().map(|member| member.address).filter(|address| !address.ip().is_loopback())
@@ -189,13 +190,13 @@ async fn require_dead(state: &MetaState, config: &Config) -> anyhow::Result<()> 
     }
     // The group may have changed since the copy was made, so a leader counts as a majority.
     ensure!(
-        2 * running.len() <= servers.len() && cards.iter().all(|card| !card.leads),
+        2 * running.len() <= servers.len() && peer_infos.iter().all(|peer_info| !peer_info.leads),
         "metadata servers of this cluster still answer, and may have a majority: to add this \
          server to them, empty data_dir and set join; to restore nevertheless, stop them first: \
          servers={}",
         Vec::from_iter(running).join(",")
     );
-    // A server of an older build has no card.
+    // A server of an older build has no peer info.
     let is_taken = TcpListener::bind(config.listen)
         .await
         .is_err_and(|error| error.kind() == ErrorKind::AddrInUse);

@@ -7,7 +7,7 @@ use std::hash::Hash;
 
 /// The address and identity of a chunkserver.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Place {
+pub struct PeerAddress {
     /// Its id.
     pub id: ChunkserverId,
     /// `host:port`.
@@ -18,10 +18,10 @@ pub struct Place {
 }
 
 /// The addresses of all chunkservers. Omits stores that have lost their address to another one.
-pub fn book(state: &MetaState) -> Vec<Place> {
+pub fn book(state: &MetaState) -> Vec<PeerAddress> {
     let place = |server: &Chunkserver| {
         let address = server.address.clone()?;
-        Some(Place { id: server.id, address, store_uuid: server.store_uuid.clone() })
+        Some(PeerAddress { id: server.id, address, store_uuid: server.store_uuid.clone() })
     };
     state.chunkservers().filter(|server| !server.gone).filter_map(place).collect()
 }

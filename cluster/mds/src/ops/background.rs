@@ -6,7 +6,7 @@
 use crate::ops::TICK;
 use crate::ops::leadership::Leadership;
 use crate::ops::leadership::Leaderships;
-use crate::ops::tasks::background::Duty;
+use crate::ops::tasks::background::Job;
 use crate::state::MetaState;
 use crate::state::snapshots::Tally;
 use std::collections::BTreeMap;
@@ -27,40 +27,40 @@ pub(crate) async fn keep_tidy(leaderships: Arc<Leaderships>) {
     }
 }
 
-/// Most duties at a time. Each tick begins more, so a thousand schedules of the same hour take some
+/// Most jobs at a time. Each tick begins more, so a thousand schedules of the same hour take some
 /// seconds.
-const DUTIES_MAX: usize = 128;
+const JOBS_MAX: usize = 128;
 
-/// The pause after a duty has failed, most likely for a store that is away.
+/// The pause after a job has failed, most likely for a store that is away.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// Does the duties whenever this server leads.
-pub async fn keep(leaderships: Arc<Leaderships>) {
+/// Does the jobs whenever this server leads.
+pub async fn keep_running_jobs(leaderships: Arc<Leaderships>) {
     loop {
         match leaderships.current().await {
-            Ok(leadership) => serve(&leaderships, &leadership).await,
+            Ok(leadership) => run_jobs(&leaderships, &leadership).await,
             Err(_) => tokio::time::sleep(TICK).await,
         }
         leaderships.metrics.tasks.clear();
     }
 }
 
-/// Returns when the leadership is over, and drops its duties.
-async fn serve(leaderships: &Leaderships, leadership: &Arc<Leadership>) {
-    let (mut running, mut busy) = (JoinSet::new(), BTreeMap::<Duty, AbortHandle>::new());
+/// Returns when the leadership is over, and drops its jobs.
+async fn run_jobs(leaderships: &Leaderships, leadership: &Arc<Leadership>) {
+    let (mut running, mut busy) = (JoinSet::new(), BTreeMap::<Job, AbortHandle>::new());
     while leaderships.last().is_some_and(|last| Arc::ptr_eq(&last, leadership)) {
         while running.try_join_next().is_some() {}
-        // Before the rows are read, or a duty that ends in between would be done twice.
-        busy.retain(|_, duty| !duty.is_finished());
+        // Before the rows are read, or a job that ends in between would be done twice.
+        busy.retain(|_, job| !job.is_finished());
         let due = leadership
             .tasks
             .tick()
             .await
             .inspect_err(|refusal| tracing::warn!(%refusal, "could not look after tasks"));
-        for duty in due.unwrap_or_default() {
-            if busy.len() < DUTIES_MAX {
-                busy.entry(duty.clone())
-                    .or_insert_with(|| running.spawn(carry_out(Arc::clone(leadership), duty)));
+        for job in due.unwrap_or_default() {
+            if busy.len() < JOBS_MAX {
+                busy.entry(job.clone())
+                    .or_insert_with(|| running.spawn(execute(Arc::clone(leadership), job)));
             }
         }
         tokio::time::sleep(TICK).await;
@@ -68,14 +68,14 @@ async fn serve(leaderships: &Leaderships, leadership: &Arc<Leadership>) {
     leadership.tasks.over.store(true, Ordering::Relaxed);
 }
 
-async fn carry_out(leadership: Arc<Leadership>, duty: Duty) {
-    let result = match &duty {
-        Duty::Tidy(store) => leadership.tasks.tidy(store).await,
-        Duty::Run(schedule) => leadership.tasks.run_schedule(*schedule).await,
+async fn execute(leadership: Arc<Leadership>, job: Job) {
+    let result = match &job {
+        Job::Tidy(store) => leadership.tasks.tidy(store).await,
+        Job::Run(schedule) => leadership.tasks.run_schedule(*schedule).await,
     };
     if let Err(refusal) = result {
         tracing::warn!(
-            ?duty, %refusal, "could not tidy a backup store or run a schedule, trying again"
+            duty = ?job, %refusal, "could not tidy a backup store or run a schedule, trying again"
         );
         tokio::time::sleep(PAUSE).await;
     }

@@ -51,7 +51,7 @@ pub struct Context {
     pub config: Config,
     /// The metrics.
     pub metrics: Metrics,
-    /// The census after a restore, and the catalogue.
+    /// The inventory after a restore, and the catalogue.
     pub recovery: crate::ops::soft_state::recovery::Recovery,
     leases: Mutex<Leases>,
     topology: Mutex<Topology>,

@@ -17,8 +17,8 @@ pub mod policy;
 mod policy_sync;
 pub mod worker_role;
 
-pub use admin::Invited;
-pub use certificates::Certified;
+pub use admin::Invitee;
+pub use certificates::CertificateGrant;
 pub use policy_sync::Orders;
 
 use crate::ops::context::Context;

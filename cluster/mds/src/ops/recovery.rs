@@ -4,7 +4,7 @@
 //! Until the first [`crate::ops::soft_state::inventory`] ends, nothing is opened, created or ordered. Open volumes go on,
 //! and their gateways tell their segments. A gateway that does not, because it is old or cut off,
 //! may fill more chunks afterwards. So its volumes are counted once more when they are next opened.
-//! The log says whether a census is due; the answers are soft state. [`catalogue`] prepares for the
+//! The log says whether an inventory is due; the answers are soft state. [`catalogue`] prepares for the
 //! loss of all backups.
 //!
 //! Called by [`crate::service`] and [`crate::ops::session`]. Locks: the round comes last. Must
@@ -14,7 +14,7 @@ pub mod catalogue;
 pub(crate) mod sessions;
 
 use crate::clock::unix_ms;
-use crate::ops::address_book::Place;
+use crate::ops::address_book::PeerAddress;
 use crate::ops::context::Context;
 use crate::ops::soft_state::inventory::{Holdings, Loss};
 use crate::state::MetaState;
@@ -28,24 +28,24 @@ use std::time::Duration;
 /// Gateways get one lease to claim their volumes, but time for two renewals, and not so long that
 /// operators despair.
 const GRACE: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(30));
-/// How long an open waits for the census of its volume. Gateways give a call 3 s, and chunkservers
+/// How long an open waits for the inventory of its volume. Gateways give a call 3 s, and chunkservers
 /// ask for work each second.
 const RECOUNT_PATIENCE: Duration = Duration::from_secs(2);
 
 /// What a chunkserver should tell next. The default is nothing.
 #[derive(Clone, Debug, Default)]
 pub struct Question {
-    /// The number of the census.
-    pub census: u64,
+    /// The number of the inventory.
+    pub inventory: u64,
     /// Copysets whose inventories are wanted.
     pub copysets: Vec<CopysetId>,
     /// The volumes that are counted; empty: all.
     pub volumes: Vec<VolumeId>,
     /// Addresses that are certain.
-    pub book: Vec<Place>,
+    pub book: Vec<PeerAddress>,
 }
 
-/// Takes the answer of a chunkserver to census `number`, and returns the next question.
+/// Takes the answer of a chunkserver to inventory `number`, and returns the next question.
 ///
 /// # Errors
 /// `Unavailable`.
@@ -55,39 +55,39 @@ pub async fn attend(
     holdings: Holdings,
 ) -> Result<Question, Refusal> {
     context.ensure_newest()?;
-    let census = context.meta_log.peek(|state| context.recovery.round(state).number);
-    if census == 0 || census != number {
-        return Ok(Question { census, ..Question::default() });
+    let inventory = context.meta_log.peek(|state| context.recovery.round(state).number);
+    if inventory == 0 || inventory != number {
+        return Ok(Question { inventory, ..Question::default() });
     }
     for step in context.meta_log.peek(|state| holdings.steps(state, unix_ms())) {
         log(context, step).await?;
     }
     Ok(context.meta_log.peek(|state| {
         let mut round = context.recovery.round(state);
-        if round.number != census {
-            return Question { census: round.number, ..Question::default() };
+        if round.number != inventory {
+            return Question { inventory: round.number, ..Question::default() };
         }
-        let copysets = round.census.add(holdings);
-        if grace_left(context, state).is_zero() && round.census.missing(state).is_empty() {
+        let copysets = round.inventory.add(holdings);
+        if grace_left(context, state).is_zero() && round.inventory.missing(state).is_empty() {
             // A task of its own, because a large cluster takes longer than a call.
-            tokio::spawn(conclude_complete(Arc::clone(context), census));
+            tokio::spawn(conclude_complete(Arc::clone(context), inventory));
         }
         let book =
-            round.census.heard().values().filter(|_| state.is_recovering()).cloned().collect();
-        Question { census, copysets, volumes: round.only.clone(), book }
+            round.inventory.heard().values().filter(|_| state.is_recovering()).cloned().collect();
+        Question { inventory, copysets, volumes: round.only.clone(), book }
     }))
 }
 
 /// Records sessions that were opened before the restore.
 ///
 /// # Errors
-/// `Unavailable`, also for a testimony that names a copyset which the census has not found yet.
+/// `Unavailable`, also for a recovery report that names a copyset which the inventory has not found yet.
 pub async fn claim(context: &Context, claims: Vec<Claim>) -> Result<(), Refusal> {
     context.ensure_newest()?;
     if claims.is_empty() || context.meta_log.peek(|state| state.restored().is_none()) {
         return Ok(());
     }
-    let mut told = claims.iter().flat_map(|claim| &claim.testimony);
+    let mut told = claims.iter().flat_map(|claim| &claim.recovery_report);
     let is_early = context.meta_log.peek(|state| told.any(|told| state.is_early(told)));
     log(context, Step::Claims(claims)).await?;
     match is_early {
@@ -101,7 +101,7 @@ pub async fn claim(context: &Context, claims: Vec<Claim>) -> Result<(), Refusal>
 /// Has a volume counted again, and waits for that.
 ///
 /// # Errors
-/// `Unavailable` if it takes long. The census goes on.
+/// `Unavailable` if it takes long. The inventory goes on.
 pub async fn recount(context: &Context, volume: VolumeId) -> Result<(), Refusal> {
     let recovery = &context.recovery;
     let concluded = recovery.concluded.notified();
@@ -116,7 +116,7 @@ pub async fn recount(context: &Context, volume: VolumeId) -> Result<(), Refusal>
     why.map_or(Ok(()), |why| Err(Refusal::unavailable(why)))
 }
 
-/// Tells what it costs to end the census without those who have not answered, and does so if
+/// Tells what it costs to end the inventory without those who have not answered, and does so if
 /// `is_confirmed`.
 ///
 /// # Errors
@@ -125,9 +125,9 @@ pub async fn accept_loss(context: &Arc<Context>, is_confirmed: bool) -> Result<L
     context.ensure_newest()?;
     let (number, loss) = context.meta_log.peek(|state| {
         let (round, left) = (context.recovery.round(state), grace_left(context, state));
-        // A complete census ends with the next call of a chunkserver, unless there is none.
+        // A complete inventory ends with the next call of a chunkserver, unless there is none.
         if round.number == 0
-            || (round.census.missing(state).is_empty() && !round.census.heard().is_empty())
+            || (round.inventory.missing(state).is_empty() && !round.inventory.heard().is_empty())
         {
             return Err(Refusal::precondition(
                 "there is no loss to accept: no restore waits for chunkservers",
@@ -139,7 +139,7 @@ pub async fn accept_loss(context: &Arc<Context>, is_confirmed: bool) -> Result<L
                 "chunkservers and gateways may still answer, try again in {seconds} s"
             )));
         }
-        Ok((round.number, round.census.loss(state, &round.only)))
+        Ok((round.number, round.inventory.loss(state, &round.only)))
     })?;
     if is_confirmed {
         tracing::warn!(
@@ -177,11 +177,11 @@ async fn conclude_complete(context: Arc<Context>, number: u64) {
     }
 }
 
-/// Logs the result of census `number`, unless that has been done.
+/// Logs the result of inventory `number`, unless that has been done.
 async fn conclude(context: &Context, number: u64, given_up: Option<Step>) -> Result<(), Refusal> {
     let steps = context.meta_log.peek(|state| {
         let round = context.recovery.round(state);
-        (round.number == number).then(|| round.census.conclude(state, context.config.replicas))
+        (round.number == number).then(|| round.inventory.conclude(state, context.config.replicas))
     });
     let Some(steps) = steps else { return Ok(()) };
     for step in given_up.into_iter().chain(steps) {

@@ -16,7 +16,7 @@ use crate::state::MetaState;
 use crate::state::command::{Answer, Command};
 use crate::state::record::{Gateway, Segment, Volume};
 use crate::state::refusal::{Refusal, RefusalKind};
-use crate::state::snapshots::Located;
+use crate::state::snapshots::LayerLocation;
 use spline_types::{CopysetId, Epoch, SegmentIndex, VolumeId, VolumeLimits, VolumeName};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -37,11 +37,11 @@ pub struct Sessions {
 
 /// An opened session.
 #[derive(Clone, Debug)]
-pub struct Opened {
+pub struct OpenedSession {
     /// The volume when it was opened.
     pub info: VolumeInfo,
     /// The layers below a clone, the nearest first.
-    pub layers: Vec<Located>,
+    pub layers: Vec<LayerLocation>,
     /// The epoch that the gateway must send with every command.
     pub epoch: Epoch,
     /// The gateway must renew the session within this time.
@@ -56,7 +56,7 @@ pub struct Opened {
 
 /// The result of a renewal for one session.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Renewed {
+pub enum Renewal {
     /// The session is valid. Contains the current size in bytes, name and limits of the volume.
     Alive(u64, VolumeName, VolumeLimits),
     /// A newer session exists, the session was closed, or the volume was deleted.
@@ -89,7 +89,7 @@ impl Sessions {
         resumes: Option<Epoch>,
         known: Option<VolumeId>,
         newest: Option<Epoch>,
-    ) -> Result<Opened, Refusal> {
+    ) -> Result<OpenedSession, Refusal> {
         self.begin(name, gateway, known, resumes.is_some(), |state, volume| {
             may_resume(volume, on_record(state, volume, resumes))?;
             follows(volume, on_record(state, volume, newest))?;
@@ -142,7 +142,7 @@ impl Sessions {
         known: Option<VolumeId>,
         resumes: bool,
         check: impl Fn(&MetaState, &Volume) -> Result<(), Refusal>,
-    ) -> Result<Opened, Refusal> {
+    ) -> Result<OpenedSession, Refusal> {
         for _ in 0..OPEN_ROUNDS {
             let volume = self.checked(name, gateway, known, &check).await?;
             let is_old = self.context.meta_log.peek(|state| state.predates_restore(&volume));
@@ -202,7 +202,7 @@ impl Sessions {
         id: VolumeId,
         epoch: Epoch,
         given_back: bool,
-    ) -> Result<Opened, Refusal> {
+    ) -> Result<OpenedSession, Refusal> {
         self.context.leases().grant(id, epoch, Instant::now());
         // Read after the open: segments that are allocated later need this epoch, so the list is
         // complete.
@@ -214,7 +214,7 @@ impl Sessions {
             gateway = volume.session.as_ref().map(|s| s.gateway.id.as_str()),
             "session opened"
         );
-        Ok(Opened { given_back, ..opened })
+        Ok(OpenedSession { given_back, ..opened })
     }
 
     /// A volume as it is now. Segments and layers are left out if it has as many segments as the
@@ -224,7 +224,7 @@ impl Sessions {
         id: VolumeId,
         epoch: Epoch,
         segments_known: Option<u32>,
-    ) -> Result<Opened, Refusal> {
+    ) -> Result<OpenedSession, Refusal> {
         let lease = self.context.config.lease;
         let read = self.context.meta_log.read(|state| {
             let volume = state.volume(id)?;
@@ -237,7 +237,15 @@ impl Sessions {
             // Another run may have begun since `epoch`. The gateway learns of that with its next
             // call.
             let run_since = volume.run_since().min(epoch);
-            Some(Opened { info, layers, epoch, lease, run_since, given_back: false, segments })
+            Some(OpenedSession {
+                info,
+                layers,
+                epoch,
+                lease,
+                run_since,
+                given_back: false,
+                segments,
+            })
         });
         read.await?
             .ok_or_else(|| Refusal::not_found(format!("volume was deleted meanwhile: id={id}")))
@@ -251,7 +259,7 @@ impl Sessions {
         &self,
         gateway: &Gateway,
         sessions: &[(VolumeId, Epoch)],
-    ) -> Result<Vec<Renewed>, Refusal> {
+    ) -> Result<Vec<Renewal>, Refusal> {
         let claims = self.context.meta_log.peek(|state| restored::claims(state, gateway, sessions));
         recovery::claim(&self.context, claims).await?;
         let judged = self.context.meta_log.read(|state| {
@@ -263,22 +271,22 @@ impl Sessions {
                             .as_ref()
                             .is_some_and(|session| session.gateway.is(gateway)) =>
                 {
-                    Renewed::Alive(volume.size, volume.name.clone(), volume.limits)
+                    Renewal::Alive(volume.size, volume.name.clone(), volume.limits)
                 }
-                Some(volume) if state.may_claim(volume, *epoch) => Renewed::Unknown,
-                None if state.is_recovering() => Renewed::Unknown,
-                _ => Renewed::Lost,
+                Some(volume) if state.may_claim(volume, *epoch) => Renewal::Unknown,
+                None if state.is_recovering() => Renewal::Unknown,
+                _ => Renewal::Lost,
             };
             sessions.iter().map(judge).collect::<Vec<_>>()
         });
         let judged = judged.await?;
         let now = Instant::now();
         for ((id, epoch), renewed) in sessions.iter().zip(&judged) {
-            if matches!(renewed, Renewed::Alive(..)) {
+            if matches!(renewed, Renewal::Alive(..)) {
                 self.context.leases().grant(*id, *epoch, now);
             }
         }
-        if judged.contains(&Renewed::Lost) {
+        if judged.contains(&Renewal::Lost) {
             // On an old copy of the metadata, newer sessions would seem to be lost, and their
             // guests would get errors.
             self.context.may_decide().await?;

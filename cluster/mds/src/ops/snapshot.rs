@@ -42,24 +42,24 @@ const NEEDS_NAMED_MAX: usize = 8;
 pub struct Snapshots {
     context: Arc<Context>,
     volumes: Volumes,
-    board: Arc<cut_coordinator::CutCoordinator>,
+    coordinator: Arc<cut_coordinator::CutCoordinator>,
     readers: Arc<Mutex<Readers>>,
-    /// Held from the choice of snapshots to bury until that is logged.
-    burying: Arc<tokio::sync::Mutex<()>>,
+    /// Held from the choice of snapshots to garbage-collect until that is logged.
+    collecting: Arc<tokio::sync::Mutex<()>>,
     unheld: Arc<Mutex<cleanup::Unheld>>,
 }
 
 impl Snapshots {
     /// Uses the shared context.
     pub fn new(context: Arc<Context>) -> Self {
-        let (board, burying, unheld) = Default::default();
+        let (coordinator, collecting, unheld) = Default::default();
         let readers = Arc::new(Mutex::new(Readers::new(context.config.lease, Instant::now())));
         Self {
             volumes: Volumes::new(Arc::clone(&context)),
             context,
-            board,
+            coordinator,
             readers,
-            burying,
+            collecting,
             unheld,
         }
     }
@@ -93,10 +93,10 @@ impl Snapshots {
     pub async fn delete(&self, name: &VolumeName) -> Result<Option<Vec<String>>, Refusal> {
         self.context.may_decide().await?;
         let Some(id) = if_found(self.id_of(name).await)? else { return Ok(None) };
-        self.log(SnapshotCommand::Hide(id)).await?;
+        self.log(SnapshotCommand::MarkDeleted(id)).await?;
         tracing::info!(%name, era = %id.era, "snapshot deleted");
         // At once, so that a volume at its limit has room for the next one.
-        self.bury().await;
+        self.garbage_collect().await;
         let mut needs: Vec<_> =
             self.context.meta_log.peek(|state| state.needs(id).take(NEEDS_NAMED_MAX).collect());
         needs.extend(

@@ -129,12 +129,12 @@ impl View<'_> {
     }
 
     /// The servers whose last report names an older policy than `revision`, except those that the
-    /// present one shuts out.
+    /// present one fences.
     pub fn behind(&self, revision: u64) -> Vec<String> {
         self.older_than(revision, |report| self.lets_in(report))
     }
 
-    /// Those that it shuts out, and whose ports stay open to anybody, because they have no
+    /// Those that it fences, and whose ports stay open to anybody, because they have no
     /// certificate and will never hear of it.
     pub fn left_open(&self, revision: u64) -> Vec<String> {
         self.older_than(revision, |report| {

@@ -6,7 +6,7 @@
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::state::MetaState;
-use crate::state::command::snapshots::{Fate, NewVolume, SnapshotCommand};
+use crate::state::command::snapshots::{NewVolume, SnapshotCommand, SnapshotDisposal};
 use crate::state::command::{Answer, Command};
 use crate::state::record::Volume;
 use crate::state::record::snapshots::PendingOrder;
@@ -255,7 +255,7 @@ impl Volumes {
         &self,
         name: &VolumeName,
         force: bool,
-        fate: Option<Fate>,
+        fate: Option<SnapshotDisposal>,
     ) -> Result<(), Refusal> {
         self.context.may_decide().await?;
         let info = self.get(name).await?;

@@ -6,7 +6,7 @@
 
 use crate::scheduler::topology::Topology;
 use crate::state::MetaState;
-use crate::state::placement::{SEGMENT_COPYSETS, Slot, place_chunks};
+use crate::state::placement::{Candidate, SEGMENT_COPYSETS, place_chunks};
 use crate::state::record::{Chunkserver, Copyset, Segment};
 use crate::state::refusal::Refusal;
 use spline_types::limits::SEGMENT_CHUNKS;
@@ -32,7 +32,7 @@ pub struct Allocator(Mutex<Option<Shortlist>>);
 
 /// The emptiest copysets, and what they were chosen by.
 struct Shortlist {
-    slots: Vec<Slot>,
+    candidates: Vec<Candidate>,
     uses_left: usize,
     made: Instant,
     placement: u64,
@@ -113,13 +113,16 @@ impl Shortlist {
         uses_left: usize,
         now: Instant,
     ) -> Self {
-        let mut slots = slots(state, topology, &disks, now);
+        let mut candidates = candidates(state, topology, &disks, now);
         // The emptiest first, and equal ones at random.
-        slots.sort_by_cached_key(|slot| {
-            ((u128::from(slot.chunks + 1) << 64) / u128::from(slot.weight), rand::random::<u32>())
+        candidates.sort_by_cached_key(|candidate| {
+            (
+                (u128::from(candidate.chunks + 1) << 64) / u128::from(candidate.weight),
+                rand::random::<u32>(),
+            )
         });
-        slots.truncate(uses_left * SEGMENT_COPYSETS + SPARE);
-        Self { slots, uses_left, made: now, placement: state.placement_version(), disks }
+        candidates.truncate(uses_left * SEGMENT_COPYSETS + SPARE);
+        Self { candidates, uses_left, made: now, placement: state.placement_version(), disks }
     }
 
     fn holds(&self, state: &MetaState, disks: &Disks, now: Instant) -> bool {
@@ -146,10 +149,14 @@ impl Shortlist {
     /// applied.
     fn take(&mut self) -> Option<Segment> {
         self.uses_left = self.uses_left.saturating_sub(1);
-        let segment =
-            Segment::new(&place_chunks(&self.slots, SEGMENT_CHUNKS as usize, &mut rand::rng())?)?;
+        let segment = Segment::new(&place_chunks(
+            &self.candidates,
+            SEGMENT_CHUNKS as usize,
+            &mut rand::rng(),
+        )?)?;
         for (copyset, chunks) in segment.counts() {
-            self.slots.iter_mut().find(|slot| slot.copyset == copyset)?.chunks += u64::from(chunks);
+            self.candidates.iter_mut().find(|candidate| candidate.copyset == copyset)?.chunks +=
+                u64::from(chunks);
         }
         Some(segment)
     }
@@ -168,7 +175,12 @@ enum Serves {
 
 /// The copysets without a full member that serve most surely. Of these, those without a draining
 /// member if there are enough.
-fn slots(state: &MetaState, topology: &Topology, disks: &Disks, now: Instant) -> Vec<Slot> {
+fn candidates(
+    state: &MetaState,
+    topology: &Topology,
+    disks: &Disks,
+    now: Instant,
+) -> Vec<Candidate> {
     let shares = shares(state, topology);
     let judge = |(copyset, row): (CopysetId, &Copyset)| {
         let servers = || row.replicas.iter().map(|replica| replica.chunkserver());
@@ -187,7 +199,7 @@ fn slots(state: &MetaState, topology: &Topology, disks: &Disks, now: Instant) ->
         members().all(|disk| !disk.is_full).then_some((
             serves,
             drains,
-            Slot { copyset, leader, weight, chunks: row.chunks },
+            Candidate { copyset, leader, weight, chunks: row.chunks },
         ))
     };
     let mut judged: Vec<_> = state.copysets().filter_map(judge).collect();
@@ -197,7 +209,7 @@ fn slots(state: &MetaState, topology: &Topology, disks: &Disks, now: Instant) ->
     if undrained >= SEGMENT_COPYSETS.max(judged.len() / UNDRAINED_ONE_OF) {
         judged.retain(|(_, drains, _)| !drains);
     }
-    judged.into_iter().map(|(.., slot)| slot).collect()
+    judged.into_iter().map(|(.., candidate)| candidate).collect()
 }
 
 /// The bytes that each chunkserver has for one replica; not 0. One that has not reported is taken

@@ -7,7 +7,7 @@ use super::CopysetView;
 use super::create::SIZE_RATIO_MAX;
 use super::load::REPLICA_BYTES;
 use super::round::SETTLE;
-use super::round::{COPIES_MAX, Ordered, Round};
+use super::round::{COPIES_MAX, OrderOutcome, Round};
 use crate::state::record::Reason;
 use spline_types::ChunkserverId;
 use std::cmp::Reverse;
@@ -88,7 +88,7 @@ pub(super) fn even_out(round: &mut Round) {
             })
         });
         let Some((copyset, from, to)) = found else { return };
-        if round.order(copyset, vec![to], Some(from), Reason::Balance) != Ordered::Yes {
+        if round.order(copyset, vec![to], Some(from), Reason::Balance) != OrderOutcome::Yes {
             return;
         }
     }

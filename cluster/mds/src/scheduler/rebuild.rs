@@ -3,7 +3,7 @@
 
 use super::CopysetView;
 use super::obstacle::Rule;
-use super::round::{Ordered, Round};
+use super::round::{OrderOutcome, Round};
 use crate::scheduler::topology::ServerState;
 use crate::state::record::Reason;
 use spline_types::ChunkserverId;
@@ -28,7 +28,7 @@ pub(super) fn lost(round: &Round, copyset: &CopysetView) -> Vec<ChunkserverId> {
 
 /// Rebuilds lost replicas, first in the copysets that have lost most. Returns `Throttled` if some
 /// have to wait for their turn.
-pub(super) fn repair(round: &mut Round) -> Ordered {
+pub(super) fn repair(round: &mut Round) -> OrderOutcome {
     let mut due = Vec::new();
     for copyset in &round.view.copysets {
         let lost = lost(round, copyset);
@@ -39,7 +39,7 @@ pub(super) fn repair(round: &mut Round) -> Ordered {
         }
     }
     due.sort_by_key(|(copyset, lost)| copyset.members.len() - lost.len());
-    let mut all = Ordered::Yes;
+    let mut all = OrderOutcome::Yes;
     for (copyset, lost) in due {
         let is_surplus = round.view.is_managed && copyset.members.len() > round.limits.replicas;
         // With two losses, maybe only one has a place.
@@ -54,9 +54,9 @@ pub(super) fn repair(round: &mut Round) -> Ordered {
             .find(|id| lost.len() == 1 || has_heir(id))
             .or(lost.first().copied());
         if round.place(copyset, usize::from(!is_surplus), remove, Reason::Repair)
-            == Ordered::Throttled
+            == OrderOutcome::Throttled
         {
-            all = Ordered::Throttled;
+            all = OrderOutcome::Throttled;
         }
     }
     all

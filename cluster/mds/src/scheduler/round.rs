@@ -17,7 +17,7 @@ pub(super) const COPIES_MAX: usize = 2;
 
 /// What became of a change that is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ordered {
+pub(super) enum OrderOutcome {
     /// It starts, or the transfer that must come before it.
     Yes,
     /// It waits for other changes to end.
@@ -89,9 +89,9 @@ impl<'a> Round<'a> {
         self.view.servers.get(&id).is_some_and(|server| !server.full && server.free >= needed)
     }
 
-    pub(super) fn forbid(&mut self, reason: Reason, rule: Rule) -> Ordered {
+    pub(super) fn forbid(&mut self, reason: Reason, rule: Rule) -> OrderOutcome {
         *self.obstacles.entry((reason, rule)).or_default() += 1;
-        Ordered::No
+        OrderOutcome::No
     }
 
     /// Finds places for `count` new replicas, and orders the change.
@@ -101,16 +101,16 @@ impl<'a> Round<'a> {
         count: usize,
         remove: Option<ChunkserverId>,
         reason: Reason,
-    ) -> Ordered {
+    ) -> OrderOutcome {
         if self.view.is_beyond_repair(copyset) {
             return self.forbid(reason, Rule::BeyondRepair);
         }
         // A new leader would choose among those who happened to report first.
         if !self.view.is_complete || self.idle_leader(copyset).is_none() {
-            return Ordered::No;
+            return OrderOutcome::No;
         }
         if self.room() == 0 {
-            return Ordered::Throttled;
+            return OrderOutcome::Throttled;
         }
         let mut add = Vec::new();
         for _ in 0..count {
@@ -181,12 +181,12 @@ impl<'a> Round<'a> {
         add: Vec<ChunkserverId>,
         remove: Option<ChunkserverId>,
         reason: Reason,
-    ) -> Ordered {
+    ) -> OrderOutcome {
         let view = self.view;
         let Some(leader) =
             self.idle_leader(copyset).filter(|leader| !copyset.out_of_reach.contains(leader))
         else {
-            return Ordered::No;
+            return OrderOutcome::No;
         };
         // An only member has nobody to hand over to. It stays, and is then removed as one too many.
         let remove = remove.filter(|_| copyset.members.len() > 1);
@@ -197,21 +197,25 @@ impl<'a> Round<'a> {
             return self.forbid(reason, Rule::Majority);
         }
         if self.room() == 0 || add.iter().any(|id| self.loads.of(*id).takes >= COPIES_MAX) {
-            return Ordered::Throttled;
+            return OrderOutcome::Throttled;
         }
         if remove == Some(leader)
             || (reason != Reason::Repair && view.server_is(leader, |server| server.is_maintained))
         {
-            return if hand_over(self, copyset, leader) { Ordered::Yes } else { Ordered::No };
+            return if hand_over(self, copyset, leader) {
+                OrderOutcome::Yes
+            } else {
+                OrderOutcome::No
+            };
         }
         if self.loads.of(leader).gives + add.len() > COPIES_MAX {
-            return Ordered::Throttled;
+            return OrderOutcome::Throttled;
         }
         self.loads.change(copyset, &add, remove, reason);
         self.changes += 1;
         self.taken.insert(copyset.id);
         self.operators.push(Operator::Change { copyset: copyset.id, add, remove, reason });
-        Ordered::Yes
+        OrderOutcome::Yes
     }
 }
 

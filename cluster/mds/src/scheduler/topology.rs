@@ -15,7 +15,7 @@ mod report;
 mod usage;
 
 pub use demotions::{Cause, Demotion, HealthReport};
-pub use replicas::{Held, Leader};
+pub use replicas::{HeldReplica, Leader};
 pub use report::{GatewayReport, Heartbeat, ReplicaReport, Unsound, VolumeWait};
 
 use crate::activity::Reports;
@@ -91,7 +91,7 @@ pub struct Topology {
     /// nothing after such a report, or only for a short time.
     missed: BTreeMap<ChunkserverId, BTreeMap<ChunkserverId, Option<Instant>>>,
     /// The last reported replicas of each chunkserver, sorted by copyset.
-    held: HashMap<ChunkserverId, Vec<(CopysetId, Held)>>,
+    held: HashMap<ChunkserverId, Vec<(CopysetId, HeldReplica)>>,
     /// When a process of another cluster last called this server.
     stranger: Option<Instant>,
     /// Chunkservers that tried to register and must try again, by address: when, and why.

@@ -24,10 +24,10 @@ const SHOWN_MAX: u32 = 10_000;
 
 /// What was reported, and who watches. Clones share it.
 #[derive(Clone, Default)]
-pub(super) struct Board(Arc<Mutex<Posted>>);
+pub(super) struct ActivityStore(Arc<Mutex<ActivityReports>>);
 
 #[derive(Default)]
-struct Posted {
+struct ActivityReports {
     /// By id and host, because hosts that were copied from one image may have gateways with the
     /// same id.
     gateways: Reports<(String, Option<IpAddr>), pb::VolumesActivity>,
@@ -35,8 +35,8 @@ struct Posted {
     watchers: Watchers,
 }
 
-impl Board {
-    fn lock(&self) -> MutexGuard<'_, Posted> {
+impl ActivityStore {
+    fn lock(&self) -> MutexGuard<'_, ActivityReports> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -46,11 +46,11 @@ impl Service {
     async fn post(
         &self,
         method: &'static str,
-        put: impl FnOnce(&mut Posted, Instant),
+        put: impl FnOnce(&mut ActivityReports, Instant),
     ) -> Result<Response<pb::ActivityReceipt>, Status> {
         self.leadership().await?;
         self.serve(method, async {
-            let (mut posted, now) = (self.board.lock(), Instant::now());
+            let (mut posted, now) = (self.activity.lock(), Instant::now());
             put(&mut posted, now);
             Ok(pb::ActivityReceipt { watched: posted.watchers.are_there(now) })
         })
@@ -125,7 +125,7 @@ impl pb::activity_server::Activity for Service {
         self.serve("activity.top", async {
             let (context, now) = (&leadership.context, Instant::now());
             let (settled, gateways, reports) = {
-                let mut posted = self.board.lock();
+                let mut posted = self.activity.lock();
                 (posted.watchers.look(now), posted.gateways.current(now), posted.disks.current(now))
             };
             let look = |state: &MetaState| {

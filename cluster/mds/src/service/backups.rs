@@ -3,10 +3,10 @@
 
 use super::tasks::{shown, shown_if_any};
 use super::{Service, name};
-use crate::ops::soft_state::store_query::Listed;
-use crate::ops::tasks::backups::{Ordered, Wanted};
+use crate::ops::soft_state::store_query::StoredBackup;
+use crate::ops::tasks::backups::{BackupOrder, BackupRequest};
 use crate::ops::tasks::restores::Restored;
-use crate::ops::tasks::stores::Added;
+use crate::ops::tasks::stores::AddedStore;
 use crate::state::record::tasks::{Address, Location};
 use crate::state::refusal::Refusal;
 use spline_rpc::mds as pb;
@@ -23,7 +23,7 @@ impl pb::backups_server::Backups for Service {
         let leadership = self.leadership().await?;
         self.serve("backups.add_store", async {
             let pb::BackupStore { name, url, endpoint, region, read_only } = asked;
-            let Added { existed, read_only, warnings } = leadership
+            let AddedStore { existed, read_only, warnings } = leadership
                 .tasks
                 .add_store(Location { name, url, endpoint, region, read_only })
                 .await?;
@@ -70,8 +70,8 @@ impl pb::backups_server::Backups for Service {
             let name = name.map_err(|why| {
                 Refusal::invalid(format!("backups are named like snapshots: {why}"))
             })?;
-            let wanted = Wanted { source, store: asked.store, name, full: asked.full };
-            let Ordered { address, task, existed } = leadership.tasks.back_up(&wanted).await?;
+            let wanted = BackupRequest { source, store: asked.store, name, full: asked.full };
+            let BackupOrder { address, task, existed } = leadership.tasks.back_up(&wanted).await?;
             let task = shown_if_any(&leadership, task).await?;
             Ok(pb::CreateBackupReply { id: address.id, task, existed, store: address.store })
         })
@@ -168,9 +168,9 @@ pub(super) fn store(location: &Location) -> pb::BackupStore {
     pb::BackupStore { name, url, endpoint, region, read_only }
 }
 
-pub(super) fn listed(backup: pb::VolumeBackup) -> Listed {
+pub(super) fn listed(backup: pb::VolumeBackup) -> StoredBackup {
     let volume = VolumeId::new(backup.volume_id);
-    Listed {
+    StoredBackup {
         address: Address { store: backup.store, cluster: backup.cluster, volume, id: backup.id },
         era: Era::new(backup.era),
         size: backup.size_bytes,
@@ -189,7 +189,7 @@ pub(super) fn listed(backup: pb::VolumeBackup) -> Listed {
     }
 }
 
-fn message(backup: Listed) -> pb::VolumeBackup {
+fn message(backup: StoredBackup) -> pb::VolumeBackup {
     let Address { store, cluster, volume, id } = backup.address;
     pb::VolumeBackup {
         id,

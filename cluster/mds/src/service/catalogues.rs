@@ -18,8 +18,8 @@ use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::{Request, Response, Status};
 
-/// Chunkservers send their address books only to a census.
-const CENSUS: u64 = 1;
+/// Chunkservers send their address books only to an inventory.
+const INVENTORY: u64 = 1;
 
 /// Serves until it is dropped.
 pub fn serve(
@@ -80,9 +80,13 @@ impl pb::recovery_server::Recovery for Gathering {
         let from = ChunkserverId::new(asked.from.unwrap_or_default().id);
         let book: Vec<_> = asked.book.iter().map(|place| ChunkserverId::new(place.id)).collect();
         let pb::Catalogue { history, revision: index, data } = asked.catalogue.unwrap_or_default();
-        let send_catalogue = asked.census == CENSUS
+        let send_catalogue = asked.census == INVENTORY
             && self.offer(cluster.as_str(), from, &book, Revision { history, index }, &data);
-        Ok(Response::new(pb::AttendReply { send_catalogue, census: CENSUS, ..Default::default() }))
+        Ok(Response::new(pb::AttendReply {
+            send_catalogue,
+            census: INVENTORY,
+            ..Default::default()
+        }))
     }
 
     async fn backup(&self, _: Request<pb::BackupRequest>) -> Result<Response<Pieces>, Status> {

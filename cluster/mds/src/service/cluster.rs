@@ -4,7 +4,7 @@
 mod status;
 
 use super::{Service, millis};
-use crate::ops::address_book::Place;
+use crate::ops::address_book::PeerAddress;
 use crate::ops::chunkservers::Reporter;
 use crate::ops::chunkservers::orders::{self, Digests, MemberChange, Orders};
 use crate::ops::chunkservers::registration::{Caller, Registration};
@@ -419,8 +419,8 @@ fn heartbeat_reply(orders: Orders) -> pb::HeartbeatReply {
     }
 }
 
-fn address(place: Place) -> pb::ChunkserverAddress {
-    let Place { id, address, store_uuid } = place;
+fn address(place: PeerAddress) -> pb::ChunkserverAddress {
+    let PeerAddress { id, address, store_uuid } = place;
     pb::ChunkserverAddress { id: id.get(), address, store_uuid }
 }
 

@@ -2,7 +2,7 @@
 
 use super::Service;
 use crate::clock::unix_ms;
-use crate::ops::chunkservers::disks::{Disk, Disks, Wish};
+use crate::ops::chunkservers::disks::{Disk, DiskAction, Disks};
 use spline_rpc::mds as pb;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
@@ -22,26 +22,26 @@ impl pb::disks_server::Disks for Service {
     }
 
     async fn drain(&self, request: Request<pb::DisksRequest>) -> Reply {
-        self.grant("disks.drain", Wish::Drain, &request.into_inner().what).await
+        self.execute("disks.drain", DiskAction::Drain, &request.into_inner().what).await
     }
 
     async fn keep(&self, request: Request<pb::DisksRequest>) -> Reply {
-        self.grant("disks.keep", Wish::Keep, &request.into_inner().what).await
+        self.execute("disks.keep", DiskAction::Keep, &request.into_inner().what).await
     }
 
     async fn forget(&self, request: Request<pb::DisksRequest>) -> Reply {
-        self.grant("disks.forget", Wish::Forget, &request.into_inner().what).await
+        self.execute("disks.forget", DiskAction::Forget, &request.into_inner().what).await
     }
 
     async fn lose(&self, request: Request<pb::DisksRequest>) -> Reply {
-        self.grant("disks.lose", Wish::Lose, &request.into_inner().what).await
+        self.execute("disks.lose", DiskAction::Lose, &request.into_inner().what).await
     }
 
     async fn maintain(&self, request: Request<pb::MaintainDisksRequest>) -> Reply {
         let asked = request.into_inner();
-        self.grant(
+        self.execute(
             "disks.maintain",
-            Wish::Maintain(Duration::from_secs(asked.seconds.into())),
+            DiskAction::Maintain(Duration::from_secs(asked.seconds.into())),
             &asked.what,
         )
         .await
@@ -60,9 +60,10 @@ impl pb::disks_server::Disks for Service {
 }
 
 impl Service {
-    async fn grant(&self, method: &'static str, wish: Wish, what: &str) -> Reply {
+    async fn execute(&self, method: &'static str, action: DiskAction, what: &str) -> Reply {
         let leadership = self.leadership().await?;
-        self.serve(method, async { leadership.cluster.grant(wish, what).await.map(reply) }).await
+        self.serve(method, async { leadership.cluster.execute(action, what).await.map(reply) })
+            .await
     }
 }
 

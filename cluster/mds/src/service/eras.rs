@@ -7,7 +7,7 @@ use crate::ops::snapshot::{Hold, Reader, SessionEra, SnapshotInfo, if_found};
 use crate::state::MetaState;
 use crate::state::record::snapshots::{Layer, Order, SnapshotId};
 use crate::state::refusal::Refusal;
-use crate::state::snapshots::Located;
+use crate::state::snapshots::LayerLocation;
 use spline_rpc::mds as pb;
 use spline_types::SegmentIndex;
 use spline_types::{CopysetId, Epoch, Era, VolumeId};
@@ -98,8 +98,8 @@ pub(super) fn layers<'a>(
     layers.map(|of| layer(&state.locate(of))).collect()
 }
 
-pub(super) fn layer(Located { id, size, segments }: &Located) -> pb::Layer {
-    let segments = segments.iter().map(|(index, turns)| segment(*index, turns)).collect();
+pub(super) fn layer(LayerLocation { id, size, segments }: &LayerLocation) -> pb::Layer {
+    let segments = segments.iter().map(|(index, stripe)| segment(*index, stripe)).collect();
     pb::Layer { volume_id: id.volume.get(), era: id.era.get(), size_bytes: *size, segments }
 }
 

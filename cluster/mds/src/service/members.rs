@@ -3,7 +3,7 @@
 
 use super::{Service, millis};
 use crate::node::members::status::Server;
-use crate::node::peers::{card_of, message_of};
+use crate::node::peers::{message_of, peer_info_of};
 use crate::state::record::members::MemberId;
 use crate::state::refusal::Refusal;
 use spline_rpc::mds as pb;
@@ -17,11 +17,11 @@ impl pb::members_server::Members for Service {
     ) -> Result<Response<pb::JoinReply>, Status> {
         let leadership = self.leadership().await?;
         self.serve("members.join", async {
-            let card = card_of(request.into_inner())?;
-            if card.store.is_empty() {
+            let peer_info = peer_info_of(request.into_inner())?;
+            if peer_info.store.is_empty() {
                 return Err(Refusal::invalid("store_uuid must not be empty"));
             }
-            let MemberId(id) = self.members.join(&leadership.context, card).await?;
+            let MemberId(id) = self.members.join(&leadership.context, peer_info).await?;
             Ok(leadership.context.meta_log.peek(|state| pb::JoinReply {
                 id,
                 cluster_id: state.cluster().to_owned(),
@@ -35,7 +35,7 @@ impl pb::members_server::Members for Service {
         &self,
         request: Request<pb::MemberCard>,
     ) -> Result<Response<pb::MemberCard>, Status> {
-        Ok(Response::new(message_of(self.members.meet(card_of(request.into_inner())?))))
+        Ok(Response::new(message_of(self.members.meet(peer_info_of(request.into_inner())?))))
     }
 
     async fn list(

@@ -2,14 +2,16 @@
 //! restored server is told.
 
 use super::{Service, name};
-use crate::ops::address_book::Place;
+use crate::ops::address_book::PeerAddress;
 use crate::ops::context::Context;
 use crate::ops::recovery::{self, catalogue};
 use crate::ops::session::check_gateway;
-use crate::ops::soft_state::inventory::{Covered, Holdings, Inventory};
+use crate::ops::soft_state::inventory::{Covered, Holdings, ReplicaInventory};
 use crate::ops::volume::check_size;
 use crate::state::MetaState;
-use crate::state::command::recovery::{Claim, Group, Past, Rollback, Testimony, ToldLayer};
+use crate::state::command::recovery::{
+    Claim, Group, Past, RecoveryReport, ReportedLayer, Rollback,
+};
 use crate::state::record::snapshots::SnapshotId;
 use crate::state::record::{Gateway, Segment};
 use crate::state::refusal::Refusal;
@@ -98,7 +100,7 @@ impl pb::recovery_server::Recovery for Service {
             let id = holdings.from.id;
             let question = recovery::attend(&leadership.context, asked.census, holdings).await?;
             crate::ops::hosts::claim(&leadership.context, &who, id).await?;
-            let address = |Place { id, address, store_uuid }| pb::ChunkserverAddress {
+            let address = |PeerAddress { id, address, store_uuid }| pb::ChunkserverAddress {
                 id: id.get(),
                 address,
                 store_uuid,
@@ -110,7 +112,7 @@ impl pb::recovery_server::Recovery for Service {
                     data: newer.data,
                 }),
                 send_catalogue: false,
-                census: question.census,
+                census: question.inventory,
                 copysets: question.copysets.iter().map(|id| id.get()).collect(),
                 volumes: question.volumes.iter().map(|id| id.get()).collect(),
                 book: question.book.into_iter().map(address).collect(),
@@ -138,30 +140,32 @@ pub(super) fn confirmed(
     state: &MetaState,
     mut reply: pb::RoutesReply,
 ) -> pb::RoutesReply {
-    context.recovery.meanwhile(state, |census| {
-        reply.routes.retain(|route| census.has_answered(CopysetId::new(route.copyset)));
+    context.recovery.meanwhile(state, |inventory| {
+        reply.routes.retain(|route| inventory.has_answered(CopysetId::new(route.copyset)));
         reply
             .chunkservers
-            .retain(|server| census.heard().contains_key(&ChunkserverId::new(server.id)));
+            .retain(|server| inventory.heard().contains_key(&ChunkserverId::new(server.id)));
     });
     reply
 }
 
-fn place(pb::ChunkserverAddress { id, address, store_uuid }: pb::ChunkserverAddress) -> Place {
-    Place { id: ChunkserverId::new(id), address, store_uuid }
+fn place(
+    pb::ChunkserverAddress { id, address, store_uuid }: pb::ChunkserverAddress,
+) -> PeerAddress {
+    PeerAddress { id: ChunkserverId::new(id), address, store_uuid }
 }
 
 fn is_segment(index: u32) -> bool {
     u64::from(index) < VOLUME_BYTES_MAX / SEGMENT_BYTES
 }
 
-fn inventory(told: pb::Inventory) -> Inventory {
+fn inventory(told: pb::Inventory) -> ReplicaInventory {
     let members = told.members.into_iter().map(ReplicaId::from_raw).collect();
     let volume = |stored: pb::StoredVolume| {
         let chunks = stored.chunks.into_iter().filter(|(index, _)| is_segment(*index));
         (VolumeId::new(stored.id), Epoch::new(stored.epoch), chunks.collect())
     };
-    Inventory {
+    ReplicaInventory {
         group: Group {
             copyset: CopysetId::new(told.copyset),
             term: told.term,
@@ -223,13 +227,13 @@ fn claim(asked: pb::TestifyRequest) -> Result<Claim, Refusal> {
     let layer = |told: pb::Layer| {
         check_size(told.size_bytes, BlockSize::B512)?;
         let segments = told.segments.into_iter().map(turns).collect::<Result<_, Refusal>>()?;
-        Ok(ToldLayer {
+        Ok(ReportedLayer {
             id: SnapshotId::new(told.volume_id, told.era),
             size: told.size_bytes,
             segments,
         })
     };
-    let testimony = Testimony {
+    let recovery_report = RecoveryReport {
         era: Era::new(asked.era),
         layers: asked
             .layers
@@ -249,6 +253,6 @@ fn claim(asked: pb::TestifyRequest) -> Result<Claim, Refusal> {
         volume: VolumeId::new(volume.id),
         epoch: Epoch::new(asked.epoch),
         gateway,
-        testimony: Some(testimony),
+        recovery_report: Some(recovery_report),
     })
 }

@@ -3,7 +3,7 @@
 use super::volumes::volume;
 use super::{Service, millis, name};
 use crate::ops::leadership::Leadership;
-use crate::ops::session::{Opened, Renewed};
+use crate::ops::session::{OpenedSession, Renewal};
 use crate::service::eras::segment;
 use crate::state::record::Gateway;
 use crate::state::refusal::Refusal;
@@ -106,15 +106,15 @@ impl pb::sessions_server::Sessions for Service {
                     ..Default::default()
                 };
                 match renewed {
-                    Renewed::Alive(size_bytes, name, limits) => {
+                    Renewal::Alive(size_bytes, name, limits) => {
                         let (name, limits) = (name.as_str().to_owned(), limits.to_string());
                         Some(pb::RenewedSession { size_bytes, name, limits, ..of })
                     }
-                    Renewed::Lost => {
+                    Renewal::Lost => {
                         let taken_over = leadership.context.waiters().was_taken_over(*id, *epoch);
                         Some(pb::RenewedSession { lost: true, taken_over, ..of })
                     }
-                    Renewed::Unknown => None,
+                    Renewal::Unknown => None,
                 }
             });
             let lease_ms = millis(leadership.context.config.lease);
@@ -181,7 +181,7 @@ impl Opener {
 }
 
 /// The segments have the form of `level`: the first one names the copyset of every chunk.
-fn reply(leadership: &Leadership, opened: &Opened, level: Level) -> pb::OpenSessionReply {
+fn reply(leadership: &Leadership, opened: &OpenedSession, level: Level) -> pb::OpenSessionReply {
     let now = leadership.context.meta_log.revision();
     pb::OpenSessionReply {
         volume: Some(volume(&opened.info)),

@@ -3,7 +3,7 @@
 use super::{Service, name};
 use crate::ops::leadership::Leadership;
 use crate::ops::soft_state::worker_registry::Worker;
-use crate::ops::tasks::schedules::ShownSchedule;
+use crate::ops::tasks::schedules::ScheduleInfo;
 use crate::state::record::tasks::{Attempt, Findings, Progress, RowId, Stage, Task};
 use crate::state::refusal::Refusal;
 use spline_rpc::mds as pb;
@@ -177,8 +177,8 @@ fn worker(Worker { id, address, version, newest_level }: &Worker) -> pb::Worker 
     }
 }
 
-fn schedule(shown: &ShownSchedule) -> pb::Schedule {
-    let ShownSchedule { volume, row, .. } = shown;
+fn schedule(shown: &ScheduleInfo) -> pb::Schedule {
+    let ScheduleInfo { volume, row, .. } = shown;
     pb::Schedule {
         volume: volume.to_string(),
         store: row.store.clone().unwrap_or_default(),

@@ -3,7 +3,7 @@
 
 use super::{Service, name};
 use crate::ops::volume::VolumeInfo;
-use crate::state::command::snapshots::Fate;
+use crate::state::command::snapshots::SnapshotDisposal;
 use crate::state::refusal::Refusal;
 use spline_rpc::mds as pb;
 use spline_types::{BlockSize, OnUnavailable, VolumeLimits};
@@ -115,8 +115,8 @@ impl pb::volumes_server::Volumes for Service {
         self.serve("volumes.delete", async {
             let fate = match asked.snapshots.as_str() {
                 "" => None,
-                "delete" => Some(Fate::Delete),
-                "keep" => Some(Fate::Keep),
+                "delete" => Some(SnapshotDisposal::Delete),
+                "keep" => Some(SnapshotDisposal::Keep),
                 other => {
                     return Err(Refusal::invalid(format!(
                         "snapshots must be delete or keep: value={other:.64}"

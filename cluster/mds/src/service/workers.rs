@@ -12,8 +12,8 @@ use crate::state::command::tasks::Ending;
 use crate::state::record::tasks::{Address, Attempt, Findings, Location, Progress, RowId, Work};
 use crate::state::refusal::Refusal;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::store_question::Question as Asked;
-use spline_rpc::mds::task_order::Work as Told;
+use spline_rpc::mds::store_question::Question as QuestionMessage;
+use spline_rpc::mds::task_order::Work as WorkMessage;
 use spline_types::{CopysetId, Level, SegmentIndex, VolumeId};
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -131,8 +131,8 @@ pub(super) fn with_workers(
         || context.meta_log.peek(|state| !state.task_table().pins.is_empty())
     {
         let mut members = Vec::new();
-        for (seat, worker) in context.worker_registry().living(Instant::now()) {
-            let (id, address) = (seat.get(), worker.address.to_string());
+        for (server_id, worker) in context.worker_registry().living(Instant::now()) {
+            let (id, address) = (server_id.get(), worker.address.to_string());
             members.push(id);
             reply.chunkservers.push(pb::ChunkserverAddress {
                 id,
@@ -239,13 +239,13 @@ fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
                 copysets: segment.turns().iter().map(|copyset| copyset.get()).collect(),
             });
             let layers = super::eras::layers(state, state.layers(state.volume(id)?));
-            Told::Flatten(pb::FlattenWork {
+            WorkMessage::Flatten(pb::FlattenWork {
                 volume_id: id.get(),
                 segments: segments.collect(),
                 layers,
             })
         }
-        Work::Backup(backup) => Told::Backup(pb::BackupWork {
+        Work::Backup(backup) => WorkMessage::Backup(pb::BackupWork {
             backup: Some(address(&backup.address)),
             era: backup.era.get(),
             volume: backup.volume,
@@ -258,12 +258,12 @@ fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
             let cluster = if all_clusters { "" } else { state.cluster() }.to_owned();
             let running =
                 task_table.backups().map(|(_, backup)| backup.address.id.clone()).collect();
-            Told::Sweep(pb::SweepWork {
+            WorkMessage::Sweep(pb::SweepWork {
                 filter: Some(pb::BackupAddress { cluster, ..Default::default() }),
                 running,
             })
         }
-        Work::Verify { only, percent, .. } => Told::Verify(pb::VerifyWork {
+        Work::Verify { only, percent, .. } => WorkMessage::Verify(pb::VerifyWork {
             filter: Some(only.as_ref().map(address).unwrap_or_default()),
             percent,
         }),
@@ -280,19 +280,19 @@ fn question((id, location, question): (u64, Location, Question)) -> pb::StoreQue
     let asked = match question {
         Question::Test(stores) => {
             others.extend(stores.iter().map(store));
-            Asked::Test(true)
+            QuestionMessage::Test(true)
         }
-        Question::ListAll => Asked::List(any),
+        Question::ListAll => QuestionMessage::List(any),
         Question::ListVolume(cluster, volume) => {
-            Asked::List(pb::BackupAddress { cluster, volume_id: volume.get(), ..any })
+            QuestionMessage::List(pb::BackupAddress { cluster, volume_id: volume.get(), ..any })
         }
-        Question::Find(id) => Asked::List(pb::BackupAddress { id, ..any }),
-        Question::Delete(backup) => Asked::Delete(address(&backup)),
-        Question::Pin(backup, user) => Asked::Pin(pin(backup, user)),
+        Question::Find(id) => QuestionMessage::List(pb::BackupAddress { id, ..any }),
+        Question::Delete(backup) => QuestionMessage::Delete(address(&backup)),
+        Question::Pin(backup, user) => QuestionMessage::Pin(pin(backup, user)),
         Question::PinIfWritable(backup, user) => {
-            Asked::Pin(pb::BackupPin { optional: true, ..pin(backup, user) })
+            QuestionMessage::Pin(pb::BackupPin { optional: true, ..pin(backup, user) })
         }
-        Question::Unpin(backup, user) => Asked::Unpin(pin(backup, user)),
+        Question::Unpin(backup, user) => QuestionMessage::Unpin(pin(backup, user)),
     };
     pb::StoreQuestion { id, store: Some(store(&location)), question: Some(asked), others }
 }

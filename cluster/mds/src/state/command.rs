@@ -309,7 +309,7 @@ pub struct LeaderReport {
     pub learners: Vec<ReplicaId>,
 }
 
-/// The answer to a command that was carried out.
+/// The answer to a command that was applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Answer {

@@ -1,4 +1,4 @@
-//! Carries out commands about chunkservers and copysets.
+//! Applies commands about chunkservers and copysets.
 
 use super::MetaState;
 use super::key::Key;
@@ -88,7 +88,7 @@ impl MetaState {
             return Err(Refusal::not_found(format!("no such chunkserver: id={id}")));
         };
         server.gone = true;
-        self.places.version += 1;
+        self.placement.version += 1;
         self.changed.insert(Key::Chunkserver(id));
         Ok(Answer::Done)
     }
@@ -128,7 +128,7 @@ impl MetaState {
     /// Removes an address from all chunkservers except `id`. That does not declare any of them
     /// lost: an address does not identify a chunkserver, and the previous disk may return.
     fn leave_address(&mut self, address: &str, id: ChunkserverId) {
-        self.places.version += 1;
+        self.placement.version += 1;
         for server in self.chunkservers.values_mut() {
             if server.id != id && server.address.as_deref() == Some(address) {
                 server.address = None;

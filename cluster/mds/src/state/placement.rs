@@ -219,7 +219,7 @@ pub const SEGMENT_COPYSETS: usize = 3;
 
 /// A copyset that may get new chunks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Slot {
+pub struct Candidate {
     /// The copyset.
     pub copyset: CopysetId,
     /// Its leader, if known.
@@ -231,10 +231,10 @@ pub struct Slot {
     pub chunks: u64,
 }
 
-impl Slot {
+impl Candidate {
     /// Compares how full two copysets are in relation to their weights, after `more` chunks are
     /// added to each.
-    fn cmp_fill(&self, other: &Slot, more: [u64; 2]) -> Ordering {
+    fn cmp_fill(&self, other: &Candidate, more: [u64; 2]) -> Ordering {
         let left = u128::from(self.chunks + more[0]) * u128::from(other.weight.max(1));
         let right = u128::from(other.chunks + more[1]) * u128::from(self.weight.max(1));
         left.cmp(&right)
@@ -247,28 +247,35 @@ impl Slot {
 /// busy region needs all its leaders. Over many segments, copysets fill in proportion to their
 /// weights, as far as equal shares allow. Neighbouring chunks are in different copysets.
 ///
-/// Returns `None` if there are no slots.
-pub fn place_chunks(slots: &[Slot], count: usize, random: &mut impl Rng) -> Option<Vec<CopysetId>> {
+/// Returns `None` if there are no candidates.
+pub fn place_chunks(
+    candidates: &[Candidate],
+    count: usize,
+    random: &mut impl Rng,
+) -> Option<Vec<CopysetId>> {
     let share = count.div_ceil(SEGMENT_COPYSETS) as u64;
-    let chosen = choose(slots, share, random);
+    let chosen = choose(candidates, share, random);
     (!chosen.is_empty())
-        .then(|| chosen.iter().cycle().take(count).map(|slot| slot.copyset).collect())
+        .then(|| chosen.iter().cycle().take(count).map(|candidate| candidate.copyset).collect())
 }
 
 /// A copyset counts as nearly as empty if it is not fuller than the emptiest one with a `share` of
 /// the segment.
-fn choose(slots: &[Slot], share: u64, random: &mut impl Rng) -> Vec<Slot> {
+fn choose(candidates: &[Candidate], share: u64, random: &mut impl Rng) -> Vec<Candidate> {
     // Equal candidates are ordered at random, so that two small volumes do not start with the same
     // copysets.
-    let mut left: Vec<(Slot, u32)> = slots.iter().map(|slot| (*slot, random.random())).collect();
+    let mut left: Vec<(Candidate, u32)> =
+        candidates.iter().map(|candidate| (*candidate, random.random())).collect();
     left.sort_by(|(a, tie_a), (b, tie_b)| a.cmp_fill(b, [1, 1]).then(tie_a.cmp(tie_b)));
-    let mut chosen: Vec<Slot> = Vec::with_capacity(SEGMENT_COPYSETS);
+    let mut chosen: Vec<Candidate> = Vec::with_capacity(SEGMENT_COPYSETS);
     while chosen.len() < SEGMENT_COPYSETS && !left.is_empty() {
         let emptiest = left[0].0;
-        let near =
-            left.partition_point(|(slot, _)| slot.cmp_fill(&emptiest, [1, 1 + share]).is_le());
-        let is_new =
-            |(slot, _): &(Slot, u32)| chosen.iter().all(|other| other.leader != slot.leader);
+        let near = left.partition_point(|(candidate, _)| {
+            candidate.cmp_fill(&emptiest, [1, 1 + share]).is_le()
+        });
+        let is_new = |(candidate, _): &(Candidate, u32)| {
+            chosen.iter().all(|other| other.leader != candidate.leader)
+        };
         let at = left[..near].iter().position(is_new).unwrap_or(0);
         chosen.push(left.remove(at).0);
     }

@@ -271,7 +271,7 @@ pub struct Restored {
     /// The last volume id that the backup knew. A volume with a lower id and without a row was
     /// deleted.
     pub last_volume: u64,
-    /// Copysets for which no census waits any more.
+    /// Copysets for which no inventory waits any more.
     #[serde(with = "ids")]
     pub given_up: BTreeSet<CopysetId>,
 }
@@ -281,7 +281,7 @@ pub struct Restored {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Writer {
-    /// It may still write to segments that only it knows, so the volume needs another census before
+    /// It may still write to segments that only it knows, so the volume needs another inventory before
     /// it is opened.
     Unheard,
     /// It has told all segments.

@@ -13,10 +13,10 @@ use super::record::{Chunkserver, Copyset, Run, Segment, Session, Volume};
 use super::task_table::IDS_PER_MS;
 use super::{MetaState, RESTORE_GAP};
 use crate::state::command::recovery::Claim;
-use crate::state::command::recovery::Found;
 use crate::state::command::recovery::Group;
+use crate::state::command::recovery::RecoveryReport;
 use crate::state::command::recovery::Step;
-use crate::state::command::recovery::Testimony;
+use crate::state::command::recovery::VolumeData;
 use crate::state::command::{Answer, Command, Outcome};
 use crate::state::placement::SEGMENT_COPYSETS;
 use crate::state::record::Restored;
@@ -60,7 +60,7 @@ impl MetaState {
         for server in self.chunkservers.values_mut() {
             (server.draining, server.full, server.silent_since_ms) = (false, false, 0);
         }
-        self.index_places();
+        self.index_placement();
     }
 
     /// The last restore.
@@ -104,9 +104,9 @@ impl MetaState {
             }
     }
 
-    /// Whether a testimony must be repeated, because it names a copyset that the census has yet to
+    /// Whether a recovery report must be repeated, because it names a copyset that the inventory has yet to
     /// find. One that it never finds is lost.
-    pub fn is_early(&self, told: &Testimony) -> bool {
+    pub fn is_early(&self, told: &RecoveryReport) -> bool {
         self.is_recovering()
             && told
                 .segments
@@ -191,8 +191,8 @@ impl MetaState {
     }
 
     fn claim(&mut self, claim: &Claim, now_ms: u64) -> Result<(), Refusal> {
-        let Claim { volume: id, epoch, gateway, testimony } = claim;
-        let mut volume = match (self.volume(*id), testimony) {
+        let Claim { volume: id, epoch, gateway, recovery_report } = claim;
+        let mut volume = match (self.volume(*id), recovery_report) {
             (Some(volume), None) if self.may_claim(volume, *epoch) => volume.clone(),
             (Some(volume), Some(_))
                 if self.predates_restore(volume)
@@ -206,16 +206,16 @@ impl MetaState {
         if volume.epoch != *epoch {
             (volume.epoch, volume.session, volume.run) = (*epoch, None, None);
         }
-        let since = testimony.as_ref().map_or(volume.run_since(), |told| told.run_since);
+        let since = recovery_report.as_ref().map_or(volume.run_since(), |told| told.run_since);
         let since_ms = volume.session.as_ref().map_or(now_ms, |session| session.since_ms);
         volume.session = Some(Session { gateway: gateway.clone(), since_ms });
         volume.run = Some(Run { gateway: gateway.clone(), since });
         volume.writer = Some(Writer::Unheard);
-        if let Some(told) = testimony {
+        if let Some(told) = recovery_report {
             self.believe(&mut volume, told)?;
         }
         self.put_recovered(volume);
-        testimony.iter().try_for_each(|told| self.believe_lineage(*id, told, now_ms))
+        recovery_report.iter().try_for_each(|told| self.believe_lineage(*id, told, now_ms))
     }
 
     /// Whether a volume is newer than the backup, and nothing is known of it yet.
@@ -226,11 +226,11 @@ impl MetaState {
             && !self.deletions.contains_key(&id)
     }
 
-    fn believe(&mut self, volume: &mut Volume, told: &Testimony) -> Result<(), Refusal> {
-        for (index, turns) in &told.segments {
-            let turns: Vec<_> = turns.iter().copied().map(CopysetId::new).collect();
-            if turns.iter().all(|copyset| self.copysets.contains_key(copyset))
-                && let Some(segment) = Segment::new(&turns)
+    fn believe(&mut self, volume: &mut Volume, told: &RecoveryReport) -> Result<(), Refusal> {
+        for (index, stripe) in &told.segments {
+            let stripe: Vec<_> = stripe.iter().copied().map(CopysetId::new).collect();
+            if stripe.iter().all(|copyset| self.copysets.contains_key(copyset))
+                && let Some(segment) = Segment::new(&stripe)
             {
                 self.put_segment(volume.id, SegmentIndex::new(*index), segment);
             }
@@ -255,7 +255,7 @@ impl MetaState {
         Ok(())
     }
 
-    fn recover_data(&mut self, found: &Found, now_ms: u64) -> Result<(), Refusal> {
+    fn recover_data(&mut self, found: &VolumeData, now_ms: u64) -> Result<(), Refusal> {
         let id = found.volume;
         let mut volume = match self.owner(id) {
             Some(volume) if volume.writer == Some(Writer::Heard) && volume.epoch >= found.epoch => {
@@ -369,11 +369,11 @@ fn merged(known: Option<&Segment>, holders: &[(u32, u64)]) -> Option<Segment> {
     let held: Vec<_> = (0..SEGMENT_CHUNKS as usize).map(holder).collect();
     let of_turn =
         |turn| held.iter().skip(turn).step_by(SEGMENT_COPYSETS).chain(&held).find_map(|held| *held);
-    let turns = match known {
-        Some(known) => known.turns().to_vec(),
+    let stripe = match known {
+        Some(known) => known.stripe().to_vec(),
         None => (0..SEGMENT_COPYSETS).map(of_turn).collect::<Option<_>>()?,
     };
     let all: Vec<_> =
-        held.iter().zip(turns.iter().cycle()).map(|(held, turn)| held.unwrap_or(*turn)).collect();
+        held.iter().zip(stripe.iter().cycle()).map(|(held, turn)| held.unwrap_or(*turn)).collect();
     Segment::new(&all)
 }

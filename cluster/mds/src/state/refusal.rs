@@ -1,4 +1,4 @@
-//! Refusals: why the metadata server does not carry out a request. The kind tells the caller what
+//! Refusals: why the metadata server does not execute a request. The kind tells the caller what
 //! to do, the message is for people.
 //!
 //! Called by every module. Refusals from `apply` are part of its JSON answer. The gRPC code of each

@@ -1,4 +1,4 @@
-//! Carries out what schedulers and operators decide about the places of replicas, and keeps the
+//! Applies what schedulers and operators decide about the places of replicas, and keeps the
 //! index of these places.
 //!
 //! Called by [`MetaState::apply`]. The JSON of [`Decision`] and [`Change`] is part of version 5 of
@@ -18,13 +18,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Which chunkserver holds which copysets. Not stored.
 #[derive(Clone, Debug, Default, Eq)]
-pub(super) struct Places {
+pub(super) struct PlacementIndex {
     held: BTreeMap<ChunkserverId, BTreeSet<CopysetId>>,
     pub(super) version: u64,
 }
 
 /// The version belongs to a process, not to the metadata.
-impl PartialEq for Places {
+impl PartialEq for PlacementIndex {
     fn eq(&self, other: &Self) -> bool {
         self.held == other.held
     }
@@ -36,14 +36,14 @@ impl MetaState {
         &self,
         server: ChunkserverId,
     ) -> impl Iterator<Item = (CopysetId, &Copyset)> {
-        let held = self.places.held.get(&server).into_iter().flatten();
+        let held = self.placement.held.get(&server).into_iter().flatten();
         held.filter_map(|id| Some((*id, self.copysets.get(id)?)))
     }
 
     /// Grows when members, changes or addresses do. It begins anew when the state is loaded, so
     /// compare it only within one leadership.
     pub fn placement_version(&self) -> u64 {
-        self.places.version
+        self.placement.version
     }
 
     /// Whether an operator has removed the chunkserver for good.
@@ -52,19 +52,19 @@ impl MetaState {
     }
 
     /// Computes the index from the rows.
-    pub(super) fn index_places(&mut self) {
-        self.places.held.clear();
-        self.places.version += 1;
+    pub(super) fn index_placement(&mut self) {
+        self.placement.held.clear();
+        self.placement.version += 1;
         for (id, copyset) in &self.copysets {
             for holder in copyset.holders() {
-                self.places.held.entry(holder.chunkserver()).or_default().insert(*id);
+                self.placement.held.entry(holder.chunkserver()).or_default().insert(*id);
             }
         }
     }
 
     /// Stores the row of a copyset, and keeps the index.
     pub(super) fn put_copyset(&mut self, id: CopysetId, row: Copyset) {
-        let held = &mut self.places.held;
+        let held = &mut self.placement.held;
         for server in self
             .copysets
             .get(&id)
@@ -83,7 +83,7 @@ impl MetaState {
             held.entry(holder.chunkserver()).or_default().insert(id);
         }
         self.copysets.insert(id, row);
-        self.places.version += 1;
+        self.placement.version += 1;
         self.changed.insert(Key::Copyset(id));
     }
 
@@ -217,7 +217,9 @@ impl MetaState {
     }
 
     fn forget_chunkservers(&mut self, servers: &[ChunkserverId]) -> Result<(), Refusal> {
-        if let Some((id, held)) = servers.iter().find_map(|id| self.places.held.get_key_value(id)) {
+        if let Some((id, held)) =
+            servers.iter().find_map(|id| self.placement.held.get_key_value(id))
+        {
             return Err(Refusal::precondition(format!(
                 "chunkserver {id} still holds replicas: move them with spline cluster drain {id}, \
                  or, if its disk is lost, run spline cluster rm {id} --lost: replicas={}",
@@ -227,7 +229,7 @@ impl MetaState {
         self.mark(servers, |server| {
             (server.forgotten, server.gone, server.address) = (true, true, None)
         })?;
-        self.places.version += 1;
+        self.placement.version += 1;
         Ok(())
     }
 

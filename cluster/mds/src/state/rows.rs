@@ -94,9 +94,9 @@ impl MetaState {
             Key::Audit(number) => self.audit.put(number, &read(key, row)?, row),
             Key::TaskTable(id) => self.task_table.put(id, read(key, row)?),
             Key::Segment(id, index) => {
-                let SegmentRow(turns) = read(key, row)?;
-                let segment = Segment::new(&turns).ok_or_else(|| {
-                    format!("damaged metadata row: key={key:?} copysets={}", turns.len())
+                let SegmentRow(stripe) = read(key, row)?;
+                let segment = Segment::new(&stripe).ok_or_else(|| {
+                    format!("damaged metadata row: key={key:?} copysets={}", stripe.len())
                 })?;
                 self.segments.entry(id).or_default().insert(index, segment);
             }
@@ -114,7 +114,7 @@ impl MetaState {
     }
 
     fn derive(&mut self) -> Result<(), String> {
-        self.index_places();
+        self.index_placement();
         for volume in self.volumes.values() {
             // Counters of format 1 do not contain it.
             self.counters.last_epoch = self.counters.last_epoch.max(volume.epoch.get());

@@ -12,7 +12,7 @@ mod cuts;
 mod deletion;
 mod pending_orders;
 
-pub use clones::Located;
+pub use clones::LayerLocation;
 
 use super::MetaState;
 use super::key::Key;
@@ -75,8 +75,8 @@ impl MetaState {
             SnapshotCommand::FinishCut(cut) => self.finish_cut(cut)?,
             SnapshotCommand::TakeSession(volume, epoch) => self.take_session(*volume, *epoch)?,
             SnapshotCommand::Rename(id, name) => self.rename_snapshot(*id, name)?,
-            SnapshotCommand::Hide(id) => self.snapshots.mark_deleted(*id),
-            SnapshotCommand::Bury(ids) => self.bury(ids),
+            SnapshotCommand::MarkDeleted(id) => self.snapshots.mark_deleted(*id),
+            SnapshotCommand::GarbageCollect(ids) => self.garbage_collect(ids),
             SnapshotCommand::RollBack(id, epoch) => self.roll_back(*id, *epoch)?,
             SnapshotCommand::Done(done) => {
                 done.iter().for_each(|done| self.snapshots.note_done(done))

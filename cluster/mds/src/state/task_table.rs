@@ -12,7 +12,7 @@ mod stores;
 mod tasks;
 mod upkeep;
 
-pub use tasks::Wish;
+pub use tasks::BackupSpec;
 
 use super::MetaState;
 use super::key::Key;
@@ -21,7 +21,7 @@ use crate::state::command::Answer;
 use crate::state::command::Outcome;
 use crate::state::command::tasks::TaskCommand;
 use crate::state::record::tasks::Backup;
-use crate::state::record::tasks::Chore;
+use crate::state::record::tasks::Cleanup;
 use crate::state::record::tasks::Pin;
 use crate::state::record::tasks::RowId;
 use crate::state::record::tasks::Schedule;
@@ -53,7 +53,8 @@ pub(super) enum Row {
     Store(Store),
     Schedule(Schedule),
     Pin(Pin),
-    Chore(Chore),
+    #[serde(rename = "chore")]
+    Cleanup(Cleanup),
 }
 
 /// The rows, by kind.
@@ -69,8 +70,8 @@ pub struct TaskTable {
     pub schedules: BTreeMap<RowId, Schedule>,
     /// The pins.
     pub pins: BTreeMap<RowId, Pin>,
-    /// The chores.
-    pub chores: BTreeMap<RowId, Chore>,
+    /// The cleanups.
+    pub cleanups: BTreeMap<RowId, Cleanup>,
     /// The snapshots that open tasks read.
     needed: BTreeSet<(SnapshotId, RowId)>,
     /// Rows that have changed since the last [`MetaState::take_changed`].
@@ -98,8 +99,11 @@ impl TaskTable {
 
     /// The ids of those, and of the ones that were given up and are not deleted yet.
     pub fn unsettled_backups(&self) -> BTreeSet<String> {
-        let given_up =
-            self.chores.values().filter(|chore| chore.pin.is_none()).map(|chore| &chore.backup);
+        let given_up = self
+            .cleanups
+            .values()
+            .filter(|cleanup| cleanup.pin.is_none())
+            .map(|cleanup| &cleanup.backup);
         self.backups()
             .map(|(_, backup)| &backup.address)
             .chain(given_up)
@@ -122,7 +126,7 @@ impl TaskTable {
     pub(super) fn keys(&self) -> impl Iterator<Item = Key> {
         let ids = self.open.keys().chain(self.ended.keys()).chain(self.stores.keys());
         let ids =
-            ids.chain(self.schedules.keys()).chain(self.pins.keys()).chain(self.chores.keys());
+            ids.chain(self.schedules.keys()).chain(self.pins.keys()).chain(self.cleanups.keys());
         ids.copied().chain(self.last.map(|_| COUNTER)).map(Key::TaskTable)
     }
 
@@ -132,7 +136,7 @@ impl TaskTable {
             .or_else(|| self.stores.get(&id).cloned().map(Row::Store))
             .or_else(|| self.schedules.get(&id).cloned().map(Row::Schedule))
             .or_else(|| self.pins.get(&id).cloned().map(Row::Pin))
-            .or_else(|| self.chores.get(&id).cloned().map(Row::Chore))
+            .or_else(|| self.cleanups.get(&id).cloned().map(Row::Cleanup))
     }
 
     pub(super) fn put(&mut self, id: RowId, row: Row) {
@@ -147,7 +151,7 @@ impl TaskTable {
             Row::Store(store) => drop(self.stores.insert(id, store)),
             Row::Schedule(schedule) => drop(self.schedules.insert(id, schedule)),
             Row::Pin(pin) => drop(self.pins.insert(id, pin)),
-            Row::Chore(chore) => drop(self.chores.insert(id, chore)),
+            Row::Cleanup(cleanup) => drop(self.cleanups.insert(id, cleanup)),
         }
     }
 
@@ -159,7 +163,7 @@ impl TaskTable {
         self.stores.remove(&id);
         self.schedules.remove(&id);
         self.pins.remove(&id);
-        self.chores.remove(&id);
+        self.cleanups.remove(&id);
         self.changed.insert(Key::TaskTable(id));
     }
 }
@@ -209,7 +213,7 @@ impl MetaState {
             TaskCommand::Start(work) => return self.start_task(work, now_ms).map(Answer::Row),
             TaskCommand::BackUp { backup, by_era, by_name, seen } => {
                 let same = self.task_table.fulfilling(
-                    &crate::state::task_table::Wish::of(&backup, by_era, by_name),
+                    &crate::state::task_table::BackupSpec::of(&backup, by_era, by_name),
                     seen,
                 )?;
                 return same
@@ -230,7 +234,7 @@ impl MetaState {
             }
             TaskCommand::Restore { pin, clone, lazy } => self.restore_volume(pin, clone, lazy)?,
             TaskCommand::Release(pin) => self.release_pin(pin),
-            TaskCommand::Cleared(chore) => self.task_table.remove(chore),
+            TaskCommand::Cleared(cleanup) => self.task_table.remove(cleanup),
             TaskCommand::Schedule(volume, store, rule) => {
                 let next_ms = rule.next_after(now_ms);
                 self.set_schedule(volume, store, rule, next_ms)?;

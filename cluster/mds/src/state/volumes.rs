@@ -1,4 +1,4 @@
-//! Carries out commands about volumes, sessions and segments.
+//! Applies commands about volumes, sessions and segments.
 
 use super::MetaState;
 use super::command::snapshots::NewVolume;

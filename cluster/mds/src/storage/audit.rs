@@ -110,7 +110,7 @@ pub(crate) fn carry(command: Command, level: Level) -> Command {
     }
 }
 
-/// Tells the call under way that a command of [`carry`] was carried out.
+/// Tells the call under way that a command of [`carry`] was executed.
 pub(crate) fn carried(command: Command) {
     if let Command::Audit(entry, Some(_)) = command {
         let _ = CALL.try_with(|call| call.progress().logged = Some(*entry));

@@ -80,7 +80,7 @@ impl MetaLog {
     /// A warning if metadata servers do not answer, or several of them can not bear the loss of
     /// one.
     pub fn servers_warning(&self) -> Option<String> {
-        Some(Voters::of(&self.group)).filter(|seats| seats.all.len() > 1)?.warning()
+        Some(Voters::of(&self.group)).filter(|voters| voters.all.len() > 1)?.warning()
     }
 
     async fn lease(&self) -> Result<ReadLease, ProposeError> {

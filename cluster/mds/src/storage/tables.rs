@@ -87,7 +87,7 @@ struct CheckpointRow {
 }
 
 /// The content of the tables when they were opened.
-pub struct Loaded {
+pub struct LoadedTables {
     /// The state.
     pub state: MetaState,
     /// The last log position that the state includes.
@@ -138,12 +138,12 @@ impl Store {
     ///
     /// # Errors
     /// If the disk fails or a row is damaged.
-    pub fn load(&self) -> io::Result<Loaded> {
+    pub fn load(&self) -> io::Result<LoadedTables> {
         let reading = self.reading()?;
         let mut loading = Loading::default();
         reading.rows(|key, row| loading.put(key, row).map_err(io::Error::other))?;
         let state = loading.finish().map_err(io::Error::other)?;
-        Ok(Loaded { state, applied: reading.applied()?, checkpoint: self.checkpoint()? })
+        Ok(LoadedTables { state, applied: reading.applied()?, checkpoint: self.checkpoint()? })
     }
 
     /// The last recorded checkpoint.

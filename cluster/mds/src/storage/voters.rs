@@ -3,7 +3,7 @@
 //! A new server is a learner. Learners get votes when that makes the number of votes odd: an even
 //! number bears no more losses than the odd one below it.
 
-use crate::metrics::MemberCounts;
+use crate::metrics::MemberMetrics;
 use crate::state::record::members::{MemberId, Roster};
 use crate::state::refusal::Refusal;
 use spline_raft::{Group, NodeId};
@@ -72,11 +72,11 @@ pub enum Step {
 
 impl Voters {
     /// Their numbers, for the metrics.
-    pub fn counts(&self) -> MemberCounts {
-        MemberCounts {
-            voters: self.those(|seat| seat.votes).len(),
-            answering: self.those(|seat| seat.votes && seat.is_ready()).len(),
-            learners: self.those(|seat| !seat.votes).len(),
+    pub fn counts(&self) -> MemberMetrics {
+        MemberMetrics {
+            voters: self.those(|voter| voter.votes).len(),
+            answering: self.those(|voter| voter.votes && voter.is_ready()).len(),
+            learners: self.those(|voter| !voter.votes).len(),
         }
     }
 
@@ -84,9 +84,9 @@ impl Voters {
     pub fn of(group: &Group) -> Self {
         let (progress, status) = (group.progress(), group.status());
         let end = status.last_log.map_or(0, |last| last.index);
-        let seat = |node: &NodeId| {
+        let voter = |node: &NodeId| {
             let votes = status.voters.contains(node);
-            let seat = match progress.iter().find(|other| other.node == *node) {
+            let voter = match progress.iter().find(|other| other.node == *node) {
                 Some(other) => Voter {
                     votes,
                     behind: other.matched.map(|has| end.saturating_sub(has)),
@@ -97,23 +97,23 @@ impl Voters {
                 }
                 None => Voter { votes, behind: None, heard: None },
             };
-            (member_of(*node), seat)
+            (member_of(*node), voter)
         };
         Self {
             me: member_of(group.node()),
-            all: status.voters.iter().chain(&status.learners).map(seat).collect(),
+            all: status.voters.iter().chain(&status.learners).map(voter).collect(),
             is_joint: status.is_joint,
         }
     }
 
     /// The servers for which `is_so` holds.
     pub fn those(&self, is_so: impl Fn(&Voter) -> bool) -> BTreeSet<MemberId> {
-        self.all.iter().filter(|(_, seat)| is_so(seat)).map(|(id, _)| *id).collect()
+        self.all.iter().filter(|(_, voter)| is_so(voter)).map(|(id, _)| *id).collect()
     }
 
     /// The best server to lead after this one.
     pub fn heir(&self, roster: &Roster) -> Option<MemberId> {
-        let ready = &self.those(|seat| seat.votes && seat.is_ready()) - &leaving(roster);
+        let ready = &self.those(|voter| voter.votes && voter.is_ready()) - &leaving(roster);
         ready
             .into_iter()
             .filter(|id| *id != self.me)
@@ -122,7 +122,7 @@ impl Voters {
 
     /// Who should vote without `leaving`; `None` if no majority of them is ready.
     fn wanted(&self, leaving: &BTreeSet<MemberId>) -> Option<BTreeSet<MemberId>> {
-        let mut voters = &self.those(|seat| seat.votes) - leaving;
+        let mut voters = &self.those(|voter| voter.votes) - leaving;
         let ready = &self.those(Voter::is_ready) - leaving;
         let learners = &ready - &voters;
         let most = (voters.len() + learners.len()).min(VOTES_MAX);
@@ -139,7 +139,7 @@ impl Voters {
         {
             return Some(if leaving.contains(id) { Step::Forget(*id) } else { Step::Teach(*id) });
         }
-        let add = &self.wanted(&leaving)? - &self.those(|seat| seat.votes);
+        let add = &self.wanted(&leaving)? - &self.those(|voter| voter.votes);
         if leaving.contains(&self.me) {
             return Some(self.heir(roster).map_or_else(
                 || Step::Change(add.into_iter().collect(), Vec::new()),
@@ -167,9 +167,9 @@ impl Voters {
 
     /// What an operator should know, as the leader sees it.
     pub fn warning(&self) -> Option<String> {
-        let votes = self.those(|seat| seat.votes).len();
-        let ready = self.those(|seat| seat.votes && seat.is_ready()).len();
-        let silent = self.those(|seat| !seat.is_ready());
+        let votes = self.those(|voter| voter.votes).len();
+        let ready = self.those(|voter| voter.votes && voter.is_ready()).len();
+        let silent = self.those(|voter| !voter.is_ready());
         if !silent.is_empty() {
             let danger = if ready <= votes / 2 + 1 {
                 ", and with one more loss metadata stands still"
@@ -214,7 +214,7 @@ mod tests {
     /// One word for each server; the first one leads. `v`: votes, `l`: learns, `-`: not in the
     /// group, `?`: silent, `x`: leaving.
     fn group(words: &str) -> (Voters, Roster) {
-        let mut seats = Voters { me: MemberId::FIRST, all: BTreeMap::new(), is_joint: false };
+        let mut voters = Voters { me: MemberId::FIRST, all: BTreeMap::new(), is_joint: false };
         let mut roster = Roster::default();
         for (id, word) in (1..).map(MemberId).zip(words.split(' ')) {
             roster.servers.insert(
@@ -227,13 +227,13 @@ mod tests {
             );
             if !word.contains('-') {
                 let heard = if word.contains('?') { SILENT_AFTER } else { Duration::ZERO };
-                seats.all.insert(
+                voters.all.insert(
                     id,
                     Voter { votes: word.contains('v'), behind: Some(0), heard: Some(heard) },
                 );
             }
         }
-        (seats, roster)
+        (voters, roster)
     }
 
     fn change(add: &[u32], remove: &[u32]) -> Step {
@@ -260,15 +260,15 @@ mod tests {
             ("vx l", Some(change(&[2], &[]))),
             ("v v -x", Some(Step::Forget(MemberId(3)))),
         ] {
-            let (seats, roster) = group(words);
-            assert_eq!(seats.step(&roster), step, "{words}");
+            let (voters, roster) = group(words);
+            assert_eq!(voters.step(&roster), step, "{words}");
         }
     }
 
     #[test]
     fn a_new_leader_ends_a_joint_change_first() {
-        let (seats, roster) = group("v v v -");
-        assert_eq!(Voters { is_joint: true, ..seats }.step(&roster), Some(change(&[], &[])));
+        let (voters, roster) = group("v v v -");
+        assert_eq!(Voters { is_joint: true, ..voters }.step(&roster), Some(change(&[], &[])));
     }
 
     #[test]
@@ -280,8 +280,8 @@ mod tests {
             ("v vx", 1, false),
             ("v l", 1, true),
         ] {
-            let (seats, roster) = group(words);
-            assert_eq!(seats.may_leave(&roster, MemberId(id)).is_ok(), may, "{words} {id}");
+            let (voters, roster) = group(words);
+            assert_eq!(voters.may_leave(&roster, MemberId(id)).is_ok(), may, "{words} {id}");
         }
     }
 

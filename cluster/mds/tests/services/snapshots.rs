@@ -356,7 +356,7 @@ async fn a_new_leader_waits_a_lease_for_the_readers_of_a_deleted_snapshot() {
     let layers = lab.eras().open_snapshot(open(None)).await.unwrap().into_inner().layers;
     assert_eq!(lab.delete("a@s").await.needed_by, ["an export or another reader"]);
     let lab = lab.restart(LONG).await;
-    // This buries all that may go.
+    // This garbage-collects all that may go.
     lab.delete("b@s").await;
     let known = Some(pb::SnapshotRef { volume_id: 1, era: 1 });
     refused(lab.eras().open_snapshot(open(None)).await, Code::NotFound, "a@s");

@@ -21,7 +21,7 @@ const GROWING: u32 = 10;
 
 /// What all chunkservers have seen.
 #[derive(Default)]
-pub(super) struct Counts {
+pub(super) struct HeartbeatMetrics {
     /// Bytes of heartbeats.
     pub(super) sent: usize,
     /// Bytes of answers.
@@ -37,7 +37,7 @@ pub(super) struct Counts {
 
 /// They report until this is dropped.
 pub(super) struct Chunkservers {
-    counts: Arc<Mutex<Counts>>,
+    metrics: Arc<Mutex<HeartbeatMetrics>>,
     _runtime: Runtime,
 }
 
@@ -52,29 +52,30 @@ impl Chunkservers {
     /// copyset leads it.
     pub(super) fn start(state: &MetaState, mds: &str) -> anyhow::Result<Self> {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-        let counts = Arc::default();
+        let metrics = Arc::default();
         for server in simulated(state) {
             runtime.spawn(
-                server.run(Leader::new(vec![mds.to_owned()], CALL_LIMIT), Arc::clone(&counts)),
+                server.run(Leader::new(vec![mds.to_owned()], CALL_LIMIT), Arc::clone(&metrics)),
             );
         }
-        Ok(Self { counts, _runtime: runtime })
+        Ok(Self { metrics, _runtime: runtime })
     }
 
-    pub(super) fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn metrics(&self) -> MutexGuard<'_, HeartbeatMetrics> {
+        self.metrics.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the counts, and begins new ones.
-    pub(super) fn take(&self) -> Counts {
-        std::mem::take(&mut self.counts())
+    pub(super) fn take(&self) -> HeartbeatMetrics {
+        std::mem::take(&mut self.metrics())
     }
 }
 
 fn simulated(state: &MetaState) -> Vec<Simulated> {
     let mut usage = vec![Vec::new(); state.copyset_count()];
     for volume in state.volumes() {
-        for (copyset, chunks) in state.segments(volume.id).flat_map(|(_, segment)| segment.counts())
+        for (copyset, chunks) in
+            state.segments(volume.id).flat_map(|(_, segment)| segment.metrics())
         {
             let bytes = u64::from(chunks * CHUNK_BYTES / 2);
             usage[copyset.get() as usize - 1]
@@ -118,7 +119,7 @@ fn simulated(state: &MetaState) -> Vec<Simulated> {
 }
 
 impl Simulated {
-    async fn run(mut self, leader: Leader, counts: Arc<Mutex<Counts>>) {
+    async fn run(mut self, leader: Leader, metrics: Arc<Mutex<HeartbeatMetrics>>) {
         let mut pause_ms = rand::random_range(0..INTERVAL_MS);
         loop {
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
@@ -126,15 +127,15 @@ impl Simulated {
                 ClusterClient::new(to).heartbeat(request).await
             });
             let answered = asked.await;
-            let mut counts = counts.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut metrics = metrics.lock().unwrap_or_else(PoisonError::into_inner);
             match answered {
                 Ok(answered) => {
                     pause_ms = answered.message.interval_ms;
-                    counts.add(&self.report, &answered.message);
+                    metrics.add(&self.report, &answered.message);
                     self.prepare(&answered.message);
                 }
                 Err(failure) => {
-                    (pause_ms, counts.failure) = (INTERVAL_MS, Some(failure.to_string()))
+                    (pause_ms, metrics.failure) = (INTERVAL_MS, Some(failure.to_string()))
                 }
             }
         }
@@ -162,7 +163,7 @@ impl Simulated {
     }
 }
 
-impl Counts {
+impl HeartbeatMetrics {
     fn add(&mut self, report: &pb::HeartbeatRequest, answer: &pb::HeartbeatReply) {
         self.sent += report.encoded_len();
         self.received += answer.encoded_len();

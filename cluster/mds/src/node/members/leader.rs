@@ -2,7 +2,7 @@
 //! over when it can not go on.
 
 use super::step_down::{Backoff, StallDetector};
-use super::{CARD_LIFE, Members};
+use super::{Members, PEER_INFO_LIFE};
 use crate::config::may_be_stored;
 use crate::node::peer_info::PeerInfo;
 use crate::ops::context::Context;
@@ -70,17 +70,18 @@ impl Members {
     /// # Errors
     /// `Precondition` for the cluster's level, an older build, an address that others can not use,
     /// or too many servers.
-    pub async fn join(&self, context: &Context, card: PeerInfo) -> Result<MemberId, Refusal> {
+    pub async fn join(&self, context: &Context, peer_info: PeerInfo) -> Result<MemberId, Refusal> {
         context.meta_log.peek(|state| state.require_managed("a second metadata server"))?;
-        card.newest_level
+        peer_info
+            .newest_level
             .is_enough_for(context.meta_log.peek(MetaState::format_level))
             .map_err(Refusal::precondition)?;
-        check_address("new", card.address, self.address)?;
-        check_address("leading", self.address, card.address)?;
-        if card.address == self.address {
+        check_address("new", peer_info.address, self.address)?;
+        check_address("leading", self.address, peer_info.address)?;
+        if peer_info.address == self.address {
             return Err(Refusal::precondition(format!(
                 "the leading metadata server has this address, set another one: address={}",
-                card.address
+                peer_info.address
             )));
         }
         context.may_decide().await?;
@@ -97,12 +98,12 @@ impl Members {
             log(context, MemberCommand::Set(settings)).await?;
             log(context, MemberCommand::Join(self.identity.store.clone(), self.address)).await?;
         }
-        log(context, MemberCommand::Join(card.store.clone(), card.address)).await?;
+        log(context, MemberCommand::Join(peer_info.store.clone(), peer_info.address)).await?;
         let id = self
             .roster()
-            .id_of(&card.store)
+            .id_of(&peer_info.store)
             .ok_or_else(|| Refusal::unavailable("the server was removed meanwhile"))?;
-        tracing::info!(%id, address = %card.address, "metadata server joins");
+        tracing::info!(%id, address = %peer_info.address, "metadata server joins");
         Ok(id)
     }
 
@@ -167,8 +168,8 @@ impl Members {
     pub fn know_newest_level(&self) -> Result<(), Refusal> {
         let level = Level::newest();
         let knows = |id: &MemberId| {
-            self.cards().get(id).is_some_and(|(card, came)| {
-                card.newest_level >= level && came.elapsed() < CARD_LIFE
+            self.peer_infos().get(id).is_some_and(|(peer_info, came)| {
+                peer_info.newest_level >= level && came.elapsed() < PEER_INFO_LIFE
             })
         };
         let old: Vec<String> =
@@ -184,7 +185,7 @@ impl Members {
     }
 
     /// Makes the raft group fit the roster whenever this server leads, until the task is aborted.
-    pub async fn keep_seats(self: Arc<Self>) {
+    pub async fn keep_voters(self: Arc<Self>) {
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             let Ok(leadership) = self.leaderships.current().await else { continue };
@@ -287,14 +288,14 @@ impl Members {
     /// Lets a server lead that a gateway reaches, if it does not reach this one. Returns whether
     /// one does now.
     async fn hand_over_for_gateway(&self) -> bool {
-        let is_reached = |card: &PeerInfo, came: &Instant| {
-            card.unreached_leader == Some(self.me()) && came.elapsed() < CARD_LIFE
+        let is_reached = |peer_info: &PeerInfo, came: &Instant| {
+            peer_info.unreached_leader == Some(self.me()) && came.elapsed() < PEER_INFO_LIFE
         };
         let mut heirs = Vec::from_iter(
-            self.cards()
+            self.peer_infos()
                 .values()
-                .filter(|(card, came)| is_reached(card, came))
-                .map(|(card, _)| card.id),
+                .filter(|(peer_info, came)| is_reached(peer_info, came))
+                .map(|(peer_info, _)| peer_info.id),
         );
         // At random, so that gateways that miss different servers come to one that all reach.
         heirs.shuffle(&mut rand::rng());
@@ -314,9 +315,9 @@ impl Members {
 
     /// Lets one of these servers lead. Returns whether one could.
     pub async fn hand_over_to(&self, wanted: &[MemberId]) -> bool {
-        let mut seats = Voters::of(&self.group);
-        seats.all.retain(|id, _| wanted.contains(id));
-        let Some(heir) = seats.heir(&self.roster()) else { return false };
+        let mut voters = Voters::of(&self.group);
+        voters.all.retain(|id, _| wanted.contains(id));
+        let Some(heir) = voters.heir(&self.roster()) else { return false };
         self.group.transfer_leadership(node_of(heir)).await.is_ok()
     }
 

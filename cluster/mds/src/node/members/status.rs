@@ -53,36 +53,39 @@ impl Members {
 
     /// The group, as this server sees it.
     pub fn overview(&self, leads: bool) -> Overview {
-        let seats = Voters::of(&self.group);
+        let voters = Voters::of(&self.group);
         let server = |(id, address): (MemberId, SocketAddr)| {
-            let seat = seats.all.get(&id);
-            let role = match seat {
-                _ if leads && id == seats.me => "leader",
-                Some(seat) if seat.votes => "follower",
+            let voter = voters.all.get(&id);
+            let role = match voter {
+                _ if leads && id == voters.me => "leader",
+                Some(voter) if voter.votes => "follower",
                 _ => "learner",
             };
-            let card =
-                self.cards().get(&id).map(|(card, came)| (card.version.clone(), came.elapsed()));
-            let (version, greeted) = card
+            let peer_info = self
+                .peer_infos()
+                .get(&id)
+                .map(|(peer_info, came)| (peer_info.version.clone(), came.elapsed()));
+            let (version, greeted) = peer_info
                 .or_else(|| {
-                    (id == seats.me).then(|| (spline_process::VERSION.to_owned(), Duration::ZERO))
+                    (id == voters.me).then(|| (spline_process::VERSION.to_owned(), Duration::ZERO))
                 })
                 .unzip();
-            let known = seat.filter(|_| leads);
+            let known = voter.filter(|_| leads);
             Server {
                 id,
                 role,
                 address,
-                behind: known.and_then(|seat| seat.behind),
-                heard: known.map_or(greeted, |seat| seat.heard),
+                behind: known.and_then(|voter| voter.behind),
+                heard: known.map_or(greeted, |voter| voter.heard),
                 version: version.unwrap_or_default(),
             }
         };
         let others = self.book().into_iter().map(|(id, address)| (id, address.socket));
         let mut servers: Vec<Server> =
-            others.chain([(seats.me, self.address)]).map(server).collect();
+            others.chain([(voters.me, self.address)]).map(server).collect();
         servers.sort_by_key(|server| server.id);
-        let warning = if leads { seats.warning() } else { Some(self.why_not_leading().to_owned()) };
+        let warning =
+            if leads { voters.warning() } else { Some(self.why_not_leading().to_owned()) };
         Overview { term: self.group.status().term, servers, warning }
     }
 }

@@ -20,7 +20,7 @@ const MAINTENANCE_MAX: Duration = Duration::from_hours(24);
 
 /// What an operator wants for some chunkservers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wish {
+pub enum DiskAction {
     /// Move all replicas away.
     Drain,
     /// End drain and maintenance.
@@ -103,29 +103,29 @@ impl Cluster {
         self.context.meta_log.read(look).await?
     }
 
-    /// Carries out a wish for all chunkservers that `what` names. Returns them; forgotten ones as
+    /// Executes an action for all chunkservers that `what` names. Returns them; forgotten ones as
     /// they were before.
     ///
     /// # Errors
     /// `NotFound` if it names none; `Precondition` if the cluster can not spare them, or its level
     /// is too old; `Invalid` for a bad duration.
-    pub async fn grant(&self, wish: Wish, what: &str) -> Result<Disks, Refusal> {
+    pub async fn execute(&self, action: DiskAction, what: &str) -> Result<Disks, Refusal> {
         self.context.may_decide().await?;
-        let _turn = self.plans.turn.lock().await;
+        let _deciding = self.plans.deciding.lock().await;
         let before = self.disks(Some(what), Duration::MAX).await?;
         let ids: Vec<ChunkserverId> = before.disks.iter().map(|disk| disk.row.id).collect();
         let commands = self.context.meta_log.peek(|state| {
-            if wish != Wish::Lose {
+            if action != DiskAction::Lose {
                 state.require_managed("this command")?;
             }
             commands(
-                wish,
+                action,
                 &ids,
                 &self.view(state, Instant::now()),
                 Limits::from(&self.context.config),
             )
         })?;
-        if wish == Wish::Forget
+        if action == DiskAction::Forget
             && before.in_doubt
             && before.disks.iter().all(|disk| disk.replicas == 0)
         {
@@ -138,13 +138,13 @@ impl Cluster {
             self.context.meta_log.propose(command).await?;
         }
         tracing::info!(
-            ?wish,
+            wish = ?action,
             what,
             chunkservers = ids.len(),
             "chunkservers are marked, as an operator has asked"
         );
-        match wish {
-            Wish::Forget => Ok(before),
+        match action {
+            DiskAction::Forget => Ok(before),
             _ => self.disks(Some(what), Duration::MAX).await,
         }
     }
@@ -179,27 +179,29 @@ fn may_yet_vote(state: &MetaState, topology: &Topology, id: ChunkserverId, now: 
 }
 
 fn commands(
-    wish: Wish,
+    action: DiskAction,
     ids: &[ChunkserverId],
     view: &View,
     limits: Limits,
 ) -> Result<Vec<Command>, Refusal> {
     let chunkservers = Members(ids.to_vec());
-    let decision = match wish {
-        Wish::Drain if ids.iter().all(|id| view.server_is(*id, |server| server.is_draining)) => {
+    let decision = match action {
+        DiskAction::Drain
+            if ids.iter().all(|id| view.server_is(*id, |server| server.is_draining)) =>
+        {
             return Ok(Vec::new());
         }
-        Wish::Drain | Wish::Lose if !view.is_complete => {
+        DiskAction::Drain | DiskAction::Lose if !view.is_complete => {
             return Err(Refusal::unavailable(
                 "this metadata server has just begun to lead, and has not heard from all \
                  chunkservers: try again in some seconds",
             ));
         }
-        Wish::Drain => {
+        DiskAction::Drain => {
             removal::may_drain(view, ids, limits).map_err(Refusal::precondition)?;
             Decision::Drain(chunkservers)
         }
-        Wish::Lose => {
+        DiskAction::Lose => {
             return match ids.iter().find(|id| view.is_up(**id)) {
                 Some(id) => Err(Refusal::precondition(format!(
                     "chunkserver {id} is up, so its disk is not lost: drain it, or name only the \
@@ -210,16 +212,16 @@ fn commands(
                 }
             };
         }
-        Wish::Keep => Decision::Keep(chunkservers),
-        Wish::Forget => Decision::Forget(chunkservers),
-        Wish::Maintain(time) if time.is_zero() || time > MAINTENANCE_MAX => {
+        DiskAction::Keep => Decision::Keep(chunkservers),
+        DiskAction::Forget => Decision::Forget(chunkservers),
+        DiskAction::Maintain(time) if time.is_zero() || time > MAINTENANCE_MAX => {
             return Err(Refusal::invalid(format!(
                 "a maintenance lasts from 1s to 24h; drain a chunkserver that is away for longer: \
                  for={}s",
                 time.as_secs()
             )));
         }
-        Wish::Maintain(time) => {
+        DiskAction::Maintain(time) => {
             removal::may_maintain(view, ids).map_err(Refusal::precondition)?;
             let now_ms = unix_ms();
             Decision::Maintain { chunkservers, now_ms, until_ms: now_ms + time.as_millis() as u64 }

@@ -5,7 +5,7 @@
 
 use super::scrub::Check;
 use crate::config::Config;
-use crate::ops::address_book::{Place, book};
+use crate::ops::address_book::{PeerAddress, book};
 use crate::scheduler::topology::Topology;
 use crate::state::MetaState;
 use spline_types::{ChunkserverId, CopysetId, ReplicaId, VolumeId};
@@ -70,7 +70,7 @@ pub struct Orders {
     /// Time until the next report.
     pub interval: Duration,
     /// All chunkservers that have an address.
-    pub book: Vec<Place>,
+    pub book: Vec<PeerAddress>,
     /// All replicas that the chunkserver should hold.
     pub assignments: Vec<Assignment>,
     /// Replicas that it has reported and that are no longer members.

@@ -10,7 +10,7 @@ use crate::condition::Condition;
 use crate::metrics::Levels;
 use crate::ops::health::survey::{Health, Share, Survey};
 use crate::ops::health::time_left::Goal;
-use crate::ops::health::transitions::{Change, Told};
+use crate::ops::health::transitions::{Change, LoggedWarnings};
 use crate::ops::health::{Past, Scene, condition};
 use crate::ops::trust_plan::View;
 use crate::scheduler::topology::{Cause, Heartbeat, ServerState, Topology};
@@ -29,7 +29,7 @@ const PAUSE_PER_COPYSET: Duration = Duration::from_micros(200);
 /// What is kept between two looks.
 #[derive(Default)]
 pub(super) struct Watch {
-    told: Told,
+    warnings: LoggedWarnings,
     past: Past,
     next: Option<Instant>,
 }
@@ -49,7 +49,7 @@ pub struct Status {
     /// All copysets.
     pub copysets: Vec<Health>,
     /// Set while replicas are due to be rebuilt.
-    pub rebuild: Option<Left>,
+    pub rebuild: Option<RemainingCopy>,
 }
 
 /// A chunkserver as operators see it.
@@ -69,14 +69,14 @@ pub struct ServerStatus {
     /// Its replicas.
     pub share: Share,
     /// Set while it is drained.
-    pub drain: Option<Left>,
+    pub drain: Option<RemainingCopy>,
     /// The rest of its maintenance.
     pub maintained_for: Duration,
 }
 
 /// What is still to be copied.
 #[derive(Clone, Copy, Default)]
-pub struct Left {
+pub struct RemainingCopy {
     /// Bytes.
     pub bytes: u64,
     /// The time that they take, if the speed is known.
@@ -100,8 +100,11 @@ impl Cluster {
             watch.next = Some(now + PAUSE_PER_COPYSET * survey.copysets.len() as u32);
             watch.past.note(&scene, &survey);
             let condition = self.condition(&scene, &survey, &watch.past);
-            let changes =
-                if topology.is_starting(now) { Vec::new() } else { watch.told.changes(&condition) };
+            let changes = if topology.is_starting(now) {
+                Vec::new()
+            } else {
+                watch.warnings.changes(&condition)
+            };
             let servers_in = |wanted| {
                 state.chunkservers().filter(|server| state_of(&scene, server) == wanted).count()
             };
@@ -144,10 +147,10 @@ impl Cluster {
         let watch = self.watched();
         let mut condition = self.condition(&scene, &survey, &watch.past);
         let left = |goal| {
-            survey
-                .left
-                .get(&goal)
-                .map(|bytes| Left { bytes: *bytes, time: watch.past.speeds.time_for(goal, *bytes) })
+            survey.left.get(&goal).map(|bytes| RemainingCopy {
+                bytes: *bytes,
+                time: watch.past.speeds.time_for(goal, *bytes),
+            })
         };
         let server = |(row, host): (&Chunkserver, &str)| ServerStatus {
             row: row.clone(),

@@ -22,7 +22,7 @@ use std::time::Instant;
 pub(super) struct Plans {
     /// Held from a view until what was decided on it is logged, so that the tick and operators do
     /// not decide past each other.
-    pub(super) turn: tokio::sync::Mutex<()>,
+    pub(super) deciding: tokio::sync::Mutex<()>,
     memory: Mutex<Memory>,
 }
 
@@ -41,7 +41,7 @@ impl Cluster {
         {
             return;
         }
-        let _turn = self.plans.turn.lock().await;
+        let _deciding = self.plans.deciding.lock().await;
         let now = Instant::now();
         let view = self.context.meta_log.peek(|state| self.view(state, now));
         // Without any report this server may be cut off, or run on an old copy.

@@ -188,7 +188,7 @@ impl Condition {
             .collect();
         let is_hit = |copyset: &CopysetId| at_risk.binary_search(copyset).is_ok();
         let mut volumes = state.volumes().filter(|volume| {
-            state.segments(volume.id).any(|(_, segment)| segment.turns().iter().any(is_hit))
+            state.segments(volume.id).any(|(_, segment)| segment.stripe().iter().any(is_hit))
         });
         let named: Vec<_> =
             volumes.by_ref().take(NAMED_MAX).map(|volume| volume.name.as_str()).collect();

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 /// The warnings that were logged and still hold: their kinds and subjects.
 #[derive(Debug, Default)]
-pub struct Told {
+pub struct LoggedWarnings {
     warnings: BTreeSet<(&'static str, String)>,
 }
 
@@ -21,7 +21,7 @@ pub enum Change {
     Better(&'static str, Writes),
 }
 
-impl Told {
+impl LoggedWarnings {
     /// The changes since the last call.
     pub fn changes(&mut self, condition: &Condition) -> Vec<Change> {
         let writes = condition.writes;
@@ -120,31 +120,35 @@ mod tests {
     }
 
     /// The kinds that are logged, and whether the condition got worse.
-    fn logged(told: &mut Told, warnings: &[(&'static str, &str)]) -> Vec<(&'static str, bool)> {
-        let changes = told.changes(&condition(warnings)).into_iter().map(|change| match change {
-            Change::Worse(warning, _) => (warning.kind, true),
-            Change::Better(kind, _) => (kind, false),
-        });
+    fn logged(
+        warnings: &mut LoggedWarnings,
+        warnings: &[(&'static str, &str)],
+    ) -> Vec<(&'static str, bool)> {
+        let changes =
+            warnings.changes(&condition(warnings)).into_iter().map(|change| match change {
+                Change::Worse(warning, _) => (warning.kind, true),
+                Change::Better(kind, _) => (kind, false),
+            });
         changes.collect()
     }
 
     #[test]
     fn each_change_is_logged_once() {
-        let mut told = Told::default();
-        assert_eq!(logged(&mut told, &[]), []);
+        let mut warnings = LoggedWarnings::default();
+        assert_eq!(logged(&mut warnings, &[]), []);
         let worse = [("unavailable", "in 9 of 12 copysets"), ("down", "chunkserver 1 is down")];
-        assert_eq!(logged(&mut told, &worse), [("unavailable", true), ("down", true)]);
-        assert_eq!(logged(&mut told, &worse), [], "it was said");
+        assert_eq!(logged(&mut warnings, &worse), [("unavailable", true), ("down", true)]);
+        assert_eq!(logged(&mut warnings, &worse), [], "it was said");
         let healing =
             [("unavailable", "in 3 of 12 copysets"), ("down", "chunkservers 1, 2 are down")];
         assert_eq!(
-            logged(&mut told, &healing),
+            logged(&mut warnings, &healing),
             [("down", true)],
             "another chunkserver, but no line for each copyset"
         );
-        assert_eq!(logged(&mut told, &healing[1..]), [("unavailable", false)]);
-        assert_eq!(logged(&mut told, &[]), [("down", false)]);
-        assert_eq!(logged(&mut told, &worse[..1]), [("unavailable", true)], "again");
+        assert_eq!(logged(&mut warnings, &healing[1..]), [("unavailable", false)]);
+        assert_eq!(logged(&mut warnings, &[]), [("down", false)]);
+        assert_eq!(logged(&mut warnings, &worse[..1]), [("unavailable", true)], "again");
     }
 
     #[test]

@@ -24,7 +24,7 @@ const NETWORKS_MAX: usize = 64;
 const SPREAD_LIMIT: Duration = Duration::from_secs(5);
 
 /// A host that may join.
-pub struct Invited {
+pub struct Invitee {
     /// Its name.
     pub host: HostName,
     /// What it joins with.
@@ -105,7 +105,7 @@ impl Hosts {
         names: Vec<HostName>,
         roles: Roles,
         all: bool,
-    ) -> Result<Vec<Invited>, Refusal> {
+    ) -> Result<Vec<Invitee>, Refusal> {
         if (names.is_empty() && !all) || names.len() > HOSTS_MAX {
             return Err(Refusal::invalid(format!(
                 "name 1 to {HOSTS_MAX} hosts, or use --all: hosts={}",
@@ -151,7 +151,7 @@ impl Hosts {
                     expires_ms: unix_ms() + TOKEN_LIFE_MS,
                     is_used: false,
                 };
-                Ok(Invited { host, token, invitation, addresses })
+                Ok(Invitee { host, token, invitation, addresses })
             };
             hosts.into_iter().map(invite).collect::<Result<_, Refusal>>()
         })?;

@@ -5,7 +5,7 @@ use super::keyring::{self, Keys};
 use super::{Hosts, log, policy};
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
-use crate::ops::hosts::key_client::Holder;
+use crate::ops::hosts::key_client::KeyClient;
 use crate::ops::trust_plan;
 use crate::ops::trust_plan::internal;
 use crate::state::hosts::{HostCommand, Plain, Register};
@@ -21,7 +21,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How often the duties are looked at. A revocation should take about a second in all.
+/// How often the jobs are looked at. A revocation should take about a second in all.
 pub(super) const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// How often other servers are asked for keys.
 const ASK_EVERY: Duration = Duration::from_secs(1);
@@ -39,9 +39,9 @@ const GRACE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_sec
 
 /// What is kept between two rounds of asking for keys.
 #[derive(Default)]
-struct Asking {
+struct KeyFetchState {
     /// Each other server, and for how many rounds it has lacked the newest key.
-    others: BTreeMap<(MemberId, SocketAddr), (Holder, u32)>,
+    others: BTreeMap<(MemberId, SocketAddr), (KeyClient, u32)>,
     handed_over: Option<Instant>,
 }
 
@@ -72,7 +72,7 @@ impl Hosts {
         Ok(())
     }
 
-    /// Does the duties until the task is aborted.
+    /// Does the jobs until the task is aborted.
     pub async fn keep(self: Arc<Self>) {
         // Apart from the others, because they may wait for a leader, which only the newest policy
         // may let in.
@@ -91,7 +91,7 @@ impl Hosts {
             }
         };
         let asking = async {
-            let mut asking = Asking::default();
+            let mut asking = KeyFetchState::default();
             loop {
                 self.exchange_keys(&mut asking).await;
                 tokio::time::sleep(ASK_EVERY).await;
@@ -240,7 +240,7 @@ impl Hosts {
     /// Fetches the keys that this server lacks. The leader also learns who else lacks the newest.
     /// If it can not get that, because its host has not joined, it lets a server lead that has it:
     /// otherwise no host could ever join.
-    async fn exchange_keys(&self, asking: &mut Asking) {
+    async fn exchange_keys(&self, asking: &mut KeyFetchState) {
         let (trusted, retired) = self.leaderships.meta_log.peek(|state| {
             (Vec::from_iter(state.register().trusted()), state.register().retired.clone())
         });
@@ -257,7 +257,10 @@ impl Hosts {
         };
         asking.others = (others.into_iter())
             .map(|other| {
-                (other, asking.others.remove(&other).unwrap_or_else(|| (Holder::new(other.1), 0)))
+                (
+                    other,
+                    asking.others.remove(&other).unwrap_or_else(|| (KeyClient::new(other.1), 0)),
+                )
             })
             .collect();
         let answers = join_all(asking.others.values().map(|(holder, _)| holder.ask(&wanted))).await;

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 /// What a host gets.
-pub struct Certified {
+pub struct CertificateGrant {
     /// What the certificate says.
     pub host: Host,
     /// The certificate.
@@ -64,10 +64,10 @@ impl Hosts {
         token: &Token,
         key: &PublicKey,
         from: Option<IpAddr>,
-    ) -> Result<Certified, Refusal> {
-        let figures = &context.metrics.hosts;
+    ) -> Result<CertificateGrant, Refusal> {
+        let metrics = &context.metrics.hosts;
         if !context.reports().may_try_token(from, Instant::now()) {
-            figures.refused("rate");
+            metrics.refused("rate");
             return Err(Refusal::no_space(
                 "too many tokens are being tried, try again in a second",
             ));
@@ -85,7 +85,7 @@ impl Hosts {
             state.register().invited(token.secret.hash(), Some(key), unix_ms()).cloned()
         });
         let name = invited.inspect_err(|refusal| {
-            figures.refused("token");
+            metrics.refused("token");
             tracing::warn!(
                 from = from.map(tracing::field::display), %refusal, "a host may not join"
             );
@@ -101,14 +101,14 @@ impl Hosts {
     ///
     /// # Errors
     /// `Precondition` if that is not due; `Unavailable` without the authority's key, or during the
-    /// census of a restore.
+    /// inventory of a restore.
     pub async fn renew(
         &self,
         context: &Context,
         name: HostName,
         shown: Generation,
         key: &PublicKey,
-    ) -> Result<Certified, Refusal> {
+    ) -> Result<CertificateGrant, Refusal> {
         // The backup may not know that this host was removed.
         context.meta_log.peek(|state| state.require_recovered())?;
         let signing = signing(&*self.renewer(context)?, key);
@@ -123,7 +123,7 @@ impl Hosts {
         name: HostName,
         key: &PublicKey,
         cause: &'static str,
-    ) -> Result<Certified, Refusal> {
+    ) -> Result<CertificateGrant, Refusal> {
         let found = context.meta_log.peek(|state| {
             let row = state.register().hosts.get(&name)?;
             let issued =
@@ -143,6 +143,6 @@ impl Hosts {
             host = %host.name, generation = %host.generation, cause, "host gets a certificate"
         );
         self.apply_policy();
-        Ok(Certified { host, certificate, policy })
+        Ok(CertificateGrant { host, certificate, policy })
     }
 }

@@ -12,9 +12,9 @@ use std::time::Duration;
 const LIMIT: Duration = Duration::from_secs(1);
 
 /// The connection to another server that may have keys.
-pub(crate) struct Holder(Leader);
+pub(crate) struct KeyClient(Leader);
 
-impl Holder {
+impl KeyClient {
     pub(crate) fn new(address: SocketAddr) -> Self {
         // Its answers list no addresses, so calls stay with this server.
         Self(Leader::new(vec![address.to_string()], LIMIT))

@@ -2,11 +2,11 @@
 //! for it.
 
 use super::certificates::signing;
-use super::{Certified, Hosts, log, worker_role};
+use super::{CertificateGrant, Hosts, log, worker_role};
 use crate::clock::unix_ms;
 use crate::config::Config;
 use crate::ops::context::Context;
-use crate::ops::soft_state::host_reports::{Shown, outward};
+use crate::ops::soft_state::host_reports::{HostCertificate, outward};
 use crate::state::hosts::{HostCommand, Register};
 use anyhow::{Context as _, ensure};
 use spline_trust::{Credentials, DEFAULT_DIR, HostName, Role, Settings, Trust, TrustError};
@@ -55,9 +55,9 @@ pub(super) fn free_name(register: &Register, hostname: &str, own: &[IpAddr]) -> 
 
 impl Hosts {
     /// This host's certificate, if the cluster accepts it.
-    pub(super) fn own_certificate(&self) -> Option<Shown> {
+    pub(super) fn own_certificate(&self) -> Option<HostCertificate> {
         let own = self.trust.credentials()?;
-        let shown = Shown {
+        let shown = HostCertificate {
             host: own.host().name.clone(),
             generation: own.host().generation,
             issuer: own.issuer(),
@@ -145,7 +145,8 @@ impl Hosts {
             )
             .await?;
         }
-        let Certified { certificate, policy, .. } = self.sign(context, name, &public, "own")?;
+        let CertificateGrant { certificate, policy, .. } =
+            self.sign(context, name, &public, "own")?;
         let (dir, trust, servers) = (dir.clone(), self.trust.clone(), self.servers());
         let is_named = !self.address.ip().is_unspecified();
         Ok(spawn_blocking(move || {

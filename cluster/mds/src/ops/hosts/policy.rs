@@ -44,7 +44,7 @@ pub fn of(state: &MetaState) -> Policy {
 pub fn later(state: &MetaState, kept: &Policy) -> Option<Later> {
     let mut later = Later::of(kept);
     later.lowest.retain(|_, lowest| lowest.get() < GENERATION_MAX);
-    // Also ids that the backup does not know: without a host they are refused, and the census needs
+    // Also ids that the backup does not know: without a host they are refused, and the inventory needs
     // them.
     later.owners = later
         .owners

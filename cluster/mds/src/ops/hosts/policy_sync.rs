@@ -3,7 +3,7 @@
 use super::{Hosts, log, policy};
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
-use crate::ops::soft_state::host_reports::{Report, Shown};
+use crate::ops::soft_state::host_reports::{HostCertificate, Report};
 use crate::state::hosts::{HostCommand, Issued, Register, Signing};
 use crate::state::refusal::Refusal;
 use spline_rpc::caller::Who;
@@ -27,7 +27,7 @@ pub struct Orders {
 
 /// What a reported certificate means to the register.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum CertificateStatus {
     /// Nothing new.
     Known,
     /// It is in use from now on.
@@ -38,19 +38,19 @@ pub(super) enum Standing {
 
 /// `proven` is the certificate of the connection, which may be older than the one that the process
 /// has by now.
-pub(super) fn standing(
+pub(super) fn certificate_status(
     register: &Register,
-    shown: &Shown,
+    shown: &HostCertificate,
     proven: Option<&Host>,
     now_ms: u64,
-) -> Standing {
+) -> CertificateStatus {
     let row = register.hosts.get(&shown.host);
     let used = |issued, roles| {
-        Standing::New(Box::new(HostCommand::Used(shown.host.clone(), issued, roles)))
+        CertificateStatus::New(Box::new(HostCommand::Used(shown.host.clone(), issued, roles)))
     };
     if let Some(row) = row {
         if shown.generation < row.lowest || Some(shown.generation) <= row.generation() {
-            return Standing::Known;
+            return CertificateStatus::Known;
         }
         if let Some(offered) =
             row.offered.as_ref().filter(|offered| offered.generation == shown.generation)
@@ -61,11 +61,11 @@ pub(super) fn standing(
     let Some(proven) =
         proven.filter(|host| host.name == shown.host && host.generation == shown.generation)
     else {
-        return Standing::Known;
+        return CertificateStatus::Known;
     };
     // An offer that a later one has overtaken, or a certificate from after the backup.
     if register.restored.is_none() && row.is_none_or(|row| row.issued < shown.generation) {
-        return Standing::NeverIssued;
+        return CertificateStatus::NeverIssued;
     }
     let signing = Signing { key: None, issuer: shown.issuer, at_ms: now_ms };
     used(Issued { generation: shown.generation, signing }, proven.roles.clone())
@@ -85,9 +85,11 @@ impl Hosts {
     ) -> Result<Orders, Refusal> {
         context.ensure_newest()?;
         let revision = report.revision;
-        let is_witness = who.address.is_none()
+        let may_report_policy = who.address.is_none()
             || who.host.as_ref().is_some_and(|host| host.roles.contains(&Role::Chunkserver));
-        if is_witness && context.meta_log.peek(|state| state.register().wants_policy(revision)) {
+        if may_report_policy
+            && context.meta_log.peek(|state| state.register().wants_policy(revision))
+        {
             let Some(kept) = kept else {
                 return Ok(Orders { send_policy: true, ..Orders::default() });
             };
@@ -111,9 +113,10 @@ impl Hosts {
             context.reports().note(report, Instant::now());
         }
         let policy = context.meta_log.peek(|state| {
-            // Until the census ends, the backup's policy may let in whom the caller's keeps out.
-            let is_early =
-                state.is_recovering() && !is_witness && state.register().wants_policy(revision);
+            // Until the inventory ends, the backup's policy may let in whom the caller's keeps out.
+            let is_early = state.is_recovering()
+                && !may_report_policy
+                && state.register().wants_policy(revision);
             (state.register().revision > revision && !is_early).then(|| policy::of(state))
         });
         Ok(Orders { policy, renew, send_policy: false })
@@ -134,14 +137,19 @@ impl Hosts {
     }
 
     /// Notes the use of a certificate, and returns whether it is to be renewed.
-    async fn judge(&self, context: &Context, who: &Who, shown: &Shown) -> Result<bool, Refusal> {
+    async fn judge(
+        &self,
+        context: &Context,
+        who: &Who,
+        shown: &HostCertificate,
+    ) -> Result<bool, Refusal> {
         match context
             .meta_log
-            .peek(|state| standing(state.register(), shown, who.host.as_ref(), unix_ms()))
+            .peek(|state| certificate_status(state.register(), shown, who.host.as_ref(), unix_ms()))
         {
-            Standing::Known => {}
-            Standing::New(command) => log(context, *command).await?,
-            Standing::NeverIssued => {
+            CertificateStatus::Known => {}
+            CertificateStatus::New(command) => log(context, *command).await?,
+            CertificateStatus::NeverIssued => {
                 let from = who.address.unwrap_or(self.address.ip());
                 context
                     .reports()

@@ -4,10 +4,10 @@ mod closing;
 mod restoring;
 mod workers;
 
-use super::policy_sync::{Standing, standing};
+use super::policy_sync::{CertificateStatus, certificate_status};
 use super::{keyring, own_certificate, policy};
 use crate::condition::Condition;
-use crate::ops::soft_state::host_reports::{Process, Report, Reports, Shown};
+use crate::ops::soft_state::host_reports::{HostCertificate, Process, Report, Reports};
 use crate::ops::trust_plan::{self, View};
 use crate::state::MetaState;
 use crate::state::command::Command;
@@ -135,7 +135,7 @@ impl Lab {
 
     /// The report of a process that knows the policy. Generation 0: it has no certificate.
     fn report(&self, host: u8, kind: &str, generation: u64) -> Report {
-        let shown = Shown {
+        let shown = HostCertificate {
             host: name(host),
             generation: Generation::new(generation),
             issuer: self.signing(0).issuer,
@@ -155,8 +155,8 @@ impl Lab {
 
     fn hear(&mut self, number: u8, kind: &str, generation: u64) {
         let report = self.report(number, kind, generation);
-        if let Some(Standing::New(command)) =
-            (generation > 0).then(|| self.standing(number, generation, generation))
+        if let Some(CertificateStatus::New(command)) =
+            (generation > 0).then(|| self.certificate_status(number, generation, generation))
         {
             self.must(*command);
         }
@@ -164,9 +164,9 @@ impl Lab {
         self.pass(0);
     }
 
-    fn standing(&self, number: u8, told: u64, proven: u64) -> Standing {
+    fn certificate_status(&self, number: u8, told: u64, proven: u64) -> CertificateStatus {
         let shown = self.report(number, "gateway", told).shown.expect("a certificate");
-        standing(self.state.register(), &shown, Some(&host(number, proven)), self.now_ms)
+        certificate_status(self.state.register(), &shown, Some(&host(number, proven)), self.now_ms)
     }
 
     fn row(&self, host: u8) -> &HostRow {
@@ -300,10 +300,10 @@ fn a_removed_host_stays_out_when_its_name_is_used_again() {
 fn a_certificate_that_was_never_issued_is_not_taken_over() {
     let lab = Lab::with(&[2]);
     assert_eq!(
-        [lab.standing(2, 5, 5), lab.standing(9, 1, 1)],
-        [Standing::NeverIssued, Standing::NeverIssued]
+        [lab.certificate_status(2, 5, 5), lab.certificate_status(9, 1, 1)],
+        [CertificateStatus::NeverIssued, CertificateStatus::NeverIssued]
     );
-    assert_eq!(lab.standing(2, 5, 1), Standing::Known, "a claim proves nothing");
+    assert_eq!(lab.certificate_status(2, 5, 1), CertificateStatus::Known, "a claim proves nothing");
 }
 
 #[test]

@@ -117,7 +117,7 @@ impl View<'_> {
 
 impl Hosts {
     /// Makes `worker` a role of its own now, after the level was raised. If this fails, the
-    /// leader's duties do it.
+    /// leader's jobs do it.
     pub async fn introduce_worker_role(&self, context: &Context) {
         if context.view(|view| is_due(view.state) && view.worker_role().is_none()) {
             context.settle().await;

@@ -27,8 +27,12 @@ pub(crate) fn claims(
     let is_new = |(id, epoch): &&(VolumeId, Epoch)| {
         state.volume(*id).is_some_and(|volume| state.may_claim(volume, *epoch))
     };
-    let claim =
-        |&(volume, epoch): &_| Claim { volume, epoch, gateway: gateway.clone(), testimony: None };
+    let claim = |&(volume, epoch): &_| Claim {
+        volume,
+        epoch,
+        gateway: gateway.clone(),
+        recovery_report: None,
+    };
     sessions.iter().filter(is_new).map(claim).collect()
 }
 
@@ -65,7 +69,7 @@ pub(crate) fn may_allocate(
 ) -> Result<(), Refusal> {
     let Some(volume) = state.volume(id) else { return state.require_recovered() };
     let is_heard = volume.writer == Some(Writer::Heard) && volume.epoch == epoch;
-    if recovery.meanwhile(state, |census| is_heard && census.vouches(state, id, epoch))
+    if recovery.meanwhile(state, |inventory| is_heard && inventory.vouches(state, id, epoch))
         == Some(false)
     {
         return state.require_recovered();

@@ -3,11 +3,11 @@
 mod snapshots;
 
 use super::sessions;
-use crate::ops::address_book::Place;
-use crate::ops::soft_state::inventory::{Census, Holdings, Inventory};
+use crate::ops::address_book::PeerAddress;
+use crate::ops::soft_state::inventory::{Holdings, Inventory, ReplicaInventory};
 use crate::ops::soft_state::recovery::Recovery;
 use crate::state::MetaState;
-use crate::state::command::recovery::{Claim, Group, Step, Testimony};
+use crate::state::command::recovery::{Claim, Group, RecoveryReport, Step};
 use crate::state::command::{Answer, Command};
 use crate::state::key::Key;
 use crate::state::record::Volume;
@@ -27,11 +27,15 @@ type Data = (u64, u64, u32, u64);
 /// epoch 5. Volume 1 was deleted.
 struct Rig {
     state: MetaState,
-    census: Census,
+    inventory: Inventory,
 }
 
-fn place(id: u32) -> Place {
-    Place { id: ChunkserverId::new(id), address: format!("h:{id}"), store_uuid: id.to_string() }
+fn place(id: u32) -> PeerAddress {
+    PeerAddress {
+        id: ChunkserverId::new(id),
+        address: format!("h:{id}"),
+        store_uuid: id.to_string(),
+    }
 }
 
 /// What chunkserver 4 tells as the leader of a copyset. It has replaced chunkserver 1.
@@ -47,7 +51,7 @@ fn leader(copyset: u32, data: &[Data]) -> Holdings {
         zone: "z1".to_owned(),
         book: [2, 3, 4].map(place).into(),
         replicas: vec![(copyset, members[2], true)],
-        inventories: vec![Inventory {
+        inventories: vec![ReplicaInventory {
             group,
             is_complete: true,
             is_joint: false,
@@ -60,15 +64,15 @@ fn leader(copyset: u32, data: &[Data]) -> Holdings {
 }
 
 /// A gateway that has a volume of 3 GiB open, whose segment 1 lies in these copysets.
-fn testimony(volume: u64, epoch: u64, name: &str, turns: &[u32]) -> Step {
-    let testimony = Some(Testimony {
+fn recovery_report(volume: u64, epoch: u64, name: &str, stripe: &[u32]) -> Step {
+    let recovery_report = Some(RecoveryReport {
         name: name.parse().expect("a name"),
         size: 3 * SEGMENT_BYTES,
         block_size: BlockSize::B512,
         on_unavailable: OnUnavailable::Wait,
         limits: VolumeLimits::NONE,
         run_since: Epoch::new(epoch),
-        segments: [(1, turns.to_vec())].into(),
+        segments: [(1, stripe.to_vec())].into(),
         era: Era::FIRST,
         layers: Vec::new(),
     });
@@ -76,7 +80,7 @@ fn testimony(volume: u64, epoch: u64, name: &str, turns: &[u32]) -> Step {
         volume: VolumeId::new(volume),
         epoch: Epoch::new(epoch),
         gateway: "g".into(),
-        testimony,
+        recovery_report,
     }])
 }
 
@@ -112,7 +116,7 @@ impl Rig {
         let rows = rows.chain(more.iter().map(|(key, row)| (*key, row.clone().into_bytes())));
         let mut state = MetaState::from_rows(rows).expect("sound");
         state.begin_recovery(1);
-        Self { state, census: Census::default() }
+        Self { state, inventory: Inventory::default() }
     }
 
     /// Applies a step, and goes on with what a restart would find in the tables.
@@ -129,11 +133,11 @@ impl Rig {
 
     fn hear(&mut self, holdings: Holdings) {
         holdings.steps(&self.state, 1).into_iter().for_each(|step| self.log(step));
-        self.census.add(holdings);
+        self.inventory.add(holdings);
     }
 
     fn conclude(&mut self) {
-        std::mem::take(&mut self.census)
+        std::mem::take(&mut self.inventory)
             .conclude(&self.state, 1)
             .into_iter()
             .for_each(|step| self.log(step));
@@ -165,7 +169,7 @@ impl Rig {
     }
 
     fn missing(&self) -> (Vec<u32>, usize) {
-        let missing = self.census.missing(&self.state);
+        let missing = self.inventory.missing(&self.state);
         (missing.copysets.iter().map(|id| id.get()).collect(), missing.servers.len())
     }
 }
@@ -173,16 +177,16 @@ impl Rig {
 proptest! {
     #[test]
     fn every_chunk_with_data_keeps_its_copyset(
-        turns in proptest::collection::vec(1u32..5, 1..=64),
+        stripe in proptest::collection::vec(1u32..5, 1..=64),
         written in prop_oneof![1u64.., (0..64).prop_map(|chunk| 1u64 << chunk)],
         // A gateway tells before any of the four copysets, before or after the end, or never.
         tells_at in 0u32..8,
         volume in 2u64..4,
     ) {
-        let (mut rig, truth) = (Rig::new(), turns.iter().copied().cycle().take(64).collect::<Vec<_>>());
+        let (mut rig, truth) = (Rig::new(), stripe.iter().copied().cycle().take(64).collect::<Vec<_>>());
         for moment in 1..=6 {
             if moment == tells_at {
-                rig.log(testimony(volume, 7, "b", &turns));
+                rig.log(recovery_report(volume, 7, "b", &stripe));
             }
             let here = (0..64).filter(|chunk| truth[*chunk] == moment).fold(0, |bits, chunk| bits | 1 << chunk);
             match moment {
@@ -237,7 +241,7 @@ fn members_and_chunkservers_follow_the_leaders() {
 }
 
 #[test]
-fn a_census_waits_for_all_who_may_hold_data() {
+fn an_inventory_waits_for_all_who_may_hold_data() {
     let mut rig = Rig::new();
     assert_eq!(rig.missing(), (vec![1], 3));
     rig.hear(leader(1, &[]));
@@ -263,9 +267,9 @@ fn a_deletion_that_one_copyset_knows_reaches_all() {
     first.inventories[0].deleted = [2, 3].map(VolumeId::new).into();
     rig.hear(first);
     rig.hear(leader(2, &[(2, 6, 1, 1), (3, 7, 0, 1), (4, 8, 4, 1)]));
-    rig.log(testimony(1, 3, "deleted-before", &[1]));
+    rig.log(recovery_report(1, 3, "deleted-before", &[1]));
     rig.conclude();
-    rig.log(testimony(3, 7, "deleted-after", &[1]));
+    rig.log(recovery_report(3, 7, "deleted-after", &[1]));
     assert_eq!((rig.names(), rig.volume(4).size), (vec!["found-4"], 5 * SEGMENT_BYTES));
     assert_eq!(
         rig.state.deletions().filter(|(_, left)| left.remaining.contains_key(&2)).count(),
@@ -276,22 +280,22 @@ fn a_deletion_that_one_copyset_knows_reaches_all() {
 #[test]
 fn an_open_volume_takes_its_name_from_one_that_had_it() {
     let mut rig = Rig::new();
-    rig.log(testimony(4, 7, "found-2", &[1]));
-    rig.log(testimony(3, 7, "a", &[1]));
+    rig.log(recovery_report(4, 7, "found-2", &[1]));
+    rig.log(recovery_report(3, 7, "a", &[1]));
     assert_eq!([2, 3].map(|id| rig.volume(id).name.as_str()), ["found-2-2", "a"]);
 }
 
 #[test]
 fn only_the_newest_session_counts() {
     let mut rig = Rig::new();
-    rig.log(testimony(2, 6, "a", &[1]));
+    rig.log(recovery_report(2, 6, "a", &[1]));
     let vouches =
-        |rig: &Rig, epoch| rig.census.vouches(&rig.state, VolumeId::new(2), Epoch::new(epoch));
+        |rig: &Rig, epoch| rig.inventory.vouches(&rig.state, VolumeId::new(2), Epoch::new(epoch));
     assert!(!vouches(&rig, 6), "no copyset has answered");
     rig.hear(leader(1, &[(2, 7, 2, 1)]));
     assert!(!vouches(&rig, 6) && vouches(&rig, 7));
     rig.conclude();
-    rig.log(testimony(2, 6, "a", &[1]));
+    rig.log(recovery_report(2, 6, "a", &[1]));
     assert_eq!(
         (rig.volume(2).session.is_some(), rig.state.segment_count(VolumeId::new(2))),
         (false, 3)
@@ -312,7 +316,7 @@ fn an_unheard_writer_is_counted_again_and_is_too_late_after_an_open() {
         (Some(Writer::Unheard), &[1, 2, 1][..])
     );
     rig.open(2).expect("opens");
-    rig.log(testimony(2, 6, "a", &[1, 2, 2]));
+    rig.log(recovery_report(2, 6, "a", &[1, 2, 2]));
     assert_eq!(rig.segment(2)[..3], [1, 2, 1]);
 }
 
@@ -342,7 +346,7 @@ fn guests_wait_for_what_can_not_be_decided_yet() {
     rig.log(Step::Claims(sessions::claims(&rig.state, &"g".into(), &[(later, Epoch::new(7))])));
     assert!(rig.volume(3).session.is_some());
     assert_eq!(allocates(&rig), Err(RefusalKind::Unavailable), "the size is unknown");
-    rig.log(testimony(3, 7, "b", &[1]));
+    rig.log(recovery_report(3, 7, "b", &[1]));
     assert_eq!((allocates(&rig), rig.names()), (Ok(()), vec!["a", "b"]));
 }
 
@@ -393,7 +397,7 @@ fn a_loss_names_the_volumes_that_a_last_replica_knows() {
     let mut last = leader(2, &[(3, 7, 0, 1)]);
     last.inventories[0].is_complete = false;
     rig.hear(last);
-    let loss = rig.census.loss(&rig.state, &[]);
+    let loss = rig.inventory.loss(&rig.state, &[]);
     assert_eq!(loss.hurt.iter().map(ToString::to_string).collect::<Vec<_>>(), ["found-3"]);
     assert_eq!(
         loss.at_risk.iter().map(ToString::to_string).collect::<Vec<_>>(),

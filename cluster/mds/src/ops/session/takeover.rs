@@ -4,7 +4,7 @@
 //! ignores the source's lease and begins a new run, so the source can not resume
 //! (`no_late_duplicate`).
 
-use super::{Opened, Sessions, on_record};
+use super::{OpenedSession, Sessions, on_record};
 use crate::ops::recovery::sessions as restored;
 use crate::ops::soft_state::waiters::may_follow;
 use crate::state::MetaState;
@@ -29,7 +29,7 @@ impl Sessions {
         known: Option<VolumeId>,
         number: u64,
         segments_known: Option<u32>,
-    ) -> Result<Opened, Refusal> {
+    ) -> Result<OpenedSession, Refusal> {
         let check = |state: &MetaState, volume: &Volume| {
             self.may_wait(state, volume, gateway, seen)?;
             self.context.waiters().grant(volume, gateway, number, Instant::now())
@@ -56,7 +56,7 @@ impl Sessions {
         gateway: &Gateway,
         seen: Option<Epoch>,
         known: Option<VolumeId>,
-    ) -> Result<Opened, Refusal> {
+    ) -> Result<OpenedSession, Refusal> {
         let check = |state: &MetaState, volume: &Volume| {
             self.may_wait(state, volume, gateway, seen)?;
             self.context.waiters().note_takeover(volume, Instant::now());

@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 use std::sync::PoisonError;
 use std::time::Instant;
 
-/// Most snapshots that one command buries. Each may change the list of a volume, and other commands
+/// Most snapshots that one command garbage-collects. Each may change the list of a volume, and other commands
 /// wait meanwhile.
-const BURIED_MAX: usize = 1024;
+const COLLECTED_MAX: usize = 1024;
 /// Most orders in the answer to a heartbeat. The command that records them then stays below 1 MiB.
 /// The report that they are done comes at once, and gets the next ones.
 const ORDERS_MAX: usize = 256;
@@ -47,7 +47,7 @@ impl Snapshots {
             }
             self.context.leases().forget(volume, epoch);
         }
-        self.bury().await;
+        self.garbage_collect().await;
     }
 
     /// The provisional volumes that nobody has held for a lease.
@@ -70,19 +70,19 @@ impl Snapshots {
     }
 
     /// If it fails, the next tick tries again.
-    pub(super) async fn bury(&self) {
-        let _one = self.burying.lock().await;
+    pub(super) async fn garbage_collect(&self) {
+        let _one = self.collecting.lock().await;
         let dead = self.context.meta_log.peek(|state| {
             let unneeded = state.snapshots().loose().filter(|id| state.needs(*id).next().is_none());
             let (hidden, mut dead): (Vec<_>, Vec<_>) =
                 unneeded.partition(|id| state.snapshots().ready(*id).is_ok());
-            dead.retain(|id| !self.board.is_taken(id.volume));
-            dead.truncate(BURIED_MAX);
-            dead.extend(self.readers().doom(hidden, BURIED_MAX - dead.len(), Instant::now()));
+            dead.retain(|id| !self.coordinator.is_taken(id.volume));
+            dead.truncate(COLLECTED_MAX);
+            dead.extend(self.readers().doom(hidden, COLLECTED_MAX - dead.len(), Instant::now()));
             dead
         });
         if !dead.is_empty()
-            && let Err(refusal) = self.log(SnapshotCommand::Bury(dead)).await
+            && let Err(refusal) = self.log(SnapshotCommand::GarbageCollect(dead)).await
         {
             tracing::warn!(%refusal, "could not remove snapshots that nothing needs");
         }

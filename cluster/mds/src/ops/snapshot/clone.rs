@@ -4,7 +4,7 @@ use super::{Origin, Reader, Snapshots};
 use crate::clock::unix_ms;
 use crate::ops::volume::{VolumeInfo, check_count, check_name, check_size, no_such_volume};
 use crate::state::MetaState;
-use crate::state::command::snapshots::{NewClone, SnapshotCommand, Turns};
+use crate::state::command::snapshots::{NewClone, SnapshotCommand, Stripe};
 use crate::state::record::Volume;
 use crate::state::record::snapshots::{SegmentSet, SnapshotId, Source};
 use crate::state::refusal::{Refusal, RefusalKind};
@@ -16,7 +16,7 @@ use std::time::Instant;
 const PLACES_MAX: usize = 256;
 
 /// What a caller has asked for.
-struct Asked<'a> {
+struct CloneRequest<'a> {
     source: Source,
     /// The source's volume.
     parent: Volume,
@@ -42,7 +42,7 @@ impl Snapshots {
         let meta_log = &self.context.meta_log;
         let (source, parent) = meta_log.peek(|state| source(state, of))?;
         size.iter().try_for_each(|size| check_size(*size, parent.block_size))?;
-        let asked = Asked { source, parent, name, size };
+        let asked = CloneRequest { source, parent, name, size };
         let existed = meta_log.peek(|state| existing(state, &asked))?.is_some()
             || match self.add_clone(&asked).await {
                 // The same request may have come twice at once.
@@ -55,7 +55,7 @@ impl Snapshots {
         Ok((self.volumes.get_by_id(id).await?, existed))
     }
 
-    async fn add_clone(&self, asked: &Asked<'_>) -> Result<(), Refusal> {
+    async fn add_clone(&self, asked: &CloneRequest<'_>) -> Result<(), Refusal> {
         self.context.meta_log.peek(check_count)?;
         if let Source::Snapshot(id) = asked.source {
             return self.add_over(id, asked).await;
@@ -73,7 +73,7 @@ impl Snapshots {
         added
     }
 
-    async fn add_over(&self, id: SnapshotId, asked: &Asked<'_>) -> Result<(), Refusal> {
+    async fn add_over(&self, id: SnapshotId, asked: &CloneRequest<'_>) -> Result<(), Refusal> {
         let layer = self.context.meta_log.peek(|state| state.as_layer(id))?;
         let clone = NewClone {
             name: asked.name.clone(),
@@ -93,7 +93,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// As for any new segment.
-    pub fn place(&self, segments: &SegmentSet) -> Result<Vec<Turns>, Refusal> {
+    pub fn place(&self, segments: &SegmentSet) -> Result<Vec<Stripe>, Refusal> {
         let (count, needed) =
             (segments.iter().take(PLACES_MAX).count(), self.context.config.chunkservers_needed());
         let placed = self.context.meta_log.peek(|state| {
@@ -105,7 +105,7 @@ impl Snapshots {
                 Instant::now(),
             )
         });
-        Ok(placed?.into_iter().map(Turns).collect())
+        Ok(placed?.into_iter().map(Stripe).collect())
     }
 }
 
@@ -123,7 +123,7 @@ fn source(state: &MetaState, name: &VolumeName) -> Result<(Source, Volume), Refu
 /// The clone, if it exists as asked.
 fn existing(
     state: &MetaState,
-    Asked { source, name, size, .. }: &Asked<'_>,
+    CloneRequest { source, name, size, .. }: &CloneRequest<'_>,
 ) -> Result<Option<VolumeId>, Refusal> {
     match state.volume_named(name) {
         Some(volume) if volume.lineage.source.as_ref() != Some(source) => {

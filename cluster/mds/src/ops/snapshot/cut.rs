@@ -2,10 +2,10 @@
 //! are ready (`cut_is_a_point`).
 //!
 //! An attempt is void if a session begins or ends meanwhile, or a hold breaks; then the next one
-//! cuts anew. The future may be dropped at any point: `cleanup` buries what it leaves, as it does
+//! cuts anew. The future may be dropped at any point: `cleanup` garbage-collects what it leaves, as it does
 //! after a change of the leader.
 
-use super::cut_coordinator::Turn;
+use super::cut_coordinator::CutPermit;
 use super::{Hold, Reader, SessionEra, Snapshots, if_found, require_heard};
 use crate::clock::unix_ms;
 use crate::ops::volume::no_such_volume;
@@ -54,7 +54,7 @@ pub struct Cut {
 }
 
 /// A volume, and the name for its snapshot.
-type Wanted = (VolumeId, Option<SnapshotName>);
+type CutTarget = (VolumeId, Option<SnapshotName>);
 
 struct Attempt {
     cut: commands::Cut,
@@ -96,8 +96,8 @@ impl Snapshots {
         let (start, meta_log) = (Instant::now(), &self.context.meta_log);
         self.may_change("a snapshot").await?;
         let wanted = meta_log.peek(|state| wanted(state, names, origin))?;
-        let turn = self
-            .board
+        let permit = self
+            .coordinator
             .take(wanted.iter().map(|(volume, _)| *volume).collect(), start + TURN_LIMIT)
             .await;
         let until = Instant::now() + PATIENCE;
@@ -105,7 +105,7 @@ impl Snapshots {
             if let Some(ids) = meta_log.read(|state| existing(state, &wanted)).await?? {
                 return Ok(Cut { ids, existed: true });
             }
-            let turn = turn.as_ref().ok_or_else(|| {
+            let permit = permit.as_ref().ok_or_else(|| {
                 Refusal::unavailable(format!(
                     "an earlier cut still waits for a gateway, try again: names={}",
                     joined(names)
@@ -113,14 +113,14 @@ impl Snapshots {
             })?;
             let attempt = meta_log.peek(|state| self.plan(state, &wanted, origin, force))?;
             let ids: Vec<_> = attempt.cut.parts.iter().map(|part| part.id).collect();
-            let Err(setback) = self.attempt(turn, attempt, force).await else {
+            let Err(setback) = self.attempt(permit, attempt, force).await else {
                 self.context.metrics.snapshots.cut(start.elapsed());
                 tracing::info!(names = joined(names), ?origin, "snapshots cut");
                 return Ok(Cut { ids, existed: false });
             };
-            turn.post(&[]);
+            permit.post(&[]);
             if meta_log.peek(|state| ids.iter().any(|id| state.snapshots().get(*id).is_some())) {
-                self.log(SnapshotCommand::Bury(ids)).await?;
+                self.log(SnapshotCommand::GarbageCollect(ids)).await?;
             }
             self.overcome(setback, force, until).await?;
         }
@@ -166,7 +166,7 @@ impl Snapshots {
     fn plan(
         &self,
         state: &MetaState,
-        wanted: &[Wanted],
+        wanted: &[CutTarget],
         origin: Origin,
         force: bool,
     ) -> Result<Attempt, Refusal> {
@@ -210,7 +210,7 @@ impl Snapshots {
 
     async fn attempt(
         &self,
-        turn: &Turn<'_>,
+        permit: &CutPermit<'_>,
         Attempt { cut, open }: Attempt,
         force: bool,
     ) -> Result<(), Setback> {
@@ -227,7 +227,7 @@ impl Snapshots {
         let steps: &[Hold] =
             if open.len() > 1 { &[Hold::Holding, Hold::Released] } else { &[Hold::None] };
         for hold in steps {
-            self.bring(turn, &open, *hold).await?;
+            self.bring(permit, &open, *hold).await?;
         }
         for part in cut.parts.iter().filter(|part| part.name.is_none()) {
             self.readers().grant(part.id, Reader::Cutter, now());
@@ -236,17 +236,24 @@ impl Snapshots {
     }
 
     /// Brings all sessions to the next era, with this hold.
-    async fn bring(&self, turn: &Turn<'_>, open: &[Part], hold: Hold) -> Result<(), Setback> {
+    async fn bring(
+        &self,
+        permit: &CutPermit<'_>,
+        open: &[Part],
+        hold: Hold,
+    ) -> Result<(), Setback> {
         let order = |part: &Part| SessionEra {
             volume: part.id.volume,
             epoch: part.epoch,
             era: part.next_era(),
             hold,
         };
-        turn.post(&open.iter().map(order).collect::<Vec<_>>());
-        let mut listener = self.board.listen(open.iter().map(|part| part.id.volume).collect());
+        permit.post(&open.iter().map(order).collect::<Vec<_>>());
+        let mut listener =
+            self.coordinator.listen(open.iter().map(|part| part.id.volume).collect());
         let is_awaited = |part: &&Part| {
-            turn.answer(part.id.volume)
+            permit
+                .answer(part.id.volume)
                 .is_none_or(|answer| (answer, hold) == (Hold::Holding, Hold::Released))
         };
         let until = Instant::now() + PATIENCE;
@@ -264,7 +271,7 @@ impl Snapshots {
             }
             listener.next(Instant::now() + LOOK_EVERY).await;
         }
-        match open.iter().find(|part| turn.answer(part.id.volume) != Some(hold)) {
+        match open.iter().find(|part| permit.answer(part.id.volume) != Some(hold)) {
             None => Ok(()),
             Some(part) => Err(Setback::Void(format!(
                 "a gateway did not hold its guest until the slowest one had cut: name={}",
@@ -280,14 +287,18 @@ impl Snapshots {
     pub async fn follow(&self, sessions: &[SessionEra]) -> Result<Vec<SessionEra>, Refusal> {
         self.context.ensure_newest()?;
         let until = Instant::now() + FOLLOW_LIMIT;
-        let mut listener = self.board.listen(sessions.iter().map(|told| told.volume).collect());
+        let mut listener =
+            self.coordinator.listen(sessions.iter().map(|told| told.volume).collect());
         loop {
             let orders: Vec<_> = self.context.meta_log.peek(|state| {
                 let era = |told: &SessionEra| {
                     let volume = state.volume(told.volume).filter(|_| !state.is_recovering())?;
                     (volume.epoch == told.epoch).then_some(volume.lineage.era)
                 };
-                sessions.iter().filter_map(|told| self.board.follow(*told, era(told))).collect()
+                sessions
+                    .iter()
+                    .filter_map(|told| self.coordinator.follow(*told, era(told)))
+                    .collect()
             });
             if !orders.is_empty() || listener.next(until).await.is_none() {
                 return Ok(orders);
@@ -307,7 +318,7 @@ fn may_answer(state: &MetaState, part: &Part) -> Result<(), Refusal> {
             state.title(part.id)
         )));
     }
-    // The next leadership has buried it. Gateways call that one, so their silence here means nothing.
+    // The next leadership has garbage-collected it. Gateways call that one, so their silence here means nothing.
     state
         .snapshots()
         .get(part.id)
@@ -315,7 +326,11 @@ fn may_answer(state: &MetaState, part: &Part) -> Result<(), Refusal> {
         .ok_or_else(|| Refusal::unavailable("the leader's term ended during the cut, try again"))
 }
 
-fn wanted(state: &MetaState, names: &[VolumeName], origin: Origin) -> Result<Vec<Wanted>, Refusal> {
+fn wanted(
+    state: &MetaState,
+    names: &[VolumeName],
+    origin: Origin,
+) -> Result<Vec<CutTarget>, Refusal> {
     if !(1..=GROUP_MAX).contains(&names.len()) {
         return Err(Refusal::invalid(format!(
             "name 1 to {GROUP_MAX} snapshots for one cut: count={}",
@@ -348,8 +363,8 @@ fn wanted(state: &MetaState, names: &[VolumeName], origin: Origin) -> Result<Vec
 }
 
 /// The wanted snapshots, if an earlier cut has made them all.
-fn existing(state: &MetaState, wanted: &[Wanted]) -> Result<Option<Vec<SnapshotId>>, Refusal> {
-    let find = |(volume, name): &Wanted| {
+fn existing(state: &MetaState, wanted: &[CutTarget]) -> Result<Option<Vec<SnapshotId>>, Refusal> {
+    let find = |(volume, name): &CutTarget| {
         state.snapshots().listed_of(*volume).find(|(_, row)| row.name == *name)
     };
     let found: Vec<_> = wanted.iter().filter_map(find).collect();

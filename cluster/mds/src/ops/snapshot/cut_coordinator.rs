@@ -12,7 +12,7 @@ use tokio::sync::broadcast;
 use tokio::time::{Instant, timeout_at};
 
 /// Changes that a listener may lag behind: all of the largest cut. Beyond that it looks at the
-/// board without need.
+/// coordinator without need.
 const NEWS_MAX: usize = 512;
 
 /// Whether a gateway holds back the answers of a volume, for the cut that began its era. In the
@@ -43,20 +43,20 @@ pub struct SessionEra {
 }
 
 #[derive(Default)]
-struct Slot {
+struct Entry {
     order: Option<SessionEra>,
     /// The furthest that the session has come in the era of the order. Reports may be late.
     answer: Option<Hold>,
 }
 
 pub(super) struct CutCoordinator {
-    slots: Mutex<HashMap<VolumeId, Slot>>,
+    entries: Mutex<HashMap<VolumeId, Entry>>,
     news: broadcast::Sender<VolumeId>,
 }
 
 impl Default for CutCoordinator {
     fn default() -> Self {
-        Self { slots: Mutex::default(), news: broadcast::Sender::new(NEWS_MAX) }
+        Self { entries: Mutex::default(), news: broadcast::Sender::new(NEWS_MAX) }
     }
 }
 
@@ -66,25 +66,25 @@ impl CutCoordinator {
         &self,
         volumes: BTreeSet<VolumeId>,
         until: Instant,
-    ) -> Option<Turn<'_>> {
+    ) -> Option<CutPermit<'_>> {
         let mut listener = self.listen(volumes.clone());
         while !self.try_take(&volumes) {
             listener.next(until).await?;
         }
-        Some(Turn { board: self, volumes })
+        Some(CutPermit { coordinator: self, volumes })
     }
 
     fn try_take(&self, volumes: &BTreeSet<VolumeId>) -> bool {
-        let mut slots = self.slots();
-        let are_free = volumes.iter().all(|volume| !slots.contains_key(volume));
+        let mut entries = self.entries();
+        let are_free = volumes.iter().all(|volume| !entries.contains_key(volume));
         if are_free {
-            slots.extend(volumes.iter().map(|volume| (*volume, Slot::default())));
+            entries.extend(volumes.iter().map(|volume| (*volume, Entry::default())));
         }
         are_free
     }
 
     pub(super) fn is_taken(&self, volume: VolumeId) -> bool {
-        self.slots().contains_key(&volume)
+        self.entries().contains_key(&volume)
     }
 
     /// Notes how a session is, and tells how it is to be instead. `era` is the volume's, if the
@@ -92,18 +92,18 @@ impl CutCoordinator {
     pub(super) fn follow(&self, told: SessionEra, era: Option<Era>) -> Option<SessionEra> {
         let plain = |era| SessionEra { era, hold: Hold::None, ..told };
         let unhold = (told.hold == Hold::Holding).then_some(plain(told.era));
-        let mut slots = self.slots();
-        let Some(slot) = slots.get_mut(&told.volume) else {
+        let mut entries = self.entries();
+        let Some(entry) = entries.get_mut(&told.volume) else {
             // After a cut that has failed, or a restore.
             return era.filter(|era| *era > told.era).map(plain).or(unhold);
         };
         let Some(order) =
-            slot.order.filter(|order| order.epoch == told.epoch && order.era >= told.era)
+            entry.order.filter(|order| order.epoch == told.epoch && order.era >= told.era)
         else {
             return unhold;
         };
-        if told.era == order.era && slot.answer < Some(told.hold) {
-            slot.answer = Some(told.hold);
+        if told.era == order.era && entry.answer < Some(told.hold) {
+            entry.answer = Some(told.hold);
             self.announce(told.volume);
         }
         (told.era < order.era || (told.hold, order.hold) == (Hold::Holding, Hold::Released))
@@ -120,8 +120,8 @@ impl CutCoordinator {
         let _ = self.news.send(volume);
     }
 
-    fn slots(&self) -> MutexGuard<'_, HashMap<VolumeId, Slot>> {
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+    fn entries(&self) -> MutexGuard<'_, HashMap<VolumeId, Entry>> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -144,36 +144,36 @@ impl Listener {
 }
 
 /// The right to cut some volumes.
-pub(super) struct Turn<'a> {
-    board: &'a CutCoordinator,
+pub(super) struct CutPermit<'a> {
+    coordinator: &'a CutCoordinator,
     volumes: BTreeSet<VolumeId>,
 }
 
-impl Turn<'_> {
+impl CutPermit<'_> {
     /// Replaces the orders, all at once: a gateway gets those for all its volumes in one answer.
     pub(super) fn post(&self, orders: &[SessionEra]) {
-        let mut slots = self.board.slots();
+        let mut entries = self.coordinator.entries();
         for volume in &self.volumes {
             let order = orders.iter().find(|order| order.volume == *volume).copied();
-            let slot = slots.entry(*volume).or_default();
-            let goes_on = slot.order.map(|old| old.era) == order.map(|new| new.era);
-            *slot = Slot { order, answer: slot.answer.filter(|_| goes_on) };
-            self.board.announce(*volume);
+            let entry = entries.entry(*volume).or_default();
+            let goes_on = entry.order.map(|old| old.era) == order.map(|new| new.era);
+            *entry = Entry { order, answer: entry.answer.filter(|_| goes_on) };
+            self.coordinator.announce(*volume);
         }
     }
 
     /// The hold of a session, once it has reached the era of its order.
     pub(super) fn answer(&self, volume: VolumeId) -> Option<Hold> {
-        self.board.slots().get(&volume)?.answer
+        self.coordinator.entries().get(&volume)?.answer
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for CutPermit<'_> {
     fn drop(&mut self) {
-        let mut slots = self.board.slots();
+        let mut entries = self.coordinator.entries();
         for volume in &self.volumes {
-            slots.remove(volume);
-            self.board.announce(*volume);
+            entries.remove(volume);
+            self.coordinator.announce(*volume);
         }
     }
 }

@@ -37,7 +37,7 @@ pub struct Process {
 
 /// The certificate that a process shows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shown {
+pub struct HostCertificate {
     /// Its host.
     pub host: HostName,
     /// Its generation.
@@ -54,7 +54,7 @@ pub struct Report {
     /// The kernel's name of its host.
     pub hostname: Option<HostName>,
     /// Its certificate.
-    pub shown: Option<Shown>,
+    pub shown: Option<HostCertificate>,
     /// The authorities that it trusts.
     pub trusts: Vec<Fingerprint>,
     /// The revision of its policy.
@@ -66,7 +66,7 @@ pub type Suspect = (HostName, Generation, IpAddr);
 
 /// What the leader knows of itself and the other metadata servers.
 #[derive(Clone, Debug, Default)]
-pub struct Own {
+pub struct OwnStatus {
     /// Where others reach it.
     pub address: Option<SocketAddr>,
     /// Its host, if it has a good certificate.
@@ -96,10 +96,10 @@ pub struct Reports {
     /// Since when this leader knows that a generation is in use whose predecessor is still
     /// accepted.
     pub(in crate::ops) used: BTreeMap<(HostName, Generation), Instant>,
-    /// When this leader last saw the census of a restore, or began.
+    /// When this leader last saw the inventory of a restore, or began.
     pub(in crate::ops) recovered: Instant,
     /// The leader.
-    pub own: Own,
+    pub own: OwnStatus,
     tokens: Vec<(Option<IpAddr>, Instant)>,
 }
 

@@ -1,14 +1,14 @@
-//! A census: what chunkservers have told about their replicas, who is missing, and which steps
+//! An inventory: what chunkservers have told about their replicas, who is missing, and which steps
 //! bring the state up to date.
 //!
 //! Called by [`crate::ops::soft_state::recovery::Recovery`]. Pure, and soft state: a new leader counts again. Must never know:
 //! the log, clocks, generated types.
 
 use crate::config::REPLICAS_MAX;
-use crate::ops::address_book::Place;
+use crate::ops::address_book::PeerAddress;
 use crate::state::MetaState;
 use crate::state::command::Command;
-use crate::state::command::recovery::{Covers, Found, Group, Past, Step};
+use crate::state::command::recovery::{Covers, Group, Past, Step, VolumeData};
 use crate::state::record::Writer;
 use crate::state::record::{Chunkserver, Volume};
 use spline_types::{
@@ -25,20 +25,20 @@ const STEP_PASTS: usize = 64;
 #[derive(Clone, Debug)]
 pub struct Holdings {
     /// The chunkserver.
-    pub from: Place,
+    pub from: PeerAddress,
     /// Its zone; empty if none is configured.
     pub zone: String,
     /// The chunkservers that it was told of before the restore.
-    pub book: Vec<Place>,
+    pub book: Vec<PeerAddress>,
     /// All its replicas, each with whether it has ever heard from a leader.
     pub replicas: Vec<(CopysetId, ReplicaId, bool)>,
     /// The content of some of them.
-    pub inventories: Vec<Inventory>,
+    pub inventories: Vec<ReplicaInventory>,
 }
 
 /// What a replica has applied.
 #[derive(Clone, Debug)]
-pub struct Inventory {
+pub struct ReplicaInventory {
     /// Its copyset and members.
     pub group: Group,
     /// It comes from the leader, so no acknowledged write is missing. Others help if the leader
@@ -67,7 +67,7 @@ pub struct Covered {
     pub whole: BTreeMap<u32, u64>,
 }
 
-/// For whom a census waits.
+/// For whom an inventory waits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Missing {
     /// Copysets whose leaders have not answered. Sorted.
@@ -77,13 +77,13 @@ pub struct Missing {
 }
 
 impl Missing {
-    /// Whether the census is complete.
+    /// Whether the inventory is complete.
     pub fn is_empty(&self) -> bool {
         self.copysets.is_empty() && self.servers.is_empty()
     }
 }
 
-/// What it costs to end a census that is not complete.
+/// What it costs to end an inventory that is not complete.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Loss {
     /// Who has not answered.
@@ -103,8 +103,8 @@ struct Stored {
 
 /// The answers so far.
 #[derive(Debug, Default)]
-pub struct Census {
-    heard: BTreeMap<ChunkserverId, Place>,
+pub struct Inventory {
+    heard: BTreeMap<ChunkserverId, PeerAddress>,
     /// Chunkservers in any address book.
     named: BTreeSet<ChunkserverId>,
     /// Copysets with a replica on a chunkserver that was heard, and whether any of these has had a
@@ -129,7 +129,7 @@ impl Holdings {
         if !state.is_recovering() {
             return Vec::new();
         }
-        let row = |place: &Place, zone: &str, has_address: bool| Chunkserver {
+        let row = |place: &PeerAddress, zone: &str, has_address: bool| Chunkserver {
             id: place.id,
             store_uuid: place.store_uuid.clone(),
             address: has_address.then(|| place.address.clone()),
@@ -138,10 +138,10 @@ impl Holdings {
             registered_ms: now_ms,
             ..Chunkserver::default()
         };
-        let owner = |place: &Place| {
+        let owner = |place: &PeerAddress| {
             state.chunkservers().find(|server| server.address.as_ref() == Some(&place.address))
         };
-        let is_new = |place: &&Place| {
+        let is_new = |place: &&PeerAddress| {
             let is_known = state.chunkserver(place.id).is_some() || state.has_forgotten(place.id);
             !is_known && place.id != self.from.id && !place.store_uuid.is_empty()
         };
@@ -163,7 +163,7 @@ impl Holdings {
     }
 }
 
-impl Census {
+impl Inventory {
     /// Adds an answer whose [`Holdings::steps`] are logged. Returns the copysets of that
     /// chunkserver that have not answered.
     pub fn add(&mut self, holdings: Holdings) -> Vec<CopysetId> {
@@ -173,7 +173,7 @@ impl Census {
             *self.held.entry(*copyset).or_default() |= was_led;
             self.last_number = self.last_number.max(replica.number());
         }
-        for Inventory { group, is_complete, is_joint, volumes, deleted, pasts, covers } in
+        for ReplicaInventory { group, is_complete, is_joint, volumes, deleted, pasts, covers } in
             holdings.inventories
         {
             self.last_number =
@@ -224,14 +224,14 @@ impl Census {
     }
 
     /// The chunkservers that have answered.
-    pub fn heard(&self) -> &BTreeMap<ChunkserverId, Place> {
+    pub fn heard(&self) -> &BTreeMap<ChunkserverId, PeerAddress> {
         &self.heard
     }
 
     /// Whether a session is the newest. A newer one would have told its epoch to every copyset of
     /// the volume (`one_writer`).
     pub fn vouches(&self, state: &MetaState, volume: VolumeId, epoch: Epoch) -> bool {
-        let mut copysets = state.segments(volume).flat_map(|(_, segment)| segment.turns());
+        let mut copysets = state.segments(volume).flat_map(|(_, segment)| segment.stripe());
         copysets.any(|copyset| self.has_answered(*copyset))
             && self.volumes.get(&volume).is_none_or(|stored| stored.epoch <= epoch)
     }
@@ -278,7 +278,7 @@ impl Census {
         Missing { copysets: copysets.into_iter().collect(), servers }
     }
 
-    /// The steps that end the census. `replicas` is the setting in effect.
+    /// The steps that end the inventory. `replicas` is the setting in effect.
     pub fn conclude(&self, state: &MetaState, replicas: u32) -> Vec<Step> {
         let (mut steps, mut batch, mut items) = (Vec::new(), Vec::new(), 0);
         for found in self.volumes.iter().flat_map(|(id, stored)| stored.found(state, *id)) {
@@ -323,7 +323,7 @@ impl Census {
         }
     }
 
-    /// What it would cost to end the census now. Tries that on a copy of the state.
+    /// What it would cost to end the inventory now. Tries that on a copy of the state.
     pub fn loss(&self, before: &MetaState, only: &[VolumeId]) -> Loss {
         let missing = self.missing(before);
         let mut state = before.clone();
@@ -332,7 +332,7 @@ impl Census {
             let _ = state.apply(&Command::Recover { step, now_ms: 0 });
         }
         let is_hurt = |volume: &&Volume| {
-            let mut copysets = state.segments(volume.id).flat_map(|(_, segment)| segment.turns());
+            let mut copysets = state.segments(volume.id).flat_map(|(_, segment)| segment.stripe());
             copysets.any(|copyset| missing.copysets.binary_search(copyset).is_ok())
         };
         let is_at_risk = |volume: &&Volume| match volume.writer {
@@ -372,9 +372,9 @@ fn covers(state: &MetaState, volume: VolumeId, told: &BTreeMap<CopysetId, Covere
 
 impl Stored {
     /// What was found of a volume, in pieces that fit a step.
-    fn found(&self, state: &MetaState, volume: VolumeId) -> Vec<Found> {
+    fn found(&self, state: &MetaState, volume: VolumeId) -> Vec<VolumeData> {
         let piece =
-            |segments: &[_]| Found { volume, epoch: self.epoch, segments: segments.to_vec() };
+            |segments: &[_]| VolumeData { volume, epoch: self.epoch, segments: segments.to_vec() };
         if self.segments.is_empty() {
             let is_newer =
                 state.restored().is_some_and(|restored| volume.get() > restored.last_volume);

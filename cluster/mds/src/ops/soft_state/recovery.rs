@@ -2,7 +2,7 @@
 //! counted, and the last catalogue.
 
 use crate::condition::{Condition, Writes};
-use crate::ops::soft_state::inventory::{Census, Missing};
+use crate::ops::soft_state::inventory::{Inventory, Missing};
 use crate::state::MetaState;
 use crate::storage::log::Revision;
 use spline_types::VolumeId;
@@ -12,19 +12,19 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// An open relies on a census that began at most so long ago, because the volume's gateway may have
-/// written since. Enough for the census of a large cluster and the next attempt to open.
+/// An open relies on an inventory that began at most so long ago, because the volume's gateway may have
+/// written since. Enough for the inventory of a large cluster and the next attempt to open.
 const RECOUNT_LIFE: Duration = Duration::from_secs(10);
 
 /// Most ids that a warning names.
 const NAMED_MAX: usize = 8;
 
-/// The census under way.
+/// The inventory under way.
 #[derive(Default)]
 pub(in crate::ops) struct Round {
-    /// Tells answers to this census from older ones. 0: there is none.
+    /// Tells answers to this inventory from older ones. 0: there is none.
     pub(in crate::ops) number: u64,
-    pub(in crate::ops) census: Census,
+    pub(in crate::ops) inventory: Inventory,
     /// The volumes that are counted again.
     pub(in crate::ops) only: Vec<VolumeId>,
     /// Those that wait for the next round.
@@ -79,9 +79,9 @@ impl Recovery {
             .is_some_and(|begun| now.saturating_duration_since(*begun) < RECOUNT_LIFE)
     }
 
-    /// Reads the census while the rows may be out of date; `None` afterwards.
-    pub fn meanwhile<T>(&self, state: &MetaState, look: impl FnOnce(&Census) -> T) -> Option<T> {
-        state.is_recovering().then(|| look(&self.round(state).census))
+    /// Reads the inventory while the rows may be out of date; `None` afterwards.
+    pub fn meanwhile<T>(&self, state: &MetaState, look: impl FnOnce(&Inventory) -> T) -> Option<T> {
+        state.is_recovering().then(|| look(&self.round(state).inventory))
     }
 
     /// Adds the recovery to the condition of the cluster.
@@ -103,7 +103,7 @@ impl Recovery {
     pub(in crate::ops) fn warning(&self, state: &MetaState) -> Option<String> {
         let round = self.round(state);
         let Missing { copysets, servers } =
-            (round.number != 0).then(|| round.census.missing(state))?;
+            (round.number != 0).then(|| round.inventory.missing(state))?;
         let effect = match round.only.len() + round.next.len() {
             0 => "open volumes go on, everything else waits".to_owned(),
             count => format!("the first opening of {count} of the volumes waits"),

@@ -28,7 +28,7 @@ pub enum Question {
 #[derive(Debug)]
 pub struct Reply {
     /// What was listed.
-    pub backups: Vec<Listed>,
+    pub backups: Vec<StoredBackup>,
     /// Where the pinned backup has data.
     pub segments: Vec<SegmentIndex>,
     /// What a test has noticed.
@@ -45,7 +45,7 @@ pub struct Reply {
 
 /// A backup as its store describes it. The fields are those of `VolumeBackup` in `tasks.proto`.
 #[derive(Clone, Debug)]
-pub struct Listed {
+pub struct StoredBackup {
     pub(crate) address: Address,
     pub(crate) volume: String,
     pub(crate) name: String,
@@ -63,7 +63,7 @@ pub struct Listed {
     pub(crate) archived: bool,
 }
 
-impl Listed {
+impl StoredBackup {
     /// Whether all of it can be read at once, as far as is known.
     pub(crate) const fn is_sound(&self) -> bool {
         self.damaged_objects == 0 && !self.archived

@@ -28,7 +28,7 @@ const QUESTIONS_PER_STORE: usize = 256;
 /// it.
 const QUESTIONS_PER_WORKER: usize = 32;
 
-/// A process that carries out tasks.
+/// A process that executes tasks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Worker {
     /// Random, new with each start.
@@ -44,7 +44,7 @@ pub struct Worker {
 struct Member {
     worker: Worker,
     /// Its id in the reserved copyset.
-    seat: ChunkserverId,
+    server_id: ChunkserverId,
     heard: Instant,
     stalls: Stalls,
 }
@@ -58,7 +58,7 @@ pub struct Stalls {
     pub stores: BTreeSet<String>,
 }
 
-struct Asked {
+struct PendingQuestion {
     store: Location,
     question: Question,
     /// The worker that has it, and when that last said so.
@@ -71,7 +71,7 @@ pub struct WorkerRegistry {
     began: Instant,
     members: BTreeMap<u64, Member>,
     attempts: BTreeMap<Attempt, (Instant, Progress)>,
-    questions: BTreeMap<u64, Asked>,
+    questions: BTreeMap<u64, PendingQuestion>,
     last_question: u64,
 }
 
@@ -97,9 +97,10 @@ impl WorkerRegistry {
         now: Instant,
     ) -> Result<(), Refusal> {
         self.members.retain(|_, member| now < member.heard + SILENCE);
-        let is_free =
-            |seat: &ChunkserverId| self.members.values().all(|member| member.seat != *seat);
-        let seat = (self.members.get(&worker.id).map(|member| member.seat))
+        let is_free = |server_id: &ChunkserverId| {
+            self.members.values().all(|member| member.server_id != *server_id)
+        };
+        let server_id = (self.members.get(&worker.id).map(|member| member.server_id))
             .or_else(|| {
                 (0..WORKERS_MAX).map(|number| ChunkserverId::new(u32::MAX - number)).find(is_free)
             })
@@ -108,7 +109,8 @@ impl WorkerRegistry {
                     "too many workers run, stop some: limit={WORKERS_MAX}"
                 ))
             })?;
-        let member = Member { worker: worker.clone(), seat, heard: now, stalls: Stalls::default() };
+        let member =
+            Member { worker: worker.clone(), server_id, heard: now, stalls: Stalls::default() };
         if self.members.insert(worker.id, member).is_none() {
             tracing::info!(address = %worker.address, "a worker has joined");
         }
@@ -151,7 +153,7 @@ impl WorkerRegistry {
     /// The living workers, with their ids in the reserved copyset.
     pub fn living(&self, now: Instant) -> impl Iterator<Item = (ChunkserverId, &Worker)> {
         let living = self.members.values().filter(move |member| now < member.heard + SILENCE);
-        living.map(|member| (member.seat, &member.worker))
+        living.map(|member| (member.server_id, &member.worker))
     }
 
     /// Whether no worker lives, although they have had time to find this leader.
@@ -209,7 +211,8 @@ impl WorkerRegistry {
         }
         let (reply, receiver) = oneshot::channel();
         self.last_question += 1;
-        self.questions.insert(self.last_question, Asked { store, question, holder: None, reply });
+        self.questions
+            .insert(self.last_question, PendingQuestion { store, question, holder: None, reply });
         Ok(receiver)
     }
 
@@ -322,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn the_seats_of_dead_workers_are_used_again() {
+    fn the_server_ids_of_dead_workers_are_used_again() {
         let start = Instant::now();
         let mut worker_registry = WorkerRegistry::new(start);
         assert!(!worker_registry.is_missing(start));
@@ -335,7 +338,9 @@ mod tests {
         );
         worker_registry.hear(&worker(0), &[], start + SILENCE).expect("heard");
         assert_eq!(
-            Vec::from_iter(worker_registry.living(start + SILENCE).map(|(seat, _)| seat.get())),
+            Vec::from_iter(
+                worker_registry.living(start + SILENCE).map(|(server_id, _)| server_id.get())
+            ),
             [u32::MAX]
         );
     }

@@ -8,7 +8,7 @@ use super::Tasks;
 use crate::clock::unix_ms;
 use crate::ops::soft_state::store_query::Question;
 use crate::state::command::tasks::{Ending, TaskCommand};
-use crate::state::record::tasks::{Chore, RowId, Stage};
+use crate::state::record::tasks::{Cleanup, RowId, Stage};
 use crate::state::refusal::Refusal;
 use crate::state::task_table::TaskTable;
 use std::collections::BTreeSet;
@@ -16,8 +16,8 @@ use std::time::Instant;
 
 /// Something that may have to wait, and must not hold up the rest.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::ops) enum Duty {
-    /// The chores and expired backups of a store.
+pub(in crate::ops) enum Job {
+    /// The cleanups and expired backups of a store.
     Tidy(String),
     /// A schedule.
     Run(RowId),
@@ -37,8 +37,8 @@ fn has_failed(task_table: &TaskTable, backup: &str) -> bool {
 }
 
 impl Tasks {
-    /// Does what only needs the log, and returns the duties.
-    pub(in crate::ops) async fn tick(&self) -> Result<Vec<Duty>, Refusal> {
+    /// Does what only needs the log, and returns the jobs.
+    pub(in crate::ops) async fn tick(&self) -> Result<Vec<Job>, Refusal> {
         let (context, now) = (&self.context, Instant::now());
         let workers = context.worker_registry().living(now).count();
         context
@@ -57,7 +57,7 @@ impl Tasks {
         self.keep_up().await?;
         Ok(context.meta_log.peek(|state| {
             let task_table = state.task_table();
-            let stores = task_table.chores.values().map(|chore| &chore.backup.store);
+            let stores = task_table.cleanups.values().map(|cleanup| &cleanup.backup.store);
             let stores: BTreeSet<_> = stores
                 .chain(unpruned(task_table).map(|(_, store)| store))
                 .filter(|store| workers > 0 && !task_table.is_read_only(store))
@@ -65,8 +65,8 @@ impl Tasks {
             stores
                 .into_iter()
                 .cloned()
-                .map(Duty::Tidy)
-                .chain(task_table.due(unix_ms()).into_iter().map(Duty::Run))
+                .map(Job::Tidy)
+                .chain(task_table.due(unix_ms()).into_iter().map(Job::Run))
                 .collect()
         }))
     }
@@ -81,7 +81,7 @@ impl Tasks {
     /// Tries everything, because a failure may concern only one volume. Returns the first failure.
     pub(in crate::ops) async fn tidy(&self, store: &str) -> Result<(), Refusal> {
         let mut needs_sweep = false;
-        let mut result = self.do_chores(store, &mut needs_sweep).await;
+        let mut result = self.run_cleanups(store, &mut needs_sweep).await;
         if needs_sweep {
             self.sweep_soon(store, false).await;
         }
@@ -97,15 +97,15 @@ impl Tasks {
 
     /// Sets `needs_sweep` if it has deleted the parts of a failed backup, or anything in a full
     /// store.
-    pub(super) async fn do_chores(
+    pub(super) async fn run_cleanups(
         &self,
         store: &str,
         needs_sweep: &mut bool,
     ) -> Result<(), Refusal> {
-        let mut chores = self.context.meta_log.peek(|state| state.task_table().chores.clone());
-        chores.retain(|_, chore| chore.backup.store == store);
+        let mut cleanups = self.context.meta_log.peek(|state| state.task_table().cleanups.clone());
+        cleanups.retain(|_, cleanup| cleanup.backup.store == store);
         let mut result = Ok(());
-        for (id, Chore { backup, pin }) in chores {
+        for (id, Cleanup { backup, pin }) in cleanups {
             let has_failed = pin.is_none()
                 && self.context.meta_log.peek(|state| has_failed(state.task_table(), &backup.id));
             let question = match pin {

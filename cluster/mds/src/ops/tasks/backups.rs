@@ -9,11 +9,11 @@ use crate::state::command::tasks::TaskCommand;
 use crate::state::record::snapshots::SnapshotId;
 use crate::state::record::tasks::{Address, Backup, RowId, Work};
 use crate::state::refusal::Refusal;
-use crate::state::task_table::Wish;
+use crate::state::task_table::BackupSpec;
 use spline_types::{SnapshotName, VolumeName};
 
 /// A request for a backup.
-pub struct Wanted {
+pub struct BackupRequest {
     /// A volume or a snapshot.
     pub source: VolumeName,
     /// Empty: the only one.
@@ -25,7 +25,7 @@ pub struct Wanted {
 }
 
 /// The backup that fulfils it.
-pub struct Ordered {
+pub struct BackupOrder {
     /// Where it lies.
     pub address: Address,
     /// `None` if it was complete before.
@@ -38,8 +38,8 @@ impl Tasks {
     /// Orders a backup, unless the same is under way or in the store. Returns after the cut.
     pub async fn back_up(
         &self,
-        Wanted { source, store, name, full }: &Wanted,
-    ) -> Result<Ordered, Refusal> {
+        BackupRequest { source, store, name, full }: &BackupRequest,
+    ) -> Result<BackupOrder, Refusal> {
         self.may_change("a backup").await?;
         let store = &self.writable_store(store).await?.name;
         let named = |state: &MetaState| {
@@ -53,16 +53,16 @@ impl Tasks {
         };
         // Who asks for a full backup does not trust the one that exists.
         let era = snapshot.map(|snapshot| snapshot.era).filter(|_| !full || name.is_some());
-        let wish = Wish { store, volume, era, name: name.as_ref().map(SnapshotName::as_str) };
+        let spec = BackupSpec { store, volume, era, name: name.as_ref().map(SnapshotName::as_str) };
         let seen = self.context.meta_log.read(|state| state.task_table().last()).await?;
-        if let Some(ordered) = self.ordered_before(&wish, seen).await? {
+        if let Some(ordered) = self.ordered_before(&spec, seen).await? {
             return Ok(ordered);
         }
         let snapshot = match snapshot {
             Some(snapshot) => snapshot,
             None => self.cut_hidden(source).await?,
         };
-        let backup = Backup { full: *full, ..self.new_backup(snapshot, store, wish.name)? };
+        let backup = Backup { full: *full, ..self.new_backup(snapshot, store, spec.name)? };
         let own = backup.address.clone();
         let task = self
             .add(TaskCommand::BackUp {
@@ -74,34 +74,38 @@ impl Tasks {
             .await?;
         let ordered = self.ordered_by(task).await?;
         tracing::info!(%source, store, backup = ordered.address.id, %task, "backup ordered");
-        Ok(Ordered { existed: ordered.address != own, ..ordered })
+        Ok(BackupOrder { existed: ordered.address != own, ..ordered })
     }
 
     async fn ordered_before(
         &self,
-        wish: &Wish<'_>,
+        spec: &BackupSpec<'_>,
         seen: RowId,
-    ) -> Result<Option<Ordered>, Refusal> {
-        if wish.era.is_none() && wish.name.is_none() {
+    ) -> Result<Option<BackupOrder>, Refusal> {
+        if spec.era.is_none() && spec.name.is_none() {
             return Ok(None);
         }
         if let Some(task) =
-            self.context.meta_log.read(|state| state.task_table().fulfilling(wish, seen)).await??
+            self.context.meta_log.read(|state| state.task_table().fulfilling(spec, seen)).await??
         {
             return self.ordered_by(task).await.map(Some);
         }
-        for backup in self.backups_of(wish.store, wish.volume).await?.into_iter().rev() {
-            if backup.is_sound() && wish.matches(backup.era, &backup.name)? {
-                return Ok(Some(Ordered { address: backup.address, task: None, existed: true }));
+        for backup in self.backups_of(spec.store, spec.volume).await?.into_iter().rev() {
+            if backup.is_sound() && spec.matches(backup.era, &backup.name)? {
+                return Ok(Some(BackupOrder {
+                    address: backup.address,
+                    task: None,
+                    existed: true,
+                }));
             }
         }
         Ok(None)
     }
 
-    async fn ordered_by(&self, task: RowId) -> Result<Ordered, Refusal> {
+    async fn ordered_by(&self, task: RowId) -> Result<BackupOrder, Refusal> {
         match self.get(task).await?.work {
             Work::Backup(backup) => {
-                Ok(Ordered { address: backup.address, task: Some(task), existed: true })
+                Ok(BackupOrder { address: backup.address, task: Some(task), existed: true })
             }
             _ => Err(Refusal::internal(format!("the task makes no backup: task={task}"))),
         }

@@ -4,7 +4,7 @@
 use super::Tasks;
 use super::store_queries::random_id;
 use crate::clock::unix_ms;
-use crate::ops::soft_state::store_query::{Listed, Question, Reply};
+use crate::ops::soft_state::store_query::{Question, Reply, StoredBackup};
 use crate::ops::volume::{check_count, check_name, check_size};
 use crate::state::MetaState;
 use crate::state::command::snapshots::NewClone;
@@ -122,7 +122,7 @@ impl Tasks {
     /// Returns whether the store took no pin.
     async fn pin_and_clone(
         &self,
-        Listed { address, size, .. }: &Listed,
+        StoredBackup { address, size, .. }: &StoredBackup,
         mut clone: NewClone,
         lazy: bool,
     ) -> Result<bool, Refusal> {
@@ -173,9 +173,9 @@ impl Tasks {
                  goes by itself: pin={user:.64}"
             )));
         }
-        let has_pin = |backup: &Listed| backup.pins.iter().any(|pin| pin == user);
+        let has_pin = |backup: &StoredBackup| backup.pins.iter().any(|pin| pin == user);
         let found = self.find(store, id, has_pin).await?.into_iter().find(has_pin);
-        let Some(Listed { address, .. }) = found else { return Ok(false) };
+        let Some(StoredBackup { address, .. }) = found else { return Ok(false) };
         self.ask(&address.store, Question::Unpin(address.clone(), user.to_owned())).await?;
         tracing::info!(backup = id, pin = user, "pin removed");
         Ok(true)
@@ -183,7 +183,11 @@ impl Tasks {
 }
 
 /// The clone over a backup, still without segments.
-fn new_clone(backup: &Listed, name: &VolumeName, size: Option<u64>) -> Result<NewClone, Refusal> {
+fn new_clone(
+    backup: &StoredBackup,
+    name: &VolumeName,
+    size: Option<u64>,
+) -> Result<NewClone, Refusal> {
     let id = backup.address.id.clone();
     let Some(block_size) = BlockSize::from_bytes(backup.block_size) else {
         return Err(Refusal::precondition(format!(

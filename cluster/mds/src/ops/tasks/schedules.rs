@@ -5,7 +5,7 @@ use super::Tasks;
 use crate::clock::unix_ms;
 use crate::ops::audit;
 use crate::ops::snapshot::Origin;
-use crate::ops::soft_state::store_query::{Listed, Question};
+use crate::ops::soft_state::store_query::{Question, StoredBackup};
 use crate::state::MetaState;
 use crate::state::command::tasks::TaskCommand;
 use crate::state::record::tasks::{Address, Backup, RowId, Schedule, Work};
@@ -15,7 +15,7 @@ use spline_types::limits::{VOLUME_BACKUPS_MAX, VOLUME_SNAPSHOTS_MAX};
 use spline_types::{Era, VolumeName};
 
 /// A schedule as people see it.
-pub struct ShownSchedule {
+pub struct ScheduleInfo {
     /// The name of its volume.
     pub volume: VolumeName,
     /// Its row.
@@ -25,7 +25,7 @@ pub struct ShownSchedule {
     id: RowId,
 }
 
-impl ShownSchedule {
+impl ScheduleInfo {
     fn of(state: &MetaState, id: RowId, row: &Schedule) -> Option<Self> {
         let volume = state.volume(row.volume)?.name.clone();
         Some(Self { volume, row: row.clone(), is_stale: state.is_stale_schedule(id), id })
@@ -40,7 +40,7 @@ impl Tasks {
         name: &VolumeName,
         store: Option<&str>,
         rule: Rule,
-    ) -> Result<Option<ShownSchedule>, Refusal> {
+    ) -> Result<Option<ScheduleInfo>, Refusal> {
         let rule = rule.with_known_zone().map_err(Refusal::invalid)?;
         // The new one is made before an old one goes.
         let limit = if store.is_some() { VOLUME_BACKUPS_MAX } else { VOLUME_SNAPSHOTS_MAX } - 1;
@@ -60,7 +60,7 @@ impl Tasks {
         let meta_log = &self.context.meta_log;
         let find = |state: &MetaState| {
             let (id, row) = state.task_table().schedule_of(volume, store.as_deref())?;
-            ShownSchedule::of(state, id, row)
+            ScheduleInfo::of(state, id, row)
         };
         let command = meta_log
             .peek(|state| state.schedule_command(volume, store.clone(), rule.clone(), unix_ms()))?;
@@ -92,7 +92,7 @@ impl Tasks {
         &self,
         only: Option<&VolumeName>,
         backups: bool,
-    ) -> Result<Vec<ShownSchedule>, Refusal> {
+    ) -> Result<Vec<ScheduleInfo>, Refusal> {
         let only = match only {
             Some(name) => Some(self.volume(name).await?.id),
             None => None,
@@ -102,7 +102,7 @@ impl Tasks {
                 .filter(|(_, row)| {
                     row.store.is_some() == backups && only.is_none_or(|only| only == row.volume)
                 })
-                .filter_map(|(id, row)| ShownSchedule::of(state, *id, row))
+                .filter_map(|(id, row)| ScheduleInfo::of(state, *id, row))
                 .collect::<Vec<_>>()
         });
         let mut all = all.await?;
@@ -198,7 +198,7 @@ fn snapshot_name(volume: &VolumeName) -> Result<VolumeName, Refusal> {
 }
 
 /// A damaged or archived backup expires like any other, but takes the place of no sound one.
-fn expired<'a>(rule: &Rule, backups: &'a [Listed], from: Era) -> Vec<&'a Address> {
+fn expired<'a>(rule: &Rule, backups: &'a [StoredBackup], from: Era) -> Vec<&'a Address> {
     let deletable = backups.iter().filter(|backup| backup.scheduled && backup.era >= from);
     let scheduled = || deletable.clone().map(|backup| (backup.created_ms, backup));
     let sound = rule.expired(scheduled().filter(|(_, backup)| backup.is_sound()).collect());

@@ -2,7 +2,7 @@
 //! backups there are.
 
 use super::Tasks;
-use crate::ops::soft_state::store_query::{Listed, Question, Reply};
+use crate::ops::soft_state::store_query::{Question, Reply, StoredBackup};
 use crate::ops::soft_state::worker_registry::QUESTION_SILENCE;
 use crate::state::MetaState;
 use crate::state::record::tasks::{Address, Location};
@@ -30,7 +30,7 @@ impl Question {
     /// deletes and restores by what is listed.
     fn check(&self, reply: &Reply, store: &str) -> Result<(), Refusal> {
         let mut seen = BTreeSet::new();
-        for Listed { address: Address { cluster, volume, id, .. }, .. } in &reply.backups {
+        for StoredBackup { address: Address { cluster, volume, id, .. }, .. } in &reply.backups {
             let is_asked = match self {
                 Self::ListAll => true,
                 Self::ListVolume(of_cluster, of_volume) => {
@@ -112,7 +112,7 @@ impl Tasks {
         &self,
         store: &str,
         question: Question,
-    ) -> Result<Vec<Listed>, Refusal> {
+    ) -> Result<Vec<StoredBackup>, Refusal> {
         let unsettled =
             || self.context.meta_log.read(|state| state.task_table().unsettled_backups());
         let before = unsettled().await?;
@@ -130,7 +130,7 @@ impl Tasks {
         &self,
         store: &str,
         volume: VolumeId,
-    ) -> Result<Vec<Listed>, Refusal> {
+    ) -> Result<Vec<StoredBackup>, Refusal> {
         let mut backups = self.listed(store, Question::ListVolume(self.cluster(), volume)).await?;
         backups.retain(|backup| !backup.deleted);
         backups.sort_by_key(|backup| backup.era);
@@ -145,7 +145,7 @@ impl Tasks {
         store: &str,
         volume: &str,
         partial: bool,
-    ) -> Result<(Vec<Listed>, Vec<Refusal>), Refusal> {
+    ) -> Result<(Vec<StoredBackup>, Vec<Refusal>), Refusal> {
         let stores = self.stores_meant(store).await?;
         let (mut backups, mut failures) = (Vec::new(), Vec::new());
         for answer in
@@ -177,8 +177,8 @@ impl Tasks {
         &self,
         store: &str,
         id: &str,
-        is_enough: impl Fn(&Listed) -> bool,
-    ) -> Result<Vec<Listed>, Refusal> {
+        is_enough: impl Fn(&StoredBackup) -> bool,
+    ) -> Result<Vec<StoredBackup>, Refusal> {
         if !is_id(id) {
             return Err(Refusal::invalid(format!(
                 "not the id of a backup: value={:?}; use the {ID_DIGITS} hex digits that `spline \
@@ -215,7 +215,7 @@ impl Tasks {
     }
 
     /// A copy of a backup that is not deleted; a sound one, if there is any.
-    pub(super) async fn existing(&self, store: &str, id: &str) -> Result<Listed, Refusal> {
+    pub(super) async fn existing(&self, store: &str, id: &str) -> Result<StoredBackup, Refusal> {
         let copies = self.find(store, id, |copy| !copy.deleted && copy.is_sound()).await?;
         copies
             .into_iter()

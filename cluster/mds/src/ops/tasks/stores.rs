@@ -11,13 +11,13 @@ use std::time::Duration;
 
 /// Longest name of a store, bytes. It is a key in the configuration of workers.
 const NAME_MAX: usize = 64;
-/// How long the removal of a store waits for its chores. The store may be gone for good.
-const LAST_CHORES_LIMIT: Duration = Duration::from_secs(5);
+/// How long the removal of a store waits for its cleanups. The store may be gone for good.
+const LAST_CLEANUPS_LIMIT: Duration = Duration::from_secs(5);
 /// A test is repeated if other stores have come meanwhile, but not for ever.
 const TESTS_MAX: usize = 8;
 
 /// A store that has passed its test.
-pub struct Added {
+pub struct AddedStore {
     /// It was there before.
     pub existed: bool,
     /// Nothing is written to it.
@@ -29,7 +29,7 @@ pub struct Added {
 impl Tasks {
     /// Has a worker test a store, and adds it. A known one is tested too: it may be another disk by
     /// now, or have other rights.
-    pub async fn add_store(&self, mut store: Location) -> Result<Added, Refusal> {
+    pub async fn add_store(&self, mut store: Location) -> Result<AddedStore, Refusal> {
         check_store(&store)?;
         for text in [&mut store.url, &mut store.endpoint] {
             text.truncate(text.trim_end_matches('/').len().max(1));
@@ -53,7 +53,7 @@ impl Tasks {
 
             let _turn = self.adding.lock().await;
             if stores().await??.iter().all(|row| known.contains(row)) {
-                let Added { existed, read_only, .. } = added;
+                let AddedStore { existed, read_only, .. } = added;
                 self.log(TaskCommand::AddStore(Location { read_only, ..store.clone() })).await?;
                 tracing::info!(
                     name = store.name,
@@ -71,7 +71,11 @@ impl Tasks {
         )))
     }
 
-    async fn test_store(&self, store: &Location, known: &[Location]) -> Result<Added, Refusal> {
+    async fn test_store(
+        &self,
+        store: &Location,
+        known: &[Location],
+    ) -> Result<AddedStore, Refusal> {
         let before = known.iter().find(|row| row.name == store.name);
         let others = || known.iter().filter(|row| row.name != store.name);
         let Reply { mut warnings, unwritable, same_as, is_new, .. } =
@@ -112,7 +116,7 @@ impl Tasks {
                     .to_owned(),
             );
         }
-        Ok(Added { existed: before.is_some(), read_only, warnings })
+        Ok(AddedStore { existed: before.is_some(), read_only, warnings })
     }
 
     /// Until then, workers may run that do not know `what`.
@@ -146,7 +150,7 @@ impl Tasks {
     pub(super) async fn clear_up(&self, store: &str) -> Result<bool, Refusal> {
         self.keep_up().await?;
         Ok(matches!(
-            tokio::time::timeout(LAST_CHORES_LIMIT, self.do_chores(store, &mut false)).await,
+            tokio::time::timeout(LAST_CLEANUPS_LIMIT, self.run_cleanups(store, &mut false)).await,
             Ok(Ok(()))
         ))
     }

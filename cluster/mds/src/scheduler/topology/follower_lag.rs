@@ -8,7 +8,7 @@
 use std::time::{Duration, Instant};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Standing {
+enum Status {
     /// It has not reached a mark of this metadata leader yet.
     #[default]
     Unproven,
@@ -18,17 +18,17 @@ enum Standing {
 
 /// How one member follows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Pace {
-    standing: Standing,
+pub(super) struct FollowerLag {
+    status: Status,
     /// An index that the leader had applied and the member not, and when that was.
     mark: Option<(u64, Instant)>,
 }
 
-impl Pace {
+impl FollowerLag {
     /// Of a leader, and of a replica without a vote: it gets one only when it has caught up.
-    pub(super) const LEVEL: Self = Self { standing: Standing::Level, mark: None };
+    pub(super) const LEVEL: Self = Self { status: Status::Level, mark: None };
     /// Of a member that was away, or needs a snapshot.
-    pub(super) const BEHIND: Self = Self { standing: Standing::Behind, mark: None };
+    pub(super) const BEHIND: Self = Self { status: Status::Behind, mark: None };
 
     /// Takes a report. A level member may take up to `limit` for a mark; one that is behind must
     /// reach a mark in half of that.
@@ -37,25 +37,25 @@ impl Pace {
             return Self::LEVEL;
         }
         let (mark, since) = self.mark.unwrap_or((leaders, now));
-        let allowed = match self.standing {
-            Standing::Unproven => limit / 3,
-            Standing::Level => limit,
-            Standing::Behind => limit / 2,
+        let allowed = match self.status {
+            Status::Unproven => limit / 3,
+            Status::Level => limit,
+            Status::Behind => limit / 2,
         };
-        let standing = match (now.saturating_duration_since(since) <= allowed, applied >= mark) {
-            (true, true) => Standing::Level,
-            (true, false) | (false, true) => self.standing,
-            (false, false) => Standing::Behind,
+        let status = match (now.saturating_duration_since(since) <= allowed, applied >= mark) {
+            (true, true) => Status::Level,
+            (true, false) | (false, true) => self.status,
+            (false, false) => Status::Behind,
         };
-        Self { standing, mark: Some(if applied >= mark { (leaders, now) } else { (mark, since) }) }
+        Self { status, mark: Some(if applied >= mark { (leaders, now) } else { (mark, since) }) }
     }
 
     pub(super) fn is_level(self) -> bool {
-        self.standing == Standing::Level
+        self.status == Status::Level
     }
 
     pub(super) fn is_behind(self) -> bool {
-        self.standing == Standing::Behind
+        self.status == Status::Behind
     }
 }
 
@@ -65,7 +65,7 @@ mod tests {
 
     /// The leader applies 10,000 entries a second; the member is `delay` seconds after it. Returns
     /// the seconds in which it lags.
-    fn lagging(mut pace: Pace, delay: impl Fn(u64) -> u64) -> Vec<u64> {
+    fn lagging(mut pace: FollowerLag, delay: impl Fn(u64) -> u64) -> Vec<u64> {
         let start = Instant::now();
         let lags = |second: &u64| {
             let leaders = (100 + second) * 10_000;
@@ -79,22 +79,22 @@ mod tests {
 
     #[test]
     fn a_busy_member_does_not_flap() {
-        assert_eq!(lagging(Pace::default(), |_| 1), [0; 0]);
+        assert_eq!(lagging(FollowerLag::default(), |_| 1), [0; 0]);
         assert_eq!(
-            lagging(Pace::LEVEL, |second| 1 + second % 8),
+            lagging(FollowerLag::LEVEL, |second| 1 + second % 8),
             [0; 0],
             "its disk stalls again and again"
         );
-        assert_eq!(lagging(Pace::LEVEL, |_| 7), [0; 0]);
-        assert_eq!(lagging(Pace::BEHIND, |_| 7).len(), 60);
+        assert_eq!(lagging(FollowerLag::LEVEL, |_| 7), [0; 0]);
+        assert_eq!(lagging(FollowerLag::BEHIND, |_| 7).len(), 60);
     }
 
     #[test]
     fn a_member_lags_from_standing_still_until_it_has_caught_up() {
-        assert_eq!(lagging(Pace::LEVEL, |second| second), (12..60).collect::<Vec<_>>());
-        assert_eq!(lagging(Pace::default(), |_| 90), (4..60).collect::<Vec<_>>());
+        assert_eq!(lagging(FollowerLag::LEVEL, |second| second), (12..60).collect::<Vec<_>>());
+        assert_eq!(lagging(FollowerLag::default(), |_| 90), (4..60).collect::<Vec<_>>());
         assert_eq!(
-            lagging(Pace::BEHIND, |second| if second < 20 { 50 } else { 1 }),
+            lagging(FollowerLag::BEHIND, |second| if second < 20 { 50 } else { 1 }),
             (0..=20).collect::<Vec<_>>()
         );
     }

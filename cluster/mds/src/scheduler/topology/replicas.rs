@@ -2,7 +2,7 @@
 //!
 //! A part of [`Topology`]. No question about one copyset looks at the others.
 
-use super::follower_lag::Pace;
+use super::follower_lag::FollowerLag;
 use super::{Heartbeat, ReplicaReport, Topology};
 use spline_types::{ChunkserverId, CopysetId, ReplicaId};
 use std::time::{Duration, Instant};
@@ -35,7 +35,7 @@ pub struct Leader {
 
 /// A replica, as its chunkserver has reported it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Held {
+pub struct HeldReplica {
     /// The replica.
     pub replica: ReplicaId,
     /// It has failed, and neither votes nor serves.
@@ -43,7 +43,7 @@ pub struct Held {
     /// It should exist, but does not.
     pub lost: bool,
     applied: u64,
-    pace: Pace,
+    pace: FollowerLag,
 }
 
 /// How the copies of one copyset get on.
@@ -80,7 +80,7 @@ impl Topology {
             let before = self.held_of(copyset, id).find(|held| held.replica == replica);
             // An older build does not say that it has restarted, but it applies its log again.
             let mut pace = match was_away || before.is_some_and(|before| applied < before.applied) {
-                true => Pace::BEHIND,
+                true => FollowerLag::BEHIND,
                 false => before.map(|before| before.pace).unwrap_or_default(),
             };
             if let Some(leader) = self.leaders.get(&copyset) {
@@ -96,7 +96,7 @@ impl Topology {
                 pace =
                     leader.judge(pace, replica, applied, LAG_LIMIT.max(2 * self.down_after), now);
             }
-            held.push((copyset, Held { replica, stopped, lost, applied, pace }));
+            held.push((copyset, HeldReplica { replica, stopped, lost, applied, pace }));
         }
         held.sort_by_key(|(copyset, _)| *copyset);
         self.held.insert(id, held);
@@ -203,17 +203,17 @@ impl Topology {
     /// Whether a replica takes no part in its copyset, according to the last report of its
     /// chunkserver: it does not exist, or has failed.
     pub fn is_absent(&self, copyset: CopysetId, replica: ReplicaId) -> bool {
-        let is_so = |held: Held| held.replica == replica && (held.lost || held.stopped);
+        let is_so = |held: HeldReplica| held.replica == replica && (held.lost || held.stopped);
         self.held_of(copyset, replica.chunkserver()).any(is_so)
     }
 
     /// The replicas in the last report of a chunkserver.
-    pub fn held(&self, id: ChunkserverId) -> impl Iterator<Item = (CopysetId, Held)> {
+    pub fn held(&self, id: ChunkserverId) -> impl Iterator<Item = (CopysetId, HeldReplica)> {
         self.held.get(&id).into_iter().flatten().copied()
     }
 
     /// The replicas of one copyset on a chunkserver: two if one is to replace the other.
-    fn held_of(&self, copyset: CopysetId, id: ChunkserverId) -> impl Iterator<Item = Held> {
+    fn held_of(&self, copyset: CopysetId, id: ChunkserverId) -> impl Iterator<Item = HeldReplica> {
         let all = self.held.get(&id).map_or(&[][..], Vec::as_slice);
         let from = all.partition_point(|(other, _)| *other < copyset);
         all[from..].iter().take_while(move |(other, _)| *other == copyset).map(|(_, held)| *held)
@@ -230,16 +230,16 @@ impl Leader {
     /// The pace of a replica that has reported.
     fn judge(
         &self,
-        pace: Pace,
+        pace: FollowerLag,
         replica: ReplicaId,
         applied: u64,
         limit: Duration,
         now: Instant,
-    ) -> Pace {
+    ) -> FollowerLag {
         if !self.voters.is_empty() && !self.voters.contains(&replica) {
-            Pace::LEVEL
+            FollowerLag::LEVEL
         } else if self.awaiting_snapshot.contains(&replica) {
-            Pace::BEHIND
+            FollowerLag::BEHIND
         } else {
             pace.step(applied, self.applied, limit, now)
         }

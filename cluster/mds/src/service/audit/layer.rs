@@ -4,7 +4,7 @@
 //! the caller hears it.
 
 use super::actions::{self, Action};
-use crate::ops::audit::rate_limit::Ration;
+use crate::ops::audit::rate_limit::RateLimit;
 use crate::ops::leadership::Leaderships;
 use crate::storage::audit::Call;
 use spline_rpc::caller::Who;
@@ -40,13 +40,13 @@ pub(crate) struct Audited<S> {
 struct Recorder {
     leaderships: Arc<Leaderships>,
     /// Of the log and of the journal.
-    rations: Mutex<[Ration; 2]>,
+    rations: Mutex<[RateLimit; 2]>,
 }
 
 impl<S> Audited<S> {
     pub(crate) fn new(inner: S, leaderships: &Arc<Leaderships>) -> Self {
         let rations = Mutex::new(
-            [FAILURES_LOGGED, FAILURES_TOLD].map(|rate| Ration::new(rate, Instant::now())),
+            [FAILURES_LOGGED, FAILURES_TOLD].map(|rate| RateLimit::new(rate, Instant::now())),
         );
         Self {
             inner,

@@ -1,7 +1,7 @@
 //! The answer to `Status`.
 
 use super::raw;
-use crate::ops::chunkservers::status::{Left, ServerStatus, Status};
+use crate::ops::chunkservers::status::{RemainingCopy, ServerStatus, Status};
 use crate::ops::health::survey::Health;
 use crate::scheduler::topology::Cause;
 use crate::service::millis;
@@ -71,6 +71,6 @@ fn copyset(health: &Health) -> pb::CopysetStatus {
     }
 }
 
-fn left(Left { bytes, time }: Left) -> pb::CopiesLeft {
+fn left(RemainingCopy { bytes, time }: RemainingCopy) -> pb::CopiesLeft {
     pb::CopiesLeft { bytes, seconds: time.map(|time| time.as_secs()) }
 }

@@ -1,9 +1,9 @@
 //! The messages of the service `Hosts`.
 
 use crate::clock::unix_ms;
-use crate::ops::hosts::{Certified, Invited};
+use crate::ops::hosts::{CertificateGrant, Invitee};
 use crate::ops::soft_state::host_reports::{
-    MEMORY, Process, Report, Reports, SIGHTINGS_MAX, Shown,
+    HostCertificate, MEMORY, Process, Report, Reports, SIGHTINGS_MAX,
 };
 use crate::ops::trust_plan::View;
 use crate::state::hosts::HostRow;
@@ -37,8 +37,8 @@ pub(super) fn key(bytes: &[u8]) -> Result<PublicKey, Refusal> {
 }
 
 pub(super) fn report(who: &Who, asked: &pb::FollowPolicyRequest) -> Result<Report, Refusal> {
-    let shown = || -> Result<Shown, Refusal> {
-        Ok(Shown {
+    let shown = || -> Result<HostCertificate, Refusal> {
+        Ok(HostCertificate {
             host: parse(&asked.host)?,
             generation: Generation::new(asked.generation),
             issuer: parse(&asked.issuer)?,
@@ -80,7 +80,7 @@ pub(super) fn note_sightings(reports: &mut Reports, asked: &pb::FollowPolicyRequ
     }
 }
 
-pub(super) fn token(invited: &Invited) -> pb::HostToken {
+pub(super) fn token(invited: &Invitee) -> pb::HostToken {
     pb::HostToken {
         host: invited.host.to_string(),
         token: invited.token.to_string(),
@@ -91,7 +91,7 @@ pub(super) fn token(invited: &Invited) -> pb::HostToken {
 }
 
 pub(super) fn certificate(
-    Certified { host, certificate, policy }: &Certified,
+    CertificateGrant { host, certificate, policy }: &CertificateGrant,
     mds: Vec<String>,
 ) -> pb::HostCertificate {
     pb::HostCertificate {

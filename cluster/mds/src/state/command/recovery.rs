@@ -1,7 +1,7 @@
 //! What a recovery writes to the log and to the rows. None of it exists before version 5 of the
 //! commands and of the tables.
 //!
-//! Made by [`crate::ops::recovery`], carried out by [`super`]. Plain data. Every step may be
+//! Made by [`crate::ops::recovery`], executed by [`super`]. Plain data. Every step may be
 //! repeated.
 
 use crate::state::json::{block_size, id, ids, text};
@@ -25,7 +25,7 @@ pub enum Step {
     /// Sessions that gateways hold.
     Claims(Vec<Claim>),
     /// Chunks and epochs that copysets hold.
-    Found(Vec<Found>),
+    Found(Vec<VolumeData>),
     /// Volumes that copysets have deleted.
     Deleted(#[serde(with = "ids")] Vec<VolumeId>),
     /// What copysets know of eras. Not before version 6, or they know nothing.
@@ -77,12 +77,13 @@ pub struct Claim {
     /// Who holds it.
     pub gateway: Gateway,
     /// `None` if the gateway has only renewed it, which is all that older builds do.
-    pub testimony: Option<Testimony>,
+    #[serde(rename = "testimony")]
+    pub recovery_report: Option<RecoveryReport>,
 }
 
 /// What a gateway knows about an open volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Testimony {
+pub struct RecoveryReport {
     /// Its name.
     #[serde(with = "text")]
     pub name: VolumeName,
@@ -107,7 +108,7 @@ pub struct Testimony {
     pub era: Era,
     /// What lay below it when it was opened, the nearest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub layers: Vec<ToldLayer>,
+    pub layers: Vec<ReportedLayer>,
 }
 
 fn is_uncut(era: &Era) -> bool {
@@ -116,7 +117,7 @@ fn is_uncut(era: &Era) -> bool {
 
 /// A layer, as a gateway reads it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ToldLayer {
+pub struct ReportedLayer {
     /// The snapshot, or what stood for a backup.
     pub id: SnapshotId,
     /// Size in bytes.
@@ -140,7 +141,7 @@ pub struct Past {
     /// The earlier snapshots that no list has called dead.
     #[serde(with = "ids")]
     pub living: BTreeSet<Era>,
-    /// The last rollback that any copyset has carried out.
+    /// The last rollback that any copyset has executed.
     pub rollback: Option<Rollback>,
 }
 
@@ -173,7 +174,7 @@ pub struct Covers {
 
 /// Data of one volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Found {
+pub struct VolumeData {
     /// The volume.
     #[serde(with = "id")]
     pub volume: VolumeId,

@@ -20,18 +20,20 @@ pub enum SnapshotCommand {
     TakeSession(#[serde(with = "id")] VolumeId, #[serde(with = "id")] Epoch),
     /// Gives a snapshot another name. No schedule deletes it then.
     Rename(SnapshotId, #[serde(with = "text")] SnapshotName),
-    /// Hides a snapshot.
-    Hide(SnapshotId),
+    /// Marks a snapshot as deleted: it is hidden from then on.
+    #[serde(rename = "hide")]
+    MarkDeleted(SnapshotId),
     /// Removes those of these snapshots that are neither listed nor needed. They have no readers.
-    Bury(Vec<SnapshotId>),
+    #[serde(rename = "bury")]
+    GarbageCollect(Vec<SnapshotId>),
     /// Begins a rollback, and ends the volume's session.
     RollBack(SnapshotId, #[serde(with = "id")] Epoch),
-    /// Copysets have carried out orders.
+    /// Copysets have executed orders.
     Done(Vec<Done>),
     /// Creates a clone.
     Clone(NewClone),
     /// Deletes a volume that may have snapshots.
-    DeleteVolume(#[serde(with = "id")] VolumeId, #[serde(with = "id")] Epoch, Fate),
+    DeleteVolume(#[serde(with = "id")] VolumeId, #[serde(with = "id")] Epoch, SnapshotDisposal),
     /// Creates a provisional volume.
     CreateProvisional(NewVolume),
     /// Deletes a volume with its snapshots, if it is still provisional.
@@ -46,8 +48,8 @@ impl SnapshotCommand {
             Self::FinishCut(_) => "finish_cut",
             Self::TakeSession(..) => "take_session",
             Self::Rename(..) => "rename_snapshot",
-            Self::Hide(_) => "hide_snapshot",
-            Self::Bury(_) => "bury_snapshots",
+            Self::MarkDeleted(_) => "hide_snapshot",
+            Self::GarbageCollect(_) => "bury_snapshots",
             Self::RollBack(..) => "roll_back",
             Self::Done(_) => "orders_done",
             Self::Clone(_) => "create_clone",
@@ -81,7 +83,7 @@ pub struct Part {
     pub name: Option<SnapshotName>,
 }
 
-/// An order that copysets have carried out.
+/// An order that copysets have executed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Done {
     /// The volume.
@@ -97,7 +99,7 @@ pub struct Done {
 /// What becomes of the snapshots of a volume that is deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Fate {
+pub enum SnapshotDisposal {
     /// They are hidden.
     Delete,
     /// They keep their names.
@@ -144,7 +146,7 @@ pub struct NewClone {
     /// What lies below it.
     pub layer: Layer,
     /// Places for a segment wherever the layer has one. If there are fewer, they repeat.
-    pub places: Vec<Turns>,
+    pub places: Vec<Stripe>,
     /// Wall clock, milliseconds since 1970.
     pub now_ms: u64,
 }
@@ -152,4 +154,4 @@ pub struct NewClone {
 /// The copysets that take turns in a segment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Turns(#[serde(with = "ids")] pub Vec<CopysetId>);
+pub struct Stripe(#[serde(with = "ids")] pub Vec<CopysetId>);

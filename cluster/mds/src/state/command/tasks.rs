@@ -38,7 +38,7 @@ pub enum TaskCommand {
     /// Adds a store that was tested. From format 7 on, a known one takes the new `read_only`, and
     /// its tasks pause no longer.
     AddStore(Location),
-    /// Forgets a store and its chores.
+    /// Forgets a store and its cleanups.
     RemoveStore(String),
     /// A restore is about to pin a backup under this name. Returns `Row`.
     Pin(Address, String),
@@ -53,7 +53,7 @@ pub enum TaskCommand {
     },
     /// Has a pin removed, unless a volume needs it.
     Release(RowId),
-    /// A chore is done.
+    /// A cleanup is done.
     Cleared(RowId),
     /// Sets a volume's schedule for a store, or without one for snapshots.
     Schedule(#[serde(with = "id")] VolumeId, Option<String>, #[serde(with = "text")] Rule),

@@ -110,19 +110,19 @@ proptest! {
     fn no_copyset_gets_more_than_its_share_of_a_segment(
         filled in proptest::collection::vec((1u64..1 << 40, 0u64..100_000, 0u32..5), 1..40), seed: u64,
     ) {
-        let slots: Vec<Slot> = (1..).zip(&filled)
-            .map(|(id, (weight, chunks, leader))| Slot {
+        let candidates: Vec<Candidate> = (1..).zip(&filled)
+            .map(|(id, (weight, chunks, leader))| Candidate {
                 copyset: CopysetId::new(id),
                 leader: leader.checked_sub(1).map(ChunkserverId::new),
                 weight: *weight,
                 chunks: *chunks,
             })
             .collect();
-        let placed = place_chunks(&slots, 64, &mut StdRng::seed_from_u64(seed)).expect("there are slots");
+        let placed = place_chunks(&candidates, 64, &mut StdRng::seed_from_u64(seed)).expect("there are slots");
         prop_assert_eq!(placed.len(), 64);
         let mut counts: BTreeMap<CopysetId, usize> = BTreeMap::new();
         placed.iter().for_each(|copyset| *counts.entry(*copyset).or_default() += 1);
-        prop_assert_eq!(counts.len(), slots.len().min(SEGMENT_COPYSETS));
+        prop_assert_eq!(counts.len(), candidates.len().min(SEGMENT_COPYSETS));
         let most = 64usize.div_ceil(counts.len());
         prop_assert!(
             counts.values().all(|count| (most - 1..=most).contains(count)), "{:?}", counts
@@ -135,19 +135,19 @@ proptest! {
         // A copyset can not get more than a third.
         prop_assume!(weights.iter().all(|weight| 3 * weight <= weights.iter().sum()));
         let mut random = StdRng::seed_from_u64(seed);
-        let mut slots: Vec<Slot> = (1..).zip(&weights)
-            .map(|(id, weight)| Slot { copyset: CopysetId::new(id), leader: None, weight: *weight, chunks: 0 })
+        let mut candidates: Vec<Candidate> = (1..).zip(&weights)
+            .map(|(id, weight)| Candidate { copyset: CopysetId::new(id), leader: None, weight: *weight, chunks: 0 })
             .collect();
         for _ in 0..100 {
-            for copyset in place_chunks(&slots, 64, &mut random).expect("there are slots") {
-                slots[copyset.get() as usize - 1].chunks += 1;
+            for copyset in place_chunks(&candidates, 64, &mut random).expect("there are slots") {
+                candidates[copyset.get() as usize - 1].chunks += 1;
             }
         }
         let total: u64 = weights.iter().sum();
-        for slot in &slots {
-            let fair = 100.0 * 64.0 * slot.weight as f64 / total as f64;
+        for candidate in &candidates {
+            let fair = 100.0 * 64.0 * candidate.weight as f64 / total as f64;
             prop_assert!(
-                (slot.chunks as f64 - fair).abs() <= fair * 0.1 + 44.0, "{:?} fair={}", slot, fair
+                (candidate.chunks as f64 - fair).abs() <= fair * 0.1 + 44.0, "{:?} fair={}", candidate, fair
             );
         }
     }
@@ -155,16 +155,16 @@ proptest! {
 
 #[test]
 fn a_segment_lies_in_few_copysets_with_different_leaders() {
-    let slot = |id, chunks| Slot {
+    let candidate = |id, chunks| Candidate {
         copyset: CopysetId::new(id),
         leader: Some(ChunkserverId::new(id % 3 + 1)),
         weight: 5,
         chunks,
     };
     let mut random = StdRng::seed_from_u64(3);
-    let slots: Vec<Slot> = (1..=99).map(|id| slot(id, u64::from(id % 7))).collect();
+    let candidates: Vec<Candidate> = (1..=99).map(|id| candidate(id, u64::from(id % 7))).collect();
     for _ in 0..50 {
-        let placed = place_chunks(&slots, 64, &mut random).expect("there are slots");
+        let placed = place_chunks(&candidates, 64, &mut random).expect("there are slots");
         let copysets: BTreeSet<_> = placed.iter().collect();
         assert_eq!(copysets.len(), SEGMENT_COPYSETS);
         let leaders: BTreeSet<_> = copysets.iter().map(|id| id.get() % 3).collect();
@@ -172,8 +172,9 @@ fn a_segment_lies_in_few_copysets_with_different_leaders() {
     }
     // The copysets of one leader are far fuller than the others, and get no chunks just for their
     // leader.
-    let slots: Vec<Slot> = (1..=99).map(|id| slot(id, if id % 3 == 0 { 500 } else { 0 })).collect();
-    let placed = place_chunks(&slots, 64, &mut random).expect("there are slots");
+    let candidates: Vec<Candidate> =
+        (1..=99).map(|id| candidate(id, if id % 3 == 0 { 500 } else { 0 })).collect();
+    let placed = place_chunks(&candidates, 64, &mut random).expect("there are slots");
     assert!(placed.iter().all(|id| id.get() % 3 != 0), "{placed:?}");
     assert_eq!(place_chunks(&[], 64, &mut random), None);
 }

@@ -35,7 +35,7 @@ pub enum End {
     /// It goes on, or its caller or the leader went away.
     #[default]
     Unknown,
-    /// It was carried out.
+    /// It was executed.
     Ok,
     /// The caller got this error.
     Failed(String),

@@ -180,7 +180,7 @@ pub enum Order {
     },
 }
 
-/// An order that is being carried out. The row of a volume's pending orders has at most one of each
+/// An order that is being executed. The row of a volume's pending orders has at most one of each
 /// kind, a rollback first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingOrder {

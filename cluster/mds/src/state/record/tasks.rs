@@ -300,7 +300,7 @@ pub struct Pin {
 
 /// What is still to be cleared away in a store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Chore {
+pub struct Cleanup {
     /// The backup.
     pub backup: Address,
     /// The pin to remove; `None`: the backup itself, which was not finished.

@@ -5,7 +5,7 @@
 //! clone's own blocks can be read, and the others give errors, not zeros.
 
 use crate::state::MetaState;
-use crate::state::command::recovery::{Covers, Testimony, ToldLayer};
+use crate::state::command::recovery::{Covers, RecoveryReport, ReportedLayer};
 use crate::state::placement::SEGMENT_COPYSETS;
 use crate::state::record::Writer;
 use crate::state::record::snapshots::{Layer, Snapshot, SnapshotId, Source};
@@ -14,7 +14,7 @@ use crate::state::refusal::Refusal;
 use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES};
 use spline_types::{CopysetId, Level, SegmentIndex, VolumeId};
 
-impl ToldLayer {
+impl ReportedLayer {
     fn is_backup(&self) -> bool {
         self.segments.values().flatten().any(|copyset| *copyset == CopysetId::WORKERS.get())
     }
@@ -87,16 +87,16 @@ impl MetaState {
     }
 
     /// Takes a gateway's word for the layers and the last cut of a volume. What is dead of that
-    /// goes with the census.
+    /// goes with the inventory.
     pub(super) fn believe_lineage(
         &mut self,
         volume: VolumeId,
-        told: &Testimony,
+        told: &RecoveryReport,
         now_ms: u64,
     ) -> Result<(), Refusal> {
         let is_guessed = self.volume(volume).is_some_and(Volume::has_unmeasured_layer);
         if is_guessed && told.layers.is_empty() && self.format_level() >= Level::WORKERS {
-            // Its covers are those of a flatten, and its gateway has told too late for the census.
+            // Its covers are those of a flatten, and its gateway has told too late for the inventory.
             self.flattened(volume);
         }
 
@@ -131,7 +131,7 @@ impl MetaState {
         Ok(())
     }
 
-    fn find_layer(&mut self, layer: &ToldLayer, now_ms: u64) -> Result<(), Refusal> {
+    fn find_layer(&mut self, layer: &ReportedLayer, now_ms: u64) -> Result<(), Refusal> {
         let id = layer.id.volume;
         if self.is_unknown(id) && !layer.is_backup() {
             let volume = self.nameless(id, now_ms)?;

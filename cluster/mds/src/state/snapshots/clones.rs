@@ -3,7 +3,7 @@
 
 use super::with_any_volume;
 use crate::state::MetaState;
-use crate::state::command::snapshots::{NewClone, NewVolume, Turns};
+use crate::state::command::snapshots::{NewClone, NewVolume, Stripe};
 use crate::state::record::snapshots::{Layer, Lineage, SnapshotId, Source};
 use crate::state::record::{Segment, Volume};
 use crate::state::refusal::Refusal;
@@ -13,7 +13,7 @@ use std::ops::RangeInclusive;
 
 /// A layer with the places of its data.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Located {
+pub struct LayerLocation {
     /// Its id.
     pub id: SnapshotId,
     /// Size in bytes.
@@ -24,12 +24,12 @@ pub struct Located {
 
 impl MetaState {
     /// Looks up where a layer is read.
-    pub fn locate(&self, layer: &Layer) -> Located {
+    pub fn locate(&self, layer: &Layer) -> LayerLocation {
         let place = |index| match layer.is_backup {
             true => Some((index, vec![CopysetId::WORKERS])),
-            false => Some((index, self.segment(layer.id.volume, index)?.turns().to_vec())),
+            false => Some((index, self.segment(layer.id.volume, index)?.stripe().to_vec())),
         };
-        Located {
+        LayerLocation {
             id: layer.id,
             size: layer.size,
             segments: layer.segments.iter().filter_map(place).collect(),
@@ -84,8 +84,8 @@ impl MetaState {
         self.may_clone(clone)?;
         let NewClone { name, size, block_size, on_unavailable, source, layer, places, now_ms } =
             clone.clone();
-        let known = |Turns(turns): &Turns| {
-            Segment::new(turns).filter(|_| turns.iter().all(|id| self.copysets.contains_key(id)))
+        let known = |Stripe(stripe): &Stripe| {
+            Segment::new(stripe).filter(|_| stripe.iter().all(|id| self.copysets.contains_key(id)))
         };
         let places: Vec<Segment> = places.iter().filter_map(known).collect();
         if places.is_empty() && layer.segments.iter().next().is_some() {

@@ -1,9 +1,9 @@
-//! How snapshots and their volumes end. A snapshot is hidden at once, and buried when nothing needs
+//! How snapshots and their volumes end. A snapshot is marked deleted at once, and garbage-collected when nothing needs
 //! it. A volume with snapshots is retired: it loses its name and its content, and is erased with
 //! the last of them.
 
 use crate::state::MetaState;
-use crate::state::command::snapshots::Fate;
+use crate::state::command::snapshots::SnapshotDisposal;
 use crate::state::command::{Answer, Outcome};
 use crate::state::record::snapshots::SnapshotId;
 use crate::state::refusal::Refusal;
@@ -28,7 +28,7 @@ impl MetaState {
         clones.chain(rollback).chain(self.task_table.needs(id))
     }
 
-    pub(super) fn bury(&mut self, ids: &[SnapshotId]) {
+    pub(super) fn garbage_collect(&mut self, ids: &[SnapshotId]) {
         let mut volumes = BTreeSet::new();
         for id in ids {
             if self.snapshots.loose.contains(id) && self.needs(*id).next().is_none() {
@@ -62,10 +62,10 @@ impl MetaState {
         &mut self,
         id: VolumeId,
         epoch: Epoch,
-        fate: Fate,
+        fate: SnapshotDisposal,
     ) -> Result<(), Refusal> {
         self.at_epoch(id, epoch)?;
-        if fate == Fate::Delete {
+        if fate == SnapshotDisposal::Delete {
             self.snapshots
                 .ids_of(id)
                 .into_iter()
@@ -77,7 +77,7 @@ impl MetaState {
 
     pub(super) fn abandon(&mut self, id: VolumeId, epoch: Epoch) -> Result<(), Refusal> {
         match self.snapshots.provisional.contains(&id) {
-            true => self.delete_with(id, epoch, Fate::Delete),
+            true => self.delete_with(id, epoch, SnapshotDisposal::Delete),
             false => {
                 Err(Refusal::conflict(format!("the volume is not provisional any more: id={id}")))
             }

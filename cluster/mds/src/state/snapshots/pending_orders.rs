@@ -1,5 +1,5 @@
 //! Rollbacks and lists of living snapshots: orders that stay in the state until each copyset of the
-//! volume has carried them out.
+//! volume has executed them.
 
 use super::SnapshotTable;
 use super::{mark, with_any_volume};
@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::mem::discriminant;
 
 impl SnapshotTable {
-    /// The orders about a volume that some copyset has not carried out.
+    /// The orders about a volume that some copyset has not executed.
     pub fn pending_orders(&self, volume: VolumeId) -> &[PendingOrder] {
         self.pending_orders.get(&volume).map_or(&[], Vec::as_slice)
     }
@@ -176,7 +176,7 @@ impl MetaState {
         {
             return;
         }
-        let first = self.segments(id).next().map(|(_, segment)| segment.turns().to_vec());
+        let first = self.segments(id).next().map(|(_, segment)| segment.stripe().to_vec());
         self.order_list_in(id, &first.unwrap_or_default());
     }
 
@@ -190,7 +190,7 @@ impl MetaState {
 
     /// Gives an order to all copysets of a volume, in place of an older one of its kind.
     pub(in crate::state) fn order(&mut self, id: VolumeId, order: Order) {
-        let all = self.segments(id).flat_map(|(_, segment)| segment.turns()).copied().collect();
+        let all = self.segments(id).flat_map(|(_, segment)| segment.stripe()).copied().collect();
         self.snapshots.order_in(id, order, all);
     }
 }

@@ -5,18 +5,20 @@ mod random;
 use super::*;
 use crate::state::command::snapshots::Cut;
 use crate::state::command::snapshots::Done;
-use crate::state::command::snapshots::Fate;
 use crate::state::command::snapshots::NewClone;
 use crate::state::command::snapshots::NewVolume;
 use crate::state::command::snapshots::Part;
-use crate::state::command::snapshots::Turns;
+use crate::state::command::snapshots::SnapshotDisposal;
+use crate::state::command::snapshots::Stripe;
 use crate::state::command::{Command, Members};
 use crate::state::record::Gateway;
 use crate::state::record::snapshots::Order;
 use crate::state::record::snapshots::Source;
 use crate::state::refusal::RefusalKind as Kind;
 use crate::storage::tables::Store;
-use SnapshotCommand::{Abandon, BeginCut, Bury, DeleteVolume, FinishCut, Hide, Rename, RollBack};
+use SnapshotCommand::{
+    Abandon, BeginCut, DeleteVolume, FinishCut, GarbageCollect, MarkDeleted, Rename, RollBack,
+};
 use spline_types::limits::{LAYERS_MAX, SEGMENT_BYTES, VOLUME_SNAPSHOTS_MAX};
 use spline_types::{BlockSize, Epoch, Era, OnUnavailable, SegmentIndex, VolumeLimits};
 
@@ -147,15 +149,15 @@ impl Lab {
             on_unavailable: OnUnavailable::Wait,
             source: Source::Snapshot(id),
             layer,
-            places: vec![Turns(COPYSETS[1..].to_vec())],
+            places: vec![Stripe(COPYSETS[1..].to_vec())],
             now_ms: 1,
         }))
     }
 
     /// Returns whether the snapshot is dead.
     fn delete(&mut self, id: SnapshotId) -> bool {
-        self.run(Hide(id)).unwrap();
-        self.run(Bury(vec![id])).unwrap();
+        self.run(MarkDeleted(id)).unwrap();
+        self.run(GarbageCollect(vec![id])).unwrap();
         self.state.snapshots().get(id).is_none()
     }
 
@@ -226,7 +228,7 @@ fn kept_snapshots_share_their_names_with_the_next_volume() {
         Err(Kind::InUse)
     );
     assert_eq!(lab.run(Abandon(old, lab.epoch(old))), Err(Kind::Conflict));
-    lab.run(DeleteVolume(old, lab.epoch(old), Fate::Keep)).unwrap();
+    lab.run(DeleteVolume(old, lab.epoch(old), SnapshotDisposal::Keep)).unwrap();
     assert!(
         matches!(lab.orders()[0].order, Order::RollBack { snapshot, .. } if snapshot.get() == 0)
     );

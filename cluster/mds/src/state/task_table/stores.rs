@@ -7,7 +7,7 @@ use crate::state::command::snapshots::NewClone;
 use crate::state::key::Key;
 use crate::state::record::Volume;
 use crate::state::record::snapshots::SnapshotId;
-use crate::state::record::tasks::{Address, Chore, Location, Pin, RowId, Store, Work};
+use crate::state::record::tasks::{Address, Cleanup, Location, Pin, RowId, Store, Work};
 use crate::state::refusal::Refusal;
 use spline_types::{Level, VolumeId};
 use std::collections::BTreeMap;
@@ -151,13 +151,15 @@ impl MetaState {
             .iter()
             .filter(|(_, store)| store.location.name == name)
             .map(|(id, _)| *id);
-        let chores = self
+        let cleanups = self
             .task_table
-            .chores
+            .cleanups
             .iter()
-            .filter(|(_, chore)| chore.backup.store == name)
+            .filter(|(_, cleanup)| cleanup.backup.store == name)
             .map(|(id, _)| *id);
-        Vec::from_iter(stores.chain(chores)).into_iter().for_each(|id| self.task_table.remove(id));
+        Vec::from_iter(stores.chain(cleanups))
+            .into_iter()
+            .for_each(|id| self.task_table.remove(id));
         for (id, task) in self
             .task_table
             .ended
@@ -203,7 +205,7 @@ impl MetaState {
         now_ms: u64,
     ) -> Result<RowId, Refusal> {
         self.task_table.store(&backup.store)?;
-        let count = self.task_table.pins.len() + self.task_table.chores.len();
+        let count = self.task_table.pins.len() + self.task_table.cleanups.len();
         require_room(count, ROWS_MAX, "volumes that read from backups, flatten some")?;
         Ok(self.add_task_row(Row::Pin(Pin { backup, user, created_ms: now_ms, layer: NO_LAYER })))
     }
@@ -237,7 +239,7 @@ impl MetaState {
                 self.task_table.remove(id)
             }
             Some(Pin { backup, user, .. }) => {
-                self.task_table.put(id, Row::Chore(Chore { backup, pin: Some(user) }))
+                self.task_table.put(id, Row::Cleanup(Cleanup { backup, pin: Some(user) }))
             }
             None => {}
         }

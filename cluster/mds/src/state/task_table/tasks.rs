@@ -7,7 +7,7 @@ use crate::state::command::tasks::Ending;
 use crate::state::key::Key;
 use crate::state::record::Writer;
 use crate::state::record::tasks::{
-    Attempt, Backup, Chore, Findings, Progress, RowId, Stage, Task, Work,
+    Attempt, Backup, Cleanup, Findings, Progress, RowId, Stage, Task, Work,
 };
 use crate::state::refusal::Refusal;
 use spline_types::{Era, VolumeId};
@@ -26,7 +26,7 @@ pub(super) const HISTORY_MAX: usize = 1000;
 const LAYERS_FLATTENED: usize = 4;
 
 /// What a caller has said about a backup. A repeated call is recognised by it.
-pub struct Wish<'a> {
+pub struct BackupSpec<'a> {
     /// The store.
     pub store: &'a str,
     /// The volume.
@@ -37,7 +37,7 @@ pub struct Wish<'a> {
     pub name: Option<&'a str>,
 }
 
-impl<'a> Wish<'a> {
+impl<'a> BackupSpec<'a> {
     pub(super) fn of(backup: &'a Backup, by_era: bool, by_name: bool) -> Self {
         let (era, name) = (by_era.then_some(backup.era), by_name.then_some(backup.name.as_str()));
         Self { store: &backup.address.store, volume: backup.address.volume, era, name }
@@ -63,13 +63,13 @@ impl<'a> Wish<'a> {
 }
 
 impl TaskTable {
-    /// The task that makes the wished backup, or has made it and is newer than `seen`.
-    pub fn fulfilling(&self, wish: &Wish, seen: RowId) -> Result<Option<RowId>, Refusal> {
+    /// The task that makes the specified backup, or has made it and is newer than `seen`.
+    pub fn fulfilling(&self, spec: &BackupSpec, seen: RowId) -> Result<Option<RowId>, Refusal> {
         let done = self.ended.iter().filter(|(id, task)| **id > seen && task.stage == Stage::Done);
         for (id, task) in self.open.iter().chain(done) {
             if let Work::Backup(Backup { address, era, name, .. }) = &task.work
-                && (address.volume, address.store.as_str()) == (wish.volume, wish.store)
-                && wish.matches(*era, name)?
+                && (address.volume, address.store.as_str()) == (spec.volume, spec.store)
+                && spec.matches(*era, name)?
             {
                 return Ok(Some(*id));
             }
@@ -193,7 +193,7 @@ impl MetaState {
             self.changed.insert(Key::TaskTable(*id));
             return Ok(*id);
         }
-        let count = self.task_table.open.len() + self.task_table.chores.len();
+        let count = self.task_table.open.len() + self.task_table.cleanups.len();
         require_room(
             count,
             ROWS_MAX,
@@ -310,7 +310,10 @@ impl MetaState {
             (Work::Backup(backup), Stage::Failed | Stage::Cancelled)
                 if task.attempt > 0 && id > self.task_floor() =>
             {
-                self.add_task_row(Row::Chore(Chore { backup: backup.address.clone(), pin: None }));
+                self.add_task_row(Row::Cleanup(Cleanup {
+                    backup: backup.address.clone(),
+                    pin: None,
+                }));
             }
             _ => {}
         }

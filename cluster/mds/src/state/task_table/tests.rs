@@ -5,7 +5,9 @@ use super::tasks::{FAILURES_MAX, HISTORY_MAX};
 use super::upkeep::{RESTORE_LIMIT_MS, SWEEP_EVERY_MS};
 use super::*;
 use crate::condition::{Condition, Warning};
-use crate::state::command::snapshots::{Cut, Done, Fate, NewClone, Part, SnapshotCommand, Turns};
+use crate::state::command::snapshots::{
+    Cut, Done, NewClone, Part, SnapshotCommand, SnapshotDisposal, Stripe,
+};
 use crate::state::command::tasks::Ending;
 use crate::state::command::tasks::TaskCommand::*;
 use crate::state::command::{Answer, Command, Members, Outcome};
@@ -38,7 +40,7 @@ fn clone(name: &str, source: Source, id: SnapshotId) -> NewClone {
     let (size, is_backup) = (1 << 30, matches!(source, Source::Backup(_)));
     let layer =
         Layer { id, size, segments: [SegmentIndex::new(0)].into_iter().collect(), is_backup };
-    let (name, places) = (name.parse().unwrap(), vec![Turns(vec![SET])]);
+    let (name, places) = (name.parse().unwrap(), vec![Stripe(vec![SET])]);
     NewClone {
         name,
         size,
@@ -173,15 +175,15 @@ impl Lab {
 
     /// Buries what nothing needs, does the upkeep, and returns the pins and backups that are to be
     /// removed.
-    fn chores(&mut self) -> Vec<String> {
-        self.change(SnapshotCommand::Bury(self.state.snapshots().loose().collect()));
+    fn cleanups(&mut self) -> Vec<String> {
+        self.change(SnapshotCommand::GarbageCollect(self.state.snapshots().loose().collect()));
         self.log(Upkeep);
         self.state
             .task_table
-            .chores
+            .cleanups
             .values()
             .cloned()
-            .map(|chore| chore.pin.unwrap_or(chore.backup.id))
+            .map(|cleanup| cleanup.pin.unwrap_or(cleanup.backup.id))
             .collect()
     }
 
@@ -207,10 +209,10 @@ fn a_rollback_voids_the_attempt_and_the_pin_goes_with_the_last_snapshot() {
     lab.change(SnapshotCommand::Done(vec![Done { volume: VOLUME, order, copysets: vec![SET] }]));
     let second = lab.take();
     assert_eq!([lab.end(first, done()), lab.end(second, done())], [Stage::Running, Stage::Done]);
-    assert!(lab.chores().is_empty());
+    assert!(lab.cleanups().is_empty());
     lab.refuses(RemoveStore("s".into()), "snapshots of the restored volume v");
-    lab.change(SnapshotCommand::Hide(snapshot));
-    assert_eq!(lab.chores(), ["me"]);
+    lab.change(SnapshotCommand::MarkDeleted(snapshot));
+    assert_eq!(lab.cleanups(), ["me"]);
 }
 
 #[test]
@@ -225,13 +227,13 @@ fn a_deleted_volume_takes_its_flatten_and_schedules_along_but_its_backup_goes_on
     lab.change(SnapshotCommand::DeleteVolume(
         VOLUME,
         lab.state.volume(VOLUME).unwrap().epoch,
-        Fate::Delete,
+        SnapshotDisposal::Delete,
     ));
     lab.end(attempt, Ending::Failed("fenced".into()));
-    assert!(lab.chores().is_empty() && lab.state.task_table.schedules.is_empty());
+    assert!(lab.cleanups().is_empty() && lab.state.task_table.schedules.is_empty());
     assert_eq!(lab.state.task_table.ended[&flatten].stage, Stage::Cancelled);
     assert_eq!(lab.work(done()), Stage::Done);
-    assert_eq!(lab.chores(), ["me"]);
+    assert_eq!(lab.cleanups(), ["me"]);
     assert_eq!(lab.warnings(true), "");
 }
 
@@ -241,9 +243,9 @@ fn a_restore_that_was_broken_off_loses_its_pin_and_can_not_go_on() {
     lab.log(Release(lab.state.task_table.last()));
     let pin = lab.log(Pin(address("old"), "late".into()));
     lab.refuses(restore(pin, "v"), "exists");
-    assert!(lab.chores().is_empty());
+    assert!(lab.cleanups().is_empty());
     lab.now += RESTORE_LIMIT_MS;
-    assert_eq!(lab.chores(), ["late"]);
+    assert_eq!(lab.cleanups(), ["late"]);
     lab.refuses(restore(pin, "w"), "too long");
 }
 
@@ -279,7 +281,7 @@ fn a_backup_is_tried_for_an_hour_and_then_cleared_away() {
     }
     assert_eq!((lab.now / 60_000, lab.warnings(false).as_str()), (58, "task_failed"));
     assert_eq!(lab.work(Ending::Silent), Stage::Failed);
-    assert_eq!(lab.chores(), ["1"]);
+    assert_eq!(lab.cleanups(), ["1"]);
     assert_eq!(lab.warnings(false), "task_failed schedule_failed");
     assert_eq!(
         (lab.state.task_table.schedules[&schedule].unpruned, lab.state.task_table.due(HOUR)),
@@ -327,7 +329,7 @@ fn the_daily_sweep_settles_damage_but_no_mismatch() {
     assert!(!lab.state.needs_upkeep(lab.now));
     assert_eq!(lab.warnings(false), "backup_mismatch");
     lab.log(Cancel(backup));
-    assert!(lab.warnings(false).is_empty() && lab.chores().is_empty());
+    assert!(lab.warnings(false).is_empty() && lab.cleanups().is_empty());
 }
 
 #[test]
@@ -380,7 +382,7 @@ fn restored_metadata_trusts_no_old_attempt_and_removes_nothing_from_the_store() 
     lab.now = HOUR;
     lab.apply(Command::Restore { now_ms: HOUR }).unwrap();
     assert_eq!(lab.end(flatten, done()), Stage::Running);
-    assert!(lab.chores().is_empty());
+    assert!(lab.cleanups().is_empty());
     assert_eq!(lab.end(backup, done()), Stage::Failed);
     assert!(lab.state.task_table.flatten_of(VOLUME).unwrap() > RowId(IDS_PER_MS));
 }

@@ -103,7 +103,7 @@ fn a_change_does_not_wait_for_removed_servers_or_former_addresses() {
 }
 
 #[test]
-fn a_change_waits_for_all_servers_that_it_does_not_shut_out() {
+fn a_change_waits_for_all_servers_that_it_does_not_fence() {
     let mut lab = open();
     register_chunkserver(&mut lab, 1);
     lab.admit(2);
@@ -127,7 +127,7 @@ fn a_change_waits_for_all_servers_that_it_does_not_shut_out() {
 }
 
 #[test]
-fn a_server_that_is_shut_out_with_an_open_port_is_named_but_not_awaited() {
+fn a_server_that_is_fenced_with_an_open_port_is_named_but_not_awaited() {
     let mut lab = open();
     lab.hear(3, "chunkserver", 0);
     lab.hear(3, "gateway", 0);
@@ -143,9 +143,9 @@ fn all_hosts_get_one_name_each() {
     lab.state
         .apply(&Command::Members(MemberCommand::Join("store".into(), (ip(22), 6700).into())))
         .expect("joins");
-    let mut two_cards = lab.report(2, "chunkserver", 0);
-    two_cards.process.listen = Some((ip(22), 6800).into());
-    lab.reports.note(two_cards, lab.now);
+    let mut two_peer_infos = lab.report(2, "chunkserver", 0);
+    two_peer_infos.process.listen = Some((ip(22), 6800).into());
+    lab.reports.note(two_peer_infos, lab.now);
     for (host, hostname) in [(1, 1), (2, 2), (3, 7), (4, 7), (5, 1)] {
         lab.reports.note(
             Report { hostname: Some(name(hostname)), ..lab.report(host, "gateway", 0) },

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::ops::soft_state::inventory::Covered;
-use crate::state::command::recovery::{Past, Rollback, ToldLayer};
+use crate::state::command::recovery::{Past, ReportedLayer, Rollback};
 use crate::state::command::snapshots::{Cut, Done, Part, SnapshotCommand};
 use crate::state::command::tasks::TaskCommand;
 use crate::state::record::snapshots::{Order, SnapshotId};
@@ -51,10 +51,10 @@ fn tells(copyset: u32, epoch: u64, past: Past, whole: Option<u32>) -> Holdings {
     holdings
 }
 
-/// Ends the census. A leader dies just before that, so all steps come twice.
+/// Ends the inventory. A leader dies just before that, so all steps come twice.
 fn end(mut rig: Rig, last: Holdings) -> Rig {
     rig.hear(last);
-    let mut steps = rig.census.conclude(&rig.state, 1);
+    let mut steps = rig.inventory.conclude(&rig.state, 1);
     steps.pop();
     steps.into_iter().for_each(|step| rig.log(step));
     rig.conclude();
@@ -66,9 +66,11 @@ fn titles(rig: &Rig) -> Vec<String> {
 }
 
 fn open_clone(era: u64, layers: &[(u64, u64)]) -> Step {
-    let Step::Claims(mut claims) = testimony(3, 5, "clone", &[1]) else { unreachable!("a claim") };
-    let told = claims[0].testimony.as_mut().expect("tells");
-    let layer = |(id, era): &(u64, u64)| ToldLayer {
+    let Step::Claims(mut claims) = recovery_report(3, 5, "clone", &[1]) else {
+        unreachable!("a claim")
+    };
+    let told = claims[0].recovery_report.as_mut().expect("tells");
+    let layer = |(id, era): &(u64, u64)| ReportedLayer {
         id: SnapshotId::new(*id, *era),
         size: 2 * SEGMENT_BYTES,
         segments: [(1, vec![1])].into(),
@@ -322,7 +324,7 @@ fn nobody_reads_through_a_lost_layer_before_copysets_refuse_that() {
 #[test]
 fn a_snapshot_from_before_a_flatten_does_not_take_a_forgotten_backup_for_zeros() {
     let Step::Claims(mut claims) = open_clone(2, &[(4, 1)]) else { unreachable!("a claim") };
-    claims[0].testimony.as_mut().expect("tells").layers[0]
+    claims[0].recovery_report.as_mut().expect("tells").layers[0]
         .segments
         .insert(1, vec![CopysetId::WORKERS.get()]);
     let mut rig = rig(&[]);

@@ -1,4 +1,4 @@
-//! Random commands beside a model of what users can read, with copysets that carry out orders late,
+//! Random commands beside a model of what users can read, with copysets that execute orders late,
 //! twice and in any sequence.
 
 use super::*;
@@ -40,7 +40,7 @@ impl World {
                 volumes.insert(clone, [vec![snapshot?], listed[&snapshot?].clone()].concat());
             }
             14 => {
-                lab.run(Hide(snapshot?)).unwrap();
+                lab.run(MarkDeleted(snapshot?)).unwrap();
                 listed.remove(&snapshot?);
             }
             15 => {
@@ -53,10 +53,10 @@ impl World {
                 volumes.insert(volume?, Vec::new());
             }
             17 => {
-                let fate = *[Fate::Keep, Fate::Delete].choose(random)?;
+                let fate = *[SnapshotDisposal::Keep, SnapshotDisposal::Delete].choose(random)?;
                 lab.run(DeleteVolume(volume?, lab.epoch(volume?), fate)).unwrap();
                 volumes.remove(&volume?);
-                listed.retain(|id, _| fate == Fate::Keep || Some(id.volume) != volume);
+                listed.retain(|id, _| fate == SnapshotDisposal::Keep || Some(id.volume) != volume);
             }
             18 => drop(lab.rename(volume?, &text).ok()?),
             19 => lab.run(Rename(snapshot?, name(&text))).ok()?,
@@ -68,7 +68,7 @@ impl World {
                     .range(..)
                     .map(|(id, _)| id)
                     .filter(|_| random.random_bool(0.5));
-                lab.run(Bury(some.collect())).unwrap();
+                lab.run(GarbageCollect(some.collect())).unwrap();
             }
             _ => self.deliver(0.5),
         }
@@ -139,7 +139,7 @@ impl World {
     fn the_rest_goes(&mut self) {
         // One round for rollbacks, and one for each snapshot of a chain.
         for _ in 0..LAYERS_MAX + 2 {
-            self.lab.run(Bury(self.lab.state.snapshots().loose().collect())).unwrap();
+            self.lab.run(GarbageCollect(self.lab.state.snapshots().loose().collect())).unwrap();
             self.deliver(1.0);
         }
         let state = &self.lab.state;
@@ -152,7 +152,7 @@ impl World {
                 (1..volume.lineage.era.get()).map(|era| SnapshotId::new(volume.id.get(), era));
             for id in past.filter(|id| state.snapshots().get(*id).is_none()) {
                 let mut copysets =
-                    state.segments(volume.id).flat_map(|(_, segment)| segment.turns());
+                    state.segments(volume.id).flat_map(|(_, segment)| segment.stripe());
                 assert!(copysets.all(|copyset| self.dropped.contains(&(*copyset, id))), "{id:?}");
             }
         }
@@ -184,7 +184,7 @@ fn nothing_needed_dies_and_everything_else_goes() {
         deepest = world.volumes.values().map(Vec::len).fold(deepest, usize::max);
         world.the_rest_goes();
         while let Some((id, _)) = world.listed.pop_first() {
-            world.lab.run(Hide(id)).unwrap();
+            world.lab.run(MarkDeleted(id)).unwrap();
         }
         while let Some((volume, _)) = world.volumes.pop_first() {
             world
