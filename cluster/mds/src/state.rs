@@ -157,14 +157,15 @@ impl MetaState {
     /// # Errors
     /// `Precondition`, with the remedy.
     pub fn require_managed(&self, what: &str) -> Result<(), Refusal> {
-        match self.format_level() >= Level::MANAGED {
-            true => Ok(()),
-            false => Err(Refusal::precondition(format!(
+        if self.format_level() >= Level::MANAGED {
+            Ok(())
+        } else {
+            Err(Refusal::precondition(format!(
                 "{what} needs a newer level of the cluster: when all servers and gateways run \
                  this build, run `spline cluster upgrade`, then try again: level={} needed={}",
                 self.level(),
                 Level::MANAGED
-            ))),
+            )))
         }
     }
 

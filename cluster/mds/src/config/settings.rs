@@ -56,12 +56,12 @@ impl Config {
                 ));
             }
             let mut all = serde_json::to_value(config).map_err(|error| error.to_string())?;
-            all[key] = match all[key].is_number() {
-                true => text
-                    .parse::<u32>()
+            all[key] = if all[key].is_number() {
+                text.parse::<u32>()
                     .map_err(|_| format!("not a count, write a whole number: {key}={text:?}"))?
-                    .into(),
-                false => text.as_str().into(),
+                    .into()
+            } else {
+                text.as_str().into()
             };
             serde_json::from_value(all).map_err(|error| format!("{key}: {error}"))
         })
@@ -75,12 +75,13 @@ impl Config {
         let zones: std::collections::BTreeSet<_> =
             state.chunkservers().filter(|server| !server.gone).map(|server| &server.zone).collect();
         let (replicas, zones) = (self.replicas, zones.len());
-        match state.copyset_count() > 0 && replicas > before.replicas && replicas as usize > zones {
-            true => Err(format!(
+        if state.copyset_count() > 0 && replicas > before.replicas && replicas as usize > zones {
+            Err(format!(
                 "each replica needs a zone of its own, first start chunkservers in more zones: \
                  replicas={replicas} zones={zones}"
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 

@@ -245,19 +245,16 @@ impl Cluster {
                 now_ms: unix_ms(),
             };
             self.context.meta_log.propose(registered).await?;
-            match known.gone {
-                true => {
-                    tracing::warn!(
-                        %id,
-                        "a removed chunkserver is back with its data: replicas not rebuilt \
-                         elsewhere are used again"
-                    )
-                }
-                false => {
-                    tracing::info!(
-                        %id, zone, before = known.zone, "chunkserver has changed its zone"
-                    )
-                }
+            if known.gone {
+                tracing::warn!(
+                    %id,
+                    "a removed chunkserver is back with its data: replicas not rebuilt \
+                     elsewhere are used again"
+                )
+            } else {
+                tracing::info!(
+                    %id, zone, before = known.zone, "chunkserver has changed its zone"
+                )
             }
         }
         Ok(())

@@ -126,12 +126,13 @@ impl Context {
     /// # Errors
     /// `Unavailable` if this is an old copy, or no chunkserver has reported.
     pub async fn may_decide(&self) -> Result<(), Refusal> {
-        match self.wait_for_reports().await? {
-            true => Ok(()),
-            false => Err(Refusal::unavailable(
+        if self.wait_for_reports().await? {
+            Ok(())
+        } else {
+            Err(Refusal::unavailable(
                 "no chunkserver has reported since this metadata server was started, so it can \
                  not tell whether its data is the newest: start them",
-            )),
+            ))
         }
     }
 

@@ -83,9 +83,12 @@ impl Hosts {
 
     /// The addresses of the metadata servers, the leader's first.
     pub fn servers(&self) -> Vec<String> {
-        let own = || match self.address.ip().is_unspecified() {
-            true => format!("{}:{}", own_certificate::hostname(), self.address.port()),
-            false => self.address.to_string(),
+        let own = || {
+            if self.address.ip().is_unspecified() {
+                format!("{}:{}", own_certificate::hostname(), self.address.port())
+            } else {
+                self.address.to_string()
+            }
         };
         Some(self.members.addresses()).filter(|all| !all.is_empty()).unwrap_or_else(|| vec![own()])
     }

@@ -90,11 +90,12 @@ pub async fn claim(context: &Context, claims: Vec<Claim>) -> Result<(), Refusal>
     let mut told = claims.iter().flat_map(|claim| &claim.recovery_report);
     let is_early = context.meta_log.peek(|state| told.any(|told| state.is_early(told)));
     log(context, Step::Claims(claims)).await?;
-    match is_early {
-        false => Ok(()),
-        true => Err(Refusal::unavailable(
+    if is_early {
+        Err(Refusal::unavailable(
             "the volume has copysets that the restored metadata does not know yet",
-        )),
+        ))
+    } else {
+        Ok(())
     }
 }
 

@@ -94,9 +94,10 @@ impl Sessions {
             may_resume(volume, on_record(state, volume, resumes))?;
             follows(volume, on_record(state, volume, newest))?;
             self.may_open(volume, gateway, force)?;
-            match force || resumes.is_some() || volume.was_last_with(gateway) {
-                true => Ok(()),
-                false => self.require_no_other_waiter(volume, gateway),
+            if force || resumes.is_some() || volume.was_last_with(gateway) {
+                Ok(())
+            } else {
+                self.require_no_other_waiter(volume, gateway)
             }
         })
         .await
@@ -181,12 +182,11 @@ impl Sessions {
         if left.is_zero() || force {
             return Ok(());
         }
-        let twin = match session.gateway.id == gateway.id {
-            true => {
-                " with the same id (of another host, which then needs an id of its own, or of this \
+        let twin = if session.gateway.id == gateway.id {
+            " with the same id (of another host, which then needs an id of its own, or of this \
                  host before it was rebooted)"
-            }
-            false => "",
+        } else {
+            ""
         };
         Err(Refusal::precondition(format!(
             "volume is open on another gateway{twin}, close it there, wait for its lease, or use \

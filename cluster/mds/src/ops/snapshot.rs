@@ -192,12 +192,13 @@ pub(crate) fn if_found<T>(result: Result<T, Refusal>) -> Result<Option<T>, Refus
 /// Refuses a volume that may only seem to be closed, because its session is missing in restored
 /// metadata.
 fn require_heard(state: &MetaState, volume: &Volume, force: bool) -> Result<(), Refusal> {
-    match volume.session.is_none() && restored::is_unheard(state, volume) && !force {
-        false => Ok(()),
-        true => Err(Refusal::in_use(format!(
+    if volume.session.is_none() && restored::is_unheard(state, volume) && !force {
+        Err(Refusal::in_use(format!(
             "the restored metadata does not know whether a gateway still writes to the volume: \
              export it once, or use --force if none does: name={}",
             volume.name
-        ))),
+        )))
+    } else {
+        Ok(())
     }
 }

@@ -72,9 +72,10 @@ impl Tasks {
     pub async fn flatten(&self, name: &VolumeName) -> Result<Option<RowId>, Refusal> {
         self.may_change("a flatten").await?;
         let volume = self.volume(name).await?;
-        match volume.lineage.layered {
-            true => self.add(TaskCommand::Start(Work::Flatten(volume.id))).await.map(Some),
-            false => Ok(None),
+        if volume.lineage.layered {
+            self.add(TaskCommand::Start(Work::Flatten(volume.id))).await.map(Some)
+        } else {
+            Ok(None)
         }
     }
 

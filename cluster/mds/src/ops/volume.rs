@@ -211,14 +211,15 @@ impl Volumes {
     /// Refuses while the cluster may have gateways that do not keep limits.
     async fn may_limit(&self) -> Result<(), Refusal> {
         let level = self.context.meta_log.read(MetaState::level).await?;
-        match level >= Level::NAMED {
-            true => Ok(()),
-            false => Err(Refusal::precondition(format!(
+        if level >= Level::NAMED {
+            Ok(())
+        } else {
+            Err(Refusal::precondition(format!(
                 "volumes can have limits once older gateways are refused: when all servers and \
                  gateways run this build, run `spline cluster upgrade`, then try again: \
                  level={level} needed={}",
                 Level::NAMED
-            ))),
+            )))
         }
     }
 
@@ -301,11 +302,10 @@ pub fn no_such_volume(name: &VolumeName) -> Refusal {
 
 /// Checks that the cluster may have another volume.
 pub(crate) fn check_count(state: &MetaState) -> Result<(), Refusal> {
-    match state.volume_count() < VOLUMES_MAX {
-        true => Ok(()),
-        false => {
-            Err(Refusal::no_space(format!("too many volumes, delete some: limit={VOLUMES_MAX}")))
-        }
+    if state.volume_count() < VOLUMES_MAX {
+        Ok(())
+    } else {
+        Err(Refusal::no_space(format!("too many volumes, delete some: limit={VOLUMES_MAX}")))
     }
 }
 

@@ -287,9 +287,12 @@ impl View {
         remove: Option<ChunkserverId>,
     ) -> bool {
         let after = copyset.after(add, remove);
-        let counts = |id: &&ChunkserverId| match add.contains(id) {
-            true => self.server_is(**id, ServerView::takes_replicas),
-            false => self.is_sound(copyset, **id),
+        let counts = |id: &&ChunkserverId| {
+            if add.contains(id) {
+                self.server_is(**id, ServerView::takes_replicas)
+            } else {
+                self.is_sound(copyset, **id)
+            }
         };
         2 * after.iter().filter(counts).count() > after.len()
     }

@@ -60,9 +60,10 @@ impl<S: Service<http::Request<Body>, Response = http::Response<Body>>> Service<h
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        match request.uri().path().contains(pb::recovery_server::SERVICE_NAME) {
-            true => Either::Left(self.0.call(request)),
-            false => Either::Right(ready(Ok(not_yet().into_http()))),
+        if request.uri().path().contains(pb::recovery_server::SERVICE_NAME) {
+            Either::Left(self.0.call(request))
+        } else {
+            Either::Right(ready(Ok(not_yet().into_http())))
         }
     }
 }

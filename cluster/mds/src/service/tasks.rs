@@ -81,14 +81,13 @@ impl pb::schedules_server::Schedules for Service {
         self.serve("schedules.set", async {
             let (volume, store) =
                 (name(&asked.volume)?, asked.backups.then_some(asked.store.as_str()));
-            let row = match asked.rule.trim().eq_ignore_ascii_case("off") {
-                true => leadership.tasks.unschedule(&volume, store).await.map(|()| None)?,
-                false => {
-                    leadership
-                        .tasks
-                        .schedule(&volume, store, asked.rule.parse().map_err(Refusal::invalid)?)
-                        .await?
-                }
+            let row = if asked.rule.trim().eq_ignore_ascii_case("off") {
+                leadership.tasks.unschedule(&volume, store).await.map(|()| None)?
+            } else {
+                leadership
+                    .tasks
+                    .schedule(&volume, store, asked.rule.parse().map_err(Refusal::invalid)?)
+                    .await?
             };
             Ok(pb::SetScheduleReply { schedule: row.as_ref().map(schedule) })
         })

@@ -286,11 +286,12 @@ impl Register {
                  somebody else has used it, first run spline host rm {name}"
             )));
         }
-        match now_ms < invitation.expires_ms {
-            true => Ok(name),
-            false => Err(Refusal::denied(format!(
+        if now_ms < invitation.expires_ms {
+            Ok(name)
+        } else {
+            Err(Refusal::denied(format!(
                 "the token has expired: get a new one with spline host add {name}"
-            ))),
+            )))
         }
     }
 }

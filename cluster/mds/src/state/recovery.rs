@@ -78,12 +78,13 @@ impl MetaState {
     /// # Errors
     /// `Unavailable`, so that guests wait.
     pub fn require_recovered(&self) -> Result<(), Refusal> {
-        match self.is_recovering() {
-            false => Ok(()),
-            true => Err(Refusal::unavailable(
+        if self.is_recovering() {
+            Err(Refusal::unavailable(
                 "the metadata was restored and is being brought up to date, try again; spline \
                  cluster status tells what it waits for",
-            )),
+            ))
+        } else {
+            Ok(())
         }
     }
 

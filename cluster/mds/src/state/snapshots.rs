@@ -102,14 +102,15 @@ impl MetaState {
     /// `Precondition`, with the remedy. `Unavailable` during a recovery.
     pub fn require_snapshots(&self, what: &str) -> Result<(), Refusal> {
         self.require_recovered()?;
-        match self.level() >= Level::SNAPSHOTS {
-            true => Ok(()),
-            false => Err(Refusal::precondition(format!(
+        if self.level() >= Level::SNAPSHOTS {
+            Ok(())
+        } else {
+            Err(Refusal::precondition(format!(
                 "{what} needs a newer level of the cluster: when all servers and gateways run \
                  this build, run `spline cluster upgrade`, then try again: level={} needed={}",
                 self.level(),
                 Level::SNAPSHOTS
-            ))),
+            )))
         }
     }
 
@@ -280,9 +281,10 @@ impl SnapshotTable {
 }
 
 fn mark<T: Ord>(set: &mut BTreeSet<T>, member: T, is_in: bool) {
-    match is_in {
-        true => set.insert(member),
-        false => set.remove(&member),
+    if is_in {
+        set.insert(member)
+    } else {
+        set.remove(&member)
     };
 }
 

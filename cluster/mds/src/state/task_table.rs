@@ -196,9 +196,10 @@ impl MetaState {
 }
 
 fn require_room(count: usize, limit: usize, what: &str) -> Result<(), Refusal> {
-    match count < limit {
-        true => Ok(()),
-        false => Err(Refusal::no_space(format!("the cluster has too many {what}: limit={limit}"))),
+    if count < limit {
+        Ok(())
+    } else {
+        Err(Refusal::no_space(format!("the cluster has too many {what}: limit={limit}")))
     }
 }
 

@@ -270,9 +270,10 @@ impl MetaState {
     }
 
     fn ensure_name_is_free(&self, name: &VolumeName) -> Result<(), Refusal> {
-        match self.names.contains_key(name) {
-            true => Err(Refusal::exists(format!("a volume of this name exists: name={name}"))),
-            false => Ok(()),
+        if self.names.contains_key(name) {
+            Err(Refusal::exists(format!("a volume of this name exists: name={name}")))
+        } else {
+            Ok(())
         }
     }
 }

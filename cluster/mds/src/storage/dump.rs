@@ -86,9 +86,10 @@ fn checked(dump: &[u8]) -> io::Result<&[u8]> {
         )));
     }
     let (content, sum) = rest.split_last_chunk().ok_or_else(|| damaged(dump))?;
-    match crc_fast::crc32_iscsi(&dump[..dump.len() - sum.len()]) == u32::from_le_bytes(*sum) {
-        true => Ok(content),
-        false => Err(damaged(dump)),
+    if crc_fast::crc32_iscsi(&dump[..dump.len() - sum.len()]) == u32::from_le_bytes(*sum) {
+        Ok(content)
+    } else {
+        Err(damaged(dump))
     }
 }
 

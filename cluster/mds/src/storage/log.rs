@@ -66,9 +66,10 @@ impl MetaLog {
     pub async fn term(&self) -> Result<u64, Refusal> {
         let term = self.group.status().term;
         self.read(|_| ()).await?;
-        match self.group.status().term == term {
-            true => Ok(term),
-            false => Err(refuse(ProposeError::NotLeader { leader: None })),
+        if self.group.status().term == term {
+            Ok(term)
+        } else {
+            Err(refuse(ProposeError::NotLeader { leader: None }))
         }
     }
 

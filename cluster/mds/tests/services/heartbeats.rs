@@ -62,13 +62,14 @@ async fn a_new_leader_asks_for_all_usage_in_four_parts() {
         let report = |id| {
             let unchanged =
                 pb::CopysetReport { usage_from: 7, usage_to: 7, ..leads(id, 2, &[1, 2, 3]) };
-            match wanted.contains(&id) {
-                true => pb::CopysetReport {
+            if wanted.contains(&id) {
+                pb::CopysetReport {
                     usage_from: 0,
                     usage: vec![pb::VolumeUsage { volume_id, bytes: 1 }],
                     ..unchanged
-                },
-                false => unchanged,
+                }
+            } else {
+                unchanged
             }
         };
         wanted = lab.heartbeat(1, 7001, (1..=100).map(report).collect()).await.usage_wanted;

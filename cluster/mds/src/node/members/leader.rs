@@ -53,13 +53,14 @@ fn check_clients(context: &Context) -> Result<(), Refusal> {
             .filter_map(|server| topology.server(server.id)?.report.as_ref());
         let chunkservers = reports.filter(|report| report.newest_level < Level::MANAGED).count();
         let volumes = state.behind(Level::MANAGED).count();
-        match state.level() >= Level::MANAGED || chunkservers + volumes == 0 {
-            true => Ok(()),
-            false => Err(Refusal::precondition(format!(
+        if state.level() >= Level::MANAGED || chunkservers + volumes == 0 {
+            Ok(())
+        } else {
+            Err(Refusal::precondition(format!(
                 "chunkservers or gateways of an older build would not find another leader; \
                  upgrade them, and run spline cluster upgrade: chunkservers={chunkservers} \
                  open_volumes={volumes}"
-            ))),
+            )))
         }
     })
 }

@@ -43,11 +43,12 @@ impl Members {
     /// What to tell a caller while this server does not lead.
     pub fn why_not_leading(&self) -> &'static str {
         let status = self.group.status();
-        match status.leader.is_some_and(|leader| leader != self.group.node())
+        if status.leader.is_some_and(|leader| leader != self.group.node())
             && self.group.is_in_touch()
         {
-            true => "this metadata server does not lead, ask another one",
-            false => NO_LEADER,
+            "this metadata server does not lead, ask another one"
+        } else {
+            NO_LEADER
         }
     }
 

@@ -198,12 +198,13 @@ impl Caller {
         let ip = address.parse::<SocketAddr>().ok().map(|address| address.ip().to_canonical());
         let only_itself = ip
             .is_some_and(|ip| ip.is_unspecified() || (ip.is_loopback() && self == Self::Elsewhere));
-        match only_itself || port(address) == Some(0) {
-            false => Ok(()),
-            true => Err(Refusal::precondition(format!(
+        if only_itself || port(address) == Some(0) {
+            Err(Refusal::precondition(format!(
                 "other hosts can not reach this chunkserver at the address that it reports, set \
                  advertise in its configuration to one that they can: address={address}"
-            ))),
+            )))
+        } else {
+            Ok(())
         }
     }
 }

@@ -23,9 +23,10 @@ pub(super) fn warn_of_writes(condition: &mut Condition, scene: &Scene, survey: &
                     chunkserver yet; try again in some seconds";
         condition.warn(Writes::Unknown, "starting", text.to_owned());
     } else if waiting > 0 {
-        let remedy = match survey.with(Trouble::Hangs).is_empty() {
-            true => "start the chunkservers that are down, or repair the network between them",
-            false => "bring back the disks that hang, and any chunkserver that is down",
+        let remedy = if survey.with(Trouble::Hangs).is_empty() {
+            "start the chunkservers that are down, or repair the network between them"
+        } else {
+            "bring back the disks that hang, and any chunkserver that is down"
         };
         let text = format!(
             "reads and writes wait in {waiting} of {total} copysets, which have no leader or no \

@@ -102,9 +102,10 @@ impl Health {
                 .and_then(|id| state.chunkserver(id))
                 .is_some_and(|server| server.address.is_some());
         // Before this level a copyset keeps its number of members, whatever is configured.
-        let wanted = match state.format_level() >= Level::MANAGED {
-            true => members.len().max(scene.config.replicas as usize),
-            false => members.len(),
+        let wanted = if state.format_level() >= Level::MANAGED {
+            members.len().max(scene.config.replicas as usize)
+        } else {
+            members.len()
         };
         let state = match (is_led && has_majority, troubles.is_empty() && living == wanted) {
             (false, _) => "unavailable",

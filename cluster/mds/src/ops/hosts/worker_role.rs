@@ -22,14 +22,15 @@ pub(super) fn is_storable(state: &MetaState) -> bool {
 
 /// Refuses roles that the register may not name yet.
 pub(super) fn check_roles(state: &MetaState, roles: &Roles) -> Result<(), Refusal> {
-    match roles.contains(&Role::Worker) && !is_storable(state) {
-        false => Ok(()),
-        true => Err(Refusal::precondition(format!(
+    if roles.contains(&Role::Worker) && !is_storable(state) {
+        Err(Refusal::precondition(format!(
             "the role worker needs a newer level of the cluster, and until then the role gateway \
              includes it: leave it out, or run `spline cluster upgrade` first: level={} needed={}",
             state.level(),
             Level::WORKERS
-        ))),
+        )))
+    } else {
+        Ok(())
     }
 }
 
@@ -44,14 +45,15 @@ pub fn require_newest(context: &Context) -> Result<(), Refusal> {
     let old = too_old(&Vec::from_iter(
         context.worker_registry().living(Instant::now()).map(|(_, worker)| worker),
     ));
-    match old.is_empty() {
-        true => Ok(()),
-        false => Err(Refusal::precondition(format!(
+    if old.is_empty() {
+        Ok(())
+    } else {
+        Err(Refusal::precondition(format!(
             "workers do not know the next level, and would get no more tasks: install the new \
              build there and restart them, or stop them; --force ignores them: level={} workers={}",
             Level::newest(),
             named(&old)
-        ))),
+        )))
     }
 }
 

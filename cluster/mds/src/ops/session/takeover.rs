@@ -82,9 +82,10 @@ impl Sessions {
         }
         state.require_no_rollback(volume.id).map_err(Refusal::unavailable)?;
         // Without a session the guest runs where an export waits, and that one can not be a source.
-        match seen.is_none() && volume.session.is_none() {
-            true => self.require_no_other_waiter(volume, gateway),
-            false => Ok(()),
+        if seen.is_none() && volume.session.is_none() {
+            self.require_no_other_waiter(volume, gateway)
+        } else {
+            Ok(())
         }
     }
 
@@ -112,14 +113,15 @@ fn overtaken(state: &MetaState, volume: &Volume, seen: Epoch) -> Refusal {
         "name={} waited_since_epoch={seen} epoch={} last_gateway={last}",
         volume.name, volume.epoch
     );
-    match restored::is_unheard(state, volume) {
-        true => Refusal::unavailable(format!(
+    if restored::is_unheard(state, volume) {
+        Refusal::unavailable(format!(
             "the restored metadata does not know yet who had the volume; if that lasts, start \
              this export again: {facts}"
-        )),
-        false => Refusal::fenced(format!(
+        ))
+    } else {
+        Refusal::fenced(format!(
             "the volume went to a third gateway or was rolled back while this export waited, end \
              the export: {facts}"
-        )),
+        ))
     }
 }

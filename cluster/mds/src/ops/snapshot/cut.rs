@@ -352,11 +352,10 @@ fn wanted(
             .map(|row| row.id)
             .or(kept)
             .ok_or_else(|| no_such_volume(&volume))?;
-        match seen.insert(id) {
-            true => Ok((id, snapshot)),
-            false => {
-                Err(Refusal::invalid(format!("name each volume only once in a cut: name={volume}")))
-            }
+        if seen.insert(id) {
+            Ok((id, snapshot))
+        } else {
+            Err(Refusal::invalid(format!("name each volume only once in a cut: name={volume}")))
         }
     };
     names.iter().map(resolve).collect()
@@ -369,15 +368,16 @@ fn existing(state: &MetaState, wanted: &[CutTarget]) -> Result<Option<Vec<Snapsh
     };
     let found: Vec<_> = wanted.iter().filter_map(find).collect();
     let Some((id, first)) = found.first() else { return Ok(None) };
-    match found.len() == wanted.len()
+    if found.len() == wanted.len()
         && found.iter().all(|(_, row)| row.created_ms == first.created_ms)
     {
-        true => Ok(Some(found.iter().map(|(id, _)| *id).collect())),
-        false => Err(Refusal::exists(format!(
+        Ok(Some(found.iter().map(|(id, _)| *id).collect()))
+    } else {
+        Err(Refusal::exists(format!(
             "a snapshot exists that was not cut together with the others, choose another name: \
              name={}",
             state.title(*id)
-        ))),
+        )))
     }
 }
 

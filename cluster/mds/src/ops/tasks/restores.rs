@@ -85,13 +85,14 @@ impl Tasks {
                     && matches!(&volume.lineage.source, Some(Source::Backup(source)) if source == id)
             })
         };
-        match self.context.meta_log.read(is_used).await? {
-            false => Ok(()),
-            true => Err(Refusal::exists(format!(
+        if self.context.meta_log.read(is_used).await? {
+            Err(Refusal::exists(format!(
                 "the volume exists, and has been opened since it was restored from this backup, \
                  so nothing was restored; choose another name, or delete the volume first: \
                  name={name} backup={id}"
-            ))),
+            )))
+        } else {
+            Ok(())
         }
     }
 
@@ -132,11 +133,12 @@ impl Tasks {
         let may_be_deleted = self.is_being_deleted(address);
         let made = async {
             // A leader of level 3 would delete a backup that has no pin.
-            let question = match self.context.meta_log.peek(MetaState::level) >= Level::WORKERS
+            let question = if self.context.meta_log.peek(MetaState::level) >= Level::WORKERS
                 && !may_be_deleted
             {
-                true => Question::PinIfWritable(address.clone(), user),
-                false => Question::Pin(address.clone(), user),
+                Question::PinIfWritable(address.clone(), user)
+            } else {
+                Question::Pin(address.clone(), user)
             };
             let Reply { segments, unwritable, .. } = self.ask(&address.store, question).await?;
             clone.layer.segments = segments

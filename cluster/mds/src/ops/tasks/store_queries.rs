@@ -200,9 +200,10 @@ impl Tasks {
             stores.iter().map(|store| self.listed(store, Question::Find(id.to_owned()))).collect();
         let (mut copies, mut failure) = (Vec::new(), None);
         loop {
-            let next = match copies.is_empty() {
-                true => answers.next().await,
-                false => tokio::time::timeout(COPIES_LIMIT, answers.next()).await.unwrap_or(None),
+            let next = if copies.is_empty() {
+                answers.next().await
+            } else {
+                tokio::time::timeout(COPIES_LIMIT, answers.next()).await.unwrap_or(None)
             };
             let Some(answer) = next else { break };
             match answer.map(|backups| backups.into_iter().find(|backup| backup.address.id == id)) {

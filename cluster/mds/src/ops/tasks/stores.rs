@@ -88,9 +88,10 @@ impl Tasks {
                  url={url}"
             );
             // An older build may have taken both names. A swapped disk must still be accepted then.
-            match before.is_some_and(|before| !before.read_only) {
-                true => warnings.push(text),
-                false => return Err(Refusal::exists(text)),
+            if before.is_some_and(|before| !before.read_only) {
+                warnings.push(text)
+            } else {
+                return Err(Refusal::exists(text));
             }
         }
 
@@ -172,23 +173,25 @@ fn novelty(Location { url, endpoint, read_only, .. }: &Location) -> Option<&'sta
 
 fn check_store_name(name: &str) -> Result<(), Refusal> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
-    match (1..=NAME_MAX).contains(&name.len()) && name.chars().all(allowed) {
-        true => Ok(()),
-        false => Err(Refusal::invalid(format!(
+    if (1..=NAME_MAX).contains(&name.len()) && name.chars().all(allowed) {
+        Ok(())
+    } else {
+        Err(Refusal::invalid(format!(
             "not a name for a backup store: value={:?}; use 1 to {NAME_MAX} letters, digits, '_' \
              and '-'",
             super::clipped(name)
-        ))),
+        )))
     }
 }
 
 /// Checks what concerns the row. The worker judges the rest.
 fn check_store(Location { name, url, endpoint, region, .. }: &Location) -> Result<(), Refusal> {
     check_store_name(name)?;
-    match [url, endpoint, region].into_iter().all(|text| *text == super::clipped(text)) {
-        true => Ok(()),
-        false => Err(Refusal::invalid(format!(
+    if [url, endpoint, region].into_iter().all(|text| *text == super::clipped(text)) {
+        Ok(())
+    } else {
+        Err(Refusal::invalid(format!(
             "place, endpoint and region must be one short line each: name={name} max={TEXT_MAX}"
-        ))),
+        )))
     }
 }

@@ -88,12 +88,11 @@ impl Demotions {
     ) {
         let is_slow = |beside| config.thresholds().is_slow(report.service_time, beside);
         let slow_for =
-            match report.is_busy && is_slow(report.usual) && median(peers()).is_some_and(is_slow) {
-                true => now - *self.slow_since.entry(id).or_insert(now),
-                false => {
-                    self.slow_since.remove(&id);
-                    Duration::ZERO
-                }
+            if report.is_busy && is_slow(report.usual) && median(peers()).is_some_and(is_slow) {
+                now - *self.slow_since.entry(id).or_insert(now)
+            } else {
+                self.slow_since.remove(&id);
+                Duration::ZERO
             };
         let was_silent = self.silent.remove(&id);
         if report.silent_for >= SLOW_FOR {

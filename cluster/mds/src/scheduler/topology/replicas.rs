@@ -79,9 +79,10 @@ impl Topology {
             }
             let before = self.held_of(copyset, id).find(|held| held.replica == replica);
             // An older build does not say that it has restarted, but it applies its log again.
-            let mut pace = match was_away || before.is_some_and(|before| applied < before.applied) {
-                true => FollowerLag::BEHIND,
-                false => before.map(|before| before.pace).unwrap_or_default(),
+            let mut pace = if was_away || before.is_some_and(|before| applied < before.applied) {
+                FollowerLag::BEHIND
+            } else {
+                before.map(|before| before.pace).unwrap_or_default()
             };
             if let Some(leader) = self.leaders.get(&copyset) {
                 let is_learner =
@@ -128,9 +129,10 @@ impl Topology {
             copies.newest.1 / COPIES_MAX > self.usage.of_copyset(copyset).max(COPY_BYTES_MIN);
         copies.steps += u64::from(sent > 0 && !is_in_vain);
         copies.bytes = if is_over { 0 } else { copies.bytes.saturating_add(sent) };
-        let (voters, learners) = match members.is_empty() {
-            true => (known.map(|leader| leader.voters.clone()).unwrap_or_default(), None),
-            false => (members, Some(learners)),
+        let (voters, learners) = if members.is_empty() {
+            (known.map(|leader| leader.voters.clone()).unwrap_or_default(), None)
+        } else {
+            (members, Some(learners))
         };
         self.leaders.insert(
             copyset,

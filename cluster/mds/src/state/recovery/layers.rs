@@ -213,9 +213,10 @@ impl MetaState {
     }
 
     fn is_dead(&self, layer: &Layer) -> bool {
-        match layer.is_backup {
-            true => self.task_table.layer(layer.id.volume).is_none(),
-            false => self.snapshots.get(layer.id).is_none(),
+        if layer.is_backup {
+            self.task_table.layer(layer.id.volume).is_none()
+        } else {
+            self.snapshots.get(layer.id).is_none()
         }
     }
 
@@ -242,13 +243,14 @@ impl MetaState {
         else {
             return Ok(());
         };
-        match volume.session.is_some() && !self.predates_restore(volume) {
-            false => Ok(()),
-            true => Err(Refusal::in_use(format!(
+        if volume.session.is_some() && !self.predates_restore(volume) {
+            Err(Refusal::in_use(format!(
                 "the volume has lost its parent, which may have had data beyond its present end: \
                  end its exports, then resize it: name={}",
                 volume.name
-            ))),
+            )))
+        } else {
+            Ok(())
         }
     }
 

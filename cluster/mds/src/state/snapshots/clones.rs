@@ -25,9 +25,12 @@ pub struct LayerLocation {
 impl MetaState {
     /// Looks up where a layer is read.
     pub fn locate(&self, layer: &Layer) -> LayerLocation {
-        let place = |index| match layer.is_backup {
-            true => Some((index, vec![CopysetId::WORKERS])),
-            false => Some((index, self.segment(layer.id.volume, index)?.stripe().to_vec())),
+        let place = |index| {
+            if layer.is_backup {
+                Some((index, vec![CopysetId::WORKERS]))
+            } else {
+                Some((index, self.segment(layer.id.volume, index)?.stripe().to_vec()))
+            }
         };
         LayerLocation {
             id: layer.id,

@@ -15,9 +15,10 @@ impl MetaState {
     pub fn needs(&self, id: SnapshotId) -> impl Iterator<Item = String> {
         let clones =
             self.snapshots.children(id..=id).filter_map(|clone| self.owner(clone)).map(|clone| {
-                match clone.lineage.layered {
-                    true => format!("clone {}", clone.name),
-                    false => format!("snapshots of clone {}", clone.name),
+                if clone.lineage.layered {
+                    format!("clone {}", clone.name)
+                } else {
+                    format!("snapshots of clone {}", clone.name)
                 }
             });
         let rollback = self
@@ -76,11 +77,10 @@ impl MetaState {
     }
 
     pub(super) fn abandon(&mut self, id: VolumeId, epoch: Epoch) -> Result<(), Refusal> {
-        match self.snapshots.provisional.contains(&id) {
-            true => self.delete_with(id, epoch, SnapshotDisposal::Delete),
-            false => {
-                Err(Refusal::conflict(format!("the volume is not provisional any more: id={id}")))
-            }
+        if self.snapshots.provisional.contains(&id) {
+            self.delete_with(id, epoch, SnapshotDisposal::Delete)
+        } else {
+            Err(Refusal::conflict(format!("the volume is not provisional any more: id={id}")))
         }
     }
 

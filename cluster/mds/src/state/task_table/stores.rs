@@ -20,13 +20,14 @@ pub(super) const NO_LAYER: VolumeId = VolumeId::new(0);
 impl Location {
     /// Refuses if nothing may be written to it.
     pub fn require_writable(&self) -> Result<(), Refusal> {
-        match self.read_only {
-            false => Ok(()),
-            true => Err(Refusal::precondition(format!(
+        if self.read_only {
+            Err(Refusal::precondition(format!(
                 "the backup store is read-only; use another one, or let the workers write to it \
                  and run `spline backup store add` for it again: store={}",
                 self.name
-            ))),
+            )))
+        } else {
+            Ok(())
         }
     }
 }

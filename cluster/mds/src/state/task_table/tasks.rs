@@ -294,9 +294,10 @@ impl MetaState {
 
     pub(super) fn cancel_task(&mut self, id: RowId, now_ms: u64) -> Result<(), Refusal> {
         let task = self.task_table.task(id)?.clone();
-        match self.task_table.open.contains_key(&id) {
-            true => self.end_task(id, Task { stage: Stage::Cancelled, ..task }, now_ms),
-            false => self.task_table.put(id, Row::Task(Box::new(Task { alarms: false, ..task }))),
+        if self.task_table.open.contains_key(&id) {
+            self.end_task(id, Task { stage: Stage::Cancelled, ..task }, now_ms)
+        } else {
+            self.task_table.put(id, Row::Task(Box::new(Task { alarms: false, ..task })))
         }
         Ok(())
     }

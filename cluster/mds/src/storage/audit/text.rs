@@ -21,9 +21,10 @@ pub(crate) struct Details {
 impl Details {
     pub(crate) fn add(&mut self, key: &str, text: &str) {
         let word = format!(" {}={}", value(key), value(text));
-        match self.text.len() + word.len() <= DETAILS_BYTES_MAX {
-            true => self.text.push_str(&word),
-            false => self.left_out += 1,
+        if self.text.len() + word.len() <= DETAILS_BYTES_MAX {
+            self.text.push_str(&word)
+        } else {
+            self.left_out += 1
         }
     }
 }

@@ -30,11 +30,12 @@ struct Manifest {
 }
 
 fn known(version: u32) -> io::Result<()> {
-    match VERSIONS.read(version).is_some() {
-        true => Ok(()),
-        false => Err(io::Error::other(format!(
+    if VERSIONS.read(version).is_some() {
+        Ok(())
+    } else {
+        Err(io::Error::other(format!(
             "metadata snapshot of an unknown version: version={version} known={VERSIONS:?}"
-        ))),
+        )))
     }
 }
 
@@ -64,9 +65,10 @@ impl SnapshotSource for Source {
 
     fn read(&mut self, item: u32) -> BoxFuture<'_, io::Result<Bytes>> {
         let start = item as usize * ITEM_BYTES;
-        let found = match start < self.dump.len() {
-            true => Ok(self.dump.slice(start..self.dump.len().min(start + ITEM_BYTES))),
-            false => Err(io::Error::other(format!("no such snapshot item: item={item}"))),
+        let found = if start < self.dump.len() {
+            Ok(self.dump.slice(start..self.dump.len().min(start + ITEM_BYTES)))
+        } else {
+            Err(io::Error::other(format!("no such snapshot item: item={item}")))
         };
         std::future::ready(found).boxed()
     }

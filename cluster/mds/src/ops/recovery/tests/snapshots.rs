@@ -310,11 +310,10 @@ fn nobody_reads_through_a_lost_layer_before_copysets_refuse_that() {
         assert_eq!(readers(&rig), [false; 4]);
         let (order, copysets) =
             (rig.state.snapshots().pending_orders(B)[0].order.clone(), vec![CopysetId::new(1)]);
-        let last = match is_given_up {
-            true => Command::Recover { step: Step::GiveUp(copysets), now_ms: 1 },
-            false => {
-                Command::Snapshots(SnapshotCommand::Done(vec![Done { volume: B, order, copysets }]))
-            }
+        let last = if is_given_up {
+            Command::Recover { step: Step::GiveUp(copysets), now_ms: 1 }
+        } else {
+            Command::Snapshots(SnapshotCommand::Done(vec![Done { volume: B, order, copysets }]))
         };
         rig.state.apply(&last).expect("applied");
         assert_eq!(readers(&rig), [true; 4]);
