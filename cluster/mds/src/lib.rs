@@ -13,20 +13,23 @@
 //! state), `replicas_identical` (`apply` is deterministic), `bounded` (every list that a request
 //! can extend has a limit).
 
-pub mod activity;
-pub mod clock;
-pub mod condition;
-pub mod config;
-pub mod metrics;
-pub mod node;
-pub mod ops;
-pub mod scheduler;
-pub mod service;
+mod activity;
+mod clock;
+mod condition;
+mod config;
+mod metrics;
+mod node;
+mod ops;
+mod scheduler;
+mod service;
 pub mod state;
 pub mod storage;
 
 pub use config::Config;
 pub use node::Retired;
+pub use node::restore::{Source, restore_with_key};
+pub use ops::hosts::own_certificate::trust_for;
+pub use service::catalogues::serve as serve_catalogues;
 
 use anyhow::{Context as _, bail};
 use futures_util::future::BoxFuture;

@@ -2,9 +2,7 @@
 
 use clap::{Parser, Subcommand};
 use prometheus_client::registry::Registry;
-use spline_mds::node::Retired;
-use spline_mds::node::restore::{Source, restore_with_key};
-use spline_mds::{Config, Mds};
+use spline_mds::{Config, Mds, Retired, Source, restore_with_key};
 use spline_process::config::address::{self, Listen};
 use spline_process::config::path;
 use spline_process::flags::exit_code;
@@ -108,12 +106,12 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     };
     let check = |config: &Config| config.check().map_err(anyhow::Error::msg);
     let Some(config) = flags.common.start("mds", overrides, check)? else { return Ok(()) };
-    spline_trust::install(spline_mds::ops::hosts::own_certificate::trust_for(&config)?);
+    spline_trust::install(spline_mds::trust_for(&config)?);
     if let Some(Action::Restore { copy, key, .. }) = &flags.action {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
         let source = copy
             .as_deref()
-            .map_or(Source::Chunkservers(spline_mds::service::catalogues::serve), Source::Path);
+            .map_or(Source::Chunkservers(spline_mds::serve_catalogues), Source::Path);
         runtime.block_on(restore_with_key(source, key.as_deref(), &config))?;
         println!("restored to {}; start the server now", config.data_dir.display());
         return Ok(());

@@ -3,10 +3,10 @@
 //! Called by [`crate::storage::machine`] (applied commands), [`crate::service`] (requests) and
 //! [`crate::ops::chunkservers`] (gauges, on each tick).
 
-pub mod heartbeats;
-pub mod hosts;
-pub mod snapshots;
-pub mod tasks;
+pub(crate) mod heartbeats;
+pub(crate) mod hosts;
+pub(crate) mod snapshots;
+pub(crate) mod tasks;
 
 use crate::condition::{Condition, Warning, Writes};
 use crate::state::command::Outcome;

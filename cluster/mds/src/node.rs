@@ -1,11 +1,11 @@
 //! One metadata server: its data directory, its place in the group, and its restore.
 
 pub(crate) mod data_dir;
-pub mod identity;
-pub mod members;
-pub mod peer_info;
-pub mod peers;
-pub mod restore;
+pub(crate) mod identity;
+pub(crate) mod members;
+pub(crate) mod peer_info;
+pub(crate) mod peers;
+pub(crate) mod restore;
 
 /// The data directory must never serve again. Contains why, and the remedy.
 #[derive(Debug, thiserror::Error)]

@@ -1,20 +1,20 @@
 //! What the leading metadata server does, and the state that it keeps in memory for that.
 
-pub mod address_book;
-pub mod audit;
-pub mod background;
-pub mod chunkservers;
-pub mod context;
-pub mod health;
-pub mod hosts;
-pub mod leadership;
-pub mod recovery;
-pub mod session;
-pub mod snapshot;
-pub mod soft_state;
-pub mod tasks;
-pub mod trust_plan;
-pub mod volume;
+pub(crate) mod address_book;
+pub(crate) mod audit;
+pub(crate) mod background;
+pub(crate) mod chunkservers;
+pub(crate) mod context;
+pub(crate) mod health;
+pub(crate) mod hosts;
+pub(crate) mod leadership;
+pub(crate) mod recovery;
+pub(crate) mod session;
+pub(crate) mod snapshot;
+pub(crate) mod soft_state;
+pub(crate) mod tasks;
+pub(crate) mod trust_plan;
+pub(crate) mod volume;
 
 use std::time::Duration;
 

@@ -12,21 +12,21 @@
 //! chunkservers can be spared. [`operator_history`] adds to the view what a leader remembers of earlier
 //! rounds.
 
-pub mod allocation;
+pub(crate) mod allocation;
 mod balance;
 mod cancel;
 mod create;
 mod domains;
-pub mod leaders;
+pub(crate) mod leaders;
 mod load;
-pub mod obstacle;
-pub mod operator_history;
+pub(crate) mod obstacle;
+pub(crate) mod operator_history;
 mod rebuild;
-pub mod removal;
+pub(crate) mod removal;
 mod replica_count;
 mod round;
-pub mod topology;
-pub mod view;
+pub(crate) mod topology;
+pub(crate) mod view;
 
 use crate::config::Config;
 use crate::state::record::Reason;

@@ -9,7 +9,7 @@
 mod activity;
 mod audit;
 mod backups;
-pub mod catalogues;
+pub(crate) mod catalogues;
 mod cluster;
 mod disks;
 mod eras;
@@ -30,8 +30,7 @@ use crate::ops::leadership::{Leadership, Leaderships};
 use crate::state::refusal::{Refusal, RefusalKind};
 use spline_rpc::cluster_id::{ClusterId, Named, Refused};
 use spline_rpc::guard::{Guard, Guarded};
-use spline_rpc::leader;
-use spline_rpc::mds as pb;
+use spline_rpc::{leader, mds as pb};
 use spline_types::VolumeName;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -8,23 +8,23 @@
 //! Parts: [`record`] defines the rows, `rows` converts them to and from JSON, `volumes` and
 //! `copysets` apply commands.
 
-pub mod audit;
+pub(crate) mod audit;
 pub mod command;
 mod copysets;
-pub mod hosts;
+pub(crate) mod hosts;
 pub(crate) mod json;
-pub mod key;
-pub mod members;
-pub mod placement;
+pub(crate) mod key;
+pub(crate) mod members;
+pub(crate) mod placement;
 pub mod record;
-pub mod recovery;
-pub mod refusal;
-pub mod replicas;
-pub mod rows;
-pub mod schedule_rule;
+pub(crate) mod recovery;
+pub(crate) mod refusal;
+pub(crate) mod replicas;
+pub(crate) mod rows;
+pub(crate) mod schedule_rule;
 mod segment;
-pub mod snapshots;
-pub mod task_table;
+pub(crate) mod snapshots;
+pub(crate) mod task_table;
 mod volumes;
 
 use command::{Answer, Command, Outcome};

@@ -1,8 +1,8 @@
 //! How the metadata is replicated and kept: the log, the tables on disk, and dumps of them.
 
 pub(crate) mod audit;
-pub mod dump;
-pub mod log;
-pub mod machine;
+pub(crate) mod dump;
+pub(crate) mod log;
+pub(crate) mod machine;
 pub mod tables;
-pub mod voters;
+pub(crate) mod voters;

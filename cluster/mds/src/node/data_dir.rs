@@ -5,16 +5,14 @@
 
 use crate::config::Config;
 use crate::metrics::Metrics;
-use crate::node::Retired;
 use crate::node::identity::{self, Identity, random_id};
-use crate::node::peers;
+use crate::node::{Retired, peers};
 use crate::ops::hosts::own_certificate::uses_trust_dir;
 use crate::state::command::Command;
 use crate::state::record::members::MemberId;
 use crate::storage::log::MetaLog;
 use crate::storage::machine::Machine;
-use crate::storage::tables::Store;
-use crate::storage::tables::TABLES;
+use crate::storage::tables::{Store, TABLES};
 use crate::storage::voters::node_of;
 use anyhow::{Context as _, bail, ensure};
 use prometheus_client::registry::Registry;

@@ -6,14 +6,13 @@
 //! volumes, chunkservers, generated types.
 
 mod leader;
-pub mod status;
+pub(crate) mod status;
 mod step_down;
 
-use crate::node::peer_info::PeerInfo;
+use crate::node::peer_info::{Dismissal, PeerInfo, Receiver};
 
 use crate::clock::unix_ms;
 use crate::node::identity::Identity;
-use crate::node::peer_info::{Dismissal, Receiver};
 use crate::node::peers::Peer;
 use crate::ops::hosts::MemberGroup;
 use crate::ops::leadership::Leaderships;
@@ -21,8 +20,7 @@ use crate::state::members::MEMBERS_MAX;
 use crate::state::record::members::{MemberId, Roster};
 use crate::storage::log::Revision;
 use crate::storage::voters::{member_of, node_of};
-use futures_util::future::BoxFuture;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use spline_raft::{Address, Group, RaftHost, Role};
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::leader::Failure;

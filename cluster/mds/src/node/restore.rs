@@ -5,7 +5,7 @@
 //! them up to date. A restore that is interrupted leaves nothing that serves, and can be repeated.
 //! Must never know: raft, generated types.
 
-pub mod catalogues;
+pub(crate) mod catalogues;
 mod keys;
 
 use crate::clock::unix_ms;
@@ -15,8 +15,7 @@ use crate::node::members;
 use crate::ops::hosts::{keyring, policy};
 use crate::state::MetaState;
 use crate::storage::dump;
-use crate::storage::tables::Store;
-use crate::storage::tables::TABLES;
+use crate::storage::tables::{Store, TABLES};
 use anyhow::{Context, bail, ensure};
 use catalogues::Gathering;
 use futures_util::future::LocalBoxFuture;

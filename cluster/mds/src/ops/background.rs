@@ -4,14 +4,12 @@
 //! Spawned by [`crate::Mds`]. Each finds the present leadership and calls its operations.
 
 use crate::ops::TICK;
-use crate::ops::leadership::Leadership;
-use crate::ops::leadership::Leaderships;
+use crate::ops::leadership::{Leadership, Leaderships};
 use crate::ops::tasks::background::Job;
 use crate::state::MetaState;
 use crate::state::snapshots::Tally;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::task::{AbortHandle, JoinSet};

@@ -9,13 +9,13 @@
 //! [`upgrade`] raises the cluster's level, [`scrub`] follows a check of all disks, [`status`] makes
 //! the status, [`crate::metrics::heartbeats`] has the metrics of heartbeats.
 
-pub mod disks;
-pub mod orders;
-pub mod registration;
-pub mod scrub;
-pub mod status;
+pub(crate) mod disks;
+pub(crate) mod orders;
+pub(crate) mod registration;
+pub(crate) mod scrub;
+pub(crate) mod status;
 mod tick;
-pub mod upgrade;
+pub(crate) mod upgrade;
 
 use crate::clock::unix_ms;
 use crate::ops::context::Context;

@@ -14,10 +14,10 @@ mod hosts;
 mod phrases;
 mod servers;
 mod stalls;
-pub mod survey;
+pub(crate) mod survey;
 mod tasks;
-pub mod time_left;
-pub mod transitions;
+pub(crate) mod time_left;
+pub(crate) mod transitions;
 
 use crate::condition::{Condition, Writes};
 use crate::config::Config;

@@ -11,11 +11,11 @@ mod admin;
 mod background;
 mod certificates;
 mod key_client;
-pub mod keyring;
-pub mod own_certificate;
-pub mod policy;
+pub(crate) mod keyring;
+pub(crate) mod own_certificate;
+pub(crate) mod policy;
 mod policy_sync;
-pub mod worker_role;
+pub(crate) mod worker_role;
 
 pub use admin::Invitee;
 pub use certificates::CertificateGrant;

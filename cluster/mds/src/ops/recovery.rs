@@ -10,7 +10,7 @@
 //! Called by [`crate::service`] and [`crate::ops::session`]. Locks: the round comes last. Must
 //! never know: generated types.
 
-pub mod catalogue;
+pub(crate) mod catalogue;
 pub(crate) mod sessions;
 
 use crate::clock::unix_ms;

@@ -3,10 +3,10 @@
 //! [`Context`](crate::ops::context::Context) holds these types, and the operations use them. Must
 //! never know: the operations, generated types.
 
-pub mod host_reports;
-pub mod inventory;
-pub mod leases;
-pub mod recovery;
-pub mod store_query;
-pub mod waiters;
-pub mod worker_registry;
+pub(crate) mod host_reports;
+pub(crate) mod inventory;
+pub(crate) mod leases;
+pub(crate) mod recovery;
+pub(crate) mod store_query;
+pub(crate) mod waiters;
+pub(crate) mod worker_registry;

@@ -9,14 +9,14 @@
 //! `pins` keeps what restored volumes read. [`background`] is what the leader does unasked.
 //! [`crate::metrics::tasks`] has the metrics.
 
-pub mod background;
-pub mod backups;
+pub(crate) mod background;
+pub(crate) mod backups;
 mod pins;
-pub mod restores;
-pub mod schedules;
-pub mod store_queries;
-pub mod stores;
-pub mod worker_poll;
+pub(crate) mod restores;
+pub(crate) mod schedules;
+pub(crate) mod store_queries;
+pub(crate) mod stores;
+pub(crate) mod worker_poll;
 
 use crate::clock::unix_ms;
 use crate::ops::context::Context;

@@ -5,8 +5,7 @@
 
 use super::soft_state::host_reports::{MEMORY, Process, Report, Reports, outward};
 use crate::state::MetaState;
-use crate::state::hosts::Register;
-use crate::state::hosts::{ADDRESSES_MAX, HostCommand, HostRow, Phase, Plain};
+use crate::state::hosts::{ADDRESSES_MAX, HostCommand, HostRow, Phase, Plain, Register};
 use crate::state::refusal::Refusal;
 use spline_rpc::hosts::COMMAND;
 use spline_trust::{HostName, Role};

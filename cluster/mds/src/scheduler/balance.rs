@@ -6,8 +6,7 @@
 use super::CopysetView;
 use super::create::SIZE_RATIO_MAX;
 use super::load::REPLICA_BYTES;
-use super::round::SETTLE;
-use super::round::{COPIES_MAX, OrderOutcome, Round};
+use super::round::{COPIES_MAX, OrderOutcome, Round, SETTLE};
 use crate::state::record::Reason;
 use spline_types::ChunkserverId;
 use std::cmp::Reverse;

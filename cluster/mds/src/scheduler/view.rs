@@ -3,8 +3,7 @@
 use super::load::REPLICA_BYTES;
 use crate::scheduler::topology::{ServerState, Topology};
 use crate::state::MetaState;
-use crate::state::record::Reason;
-use crate::state::record::{Chunkserver, Copyset};
+use crate::state::record::{Chunkserver, Copyset, Reason};
 use spline_types::{ChunkserverId, CopysetId, Level};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

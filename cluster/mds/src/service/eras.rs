@@ -9,8 +9,7 @@ use crate::state::record::snapshots::{Layer, Order, SnapshotId};
 use crate::state::refusal::Refusal;
 use crate::state::snapshots::LayerLocation;
 use spline_rpc::mds as pb;
-use spline_types::SegmentIndex;
-use spline_types::{CopysetId, Epoch, Era, VolumeId};
+use spline_types::{CopysetId, Epoch, Era, SegmentIndex, VolumeId};
 use tonic::{Request, Response, Status};
 
 #[tonic::async_trait]

@@ -4,15 +4,14 @@
 //! on time, load or chance are made before the command is logged, and are part of it, so that
 //! `apply` is deterministic (`replicas_identical`). Must never know: how the state changes.
 
-pub mod recovery;
-pub mod replicas;
-pub mod snapshots;
-pub mod tasks;
+pub(crate) mod recovery;
+pub(crate) mod replicas;
+pub(crate) mod snapshots;
+pub(crate) mod tasks;
 
 use crate::state::json::{block_size, id, ids, text};
 use crate::state::record::Gateway;
-use crate::state::record::members::MemberId;
-use crate::state::record::members::Settings;
+use crate::state::record::members::{MemberId, Settings};
 use crate::state::refusal::Refusal;
 use serde::{Deserialize, Serialize};
 use spline_types::{

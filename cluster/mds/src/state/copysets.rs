@@ -2,8 +2,7 @@
 
 use super::MetaState;
 use super::key::Key;
-use super::record::{Change, Reason};
-use super::record::{Chunkserver, Copyset, Replacing};
+use super::record::{Change, Chunkserver, Copyset, Reason, Replacing};
 use super::replicas::forgotten;
 use crate::state::command::{Answer, LeaderReport, Members, Outcome};
 use crate::state::refusal::Refusal;

@@ -3,8 +3,7 @@
 
 use super::MetaState;
 use super::key::Key;
-use crate::state::command::MemberCommand;
-use crate::state::command::{Answer, Outcome};
+use crate::state::command::{Answer, MemberCommand, Outcome};
 use crate::state::record::members::{Member, Roster, Settings};
 use crate::state::refusal::Refusal;
 use std::net::SocketAddr;

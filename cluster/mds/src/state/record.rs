@@ -3,21 +3,19 @@
 //! Called by [`crate::state`], and read by all code that uses the state. Their JSON form is the
 //! format of the tables, see [`crate::storage::tables::FORMATS`].
 
-pub mod audit;
-pub mod members;
-pub mod snapshots;
-pub mod tasks;
+pub(crate) mod audit;
+pub(crate) mod members;
+pub(crate) mod snapshots;
+pub(crate) mod tasks;
 
 pub use super::segment::Segment;
 use crate::state::json::{block_size, id, ids, text};
 use serde::{Deserialize, Serialize};
-use spline_types::CopysetId;
 use spline_types::{
-    BlockSize, ChunkserverId, Epoch, Level, OnUnavailable, ReplicaId, VolumeId, VolumeLimits,
-    VolumeName,
+    BlockSize, ChunkserverId, CopysetId, Epoch, Level, OnUnavailable, ReplicaId, VolumeId,
+    VolumeLimits, VolumeName,
 };
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Values that exist once in the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

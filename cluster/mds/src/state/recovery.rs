@@ -12,15 +12,10 @@ use super::key::Key;
 use super::record::{Chunkserver, Copyset, Run, Segment, Session, Volume};
 use super::task_table::IDS_PER_MS;
 use super::{MetaState, RESTORE_GAP};
-use crate::state::command::recovery::Claim;
-use crate::state::command::recovery::Group;
-use crate::state::command::recovery::RecoveryReport;
-use crate::state::command::recovery::Step;
-use crate::state::command::recovery::VolumeData;
+use crate::state::command::recovery::{Claim, Group, RecoveryReport, Step, VolumeData};
 use crate::state::command::{Answer, Command, Outcome};
 use crate::state::placement::SEGMENT_COPYSETS;
-use crate::state::record::Restored;
-use crate::state::record::Writer;
+use crate::state::record::{Restored, Writer};
 use crate::state::refusal::Refusal;
 use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES, SEGMENT_CHUNKS};
 use spline_types::{

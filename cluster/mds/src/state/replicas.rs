@@ -4,7 +4,7 @@
 //! Called by [`MetaState::apply`]. The JSON of [`Decision`] and [`Change`] is part of version 5 of
 //! the commands and of the tables.
 
-pub mod hosts;
+pub(crate) mod hosts;
 
 use super::MetaState;
 use super::key::Key;

@@ -17,18 +17,11 @@ pub use tasks::BackupSpec;
 use super::MetaState;
 use super::key::Key;
 use super::record::snapshots::SnapshotId;
-use crate::state::command::Answer;
-use crate::state::command::Outcome;
 use crate::state::command::tasks::TaskCommand;
-use crate::state::record::tasks::Backup;
-use crate::state::record::tasks::Cleanup;
-use crate::state::record::tasks::Pin;
-use crate::state::record::tasks::RowId;
-use crate::state::record::tasks::Schedule;
-use crate::state::record::tasks::Stage;
-use crate::state::record::tasks::Store;
-use crate::state::record::tasks::Task;
-use crate::state::record::tasks::Work;
+use crate::state::command::{Answer, Outcome};
+use crate::state::record::tasks::{
+    Backup, Cleanup, Pin, RowId, Schedule, Stage, Store, Task, Work,
+};
 use crate::state::refusal::Refusal;
 use serde::{Deserialize, Serialize};
 use spline_types::VolumeId;

@@ -5,12 +5,11 @@
 //! is applied again after a restart is recognised. Must never know: the meaning of rows, raft's
 //! encodings.
 
-use crate::state::MetaState;
-use crate::state::json;
 use crate::state::key::Key;
 use crate::state::record::snapshots::SnapshotId;
 use crate::state::record::tasks::RowId;
 use crate::state::rows::Loading;
+use crate::state::{MetaState, json};
 use redb::{
     Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction,
 };

@@ -4,8 +4,7 @@
 use super::phrases::{LINES_MAX, span};
 use crate::condition::Condition;
 use crate::ops::soft_state::host_reports::outward;
-use crate::ops::trust_plan::View;
-use crate::ops::trust_plan::named;
+use crate::ops::trust_plan::{View, named};
 use std::time::Duration;
 
 impl Condition {

@@ -4,9 +4,7 @@
 use super::{Hosts, log, worker_role};
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
-use crate::ops::trust_plan::name_all;
-use crate::ops::trust_plan::{Outsider, View};
-use crate::ops::trust_plan::{internal, named};
+use crate::ops::trust_plan::{Outsider, View, internal, name_all, named};
 use crate::state::hosts::{HOSTS_MAX, HostCommand, Invitation, Plain, Roles};
 use crate::state::refusal::Refusal;
 use spline_trust::{HostName, Network, Role, Token};

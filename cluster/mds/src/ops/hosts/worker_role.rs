@@ -4,9 +4,7 @@
 use super::{Hosts, log};
 use crate::ops::context::Context;
 use crate::ops::soft_state::worker_registry::Worker;
-use crate::ops::trust_plan::View;
-use crate::ops::trust_plan::name_all;
-use crate::ops::trust_plan::named;
+use crate::ops::trust_plan::{View, name_all, named};
 use crate::state::MetaState;
 use crate::state::hosts::{HostCommand, HostRow, Roles};
 use crate::state::refusal::Refusal;

@@ -7,8 +7,7 @@
 use crate::ops::soft_state::recovery::Recovery;
 use crate::state::MetaState;
 use crate::state::command::recovery::Claim;
-use crate::state::record::Writer;
-use crate::state::record::{Gateway, Volume};
+use crate::state::record::{Gateway, Volume, Writer};
 use crate::state::refusal::Refusal;
 use spline_types::limits::SEGMENT_BYTES;
 use spline_types::{Epoch, SegmentIndex, VolumeId, VolumeName};

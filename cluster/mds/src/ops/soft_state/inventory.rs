@@ -9,8 +9,7 @@ use crate::ops::address_book::PeerAddress;
 use crate::state::MetaState;
 use crate::state::command::Command;
 use crate::state::command::recovery::{Covers, Group, Past, Step, VolumeData};
-use crate::state::record::Writer;
-use crate::state::record::{Chunkserver, Volume};
+use crate::state::record::{Chunkserver, Volume, Writer};
 use spline_types::{
     ChunkserverId, CopysetId, Epoch, ReplicaId, SegmentIndex, VolumeId, VolumeName,
 };

@@ -5,8 +5,7 @@
 //! only slow is found here. Either way it stays demoted for a quiet time after the last sign. That
 //! time doubles with each relapse, so leaders do not move to and fro.
 
-use crate::config::Config;
-use crate::config::QUIET_MAX;
+use crate::config::{Config, QUIET_MAX};
 use spline_raft::Symptom;
 use spline_types::ChunkserverId;
 use std::collections::{BTreeMap, BTreeSet};

@@ -7,8 +7,7 @@ use crate::state::record::tasks::{
 };
 use crate::state::schedule_rule::Rule;
 use serde::{Deserialize, Serialize};
-use spline_types::Era;
-use spline_types::VolumeId;
+use spline_types::{Era, VolumeId};
 
 /// A change of the task table. Returns `Done` unless it says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

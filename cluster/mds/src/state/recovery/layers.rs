@@ -7,9 +7,8 @@
 use crate::state::MetaState;
 use crate::state::command::recovery::{Covers, RecoveryReport, ReportedLayer};
 use crate::state::placement::SEGMENT_COPYSETS;
-use crate::state::record::Writer;
 use crate::state::record::snapshots::{Layer, Snapshot, SnapshotId, Source};
-use crate::state::record::{Segment, Volume};
+use crate::state::record::{Segment, Volume, Writer};
 use crate::state::refusal::Refusal;
 use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES};
 use spline_types::{CopysetId, Level, SegmentIndex, VolumeId};

@@ -2,12 +2,11 @@
 //! spelling in them may change.
 
 use super::*;
-use crate::state::command::Command;
-use crate::state::command::MemberCommand;
 use crate::state::command::recovery::Step;
 use crate::state::command::replicas::Decision;
 use crate::state::command::snapshots::SnapshotCommand;
 use crate::state::command::tasks::TaskCommand;
+use crate::state::command::{Command, MemberCommand};
 use crate::state::hosts::HostCommand;
 
 /// A command on each line.

@@ -1,8 +1,7 @@
 //! Makes snapshots and names them. `VOLUME@SNAPSHOT` is unique, also among deleted volumes that had
 //! the same name.
 
-use super::SnapshotTable;
-use super::gone;
+use super::{SnapshotTable, gone};
 use crate::state::MetaState;
 use crate::state::command::snapshots::{Cut, Part};
 use crate::state::record::Volume;

@@ -1,8 +1,7 @@
 //! Rollbacks and lists of living snapshots: orders that stay in the state until each copyset of the
 //! volume has executed them.
 
-use super::SnapshotTable;
-use super::{mark, with_any_volume};
+use super::{SnapshotTable, mark, with_any_volume};
 use crate::state::MetaState;
 use crate::state::command::snapshots::Done;
 use crate::state::key::Key;

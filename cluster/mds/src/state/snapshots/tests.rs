@@ -3,17 +3,12 @@
 mod random;
 
 use super::*;
-use crate::state::command::snapshots::Cut;
-use crate::state::command::snapshots::Done;
-use crate::state::command::snapshots::NewClone;
-use crate::state::command::snapshots::NewVolume;
-use crate::state::command::snapshots::Part;
-use crate::state::command::snapshots::SnapshotDisposal;
-use crate::state::command::snapshots::Stripe;
+use crate::state::command::snapshots::{
+    Cut, Done, NewClone, NewVolume, Part, SnapshotDisposal, Stripe,
+};
 use crate::state::command::{Command, Members};
 use crate::state::record::Gateway;
-use crate::state::record::snapshots::Order;
-use crate::state::record::snapshots::Source;
+use crate::state::record::snapshots::{Order, Source};
 use crate::state::refusal::RefusalKind as Kind;
 use crate::storage::tables::Store;
 use SnapshotCommand::{

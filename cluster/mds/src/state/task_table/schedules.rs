@@ -5,8 +5,7 @@
 //! set again.
 
 use super::{ROWS_MAX, Row, TaskTable, require_room};
-use crate::state::command::tasks::RunResult;
-use crate::state::command::tasks::TaskCommand;
+use crate::state::command::tasks::{RunResult, TaskCommand};
 use crate::state::key::Key;
 use crate::state::record::snapshots::SnapshotId;
 use crate::state::record::tasks::{RowId, Schedule, Stage, Task};

@@ -13,11 +13,7 @@ use crate::state::command::tasks::TaskCommand::*;
 use crate::state::command::{Answer, Command, Members, Outcome};
 use crate::state::record::audit::End;
 use crate::state::record::snapshots::{Layer, Source};
-use crate::state::record::tasks::Address;
-use crate::state::record::tasks::Attempt;
-use crate::state::record::tasks::Findings;
-use crate::state::record::tasks::Location;
-use crate::state::record::tasks::Progress;
+use crate::state::record::tasks::{Address, Attempt, Findings, Location, Progress};
 use spline_types::{BlockSize, ChunkserverId, CopysetId, Level, OnUnavailable, SegmentIndex};
 
 const HOUR: u64 = 3_600_000;
