@@ -155,6 +155,7 @@ impl Config {
         within("initial_level", self.initial_level, 0, Level::newest().get())?;
         within("slow_factor", self.slow_factor, 2, 1_000_000)?;
         within("loss_percent", self.loss_percent, 1, 100)?;
+
         let lowest = Duration::from_millis(100);
         for (name, value) in [
             ("lease", self.lease),
@@ -166,6 +167,7 @@ impl Config {
                 return Err(format!("{name} must be at least 100ms: {name}={value:?}"));
             }
         }
+
         let silences = [
             ("lease", self.lease),
             ("heartbeat", self.heartbeat),
@@ -182,6 +184,7 @@ impl Config {
         if self.demote_for > QUIET_MAX {
             return Err(format!("demote_for must be at most 1h: demote_for={:?}", self.demote_for));
         }
+
         if self.down_after < self.heartbeat * 2 {
             return Err(format!(
                 "down_after must be at least two heartbeats: down_after={:?} heartbeat={:?}",
@@ -195,6 +198,7 @@ impl Config {
                 self.rebuild_after, self.down_after
             ));
         }
+
         address::check_distinct(&[
             ("listen", Some(self.listen)),
             ("metrics_listen", self.metrics_listen),

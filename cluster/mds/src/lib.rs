@@ -84,10 +84,12 @@ impl Mds {
         })?;
         let address = listener.local_addr()?;
         let metrics = Metrics::new(registry);
+
         let advertised = config.advertise.unwrap_or(address);
         let Directory { host, group, meta_log, identity } =
             node::data_dir::open(&config, advertised, &metrics, registry).await?;
         tell_without_effect(&meta_log, &config);
+
         let people = listening::for_people(&config.admin_socket);
         let leaderships = Arc::new(Leaderships::new(meta_log, config, metrics));
         let members = Arc::new(Members::new(
@@ -104,6 +106,7 @@ impl Mds {
             advertised,
         ));
         hosts.start().await?;
+
         let missed = members.greet_all(&mut BTreeMap::new()).await;
         if let Some(other) =
             missed.iter().find(|failure| matches!(failure, Failure::OtherCluster { .. }))
@@ -119,6 +122,7 @@ impl Mds {
                  data_dir: {other}"
             );
         }
+
         let id = identity.cluster.parse().map_err(anyhow::Error::msg)?;
         let guard = service::listener::guard(address, group.clone(), registry);
         let router =
@@ -132,6 +136,7 @@ impl Mds {
         let (stop, stopped) = watch::channel(false);
         let serving =
             tokio::spawn(service::listener::serve(listener, people, router, peers, stopped));
+
         let mut tasks = JoinSet::new();
         tasks.spawn(ops::background::keep_tidy(Arc::clone(&leaderships)));
         tasks.spawn(ops::background::keep_running_jobs(Arc::clone(&leaderships)));
@@ -140,6 +145,7 @@ impl Mds {
         tasks.spawn(Arc::clone(&members).keep_greeting());
         tasks.spawn(Arc::clone(&members).keep_voters());
         tasks.spawn(Arc::clone(&members).keep_watch());
+
         tracing::info!(%address, "metadata server is ready");
         Ok(Mds { address, host, group, stop, serving, members, tasks })
     }

@@ -163,6 +163,7 @@ impl Metrics {
             leader: Gauge::default(),
             members: Family::default(),
         };
+
         registry.register(
             "spline_warning",
             "1 for each kind of warning of the cluster",
@@ -176,6 +177,7 @@ impl Metrics {
         mds.register("requests", "Requests served, by method and status", m.requests);
         mds.register("request_seconds", "Time to serve a request", m.request_seconds);
         mds.register("operators_started", "Operators started, by kind", m.operators_started);
+
         mds.register("volumes", "Volumes", m.volumes);
         mds.register("deletions", "Deleted volumes whose chunks are not all removed", m.deletions);
         mds.register("sessions", "Sessions with a live lease", m.sessions);
@@ -183,6 +185,7 @@ impl Metrics {
         mds.register("operators", "Operators in flight", m.operators);
         mds.register("chunkservers", "Chunkservers, by state", m.chunkservers);
         mds.register("copysets", "Copysets, by state", m.copysets);
+
         mds.register("writes", "1 for what guests' writes do now", m.writes);
         mds.register(
             "warnings",
@@ -197,6 +200,7 @@ impl Metrics {
         mds.register("cluster_level", "The cluster's level", m.level);
         mds.register("leader", "1 while this server leads", m.leader);
         mds.register("members", "Metadata servers, by state; 0 unless this one leads", m.members);
+
         metrics
     }
 

@@ -108,11 +108,13 @@ pub struct Plan {
 /// Runs all schedulers. `random` only chooses among equally good members of new copysets.
 pub fn plan(view: &View, limits: Limits, random: &mut impl Rng) -> Plan {
     let mut round = Round::new(view, limits);
+
     cancel::pointless(&mut round);
     leaders::evacuate(&mut round);
     if rebuild::repair(&mut round) == round::OrderOutcome::Throttled {
         cancel::balancing(&mut round);
     }
+
     let is_whole = view
         .copysets
         .iter()
@@ -125,12 +127,14 @@ pub fn plan(view: &View, limits: Limits, random: &mut impl Rng) -> Plan {
             balance::even_out(&mut round);
         }
     }
+
     // Leaders rest while replicas move, or they would return to a replica that is about to be
     // removed.
     let is_calm = is_whole && round.operators.is_empty() && round.changes == 0;
     if is_calm || view.is_rapid {
         leaders::spread(&mut round, view.is_rapid);
     }
+
     let obstacles =
         round.obstacles.iter().map(|((reason, rule), count)| rule.tell(*reason, *count));
     Plan { obstacles: obstacles.collect(), operators: round.operators }

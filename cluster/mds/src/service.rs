@@ -84,6 +84,7 @@ impl Service {
             );
         });
         let layers = Layers { id, refused, callers, leaderships: Arc::clone(&self.leaderships) };
+
         let audit = pb::audit_server::AuditServer::new(self.clone());
         let members = pb::members_server::MembersServer::new(self.clone());
         let recovery = pb::recovery_server::RecoveryServer::new(self.clone())
@@ -103,6 +104,7 @@ impl Service {
             .max_decoding_message_size(REQUEST_BYTES_MAX);
         let cluster = pb::cluster_server::ClusterServer::new(self)
             .max_decoding_message_size(REQUEST_BYTES_MAX);
+
         Routes::default()
             .add_service(layers.around(audit))
             .add_service(layers.around(members))

@@ -38,16 +38,20 @@ pub fn table(servers: u32, rounds: u32, watched: Duration) -> anyhow::Result<Str
     );
     let dir = spline_harness::tempdir()?;
     let addresses = ports::free(servers as usize)?;
+
     tables::write(&dir.path().join("bare"), &addresses, 0)?;
     let bare = Server::start(dir.path(), "bare")?.memory_mb()?;
+
     let state = tables::write(&dir.path().join("mds"), &addresses, 10)?;
     let (copysets, volumes) = (state.copyset_count(), state.volume_count());
     let mut server = Server::start(dir.path(), "mds")?;
     let segments = server.memory_mb()? - bare;
+
     let fleet = Chunkservers::start(&state, &server.address)?;
     wait_for_usage(&fleet, copysets)?;
     tool::run(&mut server.spline(&["volume", "resize", &tables::name(0), "64T"])?)?;
     let mut opener = Opener::new(vec![server.address.clone()], &tables::name(0))?;
+
     let mut all: Vec<Rows> = Vec::new();
     for _ in 0..rounds {
         let parts = [
@@ -60,6 +64,7 @@ pub fn table(servers: u32, rounds: u32, watched: Duration) -> anyhow::Result<Str
         ];
         all.push(parts.concat());
     }
+
     let mut text = format!(
         "\n\
          ## A large cluster\n\n\

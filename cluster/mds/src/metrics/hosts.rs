@@ -27,6 +27,7 @@ impl HostMetrics {
             metrics.refusals.get_or_create(&[("reason", reason)]).inc_by(0);
         }
         metrics.set(None, false, 0);
+
         let (mds, all) = (registry.sub_registry_with_prefix("spline_mds"), metrics.clone());
         mds.register("hosts", "Hosts, by state; 0 unless this server leads", all.hosts);
         mds.register("certificates", "Certificates issued, by cause", all.certificates);

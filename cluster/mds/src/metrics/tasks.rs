@@ -66,12 +66,14 @@ impl TaskMetrics {
                     .set(count as i64);
             }
         }
+
         let delay_ms = task_table
             .schedules
             .values()
             .map(|schedule| now_ms.saturating_sub(schedule.due_ms()))
             .max();
         self.delay.set((delay_ms.unwrap_or(0) / 1000) as i64);
+
         self.workers.set(workers as i64);
         self.pins.set(task_table.pins.len() as i64);
         let cleanups = task_table

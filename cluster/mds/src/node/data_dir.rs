@@ -180,6 +180,7 @@ async fn identify(
         );
         return Ok(identity);
     }
+
     if cluster.is_empty() && !config.join.is_empty() {
         let others: Vec<String> =
             config.join.iter().filter(|other| **other != address.to_string()).cloned().collect();
@@ -209,6 +210,7 @@ async fn identify(
         identity.id = Some(MemberId::FIRST);
         identity.cluster = if cluster.is_empty() { random_id() } else { cluster };
     }
+
     identity.save(&config.data_dir)?;
     Ok(identity)
 }

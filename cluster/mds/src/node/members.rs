@@ -212,6 +212,7 @@ impl Members {
     /// Takes the peer info of another server, and returns this one's.
     pub fn meet(&self, peer_info: PeerInfo) -> PeerInfo {
         let own = self.peer_info_for(peer_info.id, &peer_info.store);
+
         // Read before the log's end: a server that has the only vote by then has all that the
         // sender can have had.
         let is_alone = self.is_alone();
@@ -227,6 +228,7 @@ impl Members {
             self.dismissal.send_replace(Some(dismissal));
             return own;
         }
+
         let is_another = self
             .roster()
             .servers
@@ -238,6 +240,7 @@ impl Members {
         if !is_peer || is_another || own.to.is_removed || peer_info.to.store != own.store {
             return own;
         }
+
         // If this server is elected, it has all of that leader's committed entries. So its data is
         // no old copy either.
         if peer_info.is_confirmed && peer_info.leads {
@@ -248,6 +251,7 @@ impl Members {
             peer_infos.insert(peer_info.id, (peer_info, Instant::now()));
         }
         drop(peer_infos);
+
         self.tell_raft();
         own
     }
@@ -289,6 +293,7 @@ impl Members {
                 wanted.push((former.to_string(), self.peer_info_for(MemberId::default(), "")));
             }
         }
+
         let addresses: BTreeSet<&String> = wanted.iter().map(|(address, _)| address).collect();
         *peers = addresses
             .into_iter()
@@ -296,6 +301,7 @@ impl Members {
                 (address.clone(), peers.remove(address).unwrap_or_else(|| Peer::new(address)))
             })
             .collect();
+
         let cluster = self.identity.cluster.parse::<ClusterId>().ok();
         let (peers, cluster) = (&*peers, cluster.as_ref());
         let greet = |(address, peer_info): (String, PeerInfo)| async move {

@@ -80,6 +80,7 @@ async fn restore_from(
         format!("can not create the data directory: data_dir={}", dir.display())
     })?;
     let _alone = data_dir::lock(dir)?;
+
     let is_in_place = matches!(source, Source::Path(path) if path.canonicalize().ok() == Some(dir.canonicalize()?));
     let mut others = fs::read_dir(dir)?
         .flatten()
@@ -90,8 +91,10 @@ async fn restore_from(
         dir.display()
     );
     let unfinished = dir.join(UNFINISHED);
+
     let keys = keys::read(source, key, dir)?;
     let mut own = spline_trust::current().dir().and_then(policy::load);
+
     // The lock keeps a server from starting on the old tables meanwhile.
     let (mut state, _lock) = match source {
         Source::Path(path) if path.is_dir() => {
@@ -132,12 +135,14 @@ async fn restore_from(
             );
         }
     }
+
     require_dead(&state, config).await?;
     if !keys.is_empty() {
         keyring::write(dir, &keys).with_context(|| {
             format!("can not write the authority's key: data_dir={}", dir.display())
         })?;
     }
+
     if state.format_level() < Level::MANAGED {
         tracing::warn!(
             "the copy is from before the cluster was upgraded: the previous build can not start \
@@ -171,11 +176,13 @@ async fn require_dead(state: &MetaState, config: &Config) -> anyhow::Result<()> 
         !state.cluster().is_empty(),
         "this copy belongs to no cluster yet, take another one, or use --from-chunkservers"
     );
+
     let servers = &state.members().servers;
     let known = servers.values().map(|member| member.address).chain([config.listen]);
     let addresses: Vec<_> =
         known.map(|address| address.to_string()).chain(config.join.iter().cloned()).collect();
     let peer_infos = members::answering(&addresses, state.cluster()).await;
+
     let mut running: BTreeSet<_> =
         peer_infos.iter().map(|peer_info| peer_info.address.to_string()).collect();
     // A closed cluster gives no peer info to a host that it does not know. Then a port that is open must
@@ -199,6 +206,7 @@ async fn require_dead(state: &MetaState, config: &Config) -> anyhow::Result<()> 
     let is_taken = TcpListener::bind(config.listen)
         .await
         .is_err_and(|error| error.kind() == ErrorKind::AddrInUse);
+
     ensure!(
         !is_taken,
         "a server runs at this one's address, stop it first: listen={}",

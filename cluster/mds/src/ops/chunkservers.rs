@@ -100,6 +100,7 @@ impl Cluster {
                 self.context.topology().turned_away(&asked.address, text, Instant::now());
             }
         })?;
+
         let Registration { store_uuid, address, election_max_ms, replaces, newest_level, .. } =
             asked;
         let command = Command::RegisterChunkserver {
@@ -118,6 +119,7 @@ impl Cluster {
                 )));
             }
         };
+
         tracing::info!(%id, address, zone, "chunkserver registered");
         self.context.topology().registered(id, newest_level, Instant::now());
         self.context.has_reported();
@@ -298,6 +300,7 @@ impl Cluster {
         let Some((is_gone, copysets)) = self.context.meta_log.read(look).await? else {
             return Err(Refusal::not_found(format!("no such chunkserver: id={id}")));
         };
+
         let now = Instant::now();
         if self.context.topology().is_starting(now) {
             return Err(Refusal::unavailable(
@@ -314,6 +317,7 @@ impl Cluster {
                 silent_for.as_millis()
             )));
         }
+
         if !is_gone {
             self.context.meta_log.propose(Command::LoseChunkserver { chunkserver: id }).await?;
             tracing::warn!(
@@ -460,6 +464,7 @@ impl Cluster {
 fn news(state: &MetaState, topology: &Topology, leading: &[ReplicaReport]) -> Vec<Command> {
     let mut reports = Vec::new();
     let mut reclaimed: BTreeMap<VolumeId, Vec<CopysetId>> = BTreeMap::new();
+
     for replica in leading.iter().filter(|replica| topology.term(replica.copyset) <= replica.term) {
         let report = LeaderReport {
             copyset: replica.copyset,
@@ -480,6 +485,7 @@ fn news(state: &MetaState, topology: &Topology, leading: &[ReplicaReport]) -> Ve
             }
         }
     }
+
     let mut commands: Vec<Command> = reclaimed
         .into_iter()
         .map(|(volume, copysets)| Command::Reclaimed { volume, copysets })

@@ -93,6 +93,7 @@ pub fn condition(scene: &Scene, survey: &Survey, past: &Past) -> Condition {
     let Scene { state, topology, config, now, .. } = *scene;
     let mut condition = Condition::default();
     let total = state.copyset_count();
+
     if topology.is_outdated() {
         let text = "this metadata server runs on an old copy of its data, and refuses all \
                     changes: start it on the newest data, or run spline-mds restore; see its log";
@@ -108,6 +109,7 @@ pub fn condition(scene: &Scene, survey: &Survey, past: &Past) -> Condition {
         condition.writes = Writes::Wait;
         condition.warn_about("no_copysets", why, text);
     }
+
     stalls::warn_of_waits(&mut condition, scene);
     copysets::warn_of_writes(&mut condition, scene, survey);
     stalls::warn_of_sick(&mut condition, scene);

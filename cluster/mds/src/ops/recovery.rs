@@ -124,6 +124,7 @@ pub async fn recount(context: &Context, volume: VolumeId) -> Result<(), Refusal>
 /// `Precondition` if nobody is missing, or has had the time to answer.
 pub async fn accept_loss(context: &Arc<Context>, is_confirmed: bool) -> Result<Loss, Refusal> {
     context.ensure_newest()?;
+
     let (number, loss) = context.meta_log.peek(|state| {
         let (round, left) = (context.recovery.round(state), grace_left(context, state));
         // A complete inventory ends with the next call of a chunkserver, unless there is none.
@@ -142,6 +143,7 @@ pub async fn accept_loss(context: &Arc<Context>, is_confirmed: bool) -> Result<L
         }
         Ok((round.number, round.inventory.loss(state, &round.only)))
     })?;
+
     if is_confirmed {
         tracing::warn!(
             missing = ?loss.missing,
@@ -185,9 +187,11 @@ async fn conclude(context: &Context, number: u64, given_up: Option<Step>) -> Res
         (round.number == number).then(|| round.inventory.conclude(state, context.config.replicas))
     });
     let Some(steps) = steps else { return Ok(()) };
+
     for step in given_up.into_iter().chain(steps) {
         log(context, step).await?;
     }
+
     context.meta_log.peek(|state| {
         let mut round = context.recovery.round(state);
         match round.only.len() {

@@ -262,6 +262,7 @@ impl Sessions {
     ) -> Result<Vec<Renewal>, Refusal> {
         let claims = self.context.meta_log.peek(|state| restored::claims(state, gateway, sessions));
         recovery::claim(&self.context, claims).await?;
+
         let judged = self.context.meta_log.read(|state| {
             let judge = |(id, epoch): &(VolumeId, Epoch)| match state.volume(*id) {
                 Some(volume)
@@ -280,6 +281,7 @@ impl Sessions {
             sessions.iter().map(judge).collect::<Vec<_>>()
         });
         let judged = judged.await?;
+
         let now = Instant::now();
         for ((id, epoch), renewed) in sessions.iter().zip(&judged) {
             if matches!(renewed, Renewal::Alive(..)) {

@@ -102,6 +102,7 @@ impl View<'_> {
         let spoke = self.reports.plain.keys().copied().filter(|address| !joined.contains(address));
         let mut all: BTreeMap<_, _> =
             spoke.chain(self.bare()).map(|address| (address, (None, BTreeSet::new()))).collect();
+
         for (address, what) in self.servers().filter(|(address, _)| !joined.contains(address)) {
             all.entry(address).or_default().1.insert(what);
         }
@@ -114,6 +115,7 @@ impl View<'_> {
                 }
             }
         }
+
         let line =
             |(address, (hostname, what)): (IpAddr, (Option<&HostName>, BTreeSet<String>))| {
                 let place = hostname
@@ -205,6 +207,7 @@ impl View<'_> {
         let bare = self.reports.all().filter(|(report, _)| report.shown.is_none());
         let told =
             bare.map(|(report, _)| (report.hostname.clone(), report.process.addresses().collect()));
+
         let mut all: Vec<Outsider> = Vec::new();
         for (hostname, addresses) in
             told.chain(self.servers().map(|(address, _)| (None, BTreeSet::from([address]))))
@@ -222,8 +225,10 @@ impl View<'_> {
                 .any(|server| host.addresses.contains(&server.ip().to_canonical()));
             all.push(host);
         }
+
         let joined = self.state.register().addresses();
         all.retain(|host| !host.addresses.is_empty() && host.addresses.is_disjoint(&joined));
+
         let bare =
             self.reports.all().map(|(report, _)| report).filter(|report| report.shown.is_none());
         let workers: BTreeSet<_> = bare
@@ -231,6 +236,7 @@ impl View<'_> {
             .flat_map(|report| report.process.addresses())
             .collect();
         all.iter_mut().for_each(|host| host.has_worker = !host.addresses.is_disjoint(&workers));
+
         all.sort_by(|one, other| one.addresses.cmp(&other.addresses));
         all
     }
@@ -239,6 +245,7 @@ impl View<'_> {
     pub fn replacement(&self) -> Option<(&'static str, Vec<HostName>)> {
         let register = self.state.register();
         let (newest, hosts) = (register.newest()?, self.reports.by_host(self.now));
+
         let those = |lags: &dyn Fn(&HostRow, &[&Report]) -> bool| -> Vec<HostName> {
             let lagging = register
                 .joined()
@@ -253,6 +260,7 @@ impl View<'_> {
         let trusts_old = |report: &&Report| {
             report.trusts.iter().any(|trusted| register.retired.contains(trusted))
         };
+
         match register.phase() {
             Some(Phase::Trusting) => Some((
                 "trusting",

@@ -99,10 +99,12 @@ impl Volumes {
         check_name(&name)?;
         check_size(size, block_size)?;
         self.context.may_decide().await?;
+
         if limits.is_limited() {
             self.may_limit().await?;
         }
         self.context.meta_log.read(check_count).await??;
+
         let now_ms = unix_ms();
         let command = if provisional {
             self.context.meta_log.peek(|state| state.require_snapshots("an import"))?;
@@ -119,6 +121,7 @@ impl Volumes {
                 now_ms,
             }
         };
+
         let answer = self.context.meta_log.propose(command).await?;
         tracing::info!(%name, size, ?answer, "volume created");
         self.get(&name).await

@@ -202,9 +202,11 @@ fn candidates(
             Candidate { copyset, leader, weight, chunks: row.chunks },
         ))
     };
+
     let mut judged: Vec<_> = state.copysets().filter_map(judge).collect();
     let best = judged.iter().map(|(serves, ..)| *serves).max();
     judged.retain(|(serves, ..)| Some(*serves) == best);
+
     let undrained = judged.iter().filter(|(_, drains, _)| !drains).count();
     if undrained >= SEGMENT_COPYSETS.max(judged.len() / UNDRAINED_ONE_OF) {
         judged.retain(|(_, drains, _)| !drains);

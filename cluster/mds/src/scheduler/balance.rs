@@ -33,10 +33,12 @@ pub(super) fn even_out(round: &mut Round) {
     {
         return;
     }
+
     let mut held = BTreeMap::<ChunkserverId, Vec<&CopysetView>>::new();
     for copyset in &view.copysets {
         copyset.members.iter().for_each(|member| held.entry(*member).or_default().push(copyset));
     }
+
     let settled = view.servers.iter().filter(|(_, server)| {
         server.takes_replicas()
             && server.up_for >= SETTLE
@@ -50,6 +52,7 @@ pub(super) fn even_out(round: &mut Round) {
         |of: &dyn Fn(&ChunkserverId) -> u64| servers.iter().map(|id| of(id) as f64).sum::<f64>();
     let mean = total(&|id| round.loads.of(*id).weight)
         / total(&|id| view.servers.get(id).map_or(0, |server| server.capacity));
+
     while round.room() > 0 && round.transfers == 0 {
         servers.sort_by(|a, b| round.fill(*a, 0).total_cmp(&round.fill(*b, 0)));
         // While an empty chunkserver is being filled, others must not take its data just because

@@ -56,6 +56,7 @@ fn cancel(round: &mut Round, judge: fn(&Round, &CopysetView, &Moving) -> Option<
 fn cause(round: &Round, copyset: &CopysetView, change: &Moving) -> Option<Cause> {
     let view = round.view;
     let patience = round.limits.rebuild_after.min(NEWCOMER_DOWN_LIMIT);
+
     let is_usable = |id: &ChunkserverId| {
         view.server_is(*id, |server| {
             let is_there = server.state == ServerState::Up
@@ -69,6 +70,7 @@ fn cause(round: &Round, copyset: &CopysetView, change: &Moving) -> Option<Cause>
     if change.stalled_for >= STALL_LIMIT {
         return Some(Cause::Stalled);
     }
+
     let is_draining = |id: &ChunkserverId| view.server_is(*id, |server| server.is_draining);
     let is_kept = change.reason == Reason::Drain
         && !change.remove.as_ref().map_or(copyset.members.iter().any(is_draining), is_draining);
@@ -76,6 +78,7 @@ fn cause(round: &Round, copyset: &CopysetView, change: &Moving) -> Option<Cause>
     if change.has_left || is_kept || is_enough {
         return Some(Cause::Needless);
     }
+
     // Who has not reported to a new leader yet only seems to be down.
     if !view.is_complete {
         return None;
@@ -89,6 +92,7 @@ fn cause(round: &Round, copyset: &CopysetView, change: &Moving) -> Option<Cause>
     if !lost.is_empty() {
         return Some(Cause::Repair);
     }
+
     let leader = copyset.leader?;
     let must_hand_over = change.remove == Some(leader)
         || copyset.out_of_reach.contains(&leader)

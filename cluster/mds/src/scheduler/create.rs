@@ -42,6 +42,7 @@ pub(super) fn grow(round: &mut Round, random: &mut impl Rng) {
             round.operators.push(Operator::NextFounder(copyset.id));
         }
     }
+
     let usable = || {
         view.servers
             .iter()
@@ -58,6 +59,7 @@ pub(super) fn grow(round: &mut Round, random: &mut impl Rng) {
     {
         return;
     }
+
     let weigh = |capacity: u64| {
         ((capacity as f64 / median).clamp(1.0 / SIZE_RATIO_MAX, SIZE_RATIO_MAX) * MEDIAN as f64)
             .round() as usize
@@ -70,6 +72,7 @@ pub(super) fn grow(round: &mut Round, random: &mut impl Rng) {
             )
         })
         .unzip();
+
     let first = limits.initial_chunkservers.max(CHUNKSERVERS_MIN) * MEDIAN;
     let mut weight =
         usable_weight(sites.iter().map(|site| site.zone.as_str()), &weights, limits.replicas);
@@ -86,6 +89,7 @@ pub(super) fn grow(round: &mut Round, random: &mut impl Rng) {
     if missing == 0 || 5 * missing < due {
         return;
     }
+
     let shape =
         Shape { copysets: missing, replicas: limits.replicas, scatter_width: limits.scatter_width };
     let existing = view.copysets.iter().map(|copyset| copyset.members.as_slice());

@@ -60,6 +60,7 @@ pub(super) fn spread(round: &mut Round, is_rapid: bool) {
     let share = |id: ChunkserverId| shares.get(&id).copied().unwrap_or(0.0);
     let most =
         if is_rapid { RAPID_TRANSFERS_MAX } else { TRANSFERS_MAX.min(round.limits.operators_max) };
+
     for copyset in &view.copysets {
         if round.transfers >= most {
             break;

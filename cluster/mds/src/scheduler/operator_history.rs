@@ -48,11 +48,13 @@ impl Memory {
             leader.is_none_or(|leader| leader == transfer.from)
                 && age(transfer.since) < TRANSFER_LIMIT
         });
+
         self.progress.retain(|id, (done, _)| {
             *done == copied(*id)
                 && view.copyset(*id).is_some_and(|copyset| copyset.change.is_some())
         });
         self.stalls.retain(|(_, _, since)| age(*since) < AVOID_FOR);
+
         view.transfers = self.transfers();
         view.is_rapid = self.rapid_since.is_some_and(|since| age(since) < RAPID_FOR);
         for copyset in &mut view.copysets {

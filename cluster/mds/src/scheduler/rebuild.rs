@@ -39,6 +39,7 @@ pub(super) fn repair(round: &mut Round) -> OrderOutcome {
         }
     }
     due.sort_by_key(|(copyset, lost)| copyset.members.len() - lost.len());
+
     let mut all = OrderOutcome::Yes;
     for (copyset, lost) in due {
         let is_surplus = round.view.is_managed && copyset.members.len() > round.limits.replicas;

@@ -188,6 +188,7 @@ impl<'a> Round<'a> {
         else {
             return OrderOutcome::No;
         };
+
         // An only member has nobody to hand over to. It stays, and is then removed as one too many.
         let remove = remove.filter(|_| copyset.members.len() > 1);
         if (add.len() != 1 || remove.is_none()) && view.server_is(leader, |server| server.is_old) {
@@ -196,6 +197,7 @@ impl<'a> Round<'a> {
         if reason != Reason::Repair && !view.keeps_majority(copyset, &add, remove) {
             return self.forbid(reason, Rule::Majority);
         }
+
         if self.room() == 0 || add.iter().any(|id| self.loads.of(*id).takes >= COPIES_MAX) {
             return OrderOutcome::Throttled;
         }
@@ -211,6 +213,7 @@ impl<'a> Round<'a> {
         if self.loads.of(leader).gives + add.len() > COPIES_MAX {
             return OrderOutcome::Throttled;
         }
+
         self.loads.change(copyset, &add, remove, reason);
         self.changes += 1;
         self.taken.insert(copyset.id);

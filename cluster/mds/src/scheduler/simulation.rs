@@ -25,6 +25,7 @@ impl World {
         let mut world =
             Self { view, limits, random: StdRng::seed_from_u64(seed), copies: 0, copied_bytes: 0 };
         (0..servers).for_each(|number| world.join(number % zones, 10_000));
+
         let sites: Vec<_> = world
             .view
             .servers
@@ -38,6 +39,7 @@ impl World {
         let shape = Shape { copysets, replicas, scatter_width: limits.scatter_width };
         let members = plan_copysets(&sites, shape, &mut world.random).expect("enough zones");
         world.start(Operator::Create(members));
+
         world
             .view
             .copysets

@@ -136,6 +136,7 @@ impl ServerView {
             0
         });
         let hangs_for = topology.hangs_for(id, now);
+
         Self {
             zone: server.zone.clone(),
             host: host.to_owned(),

@@ -186,6 +186,7 @@ fn ranked(gateways: &[Arc<pb::VolumesActivity>], order: Order, limit: u32) -> pb
         .iter()
         .flat_map(|from| from.volumes.iter().map(|volume| (&from.gateway, volume)))
         .collect();
+
     let mut reply = pb::TopReply { open_volumes: rows.len() as u32, ..Default::default() };
     for (_, volume) in &rows {
         reply.iops += volume.iops;
@@ -194,6 +195,7 @@ fn ranked(gateways: &[Arc<pb::VolumesActivity>], order: Order, limit: u32) -> pb
         reply.write_bytes_per_second =
             reply.write_bytes_per_second.saturating_add(volume.write_bytes_per_second);
     }
+
     let figure = |volume: &pb::VolumeActivity| match order {
         Order::Iops => volume.iops,
         Order::Bandwidth => {
@@ -213,6 +215,7 @@ fn ranked(gateways: &[Arc<pb::VolumesActivity>], order: Order, limit: u32) -> pb
         rows.truncate(limit);
     }
     rows.sort_by(compare);
+
     let shown = |(gateway, volume): Row<'_>| pb::TopVolume {
         gateway: gateway.clone(),
         activity: Some(volume.clone()),
@@ -276,6 +279,7 @@ mod tests {
             };
             Arc::new(pb::VolumesActivity { gateway: volume.name.clone(), volumes: vec![volume] })
         });
+
         for (order, first) in
             [(Order::Iops, "many"), (Order::Bandwidth, "large"), (Order::Latency, "slow")]
         {

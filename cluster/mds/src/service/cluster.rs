@@ -53,6 +53,7 @@ impl pb::cluster_server::Cluster for Service {
             newest_level: Level::new(asked.newest_level),
             host: who.host.as_ref().map(|host| host.name.to_string()),
         };
+
         let leadership = self.leadership().await?;
         self.serve("cluster.register", async {
             let is_named = |store: &String| {
@@ -87,6 +88,7 @@ impl pb::cluster_server::Cluster for Service {
         let caller = self.caller(&Who::of(&request));
         let (who, asked) = (Who::of(&request), request.into_inner());
         let id = ChunkserverId::new(asked.chunkserver_id);
+
         let leadership = self.leadership().await?;
         self.serve("cluster.heartbeat", async {
             hosts::check_owner(&leadership.context, &who, id)?;
@@ -385,6 +387,7 @@ fn heartbeat_reply(orders: Orders) -> pb::HeartbeatReply {
         copyset: copyset.get(),
         replica: replica.get(),
     });
+
     pb::HeartbeatReply {
         interval_ms: millis(orders.interval),
         book_digest: orders.digests.book,

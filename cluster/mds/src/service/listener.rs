@@ -67,10 +67,12 @@ pub(crate) async fn serve(
             let _ = stopped.wait_for(|stopped| *stopped).await;
         }
     };
+
     let people = async {
         let Some(incoming) = people.map(unix::incoming).transpose()? else { return Ok(()) };
         anyhow::Ok(server::serve(Server::builder(), routes.clone(), incoming, stop()).await?)
     };
+
     let (calls, incoming) = mpsc::channel(1);
     let hosts =
         server::serve(Server::builder(), routes.clone(), ReceiverStream::new(incoming), stop());
@@ -80,6 +82,7 @@ pub(crate) async fn serve(
             () = stop() => {}
         }
     };
+
     let (served, people, ()) = tokio::join!(hosts, people, accepting);
     if let Err(error) = served.map_err(anyhow::Error::new).and(people) {
         tracing::error!(%error, "metadata services failed");
@@ -113,6 +116,7 @@ async fn sort(
         calls.reserve().await?.send(Connection::of_gate((stream, from.clone())));
         return Ok(());
     }
+
     // A real server learns the reason from its greeting, which comes before raft.
     if !from.may_act_as(Role::Mds) {
         spline_trust::current().refuse(Refusal::WrongRole, from.address);
@@ -124,6 +128,7 @@ async fn sort(
         receiver.peer().is_some_and(|peer| peers.members.has_met(&peer.party.store)),
         "no card has come from this peer"
     );
+
     while let Some(frame) = receiver.next().await? {
         anyhow::ensure!(
             frame.kind == Kind::RaftRequest,

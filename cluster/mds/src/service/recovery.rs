@@ -216,6 +216,7 @@ fn claim(asked: pb::TestifyRequest) -> Result<Claim, Refusal> {
         ))
     })?;
     check_size(volume.size_bytes, block_size)?;
+
     let turns = |pb::Segment { index, copysets }| {
         let all: Vec<_> = copysets.into_iter().map(CopysetId::new).collect();
         let segment = Segment::new(&all).filter(|_| is_segment(index));
@@ -233,6 +234,7 @@ fn claim(asked: pb::TestifyRequest) -> Result<Claim, Refusal> {
             segments,
         })
     };
+
     let recovery_report = RecoveryReport {
         era: Era::new(asked.era),
         layers: asked

@@ -142,6 +142,7 @@ fn task(leadership: &Leadership, id: RowId, task: Task) -> pb::Task {
         hurt,
         archived_objects,
     };
+
     let attempt = Attempt { task: id, number: task.attempt };
     pb::Task {
         id: id.0,

@@ -167,12 +167,14 @@ fn report(asked: pb::PollWorkRequest) -> Result<Report, Refusal> {
             clipped(&address)
         )));
     };
+
     let stalled =
         |told: &pb::TaskAttempt| Some((attempt(*told).0, clipped(asked.stalls.get(&told.task)?)));
     let stalls = Stalls {
         attempts: asked.running.iter().filter_map(stalled).take(NOTES_MAX).collect(),
         stores: asked.stalled_stores.iter().take(NOTES_MAX).map(|name| clipped(name)).collect(),
     };
+
     Ok(Report {
         worker: Worker {
             id,
@@ -232,6 +234,7 @@ fn refusal(failure: pb::WorkFailure) -> Refusal {
 fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
     let task_table = state.task_table();
     let work = &task_table.attempted(attempt)?.work;
+
     let told = match work.clone() {
         Work::Flatten(id) => {
             let segments = state.segments(id).map(|(index, segment)| pb::Segment {
@@ -268,6 +271,7 @@ fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
             percent,
         }),
     };
+
     let store = state.store_finder()(work).and_then(|name| task_table.store(name).ok()).map(store);
     Some(pb::TaskOrder { task: attempt.task.0, attempt: attempt.number, store, work: Some(told) })
 }

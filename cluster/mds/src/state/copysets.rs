@@ -28,6 +28,7 @@ impl MetaState {
                 ChunkserverId::new(self.counters.last_chunkserver)
             }
         };
+
         self.leave_address(address, id);
         let replaced =
             self.chunkservers.values().find(|server| Some(server.store_uuid.as_str()) == replaces);
@@ -35,6 +36,7 @@ impl MetaState {
         {
             self.lose_chunkserver(replaced)?;
         }
+
         let server = self.chunkservers.entry(id).or_insert_with(|| Chunkserver {
             id,
             store_uuid: store_uuid.to_owned(),
@@ -260,6 +262,7 @@ impl Copyset {
         if (report.term, report.index) < (self.term, self.index) || report.members.is_empty() {
             return false;
         }
+
         let mut changed = !self.led;
         self.led = true;
         let sorted = |members: &[ReplicaId]| {
@@ -271,6 +274,7 @@ impl Copyset {
             self.replicas.clone_from(&report.members);
             changed = true;
         }
+
         let votes = |replica| self.replicas.contains(replica);
         let change = self.change();
         if change
@@ -280,6 +284,7 @@ impl Copyset {
             (self.replacing, self.changing) = (None, None);
             changed = true;
         }
+
         if changed {
             (self.term, self.index) = (report.term, report.index);
         }

@@ -70,6 +70,7 @@ impl MetaState {
             }
             MemberCommand::Set(settings) => self.counters.settings.extend(settings.clone()),
         }
+
         self.changed.insert(Key::Counters);
         Ok(Answer::Done)
     }
@@ -100,12 +101,14 @@ mod tests {
             assert_eq!(command.encode(Level::MANAGED), golden.as_bytes());
             state.apply(&command).expect("applied");
         }
+
         let row = state.row(Key::Counters).expect("exists");
         let golden = concat!(
             r#""members":{"last":3,"servers":{"1":{"store":"a","address":"127.0.0.1:1","leaving":true},"#,
             r#""3":{"store":"c","address":"127.0.0.1:3","leaving":false}}},"settings":{"lease":"5s"}"#
         );
         assert!(String::from_utf8_lossy(&row).contains(golden));
+
         assert_eq!(
             MetaState::from_rows([(Key::Counters, row)]).expect("reads").members(),
             state.members()

@@ -33,6 +33,7 @@ impl MetaState {
         self.counters.restored =
             Some(Restored { recovering: true, last_volume, ..Restored::default() });
         self.counters.founded_at = self.counters.founded_at.max(Level::MANAGED);
+
         for volume in self.volumes.values_mut() {
             let is_unheard = volume.writer == Some(Writer::Unheard)
                 && volume.epoch.get() <= self.counters.epoch_floor;
@@ -42,6 +43,7 @@ impl MetaState {
         for id in Vec::from_iter(self.provisional().map(|volume| volume.id)) {
             self.change_volume(id, |volume| volume.lineage.provisional = false);
         }
+
         self.restore(now_ms);
         // The log starts anew, so two restores of one backup must differ in their history, even
         // within a minute.
@@ -49,6 +51,7 @@ impl MetaState {
         // The rows of the task table must count as old even if the clock was set back.
         self.counters.history =
             self.counters.history.max(self.task_table.last().0.div_ceil(IDS_PER_MS));
+
         for copyset in self.copysets.values_mut() {
             (copyset.replacing, copyset.changing) = (None, None);
         }
@@ -199,6 +202,7 @@ impl MetaState {
             (None, Some(_)) if self.is_unknown(*id) => self.nameless(*id, now_ms)?,
             _ => return Ok(()),
         };
+
         if volume.epoch != *epoch {
             (volume.epoch, volume.session, volume.run) = (*epoch, None, None);
         }
@@ -207,6 +211,7 @@ impl MetaState {
         volume.session = Some(Session { gateway: gateway.clone(), since_ms });
         volume.run = Some(Run { gateway: gateway.clone(), since });
         volume.writer = Some(Writer::Unheard);
+
         if let Some(told) = recovery_report {
             self.believe(&mut volume, told)?;
         }
@@ -231,10 +236,12 @@ impl MetaState {
                 self.put_segment(volume.id, SegmentIndex::new(*index), segment);
             }
         }
+
         let is_nameless = volume.name == self.found_name(volume.id)?;
         volume.size = if is_nameless { told.size } else { volume.size.max(told.size) };
         (volume.block_size, volume.on_unavailable) = (told.block_size, told.on_unavailable);
         volume.writer = Some(if self.is_early(told) { Writer::Unheard } else { Writer::Heard });
+
         // Afterwards, operators may have changed names and limits.
         if !self.is_recovering() && !is_nameless {
             return Ok(());
@@ -263,6 +270,7 @@ impl MetaState {
             }
             _ => return Ok(()),
         };
+
         if volume.epoch < found.epoch {
             volume = Volume {
                 epoch: found.epoch,
@@ -272,6 +280,7 @@ impl MetaState {
                 ..volume
             };
         }
+
         for (index, holders) in &found.segments {
             let (start, index) = (u64::from(*index) * SEGMENT_BYTES, SegmentIndex::new(*index));
             let mut holders = holders.clone();
@@ -284,6 +293,7 @@ impl MetaState {
                 volume.size = start + SEGMENT_BYTES;
             }
         }
+
         self.put_recovered(volume);
         Ok(())
     }

@@ -163,6 +163,7 @@ impl MetaState {
                 "the change does not fit the copyset any more: copyset={id}"
             )));
         };
+
         let oldest = |server: &ChunkserverId| {
             row.replicas.iter().copied().filter(|replica| replica.chunkserver() == *server).min()
         };
@@ -172,6 +173,7 @@ impl MetaState {
             .zip(row.last_number + 1..)
             .map(|(server, number)| ReplicaId::new(*server, number))
             .collect();
+
         row.last_number += add.len() as u32;
         row.changing = Some(Change { add, remove, reason });
         self.put_copyset(id, row);

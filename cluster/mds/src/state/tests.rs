@@ -79,6 +79,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         (1..=COPYSETS + 1).prop_map(CopysetId::new),
         SEGMENT_CHUNKS as usize,
     );
+
     prop_oneof![
         3 => (0u8..5, 1u64..4).prop_map(|(name, segments)| create(name, segments)),
         1 => (volume(), 1u64..6).prop_map(|(volume, n)| Command::ResizeVolume { volume, size: n * SEGMENT_BYTES }),
@@ -159,6 +160,7 @@ fn check(state: &MetaState, model: &Model) -> Result<(), TestCaseError> {
     let names: BTreeSet<_> = state.volumes.values().map(|volume| &volume.name).collect();
     prop_assert_eq!(names.len(), state.volumes.len(), "names are unique");
     prop_assert_eq!(state.names.len(), state.volumes.len());
+
     for ((volume, index), copysets) in &model.segments {
         let expected = (!model.deleted.contains(volume)).then_some(copysets.as_slice());
         prop_assert_eq!(
@@ -166,6 +168,7 @@ fn check(state: &MetaState, model: &Model) -> Result<(), TestCaseError> {
             expected.map(<[_]>::to_vec)
         );
     }
+
     let live: u64 = state.volumes().map(|volume| u64::from(state.segment_count(volume.id))).sum();
     let left: u64 = state
         .deletions()
@@ -178,6 +181,7 @@ fn check(state: &MetaState, model: &Model) -> Result<(), TestCaseError> {
         live * u64::from(SEGMENT_CHUNKS) + left,
         "no chunk is lost or counted twice"
     );
+
     let addresses: Vec<_> =
         state.chunkservers().filter_map(|server| server.address.as_ref()).collect();
     prop_assert_eq!(
@@ -197,6 +201,7 @@ proptest! {
         state.take_changed();
         let mut rows: BTreeMap<Key, Vec<u8>> = state.keys().filter_map(|key| Some((key, state.row(key)?))).collect();
         let mut model = Model::default();
+
         for command in &commands {
             let before = state.clone();
             let outcome = state.apply(command);
@@ -214,8 +219,10 @@ proptest! {
             let again = before.clone().apply(command);
             prop_assert_eq!(&again, &outcome, "apply is deterministic");
         }
+
         let loaded = MetaState::from_rows(rows).expect("rows fit");
         prop_assert_eq!(&loaded, &state, "the changed rows are the whole change");
+
         // The space of deleted volumes is freed.
         let waiting: Vec<_> = state.deletions().map(|(volume, _)| volume).collect();
         let all: Vec<_> = state.copysets().map(|(id, _)| id).collect();
@@ -287,6 +294,7 @@ fn a_replacement_lasts_until_a_leader_reports_it_done() {
     state.apply(&report(1, 1, 1, &[1, 2, 3])).expect("led");
     state.apply(&start).expect("started");
     assert_eq!(kind(state.apply(&start)), RefusalKind::Conflict, "one at a time");
+
     let row = |state: &MetaState| state.copyset(copyset(1)).expect("there").clone();
     let newcomer = ReplicaId::new(server(4), 1);
     let with = |voters: &[u32]| [replicas(voters), vec![newcomer]].concat();
@@ -296,20 +304,25 @@ fn a_replacement_lasts_until_a_leader_reports_it_done() {
         state.apply(&Command::CopysetsReported { reports: vec![report] }).expect("taken");
     };
     assert_eq!(row(&state).holders().collect::<Vec<_>>(), with(&[1, 2, 3]));
+
     tell(&mut state, 5, with(&[1, 2, 3]));
     assert_eq!(row(&state).holders().collect::<Vec<_>>(), with(&[1, 2, 3]), "joint");
+
     let abort = Command::AbortReplace { copyset: copyset(1), add: server(4) };
     state.apply(&abort).expect("ignored: it is a voter");
     assert!(row(&state).replacing.is_some());
     assert!(!row(&state).has_removed(replicas(&[3])[0], &[]), "it is a voter too");
+
     tell(&mut state, 6, with(&[1, 2]));
     assert_eq!((row(&state).replacing, row(&state).servers()), (None, members(&[1, 2, 4])));
     assert!(row(&state).has_removed(replicas(&[3])[0], &[]), "for good");
     assert!(!row(&state).has_removed(ReplicaId::new(server(3), 2), &[]), "nobody has made it yet");
+
     // Back on the first chunkserver: a new replica, which must not vote for the previous one.
     let back = Command::StartReplace { copyset: copyset(1), add: server(3), remove: server(4) };
     state.apply(&back).expect("started");
     assert_eq!(row(&state).replacing.map(|moving| moving.add), Some(ReplicaId::new(server(3), 2)));
+
     let golden = r#"{"members":[1,2,4294967300],"last_number":2,"led":true,"term":1,"index":6,"replacing":{"add":8589934595,"remove":4294967300}}"#;
     assert_eq!(
         String::from_utf8_lossy(&state.row(Key::Copyset(copyset(1))).expect("there")),
@@ -334,11 +347,13 @@ fn nothing_is_given_out_twice_after_a_restore() {
         })
     };
     open(&mut state, 1).expect("opened");
+
     let copy = state.clone();
     for _ in 0..100 {
         open(&mut state, 1).expect("opened");
     }
     let lost = state.apply(&create(2, 1)).expect("created");
+
     let mut restored = copy;
     let minute = |minute: u64| Command::Restore { now_ms: minute * 60_000 };
     let mut later = state.clone();
@@ -350,9 +365,11 @@ fn nothing_is_given_out_twice_after_a_restore() {
         Some(Epoch::new(1)),
         "its session goes on"
     );
+
     let new = restored.apply(&create(3, 1)).expect("created");
     assert_ne!(new, lost, "another one's chunks have this id");
     assert_ne!(later.apply(&create(3, 1)), Ok(new), "nor does another copy give it out");
+
     let Ok(Answer::Epoch(epoch)) = open(&mut restored, 1) else { panic!("opens") };
     assert!(
         epoch > state.volume(VolumeId::new(1)).expect("there").epoch,
@@ -376,6 +393,7 @@ fn segments_are_judged() {
     let mut state = cluster();
     state.apply(&create(1, 2)).expect("created");
     let volume = VolumeId::new(1);
+
     let allocate = |epoch, index| Command::AllocateSegment {
         volume,
         epoch: Epoch::new(epoch),
@@ -383,6 +401,7 @@ fn segments_are_judged() {
         copysets: vec![copyset(1); 64],
     };
     assert_eq!(kind(state.apply(&allocate(0, 0))), RefusalKind::Fenced, "nobody has it open");
+
     let open = Command::OpenSession {
         volume,
         epoch: Epoch::new(0),
@@ -394,11 +413,13 @@ fn segments_are_judged() {
     assert_eq!(kind(state.apply(&open)), RefusalKind::Conflict, "the epoch has moved on");
     assert!(state.apply(&allocate(1, 1)).is_ok());
     assert_eq!(kind(state.apply(&allocate(1, 2))), RefusalKind::Invalid, "past the end");
+
     let delete = |epoch| Command::DeleteVolume { volume, epoch: Epoch::new(epoch) };
     assert_eq!(kind(state.apply(&delete(0))), RefusalKind::Conflict);
     state.apply(&delete(1)).expect("deleted");
     assert_eq!(state.copyset(copyset(1)).map(|row| row.chunks), Some(64), "until reclaimed");
     assert_eq!(kind(state.apply(&allocate(1, 0))), RefusalKind::NotFound);
+
     state.apply(&Command::Reclaimed { volume, copysets: vec![copyset(1)] }).expect("reclaimed");
     assert_eq!(state.copyset(copyset(1)).map(|row| row.chunks), Some(0));
     assert_eq!(state.deletions().count(), 0);
@@ -423,6 +444,7 @@ fn a_run_lasts_until_another_gateway_has_the_volume() {
     let mut state = cluster();
     state.apply(&create(1, 1)).expect("created");
     let volume = VolumeId::new(1);
+
     // The gateway that opens, whether it resumes, whether it closes afterwards, and the epoch since
     // which the run lasts.
     let steps = [
@@ -550,22 +572,26 @@ fn the_level_waits_for_gateways_that_have_volumes() {
         Ok(Answer::Volume(id)) => id,
         other => panic!("{other:?}"),
     };
+
     let open = |state: &mut MetaState, level| {
         let epoch = state.volume(volume).expect("there").epoch;
         let gateway = Gateway { level, ..Gateway::from("host1") };
         state.apply(&Command::OpenSession { volume, epoch, gateway, resumes: false, now_ms: 1 })
     };
     let raise = |force| Command::RaiseLevel { level: Level::NAMED, force };
+
     open(&mut state, Level::FIRST).expect("the cluster is of its level");
     let refused = state.apply(&raise(false)).expect_err("it does not know the next one");
     assert!(refused.message.ends_with("level=1 count=1 volumes=a (gateway host1)"), "{refused}");
     assert_eq!(state.level(), Level::FIRST);
+
     open(&mut state, Level::NAMED).expect("it was reloaded");
     let mut lost = state.clone();
     state.apply(&raise(false)).expect("all know it");
     let refused = open(&mut state, Level::FIRST).expect_err("too old").message;
     assert!(refused.contains("too old for the cluster"), "{refused}");
     assert_eq!(state.level(), Level::NAMED, "it never falls");
+
     open(&mut lost, Level::FIRST).expect("another one");
     lost.apply(&raise(true)).expect("a person says that it is gone");
     assert_eq!(lost.level(), Level::NAMED);

@@ -165,6 +165,7 @@ impl MetaState {
         // error.
         gateway.level.is_enough_for(self.counters.level).map_err(Refusal::unavailable)?;
         self.require_no_rollback(id).map_err(Refusal::unavailable)?;
+
         let floor = Epoch::new(self.counters.epoch_floor);
         let volume = self.volume_mut(id)?;
         if volume.epoch != seen {
@@ -176,8 +177,10 @@ impl MetaState {
         let Some(epoch) = seen.max(floor).next() else {
             return Err(Refusal::internal(format!("epochs are used up: name={}", volume.name)));
         };
+
         self.counters.last_epoch = self.counters.last_epoch.max(epoch.get());
         self.changed.insert(Key::Counters);
+
         let volume = self.volume_mut(id)?;
         volume.epoch = epoch;
         volume.lineage.taken = false;
@@ -212,6 +215,7 @@ impl MetaState {
                 volume.name, volume.epoch
             )));
         }
+
         let segments = Geometry { size: volume.size, block_size: volume.block_size }.segments();
         if index.get() >= segments {
             return Err(Refusal::invalid(format!(
@@ -220,6 +224,7 @@ impl MetaState {
                 volume.name
             )));
         }
+
         if let Some(allocated) = self.segment(id, index) {
             return Ok(Answer::Segment(allocated.to_vec()));
         }
@@ -233,6 +238,7 @@ impl MetaState {
         {
             return Err(Refusal::internal(format!("no such copyset: copyset={unknown}")));
         }
+
         let answer = Answer::Segment(segment.to_vec());
         self.put_segment(id, index, segment);
         self.order_list_in(id, copysets);

@@ -115,6 +115,7 @@ fn put_key(dump: &mut Vec<u8>, key: Key) {
         Key::Hosts => (9, None, None),
         Key::Audit(_) => (10, None, None),
     };
+
     dump.put_u8(kind);
     if let Key::TaskTable(RowId(id)) | Key::Audit(id) = key {
         dump.put_u64_le(id);

@@ -312,6 +312,7 @@ fn put(
     let mut pending_orders = write.open_table(PENDING_ORDERS)?;
     let mut task_table = write.open_table(TASK_TABLE)?;
     let mut audit = write.open_table(AUDIT)?;
+
     for (key, row) in rows {
         let row = row.as_ref().map(AsRef::as_ref);
         match key {

@@ -170,6 +170,7 @@ impl Voters {
         let votes = self.those(|voter| voter.votes).len();
         let ready = self.those(|voter| voter.votes && voter.is_ready()).len();
         let silent = self.those(|voter| !voter.is_ready());
+
         if !silent.is_empty() {
             let danger = if ready <= votes / 2 + 1 {
                 ", and with one more loss metadata stands still"

@@ -6,10 +6,12 @@ use super::*;
 async fn copysets_are_created_bootstrapped_once_and_routed() {
     let dir = tempfile::tempdir().expect("directory");
     let mut lab = Lab::start(config(dir.path())).await;
+
     assert_eq!(lab.register("store1", 7001, "z1").await, 1);
     assert_eq!(lab.register("store2", 7002, "z2").await, 2);
     let early = lab.heartbeat(1, 7001, Vec::new()).await;
     assert_eq!((early.interval_ms, early.assignments.len()), (100, 0));
+
     assert_eq!(lab.register("store3", 7003, "z3").await, 3);
     let asked = lab.heartbeat(1, 7001, Vec::new()).await;
     assert_eq!(
@@ -22,10 +24,12 @@ async fn copysets_are_created_bootstrapped_once_and_routed() {
             asked.assignments.iter().filter(|assignment| assignment.members[0] == first).count();
         assert_eq!(count, 4, "bootstrapping is spread");
     }
+
     lab.lead_all().await;
     let settled = lab.heartbeat(3, 7003, Vec::new()).await;
     assert_eq!(settled.interval_ms, 500);
     assert!(settled.assignments.iter().all(|assignment| !assignment.bootstrap));
+
     let routes =
         lab.cluster.routes(pb::RoutesRequest::default()).await.expect("routes").into_inner();
     assert_eq!((routes.routes.len(), routes.chunkservers.len()), (12, 3));
@@ -33,6 +37,7 @@ async fn copysets_are_created_bootstrapped_once_and_routed() {
     let some =
         lab.cluster.routes(pb::RoutesRequest { copysets: vec![5, 999] }).await.expect("routes");
     assert_eq!(some.into_inner().routes.iter().map(|route| route.copyset).collect::<Vec<_>>(), [5]);
+
     let status = lab.cluster.status(pb::StatusRequest {}).await.expect("status").into_inner();
     assert!(status.copysets.iter().all(|copyset| copyset.state == "healthy"));
     assert_eq!(
@@ -40,6 +45,7 @@ async fn copysets_are_created_bootstrapped_once_and_routed() {
         [4, 4, 4]
     );
     assert_eq!(lab.try_heartbeat(77, 7077, Vec::new()).await, Err(Code::NotFound));
+
     // A failed replica on a chunkserver that is up.
     let (copyset, member) = (&status.copysets[0], status.copysets[0].members[1]);
     let replica = |stopped| pb::CopysetReport {
@@ -61,6 +67,7 @@ async fn copysets_are_created_bootstrapped_once_and_routed() {
             .iter()
             .all(|copyset| copyset.state == "healthy" && copyset.reason.is_empty())
     );
+
     lab.heartbeat(member, 7000 + member as u16, vec![replica(false)]).await;
     let status = lab.cluster.status(pb::StatusRequest {}).await.expect("status").into_inner();
     assert_eq!(
@@ -97,12 +104,14 @@ async fn chunkservers_in_one_zone_are_told_and_can_be_moved_apart() {
     for (id, port) in [(1, 7001), (2, 7002), (3, 7003)] {
         assert_eq!(lab.register(&format!("store{id}"), port, "default").await, id);
     }
+
     let status = lab.cluster.status(pb::StatusRequest {}).await.expect("status").into_inner();
     assert_eq!(
         (status.writes.as_str(), status.warnings.len(), status.copysets.len()),
         ("wait", 1, 0)
     );
     assert!(status.warnings[0].text.contains("1 of 3 zones (default)"), "{:?}", status.warnings);
+
     // They restart with different zones.
     for (id, port) in [(1, 7001), (2, 7002), (3, 7003)] {
         let request = pb::HeartbeatRequest {
@@ -155,6 +164,7 @@ async fn the_address_of_a_chunkserver_that_serves_is_nobody_else_s() {
     let dir = tempfile::tempdir().expect("directory");
     let mut lab = Lab::start(config(dir.path())).await;
     lab.lead_all().await;
+
     let refused = lab.try_register("store4", 7002, "z4", 1000).await.expect_err("2 serves there");
     assert_eq!(refused.code(), Code::Unavailable, "it may be the successor of 2, and asks again");
     let says = refused.message();
@@ -169,11 +179,13 @@ async fn the_address_of_a_chunkserver_that_serves_is_nobody_else_s() {
         Err(Code::FailedPrecondition),
         "it moved there"
     );
+
     let routes =
         lab.cluster.routes(pb::RoutesRequest::default()).await.expect("routes").into_inner();
     let at: Vec<_> =
         routes.chunkservers.iter().map(|server| (server.id, server.address.as_str())).collect();
     assert_eq!(at, [(1, "127.0.0.1:7001"), (2, "127.0.0.1:7002"), (3, "127.0.0.1:7003")]);
+
     lab.heartbeat(3, 7004, Vec::new()).await;
     lab.heartbeat(2, 7003, Vec::new()).await;
     lab.mds.shutdown().await;
@@ -186,6 +198,7 @@ async fn a_new_disk_takes_the_place_of_another_when_that_is_declared_lost() {
     let mut lab =
         Lab::start(Config { down_after: Duration::from_secs(1), ..config(dir.path()) }).await;
     lab.lead_all().await;
+
     let start = Instant::now();
     let lose = |lost| pb::RemoveChunkserverRequest { chunkserver_id: 3, lost };
     loop {
@@ -209,6 +222,7 @@ async fn a_new_disk_takes_the_place_of_another_when_that_is_declared_lost() {
         assert!(start.elapsed() < LIMIT, "nothing is proposed");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+
     lab.cluster.remove(lose(false)).await.expect_err("it must be said");
     for _ in 0..2 {
         assert_eq!(
@@ -217,6 +231,7 @@ async fn a_new_disk_takes_the_place_of_another_when_that_is_declared_lost() {
         );
     }
     assert_eq!(lab.register("anew", 7003, "z3").await, 4);
+
     // The disk is found and used at another address: its replicas that were not rebuilt yet are
     // used again.
     lab.heartbeat(3, 7005, Vec::new()).await;
@@ -225,6 +240,7 @@ async fn a_new_disk_takes_the_place_of_another_when_that_is_declared_lost() {
         status.chunkservers.iter().map(|server| server.state.clone()).collect::<Vec<_>>()
     };
     assert_eq!(states(&status)[2], "up");
+
     let start = Instant::now();
     while lab.cluster.remove(lose(true)).await.is_err() {
         assert!(start.elapsed() < LIMIT, "it is not silent");
@@ -250,6 +266,7 @@ async fn a_new_disk_takes_the_place_of_another_when_that_is_declared_lost() {
         replaced.change,
         Some(pb::operator::Change::Replace(pb::ReplacePeer { add, remove: 3 }))
     );
+
     let newcomer = lab.heartbeat(4, 7003, Vec::new()).await;
     let assigned = newcomer.assignments.iter().find(|assignment| assignment.id == replaced.copyset);
     assert!(
@@ -257,15 +274,18 @@ async fn a_new_disk_takes_the_place_of_another_when_that_is_declared_lost() {
             && assigned.joins
             && !assigned.bootstrap)
     );
+
     lab.heartbeat(1, 7001, vec![leads(replaced.copyset, 2, &[1, 2, add])]).await;
     let newcomer = lab.heartbeat(4, 7003, Vec::new()).await;
     let assigned = newcomer.assignments.iter().find(|assignment| assignment.id == replaced.copyset);
     assert!(assigned.is_some_and(|assigned| !assigned.joins), "if it is not there now, it is lost");
+
     // The replica on the old disk is no longer a member of the copyset.
     let report = pb::CopysetReport { id: replaced.copyset, ..Default::default() };
     let unknown = pb::CopysetReport { id: 999, ..Default::default() };
     let removed = lab.heartbeat(3, 7005, vec![report, unknown]).await.removed;
     assert_eq!(removed, [pb::RemovedReplica { copyset: replaced.copyset, replica: 3 }]);
+
     let status = lab.cluster.status(pb::StatusRequest {}).await.expect("status").into_inner();
     assert!(
         status.warnings.iter().any(|warning| warning.kind == "unknown_replicas"),

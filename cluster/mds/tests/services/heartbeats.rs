@@ -27,10 +27,12 @@ async fn a_heartbeat_looks_at_its_own_rows_and_gets_only_lists_that_have_changed
     for id in 1..=6 {
         lab.register(&format!("store{id}"), 7000 + id, &format!("z{id}")).await;
     }
+
     let first = lab.heartbeat(1, 7001, Vec::new()).await;
     let own = first.assignments.len();
     assert!((1..12).contains(&own));
     assert_eq!(counted(&lab, "spline_mds_heartbeat_rows_total"), own);
+
     let mut cluster = lab.cluster.clone();
     let mut lists = async |copysets, last: &pb::HeartbeatReply| {
         let reply =
@@ -39,9 +41,11 @@ async fn a_heartbeat_looks_at_its_own_rows_and_gets_only_lists_that_have_changed
     };
     assert_eq!(lists(vec![], &first).await, (0, 0));
     assert_eq!(lists(vec![], &pb::HeartbeatReply::default()).await, (6, own), "an older build");
+
     lab.heartbeat(2, 7102, Vec::new()).await;
     assert_eq!(lists(vec![], &first).await, (6, 0), "another one has moved");
     lab.heartbeat(2, 7002, Vec::new()).await;
+
     let led = leads(first.assignments[0].id, 1, &first.assignments[0].members);
     assert_eq!(
         lists(vec![led], &first).await,

@@ -9,6 +9,7 @@ async fn a_restart_keeps_everything_and_grants_a_lease_of_grace() {
     let long = Config { lease: Duration::from_secs(600), ..config(dir.path()) };
     let mut lab = Lab::start(long.clone()).await;
     lab.lead_all().await;
+
     let volume = lab.create("a", GIB).await.expect("created").id;
     let epoch = lab.open("a", "g1", false).await.expect("opened").epoch;
     let copysets = lab.allocate(volume, epoch, 0).await.expect("allocated");
@@ -16,15 +17,18 @@ async fn a_restart_keeps_everything_and_grants_a_lease_of_grace() {
         lab.cluster.status(pb::StatusRequest {}).await.expect("status").into_inner().cluster_id;
     assert_eq!(cluster.len(), 32);
     lab.mds.shutdown().await;
+
     let mut lab = Lab::start(long).await;
     let status = lab.cluster.status(pb::StatusRequest {}).await.expect("status").into_inner();
     assert_eq!((status.cluster_id, status.copysets.len(), status.volumes), (cluster, 12, 1));
     for (id, port) in [(1, 7001), (3, 7003)] {
         lab.heartbeat(id, port, Vec::new()).await;
     }
+
     assert_eq!(lab.open("a", "g2", false).await, Err(Code::FailedPrecondition), "grace");
     assert!(!lab.renew("g1", volume, epoch).await.lost, "the session outlives the restart");
     assert_eq!(lab.allocate(volume, epoch, 0).await, Ok(copysets));
+
     let reply = lab.heartbeat(2, 7002, Vec::new()).await;
     assert_eq!(reply.assignments.len(), 12);
     assert!(
@@ -78,6 +82,7 @@ async fn an_old_copy_gives_nothing_out_and_is_told_by_status_and_metrics() {
     let mut lab = Lab::start(config(dir.path())).await;
     lab.lead_all().await;
     lab.create("a", GIB).await.expect("created");
+
     let newer = pb::HeartbeatRequest {
         chunkserver_id: 1,
         address: "127.0.0.1:7001".into(),
@@ -86,10 +91,13 @@ async fn an_old_copy_gives_nothing_out_and_is_told_by_status_and_metrics() {
     };
     let refused = lab.cluster.heartbeat(newer).await.expect_err("it knows more");
     assert!(refused.message().contains("spline-mds restore"), "{refused}");
+
     assert_eq!(lab.create("b", GIB).await, Err(Code::Unavailable));
     assert_eq!(lab.open("a", "g1", false).await, Err(Code::Unavailable), "guests wait");
+
     let status = lab.cluster.status(pb::StatusRequest {}).await.expect("status").into_inner();
     assert_eq!(status.warnings[0].kind, "old_copy");
+
     let start = Instant::now();
     loop {
         let mut text = String::new();
@@ -107,6 +115,7 @@ async fn an_old_copy_gives_nothing_out_and_is_told_by_status_and_metrics() {
 async fn a_level_that_chunkservers_have_heard_of_is_kept_and_older_builds_are_refused() {
     let dir = tempfile::tempdir().expect("directory");
     let mut lab = Lab::start(config(dir.path())).await;
+
     assert_eq!(lab.register("store1", 7001, "z1").await, 1);
     let level = |reply: pb::HeartbeatReply| reply.level;
     assert_eq!(
@@ -114,6 +123,7 @@ async fn a_level_that_chunkservers_have_heard_of_is_kept_and_older_builds_are_re
         0,
         "hosts with the build before can join"
     );
+
     // The metadata was restored from a backup that is older than the level.
     let heartbeat = |newest_level, level| pb::HeartbeatRequest {
         chunkserver_id: 1,
@@ -124,6 +134,7 @@ async fn a_level_that_chunkservers_have_heard_of_is_kept_and_older_builds_are_re
     };
     let reply = lab.cluster.heartbeat(heartbeat(1, 1)).await.expect("is taken").into_inner();
     assert_eq!(reply.level, 1);
+
     let refused = lab.cluster.heartbeat(heartbeat(0, 0)).await.expect_err("an older build");
     assert_eq!(refused.code(), Code::FailedPrecondition);
     assert!(refused.message().contains("too old for the cluster"), "{refused}");
@@ -133,6 +144,7 @@ async fn a_level_that_chunkservers_have_heard_of_is_kept_and_older_builds_are_re
         .await
         .expect_err("this build is older than the cluster");
     assert!(refused.message().contains("level=9 known=0-4"), "{refused}");
+
     lab.create("a", GIB).await.expect("created");
     assert_eq!(lab.open("a", "old", false).await, Err(Code::Unavailable), "its guests wait");
 }

@@ -8,12 +8,14 @@ async fn a_session_is_exclusive_while_its_lease_is_alive() {
     let mut lab =
         Lab::start(Config { lease: Duration::from_secs(600), ..config(dir.path()) }).await;
     let volume = lab.create("a", GIB).await.expect("created").id;
+
     assert_eq!(lab.open("a", "g1", false).await.expect("opened").epoch, 1);
     assert_eq!(lab.open("a", "g2", false).await, Err(Code::FailedPrecondition));
     assert_eq!(lab.open("a", "g1", false).await.expect("the same gateway restarted").epoch, 2);
     assert!(lab.renew("g1", volume, 1).await.lost);
     assert!(!lab.renew("g1", volume, 2).await.lost);
     assert!(lab.renew("g2", volume, 2).await.lost, "another gateway's session");
+
     let delete =
         pb::DeleteVolumeRequest { name: "a".into(), force: false, snapshots: String::new() };
     assert_eq!(
@@ -22,12 +24,15 @@ async fn a_session_is_exclusive_while_its_lease_is_alive() {
     );
     let forced = pb::DeleteVolumeRequest { force: true, ..delete.clone() };
     lab.volumes.delete(forced).await.expect_err("its gateway renews the lease");
+
     assert_eq!(lab.open("a", "g2", true).await.expect("forced").epoch, 3);
     assert!(lab.renew("g1", volume, 2).await.lost);
+
     let close = |epoch| pb::CloseSessionRequest { volume_id: volume, epoch };
     lab.sessions.close(close(2)).await.expect("an old session's close changes nothing");
     assert!(!lab.renew("g2", volume, 3).await.lost);
     lab.sessions.close(close(3)).await.expect("closed");
+
     assert_eq!(lab.get("a").await.expect("there").session, None);
     lab.volumes.delete(delete).await.expect("deleted");
     lab.mds.shutdown().await;
@@ -40,6 +45,7 @@ async fn gateways_of_one_id_on_two_hosts_do_not_take_volumes_from_each_other() {
     let mut lab =
         Lab::start(Config { lease: Duration::from_secs(600), ..config(dir.path()) }).await;
     let volume = lab.create("a", GIB).await.expect("created").id;
+
     let open = |place: &str, resumed_epoch| pb::OpenSessionRequest {
         volume: "a".into(),
         gateway: "localhost".into(),
@@ -55,6 +61,7 @@ async fn gateways_of_one_id_on_two_hosts_do_not_take_volumes_from_each_other() {
         says.contains("with the same id") && says.contains("gateway=localhost lease_left_ms="),
         "{says}"
     );
+
     let renewal = |place: &str| pb::RenewSessionsRequest {
         gateway: "localhost".into(),
         sessions: vec![pb::SessionRef { volume_id: volume, epoch: 1 }],
@@ -66,6 +73,7 @@ async fn gateways_of_one_id_on_two_hosts_do_not_take_volumes_from_each_other() {
         assert_eq!(renewed.sessions[0].lost, lost, "{place}");
     }
     assert!(!lab.renew("localhost", volume, 1).await.lost, "a build that does not tell its place");
+
     // The first gateway restarts. Meanwhile the second one has the volume, so requests that waited
     // for the first are older than its writes.
     lab.sessions
@@ -118,6 +126,7 @@ async fn a_session_is_resumed_unless_another_gateway_had_the_volume_since() {
     let mut lab =
         Lab::start(Config { lease: Duration::from_secs(600), ..config(dir.path()) }).await;
     let volume = lab.create("a", GIB).await.expect("created").id;
+
     assert_eq!(lab.open("a", "g1", false).await.expect("opened").run_since, 1);
     assert_eq!(lab.resume("a", "g1", 1).await, Ok((2, 1)));
     let close = |epoch| pb::CloseSessionRequest { volume_id: volume, epoch };
@@ -127,17 +136,21 @@ async fn a_session_is_resumed_unless_another_gateway_had_the_volume_since() {
         Ok((3, 1)),
         "its own sessions in between do no harm"
     );
+
     assert_eq!(lab.open("a", "g2", true).await.expect("forced").epoch, 4);
     lab.sessions.close(close(4)).await.expect("closed");
     let refused = lab.resume("a", "g1", 3).await.expect_err("g2 had it");
     assert!(refused.contains("resumed_epoch=3 epoch=4 last_gateway=g2"), "{refused}");
+
     assert_eq!(lab.open("a", "g1", false).await.expect("opened anew").run_since, 5);
     lab.resume("a", "g1", 3).await.expect_err("g2 had it");
     assert_eq!(lab.resume("a", "g1", 5).await, Ok((6, 5)));
     lab.sessions.close(close(6)).await.expect("closed");
+
     // The gateway may have another name by now.
     assert_eq!(lab.resume("a", "g9", 6).await, Ok((7, 5)));
     lab.resume("a", "g9", 8).await.expect_err("there was no such session");
+
     // Another volume with this name is not the one that was open, even after it was opened itself.
     lab.sessions.close(close(7)).await.expect("closed");
     lab.volumes
@@ -166,6 +179,7 @@ async fn a_known_volume_is_not_opened_by_a_name_that_is_another_s() {
         lab.create("b", GIB).await.expect("created").id,
     );
     assert_eq!(lab.open_known("a", first).await.expect("it is").epoch, 1);
+
     let rename = |name: &str, new_name: &str| pb::RenameVolumeRequest {
         name: name.into(),
         new_name: new_name.into(),
@@ -177,16 +191,19 @@ async fn a_known_volume_is_not_opened_by_a_name_that_is_another_s() {
         refused.message().contains("end its exports there first: name=a gateway="),
         "{refused}"
     );
+
     let first_session = pb::CloseSessionRequest { volume_id: first, epoch: 1 };
     lab.sessions.close(first_session).await.expect("closed");
     for (name, new_name) in [("a", "c"), ("b", "a")] {
         lab.volumes.rename(rename(name, new_name)).await.expect("renamed");
     }
+
     let refused = lab.open_known("a", first).await.expect_err("the name is the second's");
     assert_eq!(refused.code(), Code::AlreadyExists);
     let says = refused.message();
     assert!(says.contains(&format!("name=a volume_id={second} known_id={first}")), "{says}");
     assert!(lab.get("a").await.expect("there").session.is_none(), "nothing was opened");
+
     assert_eq!(lab.open_known("c", first).await.expect("its name now").epoch, 2);
     lab.open_known("a", second).await.expect("its name now");
     lab.mds.shutdown().await;

@@ -55,10 +55,12 @@ impl Lab {
             })
             .await
             .unwrap();
+
         lab.report(Vec::new(), false).await;
         for name in ["a", "b"] {
             lab.create(name, false).await.unwrap();
         }
+
         refused(lab.cut("a@s").await, Code::FailedPrecondition, "spline cluster upgrade");
         refused(
             lab.wait("h", None).await,
@@ -255,6 +257,7 @@ async fn calls_may_be_repeated_and_wrong_ones_are_refused() {
         assert_eq!(lab.clone_of("a@s", "c", 2 * GIB).await.unwrap(), existed);
         assert_eq!(lab.clone_of("b", "d", 0).await.unwrap(), existed);
     }
+
     refused(lab.cut("a@s b@t").await, Code::AlreadyExists, "a@s");
     refused(lab.cut("a@t x@t").await, Code::NotFound, "name=x");
     for (names, words) in
@@ -262,13 +265,16 @@ async fn calls_may_be_repeated_and_wrong_ones_are_refused() {
     {
         refused(lab.cut(names).await, Code::InvalidArgument, words);
     }
+
     refused(lab.clone_of("b@s", "c", 0).await, Code::AlreadyExists, "source");
     refused(lab.clone_of("a@s", "c", GIB).await, Code::AlreadyExists, "size");
     refused(lab.clone_of("a@s", "e@f", 0).await, Code::InvalidArgument, "with @");
     refused(lab.create("e@f", false).await, Code::InvalidArgument, "with @");
     refused(lab.remove("a", "maybe").await, Code::InvalidArgument, "maybe");
+
     lab.report(Vec::new(), true).await;
     refused(lab.cut("a@t").await, Code::ResourceExhausted, "chunkserver=1");
+
     for existed in [true, false] {
         lab.snapshots()
             .rename(pb::RenameSnapshotRequest { name: "b@s".into(), new_name: "t".into() })
@@ -288,15 +294,19 @@ async fn a_chain_outlives_its_volumes_and_then_goes() {
     let lab = Lab::new(SHORT).await;
     lab.close(lab.write("a").await).await;
     lab.cut("a@s").await.unwrap();
+
     in_use(lab.remove("a", "").await, "--snapshots keep");
     lab.remove("a", "keep").await.unwrap();
     assert!(lab.cut("a@s").await.unwrap().existed);
     assert_eq!(lab.list("a", false).await, "a@s:1");
+
     lab.clone_of("a@s", "c", 2 * GIB).await.unwrap();
     lab.cut("c@t").await.unwrap();
     lab.clone_of("c@t", "d", 0).await.unwrap();
+
     assert_eq!(lab.delete("a@s").await.needed_by, ["clone c"]);
     lab.remove("c", "delete").await.unwrap();
+
     let lab = lab.restart(SHORT).await;
     let children =
         lab.snapshots().children(pb::SnapshotRequest { name: "c".into() }).await.unwrap();
@@ -311,6 +321,7 @@ async fn a_chain_outlives_its_volumes_and_then_goes() {
     assert_eq!(opened.layers, [layer(3, 2 * GIB), layer(1, GIB)]);
     let volume = opened.volume.unwrap();
     assert_eq!((volume.parent.as_str(), volume.layers, opened.segments.len()), ("c@t", 2, 1));
+
     lab.close(lab.write("d").await).await;
     lab.remove("d", "").await.unwrap();
     until(async || lab.report(Vec::new(), false).await.reclaims.len() == 3).await;
@@ -323,17 +334,21 @@ async fn a_rollback_goes_on_after_a_restart_and_nobody_resumes_across_it() {
     let lab = Lab::new(LONG).await;
     let request = || pb::RollbackRequest { name: "a@s".into(), force: true };
     lab.cut("a@s").await.unwrap();
+
     let session = lab.write("a").await;
     in_use(lab.snapshots().rollback(request()).await, "gateway=g");
     lab.close(session).await;
+
     let running = lab.snapshots().rollback(request()).await.unwrap().into_inner();
     assert_eq!(
         running.rollback,
         Some(pb::Rollback { snapshot: "a@s".into(), copysets: 1, copysets_left: 1 })
     );
+
     let lab = lab.restart(LONG).await;
     assert_eq!(lab.snapshots().rollback(request()).await.unwrap().into_inner(), running);
     refused(lab.open("a", None).await, Code::Unavailable, "rolled back");
+
     let orders = lab.report(Vec::new(), false).await.era_orders;
     assert_eq!(
         orders[0].order,

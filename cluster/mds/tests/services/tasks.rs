@@ -342,13 +342,16 @@ async fn a_store_is_added_after_its_test_and_under_one_name() {
     let add = async |name, url| {
         lab.backups().add_store(store(name, url)).await.map(|reply| reply.get_ref().existed)
     };
+
     assert!(lab.answering(add("s", "/s/"), [listing(&[])]).await.unwrap());
     let alias = pb::StoreAnswer { same_as: "s".into(), ..Default::default() };
     refused(lab.answering(add("t", "/link"), [alias]).await, Code::AlreadyExists, "name=s");
+
     refused(add("s", "/t").await, Code::AlreadyExists, "url=/s");
     refused(add("t", "/s").await, Code::AlreadyExists, "name=s");
     refused(add("t t", "/t").await, Code::InvalidArgument, "letters");
     refused(lab.answering(add("t", "/t"), [failure()]).await, Code::FailedPrecondition, "away");
+
     assert!(!lab.answering(add("t", "/t"), [listing(&[])]).await.unwrap());
     refused(
         lab.backups().sweep(pb::SweepStoreRequest::default()).await,
@@ -359,6 +362,7 @@ async fn a_store_is_added_after_its_test_and_under_one_name() {
         let removed = lab.backups().remove_store(pb::RemoveStoreRequest { name: "t".into() }).await;
         assert_eq!(removed.unwrap().get_ref().existed, existed);
     }
+
     lab.workers().poll(pb::PollWorkRequest { leaving: true, ..report(1, &[], 0) }).await.unwrap();
     refused(add("t", "/t").await, Code::FailedPrecondition, "start spline-worker");
     assert!(lab.back_up("").await.task.unwrap().error.contains("start spline-worker"));
@@ -375,10 +379,13 @@ async fn a_damaged_backup_takes_the_place_of_no_sound_one() {
         store: String::new(),
         rule: rule.into(),
     };
+
     refused(schedules.set(rule("every 1s keep 500")).await, Code::InvalidArgument, "limit=499");
     let own = lab.own_backup(1).await;
+
     schedules.set(rule("every 1s keep 2")).await.unwrap();
     lab.finish(lab.take(1).await.0).await;
+
     let made = |era, damaged_objects| pb::VolumeBackup {
         scheduled: true,
         damaged_objects,

@@ -6,6 +6,7 @@ use super::*;
 async fn volumes_are_created_grown_renamed_and_deleted() {
     let dir = tempfile::tempdir().expect("directory");
     let mut lab = Lab::start(config(dir.path())).await;
+
     let created = lab.create("a", GIB).await.expect("created");
     assert_eq!((created.id, created.block_size, created.on_unavailable.as_str()), (1, 512, "wait"));
     assert_eq!(lab.create("a", GIB).await, Err(Code::AlreadyExists));
@@ -14,6 +15,7 @@ async fn volumes_are_created_grown_renamed_and_deleted() {
     assert_eq!(lab.create("b", 1000).await, Err(Code::InvalidArgument));
     assert_eq!(lab.create("b", (64 << 40) + 4096).await, Err(Code::InvalidArgument));
     lab.create("b", 1 << 20).await.expect("created");
+
     let resize = |size_bytes| pb::ResizeVolumeRequest { name: "a".into(), size_bytes };
     assert_eq!(
         lab.volumes.resize(resize(2 * GIB)).await.expect("grown").into_inner().size_bytes,
@@ -22,6 +24,7 @@ async fn volumes_are_created_grown_renamed_and_deleted() {
     let shrink = lab.volumes.resize(resize(GIB)).await.expect_err("refused");
     assert_eq!(shrink.code(), Code::FailedPrecondition);
     assert!(shrink.message().contains("can not shrink"), "{}", shrink.message());
+
     let rename =
         |to: &str| pb::RenameVolumeRequest { name: "a".into(), new_name: to.into(), force: false };
     assert_eq!(
@@ -35,6 +38,7 @@ async fn volumes_are_created_grown_renamed_and_deleted() {
     );
     lab.volumes.rename(rename("c")).await.expect("renamed");
     assert_eq!(lab.get("a").await, Err(Code::NotFound));
+
     lab.volumes
         .delete(pb::DeleteVolumeRequest {
             name: "b".into(),
@@ -53,6 +57,7 @@ async fn volumes_are_created_grown_renamed_and_deleted() {
     assert_eq!(listed.iter().map(|volume| volume.name.as_str()).collect::<Vec<_>>(), ["c"]);
     let again = lab.create("b", 1 << 20).await.expect("created");
     assert_eq!(again.id, 3, "ids are not reused");
+
     for (after, limit, names, next) in
         [("", 0, "bc", None), ("", 1, "b", Some("b")), ("b", 1, "c", None), ("a", 9, "bc", None)]
     {
@@ -61,6 +66,7 @@ async fn volumes_are_created_grown_renamed_and_deleted() {
         let listed: String = page.volumes.into_iter().map(|volume| volume.name).collect();
         assert_eq!((listed.as_str(), page.next.as_deref()), (names, next));
     }
+
     let mut text = String::new();
     encode(&mut text, &lab.registry).expect("encodes");
     assert!(
@@ -82,11 +88,13 @@ async fn a_volume_whose_gateway_is_silent_is_deleted_and_renamed_by_force_only()
         Lab::start(Config { lease: Duration::from_millis(100), ..config(dir.path()) }).await;
     lab.create("a", GIB).await.expect("created");
     lab.open("a", "g1", false).await.expect("opened");
+
     let start = Instant::now();
     while lab.get("a").await.expect("there").session.expect("open").lease_left_ms > 0 {
         assert!(start.elapsed() < LIMIT, "the lease does not run out");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+
     let rename = |force| pb::RenameVolumeRequest { name: "a".into(), new_name: "b".into(), force };
     let delete = |name: &str, force| pb::DeleteVolumeRequest {
         name: name.into(),
@@ -105,6 +113,7 @@ async fn a_volume_whose_gateway_is_silent_is_deleted_and_renamed_by_force_only()
             "{refused}"
         );
     }
+
     lab.volumes.rename(rename(true)).await.expect("the host is gone for good");
     lab.volumes.delete(delete("b", true)).await.expect("the host is gone for good");
     lab.mds.shutdown().await;
@@ -116,15 +125,19 @@ async fn segments_are_allocated_once_and_their_space_comes_back() {
     let mut lab = Lab::start(config(dir.path())).await;
     let volume = lab.create("a", 2 * GIB).await.expect("created").id;
     let epoch = lab.open("a", "g1", false).await.expect("opened").epoch;
+
     assert_eq!(lab.allocate(volume, epoch, 0).await, Err(Code::Unavailable), "no copysets yet");
     lab.lead_all().await;
+
     let copysets = lab.allocate(volume, epoch, 0).await.expect("allocated");
     assert_eq!(copysets.len(), 64);
     assert_eq!(lab.allocate(volume, epoch, 0).await, Ok(copysets.clone()), "idempotent");
     assert_eq!(lab.allocate(volume, epoch, 2).await, Err(Code::InvalidArgument), "past the end");
+
     let reopened = lab.open("a", "g1", false).await.expect("opened");
     assert_eq!(reopened.segments, [pb::Segment { index: 0, copysets }]);
     assert_eq!(lab.allocate(volume, epoch, 1).await, Err(Code::FailedPrecondition), "an old epoch");
+
     let close = pb::CloseSessionRequest { volume_id: volume, epoch: reopened.epoch };
     lab.sessions.close(close).await.expect("closed");
     lab.volumes

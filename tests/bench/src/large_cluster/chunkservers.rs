@@ -82,6 +82,7 @@ fn simulated(state: &MetaState) -> Vec<Simulated> {
                 .push(pb::VolumeUsage { volume_id: volume.id.get(), bytes });
         }
     }
+
     let reports = state.chunkservers().map(|row| pb::HeartbeatRequest {
         chunkserver_id: row.id.get(),
         address: row.address.clone().unwrap_or_default(),
@@ -93,6 +94,7 @@ fn simulated(state: &MetaState) -> Vec<Simulated> {
     });
     let mut servers: Vec<_> =
         reports.map(|report| Simulated { report, usage: BTreeMap::new() }).collect();
+
     for ((id, row), mut usage) in state.copysets().zip(usage) {
         let stored: u64 = usage.iter().map(|pair| pair.bytes).sum();
         for (place, replica) in row.replicas.iter().enumerate() {

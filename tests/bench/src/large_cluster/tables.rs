@@ -33,6 +33,7 @@ pub(super) fn write(
     let (mut state, servers) = (MetaState::default(), addresses.len() as u32);
     state.apply(&Command::Found { cluster: format!("{:032x}", rand::random::<u128>()) })?;
     state.apply(&Command::FoundAt { level: Level::newest() })?;
+
     for (at, address) in (0..).zip(addresses) {
         state.apply(&Command::RegisterChunkserver {
             store_uuid: format!("{at:032x}"),
@@ -43,6 +44,7 @@ pub(super) fn write(
             now_ms: 1,
         })?;
     }
+
     // Even, in distinct zones, and within the default scatter width.
     let members = |at: u32| {
         let step = 1 + at / servers % (ZONES - 1);
@@ -53,11 +55,13 @@ pub(super) fn write(
     state.apply(&Command::CreateCopysets {
         copysets: (0..servers * COPYSETS).map(members).collect(),
     })?;
+
     let mut copysets = (1..=servers * COPYSETS).map(CopysetId::new).cycle();
     for number in 0..servers * VOLUMES {
         add_volume(&mut state, number, segments, &mut copysets)?;
         state.take_changed();
     }
+
     std::fs::create_dir_all(dir)?;
     Store::open(&dir.join("meta.redb"))?.replace(&state, None)?;
     Ok(state)
@@ -81,12 +85,14 @@ fn add_volume(
     let Answer::Volume(volume) = state.apply(&create)? else {
         anyhow::bail!("volume {number} got no id")
     };
+
     let epoch = state.volume(volume).map(|row| row.epoch).unwrap_or_default();
     let gateway = Gateway { id: "host".into(), place: None, level: Level::newest() };
     let open = Command::OpenSession { volume, epoch, gateway, resumes: false, now_ms: 1 };
     let Answer::Epoch(epoch) = state.apply(&open)? else {
         anyhow::bail!("volume {number} got no session")
     };
+
     for index in (0..segments).map(SegmentIndex::new) {
         state.apply(&Command::AllocateSegment {
             volume,

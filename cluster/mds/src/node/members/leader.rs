@@ -83,6 +83,7 @@ impl Members {
                 peer_info.address
             )));
         }
+
         context.may_decide().await?;
         let _one = self.changing.lock().await;
         if self.roster().is_empty() {
@@ -97,6 +98,7 @@ impl Members {
             log(context, MemberCommand::Set(settings)).await?;
             log(context, MemberCommand::Join(self.identity.store.clone(), self.address)).await?;
         }
+
         log(context, MemberCommand::Join(peer_info.store.clone(), peer_info.address)).await?;
         let id = self
             .roster()
@@ -214,8 +216,10 @@ impl Members {
             log(context, MemberCommand::Move(id, address)).await?;
             tracing::info!(%id, %address, "metadata server has moved");
         }
+
         let Some(step) = Voters::of(&self.group).step(&roster) else { return Ok(()) };
         let nodes = |ids: &[MemberId]| ids.iter().copied().map(node_of).collect::<Vec<_>>();
+
         match &step {
             Step::Teach(id) => {
                 // Restored tables hold more than the log. Without its beginning, the new server

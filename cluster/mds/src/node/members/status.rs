@@ -55,6 +55,7 @@ impl Members {
     /// The group, as this server sees it.
     pub fn overview(&self, leads: bool) -> Overview {
         let voters = Voters::of(&self.group);
+
         let server = |(id, address): (MemberId, SocketAddr)| {
             let voter = voters.all.get(&id);
             let role = match voter {
@@ -81,10 +82,12 @@ impl Members {
                 version: version.unwrap_or_default(),
             }
         };
+
         let others = self.book().into_iter().map(|(id, address)| (id, address.socket));
         let mut servers: Vec<Server> =
             others.chain([(voters.me, self.address)]).map(server).collect();
         servers.sort_by_key(|server| server.id);
+
         let warning =
             if leads { voters.warning() } else { Some(self.why_not_leading().to_owned()) };
         Overview { term: self.group.status().term, servers, warning }

@@ -87,12 +87,14 @@ impl Gathering {
                  address in mds: waited={LIMIT:?}"
             );
         };
+
         let silent: Vec<_> = named.difference(&heard).map(|id| id.get()).collect();
         if !silent.is_empty() {
             tracing::warn!(
                 chunkservers = ?silent, "some have not called, and may keep a newer catalogue"
             );
         }
+
         let mut state = newest.unwrap_or_else(|| {
             tracing::warn!(
                 "no chunkserver has sent a catalogue: volumes that are not open will be called \

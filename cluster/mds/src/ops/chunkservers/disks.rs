@@ -112,6 +112,7 @@ impl Cluster {
     pub async fn execute(&self, action: DiskAction, what: &str) -> Result<Disks, Refusal> {
         self.context.may_decide().await?;
         let _deciding = self.plans.deciding.lock().await;
+
         let before = self.disks(Some(what), Duration::MAX).await?;
         let ids: Vec<ChunkserverId> = before.disks.iter().map(|disk| disk.row.id).collect();
         let commands = self.context.meta_log.peek(|state| {
@@ -125,6 +126,7 @@ impl Cluster {
                 Limits::from(&self.context.config),
             )
         })?;
+
         if action == DiskAction::Forget
             && before.in_doubt
             && before.disks.iter().all(|disk| disk.replicas == 0)
@@ -134,6 +136,7 @@ impl Cluster {
                  all have a leader: given={what:?}"
             )));
         }
+
         for command in commands {
             self.context.meta_log.propose(command).await?;
         }

@@ -117,6 +117,7 @@ pub fn orders(
             .collect(),
         ..Orders::default()
     };
+
     let mut waiting = state.copyset_count() == 0;
     let mut led = 0_usize;
     let mut is_changing = false;
@@ -156,6 +157,7 @@ pub fn orders(
             .reclaims
             .extend(state.deletions_in(copyset).map(|volume| (copyset, volume)).take(room));
     }
+
     let removed = topology.held(id).filter(|(copyset, held)| {
         if orders
             .assignments
@@ -170,6 +172,7 @@ pub fn orders(
         row.is_some_and(|(row, learners)| row.has_removed(held.replica, learners))
     });
     orders.removed = removed.map(|(copyset, held)| (copyset, held.replica)).collect();
+
     if is_changing || (waiting && topology.up_for(id, now) < BUSY_LIMIT) {
         orders.interval = BUSY_INTERVAL.min(config.heartbeat);
     }

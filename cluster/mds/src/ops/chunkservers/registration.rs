@@ -77,6 +77,7 @@ pub fn admit(
             "chunkserver does not report its election_max_ms, upgrade it: address={address}"
         )));
     }
+
     let same_store = state.chunkservers().find(|server| server.store_uuid == *store_uuid);
     let same_address = state.chunkservers().find(|server| server.address.as_ref() == Some(address));
     if let Err(refusal) = caller.ensure_reached_at(address) {
@@ -84,6 +85,7 @@ pub fn admit(
         same_address.ok_or(refusal)?;
     }
     ensure_address_free(state, topology, address, store_uuid, now)?;
+
     // The empty directory may be the mount point of a disk that is not mounted. Then no data is
     // lost, and the old store will return.
     let owner =
@@ -101,6 +103,7 @@ pub fn admit(
     if same_store.is_none() && state.chunkservers().count() >= CHUNKSERVERS_MAX {
         return Err(Refusal::no_space(format!("too many chunkservers: limit={CHUNKSERVERS_MAX}")));
     }
+
     let before = same_store.or(same_address).map(|before| before.zone.as_str());
     let inherited = before.or_else(|| zone_of_host(state, host.as_deref(), address));
     Ok(inherited.filter(|_| *keeps_zone).unwrap_or(zone).to_owned())

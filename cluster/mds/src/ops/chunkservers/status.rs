@@ -89,9 +89,11 @@ impl Cluster {
         if self.watched().next.is_some_and(|next| now < next) {
             return;
         }
+
         let sessions = self.context.leases().alive(now);
         let waiters = self.context.waiters().prune(now);
         let transfers = self.transfers_in_flight().len();
+
         let (levels, changes) = self.context.meta_log.peek(|state| {
             let topology = self.context.topology();
             let scene = self.scene(state, &topology);
@@ -125,6 +127,7 @@ impl Cluster {
             };
             (levels, changes)
         });
+
         changes.iter().for_each(Change::log);
         self.context.metrics.set(&levels);
     }
@@ -146,6 +149,7 @@ impl Cluster {
         let survey = Survey::of(&scene);
         let watch = self.watched();
         let mut condition = self.condition(&scene, &survey, &watch.past);
+
         let left = |goal| {
             survey.left.get(&goal).map(|bytes| RemainingCopy {
                 bytes: *bytes,
@@ -163,6 +167,7 @@ impl Cluster {
             drain: row.draining.then(|| left(Goal::Drain(row.id)).unwrap_or_default()),
             maintained_for: scene.maintained_for(row.id),
         };
+
         let servers = state
             .chunkservers()
             .zip(state.hosts_by_chunkserver().into_values())
@@ -170,6 +175,7 @@ impl Cluster {
             .collect();
         let rebuild = left(Goal::Rebuild);
         drop((watch, topology));
+
         condition.name_volumes(state, &survey);
         Status {
             cluster: state.cluster().to_owned(),

@@ -129,12 +129,14 @@ fn may_follow(
         .filter(|server| !server.gone && !knows(server.id))
         .map(|server| server.id.to_string())
         .collect();
+
     if (!old.is_empty() || state.chunkservers().next().is_none()) && topology.is_starting(now) {
         return Err(Refusal::unavailable(
             "this metadata server has just started, and has not heard from all chunkservers yet: \
              try again in some seconds",
         ));
     }
+
     match old.as_slice() {
         [] => Ok(()),
         old => Err(Refusal::precondition(format!(
@@ -220,21 +222,26 @@ mod tests {
             };
             state.apply(&command).expect("registered");
         }
+
         let next = Level::new(2);
         let reports = |newest_level| Heartbeat { newest_level, ..Heartbeat::default() };
         topology.report(ChunkserverId::new(1), reports(next), start);
         topology.report(ChunkserverId::new(2), reports(Level::NAMED), start);
+
         let asked =
             |state: &MetaState, topology: &Topology, now| may_follow(state, topology, next, now);
         let refused =
             asked(&state, &topology, start).expect_err("others may not have been heard yet");
         assert_eq!(refused.kind, RefusalKind::Unavailable);
+
         let late = start + down_after;
         let refused = asked(&state, &topology, late).expect_err("one is old, two are silent");
         assert!(refused.message.ends_with("level=2 chunkservers=1,2,3 count=3"), "{refused}");
+
         topology.report(ChunkserverId::new(2), reports(next), late);
         let refused = asked(&state, &topology, late).expect_err("the first has fallen silent");
         assert!(refused.message.ends_with("chunkservers=1,3 count=2"), "{refused}");
+
         topology.report(ChunkserverId::new(1), reports(next), late);
         state
             .apply(&Command::LoseChunkserver { chunkserver: ChunkserverId::new(3) })

@@ -34,6 +34,7 @@ pub(super) fn warn_of_writes(condition: &mut Condition, scene: &Scene, survey: &
         );
         condition.warn(Writes::Wait, "unavailable", text);
     }
+
     let full: BTreeSet<_> =
         survey.shares.keys().copied().filter(|id| topology.is_full(*id)).collect();
     if !full.is_empty() {
@@ -71,6 +72,7 @@ pub(super) fn warn_of_replicas(
         );
         condition.warn(Writes::GoOn, "last_replica", text);
     }
+
     let short: Vec<_> = survey
         .copysets
         .iter()
@@ -86,6 +88,7 @@ pub(super) fn warn_of_replicas(
         );
         condition.warn(Writes::GoOn, "degraded", text);
     }
+
     let behind = survey
         .count(|health| health.troubles.iter().any(|(_, trouble)| *trouble == Trouble::Behind));
     if behind > 0 {

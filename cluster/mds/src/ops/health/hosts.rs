@@ -94,6 +94,7 @@ impl Condition {
         for (subject, text) in suspects.take(LINES_MAX) {
             self.warn_about("copied_key", subject, text);
         }
+
         let misplaced = view.reports.misplaced.keys().filter_map(|(id, host)| {
             Some((id, host, register.owners.get(&id.get()).filter(|owner| *owner != host)?))
         });
@@ -104,6 +105,7 @@ impl Condition {
             );
             self.warn_about("moved_disk", id.to_string(), text);
         }
+
         for host in view.workers_without_role().into_iter().take(LINES_MAX) {
             let text = format!(
                 "host {host} runs a worker but lacks that role, so other hosts refuse it: stop \

@@ -36,10 +36,12 @@ pub(super) fn warn_of_absent(condition: &mut Condition, scene: &Scene, survey: &
             condition.warn_about(kind, names(servers), text);
         }
     };
+
     let stopped = survey.with(Trouble::Stopped);
     let text =
         format!("replicas have failed on {}: see the log there, then restart it", names(&stopped));
     warn("stopped", &stopped, text);
+
     let is_down = |id| {
         !topology.is_up(id, now)
             && scene.silent_for(id) >= scene.config.down_after
@@ -54,6 +56,7 @@ pub(super) fn warn_of_absent(condition: &mut Condition, scene: &Scene, survey: &
     } else {
         down.iter().for_each(|server| warn("down", &[server.id].into(), silence(scene, server)));
     }
+
     let lost = members(scene, survey)
         .filter(|server| {
             server.address.as_deref().is_none_or(is_unspecified) || topology.is_misled(server.id)
@@ -67,6 +70,7 @@ pub(super) fn warn_of_absent(condition: &mut Condition, scene: &Scene, survey: &
         have(&lost)
     );
     warn("address", &lost, text);
+
     let text = format!(
         "{} up, but the others can not reach it: set advertise in its configuration to an address \
          that they can reach, open the firewall between them, or check its MTU",
@@ -110,6 +114,7 @@ pub(super) fn warn_of_disks(condition: &mut Condition, scene: &Scene, survey: &S
         );
         condition.warn_about("nearly_full", names(&filling), text);
     }
+
     let finders = |count: fn(Unsound) -> u64| -> BTreeSet<_> {
         ids().filter(|id| count(scene.topology.unsound(*id)) > 0).collect()
     };
@@ -123,6 +128,7 @@ pub(super) fn warn_of_disks(condition: &mut Condition, scene: &Scene, survey: &S
         );
         condition.warn_about("damaged", names(&damaged), text);
     }
+
     let differing = finders(|found| found.chunks);
     if !differing.is_empty() {
         let text = format!(
@@ -143,6 +149,7 @@ pub(super) fn warn_of_strangers(condition: &mut Condition, scene: &Scene) {
                     refused: see its log, and configure the address of their own metadata server";
         condition.warn(Writes::GoOn, "other_cluster", text.to_owned());
     }
+
     for refusal in topology.waiting(now) {
         condition.warn(
             Writes::GoOn,
@@ -157,6 +164,7 @@ pub(super) fn warn_of_strangers(condition: &mut Condition, scene: &Scene) {
         );
         condition.warn_about("unknown_servers", address.to_owned(), text);
     }
+
     let up = || state.chunkservers().map(|server| server.id).filter(|id| topology.is_up(*id, now));
     for (id, refusal) in
         up().flat_map(|id| topology.refusals(id).iter().map(move |text| (id, text))).take(LINES_MAX)
@@ -164,6 +172,7 @@ pub(super) fn warn_of_strangers(condition: &mut Condition, scene: &Scene) {
         let text = format!("chunkserver {id} refuses a connection: {refusal}");
         condition.warn_about("refusals", text.clone(), text);
     }
+
     let has_strays = |id: &ChunkserverId| {
         topology.held(*id).any(|(copyset, held)| {
             state.copyset(copyset).is_none_or(|row| {

@@ -191,6 +191,7 @@ fn demotion_text(scene: &Scene, id: ChunkserverId, demotion: &Demotion) -> Strin
     let left = span(demotion.until.saturating_duration_since(scene.now));
     let report =
         scene.topology.last_report(id).and_then(|report| report.health).unwrap_or_default();
+
     match (demotion.cause, demotion.is_present) {
         (Cause::HangingDisk(time), _) => format!(
             "the disk of {name} hangs, it has finished nothing for {}: see the kernel's log \

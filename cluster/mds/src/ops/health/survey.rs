@@ -91,6 +91,7 @@ impl Health {
             .iter()
             .filter_map(|member| Some((*member, trouble(scene, (id, copyset), &members, *member)?)))
             .collect();
+
         let living = members.len()
             - troubles.iter().filter(|(_, trouble)| *trouble != Trouble::Behind).count();
         let has_majority = living > members.len() / 2;
@@ -101,6 +102,7 @@ impl Health {
             && leader
                 .and_then(|id| state.chunkserver(id))
                 .is_some_and(|server| server.address.is_some());
+
         // Before this level a copyset keeps its number of members, whatever is configured.
         let wanted = if state.format_level() >= Level::MANAGED {
             members.len().max(scene.config.replicas as usize)
@@ -112,6 +114,7 @@ impl Health {
             (true, true) => "healthy",
             (true, false) => "degraded",
         };
+
         // No request goes to a copyset that was just added to a running cluster.
         let is_unused = !copyset.led
             && copyset.chunks == 0
@@ -119,6 +122,7 @@ impl Health {
         let waits = !(is_unused || (has_majority && (is_led || topology.is_handed_over(id, now))));
         // A leader that is cut off is among the troubles.
         let lacks_leader = !is_led && !is_cut_off;
+
         Self {
             id,
             state,
@@ -281,6 +285,7 @@ impl Survey {
     fn count_copies(&mut self, scene: &Scene, health: &Health, copyset: &Copyset) {
         let change = copyset.change();
         self.changing += usize::from(change.is_some());
+
         let leaves = |id| {
             change
                 .iter()
@@ -305,6 +310,7 @@ impl Survey {
         {
             count(Goal::Drain(*id), 1, leaves(*id));
         }
+
         let is_due = |(id, trouble): &&(ChunkserverId, Trouble)| match trouble {
             Trouble::Lost | Trouble::Gone | Trouble::AwaitsSnapshot => true,
             Trouble::Down | Trouble::Hangs

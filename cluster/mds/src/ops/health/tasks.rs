@@ -18,10 +18,12 @@ impl Condition {
         if lacks_worker {
             self.warn_of_no_worker(state);
         }
+
         let TaskTable { open, ended, schedules, .. } = state.task_table();
         let alarms = |is_so: fn(&Task) -> bool| {
             ended.iter().rev().filter(move |(_, task)| task.alarms && is_so(task))
         };
+
         let mismatches = alarms(|task| task.findings.mismatch).map(|(id, Task { target, .. })| {
             let text = format!(
                 "data of {target} that counted as unchanged differed from its last backup, so a \
@@ -31,6 +33,7 @@ impl Condition {
             (id, text)
         });
         self.warn_of_some("backup_mismatch", mismatches);
+
         let damage = alarms(|task| task.findings.damaged_objects > 0).map(|(id, task)| {
             let (store, count) =
                 (task.work.store().unwrap_or_default(), task.findings.damaged_objects);
@@ -53,6 +56,7 @@ impl Condition {
             (id, text)
         });
         self.warn_of_some("backup_damaged", damage.chain(archived));
+
         let failing = open.iter().filter(|(_, task)| task.failures >= FAILURES_TOLD);
         let failures =
             alarms(|task| task.stage == Stage::Failed).chain(failing).map(|(id, task)| {
@@ -73,6 +77,7 @@ impl Condition {
                 )
             });
         self.warn_of_some("task_failed", failures);
+
         let troubled = schedules.iter().filter(|(_, row)| !row.trouble().is_empty()).filter_map(
             |(id, row)| {
                 let makes = row

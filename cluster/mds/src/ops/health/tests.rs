@@ -262,6 +262,7 @@ fn chunkservers_out_of_reach_are_reported() {
     let mut lab = Lab::new();
     let second = |second| lab.start + Duration::from_secs(second);
     let (before, now) = (second(2), second(6));
+
     let mut miss = |missed: u32, by: &[u32]| {
         lab.hear_all(&[1, 2, 3], before);
         for now in [before, now] {
@@ -276,6 +277,7 @@ fn chunkservers_out_of_reach_are_reported() {
         }
         (lab.told(now), lab.text(now))
     };
+
     // Chunkserver 1 leads a copyset with chunkserver 3.
     let (told, text) = miss(3, &[1]);
     assert_eq!(told, (Writes::GoOn, vec!["degraded", "out_of_reach"]));
@@ -284,6 +286,7 @@ fn chunkservers_out_of_reach_are_reported() {
             && text.contains("set advertise"),
         "{text}"
     );
+
     // Chunkserver 2 leads the other copyset.
     assert_eq!(miss(2, &[1, 3]).0, (Writes::Wait, vec!["unavailable", "degraded", "out_of_reach"]));
 }

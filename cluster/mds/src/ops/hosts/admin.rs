@@ -111,12 +111,14 @@ impl Hosts {
             )));
         }
         context.meta_log.peek(|state| worker_role::check_roles(state, &roles))?;
+
         context.reports().own.is_inviting = true;
         self.prepare(context).await?;
         while Self::is_too_early(context) {
             tokio::time::sleep(super::background::LOOK_EVERY).await;
         }
         self.prepare(context).await?;
+
         self.signer(context).map_err(|refusal| Refusal::precondition(refusal.message))?;
         let issuer = self.own_certificate().map(|shown| shown.issuer).ok_or_else(|| {
             let local = || {
@@ -132,6 +134,7 @@ impl Hosts {
         if all {
             context.settle().await;
         }
+
         let invited: Vec<_> = context.view(|view| {
             let register = view.state.register();
             let mut hosts: BTreeMap<_, _> =
@@ -153,6 +156,7 @@ impl Hosts {
             };
             hosts.into_iter().map(invite).collect::<Result<_, Refusal>>()
         })?;
+
         log(
             context,
             HostCommand::Invite(
@@ -176,6 +180,7 @@ impl Hosts {
         force: bool,
     ) -> Result<Vec<u32>, Refusal> {
         self.prepare(context).await?;
+
         let chunkservers = context.view(|view| {
             if view.reports.own.host.as_ref() == Some(&name) {
                 return Err(Refusal::precondition(format!(
@@ -198,6 +203,7 @@ impl Hosts {
             }
             Ok(view.state.chunkservers_by_host().remove(&name).unwrap_or_default())
         })?;
+
         log(context, HostCommand::Remove(name.clone())).await?;
         tracing::info!(host = %name, "host is removed, as an operator has asked");
         self.apply_policy();

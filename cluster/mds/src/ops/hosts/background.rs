@@ -141,6 +141,7 @@ impl Hosts {
                 unix_ms(),
             )
         });
+
         let Some(context) = leadership.as_ref().map(|leadership| &leadership.context) else {
             return Ok(());
         };
@@ -148,6 +149,7 @@ impl Hosts {
             return Ok(());
         }
         self.prepare(context).await?;
+
         let grace = (context.config.lease * GRACE_LEASES).clamp(GRACE.0, GRACE.1);
         for command in context.meta_log.peek(|state| {
             trust_plan::due(state, &mut context.reports(), grace, Instant::now(), unix_ms())
@@ -249,6 +251,7 @@ impl Hosts {
             .into_iter()
             .filter(|authority| self.keyring.get(*authority).is_none())
             .collect();
+
         let leadership = self.leaderships.current().await.ok();
         let others = if leadership.is_some() || !wanted.is_empty() {
             self.members.others()
@@ -263,6 +266,7 @@ impl Hosts {
                 )
             })
             .collect();
+
         let answers = join_all(asking.others.values().map(|(holder, _)| holder.ask(&wanted))).await;
         let (mut fetched, mut holders) = (Keys::new(), Vec::new());
         for (((id, _), (_, lacked)), answer) in asking.others.iter_mut().zip(answers) {
@@ -274,6 +278,7 @@ impl Hosts {
         if let Err(error) = self.keyring.update(fetched, retired).await {
             tracing::warn!("{error:#}");
         }
+
         let Some(leadership) = leadership else { return };
         let lacking = asking.others.iter().filter(|(_, (_, lacked))| *lacked >= LACKING_ROUNDS);
         leadership.context.reports().own.others_lack_key =

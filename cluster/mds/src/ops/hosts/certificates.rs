@@ -72,6 +72,7 @@ impl Hosts {
                 "too many tokens are being tried, try again in a second",
             ));
         }
+
         // The answer was lost. The certificate is of use only with its key, so this needs no end.
         let repeated = context
             .meta_log
@@ -80,6 +81,7 @@ impl Hosts {
             crate::storage::audit::note("host", &name);
             return self.sign(context, name, key, "join");
         }
+
         // Checked before the log does, so that strangers write nothing.
         let invited = context.meta_log.peek(|state| {
             state.register().invited(token.secret.hash(), Some(key), unix_ms()).cloned()
@@ -90,6 +92,7 @@ impl Hosts {
                 from = from.map(tracing::field::display), %refusal, "a host may not join"
             );
         })?;
+
         let signing = signing(&*self.signer(context)?, key);
         crate::storage::audit::note("host", &name);
         log(context, HostCommand::Join(token.secret.hash(), signing, from.and_then(outward)))

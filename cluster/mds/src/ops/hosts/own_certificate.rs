@@ -102,6 +102,7 @@ impl Hosts {
         {
             return Ok(());
         }
+
         let authority =
             self.signer(context).ok().context("it can not make one without the authority's key")?;
         let (within, trust) = (dir.clone(), self.trust.clone());
@@ -114,6 +115,7 @@ impl Hosts {
         if self.own_certificate().is_some() {
             return Ok(());
         }
+
         let (old, address, public) =
             (self.trust.credentials(), outward(self.address.ip()), key.public());
         let here: Vec<_> = spline_trust::local::addresses().into_iter().chain(address).collect();
@@ -145,6 +147,7 @@ impl Hosts {
             )
             .await?;
         }
+
         let CertificateGrant { certificate, policy, .. } =
             self.sign(context, name, &public, "own")?;
         let (dir, trust, servers) = (dir.clone(), self.trust.clone(), self.servers());

@@ -48,6 +48,7 @@ pub(super) fn certificate_status(
     let used = |issued, roles| {
         CertificateStatus::New(Box::new(HostCommand::Used(shown.host.clone(), issued, roles)))
     };
+
     if let Some(row) = row {
         if shown.generation < row.lowest || Some(shown.generation) <= row.generation() {
             return CertificateStatus::Known;
@@ -58,6 +59,7 @@ pub(super) fn certificate_status(
             return used(offered.clone(), row.roles.clone());
         }
     }
+
     let Some(proven) =
         proven.filter(|host| host.name == shown.host && host.generation == shown.generation)
     else {
@@ -85,6 +87,7 @@ impl Hosts {
     ) -> Result<Orders, Refusal> {
         context.ensure_newest()?;
         let revision = report.revision;
+
         let may_report_policy = who.address.is_none()
             || who.host.as_ref().is_some_and(|host| host.roles.contains(&Role::Chunkserver));
         if may_report_policy
@@ -98,6 +101,7 @@ impl Hosts {
             }
         }
         self.overtake(context, revision).await?;
+
         report
             .shown
             .take_if(|shown| context.meta_log.peek(|state| !state.register().trusts(shown.issuer)));
@@ -112,6 +116,7 @@ impl Hosts {
             }
             context.reports().note(report, Instant::now());
         }
+
         let policy = context.meta_log.peek(|state| {
             // Until the inventory ends, the backup's policy may let in whom the caller's keeps out.
             let is_early = state.is_recovering()

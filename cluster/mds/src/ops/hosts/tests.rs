@@ -312,25 +312,31 @@ fn a_replacement_waits_for_every_process_of_every_host_under_any_leader() {
     let (token, unaware, new) = (lab.invite(4), lab.report(2, "chunkserver", 1), authority());
     lab.must(HostCommand::Replace(new.clone(), lab.now_ms));
     refused(lab.join(token, 4), "unknown");
+
     lab.reports.note(unaware, lab.now);
     lab.hear(2, "gateway", 1);
     lab.pass(3);
     assert!(lab.warning("replacing").contains("waits for host2, host3 (trusting)"));
+
     lab.new_leader();
     lab.hear(2, "gateway", 1);
     lab.hear(3, "gateway", 1);
     assert!(!lab.is_due(2), "a new leader has not heard all processes yet");
+
     lab.pass(3);
     lab.renew(2, 1, 7).expect("all trust the new authority");
     lab.hear(2, "gateway", 2);
+
     lab.new_leader();
     lab.pass(DAY);
     lab.must(HostCommand::Only(new.fingerprint()));
     assert_eq!(lab.view().replacement(), Some(("renewing", vec![name(3)])));
+
     lab.pass(6);
     lab.must(HostCommand::Remove(name(3)));
     lab.hear(2, "gateway", 2);
     assert_eq!(policy::of(&lab.state).authorities, [new]);
+
     assert_eq!(lab.view().replacement(), Some(("dropping", vec![name(2)])));
     lab.hear(2, "gateway", 2);
     assert_eq!(lab.view().replacement(), None);

@@ -103,6 +103,7 @@ impl Rig {
                 r#"{"members":[1,2,3],"led":true,"term":1,"index":1,"replacing":{"add":4294967299,"remove":3}}"#,
             ),
         ];
+
         let server = |id| {
             let row = format!(
                 r#"{{"id":{id},"store_uuid":"{id}","address":"h:{id}","zone":"z{}","gone":false,"registered_ms":1}}"#,
@@ -113,6 +114,7 @@ impl Rig {
         let rows =
             rows.into_iter().map(|(key, row)| (key, row.into())).chain([1, 2, 3].map(server));
         let rows = rows.chain(more.iter().map(|(key, row)| (*key, row.clone().into_bytes())));
+
         let mut state = MetaState::from_rows(rows).expect("sound");
         state.begin_recovery(1);
         Self { state, inventory: Inventory::default() }
@@ -331,10 +333,12 @@ fn guests_wait_for_what_can_not_be_decided_yet() {
         );
         asked.map_err(|refusal| refusal.kind)
     };
+
     assert_eq!(allocates(&rig), Err(RefusalKind::Unavailable), "the volume is unknown");
     rig.hear(leader(1, &[(3, 7, 0, 1)]));
     rig.conclude();
     assert_eq!(allocates(&rig), Err(RefusalKind::Unavailable), "the session is unknown");
+
     let refused = sessions::may_open(&rig.state, &"b".parse().expect("a name"), Some(later))
         .expect_err("nameless");
     assert!(
@@ -342,9 +346,11 @@ fn guests_wait_for_what_can_not_be_decided_yet() {
             && refused.message.ends_with("rename --force found-3 b"),
         "{refused}"
     );
+
     rig.log(Step::Claims(sessions::claims(&rig.state, &"g".into(), &[(later, Epoch::new(7))])));
     assert!(rig.volume(3).session.is_some());
     assert_eq!(allocates(&rig), Err(RefusalKind::Unavailable), "the size is unknown");
+
     rig.log(recovery_report(3, 7, "b", &[1]));
     assert_eq!((allocates(&rig), rig.names()), (Ok(()), vec!["a", "b"]));
 }

@@ -106,6 +106,7 @@ impl Snapshots {
                 news.entry((volume, order)).or_default().push(copyset);
             }
         });
+
         let news: Vec<_> = news
             .into_iter()
             .map(|((volume, order), copysets)| Done { volume, order, copysets })
@@ -117,6 +118,7 @@ impl Snapshots {
             tracing::warn!(%refusal, "could not record which orders copysets have carried out");
             return Vec::new();
         }
+
         self.context.meta_log.peek(|state| {
             let of = |&copyset: &CopysetId| {
                 state

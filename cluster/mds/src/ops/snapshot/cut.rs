@@ -96,10 +96,12 @@ impl Snapshots {
         let (start, meta_log) = (Instant::now(), &self.context.meta_log);
         self.may_change("a snapshot").await?;
         let wanted = meta_log.peek(|state| wanted(state, names, origin))?;
+
         let permit = self
             .coordinator
             .take(wanted.iter().map(|(volume, _)| *volume).collect(), start + TURN_LIMIT)
             .await;
+
         let until = Instant::now() + PATIENCE;
         loop {
             if let Some(ids) = meta_log.read(|state| existing(state, &wanted)).await?? {
@@ -249,6 +251,7 @@ impl Snapshots {
             hold,
         };
         permit.post(&open.iter().map(order).collect::<Vec<_>>());
+
         let mut listener =
             self.coordinator.listen(open.iter().map(|part| part.id.volume).collect());
         let is_awaited = |part: &&Part| {
@@ -257,6 +260,7 @@ impl Snapshots {
                 .is_none_or(|answer| (answer, hold) == (Hold::Holding, Hold::Released))
         };
         let until = Instant::now() + PATIENCE;
+
         // Even if a hold has broken, the slowest is awaited: each new attempt would hold the other
         // guests again.
         while let awaited = open.iter().filter(is_awaited).collect::<Vec<_>>()
@@ -271,6 +275,7 @@ impl Snapshots {
             }
             listener.next(Instant::now() + LOOK_EVERY).await;
         }
+
         match open.iter().find(|part| permit.answer(part.id.volume) != Some(hold)) {
             None => Ok(()),
             Some(part) => Err(Setback::Void(format!(
@@ -337,6 +342,7 @@ fn wanted(
             names.len()
         )));
     }
+
     let mut seen = BTreeSet::new();
     let resolve = |name: &VolumeName| {
         // A repeated call finds its snapshot even if the volume was deleted since.

@@ -128,6 +128,7 @@ impl Holdings {
         if !state.is_recovering() {
             return Vec::new();
         }
+
         let row = |place: &PeerAddress, zone: &str, has_address: bool| Chunkserver {
             id: place.id,
             store_uuid: place.store_uuid.clone(),
@@ -155,6 +156,7 @@ impl Holdings {
         {
             servers.push(row(&self.from, &self.zone, true));
         }
+
         let groups: Vec<_> =
             self.inventories.iter().map(|inventory| inventory.group.clone()).collect();
         let servers = (!servers.is_empty()).then_some(Step::Servers(servers));
@@ -168,10 +170,12 @@ impl Inventory {
     pub fn add(&mut self, holdings: Holdings) -> Vec<CopysetId> {
         self.named.extend(holdings.book.iter().map(|place| place.id));
         self.heard.insert(holdings.from.id, holdings.from);
+
         for (copyset, replica, was_led) in &holdings.replicas {
             *self.held.entry(*copyset).or_default() |= was_led;
             self.last_number = self.last_number.max(replica.number());
         }
+
         for ReplicaInventory { group, is_complete, is_joint, volumes, deleted, pasts, covers } in
             holdings.inventories
         {
@@ -209,6 +213,7 @@ impl Inventory {
                 self.answered.insert(group.copyset, group.members.len());
             }
         }
+
         holdings
             .replicas
             .iter()
@@ -271,6 +276,7 @@ impl Inventory {
                 servers.clear();
             }
         }
+
         let is_given_up =
             |id| state.restored().is_some_and(|restored| restored.given_up.contains(&id));
         copysets.retain(|id| !self.has_answered(*id) && !is_given_up(*id));

@@ -42,6 +42,7 @@ impl Tasks {
     ) -> Result<BackupOrder, Refusal> {
         self.may_change("a backup").await?;
         let store = &self.writable_store(store).await?.name;
+
         let named = |state: &MetaState| {
             source.snapshot().map(|_| Ok(state.snapshot_named(source)?.0)).transpose()
         };
@@ -51,6 +52,7 @@ impl Tasks {
             Some(snapshot) => snapshot.volume,
             None => self.volume(source).await?.id,
         };
+
         // Who asks for a full backup does not trust the one that exists.
         let era = snapshot.map(|snapshot| snapshot.era).filter(|_| !full || name.is_some());
         let spec = BackupSpec { store, volume, era, name: name.as_ref().map(SnapshotName::as_str) };
@@ -58,6 +60,7 @@ impl Tasks {
         if let Some(ordered) = self.ordered_before(&spec, seen).await? {
             return Ok(ordered);
         }
+
         let snapshot = match snapshot {
             Some(snapshot) => snapshot,
             None => self.cut_hidden(source).await?,
@@ -72,6 +75,7 @@ impl Tasks {
                 seen,
             })
             .await?;
+
         let ordered = self.ordered_by(task).await?;
         tracing::info!(%source, store, backup = ordered.address.id, %task, "backup ordered");
         Ok(BackupOrder { existed: ordered.address != own, ..ordered })

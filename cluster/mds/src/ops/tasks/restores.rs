@@ -43,6 +43,7 @@ impl Tasks {
     ) -> Result<Restored, Refusal> {
         check_name(name)?;
         self.may_change("a restore").await?;
+
         let mut existed = self.is_restored(id, name, size).await?;
         let (mut unpinned, mut archived) = (false, false);
         if !existed {
@@ -69,6 +70,7 @@ impl Tasks {
                 Err(refusal) => return Err(refusal),
             }
         }
+
         Ok(Restored {
             existed,
             unpinned,
@@ -131,6 +133,7 @@ impl Tasks {
         let user = format!("{:.40}.{}", self.cluster(), random_id());
         let pin = self.add(TaskCommand::Pin(address.clone(), user.clone())).await?;
         let may_be_deleted = self.is_being_deleted(address);
+
         let made = async {
             // A leader of level 3 would delete a backup that has no pin.
             let question = if self.context.meta_log.peek(MetaState::level) >= Level::WORKERS
@@ -151,6 +154,7 @@ impl Tasks {
                 .map(|_| !unwritable.is_empty())
         };
         let made = made.await;
+
         if made.is_err() {
             // If this fails too, or the call is dropped, the upkeep releases it.
             let _ = self.log(TaskCommand::Release(pin)).await;

@@ -162,6 +162,7 @@ impl Tasks {
         else {
             return Ok(());
         };
+
         let deleted = async {
             let backups = self.backups_of(&store, volume).await?;
             // The rule may have changed while the store was asked.
@@ -183,6 +184,7 @@ impl Tasks {
             Ok::<_, Refusal>(task)
         };
         let deleted = deleted.await;
+
         let told =
             deleted.clone().map_err(|refusal| format!("old backups are not deleted: {refusal}"));
         self.log(TaskCommand::Pruned(id, told)).await.and(deleted).map(drop)

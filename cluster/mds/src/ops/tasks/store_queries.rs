@@ -68,6 +68,7 @@ impl Tasks {
         let (name, began) = (store.name.clone(), Instant::now());
         let mut reply = self.context.worker_registry().ask(store, question.clone())?;
         self.news.notify_waiters();
+
         while began.elapsed() < ANSWER_LIMIT {
             if let Ok(answer) = tokio::time::timeout(LOOK_EVERY, &mut reply).await {
                 let answer = answer
@@ -186,6 +187,7 @@ impl Tasks {
                 super::clipped(id)
             )));
         }
+
         let making = |state: &MetaState| {
             Some(state.task_table().backups().find(|(_, backup)| backup.address.id == id)?.0)
         };
@@ -195,9 +197,11 @@ impl Tasks {
                  cancel {task}`: backup={id}"
             )));
         }
+
         let stores = self.stores_meant(store).await?;
         let mut answers: FuturesUnordered<_> =
             stores.iter().map(|store| self.listed(store, Question::Find(id.to_owned()))).collect();
+
         let (mut copies, mut failure) = (Vec::new(), None);
         loop {
             let next = if copies.is_empty() {

@@ -55,6 +55,7 @@ impl Tasks {
             .newest_level
             .is_enough_for(self.context.meta_log.peek(MetaState::level))
             .map_err(Refusal::precondition)?;
+
         if report.leaving {
             self.context.worker_registry().leave(worker.id);
             for (attempt, progress) in running {
@@ -62,6 +63,7 @@ impl Tasks {
             }
             return Ok(Orders::default());
         }
+
         let now = Instant::now();
         {
             let mut worker_registry = self.context.worker_registry();
@@ -71,6 +73,7 @@ impl Tasks {
         for (attempt, progress) in running.iter().filter(|(attempt, _)| self.counts(*attempt)) {
             self.context.worker_registry().advance(*attempt, *progress, now);
         }
+
         while now.elapsed() < POLL && self.context.worker_registry().has(worker.id) {
             let news = self.news.notified();
             let begin = if report.room > 0 { self.take(report).await? } else { None };

@@ -68,6 +68,7 @@ impl Topology {
         let was_away =
             heartbeat.is_first || (self.servers.contains_key(&id) && !self.is_up(id, now));
         let has_grown = self.last_report(id).is_some_and(|before| heartbeat.used > before.used);
+
         let mut held = Vec::with_capacity(heartbeat.replicas.len());
         for report in std::mem::take(&mut heartbeat.replicas) {
             let ReplicaReport { copyset, replica, stopped, lost, applied, .. } = report;
@@ -99,6 +100,7 @@ impl Topology {
             }
             held.push((copyset, HeldReplica { replica, stopped, lost, applied, pace }));
         }
+
         held.sort_by_key(|(copyset, _)| *copyset);
         self.held.insert(id, held);
     }
@@ -115,11 +117,14 @@ impl Topology {
             }
             return;
         }
+
         self.usage.take(&mut report);
         let ReplicaReport { members, learners, awaiting_snapshot, .. } = report;
+
         let counted = known.filter(|leader| leader.term == term).and_then(|leader| leader.copied);
         let sent = copied.zip(counted).map_or(0, |(now, before)| now.saturating_sub(before));
         let is_over = !members.is_empty() && learners.is_empty() && awaiting_snapshot.is_empty();
+
         let copies = self.copies.entry(copyset).or_default();
         if let Some(added) = learners.iter().max().filter(|added| **added > copies.newest.0) {
             copies.newest = (*added, 0);
@@ -129,6 +134,7 @@ impl Topology {
             copies.newest.1 / COPIES_MAX > self.usage.of_copyset(copyset).max(COPY_BYTES_MIN);
         copies.steps += u64::from(sent > 0 && !is_in_vain);
         copies.bytes = if is_over { 0 } else { copies.bytes.saturating_add(sent) };
+
         let (voters, learners) = if members.is_empty() {
             (known.map(|leader| leader.voters.clone()).unwrap_or_default(), None)
         } else {

@@ -44,6 +44,7 @@ fn chunkservers_that_most_others_can_not_reach_are_out_of_reach() {
         [1, 2, 3]
             .map(|server| topology.is_out_of_reach(COPYSET, &[1, 2, 3].map(id), id(server), now))
     };
+
     // Chunkserver 2 ends and restarts.
     say(2, &[], 0);
     for second in 1..5 {
@@ -53,6 +54,7 @@ fn chunkservers_that_most_others_can_not_reach_are_out_of_reach() {
     say(2, &[], 5);
     say(1, &[2], 5);
     assert_eq!(say(3, &[2], 5), [false; 3], "the others have not found it yet");
+
     // The others never reach it.
     for second in 6..8 {
         say(2, &[], second);
@@ -67,6 +69,7 @@ fn chunkservers_that_most_others_can_not_reach_are_out_of_reach() {
         [false; 3],
         "one of two reaches it, so it is unclear which one has failed"
     );
+
     // Chunkserver 1 reaches nobody, but can be reached.
     for second in 9..13 {
         say(2, &[], second);

@@ -124,6 +124,7 @@ pub(super) fn list(view: &View) -> pb::ListHostsReply {
     {
         heard.entry(&shown.host).and_modify(|last| *last = at.max(*last)).or_insert(at);
     }
+
     let host = |(name, row): (&HostName, &HostRow)| {
         let token = row.invitation.as_ref().filter(|token| !token.is_used);
         pb::HostInfo {
@@ -145,6 +146,7 @@ pub(super) fn list(view: &View) -> pb::ListHostsReply {
                 .map(|at| view.now.saturating_duration_since(*at).as_secs()),
         }
     };
+
     pb::ListHostsReply {
         hosts: register.hosts.iter().map(host).collect(),
         plain: Some(plain(view)),

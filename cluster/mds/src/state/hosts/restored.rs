@@ -68,12 +68,14 @@ impl MetaState {
         if !register.exists() {
             return Ok(());
         }
+
         let unfinished = register.restored.take().filter(|restored| restored.is_merging);
         let from = unfinished.map_or(register.revision, |restored| restored.from);
         // The clock makes two restores of one backup differ, here and in the generations.
         register.revision += RESTORE_GAP + now_ms;
         register.restored =
             Some(Restored { from, to: register.revision, is_merging: true, is_overruled: false });
+
         register.floor = (register.floor + GENERATION_GAP).max(now_ms / 60_000);
         for row in register.hosts.values_mut() {
             row.issued = Generation::new(
@@ -96,6 +98,7 @@ impl Register {
 
     fn catch_up(&mut self, policy: &Policy, now_ms: u64) -> Result<(), Refusal> {
         self.merge(&Later::of(policy))?;
+
         let (kept, dropped): (Vec<_>, _) = self
             .authorities
             .drain(..)
@@ -111,6 +114,7 @@ impl Register {
             }
         };
         self.authorities = policy.authorities.iter().enumerate().map(row).collect();
+
         let until_ms = policy
             .plain
             .first()

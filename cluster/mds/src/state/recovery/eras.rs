@@ -43,6 +43,7 @@ impl MetaState {
         };
         let (id, era) = (volume.id, self.era_reached(volume.id).max(past.era).max(past.before));
         self.note_eras();
+
         let rows: Vec<_> =
             self.snapshots.of_volume(id).map(|(id, row)| (id, row.clone())).collect();
         for (snapshot, row) in rows {
@@ -55,6 +56,7 @@ impl MetaState {
         for era in past.candidates(era) {
             self.find_snapshot(SnapshotId { volume: id, era }, volume.size, now_ms);
         }
+
         self.change_volume(id, |volume| volume.lineage.era = era);
         match past.rollback.filter(|rollback| rollback.era > volume.lineage.era) {
             Some(rollback) if rollback.snapshot < Era::FIRST => self.retire(id),

@@ -171,6 +171,7 @@ impl MetaState {
             .pending_orders(id)
             .iter()
             .any(|pending_order| self.is_due(id, &pending_order.order));
+
         match &volume.lineage.layer {
             Some(layer) if self.is_dead(layer) && is_covered(layer) => {
                 // A snapshot dies only when nothing needs it. A layer that is merely forgotten may

@@ -109,6 +109,7 @@ impl MetaState {
                 "the cluster has too many snapshots, delete some: limit={SNAPSHOTS_MAX}"
             )));
         }
+
         let mut rows = Vec::new();
         for part in &cut.parts {
             let volume = self.volume_of(part)?;
@@ -124,6 +125,7 @@ impl MetaState {
                 layered: volume.lineage.layered,
             });
         }
+
         for (part, row) in cut.parts.iter().zip(rows) {
             self.change_volume(part.id.volume, |volume| volume.lineage.era = part.next_era());
             self.snapshots.put(part.id, row);

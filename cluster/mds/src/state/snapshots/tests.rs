@@ -218,6 +218,7 @@ fn kept_snapshots_share_their_names_with_the_next_volume() {
     let mut lab = Lab::new();
     let old = lab.written("a");
     let kept = lab.cut(old, "s").unwrap();
+
     assert_eq!(
         lab.apply(Command::DeleteVolume { volume: old, epoch: lab.epoch(old) }),
         Err(Kind::InUse)
@@ -227,16 +228,19 @@ fn kept_snapshots_share_their_names_with_the_next_volume() {
     assert!(
         matches!(lab.orders()[0].order, Order::RollBack { snapshot, .. } if snapshot.get() == 0)
     );
+
     let new = lab.written("b");
     let other = lab.cut(new, "s").unwrap();
     assert_eq!(lab.rename(new, "a"), Err(Kind::Exists));
     assert_eq!(lab.rename(new, &"x".repeat(254)), Err(Kind::Invalid));
+
     lab.run(Rename(other, name("t"))).unwrap();
     lab.rename(new, "a").unwrap();
     assert_eq!(
         (lab.cut(new, "s"), lab.run(Rename(kept, name("t")))),
         (Err(Kind::Exists), Err(Kind::Exists))
     );
+
     assert_eq!(lab.state.deletions().count(), 0);
     assert!(lab.delete(kept));
     assert_eq!(lab.state.deletions_in(COPYSETS[0]).collect::<Vec<_>>(), [old]);
@@ -298,6 +302,7 @@ fn golden_commands_and_rows() {
     let mut lab = Lab::new();
     let a = lab.written("a");
     assert!(!String::from_utf8_lossy(&lab.tables[&Key::Volume(a)]).contains("lineage"));
+
     for command in [
         r#""begin_cut":{"parts":[{"id":{"volume":1,"era":1},"epoch":1,"name":"s"}],"scheduled":true,"now_ms":5}"#,
         r#""take_session":[1,1]"#,
@@ -320,11 +325,13 @@ fn golden_commands_and_rows() {
         assert_eq!(String::from_utf8_lossy(&command.encode(Level::SNAPSHOTS)), text);
         lab.apply(command).expect(&text);
     }
+
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(&dir.path().join("meta.redb")).unwrap();
     store.replace(&lab.state, None).unwrap();
     let dump = store.dump(|_| true).unwrap();
     assert_eq!(crate::storage::dump::read(&dump).unwrap().0, lab.state);
+
     let dump = String::from_utf8_lossy(&dump);
     let row = |key: &str, json: &str| format!("{key}{}\0\0\0{json}", char::from(json.len() as u8));
     for part in [

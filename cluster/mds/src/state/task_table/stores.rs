@@ -146,6 +146,7 @@ impl MetaState {
                 "the backup store is in use by {user}: store={name}"
             )));
         }
+
         let stores = self
             .task_table
             .stores
@@ -161,6 +162,7 @@ impl MetaState {
         Vec::from_iter(stores.chain(cleanups))
             .into_iter()
             .for_each(|id| self.task_table.remove(id));
+
         for (id, task) in self
             .task_table
             .ended

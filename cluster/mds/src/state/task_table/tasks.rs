@@ -266,6 +266,7 @@ impl MetaState {
             .task_table
             .attempted(attempt)
             .filter(|task| self.moot(attempt.task, task).is_none())?;
+
         let mut task = Task { stage: Stage::Waiting, progress, ..task.clone() };
         task.failures += u32::from(!matches!(ending, Ending::Done(_) | Ending::Left));
         match ending {
@@ -285,6 +286,7 @@ impl MetaState {
         if task.failures >= FAILURES_MAX {
             task.stage = Stage::Failed;
         }
+
         match task.stage {
             Stage::Waiting => self.task_table.put(attempt.task, Row::Task(task.into())),
             _ => self.end_task(attempt.task, task, now_ms),
@@ -318,6 +320,7 @@ impl MetaState {
             }
             _ => {}
         }
+
         self.task_table.tell_schedule(id, &task);
         for (id, earlier) in &mut self.task_table.ended {
             if earlier.alarms && supersedes(&task, earlier, &self.counters.cluster) {
@@ -325,6 +328,7 @@ impl MetaState {
                 self.changed.insert(Key::TaskTable(*id));
             }
         }
+
         self.task_table.trim_history();
         task.ended_ms = now_ms;
         task.alarms = task.stage == Stage::Failed || task.findings.are_bad();

@@ -265,6 +265,7 @@ fn the_fourth_layer_orders_a_flatten() {
 fn a_backup_is_tried_for_an_hour_and_then_cleared_away() {
     let mut lab = Lab::new();
     let (schedule, first, second) = (lab.schedule(Some("s")), lab.back_up("1"), lab.back_up("2"));
+
     lab.work(Ending::Left);
     for _ in 1..FAILURES_MAX {
         assert_eq!(lab.work(Ending::Hindered("away".into())), Stage::Waiting);
@@ -276,6 +277,7 @@ fn a_backup_is_tried_for_an_hour_and_then_cleared_away() {
         lab.now = lab.state.task_table.open[&first].retry_ms;
     }
     assert_eq!((lab.now / 60_000, lab.warnings(false).as_str()), (58, "task_failed"));
+
     assert_eq!(lab.work(Ending::Silent), Stage::Failed);
     assert_eq!(lab.cleanups(), ["1"]);
     assert_eq!(lab.warnings(false), "task_failed schedule_failed");
@@ -283,6 +285,7 @@ fn a_backup_is_tried_for_an_hour_and_then_cleared_away() {
         (lab.state.task_table.schedules[&schedule].unpruned, lab.state.task_table.due(HOUR)),
         (None, vec![])
     );
+
     lab.work(done());
     lab.log(Pruned(schedule, Ok(first)));
     assert_eq!(
@@ -462,6 +465,7 @@ fn rows_and_commands_keep_their_bytes() {
     lab.schedule(Some("s"));
     let (id, attempt) = (lab.back_up("1"), lab.take());
     lab.log(Cancel(id));
+
     let end = |ending| End(attempt, Progress::default(), ending);
     let commands = [
         Start(Work::Flatten(VOLUME)),
@@ -489,6 +493,7 @@ fn rows_and_commands_keep_their_bytes() {
     ];
     let commands =
         commands.map(|change| Command::TaskTable(change.into(), 9).encode(Level::SNAPSHOTS));
+
     let rows = lab.state.task_table.keys().filter_map(|key| lab.state.row(key));
     let written: String =
         rows.chain(commands).map(|line| String::from_utf8(line).unwrap() + "\n").collect();

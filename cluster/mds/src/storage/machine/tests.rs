@@ -63,8 +63,10 @@ async fn a_snapshot_carries_the_state_and_its_position() {
     let mut sender = machine(from.path());
     let batch = (1..=200).map(|n| (at(n), create(&format!("volume-{n:03}")))).collect();
     sender.apply(batch).await.expect("applied");
+
     let mut receiver = machine(to.path());
     receiver.apply(vec![(at(1), create("to-be-replaced"))]).await.expect("applied");
+
     let (_, mut source) = sender.snapshot_source().expect("source");
     let mut sink = receiver.snapshot_sink().expect("sink");
     for item in sink.begin(source.manifest().await.expect("lists")).await.expect("begins") {
@@ -73,6 +75,7 @@ async fn a_snapshot_carries_the_state_and_its_position() {
     sink.finish().await.expect("finished");
     let checkpoint = Checkpoint { position: Some(at(150)), membership: Bytes::from_static(b"m") };
     receiver.installed(checkpoint.clone()).await.expect("installed");
+
     assert_eq!(names(&receiver), names(&sender));
     // The snapshot is newer than the checkpoint: the commands in between are applied again, and
     // skipped.
@@ -81,6 +84,7 @@ async fn a_snapshot_carries_the_state_and_its_position() {
         .await
         .expect("applied");
     assert_eq!(names(&receiver).len(), 201);
+
     drop(receiver);
     assert_eq!(machine(to.path()).checkpoint(), checkpoint);
 }

@@ -295,6 +295,7 @@ fn nobody_reads_through_a_lost_layer_before_copysets_refuse_that() {
         (Key::Snapshot(snapshot), cut.into()),
         volume(4, &CLONE.replace(r#""volume":2"#, r#""volume":3"#)),
     ];
+
     for is_given_up in [false, true] {
         let mut rig = end(rig(&rows), tells(1, 5, past(4, 4, &[2]), Some(1)));
         plan(&mut rig, TaskCommand::Start(Work::Flatten(B)));

@@ -24,6 +24,7 @@ impl World {
         let text = format!("n{}", random.random_range(0..12));
         let (volume, snapshot) =
             (volumes.keys().choose(random).copied(), listed.keys().choose(random).copied());
+
         match random.random_range(0..25) {
             0 => drop(volumes.insert(lab.create(&text).ok()?, Vec::new())),
             1..=2 => drop(lab.allocate(volume?, random.random_range(0..3)).ok()?),
@@ -111,12 +112,14 @@ impl World {
                 "{id:?}"
             );
         }
+
         for (id, layers) in &self.volumes {
             assert!(
                 state.layers(state.volume(*id).unwrap()).map(|layer| &layer.id).eq(layers),
                 "{id}"
             );
         }
+
         for (id, layers) in &self.listed {
             assert_eq!(state.snapshot_named(&name(&state.title(*id))).unwrap().0, *id);
             assert!(
@@ -163,6 +166,7 @@ impl World {
 fn nothing_needed_dies_and_everything_else_goes() {
     let rounds: u64 = std::env::var("SPLINE_ROUNDS").map_or(1, |rounds| rounds.parse().unwrap());
     let mut deepest = 0;
+
     for seed in 0..20 * rounds {
         println!("seed {seed}");
         let (volumes, listed, begun, sent, dropped) = Default::default();
@@ -197,5 +201,6 @@ fn nothing_needed_dies_and_everything_else_goes() {
         let state = &world.lab.state;
         assert_eq!((&state.snapshots, state.segments.len()), (&Snapshots::default(), 0));
     }
+
     assert!(deepest >= 3, "no chains were tried");
 }
