@@ -3,6 +3,7 @@
 //!
 //! Has no side effects: callers pass the time.
 
+pub(super) mod worker_role;
 use super::soft_state::host_reports::{MEMORY, Process, Report, Reports, outward};
 use crate::state::MetaState;
 use crate::state::hosts::{ADDRESSES_MAX, HostCommand, HostRow, Phase, Plain, Register};
