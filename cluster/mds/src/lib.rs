@@ -206,14 +206,16 @@ fn tell_without_effect(meta_log: &MetaLog, config: &Config) {
         }
     }
 }
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ops::TICK;
     use bytes::Bytes;
     use spline_raft::LogCommand;
 
     #[tokio::test(flavor = "multi_thread")]
-    pub(crate) async fn a_group_that_stops_ends_the_server_and_its_next_start() {
+    async fn a_group_that_stops_ends_the_server_and_its_next_start() {
         let dir = tempfile::tempdir().expect("tempdir");
         let config = || Config {
             data_dir: dir.path().to_path_buf(),

@@ -19,7 +19,6 @@ pub(crate) mod worker_role;
 
 pub use admin::Invitee;
 pub use certificates::CertificateGrant;
-pub use policy_sync::Orders;
 
 use crate::ops::context::Context;
 use crate::ops::leadership::Leaderships;

@@ -15,7 +15,7 @@ mod cut_coordinator;
 mod list;
 mod readers;
 
-pub use cut::{Cut, Origin};
+pub use cut::Origin;
 pub use cut_coordinator::{Hold, SessionEra};
 pub use list::SnapshotInfo;
 pub use readers::Reader;

@@ -253,7 +253,11 @@ pub(super) fn transfer(
 }
 
 /// The best member to take over from a leader that has to go.
-fn heir(round: &Round, copyset: &CopysetView, from: ChunkserverId) -> Option<ChunkserverId> {
+pub(super) fn heir(
+    round: &Round,
+    copyset: &CopysetView,
+    from: ChunkserverId,
+) -> Option<ChunkserverId> {
     let view = round.view;
     let others =
         copyset.members.iter().copied().filter(|id| *id != from && view.is_sound(copyset, *id));

@@ -4,9 +4,10 @@
 mod status;
 
 use super::{Service, millis};
+use crate::ops::address_book;
 use crate::ops::address_book::PeerAddress;
 use crate::ops::chunkservers::Reporter;
-use crate::ops::chunkservers::orders::{self, Digests, MemberChange, Orders};
+use crate::ops::chunkservers::orders::{Digests, MemberChange, Orders};
 use crate::ops::chunkservers::registration::{Caller, Registration};
 use crate::ops::chunkservers::scrub::{Check, Report, Stage};
 use crate::ops::hosts;
@@ -449,5 +450,8 @@ fn routes_reply(
             })
             .collect(),
     };
-    pb::RoutesReply { chunkservers: orders::book(state).into_iter().map(address).collect(), routes }
+    pb::RoutesReply {
+        chunkservers: address_book::book(state).into_iter().map(address).collect(),
+        routes,
+    }
 }

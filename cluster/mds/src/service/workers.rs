@@ -239,7 +239,7 @@ fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
         Work::Flatten(id) => {
             let segments = state.segments(id).map(|(index, segment)| pb::Segment {
                 index: index.get(),
-                copysets: segment.turns().iter().map(|copyset| copyset.get()).collect(),
+                copysets: segment.stripe().iter().map(|copyset| copyset.get()).collect(),
             });
             let layers = super::eras::layers(state, state.layers(state.volume(id)?));
             WorkMessage::Flatten(pb::FlattenWork {

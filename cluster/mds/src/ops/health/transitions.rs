@@ -121,34 +121,33 @@ mod tests {
 
     /// The kinds that are logged, and whether the condition got worse.
     fn logged(
-        warnings: &mut LoggedWarnings,
+        log: &mut LoggedWarnings,
         warnings: &[(&'static str, &str)],
     ) -> Vec<(&'static str, bool)> {
-        let changes =
-            warnings.changes(&condition(warnings)).into_iter().map(|change| match change {
-                Change::Worse(warning, _) => (warning.kind, true),
-                Change::Better(kind, _) => (kind, false),
-            });
+        let changes = log.changes(&condition(warnings)).into_iter().map(|change| match change {
+            Change::Worse(warning, _) => (warning.kind, true),
+            Change::Better(kind, _) => (kind, false),
+        });
         changes.collect()
     }
 
     #[test]
     fn each_change_is_logged_once() {
-        let mut warnings = LoggedWarnings::default();
-        assert_eq!(logged(&mut warnings, &[]), []);
+        let mut log = LoggedWarnings::default();
+        assert_eq!(logged(&mut log, &[]), []);
         let worse = [("unavailable", "in 9 of 12 copysets"), ("down", "chunkserver 1 is down")];
-        assert_eq!(logged(&mut warnings, &worse), [("unavailable", true), ("down", true)]);
-        assert_eq!(logged(&mut warnings, &worse), [], "it was said");
+        assert_eq!(logged(&mut log, &worse), [("unavailable", true), ("down", true)]);
+        assert_eq!(logged(&mut log, &worse), [], "it was said");
         let healing =
             [("unavailable", "in 3 of 12 copysets"), ("down", "chunkservers 1, 2 are down")];
         assert_eq!(
-            logged(&mut warnings, &healing),
+            logged(&mut log, &healing),
             [("down", true)],
             "another chunkserver, but no line for each copyset"
         );
-        assert_eq!(logged(&mut warnings, &healing[1..]), [("unavailable", false)]);
-        assert_eq!(logged(&mut warnings, &[]), [("down", false)]);
-        assert_eq!(logged(&mut warnings, &worse[..1]), [("unavailable", true)], "again");
+        assert_eq!(logged(&mut log, &healing[1..]), [("unavailable", false)]);
+        assert_eq!(logged(&mut log, &[]), [("down", false)]);
+        assert_eq!(logged(&mut log, &worse[..1]), [("unavailable", true)], "again");
     }
 
     #[test]

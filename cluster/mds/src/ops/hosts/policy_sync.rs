@@ -132,7 +132,7 @@ impl Hosts {
     async fn overtake(&self, context: &Context, revision: u64) -> Result<(), Refusal> {
         let own = context.meta_log.peek(|state| {
             let is_restored = state.is_recovering()
-                || (state.history() > 0 && self.leaderships.age.is_confirmed());
+                || (state.history() > 0 && self.leaderships.freshness.is_confirmed());
             Some(state.register().revision).filter(|own| is_restored && (1..revision).contains(own))
         });
         match own.filter(|own| *own < u64::MAX / 2) {

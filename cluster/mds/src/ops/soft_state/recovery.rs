@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 
 /// An open relies on an inventory that began at most so long ago, because the volume's gateway may have
 /// written since. Enough for the inventory of a large cluster and the next attempt to open.
-const RECOUNT_LIFE: Duration = Duration::from_secs(10);
+pub(in crate::ops) const RECOUNT_LIFE: Duration = Duration::from_secs(10);
 
 /// Most ids that a warning names.
 const NAMED_MAX: usize = 8;
@@ -29,7 +29,7 @@ pub(in crate::ops) struct Round {
     pub(in crate::ops) only: Vec<VolumeId>,
     /// Those that wait for the next round.
     pub(in crate::ops) next: BTreeSet<VolumeId>,
-    begun: Option<Instant>,
+    pub(in crate::ops) begun: Option<Instant>,
     /// Volumes of earlier rounds, and when these began.
     counted: BTreeMap<VolumeId, Instant>,
 }

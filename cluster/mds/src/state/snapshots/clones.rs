@@ -1,7 +1,6 @@
 //! Clones and their layers. A volume has at most one layer in its life; its content and each of its
 //! snapshots say whether they need it.
 
-use super::with_any_volume;
 use crate::state::MetaState;
 use crate::state::command::snapshots::{NewClone, NewVolume, Stripe};
 use crate::state::record::snapshots::{Layer, Lineage, SnapshotId, Source};
@@ -9,7 +8,6 @@ use crate::state::record::{Segment, Volume};
 use crate::state::refusal::Refusal;
 use spline_types::limits::{LAYERS_MAX, SEGMENT_BYTES};
 use spline_types::{CopysetId, Era, SegmentIndex, VolumeId, VolumeLimits};
-use std::ops::RangeInclusive;
 
 /// A layer with the places of its data.
 #[derive(Clone, Debug, PartialEq, Eq)]

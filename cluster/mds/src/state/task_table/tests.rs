@@ -11,7 +11,6 @@ use crate::state::command::snapshots::{
 use crate::state::command::tasks::Ending;
 use crate::state::command::tasks::TaskCommand::*;
 use crate::state::command::{Answer, Command, Members, Outcome};
-use crate::state::record::audit::End;
 use crate::state::record::snapshots::{Layer, Source};
 use crate::state::record::tasks::{Address, Attempt, Findings, Location, Progress};
 use spline_types::{BlockSize, ChunkserverId, CopysetId, Level, OnUnavailable, SegmentIndex};

@@ -143,9 +143,9 @@ fn all_hosts_get_one_name_each() {
     lab.state
         .apply(&Command::Members(MemberCommand::Join("store".into(), (ip(22), 6700).into())))
         .expect("joins");
-    let mut two_peer_infos = lab.report(2, "chunkserver", 0);
-    two_peer_infos.process.listen = Some((ip(22), 6800).into());
-    lab.reports.note(two_peer_infos, lab.now);
+    let mut two_interfaces = lab.report(2, "chunkserver", 0);
+    two_interfaces.process.listen = Some((ip(22), 6800).into());
+    lab.reports.note(two_interfaces, lab.now);
     for (host, hostname) in [(1, 1), (2, 2), (3, 7), (4, 7), (5, 1)] {
         lab.reports.note(
             Report { hostname: Some(name(hostname)), ..lab.report(host, "gateway", 0) },

@@ -199,7 +199,7 @@ fn nothing_needed_dies_and_everything_else_goes() {
         world.the_rest_goes();
         world.rows_reload_equal();
         let state = &world.lab.state;
-        assert_eq!((&state.snapshots, state.segments.len()), (&Snapshots::default(), 0));
+        assert_eq!((&state.snapshots, state.segments.len()), (&SnapshotTable::default(), 0));
     }
 
     assert!(deepest >= 3, "no chains were tried");
