@@ -4,13 +4,13 @@
 //! are part of the view, so a new leader continues where the old one stopped. Must never know: the
 //! log, the network, clocks.
 //!
-//! In this order: `cancel` ends changes, `rebuild` replaces lost and drained replicas, `replica_count`
-//! corrects the number, hosts and zones of members, `create` adds copysets, `balance` evens out
-//! disks, [`leaders`] spreads leadership. They read the [`view`], and order through `round`, which
-//! has the throttles and the safety rules. `load` counts what each chunkserver holds, `domains`
-//! keeps replicas apart. [`obstacle`] tells why a change has no place, [`removal`] whether
-//! chunkservers can be spared. [`operator_history`] adds to the view what a leader remembers of earlier
-//! rounds.
+//! In this order: `cancel` ends changes, `rebuild` replaces lost and drained replicas,
+//! `replica_count` corrects the number, hosts and zones of members, `create` adds copysets,
+//! `balance` evens out disks, [`leaders`] spreads leadership. They read the [`view`], and order
+//! through `round`, which has the throttles and the safety rules. `load` counts what each
+//! chunkserver holds, `domains` keeps replicas apart. [`obstacle`] tells why a change has no place,
+//! [`removal`] whether chunkservers can be spared. [`operator_history`] adds to the view what a
+//! leader remembers of earlier rounds.
 
 pub(crate) mod allocation;
 mod balance;

@@ -56,8 +56,8 @@ impl Service {
         Self { leaderships, members, hosts, activity: activity::ActivityStore::default() }
     }
 
-    /// The leadership in which a request is served. If this server does not lead, the answer tells the
-    /// caller of the others.
+    /// The leadership in which a request is served. If this server does not lead, the answer tells
+    /// the caller of the others.
     async fn leadership(&self) -> Result<Arc<Leadership>, Status> {
         self.leaderships.current().await.map_err(|refusal| match refusal.kind {
             RefusalKind::Unavailable => {

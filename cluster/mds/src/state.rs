@@ -5,8 +5,9 @@
 //! (`replicas_identical`). A refused command changes nothing. Must never know: disk, network,
 //! clocks, randomness, raft.
 //!
-//! Parts: [`record`] defines the rows, `rows` converts them to and from JSON, `volumes` and
-//! `copysets` apply commands.
+//! Parts: [`record`] defines the rows, `key` their keys and [`command`] the changes; these are
+//! plain data. `rows` converts the state to and from JSON. The other modules apply commands, each
+//! for its topic.
 
 pub(crate) mod audit;
 pub mod command;

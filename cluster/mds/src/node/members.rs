@@ -1,9 +1,9 @@
 //! The metadata servers as a group: who they are, where they are, and who votes.
 //!
-//! Called by [`crate::service`] and [`crate::Mds`]. This file exchanges [`crate::node::peer_info`]s with the
-//! others. `leader` has the work of the leader, which [`crate::storage::voters`] decides.
-//! [`status`] is what operators see, [`crate::node::identity`] what the data directory says. Must never know:
-//! volumes, chunkservers, generated types.
+//! Called by [`crate::service`] and [`crate::Mds`]. This file exchanges [`PeerInfo`] with the
+//! others. `leader` has the work of the leader, which [`crate::storage::voters`] decides;
+//! `step_down` times its hand-overs. [`status`] is what operators see. Must never know: volumes,
+//! chunkservers, generated types.
 
 mod leader;
 pub(crate) mod status;
@@ -32,7 +32,7 @@ use tokio::sync::watch;
 
 /// How often the other servers are greeted.
 const GREET_EVERY: Duration = Duration::from_secs(1);
-/// How long a peer info says more about a server than its row does: three greetings.
+/// How long peer info says more about a server than its row does: three greetings.
 const PEER_INFO_LIFE: Duration = Duration::from_secs(3);
 
 /// This server among the others.
@@ -52,7 +52,7 @@ pub struct Members {
     changing: tokio::sync::Mutex<()>,
 }
 
-/// The peer infos of the servers of `cluster` that answer at `addresses`.
+/// The peer info of the servers of `cluster` that answer at `addresses`.
 pub async fn answering(addresses: &[String], cluster: &str) -> Vec<PeerInfo> {
     let cluster = cluster.parse::<ClusterId>().ok();
     let peer_info = PeerInfo::of_outsider(String::new(), (Ipv4Addr::UNSPECIFIED, 0).into());
@@ -122,14 +122,14 @@ impl Members {
         self.group.status().voters == [self.group.node()]
     }
 
-    /// Whether raft may talk to a server. It may once the two have exchanged peer infos, which show
+    /// Whether raft may talk to a server. It may once the two have exchanged peer info, which show
     /// whether one runs on an old copy.
     pub fn has_met(&self, store: &str) -> bool {
         self.dismissal.borrow().is_none()
             && self.peer_infos().values().any(|(peer_info, _)| peer_info.store == store)
     }
 
-    /// The other servers. A server that lags knows new ones only by their peer infos.
+    /// The other servers. A server that lags knows new ones only by their peer info.
     fn book(&self) -> BTreeMap<MemberId, Address> {
         let roster = self.roster();
         let mut book: BTreeMap<_, _> = (roster.servers.iter())

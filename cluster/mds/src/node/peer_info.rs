@@ -1,5 +1,5 @@
-//! Peer infos: what metadata servers tell each other beside raft. Raft does not say where a server has
-//! moved, that one was removed, or that one runs on an old copy. Has no side effects.
+//! Peer info: what metadata servers tell each other beside raft. Raft does not say where a server
+//! has moved, that one was removed, or that one runs on an old copy. Has no side effects.
 
 use crate::state::record::members::MemberId;
 use crate::storage::log::Revision;
@@ -31,7 +31,7 @@ pub struct PeerInfo {
     pub to: Receiver,
 }
 
-/// What the sender of a peer info knows of the receiver.
+/// What the sender of peer info knows of the receiver.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Receiver {
     /// The uuid of its directory; empty if it is unknown.
@@ -82,8 +82,8 @@ impl PeerInfo {
         }
     }
 
-    /// Whether this peer info ends its receiver. That has the peer info `own`, and its log up to `index`;
-    /// `is_alone` if it has the only vote.
+    /// Whether this peer info ends its receiver. That has the peer info `own`, and its log up to
+    /// `index`; `is_alone` if it has the only vote.
     pub fn dismisses(&self, own: &Self, index: u64, is_alone: bool) -> Option<Dismissal> {
         if self.revision.history > own.revision.history {
             return Some(Dismissal::Restored);

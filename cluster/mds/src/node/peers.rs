@@ -1,4 +1,4 @@
-//! Calls of other metadata servers, and the message for a peer info.
+//! Calls of other metadata servers, and the message for peer info.
 
 use crate::node::identity::Identity;
 use crate::node::peer_info::{PeerInfo, Receiver};
@@ -13,11 +13,11 @@ use spline_types::Level;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// Longest wait for a peer info. The next greeting is due then.
+/// Longest wait for peer info. The next greeting is due then.
 const GREET_LIMIT: Duration = Duration::from_secs(1);
 /// Longest wait for an id. A leader that has just started first waits for its chunkservers.
 const JOIN_LIMIT: Duration = Duration::from_secs(10);
-/// Longest uuid and version in a peer info, bytes.
+/// Longest uuid and version in peer info, bytes.
 const TEXT_BYTES_MAX: usize = 64;
 
 /// The connection to one other server.
@@ -31,7 +31,7 @@ impl Peer {
         Self(Leader::new(vec![address.to_owned()], GREET_LIMIT))
     }
 
-    /// Exchanges peer infos.
+    /// Exchanges peer info.
     ///
     /// # Errors
     /// If no server of this cluster answers there.

@@ -81,7 +81,10 @@ async fn restore_from(
     })?;
     let _alone = data_dir::lock(dir)?;
 
-    let is_in_place = matches!(source, Source::Path(path) if path.canonicalize().ok() == Some(dir.canonicalize()?));
+    let is_in_place = match source {
+        Source::Path(path) => path.canonicalize().ok() == Some(dir.canonicalize()?),
+        Source::Chunkservers(_) => false,
+    };
     let mut others = fs::read_dir(dir)?
         .flatten()
         .filter(|entry| LEFT_OVER.iter().all(|name| entry.file_name() != *name));
@@ -185,8 +188,8 @@ async fn require_dead(state: &MetaState, config: &Config) -> anyhow::Result<()> 
 
     let mut running: BTreeSet<_> =
         peer_infos.iter().map(|peer_info| peer_info.address.to_string()).collect();
-    // A closed cluster gives no peer info to a host that it does not know. Then a port that is open must
-    // count.
+    // A closed cluster gives no peer info to a host that it does not know. Then a port that is open
+    // must count.
     for address in
         servers.values().map(|member| member.address).filter(|address| !address.ip().is_loopback())
     {

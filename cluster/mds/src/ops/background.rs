@@ -1,5 +1,5 @@
-//! The loops that work unasked whenever this server leads: the schedulers, the cleanup of snapshots,
-//! and the jobs of tasks and schedules.
+//! The loops that work unasked whenever this server leads: the schedulers, the cleanup of
+//! snapshots, and the jobs of tasks and schedules.
 //!
 //! Spawned by [`crate::Mds`]. Each finds the present leadership and calls its operations.
 

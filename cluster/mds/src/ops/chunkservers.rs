@@ -1,9 +1,10 @@
 //! Operations on chunkservers: registration, heartbeats, creating the copysets, and the schedulers'
 //! tick.
 //!
-//! Called by [`crate::service`] and, for the tick, by [`crate::Mds`]. Reports update soft state.
-//! Facts that must survive this process are logged first: which chunkservers exist, which groups
-//! have had a leader, which replicas are being replaced. Must never know: generated types.
+//! Called by [`crate::service`] and, for the tick, by [`crate::ops::background`]. Reports update
+//! soft state. Facts that must survive this process are logged first: which chunkservers exist,
+//! which groups have had a leader, which replicas are being replaced. Must never know: generated
+//! types.
 //!
 //! Parts: [`registration`] decides which chunkservers may join, [`orders`] answers heartbeats,
 //! [`upgrade`] raises the cluster's level, [`scrub`] follows a check of all disks, [`status`] makes

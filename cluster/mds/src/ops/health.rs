@@ -4,10 +4,10 @@
 //! gauges, which show the same, and before it creates copysets. Has no side effects: callers pass
 //! the time. Must never know: the log, the network, generated types.
 //!
-//! Parts: [`survey`] looks at all copysets; `copysets` and `servers` make warnings of that, in the
-//! phrases of `phrases`; [`time_left`] reckons the time that copies take; [`transitions`] logs. `tasks`
-//! warns of workers, tasks, backups and schedules, `hosts` of security, `stalls` of guests that
-//! wait and of sick disks and links.
+//! Parts: [`survey`] looks at all copysets; `copysets` and `servers` make warnings of that, with
+//! the help of `phrases`; [`time_left`] reckons the time that copies take; [`transitions`] logs.
+//! `tasks` warns of workers, tasks, backups and schedules, `hosts` of security, `stalls` of guests
+//! that wait and of sick disks and links.
 
 mod copysets;
 mod hosts;

@@ -1,5 +1,5 @@
-//! A leadership is a time in which this server leads without a pause. Leases, reports and transfers belong to one leadership.
-//! The next one begins with none, and gives every session a full lease.
+//! A leadership is a time in which this server leads without a pause. Leases, reports and transfers
+//! belong to one leadership. The next one begins with none, and gives every session a full lease.
 //!
 //! Called by [`crate::service`] for each request, and by the tasks of [`crate::Mds`]. Must never
 //! know: how a leader is elected.
@@ -21,8 +21,8 @@ use spline_types::Level;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A leadership also ends if the server could not serve for this long, because it was suspended or had no
-/// majority. Gateways and chunkservers were silent meanwhile, through no fault of theirs.
+/// A leadership also ends if the server could not serve for this long, because it was suspended or
+/// had no majority. Gateways and chunkservers were silent meanwhile, through no fault of theirs.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// The operations of one leadership, with their soft state.

@@ -1,11 +1,11 @@
 //! Recovery after a restore: asks chunkservers and gateways what has happened since the backup was
 //! made.
 //!
-//! Until the first [`crate::ops::soft_state::inventory`] ends, nothing is opened, created or ordered. Open volumes go on,
-//! and their gateways tell their segments. A gateway that does not, because it is old or cut off,
-//! may fill more chunks afterwards. So its volumes are counted once more when they are next opened.
-//! The log says whether an inventory is due; the answers are soft state. [`catalogue`] prepares for the
-//! loss of all backups.
+//! Until the first [`crate::ops::soft_state::inventory`] ends, nothing is opened, created or
+//! ordered. Open volumes go on, and their gateways tell their segments. A gateway that does not,
+//! because it is old or cut off, may fill more chunks afterwards. So its volumes are counted once
+//! more when they are next opened. The log says whether an inventory is due; the answers are soft
+//! state. [`catalogue`] prepares for the loss of all backups.
 //!
 //! Called by [`crate::service`] and [`crate::ops::session`]. Locks: the round comes last. Must
 //! never know: generated types.
@@ -28,8 +28,8 @@ use std::time::Duration;
 /// Gateways get one lease to claim their volumes, but time for two renewals, and not so long that
 /// operators despair.
 const GRACE: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(30));
-/// How long an open waits for the inventory of its volume. Gateways give a call 3 s, and chunkservers
-/// ask for work each second.
+/// How long an open waits for the inventory of its volume. Gateways give a call 3 s, and
+/// chunkservers ask for work each second.
 const RECOUNT_PATIENCE: Duration = Duration::from_secs(2);
 
 /// What a chunkserver should tell next. The default is nothing.
@@ -81,7 +81,8 @@ pub async fn attend(
 /// Records sessions that were opened before the restore.
 ///
 /// # Errors
-/// `Unavailable`, also for a recovery report that names a copyset which the inventory has not found yet.
+/// `Unavailable`, also for a recovery report that names a copyset which the inventory has not found
+/// yet.
 pub async fn claim(context: &Context, claims: Vec<Claim>) -> Result<(), Refusal> {
     context.ensure_newest()?;
     if claims.is_empty() || context.meta_log.peek(|state| state.restored().is_none()) {

@@ -4,7 +4,7 @@
 //! Called by [`crate::service`]. The rows are in [`crate::state::task_table`]. Must never know:
 //! generated types, the keys or the layout of a backup store.
 //!
-//! Parts: [`crate::ops::soft_state::worker_registry`] knows the workers, [`worker_poll`] serves their calls, and [`store_queries`] asks
+//! Parts: [`worker_poll`] serves the calls of workers, and [`store_queries`] asks
 //! stores through them. [`stores`], [`backups`], [`restores`] and `schedules` serve operators;
 //! `pins` keeps what restored volumes read. [`background`] is what the leader does unasked.
 //! [`crate::metrics::tasks`] has the metrics.

@@ -5,8 +5,8 @@
 //! state has the chunkservers and their copysets; this module knows which chunkservers are up,
 //! which ones lead, and how full they are. Must never know: the log, the network, generated types.
 //!
-//! Parts: `report` has a heartbeat's content, `replicas` what follows from it for copysets, `follower_lag`
-//! judges followers, `usage` sums bytes, `demotions` judges disks and networks.
+//! Parts: `report` has a heartbeat's content, `replicas` what follows from it for copysets,
+//! `follower_lag` judges followers, `usage` sums bytes, `demotions` judges disks and networks.
 
 pub(crate) mod demotions;
 mod follower_lag;

@@ -15,8 +15,8 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 impl Service {
-    /// As [`Service::leadership`], with the request's message. A follower first notes whether the gateway
-    /// misses the leader.
+    /// As [`Service::leadership`], with the request's message. A follower first notes whether the
+    /// gateway misses the leader.
     async fn leadership_for_gateway<T>(
         &self,
         request: Request<T>,

@@ -1,4 +1,4 @@
-//! The metadata servers and their common settings: their rows, and the commands that change them.
+//! Applies the commands that change the metadata servers and their common settings.
 //! Raft keeps who votes.
 
 use super::MetaState;

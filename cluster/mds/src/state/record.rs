@@ -279,8 +279,8 @@ pub struct Restored {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Writer {
-    /// It may still write to segments that only it knows, so the volume needs another inventory before
-    /// it is opened.
+    /// It may still write to segments that only it knows, so the volume needs another inventory
+    /// before it is opened.
     Unheard,
     /// It has told all segments.
     Heard,

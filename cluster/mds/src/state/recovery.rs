@@ -103,8 +103,8 @@ impl MetaState {
             }
     }
 
-    /// Whether a recovery report must be repeated, because it names a copyset that the inventory has yet to
-    /// find. One that it never finds is lost.
+    /// Whether a recovery report must be repeated, because it names a copyset that the inventory
+    /// has yet to find. One that it never finds is lost.
     pub fn is_early(&self, told: &RecoveryReport) -> bool {
         self.is_recovering()
             && told

@@ -1,8 +1,7 @@
 //! Applies what schedulers and operators decide about the places of replicas, and keeps the
 //! index of these places.
 //!
-//! Called by [`MetaState::apply`]. The JSON of [`Decision`] and [`Change`] is part of version 5 of
-//! the commands and of the tables.
+//! Called by [`MetaState::apply`]. The commands are the [`Decision`]s.
 
 pub(crate) mod hosts;
 

@@ -90,14 +90,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_chunk_keeps_its_copyset(stripe in proptest::collection::vec((1u32..4).prop_map(CopysetId::new), 1..=CHUNKS)) {
+        fn every_chunk_keeps_its_copyset(
+            stripe in proptest::collection::vec((1u32..4).prop_map(CopysetId::new), 1..=CHUNKS)
+        ) {
             let all: Vec<_> = stripe.iter().copied().cycle().take(CHUNKS).collect();
             let segment = Segment::new(&stripe).expect("fits");
             prop_assert_eq!(&segment.written(Level::NAMED), &all);
             for level in [Level::NAMED, Level::MANAGED] {
                 prop_assert_eq!(Segment::new(&segment.written(level)), Some(segment.clone()));
             }
-            let counted: u32 = segment.counts().filter(|(id, _)| *id == all[0]).map(|(_, chunks)| chunks).sum();
+            let counted: u32 =
+                segment.counts().filter(|(id, _)| *id == all[0]).map(|(_, chunks)| chunks).sum();
             prop_assert_eq!(counted as usize, all.iter().filter(|id| **id == all[0]).count());
         }
     }

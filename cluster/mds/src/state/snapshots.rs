@@ -4,8 +4,9 @@
 //! Called by [`crate::state`]. Must never know: readers and gateways, which are soft state of
 //! [`crate::ops::snapshot`].
 //!
-//! Parts: `snapshots` has the rows and `snapshots` the commands. `cuts` makes and names snapshots,
-//! `clones` keeps layers, `deletion` deletes, `pending_orders` has what copysets must do.
+//! [`SnapshotTable`] has what needs no other table, [`MetaState`] the rules that also need volumes
+//! or tasks. Parts: `cuts` makes and names snapshots, `clones` keeps layers, `deletion` deletes,
+//! `pending_orders` has what copysets must do.
 
 mod clones;
 mod cuts;

@@ -4,8 +4,9 @@
 //! Called by [`crate::state`]. Nothing of it is written before format 6. Must never know: which
 //! workers live, what a store contains.
 //!
-//! Parts: `tasks` has the rows and `tasks` the commands; `tasks`, `stores` and `schedules` carry
-//! them out; `upkeep` ends what has lost its purpose.
+//! [`TaskTable`] has what needs no other table, [`MetaState`] the rules that also need volumes or
+//! snapshots. Parts: `tasks`, `stores` and `schedules` apply commands; `upkeep` ends what has lost
+//! its purpose.
 
 mod schedules;
 mod stores;
@@ -63,7 +64,7 @@ pub struct TaskTable {
     pub schedules: BTreeMap<RowId, Schedule>,
     /// The pins.
     pub pins: BTreeMap<RowId, Pin>,
-    /// The cleanups.
+    /// What is still to be cleaned up in stores.
     pub cleanups: BTreeMap<RowId, Cleanup>,
     /// The snapshots that open tasks read.
     needed: BTreeSet<(SnapshotId, RowId)>,

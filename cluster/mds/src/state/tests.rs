@@ -82,20 +82,29 @@ fn any_command() -> impl Strategy<Value = Command> {
 
     prop_oneof![
         3 => (0u8..5, 1u64..4).prop_map(|(name, segments)| create(name, segments)),
-        1 => (volume(), 1u64..6).prop_map(|(volume, n)| Command::ResizeVolume { volume, size: n * SEGMENT_BYTES }),
+        1 => (volume(), 1u64..6)
+            .prop_map(|(volume, n)| Command::ResizeVolume { volume, size: n * SEGMENT_BYTES }),
         1 => (volume(), name()).prop_map(|(volume, name)| Command::RenameVolume { volume, name }),
         1 => (volume(), prop_oneof![Just("iops=500"), Just("iops=none"), Just("burst=5s")])
-            .prop_map(|(volume, changes)| Command::SetLimits { volume, changes: changes.parse().expect("changes") }),
-        1 => (volume(), epoch()).prop_map(|(volume, epoch)| Command::DeleteVolume { volume, epoch }),
-        3 => (volume(), epoch(), any::<bool>(), any::<bool>()).prop_map(|(volume, epoch, other, resumes)| {
-            let gateway = if other { "h" } else { "g" }.into();
-            Command::OpenSession { volume, epoch, gateway, resumes, now_ms: 2 }
-        }),
-        1 => (volume(), epoch()).prop_map(|(volume, epoch)| Command::CloseSession { volume, epoch }),
+            .prop_map(|(volume, changes)| Command::SetLimits {
+                volume, changes: changes.parse().expect("changes")
+            }),
+        1 => (volume(), epoch())
+            .prop_map(|(volume, epoch)| Command::DeleteVolume { volume, epoch }),
+        3 => (volume(), epoch(), any::<bool>(), any::<bool>())
+            .prop_map(|(volume, epoch, other, resumes)| {
+                let gateway = if other { "h" } else { "g" }.into();
+                Command::OpenSession { volume, epoch, gateway, resumes, now_ms: 2 }
+            }),
+        1 => (volume(), epoch())
+            .prop_map(|(volume, epoch)| Command::CloseSession { volume, epoch }),
         6 => (volume(), epoch(), 0u32..5, lie).prop_map(|(volume, epoch, index, copysets)| {
             // A copyset that does not exist is refused, so most lists must not contain one.
-            let copysets = copysets.into_iter().map(|c| if index < 4 { copyset(c.get().min(COPYSETS)) } else { c });
-            Command::AllocateSegment { volume, epoch, index: SegmentIndex::new(index), copysets: copysets.collect() }
+            let copysets = copysets.into_iter()
+                .map(|c| if index < 4 { copyset(c.get().min(COPYSETS)) } else { c });
+            Command::AllocateSegment {
+                volume, epoch, index: SegmentIndex::new(index), copysets: copysets.collect()
+            }
         }),
         3 => (volume(), proptest::collection::vec((1..=COPYSETS).prop_map(CopysetId::new), 1..6))
             .prop_map(|(volume, copysets)| Command::Reclaimed { volume, copysets }),
@@ -111,7 +120,9 @@ fn any_command() -> impl Strategy<Value = Command> {
         1 => (1..=COPYSETS, 1u32..6, 1u32..6).prop_map(|(id, add, remove)| Command::StartReplace {
             copyset: copyset(id), add: server(add), remove: server(remove),
         }),
-        1 => (1..=COPYSETS, 1u32..6).prop_map(|(id, add)| Command::AbortReplace { copyset: copyset(id), add: server(add) }),
+        1 => (1..=COPYSETS, 1u32..6).prop_map(|(id, add)| Command::AbortReplace {
+            copyset: copyset(id), add: server(add)
+        }),
     ]
 }
 
@@ -196,10 +207,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn invariants_hold_under_any_commands(commands in proptest::collection::vec(any_command(), 1..120)) {
+    fn invariants_hold_under_any_commands(
+        commands in proptest::collection::vec(any_command(), 1..120)
+    ) {
         let mut state = cluster();
         state.take_changed();
-        let mut rows: BTreeMap<Key, Vec<u8>> = state.keys().filter_map(|key| Some((key, state.row(key)?))).collect();
+        let mut rows: BTreeMap<Key, Vec<u8>> =
+            state.keys().filter_map(|key| Some((key, state.row(key)?))).collect();
         let mut model = Model::default();
 
         for command in &commands {

@@ -396,9 +396,8 @@ async fn a_damaged_backup_takes_the_place_of_no_sound_one() {
     lab.answer(listing(&[own.clone(), made(2, 1), made(3, 0), made(4, 0), made(5, 1), made(6, 0)]))
         .await;
     for era in [2, 3] {
-        assert!(
-            matches!(lab.answer(listing(&[])).await, Question::Delete(gone) if gone.id == backup(era).id)
-        );
+        let question = lab.answer(listing(&[])).await;
+        assert!(matches!(question, Question::Delete(gone) if gone.id == backup(era).id));
     }
     lab.finish(lab.take(2).await.0).await;
     assert!(

@@ -1,6 +1,6 @@
 //! The tick: runs the schedulers, starts what they plan, and sets the gauges.
 //!
-//! Called by [`crate::Mds`] while this server leads. Must never know: generated types.
+//! Called by [`crate::ops::background`] while this server leads. Must never know: generated types.
 
 use super::Cluster;
 use crate::clock::unix_ms;

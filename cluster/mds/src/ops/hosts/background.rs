@@ -1,5 +1,5 @@
 //! What a metadata server does unasked. Each applies the policy and fetches keys. The leader makes
-//! the first authority, and logs what [`trust_plan`] finds due.
+//! the first authority, and logs what [`crate::ops::trust_plan`] finds due.
 
 use super::keyring::{self, Keys};
 use super::{Hosts, log, policy};

@@ -44,8 +44,8 @@ pub fn of(state: &MetaState) -> Policy {
 pub fn later(state: &MetaState, kept: &Policy) -> Option<Later> {
     let mut later = Later::of(kept);
     later.lowest.retain(|_, lowest| lowest.get() < GENERATION_MAX);
-    // Also ids that the backup does not know: without a host they are refused, and the inventory needs
-    // them.
+    // Also ids that the backup does not know: without a host they are refused, and the inventory
+    // needs them.
     later.owners = later
         .owners
         .into_iter()

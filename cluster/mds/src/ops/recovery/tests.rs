@@ -184,12 +184,15 @@ proptest! {
         tells_at in 0u32..8,
         volume in 2u64..4,
     ) {
-        let (mut rig, truth) = (Rig::new(), stripe.iter().copied().cycle().take(64).collect::<Vec<_>>());
+        let (mut rig, truth) =
+            (Rig::new(), stripe.iter().copied().cycle().take(64).collect::<Vec<_>>());
         for moment in 1..=6 {
             if moment == tells_at {
                 rig.log(recovery_report(volume, 7, "b", &stripe));
             }
-            let here = (0..64).filter(|chunk| truth[*chunk] == moment).fold(0, |bits, chunk| bits | 1 << chunk);
+            let here = (0..64)
+                .filter(|chunk| truth[*chunk] == moment)
+                .fold(0, |bits, chunk| bits | 1 << chunk);
             match moment {
                 1..=4 => rig.hear(leader(moment, &[(volume, 7, 1, written & here)])),
                 5 => rig.conclude(),

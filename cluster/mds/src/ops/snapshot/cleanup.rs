@@ -1,8 +1,8 @@
 //! Removes what nobody needs: hidden snapshots, failed cuts, abandoned provisional volumes. Hands
 //! orders to copysets.
 //!
-//! Called by [`crate::Mds`] and for each heartbeat. The work follows what is to be done, not the
-//! number of snapshots.
+//! Called by [`crate::ops::background`] and for each heartbeat. The work follows what is to be
+//! done, not the number of snapshots.
 
 use super::Snapshots;
 use crate::state::command::snapshots::{Done, SnapshotCommand};
@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 use std::sync::PoisonError;
 use std::time::Instant;
 
-/// Most snapshots that one command garbage-collects. Each may change the list of a volume, and other commands
-/// wait meanwhile.
+/// Most snapshots that one command garbage-collects. Each may change the list of a volume, and
+/// other commands wait meanwhile.
 const COLLECTED_MAX: usize = 1024;
 /// Most orders in the answer to a heartbeat. The command that records them then stays below 1 MiB.
 /// The report that they are done comes at once, and gets the next ones.

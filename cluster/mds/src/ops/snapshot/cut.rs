@@ -2,8 +2,8 @@
 //! are ready (`cut_is_a_point`).
 //!
 //! An attempt is void if a session begins or ends meanwhile, or a hold breaks; then the next one
-//! cuts anew. The future may be dropped at any point: `cleanup` garbage-collects what it leaves, as it does
-//! after a change of the leader.
+//! cuts anew. The future may be dropped at any point: `cleanup` garbage-collects what it leaves, as
+//! it does after a change of the leader.
 
 use super::cut_coordinator::CutPermit;
 use super::{Hold, Reader, SessionEra, Snapshots, if_found, require_heard};
@@ -323,7 +323,8 @@ fn may_answer(state: &MetaState, part: &Part) -> Result<(), Refusal> {
             state.title(part.id)
         )));
     }
-    // The next leadership has garbage-collected it. Gateways call that one, so their silence here means nothing.
+    // The next leadership has garbage-collected it. Gateways call that one, so their silence here
+    // means nothing.
     state
         .snapshots()
         .get(part.id)

@@ -12,8 +12,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// An open relies on an inventory that began at most so long ago, because the volume's gateway may have
-/// written since. Enough for the inventory of a large cluster and the next attempt to open.
+/// An open relies on an inventory that began at most so long ago, because the volume's gateway may
+/// have written since. Enough for the inventory of a large cluster and the next attempt to open.
 pub(in crate::ops) const RECOUNT_LIFE: Duration = Duration::from_secs(10);
 
 /// Most ids that a warning names.

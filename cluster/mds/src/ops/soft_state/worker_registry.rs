@@ -1,8 +1,8 @@
 //! What the leader knows of workers: who lives, how far their attempts are, and the questions that
 //! wait for them.
 //!
-//! Soft state of one leadership; callers pass the time. Its lock is taken last. Must never know: the log,
-//! generated types.
+//! Soft state of one leadership; callers pass the time. Its lock is taken last. Must never know:
+//! the log, generated types.
 
 use crate::ops::soft_state::store_query::{Question, Reply};
 use crate::state::record::tasks::{Attempt, Location, Progress};
@@ -170,8 +170,8 @@ impl WorkerRegistry {
         self.attempts.get(&attempt).map(|(_, progress)| *progress).unwrap_or_default()
     }
 
-    /// Of all running attempts, those that are silent. One that this leadership has not heard of gets the
-    /// full time.
+    /// Of all running attempts, those that are silent. One that this leadership has not heard of
+    /// gets the full time.
     pub(in crate::ops) fn silent(
         &mut self,
         running: impl Iterator<Item = Attempt>,

@@ -84,7 +84,8 @@ impl Tasks {
         let is_used = |state: &MetaState| {
             state.volume_named(name).is_some_and(|volume| {
                 volume.run.is_some()
-                    && matches!(&volume.lineage.source, Some(Source::Backup(source)) if source == id)
+                    && matches!(&volume.lineage.source,
+                        Some(Source::Backup(source)) if source == id)
             })
         };
         if self.context.meta_log.read(is_used).await? {

@@ -20,7 +20,9 @@ pub(super) struct Action {
 /// Rows are `call => name, request { fields }`, and `if flag` if only requests with that flag
 /// count.
 macro_rules! actions {
-    ($($call:literal => $name:literal, $request:ident { $($field:ident),* } $(if $flag:ident)?;)*) => {
+    (
+        $($call:literal => $name:literal, $request:ident { $($field:ident),* } $(if $flag:ident)?;)*
+    ) => {
         &[$(Action {
             call: $call,
             name: $name,

@@ -1,8 +1,8 @@
 //! What a recovery writes to the log and to the rows. None of it exists before version 5 of the
 //! commands and of the tables.
 //!
-//! Made by [`crate::ops::recovery`], executed by [`super`]. Plain data. Every step may be
-//! repeated.
+//! Made by [`crate::ops::recovery`], applied by [`crate::state::recovery`]. Plain data. Every step
+//! may be repeated.
 
 use crate::state::json::{block_size, id, ids, text};
 use crate::state::record::snapshots::SnapshotId;

@@ -68,7 +68,8 @@ proptest! {
         per_zone in proptest::collection::vec(1usize..5, 3..6), width in 2usize..20, seed: u64,
     ) {
         let sites = sites(&per_zone);
-        let zone_of: BTreeMap<_, _> = sites.iter().map(|site| (site.id, site.zone.as_str())).collect();
+        let zone_of: BTreeMap<_, _> =
+            sites.iter().map(|site| (site.id, site.zone.as_str())).collect();
         for members in plan(&sites, 60, 3, width, seed) {
             let zones: BTreeSet<_> = members.iter().map(|member| zone_of[member]).collect();
             prop_assert_eq!(zones.len(), 3);
@@ -81,18 +82,25 @@ proptest! {
     ) {
         // Three zones at least, which may all be on one host.
         let disks: Vec<_> = disks.into_iter().chain([(0, 0), (0, 1), (0, 2)]).collect();
-        let site = |(id, (host, zone))| Site { id: ChunkserverId::new(id), zone: format!("z{zone}"), host: format!("h{host}") };
+        let site = |(id, (host, zone))| Site {
+            id: ChunkserverId::new(id),
+            zone: format!("z{zone}"),
+            host: format!("h{host}")
+        };
         let sites: Vec<_> = (0..).zip(disks.iter().copied()).map(site).collect();
         let has_hosts = BTreeSet::from_iter(disks.iter().map(|(host, _)| host)).len() >= 3;
 
         for members in plan(&sites, 30, 3, width, seed) {
-            let (hosts, zones): (BTreeSet<_>, BTreeSet<_>) = members.iter().map(|id| disks[id.get() as usize]).unzip();
+            let (hosts, zones): (BTreeSet<_>, BTreeSet<_>) =
+                members.iter().map(|id| disks[id.get() as usize]).unzip();
             prop_assert_eq!(if has_hosts { hosts.len() } else { zones.len() }, 3);
         }
     }
 
     #[test]
-    fn load_is_even_and_scatter_width_bounded(zones in 3usize..6, each in 1usize..5, width in 6usize..14, seed: u64) {
+    fn load_is_even_and_scatter_width_bounded(
+        zones in 3usize..6, each in 1usize..5, width in 6usize..14, seed: u64
+    ) {
         let sites = sites(&vec![each; zones]);
         let copysets = plan(&sites, 40 * sites.len(), 3, width, seed);
         let counts = count_replicas(copysets.iter().map(Vec::as_slice));
@@ -108,7 +116,8 @@ proptest! {
 
     #[test]
     fn no_copyset_gets_more_than_its_share_of_a_segment(
-        filled in proptest::collection::vec((1u64..1 << 40, 0u64..100_000, 0u32..5), 1..40), seed: u64,
+        filled in proptest::collection::vec((1u64..1 << 40, 0u64..100_000, 0u32..5), 1..40),
+        seed: u64,
     ) {
         let candidates: Vec<Candidate> = (1..).zip(&filled)
             .map(|(id, (weight, chunks, leader))| Candidate {
@@ -118,7 +127,8 @@ proptest! {
                 chunks: *chunks,
             })
             .collect();
-        let placed = place_chunks(&candidates, 64, &mut StdRng::seed_from_u64(seed)).expect("there are slots");
+        let placed = place_chunks(&candidates, 64, &mut StdRng::seed_from_u64(seed))
+            .expect("there are slots");
         prop_assert_eq!(placed.len(), 64);
         let mut counts: BTreeMap<CopysetId, usize> = BTreeMap::new();
         placed.iter().for_each(|copyset| *counts.entry(*copyset).or_default() += 1);
@@ -131,12 +141,16 @@ proptest! {
     }
 
     #[test]
-    fn chunks_fill_copysets_in_proportion_to_weight(weights in proptest::collection::vec(1u64..20, 3..40), seed: u64) {
+    fn chunks_fill_copysets_in_proportion_to_weight(
+        weights in proptest::collection::vec(1u64..20, 3..40), seed: u64
+    ) {
         // A copyset can not get more than a third.
         prop_assume!(weights.iter().all(|weight| 3 * weight <= weights.iter().sum()));
         let mut random = StdRng::seed_from_u64(seed);
         let mut candidates: Vec<Candidate> = (1..).zip(&weights)
-            .map(|(id, weight)| Candidate { copyset: CopysetId::new(id), leader: None, weight: *weight, chunks: 0 })
+            .map(|(id, weight)| Candidate {
+                copyset: CopysetId::new(id), leader: None, weight: *weight, chunks: 0
+            })
             .collect();
         for _ in 0..100 {
             for copyset in place_chunks(&candidates, 64, &mut random).expect("there are slots") {
@@ -147,7 +161,8 @@ proptest! {
         for candidate in &candidates {
             let fair = 100.0 * 64.0 * candidate.weight as f64 / total as f64;
             prop_assert!(
-                (candidate.chunks as f64 - fair).abs() <= fair * 0.1 + 44.0, "{:?} fair={}", candidate, fair
+                (candidate.chunks as f64 - fair).abs() <= fair * 0.1 + 44.0,
+                "{:?} fair={}", candidate, fair
             );
         }
     }

@@ -95,7 +95,8 @@ impl MetaState {
     ) -> Result<(), Refusal> {
         let is_guessed = self.volume(volume).is_some_and(Volume::has_unmeasured_layer);
         if is_guessed && told.layers.is_empty() && self.format_level() >= Level::WORKERS {
-            // Its covers are those of a flatten, and its gateway has told too late for the inventory.
+            // Its covers are those of a flatten, and its gateway has told too late for the
+            // inventory.
             self.flattened(volume);
         }
 

@@ -14,8 +14,9 @@ impl Chunkserver {
 }
 
 impl MetaState {
-    /// The host of each chunkserver: its [name](crate::state::hosts::Register::host_name), else that of another one with the
-    /// same IP address, else that address. Empty if there is none of these.
+    /// The host of each chunkserver: its [name](crate::state::hosts::Register::host_name), else
+    /// that of another one with the same IP address, else that address. Empty if there is none of
+    /// these.
     pub fn hosts_by_chunkserver(&self) -> BTreeMap<ChunkserverId, &str> {
         let living = self.chunkservers().filter(|server| !server.gone);
         let names: BTreeMap<&str, &str> = living

@@ -237,16 +237,22 @@ fn the_last_one_stays_after_the_clock_was_set_back() {
 
 proptest! {
     #[test]
-    fn deleting_after_each_run_keeps_the_same_as_deleting_once(times in prop::collection::btree_set(0..90 * DAY, 1..40)) {
-        let (text, times) = ("every 1h keep 2 last 3 daily 3 weekly 2 monthly", Vec::from_iter(times));
-        let stepwise = times.iter().fold(Vec::new(), |left, time| kept(text, &[left, vec![*time]].concat()));
+    fn deleting_after_each_run_keeps_the_same_as_deleting_once(
+        times in prop::collection::btree_set(0..90 * DAY, 1..40)
+    ) {
+        let (text, times) =
+            ("every 1h keep 2 last 3 daily 3 weekly 2 monthly", Vec::from_iter(times));
+        let stepwise = times.iter()
+            .fold(Vec::new(), |left, time| kept(text, &[left, vec![*time]].concat()));
         prop_assert!(stepwise.len() <= rule(text).most_kept());
         prop_assert_eq!(stepwise, kept(text, &times));
     }
 
     /// Servers of the released build compute these times too, by this formula.
     #[test]
-    fn whole_days_run_at_multiples_of_the_interval(days in 1..=366u64, minute in 0..60u64, time in 0..2 * FRIDAY) {
+    fn whole_days_run_at_multiples_of_the_interval(
+        days in 1..=366u64, minute in 0..60u64, time in 0..2 * FRIDAY
+    ) {
         let (interval, offset) = (days * DAY, 23 * HOUR + minute * MINUTE);
         let expected = time + interval - (time + SINCE_MONDAY + interval - offset) % interval;
         prop_assert_eq!(
@@ -255,7 +261,9 @@ proptest! {
     }
 
     #[test]
-    fn what_is_accepted_is_read_back_from_the_tables(text in "every [0-9]{0,3} ?[smhdwä]( at [0-2][0-9]:[0-6]0)? keep [0-9]{1,2}") {
+    fn what_is_accepted_is_read_back_from_the_tables(
+        text in "every [0-9]{0,3} ?[smhdwä]( at [0-2][0-9]:[0-6]0)? keep [0-9]{1,2}"
+    ) {
         if let Ok(parsed) = text.parse::<Rule>() {
             prop_assert_eq!(rule(&parsed.to_string()), parsed);
         }

@@ -1,6 +1,6 @@
-//! How snapshots and their volumes end. A snapshot is marked deleted at once, and garbage-collected when nothing needs
-//! it. A volume with snapshots is retired: it loses its name and its content, and is erased with
-//! the last of them.
+//! How snapshots and their volumes end. A snapshot is marked deleted at once, and garbage-collected
+//! when nothing needs it. A volume with snapshots is retired: it loses its name and its content,
+//! and is erased with the last of them.
 
 use crate::state::MetaState;
 use crate::state::command::snapshots::SnapshotDisposal;

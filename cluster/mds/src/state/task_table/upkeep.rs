@@ -83,7 +83,8 @@ impl MetaState {
                 Step::End(task) => {
                     let work = task.work.clone();
                     self.end_task(id, *task, now_ms);
-                    if matches!(work, Work::Flatten(id) if self.volume(id).is_some_and(|clone| clone.lineage.layered))
+                    if let Work::Flatten(id) = work
+                        && self.volume(id).is_some_and(|clone| clone.lineage.layered)
                     {
                         self.add_task(work, now_ms);
                     }

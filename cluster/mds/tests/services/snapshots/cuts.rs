@@ -31,7 +31,8 @@ impl Lab {
         };
         tokio::select! {
             done = work => done,
-            _ = futures_util::future::join_all(sessions.iter().copied().map(gateway)) => unreachable!(),
+            _ = futures_util::future::join_all(sessions.iter().copied().map(gateway))
+                => unreachable!(),
         }
     }
 }
