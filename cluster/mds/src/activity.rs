@@ -21,7 +21,7 @@ const SENDERS_MAX: usize = 10_000;
 
 /// The last report of each sender. One that is older than [`ROUND`] does not count.
 #[derive(Debug)]
-pub struct Reports<K, T>(BTreeMap<K, (Instant, Arc<T>)>);
+pub(crate) struct Reports<K, T>(BTreeMap<K, (Instant, Arc<T>)>);
 
 impl<K, T> Default for Reports<K, T> {
     fn default() -> Self {
@@ -31,7 +31,7 @@ impl<K, T> Default for Reports<K, T> {
 
 impl<K: Ord, T> Reports<K, T> {
     /// Replaces the report of `sender`. That of a new sender is dropped if there are too many.
-    pub fn put(&mut self, sender: K, report: T, now: Instant) {
+    pub(crate) fn put(&mut self, sender: K, report: T, now: Instant) {
         if !self.0.contains_key(&sender) {
             self.expire(now);
             if self.0.len() >= SENDERS_MAX {
@@ -42,13 +42,13 @@ impl<K: Ord, T> Reports<K, T> {
     }
 
     /// The reports that count.
-    pub fn current(&mut self, now: Instant) -> Vec<Arc<T>> {
+    pub(crate) fn current(&mut self, now: Instant) -> Vec<Arc<T>> {
         self.expire(now);
         self.0.values().map(|(_, report)| Arc::clone(report)).collect()
     }
 
     /// As [`Reports::current`], without removing the others.
-    pub fn iter(&self, now: Instant) -> impl Iterator<Item = &T> {
+    pub(crate) fn iter(&self, now: Instant) -> impl Iterator<Item = &T> {
         self.0.values().filter(move |(at, _)| now - *at <= ROUND).map(|(_, report)| &**report)
     }
 
@@ -59,16 +59,16 @@ impl<K: Ord, T> Reports<K, T> {
 
 /// The first and the last of a series of looks.
 #[derive(Debug, Default)]
-pub struct Watchers(Option<(Instant, Instant)>);
+pub(crate) struct Watchers(Option<(Instant, Instant)>);
 
 impl Watchers {
     /// Whether somebody has looked lately.
-    pub fn are_there(&self, now: Instant) -> bool {
+    pub(crate) fn are_there(&self, now: Instant) -> bool {
         self.0.is_some_and(|(_, last)| now - last < WATCHED_FOR)
     }
 
     /// Notes a look. Returns whether all processes have had the time to report at a watcher's pace.
-    pub fn look(&mut self, now: Instant) -> bool {
+    pub(crate) fn look(&mut self, now: Instant) -> bool {
         let first = self.0.filter(|_| self.are_there(now)).map_or(now, |(first, _)| first);
         self.0 = Some((first, now));
         now - first >= ROUND

@@ -3,7 +3,7 @@
 
 /// What happens to writes of the worst affected guests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Writes {
+pub(crate) enum Writes {
     /// They are executed.
     #[default]
     GoOn,
@@ -17,10 +17,10 @@ pub enum Writes {
 
 impl Writes {
     /// All of them.
-    pub const ALL: [Self; 4] = [Self::GoOn, Self::Unknown, Self::Refused, Self::Wait];
+    pub(crate) const ALL: [Self; 4] = [Self::GoOn, Self::Unknown, Self::Refused, Self::Wait];
 
     /// The name for programs and metric labels.
-    pub const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::GoOn => "go_on",
             Self::Unknown => "unknown",
@@ -32,7 +32,7 @@ impl Writes {
 
 /// A problem that an operator should solve.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Warning {
+pub(crate) struct Warning {
     /// One of [`Warning::KINDS`].
     pub kind: &'static str,
     /// The problem and its remedy.
@@ -44,7 +44,7 @@ pub struct Warning {
 
 impl Warning {
     /// All kinds.
-    pub const KINDS: [&'static str; 49] = [
+    pub(crate) const KINDS: [&'static str; 49] = [
         "no_copysets",
         "starting",
         "unavailable",
@@ -99,7 +99,7 @@ impl Warning {
 
 /// The condition of the cluster as guests experience it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Condition {
+pub(crate) struct Condition {
     /// What happens to writes.
     pub writes: Writes,
     /// The problems; first those that affect writes.
@@ -118,7 +118,7 @@ impl Condition {
     }
 
     /// Adds that the metadata is one loss from standing still.
-    pub fn warn_of_metadata(&mut self, text: String) {
+    pub(crate) fn warn_of_metadata(&mut self, text: String) {
         self.warn(Writes::GoOn, "metadata", text);
     }
 }

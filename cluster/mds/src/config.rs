@@ -17,9 +17,9 @@ use std::time::Duration;
 
 /// Most copysets of a cluster. A heartbeat lists those of one chunkserver, and must stay far below
 /// gRPC's limit of 4 MiB.
-pub const COPYSETS_MAX: u32 = 10_000;
+pub(crate) const COPYSETS_MAX: u32 = 10_000;
 /// Most replicas of a copyset. A write waits for a majority of them.
-pub const REPLICAS_MAX: u32 = 7;
+pub(crate) const REPLICAS_MAX: u32 = 7;
 
 /// Highest value of `initial_chunkservers`: a cluster has no more chunkservers.
 const CHUNKSERVERS_MAX: u32 = 10_000;

@@ -50,27 +50,27 @@ struct Kind {
 
 /// Metrics of applied commands.
 #[derive(Clone, Debug)]
-pub struct ApplyMetrics {
+pub(crate) struct ApplyMetrics {
     commands: Family<Applied, Counter>,
     seconds: Histogram,
 }
 
 impl ApplyMetrics {
     /// Counts an applied command.
-    pub fn applied(&self, command: &'static str, outcome: &Outcome) {
+    pub(crate) fn applied(&self, command: &'static str, outcome: &Outcome) {
         let outcome = outcome.as_ref().map_or_else(|refusal| refusal.kind.name(), |_| "done");
         self.commands.get_or_create(&Applied { command, outcome }).inc();
     }
 
     /// Records the time in which a batch was written to the tables.
-    pub fn batch(&self, took: Duration) {
+    pub(crate) fn batch(&self, took: Duration) {
         self.seconds.observe(took.as_secs_f64());
     }
 }
 
 /// All metrics of a metadata server.
 #[derive(Clone, Debug)]
-pub struct Metrics {
+pub(crate) struct Metrics {
     /// Metrics of applied commands.
     pub apply: ApplyMetrics,
     /// Number of refused calls that were meant for another cluster.
@@ -104,7 +104,7 @@ pub struct Metrics {
 
 /// The metadata servers, as their leader sees them.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct MemberMetrics {
+pub(crate) struct MemberMetrics {
     /// Those that vote.
     pub voters: usize,
     /// Those of them that answer and have caught up.
@@ -115,7 +115,7 @@ pub struct MemberMetrics {
 
 /// Values of all gauges.
 #[derive(Clone, Debug, Default)]
-pub struct Levels {
+pub(crate) struct Levels {
     /// Volumes.
     pub volumes: usize,
     /// Deleted volumes whose chunks are not all removed yet.
@@ -138,7 +138,7 @@ pub struct Levels {
 
 impl Metrics {
     /// Registers all metrics.
-    pub fn new(registry: &mut Registry) -> Self {
+    pub(crate) fn new(registry: &mut Registry) -> Self {
         let metrics = Self {
             apply: ApplyMetrics { commands: Family::default(), seconds: latency_histogram() },
             strangers: Counter::default(),
@@ -205,18 +205,18 @@ impl Metrics {
     }
 
     /// Counts a request and records its time.
-    pub fn request(&self, method: &'static str, code: &'static str, took: Duration) {
+    pub(crate) fn request(&self, method: &'static str, code: &'static str, took: Duration) {
         self.requests.get_or_create(&Request { method, code }).inc();
         self.request_seconds.get_or_create(&Method { method }).observe(took.as_secs_f64());
     }
 
     /// Counts an operator that was started.
-    pub fn operator(&self, method: &'static str) {
+    pub(crate) fn operator(&self, method: &'static str) {
         self.operators_started.get_or_create(&Method { method }).inc();
     }
 
     /// Sets the gauges of the metadata servers; `None` if this one does not lead.
-    pub fn members(&self, counts: Option<MemberMetrics>) {
+    pub(crate) fn members(&self, counts: Option<MemberMetrics>) {
         self.leader.set(counts.is_some().into());
 
         let MemberMetrics { voters, answering, learners } = counts.unwrap_or_default();
@@ -227,7 +227,7 @@ impl Metrics {
     }
 
     /// Takes back what the gauges say of the cluster, because only the leader knows it.
-    pub fn clear(&self, level: Level) {
+    pub(crate) fn clear(&self, level: Level) {
         self.set(&Levels { level, ..Levels::default() });
         self.chunkservers.clear();
         self.copysets.clear();
@@ -235,7 +235,7 @@ impl Metrics {
     }
 
     /// Sets the gauges.
-    pub fn set(&self, levels: &Levels) {
+    pub(crate) fn set(&self, levels: &Levels) {
         self.volumes.set(levels.volumes as i64);
         self.deletions.set(levels.deletions as i64);
         self.sessions.set(levels.sessions as i64);

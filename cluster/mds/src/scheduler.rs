@@ -30,16 +30,16 @@ pub(crate) mod view;
 
 use crate::config::Config;
 use crate::state::record::Reason;
-pub use cancel::Cause;
+pub(crate) use cancel::Cause;
 use rand::Rng;
 use round::Round;
 use spline_types::{ChunkserverId, CopysetId};
 use std::time::Duration;
-pub use view::{CopysetView, ServerView, View};
+pub(crate) use view::{CopysetView, ServerView, View};
 
 /// What a scheduler orders.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Operator {
+pub(crate) enum Operator {
     /// Add replicas, wait until they have caught up, remove another one.
     Change {
         /// The copyset.
@@ -68,7 +68,7 @@ pub enum Operator {
 
 /// The settings that the schedulers follow. See [`Config`].
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub(crate) struct Limits {
     /// Most changes and ordinary transfers at the same time, including those in the view.
     pub operators_max: usize,
     /// If a chunkserver has been silent for this long, its replicas are rebuilt on others.
@@ -98,7 +98,7 @@ impl From<&Config> for Limits {
 
 /// The result of one round of all schedulers.
 #[derive(Clone, Debug, Default)]
-pub struct Plan {
+pub(crate) struct Plan {
     /// The operators to start now.
     pub operators: Vec<Operator>,
     /// Changes that are due but have no place, each with the rule that forbids it and the remedy.
@@ -106,7 +106,7 @@ pub struct Plan {
 }
 
 /// Runs all schedulers. `random` only chooses among equally good members of new copysets.
-pub fn plan(view: &View, limits: Limits, random: &mut impl Rng) -> Plan {
+pub(crate) fn plan(view: &View, limits: Limits, random: &mut impl Rng) -> Plan {
     let mut round = Round::new(view, limits);
 
     cancel::pointless(&mut round);

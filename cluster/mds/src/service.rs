@@ -43,7 +43,7 @@ const REQUEST_BYTES_MAX: usize = 64 << 20;
 
 /// Serves all services.
 #[derive(Clone)]
-pub struct Service {
+pub(crate) struct Service {
     leaderships: Arc<Leaderships>,
     members: Arc<Members>,
     hosts: Arc<Hosts>,
@@ -52,7 +52,11 @@ pub struct Service {
 
 impl Service {
     /// Serves within the leaderships of this server.
-    pub fn new(leaderships: Arc<Leaderships>, members: Arc<Members>, hosts: Arc<Hosts>) -> Self {
+    pub(crate) fn new(
+        leaderships: Arc<Leaderships>,
+        members: Arc<Members>,
+        hosts: Arc<Hosts>,
+    ) -> Self {
         Self { leaderships, members, hosts, activity: activity::ActivityStore::default() }
     }
 
@@ -68,7 +72,7 @@ impl Service {
     }
 
     /// The services as a tonic router. `id` is the id of the cluster.
-    pub fn router(self, id: &ClusterId, callers: Guard) -> Routes {
+    pub(crate) fn router(self, id: &ClusterId, callers: Guard) -> Routes {
         let strangers = self.leaderships.metrics.strangers.clone();
         let leaderships = Arc::clone(&self.leaderships);
         let refused: Refused = Arc::new(move |other| {

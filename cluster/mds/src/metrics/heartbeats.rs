@@ -7,7 +7,7 @@ use prometheus_client::registry::Registry;
 
 /// The counters. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct HeartbeatMetrics {
+pub(crate) struct HeartbeatMetrics {
     pub(crate) rows: Counter,
     pub(crate) usage_pairs: Counter,
     pub(crate) listed: Counter,
@@ -15,7 +15,7 @@ pub struct HeartbeatMetrics {
 
 impl HeartbeatMetrics {
     /// Registers them.
-    pub fn new(registry: &mut Registry) -> Self {
+    pub(crate) fn new(registry: &mut Registry) -> Self {
         let counts = Self::default();
         let Self { rows, usage_pairs, listed } = counts.clone();
         registry.register(

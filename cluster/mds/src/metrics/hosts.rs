@@ -8,7 +8,7 @@ type Label = [(&'static str, &'static str); 1];
 
 /// The metrics.
 #[derive(Clone, Debug, Default)]
-pub struct HostMetrics {
+pub(crate) struct HostMetrics {
     hosts: Family<Label, Gauge>,
     certificates: Family<Label, Counter>,
     refusals: Family<Label, Counter>,
@@ -18,7 +18,7 @@ pub struct HostMetrics {
 
 impl HostMetrics {
     /// Registers them.
-    pub fn new(registry: &mut Registry) -> Self {
+    pub(crate) fn new(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         for cause in ["join", "renewal", "own"] {
             metrics.certificates.get_or_create(&[("cause", cause)]).inc_by(0);

@@ -15,7 +15,7 @@ type Label = [(&'static str, &'static str); 1];
 
 /// The metrics. Clones share them.
 #[derive(Clone, Debug)]
-pub struct SnapshotMetrics {
+pub(crate) struct SnapshotMetrics {
     snapshots: Family<Label, Gauge>,
     clones: Gauge,
     readers: Gauge,
@@ -26,7 +26,7 @@ pub struct SnapshotMetrics {
 
 impl SnapshotMetrics {
     /// Registers them.
-    pub fn new(registry: &mut Registry) -> Self {
+    pub(crate) fn new(registry: &mut Registry) -> Self {
         let (snapshots, clones, readers, orders, attempts) = Default::default();
         let counts =
             Self { snapshots, clones, readers, orders, attempts, seconds: latency_histogram() };

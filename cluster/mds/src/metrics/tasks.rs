@@ -9,7 +9,7 @@ type Labels = [(&'static str, &'static str); 2];
 
 /// The metrics. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct TaskMetrics {
+pub(crate) struct TaskMetrics {
     workers: Gauge,
     tasks: Family<Labels, Gauge>,
     attempts: Family<Labels, Counter>,
@@ -21,7 +21,7 @@ pub struct TaskMetrics {
 
 impl TaskMetrics {
     /// Registers them.
-    pub fn new(registry: &mut Registry) -> Self {
+    pub(crate) fn new(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         let Self { workers, tasks, attempts, runs, delay, pins, cleanups } = metrics.clone();
         let mds = registry.sub_registry_with_prefix("spline_mds");

@@ -10,13 +10,13 @@ use std::io::{ErrorKind, Write};
 use std::path::Path;
 
 /// Name of the file.
-pub const FILE: &str = "member.json";
+pub(crate) const FILE: &str = "member.json";
 /// Its versions. Builds from before the file ignore it.
 const VERSIONS: Versions = Versions::new(&[(1, Level::FIRST)]);
 
 /// The identity of a metadata server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Identity {
+pub(crate) struct Identity {
     pub(super) format: u32,
     /// The uuid of the directory.
     pub store: String,
@@ -32,13 +32,13 @@ pub struct Identity {
 }
 
 /// A random id for a directory or a cluster.
-pub fn random_id() -> String {
+pub(crate) fn random_id() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 
 impl Identity {
     /// The identity of a new directory.
-    pub fn random() -> Self {
+    pub(crate) fn random() -> Self {
         Self {
             format: VERSIONS.at(Level::FIRST),
             store: random_id(),
@@ -53,7 +53,7 @@ impl Identity {
     ///
     /// # Errors
     /// If it is damaged, or of an unknown version.
-    pub fn load(dir: &Path) -> anyhow::Result<Option<Self>> {
+    pub(crate) fn load(dir: &Path) -> anyhow::Result<Option<Self>> {
         let path = dir.join(FILE);
         let what = || {
             format!(
@@ -80,7 +80,7 @@ impl Identity {
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn save(&self, dir: &Path) -> anyhow::Result<()> {
+    pub(crate) fn save(&self, dir: &Path) -> anyhow::Result<()> {
         let write = || {
             let partial = dir.join(format!("{FILE}.new"));
             let mut file = File::create(&partial)?;
@@ -93,7 +93,7 @@ impl Identity {
     }
 
     /// How this server names itself on raft's connections.
-    pub fn on_the_wire(&self) -> spline_wire::Identity {
+    pub(crate) fn on_the_wire(&self) -> spline_wire::Identity {
         let party =
             spline_wire::Party { id: self.id.unwrap_or_default().0, store: self.store.clone() };
         spline_wire::Identity { cluster: self.cluster.clone(), party }

@@ -36,7 +36,7 @@ const GREET_EVERY: Duration = Duration::from_secs(1);
 const PEER_INFO_LIFE: Duration = Duration::from_secs(3);
 
 /// This server among the others.
-pub struct Members {
+pub(crate) struct Members {
     leaderships: Arc<Leaderships>,
     host: RaftHost,
     group: Group,
@@ -53,7 +53,7 @@ pub struct Members {
 }
 
 /// The peer info of the servers of `cluster` that answer at `addresses`.
-pub async fn answering(addresses: &[String], cluster: &str) -> Vec<PeerInfo> {
+pub(crate) async fn answering(addresses: &[String], cluster: &str) -> Vec<PeerInfo> {
     let cluster = cluster.parse::<ClusterId>().ok();
     let peer_info = PeerInfo::of_outsider(String::new(), (Ipv4Addr::UNSPECIFIED, 0).into());
     let peers: Vec<Peer> = addresses.iter().map(|address| Peer::new(address)).collect();
@@ -84,7 +84,7 @@ impl MemberGroup for Members {
 
 impl Members {
     /// Others reach this server at `address`.
-    pub fn new(
+    pub(crate) fn new(
         leaderships: Arc<Leaderships>,
         host: RaftHost,
         group: Group,
@@ -118,13 +118,13 @@ impl Members {
     }
 
     /// Whether this server has the only vote.
-    pub fn is_alone(&self) -> bool {
+    pub(crate) fn is_alone(&self) -> bool {
         self.group.status().voters == [self.group.node()]
     }
 
     /// Whether raft may talk to a server. It may once the two have exchanged peer info, which show
     /// whether one runs on an old copy.
-    pub fn has_met(&self, store: &str) -> bool {
+    pub(crate) fn has_met(&self, store: &str) -> bool {
         self.dismissal.borrow().is_none()
             && self.peer_infos().values().any(|(peer_info, _)| peer_info.store == store)
     }
@@ -152,12 +152,12 @@ impl Members {
     }
 
     /// The other servers, and where they are.
-    pub fn others(&self) -> Vec<(MemberId, SocketAddr)> {
+    pub(crate) fn others(&self) -> Vec<(MemberId, SocketAddr)> {
         self.book().into_iter().map(|(id, address)| (id, address.socket)).collect()
     }
 
     /// The addresses for clients, the leader's first. None if there has only been this server.
-    pub fn addresses(&self) -> Vec<String> {
+    pub(crate) fn addresses(&self) -> Vec<String> {
         let mut all = self.others();
         if self.leaderships.meta_log.peek(|state| !state.members().is_empty()) {
             all.push((self.me(), self.address));
@@ -169,7 +169,7 @@ impl Members {
 
     /// Notes the servers that a gateway does not reach. If the leader is one of them, the next
     /// greeting tells it.
-    pub fn note_unreached(&self, addresses: &[String]) {
+    pub(crate) fn note_unreached(&self, addresses: &[String]) {
         if addresses.is_empty() {
             return;
         }
@@ -210,7 +210,7 @@ impl Members {
     }
 
     /// Takes the peer info of another server, and returns this one's.
-    pub fn meet(&self, peer_info: PeerInfo) -> PeerInfo {
+    pub(crate) fn meet(&self, peer_info: PeerInfo) -> PeerInfo {
         let own = self.peer_info_for(peer_info.id, &peer_info.store);
 
         // Read before the log's end: a server that has the only vote by then has all that the
@@ -263,7 +263,7 @@ impl Members {
 
     /// Greets the other servers once. Returns why some did not answer. `peers` keeps the
     /// connections.
-    pub async fn greet_all(&self, peers: &mut BTreeMap<String, Peer>) -> Vec<Failure> {
+    pub(crate) async fn greet_all(&self, peers: &mut BTreeMap<String, Peer>) -> Vec<Failure> {
         let mut wanted: Vec<_> = self
             .book()
             .into_iter()
@@ -311,7 +311,7 @@ impl Members {
     }
 
     /// Greets the other servers until the task is aborted.
-    pub async fn keep_greeting(self: Arc<Self>) {
+    pub(crate) async fn keep_greeting(self: Arc<Self>) {
         let mut peers = BTreeMap::new();
         loop {
             // Raft logs which servers are lost.
@@ -322,7 +322,7 @@ impl Members {
     }
 
     /// Waits until this server must end. Its directory then never serves again.
-    pub async fn dismissed(&self) -> Dismissal {
+    pub(crate) async fn dismissed(&self) -> Dismissal {
         let mut heard = self.dismissal.subscribe();
         let dismissal = heard
             .wait_for(Option::is_some)

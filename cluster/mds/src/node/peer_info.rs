@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 /// What a metadata server says of itself, and of the receiver.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerInfo {
+pub(crate) struct PeerInfo {
     /// Its id; 0 before it has joined.
     pub id: MemberId,
     /// The uuid of its directory.
@@ -33,7 +33,7 @@ pub struct PeerInfo {
 
 /// What the sender of peer info knows of the receiver.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Receiver {
+pub(crate) struct Receiver {
     /// The uuid of its directory; empty if it is unknown.
     pub store: String,
     /// It is no longer a member.
@@ -44,7 +44,7 @@ pub struct Receiver {
 
 /// Why a server must end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Dismissal {
+pub(crate) enum Dismissal {
     /// An operator has removed it.
     #[error(
         "this metadata server was removed from its cluster: disable it, or empty data_dir and set \
@@ -67,7 +67,7 @@ pub enum Dismissal {
 
 impl PeerInfo {
     /// The peer info of a process that is no member.
-    pub fn of_outsider(store: String, address: SocketAddr) -> Self {
+    pub(crate) fn of_outsider(store: String, address: SocketAddr) -> Self {
         Self {
             id: MemberId::default(),
             store,
@@ -84,7 +84,7 @@ impl PeerInfo {
 
     /// Whether this peer info ends its receiver. That has the peer info `own`, and its log up to
     /// `index`; `is_alone` if it has the only vote.
-    pub fn dismisses(&self, own: &Self, index: u64, is_alone: bool) -> Option<Dismissal> {
+    pub(crate) fn dismisses(&self, own: &Self, index: u64, is_alone: bool) -> Option<Dismissal> {
         if self.revision.history > own.revision.history {
             return Some(Dismissal::Restored);
         }

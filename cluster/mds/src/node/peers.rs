@@ -22,11 +22,11 @@ const TEXT_BYTES_MAX: usize = 64;
 
 /// The connection to one other server.
 #[derive(Debug)]
-pub struct Peer(Leader);
+pub(crate) struct Peer(Leader);
 
 impl Peer {
     /// Connects when it is used.
-    pub fn new(address: &str) -> Self {
+    pub(crate) fn new(address: &str) -> Self {
         // Answers to greetings list no addresses, so calls stay with this server.
         Self(Leader::new(vec![address.to_owned()], GREET_LIMIT))
     }
@@ -35,7 +35,7 @@ impl Peer {
     ///
     /// # Errors
     /// If no server of this cluster answers there.
-    pub async fn greet(
+    pub(crate) async fn greet(
         &self,
         cluster: Option<&ClusterId>,
         peer_info: PeerInfo,
@@ -55,7 +55,7 @@ impl Peer {
 ///
 /// # Errors
 /// If the leader refuses, or is not found.
-pub async fn join(
+pub(crate) async fn join(
     others: Vec<String>,
     identity: &mut Identity,
     address: SocketAddr,

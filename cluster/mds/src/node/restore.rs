@@ -44,7 +44,7 @@ pub enum Source<'a> {
 }
 
 /// Serves the calls of chunkservers during a restore, until it is dropped.
-pub type CatalogueServer =
+pub(crate) type CatalogueServer =
     fn(TcpListener, Gathering) -> LocalBoxFuture<'static, anyhow::Result<()>>;
 
 /// Restores to `config.data_dir`, which must be empty unless it is the source. Blocks while it
@@ -53,7 +53,7 @@ pub type CatalogueServer =
 /// # Errors
 /// If the source can not be read or is in use, `data_dir` has other files, or the old group still
 /// works. Nothing has changed then.
-pub async fn restore(source: Source<'_>, config: &Config) -> anyhow::Result<()> {
+pub(crate) async fn restore(source: Source<'_>, config: &Config) -> anyhow::Result<()> {
     restore_with_key(source, None, config).await
 }
 

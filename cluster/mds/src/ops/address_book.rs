@@ -7,7 +7,7 @@ use std::hash::Hash;
 
 /// The address and identity of a chunkserver.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct PeerAddress {
+pub(crate) struct PeerAddress {
     /// Its id.
     pub id: ChunkserverId,
     /// `host:port`.
@@ -18,7 +18,7 @@ pub struct PeerAddress {
 }
 
 /// The addresses of all chunkservers. Omits stores that have lost their address to another one.
-pub fn book(state: &MetaState) -> Vec<PeerAddress> {
+pub(crate) fn book(state: &MetaState) -> Vec<PeerAddress> {
     let place = |server: &Chunkserver| {
         let address = server.address.clone()?;
         Some(PeerAddress { id: server.id, address, store_uuid: server.store_uuid.clone() })

@@ -33,7 +33,7 @@ const JOBS_MAX: usize = 128;
 const PAUSE: Duration = Duration::from_secs(10);
 
 /// Does the jobs whenever this server leads.
-pub async fn keep_running_jobs(leaderships: Arc<Leaderships>) {
+pub(crate) async fn keep_running_jobs(leaderships: Arc<Leaderships>) {
     loop {
         match leaderships.current().await {
             Ok(leadership) => run_jobs(&leaderships, &leadership).await,

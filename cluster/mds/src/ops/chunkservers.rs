@@ -41,7 +41,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 /// The sender of a heartbeat.
-pub struct Reporter {
+pub(crate) struct Reporter {
     /// Its id.
     pub id: ChunkserverId,
     /// The uuid of its directory; empty for an older build.
@@ -64,7 +64,7 @@ pub struct Reporter {
 
 /// The operations on chunkservers and copysets.
 #[derive(Clone)]
-pub struct Cluster {
+pub(crate) struct Cluster {
     context: Arc<Context>,
     /// Held while copysets are created, so that simultaneous heartbeats do not create them twice.
     forming: Arc<tokio::sync::Mutex<()>>,
@@ -75,7 +75,7 @@ pub struct Cluster {
 
 impl Cluster {
     /// Uses the shared context.
-    pub fn new(context: Arc<Context>) -> Self {
+    pub(crate) fn new(context: Arc<Context>) -> Self {
         let (forming, plans, watch, scrubs) = Default::default();
         Self { context, forming, plans, watch, scrubs }
     }
@@ -85,7 +85,7 @@ impl Cluster {
     ///
     /// # Errors
     /// See [`admit`]; and `Precondition` if its election time differs from the cluster's.
-    pub async fn register(
+    pub(crate) async fn register(
         &self,
         asked: Registration,
         caller: Caller,
@@ -133,7 +133,11 @@ impl Cluster {
     /// # Errors
     /// `NotFound` for an unknown id. `Precondition` if the id belongs to another store, or if the
     /// address is new and other hosts can not reach it or another chunkserver may still use it.
-    pub async fn heartbeat(&self, from: Reporter, heartbeat: Heartbeat) -> Result<Orders, Refusal> {
+    pub(crate) async fn heartbeat(
+        &self,
+        from: Reporter,
+        heartbeat: Heartbeat,
+    ) -> Result<Orders, Refusal> {
         self.context.seen(from.seen)?;
         self.follow_level(from.level, heartbeat.newest_level).await?;
 
@@ -292,7 +296,7 @@ impl Cluster {
     ///
     /// # Errors
     /// `NotFound`; `Precondition` while it is up, unless its disk hangs.
-    pub async fn lose(&self, id: ChunkserverId) -> Result<u32, Refusal> {
+    pub(crate) async fn lose(&self, id: ChunkserverId) -> Result<u32, Refusal> {
         let look = |state: &MetaState| {
             let is_in = |copyset: &Copyset| copyset.servers().contains(&id);
             let copysets = state.copysets().filter(|(_, copyset)| is_in(copyset)).count() as u32;
@@ -333,7 +337,11 @@ impl Cluster {
     ///
     /// # Errors
     /// `NotFound` for an unknown volume; `Invalid` for a rate with which it would take too long.
-    pub async fn scrub(&self, volume: Option<&VolumeName>, rate: u64) -> Result<(), Refusal> {
+    pub(crate) async fn scrub(
+        &self,
+        volume: Option<&VolumeName>,
+        rate: u64,
+    ) -> Result<(), Refusal> {
         if (1..RATE_MIN).contains(&rate) {
             return Err(Refusal::invalid(format!(
                 "with this rate the check would take months, give at least 1M, or 0 for no limit: \
@@ -361,7 +369,7 @@ impl Cluster {
     ///
     /// # Errors
     /// `Unavailable`.
-    pub async fn scrub_status(
+    pub(crate) async fn scrub_status(
         &self,
     ) -> Result<(scrub::Check, Vec<(ChunkserverId, Stage, Report)>), Refusal> {
         let now = Instant::now();
@@ -426,7 +434,7 @@ impl Cluster {
     }
 
     /// Creates the copysets once enough chunkservers are up.
-    pub async fn form_copysets(&self) {
+    pub(crate) async fn form_copysets(&self) {
         if self.context.meta_log.peek(MetaState::copyset_count) > 0 {
             return;
         }

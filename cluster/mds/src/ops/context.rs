@@ -23,7 +23,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// Whether this server's data is the newest. That outlasts a leadership.
 #[derive(Debug, Default)]
-pub struct Freshness {
+pub(crate) struct Freshness {
     /// Set once a newer revision than this server's was seen, which proves that this server runs on
     /// an old copy.
     newer: OnceLock<Revision>,
@@ -33,18 +33,18 @@ pub struct Freshness {
 impl Freshness {
     /// Notes that half of the chunkservers knew nothing newer, as this server or its leader has
     /// heard.
-    pub fn confirm(&self) {
+    pub(crate) fn confirm(&self) {
         self.confirmed.store(true, Ordering::Release);
     }
 
     /// Whether the data is known to be the newest.
-    pub fn is_confirmed(&self) -> bool {
+    pub(crate) fn is_confirmed(&self) -> bool {
         self.confirmed.load(Ordering::Acquire) && self.newer.get().is_none()
     }
 }
 
 /// Shared by all operations of one leadership.
-pub struct Context {
+pub(crate) struct Context {
     /// Replicated state.
     pub meta_log: MetaLog,
     /// The configuration.
@@ -65,7 +65,7 @@ pub struct Context {
 
 impl Context {
     /// Starts with empty soft state.
-    pub fn new(
+    pub(crate) fn new(
         meta_log: MetaLog,
         config: Config,
         metrics: Metrics,
@@ -98,7 +98,7 @@ impl Context {
     ///
     /// # Errors
     /// `Unavailable`, with the remedy.
-    pub fn seen(&self, revision: Revision) -> Result<(), Refusal> {
+    pub(crate) fn seen(&self, revision: Revision) -> Result<(), Refusal> {
         let own = self.meta_log.revision();
         if revision > own && self.freshness.newer.set(revision).is_ok() {
             let refusal = outdated(revision, own);
@@ -112,7 +112,7 @@ impl Context {
     ///
     /// # Errors
     /// `Unavailable`, with the remedy.
-    pub fn ensure_newest(&self) -> Result<(), Refusal> {
+    pub(crate) fn ensure_newest(&self) -> Result<(), Refusal> {
         self.freshness
             .newer
             .get()
@@ -125,7 +125,7 @@ impl Context {
     ///
     /// # Errors
     /// `Unavailable` if this is an old copy, or no chunkserver has reported.
-    pub async fn may_decide(&self) -> Result<(), Refusal> {
+    pub(crate) async fn may_decide(&self) -> Result<(), Refusal> {
         if self.wait_for_reports().await? {
             Ok(())
         } else {
@@ -141,7 +141,7 @@ impl Context {
     ///
     /// # Errors
     /// `Unavailable` if this is an old copy.
-    pub async fn may_admit(&self) -> Result<(), Refusal> {
+    pub(crate) async fn may_admit(&self) -> Result<(), Refusal> {
         self.wait_for_reports().await.map(drop)
     }
 
@@ -176,7 +176,7 @@ impl Context {
     }
 
     /// Notifies waiting calls that a chunkserver has reported.
-    pub fn has_reported(&self) {
+    pub(crate) fn has_reported(&self) {
         if !self.freshness.is_confirmed()
             && let (heard, servers) = self.heard()
             && 2 * heard >= servers
@@ -187,27 +187,27 @@ impl Context {
     }
 
     /// Locks what processes have said of their certificates.
-    pub fn reports(&self) -> MutexGuard<'_, Reports> {
+    pub(crate) fn reports(&self) -> MutexGuard<'_, Reports> {
         self.reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks what is known of workers.
-    pub fn worker_registry(&self) -> MutexGuard<'_, WorkerRegistry> {
+    pub(crate) fn worker_registry(&self) -> MutexGuard<'_, WorkerRegistry> {
         self.worker_registry.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the leases of waiting gateways.
-    pub fn waiters(&self) -> MutexGuard<'_, Waiters> {
+    pub(crate) fn waiters(&self) -> MutexGuard<'_, Waiters> {
         self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the leases.
-    pub fn leases(&self) -> MutexGuard<'_, Leases> {
+    pub(crate) fn leases(&self) -> MutexGuard<'_, Leases> {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the reports of chunkservers.
-    pub fn topology(&self) -> MutexGuard<'_, Topology> {
+    pub(crate) fn topology(&self) -> MutexGuard<'_, Topology> {
         self.topology.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -34,7 +34,7 @@ use time_left::Speeds;
 
 /// Everything that is known at one moment.
 #[derive(Clone, Copy)]
-pub struct Scene<'a> {
+pub(crate) struct Scene<'a> {
     /// The metadata.
     pub state: &'a MetaState,
     /// The reports.
@@ -49,7 +49,7 @@ pub struct Scene<'a> {
 
 impl Scene<'_> {
     /// How long a chunkserver has been silent, also before this server began to lead.
-    pub fn silent_for(&self, id: ChunkserverId) -> Duration {
+    pub(crate) fn silent_for(&self, id: ChunkserverId) -> Duration {
         let logged = self
             .state
             .chunkserver(id)
@@ -61,7 +61,7 @@ impl Scene<'_> {
     }
 
     /// The rest of a chunkserver's maintenance; zero if it has none.
-    pub fn maintained_for(&self, id: ChunkserverId) -> Duration {
+    pub(crate) fn maintained_for(&self, id: ChunkserverId) -> Duration {
         Duration::from_millis(
             self.state
                 .chunkserver(id)
@@ -72,7 +72,7 @@ impl Scene<'_> {
 
 /// What only several looks at the cluster can tell.
 #[derive(Debug, Default)]
-pub struct Past {
+pub(crate) struct Past {
     /// How fast copies get on.
     pub speeds: Speeds,
     /// Since when there are several builds.
@@ -81,7 +81,7 @@ pub struct Past {
 
 impl Past {
     /// Adds a look.
-    pub fn note(&mut self, scene: &Scene, survey: &Survey) {
+    pub(crate) fn note(&mut self, scene: &Scene, survey: &Survey) {
         self.speeds.note(&survey.left, scene.now);
         self.mixed_since =
             (servers::builds(scene).len() > 1).then(|| self.mixed_since.unwrap_or(scene.now));
@@ -89,7 +89,7 @@ impl Past {
 }
 
 /// Determines the condition of the cluster from the last reports.
-pub fn condition(scene: &Scene, survey: &Survey, past: &Past) -> Condition {
+pub(crate) fn condition(scene: &Scene, survey: &Survey, past: &Past) -> Condition {
     let Scene { state, topology, config, now, .. } = *scene;
     let mut condition = Condition::default();
     let total = state.copyset_count();
@@ -124,13 +124,13 @@ pub fn condition(scene: &Scene, survey: &Survey, past: &Past) -> Condition {
 
 /// Whether an address such as 0.0.0.0 stands for all addresses of a host: other hosts that use it
 /// reach only themselves. False for names.
-pub fn is_unspecified(address: &str) -> bool {
+pub(crate) fn is_unspecified(address: &str) -> bool {
     address.parse::<SocketAddr>().is_ok_and(|address| address.ip().to_canonical().is_unspecified())
 }
 
 /// The chunkservers that may hold the first copysets: they are up, and others can reach them at
 /// their address.
-pub fn sites(state: &MetaState, topology: &Topology, now: Instant) -> Vec<Site> {
+pub(crate) fn sites(state: &MetaState, topology: &Topology, now: Instant) -> Vec<Site> {
     state
         .chunkservers()
         .zip(state.hosts_by_chunkserver().into_values())
@@ -147,7 +147,7 @@ pub fn sites(state: &MetaState, topology: &Topology, now: Instant) -> Vec<Site> 
 
 /// Why the first copysets can not be created.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Lack {
+pub(crate) enum Lack {
     /// Too few chunkservers are up.
     Chunkservers {
         /// How many are up.
@@ -184,7 +184,7 @@ impl fmt::Display for Lack {
 }
 
 /// What is missing for the first copysets, if anything.
-pub fn lack(sites: &[Site], config: &Config) -> Option<Lack> {
+pub(crate) fn lack(sites: &[Site], config: &Config) -> Option<Lack> {
     let (up, needed) = (sites.len(), config.chunkservers_needed());
     if up < needed {
         return Some(Lack::Chunkservers { up, needed });

@@ -18,8 +18,8 @@ pub(crate) mod policy;
 mod policy_sync;
 pub(crate) mod worker_role;
 
-pub use admin::Invitee;
-pub use certificates::CertificateGrant;
+pub(crate) use admin::Invitee;
+pub(crate) use certificates::CertificateGrant;
 
 use crate::ops::context::Context;
 use crate::ops::leadership::Leaderships;
@@ -37,7 +37,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 /// What the work on hosts needs of the other metadata servers.
-pub trait MemberGroup: Send + Sync {
+pub(crate) trait MemberGroup: Send + Sync {
     /// Whether this server is the only one that votes.
     fn is_alone(&self) -> bool;
 
@@ -52,7 +52,7 @@ pub trait MemberGroup: Send + Sync {
 }
 
 /// The operations on hosts. They outlast a leadership, because the keys do.
-pub struct Hosts {
+pub(crate) struct Hosts {
     leaderships: Arc<Leaderships>,
     members: Arc<dyn MemberGroup>,
     trust: Trust,
@@ -66,7 +66,7 @@ pub struct Hosts {
 
 impl Hosts {
     /// Reads the keys. Others reach this server at `address`.
-    pub fn new(
+    pub(crate) fn new(
         leaderships: Arc<Leaderships>,
         members: Arc<dyn MemberGroup>,
         trust: Trust,
@@ -77,12 +77,12 @@ impl Hosts {
     }
 
     /// Whether a caller gets the authorities' keys, as a metadata server or for an admin's backup.
-    pub fn may_have_keys(&self, who: &Who, role: Role) -> bool {
+    pub(crate) fn may_have_keys(&self, who: &Who, role: Role) -> bool {
         self.leaderships.meta_log.peek(|state| may_have_keys(state, who, role))
     }
 
     /// The addresses of the metadata servers, the leader's first.
-    pub fn servers(&self) -> Vec<String> {
+    pub(crate) fn servers(&self) -> Vec<String> {
         let own = || {
             if self.address.ip().is_unspecified() {
                 format!("{}:{}", own_certificate::hostname(), self.address.port())
@@ -125,7 +125,7 @@ fn host_of<'a>(context: &Context, who: &'a Who) -> Option<&'a spline_trust::Host
 ///
 /// # Errors
 /// `Unavailable`, so that the chunkserver waits for the remedy.
-pub fn check_owner(context: &Context, who: &Who, id: ChunkserverId) -> Result<(), Refusal> {
+pub(crate) fn check_owner(context: &Context, who: &Who, id: ChunkserverId) -> Result<(), Refusal> {
     let Some(host) = host_of(context, who) else { return Ok(()) };
     let other = context.meta_log.peek(|state| {
         state.register().owners.get(&id.get()).filter(|owner| *owner != host).cloned()
@@ -144,7 +144,7 @@ pub fn check_owner(context: &Context, who: &Who, id: ChunkserverId) -> Result<()
 ///
 /// # Errors
 /// `Unavailable`.
-pub async fn claim(context: &Context, who: &Who, id: ChunkserverId) -> Result<(), Refusal> {
+pub(crate) async fn claim(context: &Context, who: &Who, id: ChunkserverId) -> Result<(), Refusal> {
     let Some(host) = host_of(context, who) else { return Ok(()) };
     let is_free = context.meta_log.peek(|state| {
         let register = state.register();

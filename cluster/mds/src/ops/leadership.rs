@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// The operations of one leadership, with their soft state.
-pub struct Leadership {
+pub(crate) struct Leadership {
     /// What they share.
     pub context: Arc<Context>,
     /// Operations on volumes.
@@ -64,7 +64,7 @@ struct Running {
 }
 
 /// Begins and ends the leaderships of this server.
-pub struct Leaderships {
+pub(crate) struct Leaderships {
     /// Replicated state.
     pub meta_log: MetaLog,
     /// This server's configuration, without the cluster's settings.
@@ -78,7 +78,7 @@ pub struct Leaderships {
 
 impl Leaderships {
     /// Starts without a leadership.
-    pub fn new(meta_log: MetaLog, config: Config, metrics: Metrics) -> Self {
+    pub(crate) fn new(meta_log: MetaLog, config: Config, metrics: Metrics) -> Self {
         Self { meta_log, config, metrics, freshness: Arc::default(), running: Mutex::default() }
     }
 
@@ -86,7 +86,7 @@ impl Leaderships {
     ///
     /// # Errors
     /// `Unavailable` if this server does not lead.
-    pub async fn current(&self) -> Result<Arc<Leadership>, Refusal> {
+    pub(crate) async fn current(&self) -> Result<Arc<Leadership>, Refusal> {
         let number = self.meta_log.term().await.inspect_err(|_| {
             self.running().take_if(|running| running.checked.elapsed() >= PAUSE_MAX);
         })?;
@@ -124,7 +124,7 @@ impl Leaderships {
     }
 
     /// The last leadership, which may be over. For notes that decide nothing.
-    pub fn last(&self) -> Option<Arc<Leadership>> {
+    pub(crate) fn last(&self) -> Option<Arc<Leadership>> {
         self.running().as_ref().map(|running| Arc::clone(&running.leadership))
     }
 

@@ -34,7 +34,7 @@ const RECOUNT_PATIENCE: Duration = Duration::from_secs(2);
 
 /// What a chunkserver should tell next. The default is nothing.
 #[derive(Clone, Debug, Default)]
-pub struct Question {
+pub(crate) struct Question {
     /// The number of the inventory.
     pub inventory: u64,
     /// Copysets whose inventories are wanted.
@@ -49,7 +49,7 @@ pub struct Question {
 ///
 /// # Errors
 /// `Unavailable`.
-pub async fn attend(
+pub(crate) async fn attend(
     context: &Arc<Context>,
     number: u64,
     holdings: Holdings,
@@ -83,7 +83,7 @@ pub async fn attend(
 /// # Errors
 /// `Unavailable`, also for a recovery report that names a copyset which the inventory has not found
 /// yet.
-pub async fn claim(context: &Context, claims: Vec<Claim>) -> Result<(), Refusal> {
+pub(crate) async fn claim(context: &Context, claims: Vec<Claim>) -> Result<(), Refusal> {
     context.ensure_newest()?;
     if claims.is_empty() || context.meta_log.peek(|state| state.restored().is_none()) {
         return Ok(());
@@ -104,7 +104,7 @@ pub async fn claim(context: &Context, claims: Vec<Claim>) -> Result<(), Refusal>
 ///
 /// # Errors
 /// `Unavailable` if it takes long. The inventory goes on.
-pub async fn recount(context: &Context, volume: VolumeId) -> Result<(), Refusal> {
+pub(crate) async fn recount(context: &Context, volume: VolumeId) -> Result<(), Refusal> {
     let recovery = &context.recovery;
     let concluded = recovery.concluded.notified();
     context.meta_log.peek(|state| {
@@ -123,7 +123,10 @@ pub async fn recount(context: &Context, volume: VolumeId) -> Result<(), Refusal>
 ///
 /// # Errors
 /// `Precondition` if nobody is missing, or has had the time to answer.
-pub async fn accept_loss(context: &Arc<Context>, is_confirmed: bool) -> Result<Loss, Refusal> {
+pub(crate) async fn accept_loss(
+    context: &Arc<Context>,
+    is_confirmed: bool,
+) -> Result<Loss, Refusal> {
     context.ensure_newest()?;
 
     let (number, loss) = context.meta_log.peek(|state| {

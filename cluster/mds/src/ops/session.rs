@@ -24,20 +24,20 @@ use std::time::{Duration, Instant};
 /// How often an open is repeated if other opens came first, before the caller must try again.
 const OPEN_ROUNDS: usize = 4;
 /// Longest gateway id, bytes.
-pub const GATEWAY_BYTES_MAX: usize = 255;
+pub(crate) const GATEWAY_BYTES_MAX: usize = 255;
 /// Longest place of a gateway, bytes. Gateways send 32.
-pub const PLACE_BYTES_MAX: usize = 64;
+pub(crate) const PLACE_BYTES_MAX: usize = 64;
 
 /// The operations on sessions.
 #[derive(Clone)]
-pub struct Sessions {
+pub(crate) struct Sessions {
     context: Arc<Context>,
     allocator: Arc<Allocator>,
 }
 
 /// An opened session.
 #[derive(Clone, Debug)]
-pub struct OpenedSession {
+pub(crate) struct OpenedSession {
     /// The volume when it was opened.
     pub info: VolumeInfo,
     /// The layers below a clone, the nearest first.
@@ -56,7 +56,7 @@ pub struct OpenedSession {
 
 /// The result of a renewal for one session.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Renewal {
+pub(crate) enum Renewal {
     /// The session is valid. Contains the current size in bytes, name and limits of the volume.
     Alive(u64, VolumeName, VolumeLimits),
     /// A newer session exists, the session was closed, or the volume was deleted.
@@ -67,7 +67,7 @@ pub enum Renewal {
 
 impl Sessions {
     /// Uses the shared context.
-    pub fn new(context: Arc<Context>) -> Self {
+    pub(crate) fn new(context: Arc<Context>) -> Self {
         Self { context, allocator: Arc::default() }
     }
 
@@ -81,7 +81,7 @@ impl Sessions {
     /// if another gateway had a session since the resumed one, or if `newest` is not the newest;
     /// `Replaced` if the name belongs to another volume than `known`; `NotFound`; `Invalid` for a
     /// bad gateway id.
-    pub async fn open(
+    pub(crate) async fn open(
         &self,
         name: &VolumeName,
         gateway: &Gateway,
@@ -255,7 +255,7 @@ impl Sessions {
     ///
     /// # Errors
     /// `Unavailable`. A lost session is a result, not an error.
-    pub async fn renew(
+    pub(crate) async fn renew(
         &self,
         gateway: &Gateway,
         sessions: &[(VolumeId, Epoch)],
@@ -300,7 +300,7 @@ impl Sessions {
     ///
     /// # Errors
     /// `Unavailable`.
-    pub async fn close(&self, id: VolumeId, epoch: Epoch) -> Result<(), Refusal> {
+    pub(crate) async fn close(&self, id: VolumeId, epoch: Epoch) -> Result<(), Refusal> {
         self.context.meta_log.propose(Command::CloseSession { volume: id, epoch }).await?;
         self.context.leases().forget(id, epoch);
         tracing::info!(volume = %id, %epoch, "session closed");
@@ -312,7 +312,7 @@ impl Sessions {
     /// # Errors
     /// `Fenced` for an old epoch, `Invalid` past the end of the volume, `NoSpace` if every copyset
     /// is full, `Unavailable` if there are no copysets yet.
-    pub async fn allocate(
+    pub(crate) async fn allocate(
         &self,
         id: VolumeId,
         epoch: Epoch,

@@ -15,10 +15,10 @@ mod cut_coordinator;
 mod list;
 mod readers;
 
-pub use cut::Origin;
-pub use cut_coordinator::{Hold, SessionEra};
-pub use list::SnapshotInfo;
-pub use readers::Reader;
+pub(crate) use cut::Origin;
+pub(crate) use cut_coordinator::{Hold, SessionEra};
+pub(crate) use list::SnapshotInfo;
+pub(crate) use readers::Reader;
 
 use crate::ops::context::Context;
 use crate::ops::recovery::{self, sessions as restored};
@@ -39,7 +39,7 @@ const NEEDS_NAMED_MAX: usize = 8;
 
 /// The operations on snapshots. Its locks are taken after the state's.
 #[derive(Clone)]
-pub struct Snapshots {
+pub(crate) struct Snapshots {
     context: Arc<Context>,
     volumes: Volumes,
     coordinator: Arc<cut_coordinator::CutCoordinator>,
@@ -51,7 +51,7 @@ pub struct Snapshots {
 
 impl Snapshots {
     /// Uses the shared context.
-    pub fn new(context: Arc<Context>) -> Self {
+    pub(crate) fn new(context: Arc<Context>) -> Self {
         let (coordinator, collecting, unheld) = Default::default();
         let readers = Arc::new(Mutex::new(Readers::new(context.config.lease, Instant::now())));
         Self {
@@ -68,7 +68,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// `NotFound`; `Exists` if both names do.
-    pub async fn rename(
+    pub(crate) async fn rename(
         &self,
         name: &VolumeName,
         new_name: SnapshotName,
@@ -90,7 +90,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// `Invalid` for the name of a volume.
-    pub async fn delete(&self, name: &VolumeName) -> Result<Option<Vec<String>>, Refusal> {
+    pub(crate) async fn delete(&self, name: &VolumeName) -> Result<Option<Vec<String>>, Refusal> {
         self.context.may_decide().await?;
         let Some(id) = if_found(self.id_of(name).await)? else { return Ok(None) };
         self.log(SnapshotCommand::MarkDeleted(id)).await?;
@@ -111,7 +111,11 @@ impl Snapshots {
     ///
     /// # Errors
     /// `NotFound`; `InUse` while the volume is open, or is rolled back to another snapshot.
-    pub async fn roll_back(&self, name: &VolumeName, force: bool) -> Result<VolumeInfo, Refusal> {
+    pub(crate) async fn roll_back(
+        &self,
+        name: &VolumeName,
+        force: bool,
+    ) -> Result<VolumeInfo, Refusal> {
         self.may_change("a rollback").await?;
         let id = self.id_of(name).await?;
         let info = if_found(self.volumes.get_by_id(id.volume).await)?.ok_or_else(|| {
@@ -139,7 +143,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// As [`MetaState::snapshot_named`].
-    pub async fn id_of(&self, name: &VolumeName) -> Result<SnapshotId, Refusal> {
+    pub(crate) async fn id_of(&self, name: &VolumeName) -> Result<SnapshotId, Refusal> {
         self.context.meta_log.read(|state| state.snapshot_named(name).map(|(id, _)| id)).await?
     }
 
@@ -147,7 +151,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// `NotFound` if it is dead for sure. `Unavailable` in any doubt, so that guests wait.
-    pub async fn keep(&self, id: SnapshotId, reader: Reader) -> Result<(), Refusal> {
+    pub(crate) async fn keep(&self, id: SnapshotId, reader: Reader) -> Result<(), Refusal> {
         let kept = self.context.meta_log.read(|state| {
             let granted = state
                 .snapshots()
@@ -163,7 +167,7 @@ impl Snapshots {
     }
 
     /// Ends the lease of a reader.
-    pub fn release(&self, id: SnapshotId, reader: Reader) {
+    pub(crate) fn release(&self, id: SnapshotId, reader: Reader) {
         self.readers().release(id, reader);
     }
 

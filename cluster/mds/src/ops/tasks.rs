@@ -38,7 +38,7 @@ use tokio::sync::Notify;
 const TEXT_MAX: usize = 1024;
 
 /// The operations of one leadership.
-pub struct Tasks {
+pub(crate) struct Tasks {
     context: Arc<Context>,
     snapshots: Snapshots,
     /// Notified when there may be work.
@@ -56,7 +56,7 @@ pub struct Tasks {
 
 impl Tasks {
     /// Uses the shared context.
-    pub fn new(context: Arc<Context>, snapshots: Snapshots) -> Self {
+    pub(crate) fn new(context: Arc<Context>, snapshots: Snapshots) -> Self {
         Self {
             context,
             snapshots,
@@ -69,7 +69,7 @@ impl Tasks {
     }
 
     /// Has a clone flattened. `None` if the volume has no layer.
-    pub async fn flatten(&self, name: &VolumeName) -> Result<Option<RowId>, Refusal> {
+    pub(crate) async fn flatten(&self, name: &VolumeName) -> Result<Option<RowId>, Refusal> {
         self.may_change("a flatten").await?;
         let volume = self.volume(name).await?;
         if volume.lineage.layered {
@@ -80,7 +80,7 @@ impl Tasks {
     }
 
     /// A task with its newest progress.
-    pub async fn get(&self, id: RowId) -> Result<Task, Refusal> {
+    pub(crate) async fn get(&self, id: RowId) -> Result<Task, Refusal> {
         self.context
             .meta_log
             .read(|state| Ok(self.completed(state, id, state.task_table().task(id)?)))
@@ -88,7 +88,7 @@ impl Tasks {
     }
 
     /// The open tasks, and perhaps the history, the oldest first.
-    pub async fn list(&self, with_ended: bool) -> Result<Vec<(RowId, Task)>, Refusal> {
+    pub(crate) async fn list(&self, with_ended: bool) -> Result<Vec<(RowId, Task)>, Refusal> {
         let all = self.context.meta_log.read(|state| {
             let tasks = state
                 .task_table()
@@ -104,7 +104,7 @@ impl Tasks {
     }
 
     /// Cancels a task at once. That its worker runs on for a moment does no harm.
-    pub async fn cancel(&self, id: RowId) -> Result<(), Refusal> {
+    pub(crate) async fn cancel(&self, id: RowId) -> Result<(), Refusal> {
         self.may_change("a task").await?;
         self.log(TaskCommand::Cancel(id)).await?;
         tracing::info!(task = %id, "task cancelled, or its warning dismissed");

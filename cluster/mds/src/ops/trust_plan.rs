@@ -20,7 +20,7 @@ const RECONNECTING: Duration = Duration::from_secs(6);
 
 /// Everything that is known at one moment.
 #[derive(Clone, Copy)]
-pub struct View<'a> {
+pub(crate) struct View<'a> {
     /// The metadata.
     pub state: &'a MetaState,
     /// The reports.
@@ -31,7 +31,7 @@ pub struct View<'a> {
 
 /// A host that runs servers and has not joined.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Outsider {
+pub(crate) struct Outsider {
     /// Its kernel's name, if it has reported.
     pub hostname: Option<HostName>,
     /// Its addresses.
@@ -84,7 +84,7 @@ impl View<'_> {
 
     /// The servers that are called in plain text: those that have no certificate, and all others at
     /// their addresses.
-    pub fn not_ready(&self) -> BTreeSet<SocketAddr> {
+    pub(crate) fn not_ready(&self) -> BTreeSet<SocketAddr> {
         let bare = self.bare();
         let told = self.reports.all().filter_map(|(report, _)| report.process.listen);
         let all = self.book().map(|(address, _)| address).chain(told);
@@ -98,7 +98,7 @@ impl View<'_> {
 
     /// Who would be cut off if the cluster were closed. Plain text from a host that is ready by now
     /// does not count.
-    pub fn speak_plain(&self) -> Vec<String> {
+    pub(crate) fn speak_plain(&self) -> Vec<String> {
         let joined = self.state.register().addresses();
         let spoke = self.reports.plain.keys().copied().filter(|address| !joined.contains(address));
         let mut all: BTreeMap<_, _> =
@@ -132,13 +132,13 @@ impl View<'_> {
 
     /// The servers whose last report names an older policy than `revision`, except those that the
     /// present one fences.
-    pub fn behind(&self, revision: u64) -> Vec<String> {
+    pub(crate) fn behind(&self, revision: u64) -> Vec<String> {
         self.older_than(revision, |report| self.lets_in(report))
     }
 
     /// Those that it fences, and whose ports stay open to anybody, because they have no
     /// certificate and will never hear of it.
-    pub fn left_open(&self, revision: u64) -> Vec<String> {
+    pub(crate) fn left_open(&self, revision: u64) -> Vec<String> {
         self.older_than(revision, |report| {
             report.shown.is_none() && report.process.listen.is_some() && !self.lets_in(report)
         })
@@ -188,7 +188,7 @@ impl View<'_> {
     }
 
     /// Metadata servers on other hosts that speak plain text, and could not go on with `next`.
-    pub fn members_cut_by(&self, next: &Plain) -> Vec<IpAddr> {
+    pub(crate) fn members_cut_by(&self, next: &Plain) -> Vec<IpAddr> {
         let own = self.reports.own.address.map(|own| own.ip().to_canonical());
         let members = self
             .bare()
@@ -204,7 +204,7 @@ impl View<'_> {
 
     /// The hosts that `host add --all` means. Addresses belong to one host if a process has both;
     /// names prove nothing, because machines from one image share theirs.
-    pub fn outsiders(&self) -> Vec<Outsider> {
+    pub(crate) fn outsiders(&self) -> Vec<Outsider> {
         let bare = self.reports.all().filter(|(report, _)| report.shown.is_none());
         let told =
             bare.map(|(report, _)| (report.hostname.clone(), report.process.addresses().collect()));
@@ -243,7 +243,7 @@ impl View<'_> {
     }
 
     /// The phase of the authority's replacement, and the hosts that it waits for.
-    pub fn replacement(&self) -> Option<(&'static str, Vec<HostName>)> {
+    pub(crate) fn replacement(&self) -> Option<(&'static str, Vec<HostName>)> {
         let register = self.state.register();
         let (newest, hosts) = (register.newest()?, self.reports.by_host(self.now));
 
@@ -314,7 +314,7 @@ impl View<'_> {
 }
 
 /// What the leader logs now. A generation is refused once the next one has been in use for `grace`.
-pub fn due(
+pub(crate) fn due(
     state: &MetaState,
     reports: &mut Reports,
     grace: Duration,
@@ -384,7 +384,7 @@ pub(in crate::ops) fn internal(error: spline_trust::TrustError) -> Refusal {
 
 impl View<'_> {
     /// The hosts on which a worker runs although they lack the role.
-    pub fn workers_without_role(&self) -> Vec<&HostName> {
+    pub(crate) fn workers_without_role(&self) -> Vec<&HostName> {
         let register = self.state.register();
         let lacks = |row: &HostRow| {
             let is_included = !register.has_worker_role && row.roles.contains(&Role::Gateway);

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Most volumes of a cluster. Their state is kept in memory.
-pub const VOLUMES_MAX: usize = 100_000;
+pub(crate) const VOLUMES_MAX: usize = 100_000;
 
 /// Gateways take a volume name with this prefix for the path of a local file.
 const FILE: &str = "file:";
@@ -28,13 +28,13 @@ const RBD: &str = "rbd:";
 
 /// The operations on volumes.
 #[derive(Clone)]
-pub struct Volumes {
+pub(crate) struct Volumes {
     context: Arc<Context>,
 }
 
 /// A volume with the information that is shown to users.
 #[derive(Clone, Debug)]
-pub struct VolumeInfo {
+pub(crate) struct VolumeInfo {
     /// The stored row.
     pub volume: Volume,
     /// Allocated segments.
@@ -57,7 +57,7 @@ pub struct VolumeInfo {
 
 impl VolumeInfo {
     /// What the replicated state knows.
-    pub fn of(state: &MetaState, volume: &Volume) -> Self {
+    pub(crate) fn of(state: &MetaState, volume: &Volume) -> Self {
         Self {
             volume: volume.clone(),
             segments: state.segment_count(volume.id),
@@ -77,7 +77,7 @@ impl VolumeInfo {
 
 impl Volumes {
     /// Uses the shared context.
-    pub fn new(context: Arc<Context>) -> Self {
+    pub(crate) fn new(context: Arc<Context>) -> Self {
         Self { context }
     }
 
@@ -87,7 +87,7 @@ impl Volumes {
     /// # Errors
     /// `Invalid` for a bad name, size or block size, `Exists` if the name is in use, `Precondition`
     /// for limits at level 0.
-    pub async fn create(
+    pub(crate) async fn create(
         &self,
         name: VolumeName,
         size: u64,
@@ -131,7 +131,7 @@ impl Volumes {
     ///
     /// # Errors
     /// `Unavailable`.
-    pub async fn list(
+    pub(crate) async fn list(
         &self,
         after: Option<&VolumeName>,
         limit: usize,
@@ -148,7 +148,7 @@ impl Volumes {
     ///
     /// # Errors
     /// `NotFound`.
-    pub async fn get(&self, name: &VolumeName) -> Result<VolumeInfo, Refusal> {
+    pub(crate) async fn get(&self, name: &VolumeName) -> Result<VolumeInfo, Refusal> {
         let row = self.context.meta_log.read(|state| {
             let row = state.volume_named(name).map(|volume| VolumeInfo::of(state, volume));
             // A restored copy may only not know it yet.
@@ -164,7 +164,7 @@ impl Volumes {
     ///
     /// # Errors
     /// `NotFound`.
-    pub async fn get_by_id(&self, id: VolumeId) -> Result<VolumeInfo, Refusal> {
+    pub(crate) async fn get_by_id(&self, id: VolumeId) -> Result<VolumeInfo, Refusal> {
         let row = self
             .context
             .meta_log
@@ -179,7 +179,7 @@ impl Volumes {
     ///
     /// # Errors
     /// `Invalid` for a bad size, `Precondition` if it is smaller than the current one.
-    pub async fn resize(&self, name: &VolumeName, size: u64) -> Result<VolumeInfo, Refusal> {
+    pub(crate) async fn resize(&self, name: &VolumeName, size: u64) -> Result<VolumeInfo, Refusal> {
         self.context.may_decide().await?;
         let volume = self.get(name).await?.volume;
         check_size(size, volume.block_size)?;
@@ -193,7 +193,7 @@ impl Volumes {
     ///
     /// # Errors
     /// `Invalid` for a burst without a limit, `Precondition` at level 0.
-    pub async fn set_limits(
+    pub(crate) async fn set_limits(
         &self,
         name: &VolumeName,
         changes: LimitChanges,
@@ -231,7 +231,7 @@ impl Volumes {
     /// # Errors
     /// `Invalid` for a bad name, `Exists` if the name is in use. `InUse` while the volume is open,
     /// see [`require_unused`], because its exports know it by name.
-    pub async fn rename(
+    pub(crate) async fn rename(
         &self,
         name: &VolumeName,
         new_name: VolumeName,
@@ -255,7 +255,7 @@ impl Volumes {
     /// # Errors
     /// `InUse` while it is open, see [`require_unused`]; or if it has snapshots, and they have no
     /// `fate`.
-    pub async fn delete(
+    pub(crate) async fn delete(
         &self,
         name: &VolumeName,
         force: bool,
@@ -299,7 +299,7 @@ impl Volumes {
 }
 
 /// The refusal for a name that no volume has.
-pub fn no_such_volume(name: &VolumeName) -> Refusal {
+pub(crate) fn no_such_volume(name: &VolumeName) -> Refusal {
     Refusal::not_found(format!("no such volume: name={name}"))
 }
 
@@ -334,7 +334,7 @@ pub(crate) fn check_name(name: &VolumeName) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// `Invalid`, with the allowed sizes.
-pub fn check_size(size: u64, block_size: BlockSize) -> Result<(), Refusal> {
+pub(crate) fn check_size(size: u64, block_size: BlockSize) -> Result<(), Refusal> {
     if !(VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(&size) {
         return Err(Refusal::invalid(format!(
             "size must be from 1 MiB to 64 TiB: size={size} min={VOLUME_BYTES_MIN} \

@@ -28,7 +28,7 @@ const AGE_MAX: Duration = Duration::from_secs(1);
 
 /// Places segments.
 #[derive(Default)]
-pub struct Allocator(Mutex<Option<Shortlist>>);
+pub(crate) struct Allocator(Mutex<Option<Shortlist>>);
 
 /// The emptiest copysets, and what they were chosen by.
 struct Shortlist {
@@ -57,7 +57,7 @@ impl Allocator {
     ///
     /// # Errors
     /// `Unavailable` if there are no copysets yet, `NoSpace` if each has a full member.
-    pub fn place(
+    pub(crate) fn place(
         &self,
         state: &MetaState,
         topology: &Topology,
@@ -79,7 +79,7 @@ impl Allocator {
 ///
 /// # Errors
 /// As [`Allocator::place`].
-pub fn place_many(
+pub(crate) fn place_many(
     state: &MetaState,
     topology: &Topology,
     count: usize,

@@ -18,7 +18,7 @@ const STALL_LIMIT: Duration = Duration::from_secs(300);
 
 /// Why a change is cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cause {
+pub(crate) enum Cause {
     /// A new replica is lost, or its chunkserver is down, full or drained.
     Newcomer,
     /// It makes no progress.

@@ -88,7 +88,7 @@ pub(super) fn spread(round: &mut Round, is_rapid: bool) {
 }
 
 /// Whether no transfer is under way, and none would make leadership more even.
-pub fn are_even(view: &View, limits: Limits) -> bool {
+pub(crate) fn are_even(view: &View, limits: Limits) -> bool {
     let mut round = Round::new(view, limits);
     spread(&mut round, true);
     round.transfers == 0

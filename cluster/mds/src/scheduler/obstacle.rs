@@ -4,7 +4,7 @@ use crate::state::record::Reason;
 
 /// Why a change can not be made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Rule {
+pub(crate) enum Rule {
     /// No chunkserver is in a zone that the other members leave free.
     Zones,
     /// Those that are, are on the hosts of the other members.
@@ -23,7 +23,7 @@ pub enum Rule {
 
 impl Rule {
     /// Tells that the rule holds up `count` changes, and what helps.
-    pub fn tell(self, reason: Reason, count: usize) -> String {
+    pub(crate) fn tell(self, reason: Reason, count: usize) -> String {
         let what = match reason {
             Reason::Repair => "be rebuilt",
             Reason::Drain => "leave a draining chunkserver",

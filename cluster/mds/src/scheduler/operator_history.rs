@@ -26,7 +26,7 @@ struct Transfer {
 
 /// The soft state of the schedulers.
 #[derive(Debug, Default)]
-pub struct Memory {
+pub(crate) struct Memory {
     /// The obstacles of the last round.
     pub obstacles: Vec<String>,
     /// When an operator last asked for even leadership.
@@ -40,7 +40,12 @@ pub struct Memory {
 impl Memory {
     /// Forgets what has ended, and adds the rest to the view. `copied` changes while the change of
     /// a copyset makes progress.
-    pub fn complete(&mut self, view: &mut View, copied: impl Fn(CopysetId) -> u64, now: Instant) {
+    pub(crate) fn complete(
+        &mut self,
+        view: &mut View,
+        copied: impl Fn(CopysetId) -> u64,
+        now: Instant,
+    ) {
         let age = |since: Instant| now.saturating_duration_since(since);
         // Between the reports of the old and the new leader there seems to be none.
         self.transfers.retain(|id, transfer| {
@@ -72,7 +77,7 @@ impl Memory {
     }
 
     /// Notes an operator that was planned on this view.
-    pub fn started(&mut self, operator: &Operator, view: &View, now: Instant) {
+    pub(crate) fn started(&mut self, operator: &Operator, view: &View, now: Instant) {
         match *operator {
             Operator::Transfer { copyset, to } => {
                 let from = view.copyset(copyset).and_then(|copyset| copyset.leader);
@@ -90,7 +95,7 @@ impl Memory {
     }
 
     /// The transfers under way, each with its next leader.
-    pub fn transfers(&self) -> BTreeMap<CopysetId, ChunkserverId> {
+    pub(crate) fn transfers(&self) -> BTreeMap<CopysetId, ChunkserverId> {
         self.transfers.iter().map(|(copyset, transfer)| (*copyset, transfer.to)).collect()
     }
 }

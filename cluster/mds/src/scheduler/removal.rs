@@ -17,7 +17,11 @@ const RESERVE_PART: u64 = 20;
 ///
 /// # Errors
 /// What is lacking, with figures.
-pub fn may_drain(view: &View, servers: &[ChunkserverId], limits: Limits) -> Result<(), String> {
+pub(crate) fn may_drain(
+    view: &View,
+    servers: &[ChunkserverId],
+    limits: Limits,
+) -> Result<(), String> {
     let leaves = |id: &ChunkserverId| {
         servers.contains(id) || view.server_is(*id, |server| server.is_draining)
     };
@@ -110,7 +114,7 @@ pub fn may_drain(view: &View, servers: &[ChunkserverId], limits: Limits) -> Resu
 ///
 /// # Errors
 /// Names the host.
-pub fn may_maintain(view: &View, servers: &[ChunkserverId]) -> Result<(), String> {
+pub(crate) fn may_maintain(view: &View, servers: &[ChunkserverId]) -> Result<(), String> {
     let hosts: BTreeSet<_> =
         servers.iter().filter_map(|id| Some(&view.servers.get(id)?.host)).collect();
     for host in hosts {
@@ -136,7 +140,7 @@ pub fn may_maintain(view: &View, servers: &[ChunkserverId]) -> Result<(), String
 /// How many copysets would stop, or hold an election, if these chunkservers stopped now. Only
 /// members that were heard `within` this time count, because one that has just been stopped seems
 /// up for some seconds.
-pub fn dependent(view: &View, servers: &[ChunkserverId], within: Duration) -> usize {
+pub(crate) fn dependent(view: &View, servers: &[ChunkserverId], within: Duration) -> usize {
     let depends = |copyset: &&CopysetView| {
         let stays = |id: &&ChunkserverId| {
             !servers.contains(id)

@@ -224,15 +224,15 @@ impl<'a> Round<'a> {
 
 /// Most transfers at the same time that nobody waits for. Each one delays the writes of its copyset
 /// for a round trip.
-pub const TRANSFERS_MAX: usize = 4;
+pub(crate) const TRANSFERS_MAX: usize = 4;
 
 /// Most transfers at the same time if guests or an operator wait: all leaders of a usual
 /// chunkserver.
-pub const RAPID_TRANSFERS_MAX: usize = 64;
+pub(crate) const RAPID_TRANSFERS_MAX: usize = 64;
 
 /// A chunkserver gets no work that can wait for this long after its start, because its replicas may
 /// still be catching up.
-pub const SETTLE: Duration = Duration::from_secs(10);
+pub(crate) const SETTLE: Duration = Duration::from_secs(10);
 
 /// Writes that need new space might wait on a leader that is full.
 pub(super) fn should_lead(view: &View, id: ChunkserverId) -> bool {

@@ -14,9 +14,9 @@ mod replicas;
 mod report;
 mod usage;
 
-pub use demotions::{Cause, Demotion, HealthReport};
-pub use replicas::{HeldReplica, Leader};
-pub use report::{GatewayReport, Heartbeat, ReplicaReport, Unsound, VolumeWait};
+pub(crate) use demotions::{Cause, Demotion, HealthReport};
+pub(crate) use replicas::{HeldReplica, Leader};
+pub(crate) use report::{GatewayReport, Heartbeat, ReplicaReport, Unsound, VolumeWait};
 
 use crate::activity::Reports;
 use crate::config::Config;
@@ -40,7 +40,7 @@ const WAITING_MAX: usize = 8;
 
 /// Whether and since when a chunkserver is up.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Liveness {
+pub(crate) struct Liveness {
     /// Time of its last message.
     pub last_seen: Instant,
     /// Start of the time without gaps between its messages.
@@ -53,7 +53,7 @@ pub struct Liveness {
 
 /// Whether a chunkserver is available.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ServerState {
+pub(crate) enum ServerState {
     /// It has reported within the time limit.
     Up,
     /// It has been silent for longer.
@@ -64,7 +64,7 @@ pub enum ServerState {
 
 impl ServerState {
     /// The state as people and metric labels name it.
-    pub const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Up => "up",
             Self::Down => "down",
@@ -75,7 +75,7 @@ impl ServerState {
 
 /// The soft state about all chunkservers and copysets.
 #[derive(Debug)]
-pub struct Topology {
+pub(crate) struct Topology {
     started: Instant,
     down_after: Duration,
     servers: HashMap<ChunkserverId, Liveness>,
@@ -108,7 +108,7 @@ pub struct Topology {
 
 impl Topology {
     /// Starts without reports, at the time `started`.
-    pub fn new(down_after: Duration, started: Instant) -> Self {
+    pub(crate) fn new(down_after: Duration, started: Instant) -> Self {
         Self {
             started,
             down_after,
@@ -130,13 +130,13 @@ impl Topology {
     }
 
     /// A chunkserver has registered, with a build that knows this level.
-    pub fn registered(&mut self, id: ChunkserverId, newest_level: Level, now: Instant) {
+    pub(crate) fn registered(&mut self, id: ChunkserverId, newest_level: Level, now: Instant) {
         self.seen(id, now);
         self.servers.entry(id).and_modify(|server| server.newest_level = newest_level);
     }
 
     /// A chunkserver has called.
-    pub fn seen(&mut self, id: ChunkserverId, now: Instant) {
+    pub(crate) fn seen(&mut self, id: ChunkserverId, now: Instant) {
         let down_after = self.down_after;
         let server = self.servers.entry(id).or_insert(Liveness {
             last_seen: now,
@@ -151,7 +151,7 @@ impl Topology {
     }
 
     /// Stores the report of a chunkserver.
-    pub fn report(&mut self, id: ChunkserverId, mut heartbeat: Heartbeat, now: Instant) {
+    pub(crate) fn report(&mut self, id: ChunkserverId, mut heartbeat: Heartbeat, now: Instant) {
         self.report_replicas(id, &mut heartbeat, now);
         // A restart makes a chunkserver forget what it has found, but repairs nothing.
         if !heartbeat.unsound.is_complete {
@@ -168,7 +168,7 @@ impl Topology {
     }
 
     /// Judges the disk and the network of a chunkserver by its last report.
-    pub fn judge_health(&mut self, id: ChunkserverId, config: &Config, now: Instant) {
+    pub(crate) fn judge_health(&mut self, id: ChunkserverId, config: &Config, now: Instant) {
         let mut own = self.last_report(id).and_then(|report| report.health).unwrap_or_default();
         // One that hears nothing from its peers can not learn how they judge it.
         own.symptom = own.symptom.or(self.is_most_missed(id, now).then_some(Symptom::Network));
@@ -185,27 +185,27 @@ impl Topology {
     }
 
     /// Why a chunkserver that is up should lead nothing.
-    pub fn demotion(&self, id: ChunkserverId, now: Instant) -> Option<Demotion> {
+    pub(crate) fn demotion(&self, id: ChunkserverId, now: Instant) -> Option<Demotion> {
         self.demotions.of(id, now).filter(|_| self.is_up(id, now))
     }
 
     /// For how long the disk of a chunkserver that is up has been hanging.
-    pub fn hangs_for(&self, id: ChunkserverId, now: Instant) -> Option<Duration> {
+    pub(crate) fn hangs_for(&self, id: ChunkserverId, now: Instant) -> Option<Duration> {
         if let Cause::HangingDisk(time) = self.demotion(id, now)?.cause { Some(time) } else { None }
     }
 
     /// Whether a chunkserver is up, and its disk does not hang.
-    pub fn can_store(&self, id: ChunkserverId, now: Instant) -> bool {
+    pub(crate) fn can_store(&self, id: ChunkserverId, now: Instant) -> bool {
         self.is_up(id, now) && self.hangs_for(id, now).is_none()
     }
 
     /// Stores what a gateway's requests wait for.
-    pub fn report_gateway(&mut self, report: GatewayReport, now: Instant) {
+    pub(crate) fn report_gateway(&mut self, report: GatewayReport, now: Instant) {
         self.gateways.put((report.gateway.clone(), report.host.clone()), report, now);
     }
 
     /// The recent reports of gateways.
-    pub fn gateways(&self, now: Instant) -> impl Iterator<Item = &GatewayReport> {
+    pub(crate) fn gateways(&self, now: Instant) -> impl Iterator<Item = &GatewayReport> {
         self.gateways.iter(now)
     }
 
@@ -226,48 +226,48 @@ impl Topology {
     }
 
     /// The last report of a chunkserver, without its replicas.
-    pub fn last_report(&self, id: ChunkserverId) -> Option<&Heartbeat> {
+    pub(crate) fn last_report(&self, id: ChunkserverId) -> Option<&Heartbeat> {
         self.servers.get(&id)?.report.as_ref()
     }
 
     /// The newest level that a chunkserver's build knows; the first if it has not called.
-    pub fn newest_level(&self, id: ChunkserverId) -> Level {
+    pub(crate) fn newest_level(&self, id: ChunkserverId) -> Level {
         self.servers.get(&id).map_or(Level::FIRST, |server| server.newest_level)
     }
 
     /// Records the changes for which the schedulers find no place, each with the rule that forbids
     /// it.
-    pub fn set_obstacles(&mut self, obstacles: Vec<String>) {
+    pub(crate) fn set_obstacles(&mut self, obstacles: Vec<String>) {
         self.obstacles = obstacles;
     }
 
     /// The changes for which the schedulers find no place.
-    pub fn obstacles(&self) -> &[String] {
+    pub(crate) fn obstacles(&self) -> &[String] {
         &self.obstacles
     }
 
     /// Records that a newer state of the metadata exists.
-    pub fn set_outdated(&mut self) {
+    pub(crate) fn set_outdated(&mut self) {
         self.outdated = true;
     }
 
     /// Whether this server runs on an old copy of the metadata.
-    pub fn is_outdated(&self) -> bool {
+    pub(crate) fn is_outdated(&self) -> bool {
         self.outdated
     }
 
     /// Records that a process of another cluster called and was refused.
-    pub fn stranger_came(&mut self, now: Instant) {
+    pub(crate) fn stranger_came(&mut self, now: Instant) {
         self.stranger = Some(now);
     }
 
     /// Whether that happened lately.
-    pub fn has_strangers(&self, now: Instant) -> bool {
+    pub(crate) fn has_strangers(&self, now: Instant) -> bool {
         self.stranger.is_some_and(|came| now.saturating_duration_since(came) < STRANGER_FOR)
     }
 
     /// Records that a chunkserver at `address` tried to register and must try again.
-    pub fn turned_away(&mut self, address: &str, why: String, now: Instant) {
+    pub(crate) fn turned_away(&mut self, address: &str, why: String, now: Instant) {
         self.waiting.retain(|_, (asked, _)| now.saturating_duration_since(*asked) < WAITING_FOR);
         if self.waiting.len() < WAITING_MAX || self.waiting.contains_key(address) {
             self.waiting.insert(address.to_owned(), (now, why));
@@ -275,13 +275,13 @@ impl Topology {
     }
 
     /// Why chunkservers had to wait that have tried to register lately.
-    pub fn waiting(&self, now: Instant) -> impl Iterator<Item = &str> {
+    pub(crate) fn waiting(&self, now: Instant) -> impl Iterator<Item = &str> {
         let is_late = move |asked: Instant| now.saturating_duration_since(asked) < WAITING_FOR;
         self.waiting.values().filter(move |(asked, _)| is_late(*asked)).map(|(_, why)| why.as_str())
     }
 
     /// Records that a chunkserver has reported which the metadata does not know.
-    pub fn unknown_came(&mut self, id: ChunkserverId, address: &str, now: Instant) {
+    pub(crate) fn unknown_came(&mut self, id: ChunkserverId, address: &str, now: Instant) {
         self.unknown.retain(|other, (came, _)| {
             *other != id && now.saturating_duration_since(*came) < self.down_after
         });
@@ -291,7 +291,7 @@ impl Topology {
     }
 
     /// Such chunkservers that still report, and their addresses.
-    pub fn unknown(&self, now: Instant) -> impl Iterator<Item = (ChunkserverId, &str)> {
+    pub(crate) fn unknown(&self, now: Instant) -> impl Iterator<Item = (ChunkserverId, &str)> {
         let lately = self
             .unknown
             .iter()
@@ -300,47 +300,47 @@ impl Topology {
     }
 
     /// Connections that a chunkserver refused lately, because they were meant for another process.
-    pub fn refusals(&self, id: ChunkserverId) -> &[String] {
+    pub(crate) fn refusals(&self, id: ChunkserverId) -> &[String] {
         let report = self.last_report(id);
         report.map_or(&[], |report| &report.refusals)
     }
 
     /// What the checks of a chunkserver have found and could not put right.
-    pub fn unsound(&self, id: ChunkserverId) -> Unsound {
+    pub(crate) fn unsound(&self, id: ChunkserverId) -> Unsound {
         let report = self.last_report(id);
         report.map(|report| report.unsound).unwrap_or_default()
     }
 
     /// What is known about a chunkserver; `None` if it has not reported since this process started.
-    pub fn server(&self, id: ChunkserverId) -> Option<&Liveness> {
+    pub(crate) fn server(&self, id: ChunkserverId) -> Option<&Liveness> {
         self.servers.get(&id)
     }
 
     /// How long a chunkserver has been silent; since the start of this process, if it never
     /// reported.
-    pub fn silent_for(&self, id: ChunkserverId, now: Instant) -> Duration {
+    pub(crate) fn silent_for(&self, id: ChunkserverId, now: Instant) -> Duration {
         let since = self.servers.get(&id).map_or(self.started, |server| server.last_seen);
         now.saturating_duration_since(since)
     }
 
     /// Whether this process started so recently that chunkservers may be up without having
     /// reported.
-    pub fn is_starting(&self, now: Instant) -> bool {
+    pub(crate) fn is_starting(&self, now: Instant) -> bool {
         self.running_for(now) < self.down_after
     }
 
     /// How long this process has been running.
-    pub fn running_for(&self, now: Instant) -> Duration {
+    pub(crate) fn running_for(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.started)
     }
 
     /// Whether a chunkserver has reported lately.
-    pub fn is_up(&self, id: ChunkserverId, now: Instant) -> bool {
+    pub(crate) fn is_up(&self, id: ChunkserverId, now: Instant) -> bool {
         self.servers.contains_key(&id) && self.silent_for(id, now) < self.down_after
     }
 
     /// How long a chunkserver has been up; zero if it is down.
-    pub fn up_for(&self, id: ChunkserverId, now: Instant) -> Duration {
+    pub(crate) fn up_for(&self, id: ChunkserverId, now: Instant) -> Duration {
         match self.servers.get(&id) {
             Some(server) if self.is_up(id, now) => now.saturating_duration_since(server.up_since),
             _ => Duration::ZERO,
@@ -348,12 +348,12 @@ impl Topology {
     }
 
     /// Whether a chunkserver has reported that it has no room for another chunk.
-    pub fn is_full(&self, id: ChunkserverId) -> bool {
+    pub(crate) fn is_full(&self, id: ChunkserverId) -> bool {
         self.last_report(id).is_some_and(|report| report.full)
     }
 
     /// Whether other hosts probably can not reach a chunkserver by the address that it reports.
-    pub fn is_misled(&self, id: ChunkserverId) -> bool {
+    pub(crate) fn is_misled(&self, id: ChunkserverId) -> bool {
         self.last_report(id).is_some_and(|report| report.misled)
     }
 
@@ -370,7 +370,7 @@ impl Topology {
     }
 
     /// How many chunkservers can not reach this one, although it is up.
-    pub fn missed_by(&self, id: ChunkserverId, now: Instant) -> usize {
+    pub(crate) fn missed_by(&self, id: ChunkserverId, now: Instant) -> usize {
         let by = self.missed.get(&id).into_iter().flat_map(BTreeMap::keys);
         by.filter(|from| self.misses(**from, id, now)).count()
     }
@@ -389,7 +389,7 @@ impl Topology {
     /// Whether a chunkserver takes no part in a copyset although it is up: the leader or most of
     /// `members` can not reach it. Needs a majority, because a chunkserver that is itself cut off
     /// reports all others.
-    pub fn is_out_of_reach(
+    pub(crate) fn is_out_of_reach(
         &self,
         copyset: CopysetId,
         members: &[ChunkserverId],
@@ -410,7 +410,12 @@ impl Topology {
     /// Whether most of `members` say that they can not reach a chunkserver which has reported here
     /// since. This shows seconds before [`Self::is_out_of_reach`], but also for a moment after a
     /// restart. That is enough to let another member lead, which does no harm.
-    pub fn is_suspected(&self, members: &[ChunkserverId], id: ChunkserverId, now: Instant) -> bool {
+    pub(crate) fn is_suspected(
+        &self,
+        members: &[ChunkserverId],
+        id: ChunkserverId,
+        now: Instant,
+    ) -> bool {
         let Some(by) = self.missed.get(&id) else { return false };
         let misses = |from: &&ChunkserverId| {
             self.is_up(**from, now) && by.get(from).is_some_and(Option::is_some)
@@ -419,45 +424,45 @@ impl Topology {
     }
 
     /// Space that a chunkserver may use, in bytes; 0 if unknown.
-    pub fn capacity(&self, id: ChunkserverId) -> u64 {
+    pub(crate) fn capacity(&self, id: ChunkserverId) -> u64 {
         self.last_report(id).map_or(0, |report| report.capacity)
     }
 
     /// Space that a chunkserver has left, in bytes; 0 if unknown.
-    pub fn free(&self, id: ChunkserverId) -> u64 {
+    pub(crate) fn free(&self, id: ChunkserverId) -> u64 {
         let report = self.last_report(id);
         report.map_or(0, |report| report.capacity.saturating_sub(report.used))
     }
 
     /// Stored bytes of a copyset, in one replica.
-    pub fn bytes_of(&self, copyset: CopysetId) -> u64 {
+    pub(crate) fn bytes_of(&self, copyset: CopysetId) -> u64 {
         self.usage.of_copyset(copyset)
     }
 
     /// The leader of a copyset, if it is known and up.
-    pub fn leader(&self, copyset: CopysetId, now: Instant) -> Option<&Leader> {
+    pub(crate) fn leader(&self, copyset: CopysetId, now: Instant) -> Option<&Leader> {
         self.leaders.get(&copyset).filter(|leader| self.is_up(leader.chunkserver, now))
     }
 
     /// Whether a copyset's leader resigned so recently that the next one may lead without having
     /// reported.
-    pub fn is_handed_over(&self, copyset: CopysetId, now: Instant) -> bool {
+    pub(crate) fn is_handed_over(&self, copyset: CopysetId, now: Instant) -> bool {
         (self.resigned.get(&copyset))
             .is_some_and(|since| now.saturating_duration_since(*since) < self.down_after)
     }
 
     /// The last reported term of a leader of the copyset; 0 if there was none.
-    pub fn term(&self, copyset: CopysetId) -> u64 {
+    pub(crate) fn term(&self, copyset: CopysetId) -> u64 {
         self.leaders.get(&copyset).map_or(0, |leader| leader.term)
     }
 
     /// Stored bytes of a volume, in one replica.
-    pub fn bytes_of_volume(&self, volume: VolumeId) -> u64 {
+    pub(crate) fn bytes_of_volume(&self, volume: VolumeId) -> u64 {
         self.usage.of_volume(volume)
     }
 
     /// Whether the leader of a copyset reports changes of a usage that is not known here.
-    pub fn wants_usage(&self, copyset: CopysetId) -> bool {
+    pub(crate) fn wants_usage(&self, copyset: CopysetId) -> bool {
         self.usage.is_wanted(copyset)
     }
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 /// The cluster at one moment.
 #[derive(Clone, Debug, Default)]
-pub struct View {
+pub(crate) struct View {
     /// All chunkservers.
     pub servers: BTreeMap<ChunkserverId, ServerView>,
     /// All copysets, by id.
@@ -27,7 +27,7 @@ pub struct View {
 
 /// A chunkserver at one moment.
 #[derive(Clone, Debug)]
-pub struct ServerView {
+pub(crate) struct ServerView {
     /// Its failure zone.
     pub zone: String,
     /// Up, down or gone. One whose disk hangs counts as down.
@@ -60,7 +60,7 @@ pub struct ServerView {
 
 /// A copyset at one moment.
 #[derive(Clone, Debug, Default)]
-pub struct CopysetView {
+pub(crate) struct CopysetView {
     /// The copyset.
     pub id: CopysetId,
     /// Bytes that a replica takes.
@@ -89,7 +89,7 @@ pub struct CopysetView {
 
 /// A change. A replica may be replaced on its own chunkserver, if it was lost there.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Moving {
+pub(crate) struct Moving {
     /// The chunkservers that get a new replica.
     pub add: Vec<ChunkserverId>,
     /// The chunkserver whose replica is removed.
@@ -108,12 +108,12 @@ pub struct Moving {
 
 impl ServerView {
     /// Whether it is up and in normal use.
-    pub fn takes_replicas(&self) -> bool {
+    pub(crate) fn takes_replicas(&self) -> bool {
         self.state == ServerState::Up && !self.is_draining && !self.is_maintained
     }
 
     /// Whether it should have its share of leaders.
-    pub fn takes_leaders(&self) -> bool {
+    pub(crate) fn takes_leaders(&self) -> bool {
         self.takes_replicas() && !self.is_demoted
     }
 
@@ -159,7 +159,7 @@ impl ServerView {
 
 impl CopysetView {
     /// The members after a change.
-    pub fn after(
+    pub(crate) fn after(
         &self,
         add: &[ChunkserverId],
         remove: Option<ChunkserverId>,
@@ -169,7 +169,7 @@ impl CopysetView {
     }
 
     /// What a replica counts for when disks are compared, in bytes.
-    pub fn weight(&self) -> u64 {
+    pub(crate) fn weight(&self) -> u64 {
         self.bytes.saturating_add(REPLICA_BYTES)
     }
 
@@ -209,7 +209,7 @@ impl CopysetView {
 impl View {
     /// Combines replicated state and reports at the time `now`, which is `now_ms` by the wall
     /// clock. Has no transfers and no stalls.
-    pub fn of(state: &MetaState, topology: &Topology, now: Instant, now_ms: u64) -> Self {
+    pub(crate) fn of(state: &MetaState, topology: &Topology, now: Instant, now_ms: u64) -> Self {
         let are_heard =
             state.chunkservers().all(|server| server.gone || has_reported(topology, server.id));
         Self {
@@ -231,22 +231,26 @@ impl View {
     }
 
     /// A copyset by its id.
-    pub fn copyset(&self, id: CopysetId) -> Option<&CopysetView> {
+    pub(crate) fn copyset(&self, id: CopysetId) -> Option<&CopysetView> {
         self.copysets.get(self.copysets.binary_search_by_key(&id, |copyset| copyset.id).ok()?)
     }
 
     /// Whether a chunkserver is known, and has a property.
-    pub fn server_is(&self, id: ChunkserverId, is_so: impl FnOnce(&ServerView) -> bool) -> bool {
+    pub(crate) fn server_is(
+        &self,
+        id: ChunkserverId,
+        is_so: impl FnOnce(&ServerView) -> bool,
+    ) -> bool {
         self.servers.get(&id).is_some_and(is_so)
     }
 
     /// Whether a chunkserver is up.
-    pub fn is_up(&self, id: ChunkserverId) -> bool {
+    pub(crate) fn is_up(&self, id: ChunkserverId) -> bool {
         self.server_is(id, |server| server.state == ServerState::Up)
     }
 
     /// Whether a member's replica runs, and the others reach it.
-    pub fn takes_part(&self, copyset: &CopysetView, id: ChunkserverId) -> bool {
+    pub(crate) fn takes_part(&self, copyset: &CopysetView, id: ChunkserverId) -> bool {
         self.is_up(id)
             && ![&copyset.missing, &copyset.stopped, &copyset.out_of_reach]
                 .iter()
@@ -255,7 +259,7 @@ impl View {
 
     /// Whether a majority can rely on a member: it takes part, has caught up, and is not about to
     /// be stopped.
-    pub fn is_sound(&self, copyset: &CopysetView, id: ChunkserverId) -> bool {
+    pub(crate) fn is_sound(&self, copyset: &CopysetView, id: ChunkserverId) -> bool {
         self.takes_part(copyset, id)
             && !copyset.lagging.contains(&id)
             && !copyset.suspected.contains(&id)
@@ -264,7 +268,7 @@ impl View {
 
     /// Whether the majority of a copyset is lost. Waiting does not help it, so it must not hold up
     /// the others.
-    pub fn is_beyond_repair(&self, copyset: &CopysetView) -> bool {
+    pub(crate) fn is_beyond_repair(&self, copyset: &CopysetView) -> bool {
         let is_left = |id: &&ChunkserverId| {
             !copyset.missing.contains(id)
                 && self.server_is(**id, |server| server.state != ServerState::Gone)
@@ -274,13 +278,13 @@ impl View {
     }
 
     /// Whether a copyset has a leader, and all its members take part.
-    pub fn is_whole(&self, copyset: &CopysetView) -> bool {
+    pub(crate) fn is_whole(&self, copyset: &CopysetView) -> bool {
         copyset.leader.is_some() && copyset.members.iter().all(|id| self.takes_part(copyset, *id))
     }
 
     /// Whether the sound members are a majority after a change. Newcomers only vote when they have
     /// caught up.
-    pub fn keeps_majority(
+    pub(crate) fn keeps_majority(
         &self,
         copyset: &CopysetView,
         add: &[ChunkserverId],
@@ -303,7 +307,7 @@ fn has_reported(topology: &Topology, id: ChunkserverId) -> bool {
 }
 
 /// The state of a chunkserver.
-pub const fn server_state(gone: bool, up: bool) -> ServerState {
+pub(crate) const fn server_state(gone: bool, up: bool) -> ServerState {
     match (gone, up) {
         (true, _) => ServerState::Gone,
         (false, true) => ServerState::Up,

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Most entries. They take about 30 MB of memory.
-pub const ENTRIES_MAX: usize = 100_000;
+pub(crate) const ENTRIES_MAX: usize = 100_000;
 
 /// The entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

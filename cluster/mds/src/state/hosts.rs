@@ -7,8 +7,8 @@
 mod command;
 mod restored;
 
-pub use command::HostCommand;
-pub use restored::{Later, Restored};
+pub(crate) use command::HostCommand;
+pub(crate) use restored::{Later, Restored};
 
 use super::MetaState;
 use crate::state::refusal::Refusal;
@@ -21,15 +21,15 @@ use std::net::{IpAddr, SocketAddr};
 
 /// Most hosts, removed ones included. Each change writes the whole register, about 500 bytes for a
 /// host.
-pub const HOSTS_MAX: usize = 4096;
+pub(crate) const HOSTS_MAX: usize = 4096;
 /// Most addresses that are kept of one host. A process has two: where it listens, and where it
 /// calls from.
-pub const ADDRESSES_MAX: usize = 8;
+pub(crate) const ADDRESSES_MAX: usize = 8;
 /// A key is renewed at this age: 30 days.
 const KEY_LIFE_MS: u64 = 30 * 24 * 3600 * 1000;
 
 /// The roles of a host.
-pub type Roles = BTreeSet<Role>;
+pub(crate) type Roles = BTreeSet<Role>;
 
 /// The register.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,7 +9,7 @@ use crate::state::refusal::Refusal;
 use std::net::SocketAddr;
 
 /// Most metadata servers: five that vote, and replacements for three of them.
-pub const MEMBERS_MAX: usize = 8;
+pub(crate) const MEMBERS_MAX: usize = 8;
 /// How long servers are looked for that a restore has replaced. Their addresses may get another
 /// use.
 const FORMER_FOR_MS: u64 = 7 * 24 * 3600 * 1000;

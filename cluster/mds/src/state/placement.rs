@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A chunkserver that may hold replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Site {
+pub(crate) struct Site {
     /// Its id.
     pub id: ChunkserverId,
     /// Its failure zone. The replicas of a copyset are in different zones.
@@ -23,13 +23,13 @@ pub struct Site {
 }
 
 /// Whether there are as many different hosts as replicas. An empty name stands for an unknown host.
-pub fn has_enough<'a>(hosts: impl Iterator<Item = &'a str>, replicas: usize) -> bool {
+pub(crate) fn has_enough<'a>(hosts: impl Iterator<Item = &'a str>, replicas: usize) -> bool {
     hosts.filter(|host| !host.is_empty()).collect::<BTreeSet<_>>().len() >= replicas
 }
 
 /// The requested copysets.
 #[derive(Clone, Copy, Debug)]
-pub struct Shape {
+pub(crate) struct Shape {
     /// Number of copysets.
     pub copysets: usize,
     /// Members of each copyset.
@@ -44,7 +44,7 @@ pub struct Shape {
 /// because they bootstrap their groups and lead them at first.
 ///
 /// Returns `None` if there are fewer zones than replicas.
-pub fn plan_copysets(
+pub(crate) fn plan_copysets(
     sites: &[Site],
     shape: Shape,
     random: &mut impl Rng,
@@ -55,7 +55,7 @@ pub fn plan_copysets(
 /// Like [`plan_copysets`], beside `existing` copysets, and in proportion to the weight of each
 /// site. What a chunkserver holds already only counts for its scatter width: new data goes to the
 /// new copysets, and must not crowd on the new disks.
-pub fn plan_more_copysets<'a>(
+pub(crate) fn plan_more_copysets<'a>(
     sites: &[Site],
     weights: &[usize],
     existing: impl IntoIterator<Item = &'a [ChunkserverId]>,
@@ -215,11 +215,11 @@ fn spread_first_members(copysets: &mut [Vec<usize>], sites: usize) {
 
 /// Number of copysets that hold a segment. Few, because raft works per group and round, and writes
 /// to one busy region then share rounds. More than one, so that a busy region has several leaders.
-pub const SEGMENT_COPYSETS: usize = 3;
+pub(crate) const SEGMENT_COPYSETS: usize = 3;
 
 /// A copyset that may get new chunks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Candidate {
+pub(crate) struct Candidate {
     /// The copyset.
     pub copyset: CopysetId,
     /// Its leader, if known.
@@ -248,7 +248,7 @@ impl Candidate {
 /// weights, as far as equal shares allow. Neighbouring chunks are in different copysets.
 ///
 /// Returns `None` if there are no candidates.
-pub fn place_chunks(
+pub(crate) fn place_chunks(
     candidates: &[Candidate],
     count: usize,
     random: &mut impl Rng,

@@ -252,7 +252,7 @@ impl MetaState {
 }
 
 /// The refusal for a chunkserver that calls after it was forgotten.
-pub fn forgotten(id: ChunkserverId) -> Refusal {
+pub(crate) fn forgotten(id: ChunkserverId) -> Refusal {
     Refusal::precondition(format!(
         "chunkserver {id} was removed from the cluster: stop it; to use its disk again, empty its \
          data_dir and start it"

@@ -195,7 +195,7 @@ fn next_on_calendar(days: &Days, times: &BTreeSet<Time>, after: u64, zone: &Time
 
 /// The name of what a schedule makes at this time, such as `auto-20261225-020000`. In UTC, where no
 /// time comes twice.
-pub fn name_at(time: u64) -> String {
+pub(crate) fn name_at(time: u64) -> String {
     in_zone(time, &TimeZone::UTC).strftime("auto-%Y%m%d-%H%M%S").to_string()
 }
 

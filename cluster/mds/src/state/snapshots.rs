@@ -13,7 +13,7 @@ mod cuts;
 mod deletion;
 mod pending_orders;
 
-pub use clones::LayerLocation;
+pub(crate) use clones::LayerLocation;
 
 use super::MetaState;
 use super::key::Key;

@@ -13,7 +13,7 @@ mod stores;
 mod tasks;
 mod upkeep;
 
-pub use tasks::BackupSpec;
+pub(crate) use tasks::BackupSpec;
 
 use super::MetaState;
 use super::key::Key;

@@ -57,7 +57,7 @@ impl Store {
 ///
 /// # Errors
 /// If the bytes are no dump, are damaged or incomplete, or need a newer build.
-pub fn read(dump: &[u8]) -> io::Result<(MetaState, Option<LogPosition>)> {
+pub(crate) fn read(dump: &[u8]) -> io::Result<(MetaState, Option<LogPosition>)> {
     let mut rest = checked(dump)?;
     check_format(rest.try_get_u32_le()?)?;
     let applied = take_position(&mut rest)?;

@@ -27,7 +27,7 @@ const MAJORITY_EVERY: Duration = Duration::from_millis(250);
 
 /// Identifies a state of the metadata. Of two revisions, the greater one is newer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Revision {
+pub(crate) struct Revision {
     /// Grows with each restore from a backup.
     pub history: u64,
     /// Log index of the last applied command.
@@ -36,7 +36,7 @@ pub struct Revision {
 
 /// Handle to the metadata. Clones share it.
 #[derive(Clone)]
-pub struct MetaLog {
+pub(crate) struct MetaLog {
     group: Group,
     state: SharedState,
     level: ClusterLevel,
@@ -47,14 +47,19 @@ pub struct MetaLog {
 
 impl MetaLog {
     /// Uses a started group, and the state and level that its machine updates.
-    pub fn new(group: Group, state: SharedState, level: ClusterLevel, store: Arc<Store>) -> Self {
+    pub(crate) fn new(
+        group: Group,
+        state: SharedState,
+        level: ClusterLevel,
+        store: Arc<Store>,
+    ) -> Self {
         Self { group, state, level, store, term: None }
     }
 
     /// A handle that proposes nothing after this term, because its user decides by the soft state
     /// of the term.
     #[must_use]
-    pub fn within(&self, term: u64) -> Self {
+    pub(crate) fn within(&self, term: u64) -> Self {
         Self { term: Some(term), ..self.clone() }
     }
 
@@ -63,7 +68,7 @@ impl MetaLog {
     ///
     /// # Errors
     /// `Unavailable` if it does not lead.
-    pub async fn term(&self) -> Result<u64, Refusal> {
+    pub(crate) async fn term(&self) -> Result<u64, Refusal> {
         let term = self.group.status().term;
         self.read(|_| ()).await?;
         if self.group.status().term == term {
@@ -74,13 +79,13 @@ impl MetaLog {
     }
 
     /// The tables.
-    pub fn store(&self) -> Arc<Store> {
+    pub(crate) fn store(&self) -> Arc<Store> {
         Arc::clone(&self.store)
     }
 
     /// A warning if metadata servers do not answer, or several of them can not bear the loss of
     /// one.
-    pub fn servers_warning(&self) -> Option<String> {
+    pub(crate) fn servers_warning(&self) -> Option<String> {
         Some(Voters::of(&self.group)).filter(|voters| voters.all.len() > 1)?.warning()
     }
 
@@ -105,7 +110,7 @@ impl MetaLog {
     /// # Errors
     /// The refusal of `apply`; `Unavailable` if this server does not lead or the outcome is
     /// unknown; `NoSpace` if the log is full.
-    pub async fn propose(&self, command: Command) -> Outcome {
+    pub(crate) async fn propose(&self, command: Command) -> Outcome {
         let level = self.level.get();
         let command = audit::carry(command, level);
         let logged = LogCommand::new(Bytes::from(command.encode(level)), Bytes::new());
@@ -126,7 +131,7 @@ impl MetaLog {
     ///
     /// # Errors
     /// `Unavailable` if this server does not lead.
-    pub async fn read<T>(&self, look: impl Fn(&MetaState) -> T) -> Result<T, Refusal> {
+    pub(crate) async fn read<T>(&self, look: impl Fn(&MetaState) -> T) -> Result<T, Refusal> {
         for _ in 0..READ_ROUNDS {
             let lease = self.lease().await.map_err(refuse)?;
             let seen = self.state.read(&look);
@@ -138,14 +143,14 @@ impl MetaLog {
     }
 
     /// The revision of the current state.
-    pub fn revision(&self) -> Revision {
+    pub(crate) fn revision(&self) -> Revision {
         // Read the index first: then the history is at least as new.
         let index = self.state.revision();
         Revision { history: self.state.read(MetaState::history), index }
     }
 
     /// Reads the local state, which may not be the newest. For schedulers and gauges.
-    pub fn peek<T>(&self, look: impl FnOnce(&MetaState) -> T) -> T {
+    pub(crate) fn peek<T>(&self, look: impl FnOnce(&MetaState) -> T) -> T {
         self.state.read(look)
     }
 }

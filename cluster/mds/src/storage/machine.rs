@@ -27,17 +27,17 @@ use std::time::Instant;
 
 /// The state that the services of this process read. Only [`Machine::apply`] changes it.
 #[derive(Clone, Debug, Default)]
-pub struct SharedState(Arc<RwLock<MetaState>>, Arc<AtomicU64>);
+pub(crate) struct SharedState(Arc<RwLock<MetaState>>, Arc<AtomicU64>);
 
 impl SharedState {
     /// Reads the state. `look` must be short, because commands wait meanwhile.
-    pub fn read<T>(&self, look: impl FnOnce(&MetaState) -> T) -> T {
+    pub(crate) fn read<T>(&self, look: impl FnOnce(&MetaState) -> T) -> T {
         look(&self.0.read().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Log index of the last command that the tables contain. Chunkservers and gateways that have
     /// seen it ignore answers from older states.
-    pub fn revision(&self) -> u64 {
+    pub(crate) fn revision(&self) -> u64 {
         self.1.load(Ordering::Acquire)
     }
 
@@ -51,7 +51,7 @@ impl SharedState {
 }
 
 /// The state machine of the metadata's raft group.
-pub struct Machine {
+pub(crate) struct Machine {
     state: SharedState,
     store: Arc<Store>,
     /// The log position of the tables.
@@ -66,7 +66,7 @@ impl Machine {
     ///
     /// # Errors
     /// If they can not be read, or have a level that this build does not know.
-    pub fn load(store: Arc<Store>, metrics: ApplyMetrics) -> io::Result<Self> {
+    pub(crate) fn load(store: Arc<Store>, metrics: ApplyMetrics) -> io::Result<Self> {
         let loaded = store.load()?;
         loaded.state.format_level().is_known().map_err(io::Error::other)?;
         let level = ClusterLevel::new(loaded.state.format_level());
@@ -83,17 +83,17 @@ impl Machine {
     }
 
     /// The state, for reading.
-    pub fn state(&self) -> SharedState {
+    pub(crate) fn state(&self) -> SharedState {
         self.state.clone()
     }
 
     /// The cluster's level, which decides the versions of everything that is written.
-    pub fn level(&self) -> ClusterLevel {
+    pub(crate) fn level(&self) -> ClusterLevel {
         self.level.clone()
     }
 
     /// The log position of the tables; `None` for a new directory.
-    pub fn applied(&self) -> Option<LogPosition> {
+    pub(crate) fn applied(&self) -> Option<LogPosition> {
         self.applied
     }
 

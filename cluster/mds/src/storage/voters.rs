@@ -18,18 +18,18 @@ const SILENT_AFTER: Duration = Duration::from_secs(1);
 const CAUGHT_UP: u64 = 128;
 
 /// Raft's name for a server.
-pub fn node_of(id: MemberId) -> NodeId {
+pub(crate) fn node_of(id: MemberId) -> NodeId {
     NodeId(id.0.into())
 }
 
 /// The server that raft means.
-pub fn member_of(node: NodeId) -> MemberId {
+pub(crate) fn member_of(node: NodeId) -> MemberId {
     MemberId(node.host().0)
 }
 
 /// A member of the raft group. Only the leader knows how far the others are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Voter {
+pub(crate) struct Voter {
     /// Whether it has a vote.
     pub votes: bool,
     /// Entries that it lacks; `None` while it awaits a snapshot.
@@ -40,7 +40,7 @@ pub struct Voter {
 
 impl Voter {
     /// Whether it answers, and has caught up.
-    pub fn is_ready(&self) -> bool {
+    pub(crate) fn is_ready(&self) -> bool {
         self.heard.is_some_and(|heard| heard < SILENT_AFTER)
             && self.behind.is_some_and(|behind| behind <= CAUGHT_UP)
     }
@@ -48,7 +48,7 @@ impl Voter {
 
 /// The raft group at one moment.
 #[derive(Clone, Debug)]
-pub struct Voters {
+pub(crate) struct Voters {
     /// This server.
     pub me: MemberId,
     /// All members.
@@ -59,7 +59,7 @@ pub struct Voters {
 
 /// What the leader does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub(crate) enum Step {
     /// Send the log to a new server.
     Teach(MemberId),
     /// Give votes to the first servers, and remove the second ones, in one change.
@@ -72,7 +72,7 @@ pub enum Step {
 
 impl Voters {
     /// Their numbers, for the metrics.
-    pub fn counts(&self) -> MemberMetrics {
+    pub(crate) fn counts(&self) -> MemberMetrics {
         MemberMetrics {
             voters: self.those(|voter| voter.votes).len(),
             answering: self.those(|voter| voter.votes && voter.is_ready()).len(),
@@ -81,7 +81,7 @@ impl Voters {
     }
 
     /// As this server sees them.
-    pub fn of(group: &Group) -> Self {
+    pub(crate) fn of(group: &Group) -> Self {
         let (progress, status) = (group.progress(), group.status());
         let end = status.last_log.map_or(0, |last| last.index);
         let voter = |node: &NodeId| {
@@ -107,12 +107,12 @@ impl Voters {
     }
 
     /// The servers for which `is_so` holds.
-    pub fn those(&self, is_so: impl Fn(&Voter) -> bool) -> BTreeSet<MemberId> {
+    pub(crate) fn those(&self, is_so: impl Fn(&Voter) -> bool) -> BTreeSet<MemberId> {
         self.all.iter().filter(|(_, voter)| is_so(voter)).map(|(id, _)| *id).collect()
     }
 
     /// The best server to lead after this one.
-    pub fn heir(&self, roster: &Roster) -> Option<MemberId> {
+    pub(crate) fn heir(&self, roster: &Roster) -> Option<MemberId> {
         let ready = &self.those(|voter| voter.votes && voter.is_ready()) - &leaving(roster);
         ready
             .into_iter()
@@ -132,7 +132,7 @@ impl Voters {
     }
 
     /// The next step that makes the group fit the roster.
-    pub fn step(&self, roster: &Roster) -> Option<Step> {
+    pub(crate) fn step(&self, roster: &Roster) -> Option<Step> {
         let leaving = leaving(roster);
         if !self.is_joint
             && let Some(id) = roster.servers.keys().find(|id| !self.all.contains_key(id))
@@ -154,7 +154,7 @@ impl Voters {
     ///
     /// # Errors
     /// `Precondition`, with the remedy.
-    pub fn may_leave(&self, roster: &Roster, id: MemberId) -> Result<(), Refusal> {
+    pub(crate) fn may_leave(&self, roster: &Roster, id: MemberId) -> Result<(), Refusal> {
         let leaving = &leaving(roster) | &BTreeSet::from([id]);
         self.wanted(&leaving).map(drop).ok_or_else(|| {
             Refusal::precondition(format!(
@@ -166,7 +166,7 @@ impl Voters {
     }
 
     /// What an operator should know, as the leader sees it.
-    pub fn warning(&self) -> Option<String> {
+    pub(crate) fn warning(&self) -> Option<String> {
         let votes = self.those(|voter| voter.votes).len();
         let ready = self.those(|voter| voter.votes && voter.is_ready()).len();
         let silent = self.those(|voter| !voter.is_ready());

@@ -69,7 +69,11 @@ impl Members {
     /// # Errors
     /// `Precondition` for the cluster's level, an older build, an address that others can not use,
     /// or too many servers.
-    pub async fn join(&self, context: &Context, peer_info: PeerInfo) -> Result<MemberId, Refusal> {
+    pub(crate) async fn join(
+        &self,
+        context: &Context,
+        peer_info: PeerInfo,
+    ) -> Result<MemberId, Refusal> {
         context.meta_log.peek(|state| state.require_managed("a second metadata server"))?;
         peer_info
             .newest_level
@@ -112,7 +116,7 @@ impl Members {
     ///
     /// # Errors
     /// `NotFound`; `Precondition` if the others can not go on without it.
-    pub async fn remove(&self, context: &Context, id: MemberId) -> Result<(), Refusal> {
+    pub(crate) async fn remove(&self, context: &Context, id: MemberId) -> Result<(), Refusal> {
         context.ensure_newest()?;
         let _one = self.changing.lock().await;
         let roster = self.roster();
@@ -135,7 +139,11 @@ impl Members {
     /// # Errors
     /// `Invalid` for a wrong key or value; `Precondition` for the cluster's level, or more replicas
     /// than zones.
-    pub async fn set(&self, context: &Context, changes: Settings) -> Result<Settings, Refusal> {
+    pub(crate) async fn set(
+        &self,
+        context: &Context,
+        changes: Settings,
+    ) -> Result<Settings, Refusal> {
         context.meta_log.peek(|state| state.require_managed("changing a setting"))?;
         context.may_decide().await?;
         let _one = self.changing.lock().await;
@@ -166,7 +174,7 @@ impl Members {
     ///
     /// # Errors
     /// `Precondition`, which names the others.
-    pub fn know_newest_level(&self) -> Result<(), Refusal> {
+    pub(crate) fn know_newest_level(&self) -> Result<(), Refusal> {
         let level = Level::newest();
         let knows = |id: &MemberId| {
             self.peer_infos().get(id).is_some_and(|(peer_info, came)| {
@@ -186,7 +194,7 @@ impl Members {
     }
 
     /// Makes the raft group fit the roster whenever this server leads, until the task is aborted.
-    pub async fn keep_voters(self: Arc<Self>) {
+    pub(crate) async fn keep_voters(self: Arc<Self>) {
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             let Ok(leadership) = self.leaderships.current().await else { continue };
@@ -241,7 +249,7 @@ impl Members {
 
     /// Sets the gauges and raft's thresholds, and hands over if the tables hang or a gateway does
     /// not reach this leader, until the task is aborted. Never waits for the disk.
-    pub async fn keep_watch(self: Arc<Self>) {
+    pub(crate) async fn keep_watch(self: Arc<Self>) {
         let mut backoff = Backoff::new(Instant::now());
         let mut stall = StallDetector::new(Instant::now());
         loop {
@@ -317,7 +325,7 @@ impl Members {
     }
 
     /// Lets one of these servers lead. Returns whether one could.
-    pub async fn hand_over_to(&self, wanted: &[MemberId]) -> bool {
+    pub(crate) async fn hand_over_to(&self, wanted: &[MemberId]) -> bool {
         let mut voters = Voters::of(&self.group);
         voters.all.retain(|id, _| wanted.contains(id));
         let Some(heir) = voters.heir(&self.roster()) else { return false };
@@ -325,7 +333,7 @@ impl Members {
     }
 
     /// Lets another server lead, if this one does and another one can.
-    pub async fn hand_over(&self) {
+    pub(crate) async fn hand_over(&self) {
         if self.group.status().role == Role::Leader
             && let Some(heir) = Voters::of(&self.group).heir(&self.roster())
         {

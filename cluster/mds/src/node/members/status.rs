@@ -13,7 +13,7 @@ const NO_LEADER: &str =
 
 /// The group.
 #[derive(Clone, Debug)]
-pub struct Overview {
+pub(crate) struct Overview {
     /// Raft's term.
     pub term: u64,
     /// The servers, by id.
@@ -24,7 +24,7 @@ pub struct Overview {
 
 /// One server.
 #[derive(Clone, Debug)]
-pub struct Server {
+pub(crate) struct Server {
     /// Its id.
     pub id: MemberId,
     /// `leader`, `follower` or `learner`.
@@ -41,7 +41,7 @@ pub struct Server {
 
 impl Members {
     /// What to tell a caller while this server does not lead.
-    pub fn why_not_leading(&self) -> &'static str {
+    pub(crate) fn why_not_leading(&self) -> &'static str {
         let status = self.group.status();
         if status.leader.is_some_and(|leader| leader != self.group.node())
             && self.group.is_in_touch()
@@ -53,7 +53,7 @@ impl Members {
     }
 
     /// The group, as this server sees it.
-    pub fn overview(&self, leads: bool) -> Overview {
+    pub(crate) fn overview(&self, leads: bool) -> Overview {
         let voters = Voters::of(&self.group);
 
         let server = |(id, address): (MemberId, SocketAddr)| {

@@ -20,7 +20,7 @@ const MAINTENANCE_MAX: Duration = Duration::from_hours(24);
 
 /// What an operator wants for some chunkservers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DiskAction {
+pub(crate) enum DiskAction {
     /// Move all replicas away.
     Drain,
     /// End drain and maintenance.
@@ -35,7 +35,7 @@ pub enum DiskAction {
 
 /// A chunkserver, and what is left on it.
 #[derive(Clone, Debug)]
-pub struct Disk {
+pub(crate) struct Disk {
     /// Its row.
     pub row: Chunkserver,
     /// Its host, see [`MetaState::hosts_by_chunkserver`].
@@ -52,7 +52,7 @@ pub struct Disk {
 
 /// Some chunkservers at one moment.
 #[derive(Clone, Debug)]
-pub struct Disks {
+pub(crate) struct Disks {
     /// Each of them.
     pub disks: Vec<Disk>,
     /// See [`View::is_complete`].
@@ -70,7 +70,11 @@ impl Cluster {
     ///
     /// # Errors
     /// `NotFound` if it names none.
-    pub async fn disks(&self, what: Option<&str>, within: Duration) -> Result<Disks, Refusal> {
+    pub(crate) async fn disks(
+        &self,
+        what: Option<&str>,
+        within: Duration,
+    ) -> Result<Disks, Refusal> {
         let look = |state: &MetaState| {
             let ids = match what {
                 Some(what) => select(state, what)?,
@@ -109,7 +113,7 @@ impl Cluster {
     /// # Errors
     /// `NotFound` if it names none; `Precondition` if the cluster can not spare them, or its level
     /// is too old; `Invalid` for a bad duration.
-    pub async fn execute(&self, action: DiskAction, what: &str) -> Result<Disks, Refusal> {
+    pub(crate) async fn execute(&self, action: DiskAction, what: &str) -> Result<Disks, Refusal> {
         self.context.may_decide().await?;
         let _deciding = self.plans.deciding.lock().await;
 
@@ -156,7 +160,7 @@ impl Cluster {
     ///
     /// # Errors
     /// `Unavailable`.
-    pub async fn balance_leaders(&self) -> Result<bool, Refusal> {
+    pub(crate) async fn balance_leaders(&self) -> Result<bool, Refusal> {
         self.context.may_decide().await?;
         let now = Instant::now();
         let view = self.context.meta_log.read(|state| self.view(state, now)).await?;

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 /// Heartbeat interval while a chunkserver waits for its copysets, or these for their leaders; also
 /// while it takes part in a change, which takes several heartbeats. Not during the copy: that may
 /// take hours, and the leader reports its end at once.
-pub const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long after its start a chunkserver may report so often. Copysets without a leader by then
 /// will not get one soon.
 const BUSY_LIMIT: Duration = Duration::from_secs(30);
@@ -31,7 +31,7 @@ const USAGE_WANTED_MIN: usize = 16;
 /// Identify the lists that a chunkserver has. They depend only on the content, so they outlast the
 /// metadata leader. 0: no list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Digests {
+pub(crate) struct Digests {
     /// Of the address book.
     pub book: u64,
     /// Of its assignments.
@@ -40,7 +40,7 @@ pub struct Digests {
 
 /// A change of members that a copyset's leader must make.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemberChange {
+pub(crate) struct MemberChange {
     /// The copyset.
     pub copyset: CopysetId,
     /// The new replicas.
@@ -51,7 +51,7 @@ pub struct MemberChange {
 
 /// A replica that the chunkserver should hold.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Assignment {
+pub(crate) struct Assignment {
     /// The copyset.
     pub copyset: CopysetId,
     /// The replica.
@@ -66,7 +66,7 @@ pub struct Assignment {
 
 /// The answer to a heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Orders {
+pub(crate) struct Orders {
     /// Time until the next report.
     pub interval: Duration,
     /// All chunkservers that have an address.
@@ -97,7 +97,7 @@ pub struct Orders {
 
 /// The orders for chunkserver `id`. `transfers` are the transfers of leadership in progress, each
 /// with its copyset and next leader.
-pub fn orders(
+pub(crate) fn orders(
     state: &MetaState,
     topology: &Topology,
     transfers: &BTreeMap<CopysetId, ChunkserverId>,

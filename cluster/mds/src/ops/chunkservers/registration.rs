@@ -23,7 +23,7 @@ pub(super) const DEFAULT_ZONE: &str = "default";
 
 /// The request of a chunkserver for its id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Registration {
+pub(crate) struct Registration {
     /// The uuid of its formatted directory.
     pub store_uuid: String,
     /// `host:port` of its wire listener.
@@ -50,7 +50,7 @@ pub struct Registration {
 /// `Invalid` for bad texts; `Precondition` for a build that is too old, or an address at which
 /// other hosts can not reach the caller; `Unavailable` while another chunkserver may use the
 /// address; `NoSpace` if there are too many chunkservers.
-pub fn admit(
+pub(crate) fn admit(
     state: &MetaState,
     topology: &Topology,
     asked: &Registration,
@@ -177,7 +177,7 @@ pub(super) fn ensure_address_free(
 
 /// The host from which a call comes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Caller {
+pub(crate) enum Caller {
     /// This host, or unknown.
     Here,
     /// From another host.
@@ -186,7 +186,7 @@ pub enum Caller {
 
 impl Caller {
     /// Determined from the two addresses of the connection.
-    pub fn of(remote: Option<SocketAddr>, local: Option<SocketAddr>) -> Self {
+    pub(crate) fn of(remote: Option<SocketAddr>, local: Option<SocketAddr>) -> Self {
         let ip = |address: SocketAddr| address.ip().to_canonical();
         match (remote.map(ip), local.map(ip)) {
             (Some(remote), Some(local)) if !remote.is_loopback() && remote != local => {

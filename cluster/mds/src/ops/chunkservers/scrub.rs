@@ -8,11 +8,11 @@ use spline_types::{ChunkserverId, VolumeId};
 use std::collections::BTreeMap;
 
 /// The least rate. With less, the check of a disk would take months.
-pub const RATE_MIN: u64 = 1 << 20;
+pub(crate) const RATE_MIN: u64 = 1 << 20;
 
 /// A check. The default is none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Check {
+pub(crate) struct Check {
     /// Higher for each later check.
     pub number: u64,
     /// Only this volume.
@@ -23,7 +23,7 @@ pub struct Check {
 
 /// How far a chunkserver has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Report {
+pub(crate) struct Report {
     /// The check that it was ordered last.
     pub check: Check,
     /// Bytes that were checked.
@@ -46,7 +46,7 @@ pub struct Report {
 
 /// What a chunkserver does about the last check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stage {
+pub(crate) enum Stage {
     /// It has not begun yet.
     Waiting,
     /// It is checking.
@@ -61,7 +61,7 @@ pub enum Stage {
 
 impl Stage {
     /// Its name in answers.
-    pub const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Waiting => "waiting",
             Self::Checking => "checking",
@@ -74,7 +74,7 @@ impl Stage {
 
 /// The last check, and the reports about it.
 #[derive(Debug, Default)]
-pub struct Scrubs {
+pub(crate) struct Scrubs {
     check: Check,
     /// `None` for a build that can not check.
     reports: BTreeMap<ChunkserverId, Option<Report>>,
@@ -82,17 +82,17 @@ pub struct Scrubs {
 
 impl Scrubs {
     /// The last check.
-    pub fn check(&self) -> Check {
+    pub(crate) fn check(&self) -> Check {
         self.check
     }
 
     /// Begins another check.
-    pub fn begin(&mut self, volume: Option<VolumeId>, rate: u64, now_ms: u64) {
+    pub(crate) fn begin(&mut self, volume: Option<VolumeId>, rate: u64, now_ms: u64) {
         self.check = Check { number: now_ms.max(self.check.number + 1), volume, rate };
     }
 
     /// Stores what a chunkserver reports.
-    pub fn report(&mut self, id: ChunkserverId, report: Option<Report>) {
+    pub(crate) fn report(&mut self, id: ChunkserverId, report: Option<Report>) {
         if let Some(Report { check, .. }) = report
             && check.number > self.check.number
         {
@@ -106,12 +106,12 @@ impl Scrubs {
     }
 
     /// The check that a chunkserver should make, if any.
-    pub fn order(&self, id: ChunkserverId) -> Option<Check> {
+    pub(crate) fn order(&self, id: ChunkserverId) -> Option<Check> {
         (self.check.number > 0 && !self.is_done(id)).then_some(self.check)
     }
 
     /// What a chunkserver has done for the last check.
-    pub fn stage(&self, id: ChunkserverId, is_up: bool) -> (Stage, Report) {
+    pub(crate) fn stage(&self, id: ChunkserverId, is_up: bool) -> (Stage, Report) {
         let known = self.reports.get(&id);
         let report = known
             .copied()

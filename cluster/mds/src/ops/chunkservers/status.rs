@@ -35,7 +35,7 @@ pub(super) struct Watch {
 }
 
 /// The cluster as operators see it.
-pub struct Status {
+pub(crate) struct Status {
     /// The cluster's id.
     pub cluster: String,
     /// Its level.
@@ -53,7 +53,7 @@ pub struct Status {
 }
 
 /// A chunkserver as operators see it.
-pub struct ServerStatus {
+pub(crate) struct ServerStatus {
     /// Its row.
     pub row: Chunkserver,
     /// Its host, see [`MetaState::hosts_by_chunkserver`].
@@ -76,7 +76,7 @@ pub struct ServerStatus {
 
 /// What is still to be copied.
 #[derive(Clone, Copy, Default)]
-pub struct RemainingCopy {
+pub(crate) struct RemainingCopy {
     /// Bytes.
     pub bytes: u64,
     /// The time that they take, if the speed is known.
@@ -136,7 +136,7 @@ impl Cluster {
     ///
     /// # Errors
     /// `Unavailable` if this server does not lead.
-    pub async fn status(&self) -> Result<Status, Refusal> {
+    pub(crate) async fn status(&self) -> Result<Status, Refusal> {
         // Only the lead is proven: in a large cluster, the look may take longer than the lease
         // lasts.
         self.context.meta_log.read(|_| ()).await?;

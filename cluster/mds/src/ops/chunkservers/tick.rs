@@ -34,7 +34,7 @@ impl Plans {
 
 impl Cluster {
     /// Runs the schedulers once and starts the operators that they plan. Also sets the gauges.
-    pub async fn tick(&self) {
+    pub(crate) async fn tick(&self) {
         self.watch(Instant::now());
         if self.context.ensure_newest().is_err()
             || self.context.meta_log.peek(MetaState::is_recovering)

@@ -24,7 +24,7 @@ impl Cluster {
     /// # Errors
     /// `Precondition` while a chunkserver, or a gateway with an open volume, may be too old.
     /// `Unavailable` for some seconds after a start.
-    pub async fn raise_level(&self, force: bool) -> Result<(Level, Level), Refusal> {
+    pub(crate) async fn raise_level(&self, force: bool) -> Result<(Level, Level), Refusal> {
         let level = self.context.meta_log.read(MetaState::level).await?;
         if level >= Level::newest() {
             return Ok((level, level));

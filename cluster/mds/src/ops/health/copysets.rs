@@ -179,7 +179,7 @@ fn warn_of_shared_hosts(condition: &mut Condition, scene: &Scene, survey: &Surve
 impl Condition {
     /// Adds to the warning about last replicas which volumes they hold. That reads all segments, so
     /// it is done only when a person asks.
-    pub fn name_volumes(&mut self, state: &MetaState, survey: &Survey) {
+    pub(crate) fn name_volumes(&mut self, state: &MetaState, survey: &Survey) {
         let Some(warning) = self.warnings.iter_mut().find(|warning| warning.kind == "last_replica")
         else {
             return;

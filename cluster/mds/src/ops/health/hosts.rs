@@ -9,7 +9,7 @@ use std::time::Duration;
 
 impl Condition {
     /// Adds the warnings of hosts.
-    pub fn warn_of_hosts(&mut self, view: &View, now_ms: u64) {
+    pub(crate) fn warn_of_hosts(&mut self, view: &View, now_ms: u64) {
         let own = &view.reports.own;
         // No other host can reach such a cluster.
         if own.host.is_none() && own.address.is_none_or(|address| address.ip().is_loopback()) {

@@ -116,7 +116,12 @@ fn is_slow(scene: &Scene, id: ChunkserverId) -> bool {
 impl Condition {
     /// Adds the gateways that have stopped renewing their leases. Nobody can tell whether their
     /// guests wait, or have died with them.
-    pub fn warn_of_silent_gateways(&mut self, state: &MetaState, leases: &Leases, now: Instant) {
+    pub(crate) fn warn_of_silent_gateways(
+        &mut self,
+        state: &MetaState,
+        leases: &Leases,
+        now: Instant,
+    ) {
         let mut silent = BTreeMap::<_, (Duration, Vec<_>)>::new();
         for (id, epoch, time) in leases.lapsed(now) {
             let volume = state.volume(id).filter(|volume| volume.epoch == epoch);

@@ -57,7 +57,7 @@ impl Trouble {
 
 /// The health of a copyset.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Health {
+pub(crate) struct Health {
     /// The copyset.
     pub id: CopysetId,
     /// `healthy` (a leader, and every member takes part and keeps up), `degraded` (a leader and a
@@ -139,7 +139,7 @@ impl Health {
     }
 
     /// The problems, for people; empty if there are none.
-    pub fn reason(&self) -> String {
+    pub(crate) fn reason(&self) -> String {
         let mut wrong = Vec::from_iter(self.lacks_leader.then(|| "no leader".to_owned()));
         wrong.extend(
             self.troubles.iter().take(REASONS_MAX).map(|(member, trouble)| trouble.text(*member)),
@@ -189,7 +189,7 @@ fn trouble(
 
 /// The part that a chunkserver has in the copysets.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Share {
+pub(crate) struct Share {
     /// Copysets of which it is a member.
     pub replicas: u32,
     /// Copysets that it leads.
@@ -200,7 +200,7 @@ pub struct Share {
 
 /// All copysets at one moment.
 #[derive(Debug, Default)]
-pub struct Survey {
+pub(crate) struct Survey {
     /// The health of each, by id.
     pub copysets: Vec<Health>,
     /// The chunkservers that have members.
@@ -222,7 +222,7 @@ pub struct Survey {
 
 impl Survey {
     /// Looks at each copyset once.
-    pub fn of(scene: &Scene) -> Self {
+    pub(crate) fn of(scene: &Scene) -> Self {
         let (mut survey, hosts) = (Self::default(), scene.state.hosts_by_chunkserver());
         for (id, copyset) in scene.state.copysets() {
             let health = Health::of(scene, id, copyset);
@@ -235,7 +235,7 @@ impl Survey {
     }
 
     /// How many copysets are so.
-    pub fn count(&self, is_so: impl Fn(&Health) -> bool) -> usize {
+    pub(crate) fn count(&self, is_so: impl Fn(&Health) -> bool) -> usize {
         self.copysets.iter().filter(|health| is_so(health)).count()
     }
 

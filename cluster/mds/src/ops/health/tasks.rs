@@ -14,7 +14,7 @@ const FAILURES_TOLD: u32 = 3;
 
 impl Condition {
     /// Adds what is wrong with the task table.
-    pub fn warn_of_tasks(&mut self, state: &MetaState, lacks_worker: bool) {
+    pub(crate) fn warn_of_tasks(&mut self, state: &MetaState, lacks_worker: bool) {
         if lacks_worker {
             self.warn_of_no_worker(state);
         }
@@ -117,7 +117,7 @@ impl Condition {
     }
 
     /// Adds what stands still, before it has failed often enough for [`Self::warn_of_tasks`].
-    pub fn warn_of_stalls(
+    pub(crate) fn warn_of_stalls(
         &mut self,
         state: &MetaState,
         worker_registry: &WorkerRegistry,

@@ -13,7 +13,7 @@ const WINDOW_MIN: Duration = Duration::from_secs(3);
 
 /// What replicas are copied for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Goal {
+pub(crate) enum Goal {
     /// All copysets have their replicas again.
     Rebuild,
     /// This chunkserver is empty.
@@ -22,11 +22,11 @@ pub enum Goal {
 
 /// The bytes that were left for each goal during the last minute.
 #[derive(Debug, Default)]
-pub struct Speeds(BTreeMap<Goal, VecDeque<(Instant, u64)>>);
+pub(crate) struct Speeds(BTreeMap<Goal, VecDeque<(Instant, u64)>>);
 
 impl Speeds {
     /// Notes what is left now. Other goals are reached or given up.
-    pub fn note(&mut self, left: &BTreeMap<Goal, u64>, now: Instant) {
+    pub(crate) fn note(&mut self, left: &BTreeMap<Goal, u64>, now: Instant) {
         self.0.retain(|goal, _| left.contains_key(goal));
         for (goal, bytes) in left {
             let samples = self.0.entry(*goal).or_default();
@@ -40,7 +40,7 @@ impl Speeds {
     }
 
     /// The time that `bytes` take; `None` if nothing was copied lately, or it is too early to tell.
-    pub fn time_for(&self, goal: Goal, bytes: u64) -> Option<Duration> {
+    pub(crate) fn time_for(&self, goal: Goal, bytes: u64) -> Option<Duration> {
         let samples = self.0.get(&goal)?;
         let span = samples.back()?.0.saturating_duration_since(samples.front()?.0);
         // A rise is further work, such as another lost disk, and does not undo what was copied.

@@ -8,13 +8,13 @@ use std::collections::BTreeSet;
 
 /// The warnings that were logged and still hold: their kinds and subjects.
 #[derive(Debug, Default)]
-pub struct LoggedWarnings {
+pub(crate) struct LoggedWarnings {
     warnings: BTreeSet<(&'static str, String)>,
 }
 
 /// A change to log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub(crate) enum Change {
     /// A new warning.
     Worse(Warning, Writes),
     /// No warning of this kind holds any more.
@@ -23,7 +23,7 @@ pub enum Change {
 
 impl LoggedWarnings {
     /// The changes since the last call.
-    pub fn changes(&mut self, condition: &Condition) -> Vec<Change> {
+    pub(crate) fn changes(&mut self, condition: &Condition) -> Vec<Change> {
         let writes = condition.writes;
         let key = |warning: &Warning| (warning.kind, warning.subject.clone());
         let before =
@@ -94,7 +94,7 @@ fn remedied(kind: &str) -> &str {
 
 impl Change {
     /// Logs the change.
-    pub fn log(&self) {
+    pub(crate) fn log(&self) {
         match self {
             Self::Worse(Warning { kind, text, .. }, writes) => {
                 tracing::warn!(warning = kind, writes = writes.name(), "{text}");

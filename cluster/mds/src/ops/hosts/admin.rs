@@ -22,7 +22,7 @@ const NETWORKS_MAX: usize = 64;
 const SPREAD_LIMIT: Duration = Duration::from_secs(5);
 
 /// A host that may join.
-pub struct Invitee {
+pub(crate) struct Invitee {
     /// Its name.
     pub host: HostName,
     /// What it joins with.
@@ -35,14 +35,14 @@ pub struct Invitee {
 
 impl Context {
     /// Looks at the register and the reports.
-    pub fn view<T>(&self, look: impl FnOnce(&View) -> T) -> T {
+    pub(crate) fn view<T>(&self, look: impl FnOnce(&View) -> T) -> T {
         self.meta_log
             .peek(|state| look(&View { state, reports: &self.reports(), now: Instant::now() }))
     }
 
     /// Waits until all servers follow the present policy, so that the answer to a change means that
     /// it is in force. Returns those that have not confirmed it in time, or never can.
-    pub async fn spread_policy(&self) -> Vec<String> {
+    pub(crate) async fn spread_policy(&self) -> Vec<String> {
         let (revision, end) =
             (self.meta_log.peek(|state| state.register().revision), Instant::now() + SPREAD_LIMIT);
         self.settle().await;
@@ -97,7 +97,7 @@ impl Hosts {
     /// # Errors
     /// `Precondition` if nobody could join: the cluster has no authority, or this server lacks its
     /// key or a certificate.
-    pub async fn add(
+    pub(crate) async fn add(
         &self,
         context: &Context,
         names: Vec<HostName>,
@@ -173,7 +173,7 @@ impl Hosts {
     /// # Errors
     /// `NotFound`; `Precondition` for the leader's host, and without `force` for that of another
     /// metadata server.
-    pub async fn remove(
+    pub(crate) async fn remove(
         &self,
         context: &Context,
         name: HostName,
@@ -214,7 +214,7 @@ impl Hosts {
     ///
     /// # Errors
     /// `NotFound`; `Precondition` without the authority's key.
-    pub async fn order_renewal(
+    pub(crate) async fn order_renewal(
         &self,
         context: &Context,
         mut names: Vec<HostName>,
@@ -232,7 +232,7 @@ impl Hosts {
     ///
     /// # Errors
     /// `NotFound` for the host or an id.
-    pub async fn give(
+    pub(crate) async fn give(
         &self,
         context: &Context,
         host: HostName,
@@ -254,7 +254,7 @@ impl Hosts {
     ///
     /// # Errors
     /// Without `force`: `Precondition`, which names those who still need it.
-    pub async fn close(&self, context: &Context, force: bool) -> Result<(), Refusal> {
+    pub(crate) async fn close(&self, context: &Context, force: bool) -> Result<(), Refusal> {
         self.prepare(context).await?;
         if !force && context.meta_log.peek(|state| state.register().plain.is_open()) {
             context.settle().await;
@@ -275,7 +275,7 @@ impl Hosts {
     ///
     /// # Errors
     /// `Invalid` for too many networks.
-    pub async fn open(
+    pub(crate) async fn open(
         &self,
         context: &Context,
         networks: Vec<Network>,
@@ -315,7 +315,7 @@ impl Hosts {
     ///
     /// # Errors
     /// `Internal` if the key can not be written.
-    pub async fn replace(&self, context: &Context) -> Result<(), Refusal> {
+    pub(crate) async fn replace(&self, context: &Context) -> Result<(), Refusal> {
         self.prepare(context).await?;
         let one = self.making.lock().await;
         if context.meta_log.peek(|state| state.register().phase().is_none())

@@ -51,7 +51,7 @@ impl Hosts {
     ///
     /// # Errors
     /// If a new cluster can not be closed.
-    pub async fn start(&self) -> Result<(), Refusal> {
+    pub(crate) async fn start(&self) -> Result<(), Refusal> {
         self.apply_policy();
         if self.members.is_alone()
             && self.leaderships.meta_log.peek(|state| state.members().is_empty())
@@ -73,7 +73,7 @@ impl Hosts {
     }
 
     /// Does the jobs until the task is aborted.
-    pub async fn keep(self: Arc<Self>) {
+    pub(crate) async fn keep(self: Arc<Self>) {
         // Apart from the others, because they may wait for a leader, which only the newest policy
         // may let in.
         let applying = async {
@@ -176,7 +176,7 @@ impl Hosts {
     ///
     /// # Errors
     /// `Precondition` below the level that has an authority.
-    pub async fn prepare(&self, context: &Context) -> Result<(), Refusal> {
+    pub(crate) async fn prepare(&self, context: &Context) -> Result<(), Refusal> {
         let _one = self.making.lock().await;
         context.reports().own.address = Some(self.address);
         if context

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 /// What a host gets.
-pub struct CertificateGrant {
+pub(crate) struct CertificateGrant {
     /// What the certificate says.
     pub host: Host,
     /// The certificate.
@@ -58,7 +58,7 @@ impl Hosts {
     /// # Errors
     /// `Denied` for the token; `NoSpace` if too many are tried; `Unavailable` without the
     /// authority's key.
-    pub async fn join(
+    pub(crate) async fn join(
         &self,
         context: &Context,
         token: &Token,
@@ -105,7 +105,7 @@ impl Hosts {
     /// # Errors
     /// `Precondition` if that is not due; `Unavailable` without the authority's key, or during the
     /// inventory of a restore.
-    pub async fn renew(
+    pub(crate) async fn renew(
         &self,
         context: &Context,
         name: HostName,

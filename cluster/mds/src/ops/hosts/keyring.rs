@@ -15,14 +15,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Name of the file.
-pub const FILE: &str = "authority.key";
+pub(crate) const FILE: &str = "authority.key";
 /// Its name while it is written.
 pub(crate) const UNFINISHED: &str = "authority.key.new";
 /// Its versions. Builds from before the file ignore it.
 const VERSIONS: Versions = Versions::new(&[(1, Level::FIRST)]);
 
 /// Authorities with their keys.
-pub type Keys = BTreeMap<Fingerprint, Arc<Authority>>;
+pub(crate) type Keys = BTreeMap<Fingerprint, Arc<Authority>>;
 
 #[derive(Serialize, Deserialize)]
 struct Written {
@@ -31,7 +31,7 @@ struct Written {
 }
 
 /// The content of a key file.
-pub fn encode(keys: &Keys) -> Vec<u8> {
+pub(crate) fn encode(keys: &Keys) -> Vec<u8> {
     let authorities = keys.values().map(|authority| authority.encode()).collect();
     serde_json::to_vec(&Written { format: VERSIONS.at(Level::FIRST), authorities })
         .expect("texts can be written")
@@ -50,7 +50,7 @@ fn decode(bytes: &[u8]) -> anyhow::Result<Keys> {
 }
 
 /// An authority as [`Keys`] has it.
-pub fn entry(authority: Authority) -> (Fingerprint, Arc<Authority>) {
+pub(crate) fn entry(authority: Authority) -> (Fingerprint, Arc<Authority>) {
     (authority.fingerprint(), Arc::new(authority))
 }
 
@@ -58,7 +58,7 @@ pub fn entry(authority: Authority) -> (Fingerprint, Arc<Authority>) {
 ///
 /// # Errors
 /// If it can not be read, is damaged, or of an unknown version.
-pub fn read(path: &Path) -> anyhow::Result<Keys> {
+pub(crate) fn read(path: &Path) -> anyhow::Result<Keys> {
     let keys = match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Keys::new()),
         bytes => bytes.map_err(anyhow::Error::new).and_then(|bytes| decode(&bytes)),
@@ -81,7 +81,7 @@ pub(crate) fn write(dir: &Path, keys: &Keys) -> io::Result<()> {
 }
 
 /// The keys of a running server.
-pub struct Keyring {
+pub(crate) struct Keyring {
     dir: PathBuf,
     keys: Mutex<Keys>,
     writing: Arc<tokio::sync::Mutex<()>>,
@@ -89,7 +89,7 @@ pub struct Keyring {
 
 impl Keyring {
     /// Reads the file. A server runs without keys if that fails, because guests do not need them.
-    pub fn open(dir: &Path) -> Self {
+    pub(crate) fn open(dir: &Path) -> Self {
         let keys = read(&dir.join(FILE))
             .inspect_err(|error| tracing::warn!("{error:#}"))
             .unwrap_or_default();
@@ -97,12 +97,12 @@ impl Keyring {
     }
 
     /// Locks the keys.
-    pub fn keys(&self) -> MutexGuard<'_, Keys> {
+    pub(crate) fn keys(&self) -> MutexGuard<'_, Keys> {
         self.keys.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// One authority.
-    pub fn get(&self, authority: Fingerprint) -> Option<Arc<Authority>> {
+    pub(crate) fn get(&self, authority: Fingerprint) -> Option<Arc<Authority>> {
         self.keys().get(&authority).cloned()
     }
 

@@ -17,7 +17,7 @@ const GENERATION_MAX: u64 = 1 << 48;
 const OWNERS_MAX: usize = 50_000;
 
 /// The policy.
-pub fn of(state: &MetaState) -> Policy {
+pub(crate) fn of(state: &MetaState) -> Policy {
     let register = state.register();
     let until = register.plain.until_ms.map(|until| until.div_ceil(1000));
     let workers = register.joined().filter(|(_, row)| row.roles.contains(&Role::Worker));
@@ -41,7 +41,7 @@ pub fn of(state: &MetaState) -> Policy {
 
 /// What restored metadata takes from the policy of a chunkserver. `None` if that is of another
 /// cluster.
-pub fn later(state: &MetaState, kept: &Policy) -> Option<Later> {
+pub(crate) fn later(state: &MetaState, kept: &Policy) -> Option<Later> {
     let mut later = Later::of(kept);
     later.lowest.retain(|_, lowest| lowest.get() < GENERATION_MAX);
     // Also ids that the backup does not know: without a host they are refused, and the inventory

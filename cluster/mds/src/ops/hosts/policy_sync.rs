@@ -16,7 +16,7 @@ const SKIP_MAX: u64 = 1 << 44;
 
 /// What a process should do.
 #[derive(Debug, Default)]
-pub struct Orders {
+pub(crate) struct Orders {
     /// Apply this.
     pub policy: Option<Policy>,
     /// Renew the host's key.
@@ -78,7 +78,7 @@ impl Hosts {
     ///
     /// # Errors
     /// `Unavailable`.
-    pub async fn follow(
+    pub(crate) async fn follow(
         &self,
         context: &Context,
         who: &Who,

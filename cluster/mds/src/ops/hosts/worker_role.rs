@@ -36,7 +36,7 @@ pub(super) fn check_roles(state: &MetaState, roles: &Roles) -> Result<(), Refusa
 ///
 /// # Errors
 /// `Precondition`, which names the workers that are too old.
-pub fn require_newest(context: &Context) -> Result<(), Refusal> {
+pub(crate) fn require_newest(context: &Context) -> Result<(), Refusal> {
     if context.meta_log.peek(MetaState::level) >= Level::newest() {
         return Ok(());
     }
@@ -66,7 +66,7 @@ pub(super) fn too_old(living: &[&Worker]) -> Vec<String> {
 impl Hosts {
     /// Makes `worker` a role of its own now, after the level was raised. If this fails, the
     /// leader's jobs do it.
-    pub async fn introduce_worker_role(&self, context: &Context) {
+    pub(crate) async fn introduce_worker_role(&self, context: &Context) {
         if context.view(|view| is_due(view.state) && view.worker_role().is_none()) {
             context.settle().await;
         }

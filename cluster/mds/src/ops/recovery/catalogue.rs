@@ -24,7 +24,7 @@ const PAUSE: (u64, u64) = (5, 60);
 ///
 /// # Errors
 /// `Unavailable`, also from an old copy. `Internal` if the tables can not be read.
-pub async fn backup(context: &Context) -> Result<Vec<u8>, Refusal> {
+pub(crate) async fn backup(context: &Context) -> Result<Vec<u8>, Refusal> {
     // An old copy must not replace a good backup.
     context.may_decide().await?;
     if context.meta_log.peek(MetaState::copyset_count) == 0 {
@@ -40,7 +40,7 @@ pub async fn backup(context: &Context) -> Result<Vec<u8>, Refusal> {
 ///
 /// # Errors
 /// As [`backup`].
-pub async fn newer(
+pub(crate) async fn newer(
     context: &Context,
     id: ChunkserverId,
     kept: Revision,

@@ -21,7 +21,7 @@ impl Sessions {
     /// `Fenced` if a third gateway had a session since `seen`; `Precondition` below level 3, or if
     /// the volume is closed and another gateway waits; `Unavailable` during a rollback; `Replaced`,
     /// `NotFound` and `Invalid` as for an open.
-    pub async fn wait(
+    pub(crate) async fn wait(
         &self,
         name: &VolumeName,
         gateway: &Gateway,
@@ -50,7 +50,7 @@ impl Sessions {
     ///
     /// # Errors
     /// As [`Sessions::wait`].
-    pub async fn take_over(
+    pub(crate) async fn take_over(
         &self,
         name: &VolumeName,
         gateway: &Gateway,

@@ -90,7 +90,7 @@ impl Snapshots {
 
     /// Records the orders that a chunkserver reports as done, and returns the next ones for the
     /// copysets that it leads.
-    pub async fn exchange(
+    pub(crate) async fn exchange(
         &self,
         led: &[CopysetId],
         done: Vec<(CopysetId, VolumeId, Order)>,

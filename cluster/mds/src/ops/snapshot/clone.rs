@@ -31,7 +31,7 @@ impl Snapshots {
     /// # Errors
     /// `Exists` if the name belongs to something else; `Precondition` for too many layers;
     /// `Invalid`; `NotFound`; those of a cut.
-    pub async fn create_clone(
+    pub(crate) async fn create_clone(
         &self,
         of: &VolumeName,
         name: &VolumeName,
@@ -93,7 +93,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// As for any new segment.
-    pub fn place(&self, segments: &SegmentSet) -> Result<Vec<Stripe>, Refusal> {
+    pub(crate) fn place(&self, segments: &SegmentSet) -> Result<Vec<Stripe>, Refusal> {
         let (count, needed) =
             (segments.iter().take(PLACES_MAX).count(), self.context.config.chunkservers_needed());
         let placed = self.context.meta_log.peek(|state| {

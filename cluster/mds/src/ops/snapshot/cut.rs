@@ -35,7 +35,7 @@ const FOLLOW_LIMIT: Duration = Duration::from_secs(1);
 
 /// Who wants a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Origin {
+pub(crate) enum Origin {
     /// A user.
     Manual,
     /// A schedule, which will also delete it.
@@ -46,7 +46,7 @@ pub enum Origin {
 
 /// Snapshots of one point.
 #[derive(Clone, Debug)]
-pub struct Cut {
+pub(crate) struct Cut {
     /// In the order of the request.
     pub ids: Vec<SnapshotId>,
     /// They were there before the call.
@@ -87,7 +87,7 @@ impl Snapshots {
     /// # Errors
     /// `Exists` if only some exist; `InUse` for a silent gateway or a rollback; `NoSpace` at a
     /// limit; `NotFound`; `Invalid`.
-    pub async fn cut(
+    pub(crate) async fn cut(
         &self,
         names: &[VolumeName],
         origin: Origin,
@@ -289,7 +289,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// `Unavailable` from an old copy.
-    pub async fn follow(&self, sessions: &[SessionEra]) -> Result<Vec<SessionEra>, Refusal> {
+    pub(crate) async fn follow(&self, sessions: &[SessionEra]) -> Result<Vec<SessionEra>, Refusal> {
         self.context.ensure_newest()?;
         let until = Instant::now() + FOLLOW_LIMIT;
         let mut listener =

@@ -18,7 +18,7 @@ const NEWS_MAX: usize = 512;
 /// Whether a gateway holds back the answers of a volume, for the cut that began its era. In the
 /// order of time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Hold {
+pub(crate) enum Hold {
     /// It does not.
     None,
     /// It does, since before the cut.
@@ -31,7 +31,7 @@ pub enum Hold {
 
 /// A session as it is, or as it is to be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SessionEra {
+pub(crate) struct SessionEra {
     /// The volume.
     pub volume: VolumeId,
     /// The session.

@@ -15,7 +15,7 @@ const PAGE_ROWS: usize = 2000;
 
 /// A snapshot with the information that is shown to users.
 #[derive(Clone, Debug)]
-pub struct SnapshotInfo {
+pub(crate) struct SnapshotInfo {
     /// Its id.
     pub id: SnapshotId,
     /// The name that its volume has, or had last.
@@ -28,7 +28,7 @@ pub struct SnapshotInfo {
 
 impl SnapshotInfo {
     /// Completes a row.
-    pub fn of(state: &MetaState, id: SnapshotId, row: &Snapshot) -> Self {
+    pub(crate) fn of(state: &MetaState, id: SnapshotId, row: &Snapshot) -> Self {
         let volume =
             state.owner(id.volume).map(|volume| volume.name.to_string()).unwrap_or_default();
         Self {
@@ -45,7 +45,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// `NotFound`.
-    pub async fn get(&self, id: SnapshotId) -> Result<SnapshotInfo, Refusal> {
+    pub(crate) async fn get(&self, id: SnapshotId) -> Result<SnapshotInfo, Refusal> {
         self.context
             .meta_log
             .read(|state| Ok(SnapshotInfo::of(state, id, state.snapshots().ready(id)?)))
@@ -57,7 +57,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// `NotFound`.
-    pub async fn list(
+    pub(crate) async fn list(
         &self,
         volume: Option<&VolumeName>,
         hidden: bool,
@@ -92,7 +92,10 @@ impl Snapshots {
     ///
     /// # Errors
     /// `NotFound`.
-    pub async fn children(&self, name: &VolumeName) -> Result<BTreeSet<VolumeName>, Refusal> {
+    pub(crate) async fn children(
+        &self,
+        name: &VolumeName,
+    ) -> Result<BTreeSet<VolumeName>, Refusal> {
         let names = |state: &MetaState| {
             let layers = match name.snapshot() {
                 Some(_) => vec![state.snapshot_named(name).map(|(id, _)| id..=id)?],

@@ -14,7 +14,7 @@ const LEASES_MAX: usize = crate::ops::volume::VOLUMES_MAX;
 
 /// Who has a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reader {
+pub(crate) enum Reader {
     /// The call that has cut a hidden snapshot, until its clone or task is logged.
     Cutter,
     /// A client, by the number that it has drawn.

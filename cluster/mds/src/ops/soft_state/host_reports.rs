@@ -14,11 +14,11 @@ const LIVE: Duration = Duration::from_secs(5);
 /// After so long, a new leader has heard every process that runs.
 const SETTLE: Duration = Duration::from_secs(3);
 /// How long plain text and old certificates are remembered.
-pub const MEMORY: Duration = Duration::from_secs(600);
+pub(crate) const MEMORY: Duration = Duration::from_secs(600);
 /// Most processes: the chunkservers of the largest cluster, and as many others.
 const PROCESSES_MAX: usize = 20_000;
 /// Most sightings of each kind. An operator reads only the first ones.
-pub const SIGHTINGS_MAX: usize = 4096;
+pub(crate) const SIGHTINGS_MAX: usize = 4096;
 /// Tokens that are checked in a second.
 const TOKENS_PER_SECOND: usize = 10;
 /// So many of them may come from one address, so that one stranger does not keep all hosts out.
@@ -26,7 +26,7 @@ const TOKENS_PER_ADDRESS: usize = 5;
 
 /// A server process.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Process {
+pub(crate) struct Process {
     /// Where it calls from; `None`: this host.
     pub from: Option<IpAddr>,
     /// `gateway`, `chunkserver`, `worker` or `mds`.
@@ -37,7 +37,7 @@ pub struct Process {
 
 /// The certificate that a process shows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HostCertificate {
+pub(crate) struct HostCertificate {
     /// Its host.
     pub host: HostName,
     /// Its generation.
@@ -48,7 +48,7 @@ pub struct HostCertificate {
 
 /// What a process says of itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report {
+pub(crate) struct Report {
     /// Which process it is.
     pub process: Process,
     /// The kernel's name of its host.
@@ -62,11 +62,11 @@ pub struct Report {
 }
 
 /// A certificate that nobody should have, and where it was shown.
-pub type Suspect = (HostName, Generation, IpAddr);
+pub(crate) type Suspect = (HostName, Generation, IpAddr);
 
 /// What the leader knows of itself and the other metadata servers.
 #[derive(Clone, Debug, Default)]
-pub struct OwnStatus {
+pub(crate) struct OwnStatus {
     /// Where others reach it.
     pub address: Option<SocketAddr>,
     /// Its host, if it has a good certificate.
@@ -83,7 +83,7 @@ pub struct OwnStatus {
 
 /// All reports.
 #[derive(Debug)]
-pub struct Reports {
+pub(crate) struct Reports {
     since: Instant,
     /// The host is part of the key, because hosts may share an address.
     processes: BTreeMap<(Process, Option<HostName>), (Report, Instant)>,
@@ -105,12 +105,12 @@ pub struct Reports {
 
 impl Process {
     /// Whether it is a worker.
-    pub fn is_worker(&self) -> bool {
+    pub(crate) fn is_worker(&self) -> bool {
         self.kind == "worker"
     }
 
     /// The addresses of its host that other hosts see.
-    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
         self.from.into_iter().chain(self.listen.map(|listen| listen.ip())).filter_map(outward)
     }
 }
@@ -123,7 +123,7 @@ impl std::fmt::Display for Process {
 }
 
 /// The address, unless it means something else on each host.
-pub fn outward(address: IpAddr) -> Option<IpAddr> {
+pub(crate) fn outward(address: IpAddr) -> Option<IpAddr> {
     Some(address.to_canonical())
         .filter(|address| !address.is_loopback() && !address.is_unspecified())
 }
@@ -137,7 +137,7 @@ fn sight<K: Ord>(all: &mut BTreeMap<K, Instant>, key: K, at: Instant) {
 
 impl Reports {
     /// Nothing was heard yet.
-    pub fn new(now: Instant) -> Self {
+    pub(crate) fn new(now: Instant) -> Self {
         let (processes, plain, suspects, misplaced, used, own, tokens) = Default::default();
         Self {
             since: now,
@@ -153,12 +153,12 @@ impl Reports {
     }
 
     /// How long it takes until every running process was heard.
-    pub fn unsettled_for(&self, now: Instant) -> Duration {
+    pub(crate) fn unsettled_for(&self, now: Instant) -> Duration {
         (self.since + SETTLE).saturating_duration_since(now)
     }
 
     /// Takes a report.
-    pub fn note(&mut self, report: Report, now: Instant) {
+    pub(crate) fn note(&mut self, report: Report, now: Instant) {
         let host = report.shown.as_ref().map(|shown| shown.host.clone());
         if let (None, Some(from)) = (&host, report.process.from) {
             self.note_plain(from, now);
@@ -171,24 +171,24 @@ impl Reports {
     }
 
     /// Notes that another host spoke plain text.
-    pub fn note_plain(&mut self, address: IpAddr, at: Instant) {
+    pub(crate) fn note_plain(&mut self, address: IpAddr, at: Instant) {
         if let Some(address) = outward(address) {
             sight(&mut self.plain, address, at);
         }
     }
 
     /// Notes a certificate that is too old, or that the cluster has not issued.
-    pub fn note_suspect(&mut self, suspect: Suspect, at: Instant) {
+    pub(crate) fn note_suspect(&mut self, suspect: Suspect, at: Instant) {
         sight(&mut self.suspects, suspect, at);
     }
 
     /// Notes that a host spoke for the chunkserver of another one.
-    pub fn note_misplaced(&mut self, id: ChunkserverId, host: &HostName, now: Instant) {
+    pub(crate) fn note_misplaced(&mut self, id: ChunkserverId, host: &HostName, now: Instant) {
         sight(&mut self.misplaced, (id, host.clone()), now);
     }
 
     /// Forgets what is old.
-    pub fn prune(&mut self, now: Instant) {
+    pub(crate) fn prune(&mut self, now: Instant) {
         self.processes.retain(|_, (_, at)| now < *at + MEMORY);
         self.plain.retain(|_, at| now < *at + MEMORY);
         self.suspects.retain(|_, at| now < *at + MEMORY);
@@ -196,22 +196,22 @@ impl Reports {
     }
 
     /// All reports that are remembered, and when they came.
-    pub fn all(&self) -> impl Iterator<Item = &(Report, Instant)> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = &(Report, Instant)> {
         self.processes.values()
     }
 
     /// The reports of running processes.
-    pub fn live(&self, now: Instant) -> impl Iterator<Item = &Report> {
+    pub(crate) fn live(&self, now: Instant) -> impl Iterator<Item = &Report> {
         self.all().filter(move |(_, at)| now < *at + LIVE).map(|(report, _)| report)
     }
 
     /// The last reports of processes that have fallen silent.
-    pub fn silent(&self, now: Instant) -> impl Iterator<Item = &Report> {
+    pub(crate) fn silent(&self, now: Instant) -> impl Iterator<Item = &Report> {
         self.all().filter(move |(_, at)| now >= *at + LIVE).map(|(report, _)| report)
     }
 
     /// The reports of running processes that have a certificate, by host.
-    pub fn by_host(&self, now: Instant) -> BTreeMap<&HostName, Vec<&Report>> {
+    pub(crate) fn by_host(&self, now: Instant) -> BTreeMap<&HostName, Vec<&Report>> {
         let mut hosts = BTreeMap::<_, Vec<_>>::new();
         for (shown, report) in
             self.live(now).filter_map(|report| Some((report.shown.as_ref()?, report)))
@@ -222,7 +222,7 @@ impl Reports {
     }
 
     /// Whether one more token may be checked now.
-    pub fn may_try_token(&mut self, from: Option<IpAddr>, now: Instant) -> bool {
+    pub(crate) fn may_try_token(&mut self, from: Option<IpAddr>, now: Instant) -> bool {
         self.tokens.retain(|(_, at)| now < *at + Duration::from_secs(1));
         let same = self.tokens.iter().filter(|(other, _)| *other == from).count();
         let may = self.tokens.len() < TOKENS_PER_SECOND && same < TOKENS_PER_ADDRESS;

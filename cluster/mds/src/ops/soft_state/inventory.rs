@@ -22,7 +22,7 @@ const STEP_PASTS: usize = 64;
 
 /// One answer of a chunkserver.
 #[derive(Clone, Debug)]
-pub struct Holdings {
+pub(crate) struct Holdings {
     /// The chunkserver.
     pub from: PeerAddress,
     /// Its zone; empty if none is configured.
@@ -37,7 +37,7 @@ pub struct Holdings {
 
 /// What a replica has applied.
 #[derive(Clone, Debug)]
-pub struct ReplicaInventory {
+pub(crate) struct ReplicaInventory {
     /// Its copyset and members.
     pub group: Group,
     /// It comes from the leader, so no acknowledged write is missing. Others help if the leader
@@ -57,7 +57,7 @@ pub struct ReplicaInventory {
 
 /// The covers of a volume.
 #[derive(Clone, Debug, Default)]
-pub struct Covered {
+pub(crate) struct Covered {
     /// The volume.
     pub volume: VolumeId,
     /// The index after the last chunk with a cover.
@@ -68,7 +68,7 @@ pub struct Covered {
 
 /// For whom an inventory waits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Missing {
+pub(crate) struct Missing {
     /// Copysets whose leaders have not answered. Sorted.
     pub copysets: Vec<CopysetId>,
     /// Silent chunkservers, if they are enough to hold a copyset that nobody else knows.
@@ -77,14 +77,14 @@ pub struct Missing {
 
 impl Missing {
     /// Whether the inventory is complete.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.copysets.is_empty() && self.servers.is_empty()
     }
 }
 
 /// What it costs to end an inventory that is not complete.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Loss {
+pub(crate) struct Loss {
     /// Who has not answered.
     pub missing: Missing,
     /// Volumes with chunks in the missing copysets.
@@ -102,7 +102,7 @@ struct Stored {
 
 /// The answers so far.
 #[derive(Debug, Default)]
-pub struct Inventory {
+pub(crate) struct Inventory {
     heard: BTreeMap<ChunkserverId, PeerAddress>,
     /// Chunkservers in any address book.
     named: BTreeSet<ChunkserverId>,
@@ -124,7 +124,7 @@ pub struct Inventory {
 impl Holdings {
     /// The steps that record chunkservers and members. They are logged at once, because gateways
     /// need routes meanwhile.
-    pub fn steps(&self, state: &MetaState, now_ms: u64) -> Vec<Step> {
+    pub(crate) fn steps(&self, state: &MetaState, now_ms: u64) -> Vec<Step> {
         if !state.is_recovering() {
             return Vec::new();
         }
@@ -167,7 +167,7 @@ impl Holdings {
 impl Inventory {
     /// Adds an answer whose [`Holdings::steps`] are logged. Returns the copysets of that
     /// chunkserver that have not answered.
-    pub fn add(&mut self, holdings: Holdings) -> Vec<CopysetId> {
+    pub(crate) fn add(&mut self, holdings: Holdings) -> Vec<CopysetId> {
         self.named.extend(holdings.book.iter().map(|place| place.id));
         self.heard.insert(holdings.from.id, holdings.from);
 
@@ -223,18 +223,18 @@ impl Inventory {
     }
 
     /// Whether the leader of a copyset has answered.
-    pub fn has_answered(&self, copyset: CopysetId) -> bool {
+    pub(crate) fn has_answered(&self, copyset: CopysetId) -> bool {
         self.answered.contains_key(&copyset)
     }
 
     /// The chunkservers that have answered.
-    pub fn heard(&self) -> &BTreeMap<ChunkserverId, PeerAddress> {
+    pub(crate) fn heard(&self) -> &BTreeMap<ChunkserverId, PeerAddress> {
         &self.heard
     }
 
     /// Whether a session is the newest. A newer one would have told its epoch to every copyset of
     /// the volume (`one_writer`).
-    pub fn vouches(&self, state: &MetaState, volume: VolumeId, epoch: Epoch) -> bool {
+    pub(crate) fn vouches(&self, state: &MetaState, volume: VolumeId, epoch: Epoch) -> bool {
         let mut copysets = state.segments(volume).flat_map(|(_, segment)| segment.stripe());
         copysets.any(|copyset| self.has_answered(*copyset))
             && self.volumes.get(&volume).is_none_or(|stored| stored.epoch <= epoch)
@@ -251,7 +251,7 @@ impl Inventory {
     }
 
     /// Who has not answered yet.
-    pub fn missing(&self, state: &MetaState) -> Missing {
+    pub(crate) fn missing(&self, state: &MetaState) -> Missing {
         let mut copysets: BTreeSet<_> =
             state.copysets().filter(|(_, row)| row.led).map(|(id, _)| id).collect();
         let mut servers = Vec::new();
@@ -284,7 +284,7 @@ impl Inventory {
     }
 
     /// The steps that end the inventory. `replicas` is the setting in effect.
-    pub fn conclude(&self, state: &MetaState, replicas: u32) -> Vec<Step> {
+    pub(crate) fn conclude(&self, state: &MetaState, replicas: u32) -> Vec<Step> {
         let (mut steps, mut batch, mut items) = (Vec::new(), Vec::new(), 0);
         for found in self.volumes.iter().flat_map(|(id, stored)| stored.found(state, *id)) {
             items += found.segments.len().max(1);
@@ -329,7 +329,7 @@ impl Inventory {
     }
 
     /// What it would cost to end the inventory now. Tries that on a copy of the state.
-    pub fn loss(&self, before: &MetaState, only: &[VolumeId]) -> Loss {
+    pub(crate) fn loss(&self, before: &MetaState, only: &[VolumeId]) -> Loss {
         let missing = self.missing(before);
         let mut state = before.clone();
         for step in self.conclude(before, REPLICAS_MAX) {

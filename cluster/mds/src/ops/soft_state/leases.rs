@@ -24,7 +24,7 @@ struct Lease {
 
 /// The leases of all sessions.
 #[derive(Debug)]
-pub struct Leases {
+pub(crate) struct Leases {
     length: Duration,
     /// Until then, sessions count as alive that nobody has renewed since this process started:
     /// their gateways had no chance to do so.
@@ -35,18 +35,18 @@ pub struct Leases {
 impl Leases {
     /// Starts without leases. Every session gets a grace period from `now` on: one full lease, but
     /// at least [`GRACE_MIN`].
-    pub fn new(length: Duration, now: Instant) -> Self {
+    pub(crate) fn new(length: Duration, now: Instant) -> Self {
         Self { length, grace_until: now + length.max(GRACE_MIN), held: HashMap::new() }
     }
 
     /// Length of a full lease.
-    pub const fn length(&self) -> Duration {
+    pub(crate) const fn length(&self) -> Duration {
         self.length
     }
 
     /// Gives a session a full lease from `now` on, because it was opened or renewed. It replaces
     /// the lease of an older session of the volume, but not that of a newer one.
-    pub fn grant(&mut self, volume: VolumeId, epoch: Epoch, now: Instant) {
+    pub(crate) fn grant(&mut self, volume: VolumeId, epoch: Epoch, now: Instant) {
         let expires = now + self.length;
         let lease = self.held.entry(volume).or_insert(Lease { epoch, expires });
         if lease.epoch <= epoch {
@@ -55,7 +55,7 @@ impl Leases {
     }
 
     /// The rest of a session's lease; zero if it has expired.
-    pub fn left(&self, volume: VolumeId, epoch: Epoch, now: Instant) -> Duration {
+    pub(crate) fn left(&self, volume: VolumeId, epoch: Epoch, now: Instant) -> Duration {
         match self.held.get(&volume) {
             Some(lease) if lease.epoch == epoch => lease.expires.saturating_duration_since(now),
             // A newer session has a lease, so this one has ended.
@@ -66,7 +66,7 @@ impl Leases {
 
     /// Removes the lease of a session that was closed, or whose volume was deleted. The lease of a
     /// newer session stays.
-    pub fn forget(&mut self, volume: VolumeId, epoch: Epoch) {
+    pub(crate) fn forget(&mut self, volume: VolumeId, epoch: Epoch) {
         if self.held.get(&volume).is_some_and(|lease| lease.epoch <= epoch) {
             self.held.remove(&volume);
         }
@@ -74,7 +74,7 @@ impl Leases {
 
     /// The sessions whose gateways have lately fallen silent, each with the time since its last
     /// renewal.
-    pub fn lapsed(&self, now: Instant) -> impl Iterator<Item = (VolumeId, Epoch, Duration)> {
+    pub(crate) fn lapsed(&self, now: Instant) -> impl Iterator<Item = (VolumeId, Epoch, Duration)> {
         self.held.iter().filter_map(move |(volume, lease)| {
             let silence = (now + self.length).saturating_duration_since(lease.expires);
             let begin = self.length.max(GRACE_MIN);
@@ -87,7 +87,7 @@ impl Leases {
     }
 
     /// Number of valid leases.
-    pub fn alive(&self, now: Instant) -> usize {
+    pub(crate) fn alive(&self, now: Instant) -> usize {
         self.held.values().filter(|lease| lease.expires > now).count()
     }
 }

@@ -44,7 +44,7 @@ impl Round {
 }
 
 /// The soft state of a recovery.
-pub struct Recovery {
+pub(crate) struct Recovery {
     pub(in crate::ops) since: Instant,
     round: Mutex<Round>,
     pub(in crate::ops) concluding: tokio::sync::Mutex<()>,
@@ -72,7 +72,7 @@ impl Recovery {
     }
 
     /// Whether a volume was counted so recently that it may be opened.
-    pub fn has_counted(&self, state: &MetaState, volume: VolumeId, now: Instant) -> bool {
+    pub(crate) fn has_counted(&self, state: &MetaState, volume: VolumeId, now: Instant) -> bool {
         self.round(state)
             .counted
             .get(&volume)
@@ -80,12 +80,16 @@ impl Recovery {
     }
 
     /// Reads the inventory while the rows may be out of date; `None` afterwards.
-    pub fn meanwhile<T>(&self, state: &MetaState, look: impl FnOnce(&Inventory) -> T) -> Option<T> {
+    pub(crate) fn meanwhile<T>(
+        &self,
+        state: &MetaState,
+        look: impl FnOnce(&Inventory) -> T,
+    ) -> Option<T> {
         state.is_recovering().then(|| look(&self.round(state).inventory))
     }
 
     /// Adds the recovery to the condition of the cluster.
-    pub fn amend(&self, state: &MetaState, mut condition: Condition) -> Condition {
+    pub(crate) fn amend(&self, state: &MetaState, mut condition: Condition) -> Condition {
         if state.is_recovering() {
             condition.writes = condition.writes.max(Writes::Unknown);
             condition
@@ -135,7 +139,7 @@ fn named(ids: &[impl Display]) -> String {
 
 /// A catalogue.
 #[derive(Clone, Debug)]
-pub struct Catalogue {
+pub(crate) struct Catalogue {
     /// It is at least this new.
     pub revision: Revision,
     /// Its rows.

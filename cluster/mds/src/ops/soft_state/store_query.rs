@@ -5,7 +5,7 @@ use spline_types::{Era, SegmentIndex, VolumeId};
 
 /// What a worker is to do with a store. Each may be done twice.
 #[derive(Clone, Debug)]
-pub enum Question {
+pub(crate) enum Question {
     /// Tests whether it is fit for backups, and none of these other stores.
     Test(Vec<Location>),
     /// Lists all backups.
@@ -26,7 +26,7 @@ pub enum Question {
 
 /// The answer to a [`Question`].
 #[derive(Debug)]
-pub struct Reply {
+pub(crate) struct Reply {
     /// What was listed.
     pub backups: Vec<StoredBackup>,
     /// Where the pinned backup has data.
@@ -45,7 +45,7 @@ pub struct Reply {
 
 /// A backup as its store describes it. The fields are those of `VolumeBackup` in `tasks.proto`.
 #[derive(Clone, Debug)]
-pub struct StoredBackup {
+pub(crate) struct StoredBackup {
     pub(crate) address: Address,
     pub(crate) volume: String,
     pub(crate) name: String,

@@ -27,7 +27,7 @@ struct Waiter {
 
 /// The waiters of all volumes.
 #[derive(Debug)]
-pub struct Waiters {
+pub(crate) struct Waiters {
     length: Duration,
     waiting: HashMap<VolumeId, Vec<Waiter>>,
     /// Sessions that a takeover has ended, and until when their gateways are told so.
@@ -36,13 +36,13 @@ pub struct Waiters {
 
 /// Whether a gateway that began to wait at the epoch `seen` may have the volume: it has stayed with
 /// the source since, or is with this gateway, whose takeover was interrupted (`no_late_duplicate`).
-pub fn may_follow(volume: &Volume, gateway: &Gateway, seen: Epoch) -> bool {
+pub(crate) fn may_follow(volume: &Volume, gateway: &Gateway, seen: Epoch) -> bool {
     (volume.run_since()..=volume.epoch).contains(&seen) || volume.was_last_with(gateway)
 }
 
 impl Waiters {
     /// Starts without waiters. Each lease has this `length`.
-    pub fn new(length: Duration) -> Self {
+    pub(crate) fn new(length: Duration) -> Self {
         Self { length, waiting: HashMap::new(), sources: HashMap::new() }
     }
 
@@ -50,7 +50,7 @@ impl Waiters {
     ///
     /// # Errors
     /// `Unavailable` if too many wait.
-    pub fn grant(
+    pub(crate) fn grant(
         &mut self,
         volume: &Volume,
         gateway: &Gateway,
@@ -76,7 +76,7 @@ impl Waiters {
     }
 
     /// Ends a lease, unless it was replaced.
-    pub fn release(&mut self, volume: VolumeId, number: u64) {
+    pub(crate) fn release(&mut self, volume: VolumeId, number: u64) {
         self.waiting
             .entry(volume)
             .and_modify(|waiting| waiting.retain(|waiter| waiter.number != number));
@@ -84,24 +84,28 @@ impl Waiters {
 
     /// The gateways that wait for a volume. A new run ends all waiting: for the one that has taken
     /// over, and for those that came too late.
-    pub fn of(&self, volume: &Volume, now: Instant) -> impl Iterator<Item = &Gateway> + use<'_> {
+    pub(crate) fn of(
+        &self,
+        volume: &Volume,
+        now: Instant,
+    ) -> impl Iterator<Item = &Gateway> + use<'_> {
         let (all, since) = (self.waiting.get(&volume.id).into_iter().flatten(), volume.run_since());
         all.filter(move |waiter| waiter.expires > now && waiter.seen >= since)
             .map(|waiter| &waiter.gateway)
     }
 
     /// Notes that the volume's newest session is about to be taken over.
-    pub fn note_takeover(&mut self, volume: &Volume, now: Instant) {
+    pub(crate) fn note_takeover(&mut self, volume: &Volume, now: Instant) {
         self.sources.insert((volume.id, volume.epoch), now + self.length);
     }
 
     /// Whether a lost session is known to have ended by a takeover.
-    pub fn was_taken_over(&self, volume: VolumeId, epoch: Epoch) -> bool {
+    pub(crate) fn was_taken_over(&self, volume: VolumeId, epoch: Epoch) -> bool {
         self.sources.contains_key(&(volume, epoch))
     }
 
     /// Forgets what has run out, and counts the leases.
-    pub fn prune(&mut self, now: Instant) -> usize {
+    pub(crate) fn prune(&mut self, now: Instant) -> usize {
         self.sources.retain(|_, until| *until > now);
         self.waiting.retain(|_, waiting| {
             waiting.retain(|waiter| waiter.expires > now);

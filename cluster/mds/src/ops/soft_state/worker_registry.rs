@@ -30,7 +30,7 @@ const QUESTIONS_PER_WORKER: usize = 32;
 
 /// A process that executes tasks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Worker {
+pub(crate) struct Worker {
     /// Random, new with each start.
     pub id: u64,
     /// Where it serves reads of backups.
@@ -51,7 +51,7 @@ struct Member {
 
 /// What a worker waits for.
 #[derive(Clone, Debug, Default)]
-pub struct Stalls {
+pub(crate) struct Stalls {
     /// Its attempts that stand still, each with the reason.
     pub attempts: BTreeMap<Attempt, String>,
     /// The stores for which reads of restored volumes wait.
@@ -67,7 +67,7 @@ struct PendingQuestion {
 }
 
 /// The workers.
-pub struct WorkerRegistry {
+pub(crate) struct WorkerRegistry {
     began: Instant,
     members: BTreeMap<u64, Member>,
     attempts: BTreeMap<Attempt, (Instant, Progress)>,
@@ -77,7 +77,7 @@ pub struct WorkerRegistry {
 
 impl WorkerRegistry {
     /// Knows of nobody yet.
-    pub fn new(began: Instant) -> Self {
+    pub(crate) fn new(began: Instant) -> Self {
         // An answer to a question of another leadership must not fit one of this leadership.
         let last_question = rand::random::<u64>() / 2;
         Self {
@@ -128,7 +128,7 @@ impl WorkerRegistry {
     }
 
     /// Why a running attempt stands still, if it does.
-    pub fn stall(&self, attempt: Attempt) -> Option<&str> {
+    pub(crate) fn stall(&self, attempt: Attempt) -> Option<&str> {
         self.members
             .values()
             .find_map(|member| member.stalls.attempts.get(&attempt))
@@ -136,7 +136,7 @@ impl WorkerRegistry {
     }
 
     /// Whether reads of restored volumes wait for this store.
-    pub fn waits_for(&self, store: &str, now: Instant) -> bool {
+    pub(crate) fn waits_for(&self, store: &str, now: Instant) -> bool {
         self.members
             .values()
             .any(|member| now < member.heard + SILENCE && member.stalls.stores.contains(store))
@@ -151,13 +151,13 @@ impl WorkerRegistry {
     }
 
     /// The living workers, with their ids in the reserved copyset.
-    pub fn living(&self, now: Instant) -> impl Iterator<Item = (ChunkserverId, &Worker)> {
+    pub(crate) fn living(&self, now: Instant) -> impl Iterator<Item = (ChunkserverId, &Worker)> {
         let living = self.members.values().filter(move |member| now < member.heard + SILENCE);
         living.map(|member| (member.server_id, &member.worker))
     }
 
     /// Whether no worker lives, although they have had time to find this leader.
-    pub fn is_missing(&self, now: Instant) -> bool {
+    pub(crate) fn is_missing(&self, now: Instant) -> bool {
         now >= self.began + QUESTION_SILENCE && self.living(now).next().is_none()
     }
 
@@ -166,7 +166,7 @@ impl WorkerRegistry {
     }
 
     /// What a running attempt has reported last.
-    pub fn progress(&self, attempt: Attempt) -> Progress {
+    pub(crate) fn progress(&self, attempt: Attempt) -> Progress {
         self.attempts.get(&attempt).map(|(_, progress)| *progress).unwrap_or_default()
     }
 
@@ -247,7 +247,7 @@ impl WorkerRegistry {
     }
 
     /// Passes the first answer to a question on.
-    pub fn answer(&mut self, question: u64, answer: Result<Reply, Refusal>) {
+    pub(crate) fn answer(&mut self, question: u64, answer: Result<Reply, Refusal>) {
         if let Some(asked) = self.questions.remove(&question) {
             // The caller may have given up.
             let _ = asked.reply.send(answer);

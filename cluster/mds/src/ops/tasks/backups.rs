@@ -13,7 +13,7 @@ use crate::state::task_table::BackupSpec;
 use spline_types::{SnapshotName, VolumeName};
 
 /// A request for a backup.
-pub struct BackupRequest {
+pub(crate) struct BackupRequest {
     /// A volume or a snapshot.
     pub source: VolumeName,
     /// Empty: the only one.
@@ -25,7 +25,7 @@ pub struct BackupRequest {
 }
 
 /// The backup that fulfils it.
-pub struct BackupOrder {
+pub(crate) struct BackupOrder {
     /// Where it lies.
     pub address: Address,
     /// `None` if it was complete before.
@@ -36,7 +36,7 @@ pub struct BackupOrder {
 
 impl Tasks {
     /// Orders a backup, unless the same is under way or in the store. Returns after the cut.
-    pub async fn back_up(
+    pub(crate) async fn back_up(
         &self,
         BackupRequest { source, store, name, full }: &BackupRequest,
     ) -> Result<BackupOrder, Refusal> {
@@ -156,7 +156,7 @@ impl Tasks {
     }
 
     /// Deletes a backup. Volumes that were restored from it read on. Returns whether it was there.
-    pub async fn delete_backup(&self, store: &str, id: &str) -> Result<bool, Refusal> {
+    pub(crate) async fn delete_backup(&self, store: &str, id: &str) -> Result<bool, Refusal> {
         self.may_change("a backup").await?;
         let mut copies = self.find(store, id, |_| false).await?;
         copies.retain(|copy| !copy.deleted);
@@ -194,7 +194,12 @@ impl Tasks {
     }
 
     /// Has a share of the objects of one backup read, or with an empty id of all.
-    pub async fn verify(&self, store: &str, id: &str, percent: u32) -> Result<RowId, Refusal> {
+    pub(crate) async fn verify(
+        &self,
+        store: &str,
+        id: &str,
+        percent: u32,
+    ) -> Result<RowId, Refusal> {
         if !(1..=100).contains(&percent) {
             return Err(Refusal::invalid(format!(
                 "the part must be from 1% to 100%: part={percent}%"
@@ -207,7 +212,7 @@ impl Tasks {
     }
 
     /// Has a store swept now.
-    pub async fn sweep(&self, store: &str, all_clusters: bool) -> Result<RowId, Refusal> {
+    pub(crate) async fn sweep(&self, store: &str, all_clusters: bool) -> Result<RowId, Refusal> {
         self.may_change("a backup store").await?;
         let store = self.writable_store(store).await?.name;
         self.clear_up(&store).await?;

@@ -16,7 +16,7 @@ use spline_types::limits::SEGMENT_BYTES;
 use spline_types::{BlockSize, Level, OnUnavailable, VolumeName};
 
 /// A volume that was made from a backup.
-pub struct Restored {
+pub(crate) struct Restored {
     /// An earlier call has made it.
     pub existed: bool,
     /// The store took no pin.
@@ -33,7 +33,7 @@ impl Tasks {
     /// # Errors
     /// `Exists` if the name belongs to another volume; `NotFound` if the backup is deleted before
     /// it is pinned.
-    pub async fn restore(
+    pub(crate) async fn restore(
         &self,
         store: &str,
         id: &str,
@@ -80,7 +80,7 @@ impl Tasks {
     }
 
     /// Refuses if an earlier restore has made this volume, and it may have other content by now.
-    pub async fn require_unused(&self, id: &str, name: &VolumeName) -> Result<(), Refusal> {
+    pub(crate) async fn require_unused(&self, id: &str, name: &VolumeName) -> Result<(), Refusal> {
         let is_used = |state: &MetaState| {
             state.volume_named(name).is_some_and(|volume| {
                 volume.run.is_some()
@@ -167,7 +167,12 @@ impl Tasks {
     ///
     /// # Errors
     /// In use, if it is one that this cluster needs.
-    pub async fn remove_pin(&self, store: &str, id: &str, user: &str) -> Result<bool, Refusal> {
+    pub(crate) async fn remove_pin(
+        &self,
+        store: &str,
+        id: &str,
+        user: &str,
+    ) -> Result<bool, Refusal> {
         self.may_change("a backup").await?;
         let is_needed = |state: &MetaState| {
             state.task_table().pins.values().any(|pin| pin.user == user)

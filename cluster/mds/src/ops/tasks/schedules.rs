@@ -15,7 +15,7 @@ use spline_types::limits::{VOLUME_BACKUPS_MAX, VOLUME_SNAPSHOTS_MAX};
 use spline_types::{Era, VolumeName};
 
 /// A schedule as people see it.
-pub struct ScheduleInfo {
+pub(crate) struct ScheduleInfo {
     /// The name of its volume.
     pub volume: VolumeName,
     /// Its row.
@@ -35,7 +35,7 @@ impl ScheduleInfo {
 impl Tasks {
     /// Sets a volume's schedule for backups to `store`, or without one for snapshots. An empty name
     /// means the only store.
-    pub async fn schedule(
+    pub(crate) async fn schedule(
         &self,
         name: &VolumeName,
         store: Option<&str>,
@@ -74,7 +74,11 @@ impl Tasks {
     }
 
     /// Removes such a schedule. An empty name means all stores.
-    pub async fn unschedule(&self, name: &VolumeName, store: Option<&str>) -> Result<(), Refusal> {
+    pub(crate) async fn unschedule(
+        &self,
+        name: &VolumeName,
+        store: Option<&str>,
+    ) -> Result<(), Refusal> {
         self.may_change("a schedule").await?;
         let mut meant = self.schedules(Some(name), store.is_some()).await?;
         if let Some(store) = store.filter(|store| !store.is_empty()) {
@@ -88,7 +92,7 @@ impl Tasks {
     }
 
     /// The schedules for backups, or else for snapshots, by the names of their volumes.
-    pub async fn schedules(
+    pub(crate) async fn schedules(
         &self,
         only: Option<&VolumeName>,
         backups: bool,

@@ -141,7 +141,7 @@ impl Tasks {
     /// The backups in a store of the volumes that have or had a name, the oldest first. An empty
     /// text stands for all. If the list may be `partial`, and any store answers, it comes with the
     /// failures of the others.
-    pub async fn backups(
+    pub(crate) async fn backups(
         &self,
         store: &str,
         volume: &str,

@@ -17,7 +17,7 @@ const LAST_CLEANUPS_LIMIT: Duration = Duration::from_secs(5);
 const TESTS_MAX: usize = 8;
 
 /// A store that has passed its test.
-pub struct AddedStore {
+pub(crate) struct AddedStore {
     /// It was there before.
     pub existed: bool,
     /// Nothing is written to it.
@@ -29,7 +29,7 @@ pub struct AddedStore {
 impl Tasks {
     /// Has a worker test a store, and adds it. A known one is tested too: it may be another disk by
     /// now, or have other rights.
-    pub async fn add_store(&self, mut store: Location) -> Result<AddedStore, Refusal> {
+    pub(crate) async fn add_store(&self, mut store: Location) -> Result<AddedStore, Refusal> {
         check_store(&store)?;
         for text in [&mut store.url, &mut store.endpoint] {
             text.truncate(text.trim_end_matches('/').len().max(1));
@@ -134,7 +134,7 @@ impl Tasks {
     }
 
     /// Forgets a store. Returns whether it was there.
-    pub async fn remove_store(&self, name: &str) -> Result<bool, Refusal> {
+    pub(crate) async fn remove_store(&self, name: &str) -> Result<bool, Refusal> {
         check_store_name(name)?;
         self.may_change("a backup store").await?;
         if self.context.meta_log.read(|state| state.task_table().store(name).is_err()).await? {

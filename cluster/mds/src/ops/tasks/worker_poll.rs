@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 const POLL: Duration = Duration::from_secs(1);
 
 /// What a worker tells with each poll.
-pub struct Report {
+pub(crate) struct Report {
     /// Who it is.
     pub worker: Worker,
     /// Its attempts.
@@ -34,7 +34,7 @@ pub struct Report {
 
 /// What it is told.
 #[derive(Default)]
-pub struct Orders {
+pub(crate) struct Orders {
     /// One task with each poll, so that workers take turns.
     pub begin: Option<Attempt>,
     /// Attempts that can not end their tasks any more.
@@ -48,7 +48,7 @@ impl Tasks {
     ///
     /// # Errors
     /// `Precondition` for a worker that is too old, or one too many.
-    pub async fn poll(&self, report: &Report) -> Result<Orders, Refusal> {
+    pub(crate) async fn poll(&self, report: &Report) -> Result<Orders, Refusal> {
         let Report { worker, running, answering, .. } = report;
         self.context.ensure_newest()?;
         worker
@@ -121,7 +121,7 @@ impl Tasks {
     }
 
     /// Ends an attempt. Does nothing unless it is the newest.
-    pub async fn finish(
+    pub(crate) async fn finish(
         &self,
         attempt: Attempt,
         progress: Progress,

@@ -18,7 +18,7 @@ const HANGS_AFTER_MIN: Duration = Duration::from_secs(5);
 
 /// What a chunkserver says of its disk and network. See `spline_disk::DiskSpeed`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct HealthReport {
+pub(crate) struct HealthReport {
     /// The service time of its disk in the last second.
     pub service_time: Duration,
     /// The usual one.
@@ -33,7 +33,7 @@ pub struct HealthReport {
 
 /// Why a chunkserver is demoted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cause {
+pub(crate) enum Cause {
     /// Its disk is slow, or has stalled.
     SlowDisk,
     /// Its disk has been silent for so long. It counts as down.
@@ -44,7 +44,7 @@ pub enum Cause {
 
 impl Cause {
     /// The name for programs: of the chunkserver's health, and of the warning.
-    pub const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::SlowDisk => "slow_disk",
             Self::HangingDisk(_) => "hanging_disk",
@@ -55,7 +55,7 @@ impl Cause {
 
 /// The last demotion of a chunkserver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Demotion {
+pub(crate) struct Demotion {
     /// What was seen last.
     pub cause: Cause,
     /// Whether the last report has shown it too.

@@ -18,7 +18,7 @@ const COPY_BYTES_MIN: u64 = 256 << 20;
 
 /// The leader of a copyset.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Leader {
+pub(crate) struct Leader {
     /// The chunkserver that leads.
     pub chunkserver: ChunkserverId,
     /// The term in which it leads.
@@ -35,7 +35,7 @@ pub struct Leader {
 
 /// A replica, as its chunkserver has reported it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HeldReplica {
+pub(crate) struct HeldReplica {
     /// The replica.
     pub replica: ReplicaId,
     /// It has failed, and neither votes nor serves.
@@ -160,7 +160,7 @@ impl Topology {
 
     /// Whether the member of a copyset on this chunkserver awaits a snapshot, is far behind its
     /// leader, or has not caught up since it was away.
-    pub fn lags(&self, copyset: CopysetId, id: ChunkserverId) -> bool {
+    pub(crate) fn lags(&self, copyset: CopysetId, id: ChunkserverId) -> bool {
         let is_behind = self.held_of(copyset, id).map(|held| held.pace.is_behind()).max();
         // A process learns from its first answer which replicas it lacks.
         is_behind.unwrap_or_else(|| self.last_report(id).is_some_and(|report| report.is_first))
@@ -169,54 +169,54 @@ impl Topology {
 
     /// Like [`Topology::lags`], but also true while the member has not shown this metadata leader
     /// that it keeps up. For decisions that rely on the member.
-    pub fn may_lag(&self, copyset: CopysetId, id: ChunkserverId) -> bool {
+    pub(crate) fn may_lag(&self, copyset: CopysetId, id: ChunkserverId) -> bool {
         self.lags(copyset, id) || self.held_of(copyset, id).any(|held| !held.pace.is_level())
     }
 
     /// Whether some replica of a copyset is being sent a snapshot, or needs one.
-    pub fn is_copying(&self, copyset: CopysetId) -> bool {
+    pub(crate) fn is_copying(&self, copyset: CopysetId) -> bool {
         self.leaders.get(&copyset).is_some_and(|leader| !leader.awaiting_snapshot.is_empty())
     }
 
     /// Whether the replica on this chunkserver can acknowledge nothing until it has a snapshot.
-    pub fn awaits_snapshot(&self, copyset: CopysetId, id: ChunkserverId) -> bool {
+    pub(crate) fn awaits_snapshot(&self, copyset: CopysetId, id: ChunkserverId) -> bool {
         self.leaders.get(&copyset).is_some_and(|leader| {
             leader.awaiting_snapshot.iter().any(|replica| replica.chunkserver() == id)
         })
     }
 
     /// A number that grows while new replicas of a copyset are being filled.
-    pub fn copied(&self, copyset: CopysetId) -> u64 {
+    pub(crate) fn copied(&self, copyset: CopysetId) -> u64 {
         self.copies.get(&copyset).map_or(0, |copies| copies.steps)
     }
 
     /// Bytes that the replicas which are being filled now have got.
-    pub fn copied_bytes(&self, copyset: CopysetId) -> u64 {
+    pub(crate) fn copied_bytes(&self, copyset: CopysetId) -> u64 {
         self.copies.get(&copyset).map_or(0, |copies| copies.bytes)
     }
 
     /// Whether the replica of a copyset on this chunkserver has failed, according to its last
     /// report.
-    pub fn has_stopped(&self, copyset: CopysetId, id: ChunkserverId) -> bool {
+    pub(crate) fn has_stopped(&self, copyset: CopysetId, id: ChunkserverId) -> bool {
         self.held_of(copyset, id).any(|held| held.stopped)
     }
 
     /// Whether a replica should exist but does not, according to the last report of its
     /// chunkserver.
-    pub fn has_lost(&self, copyset: CopysetId, replica: ReplicaId) -> bool {
+    pub(crate) fn has_lost(&self, copyset: CopysetId, replica: ReplicaId) -> bool {
         self.held_of(copyset, replica.chunkserver())
             .any(|held| held.replica == replica && held.lost)
     }
 
     /// Whether a replica takes no part in its copyset, according to the last report of its
     /// chunkserver: it does not exist, or has failed.
-    pub fn is_absent(&self, copyset: CopysetId, replica: ReplicaId) -> bool {
+    pub(crate) fn is_absent(&self, copyset: CopysetId, replica: ReplicaId) -> bool {
         let is_so = |held: HeldReplica| held.replica == replica && (held.lost || held.stopped);
         self.held_of(copyset, replica.chunkserver()).any(is_so)
     }
 
     /// The replicas in the last report of a chunkserver.
-    pub fn held(&self, id: ChunkserverId) -> impl Iterator<Item = (CopysetId, HeldReplica)> {
+    pub(crate) fn held(&self, id: ChunkserverId) -> impl Iterator<Item = (CopysetId, HeldReplica)> {
         self.held.get(&id).into_iter().flatten().copied()
     }
 

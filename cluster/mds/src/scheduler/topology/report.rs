@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// One chunkserver's report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Heartbeat {
+pub(crate) struct Heartbeat {
     /// Space that its data directory may use, in bytes.
     pub capacity: u64,
     /// Space in use, in bytes.
@@ -40,7 +40,7 @@ pub struct Heartbeat {
 
 /// What a gateway's requests wait for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct GatewayReport {
+pub(crate) struct GatewayReport {
     /// Its id.
     pub gateway: String,
     /// Its host, if that is known.
@@ -55,7 +55,7 @@ pub struct GatewayReport {
 
 /// A request that waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct VolumeWait {
+pub(crate) struct VolumeWait {
     /// Its volume.
     pub volume: VolumeId,
     /// For how long.
@@ -70,7 +70,7 @@ pub struct VolumeWait {
 
 /// What the checks of a chunkserver have found and could not put right.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Unsound {
+pub(crate) struct Unsound {
     /// Damaged blocks that no other replica could repair.
     pub blocks: u64,
     /// Chunks that have other data on another replica.
@@ -81,7 +81,7 @@ pub struct Unsound {
 
 /// The report about one replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ReplicaReport {
+pub(crate) struct ReplicaReport {
     /// The copyset.
     pub copyset: CopysetId,
     /// The replica.

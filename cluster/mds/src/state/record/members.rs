@@ -65,4 +65,4 @@ impl Roster {
 }
 
 /// Values by key, as people write them.
-pub type Settings = BTreeMap<String, String>;
+pub(crate) type Settings = BTreeMap<String, String>;

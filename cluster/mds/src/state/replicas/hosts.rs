@@ -35,7 +35,7 @@ impl MetaState {
 }
 
 /// The host in `host:port`.
-pub fn host_of(address: &str) -> &str {
+pub(crate) fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
