@@ -266,7 +266,7 @@ async fn lead(group: &Group) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::restore::{Source, restore};
+    use crate::node::restore::{Source, restore_with_key};
 
     #[tokio::test]
     async fn no_second_cluster_is_founded_on_a_host_that_has_joined() {
@@ -303,7 +303,9 @@ mod tests {
         state.apply(&Command::Found { cluster: random_id() }).expect("founded");
         std::fs::create_dir(&copy).expect("made");
         Store::open(&copy.join(TABLES)).expect("opens").replace(&state, None).expect("written");
-        restore(Source::Path(&copy), &config).await.expect("the other remedy works too");
+        restore_with_key(Source::Path(&copy), None, &config)
+            .await
+            .expect("the other remedy works too");
     }
 
     #[tokio::test]
@@ -315,8 +317,9 @@ mod tests {
             admin_socket: "".into(),
             ..Config::default()
         };
-        let mut restoring = std::pin::pin!(restore(
+        let mut restoring = std::pin::pin!(restore_with_key(
             Source::Chunkservers(crate::service::catalogues::serve),
+            None,
             &config
         ));
         assert!(

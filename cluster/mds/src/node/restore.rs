@@ -47,20 +47,12 @@ pub enum Source<'a> {
 pub(crate) type CatalogueServer =
     fn(TcpListener, Gathering) -> LocalBoxFuture<'static, anyhow::Result<()>>;
 
-/// Restores to `config.data_dir`, which must be empty unless it is the source. Blocks while it
-/// reads and writes.
+/// Restores to `config.data_dir`, which must be empty unless it is the source. `key` is a file
+/// with the authority's key. Blocks while it reads and writes.
 ///
 /// # Errors
-/// If the source can not be read or is in use, `data_dir` has other files, or the old group still
-/// works. Nothing has changed then.
-pub(crate) async fn restore(source: Source<'_>, config: &Config) -> anyhow::Result<()> {
-    restore_with_key(source, None, config).await
-}
-
-/// Like [`restore`], also with the authority's key from this file.
-///
-/// # Errors
-/// As [`restore`], and if that file can not be read.
+/// If the source or that file can not be read, the source is in use, `data_dir` has other files, or
+/// the old group still works. Nothing has changed then.
 pub fn restore_with_key<'a>(
     source: Source<'a>,
     key: Option<&'a Path>,

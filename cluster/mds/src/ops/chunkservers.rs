@@ -233,7 +233,8 @@ impl Cluster {
         known: Chunkserver,
         heartbeat: &Heartbeat,
     ) -> Result<(), Refusal> {
-        let (id, address, zone) = (from.id, &from.address, from.zone.trim());
+        let Reporter { id, ref address, .. } = *from;
+        let zone = from.zone.trim();
         let kept = self.context.meta_log.peek(|state| kept_zone(state, &known));
         let zone = if zone.is_empty() { &kept } else { zone };
 
@@ -259,9 +260,7 @@ impl Cluster {
                      elsewhere are used again"
                 )
             } else {
-                tracing::info!(
-                    %id, zone, before = known.zone, "chunkserver has changed its zone"
-                )
+                tracing::info!(%id, zone, before = known.zone, "chunkserver has changed its zone")
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Converts the state to rows and back, for the tables and for snapshots.
+//! Converts the state to rows and back, for the tables and for dumps.
 //!
 //! Called by [`crate::storage::tables`] and [`crate::storage::dump`]. Names and chunk counts are
 //! not stored: [`Loading`] computes them again.

@@ -385,10 +385,7 @@ fn nothing_is_given_out_twice_after_a_restore() {
     assert_ne!(later.apply(&create(3, 1)), Ok(new), "nor does another copy give it out");
 
     let Ok(Answer::Epoch(epoch)) = open(&mut restored, 1) else { panic!("opens") };
-    assert!(
-        epoch > state.volume(VolumeId::new(1)).expect("there").epoch,
-        "older ones are shut out"
-    );
+    assert!(epoch > state.volume(VolumeId::new(1)).expect("there").epoch, "older ones are fenced");
     assert_eq!(open(&mut restored, 1), Ok(Answer::Epoch(epoch.next().expect("another"))));
 }
 

@@ -1,14 +1,14 @@
-//! The metadata in one piece, for backups and raft's snapshots.
+//! The metadata in one piece, for backups and replica transfers.
 //!
 //! Rows are copied as the tables have them, from one read transaction, so commands do not wait.
 //! Both directions block, for up to seconds: call them outside the runtime's threads. Must never
 //! know: the meaning of rows, where a dump goes.
 //!
-//! | part | content; numbers are little-endian |
-//! |---|---|
-//! | head | `SPLINEMD`, version (u32), format of the tables (u32), 1 if a log position follows (u8), its term, node and index (u64) |
-//! | each row | kind (u8), id (u64 for volumes, task table and audit, else u32), a segment's index (u32), a snapshot's era (u64), length (u32), JSON |
-//! | end | CRC-32C of everything before it (u32) |
+//! - head: `SPLINEMD`, version (u32), format of the tables (u32), 1 if a log position follows (u8),
+//!   its term, node and index (u64)
+//! - each row: kind (u8), id (u64 for volumes, task table and audit, else u32), a segment's index
+//!   (u32), a snapshot's era (u64), length (u32), JSON
+//! - end: CRC-32C of everything before it (u32)
 
 use crate::state::MetaState;
 use crate::state::key::Key;

@@ -32,7 +32,7 @@ pub(crate) fn member_of(node: NodeId) -> MemberId {
 pub(crate) struct Voter {
     /// Whether it has a vote.
     pub votes: bool,
-    /// Entries that it lacks; `None` while it awaits a snapshot.
+    /// Entries that it lacks; `None` while it awaits a replica transfer.
     pub behind: Option<u64>,
     /// Time since it answered.
     pub heard: Option<Duration>,

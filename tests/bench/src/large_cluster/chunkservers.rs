@@ -74,8 +74,7 @@ impl Chunkservers {
 fn simulated(state: &MetaState) -> Vec<Simulated> {
     let mut usage = vec![Vec::new(); state.copyset_count()];
     for volume in state.volumes() {
-        for (copyset, chunks) in
-            state.segments(volume.id).flat_map(|(_, segment)| segment.metrics())
+        for (copyset, chunks) in state.segments(volume.id).flat_map(|(_, segment)| segment.counts())
         {
             let bytes = u64::from(chunks * CHUNK_BYTES / 2);
             usage[copyset.get() as usize - 1]

@@ -231,7 +231,7 @@ impl Members {
         match &step {
             Step::Teach(id) => {
                 // Restored tables hold more than the log. Without its beginning, the new server
-                // gets a snapshot.
+                // gets a replica transfer.
                 if self.is_alone() {
                     self.group.checkpoint().await?;
                 }

@@ -86,7 +86,7 @@ impl Lab {
 
     #[track_caller]
     fn must(&mut self, command: HostCommand) {
-        self.log(command).expect("is carried out");
+        self.log(command).expect("is applied");
     }
 
     fn pass(&mut self, seconds: u64) {

@@ -184,8 +184,9 @@ proptest! {
         tells_at in 0u32..8,
         volume in 2u64..4,
     ) {
-        let (mut rig, truth) =
-            (Rig::new(), stripe.iter().copied().cycle().take(64).collect::<Vec<_>>());
+        let mut rig = Rig::new();
+        let truth: Vec<_> = stripe.iter().copied().cycle().take(64).collect();
+
         for moment in 1..=6 {
             if moment == tells_at {
                 rig.log(recovery_report(volume, 7, "b", &stripe));

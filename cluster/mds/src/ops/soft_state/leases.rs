@@ -39,11 +39,6 @@ impl Leases {
         Self { length, grace_until: now + length.max(GRACE_MIN), held: HashMap::new() }
     }
 
-    /// Length of a full lease.
-    pub(crate) const fn length(&self) -> Duration {
-        self.length
-    }
-
     /// Gives a session a full lease from `now` on, because it was opened or renewed. It replaces
     /// the lease of an older session of the volume, but not that of a newer one.
     pub(crate) fn grant(&mut self, volume: VolumeId, epoch: Epoch, now: Instant) {

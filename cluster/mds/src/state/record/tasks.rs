@@ -84,7 +84,7 @@ pub struct Backup {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Work {
-    /// Fills a clone from its layers.
+    /// Copies up all that a clone reads from its layers.
     Flatten(#[serde(with = "id")] VolumeId),
     /// Copies a snapshot to a store.
     Backup(Backup),

@@ -120,7 +120,7 @@ impl MetaState {
                 size: volume.size,
                 created_ms: cut.now_ms,
                 scheduled: cut.scheduled,
-                // Judged now: the last fills of a flatten that ends during the cut may miss the
+                // Judged now: the last copy-ups of a flatten that ends during the cut may miss the
                 // snapshot.
                 layered: volume.lineage.layered,
             });

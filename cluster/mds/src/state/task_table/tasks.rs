@@ -97,7 +97,7 @@ impl TaskTable {
         running.map(|(id, task)| Attempt { task: *id, number: task.attempt })
     }
 
-    /// Makes a volume's flatten begin anew, because a rollback takes away what it has filled.
+    /// Makes a volume's flatten begin anew, because a rollback takes away what it has copied up.
     pub(in crate::state) fn void_flatten(&mut self, volume: VolumeId) {
         if let Some(id) = self.flatten_of(volume) {
             self.open.entry(id).and_modify(|task| task.stage = Stage::Waiting);
@@ -167,7 +167,7 @@ impl MetaState {
             return Some("it waits for the rollback of the volume".to_owned());
         }
         // The places of its empty chunks may be guesses. The gateway's word replaces them, and what
-        // was filled there is lost.
+        // was copied up there is lost.
         if clone.writer == Some(Writer::Unheard) && self.predates_restore(clone) {
             return Some(format!(
                 "the restored metadata does not know whether a gateway still writes to the \

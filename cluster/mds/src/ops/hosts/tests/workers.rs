@@ -126,7 +126,7 @@ fn the_formats_of_the_role_are_those_that_were_written() {
         br#"{"v":7,"command":{"hosts":{"worker_role":["host2"]}}}"#
     );
     let mut lab = Lab::with(&[2]);
-    lab.state.apply(&command).expect("is carried out");
+    lab.state.apply(&command).expect("is applied");
     let row = serde_json::to_string(lab.state.register()).expect("writes");
     assert!(row.contains(r#""roles":["gateway","worker"]"#), "{row}");
     assert!(row.ends_with(r#""restored":null,"has_worker_role":true}"#), "{row}");
