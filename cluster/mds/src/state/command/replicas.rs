@@ -12,9 +12,9 @@ pub struct Observation {
     /// The chunkserver.
     #[serde(with = "id")]
     pub chunkserver: ChunkserverId,
-    /// See [`Chunkserver::silent_since_ms`].
+    /// See [`crate::state::record::Chunkserver::silent_since_ms`].
     pub silent_since_ms: u64,
-    /// See [`Chunkserver::full`].
+    /// See [`crate::state::record::Chunkserver::full`].
     pub full: bool,
 }
 

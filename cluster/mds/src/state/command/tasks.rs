@@ -77,7 +77,7 @@ pub enum TaskCommand {
     Ran(RowId, Option<String>),
     /// A schedule has deleted the backups that expired by this task, or failed for this reason.
     Pruned(RowId, Result<RowId, String>),
-    /// Does what [`MetaState::needs_upkeep`] looks for.
+    /// Does what [`crate::state::MetaState::needs_upkeep`] looks for.
     Upkeep,
 }
 
