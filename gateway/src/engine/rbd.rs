@@ -13,36 +13,34 @@
 mod blocking_calls;
 mod client_file;
 mod clients;
+mod engine;
 mod holder;
+mod image_table;
 mod name;
+mod open;
 mod record;
 mod takeover;
 mod volume;
 
-use super::{
-    Engine, EngineAnswer, EngineTraits, Legacy, OpenError, Passed, Standing, Turn, Wanted, replaced,
-};
+use super::{Engine, EngineTraits, Legacy, OpenError, Standing, Wanted};
 use crate::config::{Ceph, Config};
 use crate::engine::buffer::BufferPool;
 use blocking_calls::{DroppedApart, apart};
-use bytes::Bytes;
 use client_file::Known;
-use clients::{Clients, Opened, refused};
-use futures_util::future::BoxFuture;
+use clients::{Clients, refused};
+use engine::RbdEngine;
 use holder::Holder;
+use image_table::Images;
+use open::{Purpose, Ready, look, open};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use record::Record;
-use spline_link::Identity;
-use spline_rbd::{Errno, ImageName, RbdError};
-use spline_types::limits::VOLUME_BYTES_MAX;
-use spline_types::{BlockRequest, BlockSize, Epoch, Fault, Geometry, VolumeLimits, VolumeName};
-use std::collections::{HashMap, HashSet};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use spline_rbd::ImageName;
+use spline_types::{Epoch, VolumeLimits, VolumeName};
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use takeover::{Takeover, epoch_of};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
@@ -58,8 +56,6 @@ const DISCARD_BYTES: u32 = 64 << 10;
 const OPEN_LIMIT: Duration = Duration::from_secs(15);
 /// Longest wait until an image is given back. The call goes on, but nobody waits for it.
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
-/// Longest wait for Ceph to tell who has an image.
-const PROVE_LIMIT: Duration = Duration::from_secs(5);
 
 /// Opens volumes that are RBD images.
 pub(crate) struct Rbd {
@@ -77,99 +73,6 @@ pub(crate) struct Rbd {
 struct Cluster {
     config: Ceph,
     clients: Arc<Clients>,
-}
-
-/// The images that this process has open, so that none is opened under two names.
-#[derive(Default)]
-struct Images {
-    open: Mutex<HashMap<Identity, VolumeName>>,
-    /// Volumes that are being opened. If Ceph does not answer, that goes on after nebd was told so.
-    opening: Mutex<HashSet<VolumeName>>,
-    count: Gauge,
-}
-
-/// An entry among the volumes that are being opened.
-struct Opening(Arc<Images>, VolumeName);
-
-impl Drop for Opening {
-    fn drop(&mut self) {
-        self.0.opening.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.1);
-    }
-}
-
-/// An entry among the open images.
-struct Entry {
-    images: Arc<Images>,
-    identity: Identity,
-    /// False for an image that waits: it is opened a second time for the takeover.
-    is_listed: bool,
-}
-
-impl Drop for Entry {
-    fn drop(&mut self) {
-        if self.is_listed {
-            self.images.open.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.identity);
-        }
-        self.images.count.dec();
-    }
-}
-
-impl Images {
-    fn begin(self: &Arc<Self>, name: &VolumeName) -> Result<Opening, OpenError> {
-        let mut opening = self.opening.lock().unwrap_or_else(PoisonError::into_inner);
-        match opening.insert(name.clone()) {
-            true => Ok(Opening(Arc::clone(self), name.clone())),
-            false => Err(silent(name)),
-        }
-    }
-
-    fn enter(self: &Arc<Self>, identity: Identity, name: &VolumeName) -> Result<Entry, OpenError> {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        match open.get(&identity) {
-            Some(other) if other == name => {
-                return Err(OpenError::Unavailable(format!(
-                    "image is still being closed, try again: volume={name}"
-                )));
-            }
-            Some(other) => {
-                return Err(OpenError::Held(format!(
-                    "image is exported here by another name: volume={name} other={other}; use \
-                     that name"
-                )));
-            }
-            None => {}
-        }
-        open.insert(identity, name.clone());
-        Ok(self.entry(identity, true))
-    }
-
-    fn entry(self: &Arc<Self>, identity: Identity, is_listed: bool) -> Entry {
-        self.count.inc();
-        Entry { images: Arc::clone(self), identity, is_listed }
-    }
-}
-
-/// What an image is opened for.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Purpose {
-    Read,
-    Write,
-    /// To read it while the source of a migration writes. librbd opens it read-only, and then
-    /// neither watches it, nor takes its lock, nor keeps its object map.
-    Wait,
-}
-
-/// An image that has been opened for a session.
-struct Ready {
-    opened: Opened,
-    entry: Entry,
-    record: Option<Record>,
-    /// If it waits: the source's session, and the first one since which nobody else had the image.
-    waits_for: Option<(Epoch, Epoch)>,
-    read_only: bool,
-    without_lock: bool,
-    volatile_cache: bool,
-    length: u64,
 }
 
 impl Rbd {
@@ -382,301 +285,4 @@ fn silent(name: &VolumeName) -> OpenError {
         "Ceph does not answer, or only some of its servers do: volume={name} \
          limit={OPEN_LIMIT:?}; see ceph -s"
     ))
-}
-
-/// Opens an image and takes its lock. If it can not be written and nobody wants to write, only
-/// opens it. Blocks.
-fn open(
-    cluster: &Cluster,
-    at: &ImageName,
-    volume: &VolumeName,
-    holder: &Holder,
-    images: &Arc<Images>,
-    wanted: &Wanted,
-) -> Result<Ready, OpenError> {
-    let reader = || look(cluster, at, volume, images, wanted.known, Purpose::Read);
-    if at.snapshot.is_some() {
-        return match wanted.read_only {
-            true => reader(),
-            false => Err(OpenError::NotFound(format!(
-                "a snapshot can only be read, add --read-only: volume={volume}"
-            ))),
-        };
-    }
-    if wanted.turn != Turn::Alone {
-        let purpose = if wanted.turn == Turn::Wait { Purpose::Wait } else { Purpose::Write };
-        return migrate(
-            look(cluster, at, volume, images, wanted.known, purpose)?,
-            at,
-            volume,
-            holder,
-            wanted,
-        );
-    }
-    let taken = look(cluster, at, volume, images, wanted.known, Purpose::Write).and_then(|ready| {
-        let record =
-            holder.take(&ready.opened, volume, ready.entry.identity, wanted, ready.without_lock)?;
-        Ok(Ready { record: Some(record), ..ready })
-    });
-    match taken {
-        Err(OpenError::Held(_) | OpenError::NotFound(_)) if wanted.read_only => reader(),
-        taken => taken,
-    }
-}
-
-/// Lets an open image wait, or takes it over. Blocks.
-fn migrate(
-    ready: Ready,
-    at: &ImageName,
-    volume: &VolumeName,
-    holder: &Holder,
-    wanted: &Wanted,
-) -> Result<Ready, OpenError> {
-    if ready.without_lock {
-        return Err(OpenError::NotFound(format!(
-            "image has no exclusive lock, which a migration needs: volume={volume}; end its \
-             export, and turn it on with rbd feature enable {} exclusive-lock",
-            path(at)
-        )));
-    }
-    let takeover = Takeover { holder, opened: &ready.opened, volume, seen: wanted.resumes };
-    if wanted.turn == Turn::Take {
-        return Ok(Ready { record: Some(takeover.run(ready.entry.identity)?), ..ready });
-    }
-    let last = takeover.source()?;
-    takeover.check_release(last.as_ref())?;
-    let epoch = wanted.resumes.unwrap_or(epoch_of(last.as_ref()));
-    let since = last.map_or(epoch, |last| last.since.min(epoch));
-    Ok(Ready { waits_for: Some((epoch, since)), ..ready })
-}
-
-/// Opens an image and finds out its properties. Blocks.
-fn look(
-    cluster: &Cluster,
-    at: &ImageName,
-    volume: &VolumeName,
-    images: &Arc<Images>,
-    known: Option<Identity>,
-    purpose: Purpose,
-) -> Result<Ready, OpenError> {
-    let read_only = purpose == Purpose::Read;
-    let failed = |error: RbdError| refused(volume.as_str(), &error);
-    let opened = cluster.clients.open(at, purpose != Purpose::Write).map_err(failed)?;
-    let image = &opened.image;
-    let identity = identity(&opened, at).map_err(failed)?;
-    if let Some(known) = known.filter(|known| *known != identity) {
-        return Err(replaced(volume, identity, known));
-    }
-    let without_lock = !read_only && !image.has_lock().map_err(failed)?;
-    if without_lock && !cluster.config.without_lock.iter().any(|allowed| *allowed == path(at)) {
-        let path = path(at);
-        return Err(OpenError::NotFound(format!(
-            "image has no exclusive lock, so that two guests could write it: volume={volume}; \
-             turn it on with rbd feature enable {path} exclusive-lock, or accept that with \
-             without_lock = [\"{path}\"] in [[ceph]] of the gateway's config"
-        )));
-    }
-    let length = image.size().map_err(failed)?;
-    if !(1..=VOLUME_BYTES_MAX).contains(&usable(length)) {
-        return Err(OpenError::NotFound(format!(
-            "image is empty or too large for a volume: volume={volume} bytes={length} \
-             limit={VOLUME_BYTES_MAX}"
-        )));
-    }
-    let volatile_cache = !read_only && image.is_cached().map_err(failed)?;
-    let entry = match purpose {
-        Purpose::Wait => images.entry(identity, false),
-        Purpose::Read | Purpose::Write => images.enter(identity, volume)?,
-    };
-    Ok(Ready {
-        opened,
-        entry,
-        record: None,
-        waits_for: None,
-        read_only,
-        without_lock,
-        volatile_cache,
-        length,
-    })
-}
-
-/// The image as the rbd tools write it.
-fn path(at: &ImageName) -> String {
-    match at.namespace.as_str() {
-        "" => format!("{}/{}", at.pool, at.image),
-        namespace => format!("{}/{namespace}/{}", at.pool, at.image),
-    }
-}
-
-/// Identifies an image by the ids of cluster, pool and image, which are never used again. The
-/// highest bit tells it from other engines'.
-fn identity(opened: &Opened, at: &ImageName) -> Result<Identity, RbdError> {
-    let (pool, id) = opened.image.id()?;
-    let snapshot = at.snapshot.as_deref().unwrap_or_default();
-    let (high, low) = (
-        hash(opened.connection.client().fsid()),
-        hash(&format!("{pool}/{}/{id}@{snapshot}", at.namespace)),
-    );
-    Identity::new(high | 1 << 63, low)
-        .ok_or(RbdError::Call { call: "rbd_get_id", errno: Errno::INVAL })
-}
-
-/// FNV-1a, 64 bits. It must stay the same in every version, because running nebds know the result.
-fn hash(text: &str) -> u64 {
-    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
-    })
-}
-
-/// Serves an RBD image as a volume.
-struct RbdEngine {
-    volume: Arc<Volume>,
-    limits: watch::Sender<VolumeLimits>,
-    /// Removed when the image is closed.
-    entry: Mutex<Option<Entry>>,
-}
-
-impl RbdEngine {
-    /// Waits for running requests and gives the image back. Returns false if this process may still
-    /// take it.
-    async fn end(&self) -> bool {
-        let volume = &self.volume;
-        let stage = volume.stage.send_replace(Stage::Ended);
-        volume.taking.close();
-        let mut entry = self.entry.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let opened = match stage {
-            Stage::Serving(opened) => opened,
-            // An attempt to take the image gives it back when it sees that the session has ended.
-            // Until then nobody may open it here. A lost image may still be releasing its lock.
-            Stage::Taking | Stage::Lost => {
-                let (taking, entry) = (volume.taking.clone(), entry.take());
-                let ended = tokio::spawn(async move {
-                    taking.wait().await;
-                    drop(entry);
-                });
-                return timeout(CLOSE_LIMIT, ended).await.is_ok();
-            }
-            // Dropping the image closes it.
-            Stage::Adopted(_) | Stage::Ended => return true,
-        };
-        opened.drain().await;
-        let volume = Arc::clone(volume);
-        let give_back = move || {
-            volume.give_back(&opened);
-            drop(opened);
-            drop(entry);
-        };
-        let given_back = timeout(CLOSE_LIMIT, apart(give_back, drop)).await;
-        if !matches!(given_back, Ok(Ok(()))) {
-            tracing::warn!(
-                volume = %self.volume.name,
-                "image is not given back yet, because Ceph does not answer"
-            );
-            return false;
-        }
-        true
-    }
-}
-
-impl Engine for RbdEngine {
-    fn name(&self) -> &'static str {
-        "rbd"
-    }
-
-    fn geometry(&self) -> Geometry {
-        Geometry { size: self.volume.size.load(Ordering::Acquire), block_size: BlockSize::B512 }
-    }
-
-    fn traits(&self) -> EngineTraits {
-        self.volume.traits
-    }
-
-    fn waits(&self) -> bool {
-        self.volume.waits
-    }
-
-    fn serve(&self) {
-        self.volume.take_over();
-    }
-
-    fn prove(&self, by_name: bool) -> BoxFuture<'_, Result<(), OpenError>> {
-        let volume = Arc::clone(&self.volume);
-        Box::pin(async move {
-            let again =
-                |why: &str| OpenError::Unavailable(format!("{why}: volume={}", volume.name));
-            let opened = match volume.stage.borrow().clone() {
-                Stage::Serving(opened) => opened,
-                Stage::Lost => return Ok(()),
-                _ => return Err(again("the image is being reopened, try again")),
-            };
-            // A thread that hangs keeps the turn.
-            let turn = timeout(PROVE_LIMIT, Arc::clone(&volume.proving).acquire_owned()).await;
-            let turn = turn.map_err(|_| again("Ceph does not answer"))?;
-            let (has_lock, asked) = (volume.has_lock(), Arc::clone(&volume));
-            let look = move || {
-                let _turn = turn;
-                let owner = if has_lock { opened.image.owner()? } else { None };
-                let is_ours =
-                    !has_lock || owner.is_some_and(|owner| owner.0 == opened.connection.address());
-                Ok::<_, RbdError>((is_ours && !asked.waits_in_vain(&opened), opened.image.name()?))
-            };
-            let found = timeout(PROVE_LIMIT, apart(look, drop)).await;
-            let found = found.map_err(|_| again("Ceph does not answer"))??;
-            match found {
-                // The next request opens the image again.
-                Err(error) if error.errno() == Some(Errno::SHUTDOWN) => Ok(()),
-                Err(error) => Err(refused(volume.name.as_str(), &error)),
-                Ok((false, _)) => {
-                    volume.lose();
-                    Ok(())
-                }
-                Ok((true, name)) if by_name && name != volume.at.image => Err(again(&format!(
-                    "the image served under this name has been renamed, end its exports first: \
-                     name={name}"
-                ))),
-                Ok((true, _)) => Ok(()),
-            }
-        })
-    }
-
-    fn standing(&self) -> watch::Receiver<Standing> {
-        self.volume.standing.subscribe()
-    }
-
-    /// They are those of the config, which does not change while the process runs.
-    fn limits(&self) -> watch::Receiver<VolumeLimits> {
-        self.limits.subscribe()
-    }
-
-    fn execute(
-        &self,
-        request: BlockRequest,
-        payload: Bytes,
-    ) -> BoxFuture<'static, Result<EngineAnswer, Fault>> {
-        Box::pin(Arc::clone(&self.volume).execute(request, payload))
-    }
-
-    /// The next process opens the image, but can take the lock only after
-    /// [`release`](Engine::release).
-    fn pass(&self) -> BoxFuture<'_, Result<Passed, OpenError>> {
-        Box::pin(std::future::ready(Ok(Passed::default())))
-    }
-
-    fn is_taken_by_adoption(&self) -> bool {
-        false
-    }
-
-    fn leave(&self) {
-        self.volume.left.store(true, Ordering::Release);
-    }
-
-    fn release(&self) -> BoxFuture<'_, bool> {
-        Box::pin(self.end())
-    }
-
-    fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            self.end().await;
-        })
-    }
 }

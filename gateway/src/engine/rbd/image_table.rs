@@ -1,0 +1,85 @@
+//! The table of the images that this process has open or is opening. An image may be reached under
+//! several names, and two sessions must not write it. So each open image has an entry by its
+//! identity, which is removed when it is dropped.
+
+use super::silent;
+use crate::engine::OpenError;
+use prometheus_client::metrics::gauge::Gauge;
+use spline_link::Identity;
+use spline_types::VolumeName;
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// The images that this process has open, so that none is opened under two names.
+#[derive(Default)]
+pub(super) struct Images {
+    open: Mutex<HashMap<Identity, VolumeName>>,
+    /// Volumes that are being opened. If Ceph does not answer, that goes on after nebd was told so.
+    opening: Mutex<HashSet<VolumeName>>,
+    pub(super) count: Gauge,
+}
+
+/// An entry among the volumes that are being opened.
+pub(super) struct Opening(Arc<Images>, VolumeName);
+
+impl Drop for Opening {
+    fn drop(&mut self) {
+        self.0.opening.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.1);
+    }
+}
+
+/// An entry among the open images.
+pub(super) struct Entry {
+    images: Arc<Images>,
+    pub(super) identity: Identity,
+    /// False for an image that waits: it is opened a second time for the takeover.
+    is_listed: bool,
+}
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        if self.is_listed {
+            self.images.open.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.identity);
+        }
+        self.images.count.dec();
+    }
+}
+
+impl Images {
+    pub(super) fn begin(self: &Arc<Self>, name: &VolumeName) -> Result<Opening, OpenError> {
+        let mut opening = self.opening.lock().unwrap_or_else(PoisonError::into_inner);
+        match opening.insert(name.clone()) {
+            true => Ok(Opening(Arc::clone(self), name.clone())),
+            false => Err(silent(name)),
+        }
+    }
+
+    pub(super) fn enter(
+        self: &Arc<Self>,
+        identity: Identity,
+        name: &VolumeName,
+    ) -> Result<Entry, OpenError> {
+        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        match open.get(&identity) {
+            Some(other) if other == name => {
+                return Err(OpenError::Unavailable(format!(
+                    "image is still being closed, try again: volume={name}"
+                )));
+            }
+            Some(other) => {
+                return Err(OpenError::Held(format!(
+                    "image is exported here by another name: volume={name} other={other}; use \
+                     that name"
+                )));
+            }
+            None => {}
+        }
+        open.insert(identity, name.clone());
+        Ok(self.entry(identity, true))
+    }
+
+    pub(super) fn entry(self: &Arc<Self>, identity: Identity, is_listed: bool) -> Entry {
+        self.count.inc();
+        Entry { images: Arc::clone(self), identity, is_listed }
+    }
+}

@@ -1,0 +1,185 @@
+//! Opens an image for a session: checks that it can be a volume, and then takes its lock, lets it
+//! wait for a migration, or only reads it.
+//!
+//! Everything here blocks.
+
+use super::Cluster;
+use super::clients::{Opened, refused};
+use super::holder::Holder;
+use super::image_table::{Entry, Images};
+use super::record::Record;
+use super::takeover::{Takeover, epoch_of};
+use super::volume::usable;
+use crate::engine::{OpenError, Turn, Wanted, replaced};
+use spline_link::Identity;
+use spline_rbd::{Errno, ImageName, RbdError};
+use spline_types::limits::VOLUME_BYTES_MAX;
+use spline_types::{Epoch, VolumeName};
+use std::sync::Arc;
+
+/// What an image is opened for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Read,
+    Write,
+    /// To read it while the source of a migration writes. librbd opens it read-only, and then
+    /// neither watches it, nor takes its lock, nor keeps its object map.
+    Wait,
+}
+
+/// An image that has been opened for a session.
+pub(super) struct Ready {
+    pub(super) opened: Opened,
+    pub(super) entry: Entry,
+    pub(super) record: Option<Record>,
+    /// If it waits: the source's session, and the first one since which nobody else had the image.
+    pub(super) waits_for: Option<(Epoch, Epoch)>,
+    pub(super) read_only: bool,
+    without_lock: bool,
+    pub(super) volatile_cache: bool,
+    pub(super) length: u64,
+}
+
+/// Opens an image and takes its lock. If it can not be written and nobody wants to write, only
+/// opens it. Blocks.
+pub(super) fn open(
+    cluster: &Cluster,
+    at: &ImageName,
+    volume: &VolumeName,
+    holder: &Holder,
+    images: &Arc<Images>,
+    wanted: &Wanted,
+) -> Result<Ready, OpenError> {
+    let reader = || look(cluster, at, volume, images, wanted.known, Purpose::Read);
+    if at.snapshot.is_some() {
+        return match wanted.read_only {
+            true => reader(),
+            false => Err(OpenError::NotFound(format!(
+                "a snapshot can only be read, add --read-only: volume={volume}"
+            ))),
+        };
+    }
+    if wanted.turn != Turn::Alone {
+        let purpose = if wanted.turn == Turn::Wait { Purpose::Wait } else { Purpose::Write };
+        return migrate(
+            look(cluster, at, volume, images, wanted.known, purpose)?,
+            at,
+            volume,
+            holder,
+            wanted,
+        );
+    }
+    let taken = look(cluster, at, volume, images, wanted.known, Purpose::Write).and_then(|ready| {
+        let record =
+            holder.take(&ready.opened, volume, ready.entry.identity, wanted, ready.without_lock)?;
+        Ok(Ready { record: Some(record), ..ready })
+    });
+    match taken {
+        Err(OpenError::Held(_) | OpenError::NotFound(_)) if wanted.read_only => reader(),
+        taken => taken,
+    }
+}
+
+/// Lets an open image wait, or takes it over. Blocks.
+fn migrate(
+    ready: Ready,
+    at: &ImageName,
+    volume: &VolumeName,
+    holder: &Holder,
+    wanted: &Wanted,
+) -> Result<Ready, OpenError> {
+    if ready.without_lock {
+        return Err(OpenError::NotFound(format!(
+            "image has no exclusive lock, which a migration needs: volume={volume}; end its \
+             export, and turn it on with rbd feature enable {} exclusive-lock",
+            path(at)
+        )));
+    }
+    let takeover = Takeover { holder, opened: &ready.opened, volume, seen: wanted.resumes };
+    if wanted.turn == Turn::Take {
+        return Ok(Ready { record: Some(takeover.run(ready.entry.identity)?), ..ready });
+    }
+    let last = takeover.source()?;
+    takeover.check_release(last.as_ref())?;
+    let epoch = wanted.resumes.unwrap_or(epoch_of(last.as_ref()));
+    let since = last.map_or(epoch, |last| last.since.min(epoch));
+    Ok(Ready { waits_for: Some((epoch, since)), ..ready })
+}
+
+/// Opens an image and finds out its properties. Blocks.
+pub(super) fn look(
+    cluster: &Cluster,
+    at: &ImageName,
+    volume: &VolumeName,
+    images: &Arc<Images>,
+    known: Option<Identity>,
+    purpose: Purpose,
+) -> Result<Ready, OpenError> {
+    let read_only = purpose == Purpose::Read;
+    let failed = |error: RbdError| refused(volume.as_str(), &error);
+    let opened = cluster.clients.open(at, purpose != Purpose::Write).map_err(failed)?;
+    let image = &opened.image;
+    let identity = identity(&opened, at).map_err(failed)?;
+    if let Some(known) = known.filter(|known| *known != identity) {
+        return Err(replaced(volume, identity, known));
+    }
+    let without_lock = !read_only && !image.has_lock().map_err(failed)?;
+    if without_lock && !cluster.config.without_lock.iter().any(|allowed| *allowed == path(at)) {
+        let path = path(at);
+        return Err(OpenError::NotFound(format!(
+            "image has no exclusive lock, so that two guests could write it: volume={volume}; \
+             turn it on with rbd feature enable {path} exclusive-lock, or accept that with \
+             without_lock = [\"{path}\"] in [[ceph]] of the gateway's config"
+        )));
+    }
+    let length = image.size().map_err(failed)?;
+    if !(1..=VOLUME_BYTES_MAX).contains(&usable(length)) {
+        return Err(OpenError::NotFound(format!(
+            "image is empty or too large for a volume: volume={volume} bytes={length} \
+             limit={VOLUME_BYTES_MAX}"
+        )));
+    }
+    let volatile_cache = !read_only && image.is_cached().map_err(failed)?;
+    let entry = match purpose {
+        Purpose::Wait => images.entry(identity, false),
+        Purpose::Read | Purpose::Write => images.enter(identity, volume)?,
+    };
+    Ok(Ready {
+        opened,
+        entry,
+        record: None,
+        waits_for: None,
+        read_only,
+        without_lock,
+        volatile_cache,
+        length,
+    })
+}
+
+/// The image as the rbd tools write it.
+fn path(at: &ImageName) -> String {
+    match at.namespace.as_str() {
+        "" => format!("{}/{}", at.pool, at.image),
+        namespace => format!("{}/{namespace}/{}", at.pool, at.image),
+    }
+}
+
+/// Identifies an image by the ids of cluster, pool and image, which are never used again. The
+/// highest bit tells it from other engines'.
+fn identity(opened: &Opened, at: &ImageName) -> Result<Identity, RbdError> {
+    let (pool, id) = opened.image.id()?;
+    let snapshot = at.snapshot.as_deref().unwrap_or_default();
+    let (high, low) = (
+        hash(opened.connection.client().fsid()),
+        hash(&format!("{pool}/{}/{id}@{snapshot}", at.namespace)),
+    );
+    Identity::new(high | 1 << 63, low)
+        .ok_or(RbdError::Call { call: "rbd_get_id", errno: Errno::INVAL })
+}
+
+/// FNV-1a, 64 bits. It must stay the same in every version, because running nebds know the result.
+fn hash(text: &str) -> u64 {
+    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+    })
+}
