@@ -20,6 +20,7 @@ mod name;
 mod open;
 mod record;
 mod takeover;
+mod takeover_notes;
 mod volume;
 
 use super::{Engine, EngineTraits, Legacy, OpenError, Standing, Wanted};
@@ -213,8 +214,8 @@ impl Rbd {
                     };
                     ready.record = Some(ours.ok_or_else(lost)?);
                     let failed = |error| refused(volume.as_str(), &error);
-                    if !takeover::is_offered(&ready.opened, epoch).map_err(failed)? {
-                        takeover::offer(&ready.opened, epoch).map_err(failed)?;
+                    if !takeover_notes::is_offered(&ready.opened, epoch).map_err(failed)? {
+                        takeover_notes::offer(&ready.opened, epoch).map_err(failed)?;
                     }
                 }
                 Ok(ready)

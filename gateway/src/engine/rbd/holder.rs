@@ -151,7 +151,7 @@ impl Holder {
     ) -> Result<Record, RbdError> {
         let record = self.record(epoch, since, state, opened.connection.address());
         self.known.note(image, record.epoch, true);
-        super::takeover::offer(opened, epoch)?;
+        super::takeover_notes::offer(opened, epoch)?;
         self.store(opened, &record)?;
         Ok(record)
     }

@@ -9,7 +9,8 @@ use super::blocking_calls::{DroppedApart, apart};
 use super::clients::{self, Clients, Connection, Opened};
 use super::holder::Holder;
 use super::record::{Record, State};
-use super::takeover::{self, Takeover};
+use super::takeover::Takeover;
+use super::takeover_notes;
 use crate::engine::buffer::BufferPool;
 use crate::engine::doorbell::Doorbell;
 use crate::engine::{EngineAnswer, EngineTraits, OpenError, Standing};
@@ -548,7 +549,7 @@ async fn look(changed: Doorbell, image: Weak<DroppedApart<Opened>>, volume: Weak
             // Unlike the size, this always asks Ceph, and so shows whether the connection is shut
             // out.
             Ok::<_, RbdError>(
-                takeover::is_asked(&open, changed.traits.epoch)? && changed.has_lock(),
+                takeover_notes::is_asked(&open, changed.traits.epoch)? && changed.has_lock(),
             )
         };
         match apart(look, drop).await {
