@@ -27,6 +27,7 @@
 //! which chunkservers learn from its first command. The new process does not touch a file before
 //! the old one's last operation on it has ended.
 
+mod drain;
 pub mod launch;
 mod oom_score;
 mod protocol;

@@ -9,7 +9,7 @@
 //! (`no_late_duplicate`). If a session ends before it is reopened, the registry gives the volume
 //! back.
 
-use super::sender::stop;
+use super::drain::{LINK_END_MARGIN, stop};
 use crate::engine::{Engine, OpenError};
 use crate::link::{self, Links};
 use crate::session::Session;
@@ -128,7 +128,7 @@ impl Reopening {
             Err(error) => {
                 let Some(mut held) = registry.hold_one(session).await else { return Ok(()) };
                 warn!(volume = %session.name, %error, "session can not be reopened");
-                let limit = self.links.drain_limit + super::sender::LINK_END_MARGIN;
+                let limit = self.links.drain_limit + LINK_END_MARGIN;
                 held.close(registry, limit, matches!(error, OpenError::Held(_))).await;
             }
         }

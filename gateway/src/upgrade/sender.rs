@@ -9,6 +9,7 @@ mod error;
 use super::channel::{Channel, ChannelError};
 use super::child::Child;
 use super::course::{Course, Outcome};
+use super::drain::stop;
 use super::launch::{self, Launch};
 use super::links;
 use super::protocol::{LEADERS_MAX, Message, Offer, SessionState, Sockets};
@@ -18,9 +19,7 @@ use crate::clock::monotonic_ns;
 use crate::engine::Passed;
 use crate::link::listener::PassedListener;
 use crate::metrics::Metrics;
-use crate::session::frozen_link::{Freeze, Frozen};
 use crate::session::registry::{Held, HeldSession, Registry};
-use crate::session::{Order, Session};
 pub(crate) use error::{Phase, UpgradeError, Why};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use std::mem::ManuallyDrop;
@@ -29,22 +28,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
-use tokio::sync::{Mutex, oneshot, watch};
+use tokio::sync::{Mutex, watch};
 use tokio::time::{timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
-/// How long running requests may take before they are withdrawn and sent again by nebd, which takes
-/// no longer than this.
-const DRAIN_LIMIT: Duration = Duration::from_millis(50);
 /// Sessions that are handed over at the same time, so that one with slow requests does not delay
 /// the others.
 const PARALLEL: usize = 32;
-/// Time that a link needs to end after the drain limit: a farewell and a few wakeups.
-pub(super) const LINK_END_MARGIN: Duration = Duration::from_secs(1);
-/// Longest wait for an engine to end requests that its links have abandoned. Only a hanging disk
-/// takes longer.
-const RELEASE_LIMIT: Duration = Duration::from_secs(5);
 /// Longest wait for the new process to confirm that it serves all that was sent. It takes
 /// milliseconds. If the new process hangs, guests wait, and systemd can not start another gateway
 /// before this one ends.
@@ -414,34 +405,6 @@ impl HandOver {
         };
         channel.send(&message, &[]).await
     }
-}
-
-/// Ends a session's running requests without giving the volume back. Returns the links that can be
-/// handed over as they are, or `None` if a request may still run. In that case all links end.
-pub(super) async fn stop(session: &Session, drain_limit: Duration) -> Option<Vec<Frozen>> {
-    // From here on requests that can not be carried out are withdrawn.
-    session.passing.store(true, Ordering::Release);
-    session.engine.leave();
-    let frozen = freeze(session, drain_limit.min(DRAIN_LIMIT)).await;
-    session.leaving.cancel();
-    let left = timeout(drain_limit + LINK_END_MARGIN, session.deserted()).await.is_ok();
-    match timeout(RELEASE_LIMIT, session.engine.release()).await {
-        Ok(true) if left => Some(frozen),
-        _ => None,
-    }
-}
-
-/// Stops all links at the same time. Returns those that can be handed over.
-async fn freeze(session: &Session, drain_limit: Duration) -> Vec<Frozen> {
-    // Requests to files are never withdrawn, so they need longer.
-    let limit = LINK_END_MARGIN + RELEASE_LIMIT;
-    let links = session.links_orders().into_iter().filter_map(|link| {
-        let (reply, frozen) = oneshot::channel();
-        link.send(Order::Freeze(Freeze { drain_limit, reply })).ok()?;
-        Some(timeout(limit, frozen))
-    });
-    let stopped = futures_util::future::join_all(links).await;
-    stopped.into_iter().filter_map(|frozen| frozen.ok()?.ok()).collect()
 }
 
 /// Prepares every session that is served to be handed over.
