@@ -38,7 +38,7 @@ impl Files {
         let opened = self.look(&place.path, file, true, wanted.known)?;
         let free = match takes || wanted.force {
             true => place.ask(claim)?,
-            false => place.store.change(|record| place.judge(record.as_ref(), claim))?,
+            false => place.judge_stored(claim)?,
         };
         if let Err(obstacle) = free
             && (!wanted.force || obstacle == Obstacle::Over)
@@ -94,6 +94,11 @@ impl Files {
 impl Place {
     fn judge(&self, record: Option<&Record>, claim: Claim) -> Result<(), Obstacle> {
         turns::claim(record, &self.me, claim, false, now()).map(drop)
+    }
+
+    /// Judges a claim by the record in the store, and leaves that as it is.
+    fn judge_stored(&self, claim: Claim) -> Result<Result<(), Obstacle>, OpenError> {
+        self.store.change(|record| self.judge(record.as_ref(), claim))
     }
 
     fn claim(&self, claim: Claim, force: bool) -> Result<Result<Epoch, Obstacle>, OpenError> {

@@ -33,9 +33,7 @@ impl Files {
         let mut engine = self.serve(&place.path, opened);
         engine.traits.epoch = since;
         engine.traits.run_since = wanted.resumes.unwrap_or(since);
-        let waiting = Arc::new(Waiting { place, file: Arc::downgrade(&engine.file), since });
-        tokio::spawn(Arc::clone(&waiting).keep_knocking());
-        engine.role = Role::Waits(waiting);
+        engine.role = Role::Waits(Waiting::begin(place, &engine.file, since));
         Ok(engine)
     }
 }
@@ -63,6 +61,13 @@ impl Place {
 }
 
 impl Waiting {
+    /// Begins to knock, and goes on as long as the file is open.
+    fn begin(place: Place, file: &Arc<File>, since: Epoch) -> Arc<Self> {
+        let waiting = Arc::new(Self { place, file: Arc::downgrade(file), since });
+        tokio::spawn(Arc::clone(&waiting).keep_knocking());
+        waiting
+    }
+
     async fn keep_knocking(self: Arc<Self>) {
         tokio::time::sleep(KNOCK_EVERY).await;
         while self.file.upgrade().is_some_and(|file| !file.running.is_closed()) {
