@@ -7,6 +7,7 @@
 //! A write is durable once a later flush is answered, or at once if it asked for that (FUA). The
 //! engine's traits say so.
 
+mod descriptor;
 mod handover;
 mod image_lock;
 mod lend;
@@ -212,7 +213,7 @@ impl File {
     fn begin_writing(&self, shared: bool) -> Result<(), OpenError> {
         let path = self.path.display();
         let file = self.disk.buffered.as_fd();
-        match open::retried(self.lock_limit, || image_lock::begin_writing(file, shared)) {
+        match descriptor::retried(self.lock_limit, || image_lock::begin_writing(file, shared)) {
             Ok(()) => Ok(()),
             Err(Errno::WOULDBLOCK) => Err(OpenError::Held(format!(
                 "a virtual machine or another program of QEMU uses the file: path={path}; stop it \
@@ -244,7 +245,7 @@ impl File {
                  and start it again"
             );
         }
-        match open::geometry(&self.disk.buffered, self.is_device) {
+        match descriptor::geometry(&self.disk.buffered, self.is_device) {
             Ok(now) => {
                 let size = now.size.min(VOLUME_BYTES_MAX);
                 let before = self.size.fetch_max(size, Ordering::AcqRel);

@@ -3,7 +3,7 @@
 //! Called by the file engine. Must not know the borrower.
 
 use super::File;
-use super::open::reopen;
+use super::descriptor::reopen;
 use crate::engine::OpenError;
 use rustix::fs::OFlags;
 use rustix::io::Errno;

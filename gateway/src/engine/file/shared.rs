@@ -15,20 +15,20 @@
 //! A gateway that is killed at any step goes on from the record. `turns` has the rules, `record`
 //! the bytes, `store` the file.
 
-mod holder;
+pub(super) mod holder;
 mod open;
 mod record;
 mod store;
-mod turns;
-mod waiter;
+pub(super) mod turns;
+pub(super) mod waiter;
 
 use crate::config::{Config, SharedFiles};
 use crate::engine::OpenError;
 use holder::{Holding, Holdings};
-use record::Name;
+use record::{Name, UnixTime};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use store::Store;
 use waiter::Waiting;
 
@@ -62,7 +62,7 @@ pub(crate) struct Shared {
 /// One shared file, as this gateway sees it.
 #[derive(Clone)]
 pub(super) struct Place {
-    path: PathBuf,
+    pub(super) path: PathBuf,
     store: Store,
     me: Name,
     holdings: Arc<Holdings>,
@@ -138,6 +138,10 @@ impl Place {
             self.store.0.display()
         ))
     }
+}
+
+fn now() -> UnixTime {
+    UnixTime(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs())
 }
 
 /// Runs `work` on a thread that may block.

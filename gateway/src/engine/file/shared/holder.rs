@@ -7,13 +7,12 @@
 //! proven that none of them is left.
 #![allow(unsafe_code)]
 
-use super::open::now;
 use super::record::{Record, State};
 use super::store::Store;
-use super::{KNOCK_EVERY, LOOK_OFTEN, LOOK_SELDOM, Place, blocking};
+use super::{KNOCK_EVERY, LOOK_OFTEN, LOOK_SELDOM, Place, blocking, now};
 use crate::engine::OpenError;
 use crate::engine::file::File;
-use crate::engine::file::open::{reopen, retried};
+use crate::engine::file::descriptor::{reopen, retried};
 use rustix::fs::{FlockOperation, Mode, OFlags, fdatasync, flock, open};
 use rustix::io::Errno;
 use spline_types::Epoch;
@@ -50,7 +49,11 @@ pub(in crate::engine::file) struct Holding {
 
 impl Holding {
     /// For a session. Blocks.
-    pub(super) fn begin(place: Place, file: &Arc<File>, epoch: Epoch) -> Arc<Self> {
+    pub(in crate::engine::file) fn begin(
+        place: Place,
+        file: &Arc<File>,
+        epoch: Epoch,
+    ) -> Arc<Self> {
         // If this fails, the file is opened by its name later.
         let probe = Mutex::new(reopen(&file.disk.buffered, OFlags::RDWR).ok());
         let (file, ended) = (Arc::downgrade(file), CancellationToken::new());

@@ -1,95 +1,17 @@
-//! Opens a shared file for writing, and asks its holder for it if need be.
+//! Claims the record of a shared file, and asks its holder for the file if need be.
 //!
-//! Called by `Files`, on a thread of the runtime that may block. The file is locked before the
-//! record is claimed, because `holder` gives a record back whenever it gets the file's lock.
+//! Called when the file is opened. Everything here blocks.
 
-use super::holder::Holding;
-use super::record::{Record, UnixTime};
-use super::turns::{self, Claim, FIRST, Obstacle};
-use super::{LOOK_OFTEN, Place, Role};
-use crate::engine::file::open::Opened;
-use crate::engine::file::{FileEngine, Files};
-use crate::engine::{OpenError, Turn, Wanted};
-use rustix::fs::{Advice, fadvise};
+use super::record::Record;
+use super::turns::{self, Claim, Obstacle};
+use super::{LOOK_OFTEN, Place, now};
+use crate::engine::OpenError;
 use spline_types::Epoch;
-use std::os::fd::OwnedFd;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 /// Longest wait for the holder's word in one open. A gateway that runs needs one look and a sync;
 /// nebd tries again.
 const ASK_LIMIT: Duration = Duration::from_secs(3);
-
-impl Files {
-    /// Serves a shared file that has just been opened.
-    pub(in crate::engine::file) fn claim(
-        &self,
-        place: Place,
-        file: OwnedFd,
-        wanted: &Wanted,
-    ) -> Result<FileEngine, OpenError> {
-        let takes = wanted.turn == Turn::Take;
-        let claim = match wanted.resumes {
-            Some(epoch) if takes => Claim::Take(epoch),
-            // A reader has nothing that could overwrite newer data.
-            Some(epoch) if !wanted.read_only => Claim::Resume(epoch),
-            _ => Claim::Open,
-        };
-        // The holder must not lose a file that can not be served here.
-        let opened = self.look(&place.path, file, true, wanted.known)?;
-        let free = match takes || wanted.force {
-            true => place.ask(claim)?,
-            false => place.judge_stored(claim)?,
-        };
-        if let Err(obstacle) = free
-            && (!wanted.force || obstacle == Obstacle::Over)
-        {
-            return Err(place.refusal(obstacle, takes));
-        }
-        Self::give_way(&place.path, &opened.disk.buffered, wanted)?;
-        // Looks again, because the holder may have enlarged the file.
-        let opened = match self.lock_and_look(&place.path, opened.disk.buffered, true, wanted.known)
-        {
-            Err(OpenError::Held(why)) if takes => return Err(OpenError::Unavailable(why)),
-            opened => opened?,
-        };
-        let epoch =
-            place.claim(claim, wanted.force)?.map_err(|obstacle| place.refusal(obstacle, takes))?;
-        let engine = self.hold(place, opened, epoch, true);
-        fadvise(&engine.file.disk.buffered, 0, None, Advice::DontNeed).map_err(|error| {
-            let path = engine.file.path.display();
-            OpenError::Internal(format!("can not empty the page cache: path={path} error={error}"))
-        })?;
-        Ok(engine)
-    }
-
-    /// Serves a shared file that a nebd, or the previous process, has kept open since `epoch`. If
-    /// that epoch is over, the engine only serves to recall the file: a nebd that is refused would
-    /// keep writing.
-    pub(in crate::engine::file) fn go_on(
-        &self,
-        place: Place,
-        opened: Opened,
-        epoch: Epoch,
-    ) -> Result<FileEngine, OpenError> {
-        Ok(match place.claim(Claim::Kept(epoch), false)? {
-            Ok(epoch) => self.hold(place, opened, epoch, true),
-            Err(_) => self.hold(place, opened, epoch, false),
-        })
-    }
-
-    fn hold(&self, place: Place, opened: Opened, epoch: Epoch, serves: bool) -> FileEngine {
-        let mut engine = self.serve(&place.path, opened);
-        if !serves {
-            engine.file.running.close();
-        }
-        engine.traits.epoch = epoch;
-        if epoch > FIRST {
-            engine.traits.run_since = epoch;
-        }
-        engine.role = Role::Holds(Holding::begin(place, &engine.file, epoch));
-        engine
-    }
-}
 
 impl Place {
     fn judge(&self, record: Option<&Record>, claim: Claim) -> Result<(), Obstacle> {
@@ -97,11 +19,18 @@ impl Place {
     }
 
     /// Judges a claim by the record in the store, and leaves that as it is.
-    fn judge_stored(&self, claim: Claim) -> Result<Result<(), Obstacle>, OpenError> {
+    pub(in crate::engine::file) fn judge_stored(
+        &self,
+        claim: Claim,
+    ) -> Result<Result<(), Obstacle>, OpenError> {
         self.store.change(|record| self.judge(record.as_ref(), claim))
     }
 
-    fn claim(&self, claim: Claim, force: bool) -> Result<Result<Epoch, Obstacle>, OpenError> {
+    pub(in crate::engine::file) fn claim(
+        &self,
+        claim: Claim,
+        force: bool,
+    ) -> Result<Result<Epoch, Obstacle>, OpenError> {
         self.store.change(|record| {
             if force && let Err(Obstacle::Holder(holder)) = self.judge(record.as_ref(), claim) {
                 tracing::warn!(
@@ -117,7 +46,10 @@ impl Place {
 
     /// Asks for the file and waits until it is free. If it stays in use the question is withdrawn,
     /// so that a source which returns after the migration was given up keeps its file.
-    fn ask(&self, claim: Claim) -> Result<Result<(), Obstacle>, OpenError> {
+    pub(in crate::engine::file) fn ask(
+        &self,
+        claim: Claim,
+    ) -> Result<Result<(), Obstacle>, OpenError> {
         let is_busy = |record: &Record| {
             matches!(self.judge(Some(record), claim), Err(Obstacle::Holder(_) | Obstacle::Asker(_)))
         };
@@ -139,7 +71,7 @@ impl Place {
         if_busy(&|record| record.withdraw(&self.me))
     }
 
-    fn refusal(&self, obstacle: Obstacle, takes: bool) -> OpenError {
+    pub(in crate::engine::file) fn refusal(&self, obstacle: Obstacle, takes: bool) -> OpenError {
         let path = self.path.display();
         let refused = if takes { OpenError::Unavailable } else { OpenError::Held };
         refused(match obstacle {
@@ -159,8 +91,4 @@ impl Place {
             ),
         })
     }
-}
-
-pub(super) fn now() -> UnixTime {
-    UnixTime(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs())
 }

@@ -16,7 +16,7 @@ const ID_CHARS_MAX: usize = 120;
 
 /// Names a gateway among all hosts.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Name(String);
+pub(in crate::engine::file) struct Name(String);
 
 impl Name {
     /// `place` tells gateways apart whose config was copied with its id.

@@ -6,7 +6,7 @@
 
 use super::record::{BYTES, Record};
 use crate::engine::OpenError;
-use crate::engine::file::open::retried;
+use crate::engine::file::descriptor::retried;
 use rustix::fs::{Advice, FlockOperation, Mode, OFlags, fadvise, fchmod, flock, open};
 use std::fs::File;
 use std::io::{self, Read};

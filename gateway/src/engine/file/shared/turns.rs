@@ -15,11 +15,11 @@ use spline_types::Epoch;
 const KEPT_SECONDS: u64 = 60;
 /// The epoch of a new record. Exports that began before the file had a record know epoch 0, which
 /// counts as this one.
-pub(super) const FIRST: Epoch = Epoch::new(1);
+pub(in crate::engine::file) const FIRST: Epoch = Epoch::new(1);
 
 /// Why a gateway wants a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Claim {
+pub(in crate::engine::file) enum Claim {
     /// For a new export.
     Open,
     /// For an export that had it in this epoch.
@@ -33,7 +33,7 @@ pub(super) enum Claim {
 
 /// Why a gateway does not get a file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Obstacle {
+pub(in crate::engine::file) enum Obstacle {
     /// This gateway's host may still write.
     Holder(Name),
     /// The file is kept for this gateway.

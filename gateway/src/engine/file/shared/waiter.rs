@@ -2,14 +2,12 @@
 //!
 //! Used by `Files` and the file engine. Must not disturb the holder.
 
-use super::{KNOCK_EVERY, Place, Role, blocking};
-use crate::engine::file::open::direct;
-use crate::engine::file::{File, FileEngine, Files};
-use crate::engine::{EngineAnswer, OpenError, Wanted};
+use super::{KNOCK_EVERY, Place, blocking};
+use crate::engine::file::File;
+use crate::engine::{EngineAnswer, OpenError};
 use rustix::fs::{Advice, fadvise};
 use spline_file::PAGE_BYTES;
 use spline_types::{BlockOp, BlockRequest, Epoch, Fault};
-use std::os::fd::OwnedFd;
 use std::sync::{Arc, Weak};
 
 /// A file for which this gateway waits.
@@ -19,28 +17,9 @@ pub(in crate::engine::file) struct Waiting {
     since: Epoch,
 }
 
-impl Files {
-    /// Serves a shared file for an export that waits. Blocks.
-    pub(in crate::engine::file) fn wait(
-        &self,
-        place: Place,
-        file: OwnedFd,
-        wanted: &Wanted,
-    ) -> Result<FileEngine, OpenError> {
-        let mut opened = self.look(&place.path, file, true, wanted.known)?;
-        let since = place.knock(wanted.resumes)?;
-        opened.disk.direct = direct(&opened.disk.buffered, false, &place.path);
-        let mut engine = self.serve(&place.path, opened);
-        engine.traits.epoch = since;
-        engine.traits.run_since = wanted.resumes.unwrap_or(since);
-        engine.role = Role::Waits(Waiting::begin(place, &engine.file, since));
-        Ok(engine)
-    }
-}
-
 impl Place {
     /// Tells the holder that somebody waits. Returns the holder's epoch.
-    fn knock(&self, since: Option<Epoch>) -> Result<Epoch, OpenError> {
+    pub(in crate::engine::file) fn knock(&self, since: Option<Epoch>) -> Result<Epoch, OpenError> {
         self.store.change(|record| match record {
             None => Err(OpenError::NotFound(format!(
                 "no gateway keeps a record of the file: path={} record={}; give the source's \
@@ -62,7 +41,11 @@ impl Place {
 
 impl Waiting {
     /// Begins to knock, and goes on as long as the file is open.
-    fn begin(place: Place, file: &Arc<File>, since: Epoch) -> Arc<Self> {
+    pub(in crate::engine::file) fn begin(
+        place: Place,
+        file: &Arc<File>,
+        since: Epoch,
+    ) -> Arc<Self> {
         let waiting = Arc::new(Self { place, file: Arc::downgrade(file), since });
         tokio::spawn(Arc::clone(&waiting).keep_knocking());
         waiting

@@ -1,0 +1,105 @@
+//! Opens a shared file: for writing, and asks its holder for it if need be, or to wait for it.
+//!
+//! Called on a thread of the runtime that may block. The file is locked before the record is
+//! claimed, because the holder gives a record back whenever it gets the file's lock.
+
+use super::{Files, Opened};
+use crate::engine::file::FileEngine;
+use crate::engine::file::descriptor::direct;
+use crate::engine::file::shared::holder::Holding;
+use crate::engine::file::shared::turns::{Claim, FIRST, Obstacle};
+use crate::engine::file::shared::waiter::Waiting;
+use crate::engine::file::shared::{Place, Role};
+use crate::engine::{OpenError, Turn, Wanted};
+use rustix::fs::{Advice, fadvise};
+use spline_types::Epoch;
+use std::os::fd::OwnedFd;
+
+impl Files {
+    /// Serves a shared file that has just been opened.
+    pub(super) fn claim(
+        &self,
+        place: Place,
+        file: OwnedFd,
+        wanted: &Wanted,
+    ) -> Result<FileEngine, OpenError> {
+        let takes = wanted.turn == Turn::Take;
+        let claim = match wanted.resumes {
+            Some(epoch) if takes => Claim::Take(epoch),
+            // A reader has nothing that could overwrite newer data.
+            Some(epoch) if !wanted.read_only => Claim::Resume(epoch),
+            _ => Claim::Open,
+        };
+        // The holder must not lose a file that can not be served here.
+        let opened = self.look(&place.path, file, true, wanted.known)?;
+        let free = match takes || wanted.force {
+            true => place.ask(claim)?,
+            false => place.judge_stored(claim)?,
+        };
+        if let Err(obstacle) = free
+            && (!wanted.force || obstacle == Obstacle::Over)
+        {
+            return Err(place.refusal(obstacle, takes));
+        }
+        Self::give_way(&place.path, &opened.disk.buffered, wanted)?;
+        // Looks again, because the holder may have enlarged the file.
+        let opened = match self.lock_and_look(&place.path, opened.disk.buffered, true, wanted.known)
+        {
+            Err(OpenError::Held(why)) if takes => return Err(OpenError::Unavailable(why)),
+            opened => opened?,
+        };
+        let epoch =
+            place.claim(claim, wanted.force)?.map_err(|obstacle| place.refusal(obstacle, takes))?;
+        let engine = self.hold(place, opened, epoch, true);
+        fadvise(&engine.file.disk.buffered, 0, None, Advice::DontNeed).map_err(|error| {
+            let path = engine.file.path.display();
+            OpenError::Internal(format!("can not empty the page cache: path={path} error={error}"))
+        })?;
+        Ok(engine)
+    }
+
+    /// Serves a shared file that a nebd, or the previous process, has kept open since `epoch`. If
+    /// that epoch is over, the engine only serves to recall the file: a nebd that is refused would
+    /// keep writing.
+    pub(in crate::engine::file) fn go_on(
+        &self,
+        place: Place,
+        opened: Opened,
+        epoch: Epoch,
+    ) -> Result<FileEngine, OpenError> {
+        Ok(match place.claim(Claim::Kept(epoch), false)? {
+            Ok(epoch) => self.hold(place, opened, epoch, true),
+            Err(_) => self.hold(place, opened, epoch, false),
+        })
+    }
+
+    fn hold(&self, place: Place, opened: Opened, epoch: Epoch, serves: bool) -> FileEngine {
+        let mut engine = self.serve(&place.path, opened);
+        if !serves {
+            engine.file.running.close();
+        }
+        engine.traits.epoch = epoch;
+        if epoch > FIRST {
+            engine.traits.run_since = epoch;
+        }
+        engine.role = Role::Holds(Holding::begin(place, &engine.file, epoch));
+        engine
+    }
+
+    /// Serves a shared file for an export that waits. Blocks.
+    pub(super) fn wait(
+        &self,
+        place: Place,
+        file: OwnedFd,
+        wanted: &Wanted,
+    ) -> Result<FileEngine, OpenError> {
+        let mut opened = self.look(&place.path, file, true, wanted.known)?;
+        let since = place.knock(wanted.resumes)?;
+        opened.disk.direct = direct(&opened.disk.buffered, false, &place.path);
+        let mut engine = self.serve(&place.path, opened);
+        engine.traits.epoch = since;
+        engine.traits.run_since = wanted.resumes.unwrap_or(since);
+        engine.role = Role::Waits(Waiting::begin(place, &engine.file, since));
+        Ok(engine)
+    }
+}
