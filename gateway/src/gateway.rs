@@ -12,7 +12,7 @@ use crate::link::event_loops::EventLoops;
 use crate::link::listener::Listener;
 use crate::metrics::{self, Metrics};
 use crate::service::watchdog;
-use crate::service::{Admin, Service, activity, serve_people, take_from_parent, waits};
+use crate::service::{Admin, Service, activity, serve_people, take_from_parent, wait_report};
 use crate::session::registry::{Registry, SessionLimits};
 use crate::upgrade::{
     Course, Expendable, HandOver, Launch, Outcome, Passing, Predecessor, Reopening, Sockets,
@@ -155,8 +155,9 @@ impl Parts {
         let mut at_socket = guard.clone();
         if let Some(client) = registry.engines().cluster_client() {
             let mds = client.metadata_leader();
-            servers
-                .spawn(gone.clone().run_until_cancelled_owned(waits::report(id.clone(), client)));
+            servers.spawn(
+                gone.clone().run_until_cancelled_owned(wait_report::report(id.clone(), client)),
+            );
             at_socket = guard.relaying(Relay::new(&mds, |_| true));
             let sessions = Arc::clone(&registry);
             let cluster = Box::new(move || sessions.engines().cluster_id()?.parse().ok());

@@ -6,7 +6,7 @@
 //! caller may do what. The socket also passes calls on to the metadata servers.
 
 pub(crate) mod activity;
-pub(crate) mod waits;
+pub(crate) mod wait_report;
 pub(crate) mod watchdog;
 
 use crate::engine::OpenError;

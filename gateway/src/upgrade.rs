@@ -4,8 +4,8 @@
 //! Called by the service (in the old process) and by `main` (in the new one). The modules in the
 //! order of an upgrade: [`launch`] (which binary) → `child` (starts it) → `channel` and `protocol`
 //! (how the two processes talk) → `sender` (the old process) and `receiver` (the new one), with
-//! `links` for both. `version` lists the versions of the state that is passed on. `rollback`
-//! repairs the sessions after a failed upgrade, `course` decides what a stop in the middle of an
+//! `link_transfer` for both. `version` lists the versions of the state that is passed on. `rollback`
+//! repairs the sessions after a failed upgrade, `exit_decision` decides what a stop in the middle of an
 //! upgrade does, and `oom_score` tells the kernel which of the two processes to kill if memory runs
 //! out.
 //!
@@ -28,7 +28,9 @@
 //! the old one's last operation on it has ended.
 
 mod drain;
+mod exit_decision;
 pub mod launch;
+mod link_transfer;
 mod oom_score;
 mod protocol;
 mod receiver;
@@ -37,13 +39,11 @@ mod sender;
 
 mod channel;
 mod child;
-mod course;
-mod links;
 #[cfg(test)]
 mod tests;
 mod version;
 
-pub(crate) use course::{Course, Outcome, stop_successor};
+pub(crate) use exit_decision::{Course, Outcome, stop_successor};
 pub use launch::Launch;
 pub(crate) use oom_score::Expendable;
 pub use receiver::Predecessor;

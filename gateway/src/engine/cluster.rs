@@ -11,7 +11,7 @@ mod handover;
 mod lease;
 mod snapshot;
 pub(crate) mod split;
-mod waiter;
+mod takeover_waiter;
 
 use super::{
     Engine, EngineAnswer, EngineTraits, Legacy, OpenError, Passed, Standing, Turn, Wanted,
@@ -89,7 +89,7 @@ impl Cluster {
             Turn::Wait => {
                 let waiter =
                     self.client.wait_for(name, &self.gateway, options).await.map_err(refused)?;
-                waiter::engine(waiter, resumes)
+                takeover_waiter::engine(waiter, resumes)
             }
             Turn::Take => self.take_over(name, options).await,
         }

@@ -1,7 +1,7 @@
 //! The file engine: serves volumes that are local raw files or block devices.
 //!
 //! Called by sessions. It opens and locks the file, and lends it to nebd, which then reads and
-//! writes it itself ([`lend`](Engine::lend)). For a nebd of an earlier build, which can not borrow,
+//! writes it itself ([`loan`](Engine::lend)). For a nebd of an earlier build, which can not borrow,
 //! the engine carries out requests with blocking system calls. Must not know: links, the cluster.
 //!
 //! A write is durable once a later flush is answered, or at once if it asked for that (FUA). The
@@ -10,11 +10,11 @@
 mod descriptor;
 mod handover;
 mod image_lock;
-mod lend;
+mod loan;
 mod open;
-mod overlap;
+mod range_locks;
 mod shared;
-mod sizes;
+mod size_watcher;
 #[cfg(test)]
 mod tests;
 
@@ -23,12 +23,12 @@ use crate::engine::buffer::BufferPool;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 pub(crate) use open::Files;
-use overlap::Overlaps;
+use range_locks::Overlaps;
 use rustix::fs::{FlockOperation, flock, fstat};
 use rustix::io::Errno;
 use shared::Role;
 pub(crate) use shared::Shared;
-pub(crate) use sizes::Sizes;
+pub(crate) use size_watcher::Sizes;
 use spline_file::{Buffer, DiskError};
 use spline_link::Loan;
 use spline_types::limits::VOLUME_BYTES_MAX;

@@ -4,7 +4,7 @@
 //! links. A write is durable when it is answered, because the library's cache is off, unless the
 //! image's own options turn it on.
 //!
-//! - `name`: which image a volume is. `clients`: connections to a cluster. `client_file`: the
+//! - `name`: which image a volume is. `connections`: connections to a cluster. `client_file`: the
 //!   connections of earlier processes.
 //! - `holder`: takes an image and gives it back; `record`: what it stores there.
 //! - `takeover`: gets an image from the source of a migration.
@@ -12,7 +12,7 @@
 
 mod blocking_calls;
 mod client_file;
-mod clients;
+mod connections;
 mod engine;
 mod holder;
 mod image_table;
@@ -28,7 +28,7 @@ use crate::config::{Ceph, Config};
 use crate::engine::buffer::BufferPool;
 use blocking_calls::{DroppedApart, apart};
 use client_file::Known;
-use clients::{Clients, refused};
+use connections::{Clients, refused};
 use engine::RbdEngine;
 use holder::Holder;
 use image_table::Images;

@@ -3,8 +3,8 @@
 //! Run by [`link`](super) for a nebd of an earlier build, which has no ring. Reads requests, starts
 //! them, collects completed ones and writes the replies.
 
-mod intake;
-mod outbox;
+mod frame_reader;
+mod frame_writer;
 
 use super::{
     Breach, Ending, Links, Signal, WindsUp, data_of, fitting, next_signal, predecessors_ended,
@@ -17,10 +17,10 @@ use crate::session::admission::Permit;
 use crate::session::throttle::Held;
 use crate::session::{Membership, Session};
 use bytes::Bytes;
+use frame_reader::{Arrival, Intake};
+use frame_writer::Outbox;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use intake::{Arrival, Intake};
-use outbox::Outbox;
 use spline_link::{Header, Message};
 use spline_types::{BlockRequest, Completion, Fault};
 use std::future::{Future, poll_fn};

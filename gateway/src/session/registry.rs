@@ -6,7 +6,7 @@
 //! twice and a slow volume does not delay others. The lock is not held while the metadata server is
 //! asked about an open session, because links that resume the session need no answer.
 
-mod hold;
+mod handover;
 mod takeover;
 
 use crate::clock::monotonic_ns;
@@ -15,7 +15,7 @@ use crate::metrics::Metrics;
 use crate::session::Parted;
 use crate::session::admission::Admission;
 use crate::session::{Access, Caller, Loans, Membership, Session};
-pub(crate) use hold::{Held, HeldSession, Reserved};
+pub(crate) use handover::{Held, HeldSession, Reserved};
 use spline_types::VolumeName;
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;

@@ -5,7 +5,7 @@
 //! are not touched. If something fails, the old process is told the reason, and this one ends.
 
 use super::channel::{Channel, ChannelError};
-use super::links::{Arriving, nanoseconds};
+use super::link_transfer::{Arriving, nanoseconds};
 use super::protocol::{Message, Offer, SessionState};
 use super::version::{StateVersion, VersionRange};
 use crate::config::Config;

@@ -8,10 +8,10 @@ mod error;
 
 use super::channel::{Channel, ChannelError};
 use super::child::Child;
-use super::course::{Course, Outcome};
 use super::drain::stop;
+use super::exit_decision::{Course, Outcome};
 use super::launch::{self, Launch};
-use super::links;
+use super::link_transfer;
 use super::protocol::{LEADERS_MAX, Message, Offer, SessionState, Sockets};
 use super::rollback::Reopening;
 use super::version::StateVersion;
@@ -383,7 +383,7 @@ impl HandOver {
                         volume = %session.name, withdrawn = frozen.withdrawn, "link is handed over"
                     );
                     let link = self.links.fetch_add(1, Ordering::Relaxed);
-                    links::send(channel, number, link, frozen).await?;
+                    link_transfer::send(channel, number, link, frozen).await?;
                 }
                 // The borrowers' links have ended. Their nebds will reconnect, or are dead.
                 if channel.version.get() >= Some(&StateVersion::V2) {

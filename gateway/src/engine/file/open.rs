@@ -6,7 +6,7 @@
 mod shared;
 
 use super::descriptor::{direct, geometry, identity, reopen, retried, rotational};
-use super::overlap::Overlaps;
+use super::range_locks::Overlaps;
 use super::shared::{Place, Role, Shared};
 use super::{File, FileEngine};
 use crate::config::FileIo;

@@ -7,19 +7,19 @@
 //! | | destination | source | state of the record |
 //! |---|---|---|---|
 //! | 1 | knocks, and reads past the page cache (`waiter`) | looks more often (`holder`) | held |
-//! | 2 | asks (`open`) | | held |
+//! | 2 | asks (`claim`) | | held |
 //! | 3 | | loses its session, which recalls the file | yielding |
 //! | 4 | | proves that nobody on its host has the file, and syncs | yielded |
 //! | 5 | locks the file, and empties its page cache | | held, in the next epoch |
 //!
-//! A gateway that is killed at any step goes on from the record. `turns` has the rules, `record`
+//! A gateway that is killed at any step goes on from the record. `rules` has the rules, `record`
 //! the bytes, `store` the file.
 
+mod claim;
 pub(super) mod holder;
-mod open;
 mod record;
+pub(super) mod rules;
 mod store;
-pub(super) mod turns;
 pub(super) mod waiter;
 
 use crate::config::{Config, SharedFiles};

@@ -3,7 +3,7 @@
 
 use super::CLOSE_LIMIT;
 use super::blocking_calls::apart;
-use super::clients::refused;
+use super::connections::refused;
 use super::image_table::Entry;
 use super::volume::{Stage, Volume};
 use crate::engine::{Engine, EngineAnswer, EngineTraits, OpenError, Passed, Standing};

@@ -9,7 +9,7 @@
 //! Everything here blocks.
 
 use super::client_file::{Known, Whose};
-use super::clients::{Opened, refused};
+use super::connections::{Opened, refused};
 use super::record::{self, Record, State};
 use crate::engine::{OpenError, Wanted};
 use prometheus_client::metrics::counter::Counter;

@@ -4,7 +4,7 @@
 //! Everything here blocks.
 
 use super::Cluster;
-use super::clients::{Opened, refused};
+use super::connections::{Opened, refused};
 use super::holder::Holder;
 use super::image_table::{Entry, Images};
 use super::record::Record;

@@ -11,7 +11,7 @@
 //! Everything here blocks.
 
 use super::client_file::Whose;
-use super::clients::{Opened, refused};
+use super::connections::{Opened, refused};
 use super::holder::{Holder, break_lock};
 use super::record::{Record, State};
 use super::takeover_notes::{KEY, is_offered, request};

@@ -7,7 +7,7 @@
 //!
 //! Everything here blocks.
 
-use super::clients::Opened;
+use super::connections::Opened;
 use spline_rbd::RbdError;
 use spline_types::Epoch;
 

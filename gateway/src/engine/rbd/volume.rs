@@ -6,7 +6,7 @@
 //! after it has ended.
 
 use super::blocking_calls::{DroppedApart, apart};
-use super::clients::{self, Clients, Connection, Opened};
+use super::connections::{self, Clients, Connection, Opened};
 use super::holder::Holder;
 use super::record::{Record, State};
 use super::takeover::Takeover;
@@ -406,7 +406,7 @@ impl Volume {
                 Ok(Err(error)) => {
                     warn!(
                         volume = %self.name,
-                        reason = %clients::refused(self.name.as_str(), &error),
+                        reason = %connections::refused(self.name.as_str(), &error),
                         "image can not be served yet"
                     );
                 }

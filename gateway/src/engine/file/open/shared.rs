@@ -7,7 +7,7 @@ use super::{Files, Opened};
 use crate::engine::file::FileEngine;
 use crate::engine::file::descriptor::direct;
 use crate::engine::file::shared::holder::Holding;
-use crate::engine::file::shared::turns::{Claim, FIRST, Obstacle};
+use crate::engine::file::shared::rules::{Claim, FIRST, Obstacle};
 use crate::engine::file::shared::waiter::Waiting;
 use crate::engine::file::shared::{Place, Role};
 use crate::engine::{OpenError, Turn, Wanted};

@@ -3,7 +3,7 @@
 //! Called when the file is opened. Everything here blocks.
 
 use super::record::Record;
-use super::turns::{self, Claim, Obstacle};
+use super::rules::{self, Claim, Obstacle};
 use super::{LOOK_OFTEN, Place, now};
 use crate::engine::OpenError;
 use spline_types::Epoch;
@@ -15,7 +15,7 @@ const ASK_LIMIT: Duration = Duration::from_secs(3);
 
 impl Place {
     fn judge(&self, record: Option<&Record>, claim: Claim) -> Result<(), Obstacle> {
-        turns::claim(record, &self.me, claim, false, now()).map(drop)
+        rules::claim(record, &self.me, claim, false, now()).map(drop)
     }
 
     /// Judges a claim by the record in the store, and leaves that as it is.
@@ -39,7 +39,7 @@ impl Place {
                     "file is taken by force; if that host still writes, it destroys data"
                 );
             }
-            let claimed = turns::claim(record.as_ref(), &self.me, claim, force, now())?;
+            let claimed = rules::claim(record.as_ref(), &self.me, claim, force, now())?;
             Ok(record.insert(claimed).epoch)
         })
     }
