@@ -1,8 +1,8 @@
 //! Lists, finds and pins backups.
 
+use crate::family_folder::Shelf;
 use crate::format::Manifest;
 use crate::key::{Key, Object, ROOT, check_name};
-use crate::shelf::Shelf;
 use crate::store::each;
 use crate::{BackupId, BackupRef, Error, Family, Result, Store};
 use spline_types::{Era, Geometry, SegmentIndex, VolumeId};

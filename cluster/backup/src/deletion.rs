@@ -1,8 +1,8 @@
 //! Deletes a backup: by a mark, or by removals alone if the store has no room for one.
 
+use crate::family_folder::Shelf;
 use crate::inventory::Inventory;
 use crate::key::Key;
-use crate::shelf::Shelf;
 use crate::sweep::Sweep;
 use crate::{BackupId, BackupRef, Error, Result, Store};
 

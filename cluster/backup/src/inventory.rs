@@ -1,11 +1,11 @@
 //! Everything that some manifests name, for sweeps and verifications.
 
 use crate::error::is_damaged;
+use crate::family_folder::Shelf;
+use crate::family_index::Survey;
 use crate::format::Entry;
 use crate::key::{Key, Object};
-use crate::shelf::Shelf;
 use crate::store::{PARALLEL, each};
-use crate::survey::Survey;
 use crate::{BackupId, Error, Result};
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};

@@ -7,11 +7,13 @@
 //!
 //! Used by the worker. Must never know: clusters, tasks, or where a [`Source`] gets its data.
 
-mod archive;
+mod archived_objects;
 mod cache;
 mod catalog;
 mod deletion;
 mod error;
+mod family_folder;
+mod family_index;
 mod format;
 mod inventory;
 mod key;
@@ -22,9 +24,7 @@ mod probe;
 mod progress;
 mod read_only;
 mod reader;
-mod shelf;
 mod store;
-mod survey;
 mod sweep;
 #[cfg(test)]
 mod tests;

@@ -1,11 +1,11 @@
 //! Reads a backup like a volume. Every byte was compared with its hash: what is missing or damaged
 //! is an error, never zeros.
 
+use crate::family_folder::Shelf;
+use crate::family_index::Survey;
 use crate::format::{Manifest, Segment};
 use crate::inventory::mark_damage;
 use crate::key::Object;
-use crate::shelf::Shelf;
-use crate::survey::Survey;
 use crate::{BackupId, BackupRef, Cache, Error, Info, Result, Store};
 use bytes::Bytes;
 use futures_util::future::try_join_all;

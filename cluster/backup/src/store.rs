@@ -6,8 +6,8 @@ mod directory;
 mod s3;
 #[cfg(test)]
 mod tests;
+mod transfer_window;
 mod watchdog;
-mod window;
 
 pub(crate) use watchdog::Activity;
 
@@ -19,8 +19,8 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
+use transfer_window::Window;
 use watchdog::Watchdog;
-use window::Window;
 
 /// Most requests that one call has under way; a [`Window`] may allow fewer. At 50 ms for an eighth,
 /// they move 640 MiB a second, with 64 MiB of buffers.

@@ -3,13 +3,13 @@
 //! An object goes only if its own backup is dead, and no backup that counts names it
 //! (`backup_restores`).
 
-use crate::archive;
+use crate::archived_objects;
 use crate::error::is_damaged;
+use crate::family_folder::{Medium, Shelf};
+use crate::family_index::Survey;
 use crate::inventory::{Damage, Inventory, mark_damage};
 use crate::key::{Key, Object, Writer};
-use crate::shelf::{Medium, Shelf};
 use crate::store::{Item, PARALLEL, each};
-use crate::survey::Survey;
 use crate::{BackupId, Error, Family, Progress, Result, Store};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -261,12 +261,12 @@ async fn mark_archived(
     needed: &Inventory,
     items: &[Item],
 ) -> Result<(u64, Vec<Key>)> {
-    let mut objects = archive::objects(shelf, items).await?;
+    let mut objects = archived_objects::objects(shelf, items).await?;
     // What an archived list names is not known.
     objects.retain(|object| needed.names(object) || !needed.archived.is_empty());
     objects.extend(&needed.archived);
 
-    let backups = archive::backups(shelf, survey.counted(), &objects).await?;
+    let backups = archived_objects::backups(shelf, survey.counted(), &objects).await?;
     let marks = |ids: BTreeSet<BackupId>| ids.into_iter().map(Key::Archived).collect::<Vec<_>>();
     let unwritten = shelf.try_marks(marks(&backups - &survey.archived)).await?;
     each(marks(&survey.archived - &backups), |key| shelf.remove(key)).await?;

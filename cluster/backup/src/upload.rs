@@ -3,16 +3,16 @@
 //! It names only objects of its pinned base, and objects of its own id. Sweeps take neither
 //! (`backup_restores`).
 
-use crate::archive;
+use crate::archived_objects;
 use crate::catalog::count_damage;
 use crate::error::if_readable;
+use crate::family_folder::{Medium, Shelf, compute};
+use crate::family_index::Survey;
 use crate::format::{self, Eighths, Entry, Label, List, Manifest, Segment};
 use crate::inventory::mark_damage;
 use crate::key::{Key, Object, Writer};
 use crate::plan::{self, Step};
-use crate::shelf::{Medium, Shelf, compute};
 use crate::store::{PARALLEL, each};
-use crate::survey::Survey;
 use crate::{BackupId, BackupRef, Error, Info, Progress, Result, Store};
 use bytes::Bytes;
 use futures_util::TryStreamExt;
@@ -219,8 +219,11 @@ impl<S: Source> Upload<'_, S> {
     async fn archived(&self, base: Option<BackupId>) -> Result<BTreeSet<Object>> {
         match base {
             Some(base) if self.shelf.survey_of(&["a/"]).await?.archived.contains(&base) => {
-                archive::objects(&self.shelf, &self.shelf.store.items(&self.shelf.path("")).await?)
-                    .await
+                archived_objects::objects(
+                    &self.shelf,
+                    &self.shelf.store.items(&self.shelf.path("")).await?,
+                )
+                .await
             }
             _ => Ok(BTreeSet::new()),
         }

@@ -1,11 +1,11 @@
 //! Reads backups and compares their hashes.
 
-use crate::archive;
+use crate::archived_objects;
+use crate::family_folder::Shelf;
+use crate::family_index::Survey;
 use crate::inventory::{Inventory, mark_damage};
 use crate::key::{Key, Object};
-use crate::shelf::Shelf;
 use crate::store::each;
-use crate::survey::Survey;
 use crate::{BackupId, Error, Family, Progress, Result, Store};
 use rand::seq::SliceRandom;
 
@@ -100,7 +100,7 @@ impl Store {
             Err(error) => return Err(error),
         }
 
-        let needy = archive::backups(shelf, survey.counted(), &archived).await?;
+        let needy = archived_objects::backups(shelf, survey.counted(), &archived).await?;
         shelf.try_marks(needy.into_iter().map(Key::Archived).collect()).await?;
 
         let damage = mark_damage(shelf, bad, Survey::counted).await?;

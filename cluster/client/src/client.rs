@@ -1,16 +1,16 @@
 //! The client of one cluster: everything that all sessions of a process share. Called by the
 //! gateway's cluster engine. Must never know guests' requests.
 
-use crate::eras::follow::Followers;
+use crate::eras::follower::Followers;
 use crate::fencing::{Turns, Unfinished};
 use crate::layers::{Layer, copysets_of};
-use crate::meta::{MetaError, OpenOptions, OpenedSession, Renewal};
+use crate::mds_types::{MetaError, OpenOptions, OpenedSession, Renewal};
 use crate::metrics::Metrics;
 use crate::recovery_report::RecoveryReports;
 use crate::route::Routes;
 use crate::transport::Transport;
 use crate::volume::{Session, VolumeClient};
-use crate::waits::Waits;
+use crate::waiting_requests::Waits;
 use futures_util::{StreamExt, stream};
 use prometheus_client::registry::Registry;
 use spline_rpc::cluster_id::ClusterId;

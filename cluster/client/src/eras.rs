@@ -1,12 +1,12 @@
 //! The era of one session, and the hold of its answers during a cut of several volumes.
 //!
-//! [`follow`] brings the orders of the metadata server; `volume` reads the era for each attempt.
+//! [`follower`] brings the orders of the metadata server; `volume` reads the era for each attempt.
 //! Must never know: snapshots, other volumes.
 //!
 //! `cut_is_a_point`: the moment at which the era rises is the cut. A hold begins before it, so no
 //! guest learns of anything behind the cut of this volume before all other volumes are cut too.
 
-pub(crate) mod follow;
+pub(crate) mod follower;
 
 use spline_types::{Epoch, Era, VolumeId};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -8,7 +8,7 @@
 //! which sessions need it.
 
 use crate::OpenedSession;
-use crate::layers::covers::TRUST;
+use crate::layers::bitmap_cache::TRUST;
 use crate::layers::is_layered;
 use crate::transport::Network;
 use crate::volume::{Aim, Session, Span, VolumeClient};

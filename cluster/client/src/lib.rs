@@ -13,23 +13,24 @@
 //! Modules in the order of a request: [`client`] (opens sessions) → [`volume`] (one session; sends
 //! each span until it is answered) → `route` (which chunkserver) → `attempt` (fence tag) →
 //! `transport` → `retry` (judges the outcome). [`fencing`] shuts older sessions out, before the
-//! first span or in the background. [`meta`] has the types for calls to the metadata server,
-//! `metrics` counts. `recovery_report` keeps what restored metadata must be told. `waits` shows a
+//! first span or in the background. [`mds_types`] has the types for calls to the metadata server,
+//! `metrics` counts. `recovery_report` keeps what restored metadata must be told. `waiting_requests` shows a
 //! caller which copysets hold it up.
 //!
 //! `eras` cuts a session, `layers` reads through to what lies below a clone. [`snapshot`],
 //! [`flatten`] and [`writer`] serve the worker and the command line too; `renewal` keeps their
-//! leases. [`waiter`] reads a volume whose session another gateway has.
+//! leases. [`takeover_waiter`] reads a volume whose session another gateway has.
 
 pub mod client;
 pub mod fencing;
 pub mod flatten;
-pub mod meta;
+pub mod mds_types;
 mod recovery_report;
 mod renewal;
 pub mod snapshot;
+pub mod takeover_waiter;
 pub mod volume;
-pub mod waiter;
+mod waiting_requests;
 pub mod writer;
 
 mod attempt;
@@ -39,15 +40,14 @@ mod metrics;
 mod retry;
 mod route;
 mod transport;
-mod waits;
 
 pub use client::{ClientConfig, ClusterClient};
 pub use fencing::NotFenced;
 pub use flatten::Flattener;
 pub use layers::Layer;
-pub use meta::{MetaError, OpenOptions, OpenedSession, Renewal, RenewedSession, SessionState};
+pub use mds_types::{MetaError, OpenOptions, OpenedSession, Renewal, RenewedSession, SessionState};
 pub use snapshot::SnapshotReader;
+pub use takeover_waiter::Waiter;
 pub use volume::{Span, SpanAnswer, VolumeClient};
-pub use waiter::Waiter;
-pub use waits::{Silent, VolumeWait, Waits};
+pub use waiting_requests::{Silent, VolumeWait, Waits};
 pub use writer::VolumeWriter;

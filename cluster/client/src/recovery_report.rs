@@ -5,7 +5,7 @@
 //! Called by `client` and `volume`. Must never know: generated types.
 
 use crate::eras::Eras;
-use crate::meta::{OpenedSession, RenewedSession, SessionState};
+use crate::mds_types::{OpenedSession, RenewedSession, SessionState};
 use spline_types::{CopysetId, Epoch, SegmentIndex, VolumeId};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};

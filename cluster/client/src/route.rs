@@ -5,7 +5,7 @@
 //! addresses; its word on the leader counts only for copysets that no replica has answered for yet.
 //! It is asked in the background, so IO to known copysets does not need it.
 
-use crate::meta::{MetaError, RouteUpdate};
+use crate::mds_types::{MetaError, RouteUpdate};
 use crate::transport::Network;
 use spline_types::{ChunkserverId, CopysetId};
 use std::collections::{HashMap, HashSet};

@@ -7,7 +7,7 @@
 
 use crate::client::ClusterClient;
 use crate::layers::{Layer, Look, copysets_of};
-use crate::meta::{MetaError, WhichSnapshot};
+use crate::mds_types::{MetaError, WhichSnapshot};
 use crate::renewal::{Renewing, renewal_period};
 use crate::transport::{Network, Transport};
 use crate::volume::{Aim, Session, Span, SpanAnswer};

@@ -7,7 +7,7 @@ pub(crate) mod simulated;
 
 use crate::client::ClientConfig;
 use crate::eras::SessionEra;
-use crate::meta::{MetaError, RouteUpdate};
+use crate::mds_types::{MetaError, RouteUpdate};
 use crate::metrics::Metrics;
 use crate::retry::Outcome;
 use bytes::Bytes;

@@ -8,15 +8,15 @@ use crate::attempt::Attempts;
 use crate::client::{ClientConfig, ClusterClient};
 use crate::eras::Eras;
 use crate::fencing::Places;
-use crate::layers::covers::Covers;
+use crate::layers::bitmap_cache::Covers;
 use crate::layers::{Layer, is_layered};
-use crate::meta::{MetaError, OpenedSession};
+use crate::mds_types::{MetaError, OpenedSession};
 use crate::metrics::Metrics;
 use crate::recovery_report::RecoveryReport;
 use crate::retry::{Answer, Backoff, Reason, Step, judge};
 use crate::route::Routes;
 use crate::transport::{Network, Transport};
-use crate::waits::{Silent, Wait, Waits};
+use crate::waiting_requests::{Silent, Wait, Waits};
 use bytes::Bytes;
 use spline_types::{
     ChunkCommand, ChunkId, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Era, Extent,

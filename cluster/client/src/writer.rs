@@ -5,7 +5,7 @@
 
 use crate::client::ClusterClient;
 use crate::fencing::NotFenced;
-use crate::meta::{MetaError, OpenOptions};
+use crate::mds_types::{MetaError, OpenOptions};
 use crate::renewal::{Renewing, renewal_period};
 use crate::volume::{Span, VolumeClient};
 use bytes::Bytes;

@@ -4,15 +4,15 @@
 //! Knows: the cluster client, backup stores and their keys, the calls of the metadata server for
 //! workers. Must never know: guests, raft, how chunks are stored, when a task is due.
 //!
-//! Modules in the order of a task: `service` (starts, stops and reports) → `tasks` → `pace`,
+//! Modules in the order of a task: `service` (starts, stops and reports) → `tasks` → `rate_limiter`,
 //! `stores`. In the order of a restored volume's read: `listener` → `layers` → `stores`.
 
 pub mod config;
+mod rate_limiter;
 
 mod layers;
 mod listener;
 mod metrics;
-mod pace;
 mod service;
 mod stores;
 mod tasks;
@@ -35,7 +35,7 @@ struct Shared {
     client: ClusterClient,
     stores: stores::Stores,
     layers: layers::Layers,
-    pace: pace::Pace,
+    pace: rate_limiter::Pace,
     metrics: metrics::Metrics,
 }
 
@@ -78,7 +78,7 @@ impl Worker {
             client,
             stores: stores::Stores::new(config.keys, registry),
             layers: layers::Layers::new(config.cache),
-            pace: pace::Pace::new(config.task_rate),
+            pace: rate_limiter::Pace::new(config.task_rate),
             metrics: metrics::Metrics::register(registry),
         });
         let stop = CancellationToken::new();

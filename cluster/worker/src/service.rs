@@ -6,10 +6,10 @@
 //! It also cleans up after them, by questions.
 
 mod attempt;
+mod conversions;
 mod mds;
-mod question;
 mod stall;
-mod translate;
+mod store_query;
 
 pub(crate) use mds::Mds;
 
@@ -128,7 +128,7 @@ impl Work {
         for asked in reply.questions {
             let entry = self.questions.entry(asked.id);
             entry.or_insert_with(|| {
-                AbortOnDropHandle::new(tokio::spawn(question::run(Arc::clone(shared), asked)))
+                AbortOnDropHandle::new(tokio::spawn(store_query::run(Arc::clone(shared), asked)))
             });
         }
     }

@@ -4,7 +4,7 @@
 //! run on two workers at once.
 
 use crate::Shared;
-use crate::pace::Pace;
+use crate::rate_limiter::Pace;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use spline_backup::{Error, Job, Outcome, Progress, Source, Store};

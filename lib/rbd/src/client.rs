@@ -4,8 +4,8 @@
 //! that was opened through the same client fails from then on.
 #![allow(unsafe_code)]
 
-use crate::functions::{Functions, Handle};
-use crate::{RbdError, checked, errno_of, library, text};
+use crate::ffi::{Functions, Handle};
+use crate::{RbdError, checked, errno_of, loader, text};
 use std::ffi::CStr;
 use std::path::PathBuf;
 use std::ptr;
@@ -44,7 +44,7 @@ impl Client {
     /// # Errors
     /// If the library is missing, a setting is wrong, or no monitor accepts the client.
     pub fn connect(settings: &Settings) -> Result<Self, RbdError> {
-        let functions = library::functions()?;
+        let functions = loader::functions()?;
         let (cluster, user) = (text("ceph")?, text(&format!("client.{}", settings.user))?);
         let file =
             settings.config_file.as_ref().map(|path| text(&path.to_string_lossy())).transpose()?;

@@ -5,10 +5,10 @@ mod extents;
 mod notes;
 
 use crate::client::Client;
-use crate::functions::{
+use crate::ffi::{
     FEATURE_EXCLUSIVE_LOCK, Functions, Handle, LOCK_EXCLUSIVE, RawOption, RawWatcher, ZERO_THICK,
 };
-use crate::{Errno, RbdError, checked, errno_of, library, text};
+use crate::{Errno, RbdError, checked, errno_of, loader, text};
 use libc::{c_char, c_int, c_void, iovec, size_t};
 use rustix::event::{EventfdFlags, eventfd};
 use spline_types::ByteRange;
@@ -483,7 +483,7 @@ fn until_zero(bytes: &[u8]) -> String {
 /// Ends a request. Runs on a thread of the library.
 unsafe extern "C" fn ended(completion: Handle, argument: *mut c_void) {
     // Loaded, because there is a request.
-    let Ok(functions) = library::functions() else { return };
+    let Ok(functions) = loader::functions() else { return };
     // SAFETY: the library calls this once for each completion that it has accepted, with the
     // argument from `start`.
     let (done, result) = unsafe {

@@ -10,13 +10,13 @@
 //! threads of their own. An assertion that fails in librbd ends the process.
 
 mod client;
-mod functions;
+mod ffi;
 mod image;
-mod library;
+mod loader;
 
 pub use client::{Client, Settings};
 pub use image::{Image, ImageName, Op, Owner, Watcher};
-pub use library::NotLoaded;
+pub use loader::NotLoaded;
 pub use rustix::io::Errno;
 
 /// Why a call failed.

@@ -1,6 +1,6 @@
 //! Tests over a simulated cluster and paused time.
 
-use super::follow::Followers;
+use super::follower::Followers;
 use super::*;
 use crate::transport::simulated::{Simulated, span};
 use futures_util::FutureExt;

@@ -1,6 +1,6 @@
 //! Tests over a simulated cluster and paused time.
 
-use super::covers::TRUST;
+use super::bitmap_cache::TRUST;
 use super::*;
 use crate::transport::simulated::{SET, Simulated, span};
 use rand::rngs::StdRng;

@@ -1,7 +1,7 @@
 //! Connections to chunkservers, over which attempts are sent. Must never know what follows from an
 //! outcome.
 
-use crate::meta::RouteUpdate;
+use crate::mds_types::RouteUpdate;
 use crate::retry::{Answer, Outcome};
 use bytes::Bytes;
 use spline_rpc::cluster_id::ClusterId;

@@ -1,23 +1,23 @@
 //! Calls of the metadata servers over gRPC. Generated types stop here. Must never know what the
 //! answers are used for.
 //!
-//! Answers of another cluster than that of this client's sessions are ignored ([`home`]).
+//! Answers of another cluster than that of this client's sessions are ignored ([`cluster_pin`]).
 
+mod cluster_pin;
 mod eras;
-mod home;
-mod place;
-mod seen;
+mod gateway_nonce;
+mod newest_revision;
 mod takeover;
 
 use crate::client::ClientConfig;
 use crate::layers::Layer;
-use crate::meta::{
+use crate::mds_types::{
     MetaError, OpenOptions, OpenedSession, Renewal, RenewedSession, RouteUpdate, SessionState,
 };
 use crate::metrics::Metrics;
-use home::Home;
-use place::Place;
-use seen::{Revision, Seen};
+use cluster_pin::Home;
+use gateway_nonce::Place;
+use newest_revision::{Revision, Seen};
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::fault::{cause_of, fault_of};
 use spline_rpc::leader::{Answered, Call, Failure, Leader, Repeat, is_passing};

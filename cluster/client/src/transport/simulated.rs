@@ -4,7 +4,7 @@
 use super::Network;
 use crate::eras::SessionEra;
 use crate::layers::{Layer, is_zero};
-use crate::meta::{MetaError, RouteUpdate};
+use crate::mds_types::{MetaError, RouteUpdate};
 use crate::metrics::Metrics;
 use crate::retry::{Answer, Outcome};
 use crate::volume::{Session, Span};

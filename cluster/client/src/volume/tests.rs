@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::eras::SessionEra;
-use crate::meta::{MetaError, RouteUpdate};
+use crate::mds_types::{MetaError, RouteUpdate};
 use crate::retry::Outcome;
 use spline_wire::CallError;
 use spline_wire::chunk::encode_extents;

@@ -1,7 +1,7 @@
 //! One attempt at a task, from its order to the report of its end.
 
+use super::conversions::{self, Failed};
 use super::stall::{Stall, Waiting};
-use super::translate::{self, Failed};
 use crate::Shared;
 use crate::stores::Place;
 use crate::tasks::{self, Filled};
@@ -90,7 +90,7 @@ impl Attempt {
         order: pb::TaskOrder,
     ) -> Result<pb::TaskOutcome, Failed> {
         let work = order.work.ok_or_else(Failed::unknown)?;
-        let place = translate::place(order.store);
+        let place = conversions::place(order.store);
         // A flatten may have none, and needs no keys for one.
         let store = shared.stores.open(&place);
         let (waits, is_indirect) = (Waits::default(), matches!(work, Work::Flatten(_)));
@@ -144,7 +144,7 @@ impl Attempt {
     ) -> Result<pb::TaskOutcome, Failed> {
         let failed = |error| Failed::at(name, error);
         let job = Job {
-            backup: translate::backup(work.backup).map_err(failed)?,
+            backup: conversions::backup(work.backup).map_err(failed)?,
             attempt: self.number,
             era: Era::new(work.era),
             volume_name: work.volume,
@@ -163,7 +163,7 @@ impl Attempt {
     async fn sweep(&self, store: &Store, work: pb::SweepWork) -> Result<pb::TaskOutcome, Error> {
         let running = work.running.iter().map(|id| id.parse()).collect::<Result<Vec<_>, _>>()?;
         let (mut sum, mut errors) = (pb::TaskOutcome::default(), Errors::default());
-        for family in translate::matches(store, work.filter).await?.0 {
+        for family in conversions::matches(store, work.filter).await?.0 {
             if let Some(swept) =
                 errors.put_off(store.sweep(&family, &running, &self.progress).await)?
             {
@@ -182,7 +182,7 @@ impl Attempt {
         read_only: bool,
         work: pb::VerifyWork,
     ) -> Result<pb::TaskOutcome, Error> {
-        let (families, only) = translate::matches(store, work.filter).await?;
+        let (families, only) = conversions::matches(store, work.filter).await?;
         let (mut sum, mut errors) = (pb::TaskOutcome::default(), Errors::default());
         let mut unmarked = 0;
         for family in families {

@@ -1,7 +1,7 @@
 //! The worker's calls of the metadata server. A worker stays with the first cluster that accepts
 //! it, because ids mean something else in every other one.
 
-use super::translate;
+use super::conversions;
 use crate::stores::Located;
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::leader::{Call, Failure, Leader, Repeat};
@@ -54,8 +54,8 @@ impl Mds {
             found => found?,
         };
         Ok(Some(Located {
-            store: translate::place(found.store),
-            backup: translate::backup(found.backup)?,
+            store: conversions::place(found.store),
+            backup: conversions::backup(found.backup)?,
         }))
     }
 

@@ -5,7 +5,7 @@
 //! searched in steps, only until its first extent has ended.
 
 use super::Image;
-use crate::functions::{FEATURE_FAST_DIFF, FLAG_FAST_DIFF_INVALID, Handle};
+use crate::ffi::{FEATURE_FAST_DIFF, FLAG_FAST_DIFF_INVALID, Handle};
 use crate::{RbdError, checked};
 use libc::{c_int, c_void, size_t};
 use spline_types::{ByteRange, Extent};

@@ -3,7 +3,7 @@
 use super::{ANSWER_BYTES_MAX, Mds, block_size, policy};
 use crate::eras::{Hold, SessionEra};
 use crate::layers::{Layer, Segments};
-use crate::meta::{MetaError, OpenedSnapshot, WhichSnapshot};
+use crate::mds_types::{MetaError, OpenedSnapshot, WhichSnapshot};
 use crate::{ClusterClient, Flattener};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::eras_client::ErasClient;

@@ -1,7 +1,7 @@
 //! The calls of a migration's destination. Part of the metadata client.
 
 use super::{Mds, described, opened, sessions};
-use crate::meta::{MetaError, OpenOptions, OpenedSession};
+use crate::mds_types::{MetaError, OpenOptions, OpenedSession};
 use spline_rpc::mds as pb;
 use spline_types::limits::SEGMENT_CHUNKS;
 use spline_types::{Fault, VolumeId, VolumeName};

@@ -5,7 +5,7 @@
 //! Called by `volume`. Must never know: leases. A session that is lost learns so from its renewal.
 
 use super::SessionEra;
-use crate::meta::MetaError;
+use crate::mds_types::MetaError;
 use crate::transport::Network;
 use crate::volume::Session;
 use std::collections::HashMap;

@@ -1,6 +1,6 @@
 //! Answers one question of the metadata server about a store. Each may be asked twice.
 
-use super::translate::{self, Failed};
+use super::conversions::{self, Failed};
 use crate::Shared;
 use crate::stores::Place;
 use futures_util::future::join_all;
@@ -28,7 +28,7 @@ pub(super) async fn run(shared: Arc<Shared>, asked: pb::StoreQuestion) {
         None => "unknown",
     };
     let mut answer = pb::StoreAnswer { question: asked.id, ..Default::default() };
-    let place = translate::place(asked.store);
+    let place = conversions::place(asked.store);
     let late = |_| {
         Err(Error::Unavailable(format!("it is too slow, check it: limit={}s", LIMIT.as_secs())))
     };
@@ -72,13 +72,13 @@ async fn find(
         Question::List(filter) => {
             let found = list(&store, filter).await?;
             answer.backups =
-                found.into_iter().map(|listed| translate::listed(&place.name, listed)).collect();
+                found.into_iter().map(|listed| conversions::listed(&place.name, listed)).collect();
         }
         Question::Delete(backup) => {
-            answer.full = store.delete(&translate::backup(Some(backup))?).await?.was_full
+            answer.full = store.delete(&conversions::backup(Some(backup))?).await?.was_full
         }
         Question::Pin(pin) => {
-            let backup = translate::backup(pin.backup)?;
+            let backup = conversions::backup(pin.backup)?;
             let info = match store.pin(&backup, &pin.user).await {
                 Err(why @ (Error::ReadOnly(_) | Error::Full(_))) if pin.optional => {
                     answer.unwritable = why.to_string();
@@ -88,7 +88,7 @@ async fn find(
             };
             answer.segments = info.segments.iter().map(|index| index.get()).collect();
         }
-        Question::Unpin(pin) => store.unpin(&translate::backup(pin.backup)?, &pin.user).await?,
+        Question::Unpin(pin) => store.unpin(&conversions::backup(pin.backup)?, &pin.user).await?,
     }
     Ok(())
 }
@@ -102,7 +102,7 @@ async fn compare(
     answer: &mut pb::StoreAnswer,
 ) {
     let compare = |other| async move {
-        let other = translate::place(Some(other));
+        let other = conversions::place(Some(other));
         let is_same = async { store.same_as(&shared.stores.open(&other)?).await };
         let is_same = tokio::time::timeout(COMPARISON_LIMIT, is_same).await;
         (other.name, is_same.ok().and_then(Result::ok))
@@ -119,7 +119,7 @@ async fn compare(
 }
 
 async fn list(store: &Store, filter: pb::BackupAddress) -> Result<Vec<Listed>, Error> {
-    let (families, only) = match translate::matches(store, Some(filter)).await {
+    let (families, only) = match conversions::matches(store, Some(filter)).await {
         Err(Error::NotFound(_)) => return Ok(Vec::new()),
         found => found?,
     };

@@ -1,9 +1,9 @@
 //! The folder of one family: reads and writes its objects and marks, and checks what it reads.
 
+use crate::family_index::Survey;
 use crate::format::{self, Entry, List, Manifest, Unreadable};
 use crate::key::{Key, Object, ROOT, check_name};
 use crate::store::{aside, each};
-use crate::survey::Survey;
 use crate::{BackupId, Error, Family, Result, Store};
 use bytes::Bytes;
 use std::fmt::Display;

@@ -2,8 +2,8 @@
 //! and the backups that need them.
 
 use crate::error::if_readable;
+use crate::family_folder::Shelf;
 use crate::key::{Key, Object};
-use crate::shelf::Shelf;
 use crate::store::{Item, each};
 use crate::{BackupId, Error, Result};
 use rand::seq::SliceRandom;

@@ -6,7 +6,7 @@
 //! cluster's id, which is beside the gateway's socket. The next gateway on this host finds it,
 //! another host does not, and it is gone after a boot.
 
-use super::home::write;
+use super::cluster_pin::write;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;

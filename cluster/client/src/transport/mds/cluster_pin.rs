@@ -7,7 +7,7 @@
 //! cluster that has not opened a session is not remembered. Otherwise a metadata server that has
 //! lost its data could be remembered, and the right one would be refused afterwards.
 
-use crate::meta::MetaError;
+use crate::mds_types::MetaError;
 use spline_rpc::cluster_id::{ClusterId, OtherCluster};
 use std::fmt::Display;
 use std::io;

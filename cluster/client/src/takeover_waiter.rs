@@ -6,7 +6,7 @@
 //! places of allocated segments. Must never know: when the takeover comes.
 
 use crate::client::{ClusterClient, all_copysets};
-use crate::meta::{MetaError, OpenOptions, OpenedSession};
+use crate::mds_types::{MetaError, OpenOptions, OpenedSession};
 use crate::volume::{Span, SpanAnswer, VolumeClient};
 use spline_types::geometry::{chunk_ranges, segment_of};
 use spline_types::{ByteRange, CopysetId, Epoch, Fault, SegmentIndex, VolumeName};

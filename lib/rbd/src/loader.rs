@@ -1,7 +1,7 @@
 //! Loads librbd once, and keeps it: it can not be unloaded.
 #![allow(unsafe_code)]
 
-use crate::functions::Functions;
+use crate::ffi::Functions;
 use libloading::os::unix::{Library, RTLD_LOCAL, RTLD_NOW};
 use std::mem::ManuallyDrop;
 use std::sync::OnceLock;
