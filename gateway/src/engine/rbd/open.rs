@@ -11,10 +11,12 @@ use super::record::Record;
 use super::takeover::{Takeover, epoch_of};
 use super::volume::usable;
 use crate::engine::{OpenError, Turn, Wanted, replaced};
+use fnv::FnvHasher;
 use spline_link::Identity;
 use spline_rbd::{Errno, ImageName, RbdError};
 use spline_types::limits::VOLUME_BYTES_MAX;
 use spline_types::{Epoch, VolumeName};
+use std::hash::Hasher;
 use std::sync::Arc;
 
 /// What an image is opened for.
@@ -179,7 +181,21 @@ fn identity(opened: &Opened, at: &ImageName) -> Result<Identity, RbdError> {
 
 /// FNV-1a, 64 bits. It must stay the same in every version, because running nebds know the result.
 fn hash(text: &str) -> u64 {
-    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
-    })
+    // Not `Hash::hash`, which would append a byte to the text.
+    let mut hasher = FnvHasher::default();
+    hasher.write(text.as_bytes());
+    hasher.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The values were computed by another implementation of FNV-1a.
+    #[test]
+    fn the_hash_of_an_identity_never_changes() {
+        assert_eq!(hash(""), 0xcbf2_9ce4_8422_2325);
+        assert_eq!(hash("a7f64266-0894-4f1e-a635-d0aeaca0e993"), 0x5407_40cb_523a_aee4);
+        assert_eq!(hash("2/tenant/10a26b8b4567@früh"), 0xcbde_44e6_f33f_9506);
+    }
 }

@@ -5,8 +5,10 @@
 //!
 //! Versions: 1, the first.
 
+use fnv::FnvHasher;
 use spline_types::Epoch;
 use std::fmt;
+use std::hash::Hasher;
 
 /// Bytes of a record.
 pub(super) const BYTES: usize = 512;
@@ -127,9 +129,10 @@ impl Record {
 
 /// FNV-1a, which is the same in every build.
 fn hash(text: &str) -> u64 {
-    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
-    })
+    // Not `Hash::hash`, which would append a byte to the text.
+    let mut hasher = FnvHasher::default();
+    hasher.write(text.as_bytes());
+    hasher.finish()
 }
 
 #[cfg(test)]
@@ -163,6 +166,12 @@ mod tests {
             );
         }
         assert!(Record::decode(b"spline-record 2\n").is_err_and(|why| why.contains("upgrade")));
+    }
+
+    /// The value was computed by another implementation of FNV-1a.
+    #[test]
+    fn the_hash_never_changes() {
+        assert_eq!(hash("host-ä\n/run/spline/link"), 0xbcaf_b450_c8e4_9fd6);
     }
 
     #[test]
