@@ -3,10 +3,9 @@
 
 use crate::key::check_name;
 use crate::{Error, Result};
-use reqwest::Url;
 use std::fmt;
-use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
+use url::{Host, Url};
 
 /// Stores without regions expect this one in signatures.
 const REGION_DEFAULT: &str = "us-east-1";
@@ -112,27 +111,31 @@ fn is_part_of_prefix(part: &str) -> bool {
         && !part.contains(|c: char| c.is_control() || matches!(c, '?' | '#' | '%' | '\\'))
 }
 
-/// Stricter than the parser of URLs, which drops or reinterprets what it does not expect.
+/// The parser of URLs judges host and port. It drops or reinterprets what it does not expect, so
+/// the text must also be plain: no credentials, escapes, query or fragment.
 fn is_endpoint(text: &str) -> bool {
     let Some(("http" | "https", rest)) = text.split_once("://") else { return false };
+    let Ok(url) = Url::parse(text) else { return false };
+
     let mut parts = rest.split('/');
     let authority = parts.next().unwrap_or_default();
-    if Url::parse(text).is_err() || !parts.all(|part| check_name("a path", part).is_ok()) {
-        return false;
-    }
+    let is_plain = !authority.is_empty()
+        && !authority.ends_with(':')
+        && authority.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:[]".contains(c))
+        && parts.all(|part| check_name("a path", part).is_ok());
 
-    let is_port = |port: &str| !port.starts_with('+') && port.parse::<u16>().is_ok();
-    let host = authority
-        .rsplit_once(':')
-        .filter(|(_, port)| is_port(port))
-        .map_or(authority, |(host, _)| host);
-    if let Some(address) = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
-        return address.parse::<Ipv6Addr>().is_ok();
-    }
-    let ends_with_word =
-        host.rsplit('.').next().is_some_and(|last| last.starts_with(char::is_alphabetic));
-    host.parse::<Ipv4Addr>().is_ok()
-        || ends_with_word && host.split('.').all(|label| check_name("a host", label).is_ok())
+    let is_host = |host| match host {
+        Host::Domain(name) => is_host_name(name),
+        // The parser also reads `127.1` and `0x7f000001` as addresses.
+        Host::Ipv4(address) => authority.split(':').next() == Some(&address.to_string()),
+        Host::Ipv6(_) => true,
+    };
+    is_plain && url.host().is_some_and(is_host)
+}
+
+fn is_host_name(name: &str) -> bool {
+    name.split('.').all(|label| check_name("a host", label).is_ok())
+        && name.rsplit('.').next().is_some_and(|last| last.starts_with(char::is_alphabetic))
 }
 
 impl fmt::Display for Location {

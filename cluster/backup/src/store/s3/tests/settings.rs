@@ -18,6 +18,8 @@ fn a_bucket_needs_a_valid_endpoint_prefix_and_keys() {
         "https://s3.invalid",
         "http://127.0.0.1:9000",
         "http://[::1]",
+        "http://[0:0:0:0:0:0:0:1]:443",
+        "https://My_Store.S3.invalid:0443",
         "http://[::1]:80/storage/v1/s3",
     ] {
         let location = Location::parse("s3://b/env=prod/q/", Some(good), Some("")).unwrap();
@@ -35,6 +37,20 @@ fn a_bucket_needs_a_valid_endpoint_prefix_and_keys() {
         "http://a b",
         "http://h:99999",
         "http://u:p@h",
+        "http://u@h",
+        "http://@h",
+        "http://u:p@[::1]",
+        "http:///h",
+        "http://h:",
+        "http://h:+1",
+        "http://h.",
+        "http://h?a",
+        "http://h#a",
+        "http://%68",
+        "http://ä.invalid",
+        "http://127.1",
+        "http://0x7f000001",
+        "http://127.0.0.01",
         "http://1.2.3.999",
     ]
     .into_iter()
