@@ -14,44 +14,45 @@
 //!   v           serve             close
 //! opened  ---------------> serving -----> closed: the volume is free
 //!                           |   ^
-//!                     pass  |   |  keep: the upgrade failed before the next process could open the volume
-//!                           v   |
-//!                          passing: still serving, but the next process of this gateway may open the volume
+//!         prepare_handover  |   |  abort_handover: the upgrade failed before the next process
+//!                           v   |  could open the volume
+//!                          prepared: still serving, but the next process may open the volume
 //!                           |
-//!                    leave  |  the next process takes over: requests that fail are withdrawn, nebd sends them again
+//!          commit_handover  |  requests that fail are withdrawn, and nebd sends them again
 //!                           v
-//!                          leaving -----> released: the next process has the volume
-//!                                 release
+//!                          committed -----> released: the next process has the volume
+//!                                   release
 //!
 //!  adopt (in the next process, while the first one still serves)
 //!   |
 //!   v           serve
 //! adopted ---------------> serving, as above
 //!   |
-//!   +--------------------> released: the first process could not let go, so the volume is opened again
-//!           release
+//!   +--------------------> released: the first process could not let go, so the volume is opened
+//!           release      again
 //! ```
 //!
-//! - `registry.rs` calls `open`, `serve` and `close`. It calls `release` instead of `close` if a
-//!   nebd still has the volume's file.
-//! - `upgrade/hand_over.rs`, in the old process of an upgrade, calls `pass`, `keep`, `leave` and
-//!   `release`. `upgrade/take_over.rs`, in the new one, calls `adopt`.
-//! - If the upgrade fails after the next process may have opened the volume, `keep` is not enough.
-//!   `upgrade/reopening.rs` then opens a second engine for the volume, ends the first one by
-//!   `leave` and `release`, and moves the links over.
+//! - `session/registry.rs` calls `open`, `serve` and `close`. It calls `release` instead of `close`
+//!   if a nebd still has the volume's file.
+//! - `upgrade/sender.rs`, in the old process of an upgrade, calls `prepare_handover`,
+//!   `abort_handover`, `commit_handover` and `release`. `upgrade/receiver.rs`, in the new one,
+//!   calls `adopt`.
+//! - If the upgrade fails after the next process may have opened the volume, `abort_handover` is
+//!   not enough. `upgrade/rollback.rs` then opens a second engine for the volume, ends the first
+//!   one by `commit_handover` and `release`, and moves the links over.
 //!
 //! # Adding an engine
 //!
-//! 1. `engine/NAME.rs`: implement `Engine`. Without `pass`, a gateway that serves such a volume can
-//!    not be upgraded while it runs. [`EngineTraits::identity`] must differ from the identities of
-//!    other engines.
+//! 1. `engine/NAME.rs`: implement `Engine`. Without `prepare_handover`, a gateway that serves such
+//!    a volume can not be upgraded while it runs. [`EngineTraits::identity`] must differ from the
+//!    identities of other engines.
 //! 2. `engine.rs`: add a variant to `Source`, which decides by the volume's name which engine
 //!    serves it, and open and adopt volumes in `Engines`.
 //! 3. `config.rs`: add the engine's settings, if it has any, and describe them in
 //!    `docs/reference/configuration.md`.
 //! 4. `cluster/mds/src/ops/volume.rs`: no volume of the cluster may have such a name.
-//! 5. `upgrade/message.rs` and `upgrade/version.rs`: only if the next process needs more than an
-//!    open file (`Passed`, `Legacy`).
+//! 5. `upgrade/protocol.rs` and `upgrade/version.rs`: only if the next process needs more than an
+//!    open file (`HandoverState`, `InheritedVolume`).
 //! 6. `cli/src/flags/value.rs`: accept the new kind of name. `nebd/src/frontend/vhost/serial.rs`
 //!    and `cli/src/exports/nebd/files.rs` make serial numbers and socket names from it.
 
@@ -104,7 +105,7 @@ pub struct EngineTraits {
 
 /// Properties that may change while an engine is open; links watch them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Standing {
+pub struct EngineStatus {
     /// Bytes of the volume; only grows.
     pub size: u64,
     /// A newer session exists (`one_writer`): every later request is refused with `Fenced`.
@@ -154,8 +155,8 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// The engine's properties.
     fn traits(&self) -> EngineTraits;
 
-    /// Whether the engine was opened with [`Turn::Wait`]. It then has the traits of the engine that
-    /// will follow it, but the epoch of the other gateway's session. It only gets reads and
+    /// Whether the engine was opened with [`OpenMode::Wait`]. It then has the traits of the engine
+    /// that will follow it, but the epoch of the other gateway's session. It only gets reads and
     /// requests for the status, which show all that the other gateway has made durable. It is never
     /// passed on or lent.
     fn waits(&self) -> bool {
@@ -166,13 +167,13 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// more. Before this call, chunkservers must not learn of the new session.
     fn serve(&self) {}
 
-    /// Checks that the session is still the newest. If it is not, [`Engine::standing`] reports that
+    /// Checks that the session is still the newest. If it is not, [`Engine::status`] reports that
     /// afterwards. With `by_name`, also checks that the volume still has the name under which it
     /// was opened.
     ///
     /// # Errors
     /// `Unavailable` if the check can not be made, or if the volume was renamed.
-    fn prove(&self, by_name: bool) -> BoxFuture<'_, Result<(), OpenError>>;
+    fn verify_ownership(&self, by_name: bool) -> BoxFuture<'_, Result<(), OpenError>>;
 
     /// Called for each link that may write, before it begins. Keeps programs away that would write
     /// the volume without the gateway, if the engine can. With `shared`, the clients know that
@@ -185,7 +186,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
     }
 
     /// Watches the size, and whether the session is lost.
-    fn standing(&self) -> watch::Receiver<Standing>;
+    fn status(&self) -> watch::Receiver<EngineStatus>;
 
     /// Watches the limits that people have set for the volume. The engine only knows them; the
     /// [throttle](crate::session::throttle) keeps them.
@@ -219,18 +220,18 @@ pub(crate) trait Engine: Send + Sync + 'static {
 
     /// Called when a borrower's sync has failed. The volume must not be written again before it is
     /// reopened.
-    fn damage(&self) {}
+    fn mark_sync_failed(&self) {}
 
     /// Waits for running requests and gives the volume back. Later requests fail with `Fenced`.
     fn close(&self) -> BoxFuture<'_, ()>;
 
     /// Lets the next gateway process open the volume while this one keeps serving it. Returns what
-    /// that process needs. [`Engine::keep`] undoes this, unless the volume may already have been
-    /// opened.
+    /// that process needs. [`Engine::abort_handover`] undoes this, unless the volume may already
+    /// have been opened.
     ///
     /// # Errors
     /// Why the volume can not be passed on.
-    fn pass(&self) -> BoxFuture<'_, Result<Passed, OpenError>> {
+    fn prepare_handover(&self) -> BoxFuture<'_, Result<HandoverState, OpenError>> {
         let why = format!("this engine can not be passed on: engine={}", self.name());
         Box::pin(std::future::ready(Err(OpenError::Internal(why))))
     }
@@ -246,12 +247,13 @@ pub(crate) trait Engine: Send + Sync + 'static {
         self.traits().epoch.get() > 0
     }
 
-    /// Undoes [`Engine::pass`]: the next process has not opened the volume, and will not.
-    fn keep(&self) {}
+    /// Undoes [`Engine::prepare_handover`]: the next process has not opened the volume, and will
+    /// not.
+    fn abort_handover(&self) {}
 
     /// The next process takes over. Requests that this one can no longer carry out fail with
     /// `Fenced`; the session withdraws them, and nebd sends them again.
-    fn leave(&self) {}
+    fn commit_handover(&self) {}
 
     /// Waits for running requests, but does not give the volume back: the next process has it.
     /// Returns false if something may still run, or if the volume must be reopened for another
@@ -266,7 +268,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
 
 /// What the next process needs to serve a volume, apart from its traits.
 #[derive(Debug, Default)]
-pub struct Passed {
+pub struct HandoverState {
     /// The open file, for engines that have one. The lock belongs to it, so it must not be released
     /// any more.
     pub file: Option<OwnedFd>,
@@ -274,20 +276,20 @@ pub struct Passed {
 
 /// A session that another process of this gateway still serves, and that this one takes over.
 #[derive(Debug)]
-pub(crate) struct Legacy {
+pub(crate) struct InheritedVolume {
     pub(crate) epoch: Epoch,
     pub(crate) identity: Identity,
     pub(crate) read_only: bool,
-    pub(crate) passed: Passed,
+    pub(crate) state: HandoverState,
 }
 
 /// How an open relates to another gateway that has the volume.
 ///
-/// For `Wait` and `Take`, [`Wanted::resumes`] is the session that the export saw when it began to
-/// wait. Both are `Held` if the volume has gone to a third gateway since, whose writes may be newer
-/// than those of this guest (`no_late_duplicate`).
+/// For `Wait` and `Take`, [`OpenOptions::resumes`] is the session that the export saw when it began
+/// to wait. Both are `Held` if the volume has gone to a third gateway since, whose writes may be
+/// newer than those of this guest (`no_late_duplicate`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) enum Turn {
+pub(crate) enum OpenMode {
     /// No other gateway may have the volume.
     #[default]
     Alone,
@@ -300,7 +302,7 @@ pub(crate) enum Turn {
 
 /// Conditions for opening a volume.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Wanted {
+pub(crate) struct OpenOptions {
     /// Nobody wants to write, so a volume that can not be written is accepted.
     pub(crate) read_only: bool,
     /// Take the volume from another gateway even if its lease has not run out. Has no effect on a
@@ -316,7 +318,7 @@ pub(crate) struct Wanted {
     /// Do not wait for the lock of the volume's file. A nebd that still has the file will reconnect
     /// soon, and needs the slot in the registry.
     pub(crate) gives_way: bool,
-    pub(crate) turn: Turn,
+    pub(crate) mode: OpenMode,
 }
 
 /// The refusal if a name belongs to another volume than the one that nebd knows.
@@ -334,7 +336,7 @@ pub(crate) trait Opener: Send + Sync + 'static {
     fn open<'a>(
         &'a self,
         name: &'a VolumeName,
-        wanted: Wanted,
+        options: OpenOptions,
     ) -> BoxFuture<'a, Result<Arc<dyn Engine>, OpenError>>;
 
     /// Opens a volume that another process of this gateway still serves, to take over when that
@@ -342,7 +344,7 @@ pub(crate) trait Opener: Send + Sync + 'static {
     fn adopt<'a>(
         &'a self,
         name: &'a VolumeName,
-        _legacy: Legacy,
+        _inherited: InheritedVolume,
     ) -> BoxFuture<'a, Result<Arc<dyn Engine>, OpenError>> {
         let why = format!("this gateway can not take volumes over: volume={name}");
         Box::pin(std::future::ready(Err(OpenError::Internal(why))))
@@ -463,13 +465,15 @@ impl Opener for Engines {
     fn open<'a>(
         &'a self,
         name: &'a VolumeName,
-        wanted: Wanted,
+        options: OpenOptions,
     ) -> BoxFuture<'a, Result<Arc<dyn Engine>, OpenError>> {
         Box::pin(async move {
             match self.source(name)? {
-                Source::File(path) => self.open_file(move |files| files.open(&path, &wanted)).await,
-                Source::Rbd => self.rbd.open(name, wanted).await,
-                Source::Cluster(cluster) => cluster.open(name, wanted).await,
+                Source::File(path) => {
+                    self.open_file(move |files| files.open(&path, &options)).await
+                }
+                Source::Rbd => self.rbd.open(name, options).await,
+                Source::Cluster(cluster) => cluster.open(name, options).await,
             }
         })
     }
@@ -477,13 +481,15 @@ impl Opener for Engines {
     fn adopt<'a>(
         &'a self,
         name: &'a VolumeName,
-        legacy: Legacy,
+        inherited: InheritedVolume,
     ) -> BoxFuture<'a, Result<Arc<dyn Engine>, OpenError>> {
         Box::pin(async move {
             match self.source(name)? {
-                Source::File(path) => self.open_file(move |files| files.adopt(&path, legacy)).await,
-                Source::Rbd => self.rbd.adopt(name, &legacy).await,
-                Source::Cluster(cluster) => cluster.adopt(name, &legacy).await,
+                Source::File(path) => {
+                    self.open_file(move |files| files.adopt(&path, inherited)).await
+                }
+                Source::Rbd => self.rbd.adopt(name, &inherited).await,
+                Source::Cluster(cluster) => cluster.adopt(name, &inherited).await,
             }
         })
     }

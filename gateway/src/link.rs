@@ -236,8 +236,8 @@ async fn next_signal(membership: &mut Membership) -> Signal {
         tokio::select! {
             () = membership.stop.cancelled() => return Signal::End(Ending::Gone),
             () = leaving.cancelled() => return Signal::End(Ending::Leaving),
-            Ok(()) = membership.standing.changed() => {
-                let now = *membership.standing.borrow_and_update();
+            Ok(()) = membership.status.changed() => {
+                let now = *membership.status.borrow_and_update();
                 return if now.lost { Signal::End(Ending::Lost) } else { Signal::Resized(now.size) };
             }
             Some(order) = membership.orders.recv() => match order {
@@ -309,7 +309,7 @@ async fn wind_up(
 /// # Errors
 /// Why the link ends before that.
 async fn predecessors_ended(membership: &mut Membership) -> Result<(), Ending> {
-    if membership.standing.borrow().lost {
+    if membership.status.borrow().lost {
         return Err(Ending::Lost);
     }
     let predecessors = std::mem::take(&mut membership.predecessors);

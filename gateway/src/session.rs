@@ -13,7 +13,7 @@ mod loans;
 pub(crate) mod registry;
 pub(crate) mod throttle;
 
-use crate::engine::{Engine, EngineAnswer, Standing, Turn, Wanted};
+use crate::engine::{Engine, EngineAnswer, EngineStatus, OpenMode, OpenOptions};
 use crate::metrics::VolumeMetrics;
 use admission::Admission;
 use bytes::Bytes;
@@ -132,7 +132,7 @@ pub(crate) struct Membership {
     /// The links whose requests must end before this one is served.
     pub(crate) predecessors: Vec<CancellationToken>,
     /// Changes of the volume since the link joined.
-    pub(crate) standing: watch::Receiver<Standing>,
+    pub(crate) status: watch::Receiver<EngineStatus>,
     /// Orders to the link's task.
     pub(crate) orders: mpsc::UnboundedReceiver<Order>,
     ring: bool,
@@ -203,13 +203,13 @@ impl Session {
             Member { instance, access, ring, orders: tell, socket, stop: stopped, ended: done };
         members.now.insert(id, member);
         self.links.send_replace(members.now.len());
-        let (session, standing) = (Arc::clone(self), self.engine.standing());
+        let (session, status) = (Arc::clone(self), self.engine.status());
         Membership {
             session,
             id,
             stop,
             predecessors,
-            standing,
+            status,
             orders,
             ring,
             _ended: ended.drop_guard(),
@@ -274,22 +274,22 @@ impl Session {
     }
 
     /// The conditions for reopening the volume as a continuation of this session.
-    pub(crate) fn anew(&self) -> Wanted {
+    pub(crate) fn anew(&self) -> OpenOptions {
         let traits = self.engine.traits();
-        Wanted {
+        OpenOptions {
             read_only: traits.read_only,
             force: false,
             resumes: Some(traits.epoch),
             known: Some(traits.identity),
             kept: None,
             gives_way: false,
-            turn: Turn::Alone,
+            mode: OpenMode::Alone,
         }
     }
 
     /// Whether a newer session has the volume.
     pub(crate) fn is_lost(&self) -> bool {
-        self.engine.standing().borrow().lost
+        self.engine.status().borrow().lost
     }
 
     /// Whether new links are refused, because the session is lost or its links must end.

@@ -1,8 +1,8 @@
 //! Reads through the layers below a clone, and fills blocks of which a write changes only a part.
 //!
 //! Called by `volume` for chunks that have a layer below them, and by `snapshot` and `flatten`.
-//! [`bitmap_cache`] spares round trips, [`overlay`] joins answers. Must never know: where a layer comes
-//! from, routes, retries.
+//! [`bitmap_cache`] spares round trips, [`overlay`] joins answers. Must never know: where a layer
+//! comes from, routes, retries.
 //!
 //! A session's layers never change. After a flatten they may vanish, so a layer that fails or does
 //! not answer is a reason to ask the clone again. A `Fill` carries nothing but what the layers

@@ -14,8 +14,8 @@
 //! each span until it is answered) → `route` (which chunkserver) → `attempt` (fence tag) →
 //! `transport` → `retry` (judges the outcome). [`fencing`] shuts older sessions out, before the
 //! first span or in the background. [`mds_types`] has the types for calls to the metadata server,
-//! `metrics` counts. `recovery_report` keeps what restored metadata must be told. `waiting_requests` shows a
-//! caller which copysets hold it up.
+//! `metrics` counts. `recovery_report` keeps what restored metadata must be told.
+//! `waiting_requests` shows a caller which copysets hold it up.
 //!
 //! `eras` cuts a session, `layers` reads through to what lies below a clone. [`snapshot`],
 //! [`flatten`] and [`writer`] serve the worker and the command line too; `renewal` keeps their

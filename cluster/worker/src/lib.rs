@@ -4,8 +4,9 @@
 //! Knows: the cluster client, backup stores and their keys, the calls of the metadata server for
 //! workers. Must never know: guests, raft, how chunks are stored, when a task is due.
 //!
-//! Modules in the order of a task: `service` (starts, stops and reports) → `tasks` → `rate_limiter`,
-//! `stores`. In the order of a restored volume's read: `listener` → `layers` → `stores`.
+//! Modules in the order of a task: `service` (starts, stops and reports) → `tasks` →
+//! `rate_limiter`, `stores`. In the order of a restored volume's read: `listener` → `layers` →
+//! `stores`.
 
 pub mod config;
 mod rate_limiter;

@@ -14,7 +14,8 @@ pub(crate) mod split;
 mod takeover_waiter;
 
 use super::{
-    Engine, EngineAnswer, EngineTraits, Legacy, OpenError, Passed, Standing, Turn, Wanted,
+    Engine, EngineAnswer, EngineStatus, EngineTraits, HandoverState, InheritedVolume, OpenError,
+    OpenMode, OpenOptions,
 };
 use crate::config::Config;
 use bytes::Bytes;
@@ -23,7 +24,8 @@ use futures_util::future::BoxFuture;
 use handover::Succession;
 use lease::Leases;
 use spline_client::{
-    ClientConfig, ClusterClient, MetaError, OpenOptions, OpenedSession, SpanAnswer, VolumeClient,
+    ClientConfig, ClusterClient, MetaError, OpenOptions as SessionOptions, OpenedSession,
+    SpanAnswer, VolumeClient,
 };
 use spline_link::Identity;
 use spline_types::limits::CHUNK_PART_BYTES;
@@ -76,45 +78,52 @@ impl Cluster {
     pub(crate) async fn open(
         &self,
         name: &VolumeName,
-        wanted: Wanted,
+        options: OpenOptions,
     ) -> Result<Arc<dyn Engine>, OpenError> {
         if name.snapshot().is_some() {
-            return snapshot::open(&self.client, name, wanted.known).await;
+            return snapshot::open(&self.client, name, options.known).await;
         }
-        let known = wanted.known.map(volume_of).transpose()?;
-        let Wanted { force, resumes, .. } = wanted;
-        let options = OpenOptions { force, resumes, known, newest: None };
-        match wanted.turn {
-            Turn::Alone => self.open_alone(name, options).await,
-            Turn::Wait => {
-                let waiter =
-                    self.client.wait_for(name, &self.gateway, options).await.map_err(refused)?;
+        let known = options.known.map(volume_of).transpose()?;
+        let OpenOptions { force, resumes, .. } = options;
+        let session_options = SessionOptions { force, resumes, known, newest: None };
+        match options.mode {
+            OpenMode::Alone => self.open_alone(name, session_options).await,
+            OpenMode::Wait => {
+                let waiter = self
+                    .client
+                    .wait_for(name, &self.gateway, session_options)
+                    .await
+                    .map_err(refused)?;
                 takeover_waiter::engine(waiter, resumes)
             }
-            Turn::Take => self.take_over(name, options).await,
+            OpenMode::Take => self.take_over(name, session_options).await,
         }
     }
 
     async fn take_over(
         &self,
         name: &VolumeName,
-        options: OpenOptions,
+        session_options: SessionOptions,
     ) -> Result<Arc<dyn Engine>, OpenError> {
-        let opened = self.client.take_over(name, &self.gateway, options).await.map_err(refused)?;
+        let opened =
+            self.client.take_over(name, &self.gateway, session_options).await.map_err(refused)?;
         let session = self.session(name, &opened)?;
-        let is_alone =
-            !opened.given_back && fencing::fence_off_source(&session, options.force).await?;
+        let is_alone = !opened.given_back
+            && fencing::fence_off_source(&session, session_options.force).await?;
         Ok(self.engine(session, is_alone))
     }
 
     async fn open_alone(
         &self,
         name: &VolumeName,
-        options: OpenOptions,
+        session_options: SessionOptions,
     ) -> Result<Arc<dyn Engine>, OpenError> {
-        let OpenOptions { force, resumes, .. } = options;
-        let opened =
-            self.client.open_session(name, &self.gateway, options).await.map_err(refused)?;
+        let SessionOptions { force, resumes, .. } = session_options;
+        let opened = self
+            .client
+            .open_session(name, &self.gateway, session_options)
+            .await
+            .map_err(refused)?;
         let session = self.session(name, &opened)?;
         let is_alone = !opened.given_back
             && resumes.is_none()
@@ -128,19 +137,22 @@ impl Cluster {
     pub(crate) async fn adopt(
         &self,
         name: &VolumeName,
-        legacy: &Legacy,
+        inherited: &InheritedVolume,
     ) -> Result<Arc<dyn Engine>, OpenError> {
         if name.snapshot().is_some() {
-            return snapshot::adopt(&self.client, name, legacy.identity).await;
+            return snapshot::adopt(&self.client, name, inherited.identity).await;
         }
-        let options = OpenOptions {
+        let session_options = SessionOptions {
             force: false,
-            resumes: Some(legacy.epoch),
-            known: Some(volume_of(legacy.identity)?),
-            newest: Some(legacy.epoch),
+            resumes: Some(inherited.epoch),
+            known: Some(volume_of(inherited.identity)?),
+            newest: Some(inherited.epoch),
         };
-        let opened =
-            self.client.open_session(name, &self.gateway, options).await.map_err(refused)?;
+        let opened = self
+            .client
+            .open_session(name, &self.gateway, session_options)
+            .await
+            .map_err(refused)?;
         self.client.connect(&opened, CONNECT_LIMIT).await;
         Ok(self.engine(self.session(name, &opened)?, false))
     }
@@ -255,7 +267,7 @@ struct ClusterSession {
     size: AtomicU64,
     /// The volume's current name; `name` is the one under which it was opened.
     called: Mutex<Called>,
-    standing: watch::Sender<Standing>,
+    status: watch::Sender<EngineStatus>,
     limits: watch::Sender<VolumeLimits>,
     cluster: ClusterClient,
     /// The id of the gateway that holds the session.
@@ -294,7 +306,7 @@ impl ClusterSession {
             traits,
             block_size: opened.geometry.block_size,
             size: AtomicU64::new(size),
-            standing: watch::Sender::new(Standing { size, lost: false }),
+            status: watch::Sender::new(EngineStatus { size, lost: false }),
             limits: watch::Sender::new(opened.limits),
             client: cluster.session(opened),
             cluster,
@@ -338,7 +350,7 @@ impl ClusterSession {
     fn resized(&self, size: u64) {
         if self.size.fetch_max(size, Ordering::AcqRel) < size {
             info!(volume = %self.name, size, "volume was resized");
-            self.standing.send_modify(|now| now.size = now.size.max(size));
+            self.status.send_modify(|now| now.size = now.size.max(size));
         }
     }
 
@@ -402,7 +414,7 @@ impl ClusterSession {
     /// Marks the session as lost to a newer one: every later request fails.
     fn lose(&self) {
         self.client.fence();
-        self.standing.send_if_modified(|now| !std::mem::replace(&mut now.lost, true));
+        self.status.send_if_modified(|now| !std::mem::replace(&mut now.lost, true));
     }
 }
 
@@ -484,7 +496,7 @@ impl Engine for ClusterEngine {
         }
     }
 
-    fn prove(&self, by_name: bool) -> BoxFuture<'_, Result<(), OpenError>> {
+    fn verify_ownership(&self, by_name: bool) -> BoxFuture<'_, Result<(), OpenError>> {
         Box::pin(async move {
             self.leases.renew(std::slice::from_ref(&self.session)).await.map_err(refused)?;
             if self.session.succession.has_heir() {
@@ -497,8 +509,8 @@ impl Engine for ClusterEngine {
         })
     }
 
-    fn standing(&self) -> watch::Receiver<Standing> {
-        self.session.standing.subscribe()
+    fn status(&self) -> watch::Receiver<EngineStatus> {
+        self.session.status.subscribe()
     }
 
     fn limits(&self) -> watch::Receiver<VolumeLimits> {
@@ -521,23 +533,23 @@ impl Engine for ClusterEngine {
         })
     }
 
-    fn pass(&self) -> BoxFuture<'_, Result<Passed, OpenError>> {
+    fn prepare_handover(&self) -> BoxFuture<'_, Result<HandoverState, OpenError>> {
         Box::pin(async move {
-            self.session.succession.pass().await;
-            Ok(Passed::default())
+            self.session.succession.prepare_handover().await;
+            Ok(HandoverState::default())
         })
     }
 
-    fn keep(&self) {
-        self.session.succession.keep();
+    fn abort_handover(&self) {
+        self.session.succession.abort_handover();
     }
 
-    fn leave(&self) {
-        self.session.succession.leave();
+    fn commit_handover(&self) {
+        self.session.succession.commit_handover();
     }
 
     fn release(&self) -> BoxFuture<'_, bool> {
-        self.session.succession.leave();
+        self.session.succession.commit_handover();
         self.leases.remove(&self.session);
         // Commands that are still on their way are refused by every copyset that knows the next
         // session, and harmless elsewhere.
@@ -547,7 +559,7 @@ impl Engine for ClusterEngine {
 
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let lost = self.session.standing.borrow().lost;
+            let lost = self.session.status.borrow().lost;
             self.leases.remove(&self.session);
             // No command of this session may be sent after the next session begins.
             self.session.client.fence();

@@ -1,7 +1,7 @@
 //! The file engine: serves volumes that are local raw files or block devices.
 //!
 //! Called by sessions. It opens and locks the file, and lends it to nebd, which then reads and
-//! writes it itself ([`loan`](Engine::lend)). For a nebd of an earlier build, which can not borrow,
+//! writes it itself ([`lend`](Engine::lend)). For a nebd of an earlier build, which can not borrow,
 //! the engine carries out requests with blocking system calls. Must not know: links, the cluster.
 //!
 //! A write is durable once a later flush is answered, or at once if it asked for that (FUA). The
@@ -18,7 +18,7 @@ mod size_watcher;
 #[cfg(test)]
 mod tests;
 
-use super::{Engine, EngineAnswer, EngineTraits, OpenError, Passed, Standing};
+use super::{Engine, EngineAnswer, EngineStatus, EngineTraits, HandoverState, OpenError};
 use crate::engine::buffer::BufferPool;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -62,7 +62,7 @@ struct File {
     lock_limit: Duration,
     /// Bytes; never decreases.
     size: AtomicU64,
-    standing: watch::Sender<Standing>,
+    status: watch::Sender<EngineStatus>,
     /// Requests that run in this process. Closed with the engine.
     running: TaskTracker,
 }
@@ -91,11 +91,11 @@ impl Engine for FileEngine {
 
     /// A local file is locked, so nobody can take it. Whether its name now belongs to another file
     /// is not checked.
-    fn prove(&self, _: bool) -> BoxFuture<'_, Result<(), OpenError>> {
+    fn verify_ownership(&self, _: bool) -> BoxFuture<'_, Result<(), OpenError>> {
         match &self.role {
             Role::Local => Box::pin(std::future::ready(Ok(()))),
-            Role::Holds(holding) => Box::pin(holding.prove()),
-            Role::Waits(waiting) => Box::pin(waiting.prove()),
+            Role::Holds(holding) => Box::pin(holding.verify_ownership()),
+            Role::Waits(waiting) => Box::pin(waiting.verify_ownership()),
         }
     }
 
@@ -112,8 +112,8 @@ impl Engine for FileEngine {
         })
     }
 
-    fn standing(&self) -> watch::Receiver<Standing> {
-        self.file.standing.subscribe()
+    fn status(&self) -> watch::Receiver<EngineStatus> {
+        self.file.status.subscribe()
     }
 
     /// They are those of the config, which does not change while the process runs.
@@ -163,12 +163,12 @@ impl Engine for FileEngine {
         })
     }
 
-    fn damage(&self) {
+    fn mark_sync_failed(&self) {
         self.file.disk.damage();
     }
 
-    fn pass(&self) -> BoxFuture<'_, Result<Passed, OpenError>> {
-        Box::pin(std::future::ready(self.file.pass()))
+    fn prepare_handover(&self) -> BoxFuture<'_, Result<HandoverState, OpenError>> {
+        Box::pin(std::future::ready(self.file.prepare_handover()))
     }
 
     /// Keeps the lock, which the next process or a borrower holds through the same open file.
@@ -187,7 +187,7 @@ impl Engine for FileEngine {
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.release().await;
-            let lost = self.file.standing.borrow().lost;
+            let lost = self.file.status.borrow().lost;
             match &self.role {
                 Role::Local => {}
                 Role::Holds(holding) => return holding.close(lost).await,
@@ -251,7 +251,7 @@ impl File {
                 let before = self.size.fetch_max(size, Ordering::AcqRel);
                 if before < size {
                     tracing::info!(path = %self.path.display(), size, "file has grown");
-                    self.standing.send_modify(|known| known.size = known.size.max(size));
+                    self.status.send_modify(|known| known.size = known.size.max(size));
                 } else if before > size {
                     tracing::error!(
                         path = %self.path.display(),

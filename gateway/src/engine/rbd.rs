@@ -23,7 +23,7 @@ mod takeover;
 mod takeover_notes;
 mod volume;
 
-use super::{Engine, EngineTraits, Legacy, OpenError, Standing, Wanted};
+use super::{Engine, EngineStatus, EngineTraits, InheritedVolume, OpenError, OpenOptions};
 use crate::config::{Ceph, Config};
 use crate::engine::buffer::BufferPool;
 use blocking_calls::{DroppedApart, apart};
@@ -161,7 +161,7 @@ impl Rbd {
     pub(crate) async fn open(
         &self,
         name: &VolumeName,
-        wanted: Wanted,
+        options: OpenOptions,
     ) -> Result<Arc<dyn Engine>, OpenError> {
         let (cluster, at) = self.place(name)?;
         let (holder, images, volume) =
@@ -172,7 +172,7 @@ impl Rbd {
                 (Arc::clone(&cluster), at.clone(), self.images.begin(name)?);
             move || {
                 let _opening = opening;
-                open(&cluster, &at, &volume, &holder, &images, &wanted)
+                open(&cluster, &at, &volume, &holder, &images, &options)
             }
         };
         let (holder, volume) = (Arc::clone(&self.holder), name.clone());
@@ -190,13 +190,13 @@ impl Rbd {
     pub(crate) async fn adopt(
         &self,
         name: &VolumeName,
-        legacy: &Legacy,
+        inherited: &InheritedVolume,
     ) -> Result<Arc<dyn Engine>, OpenError> {
         let (cluster, at) = self.place(name)?;
         let (holder, images, volume) =
             (Arc::clone(&self.holder), Arc::clone(&self.images), name.clone());
         let clients = Arc::clone(&cluster.clients);
-        let (identity, epoch) = (legacy.identity, legacy.epoch);
+        let (identity, epoch) = (inherited.identity, inherited.epoch);
         let work = {
             let (cluster, at, opening) =
                 (Arc::clone(&cluster), at.clone(), self.images.begin(name)?);
@@ -260,13 +260,13 @@ impl Rbd {
             buffers: self.buffers.clone(),
             size: AtomicU64::new(size),
             length: AtomicU64::new(ready.length),
-            standing: watch::Sender::new(Standing { size, lost: false }),
+            status: watch::Sender::new(EngineStatus { size, lost: false }),
             stage: watch::Sender::new(Stage::Adopted(Arc::clone(&opened))),
             left: AtomicBool::new(false),
             taking: TaskTracker::new(),
             room: Volume::room(self.inflight_bytes),
-            statuses: Volume::statuses(),
-            proving: Arc::new(Semaphore::new(1)),
+            block_statuses: Volume::block_statuses(),
+            verifying: Arc::new(Semaphore::new(1)),
         });
         if is_ours {
             volume.attend(&opened);

@@ -4,7 +4,7 @@
 //! Called by the link. What nebd sends is not trusted.
 
 use super::{Ending, Links, predecessors_ended, unexpected_end};
-use crate::engine::{OpenError, Turn, Wanted};
+use crate::engine::{OpenError, OpenMode, OpenOptions};
 use crate::session::frozen_link::Facts;
 use crate::session::registry::one_writer;
 use crate::session::{Access, Caller, Membership};
@@ -275,14 +275,14 @@ async fn join(
     let kept = shown.and_then(|shown| shown.buffered.as_ref()?.try_clone().ok()).map(Arc::new);
     let (read_only, force, known) = (hello.read_only, hello.force, hello.identity);
     let waits = hello.features & FEATURE_WAITS != 0 && !read_only && shown.is_none();
-    let turn = match waits {
-        true if hello.features & FEATURE_CHANGES != 0 => Turn::Take,
-        true => Turn::Wait,
-        false => Turn::Alone,
+    let mode = match waits {
+        true if hello.features & FEATURE_CHANGES != 0 => OpenMode::Take,
+        true => OpenMode::Wait,
+        false => OpenMode::Alone,
     };
-    let wanted =
-        Wanted { read_only, force, resumes, known, kept, gives_way: shown.is_some(), turn };
-    links.registry.join(&hello.volume, wanted, caller).await.map_err(refused)
+    let options =
+        OpenOptions { read_only, force, resumes, known, kept, gives_way: shown.is_some(), mode };
+    links.registry.join(&hello.volume, options, caller).await.map_err(refused)
 }
 
 fn refused(error: OpenError) -> Refused {

@@ -62,7 +62,7 @@ impl LentLink {
                         session.loans.loaded(facts.instance, (counts.inflight, counts.inflight_bytes));
                         links.metrics.reported(&session.counts, &counts);
                         if counts.is_damaged {
-                            session.engine.damage();
+                            session.engine.mark_sync_failed();
                         }
                     }
                     Ok(Said::Detach) => break Ending::Detached,

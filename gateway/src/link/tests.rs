@@ -8,7 +8,7 @@ mod writers;
 
 use super::*;
 use crate::config::Config;
-use crate::engine::{Engine, EngineTraits, OpenError, Opener, Standing, Wanted};
+use crate::engine::{Engine, EngineStatus, EngineTraits, OpenError, OpenOptions, Opener};
 use crate::gateway::Gateway;
 use crate::session::registry::SessionLimits;
 use bytes::Bytes;
@@ -296,12 +296,13 @@ struct Gated {
     log: Arc<Mutex<Vec<(&'static str, u64)>>>,
     /// One permit lets one request end. Requests from id 1000 on need none.
     gate: Arc<Semaphore>,
-    standing: watch::Sender<Standing>,
-    /// Another gateway has the volume, which only `prove` finds out. The next open takes it back.
+    status: watch::Sender<EngineStatus>,
+    /// Another gateway has the volume, which only `verify_ownership` finds out. The next open takes
+    /// it back.
     over: Arc<AtomicBool>,
     /// The volume has been renamed.
     renamed: Arc<AtomicBool>,
-    /// One permit lets one `prove` end. Without one the metadata server does not answer.
+    /// One permit lets one `verify_ownership` end. Without one the metadata server does not answer.
     proofs: Arc<Semaphore>,
     /// Every open fails.
     away: Arc<AtomicBool>,
@@ -332,12 +333,12 @@ impl Engine for Gated {
         }
     }
 
-    fn prove(&self, by_name: bool) -> BoxFuture<'_, Result<(), OpenError>> {
+    fn verify_ownership(&self, by_name: bool) -> BoxFuture<'_, Result<(), OpenError>> {
         Box::pin(async move {
             self.log.lock().expect("unpoisoned").push(("prove", 0));
             self.proofs.acquire().await.expect("open").forget();
             if self.over.load(Ordering::Acquire) {
-                self.standing.send_modify(|now| now.lost = true);
+                self.status.send_modify(|now| now.lost = true);
             }
             match by_name && self.renamed.load(Ordering::Acquire) {
                 true => Err(OpenError::Unavailable("renamed".to_owned())),
@@ -346,8 +347,8 @@ impl Engine for Gated {
         })
     }
 
-    fn standing(&self) -> watch::Receiver<Standing> {
-        self.standing.subscribe()
+    fn status(&self) -> watch::Receiver<EngineStatus> {
+        self.status.subscribe()
     }
 
     fn limits(&self) -> watch::Receiver<VolumeLimits> {
@@ -389,15 +390,15 @@ impl Opener for One {
     fn open<'a>(
         &'a self,
         _: &'a VolumeName,
-        _: Wanted,
+        _: OpenOptions,
     ) -> BoxFuture<'a, Result<Arc<dyn Engine>, OpenError>> {
         let (log, gate) = (Arc::clone(&self.0.log), Arc::clone(&self.0.gate));
         let (over, proofs) = (Arc::clone(&self.0.over), Arc::clone(&self.0.proofs));
         let (renamed, away) = (Arc::clone(&self.0.renamed), Arc::clone(&self.0.away));
         let (size, epoch, limits) = (Arc::clone(&self.0.size), self.0.epoch, self.0.limits.clone());
-        let standing = match over.swap(false, Ordering::AcqRel) {
-            true => watch::Sender::new(Standing { size: SIZE, lost: false }),
-            false => self.0.standing.clone(),
+        let status = match over.swap(false, Ordering::AcqRel) {
+            true => watch::Sender::new(EngineStatus { size: SIZE, lost: false }),
+            false => self.0.status.clone(),
         };
         Box::pin(async move {
             if away.load(Ordering::Acquire) {
@@ -405,7 +406,7 @@ impl Opener for One {
                 return Err(OpenError::Unavailable("away".to_owned()));
             }
             let engine =
-                Gated { epoch, log, gate, standing, over, renamed, proofs, away, size, limits };
+                Gated { epoch, log, gate, status, over, renamed, proofs, away, size, limits };
             Ok(Arc::new(engine) as Arc<dyn Engine>)
         })
     }
@@ -431,14 +432,13 @@ impl Bench {
     }
 
     fn of_epoch(epoch: Epoch, requests: usize, grace: Duration) -> Self {
-        let standing = watch::Sender::new(Standing { size: SIZE, lost: false });
+        let status = watch::Sender::new(EngineStatus { size: SIZE, lost: false });
         let (log, gate, over) = (Arc::default(), Arc::new(Semaphore::new(0)), Arc::default());
         let proofs = Arc::new(Semaphore::new(1000));
         let (renamed, away) = (Arc::default(), Arc::default());
         let size = Arc::new(AtomicU64::new(SIZE));
         let limits = watch::Sender::new(VolumeLimits::NONE);
-        let engine =
-            Gated { epoch, log, gate, standing, over, renamed, proofs, away, size, limits };
+        let engine = Gated { epoch, log, gate, status, over, renamed, proofs, away, size, limits };
         let engine = Arc::new(engine);
         let mut page = prometheus_client::registry::Registry::default();
         let metrics = Arc::new(Metrics::new(&mut page));
@@ -670,9 +670,9 @@ async fn a_gateway_that_leaves_answers_what_ends_and_withdraws_the_rest() {
 async fn links_hear_of_a_new_size_and_of_a_lost_session() {
     let bench = Bench::new(16, Duration::from_secs(60));
     let mut nebd = bench.link(1, Mode::Open).await;
-    bench.engine.standing.send_modify(|now| now.size = 2 * SIZE);
+    bench.engine.status.send_modify(|now| now.size = 2 * SIZE);
     assert_eq!(nebd.next().await, Some((Message::Resized { size: 2 * SIZE }, Vec::new())));
-    bench.engine.standing.send_modify(|now| now.lost = true);
+    bench.engine.status.send_modify(|now| now.lost = true);
     assert_eq!(nebd.next().await, Some((Message::Lost, Vec::new())));
     assert_eq!(nebd.next().await, None);
     bench.until(|log| log == [("close", 0)]).await;

@@ -10,7 +10,7 @@ mod handover;
 mod takeover;
 
 use crate::clock::monotonic_ns;
-use crate::engine::{Engine, OpenError, Opener, Turn, Wanted, path_of, replaced};
+use crate::engine::{Engine, OpenError, OpenMode, OpenOptions, Opener, path_of, replaced};
 use crate::metrics::Metrics;
 use crate::session::Parted;
 use crate::session::admission::Admission;
@@ -197,30 +197,30 @@ impl Registry {
     pub(crate) async fn join(
         self: &Arc<Self>,
         name: &VolumeName,
-        mut wanted: Wanted,
+        mut options: OpenOptions,
         mut caller: Caller<'_>,
     ) -> Result<Membership, OpenError> {
         // Whoever asks for a snapshot only wants to read.
         let is_snapshot = name.snapshot().is_some() && self.engines.is_of_cluster(name);
-        wanted.read_only |= is_snapshot;
+        options.read_only |= is_snapshot;
         caller.access.writes &= !is_snapshot;
         if is_snapshot {
-            wanted.turn = Turn::Alone;
+            options.mode = OpenMode::Alone;
         }
-        let begins = begins_to_write(&wanted, caller.access);
+        let begins = begins_to_write(&options, caller.access);
         // A borrowed file stays locked until its borrower has reconnected. A returning nebd may
         // know another snapshot by this name.
-        if begins || (wanted.resumes.is_none() && (is_snapshot || path_of(name).is_some())) {
+        if begins || (options.resumes.is_none() && (is_snapshot || path_of(name).is_some())) {
             self.let_others_return().await;
         }
         let slot = self.slot(name).await?;
         if begins {
             let_others_go(&slot, caller.access).await;
         }
-        if wanted.turn == Turn::Wait && wanted.resumes.is_some() {
+        if options.mode == OpenMode::Wait && options.resumes.is_some() {
             takeover::let_writer_return(&slot).await;
         }
-        let joined = self.join_slot(&slot, name, wanted, caller).await;
+        let joined = self.join_slot(&slot, name, options, caller).await;
         if joined.is_err() {
             self.forget(name, &slot);
         }
@@ -240,14 +240,14 @@ impl Registry {
         self: &Arc<Self>,
         slot: &Slot,
         name: &VolumeName,
-        mut wanted: Wanted,
+        mut options: OpenOptions,
         caller: Caller<'_>,
     ) -> Result<Membership, OpenError> {
         // Another gateway may have taken the volume without this one knowing it. A new link must
         // not join a session that is over. A link that resumes continues its session, even if the
         // metadata server does not answer.
-        if wanted.resumes.is_none() {
-            prove(slot, wanted.known.is_none()).await?;
+        if options.resumes.is_none() {
+            verify_ownership(slot, options.known.is_none()).await?;
         }
         let mut session = slot.lock().await;
         // Keeps the counters for the volume's next session.
@@ -255,31 +255,31 @@ impl Registry {
         if self.leaving.is_cancelled() {
             return Err(OpenError::Unavailable("this gateway is stopping; try again".to_owned()));
         }
-        self.take_turns(&mut session, &wanted).await?;
-        if wanted.turn == Turn::Take {
+        self.take_turns(&mut session, &options).await?;
+        if options.mode == OpenMode::Take {
             // Only a session that waits is taken over.
-            wanted.turn = Turn::Wait;
+            options.mode = OpenMode::Wait;
         }
         if let Some(open) = session.as_ref() {
             // A read-only session is replaced for a writer if nobody uses it any more.
             let too_narrow =
-                open.engine.traits().read_only && !wanted.read_only && open.links() == 0;
+                open.engine.traits().read_only && !options.read_only && open.links() == 0;
             if !open.is_over() && !too_narrow {
-                may_join(name, open.engine.as_ref(), &wanted)?;
+                may_join(name, open.engine.as_ref(), &options)?;
                 // An export that has only waited so far has no claim against another writer.
                 one_writer(
                     open,
-                    wanted.resumes.is_some() && wanted.turn == Turn::Alone,
+                    options.resumes.is_some() && options.mode == OpenMode::Alone,
                     caller.access,
                 )?;
                 begin_writing(open.engine.as_ref(), caller.access).await?;
-                self.goes_on(open, wanted.kept.is_some());
+                self.goes_on(open, options.kept.is_some());
                 return Ok(open.join(caller));
             }
             self.end(open).await;
             *session = None;
         }
-        if begins_to_write(&wanted, caller.access) && self.slots().wanted_back().contains_key(name)
+        if begins_to_write(&options, caller.access) && self.slots().wanted_back().contains_key(name)
         {
             return Err(OpenError::Unavailable(format!(
                 "another process of this host uses the volume and is waiting to reopen it: \
@@ -287,14 +287,14 @@ impl Registry {
                  another"
             )));
         }
-        let (resumes, kept) = (wanted.resumes.is_some(), wanted.kept.is_some());
+        let (resumes, kept) = (options.resumes.is_some(), options.kept.is_some());
         // Do not wait for the lock if a nebd that still has the file may reconnect, because that
         // nebd needs this slot.
         let is_young = self.newcomers_from.get().is_some_and(|from| Instant::now() < *from + YOUTH);
         let gives_way =
-            wanted.gives_way || (resumes && is_young) || self.slots().loans_of(name).any();
-        let wanted = Wanted { gives_way, ..wanted };
-        let engine = self.engines.open(name, wanted).await;
+            options.gives_way || (resumes && is_young) || self.slots().loans_of(name).any();
+        let options = OpenOptions { gives_way, ..options };
+        let engine = self.engines.open(name, options).await;
         if matches!(engine, Err(OpenError::Unavailable(_))) && resumes && caller.access.writes {
             self.slots().wanted_back().insert(name.clone(), Instant::now());
         }
@@ -507,8 +507,8 @@ async fn begin_writing(engine: &dyn Engine, access: Access) -> Result<(), OpenEr
 }
 
 /// Whether this is a new link that expects to be the only writer.
-fn begins_to_write(wanted: &Wanted, access: Access) -> bool {
-    wanted.resumes.is_none() && access.writes && !access.shared
+fn begins_to_write(options: &OpenOptions, access: Access) -> bool {
+    options.resumes.is_none() && access.writes && !access.shared
 }
 
 /// Waits briefly for other writers of the volume, which may just have been killed. If they are
@@ -525,27 +525,31 @@ async fn let_others_go(slot: &Slot, access: Access) {
 /// meanwhile. A loss is seen later, under the lock. If another session is in the slot by then, it
 /// was opened after this call and needs no check. With `by_name`, nebd knows the volume only by its
 /// name, and must not get one that was renamed.
-async fn prove(slot: &Slot, by_name: bool) -> Result<(), OpenError> {
+async fn verify_ownership(slot: &Slot, by_name: bool) -> Result<(), OpenError> {
     let open = slot.lock().await.clone();
     match open.filter(|open| !open.is_lost()) {
-        Some(open) => open.engine.prove(by_name).await,
+        Some(open) => open.engine.verify_ownership(by_name).await,
         None => Ok(()),
     }
 }
 
 /// Refuses a link if the session belongs to another volume than the one that nebd knows, or if
 /// another gateway has held the volume since the session that nebd resumes (`no_late_duplicate`).
-fn may_join(name: &VolumeName, engine: &dyn Engine, wanted: &Wanted) -> Result<(), OpenError> {
+fn may_join(
+    name: &VolumeName,
+    engine: &dyn Engine,
+    options: &OpenOptions,
+) -> Result<(), OpenError> {
     let traits = engine.traits();
-    if let Some(known) = wanted.known.filter(|known| *known != traits.identity) {
+    if let Some(known) = options.known.filter(|known| *known != traits.identity) {
         return Err(replaced(name, traits.identity, known));
     }
     let since = traits.run_since;
     // A reader has nothing that could overwrite newer data. An export that has waited knows the
     // epoch of its source.
-    match wanted
+    match options
         .resumes
-        .filter(|_| !wanted.read_only && (wanted.turn == Turn::Alone || engine.waits()))
+        .filter(|_| !options.read_only && (options.mode == OpenMode::Alone || engine.waits()))
     {
         Some(resumed) if resumed < since => Err(OpenError::Held(format!(
             "another gateway has held the volume in the meantime, unanswered writes are not \

@@ -24,7 +24,7 @@ const RELEASE_LIMIT: Duration = Duration::from_secs(5);
 pub(super) async fn stop(session: &Session, drain_limit: Duration) -> Option<Vec<Frozen>> {
     // From here on requests that can not be carried out are withdrawn.
     session.passing.store(true, Ordering::Release);
-    session.engine.leave();
+    session.engine.commit_handover();
     let frozen = freeze(session, drain_limit.min(DRAIN_LIMIT)).await;
     session.leaving.cancel();
     let left = timeout(drain_limit + LINK_END_MARGIN, session.deserted()).await.is_ok();

@@ -9,7 +9,7 @@ use super::link_transfer::{Arriving, nanoseconds};
 use super::protocol::{Message, Offer, SessionState};
 use super::version::{StateVersion, VersionRange};
 use crate::config::Config;
-use crate::engine::{Legacy, OpenError, Passed};
+use crate::engine::{HandoverState, InheritedVolume, OpenError};
 use crate::link::listener::PassedListener;
 use crate::link::{self, Links};
 use crate::metrics::Metrics;
@@ -143,7 +143,10 @@ impl Successor {
     }
 
     /// Receives the old process's sessions.
-    async fn sessions(&self, registry: &Registry) -> anyhow::Result<Vec<(SessionState, Passed)>> {
+    async fn sessions(
+        &self,
+        registry: &Registry,
+    ) -> anyhow::Result<Vec<(SessionState, HandoverState)>> {
         let mut states = Vec::new();
         loop {
             let (message, mut fds) = self.channel.receive().await?;
@@ -155,7 +158,7 @@ impl Successor {
             ensure!(fits, ChannelError::Descriptors { message: message.name(), count });
             match message {
                 Message::Leaders(leaders) => registry.engines().believe(&leaders),
-                Message::Session(state) => states.push((state, Passed { file: fds.pop() })),
+                Message::Session(state) => states.push((state, HandoverState { file: fds.pop() })),
                 Message::Prepare { sessions } => {
                     let count = states.len();
                     ensure!(
@@ -371,13 +374,13 @@ fn check(offer: &Offer, config: &Config) -> anyhow::Result<()> {
 /// themselves.
 async fn open(
     registry: &Arc<Registry>,
-    states: Vec<(SessionState, Passed)>,
+    states: Vec<(SessionState, HandoverState)>,
 ) -> anyhow::Result<Prepared> {
     let opened: Vec<Option<(u32, Reserved)>> = stream::iter(states)
         .map(|(state, passed)| async move {
             let SessionState { number, name, epoch, identity, read_only, .. } = state;
-            let legacy = Legacy { epoch, identity, read_only, passed };
-            match registry.engines().adopt(&name, legacy).await {
+            let inherited = InheritedVolume { epoch, identity, read_only, passed };
+            match registry.engines().adopt(&name, inherited).await {
                 Ok(engine) => Ok(Some((number, registry.reserve(&name, engine).await?))),
                 Err(error @ OpenError::Held(_)) => {
                     warn!(

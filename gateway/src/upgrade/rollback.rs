@@ -44,7 +44,7 @@ pub(crate) struct Reopening {
     /// One task for each session.
     under_way: TaskTracker,
     /// One permit for each session that is being reopened.
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl Reopening {
@@ -53,7 +53,7 @@ impl Reopening {
         let under_way = TaskTracker::new();
         // A tracker can only be waited for once it is closed.
         under_way.close();
-        Self { links, tasks, leaving, under_way, turns: Arc::new(Semaphore::new(PARALLEL)) }
+        Self { links, tasks, leaving, under_way, permits: Arc::new(Semaphore::new(PARALLEL)) }
     }
 
     /// Begins to reopen these sessions, which are in doubt from now on.
@@ -72,7 +72,7 @@ impl Reopening {
 
     async fn reopen(&self, session: &Arc<Session>) {
         let mut told = false;
-        while let Some(_turn) = self.turn().await {
+        while let Some(_permit) = self.permit().await {
             let Err(error) = self.try_reopen(session).await else { return };
             if !std::mem::replace(&mut told, true) {
                 let epoch = session.engine.traits().epoch;
@@ -91,11 +91,11 @@ impl Reopening {
     }
 
     /// Waits for the permit to reopen one session. Returns `None` if this process must stop.
-    async fn turn(&self) -> Option<SemaphorePermit<'_>> {
+    async fn permit(&self) -> Option<SemaphorePermit<'_>> {
         tokio::select! {
             biased;
             () = self.leaving.cancelled() => None,
-            turn = self.turns.acquire() => turn.ok(),
+            permit = self.permits.acquire() => permit.ok(),
         }
     }
 

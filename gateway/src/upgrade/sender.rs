@@ -16,7 +16,7 @@ use super::protocol::{LEADERS_MAX, Message, Offer, SessionState, Sockets};
 use super::rollback::Reopening;
 use super::version::StateVersion;
 use crate::clock::monotonic_ns;
-use crate::engine::Passed;
+use crate::engine::HandoverState;
 use crate::link::listener::PassedListener;
 use crate::metrics::Metrics;
 use crate::session::registry::{Held, HeldSession, Registry};
@@ -97,7 +97,7 @@ pub(crate) struct Upgraded {
 pub(super) struct Offered {
     number: u32,
     held: HeldSession,
-    passed: Passed,
+    passed: HandoverState,
 }
 
 impl HandOver {
@@ -317,12 +317,12 @@ impl HandOver {
     /// until it lets go of them.
     fn take_back(&self, offered: Vec<Offered>, held: Held, opening: bool) {
         // These were not offered to the new process.
-        held.sessions.iter().for_each(|held| held.session.engine.keep());
+        held.sessions.iter().for_each(|held| held.session.engine.abort_handover());
         let mut over = Vec::new();
         for Offered { held, .. } in &offered {
             match opening && held.session.engine.is_taken_by_adoption() {
                 true => over.push(Arc::clone(&held.session)),
-                false => held.session.engine.keep(),
+                false => held.session.engine.abort_handover(),
             }
         }
         // Before the slots are released, because a session that ends now is in doubt too.
@@ -414,14 +414,14 @@ async fn offer(held: &mut Held, offered: &mut Vec<Offered>) -> Result<(), Why> {
         all.into_iter().partition(|held| !held.session.is_over() && !held.session.engine.waits());
     held.sessions = over;
     for (number, session) in (0..).zip(served) {
-        offered.push(Offered { number, held: session, passed: Passed::default() });
+        offered.push(Offered { number, held: session, passed: HandoverState::default() });
     }
     let passes = offered.iter_mut().map(|offered| async {
         offered.passed = offered
             .held
             .session
             .engine
-            .pass()
+            .prepare_handover()
             .await
             .map_err(|error| Why::Ours(error.to_string()))?;
         Ok::<(), Why>(())

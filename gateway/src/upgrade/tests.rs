@@ -11,7 +11,8 @@ use super::{HandOver, Launch, Passing, Predecessor, Reopening};
 use crate::config::Config;
 use crate::engine::buffer::BufferPool;
 use crate::engine::{
-    Engine, EngineAnswer, EngineTraits, Legacy, OpenError, Opener, Passed, Standing, Wanted,
+    Engine, EngineAnswer, EngineStatus, EngineTraits, HandoverState, InheritedVolume, OpenError,
+    OpenOptions, Opener,
 };
 use crate::link::Links;
 use crate::link::listener::Listener;
@@ -72,11 +73,11 @@ impl Engine for Remembering {
     fn serve(&self) {
         self.told("serve");
     }
-    fn prove(&self, _: bool) -> BoxFuture<'_, Result<(), OpenError>> {
+    fn verify_ownership(&self, _: bool) -> BoxFuture<'_, Result<(), OpenError>> {
         std::future::ready(Ok(())).boxed()
     }
-    fn standing(&self) -> watch::Receiver<Standing> {
-        watch::Sender::new(Standing { size: 1 << 20, lost: false }).subscribe()
+    fn status(&self) -> watch::Receiver<EngineStatus> {
+        watch::Sender::new(EngineStatus { size: 1 << 20, lost: false }).subscribe()
     }
     fn execute(
         &self,
@@ -89,16 +90,16 @@ impl Engine for Remembering {
         self.told("close");
         std::future::ready(()).boxed()
     }
-    fn pass(&self) -> BoxFuture<'_, Result<Passed, OpenError>> {
+    fn prepare_handover(&self) -> BoxFuture<'_, Result<HandoverState, OpenError>> {
         self.told("pass");
         let file =
             (self.epoch == 0).then(|| std::fs::File::open("/dev/null").expect("opens").into());
-        std::future::ready(Ok(Passed { file })).boxed()
+        std::future::ready(Ok(HandoverState { file })).boxed()
     }
-    fn keep(&self) {
+    fn abort_handover(&self) {
         self.told("keep");
     }
-    fn leave(&self) {
+    fn commit_handover(&self) {
         self.told("leave");
     }
     fn release(&self) -> BoxFuture<'_, bool> {
@@ -138,7 +139,7 @@ impl Opener for Source {
     fn open<'a>(
         &'a self,
         name: &'a VolumeName,
-        _: Wanted,
+        _: OpenOptions,
     ) -> BoxFuture<'a, Result<Arc<dyn Engine>, OpenError>> {
         async move {
             let Metadata { away, held, answers, asked } = &*self.metadata;
@@ -160,17 +161,17 @@ impl Opener for Source {
     fn adopt<'a>(
         &'a self,
         name: &'a VolumeName,
-        legacy: Legacy,
+        inherited: InheritedVolume,
     ) -> BoxFuture<'a, Result<Arc<dyn Engine>, OpenError>> {
         if let Some(refused) = self.refuses.clone() {
             return std::future::ready(Err(refused)).boxed();
         }
         assert_eq!(
-            legacy.passed.file.is_some(),
-            legacy.epoch.get() == 0,
+            inherited.passed.file.is_some(),
+            inherited.epoch.get() == 0,
             "a file comes with its descriptor"
         );
-        let epoch = legacy.epoch.get();
+        let epoch = inherited.epoch.get();
         let epoch = if epoch == 0 { 0 } else { epoch + 1 };
         let engine =
             Remembering { name: name.clone(), epoch, releases: true, log: Arc::clone(&self.log) };
@@ -245,7 +246,8 @@ impl Side {
         let access = Access { process: None, writes: true, shared: false };
         let caller = Caller { instance: InstanceId(1), access, socket: &socket, ring: false };
         let name = name.parse().expect("a name");
-        let joined = self.registry.join(&name, Wanted::default(), caller).await.expect("joins");
+        let joined =
+            self.registry.join(&name, OpenOptions::default(), caller).await.expect("joins");
         joined.session.engine.traits().epoch.get()
     }
 }

@@ -53,18 +53,19 @@ impl Succession {
     }
 
     /// Lets another process open the session. First waits for running allocations.
-    pub(super) async fn pass(&self) {
+    pub(super) async fn prepare_handover(&self) {
         let held = Arc::clone(&self.allocations).write_owned().await;
         *self.stage() = Stage::Passing(held);
     }
 
-    /// Undoes [`pass`](Self::pass): nobody has opened the session, and nobody will.
-    pub(super) fn keep(&self) {
+    /// Undoes [`prepare_handover`](Self::prepare_handover): nobody has opened the session, and
+    /// nobody will.
+    pub(super) fn abort_handover(&self) {
         *self.stage() = Stage::Ours;
     }
 
     /// The other process takes over: from now on, allocations fail here.
-    pub(super) fn leave(&self) {
+    pub(super) fn commit_handover(&self) {
         *self.stage() = Stage::Passed;
     }
 
@@ -88,24 +89,24 @@ mod tests {
     fn allocations_wait_while_a_session_is_passed_on() {
         let succession = Succession::default();
         let asking = succession.ask().now_or_never().expect("ours").expect("granted");
-        let mut pass = Box::pin(succession.pass());
-        assert!((&mut pass).now_or_never().is_none(), "one is under way");
+        let mut prepare_handover = Box::pin(succession.prepare_handover());
+        assert!((&mut prepare_handover).now_or_never().is_none(), "one is under way");
         let mut later = Box::pin(succession.ask());
         assert!((&mut later).now_or_never().is_none(), "no overtaking");
         drop(asking);
-        pass.now_or_never().expect("none is under way");
+        prepare_handover.now_or_never().expect("none is under way");
         assert!((&mut later).now_or_never().is_none() && succession.has_heir());
-        succession.keep();
+        succession.abort_handover();
         assert!(later.now_or_never().expect("goes on").is_ok() && !succession.has_heir());
     }
 
     #[test]
     fn what_waits_is_withdrawn_once_it_is_passed_on() {
         let succession = Succession::default();
-        succession.pass().now_or_never().expect("ours");
+        succession.prepare_handover().now_or_never().expect("ours");
         let mut waiting = Box::pin(succession.ask());
         assert!((&mut waiting).now_or_never().is_none());
-        succession.leave();
+        succession.commit_handover();
         assert!(matches!(waiting.now_or_never(), Some(Err(Fault::Fenced))));
         assert!(succession.has_heir() && succession.is_left());
         assert!(matches!(succession.ask().now_or_never(), Some(Err(Fault::Fenced))));

@@ -75,7 +75,7 @@ impl Leases {
     fn held(&self) -> (Vec<Arc<ClusterSession>>, Duration) {
         let table = self.table();
         let held = table.sessions.iter().filter_map(Weak::upgrade);
-        let held = held.filter(|session| !session.standing.borrow().lost).collect();
+        let held = held.filter(|session| !session.status.borrow().lost).collect();
         (held, period(table.lease.unwrap_or_default()))
     }
 

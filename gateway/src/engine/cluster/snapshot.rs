@@ -7,7 +7,7 @@
 
 use super::refused;
 use crate::engine::cluster::fanout::{STATUS_BYTES_MAX, shortened};
-use crate::engine::{Engine, EngineAnswer, EngineTraits, OpenError, Passed, Standing};
+use crate::engine::{Engine, EngineAnswer, EngineStatus, EngineTraits, HandoverState, OpenError};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use spline_client::{ClusterClient, MetaError, SnapshotReader};
@@ -23,7 +23,7 @@ struct SnapshotEngine {
     identity: Identity,
     cluster: ClusterClient,
     reader: SnapshotReader,
-    standing: watch::Sender<Standing>,
+    status: watch::Sender<EngineStatus>,
 }
 
 /// Opens the `known` snapshot, or else the one with this name.
@@ -45,13 +45,13 @@ pub(super) async fn open(
     })?;
     let identity = identity_of(&reader)
         .ok_or_else(|| OpenError::Internal(format!("snapshot without an era: volume={name}")))?;
-    let standing = watch::Sender::new(Standing { size: reader.geometry().size, lost: false });
+    let status = watch::Sender::new(EngineStatus { size: reader.geometry().size, lost: false });
     Ok(Arc::new(SnapshotEngine {
         name: name.clone(),
         identity,
         cluster: cluster.clone(),
         reader,
-        standing,
+        status,
     }))
 }
 
@@ -95,7 +95,7 @@ impl Engine for SnapshotEngine {
         }
     }
 
-    fn prove(&self, by_name: bool) -> BoxFuture<'_, Result<(), OpenError>> {
+    fn verify_ownership(&self, by_name: bool) -> BoxFuture<'_, Result<(), OpenError>> {
         Box::pin(async move {
             if !by_name {
                 return Ok(());
@@ -113,8 +113,8 @@ impl Engine for SnapshotEngine {
         })
     }
 
-    fn standing(&self) -> watch::Receiver<Standing> {
-        self.standing.subscribe()
+    fn status(&self) -> watch::Receiver<EngineStatus> {
+        self.status.subscribe()
     }
 
     fn execute(
@@ -140,11 +140,11 @@ impl Engine for SnapshotEngine {
         })
     }
 
-    fn pass(&self) -> BoxFuture<'_, Result<Passed, OpenError>> {
-        Box::pin(ready(Ok(Passed::default())))
+    fn prepare_handover(&self) -> BoxFuture<'_, Result<HandoverState, OpenError>> {
+        Box::pin(ready(Ok(HandoverState::default())))
     }
 
-    fn leave(&self) {
+    fn commit_handover(&self) {
         self.reader.leave();
     }
 

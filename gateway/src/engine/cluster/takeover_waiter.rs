@@ -1,13 +1,13 @@
 //! Serves reads of a volume of the cluster whose session another gateway has, until this one takes
 //! it over.
 //!
-//! Called by the cluster engine for [`Turn::Wait`](crate::engine::Turn). Must not know: the source,
-//! the takeover.
+//! Called by the cluster engine for [`OpenMode::Wait`](crate::engine::OpenMode). Must not know: the
+//! source, the takeover.
 
 use super::{CLOSE_LIMIT, identity_of, lease, refused, traits_of};
 use crate::engine::cluster::fanout::{self, Chunks, STATUS_BYTES_MAX, shortened};
 use crate::engine::cluster::split::Span;
-use crate::engine::{Engine, EngineAnswer, EngineTraits, OpenError, Standing};
+use crate::engine::{Engine, EngineAnswer, EngineStatus, EngineTraits, OpenError};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use spline_client::{SpanAnswer, Waiter};
@@ -28,7 +28,7 @@ struct WaitingEngine {
 /// What requests and renewals share.
 struct Waiting {
     waiter: Waiter,
-    standing: watch::Sender<Standing>,
+    status: watch::Sender<EngineStatus>,
     limits: watch::Sender<VolumeLimits>,
     /// This gateway ends the wait itself, so that is no loss.
     is_left: AtomicBool,
@@ -41,10 +41,10 @@ pub(super) fn engine(waiter: Waiter, resumes: Option<Epoch>) -> Result<Arc<dyn E
     // name the source's session.
     let run_since = known.run_since.min(resumes.unwrap_or(known.run_since));
     let traits = EngineTraits { run_since, ..traits_of(&known, identity_of(&known)?) };
-    let standing = watch::Sender::new(Standing { size: known.geometry.size, lost: false });
+    let status = watch::Sender::new(EngineStatus { size: known.geometry.size, lost: false });
     let limits = watch::Sender::new(known.limits);
     drop(known);
-    let waiting = Arc::new(Waiting { waiter, standing, limits, is_left: AtomicBool::new(false) });
+    let waiting = Arc::new(Waiting { waiter, status, limits, is_left: AtomicBool::new(false) });
     tokio::spawn(Arc::clone(&waiting).run());
     Ok(Arc::new(WaitingEngine { waiting, traits }))
 }
@@ -73,8 +73,8 @@ impl Waiting {
     fn publish(&self) {
         let known = self.waiter.known();
         let lost = self.waiter.is_over() && !self.is_left.load(Ordering::SeqCst);
-        self.standing.send_if_modified(|told| {
-            let now = Standing { size: known.geometry.size, lost: lost || told.lost };
+        self.status.send_if_modified(|told| {
+            let now = EngineStatus { size: known.geometry.size, lost: lost || told.lost };
             replace(told, now) != now
         });
         self.limits.send_if_modified(|told| replace(told, known.limits) != known.limits);
@@ -125,7 +125,7 @@ impl Engine for WaitingEngine {
     }
 
     /// A renewal names the volume, so it checks the name too.
-    fn prove(&self, _: bool) -> BoxFuture<'_, Result<(), OpenError>> {
+    fn verify_ownership(&self, _: bool) -> BoxFuture<'_, Result<(), OpenError>> {
         Box::pin(async move {
             let renewed = self.waiting.waiter.renew().await;
             self.waiting.publish();
@@ -133,8 +133,8 @@ impl Engine for WaitingEngine {
         })
     }
 
-    fn standing(&self) -> watch::Receiver<Standing> {
-        self.waiting.standing.subscribe()
+    fn status(&self) -> watch::Receiver<EngineStatus> {
+        self.waiting.status.subscribe()
     }
 
     fn limits(&self) -> watch::Receiver<VolumeLimits> {
@@ -161,13 +161,13 @@ impl Engine for WaitingEngine {
         })
     }
 
-    fn leave(&self) {
+    fn commit_handover(&self) {
         self.waiting.is_left.store(true, Ordering::SeqCst);
         self.waiting.waiter.leave();
     }
 
     fn release(&self) -> BoxFuture<'_, bool> {
-        self.leave();
+        self.commit_handover();
         Box::pin(std::future::ready(true))
     }
 
@@ -175,7 +175,7 @@ impl Engine for WaitingEngine {
         Box::pin(async move {
             self.waiting.is_left.store(true, Ordering::SeqCst);
             let closed = tokio::time::timeout(CLOSE_LIMIT, self.waiting.waiter.close()).await;
-            self.leave();
+            self.commit_handover();
             if !matches!(closed, Ok(Ok(()))) {
                 let volume = &self.waiting.waiter.known().name;
                 tracing::warn!(
@@ -190,6 +190,6 @@ impl Engine for WaitingEngine {
 
 impl Drop for WaitingEngine {
     fn drop(&mut self) {
-        self.leave();
+        self.commit_handover();
     }
 }

@@ -5,7 +5,7 @@
 
 use super::{File, FileEngine};
 use crate::engine::file::Files;
-use crate::engine::{Legacy, OpenError, Passed};
+use crate::engine::{HandoverState, InheritedVolume, OpenError};
 use rustix::fs::{OFlags, fcntl_getfl};
 use std::path::Path;
 
@@ -15,9 +15,13 @@ impl Files {
     ///
     /// # Errors
     /// As [`Files::open`].
-    pub(crate) fn adopt(&self, path: &Path, legacy: Legacy) -> Result<FileEngine, OpenError> {
+    pub(crate) fn adopt(
+        &self,
+        path: &Path,
+        inherited: InheritedVolume,
+    ) -> Result<FileEngine, OpenError> {
         let shown = path.display();
-        let file = legacy.passed.file.ok_or_else(|| {
+        let file = inherited.state.file.ok_or_else(|| {
             OpenError::Internal(format!("file was passed on without a descriptor: path={shown}"))
         })?;
         self.may_serve(path)?;
@@ -26,9 +30,10 @@ impl Files {
                 "file has just gone to another gateway: path={shown}"
             )));
         }
-        let opened = self.lock_and_look(path, file, !legacy.read_only, Some(legacy.identity))?;
-        match self.place(path)?.filter(|_| !legacy.read_only) {
-            Some(place) => self.go_on(place, opened, legacy.epoch),
+        let opened =
+            self.lock_and_look(path, file, !inherited.read_only, Some(inherited.identity))?;
+        match self.place(path)?.filter(|_| !inherited.read_only) {
+            Some(place) => self.go_on(place, opened, inherited.epoch),
             None => Ok(self.serve(path, opened)),
         }
     }
@@ -36,14 +41,14 @@ impl Files {
 
 impl File {
     /// Returns the descriptor that holds the lock.
-    pub(super) fn pass(&self) -> Result<Passed, OpenError> {
+    pub(super) fn prepare_handover(&self) -> Result<HandoverState, OpenError> {
         let file = self.disk.buffered.try_clone().map_err(|error| {
             let path = self.path.display();
             OpenError::Internal(format!(
                 "no file descriptor left to pass a file on: path={path} error={error}"
             ))
         })?;
-        Ok(Passed { file: Some(file) })
+        Ok(HandoverState { file: Some(file) })
     }
 }
 
@@ -52,7 +57,7 @@ mod tests {
     use super::*;
     use crate::config::FileIo;
     use crate::engine::buffer::BufferPool;
-    use crate::engine::{Engine, Wanted};
+    use crate::engine::{Engine, OpenOptions};
     use spline_types::Epoch;
 
     #[tokio::test]
@@ -62,26 +67,26 @@ mod tests {
         let path = root.join("disk.img");
         std::fs::File::create(&path).expect("creates").set_len(1 << 20).expect("sizes");
         let files = || Files::new(vec![root.clone()], FileIo::Direct, BufferPool::new());
-        let old = files().open(&path, &Wanted::default()).expect("opens");
-        let legacy = |identity| {
-            let passed = old.file.pass().expect("passes");
-            Legacy { epoch: Epoch::new(0), identity, read_only: false, passed }
+        let old = files().open(&path, &OpenOptions::default()).expect("opens");
+        let inherited = |identity| {
+            let state = old.file.prepare_handover().expect("passes");
+            InheritedVolume { epoch: Epoch::new(0), identity, read_only: false, state }
         };
         let elsewhere = Files::new(vec!["/nowhere".into()], FileIo::Direct, BufferPool::new());
-        let refused = elsewhere.adopt(&path, legacy(old.traits().identity)).map(drop);
+        let refused = elsewhere.adopt(&path, inherited(old.traits().identity)).map(drop);
         assert!(matches!(refused, Err(OpenError::NotFound(_))), "{refused:?}");
         let other = spline_link::Identity::new(1, 1).expect("an identity");
-        let refused = files().adopt(&path, legacy(other)).map(drop);
+        let refused = files().adopt(&path, inherited(other)).map(drop);
         assert!(matches!(refused, Err(OpenError::Replaced(_))), "{refused:?}");
 
-        let new = files().adopt(&path, legacy(old.traits().identity)).expect("adopts");
+        let new = files().adopt(&path, inherited(old.traits().identity)).expect("adopts");
         assert!(old.release().await, "nothing runs");
         drop(old);
         let waiting = files().waiting(std::time::Duration::ZERO);
-        let refused = waiting.open(&path, &Wanted::default()).map(drop);
+        let refused = waiting.open(&path, &OpenOptions::default()).map(drop);
         assert!(matches!(refused, Err(OpenError::Held(_))), "{refused:?}");
         new.close().await;
-        let damaged = waiting.open(&path, &Wanted::default()).expect("is given back");
+        let damaged = waiting.open(&path, &OpenOptions::default()).expect("is given back");
         damaged.file.disk.damage();
         assert!(!damaged.release().await, "what was lost must not look as if it were not");
     }

@@ -11,7 +11,7 @@ use super::shared::{Place, Role, Shared};
 use super::{File, FileEngine};
 use crate::config::FileIo;
 use crate::engine::buffer::BufferPool;
-use crate::engine::{EngineTraits, OpenError, Standing, Turn, Wanted, replaced};
+use crate::engine::{EngineStatus, EngineTraits, OpenError, OpenMode, OpenOptions, replaced};
 use rustix::fs::{
     FileType, FlockOperation, Mode, OFlags, ResolveFlags, fcntl_getfl, fcntl_setfl, flock, fstat,
     open, openat2,
@@ -108,30 +108,30 @@ impl Files {
     /// # Errors
     /// `NotFound` if the file does not exist or is not below a root, `Held` if somebody else uses
     /// it, `Replaced` if it is not the known one, `Internal` otherwise.
-    pub(crate) fn open(&self, path: &Path, wanted: &Wanted) -> Result<FileEngine, OpenError> {
+    pub(crate) fn open(&self, path: &Path, options: &OpenOptions) -> Result<FileEngine, OpenError> {
         let place = self.place(path)?;
-        if let Some(kept) = wanted.kept.as_ref().and_then(|kept| self.recognise(path, kept)) {
-            let opened = self.lock_and_look(path, kept, true, wanted.known)?;
+        if let Some(kept) = options.kept.as_ref().and_then(|kept| self.recognise(path, kept)) {
+            let opened = self.lock_and_look(path, kept, true, options.known)?;
             return match place {
-                Some(place) => self.go_on(place, opened, wanted.resumes.unwrap_or(Epoch::new(0))),
+                Some(place) => self.go_on(place, opened, options.resumes.unwrap_or(Epoch::new(0))),
                 None => Ok(self.serve(path, opened)),
             };
         }
         let (buffered, writable) = match self.resolve(path, OFlags::RDWR) {
             Ok(fd) => (fd, true),
-            Err(Errno::ROFS | Errno::ACCESS | Errno::PERM) if wanted.read_only => {
+            Err(Errno::ROFS | Errno::ACCESS | Errno::PERM) if options.read_only => {
                 (self.resolve(path, OFlags::RDONLY).map_err(|error| refused(path, error))?, false)
             }
             Err(error) => return Err(refused(path, error)),
         };
-        match (place.filter(|_| writable), wanted.turn) {
-            (Some(place), Turn::Wait) => self.wait(place, buffered, wanted),
-            (Some(place), Turn::Alone | Turn::Take) => self.claim(place, buffered, wanted),
-            (None, Turn::Alone) => {
-                Self::give_way(path, &buffered, wanted)?;
-                Ok(self.serve(path, self.lock_and_look(path, buffered, writable, wanted.known)?))
+        match (place.filter(|_| writable), options.mode) {
+            (Some(place), OpenMode::Wait) => self.wait(place, buffered, options),
+            (Some(place), OpenMode::Alone | OpenMode::Take) => self.claim(place, buffered, options),
+            (None, OpenMode::Alone) => {
+                Self::give_way(path, &buffered, options)?;
+                Ok(self.serve(path, self.lock_and_look(path, buffered, writable, options.known)?))
             }
-            (None, Turn::Wait | Turn::Take) => Err(OpenError::NotFound(format!(
+            (None, OpenMode::Wait | OpenMode::Take) => Err(OpenError::NotFound(format!(
                 "only a shared file can be migrated: path={}; if both hosts see it, name its \
                  directory in [[shared_files]] in the config of both gateways and reload them",
                 path.display()
@@ -154,7 +154,7 @@ impl Files {
             block_size: opened.geometry.block_size,
             lock_limit: self.lock_limit,
             size: AtomicU64::new(opened.geometry.size),
-            standing: watch::Sender::new(Standing { size: opened.geometry.size, lost: false }),
+            status: watch::Sender::new(EngineStatus { size: opened.geometry.size, lost: false }),
             running: TaskTracker::new(),
         };
         let traits = EngineTraits {
@@ -176,11 +176,15 @@ impl Files {
         self.shared.as_ref().map_or(Ok(None), |shared| shared.place(path))
     }
 
-    /// See [`Wanted::gives_way`].
-    pub(super) fn give_way(path: &Path, file: &OwnedFd, wanted: &Wanted) -> Result<(), OpenError> {
+    /// See [`OpenOptions::gives_way`].
+    pub(super) fn give_way(
+        path: &Path,
+        file: &OwnedFd,
+        options: &OpenOptions,
+    ) -> Result<(), OpenError> {
         let is_locked =
             || flock(file, FlockOperation::NonBlockingLockShared) == Err(Errno::WOULDBLOCK);
-        if wanted.gives_way && is_locked() {
+        if options.gives_way && is_locked() {
             let why = format!(
                 "file is locked by a process that has not reconnected yet: path={}",
                 path.display()

@@ -64,7 +64,7 @@ mod tests {
     use crate::config::FileIo;
     use crate::engine::buffer::BufferPool;
     use crate::engine::file::Files;
-    use crate::engine::{Engine, Wanted};
+    use crate::engine::{Engine, OpenOptions};
     use crate::metrics::volumes::tests::Log;
 
     const SIZE: u64 = 1 << 20;
@@ -74,7 +74,7 @@ mod tests {
         let file = std::fs::File::create(&path).expect("creates");
         file.set_len(SIZE).expect("sizes");
         let all = Files::new(vec![dir.to_owned()], FileIo::Buffered, BufferPool::new());
-        (file, all.open(&path, &Wanted::default()).expect("opens"))
+        (file, all.open(&path, &OpenOptions::default()).expect("opens"))
     }
 
     #[test]
@@ -112,8 +112,8 @@ mod tests {
                 file.set_len(2 * SIZE).expect("grows");
             }
             for (_, engine) in &engines {
-                let mut standing = engine.standing();
-                let grown = standing.wait_for(|standing| standing.size == 2 * SIZE);
+                let mut status = engine.status();
+                let grown = status.wait_for(|status| status.size == 2 * SIZE);
                 tokio::time::timeout(Duration::from_secs(30), grown)
                     .await
                     .expect("in time")

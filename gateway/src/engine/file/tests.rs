@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::config::FileIo;
-use crate::engine::{OpenError, Wanted};
+use crate::engine::{OpenError, OpenOptions};
 use proptest::prelude::*;
 use spline_types::{ByteRange, Extent, RequestId};
 use std::path::Path;
@@ -52,7 +52,7 @@ fn engines_over(dir: &Path, make: impl Fn(&Path)) -> Vec<(&'static str, PathBuf,
     let engine = |(io, way)| {
         let path = image(dir, way);
         make(&path);
-        let engine = files(dir, io).open(&path, &Wanted::default()).expect("opens");
+        let engine = files(dir, io).open(&path, &OpenOptions::default()).expect("opens");
         (way, path, engine)
     };
     [(FileIo::Direct, "direct"), (FileIo::Buffered, "buffered")].map(engine).into()
@@ -209,12 +209,12 @@ async fn a_lock_that_is_let_go_of_soon_is_waited_for() {
     let held = std::fs::File::open(&path).expect("opens");
     held.lock().expect("locks");
     let files = files(dir.path(), FileIo::Direct);
-    assert!(matches!(files.open(&path, &Wanted::default()), Err(OpenError::Held(_))));
+    assert!(matches!(files.open(&path, &OpenOptions::default()), Err(OpenError::Held(_))));
     let files = files.waiting(Duration::from_secs(60));
     let (begun, opening) = std::sync::mpsc::channel();
     let opener = std::thread::spawn(move || {
         begun.send(()).expect("the test waits");
-        files.open(&path, &Wanted::default()).map(drop)
+        files.open(&path, &OpenOptions::default()).map(drop)
     });
     opening.recv().expect("begins");
     assert!(!opener.is_finished(), "nothing is opened while it is locked");
@@ -233,23 +233,26 @@ async fn a_file_is_opened_once_and_only_below_a_root() {
     std::os::unix::fs::symlink("../outside/secret", root.join("link")).expect("links");
     std::os::unix::fs::symlink("disk", root.join("alias")).expect("links");
     let files = files(&root, FileIo::Direct);
-    let engine = files.open(&path, &Wanted::default()).expect("opens");
-    assert!(matches!(files.open(&root.join("alias"), &Wanted::default()), Err(OpenError::Held(_))));
+    let engine = files.open(&path, &OpenOptions::default()).expect("opens");
     assert!(matches!(
-        files.open(&path, &Wanted { read_only: true, ..Wanted::default() }),
+        files.open(&root.join("alias"), &OpenOptions::default()),
+        Err(OpenError::Held(_))
+    ));
+    assert!(matches!(
+        files.open(&path, &OpenOptions { read_only: true, ..OpenOptions::default() }),
         Err(OpenError::Held(_))
     ));
     engine.close().await;
-    files.open(&path, &Wanted::default()).expect("opens again").close().await;
+    files.open(&path, &OpenOptions::default()).expect("opens again").close().await;
     for bad in
         [&secret, &root.join("link"), &root.join("none"), &root.join("../outside/secret"), &root]
     {
-        let refused = files.open(bad, &Wanted::default()).err();
+        let refused = files.open(bad, &OpenOptions::default()).err();
         assert!(matches!(refused, Some(OpenError::NotFound(_))), "{} {refused:?}", bad.display());
     }
     std::fs::write(root.join("empty"), "").expect("writes");
     assert!(matches!(
-        files.open(&root.join("empty"), &Wanted::default()),
+        files.open(&root.join("empty"), &OpenOptions::default()),
         Err(OpenError::NotFound(_))
     ));
 }
@@ -291,22 +294,22 @@ async fn a_file_that_its_borrower_has_kept_is_served_again() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let (path, other) = (image(dir.path(), "disk"), image(dir.path(), "other"));
     let files = files(dir.path(), FileIo::Direct);
-    let old = files.open(&path, &Wanted::default()).expect("opens");
+    let old = files.open(&path, &OpenOptions::default()).expect("opens");
     let loan = old.lend(true).await.expect("lends");
     assert!(loan.direct.is_some() && old.release().await);
     drop(old);
-    let refused = files.open(&path, &Wanted::default()).map(drop);
+    let refused = files.open(&path, &OpenOptions::default()).map(drop);
     assert!(matches!(refused, Err(OpenError::Held(_))), "{refused:?}");
-    let wanted = Wanted { kept: Some(Arc::new(loan.buffered)), ..Wanted::default() };
+    let options = OpenOptions { kept: Some(Arc::new(loan.buffered)), ..OpenOptions::default() };
     let elsewhere =
-        files.open(&other, &wanted).expect("what is shown is not the file of this name");
+        files.open(&other, &options).expect("what is shown is not the file of this name");
     assert_ne!(
         fstat(&elsewhere.file.disk.buffered).expect("a file").st_ino,
-        fstat(wanted.kept.as_ref().expect("some")).expect("a file").st_ino
+        fstat(options.kept.as_ref().expect("some")).expect("a file").st_ino
     );
-    let new = files.open(&path, &wanted).expect("is recognised");
+    let new = files.open(&path, &options).expect("is recognised");
     new.close().await;
-    files.open(&path, &Wanted::default()).expect("is given back").close().await;
+    files.open(&path, &OpenOptions::default()).expect("is given back").close().await;
 }
 
 /// A nebd that borrowed a file for reading can not write it, whatever it does.
@@ -314,12 +317,13 @@ async fn a_file_that_its_borrower_has_kept_is_served_again() {
 async fn who_reads_gets_descriptors_for_reading() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let path = image(dir.path(), "disk");
-    let engine = files(dir.path(), FileIo::Direct).open(&path, &Wanted::default()).expect("opens");
+    let engine =
+        files(dir.path(), FileIo::Direct).open(&path, &OpenOptions::default()).expect("opens");
     let loan = engine.lend(false).await.expect("lends");
     for fd in [&loan.buffered, &loan.syncs].into_iter().chain(&loan.direct) {
         assert_eq!(rustix::io::pwrite(fd, &[1; 512], 0), Err(Errno::BADF));
     }
-    engine.damage();
+    engine.mark_sync_failed();
     assert!(
         matches!(engine.lend(true).await, Err(OpenError::Internal(_))),
         "nobody writes it any more"
@@ -331,8 +335,8 @@ async fn a_file_that_took_the_name_of_another_is_not_the_known_one() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let (path, other) = (image(dir.path(), "disk"), image(dir.path(), "other"));
     let files = files(dir.path(), FileIo::Direct);
-    let engine = files.open(&path, &Wanted::default()).expect("opens");
-    let known = Wanted { known: Some(engine.traits().identity), ..Wanted::default() };
+    let engine = files.open(&path, &OpenOptions::default()).expect("opens");
+    let known = OpenOptions { known: Some(engine.traits().identity), ..OpenOptions::default() };
     engine.close().await;
     files.open(&path, &known).expect("opens again").close().await;
     let moved = dir.path().join("moved");
@@ -344,7 +348,7 @@ async fn a_file_that_took_the_name_of_another_is_not_the_known_one() {
         "{refused:?}"
     );
     files.open(&moved, &known).expect("is the known one, wherever it is").close().await;
-    files.open(&path, &Wanted::default()).expect("was not kept").close().await;
+    files.open(&path, &OpenOptions::default()).expect("was not kept").close().await;
 }
 
 /// After concurrent writes to one file, each byte must have the value of its last writer.
@@ -444,23 +448,23 @@ proptest! {
 async fn a_file_that_grows_is_a_larger_volume_and_one_that_shrinks_is_not_smaller() {
     let dir = tempfile::tempdir().expect("temporary directory");
     for (name, path, engine) in engines(dir.path()) {
-        let mut standing = engine.standing();
+        let mut status = engine.status();
         engine.file.look_at_size();
-        assert!(!standing.has_changed().expect("is there"), "{name}: nothing has happened");
+        assert!(!status.has_changed().expect("is there"), "{name}: nothing has happened");
         let file = std::fs::File::options().write(true).open(&path).expect("opens");
         // A last part of less than a block counts as a block.
         file.set_len(2 * SIZE - 412).expect("grows");
         engine.file.look_at_size();
-        assert_eq!(standing.borrow_and_update().size, 2 * SIZE, "{name}");
+        assert_eq!(status.borrow_and_update().size, 2 * SIZE, "{name}");
         assert_eq!(engine.geometry().size, 2 * SIZE, "{name}");
         file.set_len(2 * SIZE).expect("grows");
         engine.file.look_at_size();
-        assert!(!standing.has_changed().expect("is there"), "{name}: the same block");
+        assert!(!status.has_changed().expect("is there"), "{name}: the same block");
         write(&engine, 2 * SIZE - 4096, vec![7; 4096]).await;
         assert_eq!(read(&engine, 2 * SIZE - 4096, 4096).await, [7; 4096], "{name}");
         file.set_len(SIZE).expect("shrinks");
         engine.file.look_at_size();
-        assert!(!standing.has_changed().expect("is there"), "{name}");
+        assert!(!status.has_changed().expect("is there"), "{name}");
         assert_eq!(engine.geometry().size, 2 * SIZE, "{name}");
     }
 }

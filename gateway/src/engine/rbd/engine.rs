@@ -6,7 +6,7 @@ use super::blocking_calls::apart;
 use super::connections::refused;
 use super::image_table::Entry;
 use super::volume::{Stage, Volume};
-use crate::engine::{Engine, EngineAnswer, EngineTraits, OpenError, Passed, Standing};
+use crate::engine::{Engine, EngineAnswer, EngineStatus, EngineTraits, HandoverState, OpenError};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use spline_rbd::{Errno, RbdError};
@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 /// Longest wait for Ceph to tell who has an image.
-const PROVE_LIMIT: Duration = Duration::from_secs(5);
+const VERIFY_LIMIT: Duration = Duration::from_secs(5);
 
 /// Serves an RBD image as a volume.
 pub(super) struct RbdEngine {
@@ -91,7 +91,7 @@ impl Engine for RbdEngine {
         self.volume.take_over();
     }
 
-    fn prove(&self, by_name: bool) -> BoxFuture<'_, Result<(), OpenError>> {
+    fn verify_ownership(&self, by_name: bool) -> BoxFuture<'_, Result<(), OpenError>> {
         let volume = Arc::clone(&self.volume);
         Box::pin(async move {
             let again =
@@ -102,17 +102,17 @@ impl Engine for RbdEngine {
                 _ => return Err(again("the image is being reopened, try again")),
             };
             // A thread that hangs keeps the turn.
-            let turn = timeout(PROVE_LIMIT, Arc::clone(&volume.proving).acquire_owned()).await;
-            let turn = turn.map_err(|_| again("Ceph does not answer"))?;
+            let permit = timeout(VERIFY_LIMIT, Arc::clone(&volume.verifying).acquire_owned()).await;
+            let permit = permit.map_err(|_| again("Ceph does not answer"))?;
             let (has_lock, asked) = (volume.has_lock(), Arc::clone(&volume));
             let look = move || {
-                let _turn = turn;
+                let _permit = permit;
                 let owner = if has_lock { opened.image.owner()? } else { None };
                 let is_ours =
                     !has_lock || owner.is_some_and(|owner| owner.0 == opened.connection.address());
                 Ok::<_, RbdError>((is_ours && !asked.waits_in_vain(&opened), opened.image.name()?))
             };
-            let found = timeout(PROVE_LIMIT, apart(look, drop)).await;
+            let found = timeout(VERIFY_LIMIT, apart(look, drop)).await;
             let found = found.map_err(|_| again("Ceph does not answer"))??;
             match found {
                 // The next request opens the image again.
@@ -131,8 +131,8 @@ impl Engine for RbdEngine {
         })
     }
 
-    fn standing(&self) -> watch::Receiver<Standing> {
-        self.volume.standing.subscribe()
+    fn status(&self) -> watch::Receiver<EngineStatus> {
+        self.volume.status.subscribe()
     }
 
     /// They are those of the config, which does not change while the process runs.
@@ -150,15 +150,15 @@ impl Engine for RbdEngine {
 
     /// The next process opens the image, but can take the lock only after
     /// [`release`](Engine::release).
-    fn pass(&self) -> BoxFuture<'_, Result<Passed, OpenError>> {
-        Box::pin(std::future::ready(Ok(Passed::default())))
+    fn prepare_handover(&self) -> BoxFuture<'_, Result<HandoverState, OpenError>> {
+        Box::pin(std::future::ready(Ok(HandoverState::default())))
     }
 
     fn is_taken_by_adoption(&self) -> bool {
         false
     }
 
-    fn leave(&self) {
+    fn commit_handover(&self) {
         self.volume.left.store(true, Ordering::Release);
     }
 

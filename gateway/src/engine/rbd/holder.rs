@@ -11,7 +11,7 @@
 use super::client_file::{Known, Whose};
 use super::connections::{Opened, refused};
 use super::record::{self, Record, State};
-use crate::engine::{OpenError, Wanted};
+use crate::engine::{OpenError, OpenOptions};
 use prometheus_client::metrics::counter::Counter;
 use spline_link::Identity;
 use spline_rbd::{Errno, Owner, RbdError};
@@ -84,13 +84,13 @@ impl Holder {
         opened: &Opened,
         volume: &VolumeName,
         image: Identity,
-        wanted: &Wanted,
+        options: &OpenOptions,
         without_lock: bool,
     ) -> Result<Record, OpenError> {
         let failed = |error| refused(volume.as_str(), &error);
         let last = self.last(opened, volume)?;
         let plan = match without_lock {
-            true => self.plan_without_lock(volume, last.clone(), wanted.force)?,
+            true => self.plan_without_lock(volume, last.clone(), options.force)?,
             false => {
                 let owner = opened.image.owner().map_err(failed)?;
                 let watchers = opened.image.watchers().map_err(failed)?;
@@ -102,12 +102,12 @@ impl Holder {
                 let owner = owner.map(|owner| (owner.clone(), self.known.whose(&owner.0)));
                 let found = Found { owner, is_watched, last: last.clone(), is_closed };
                 found
-                    .plan(self.known.place(), wanted.force)
+                    .plan(self.known.place(), options.force)
                     .map_err(|InUse(owner)| in_use(volume, &owner))?
             }
         };
         if let Some(resumed) =
-            wanted.resumes.filter(|resumed| *resumed < plan.since && !wanted.read_only)
+            options.resumes.filter(|resumed| *resumed < plan.since && !options.read_only)
         {
             return Err(OpenError::Held(format!(
                 "another client has had the image in the meantime, unanswered writes are not \

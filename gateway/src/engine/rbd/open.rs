@@ -10,7 +10,7 @@ use super::image_table::{Entry, Images};
 use super::record::Record;
 use super::takeover::{Takeover, epoch_of};
 use super::volume::usable;
-use crate::engine::{OpenError, Turn, Wanted, replaced};
+use crate::engine::{OpenError, OpenMode, OpenOptions, replaced};
 use fnv::FnvHasher;
 use spline_link::Identity;
 use spline_rbd::{Errno, ImageName, RbdError};
@@ -50,34 +50,40 @@ pub(super) fn open(
     volume: &VolumeName,
     holder: &Holder,
     images: &Arc<Images>,
-    wanted: &Wanted,
+    options: &OpenOptions,
 ) -> Result<Ready, OpenError> {
-    let reader = || look(cluster, at, volume, images, wanted.known, Purpose::Read);
+    let reader = || look(cluster, at, volume, images, options.known, Purpose::Read);
     if at.snapshot.is_some() {
-        return match wanted.read_only {
+        return match options.read_only {
             true => reader(),
             false => Err(OpenError::NotFound(format!(
                 "a snapshot can only be read, add --read-only: volume={volume}"
             ))),
         };
     }
-    if wanted.turn != Turn::Alone {
-        let purpose = if wanted.turn == Turn::Wait { Purpose::Wait } else { Purpose::Write };
+    if options.mode != OpenMode::Alone {
+        let purpose = if options.mode == OpenMode::Wait { Purpose::Wait } else { Purpose::Write };
         return migrate(
-            look(cluster, at, volume, images, wanted.known, purpose)?,
+            look(cluster, at, volume, images, options.known, purpose)?,
             at,
             volume,
             holder,
-            wanted,
+            options,
         );
     }
-    let taken = look(cluster, at, volume, images, wanted.known, Purpose::Write).and_then(|ready| {
-        let record =
-            holder.take(&ready.opened, volume, ready.entry.identity, wanted, ready.without_lock)?;
-        Ok(Ready { record: Some(record), ..ready })
-    });
+    let taken =
+        look(cluster, at, volume, images, options.known, Purpose::Write).and_then(|ready| {
+            let record = holder.take(
+                &ready.opened,
+                volume,
+                ready.entry.identity,
+                options,
+                ready.without_lock,
+            )?;
+            Ok(Ready { record: Some(record), ..ready })
+        });
     match taken {
-        Err(OpenError::Held(_) | OpenError::NotFound(_)) if wanted.read_only => reader(),
+        Err(OpenError::Held(_) | OpenError::NotFound(_)) if options.read_only => reader(),
         taken => taken,
     }
 }
@@ -88,7 +94,7 @@ fn migrate(
     at: &ImageName,
     volume: &VolumeName,
     holder: &Holder,
-    wanted: &Wanted,
+    options: &OpenOptions,
 ) -> Result<Ready, OpenError> {
     if ready.without_lock {
         return Err(OpenError::NotFound(format!(
@@ -97,13 +103,13 @@ fn migrate(
             path(at)
         )));
     }
-    let takeover = Takeover { holder, opened: &ready.opened, volume, seen: wanted.resumes };
-    if wanted.turn == Turn::Take {
+    let takeover = Takeover { holder, opened: &ready.opened, volume, seen: options.resumes };
+    if options.mode == OpenMode::Take {
         return Ok(Ready { record: Some(takeover.run(ready.entry.identity)?), ..ready });
     }
     let last = takeover.source()?;
     takeover.check_release(last.as_ref())?;
-    let epoch = wanted.resumes.unwrap_or(epoch_of(last.as_ref()));
+    let epoch = options.resumes.unwrap_or(epoch_of(last.as_ref()));
     let since = last.map_or(epoch, |last| last.since.min(epoch));
     Ok(Ready { waits_for: Some((epoch, since)), ..ready })
 }

@@ -13,7 +13,7 @@ use super::takeover::Takeover;
 use super::takeover_notes;
 use crate::engine::buffer::BufferPool;
 use crate::engine::doorbell::Doorbell;
-use crate::engine::{EngineAnswer, EngineTraits, OpenError, Standing};
+use crate::engine::{EngineAnswer, EngineStatus, EngineTraits, OpenError};
 use bytes::Bytes;
 use spline_link::extents::EXTENTS_MAX;
 use spline_rbd::{Errno, ImageName, Op, RbdError};
@@ -71,7 +71,7 @@ pub(super) struct Volume {
     pub(super) size: AtomicU64,
     /// Bytes of the image.
     pub(super) length: AtomicU64,
-    pub(super) standing: watch::Sender<Standing>,
+    pub(super) status: watch::Sender<EngineStatus>,
     pub(super) stage: watch::Sender<Stage>,
     /// Attempts to take the image or to hand it over, one at a time.
     pub(super) taking: TaskTracker,
@@ -81,13 +81,13 @@ pub(super) struct Volume {
     /// The next process takes over.
     pub(super) left: AtomicBool,
     /// Threads for status requests, and for reads past the cache.
-    pub(super) statuses: Arc<Semaphore>,
+    pub(super) block_statuses: Arc<Semaphore>,
     /// Held while Ceph is asked who has the image.
-    pub(super) proving: Arc<Semaphore>,
+    pub(super) verifying: Arc<Semaphore>,
 }
 
 impl Volume {
-    pub(super) fn statuses() -> Arc<Semaphore> {
+    pub(super) fn block_statuses() -> Arc<Semaphore> {
         Arc::new(Semaphore::new(STATUS_MAX))
     }
 
@@ -222,7 +222,7 @@ impl Volume {
                 return self.read_past_cache(running, range).await;
             }
             BlockOp::Read => return self.read(running, range).await,
-            BlockOp::Status => return self.status(running, range).await,
+            BlockOp::Status => return self.block_status(running, range).await,
             BlockOp::Cache => {}
             BlockOp::Write if !range.is_empty() => {
                 let bytes = payload.clone();
@@ -279,20 +279,24 @@ impl Volume {
         range: ByteRange,
     ) -> Result<EngineAnswer, Errno> {
         // Never closed.
-        let turn = Arc::clone(&self.statuses).acquire_owned().await.ok();
+        let permit = Arc::clone(&self.block_statuses).acquire_owned().await.ok();
         let at = self.at.clone();
         let open = move || {
             let opened = Arc::new(DroppedApart::new(running.opened.again(&at)?));
-            Ok::<_, RbdError>((Running { opened, ..running }, turn))
+            Ok::<_, RbdError>((Running { opened, ..running }, permit))
         };
         let opened = apart(open, drop).await.map_err(|_| Errno::AGAIN)?;
-        let (running, _turn) = opened.map_err(|error| error.errno().unwrap_or(Errno::IO))?;
+        let (running, _permit) = opened.map_err(|error| error.errno().unwrap_or(Errno::IO))?;
         self.read(running, range).await
     }
 
-    async fn status(&self, running: Running, range: ByteRange) -> Result<EngineAnswer, Errno> {
+    async fn block_status(
+        &self,
+        running: Running,
+        range: ByteRange,
+    ) -> Result<EngineAnswer, Errno> {
         // Never closed.
-        let turn = Arc::clone(&self.statuses).acquire_owned().await.ok();
+        let permit = Arc::clone(&self.block_statuses).acquire_owned().await.ok();
         let length = self.length.load(Ordering::Acquire);
         let there = range.end().min(length).saturating_sub(range.offset());
         let Some(there) = ByteRange::new(range.offset(), there).filter(|there| !there.is_empty())
@@ -304,7 +308,7 @@ impl Volume {
             }]));
         };
         let look = move || {
-            let _turn = turn;
+            let _permit = permit;
             running.opened.image.extents(there, EXTENTS_MAX)
         };
         let found = apart(look, drop).await;
@@ -455,7 +459,7 @@ impl Volume {
             // After an upgrade, the destination asks the next process.
             let is_ours = matches!(stage, Stage::Serving(_)) && !self.left.load(Ordering::Acquire);
             if is_ours {
-                self.standing.send_modify(|now| now.lost = true);
+                self.status.send_modify(|now| now.lost = true);
                 *stage = Stage::Lost;
             }
             is_ours
@@ -481,7 +485,7 @@ impl Volume {
         if self.left.load(Ordering::Acquire) {
             return;
         }
-        let lost = self.standing.send_if_modified(|now| !std::mem::replace(&mut now.lost, true));
+        let lost = self.status.send_if_modified(|now| !std::mem::replace(&mut now.lost, true));
         if lost {
             warn!(volume = %self.name, "another Ceph client has taken the image");
             self.stage.send_replace(Stage::Lost);
@@ -494,7 +498,7 @@ impl Volume {
         let size = usable(length);
         if self.size.fetch_max(size, Ordering::AcqRel) < size {
             info!(volume = %self.name, size, "image has grown");
-            self.standing.send_modify(|now| now.size = now.size.max(size));
+            self.status.send_modify(|now| now.size = now.size.max(size));
         } else if length < before {
             error!(
                 volume = %self.name,

@@ -49,7 +49,8 @@ async fn other(
     let access = Access { process, writes, shared: false };
     let caller = Caller { instance: InstanceId(1), access, socket: &socket, ring: false };
     let name = "volume".parse().expect("a name");
-    let joined = bench.links.registry.join(&name, Wanted::default(), caller).await.expect("joins");
+    let joined =
+        bench.links.registry.join(&name, OpenOptions::default(), caller).await.expect("joins");
     // A link keeps its socket open as long as it is a member.
     tokio::spawn(async move {
         let _socket = socket;
@@ -105,10 +106,13 @@ async fn who_had_the_volume_before_an_outage_comes_first() {
         let access = Access { process: Some(process), writes: true, shared: false };
         Caller { instance: InstanceId(process as u64), access, socket: &socket, ring: false }
     };
-    let mut newcomer = std::pin::pin!(registry.join(&name, Wanted::default(), caller(1)));
+    let mut newcomer = std::pin::pin!(registry.join(&name, OpenOptions::default(), caller(1)));
     assert!(futures_util::poll!(&mut newcomer).is_pending());
-    let resumes =
-        Wanted { resumes: Some(Epoch::new(7)), known: Some(gated_volume()), ..Wanted::default() };
+    let resumes = OpenOptions {
+        resumes: Some(Epoch::new(7)),
+        known: Some(gated_volume()),
+        ..OpenOptions::default()
+    };
     let _returned = registry.join(&name, resumes, caller(7)).await.expect("it has a guest");
     let refused = newcomer.await.err().map(|error| error.to_string());
     assert!(
@@ -129,9 +133,12 @@ async fn who_had_the_volume_comes_first_however_long_it_can_not_be_had() {
         let access = Access { process: Some(process), writes: true, shared: false };
         let caller =
             Caller { instance: InstanceId(process as u64), access, socket: &socket, ring: false };
-        let wanted =
-            Wanted { resumes, known: resumes.map(|_| gated_volume()), ..Wanted::default() };
-        bench.links.registry.join(&name, wanted, caller)
+        let options = OpenOptions {
+            resumes,
+            known: resumes.map(|_| gated_volume()),
+            ..OpenOptions::default()
+        };
+        bench.links.registry.join(&name, options, caller)
     };
     bench.engine.away.store(true, Ordering::Release);
     assert!(join(7, Some(Epoch::new(7))).await.is_err());

@@ -100,7 +100,7 @@ impl HeldSession {
     pub(crate) async fn close(&mut self, registry: &Registry, limit: Duration, lost: bool) {
         let session = Arc::clone(&self.session);
         session.leaving.cancel();
-        session.engine.leave();
+        session.engine.commit_handover();
         if timeout(limit, session.deserted()).await.is_err() {
             tracing::warn!(
                 volume = %session.name, links = session.links(), "links did not end in time"

@@ -8,7 +8,7 @@
 //! its requests.
 
 use super::{RETURN_LIMIT, Registry, Slot, prove};
-use crate::engine::{OpenError, Turn, Wanted};
+use crate::engine::{OpenError, OpenMode, OpenOptions};
 use crate::session::Session;
 use spline_types::{Epoch, VolumeName};
 use std::sync::Arc;
@@ -81,10 +81,10 @@ impl Registry {
     pub(super) async fn take_turns(
         self: &Arc<Self>,
         slot: &mut Option<Arc<Session>>,
-        wanted: &Wanted,
+        options: &OpenOptions,
     ) -> Result<(), OpenError> {
         if let Some(open) = slot.as_ref().filter(|open| {
-            wanted.turn != Turn::Alone && open.engine.traits().read_only && open.is_used()
+            options.mode != OpenMode::Alone && open.engine.traits().read_only && open.is_used()
         }) {
             return Err(OpenError::Held(format!(
                 "a read-only export of this host has the volume open: volume={}; end it before \
@@ -93,21 +93,21 @@ impl Registry {
             )));
         }
         let Some(waiting) = slot.clone().filter(|open| open.engine.waits()) else { return Ok(()) };
-        match (wanted.turn, wanted.resumes) {
-            (Turn::Alone, None) if waiting.is_used() => Err(OpenError::Held(format!(
+        match (options.mode, options.resumes) {
+            (OpenMode::Alone, None) if waiting.is_used() => Err(OpenError::Held(format!(
                 "an export of this host waits for the volume as the destination of a migration: \
                  volume={}; let it take over, or end it",
                 waiting.name
             ))),
             // A guest that uses the disk comes before one that may never arrive.
-            (Turn::Alone, _) => {
+            (OpenMode::Alone, _) => {
                 waiting.leaving.cancel();
                 Ok(())
             }
-            (Turn::Take, Some(_)) if waiting.is_due() => {
+            (OpenMode::Take, Some(_)) if waiting.is_due() => {
                 self.take(slot, waiting, false).await.map(drop)
             }
-            (Turn::Wait, Some(_))
+            (OpenMode::Wait, Some(_))
                 if waiting.is_due() && self.slots().wanted_back().contains_key(&waiting.name) =>
             {
                 Err(OpenError::Unavailable(format!(
@@ -131,7 +131,7 @@ impl Registry {
         let (name, begun) = (&waiting.name, Instant::now());
         let engine = match self
             .engines
-            .open(name, Wanted { turn: Turn::Take, force, ..waiting.anew() })
+            .open(name, OpenOptions { mode: OpenMode::Take, force, ..waiting.anew() })
             .await
         {
             Ok(engine) => engine,

@@ -46,7 +46,7 @@ fn alive(size: u64, name: &str) -> SessionState {
 }
 
 fn is_lost(volume: &ClusterSession) -> bool {
-    volume.standing.borrow().lost
+    volume.status.borrow().lost
 }
 
 #[tokio::test]
@@ -61,8 +61,8 @@ async fn of_two_sessions_of_a_volume_each_gets_its_own_verdict() {
         }
         apply(&held, &answer(&said), 1);
         assert!(is_lost(&old) && !is_lost(&new), "turned={turned}");
-        assert_eq!(new.standing.borrow().size, 2 * SIZE);
-        assert_eq!(old.standing.borrow().size, SIZE);
+        assert_eq!(new.status.borrow().size, 2 * SIZE);
+        assert_eq!(old.status.borrow().size, SIZE);
     }
 }
 
@@ -74,7 +74,7 @@ async fn an_answer_that_was_overtaken_brings_no_old_name_back() {
     // Asked for before the rename, held up on its way.
     apply(&held, &answer(&[(3, alive(SIZE, "disk"))]), 1);
     assert!(volume.is_called_so().is_err(), "the name may be another volume's by now");
-    assert_eq!(volume.standing.borrow().size, 2 * SIZE);
+    assert_eq!(volume.status.borrow().size, 2 * SIZE);
     apply(&held, &answer(&[(3, alive(2 * SIZE, "disk"))]), 3);
     assert!(volume.is_called_so().is_ok());
 }

@@ -10,7 +10,7 @@ use crate::engine::file::shared::holder::Holding;
 use crate::engine::file::shared::rules::{Claim, FIRST, Obstacle};
 use crate::engine::file::shared::waiter::Waiting;
 use crate::engine::file::shared::{Place, Role};
-use crate::engine::{OpenError, Turn, Wanted};
+use crate::engine::{OpenError, OpenMode, OpenOptions};
 use rustix::fs::{Advice, fadvise};
 use spline_types::Epoch;
 use std::os::fd::OwnedFd;
@@ -21,35 +21,36 @@ impl Files {
         &self,
         place: Place,
         file: OwnedFd,
-        wanted: &Wanted,
+        options: &OpenOptions,
     ) -> Result<FileEngine, OpenError> {
-        let takes = wanted.turn == Turn::Take;
-        let claim = match wanted.resumes {
+        let takes = options.mode == OpenMode::Take;
+        let claim = match options.resumes {
             Some(epoch) if takes => Claim::Take(epoch),
             // A reader has nothing that could overwrite newer data.
-            Some(epoch) if !wanted.read_only => Claim::Resume(epoch),
+            Some(epoch) if !options.read_only => Claim::Resume(epoch),
             _ => Claim::Open,
         };
         // The holder must not lose a file that can not be served here.
-        let opened = self.look(&place.path, file, true, wanted.known)?;
-        let free = match takes || wanted.force {
+        let opened = self.look(&place.path, file, true, options.known)?;
+        let free = match takes || options.force {
             true => place.ask(claim)?,
             false => place.judge_stored(claim)?,
         };
         if let Err(obstacle) = free
-            && (!wanted.force || obstacle == Obstacle::Over)
+            && (!options.force || obstacle == Obstacle::Over)
         {
             return Err(place.refusal(obstacle, takes));
         }
-        Self::give_way(&place.path, &opened.disk.buffered, wanted)?;
+        Self::give_way(&place.path, &opened.disk.buffered, options)?;
         // Looks again, because the holder may have enlarged the file.
-        let opened = match self.lock_and_look(&place.path, opened.disk.buffered, true, wanted.known)
-        {
-            Err(OpenError::Held(why)) if takes => return Err(OpenError::Unavailable(why)),
-            opened => opened?,
-        };
-        let epoch =
-            place.claim(claim, wanted.force)?.map_err(|obstacle| place.refusal(obstacle, takes))?;
+        let opened =
+            match self.lock_and_look(&place.path, opened.disk.buffered, true, options.known) {
+                Err(OpenError::Held(why)) if takes => return Err(OpenError::Unavailable(why)),
+                opened => opened?,
+            };
+        let epoch = place
+            .claim(claim, options.force)?
+            .map_err(|obstacle| place.refusal(obstacle, takes))?;
         let engine = self.hold(place, opened, epoch, true);
         fadvise(&engine.file.disk.buffered, 0, None, Advice::DontNeed).map_err(|error| {
             let path = engine.file.path.display();
@@ -91,14 +92,14 @@ impl Files {
         &self,
         place: Place,
         file: OwnedFd,
-        wanted: &Wanted,
+        options: &OpenOptions,
     ) -> Result<FileEngine, OpenError> {
-        let mut opened = self.look(&place.path, file, true, wanted.known)?;
-        let since = place.knock(wanted.resumes)?;
+        let mut opened = self.look(&place.path, file, true, options.known)?;
+        let since = place.knock(options.resumes)?;
         opened.disk.direct = direct(&opened.disk.buffered, false, &place.path);
         let mut engine = self.serve(&place.path, opened);
         engine.traits.epoch = since;
-        engine.traits.run_since = wanted.resumes.unwrap_or(since);
+        engine.traits.run_since = options.resumes.unwrap_or(since);
         engine.role = Role::Waits(Waiting::begin(place, &engine.file, since));
         Ok(engine)
     }

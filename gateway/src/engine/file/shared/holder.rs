@@ -137,7 +137,9 @@ impl Holding {
     }
 
     /// Loses the session if the record says so.
-    pub(in crate::engine::file) async fn prove(self: &Arc<Self>) -> Result<(), OpenError> {
+    pub(in crate::engine::file) async fn verify_ownership(
+        self: &Arc<Self>,
+    ) -> Result<(), OpenError> {
         blocking(self, Self::look).await.map(drop)
     }
 
@@ -145,7 +147,7 @@ impl Holding {
     /// Blocks.
     fn look(&self) -> Result<Record, OpenError> {
         let Place { store, me, path, .. } = &self.place;
-        let file = self.file.upgrade().filter(|file| !file.standing.borrow().lost);
+        let file = self.file.upgrade().filter(|file| !file.status.borrow().lost);
         if let Some(record) =
             store.peek().filter(|record| file.is_none() || record.clone().answer(me, self.epoch))
         {
@@ -176,7 +178,7 @@ impl Holding {
                 }
             }
             file.running.close();
-            file.standing.send_modify(|standing| standing.lost = true);
+            file.status.send_modify(|status| status.lost = true);
         }
         Ok(record)
     }

@@ -54,7 +54,7 @@ impl Waiting {
     async fn keep_knocking(self: Arc<Self>) {
         tokio::time::sleep(KNOCK_EVERY).await;
         while self.file.upgrade().is_some_and(|file| !file.running.is_closed()) {
-            if let Err(error) = self.prove().await {
+            if let Err(error) = self.verify_ownership().await {
                 tracing::warn!(%error, "export waits for a file that it can not take over now");
             }
             tokio::time::sleep(KNOCK_EVERY).await;
@@ -62,13 +62,15 @@ impl Waiting {
     }
 
     /// Knocks, and loses the session if a third gateway has taken the file.
-    pub(in crate::engine::file) async fn prove(self: &Arc<Self>) -> Result<(), OpenError> {
+    pub(in crate::engine::file) async fn verify_ownership(
+        self: &Arc<Self>,
+    ) -> Result<(), OpenError> {
         let knocked = blocking(self, |this| this.place.knock(Some(this.since))).await;
         let (Err(OpenError::Held(_)), Some(file)) = (&knocked, self.file.upgrade()) else {
             return knocked.map(drop);
         };
         file.running.close();
-        file.standing.send_modify(|standing| standing.lost = true);
+        file.status.send_modify(|status| status.lost = true);
         Ok(())
     }
 }
