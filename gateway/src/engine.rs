@@ -158,7 +158,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// Whether the engine was opened with [`OpenMode::Wait`]. It then has the traits of the engine
     /// that will follow it, but the epoch of the other gateway's session. It only gets reads and
     /// requests for the status, which show all that the other gateway has made durable. It is never
-    /// passed on or lent.
+    /// handed over or lent.
     fn waits(&self) -> bool {
         false
     }
@@ -230,7 +230,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// have been opened.
     ///
     /// # Errors
-    /// Why the volume can not be passed on.
+    /// Why the volume can not be handed over.
     fn prepare_handover(&self) -> BoxFuture<'_, Result<HandoverState, OpenError>> {
         let why = format!("this engine can not be passed on: engine={}", self.name());
         Box::pin(std::future::ready(Err(OpenError::Internal(why))))
@@ -251,7 +251,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// not.
     fn abort_handover(&self) {}
 
-    /// The next process takes over. Requests that this one can no longer carry out fail with
+    /// The handover is committed. Requests that this one can no longer carry out fail with
     /// `Fenced`; the session withdraws them, and nebd sends them again.
     fn commit_handover(&self) {}
 
@@ -274,7 +274,7 @@ pub struct HandoverState {
     pub file: Option<OwnedFd>,
 }
 
-/// A session that another process of this gateway still serves, and that this one takes over.
+/// A session that another process of this gateway still serves, and hands over to this one.
 #[derive(Debug)]
 pub(crate) struct InheritedVolume {
     pub(crate) epoch: Epoch,
@@ -339,7 +339,7 @@ pub(crate) trait Opener: Send + Sync + 'static {
         options: OpenOptions,
     ) -> BoxFuture<'a, Result<Arc<dyn Engine>, OpenError>>;
 
-    /// Opens a volume that another process of this gateway still serves, to take over when that
+    /// Opens a volume that another process of this gateway still serves, to serve it when that
     /// process lets go. `Held` if another gateway has taken the volume meanwhile.
     fn adopt<'a>(
         &'a self,
@@ -380,8 +380,8 @@ pub(crate) trait Opener: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Takes over the previous process's hints about leaders.
-    fn believe(&self, _leaders: &[(CopysetId, ChunkserverId)]) {}
+    /// Adopts the previous process's hints about leaders.
+    fn adopt_leaders(&self, _leaders: &[(CopysetId, ChunkserverId)]) {}
 
     /// Waits until nothing of the volumes that were given back or handed over is left in this
     /// process. Called before it ends.
@@ -525,9 +525,9 @@ impl Opener for Engines {
         self.cluster.as_ref().map_or_else(Vec::new, |cluster| cluster.leaders(limit))
     }
 
-    fn believe(&self, leaders: &[(CopysetId, ChunkserverId)]) {
+    fn adopt_leaders(&self, leaders: &[(CopysetId, ChunkserverId)]) {
         if let Some(cluster) = &self.cluster {
-            cluster.believe(leaders);
+            cluster.adopt_leaders(leaders);
         }
     }
 

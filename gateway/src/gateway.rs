@@ -15,8 +15,8 @@ use crate::service::watchdog;
 use crate::service::{Admin, Service, activity, serve_people, take_from_parent, wait_report};
 use crate::session::registry::{Registry, SessionLimits};
 use crate::upgrade::{
-    Course, Expendable, HandOver, Launch, Outcome, Passing, Predecessor, Reopening, Sockets,
-    stop_successor,
+    ExitDecision, Expendable, HandoverSender, Launch, ListeningSockets, Outcome, Predecessor,
+    Reopening, Sockets, stop_successor,
 };
 use spline_process::listening;
 use spline_process::watchdog::Watchdog;
@@ -56,7 +56,7 @@ pub struct Gateway {
     servers: TaskTracker,
     /// The result of a committed upgrade.
     replaced: watch::Receiver<Option<Outcome>>,
-    course: Arc<Course>,
+    exit_decision: Arc<ExitDecision>,
 }
 
 /// The parts of a gateway before it listens.
@@ -113,10 +113,10 @@ impl Parts {
         let (gone, committed) = (CancellationToken::new(), CancellationToken::new());
         let (outcome, replaced) = watch::channel(None);
         let (links, servers) = (TaskTracker::new(), TaskTracker::new());
-        let course = Arc::new(Course::default());
-        let hand_over = match launch {
+        let exit_decision = Arc::new(ExitDecision::default());
+        let handover = match launch {
             None => None,
-            Some(launch) => Some(Arc::new(HandOver {
+            Some(launch) => Some(Arc::new(HandoverSender {
                 launch,
                 id: id.clone(),
                 link_socket: config.link_socket.display().to_string(),
@@ -128,7 +128,7 @@ impl Parts {
                     .metrics_listen
                     .map(|address| address.to_string())
                     .unwrap_or_default(),
-                passing: Passing {
+                listening: ListeningSockets {
                     links: listener.pass()?,
                     admin: admin.as_ref().map(Admin::pass).transpose()?,
                     metrics: metrics
@@ -141,7 +141,7 @@ impl Parts {
                 drain_limit: config.drain_limit,
                 leaving: leaving.clone(),
                 committed: committed.clone(),
-                course: Arc::clone(&course),
+                exit_decision: Arc::clone(&exit_decision),
                 outcome,
                 reopening: Reopening::new(Arc::clone(&shared), links.clone(), leaving.clone()),
                 one: tokio::sync::Mutex::default(),
@@ -176,7 +176,7 @@ impl Parts {
         }
         servers.spawn(listener.run(shared, links.clone(), leaving.clone(), committed.clone()));
         let admin_address = admin.as_ref().map(Admin::address);
-        let service = Arc::new(Service::new(id.clone(), Arc::clone(&registry), hand_over));
+        let service = Arc::new(Service::new(id.clone(), Arc::clone(&registry), handover));
         if let Some(listener) = listening::for_people(&config.admin_socket) {
             servers.spawn(serve_people(
                 listener,
@@ -203,7 +203,7 @@ impl Parts {
             links,
             servers,
             replaced,
-            course,
+            exit_decision,
         })
     }
 }
@@ -245,11 +245,11 @@ impl Gateway {
         Ok((gateway, page))
     }
 
-    /// Takes over from another process of this gateway, with its sockets and sessions.
+    /// Starts with the sockets and sessions that another process of this gateway hands over.
     ///
     /// # Errors
-    /// Why this process can not take over. The other one keeps serving.
-    pub async fn take_over(
+    /// Why this process can not receive the handover. The other one keeps serving.
+    pub async fn receive_handover(
         config: Config,
         launch: Launch,
         predecessor: Predecessor,
@@ -298,7 +298,7 @@ impl Gateway {
     /// process has replaced this one, or is about to. Then that process is stopped first, and the
     /// result is that of [`replaced`](Self::replaced).
     pub async fn stops(&self) -> Option<bool> {
-        if self.course.stops() {
+        if self.exit_decision.decide_stop() {
             return None;
         }
         info!("told to stop in the middle of an upgrade, the new process is stopped");

@@ -100,7 +100,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     let (gateway, page) = runtime.block_on(async {
         match predecessor {
             Some(predecessor) => {
-                Gateway::take_over(config, launch, predecessor, &mut registry).await
+                Gateway::receive_handover(config, launch, predecessor, &mut registry).await
             }
             None => Gateway::start_as_process(config, launch, &mut registry).await,
         }

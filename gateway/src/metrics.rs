@@ -72,10 +72,10 @@ pub(crate) struct Metrics {
     /// Time from the last request that the previous process took, until this one served the link,
     /// or the volume if it had no link.
     pub(crate) upgrade_pause: Histogram,
-    /// Sessions taken over from the previous process.
-    pub(crate) sessions_taken_over: Counter,
-    /// Links taken over from the previous process.
-    pub(crate) links_taken_over: Counter,
+    /// Sessions handed over by the previous process.
+    pub(crate) sessions_handed_over: Counter,
+    /// Links handed over by the previous process.
+    pub(crate) links_handed_over: Counter,
     /// How often a sleeping nebd was woken for answers.
     pub(crate) link_wakeups: Counter,
     upgrades: Family<OutcomeLabel, Counter>,
@@ -113,8 +113,8 @@ impl Metrics {
             takeover: latency_histogram(),
             takeovers_failed: Counter::default(),
             upgrade_pause: latency_histogram(),
-            sessions_taken_over: Counter::default(),
-            links_taken_over: Counter::default(),
+            sessions_handed_over: Counter::default(),
+            links_handed_over: Counter::default(),
             link_wakeups: Counter::default(),
             upgrades: Family::default(),
             stalls: Counter::default(),
@@ -188,12 +188,12 @@ impl Metrics {
         registry.register(
             "sessions_taken_over",
             "Sessions taken over from the previous process in an upgrade",
-            self.sessions_taken_over.clone(),
+            self.sessions_handed_over.clone(),
         );
         registry.register(
             "links_taken_over",
             "Links taken over from the previous process in an upgrade, without a reconnect",
-            self.links_taken_over.clone(),
+            self.links_handed_over.clone(),
         );
         registry.register("upgrades", "Planned upgrades, by outcome", self.upgrades.clone());
         registry.register("stalls", "Requests that took more than 100 ms", self.stalls.clone());

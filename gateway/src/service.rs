@@ -12,7 +12,7 @@ pub(crate) mod watchdog;
 use crate::engine::OpenError;
 use crate::session::Session;
 use crate::session::registry::Registry;
-use crate::upgrade::{HandOver, UpgradeError, Upgraded};
+use crate::upgrade::{HandoverSender, UpgradeError, Upgraded};
 use anyhow::Context;
 use spline_rpc::caller::{Who, unix};
 use spline_rpc::gateway as pb;
@@ -87,7 +87,7 @@ pub(crate) async fn serve_people(
     serve(unix::incoming(listener), server, over).await;
 }
 
-/// Removes the unix socket of the process that this one takes over from, which accepts no more
+/// Removes the unix socket of the process that hands over to this one, which accepts no more
 /// calls. Then this process can make its own.
 pub(crate) async fn take_from_parent(path: &Path) {
     let peer = UnixStream::connect(path).await.and_then(|stream| stream.peer_cred());
@@ -139,16 +139,16 @@ pub(crate) struct Service {
     registry: Arc<Registry>,
     since: SystemTime,
     /// `None` if the gateway can not be replaced by another process.
-    hand_over: Option<Arc<HandOver>>,
+    handover: Option<Arc<HandoverSender>>,
 }
 
 impl Service {
     pub(crate) fn new(
         id: String,
         registry: Arc<Registry>,
-        hand_over: Option<Arc<HandOver>>,
+        handover: Option<Arc<HandoverSender>>,
     ) -> Self {
-        Self { id, registry, since: SystemTime::now(), hand_over }
+        Self { id, registry, since: SystemTime::now(), handover }
     }
 
     pub(crate) fn guarded(self: &Arc<Self>, guard: &Guard) -> Server {
@@ -176,7 +176,7 @@ impl GatewayService for Service {
             cluster_id: self.registry.engines().cluster_id().unwrap_or_default(),
             pid: std::process::id(),
             binary: self
-                .hand_over
+                .handover
                 .as_ref()
                 .map(|it| it.launch.binary.display().to_string())
                 .unwrap_or_default(),
@@ -236,7 +236,7 @@ impl GatewayService for Service {
         &self,
         request: Request<pb::UpgradeRequest>,
     ) -> Result<Response<pb::UpgradeReply>, Status> {
-        let Some(hand_over) = self.hand_over.clone() else {
+        let Some(handover) = self.handover.clone() else {
             return Err(Status::failed_precondition(
                 "this gateway is part of another process, which can not be upgraded; restart that \
                  process",
@@ -247,7 +247,7 @@ impl GatewayService for Service {
         info!(%by, binary, "asked to upgrade");
         let binary = (!binary.is_empty()).then(|| PathBuf::from(binary));
         // Runs as a task of its own, because the caller may disconnect in the middle.
-        let upgraded = tokio::spawn(async move { hand_over.run(binary).await });
+        let upgraded = tokio::spawn(async move { handover.run(binary).await });
         match upgraded.await {
             Ok(Ok(Upgraded { product, pid, sessions, links, pause, took })) => {
                 Ok(Response::new(pb::UpgradeReply {

@@ -1,5 +1,5 @@
 //! A session: one open volume with its engine, its limits, the links that it serves, and how far an
-//! upgrade has passed it on.
+//! upgrade has handed it over.
 //!
 //! Called by links, the registry, upgrades, the watchdog and the service. Knows: which links there
 //! are, whether a request may pass. Must not know: the bytes of sockets, where the data is.
@@ -46,10 +46,10 @@ pub(crate) struct Session {
     pub(crate) leaving: CancellationToken,
     /// When the session was opened.
     pub(crate) since: SystemTime,
-    /// The next process of this gateway takes the session over: requests that can not be carried
-    /// out here are withdrawn, not failed.
-    pub(crate) passing: AtomicBool,
-    /// Set while a session that was taken over is not served yet: when the other process took its
+    /// The session is handed over to the next process of this gateway: requests that can not be
+    /// carried out here are withdrawn, not failed.
+    pub(crate) is_handed_over: AtomicBool,
+    /// Set while a session that was handed over is not served yet: when the other process took its
     /// last request, in nanoseconds of the monotonic clock.
     pub(crate) paused: Mutex<Option<u64>>,
     /// An upgrade failed after the new process may have opened the volume. Which session of this
@@ -149,7 +149,7 @@ impl Session {
         leaving: CancellationToken,
     ) -> Self {
         let (since, paused, members) = (SystemTime::now(), Mutex::default(), Mutex::default());
-        let (passing, in_doubt) = (AtomicBool::new(false), AtomicBool::new(false));
+        let (is_handed_over, in_doubt) = (AtomicBool::new(false), AtomicBool::new(false));
         counts.follow(engine.limits());
         let (admitted, lent) = (admission.probe(), Arc::downgrade(&loans));
         counts.follow_inflight(Box::new(move || {
@@ -164,7 +164,7 @@ impl Session {
             counts,
             leaving,
             since,
-            passing,
+            is_handed_over,
             paused,
             in_doubt,
             due: AtomicBool::new(false),
@@ -270,7 +270,7 @@ impl Session {
     /// Whether requests that fail with `Fenced` are withdrawn, so that nebd sends them again to the
     /// next gateway process.
     pub(crate) fn withdraws(&self) -> bool {
-        self.leaving.is_cancelled() || self.passing.load(Ordering::Acquire)
+        self.leaving.is_cancelled() || self.is_handed_over.load(Ordering::Acquire)
     }
 
     /// The conditions for reopening the volume as a continuation of this session.

@@ -43,10 +43,10 @@ mod child;
 mod tests;
 mod version;
 
-pub(crate) use exit_decision::{Course, Outcome, stop_successor};
+pub(crate) use exit_decision::{ExitDecision, Outcome, stop_successor};
 pub use launch::Launch;
 pub(crate) use oom_score::Expendable;
 pub use receiver::Predecessor;
 pub(crate) use receiver::Sockets;
 pub(crate) use rollback::Reopening;
-pub(crate) use sender::{HandOver, Passing, UpgradeError, Upgraded};
+pub(crate) use sender::{HandoverSender, ListeningSockets, UpgradeError, Upgraded};

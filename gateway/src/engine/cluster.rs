@@ -21,7 +21,7 @@ use crate::config::Config;
 use bytes::Bytes;
 use fanout::Chunks;
 use futures_util::future::BoxFuture;
-use handover::Succession;
+use handover::Handover;
 use lease::Leases;
 use spline_client::{
     ClientConfig, ClusterClient, MetaError, OpenOptions as SessionOptions, OpenedSession,
@@ -44,7 +44,7 @@ use tracing::{info, warn};
 /// Longest wait for the metadata server when a session is closed. If it does not answer, the lease
 /// runs out instead.
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
-/// Longest wait for connections to chunkservers before a session is taken over. Requests connect by
+/// Longest wait for connections to chunkservers before a session is adopted. Requests connect by
 /// themselves too.
 const CONNECT_LIMIT: Duration = Duration::from_secs(1);
 
@@ -181,9 +181,9 @@ impl Cluster {
         self.client.leaders(limit)
     }
 
-    /// See [`ClusterClient::believe`].
-    pub(crate) fn believe(&self, leaders: &[(CopysetId, ChunkserverId)]) {
-        self.client.believe(leaders);
+    /// See [`ClusterClient::adopt_leaders`].
+    pub(crate) fn adopt_leaders(&self, leaders: &[(CopysetId, ChunkserverId)]) {
+        self.client.adopt_leaders(leaders);
     }
 
     /// Wraps a newly opened session, and renews its lease until it is dropped.
@@ -266,7 +266,7 @@ struct ClusterSession {
     block_size: BlockSize,
     size: AtomicU64,
     /// The volume's current name; `name` is the one under which it was opened.
-    called: Mutex<Called>,
+    called: Mutex<ReportedName>,
     status: watch::Sender<EngineStatus>,
     limits: watch::Sender<VolumeLimits>,
     cluster: ClusterClient,
@@ -276,11 +276,11 @@ struct ClusterSession {
     segments: RwLock<HashMap<SegmentIndex, Arc<[CopysetId]>>>,
     /// Allocations in progress. Requests for the same segment wait for the same one.
     allocating: Mutex<HashMap<SegmentIndex, Arc<Allocation>>>,
-    succession: Succession,
+    handover: Handover,
 }
 
 /// A volume's name as the metadata server last reported it.
-struct Called {
+struct ReportedName {
     name: String,
     /// Number of the renewal that reported it. The answer to an earlier renewal may arrive later,
     /// and must not replace it.
@@ -300,7 +300,7 @@ impl ClusterSession {
         let traits = traits_of(opened, identity);
         let size = opened.geometry.size;
         Self {
-            called: Mutex::new(Called { name: name.as_str().to_owned(), renewal: 0 }),
+            called: Mutex::new(ReportedName { name: name.as_str().to_owned(), renewal: 0 }),
             name,
             id: opened.volume,
             traits,
@@ -313,7 +313,7 @@ impl ClusterSession {
             gateway: gateway.to_owned(),
             segments: RwLock::new(opened.segments.clone()),
             allocating: Mutex::default(),
-            succession: Succession::default(),
+            handover: Handover::default(),
         }
     }
 
@@ -372,7 +372,7 @@ impl ClusterSession {
 
     /// Checks that the volume still has the name under which it was opened. Otherwise that name may
     /// belong to another volume.
-    fn is_called_so(&self) -> Result<(), OpenError> {
+    fn ensure_same_name(&self) -> Result<(), OpenError> {
         let called = self.called.lock().unwrap_or_else(PoisonError::into_inner);
         match called.name == self.name.as_str() {
             true => Ok(()),
@@ -387,7 +387,7 @@ impl ClusterSession {
     /// Handles the report that a newer session exists. That is no loss if the newer one belongs to
     /// the next process of this gateway.
     fn outlived(&self) {
-        if self.succession.has_heir() {
+        if self.handover.is_successor_expected() {
             return;
         }
         warn!(
@@ -401,7 +401,7 @@ impl ClusterSession {
     /// Handles the report that the destination of a migration has the volume. During an upgrade,
     /// the next process finds that out.
     fn taken_over(&self) {
-        if !self.succession.has_heir() {
+        if !self.handover.is_successor_expected() {
             info!(
                 volume = %self.name,
                 epoch = %self.epoch(),
@@ -429,7 +429,7 @@ impl Chunks for ClusterSession {
             Arc::clone(allocating.entry(segment).or_default())
         };
         let ask = || async {
-            let _asking = self.succession.ask().await?;
+            let _asking = self.handover.ask().await?;
             self.client.allocate_segment(segment).await
         };
         let allocated = flight.get_or_try_init(ask).await.cloned();
@@ -449,7 +449,7 @@ impl Chunks for ClusterSession {
         if !self.is_new() {
             return self.client.prove().await;
         }
-        let _asking = self.succession.ask().await?;
+        let _asking = self.handover.ask().await?;
         self.client.prove_empty(&self.gateway).await
     }
 
@@ -499,13 +499,13 @@ impl Engine for ClusterEngine {
     fn verify_ownership(&self, by_name: bool) -> BoxFuture<'_, Result<(), OpenError>> {
         Box::pin(async move {
             self.leases.renew(std::slice::from_ref(&self.session)).await.map_err(refused)?;
-            if self.session.succession.has_heir() {
+            if self.session.handover.is_successor_expected() {
                 let name = &self.session.name;
                 return Err(OpenError::Unavailable(format!(
                     "the session is being reopened, try again: volume={name}"
                 )));
             }
-            if by_name { self.session.is_called_so() } else { Ok(()) }
+            if by_name { self.session.ensure_same_name() } else { Ok(()) }
         })
     }
 
@@ -525,7 +525,7 @@ impl Engine for ClusterEngine {
         let session = Arc::clone(&self.session);
         Box::pin(async move {
             let answer = fanout::execute(&*session, request, payload).await;
-            if answer == Err(Fault::Fenced) && !session.succession.is_left() {
+            if answer == Err(Fault::Fenced) && !session.handover.is_committed() {
                 session.lose();
             }
             session.client.released().await;
@@ -535,21 +535,21 @@ impl Engine for ClusterEngine {
 
     fn prepare_handover(&self) -> BoxFuture<'_, Result<HandoverState, OpenError>> {
         Box::pin(async move {
-            self.session.succession.prepare_handover().await;
+            self.session.handover.prepare_handover().await;
             Ok(HandoverState::default())
         })
     }
 
     fn abort_handover(&self) {
-        self.session.succession.abort_handover();
+        self.session.handover.abort_handover();
     }
 
     fn commit_handover(&self) {
-        self.session.succession.commit_handover();
+        self.session.handover.commit_handover();
     }
 
     fn release(&self) -> BoxFuture<'_, bool> {
-        self.session.succession.commit_handover();
+        self.session.handover.commit_handover();
         self.leases.remove(&self.session);
         // Commands that are still on their way are refused by every copyset that knows the next
         // session, and harmless elsewhere.

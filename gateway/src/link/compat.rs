@@ -150,7 +150,7 @@ impl Link {
         let mut any = false;
         while let Poll::Ready(Some(ended)) = self.running.poll_next_unpin(cx) {
             any = true;
-            // Fenced by the process that takes over from this one: the request is withdrawn, and
+            // Fenced by the process that this one hands over to: the request is withdrawn, and
             // nebd sends it again.
             let withdrawn = ended.answer == Err(Fault::Fenced) && self.session.withdraws();
             let (op, bytes) = (ended.request.op, data_of(&ended.request).into());

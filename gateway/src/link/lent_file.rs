@@ -83,7 +83,7 @@ impl LentLink {
         // notices nothing.
         let is_closed = matches!(ending, Ending::Leaving)
             && !links.registry.is_leaving()
-            && !session.passing.load(Ordering::Acquire);
+            && !session.is_handed_over.load(Ordering::Acquire);
         if is_closed || matches!(ending, Ending::Lost) {
             self.recall(links.drain_limit).await;
         }

@@ -41,7 +41,7 @@ pub(crate) struct Listener {
 }
 
 /// A listening socket that is passed on to the next process of the gateway.
-pub(crate) struct PassedListener {
+pub(crate) struct InheritedListener {
     pub(crate) socket: OwnedFd,
     /// The open file that holds the lock. Every process that has it holds the lock.
     pub(crate) lock: OwnedFd,
@@ -51,14 +51,14 @@ pub(crate) struct PassedListener {
 impl Listener {
     /// Returns what another process needs to listen on the same socket. This one keeps listening
     /// too.
-    pub(crate) fn pass(&self) -> io::Result<PassedListener> {
+    pub(crate) fn pass(&self) -> io::Result<InheritedListener> {
         let (socket, lock) = (self.listener.as_fd().try_clone_to_owned()?, self.lock.try_clone()?);
-        Ok(PassedListener { socket, lock, is_systemds: self.is_systemds })
+        Ok(InheritedListener { socket, lock, is_systemds: self.is_systemds })
     }
 
     /// Listens on a socket that another process has passed on.
-    pub(crate) fn adopt(path: &Path, passed: PassedListener) -> io::Result<Self> {
-        let PassedListener { socket, lock, is_systemds } = passed;
+    pub(crate) fn adopt(path: &Path, passed: InheritedListener) -> io::Result<Self> {
+        let InheritedListener { socket, lock, is_systemds } = passed;
         if !rustix::net::sockopt::socket_acceptconn(&socket)? {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "socket does not listen"));
         }
@@ -213,7 +213,7 @@ mod tests {
         assert!(!path.exists());
         let (socket, lock) = std::os::unix::net::UnixStream::pair().expect("opens");
         let passed =
-            PassedListener { socket: socket.into(), lock: lock.into(), is_systemds: false };
+            InheritedListener { socket: socket.into(), lock: lock.into(), is_systemds: false };
         assert!(Listener::adopt(&path, passed).is_err(), "this one does not listen");
     }
 

@@ -315,7 +315,7 @@ impl RingLink {
             return Ok(());
         };
         let result = match result {
-            // Fenced by the process that takes over from this one: the request is withdrawn, and
+            // Fenced by the process that this one hands over to: the request is withdrawn, and
             // nebd sends it again.
             Err(NotDone::Fault(Fault::Fenced)) if self.session.withdraws() => None,
             Err(NotDone::Left) => None,

@@ -17,7 +17,7 @@ use tracing::{info, warn};
 pub(crate) async fn feed(watchdog: Watchdog, registry: Arc<Registry>, gone: CancellationToken) {
     info!(limit = ?watchdog.limit(), "systemd's watchdog is active");
     // The first tick comes after one period, because systemd does not listen yet to a process that
-    // is still taking over.
+    // is still receiving the handover.
     let mut ticks = interval_at(Instant::now() + watchdog.period(), watchdog.period());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

@@ -338,7 +338,7 @@ impl Registry {
         ))
     }
 
-    /// Called when a link is served. If the session was taken over from another process, the first
+    /// Called when a link is served. If the session was handed over by another process, the first
     /// link ends the pause. A nebd that has borrowed the file (`kept`) had no pause.
     fn goes_on(&self, session: &Session, kept: bool) {
         let paused = session.paused.lock().unwrap_or_else(PoisonError::into_inner).take();

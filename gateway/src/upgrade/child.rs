@@ -1,8 +1,8 @@
 //! The new process, from the old one's point of view: started with one end of a channel, its log
 //! read, killed if the upgrade fails.
 //!
-//! Called by the hand-over. Must not know the messages on the channel. A child is killed when it is
-//! dropped, so that a failed upgrade leaves no process behind.
+//! Called by the sender of the handover. Must not know the messages on the channel. A child is
+//! killed when it is dropped, so that a failed upgrade leaves no process behind.
 
 use super::launch::Launch;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -73,7 +73,7 @@ impl Child {
         self.process.id().unwrap_or(0)
     }
 
-    /// The child has taken over: it must not be killed any more.
+    /// The child has received the handover: it must not be killed any more.
     pub(crate) fn release(&mut self) {
         self.group = None;
     }

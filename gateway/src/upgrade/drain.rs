@@ -23,7 +23,7 @@ const RELEASE_LIMIT: Duration = Duration::from_secs(5);
 /// handed over as they are, or `None` if a request may still run. In that case all links end.
 pub(super) async fn stop(session: &Session, drain_limit: Duration) -> Option<Vec<Frozen>> {
     // From here on requests that can not be carried out are withdrawn.
-    session.passing.store(true, Ordering::Release);
+    session.is_handed_over.store(true, Ordering::Release);
     session.engine.commit_handover();
     let frozen = freeze(session, drain_limit.min(DRAIN_LIMIT)).await;
     session.leaving.cancel();

@@ -2,7 +2,7 @@
 //! Whichever comes first wins: a stop cancels an upgrade that is not committed; after the commit,
 //! the stop is meant for the new process.
 //!
-//! Called by the gateway and by the hand-over.
+//! Called by the gateway and by the sender of the handover.
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -12,12 +12,12 @@ use std::time::Duration;
 
 /// The decision, once there is one.
 #[derive(Debug, Default)]
-pub(crate) struct Course(Mutex<Option<Way>>);
+pub(crate) struct ExitDecision(Mutex<Option<ExitReason>>);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Way {
-    Stops,
-    GoesOver,
+enum ExitReason {
+    Stop,
+    Handover,
 }
 
 /// The result of a committed upgrade.
@@ -29,11 +29,11 @@ pub(crate) enum Outcome {
     Broken,
 }
 
-impl Course {
+impl ExitDecision {
     /// Called when this process is told to stop. Returns false if another process has replaced this
     /// one, or is about to.
-    pub(crate) fn stops(&self) -> bool {
-        *self.decided().get_or_insert(Way::Stops) == Way::Stops
+    pub(crate) fn decide_stop(&self) -> bool {
+        *self.decided().get_or_insert(ExitReason::Stop) == ExitReason::Stop
     }
 
     /// Commits an upgrade: `tell` sends the commit to the new process. Returns `None` if this
@@ -41,26 +41,26 @@ impl Course {
     ///
     /// # Errors
     /// Those of `tell`.
-    pub(crate) fn goes_over<E>(
+    pub(crate) fn decide_handover<E>(
         &self,
         tell: impl FnOnce() -> Result<(), E>,
     ) -> Result<Option<()>, E> {
         // A stop in the meantime waits for this lock.
         let mut decided = self.decided();
-        if *decided == Some(Way::Stops) {
+        if *decided == Some(ExitReason::Stop) {
             return Ok(None);
         }
         tell()?;
-        *decided = Some(Way::GoesOver);
+        *decided = Some(ExitReason::Handover);
         Ok(Some(()))
     }
 
-    fn decided(&self) -> MutexGuard<'_, Option<Way>> {
+    fn decided(&self) -> MutexGuard<'_, Option<ExitReason>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Tells the process that has taken over to stop, and waits until it has ended, at most for
+/// Tells the process that has replaced this one to stop, and waits until it has ended, at most for
 /// `limit`. If this process ended first, a service manager that does not know the new main process
 /// yet would kill it.
 ///
@@ -87,15 +87,18 @@ mod tests {
     #[test]
     fn what_comes_first_decides() {
         let told = || Ok::<(), ()>(());
-        let course = Course::default();
-        assert!(course.stops() && course.stops());
-        assert_eq!(course.goes_over(|| -> Result<(), ()> { panic!("is told nothing") }), Ok(None));
-        let course = Course::default();
-        assert_eq!(course.goes_over(told), Ok(Some(())));
-        assert!(!course.stops());
-        let course = Course::default();
-        assert_eq!(course.goes_over(|| Err("gone")), Err("gone"));
-        assert!(course.stops(), "an upgrade that nobody was told of decides nothing");
+        let decision = ExitDecision::default();
+        assert!(decision.decide_stop() && decision.decide_stop());
+        assert_eq!(
+            decision.decide_handover(|| -> Result<(), ()> { panic!("is told nothing") }),
+            Ok(None)
+        );
+        let decision = ExitDecision::default();
+        assert_eq!(decision.decide_handover(told), Ok(Some(())));
+        assert!(!decision.decide_stop());
+        let decision = ExitDecision::default();
+        assert_eq!(decision.decide_handover(|| Err("gone")), Err("gone"));
+        assert!(decision.decide_stop(), "an upgrade that nobody was told of decides nothing");
     }
 
     #[tokio::test]

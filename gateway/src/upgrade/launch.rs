@@ -1,7 +1,7 @@
 //! How this process was started, so that the next one can be started in the same way, and which
 //! binaries an operator may choose.
 //!
-//! Called by `main` and by the hand-over. Must not know what the next process does.
+//! Called by `main` and by the sender of the handover. Must not know what the next process does.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::fs::MetadataExt;

@@ -59,11 +59,11 @@ pub(super) async fn send(
 
 /// Links that have arrived, until their sessions may be served.
 #[derive(Default)]
-pub(super) struct Arriving {
+pub(super) struct PendingLinks {
     links: HashMap<u32, (u32, Frozen)>,
 }
 
-impl Arriving {
+impl PendingLinks {
     /// Adds a link. One that can not be resumed is dropped, and its nebd reconnects.
     pub(super) fn link(&mut self, state: LinkState, fds: Vec<OwnedFd>) {
         let (session, link) = (state.session, state.link);

@@ -64,7 +64,7 @@ pub(crate) enum Message {
     Kept { session: u32 },
     /// Old: all sessions have been handed over.
     Finish,
-    /// New: how many sessions and links it has taken over, and the longest time for which one of
+    /// New: how many sessions and links it has received, and the longest time for which one of
     /// these links was not served.
     Taken { sessions: u32, links: u32, pause_ns: u64 },
     /// Old, last: the new process is the service's main process from now on.

@@ -5,12 +5,12 @@
 //! are not touched. If something fails, the old process is told the reason, and this one ends.
 
 use super::channel::{Channel, ChannelError};
-use super::link_transfer::{Arriving, nanoseconds};
+use super::link_transfer::{PendingLinks, nanoseconds};
 use super::protocol::{Message, Offer, SessionState};
 use super::version::{StateVersion, VersionRange};
 use crate::config::Config;
 use crate::engine::{HandoverState, InheritedVolume, OpenError};
-use crate::link::listener::PassedListener;
+use crate::link::listener::InheritedListener;
 use crate::link::{self, Links};
 use crate::metrics::Metrics;
 use crate::session::registry::{Registry, Reserved};
@@ -36,7 +36,7 @@ const BEGIN_LIMIT: Duration = Duration::from_secs(1);
 /// Most sessions that this process accepts, as many as a registry holds at most.
 const SESSIONS_MAX: usize = 4096;
 
-/// The process that this one takes over from.
+/// The process that hands over to this one.
 #[derive(Debug)]
 pub struct Predecessor {
     socket: OwnedFd,
@@ -44,7 +44,7 @@ pub struct Predecessor {
 
 /// The listening sockets of the old process.
 pub(crate) struct Sockets {
-    pub(crate) links: PassedListener,
+    pub(crate) links: InheritedListener,
     pub(crate) admin: Option<TcpListener>,
     pub(crate) metrics: Option<TcpListener>,
     /// The old process's log.
@@ -52,10 +52,10 @@ pub(crate) struct Sockets {
 }
 
 /// Sessions that can be served as soon as the old process lets go of them, by number.
-type Prepared = HashMap<u32, Reserved>;
+type PreparedSessions = HashMap<u32, Reserved>;
 
 impl Predecessor {
-    /// Returns the process that started this one to take over, if there is one.
+    /// Returns the process that started this one for a handover, if there is one.
     ///
     /// # Errors
     /// If the environment names such a process, but there is no channel to it.
@@ -77,19 +77,19 @@ impl Predecessor {
     }
 
     /// Opens the channel to the old process. Must be called in a runtime.
-    pub(crate) fn channel(self) -> anyhow::Result<Successor> {
+    pub(crate) fn channel(self) -> anyhow::Result<HandoverReceiver> {
         let channel = Channel::over(self.socket)
             .context("standard input is not a channel to another process")?;
-        Ok(Successor { channel })
+        Ok(HandoverReceiver { channel })
     }
 }
 
-/// This process while it takes over.
-pub(crate) struct Successor {
+/// This process while it receives the handover.
+pub(crate) struct HandoverReceiver {
     channel: Channel,
 }
 
-impl Successor {
+impl HandoverReceiver {
     /// Proves that this process can serve, and prepares everything. Returns once the old process
     /// has committed.
     ///
@@ -99,7 +99,7 @@ impl Successor {
         &self,
         config: &Config,
         registry: &Arc<Registry>,
-    ) -> anyhow::Result<(Sockets, Entering)> {
+    ) -> anyhow::Result<(Sockets, PendingSessions)> {
         let made_ready = self.make_ready(config, registry).await;
         if let Err(error) = &made_ready {
             let reason = format!("{error:#}");
@@ -113,7 +113,7 @@ impl Successor {
         &self,
         config: &Config,
         registry: &Arc<Registry>,
-    ) -> anyhow::Result<(Sockets, Entering)> {
+    ) -> anyhow::Result<(Sockets, PendingSessions)> {
         let product = spline_process::VERSION.to_owned();
         self.channel.send(&Message::Hello { versions: VersionRange::OURS, product }, &[]).await?;
         let offer = match self.channel.hear().await? {
@@ -130,14 +130,18 @@ impl Successor {
         let Message::Sockets(told) = message else { bail!(unexpected("sockets", &message)) };
         let sockets = Sockets::new(told, fds, &offer, config)?;
         let states = self.sessions(registry).await?;
-        let (reserved, arriving) = (open(registry, states).await?, Arriving::default());
-        let entering =
-            Entering { reserved, arriving, beginning: Vec::new(), taken: Taken::default() };
+        let (reserved, arriving) = (open(registry, states).await?, PendingLinks::default());
+        let pending = PendingSessions {
+            reserved,
+            arriving,
+            beginning: Vec::new(),
+            taken: HandoverTotals::default(),
+        };
         self.channel
-            .send(&Message::Prepared { sessions: entering.reserved.len() as u32 }, &[])
+            .send(&Message::Prepared { sessions: pending.reserved.len() as u32 }, &[])
             .await?;
         match self.channel.hear().await? {
-            Message::Commit => Ok((sockets, entering)),
+            Message::Commit => Ok((sockets, pending)),
             came => bail!(unexpected("commit", &came)),
         }
     }
@@ -157,7 +161,7 @@ impl Successor {
             };
             ensure!(fits, ChannelError::Descriptors { message: message.name(), count });
             match message {
-                Message::Leaders(leaders) => registry.engines().believe(&leaders),
+                Message::Leaders(leaders) => registry.engines().adopt_leaders(&leaders),
                 Message::Session(state) => states.push((state, HandoverState { file: fds.pop() })),
                 Message::Prepare { sessions } => {
                     let count = states.len();
@@ -177,11 +181,11 @@ impl Successor {
     /// let go of all, or has ended. Links are accepted meanwhile, and wait for their sessions.
     pub(crate) async fn enter(
         &self,
-        mut entering: Entering,
+        mut pending: PendingSessions,
         links: &Arc<Links>,
         tasks: &TaskTracker,
     ) {
-        if let Err(error) = self.enter_all(&mut entering, links, tasks).await {
+        if let Err(error) = self.enter_all(&mut pending, links, tasks).await {
             warn!(
                 %error,
                 "the previous process ended in the middle of the upgrade; this one continues \
@@ -190,32 +194,30 @@ impl Successor {
         }
         // The other sessions may still have requests in the old process or in the kernel. They are
         // reopened, and fenced or locked until then.
-        for (_, reserved) in entering.reserved.drain() {
+        for (_, reserved) in pending.reserved.drain() {
             reserved.give_up(&links.registry).await;
         }
-        let Taken { sessions, links, pause } = entering.taken(&links.metrics).await;
+        let HandoverTotals { sessions, links, pause } = pending.taken(&links.metrics).await;
         info!(sessions, links, ?pause, "has taken over");
     }
 
     async fn enter_all(
         &self,
-        entering: &mut Entering,
+        pending: &mut PendingSessions,
         links: &Arc<Links>,
         tasks: &TaskTracker,
     ) -> Result<(), ChannelError> {
         loop {
             let (message, fds) = self.channel.receive().await?;
             match message {
-                Message::Link(state) => entering.arriving.link(state, fds),
-                Message::Regions { link, regions } => {
-                    entering.arriving.regions(link, &regions, fds)
-                }
-                Message::Loan { session, instance } => entering.loan(session, instance, fds),
+                Message::Link(state) => pending.arriving.link(state, fds),
+                Message::Regions { link, regions } => pending.arriving.regions(link, &regions, fds),
+                Message::Loan { session, instance } => pending.loan(session, instance, fds),
                 Message::Yours { session, stopped_ns } => {
-                    entering.serve(session, stopped_ns, links, tasks)
+                    pending.serve(session, stopped_ns, links, tasks)
                 }
                 Message::Kept { session } => {
-                    if let Some(reserved) = entering.reserved.remove(&session) {
+                    if let Some(reserved) = pending.reserved.remove(&session) {
                         warn!(
                             volume = %reserved.session.name,
                             "session can not be taken over, it is reopened"
@@ -224,7 +226,8 @@ impl Successor {
                     }
                 }
                 Message::Finish => {
-                    let Taken { sessions, links, pause } = entering.taken(&links.metrics).await;
+                    let HandoverTotals { sessions, links, pause } =
+                        pending.taken(&links.metrics).await;
                     let pause_ns = nanoseconds(pause);
                     self.channel.send(&Message::Taken { sessions, links, pause_ns }, &[]).await?;
                 }
@@ -235,9 +238,9 @@ impl Successor {
     }
 }
 
-/// What this process has taken over.
+/// What this process has received.
 #[derive(Clone, Copy, Default)]
-struct Taken {
+struct HandoverTotals {
     sessions: u32,
     links: u32,
     /// Longest time for which a link was not served.
@@ -245,15 +248,15 @@ struct Taken {
 }
 
 /// The sessions that the old process has yet to let go of.
-pub(crate) struct Entering {
-    reserved: Prepared,
-    arriving: Arriving,
+pub(crate) struct PendingSessions {
+    reserved: PreparedSessions,
+    arriving: PendingLinks,
     /// Links that have not reported yet that they are served.
     beginning: Vec<oneshot::Receiver<Duration>>,
-    taken: Taken,
+    taken: HandoverTotals,
 }
 
-impl Entering {
+impl PendingSessions {
     /// Notes that a nebd has borrowed a session's file.
     fn loan(&mut self, session: u32, instance: InstanceId, mut fds: Vec<OwnedFd>) {
         if let (Some(reserved), Some(watch)) = (self.reserved.get(&session), fds.pop()) {
@@ -278,21 +281,21 @@ impl Entering {
         });
         let resumed: Vec<_> = resumed.collect();
         reserved.enter(&links.registry);
-        links.metrics.sessions_taken_over.inc();
+        links.metrics.sessions_handed_over.inc();
         self.taken.sessions += 1;
         for link in resumed {
             links.loops.spawn(tasks, link);
         }
     }
 
-    /// Returns what was taken over, once every link is served or has failed.
-    async fn taken(&mut self, metrics: &Metrics) -> Taken {
+    /// Returns what was received, once every link is served or has failed.
+    async fn taken(&mut self, metrics: &Metrics) -> HandoverTotals {
         let until = Instant::now() + BEGIN_LIMIT;
         for heard in self.beginning.drain(..) {
             // A link that reported in time counts, even if it is read after the limit.
             if let Ok(Ok(pause)) = timeout_at(until, heard).await {
                 metrics.upgrade_pause.observe(pause.as_secs_f64());
-                metrics.links_taken_over.inc();
+                metrics.links_handed_over.inc();
                 self.taken.links += 1;
                 self.taken.pause = self.taken.pause.max(pause);
             }
@@ -315,7 +318,7 @@ impl Sockets {
         let mut fds = fds.into_iter();
         let mut next = || fds.next().ok_or_else(missing);
         let (socket, lock, log) = (next()?, next()?, next()?);
-        let links = PassedListener { socket, lock, is_systemds: told.is_systemds };
+        let links = InheritedListener { socket, lock, is_systemds: told.is_systemds };
         let admin = if told.admin { Some(next()?) } else { None };
         let metrics = if told.metrics { Some(next()?) } else { None };
         let bind_admin = |wanted| {
@@ -375,7 +378,7 @@ fn check(offer: &Offer, config: &Config) -> anyhow::Result<()> {
 async fn open(
     registry: &Arc<Registry>,
     states: Vec<(SessionState, HandoverState)>,
-) -> anyhow::Result<Prepared> {
+) -> anyhow::Result<PreparedSessions> {
     let opened: Vec<Option<(u32, Reserved)>> = stream::iter(states)
         .map(|(state, passed)| async move {
             let SessionState { number, name, epoch, identity, read_only, .. } = state;

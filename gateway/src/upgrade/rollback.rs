@@ -3,11 +3,11 @@
 //! then move to the reopened session, as they would have moved to the other process. Meanwhile only
 //! new links and unallocated segments wait, because they need the metadata server.
 //!
-//! Called by the hand-over. Must not know: the other process. `one_writer`, `fence_before_serve`:
-//! the other process never sent a command under the epoch that it got. Chunkservers learn of the
-//! reopened session's epoch from its first command, and then refuse late commands of the old one
-//! (`no_late_duplicate`). If a session ends before it is reopened, the registry gives the volume
-//! back.
+//! Called by the sender of the handover. Must not know: the other process. `one_writer`,
+//! `fence_before_serve`: the other process never sent a command under the epoch that it got.
+//! Chunkservers learn of the reopened session's epoch from its first command, and then refuse late
+//! commands of the old one (`no_late_duplicate`). If a session ends before it is reopened, the
+//! registry gives the volume back.
 
 use super::drain::{LINK_END_MARGIN, stop};
 use crate::engine::{Engine, OpenError};

@@ -9,7 +9,7 @@ mod error;
 use super::channel::{Channel, ChannelError};
 use super::child::Child;
 use super::drain::stop;
-use super::exit_decision::{Course, Outcome};
+use super::exit_decision::{ExitDecision, Outcome};
 use super::launch::{self, Launch};
 use super::link_transfer;
 use super::protocol::{LEADERS_MAX, Message, Offer, SessionState, Sockets};
@@ -17,7 +17,7 @@ use super::rollback::Reopening;
 use super::version::StateVersion;
 use crate::clock::monotonic_ns;
 use crate::engine::HandoverState;
-use crate::link::listener::PassedListener;
+use crate::link::listener::InheritedListener;
 use crate::metrics::Metrics;
 use crate::session::registry::{Held, HeldSession, Registry};
 pub(crate) use error::{Phase, UpgradeError, Why};
@@ -42,14 +42,14 @@ const PARALLEL: usize = 32;
 const TAKEN_LIMIT: Duration = Duration::from_secs(5);
 
 /// Everything that this process can pass on, and what it needs to do so.
-pub(crate) struct HandOver {
+pub(crate) struct HandoverSender {
     pub(crate) launch: Launch,
     /// The settings that the new process is told. Its version is not prescribed.
     pub(crate) id: String,
     pub(crate) link_socket: String,
     pub(crate) admin_listen: String,
     pub(crate) metrics_listen: String,
-    pub(crate) passing: Passing,
+    pub(crate) listening: ListeningSockets,
     pub(crate) registry: Arc<Registry>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) upgrade_limit: Duration,
@@ -60,7 +60,7 @@ pub(crate) struct HandOver {
     /// Cancelled at the commit: this process accepts no more connections.
     pub(crate) committed: CancellationToken,
     /// Decides between an upgrade and a stop that come at the same time.
-    pub(crate) course: Arc<Course>,
+    pub(crate) exit_decision: Arc<ExitDecision>,
     /// The result of a committed upgrade. Once it is set, this process must end.
     pub(crate) outcome: watch::Sender<Option<Outcome>>,
     /// Reopens sessions after a failed upgrade.
@@ -72,8 +72,8 @@ pub(crate) struct HandOver {
 }
 
 /// The listening sockets of this process.
-pub(crate) struct Passing {
-    pub(crate) links: PassedListener,
+pub(crate) struct ListeningSockets {
+    pub(crate) links: InheritedListener,
     pub(crate) admin: Option<OwnedFd>,
     pub(crate) metrics: Option<OwnedFd>,
 }
@@ -100,7 +100,7 @@ pub(super) struct Offered {
     passed: HandoverState,
 }
 
-impl HandOver {
+impl HandoverSender {
     /// Replaces this process by one that runs `binary`, or, without it, the path that this process
     /// was started with.
     ///
@@ -171,7 +171,7 @@ impl HandOver {
             }
         };
         if let Err(why) = self.decide(&channel) {
-            self.take_back(given.0, given.1, true);
+            self.abort(given.0, given.1, true);
             let (phase, said) = (Phase::Preparation, child.end().await);
             return Err(UpgradeError::Failed { phase, why, binary: binary.to_owned(), said });
         }
@@ -277,14 +277,14 @@ impl HandOver {
         match made_ready.await {
             Ok(()) => Ok((offered, held)),
             Err(failed) => {
-                self.take_back(offered, held, opening);
+                self.abort(offered, held, opening);
                 Err(failed)
             }
         }
     }
 
     async fn describe(&self, channel: &Channel, offered: &[Offered]) -> Result<(), Why> {
-        let Passing { links, admin, metrics } = &self.passing;
+        let ListeningSockets { links, admin, metrics } = &self.listening;
         let log = std::io::stderr();
         let mut fds: Vec<BorrowedFd<'_>> =
             vec![links.socket.as_fd(), links.lock.as_fd(), log.as_fd()];
@@ -315,7 +315,7 @@ impl HandOver {
     /// Takes the sessions back. With `opening`, the new process may have opened sessions of the
     /// cluster under a newer epoch, so these are reopened. Other volumes stay with this process
     /// until it lets go of them.
-    fn take_back(&self, offered: Vec<Offered>, held: Held, opening: bool) {
+    fn abort(&self, offered: Vec<Offered>, held: Held, opening: bool) {
         // These were not offered to the new process.
         held.sessions.iter().for_each(|held| held.session.engine.abort_handover());
         let mut over = Vec::new();
@@ -333,7 +333,7 @@ impl HandOver {
 
     /// Phase 3: tells the new process to serve. After that the upgrade can not be undone.
     pub(super) fn decide(&self, channel: &Channel) -> Result<(), Why> {
-        let told = self.course.goes_over(|| channel.send_now(&Message::Commit));
+        let told = self.exit_decision.decide_handover(|| channel.send_now(&Message::Commit));
         match told {
             Ok(Some(())) => {
                 self.committed.cancel();
@@ -346,7 +346,7 @@ impl HandOver {
     }
 
     /// Hands all sessions over, one by one. Returns how many sessions and links the new process has
-    /// taken over, and the longest pause of a link.
+    /// received, and the longest pause of a link.
     pub(super) async fn commit(
         &self,
         channel: &Channel,
@@ -355,7 +355,7 @@ impl HandOver {
     ) -> Result<(u32, u32, Duration), Why> {
         stream::iter(offered)
             .map(Ok::<_, ChannelError>)
-            .try_for_each_concurrent(PARALLEL, |offered| self.pass(channel, offered))
+            .try_for_each_concurrent(PARALLEL, |offered| self.hand_over_session(channel, offered))
             .await?;
         channel.send(&Message::Finish, &[]).await?;
         let taken = timeout(TAKEN_LIMIT, heard(channel, "taken")).await;
@@ -372,7 +372,11 @@ impl HandOver {
 
     /// Ends a session's running requests and hands it over, with those links that can be handed
     /// over as they are.
-    async fn pass(&self, channel: &Channel, offered: &Offered) -> Result<(), ChannelError> {
+    async fn hand_over_session(
+        &self,
+        channel: &Channel,
+        offered: &Offered,
+    ) -> Result<(), ChannelError> {
         let session = &offered.held.session;
         let stopped_ns = monotonic_ns();
         let number = offered.number;

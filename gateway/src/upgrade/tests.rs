@@ -7,7 +7,7 @@ use super::channel::Channel;
 use super::protocol::{Message, SessionState};
 use super::sender::{Phase, Why};
 use super::version::VersionRange;
-use super::{HandOver, Launch, Passing, Predecessor, Reopening};
+use super::{HandoverSender, Launch, ListeningSockets, Predecessor, Reopening};
 use crate::config::Config;
 use crate::engine::buffer::BufferPool;
 use crate::engine::{
@@ -111,7 +111,7 @@ impl Engine for Remembering {
 /// Opens the engines of one process.
 struct Source {
     log: Log,
-    /// If set, why volumes can not be taken over.
+    /// If set, why volumes can not be adopted.
     refuses: Option<OpenError>,
     metadata: Arc<Metadata>,
 }
@@ -261,7 +261,7 @@ fn soon() -> Instant {
 struct Lab {
     old: Side,
     new: Side,
-    hand_over: HandOver,
+    handover: HandoverSender,
     config: Config,
     /// The old one's end of the channel; the new one's, until it is used.
     channel: Channel,
@@ -285,20 +285,20 @@ impl Lab {
         let listener = Listener::bind(&config.link_socket).expect("binds");
         let (channel, socket) = Channel::pair().expect("opens");
         let links = listener.pass().expect("passes");
-        let hand_over = HandOver {
+        let handover = HandoverSender {
             launch: Launch { binary: "/bin/true".into(), arguments: Vec::new() },
             id: "g".into(),
             link_socket: config.link_socket.display().to_string(),
             admin_listen: String::new(),
             metrics_listen: String::new(),
-            passing: Passing { links, admin: None, metrics: None },
+            listening: ListeningSockets { links, admin: None, metrics: None },
             registry: Arc::clone(&old.registry),
             metrics: Arc::clone(&old.links.metrics),
             upgrade_limit: Duration::from_secs(20),
             drain_limit: Duration::from_secs(1),
             leaving: CancellationToken::new(),
             committed: CancellationToken::new(),
-            course: Arc::default(),
+            exit_decision: Arc::default(),
             outcome: watch::Sender::new(None),
             reopening: Reopening::new(
                 Arc::clone(&old.links),
@@ -311,7 +311,7 @@ impl Lab {
         Self {
             old,
             new,
-            hand_over,
+            handover,
             config,
             channel,
             socket: Some(socket),
@@ -330,8 +330,8 @@ impl Lab {
 
     /// Runs the old process up to the commit.
     async fn make_ready(&self) -> Result<usize, (Phase, Why)> {
-        self.hand_over.prove(&self.channel).await.map_err(|why| (Phase::Proof, why))?;
-        let (offered, held) = self.hand_over.prepare(&self.channel, soon()).await?;
+        self.handover.prove(&self.channel).await.map_err(|why| (Phase::Proof, why))?;
+        let (offered, held) = self.handover.prepare(&self.channel, soon()).await?;
         let count = offered.len();
         // As before a commit: nothing is given back.
         std::mem::forget((offered, held));
@@ -346,8 +346,8 @@ async fn sessions_go_over_and_are_never_closed() {
     lab.old.serve("file:/a", 0, true).await;
     let socket = lab.socket.take().expect("once");
     let old = async {
-        lab.hand_over.prove(&lab.channel).await.expect("proves");
-        let (offered, held) = lab.hand_over.prepare(&lab.channel, soon()).await.expect("prepares");
+        lab.handover.prove(&lab.channel).await.expect("proves");
+        let (offered, held) = lab.handover.prepare(&lab.channel, soon()).await.expect("prepares");
         assert_eq!(lab.new.served(), [], "nothing is served before the commit");
         let mut told = lab.new.log();
         told.sort();
@@ -356,8 +356,8 @@ async fn sessions_go_over_and_are_never_closed() {
             ["adopt disk@5", "adopt file:/a@0"],
             "chunkservers must not hear of it yet"
         );
-        lab.hand_over.decide(&lab.channel).expect("commits");
-        let taken = lab.hand_over.commit(&lab.channel, &offered, 0).await.expect("commits");
+        lab.handover.decide(&lab.channel).expect("commits");
+        let taken = lab.handover.commit(&lab.channel, &offered, 0).await.expect("commits");
         assert_eq!((taken.0, taken.1), (2, 0));
         std::mem::forget((offered, held));
     };
@@ -380,7 +380,7 @@ async fn sessions_go_over_and_are_never_closed() {
     let mut told = lab.new.log();
     told.sort();
     assert_eq!(told, ["serve disk@5", "serve file:/a@0"]);
-    assert!(lab.hand_over.committed.is_cancelled(), "the old one accepts nothing more");
+    assert!(lab.handover.committed.is_cancelled(), "the old one accepts nothing more");
     assert_eq!(lab.new.join("disk").await, 5);
     // A link that comes to the old process waits until that has ended.
     assert!(lab.old.join("disk").now_or_never().is_none());
@@ -409,9 +409,9 @@ async fn a_new_one_that_can_not_open_a_volume_is_refused_and_the_old_one_goes_on
         (4, 0),
         "served as before"
     );
-    assert!(lab.hand_over.run(Some("/bin/true".into())).now_or_never().is_none(), "waits for it");
+    assert!(lab.handover.run(Some("/bin/true".into())).now_or_never().is_none(), "waits for it");
     lab.old.metadata.away.store(false, Ordering::Release);
-    lab.hand_over.reopening.ended().await;
+    lab.handover.reopening.ended().await;
     assert_eq!(
         lab.old.log(),
         ["open disk@9", "leave disk@4", "release disk@4", "serve disk@9"],
@@ -419,7 +419,7 @@ async fn a_new_one_that_can_not_open_a_volume_is_refused_and_the_old_one_goes_on
     );
     assert_eq!(lab.old.join("disk").await, 9);
     assert_eq!(lab.old.served(), [("disk".to_owned(), 9), ("file:/a".to_owned(), 0)]);
-    assert!(!lab.hand_over.committed.is_cancelled());
+    assert!(!lab.handover.committed.is_cancelled());
 }
 
 #[tokio::test]
@@ -428,10 +428,10 @@ async fn a_volume_that_somebody_else_has_taken_does_not_stop_the_others() {
     lab.old.serve("disk", 4, true).await;
     let socket = lab.socket.take().expect("once");
     let old = async {
-        lab.hand_over.prove(&lab.channel).await.expect("proves");
-        let (offered, held) = lab.hand_over.prepare(&lab.channel, soon()).await.expect("prepares");
-        lab.hand_over.decide(&lab.channel).expect("commits");
-        let taken = lab.hand_over.commit(&lab.channel, &offered, 0).await.expect("commits");
+        lab.handover.prove(&lab.channel).await.expect("proves");
+        let (offered, held) = lab.handover.prepare(&lab.channel, soon()).await.expect("prepares");
+        lab.handover.decide(&lab.channel).expect("commits");
+        let taken = lab.handover.commit(&lab.channel, &offered, 0).await.expect("commits");
         assert_eq!(taken.0, 0, "none could be taken over");
         std::mem::forget((offered, held));
     };
@@ -447,10 +447,10 @@ async fn a_session_that_does_not_end_is_not_gone_on_with() {
     lab.old.serve("file:/a", 0, false).await;
     let socket = lab.socket.take().expect("once");
     let old = async {
-        lab.hand_over.prove(&lab.channel).await.expect("proves");
-        let (offered, held) = lab.hand_over.prepare(&lab.channel, soon()).await.expect("prepares");
-        lab.hand_over.decide(&lab.channel).expect("commits");
-        let taken = lab.hand_over.commit(&lab.channel, &offered, 0).await.expect("commits");
+        lab.handover.prove(&lab.channel).await.expect("proves");
+        let (offered, held) = lab.handover.prepare(&lab.channel, soon()).await.expect("prepares");
+        lab.handover.decide(&lab.channel).expect("commits");
+        let taken = lab.handover.commit(&lab.channel, &offered, 0).await.expect("commits");
         assert_eq!(taken.0, 0);
         std::mem::forget((offered, held));
     };
@@ -498,7 +498,7 @@ async fn an_old_one_that_dies_half_way_leaves_the_rest_to_be_opened_anew() {
         old.send(&Message::Offer(offer), &[]).await.expect("sends");
         assert!(matches!(old.hear().await, Ok(Message::Proven)));
         use std::os::fd::AsFd;
-        let links = &lab.hand_over.passing.links;
+        let links = &lab.handover.listening.links;
         let log = std::io::stderr();
         let fds = [links.socket.as_fd(), links.lock.as_fd(), log.as_fd()];
         old.send(&Message::Sockets(super::protocol::Sockets::default()), &fds)
@@ -569,7 +569,7 @@ async fn a_volume_whose_opening_hangs_is_named() {
         );
     }
     let refused = lab
-        .hand_over
+        .handover
         .prepare(&lab.channel, Instant::now())
         .await
         .map(drop)
@@ -589,16 +589,16 @@ async fn a_new_one_that_dies_before_it_hears_of_the_commit_leaves_the_old_one_se
     lab.old.serve("disk", 4, true).await;
     let socket = lab.socket.take().expect("once");
     let made_ready = async {
-        lab.hand_over.prove(&lab.channel).await.expect("proves");
-        lab.hand_over.prepare(&lab.channel, soon()).await.expect("prepares")
+        lab.handover.prove(&lab.channel).await.expect("proves");
+        lab.handover.prepare(&lab.channel, soon()).await.expect("prepares")
     };
     let given = tokio::select! {
         given = made_ready => given,
         ended = lab.run_new(socket) => panic!("it waits to be told: {ended:?}"),
     };
-    let why = lab.hand_over.decide(&lab.channel).expect_err("nobody hears it");
+    let why = lab.handover.decide(&lab.channel).expect_err("nobody hears it");
     assert!(why.to_string().contains("process ended"), "{why}");
     drop(given);
-    assert!(!lab.hand_over.committed.is_cancelled());
-    assert!(lab.hand_over.course.stops(), "a stop is this process's own");
+    assert!(!lab.handover.committed.is_cancelled());
+    assert!(lab.handover.exit_decision.decide_stop(), "a stop is this process's own");
 }

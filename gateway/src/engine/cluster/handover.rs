@@ -1,6 +1,6 @@
-//! State of a session while another process takes it over. Allocations wait, because the metadata
-//! server already has the other process's epoch. A newer epoch does not mean that the session is
-//! lost.
+//! State of a session while it is handed over to another process. Allocations wait, because the
+//! metadata server already has the other process's epoch. A newer epoch does not mean that the
+//! session is lost.
 //!
 //! Called by the cluster engine. Must not know the other process, or how the two talk.
 
@@ -8,7 +8,7 @@ use spline_types::Fault;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock, RwLockReadGuard};
 
-/// How far a session has been passed on.
+/// How far a session has been handed over.
 #[derive(Default)]
 enum Stage {
     /// Only this process uses the session.
@@ -16,14 +16,14 @@ enum Stage {
     Ours,
     /// The other process may open the session; this one still serves it. Allocations wait for the
     /// lock in this variant.
-    Passing(#[allow(dead_code, reason = "held for its drop")] OwnedRwLockWriteGuard<()>),
-    /// The other process takes over. Requests that can not be carried out any more are withdrawn.
-    Passed,
+    Prepared(#[allow(dead_code, reason = "held for its drop")] OwnedRwLockWriteGuard<()>),
+    /// The handover is committed. Requests that can not be carried out any more are withdrawn.
+    Committed,
 }
 
-/// Tracks how one session is passed on.
+/// Tracks how one session is handed over.
 #[derive(Default)]
-pub(super) struct Succession {
+pub(super) struct Handover {
     stage: Mutex<Stage>,
     /// Locked for reading by each running allocation.
     allocations: Arc<RwLock<()>>,
@@ -31,11 +31,11 @@ pub(super) struct Succession {
 
 /// The right to request an allocation.
 #[must_use = "the session may be passed on as soon as it is dropped"]
-pub(super) struct Asking<'a>(
+pub(super) struct AllocationPermit<'a>(
     #[allow(dead_code, reason = "held for its drop")] RwLockReadGuard<'a, ()>,
 );
 
-impl Succession {
+impl Handover {
     fn stage(&self) -> MutexGuard<'_, Stage> {
         self.stage.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -43,10 +43,10 @@ impl Succession {
     /// Waits while the session is being passed on.
     ///
     /// # Errors
-    /// `Fenced` once the session has been passed on.
-    pub(super) async fn ask(&self) -> Result<Asking<'_>, Fault> {
-        let asking = Asking(self.allocations.read().await);
-        if matches!(*self.stage(), Stage::Passed) {
+    /// `Fenced` once the session has been handed over.
+    pub(super) async fn ask(&self) -> Result<AllocationPermit<'_>, Fault> {
+        let asking = AllocationPermit(self.allocations.read().await);
+        if matches!(*self.stage(), Stage::Committed) {
             return Err(Fault::Fenced);
         }
         Ok(asking)
@@ -55,7 +55,7 @@ impl Succession {
     /// Lets another process open the session. First waits for running allocations.
     pub(super) async fn prepare_handover(&self) {
         let held = Arc::clone(&self.allocations).write_owned().await;
-        *self.stage() = Stage::Passing(held);
+        *self.stage() = Stage::Prepared(held);
     }
 
     /// Undoes [`prepare_handover`](Self::prepare_handover): nobody has opened the session, and
@@ -64,19 +64,19 @@ impl Succession {
         *self.stage() = Stage::Ours;
     }
 
-    /// The other process takes over: from now on, allocations fail here.
+    /// The handover is committed: from now on, allocations fail here.
     pub(super) fn commit_handover(&self) {
-        *self.stage() = Stage::Passed;
+        *self.stage() = Stage::Committed;
     }
 
-    /// Whether a newer session is expected, because another process of this gateway takes over.
-    pub(super) fn has_heir(&self) -> bool {
+    /// Whether a newer session is expected, because of a handover to another process.
+    pub(super) fn is_successor_expected(&self) -> bool {
         !matches!(*self.stage(), Stage::Ours)
     }
 
-    /// Whether the other process takes over, so that failed requests are withdrawn.
-    pub(super) fn is_left(&self) -> bool {
-        matches!(*self.stage(), Stage::Passed)
+    /// Whether the handover is committed, so that failed requests are withdrawn.
+    pub(super) fn is_committed(&self) -> bool {
+        matches!(*self.stage(), Stage::Committed)
     }
 }
 
@@ -87,28 +87,30 @@ mod tests {
 
     #[test]
     fn allocations_wait_while_a_session_is_passed_on() {
-        let succession = Succession::default();
-        let asking = succession.ask().now_or_never().expect("ours").expect("granted");
-        let mut prepare_handover = Box::pin(succession.prepare_handover());
+        let handover = Handover::default();
+        let asking = handover.ask().now_or_never().expect("ours").expect("granted");
+        let mut prepare_handover = Box::pin(handover.prepare_handover());
         assert!((&mut prepare_handover).now_or_never().is_none(), "one is under way");
-        let mut later = Box::pin(succession.ask());
+        let mut later = Box::pin(handover.ask());
         assert!((&mut later).now_or_never().is_none(), "no overtaking");
         drop(asking);
         prepare_handover.now_or_never().expect("none is under way");
-        assert!((&mut later).now_or_never().is_none() && succession.has_heir());
-        succession.abort_handover();
-        assert!(later.now_or_never().expect("goes on").is_ok() && !succession.has_heir());
+        assert!((&mut later).now_or_never().is_none() && handover.is_successor_expected());
+        handover.abort_handover();
+        assert!(
+            later.now_or_never().expect("goes on").is_ok() && !handover.is_successor_expected()
+        );
     }
 
     #[test]
     fn what_waits_is_withdrawn_once_it_is_passed_on() {
-        let succession = Succession::default();
-        succession.prepare_handover().now_or_never().expect("ours");
-        let mut waiting = Box::pin(succession.ask());
+        let handover = Handover::default();
+        handover.prepare_handover().now_or_never().expect("ours");
+        let mut waiting = Box::pin(handover.ask());
         assert!((&mut waiting).now_or_never().is_none());
-        succession.commit_handover();
+        handover.commit_handover();
         assert!(matches!(waiting.now_or_never(), Some(Err(Fault::Fenced))));
-        assert!(succession.has_heir() && succession.is_left());
-        assert!(matches!(succession.ask().now_or_never(), Some(Err(Fault::Fenced))));
+        assert!(handover.is_successor_expected() && handover.is_committed());
+        assert!(matches!(handover.ask().now_or_never(), Some(Err(Fault::Fenced))));
     }
 }

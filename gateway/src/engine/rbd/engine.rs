@@ -88,7 +88,7 @@ impl Engine for RbdEngine {
     }
 
     fn serve(&self) {
-        self.volume.take_over();
+        self.volume.take_adopted();
     }
 
     fn verify_ownership(&self, by_name: bool) -> BoxFuture<'_, Result<(), OpenError>> {

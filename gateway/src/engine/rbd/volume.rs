@@ -78,7 +78,7 @@ pub(super) struct Volume {
     /// Room for the data of running requests, in units of [`UNIT`]. Requests whose callers have
     /// gone still need theirs.
     pub(super) room: Arc<Semaphore>,
-    /// The next process takes over.
+    /// The handover to the next process is committed.
     pub(super) left: AtomicBool,
     /// Threads for status requests, and for reads past the cache.
     pub(super) block_statuses: Arc<Semaphore>,
@@ -343,7 +343,7 @@ impl Volume {
 
     /// Takes the lock, which an earlier process of this gateway has given back. Does nothing if it
     /// is ours already.
-    pub(super) fn take_over(self: &Arc<Self>) {
+    pub(super) fn take_adopted(self: &Arc<Self>) {
         let mut adopted = None;
         self.stage.send_if_modified(|stage| {
             if let Stage::Adopted(opened) = stage {
@@ -452,7 +452,7 @@ impl Volume {
 
     /// Ends the session for the destination of a migration. The lock is not noted as given back, so
     /// no later process of this gateway goes on with the session.
-    async fn hand_over(&self) {
+    async fn yield_to_destination(&self) {
         let Ok(opened) = self.serving().await else { return };
         let _taking = self.taking.token();
         let is_ours = self.stage.send_if_modified(|stage| {
@@ -557,7 +557,7 @@ async fn look(changed: Doorbell, image: Weak<DroppedApart<Opened>>, volume: Weak
             )
         };
         match apart(look, drop).await {
-            Ok(Ok(true)) => volume.hand_over().await,
+            Ok(Ok(true)) => volume.yield_to_destination().await,
             Ok(Ok(false)) => {}
             // Requests may not show it: librbd 16 does not end the uncopied writes that it refuses
             // itself.

@@ -2,7 +2,7 @@
 //! for its slot.
 //!
 //! Called by upgrades. The old process holds all sessions, so that none is opened, joined or closed
-//! while it passes them on. The new process holds those that it takes over, so that none is served
+//! while it hands them over. The new process holds those that it receives, so that none is served
 //! too early. A single session is held to replace it by another.
 
 use super::{Listed, Registry, Session};
@@ -59,7 +59,7 @@ impl Registry {
         Ok(held)
     }
 
-    /// Makes a session for an engine that was taken over. Nobody can join the session before it is
+    /// Makes a session for an engine that was adopted. Nobody can join the session before it is
     /// [entered](Reserved::enter).
     ///
     /// # Errors
@@ -120,7 +120,7 @@ impl Drop for Held {
     }
 }
 
-/// A session that was taken over but is not served yet. If this is dropped, the volume has no
+/// A session that was handed over but is not served yet. If this is dropped, the volume has no
 /// session.
 pub(crate) struct Reserved {
     pub(crate) session: Arc<Session>,
