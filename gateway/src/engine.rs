@@ -194,7 +194,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
         watch::Sender::new(VolumeLimits::NONE).subscribe()
     }
 
-    /// Carries out one request, which has been checked against the geometry. `payload` has the
+    /// Executes one request, which has been checked against the geometry. `payload` has the
     /// length of the range for a write, and is empty otherwise. The work starts at the first poll.
     /// If the future is dropped, the work may still run; [`Engine::close`] waits for it.
     fn execute(
@@ -251,7 +251,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// not.
     fn abort_handover(&self) {}
 
-    /// The handover is committed. Requests that this one can no longer carry out fail with
+    /// The handover is committed. Requests that this one can no longer execute fail with
     /// `Fenced`; the session withdraws them, and nebd sends them again.
     fn commit_handover(&self) {}
 
@@ -316,7 +316,7 @@ pub(crate) struct OpenOptions {
     /// it open and locked.
     pub(crate) kept: Option<Arc<OwnedFd>>,
     /// Do not wait for the lock of the volume's file. A nebd that still has the file will reconnect
-    /// soon, and needs the slot in the registry.
+    /// soon, and needs the cell in the registry.
     pub(crate) gives_way: bool,
     pub(crate) mode: OpenMode,
 }
@@ -409,7 +409,7 @@ enum Source<'a> {
 pub(crate) struct Engines {
     cluster: Option<Cluster>,
     files: Arc<file::Files>,
-    sizes: file::Sizes,
+    size_watcher: file::SizeWatcher,
     rbd: rbd::Rbd,
 }
 
@@ -429,10 +429,10 @@ impl Engines {
         let rbd = rbd::Rbd::new(config, id, buffers.clone(), registry);
         let files = file::Files::new(config.file_roots.clone(), config.file_io, buffers)
             .lending(config.lend_files)
-            .sharing(file::Shared::start(config, id))
+            .sharing(file::SharedDirectories::start(config, id))
             .limiting(limits.collect());
         let cluster = (!config.mds.is_empty()).then(|| Cluster::new(config, id, registry));
-        Self { cluster, files: Arc::new(files), sizes: file::Sizes::default(), rbd }
+        Self { cluster, files: Arc::new(files), size_watcher: file::SizeWatcher::default(), rbd }
     }
 
     fn source(&self, name: &VolumeName) -> Result<Source<'_>, OpenError> {
@@ -456,7 +456,7 @@ impl Engines {
         let opened = tokio::task::spawn_blocking(move || open(&files)).await;
         let engine = opened
             .map_err(|error| OpenError::Internal(format!("open failed: error={error}")))??;
-        self.sizes.watch(&engine);
+        self.size_watcher.watch(&engine);
         Ok(Arc::new(engine))
     }
 }

@@ -24,8 +24,8 @@ mod tests;
 use crate::engine::EngineAnswer;
 use crate::engine::buffer::BufferPool;
 use crate::metrics::Metrics;
-use crate::session::Parted;
-pub(crate) use crate::session::frozen_link::Facts;
+use crate::session::PartedSocket;
+pub(crate) use crate::session::frozen_link::LinkFacts;
 use crate::session::registry::Registry;
 use crate::session::{Access, Caller, Membership, Order, Session};
 use event_loops::EventLoops;
@@ -59,7 +59,7 @@ pub(crate) struct Links {
 
 /// An error that closes a link.
 #[derive(Debug, thiserror::Error)]
-enum Breach {
+enum ContractViolation {
     /// The socket failed.
     #[error("link socket failed: error={0}")]
     Socket(#[from] io::Error),
@@ -189,7 +189,7 @@ pub(crate) fn resume(
 type Rejoined = (std::os::unix::net::UnixStream, Arc<OwnedFd>, Membership);
 
 /// Adds a frozen link to its session.
-fn rejoin(socket: OwnedFd, facts: Facts, session: &Arc<Session>) -> io::Result<Rejoined> {
+fn rejoin(socket: OwnedFd, facts: LinkFacts, session: &Arc<Session>) -> io::Result<Rejoined> {
     let stream = std::os::unix::net::UnixStream::from(socket);
     stream.set_nonblocking(true)?;
     let socket = Arc::new(stream.as_fd().try_clone_to_owned()?);
@@ -207,7 +207,7 @@ async fn serve_ring(
     membership: Membership,
     socket: Arc<OwnedFd>,
     links: &Links,
-) -> Parted {
+) -> PartedSocket {
     match link {
         Ok(link) => link.run(membership, socket, links.drain_limit).await,
         Err(error) => {

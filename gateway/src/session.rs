@@ -47,7 +47,7 @@ pub(crate) struct Session {
     /// When the session was opened.
     pub(crate) since: SystemTime,
     /// The session is handed over to the next process of this gateway: requests that can not be
-    /// carried out here are withdrawn, not failed.
+    /// executed here are withdrawn, not failed.
     pub(crate) is_handed_over: AtomicBool,
     /// Set while a session that was handed over is not served yet: when the other process took its
     /// last request, in nanoseconds of the monotonic clock.
@@ -302,7 +302,7 @@ impl Session {
         self.due.load(Ordering::Acquire)
     }
 
-    /// Carries out a request that was [checked](Self::check). A session that waits has nothing to
+    /// Executes a request that was [checked](Self::check). A session that waits has nothing to
     /// flush. It withdraws a change and ends its links, which return for the takeover.
     pub(crate) fn execute(
         &self,
@@ -320,7 +320,7 @@ impl Session {
         Box::pin(std::future::ready(Err(Fault::Fenced)))
     }
 
-    /// Checks whether the engine may carry out a request.
+    /// Checks whether the engine may execute a request.
     ///
     /// # Errors
     /// `Invalid`, `ReadOnly`.
@@ -370,4 +370,4 @@ pub(crate) fn hung_up(socket: &Weak<OwnedFd>) -> bool {
 
 /// The socket of a nebd that has ended. nebd waits until it is closed, which tells it that the
 /// volume has been given back.
-pub(crate) type Parted = Option<Arc<OwnedFd>>;
+pub(crate) type PartedSocket = Option<Arc<OwnedFd>>;

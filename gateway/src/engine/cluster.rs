@@ -254,7 +254,7 @@ fn refused(error: MetaError) -> OpenError {
 struct ClusterEngine {
     session: Arc<ClusterSession>,
     leases: Arc<Leases>,
-    /// Every older session was shut out before this one was served.
+    /// Every older session was fenced before this one was served.
     is_alone: bool,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Called by sessions. It opens and locks the file, and lends it to nebd, which then reads and
 //! writes it itself ([`lend`](Engine::lend)). For a nebd of an earlier build, which can not borrow,
-//! the engine carries out requests with blocking system calls. Must not know: links, the cluster.
+//! the engine executes requests with blocking system calls. Must not know: links, the cluster.
 //!
 //! A write is durable once a later flush is answered, or at once if it asked for that (FUA). The
 //! engine's traits say so.
@@ -23,12 +23,12 @@ use crate::engine::buffer::BufferPool;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 pub(crate) use open::Files;
-use range_locks::Overlaps;
+use range_locks::RangeLocks;
 use rustix::fs::{FlockOperation, flock, fstat};
 use rustix::io::Errno;
 use shared::Role;
-pub(crate) use shared::Shared;
-pub(crate) use size_watcher::Sizes;
+pub(crate) use shared::SharedDirectories;
+pub(crate) use size_watcher::SizeWatcher;
 use spline_file::{Buffer, DiskError};
 use spline_link::Loan;
 use spline_types::limits::VOLUME_BYTES_MAX;
@@ -52,7 +52,7 @@ pub(crate) struct FileEngine {
 struct File {
     path: PathBuf,
     disk: spline_file::Disk,
-    overlaps: Overlaps,
+    range_locks: RangeLocks,
     buffers: BufferPool,
     is_device: bool,
     lends: bool,
@@ -128,7 +128,7 @@ impl Engine for FileEngine {
     ) -> BoxFuture<'static, Result<EngineAnswer, Fault>> {
         let (file, waits) = (Arc::clone(&self.file), self.waits());
         Box::pin(async move {
-            let hold = file.overlaps.hold(request.range, request.op.modifies()).await;
+            let hold = file.range_locks.hold(request.range, request.op.modifies()).await;
             // Counted before the check, so that either `close` waits for this request, or the
             // request sees that the engine is closed.
             let token = file.running.token();
@@ -140,9 +140,9 @@ impl Engine for FileEngine {
             let carried_out = tokio::task::spawn_blocking(move || {
                 let _held = (hold, token);
                 if waits {
-                    file.carry_out_waiting(request)
+                    file.execute_waiting(request)
                 } else {
-                    file.carry_out(request, &payload)
+                    file.execute_blocking(request, &payload)
                 }
             });
             carried_out.await.map_err(|_| Fault::Internal)?
@@ -270,8 +270,12 @@ impl File {
         }
     }
 
-    /// Carries out a request of a nebd that can not borrow. Blocks.
-    fn carry_out(&self, request: BlockRequest, payload: &[u8]) -> Result<EngineAnswer, Fault> {
+    /// Executes a request of a nebd that can not borrow. Blocks.
+    fn execute_blocking(
+        &self,
+        request: BlockRequest,
+        payload: &[u8],
+    ) -> Result<EngineAnswer, Fault> {
         let BlockRequest { op, range, fua, .. } = request;
         let mut buffer = (op == BlockOp::Read).then(|| self.buffers.take(range.length() as usize));
         let memory = match &mut buffer {

@@ -4,8 +4,8 @@
 //! links. A write is durable when it is answered, because the library's cache is off, unless the
 //! image's own options turn it on.
 //!
-//! - `name`: which image a volume is. `connections`: connections to a cluster. `client_file`: the
-//!   connections of earlier processes.
+//! - `name`: which image a volume is. `connections`: connections to a cluster. `client_file`:
+//!   the connections of earlier processes.
 //! - `holder`: takes an image and gives it back; `record`: what it stores there.
 //! - `takeover`: gets an image from the source of a migration.
 //! - `volume`: serves requests. `blocking_calls`: threads for calls that may hang.
@@ -27,12 +27,12 @@ use super::{Engine, EngineStatus, EngineTraits, InheritedVolume, OpenError, Open
 use crate::config::{Ceph, Config};
 use crate::engine::buffer::BufferPool;
 use blocking_calls::{DroppedApart, apart};
-use client_file::Known;
-use connections::{Clients, refused};
+use client_file::ClientFile;
+use connections::{Connections, refused};
 use engine::RbdEngine;
 use holder::Holder;
-use image_table::Images;
-use open::{Purpose, Ready, look, open};
+use image_table::ImageTable;
+use open::{Purpose, ReadyImage, inspect, open};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -64,7 +64,7 @@ pub(crate) struct Rbd {
     holder: Arc<Holder>,
     limits: HashMap<VolumeName, VolumeLimits>,
     buffers: BufferPool,
-    images: Arc<Images>,
+    images: Arc<ImageTable>,
     /// Number of images that librbd has open.
     open: watch::Sender<usize>,
     /// Limit for each volume.
@@ -73,7 +73,7 @@ pub(crate) struct Rbd {
 
 struct Cluster {
     config: Ceph,
-    clients: Arc<Clients>,
+    connections: Arc<Connections>,
 }
 
 impl Rbd {
@@ -84,35 +84,39 @@ impl Rbd {
         buffers: BufferPool,
         registry: &mut Registry,
     ) -> Self {
-        let known = Arc::new(Known::at(config.ceph_file()));
+        let client_file = Arc::new(ClientFile::at(config.ceph_file()));
         let open = watch::Sender::new(0);
-        let connections = Gauge::default();
+        let connection_count = Gauge::default();
         let cluster = |ceph: &Ceph| {
-            let clients =
-                Arc::new(Clients::new(ceph, Arc::clone(&known), open.clone(), connections.clone()));
-            (ceph.name.clone(), Arc::new(Cluster { config: ceph.clone(), clients }))
+            let connections = Arc::new(Connections::new(
+                ceph,
+                Arc::clone(&client_file),
+                open.clone(),
+                connection_count.clone(),
+            ));
+            (ceph.name.clone(), Arc::new(Cluster { config: ceph.clone(), connections }))
         };
         let limits = config.limits.iter().filter_map(|limit| {
             let name: VolumeName = limit.volume.parse().ok()?;
             // The config has been checked.
             name.as_str().starts_with(PREFIX).then(|| Some((name, limit.limits().ok()?)))?
         });
-        let images = Arc::<Images>::default();
+        let images = Arc::<ImageTable>::default();
         let registry = registry.sub_registry_with_prefix("spline_gateway");
         registry.register("ceph_images", "Open RBD images", images.count.clone());
         let clusters: HashMap<_, _> = config.ceph.iter().map(cluster).collect();
         registry.register(
             "ceph_connections",
             "Connections to Ceph, a dozen threads each",
-            connections,
+            connection_count,
         );
-        let shut_out = Counter::default();
+        let blocklisted = Counter::default();
         registry.register(
             "ceph_sources_shut_out",
             "Takeovers of RBD images whose source did not release the lock",
-            shut_out.clone(),
+            blocklisted.clone(),
         );
-        let holder = Arc::new(Holder { known, gateway: id.to_owned(), shut_out });
+        let holder = Arc::new(Holder { client_file, gateway: id.to_owned(), blocklisted });
         Self {
             clusters,
             holder,
@@ -145,7 +149,7 @@ impl Rbd {
         name.as_str().starts_with(PREFIX) && (!self.clusters.is_empty() || !has_cluster)
     }
 
-    fn place(&self, name: &VolumeName) -> Result<(Arc<Cluster>, ImageName), OpenError> {
+    fn locate(&self, name: &VolumeName) -> Result<(Arc<Cluster>, ImageName), OpenError> {
         let text = name.as_str().strip_prefix(PREFIX).unwrap_or_default();
         let (cluster, at) = name::parse(text).map_err(OpenError::NotFound)?;
         match self.clusters.get(&cluster) {
@@ -163,10 +167,10 @@ impl Rbd {
         name: &VolumeName,
         options: OpenOptions,
     ) -> Result<Arc<dyn Engine>, OpenError> {
-        let (cluster, at) = self.place(name)?;
+        let (cluster, at) = self.locate(name)?;
         let (holder, images, volume) =
             (Arc::clone(&self.holder), Arc::clone(&self.images), name.clone());
-        let clients = Arc::clone(&cluster.clients);
+        let connections = Arc::clone(&cluster.connections);
         let work = {
             let (cluster, at, opening) =
                 (Arc::clone(&cluster), at.clone(), self.images.begin(name)?);
@@ -176,14 +180,14 @@ impl Rbd {
             }
         };
         let (holder, volume) = (Arc::clone(&self.holder), name.clone());
-        let unwanted = move |ready: Result<Ready, OpenError>| {
-            if let Ok(Ready { opened, entry, record: Some(record), .. }) = ready {
+        let unwanted = move |ready: Result<ReadyImage, OpenError>| {
+            if let Ok(ReadyImage { opened, entry, record: Some(record), .. }) = ready {
                 holder.give_back(&opened, &volume, entry.identity, &record);
             }
         };
         let ready =
-            timeout(OPEN_LIMIT, apart(work, unwanted)).await.map_err(|_| silent(name))???;
-        Ok(self.engine(name, at, &cluster.config, clients, ready, true))
+            timeout(OPEN_LIMIT, apart(work, unwanted)).await.map_err(|_| no_answer(name))???;
+        Ok(self.engine(name, at, &cluster.config, connections, ready, true))
     }
 
     /// Opens an image whose lock an earlier process of this gateway still has.
@@ -192,10 +196,10 @@ impl Rbd {
         name: &VolumeName,
         inherited: &InheritedVolume,
     ) -> Result<Arc<dyn Engine>, OpenError> {
-        let (cluster, at) = self.place(name)?;
+        let (cluster, at) = self.locate(name)?;
         let (holder, images, volume) =
             (Arc::clone(&self.holder), Arc::clone(&self.images), name.clone());
-        let clients = Arc::clone(&cluster.clients);
+        let connections = Arc::clone(&cluster.connections);
         let (identity, epoch) = (inherited.identity, inherited.epoch);
         let work = {
             let (cluster, at, opening) =
@@ -203,7 +207,7 @@ impl Rbd {
             move || {
                 let _opening = opening;
                 let purpose = if epoch.get() == 0 { Purpose::Read } else { Purpose::Write };
-                let mut ready = look(&cluster, &at, &volume, &images, Some(identity), purpose)?;
+                let mut ready = inspect(&cluster, &at, &volume, &images, Some(identity), purpose)?;
                 if purpose == Purpose::Write {
                     let last = holder.last(&ready.opened, &volume)?;
                     let ours = last.filter(|last| last.epoch == epoch);
@@ -221,8 +225,9 @@ impl Rbd {
                 Ok(ready)
             }
         };
-        let ready = timeout(OPEN_LIMIT, apart(work, drop)).await.map_err(|_| silent(name))???;
-        Ok(self.engine(name, at, &cluster.config, clients, ready, false))
+        let ready =
+            timeout(OPEN_LIMIT, apart(work, drop)).await.map_err(|_| no_answer(name))???;
+        Ok(self.engine(name, at, &cluster.config, connections, ready, false))
     }
 
     fn engine(
@@ -230,8 +235,8 @@ impl Rbd {
         name: &VolumeName,
         at: ImageName,
         config: &Ceph,
-        clients: Arc<Clients>,
-        ready: Ready,
+        connections: Arc<Connections>,
+        ready: ReadyImage,
         is_ours: bool,
     ) -> Arc<dyn Engine> {
         let own = ready.record.as_ref().map(|record| (record.epoch, record.since));
@@ -252,7 +257,7 @@ impl Rbd {
         let volume = Arc::new(Volume {
             name: name.clone(),
             at,
-            clients,
+            connections,
             holder: Arc::clone(&self.holder),
             traits,
             record: ready.record,
@@ -281,7 +286,7 @@ impl Rbd {
     }
 }
 
-fn silent(name: &VolumeName) -> OpenError {
+fn no_answer(name: &VolumeName) -> OpenError {
     OpenError::Unavailable(format!(
         "Ceph does not answer, or only some of its servers do: volume={name} \
          limit={OPEN_LIMIT:?}; see ceph -s"

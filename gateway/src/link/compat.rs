@@ -7,18 +7,18 @@ mod frame_reader;
 mod frame_writer;
 
 use super::{
-    Breach, Ending, Links, Signal, WindsUp, data_of, fitting, next_signal, predecessors_ended,
-    refuse_orders, wind_up,
+    ContractViolation, Ending, Links, Signal, WindsUp, data_of, fitting, next_signal,
+    predecessors_ended, refuse_orders, wind_up,
 };
 use crate::engine::EngineAnswer;
 use crate::metrics::Metrics;
-use crate::session::Parted;
+use crate::session::PartedSocket;
 use crate::session::admission::Permit;
 use crate::session::throttle::Held;
 use crate::session::{Membership, Session};
 use bytes::Bytes;
-use frame_reader::{Arrival, Intake};
-use frame_writer::Outbox;
+use frame_reader::{Arrival, FrameReader};
+use frame_writer::FrameWriter;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use spline_link::{Header, Message};
@@ -34,8 +34,8 @@ use tokio::net::UnixStream;
 use tracing::{info, warn};
 
 pub(super) struct Link {
-    intake: Intake,
-    outbox: Outbox,
+    reader: FrameReader,
+    writer: FrameWriter,
     running: FuturesUnordered<Running>,
     session: Arc<Session>,
     metrics: Arc<Metrics>,
@@ -51,8 +51,8 @@ impl Link {
     ) -> Self {
         let (read, write) = stream.into_split();
         Self {
-            intake: Intake::new(read, links.buffers.clone(), Held::new(&session.throttle)),
-            outbox: Outbox::new(write),
+            reader: FrameReader::new(read, links.buffers.clone(), Held::new(&session.throttle)),
+            writer: FrameWriter::new(write),
             running: FuturesUnordered::new(),
             session,
             metrics: Arc::clone(&links.metrics),
@@ -66,14 +66,14 @@ impl Link {
         mut membership: Membership,
         socket: Arc<OwnedFd>,
         drain_limit: Duration,
-    ) -> Parted {
+    ) -> PartedSocket {
         let ending = match predecessors_ended(&mut membership).await {
             Ok(()) => self.serve_until_ending(&mut membership).await,
             Err(ending) => ending,
         };
         refuse_orders(&mut membership);
         if matches!(ending, Ending::Gone) {
-            self.outbox.discard();
+            self.writer.discard();
         }
         wind_up(&mut self, &ending, &membership.session, drain_limit).await;
         info!(volume = %self.session.name, reason = %ending, "link is closed");
@@ -93,7 +93,7 @@ impl Link {
                     // order is dropped.
                     Signal::End(Ending::Frozen(_)) => {}
                     Signal::End(ending) => return ending,
-                    Signal::Resized(size) => self.outbox.push(&Header::bare(Message::Resized { size })),
+                    Signal::Resized(size) => self.writer.push(&Header::bare(Message::Resized { size })),
                 }
             }
         }
@@ -103,7 +103,7 @@ impl Link {
     fn poll_serve(&mut self, cx: &mut Context<'_>) -> Poll<Ending> {
         loop {
             let mut moved = false;
-            while let Poll::Ready(arrival) = self.intake.poll_next(cx, &self.session.admission) {
+            while let Poll::Ready(arrival) = self.reader.poll_next(cx, &self.session.admission) {
                 moved = true;
                 match arrival {
                     Ok(Arrival::Request(request, payload, permit)) => {
@@ -115,8 +115,8 @@ impl Link {
                 }
             }
             moved |= self.collect(cx);
-            if let Poll::Ready(Err(error)) = self.outbox.poll_flush(cx) {
-                return Poll::Ready(self.broken(&Breach::Socket(error)));
+            if let Poll::Ready(Err(error)) = self.writer.poll_flush(cx) {
+                return Poll::Ready(self.broken(&ContractViolation::Socket(error)));
             }
             if !moved {
                 return Poll::Pending;
@@ -124,7 +124,7 @@ impl Link {
         }
     }
 
-    fn broken(&self, error: &Breach) -> Ending {
+    fn broken(&self, error: &ContractViolation) -> Ending {
         warn!(volume = %self.session.name, %error, "link is closed because of an error");
         Ending::Gone
     }
@@ -159,13 +159,13 @@ impl Link {
                 continue;
             }
             let fault = ended.answer.as_ref().err().copied();
-            if fault.is_some() && self.outbox.is_deaf() {
+            if fault.is_some() && self.writer.is_deaf() {
                 // nebd has disconnected, so no guest sees this error.
                 self.metrics.dropped(op, bytes);
                 continue;
             }
             self.metrics.ended(&self.session.counts, op, bytes, fault, ended.took);
-            reply(&mut self.outbox, ended);
+            reply(&mut self.writer, ended);
         }
         any
     }
@@ -175,35 +175,35 @@ impl WindsUp for Link {
     fn poll_ended(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while self.collect(cx) {}
         // A failed socket empties the outbox. Then only the requests are waited for.
-        let _ = self.outbox.poll_flush(cx);
+        let _ = self.writer.poll_flush(cx);
         if self.running.is_empty() { Poll::Ready(()) } else { Poll::Pending }
     }
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.outbox.poll_flush(cx)
+        self.writer.poll_flush(cx)
     }
 
     fn push(&mut self, message: Message) {
-        self.outbox.push(&Header::bare(message));
+        self.writer.push(&Header::bare(message));
     }
 }
 
 /// Queues the reply to a request (`complete_once`).
-fn reply(outbox: &mut Outbox, ended: Ended) {
+fn reply(writer: &mut FrameWriter, ended: Ended) {
     let Ended { request, answer, permit, .. } = ended;
     let done = |payload: usize| Header::reply(request.id, Completion::Done(()), payload as u32);
     match answer {
-        Ok(EngineAnswer::Done) => outbox.push_reply(&done(0), [], permit),
+        Ok(EngineAnswer::Done) => writer.push_reply(&done(0), [], permit),
         Ok(EngineAnswer::Data(parts)) => {
             let length: usize = parts.iter().map(Bytes::len).sum();
-            outbox.push_reply(&done(length), parts, permit);
+            writer.push_reply(&done(length), parts, permit);
         }
         Ok(EngineAnswer::Extents(extents)) => {
             let payload = Bytes::from(spline_link::extents::encode(&extents));
-            outbox.push_reply(&done(payload.len()), [payload], permit);
+            writer.push_reply(&done(payload.len()), [payload], permit);
         }
         Err(fault) => {
-            outbox.push_reply(&Header::reply(request.id, Completion::Failed(fault), 0), [], permit)
+            writer.push_reply(&Header::reply(request.id, Completion::Failed(fault), 0), [], permit)
         }
     }
 }

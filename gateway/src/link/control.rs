@@ -5,7 +5,7 @@
 //! used. `bounded`: a read takes at most [`READ_BYTES`] and the descriptors of a few frames. Unsent
 //! frames are limited by [`UNSENT_MAX`].
 
-use super::Breach;
+use super::ContractViolation;
 use crate::link::regions::REGIONS_MAX;
 use spline_link::memory::SharedMemory;
 use spline_link::{HEADER_BYTES, Header, Message, passing};
@@ -27,7 +27,7 @@ const UNSENT_MAX: usize = 64 << 10;
 const UNREAD_MAX: usize = 2 * REGIONS_MAX * HEADER_BYTES;
 
 /// A message from nebd.
-pub(super) enum Said {
+pub(super) enum Incoming {
     /// Requests may use this memory from now on.
     Region(u32, SharedMemory),
     /// Requests no longer use this memory.
@@ -65,7 +65,10 @@ impl Control {
     }
 
     /// Returns the next message from nebd. Progress is kept between polls.
-    pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Said, Breach>> {
+    pub(super) fn poll_next(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Incoming, ContractViolation>> {
         loop {
             if let Some((head, rest)) = self.partial.split_first_chunk::<HEADER_BYTES>() {
                 let message = Header::decode(head)?.message;
@@ -73,32 +76,32 @@ impl Control {
                 return Poll::Ready(self.understand(message));
             }
             match ready!(self.poll_read(cx))? {
-                0 => return Poll::Ready(Ok(Said::Closed)),
+                0 => return Poll::Ready(Ok(Incoming::Closed)),
                 _ => continue,
             }
         }
     }
 
-    fn understand(&mut self, message: Message) -> Result<Said, Breach> {
+    fn understand(&mut self, message: Message) -> Result<Incoming, ContractViolation> {
         match message {
             Message::Region { number, offset, length } => {
                 let file =
                     self.fds.pop_front().ok_or_else(|| self.why_without_descriptor(number))?;
-                Ok(Said::Region(number, SharedMemory::map(file, offset, length)?))
+                Ok(Incoming::Region(number, SharedMemory::map(file, offset, length)?))
             }
-            Message::RegionGone { number } => Ok(Said::RegionGone(number)),
-            Message::Detach => Ok(Said::Detach),
-            _ => Err(Breach::Direction),
+            Message::RegionGone { number } => Ok(Incoming::RegionGone(number)),
+            Message::Detach => Ok(Incoming::Detach),
+            _ => Err(ContractViolation::Direction),
         }
     }
 
     /// Finds out why the descriptor of a region is missing: nebd has sent none, or this process has
     /// reached its limit on open files.
-    fn why_without_descriptor(&self, region: u32) -> Breach {
+    fn why_without_descriptor(&self, region: u32) -> ContractViolation {
         self.stream
             .as_fd()
             .try_clone_to_owned()
-            .map_or_else(Breach::NoDescriptor, |_| Breach::Region(region))
+            .map_or_else(ContractViolation::NoDescriptor, |_| ContractViolation::Region(region))
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {

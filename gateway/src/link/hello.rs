@@ -5,7 +5,7 @@
 
 use super::{Ending, Links, predecessors_ended, unexpected_end};
 use crate::engine::{OpenError, OpenMode, OpenOptions};
-use crate::session::frozen_link::Facts;
+use crate::session::frozen_link::LinkFacts;
 use crate::session::registry::one_writer;
 use crate::session::{Access, Caller, Membership};
 use spline_link::hello::{HELLO_BYTES_MAX, HELLO_FIXED_BYTES, HELLO_VERSIONS_BYTES};
@@ -42,9 +42,9 @@ pub(super) enum Carrier {
 }
 
 /// An accepted hello.
-pub(super) struct Greeted {
+pub(super) struct AcceptedHello {
     pub(super) membership: Membership,
-    pub(super) facts: Facts,
+    pub(super) facts: LinkFacts,
     pub(super) carrier: Carrier,
 }
 
@@ -54,7 +54,7 @@ pub(super) async fn greet(
     stream: &mut UnixStream,
     socket: &Arc<OwnedFd>,
     links: &Links,
-) -> Option<Greeted> {
+) -> Option<AcceptedHello> {
     let (hello, mut fds) = match tokio::time::timeout(HELLO_LIMIT, read_hello(stream)).await {
         Ok(Ok(hello)) => hello,
         Ok(Err(HelloError::Closed)) => return None,
@@ -131,8 +131,8 @@ pub(super) async fn greet(
         links.registry.link_left(session, None);
         return None;
     }
-    let facts = Facts { version, instance: hello.instance, read_only: hello.read_only };
-    Some(Greeted { membership, facts, carrier })
+    let facts = LinkFacts { version, instance: hello.instance, read_only: hello.read_only };
+    Some(AcceptedHello { membership, facts, carrier })
 }
 
 /// The process at the other end of a link, see [`Access::process`].

@@ -2,13 +2,13 @@
 //!
 //! Run by [`link`](super). The gateway reports new sizes and recalls the file; nebd reports what it
 //! has done. If the link ends without a farewell, nebd still uses the file. If nebd was killed, the
-//! kernel may still carry out its last operations. The session's [loans](crate::session::Loans)
+//! kernel may still execute its last operations. The session's [loans](crate::session::Loans)
 //! keep track of both.
 
-use super::{Breach, Ending, FAREWELL_LIMIT, Links, Signal, next_signal, refuse_orders};
+use super::{ContractViolation, Ending, FAREWELL_LIMIT, Links, Signal, next_signal, refuse_orders};
 use crate::session::Membership;
-use crate::session::Parted;
-use crate::session::frozen_link::Facts;
+use crate::session::PartedSocket;
+use crate::session::frozen_link::LinkFacts;
 use spline_link::{Counts, HEADER_BYTES, Header, Message};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -23,7 +23,7 @@ use tracing::{info, warn};
 const READ_BYTES: usize = 4096;
 
 /// A message from nebd.
-enum Said {
+enum Incoming {
     Counts(Box<Counts>),
     Detach,
     Closed,
@@ -44,10 +44,10 @@ impl LentLink {
     pub(super) async fn run(
         mut self,
         mut membership: Membership,
-        facts: Facts,
+        facts: LinkFacts,
         socket: Arc<OwnedFd>,
         links: &Links,
-    ) -> Parted {
+    ) -> PartedSocket {
         let session = Arc::clone(&membership.session);
         let volume = &session.name;
         if !session.engine.lends() {
@@ -58,15 +58,15 @@ impl LentLink {
         let ending = loop {
             tokio::select! {
                 said = self.next() => match said {
-                    Ok(Said::Counts(counts)) => {
+                    Ok(Incoming::Counts(counts)) => {
                         session.loans.loaded(facts.instance, (counts.inflight, counts.inflight_bytes));
                         links.metrics.reported(&session.counts, &counts);
                         if counts.is_damaged {
                             session.engine.mark_sync_failed();
                         }
                     }
-                    Ok(Said::Detach) => break Ending::Detached,
-                    Ok(Said::Closed) => break Ending::Gone,
+                    Ok(Incoming::Detach) => break Ending::Detached,
+                    Ok(Incoming::Closed) => break Ending::Gone,
                     Err(error) => {
                         warn!(%volume, %error, "link is closed because of an error");
                         break Ending::Gone;
@@ -102,7 +102,7 @@ impl LentLink {
         self.say(Message::Recall).await;
         // A nebd that ends at this moment says farewell instead, and has closed the file too.
         let closed = async {
-            while !matches!(self.next().await, Ok(Said::Closed | Said::Detach) | Err(_)) {}
+            while !matches!(self.next().await, Ok(Incoming::Closed | Incoming::Detach) | Err(_)) {}
         };
         if tokio::time::timeout(limit, closed).await.is_err() {
             warn!("nebd has not returned a file in time, the file stays locked");
@@ -117,28 +117,28 @@ impl LentLink {
     }
 
     /// Returns the next message from nebd. May be dropped and called again.
-    async fn next(&mut self) -> Result<Said, Breach> {
+    async fn next(&mut self) -> Result<Incoming, ContractViolation> {
         loop {
             if let Some((head, rest)) = self.partial.split_first_chunk::<HEADER_BYTES>() {
                 let Header { message, payload } = Header::decode(head)?;
                 match (message, rest.split_at_checked(payload as usize)) {
                     (Message::Detach, Some((_, rest))) => {
                         self.partial = rest.to_vec();
-                        return Ok(Said::Detach);
+                        return Ok(Incoming::Detach);
                     }
                     (Message::Counts, Some((counts, rest))) => {
                         let counts = Counts::decode(counts)?;
                         self.partial = rest.to_vec();
-                        return Ok(Said::Counts(Box::new(counts)));
+                        return Ok(Incoming::Counts(Box::new(counts)));
                     }
                     (Message::Counts, None) => {}
-                    _ => return Err(Breach::Direction),
+                    _ => return Err(ContractViolation::Direction),
                 }
             }
             self.stream.readable().await?;
             let mut bytes = [0; READ_BYTES];
             match self.stream.try_read(&mut bytes) {
-                Ok(0) => return Ok(Said::Closed),
+                Ok(0) => return Ok(Incoming::Closed),
                 Ok(count) => self.partial.extend_from_slice(&bytes[..count]),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => return Err(error.into()),

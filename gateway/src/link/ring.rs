@@ -1,8 +1,8 @@
 //! A link whose requests travel in a ring of shared memory, and their data in memory that nebd
 //! shares.
 //!
-//! Run by [`link`](super). In each turn the link takes new requests from the ring, starts them,
-//! collects completed ones and publishes their answers. Then it waits for the doorbell, for a
+//! Run by [`link`](super). In each iteration the link takes new requests from the ring, starts
+//! them, collects completed ones and publishes their answers. Then it waits for the doorbell, for a
 //! frame, or for a reason to end. Data is copied between nebd's memory and the gateway's.
 //! [`handover`] hands the link over to another process of this gateway.
 //!
@@ -15,22 +15,23 @@
 mod handover;
 mod requests;
 
-use super::control::{Control, Said};
+use super::control::{Control, Incoming};
 use super::{
-    Breach, Ending, Links, Signal, WindsUp, next_signal, predecessors_ended, refuse_orders, wind_up,
+    ContractViolation, Ending, Links, Signal, WindsUp, next_signal, predecessors_ended,
+    refuse_orders, wind_up,
 };
 use crate::engine::buffer::BufferPool;
 use crate::engine::doorbell::Doorbell;
 use crate::link::regions::{Regions, SharedData};
 use crate::metrics::Metrics;
-use crate::session::Parted;
+use crate::session::PartedSocket;
 use crate::session::admission::Permit;
-use crate::session::frozen_link::Facts;
+use crate::session::frozen_link::LinkFacts;
 use crate::session::throttle::Held;
 use crate::session::{Membership, Session};
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use requests::{Connection, NotDone, Ongoing, Requests};
+use requests::{Connection, NotDone, Requests, RunningRequest};
 use spline_link::Message;
 use spline_link::ring::{GatewayRing, Piece};
 use spline_types::{BlockRequest, Fault};
@@ -42,16 +43,15 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
 
-/// Most turns before the link yields to the other tasks of its thread.
-const TURNS_MAX: usize = 32;
+/// Most iterations before the link yields to the other tasks of its thread.
+const ITERATIONS_MAX: usize = 32;
 /// Longest time before it yields. Engines that find the data in the page cache copy it during a
-/// turn.
-const TURNS_TIME: Duration = Duration::from_millis(1);
-/// Most requests taken in one turn, so that completed ones are answered soon.
-const TAKES_PER_TURN: usize = 128;
+/// iteration.
+const ITERATIONS_TIME: Duration = Duration::from_millis(1);
+/// Most requests taken in one iteration, so that completed ones are answered soon.
+const TAKES_PER_ITERATION: usize = 128;
 
-/// The ticket of a completed request, and its result: bytes of extents, or why it was not carried
-/// out.
+/// The ticket of a completed request, and its result: bytes of extents, or why it was not executed.
 type Answer = (u32, Result<u32, NotDone>);
 
 pub(super) struct RingLink {
@@ -67,12 +67,12 @@ pub(super) struct RingLink {
     held: Held<(BlockRequest, SharedData)>,
     /// A request that waits for its permit.
     waiting: Option<(BlockRequest, SharedData, BoxFuture<'static, Permit>)>,
-    /// Reused in each turn.
+    /// Reused in each iteration.
     pieces: Vec<Piece>,
     session: Arc<Session>,
     metrics: Arc<Metrics>,
     buffers: BufferPool,
-    facts: Facts,
+    facts: LinkFacts,
     /// Why the link ends, if nebd said so while requests were taken.
     over: Option<Ending>,
     /// nebd no longer reads answers.
@@ -88,7 +88,7 @@ impl RingLink {
         control: Control,
         ring: GatewayRing,
         doorbell: OwnedFd,
-        facts: Facts,
+        facts: LinkFacts,
         session: &Arc<Session>,
         links: &Links,
     ) -> io::Result<Self> {
@@ -118,7 +118,7 @@ impl RingLink {
         mut membership: Membership,
         socket: Arc<OwnedFd>,
         drain_limit: Duration,
-    ) -> Parted {
+    ) -> PartedSocket {
         let volume = self.session.name.clone();
         self.connection = Arc::new(Connection::new(Arc::downgrade(&socket)));
         let ending = match predecessors_ended(&mut membership).await {
@@ -160,7 +160,7 @@ impl RingLink {
     /// Takes, executes and answers requests until the link ends.
     fn poll_serve(&mut self, cx: &mut Context<'_>) -> Poll<Ending> {
         self.ring.wake();
-        match self.turns(cx) {
+        match self.iterate(cx) {
             Ok(Poll::Pending) => Poll::Pending,
             Ok(Poll::Ready(ending)) => Poll::Ready(ending),
             Err(error) => {
@@ -170,12 +170,12 @@ impl RingLink {
         }
     }
 
-    fn turns(&mut self, cx: &mut Context<'_>) -> Result<Poll<Ending>, Breach> {
+    fn iterate(&mut self, cx: &mut Context<'_>) -> Result<Poll<Ending>, ContractViolation> {
         if let Some(ending) = self.hear(cx)? {
             return Ok(Poll::Ready(ending));
         }
         let since = Instant::now();
-        for _ in 0..TURNS_MAX {
+        for _ in 0..ITERATIONS_MAX {
             let taken = self.take(cx)?;
             let ended = self.collect(cx)?;
             let moved = ended || taken;
@@ -187,7 +187,7 @@ impl RingLink {
                 return Err(error.into());
             }
             if moved || (self.waiting.is_none() && !self.ring.sleep()?) {
-                if since.elapsed() > TURNS_TIME {
+                if since.elapsed() > ITERATIONS_TIME {
                     break;
                 }
                 continue;
@@ -210,17 +210,17 @@ impl RingLink {
     }
 
     /// Processes the frames that nebd has sent.
-    fn hear(&mut self, cx: &mut Context<'_>) -> Result<Option<Ending>, Breach> {
+    fn hear(&mut self, cx: &mut Context<'_>) -> Result<Option<Ending>, ContractViolation> {
         while let Poll::Ready(said) = self.control.poll_next(cx) {
             let regions = match said? {
-                Said::Region(number, memory) => {
-                    self.regions.with(number, memory).ok_or(Breach::Region(number))
+                Incoming::Region(number, memory) => {
+                    self.regions.with(number, memory).ok_or(ContractViolation::Region(number))
                 }
-                Said::RegionGone(number) => {
-                    self.regions.without(number).ok_or(Breach::Region(number))
+                Incoming::RegionGone(number) => {
+                    self.regions.without(number).ok_or(ContractViolation::Region(number))
                 }
-                Said::Detach => return Ok(Some(Ending::Detached)),
-                Said::Closed => return Ok(Some(Ending::Gone)),
+                Incoming::Detach => return Ok(Some(Ending::Detached)),
+                Incoming::Closed => return Ok(Some(Ending::Gone)),
             };
             self.regions = Arc::new(regions?);
         }
@@ -229,7 +229,7 @@ impl RingLink {
 
     /// Takes requests from the ring and starts them, as long as there are permits. Returns whether
     /// it took any.
-    fn take(&mut self, cx: &mut Context<'_>) -> Result<bool, Breach> {
+    fn take(&mut self, cx: &mut Context<'_>) -> Result<bool, ContractViolation> {
         let now = Instant::now();
         self.held.look();
         if let Some((request, data, mut permit)) = self.waiting.take() {
@@ -241,7 +241,7 @@ impl RingLink {
                 }
             }
         }
-        for taken in 0..TAKES_PER_TURN {
+        for taken in 0..TAKES_PER_ITERATION {
             let Some((request, data)) = self.next(cx)? else { return Ok(taken > 0) };
             let bytes = super::data_of(&request);
             match self.session.admission.try_acquire(bytes) {
@@ -257,7 +257,10 @@ impl RingLink {
     }
 
     /// The next request that the volume's limits allow: one that was held, or a new one.
-    fn next(&mut self, cx: &mut Context<'_>) -> Result<Option<(BlockRequest, SharedData)>, Breach> {
+    fn next(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Result<Option<(BlockRequest, SharedData)>, ContractViolation> {
         if let Poll::Ready(due) = self.held.poll_next(cx) {
             return Ok(Some(due));
         }
@@ -280,7 +283,7 @@ impl RingLink {
     fn start(&mut self, request: BlockRequest, data: SharedData, permit: Permit, since: Instant) {
         self.metrics.started(request.op, super::data_of(&request).into());
         let refused = self.session.check(&request, self.facts.read_only).err();
-        let ticket = self.requests.insert(Ongoing { request, permit, since });
+        let ticket = self.requests.insert(RunningRequest { request, permit, since });
         if let Some(fault) = refused {
             return self.running.push(Box::pin(std::future::ready((ticket, Err(fault.into())))));
         }
@@ -292,7 +295,7 @@ impl RingLink {
     }
 
     /// Answers completed requests. Returns whether there were any.
-    fn collect(&mut self, cx: &mut Context<'_>) -> Result<bool, Breach> {
+    fn collect(&mut self, cx: &mut Context<'_>) -> Result<bool, ContractViolation> {
         use futures_util::stream::StreamExt;
         let mut any = false;
         while !self.running.is_empty()
@@ -309,7 +312,7 @@ impl RingLink {
         ticket: u32,
         result: Result<u32, NotDone>,
         now: Instant,
-    ) -> Result<(), Breach> {
+    ) -> Result<(), ContractViolation> {
         let Some(ongoing) = self.requests.remove(ticket) else {
             tracing::error!(ticket, "engine completed an unknown request");
             return Ok(());

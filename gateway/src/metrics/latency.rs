@@ -44,8 +44,8 @@ impl Latency {
     /// Counts one latency.
     pub(super) fn observe(&self, took: Duration) {
         let nanoseconds = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-        let place = self.0.bounds.partition_point(|bound| *bound < nanoseconds);
-        self.0.counts[place].fetch_add(1, Ordering::Relaxed);
+        let index = self.0.bounds.partition_point(|bound| *bound < nanoseconds);
+        self.0.counts[index].fetch_add(1, Ordering::Relaxed);
         self.0.sum.fetch_add(nanoseconds, Ordering::Relaxed);
     }
 

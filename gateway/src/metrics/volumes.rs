@@ -34,17 +34,17 @@ const OTHERS: &str = "(others)";
 #[derive(Debug)]
 pub(crate) struct VolumeMetrics {
     name: VolumeName,
-    counts: Arc<Counts>,
+    counts: Arc<Counters>,
 }
 
 #[derive(Debug, Default)]
-struct Counts {
+struct Counters {
     latency: [Latency; BlockOp::ALL.len()],
     /// Data of requests that succeeded.
     bytes: [AtomicU64; BlockOp::ALL.len()],
     inflight: load::Inflight,
     faults: [AtomicU64; Fault::ALL.len()],
-    limited: limits::Limited,
+    limited: limits::LimitCounters,
     /// When the counters were last dropped by a session.
     left: Mutex<Option<Instant>>,
 }
@@ -118,12 +118,12 @@ impl VolumeMetrics {
 
 /// A volume with labels of its own.
 #[derive(Debug)]
-struct Labelled {
+struct LabelledVolume {
     held: Weak<VolumeMetrics>,
-    counts: Arc<Counts>,
+    counts: Arc<Counters>,
 }
 
-impl Labelled {
+impl LabelledVolume {
     fn is_held(&self) -> bool {
         self.held.strong_count() > 0
     }
@@ -137,9 +137,9 @@ impl Labelled {
 /// The counters of all volumes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Volumes {
-    labelled: Arc<Mutex<BTreeMap<VolumeName, Labelled>>>,
+    labelled: Arc<Mutex<BTreeMap<VolumeName, LabelledVolume>>>,
     /// The counters of all volumes without labels of their own.
-    others: Arc<Counts>,
+    others: Arc<Counters>,
 }
 
 impl Volumes {
@@ -159,13 +159,13 @@ impl Volumes {
         let counts = if has_label { lately.unwrap_or_default() } else { Arc::clone(&self.others) };
         let volume = Arc::new(VolumeMetrics { name: name.clone(), counts: Arc::clone(&counts) });
         if has_label {
-            labelled.insert(name.clone(), Labelled { held: Arc::downgrade(&volume), counts });
+            labelled.insert(name.clone(), LabelledVolume { held: Arc::downgrade(&volume), counts });
         }
         volume
     }
 
     /// The counters to show, by label.
-    fn shown(&self) -> Vec<(String, Arc<Counts>)> {
+    fn shown(&self) -> Vec<(String, Arc<Counters>)> {
         self.forget(Instant::now());
         let mut shown: Vec<_> = lock(&self.labelled)
             .iter()

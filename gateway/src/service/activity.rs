@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_are_those_of_the_last_period_also_after_a_volume_was_closed() {
+    fn metrics_are_those_of_the_last_period_also_after_a_volume_was_closed() {
         let mut meter = Meter::default();
         assert_eq!(after(&mut meter, 5000, None), None);
         let busy = after(&mut meter, 5200, Some(0)).expect("open");

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 /// What the link needs to know of the hello later.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Facts {
+pub(crate) struct LinkFacts {
     pub(crate) version: LinkVersion,
     pub(crate) instance: InstanceId,
     /// nebd will not modify the volume.
@@ -37,7 +37,7 @@ pub(crate) struct Frozen {
     pub(crate) ring: RingFds,
     pub(crate) position: Position,
     pub(crate) regions: Vec<FrozenRegion>,
-    pub(crate) facts: Facts,
+    pub(crate) facts: LinkFacts,
     /// When the link stopped taking requests.
     pub(crate) stopped: Instant,
     /// Number of requests that were withdrawn.

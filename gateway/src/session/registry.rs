@@ -2,7 +2,7 @@
 //! a grace period after the last link has ended it is closed.
 //!
 //! Called by links, the service, the watchdog, upgrades and the gateway's shutdown. Each name has a
-//! slot. Its lock is held while the volume is opened or closed, so that a volume is never opened
+//! cell. Its lock is held while the volume is opened or closed, so that a volume is never opened
 //! twice and a slow volume does not delay others. The lock is not held while the metadata server is
 //! asked about an open session, because links that resume the session need no answer.
 
@@ -12,7 +12,7 @@ mod takeover;
 use crate::clock::monotonic_ns;
 use crate::engine::{Engine, OpenError, OpenMode, OpenOptions, Opener, path_of, replaced};
 use crate::metrics::Metrics;
-use crate::session::Parted;
+use crate::session::PartedSocket;
 use crate::session::admission::Admission;
 use crate::session::{Access, Caller, Loans, Membership, Session};
 pub(crate) use handover::{Held, HeldSession, Reserved};
@@ -44,15 +44,15 @@ const EXIT_LIMIT: Duration = Duration::from_secs(1);
 /// How often this is checked.
 const EXIT_LOOK: Duration = Duration::from_millis(20);
 
-type Slot = tokio::sync::Mutex<Option<Arc<Session>>>;
+type SessionCell = tokio::sync::Mutex<Option<Arc<Session>>>;
 
-/// The slots of all volumes.
+/// The cells of all volumes.
 #[derive(Default)]
-struct Slots {
-    by_name: HashMap<VolumeName, Arc<Slot>>,
+struct SessionTable {
+    by_name: HashMap<VolumeName, Arc<SessionCell>>,
     /// Set while no session may be opened or closed: the volumes as they were when that began. See
     /// [`Held`].
-    held: Option<Listed>,
+    held: Option<VolumeListing>,
     /// The borrowers of each volume's file. Kept while any nebd has the file, even without a
     /// session.
     loans: HashMap<VolumeName, Arc<Loans>>,
@@ -63,19 +63,19 @@ struct Slots {
 
 /// The volumes of a registry, for operators and the watchdog.
 #[derive(Clone, Default)]
-pub(crate) struct Listed {
+pub(crate) struct VolumeListing {
     /// Open sessions.
     pub(crate) sessions: Vec<Arc<Session>>,
     /// Volumes that are being opened or closed.
     pub(crate) busy: Vec<VolumeName>,
 }
 
-impl Slots {
-    /// Lists all slots. The lock on the table keeps others from listing at the same time.
-    fn list(&self) -> Listed {
-        let mut listed = Listed::default();
-        for (name, slot) in &self.by_name {
-            match slot.try_lock() {
+impl SessionTable {
+    /// Lists all cells. The lock on the table keeps others from listing at the same time.
+    fn list(&self) -> VolumeListing {
+        let mut listed = VolumeListing::default();
+        for (name, cell) in &self.by_name {
+            match cell.try_lock() {
                 Ok(session) => listed.sessions.extend(session.clone()),
                 Err(_) => listed.busy.push(name.clone()),
             }
@@ -111,7 +111,7 @@ pub(crate) struct Registry {
     metrics: Arc<Metrics>,
     /// Cancelled when the gateway stops.
     leaving: CancellationToken,
-    slots: Mutex<Slots>,
+    table: Mutex<SessionTable>,
     /// Notified when sessions may be opened and closed again.
     released: Notify,
     /// From when on new writers are accepted; unset: always. Before that, nebds whose guests
@@ -127,9 +127,9 @@ impl Registry {
         metrics: Arc<Metrics>,
         leaving: CancellationToken,
     ) -> Self {
-        let (slots, released, graces) = (Mutex::default(), Notify::new(), TaskTracker::new());
+        let (table, released, graces) = (Mutex::default(), Notify::new(), TaskTracker::new());
         let newcomers_from = OnceLock::new();
-        Self { engines, limits, metrics, leaving, slots, released, newcomers_from, graces }
+        Self { engines, limits, metrics, leaving, table, released, newcomers_from, graces }
     }
 
     /// Called at the start if nebds may be waiting for this gateway. New writers then wait until
@@ -149,44 +149,44 @@ impl Registry {
         self.engines.as_ref()
     }
 
-    fn slots(&self) -> MutexGuard<'_, Slots> {
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+    fn table(&self) -> MutexGuard<'_, SessionTable> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the slot of a volume; waits while sessions are held still.
-    async fn slot(&self, name: &VolumeName) -> Result<Arc<Slot>, OpenError> {
+    /// Returns the cell of a volume; waits while sessions are held still.
+    async fn cell(&self, name: &VolumeName) -> Result<Arc<SessionCell>, OpenError> {
         loop {
             // Created before the check, so that no notification is missed.
             let released = self.released.notified();
-            if let Some(slot) = self.slot_now(name)? {
-                return Ok(slot);
+            if let Some(cell) = self.cell_now(name)? {
+                return Ok(cell);
             }
             released.await;
         }
     }
 
-    fn slot_now(&self, name: &VolumeName) -> Result<Option<Arc<Slot>>, OpenError> {
-        let mut slots = self.slots();
-        if slots.held.is_some() {
+    fn cell_now(&self, name: &VolumeName) -> Result<Option<Arc<SessionCell>>, OpenError> {
+        let mut table = self.table();
+        if table.held.is_some() {
             return Ok(None);
         }
-        if !slots.by_name.contains_key(name) && slots.by_name.len() >= VOLUMES_MAX {
+        if !table.by_name.contains_key(name) && table.by_name.len() >= VOLUMES_MAX {
             return Err(OpenError::Unavailable(format!(
                 "too many volumes are open: limit={VOLUMES_MAX}"
             )));
         }
-        Ok(Some(Arc::clone(slots.by_name.entry(name.clone()).or_default())))
+        Ok(Some(Arc::clone(table.by_name.entry(name.clone()).or_default())))
     }
 
-    /// Removes a slot that is empty and that nobody else uses. The caller has released its lock.
-    fn forget(&self, name: &VolumeName, slot: &Arc<Slot>) {
-        let mut slots = self.slots();
+    /// Removes a cell that is empty and that nobody else uses. The caller has released its lock.
+    fn forget(&self, name: &VolumeName, cell: &Arc<SessionCell>) {
+        let mut table = self.table();
         // Two references remain: the table's and the caller's. Others must come through the table,
         // which is locked.
         let unused =
-            Arc::strong_count(slot) <= 2 && slot.try_lock().is_ok_and(|session| session.is_none());
-        if unused && slots.by_name.get(name).is_some_and(|known| Arc::ptr_eq(known, slot)) {
-            slots.by_name.remove(name);
+            Arc::strong_count(cell) <= 2 && cell.try_lock().is_ok_and(|session| session.is_none());
+        if unused && table.by_name.get(name).is_some_and(|known| Arc::ptr_eq(known, cell)) {
+            table.by_name.remove(name);
         }
     }
 
@@ -213,16 +213,16 @@ impl Registry {
         if begins || (options.resumes.is_none() && (is_snapshot || path_of(name).is_some())) {
             self.let_others_return().await;
         }
-        let slot = self.slot(name).await?;
+        let cell = self.cell(name).await?;
         if begins {
-            let_others_go(&slot, caller.access).await;
+            let_others_go(&cell, caller.access).await;
         }
         if options.mode == OpenMode::Wait && options.resumes.is_some() {
-            takeover::let_writer_return(&slot).await;
+            takeover::let_writer_return(&cell).await;
         }
-        let joined = self.join_slot(&slot, name, options, caller).await;
+        let joined = self.join_cell(&cell, name, options, caller).await;
         if joined.is_err() {
-            self.forget(name, &slot);
+            self.forget(name, &cell);
         }
         joined
     }
@@ -236,9 +236,9 @@ impl Registry {
         }
     }
 
-    async fn join_slot(
+    async fn join_cell(
         self: &Arc<Self>,
-        slot: &Slot,
+        cell: &SessionCell,
         name: &VolumeName,
         mut options: OpenOptions,
         caller: Caller<'_>,
@@ -247,15 +247,15 @@ impl Registry {
         // not join a session that is over. A link that resumes continues its session, even if the
         // metadata server does not answer.
         if options.resumes.is_none() {
-            verify_ownership(slot, options.known.is_none()).await?;
+            verify_ownership(cell, options.known.is_none()).await?;
         }
-        let mut session = slot.lock().await;
+        let mut session = cell.lock().await;
         // Keeps the counters for the volume's next session.
         let _counts = session.as_ref().map(|open| Arc::clone(&open.counts));
         if self.leaving.is_cancelled() {
             return Err(OpenError::Unavailable("this gateway is stopping; try again".to_owned()));
         }
-        self.take_turns(&mut session, &options).await?;
+        self.take_over_if_due(&mut session, &options).await?;
         if options.mode == OpenMode::Take {
             // Only a session that waits is taken over.
             options.mode = OpenMode::Wait;
@@ -265,7 +265,7 @@ impl Registry {
             let too_narrow =
                 open.engine.traits().read_only && !options.read_only && open.links() == 0;
             if !open.is_over() && !too_narrow {
-                may_join(name, open.engine.as_ref(), &options)?;
+                ensure_may_join(name, open.engine.as_ref(), &options)?;
                 // An export that has only waited so far has no claim against another writer.
                 one_writer(
                     open,
@@ -279,7 +279,7 @@ impl Registry {
             self.end(open).await;
             *session = None;
         }
-        if begins_to_write(&options, caller.access) && self.slots().wanted_back().contains_key(name)
+        if begins_to_write(&options, caller.access) && self.table().wanted_back().contains_key(name)
         {
             return Err(OpenError::Unavailable(format!(
                 "another process of this host uses the volume and is waiting to reopen it: \
@@ -289,14 +289,14 @@ impl Registry {
         }
         let (resumes, kept) = (options.resumes.is_some(), options.kept.is_some());
         // Do not wait for the lock if a nebd that still has the file may reconnect, because that
-        // nebd needs this slot.
+        // nebd needs this cell.
         let is_young = self.newcomers_from.get().is_some_and(|from| Instant::now() < *from + YOUTH);
         let gives_way =
-            options.gives_way || (resumes && is_young) || self.slots().loans_of(name).any();
+            options.gives_way || (resumes && is_young) || self.table().loans_of(name).any();
         let options = OpenOptions { gives_way, ..options };
         let engine = self.engines.open(name, options).await;
         if matches!(engine, Err(OpenError::Unavailable(_))) && resumes && caller.access.writes {
-            self.slots().wanted_back().insert(name.clone(), Instant::now());
+            self.table().wanted_back().insert(name.clone(), Instant::now());
         }
         let engine = engine?;
         if let Err(refused) = begin_writing(engine.as_ref(), caller.access).await {
@@ -327,7 +327,7 @@ impl Registry {
         self.metrics.sessions.inc();
         let admission = Admission::new(self.limits.requests, self.limits.bytes);
         let counts = self.metrics.of_volume(name);
-        let loans = self.slots().loans_of(name);
+        let loans = self.table().loans_of(name);
         Arc::new(Session::new(
             name.clone(),
             engine,
@@ -407,7 +407,7 @@ impl Registry {
 
     /// Called after a link has ended. Closes the session if no link joins within the grace period.
     /// If nebd has said that it ends, the session is closed at once, and nebd waits for that.
-    pub(crate) fn link_left(self: &Arc<Self>, session: Arc<Session>, parted: Parted) {
+    pub(crate) fn link_left(self: &Arc<Self>, session: Arc<Session>, parted: PartedSocket) {
         let Some(joined) = session.idle_since() else { return };
         let registry = Arc::clone(self);
         let grace = match parted.is_some() || session.is_lost() {
@@ -427,8 +427,8 @@ impl Registry {
     }
 
     async fn close_if_idle(&self, session: &Arc<Session>, joined: u64) {
-        let Some(slot) = self.slots().by_name.get(&session.name).cloned() else { return };
-        let mut held = slot.lock().await;
+        let Some(cell) = self.table().by_name.get(&session.name).cloned() else { return };
+        let mut held = cell.lock().await;
         let mut has_left = false;
         if held.as_ref().is_some_and(|now| Arc::ptr_eq(now, session))
             && session.idle_since() == Some(joined)
@@ -442,7 +442,7 @@ impl Registry {
                 !lost && !self.leaving.is_cancelled() && self.engines.is_of_cluster(&session.name);
         }
         drop(held);
-        self.forget(&session.name, &slot);
+        self.forget(&session.name, &cell);
         if has_left {
             self.leave_cluster();
         }
@@ -451,10 +451,10 @@ impl Registry {
     /// A nebd has ended. If it was the last one with a volume of the cluster, nothing depends on
     /// the cluster any more.
     fn leave_cluster(&self) {
-        // Checked under the lock, because every new link takes a slot first.
-        let slots = self.slots();
-        if slots.held.is_none()
-            && !slots.by_name.keys().any(|name| self.engines.is_of_cluster(name))
+        // Checked under the lock, because every new link takes a cell first.
+        let table = self.table();
+        if table.held.is_none()
+            && !table.by_name.keys().any(|name| self.engines.is_of_cluster(name))
         {
             self.engines.leave_cluster();
         }
@@ -463,8 +463,8 @@ impl Registry {
     /// Closes a volume's session. Waits until its links have answered their requests and ended.
     /// Returns false if the volume is not open.
     pub(crate) async fn close_volume(&self, name: &VolumeName) -> bool {
-        let Some(slot) = self.slots().by_name.get(name).cloned() else { return false };
-        let mut held = slot.lock().await;
+        let Some(cell) = self.table().by_name.get(name).cloned() else { return false };
+        let mut held = cell.lock().await;
         let session = held.take();
         if let Some(session) = &session {
             session.leaving.cancel();
@@ -472,13 +472,13 @@ impl Registry {
             self.end(session).await;
         }
         drop(held);
-        self.forget(name, &slot);
+        self.forget(name, &cell);
         session.is_some()
     }
 
     /// Closes every session. The links have ended.
     pub(crate) async fn close_all(&self) {
-        let names: Vec<VolumeName> = self.slots().by_name.keys().cloned().collect();
+        let names: Vec<VolumeName> = self.table().by_name.keys().cloned().collect();
         futures_util::future::join_all(names.iter().map(|name| self.close_volume(name))).await;
         self.graces.close();
         self.graces.wait().await;
@@ -487,9 +487,9 @@ impl Registry {
     }
 
     /// The current volumes; during an upgrade, those at its begin.
-    pub(crate) fn listed(&self) -> Listed {
-        let slots = self.slots();
-        slots.held.clone().unwrap_or_else(|| slots.list())
+    pub(crate) fn listed(&self) -> VolumeListing {
+        let table = self.table();
+        table.held.clone().unwrap_or_else(|| table.list())
     }
 
     /// The open sessions, without those that are being opened or closed.
@@ -513,20 +513,20 @@ fn begins_to_write(options: &OpenOptions, access: Access) -> bool {
 
 /// Waits briefly for other writers of the volume, which may just have been killed. If they are
 /// alive, the new link is refused later.
-async fn let_others_go(slot: &Slot, access: Access) {
-    let Some(open) = slot.lock().await.clone() else { return };
+async fn let_others_go(cell: &SessionCell, access: Access) {
+    let Some(open) = cell.lock().await.clone() else { return };
     let give_up_at = Instant::now() + EXIT_LIMIT;
     while open.other_writer(access).is_some() && !open.is_over() && Instant::now() < give_up_at {
         tokio::time::sleep(EXIT_LOOK).await;
     }
 }
 
-/// Checks that the session in a slot, if there is one, is still the newest. The slot is not locked
-/// meanwhile. A loss is seen later, under the lock. If another session is in the slot by then, it
+/// Checks that the session in a cell, if there is one, is still the newest. The cell is not locked
+/// meanwhile. A loss is seen later, under the lock. If another session is in the cell by then, it
 /// was opened after this call and needs no check. With `by_name`, nebd knows the volume only by its
 /// name, and must not get one that was renamed.
-async fn verify_ownership(slot: &Slot, by_name: bool) -> Result<(), OpenError> {
-    let open = slot.lock().await.clone();
+async fn verify_ownership(cell: &SessionCell, by_name: bool) -> Result<(), OpenError> {
+    let open = cell.lock().await.clone();
     match open.filter(|open| !open.is_lost()) {
         Some(open) => open.engine.verify_ownership(by_name).await,
         None => Ok(()),
@@ -535,7 +535,7 @@ async fn verify_ownership(slot: &Slot, by_name: bool) -> Result<(), OpenError> {
 
 /// Refuses a link if the session belongs to another volume than the one that nebd knows, or if
 /// another gateway has held the volume since the session that nebd resumes (`no_late_duplicate`).
-fn may_join(
+fn ensure_may_join(
     name: &VolumeName,
     engine: &dyn Engine,
     options: &OpenOptions,

@@ -6,7 +6,7 @@
 //! next one. A volume without limits pays with one look at a version number for each burst of
 //! requests.
 //!
-//! Must not know: how requests are carried out. `bounded`: a link holds no more requests than nebd
+//! Must not know: how requests are executed. `bounded`: a link holds no more requests than nebd
 //! may have unanswered.
 
 mod queue;

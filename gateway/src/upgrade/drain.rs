@@ -22,7 +22,7 @@ const RELEASE_LIMIT: Duration = Duration::from_secs(5);
 /// Ends a session's running requests without giving the volume back. Returns the links that can be
 /// handed over as they are, or `None` if a request may still run. In that case all links end.
 pub(super) async fn stop(session: &Session, drain_limit: Duration) -> Option<Vec<Frozen>> {
-    // From here on requests that can not be carried out are withdrawn.
+    // From here on requests that can not be executed are withdrawn.
     session.is_handed_over.store(true, Ordering::Release);
     session.engine.commit_handover();
     let frozen = freeze(session, drain_limit.min(DRAIN_LIMIT)).await;

@@ -6,7 +6,7 @@
 use super::channel::{Channel, ChannelError};
 use super::protocol::{LinkState, Message, PACKET_REGIONS_MAX, RegionState};
 use crate::clock::monotonic_ns;
-use crate::link::Facts;
+use crate::link::LinkFacts;
 use crate::session::frozen_link::{Frozen, FrozenRegion};
 use anyhow::{Context, ensure};
 use spline_link::LinkVersion;
@@ -119,7 +119,7 @@ fn understand(state: LinkState, fds: Vec<OwnedFd>) -> anyhow::Result<Frozen> {
     let mut next = || fds.next().context("descriptors are missing");
     let socket = next()?;
     let ring = RingFds { memory: next()?, to_gateway: next()?, to_nebd: next()? };
-    let facts = Facts {
+    let facts = LinkFacts {
         version: LinkVersion::from_raw(state.version)?,
         instance: state.instance,
         read_only: state.read_only,

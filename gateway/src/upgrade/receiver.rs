@@ -321,9 +321,9 @@ impl Sockets {
         let links = InheritedListener { socket, lock, is_systemds: told.is_systemds };
         let admin = if told.admin { Some(next()?) } else { None };
         let metrics = if told.metrics { Some(next()?) } else { None };
-        let bind_admin = |wanted| {
-            let bound = TcpListener::bind(wanted).map(Some);
-            bound.with_context(|| format!("can not listen: admin_listen={wanted}"))
+        let bind_admin = |configured| {
+            let bound = TcpListener::bind(configured).map(Some);
+            bound.with_context(|| format!("can not listen: admin_listen={configured}"))
         };
         let admin = listener(admin, &offer.admin_listen, config.admin_listen, bind_admin)?;
         let metrics = listener(
@@ -348,13 +348,13 @@ impl Sockets {
 fn listener(
     passed: Option<OwnedFd>,
     offered: &str,
-    wanted: Option<SocketAddr>,
+    configured: Option<SocketAddr>,
     bind: impl FnOnce(SocketAddr) -> anyhow::Result<Option<TcpListener>>,
 ) -> anyhow::Result<Option<TcpListener>> {
-    let Some(wanted) = wanted else { return Ok(None) };
+    let Some(configured) = configured else { return Ok(None) };
     match passed {
-        Some(passed) if offered == wanted.to_string() => Ok(Some(TcpListener::from(passed))),
-        _ => bind(wanted),
+        Some(passed) if offered == configured.to_string() => Ok(Some(TcpListener::from(passed))),
+        _ => bind(configured),
     }
 }
 

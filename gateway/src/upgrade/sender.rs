@@ -175,7 +175,7 @@ impl HandoverSender {
             let (phase, said) = (Phase::Preparation, child.end().await);
             return Err(UpgradeError::Failed { phase, why, binary: binary.to_owned(), said });
         }
-        // From here on this process never serves its sessions again. The slots stay locked, so that
+        // From here on this process never serves its sessions again. The cells stay locked, so that
         // no link joins one.
         let given = ManuallyDrop::new(given);
         // Sessions that were not offered are lost, about to end, or wait for their volume. Their
@@ -325,7 +325,7 @@ impl HandoverSender {
                 false => held.session.engine.abort_handover(),
             }
         }
-        // Before the slots are released, because a session that ends now is in doubt too.
+        // Before the cells are released, because a session that ends now is in doubt too.
         self.reopening.begin(over);
         // Links that wait for one of these sessions may join now.
         drop((offered, held));

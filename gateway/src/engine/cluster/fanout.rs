@@ -1,4 +1,4 @@
-//! Carries out a request: sends its spans to their chunks, and joins the answers into one
+//! Executes a request: sends its spans to their chunks, and joins the answers into one
 //! (`complete_once`).
 //!
 //! Called by the cluster engine. Knows: what an unallocated segment means. Must not know: copysets'
@@ -39,7 +39,7 @@ pub(crate) trait Chunks: Sync {
     /// not allocated here is not allocated at all.
     fn confirm(&self) -> impl Future<Output = Result<(), Fault>> + Send;
 
-    /// Carries out one span.
+    /// Executes one span.
     fn execute(
         &self,
         copyset: CopysetId,
@@ -57,7 +57,7 @@ enum Piece {
     Hole(u64),
 }
 
-/// Carries out a request.
+/// Executes a request.
 ///
 /// # Errors
 /// The first fault of any span, in the order of the range.
@@ -147,7 +147,7 @@ async fn serve<C: Chunks>(
     };
     // A segment has one copyset for each of its chunks. If one is missing, the metadata server has
     // a defect.
-    let copyset = *copysets.get(span.place).ok_or(Fault::Internal)?;
+    let copyset = *copysets.get(span.position).ok_or(Fault::Internal)?;
     chunks.execute(copyset, op, span, payload).await.map(Answer::Chunk)
 }
 

@@ -1,4 +1,4 @@
-//! Shuts older sessions out: makes sure that no older session of another gateway can read or write
+//! Fences older sessions: makes sure that no older session of another gateway can read or write
 //! a volume that this gateway serves (`one_writer`).
 //!
 //! A gateway may have lost the metadata server but still reach the chunkservers. Then it does not
@@ -12,8 +12,8 @@
 //! - While the volume is already served, in all other cases: after an orderly close, when a nebd
 //!   resumes a session, and when the next process of an upgrade adopts one. So the volume opens
 //!   even if some copysets have no majority. The previous gateway has no more commands on their
-//!   way, and has shut out older sessions itself. But it may not have reached every copyset, and
-//!   older builds of the gateway shut out nobody.
+//!   way, and has fenced older sessions itself. But it may not have reached every copyset, and
+//!   older builds of the gateway fenced nobody.
 //!
 //! If this process, or the previous one in an upgrade, still serves an older session of this
 //! gateway, this waits until that session has ended
@@ -22,7 +22,7 @@
 //! checks the epoch, so older sessions do not know them.
 //!
 //! If opening a volume fails half way, the session is not closed but left to its lease. If it were
-//! closed, the next session would assume that the previous one had shut out all others.
+//! closed, the next session would assume that the previous one had fenced all others.
 //!
 //! Called by the cluster engine.
 
@@ -39,14 +39,14 @@ const LIMIT: Duration = Duration::from_secs(5);
 /// Most copysets that a message names.
 const NAMED_MAX: usize = 8;
 
-/// Shuts out older sessions of the volume in the background, while this one is served.
+/// Fences older sessions of the volume in the background, while this one is served.
 pub(super) fn fence_off_older_meanwhile(session: &ClusterSession) {
     let client = session.client.clone();
     // Ends with the session at the latest.
     tokio::spawn(async move { client.fence_off_older_meanwhile().await });
 }
 
-/// Shuts out older sessions of the volume. With `force`, returns false if some copysets did not
+/// Fences older sessions of the volume. With `force`, returns false if some copysets did not
 /// answer: copysets whose disks are lost must not make the rest of the volume unusable, and without
 /// a majority nobody can write to them.
 ///

@@ -17,7 +17,7 @@ enum Stage {
     /// The other process may open the session; this one still serves it. Allocations wait for the
     /// lock in this variant.
     Prepared(#[allow(dead_code, reason = "held for its drop")] OwnedRwLockWriteGuard<()>),
-    /// The handover is committed. Requests that can not be carried out any more are withdrawn.
+    /// The handover is committed. Requests that can not be executed any more are withdrawn.
     Committed,
 }
 

@@ -11,8 +11,8 @@ use spline_types::{BlockOp, ByteRange, ChunkIndex, ChunkOp, ChunkRange, SegmentI
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Span {
     pub(crate) segment: SegmentIndex,
-    /// The chunk's place in its segment, 0 to 63.
-    pub(crate) place: usize,
+    /// The chunk's position in its segment, 0 to 63.
+    pub(crate) position: usize,
     pub(crate) chunk: ChunkIndex,
     /// In bytes of the chunk.
     pub(crate) range: ChunkRange,
@@ -52,9 +52,9 @@ pub(crate) fn segment_ranges(range: ByteRange) -> impl Iterator<Item = (SegmentI
 /// Splits `within`, a part of the request's `range`, into spans, in order.
 pub(crate) fn spans(range: ByteRange, within: ByteRange) -> impl Iterator<Item = Span> {
     chunk_ranges(within).map(move |(chunk, part)| {
-        let (segment, place) = segment_of(chunk);
+        let (segment, position) = segment_of(chunk);
         let payload_at = part.in_volume(chunk).offset() - range.offset();
-        Span { segment, place: place as usize, chunk, range: part, payload_at }
+        Span { segment, position: position as usize, chunk, range: part, payload_at }
     })
 }
 
@@ -73,12 +73,12 @@ mod tests {
                 prop_assert!(!within.is_empty());
                 segment_at = within.end();
                 for span in spans(range, within) {
-                    let place = span.range.in_volume(span.chunk);
-                    prop_assert_eq!((place.offset(), span.payload_at), (at, at - offset));
+                    let position = span.range.in_volume(span.chunk);
+                    prop_assert_eq!((position.offset(), span.payload_at), (at, at - offset));
                     prop_assert!(span.range.length() > 0);
                     prop_assert_eq!(span.segment, segment);
-                    prop_assert!(span.place < 64);
-                    at = place.end();
+                    prop_assert!(span.position < 64);
+                    at = position.end();
                 }
                 prop_assert_eq!(at, segment_at);
             }

@@ -74,6 +74,6 @@ pub(super) fn rotational(device: u64) -> bool {
     // A partition uses the queue of its disk.
     ["queue/rotational", "../queue/rotational"]
         .iter()
-        .find_map(|place| std::fs::read_to_string(base.join(place)).ok())
+        .find_map(|attribute| std::fs::read_to_string(base.join(attribute)).ok())
         .is_some_and(|text| text.trim() == "1")
 }

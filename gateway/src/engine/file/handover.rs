@@ -24,16 +24,16 @@ impl Files {
         let file = inherited.state.file.ok_or_else(|| {
             OpenError::Internal(format!("file was passed on without a descriptor: path={shown}"))
         })?;
-        self.may_serve(path)?;
+        self.ensure_below_root(path)?;
         if fcntl_getfl(&file).is_ok_and(|flags| flags.contains(OFlags::PATH)) {
             return Err(OpenError::Held(format!(
                 "file has just gone to another gateway: path={shown}"
             )));
         }
         let opened =
-            self.lock_and_look(path, file, !inherited.read_only, Some(inherited.identity))?;
-        match self.place(path)?.filter(|_| !inherited.read_only) {
-            Some(place) => self.go_on(place, opened, inherited.epoch),
+            self.lock_and_inspect(path, file, !inherited.read_only, Some(inherited.identity))?;
+        match self.shared_file(path)?.filter(|_| !inherited.read_only) {
+            Some(shared_file) => self.go_on(shared_file, opened, inherited.epoch),
             None => Ok(self.serve(path, opened)),
         }
     }

@@ -6,8 +6,8 @@
 mod shared;
 
 use super::descriptor::{direct, geometry, identity, reopen, retried, rotational};
-use super::range_locks::Overlaps;
-use super::shared::{Place, Role, Shared};
+use super::range_locks::RangeLocks;
+use super::shared::{Role, SharedDirectories, SharedFile};
 use super::{File, FileEngine};
 use crate::config::FileIo;
 use crate::engine::buffer::BufferPool;
@@ -40,14 +40,14 @@ pub(crate) struct Files {
     roots: Vec<PathBuf>,
     io: FileIo,
     lends: bool,
-    shared: Option<Shared>,
+    shared: Option<SharedDirectories>,
     limits: Vec<(PathBuf, VolumeLimits)>,
     buffers: BufferPool,
     lock_limit: Duration,
 }
 
 /// An open file.
-pub(super) struct Opened {
+pub(super) struct OpenFile {
     pub(super) disk: Disk,
     is_device: bool,
     read_only: bool,
@@ -75,7 +75,7 @@ impl Files {
     }
 
     /// Sets which files other hosts see too.
-    pub(crate) fn sharing(self, shared: Shared) -> Self {
+    pub(crate) fn sharing(self, shared: SharedDirectories) -> Self {
         Self { shared: Some(shared), ..self }
     }
 
@@ -109,11 +109,13 @@ impl Files {
     /// `NotFound` if the file does not exist or is not below a root, `Held` if somebody else uses
     /// it, `Replaced` if it is not the known one, `Internal` otherwise.
     pub(crate) fn open(&self, path: &Path, options: &OpenOptions) -> Result<FileEngine, OpenError> {
-        let place = self.place(path)?;
+        let shared_file = self.shared_file(path)?;
         if let Some(kept) = options.kept.as_ref().and_then(|kept| self.recognise(path, kept)) {
-            let opened = self.lock_and_look(path, kept, true, options.known)?;
-            return match place {
-                Some(place) => self.go_on(place, opened, options.resumes.unwrap_or(Epoch::new(0))),
+            let opened = self.lock_and_inspect(path, kept, true, options.known)?;
+            return match shared_file {
+                Some(shared_file) => {
+                    self.go_on(shared_file, opened, options.resumes.unwrap_or(Epoch::new(0)))
+                }
                 None => Ok(self.serve(path, opened)),
             };
         }
@@ -124,12 +126,15 @@ impl Files {
             }
             Err(error) => return Err(refused(path, error)),
         };
-        match (place.filter(|_| writable), options.mode) {
-            (Some(place), OpenMode::Wait) => self.wait(place, buffered, options),
-            (Some(place), OpenMode::Alone | OpenMode::Take) => self.claim(place, buffered, options),
+        match (shared_file.filter(|_| writable), options.mode) {
+            (Some(shared_file), OpenMode::Wait) => self.wait(shared_file, buffered, options),
+            (Some(shared_file), OpenMode::Alone | OpenMode::Take) => {
+                self.claim(shared_file, buffered, options)
+            }
             (None, OpenMode::Alone) => {
                 Self::give_way(path, &buffered, options)?;
-                Ok(self.serve(path, self.lock_and_look(path, buffered, writable, options.known)?))
+                Ok(self
+                    .serve(path, self.lock_and_inspect(path, buffered, writable, options.known)?))
             }
             (None, OpenMode::Wait | OpenMode::Take) => Err(OpenError::NotFound(format!(
                 "only a shared file can be migrated: path={}; if both hosts see it, name its \
@@ -139,13 +144,13 @@ impl Files {
         }
     }
 
-    pub(super) fn serve(&self, path: &Path, opened: Opened) -> FileEngine {
+    pub(super) fn serve(&self, path: &Path, opened: OpenFile) -> FileEngine {
         info!(path = %path.display(), direct = opened.disk.direct.is_some(), "file is open");
         let limits = self.limits_of(path);
         let file = File {
             path: path.to_owned(),
             disk: opened.disk,
-            overlaps: Overlaps::default(),
+            range_locks: RangeLocks::default(),
             buffers: self.buffers.clone(),
             is_device: opened.is_device,
             // Only the gateway keeps limits, so it serves a limited file itself.
@@ -172,8 +177,8 @@ impl Files {
     }
 
     /// `None` if the file is not shared with other hosts.
-    pub(super) fn place(&self, path: &Path) -> Result<Option<Place>, OpenError> {
-        self.shared.as_ref().map_or(Ok(None), |shared| shared.place(path))
+    pub(super) fn shared_file(&self, path: &Path) -> Result<Option<SharedFile>, OpenError> {
+        self.shared.as_ref().map_or(Ok(None), |shared| shared.shared_file(path))
     }
 
     /// See [`OpenOptions::gives_way`].
@@ -207,13 +212,13 @@ impl Files {
 
     /// Locks an open file, unless the same open file is locked already, and finds out its
     /// properties.
-    pub(super) fn lock_and_look(
+    pub(super) fn lock_and_inspect(
         &self,
         path: &Path,
         buffered: OwnedFd,
         writable: bool,
         known: Option<Identity>,
-    ) -> Result<Opened, OpenError> {
+    ) -> Result<OpenFile, OpenError> {
         let shown = path.display();
         let lock = if writable {
             FlockOperation::NonBlockingLockExclusive
@@ -227,17 +232,17 @@ impl Files {
             )),
             error => unusable(path, error),
         })?;
-        self.look(path, buffered, writable, known)
+        self.inspect(path, buffered, writable, known)
     }
 
     /// Finds out the properties of an open file.
-    pub(super) fn look(
+    pub(super) fn inspect(
         &self,
         path: &Path,
         buffered: OwnedFd,
         writable: bool,
         known: Option<Identity>,
-    ) -> Result<Opened, OpenError> {
+    ) -> Result<OpenFile, OpenError> {
         let shown = path.display();
         let failed = |error| unusable(path, error);
         let stat = fstat(&buffered).map_err(failed)?;
@@ -283,11 +288,18 @@ impl Files {
             .or_else(|_| buffered.try_clone().map_err(|_| Errno::MFILE));
         let disk = Disk::new(buffered, direct, syncs.map_err(failed)?).map_err(failed)?;
         let rotational = rotational(if device { stat.st_rdev } else { stat.st_dev });
-        Ok(Opened { disk, is_device: device, read_only: !writable, rotational, geometry, identity })
+        Ok(OpenFile {
+            disk,
+            is_device: device,
+            read_only: !writable,
+            rotational,
+            geometry,
+            identity,
+        })
     }
 
     /// Checks whether a path is below a root. Only looks at the name.
-    pub(super) fn may_serve(&self, path: &Path) -> Result<(), OpenError> {
+    pub(super) fn ensure_below_root(&self, path: &Path) -> Result<(), OpenError> {
         match self.roots.iter().any(|root| path.starts_with(root)) {
             true => Ok(()),
             false => Err(refused(path, Errno::XDEV)),

@@ -17,12 +17,12 @@ use tokio::sync::oneshot;
 
 /// The ranges of one file that are in use.
 #[derive(Clone, Default)]
-pub(super) struct Overlaps(Arc<Mutex<Table>>);
+pub(super) struct RangeLocks(Arc<Mutex<Table>>);
 
 /// The right to use a range, until this is dropped.
-pub(super) struct Hold {
-    overlaps: Overlaps,
-    slot: usize,
+pub(super) struct RangeGuard {
+    range_locks: RangeLocks,
+    index: usize,
 }
 
 /// A range of whole pages, and whether it must be used exclusively.
@@ -37,11 +37,11 @@ struct Claim {
 struct Table {
     held: Vec<Option<Claim>>,
     free: Vec<usize>,
-    waiting: VecDeque<(Claim, oneshot::Sender<Hold>)>,
+    waiting: VecDeque<(Claim, oneshot::Sender<RangeGuard>)>,
 }
 
-/// Claims that may proceed, with their slots.
-type Granted = Vec<(oneshot::Sender<Hold>, usize)>;
+/// Claims that may proceed, with their indices in the table.
+type Granted = Vec<(oneshot::Sender<RangeGuard>, usize)>;
 
 impl Claim {
     /// Contains no page, and conflicts with nothing.
@@ -72,9 +72,9 @@ impl Table {
 
     fn take(&mut self, claim: Claim) -> usize {
         match self.free.pop() {
-            Some(slot) => {
-                self.held[slot] = Some(claim);
-                slot
+            Some(index) => {
+                self.held[index] = Some(claim);
+                index
             }
             None => {
                 self.held.push(Some(claim));
@@ -83,9 +83,9 @@ impl Table {
         }
     }
 
-    fn give_back(&mut self, slot: usize) {
-        if self.held[slot].take().is_some() {
-            self.free.push(slot);
+    fn give_back(&mut self, index: usize) {
+        if self.held[index].take().is_some() {
+            self.free.push(index);
         }
     }
 
@@ -95,7 +95,7 @@ impl Table {
         if self.waiting.is_empty() {
             return granted;
         }
-        let mut still: VecDeque<(Claim, oneshot::Sender<Hold>)> = VecDeque::new();
+        let mut still: VecDeque<(Claim, oneshot::Sender<RangeGuard>)> = VecDeque::new();
         for (claim, ready) in std::mem::take(&mut self.waiting) {
             if self.is_free(&claim) && !still.iter().any(|(earlier, _)| earlier.conflicts(&claim)) {
                 granted.push((ready, self.take(claim)));
@@ -108,19 +108,19 @@ impl Table {
     }
 }
 
-impl Overlaps {
+impl RangeLocks {
     fn table(&self) -> MutexGuard<'_, Table> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits until no conflicting request uses the range's pages.
-    pub(super) async fn hold(&self, range: ByteRange, alone: bool) -> Hold {
+    pub(super) async fn hold(&self, range: ByteRange, alone: bool) -> RangeGuard {
         let claim = Claim::of(range, alone);
         let waiting = {
             let mut table = self.table();
             if table.may_take(&claim) {
-                let slot = table.take(claim);
-                return Hold { overlaps: self.clone(), slot };
+                let index = table.take(claim);
+                return RangeGuard { range_locks: self.clone(), index };
             }
             let (ready, waiting) = oneshot::channel();
             table.waiting.push_back((claim, ready));
@@ -130,20 +130,20 @@ impl Overlaps {
     }
 
     fn tell(&self, granted: Granted) {
-        for (ready, slot) in granted {
+        for (ready, index) in granted {
             // If the receiver is gone, the hold is dropped here, which locks the table. So it must
             // not be locked now.
-            drop(ready.send(Hold { overlaps: self.clone(), slot }));
+            drop(ready.send(RangeGuard { range_locks: self.clone(), index }));
         }
     }
 }
 
-impl Drop for Hold {
+impl Drop for RangeGuard {
     fn drop(&mut self) {
-        let mut table = self.overlaps.table();
-        table.give_back(self.slot);
+        let mut table = self.range_locks.table();
+        table.give_back(self.index);
         let granted = table.grant();
         drop(table);
-        self.overlaps.tell(granted);
+        self.range_locks.tell(granted);
     }
 }

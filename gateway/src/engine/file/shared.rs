@@ -53,7 +53,7 @@ pub(super) enum Role {
 
 /// The shared directories of a gateway.
 #[derive(Clone)]
-pub(crate) struct Shared {
+pub(crate) struct SharedDirectories {
     sections: Vec<SharedFiles>,
     me: Name,
     holdings: Arc<Holdings>,
@@ -61,14 +61,14 @@ pub(crate) struct Shared {
 
 /// One shared file, as this gateway sees it.
 #[derive(Clone)]
-pub(super) struct Place {
+pub(super) struct SharedFile {
     pub(super) path: PathBuf,
     store: Store,
     me: Name,
     holdings: Arc<Holdings>,
 }
 
-impl Shared {
+impl SharedDirectories {
     /// Begins to look after the files that earlier processes of this gateway have not given back.
     /// Must be called in a runtime.
     pub(crate) fn start(config: &Config, id: &str) -> Self {
@@ -87,8 +87,8 @@ impl Shared {
             for entry in std::fs::read_dir(&section.records)? {
                 let inside =
                     entry?.file_name().to_string_lossy().replace("%2F", "/").replace("%25", "%");
-                if let Ok(Some(place)) = self.place(&section.path.join(inside)) {
-                    Holding::inherit(place, grace);
+                if let Ok(Some(shared_file)) = self.shared_file(&section.path.join(inside)) {
+                    Holding::inherit(shared_file, grace);
                 }
             }
             Ok(())
@@ -105,7 +105,7 @@ impl Shared {
 
     /// `None` if the file belongs to this host alone. Only looks at the name, because the links to
     /// a device lead elsewhere on each host.
-    pub(super) fn place(&self, path: &Path) -> Result<Option<Place>, OpenError> {
+    pub(super) fn shared_file(&self, path: &Path) -> Result<Option<SharedFile>, OpenError> {
         let refused = |why| Err(OpenError::NotFound(format!("{why}: path={}", path.display())));
         if self.sections.iter().any(|section| path.starts_with(&section.records)) {
             return refused("the directory of records can not contain volumes");
@@ -119,7 +119,7 @@ impl Shared {
         let parts: Vec<_> =
             inside.iter().map(|part| part.to_string_lossy().replace('%', "%25")).collect();
         let store = Store(section.records.join(parts.join("%2F")));
-        Ok(Some(Place {
+        Ok(Some(SharedFile {
             path: path.to_owned(),
             store,
             me: self.me.clone(),
@@ -128,7 +128,7 @@ impl Shared {
     }
 }
 
-impl Place {
+impl SharedFile {
     /// The refusal of an export whose epoch is over.
     fn over(&self) -> OpenError {
         OpenError::Held(format!(
@@ -161,8 +161,11 @@ mod tests {
     #[test]
     fn each_shared_file_has_one_record_and_local_files_have_none() {
         let sections = vec![SharedFiles { path: "/nfs".into(), records: "/nfs/r".into() }];
-        let shared = Shared { sections, me: Name::new("a", ""), holdings: Arc::default() };
-        let record = |path: &str| shared.place(Path::new(path)).map(|place| Some(place?.store.0));
+        let shared =
+            SharedDirectories { sections, me: Name::new("a", ""), holdings: Arc::default() };
+        let record = |path: &str| {
+            shared.shared_file(Path::new(path)).map(|shared_file| Some(shared_file?.store.0))
+        };
         assert_eq!(record("/nfs2/a"), Ok(None));
         assert_eq!(record("/nfs/a/b"), Ok(Some("/nfs/r/a%2Fb".into())));
         assert_eq!(record("/nfs/./a//b"), record("/nfs/a/b"));

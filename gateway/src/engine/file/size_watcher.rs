@@ -14,7 +14,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 
 /// The files that are watched.
 #[derive(Default)]
-pub(crate) struct Sizes(Arc<Mutex<Watched>>);
+pub(crate) struct SizeWatcher(Arc<Mutex<Watched>>);
 
 #[derive(Default)]
 struct Watched {
@@ -23,7 +23,7 @@ struct Watched {
     running: bool,
 }
 
-impl Sizes {
+impl SizeWatcher {
     /// Watches a file as long as its engine exists. Must be called in a runtime.
     pub(crate) fn watch(&self, engine: &FileEngine) {
         let mut watched = lock(&self.0);
@@ -104,7 +104,7 @@ mod tests {
     #[tokio::test]
     async fn all_files_are_watched_until_they_are_gone_and_again_later() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let sizes = Sizes::default();
+        let sizes = SizeWatcher::default();
         for round in 0..2 {
             let engines = ["a", "b", "c"].map(|name| open(dir.path(), &format!("{name}{round}")));
             for (file, engine) in &engines {

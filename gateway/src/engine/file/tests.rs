@@ -190,7 +190,7 @@ async fn all_of_a_file_that_can_only_be_read_is_served() {
     for io in [FileIo::Direct, FileIo::Buffered] {
         let files = files(dir.path(), io);
         let file = std::fs::File::open(&path).expect("opens").into();
-        let opened = files.lock_and_look(&path, file, false, None).expect("is fine");
+        let opened = files.lock_and_inspect(&path, file, false, None).expect("is fine");
         let engine = files.serve(&path, opened);
         assert!(engine.traits().read_only);
         assert_eq!(read(&engine, 0, 1024).await, [[5; 700].as_slice(), &[0; 324]].concat());
@@ -397,12 +397,12 @@ struct Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let place = prop_oneof![
+    let shared_file = prop_oneof![
         (0usize..32, 1usize..9).prop_map(|(page, pages)| (page * 4096, pages * 4096)),
         (0usize..256, 1usize..64).prop_map(|(block, blocks)| (block * 512, blocks * 512)),
         (0usize..131_072, 1usize..10_000),
     ];
-    (0u8..4, place, 1u8..255).prop_map(|(op, (offset, length), fill)| Step {
+    (0u8..4, shared_file, 1u8..255).prop_map(|(op, (offset, length), fill)| Step {
         op,
         offset,
         length,

@@ -2,7 +2,7 @@
 //! successor of a killed gateway finds its clients there, and takes their locks at once instead of
 //! waiting until Ceph believes that they are dead.
 //!
-//! The first line is the gateway's place, a random text that tells it from another host's gateway
+//! The first line is the gateway's nonce, a random text that tells it from another host's gateway
 //! with the same id. Each other line is `client` or `gone` and a client's address, or `taken` or
 //! `released`, an image and an epoch: what that session did last with the image's lock. Only the
 //! last line about a client or a session counts. The file is gone after a boot, like the nebds that
@@ -29,7 +29,7 @@ const UNSTORED: &str = "can not store who has which image of Ceph: if this gatew
 
 /// Whose client it is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Whose {
+pub(super) enum ClientOrigin {
     /// This process uses it.
     Ours,
     /// An earlier process of this gateway used it, or this process has given it up.
@@ -38,25 +38,25 @@ pub(super) enum Whose {
     Foreign,
 }
 
-pub(super) struct Known {
+pub(super) struct ClientFile {
     path: PathBuf,
-    place: String,
+    nonce: String,
     /// Clients that this process uses.
     ours: Mutex<HashSet<String>>,
 }
 
-impl Known {
+impl ClientFile {
     /// Reads the file, or creates it.
     pub(super) fn at(path: PathBuf) -> Self {
-        let place = place(&path).unwrap_or_else(|error| {
+        let nonce = nonce(&path).unwrap_or_else(|error| {
             tracing::warn!(path = %path.display(), %error, "{UNSTORED}");
             random()
         });
-        Self { path, place, ours: Mutex::default() }
+        Self { path, nonce, ours: Mutex::default() }
     }
 
-    pub(super) fn place(&self) -> &str {
-        &self.place
+    pub(super) fn nonce(&self) -> &str {
+        &self.nonce
     }
 
     fn ours(&self) -> MutexGuard<'_, HashSet<String>> {
@@ -82,12 +82,16 @@ impl Known {
         }
     }
 
-    pub(super) fn whose(&self, client: &str) -> Whose {
+    pub(super) fn origin_of(&self, client: &str) -> ClientOrigin {
         if self.ours().contains(client) {
-            return Whose::Ours;
+            return ClientOrigin::Ours;
         }
         let wanted = format!("client {client}");
-        if self.text().lines().any(|line| line == wanted) { Whose::Before } else { Whose::Foreign }
+        if self.text().lines().any(|line| line == wanted) {
+            ClientOrigin::Before
+        } else {
+            ClientOrigin::Foreign
+        }
     }
 
     /// Notes that a session has taken an image's lock, or is about to give it back. If the lock is
@@ -121,22 +125,22 @@ fn about(image: Identity, epoch: Epoch) -> [String; 2] {
 
 fn random() -> String {
     let mut bytes = [0; 8];
-    // Without randomness the place is 0. It only matters for hosts with the same name.
+    // Without randomness the nonce is 0. It only matters for hosts with the same name.
     let _ = File::open("/dev/urandom").and_then(|mut source| source.read_exact(&mut bytes));
     format!("{:016x}", u64::from_ne_bytes(bytes))
 }
 
-/// Returns the place in the file. If there is none, writes a new one.
-fn place(path: &Path) -> io::Result<String> {
+/// Returns the nonce in the file. If there is none, writes a new one.
+fn nonce(path: &Path) -> io::Result<String> {
     let file = File::options().create(true).truncate(false).read(true).write(true).open(path)?;
     flock(&file, FlockOperation::LockExclusive)?;
     let text = io::read_to_string(&file)?;
     match text.lines().next() {
-        Some(place) => Ok(place.to_owned()),
+        Some(nonce) => Ok(nonce.to_owned()),
         None => {
-            let place = random();
-            file.write_all_at(format!("{place}\n").as_bytes(), 0)?;
-            Ok(place)
+            let nonce = random();
+            file.write_all_at(format!("{nonce}\n").as_bytes(), 0)?;
+            Ok(nonce)
         }
     }
 }
@@ -161,13 +165,13 @@ fn change(path: &Path, line: &str) -> io::Result<()> {
 fn shortened(text: &str) -> String {
     let mut seen = HashSet::new();
     let mut lines = text.lines();
-    let place = lines.next().unwrap_or_default();
+    let nonce = lines.next().unwrap_or_default();
     let counts =
         |line: &&str| line.split(' ').nth(1).is_some_and(|about| seen.insert(about.to_owned()));
     let mut kept: Vec<&str> =
         lines.rev().filter(counts).filter(|line| !line.starts_with("gone ")).collect();
     kept.truncate(KEPT);
-    [place].into_iter().chain(kept.into_iter().rev()).map(|line| format!("{line}\n")).collect()
+    [nonce].into_iter().chain(kept.into_iter().rev()).map(|line| format!("{line}\n")).collect()
 }
 
 #[cfg(test)]
@@ -178,34 +182,35 @@ mod tests {
     fn the_next_process_knows_the_clients_of_the_last_one() {
         let dir = tempfile::tempdir().expect("directory");
         let path = dir.path().join("gateway.sock.ceph");
-        let (first, other) = (Known::at(path.clone()), Known::at(dir.path().join("other")));
+        let (first, other) =
+            (ClientFile::at(path.clone()), ClientFile::at(dir.path().join("other")));
         first.add("192.0.2.7:0/1");
         first.add("192.0.2.7:0/2");
-        assert_eq!(first.whose("192.0.2.7:0/1"), Whose::Ours);
+        assert_eq!(first.origin_of("192.0.2.7:0/1"), ClientOrigin::Ours);
         first.give_up("192.0.2.7:0/1");
-        assert_eq!(first.whose("192.0.2.7:0/1"), Whose::Before);
-        let next = Known::at(path.clone());
-        assert_eq!(next.place(), first.place());
-        assert_eq!(next.whose("192.0.2.7:0/2"), Whose::Before);
-        assert_eq!(next.whose("192.0.2.7:0/"), Whose::Foreign);
-        assert_eq!(other.whose("192.0.2.7:0/2"), Whose::Foreign);
+        assert_eq!(first.origin_of("192.0.2.7:0/1"), ClientOrigin::Before);
+        let next = ClientFile::at(path.clone());
+        assert_eq!(next.nonce(), first.nonce());
+        assert_eq!(next.origin_of("192.0.2.7:0/2"), ClientOrigin::Before);
+        assert_eq!(next.origin_of("192.0.2.7:0/"), ClientOrigin::Foreign);
+        assert_eq!(other.origin_of("192.0.2.7:0/2"), ClientOrigin::Foreign);
         let image = Identity::new(1, 2).expect("not 0");
         let epoch = Epoch::new(7);
         first.note(image, epoch, false);
         assert!(next.is_released(image, epoch) && !next.is_released(image, Epoch::new(8)));
         next.note(image, epoch, true);
         assert!(!next.is_released(image, epoch), "taken again");
-        assert_ne!(other.place(), first.place());
+        assert_ne!(other.nonce(), first.nonce());
         (0..10_000).for_each(|client| {
             next.add(&format!("192.0.2.8:0/{client}"));
             next.close(&format!("192.0.2.8:0/{client}"));
             next.note(image, Epoch::new(client), true);
         });
         assert!(std::fs::metadata(&path).expect("is there").len() <= BYTES_MAX + 100);
-        let later = Known::at(path);
+        let later = ClientFile::at(path);
         assert_eq!(
-            (later.place(), later.whose("192.0.2.7:0/2")),
-            (first.place(), Whose::Before),
+            (later.nonce(), later.origin_of("192.0.2.7:0/2")),
+            (first.nonce(), ClientOrigin::Before),
             "not gone"
         );
         assert!(!later.is_released(image, epoch));

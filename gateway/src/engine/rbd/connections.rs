@@ -1,10 +1,10 @@
 //! Connections to one Ceph cluster, which its images share. Each connection takes more than a dozen
-//! threads, so there are few. But if somebody takes the lock of one image by force, Ceph shuts out
+//! threads, so there are few. But if somebody takes the lock of one image by force, Ceph blocklists
 //! the whole connection. So images are spread over several.
 //!
 //! Everything here that is not async blocks.
 
-use super::client_file::Known;
+use super::client_file::ClientFile;
 use crate::config::Ceph;
 use crate::engine::OpenError;
 use prometheus_client::metrics::gauge::Gauge;
@@ -29,10 +29,10 @@ const OPTIONS: &[(&str, &str)] = &[
 ];
 
 /// The connections to a cluster.
-pub(super) struct Clients {
+pub(super) struct Connections {
     settings: Settings,
-    slots: Vec<Arc<Slot>>,
-    known: Arc<Known>,
+    cells: Vec<Arc<ConnectionCell>>,
+    client_file: Arc<ClientFile>,
     /// Number of open images.
     open: watch::Sender<usize>,
     /// Number of connections.
@@ -40,7 +40,7 @@ pub(super) struct Clients {
 }
 
 #[derive(Default)]
-struct Slot {
+struct ConnectionCell {
     /// Images that use it, or are about to.
     users: AtomicUsize,
     connection: Mutex<Weak<Connection>>,
@@ -51,38 +51,38 @@ pub(super) struct Connection {
     client: Arc<Client>,
     /// As Ceph's lists of locks and watchers show it. Known once an image is open.
     address: OnceLock<String>,
-    known: Arc<Known>,
+    client_file: Arc<ClientFile>,
     count: Gauge,
 }
 
 /// An open image and its connection. They end in this order.
-pub(super) struct Opened {
+pub(super) struct OpenImage {
     pub(super) image: Image,
     pub(super) connection: Arc<Connection>,
-    /// Requests that librbd carries out, also those whose callers have gone.
+    /// Requests that librbd executes, also those whose callers have gone.
     pub(super) running: TaskTracker,
     /// Cancelled when Ceph is known to refuse the connection. librbd may never end the requests
     /// that run then.
-    pub(super) shut_out: CancellationToken,
+    pub(super) blocklisted: CancellationToken,
     share: Share,
-    counted: Counted,
+    counted: OpenCount,
 }
 
-impl Opened {
+impl OpenImage {
     fn new(
         image: Image,
         connection: Arc<Connection>,
         share: Share,
         open: &watch::Sender<usize>,
     ) -> Self {
-        let (running, shut_out) = (TaskTracker::new(), CancellationToken::new());
-        Self { image, connection, running, shut_out, share, counted: Counted::new(open) }
+        let (running, blocklisted) = (TaskTracker::new(), CancellationToken::new());
+        Self { image, connection, running, blocklisted, share, counted: OpenCount::new(open) }
     }
 
     /// Admits no more requests, and waits until the running ones have ended or Ceph refuses them.
     pub(super) async fn drain(&self) {
         self.running.close();
-        self.shut_out.run_until_cancelled(self.running.wait()).await;
+        self.blocklisted.run_until_cancelled(self.running.wait()).await;
     }
 
     /// Opens the image once more through the same connection, for reading. `NOENT` if its name has
@@ -102,28 +102,28 @@ impl Opened {
 }
 
 /// Counts open images, also those that are being closed.
-struct Counted(watch::Sender<usize>);
+struct OpenCount(watch::Sender<usize>);
 
-impl Counted {
+impl OpenCount {
     fn new(open: &watch::Sender<usize>) -> Self {
         open.send_modify(|open| *open += 1);
         Self(open.clone())
     }
 }
 
-impl Drop for Counted {
+impl Drop for OpenCount {
     fn drop(&mut self) {
         self.0.send_modify(|open| *open -= 1);
     }
 }
 
 /// A share in a slot's connection.
-struct Share(Arc<Slot>);
+struct Share(Arc<ConnectionCell>);
 
 impl Share {
-    fn new(slot: &Arc<Slot>) -> Self {
-        slot.users.fetch_add(1, Ordering::Relaxed);
-        Self(Arc::clone(slot))
+    fn new(cell: &Arc<ConnectionCell>) -> Self {
+        cell.users.fetch_add(1, Ordering::Relaxed);
+        Self(Arc::clone(cell))
     }
 }
 
@@ -133,7 +133,7 @@ impl Drop for Share {
     }
 }
 
-impl Slot {
+impl ConnectionCell {
     fn connection(&self) -> MutexGuard<'_, Weak<Connection>> {
         self.connection.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -154,15 +154,15 @@ impl Drop for Connection {
     fn drop(&mut self) {
         self.count.dec();
         if let Some(address) = self.address.get() {
-            self.known.close(address);
+            self.client_file.close(address);
         }
     }
 }
 
-impl Clients {
+impl Connections {
     pub(super) fn new(
         config: &Ceph,
-        known: Arc<Known>,
+        client_file: Arc<ClientFile>,
         open: watch::Sender<usize>,
         connections: Gauge,
     ) -> Self {
@@ -183,8 +183,8 @@ impl Clients {
         let settings = Settings { config_file, user: config.user.clone(), options };
         Self {
             settings,
-            slots: (0..config.connections).map(|_| Arc::default()).collect(),
-            known,
+            cells: (0..config.connections).map(|_| Arc::default()).collect(),
+            client_file,
             open,
             connections,
         }
@@ -192,15 +192,15 @@ impl Clients {
 
     /// Opens an image through the connection that has the fewest. With `read_only`, no right to
     /// write is needed, but a new size is not noticed.
-    pub(super) fn open(&self, at: &ImageName, read_only: bool) -> Result<Opened, RbdError> {
+    pub(super) fn open(&self, at: &ImageName, read_only: bool) -> Result<OpenImage, RbdError> {
         match self.try_open(at, read_only) {
-            // Shut out since the last image was opened.
+            // Blocklisted since the last image was opened.
             Err(RbdError::Call { errno: Errno::SHUTDOWN, .. }) => self.try_open(at, read_only),
             opened => opened,
         }
     }
 
-    fn try_open(&self, at: &ImageName, read_only: bool) -> Result<Opened, RbdError> {
+    fn try_open(&self, at: &ImageName, read_only: bool) -> Result<OpenImage, RbdError> {
         let share = self.choose();
         let connection = self.connect(&share.0)?;
         let opened = Image::open(Arc::clone(&connection.client), at, read_only).and_then(|image| {
@@ -210,7 +210,7 @@ impl Clients {
             Ok(image)
         });
         match opened {
-            Ok(image) => Ok(Opened::new(image, connection, share, &self.open)),
+            Ok(image) => Ok(OpenImage::new(image, connection, share, &self.open)),
             Err(error) => {
                 if error.errno() == Some(Errno::SHUTDOWN) {
                     self.retire(&connection);
@@ -222,12 +222,12 @@ impl Clients {
 
     fn choose(&self) -> Share {
         // Two callers may choose the same one, which does no harm.
-        let slot = self.slots.iter().min_by_key(|slot| slot.users.fetch_add(0, Ordering::Relaxed));
-        Share::new(slot.expect("the config has been checked: there is one"))
+        let cell = self.cells.iter().min_by_key(|cell| cell.users.fetch_add(0, Ordering::Relaxed));
+        Share::new(cell.expect("the config has been checked: there is one"))
     }
 
-    fn connect(&self, slot: &Slot) -> Result<Arc<Connection>, RbdError> {
-        let mut now = slot.connection();
+    fn connect(&self, cell: &ConnectionCell) -> Result<Arc<Connection>, RbdError> {
+        let mut now = cell.connection();
         if let Some(connection) = now.upgrade() {
             return Ok(connection);
         }
@@ -236,7 +236,7 @@ impl Clients {
         let connection = Arc::new(Connection {
             client,
             address: OnceLock::new(),
-            known: Arc::clone(&self.known),
+            client_file: Arc::clone(&self.client_file),
             count: self.connections.clone(),
         });
         self.connections.inc();
@@ -252,22 +252,22 @@ impl Clients {
         let address = ours.map(|watcher| watcher.address);
         let address =
             address.ok_or(RbdError::Call { call: "rbd_watchers_list", errno: Errno::NOTCONN })?;
-        self.known.add(&address);
+        self.client_file.add(&address);
         // Another image may have been faster.
         let _ = connection.address.set(address);
         Ok(())
     }
 
     /// Blocks while a slot connects. No image is opened any more through a connection that Ceph has
-    /// shut out.
+    /// blocklisted.
     pub(super) fn retire(&self, connection: &Arc<Connection>) {
-        for slot in &self.slots {
-            let mut now = slot.connection();
+        for cell in &self.cells {
+            let mut now = cell.connection();
             if now.as_ptr() == Arc::as_ptr(connection) {
                 *now = Weak::new();
             }
         }
-        self.known.give_up(connection.address());
+        self.client_file.give_up(connection.address());
     }
 }
 

@@ -4,7 +4,7 @@
 use super::CLOSE_LIMIT;
 use super::blocking_calls::apart;
 use super::connections::refused;
-use super::image_table::Entry;
+use super::image_table::ImageEntry;
 use super::volume::{Stage, Volume};
 use crate::engine::{Engine, EngineAnswer, EngineStatus, EngineTraits, HandoverState, OpenError};
 use bytes::Bytes;
@@ -25,7 +25,7 @@ pub(super) struct RbdEngine {
     pub(super) volume: Arc<Volume>,
     pub(super) limits: watch::Sender<VolumeLimits>,
     /// Removed when the image is closed.
-    pub(super) entry: Mutex<Option<Entry>>,
+    pub(super) entry: Mutex<Option<ImageEntry>>,
 }
 
 impl RbdEngine {

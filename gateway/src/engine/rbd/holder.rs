@@ -8,8 +8,8 @@
 //!
 //! Everything here blocks.
 
-use super::client_file::{Known, Whose};
-use super::connections::{Opened, refused};
+use super::client_file::{ClientFile, ClientOrigin};
+use super::connections::{OpenImage, refused};
 use super::record::{self, Record, State};
 use crate::engine::{OpenError, OpenOptions};
 use prometheus_client::metrics::counter::Counter;
@@ -20,17 +20,17 @@ use tracing::{info, warn};
 
 /// Who takes images.
 pub(super) struct Holder {
-    pub(super) known: std::sync::Arc<Known>,
+    pub(super) client_file: std::sync::Arc<ClientFile>,
     /// The gateway's id.
     pub(super) gateway: String,
     /// Counts the sources of migrations that did not release an image.
-    pub(super) shut_out: Counter,
+    pub(super) blocklisted: Counter,
 }
 
 /// What is known of an image before it is taken.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Found {
-    owner: Option<(Owner, Whose)>,
+struct LockState {
+    owner: Option<(Owner, ClientOrigin)>,
     /// The owner still has the image open, or has died within the last half minute.
     is_watched: bool,
     last: Option<Record>,
@@ -53,18 +53,20 @@ struct Plan {
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct InUse(Owner);
 
-impl Found {
-    fn plan(self, place: &str, force: bool) -> Result<Plan, InUse> {
-        let ours = self.last.as_ref().filter(|last| last.place == place);
+impl LockState {
+    fn plan(self, nonce: &str, force: bool) -> Result<Plan, InUse> {
+        let ours = self.last.as_ref().filter(|last| last.nonce == nonce);
         let (from, goes_on) = match self.owner {
             // If an earlier process of this gateway did not close the image, it must still have the
             // lock. Otherwise somebody took it.
             None => (None, ours.is_some() && self.is_closed),
-            Some((owner, Whose::Before | Whose::Ours)) => (Some(owner), ours.is_some()),
-            Some((owner, Whose::Foreign)) if force => (Some(owner), false),
-            Some((owner, Whose::Foreign)) if self.is_watched => return Err(InUse(owner)),
+            Some((owner, ClientOrigin::Before | ClientOrigin::Ours)) => {
+                (Some(owner), ours.is_some())
+            }
+            Some((owner, ClientOrigin::Foreign)) if force => (Some(owner), false),
+            Some((owner, ClientOrigin::Foreign)) if self.is_watched => return Err(InUse(owner)),
             // It is dead, and the library takes its lock.
-            Some((_, Whose::Foreign)) => (None, false),
+            Some((_, ClientOrigin::Foreign)) => (None, false),
         };
         let last = self.last.as_ref().map_or(Epoch::new(0), |last| last.epoch);
         let epoch = Epoch::new(last.get() + 1);
@@ -81,7 +83,7 @@ impl Holder {
     /// `Held` if another client has it, or had it since the session that nebd resumes.
     pub(super) fn take(
         &self,
-        opened: &Opened,
+        opened: &OpenImage,
         volume: &VolumeName,
         image: Identity,
         options: &OpenOptions,
@@ -97,12 +99,14 @@ impl Holder {
                 let is_watched = owner
                     .as_ref()
                     .is_some_and(|owner| watchers.iter().any(|one| one.address == owner.0));
-                let is_closed =
-                    last.as_ref().is_some_and(|last| self.known.is_released(image, last.epoch));
-                let owner = owner.map(|owner| (owner.clone(), self.known.whose(&owner.0)));
-                let found = Found { owner, is_watched, last: last.clone(), is_closed };
-                found
-                    .plan(self.known.place(), options.force)
+                let is_closed = last
+                    .as_ref()
+                    .is_some_and(|last| self.client_file.is_released(image, last.epoch));
+                let owner =
+                    owner.map(|owner| (owner.clone(), self.client_file.origin_of(&owner.0)));
+                let lock_state = LockState { owner, is_watched, last: last.clone(), is_closed };
+                lock_state
+                    .plan(self.client_file.nonce(), options.force)
                     .map_err(|InUse(owner)| in_use(volume, &owner))?
             }
         };
@@ -125,7 +129,7 @@ impl Holder {
                 if plan.since < plan.epoch {
                     // Should this process die before it has the lock, the next one finds none, and
                     // nobody else has had it.
-                    self.known.note(image, plan.last, false);
+                    self.client_file.note(image, plan.last, false);
                 }
                 break_lock(opened, owner).map_err(failed)?;
             }
@@ -143,14 +147,14 @@ impl Holder {
     /// Stores a new session with an image that has been taken.
     pub(super) fn begin(
         &self,
-        opened: &Opened,
+        opened: &OpenImage,
         image: Identity,
         epoch: Epoch,
         since: Epoch,
         state: State,
     ) -> Result<Record, RbdError> {
         let record = self.record(epoch, since, state, opened.connection.address());
-        self.known.note(image, record.epoch, true);
+        self.client_file.note(image, record.epoch, true);
         super::takeover_notes::offer(opened, epoch)?;
         self.store(opened, &record)?;
         Ok(record)
@@ -159,7 +163,7 @@ impl Holder {
     /// The image's last session.
     pub(super) fn last(
         &self,
-        opened: &Opened,
+        opened: &OpenImage,
         volume: &VolumeName,
     ) -> Result<Option<Record>, OpenError> {
         let text =
@@ -176,15 +180,17 @@ impl Holder {
         force: bool,
     ) -> Result<Plan, OpenError> {
         let open = last.as_ref().filter(|last| last.state != State::Closed);
-        let owner = open.map(|last| (Owner(last.client.clone()), self.whose(last)));
-        let found = Found { owner, is_watched: true, last, is_closed: true };
-        found.plan(self.known.place(), force).map_err(|InUse(owner)| in_use(volume, &owner))
+        let owner = open.map(|last| (Owner(last.client.clone()), self.origin_of(last)));
+        let lock_state = LockState { owner, is_watched: true, last, is_closed: true };
+        lock_state
+            .plan(self.client_file.nonce(), force)
+            .map_err(|InUse(owner)| in_use(volume, &owner))
     }
 
-    /// Shuts out the client of the `last` session of an image without a lock.
-    fn fence(&self, opened: &Opened, last: &Record, plan: &Plan) -> Result<(), RbdError> {
+    /// Blocklists the client of the `last` session of an image without a lock.
+    fn fence(&self, opened: &OpenImage, last: &Record, plan: &Plan) -> Result<(), RbdError> {
         let fence = || opened.connection.client().fence(&last.client);
-        if self.whose(last) == Whose::Before {
+        if self.origin_of(last) == ClientOrigin::Before {
             // The client is dead. Storing a record first would wait five seconds for it, because
             // librbd notifies all watchers.
             return fence();
@@ -197,30 +203,30 @@ impl Holder {
     }
 
     fn record(&self, epoch: Epoch, since: Epoch, state: State, client: &str) -> Record {
-        let (place, gateway) = (self.known.place().to_owned(), self.gateway.clone());
-        Record { epoch, since, state, client: client.to_owned(), place, gateway }
+        let (nonce, gateway) = (self.client_file.nonce().to_owned(), self.gateway.clone());
+        Record { epoch, since, state, client: client.to_owned(), nonce, gateway }
     }
 
-    fn whose(&self, last: &Record) -> Whose {
-        let is_ours =
-            last.place == self.known.place() && self.known.whose(&last.client) != Whose::Foreign;
-        if is_ours { Whose::Before } else { Whose::Foreign }
+    fn origin_of(&self, last: &Record) -> ClientOrigin {
+        let is_ours = last.nonce == self.client_file.nonce()
+            && self.client_file.origin_of(&last.client) != ClientOrigin::Foreign;
+        if is_ours { ClientOrigin::Before } else { ClientOrigin::Foreign }
     }
 
-    fn store(&self, opened: &Opened, record: &Record) -> Result<(), RbdError> {
+    fn store(&self, opened: &OpenImage, record: &Record) -> Result<(), RbdError> {
         opened.image.set_metadata(record::KEY, &record.to_string())
     }
 
     /// Gives an image back. Every request has ended.
     pub(super) fn give_back(
         &self,
-        opened: &Opened,
+        opened: &OpenImage,
         volume: &VolumeName,
         image: Identity,
         record: &Record,
     ) {
         // First, because a crash after it leaves the lock to a client that the next process knows.
-        self.known.note(image, record.epoch, false);
+        self.client_file.note(image, record.epoch, false);
         let given_back = match record.state {
             State::Locked => opened.image.unlock(),
             State::Open | State::Closed => {
@@ -230,15 +236,15 @@ impl Holder {
         if let Err(error) = given_back {
             warn!(%volume, %error, "image can not be given back");
             // The lock may have been taken away before.
-            self.known.note(image, record.epoch, true);
+            self.client_file.note(image, record.epoch, true);
         }
     }
 
     /// Goes on with a session through another client, to which the one before has given the image
-    /// back, or which was shut out. Returns false if somebody else has had the image meanwhile.
+    /// back, or which was blocklisted. Returns false if somebody else has had the image meanwhile.
     pub(super) fn go_on(
         &self,
-        opened: &Opened,
+        opened: &OpenImage,
         image: Identity,
         record: &Record,
     ) -> Result<bool, RbdError> {
@@ -252,37 +258,37 @@ impl Holder {
             return self.store(opened, &Record { client, ..record.clone() }).map(|()| true);
         }
         match opened.image.owner()? {
-            None if self.known.is_released(image, record.epoch) => {}
+            None if self.client_file.is_released(image, record.epoch) => {}
             None => return Ok(false),
-            Some(owner) => match self.known.whose(&owner.0) {
-                Whose::Foreign => return Ok(false),
+            Some(owner) => match self.client_file.origin_of(&owner.0) {
+                ClientOrigin::Foreign => return Ok(false),
                 // Another attempt of this process is not over yet.
-                Whose::Ours if owner.0 != opened.connection.address() => {
+                ClientOrigin::Ours if owner.0 != opened.connection.address() => {
                     return Err(RbdError::Call { call: "rbd_lock_acquire", errno: Errno::AGAIN });
                 }
-                Whose::Ours => {}
-                Whose::Before => {
-                    self.known.note(image, record.epoch, false);
+                ClientOrigin::Ours => {}
+                ClientOrigin::Before => {
+                    self.client_file.note(image, record.epoch, false);
                     break_lock(opened, &owner)?;
                 }
             },
         }
         opened.image.lock()?;
-        self.known.note(image, record.epoch, true);
+        self.client_file.note(image, record.epoch, true);
         // Somebody may have had the lock for a moment. After an error the image is closed, which
         // gives the lock back.
-        is_last(opened, record).inspect_err(|_| self.known.note(image, record.epoch, false))
+        is_last(opened, record).inspect_err(|_| self.client_file.note(image, record.epoch, false))
     }
 }
 
 /// Whether no other session has begun after this one.
-fn is_last(opened: &Opened, session: &Record) -> Result<bool, RbdError> {
+fn is_last(opened: &OpenImage, session: &Record) -> Result<bool, RbdError> {
     let last = opened.image.metadata(record::KEY)?.and_then(|text| text.parse::<Record>().ok());
-    Ok(last.is_some_and(|last| last.epoch == session.epoch && last.place == session.place))
+    Ok(last.is_some_and(|last| last.epoch == session.epoch && last.nonce == session.nonce))
 }
 
 /// Takes the lock away from a client, unless it has lost the lock already.
-pub(super) fn break_lock(opened: &Opened, owner: &Owner) -> Result<(), RbdError> {
+pub(super) fn break_lock(opened: &OpenImage, owner: &Owner) -> Result<(), RbdError> {
     match opened.image.break_lock(owner) {
         Err(RbdError::Call { errno: Errno::NOENT, .. }) => Ok(()),
         broken => broken,
@@ -304,48 +310,53 @@ mod tests {
 
     const OURS: &str = "a";
 
-    fn record(place: &str) -> Option<Record> {
+    fn record(nonce: &str) -> Option<Record> {
         let (client, gateway, state) = ("client".to_owned(), "id".to_owned(), State::Locked);
         Some(Record {
             epoch: Epoch::new(7),
             since: Epoch::new(5),
             state,
             client,
-            place: place.into(),
+            nonce: nonce.into(),
             gateway,
         })
     }
 
-    fn plan(found: Found, force: bool) -> Option<(bool, u64, u64)> {
-        let plan = found.plan(OURS, force).ok()?;
+    fn plan(lock_state: LockState, force: bool) -> Option<(bool, u64, u64)> {
+        let plan = lock_state.plan(OURS, force).ok()?;
         Some((plan.from.is_some(), plan.epoch.get(), plan.since.get()))
     }
 
-    fn locked(whose: Whose, is_watched: bool, last: Option<Record>) -> Found {
-        Found { owner: Some((Owner("client".into()), whose)), is_watched, last, is_closed: false }
+    fn locked(origin_of: ClientOrigin, is_watched: bool, last: Option<Record>) -> LockState {
+        LockState {
+            owner: Some((Owner("client".into()), origin_of)),
+            is_watched,
+            last,
+            is_closed: false,
+        }
     }
 
     #[test]
     fn a_session_goes_on_unless_somebody_else_may_have_written() {
-        let free = |last, is_closed| Found { owner: None, is_watched: false, last, is_closed };
+        let free = |last, is_closed| LockState { owner: None, is_watched: false, last, is_closed };
         assert_eq!(plan(free(None, false), false), Some((false, 1, 1)), "a new image");
         assert_eq!(plan(free(record(OURS), true), false), Some((false, 8, 5)), "closed by us");
         assert_eq!(plan(free(record(OURS), false), false), Some((false, 8, 8)), "taken from us");
         assert_eq!(plan(free(record("b"), true), false), Some((false, 8, 8)), "closed elsewhere");
         assert_eq!(
-            plan(locked(Whose::Before, true, record(OURS)), false),
+            plan(locked(ClientOrigin::Before, true, record(OURS)), false),
             Some((true, 8, 5)),
             "killed"
         );
-        let taking = locked(Whose::Before, true, record("b"));
+        let taking = locked(ClientOrigin::Before, true, record("b"));
         assert_eq!(plan(taking, false), Some((true, 8, 8)), "killed while taking it");
     }
 
     #[test]
     fn a_living_client_keeps_the_image_unless_it_is_forced() {
-        let found = |is_watched| locked(Whose::Foreign, is_watched, record(OURS));
-        assert_eq!(plan(found(true), false), None);
-        assert_eq!(plan(found(true), true), Some((true, 8, 8)));
-        assert_eq!(plan(found(false), false), Some((false, 8, 8)), "a dead one");
+        let lock_state = |is_watched| locked(ClientOrigin::Foreign, is_watched, record(OURS));
+        assert_eq!(plan(lock_state(true), false), None);
+        assert_eq!(plan(lock_state(true), true), Some((true, 8, 8)));
+        assert_eq!(plan(lock_state(false), false), Some((false, 8, 8)), "a dead one");
     }
 }

@@ -2,7 +2,7 @@
 //! several names, and two sessions must not write it. So each open image has an entry by its
 //! identity, which is removed when it is dropped.
 
-use super::silent;
+use super::no_answer;
 use crate::engine::OpenError;
 use prometheus_client::metrics::gauge::Gauge;
 use spline_link::Identity;
@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// The images that this process has open, so that none is opened under two names.
 #[derive(Default)]
-pub(super) struct Images {
+pub(super) struct ImageTable {
     open: Mutex<HashMap<Identity, VolumeName>>,
     /// Volumes that are being opened. If Ceph does not answer, that goes on after nebd was told so.
     opening: Mutex<HashSet<VolumeName>>,
@@ -20,23 +20,23 @@ pub(super) struct Images {
 }
 
 /// An entry among the volumes that are being opened.
-pub(super) struct Opening(Arc<Images>, VolumeName);
+pub(super) struct OpeningEntry(Arc<ImageTable>, VolumeName);
 
-impl Drop for Opening {
+impl Drop for OpeningEntry {
     fn drop(&mut self) {
         self.0.opening.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.1);
     }
 }
 
 /// An entry among the open images.
-pub(super) struct Entry {
-    images: Arc<Images>,
+pub(super) struct ImageEntry {
+    images: Arc<ImageTable>,
     pub(super) identity: Identity,
     /// False for an image that waits: it is opened a second time for the takeover.
     is_listed: bool,
 }
 
-impl Drop for Entry {
+impl Drop for ImageEntry {
     fn drop(&mut self) {
         if self.is_listed {
             self.images.open.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.identity);
@@ -45,12 +45,12 @@ impl Drop for Entry {
     }
 }
 
-impl Images {
-    pub(super) fn begin(self: &Arc<Self>, name: &VolumeName) -> Result<Opening, OpenError> {
+impl ImageTable {
+    pub(super) fn begin(self: &Arc<Self>, name: &VolumeName) -> Result<OpeningEntry, OpenError> {
         let mut opening = self.opening.lock().unwrap_or_else(PoisonError::into_inner);
         match opening.insert(name.clone()) {
-            true => Ok(Opening(Arc::clone(self), name.clone())),
-            false => Err(silent(name)),
+            true => Ok(OpeningEntry(Arc::clone(self), name.clone())),
+            false => Err(no_answer(name)),
         }
     }
 
@@ -58,7 +58,7 @@ impl Images {
         self: &Arc<Self>,
         identity: Identity,
         name: &VolumeName,
-    ) -> Result<Entry, OpenError> {
+    ) -> Result<ImageEntry, OpenError> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         match open.get(&identity) {
             Some(other) if other == name => {
@@ -78,8 +78,8 @@ impl Images {
         Ok(self.entry(identity, true))
     }
 
-    pub(super) fn entry(self: &Arc<Self>, identity: Identity, is_listed: bool) -> Entry {
+    pub(super) fn entry(self: &Arc<Self>, identity: Identity, is_listed: bool) -> ImageEntry {
         self.count.inc();
-        Entry { images: Arc::clone(self), identity, is_listed }
+        ImageEntry { images: Arc::clone(self), identity, is_listed }
     }
 }

@@ -17,14 +17,14 @@ pub(super) fn parse(text: &str) -> Result<(String, ImageName), String> {
              rbd:pool/namespace/image or rbd:pool/image@snapshot"
         )
     };
-    let (cluster, place) = match text.split_once(':') {
+    let (cluster, rest) = match text.split_once(':') {
         // A colon after the pool belongs to the image.
-        Some((cluster, place)) if !cluster.contains(['/', '@']) => (cluster, place),
+        Some((cluster, rest)) if !cluster.contains(['/', '@']) => (cluster, rest),
         _ => ("", text),
     };
-    let (path, snapshot) = match place.split_once('@') {
+    let (path, snapshot) = match rest.split_once('@') {
         Some((path, snapshot)) => (path, Some(snapshot.to_owned())),
-        None => (place, None),
+        None => (rest, None),
     };
     let parts: Vec<&str> = path.split('/').collect();
     let (pool, namespace, image) = match parts.as_slice() {
@@ -59,8 +59,9 @@ mod tests {
         for (text, (cluster, pool, namespace, image, snapshot)) in cases {
             let (named, found) = parse(text).expect(text);
             let found = (found.pool, found.namespace, found.image, found.snapshot);
-            let wanted = (pool.into(), namespace.into(), image.into(), snapshot.map(str::to_owned));
-            assert_eq!((named.as_str(), found), (cluster, wanted), "{text}");
+            let expected =
+                (pool.into(), namespace.into(), image.into(), snapshot.map(str::to_owned));
+            assert_eq!((named.as_str(), found), (cluster, expected), "{text}");
         }
         for bad in ["", "backup:", "a/b/c/d", "vms/web1@a@b", "vms/web1@a/b"] {
             let error = parse(bad).expect_err(bad);

@@ -4,9 +4,9 @@
 //! Everything here blocks.
 
 use super::Cluster;
-use super::connections::{Opened, refused};
+use super::connections::{OpenImage, refused};
 use super::holder::Holder;
-use super::image_table::{Entry, Images};
+use super::image_table::{ImageEntry, ImageTable};
 use super::record::Record;
 use super::takeover::{Takeover, epoch_of};
 use super::volume::usable;
@@ -30,9 +30,9 @@ pub(super) enum Purpose {
 }
 
 /// An image that has been opened for a session.
-pub(super) struct Ready {
-    pub(super) opened: Opened,
-    pub(super) entry: Entry,
+pub(super) struct ReadyImage {
+    pub(super) opened: OpenImage,
+    pub(super) entry: ImageEntry,
     pub(super) record: Option<Record>,
     /// If it waits: the source's session, and the first one since which nobody else had the image.
     pub(super) waits_for: Option<(Epoch, Epoch)>,
@@ -49,10 +49,10 @@ pub(super) fn open(
     at: &ImageName,
     volume: &VolumeName,
     holder: &Holder,
-    images: &Arc<Images>,
+    images: &Arc<ImageTable>,
     options: &OpenOptions,
-) -> Result<Ready, OpenError> {
-    let reader = || look(cluster, at, volume, images, options.known, Purpose::Read);
+) -> Result<ReadyImage, OpenError> {
+    let reader = || inspect(cluster, at, volume, images, options.known, Purpose::Read);
     if at.snapshot.is_some() {
         return match options.read_only {
             true => reader(),
@@ -64,7 +64,7 @@ pub(super) fn open(
     if options.mode != OpenMode::Alone {
         let purpose = if options.mode == OpenMode::Wait { Purpose::Wait } else { Purpose::Write };
         return migrate(
-            look(cluster, at, volume, images, options.known, purpose)?,
+            inspect(cluster, at, volume, images, options.known, purpose)?,
             at,
             volume,
             holder,
@@ -72,7 +72,7 @@ pub(super) fn open(
         );
     }
     let taken =
-        look(cluster, at, volume, images, options.known, Purpose::Write).and_then(|ready| {
+        inspect(cluster, at, volume, images, options.known, Purpose::Write).and_then(|ready| {
             let record = holder.take(
                 &ready.opened,
                 volume,
@@ -80,7 +80,7 @@ pub(super) fn open(
                 options,
                 ready.without_lock,
             )?;
-            Ok(Ready { record: Some(record), ..ready })
+            Ok(ReadyImage { record: Some(record), ..ready })
         });
     match taken {
         Err(OpenError::Held(_) | OpenError::NotFound(_)) if options.read_only => reader(),
@@ -90,12 +90,12 @@ pub(super) fn open(
 
 /// Lets an open image wait, or takes it over. Blocks.
 fn migrate(
-    ready: Ready,
+    ready: ReadyImage,
     at: &ImageName,
     volume: &VolumeName,
     holder: &Holder,
     options: &OpenOptions,
-) -> Result<Ready, OpenError> {
+) -> Result<ReadyImage, OpenError> {
     if ready.without_lock {
         return Err(OpenError::NotFound(format!(
             "image has no exclusive lock, which a migration needs: volume={volume}; end its \
@@ -105,24 +105,24 @@ fn migrate(
     }
     let takeover = Takeover { holder, opened: &ready.opened, volume, seen: options.resumes };
     if options.mode == OpenMode::Take {
-        return Ok(Ready { record: Some(takeover.run(ready.entry.identity)?), ..ready });
+        return Ok(ReadyImage { record: Some(takeover.run(ready.entry.identity)?), ..ready });
     }
     let last = takeover.source()?;
-    takeover.check_release(last.as_ref())?;
+    takeover.ensure_source_can_yield(last.as_ref())?;
     let epoch = options.resumes.unwrap_or(epoch_of(last.as_ref()));
     let since = last.map_or(epoch, |last| last.since.min(epoch));
-    Ok(Ready { waits_for: Some((epoch, since)), ..ready })
+    Ok(ReadyImage { waits_for: Some((epoch, since)), ..ready })
 }
 
 /// Opens an image and finds out its properties. Blocks.
-pub(super) fn look(
+pub(super) fn inspect(
     cluster: &Cluster,
     at: &ImageName,
     volume: &VolumeName,
-    images: &Arc<Images>,
+    images: &Arc<ImageTable>,
     known: Option<Identity>,
     purpose: Purpose,
-) -> Result<Ready, OpenError> {
+) -> Result<ReadyImage, OpenError> {
     let read_only = purpose == Purpose::Read;
     let failed = |error: RbdError| refused(volume.as_str(), &error);
     let opened = cluster.clients.open(at, purpose != Purpose::Write).map_err(failed)?;
@@ -152,7 +152,7 @@ pub(super) fn look(
         Purpose::Wait => images.entry(identity, false),
         Purpose::Read | Purpose::Write => images.enter(identity, volume)?,
     };
-    Ok(Ready {
+    Ok(ReadyImage {
         opened,
         entry,
         record: None,
@@ -174,7 +174,7 @@ fn path(at: &ImageName) -> String {
 
 /// Identifies an image by the ids of cluster, pool and image, which are never used again. The
 /// highest bit tells it from other engines'.
-fn identity(opened: &Opened, at: &ImageName) -> Result<Identity, RbdError> {
+fn identity(opened: &OpenImage, at: &ImageName) -> Result<Identity, RbdError> {
     let (pool, id) = opened.image.id()?;
     let snapshot = at.snapshot.as_deref().unwrap_or_default();
     let (high, low) = (

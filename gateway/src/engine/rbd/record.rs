@@ -25,7 +25,7 @@ pub(super) struct Record {
     /// The Ceph client that wrote.
     pub(super) client: String,
     /// Tells gateways with the same id apart.
-    pub(super) place: String,
+    pub(super) nonce: String,
     /// The gateway's id, for people.
     pub(super) gateway: String,
 }
@@ -52,26 +52,26 @@ impl State {
     "metadata of the image is not understood: {KEY}={0:?}; if a newer build of Spline wrote it, \
      use that build; otherwise remove it with rbd image-meta remove"
 )]
-pub(super) struct Unknown(String);
+pub(super) struct UnknownRecord(String);
 
 impl fmt::Display for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { epoch, since, state, client, place, gateway } = self;
+        let Self { epoch, since, state, client, nonce, gateway } = self;
         let state =
             State::ALL.iter().find(|(known, _)| known == state).map_or("", |(_, name)| *name);
         write!(
             f,
-            "{VERSION} epoch={epoch} since={since} state={state} client={client} place={place} \
+            "{VERSION} epoch={epoch} since={since} state={state} client={client} place={nonce} \
              gateway={gateway}"
         )
     }
 }
 
 impl FromStr for Record {
-    type Err = Unknown;
+    type Err = UnknownRecord;
 
-    fn from_str(text: &str) -> Result<Self, Unknown> {
-        read(text).ok_or_else(|| Unknown(text.to_owned()))
+    fn from_str(text: &str) -> Result<Self, UnknownRecord> {
+        read(text).ok_or_else(|| UnknownRecord(text.to_owned()))
     }
 }
 
@@ -91,7 +91,7 @@ fn read(text: &str) -> Option<Record> {
             State::ALL.iter().find(|(_, known)| *known == name)?.0
         },
         client: next("client")?,
-        place: next("place")?,
+        nonce: next("place")?,
         gateway: next("gateway")?,
     })
 }
@@ -109,7 +109,7 @@ mod tests {
             since: Epoch::new(5),
             state: State::Locked,
             client: "192.0.2.7:0/1279049749".into(),
-            place: "ab12".into(),
+            nonce: "ab12".into(),
             gateway: "host a:/run/g.sock".into(),
         };
         assert_eq!(record.to_string(), text);

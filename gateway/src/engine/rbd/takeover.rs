@@ -2,7 +2,7 @@
 //!
 //! It leaves a request with the image, and tells all clients that the image has changed. A gateway
 //! then ends its requests and releases the lock. QEMU's own driver releases it when librbd asks. A
-//! source that does neither is shut out. That comes last, because it stalls every image of the
+//! source that does neither is blocklisted. That comes last, because it stalls every image of the
 //! source's connection.
 //!
 //! Only the [record](super::record) decides who may take over. It is written last, so an
@@ -10,8 +10,8 @@
 //!
 //! Everything here blocks.
 
-use super::client_file::Whose;
-use super::connections::{Opened, refused};
+use super::client_file::ClientOrigin;
+use super::connections::{OpenImage, refused};
 use super::holder::{Holder, break_lock};
 use super::record::{Record, State};
 use super::takeover_notes::{KEY, is_offered, request};
@@ -33,15 +33,15 @@ pub(super) fn epoch_of(last: Option<&Record>) -> Epoch {
     last.map_or(Epoch::new(0), |last| last.epoch)
 }
 
-/// Whether `last` is of neither the gateway that had the session `seen`, nor the one at `place`.
-fn is_of_third(last: &Record, seen: Epoch, place: &str) -> bool {
-    seen < last.since && last.place != place
+/// Whether `last` is of neither the gateway that had the session `seen`, nor the one with `nonce`.
+fn is_of_third(last: &Record, seen: Epoch, nonce: &str) -> bool {
+    seen < last.since && last.nonce != nonce
 }
 
 /// One attempt to take an image over.
 pub(super) struct Takeover<'a> {
     pub(super) holder: &'a Holder,
-    pub(super) opened: &'a Opened,
+    pub(super) opened: &'a OpenImage,
     pub(super) volume: &'a VolumeName,
     /// The session that had the image when the export began to wait.
     pub(super) seen: Option<Epoch>,
@@ -54,7 +54,9 @@ impl Takeover<'_> {
     /// `Held` if it is that of a third gateway (`no_late_duplicate`).
     pub(super) fn source(&self) -> Result<Option<Record>, OpenError> {
         match (self.holder.last(self.opened, self.volume)?, self.seen) {
-            (Some(last), Some(seen)) if is_of_third(&last, seen, self.holder.known.place()) => {
+            (Some(last), Some(seen))
+                if is_of_third(&last, seen, self.holder.client_file.nonce()) =>
+            {
                 Err(OpenError::Held(format!(
                     "the image has gone to another gateway while this export waited: volume={} \
                      gateway={} seen_epoch={seen} run_since={}; end this export",
@@ -65,9 +67,9 @@ impl Takeover<'_> {
         }
     }
 
-    /// Refuses to begin a migration from a gateway of an earlier release. It would be shut out, and
-    /// its other guests could hang.
-    pub(super) fn check_release(&self, last: Option<&Record>) -> Result<(), OpenError> {
+    /// Refuses to begin a migration from a gateway of an earlier release. It would be blocklisted,
+    /// and its other guests could hang.
+    pub(super) fn ensure_source_can_yield(&self, last: Option<&Record>) -> Result<(), OpenError> {
         let Some(last) = last.filter(|_| self.seen.is_none()) else { return Ok(()) };
         let failed = |error| self.failed(&error);
         if is_offered(self.opened, last.epoch).map_err(failed)?
@@ -95,11 +97,11 @@ impl Takeover<'_> {
         let owner = opened.image.owner().map_err(failed)?;
         let last = self.source()?;
         if let Some(owner) = owner {
-            match self.holder.known.whose(&owner.0) {
-                Whose::Foreign => self.free_from(&owner, last.as_ref())?,
-                Whose::Before => break_lock(opened, &owner).map_err(failed)?,
+            match self.holder.client_file.origin_of(&owner.0) {
+                ClientOrigin::Foreign => self.free_from(&owner, last.as_ref())?,
+                ClientOrigin::Before => break_lock(opened, &owner).map_err(failed)?,
                 // An earlier attempt is still being closed.
-                Whose::Ours => return Err(self.again()),
+                ClientOrigin::Ours => return Err(self.again()),
             }
         }
         opened.image.lock().map_err(failed)?;
@@ -135,7 +137,7 @@ impl Takeover<'_> {
             "the source does not release the image, and is shut out"
         );
         break_lock(opened, owner).map_err(failed)?;
-        self.holder.shut_out.inc();
+        self.holder.blocklisted.inc();
         Ok(())
     }
 
@@ -184,7 +186,7 @@ mod tests {
     fn only_a_third_gateway_prevents_a_takeover() {
         let last: Record =
             "1 epoch=7 since=5 state=locked client=c place=a gateway=g".parse().expect("a record");
-        let is_third = |seen, place| is_of_third(&last, Epoch::new(seen), place);
+        let is_third = |seen, nonce| is_of_third(&last, Epoch::new(seen), nonce);
         assert!(!is_third(7, "b"), "the same session");
         assert!(!is_third(5, "b"), "the source was restarted");
         assert!(is_third(4, "b"));

@@ -2,12 +2,12 @@
 //!
 //! Format of the request, the note `spline_takeover`, version 1:
 //! `1 epoch=7 client=192.0.2.8:0/1279049749`, the source's session and the destination's client. A
-//! source ignores what it does not understand, and is shut out then. The note `spline_hands_over`
-//! is the last session whose gateway understands it, version 1: `1 epoch=7`.
+//! source ignores what it does not understand, and is blocklisted then. The note
+//! `spline_hands_over` is the last session whose gateway understands it, version 1: `1 epoch=7`.
 //!
 //! Everything here blocks.
 
-use super::connections::Opened;
+use super::connections::OpenImage;
 use spline_rbd::RbdError;
 use spline_types::Epoch;
 
@@ -27,18 +27,18 @@ fn offered_epoch(note: &str) -> Option<Epoch> {
 
 /// Whether the gateway of a session hands the image over. The note is written before the record, so
 /// it may be ahead.
-pub(super) fn is_offered(opened: &Opened, epoch: Epoch) -> Result<bool, RbdError> {
+pub(super) fn is_offered(opened: &OpenImage, epoch: Epoch) -> Result<bool, RbdError> {
     Ok(opened.image.note(OFFER_KEY)?.and_then(|note| offered_epoch(&note)) >= Some(epoch))
 }
 
 /// Tells destinations that this session hands the image over.
-pub(super) fn offer(opened: &Opened, epoch: Epoch) -> Result<(), RbdError> {
+pub(super) fn offer(opened: &OpenImage, epoch: Epoch) -> Result<(), RbdError> {
     opened.image.set_note(OFFER_KEY, &format!("1 epoch={epoch}"))
 }
 
 /// Whether a destination asks the session `epoch` for the image. The request of one that has died
 /// or given up does not count.
-pub(super) fn is_asked(opened: &Opened, epoch: Epoch) -> Result<bool, RbdError> {
+pub(super) fn is_asked(opened: &OpenImage, epoch: Epoch) -> Result<bool, RbdError> {
     let Some(note) = opened.image.note(KEY)? else { return Ok(false) };
     Ok(opened.image.watchers()?.iter().any(|watcher| note == request(epoch, &watcher.address)))
 }

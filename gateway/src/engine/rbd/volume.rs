@@ -1,12 +1,12 @@
 //! An RBD image that is served as a volume: its stage, its requests, and what happens when Ceph
-//! shuts its connection out.
+//! blocklists its connection.
 //!
 //! Used by the engine. `one_writer`: nothing is sent before the image's lock is ours.
 //! `no_late_duplicate`: a request is sent again only after Ceph refuses what is left of it, or
 //! after it has ended.
 
 use super::blocking_calls::{DroppedApart, apart};
-use super::connections::{self, Clients, Connection, Opened};
+use super::connections::{self, Connection, Connections, OpenImage};
 use super::holder::Holder;
 use super::record::{Record, State};
 use super::takeover::Takeover;
@@ -39,7 +39,7 @@ const STATUS_MAX: usize = 4;
 const UNIT: u64 = 4096;
 
 /// An open image that may be dropped anywhere.
-pub(super) type Shared = Arc<DroppedApart<Opened>>;
+pub(super) type Shared = Arc<DroppedApart<OpenImage>>;
 
 /// How far the volume is.
 #[derive(Clone)]
@@ -59,7 +59,7 @@ pub(super) enum Stage {
 pub(super) struct Volume {
     pub(super) name: VolumeName,
     pub(super) at: ImageName,
-    pub(super) clients: Arc<Clients>,
+    pub(super) connections: Arc<Connections>,
     pub(super) holder: Arc<Holder>,
     pub(super) traits: EngineTraits,
     /// What this session has stored with the image. `None` if it only reads.
@@ -113,7 +113,7 @@ impl Volume {
         }
     }
 
-    /// Carries out a request. Its data stays in memory of this process until librbd is done with
+    /// Executes a request. Its data stays in memory of this process until librbd is done with
     /// it.
     pub(super) async fn execute(
         self: Arc<Self>,
@@ -121,15 +121,15 @@ impl Volume {
         payload: Bytes,
     ) -> Result<EngineAnswer, Fault> {
         let limit = match self.traits.on_unavailable {
-            OnUnavailable::Wait => return self.carry_out(request, payload).await,
+            OnUnavailable::Wait => return self.execute_with_retries(request, payload).await,
             OnUnavailable::FailAfter(limit) => limit,
         };
         // librbd can not take a request back. Later ones to the same range follow it.
-        let done = tokio::time::timeout(limit, self.carry_out(request, payload)).await;
+        let done = tokio::time::timeout(limit, self.execute_with_retries(request, payload)).await;
         done.unwrap_or(Err(Fault::Unavailable(Unavailable::Unreachable)))
     }
 
-    async fn carry_out(
+    async fn execute_with_retries(
         self: &Arc<Self>,
         request: BlockRequest,
         payload: Bytes,
@@ -142,13 +142,15 @@ impl Volume {
             if opened.running.is_closed() {
                 return Err(Fault::Fenced);
             }
-            let ended =
-                opened.shut_out.run_until_cancelled(self.once(running, &request, &payload)).await;
+            let ended = opened
+                .blocklisted
+                .run_until_cancelled(self.once(running, &request, &payload))
+                .await;
             match ended.unwrap_or(Err(Errno::SHUTDOWN)) {
                 Ok(answer) => return Ok(answer),
                 Err(errno) if self.left.load(Ordering::Acquire) => {
                     if errno == Errno::SHUTDOWN {
-                        opened.shut_out.cancel();
+                        opened.blocklisted.cancel();
                     }
                     return Err(Fault::Fenced);
                 }
@@ -170,7 +172,7 @@ impl Volume {
 
     /// Whether the image that this volume waits for is known to have gone to a third gateway.
     /// Blocks.
-    pub(super) fn waits_in_vain(&self, opened: &Opened) -> bool {
+    pub(super) fn waits_in_vain(&self, opened: &OpenImage) -> bool {
         let takeover = Takeover {
             holder: &self.holder,
             opened,
@@ -198,23 +200,23 @@ impl Volume {
     }
 
     /// Waits for room for the request's data.
-    async fn running(&self, opened: &Shared, request: &BlockRequest) -> Running {
+    async fn running(&self, opened: &Shared, request: &BlockRequest) -> RunningRequest {
         let bytes = if request.op.carries_data() { request.range.length() } else { 0 };
         let room = Arc::clone(&self.room).acquire_many_owned(bytes.div_ceil(UNIT) as u32);
         // Never closed.
         let room = room.await.ok();
-        Running { _token: opened.running.token(), _room: room, opened: Arc::clone(opened) }
+        RunningRequest { _token: opened.running.token(), _room: room, opened: Arc::clone(opened) }
     }
 
     async fn once(
         &self,
-        running: Running,
+        running: RunningRequest,
         request: &BlockRequest,
         payload: &Bytes,
     ) -> Result<EngineAnswer, Errno> {
         let (range, opened) = (request.range, Arc::clone(&running.opened));
         if request.op.modifies() && range.end() > self.length.load(Ordering::Acquire) {
-            // The image has shrunk, and librbd would carry out a part.
+            // The image has shrunk, and librbd would execute a part.
             return Err(Errno::INVAL);
         }
         match request.op {
@@ -246,12 +248,12 @@ impl Volume {
         Ok(EngineAnswer::Done)
     }
 
-    async fn request(running: Running, op: Op, range: ByteRange) -> Result<(), Errno> {
+    async fn request(running: RunningRequest, op: Op, range: ByteRange) -> Result<(), Errno> {
         let opened = Arc::clone(&running.opened);
         done(|tell| opened.image.request(op, range, running.ends(tell))).await.map(drop)
     }
 
-    async fn read(&self, running: Running, range: ByteRange) -> Result<EngineAnswer, Errno> {
+    async fn read(&self, running: RunningRequest, range: ByteRange) -> Result<EngineAnswer, Errno> {
         let mut buffer = self.buffers.take(range.length() as usize);
         let mut read = 0;
         // After an image has shrunk, the missing part reads as zeros.
@@ -275,7 +277,7 @@ impl Volume {
     /// turned off, and does not see what the source writes.
     async fn read_past_cache(
         &self,
-        running: Running,
+        running: RunningRequest,
         range: ByteRange,
     ) -> Result<EngineAnswer, Errno> {
         // Never closed.
@@ -283,7 +285,7 @@ impl Volume {
         let at = self.at.clone();
         let open = move || {
             let opened = Arc::new(DroppedApart::new(running.opened.again(&at)?));
-            Ok::<_, RbdError>((Running { opened, ..running }, permit))
+            Ok::<_, RbdError>((RunningRequest { opened, ..running }, permit))
         };
         let opened = apart(open, drop).await.map_err(|_| Errno::AGAIN)?;
         let (running, _permit) = opened.map_err(|error| error.errno().unwrap_or(Errno::IO))?;
@@ -292,7 +294,7 @@ impl Volume {
 
     async fn block_status(
         &self,
-        running: Running,
+        running: RunningRequest,
         range: ByteRange,
     ) -> Result<EngineAnswer, Errno> {
         // Never closed.
@@ -362,7 +364,7 @@ impl Volume {
     /// Ceph refuses this client. If that was because of another image, the lock is still there, and
     /// a new client takes it. Requests wait.
     fn take_back(self: &Arc<Self>, failed: &Shared) {
-        failed.shut_out.cancel();
+        failed.blocklisted.cancel();
         if self.left.load(Ordering::Acquire) {
             return;
         }
@@ -386,16 +388,17 @@ impl Volume {
     }
 
     /// Opens the image, unless it is open, and goes on with the session. Tries again until Ceph
-    /// answers, or until the session has ended. `refused` is the connection that Ceph has shut out.
+    /// answers, or until the session has ended. `refused` is the connection that Ceph has
+    /// blocklisted.
     async fn take(self: &Arc<Self>, mut opened: Option<Shared>, refused: Option<Arc<Connection>>) {
         loop {
             let (volume, open, refused) = (Arc::clone(self), opened.take(), refused.clone());
             let attempt = move || {
-                refused.iter().for_each(|connection| volume.clients.retire(connection));
+                refused.iter().for_each(|connection| volume.connections.retire(connection));
                 let opened = match open {
                     Some(opened) => opened,
                     None => Arc::new(DroppedApart::new(
-                        volume.clients.open(&volume.at, volume.record.is_none())?,
+                        volume.connections.open(&volume.at, volume.record.is_none())?,
                     )),
                 };
                 let goes_on = match &volume.record {
@@ -444,7 +447,7 @@ impl Volume {
     }
 
     /// Gives the image back. Blocks.
-    pub(super) fn give_back(&self, opened: &Opened) {
+    pub(super) fn give_back(&self, opened: &OpenImage) {
         if let Some(record) = &self.record {
             self.holder.give_back(opened, &self.name, self.traits.identity, record);
         }
@@ -516,14 +519,14 @@ pub(super) const fn usable(length: u64) -> u64 {
     length - length % spline_types::BlockSize::B512.bytes() as u64
 }
 
-/// A request that librbd carries out. Keeps its image open, also if its caller has gone.
-struct Running {
+/// A request that librbd executes. Keeps its image open, also if its caller has gone.
+struct RunningRequest {
     _token: TaskTrackerToken,
     _room: Option<OwnedSemaphorePermit>,
     opened: Shared,
 }
 
-impl Running {
+impl RunningRequest {
     /// The call that ends the request and tells its result.
     fn ends(
         self,
@@ -544,14 +547,14 @@ async fn done(start: impl FnOnce(oneshot::Sender<Result<u64, Errno>>)) -> Result
 }
 
 /// When an image has changed, looks at its size, and whether a destination asks for it.
-async fn look(changed: Doorbell, image: Weak<DroppedApart<Opened>>, volume: Weak<Volume>) {
+async fn look(changed: Doorbell, image: Weak<DroppedApart<OpenImage>>, volume: Weak<Volume>) {
     while poll_fn(|cx| changed.poll(cx)).await.is_ok() {
         let (Some(opened), Some(volume)) = (image.upgrade(), volume.upgrade()) else { return };
         let (open, changed) = (Arc::clone(&opened), Arc::clone(&volume));
         let look = move || {
             changed.measured(open.image.size()?);
-            // Unlike the size, this always asks Ceph, and so shows whether the connection is shut
-            // out.
+            // Unlike the size, this always asks Ceph, and so shows whether the connection is
+            // blocklisted.
             Ok::<_, RbdError>(
                 takeover_notes::is_asked(&open, changed.traits.epoch)? && changed.has_lock(),
             )

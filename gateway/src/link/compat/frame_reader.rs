@@ -6,7 +6,7 @@
 //! (`guest_cannot_crash_us`).
 
 use crate::engine::buffer::{Buffer, BufferPool};
-use crate::link::{Breach, data_of};
+use crate::link::{ContractViolation, data_of};
 use crate::session::admission::{Admission, Permit};
 use crate::session::throttle::Held;
 use bytes::Bytes;
@@ -36,7 +36,7 @@ pub(super) enum Arrival {
 }
 
 /// The reading side of a link.
-pub(super) struct Intake {
+pub(super) struct FrameReader {
     half: OwnedReadHalf,
     ahead: Box<[u8]>,
     /// The unconsumed part of `ahead`.
@@ -59,7 +59,7 @@ enum Stage {
     Ready(BlockRequest, Permit, Bytes),
 }
 
-impl Intake {
+impl FrameReader {
     pub(super) fn new(half: OwnedReadHalf, pool: BufferPool, held: Held<BlockRequest>) -> Self {
         let ahead = vec![0; READ_AHEAD].into_boxed_slice();
         Self { half, ahead, start: 0, end: 0, stage: Stage::Header, pool, held }
@@ -70,7 +70,7 @@ impl Intake {
         &mut self,
         cx: &mut Context<'_>,
         admission: &Admission,
-    ) -> Poll<Result<Arrival, Breach>> {
+    ) -> Poll<Result<Arrival, ContractViolation>> {
         loop {
             match std::mem::replace(&mut self.stage, Stage::Header) {
                 Stage::Header => match ready!(self.poll_header(cx))? {
@@ -83,7 +83,7 @@ impl Intake {
                             None => Stage::Held,
                         };
                     }
-                    Some(_) => return Poll::Ready(Err(Breach::Direction)),
+                    Some(_) => return Poll::Ready(Err(ContractViolation::Direction)),
                 },
                 Stage::Held => {
                     self.stage = Stage::Held;
@@ -133,7 +133,10 @@ impl Intake {
     }
 
     /// Returns one header, or `None` at the end of the stream.
-    fn poll_header(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Message>, Breach>> {
+    fn poll_header(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<Message>, ContractViolation>> {
         loop {
             if let Some(bytes) = self.ahead[self.start..self.end].first_chunk::<HEADER_BYTES>() {
                 let header = Header::decode(bytes)?;

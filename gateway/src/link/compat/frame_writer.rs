@@ -18,7 +18,7 @@ use tokio::net::unix::OwnedWriteHalf;
 const SLICES: usize = 128;
 
 /// The writing side of a link.
-pub(super) struct Outbox {
+pub(super) struct FrameWriter {
     half: OwnedWriteHalf,
     parts: VecDeque<Part>,
     /// Bytes of the first part that have been written.
@@ -44,7 +44,7 @@ impl Part {
     }
 }
 
-impl Outbox {
+impl FrameWriter {
     pub(super) fn new(half: OwnedWriteHalf) -> Self {
         Self { half, parts: VecDeque::new(), offset: 0, deaf: false }
     }

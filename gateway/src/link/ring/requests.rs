@@ -1,4 +1,4 @@
-//! The unanswered requests of a link with a ring, and how they are carried out.
+//! The unanswered requests of a link with a ring, and how they are executed.
 //!
 //! Used by the link's `ring`. `complete_once`: a ticket identifies one request until it is removed.
 
@@ -42,7 +42,7 @@ impl Connection {
 }
 
 /// A running request.
-pub(super) struct Ongoing {
+pub(super) struct RunningRequest {
     pub(super) request: BlockRequest,
     /// Returned when the request is dropped.
     #[allow(dead_code, reason = "held for its drop")]
@@ -50,7 +50,7 @@ pub(super) struct Ongoing {
     pub(super) since: Instant,
 }
 
-/// Why a request was not carried out.
+/// Why a request was not executed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum NotDone {
     Fault(Fault),
@@ -67,29 +67,29 @@ impl From<Fault> for NotDone {
 /// Requests by ticket.
 #[derive(Default)]
 pub(super) struct Requests {
-    places: Vec<Option<Ongoing>>,
+    entries: Vec<Option<RunningRequest>>,
     free: Vec<u32>,
     len: usize,
 }
 
 impl Requests {
-    pub(super) fn insert(&mut self, ongoing: Ongoing) -> u32 {
+    pub(super) fn insert(&mut self, ongoing: RunningRequest) -> u32 {
         self.len += 1;
         match self.free.pop() {
             Some(ticket) => {
-                self.places[ticket as usize] = Some(ongoing);
+                self.entries[ticket as usize] = Some(ongoing);
                 ticket
             }
             None => {
-                self.places.push(Some(ongoing));
-                // There are no more tickets than places in a ring.
-                (self.places.len() - 1) as u32
+                self.entries.push(Some(ongoing));
+                // There are no more tickets than entries in a ring.
+                (self.entries.len() - 1) as u32
             }
         }
     }
 
-    pub(super) fn remove(&mut self, ticket: u32) -> Option<Ongoing> {
-        let ongoing = self.places.get_mut(ticket as usize)?.take()?;
+    pub(super) fn remove(&mut self, ticket: u32) -> Option<RunningRequest> {
+        let ongoing = self.entries.get_mut(ticket as usize)?.take()?;
         self.free.push(ticket);
         self.len -= 1;
         Some(ongoing)
@@ -100,14 +100,14 @@ impl Requests {
     }
 
     /// Removes all requests.
-    pub(super) fn drain(&mut self) -> impl Iterator<Item = Ongoing> {
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = RunningRequest> {
         self.len = 0;
         self.free.clear();
-        std::mem::take(&mut self.places).into_iter().flatten()
+        std::mem::take(&mut self.entries).into_iter().flatten()
     }
 }
 
-/// Carries out a request with a copy of its data. Returns how many bytes of extents were written
+/// Executes a request with a copy of its data. Returns how many bytes of extents were written
 /// into its memory.
 ///
 /// Read data is not copied to nebd after it has closed `connection`. If this process was suspended

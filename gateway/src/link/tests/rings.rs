@@ -105,7 +105,7 @@ impl RingNebd {
     }
 
     /// The gateway has closed the link.
-    async fn is_cut(&mut self) {
+    async fn expect_cut(&mut self) {
         assert_eq!(tokio::time::timeout(PATIENCE, self.control.next()).await.expect("ends"), None);
     }
 }
@@ -160,7 +160,7 @@ async fn a_file_is_served_from_shared_memory() {
     );
     gateway.shutdown().await;
     assert_eq!(nebd.control.next().await, Some((Message::Leaving, Vec::new())));
-    nebd.is_cut().await;
+    nebd.expect_cut().await;
 }
 
 #[tokio::test]
@@ -246,7 +246,7 @@ async fn what_makes_no_sense_cuts_the_link_and_no_other() {
         let mut nebd = RingNebd::open(connect(&gateway).await, &volume).await;
         act(&mut nebd);
         nebd.ring.publish();
-        nebd.is_cut().await;
+        nebd.expect_cut().await;
         assert_eq!(other.ask(number as u64, BlockOp::Flush, 0, 0, &[]).await, DONE, "{what}");
     }
 }
@@ -262,7 +262,7 @@ async fn a_nebd_that_takes_no_answers_is_cut_and_nothing_of_it_stays() {
     let memory = SharedMemory::create("guest", 4096).expect("creates");
     passing::send(stream.as_fd(), &region_frame(0, 0, 4096), &[memory.fd()]).expect("sends");
     let mut control = Nebd { stream };
-    // These requests are refused, so that many end in one turn.
+    // These requests are refused, so that many end in one iteration.
     for id in 0..ENTRIES {
         ring.push(&request(id, BlockOp::Read, 1 << 40, 512), &[piece(0, 0, 512)]);
     }
@@ -469,7 +469,7 @@ async fn a_link_is_given_away_and_gone_on_with() {
         "complete_once"
     );
     nebd.control.send(Message::Detach, &[]).await;
-    nebd.is_cut().await;
+    nebd.expect_cut().await;
 }
 
 /// Operations of a file's old process can not be fenced, so they must end before the link is handed

@@ -15,14 +15,14 @@ use tokio::sync::watch;
 
 /// What is counted for one volume.
 #[derive(Debug, Default)]
-pub(super) struct Limited {
+pub(super) struct LimitCounters {
     /// Requests that were held back, and for how many nanoseconds together.
     held: AtomicU64,
     held_nanos: AtomicU64,
     limits: Mutex<Option<watch::Receiver<VolumeLimits>>>,
 }
 
-impl Limited {
+impl LimitCounters {
     pub(super) fn held(&self, time: Duration) {
         self.held.fetch_add(1, Ordering::Relaxed);
         self.held_nanos.fetch_add(time.as_nanos() as u64, Ordering::Relaxed);
@@ -42,33 +42,33 @@ impl Limited {
 }
 
 pub(super) fn register(volumes: &Volumes, registry: &mut Registry) {
-    let shown = |what| Shown { volumes: volumes.clone(), what };
+    let shown = |what| LimitMetric { volumes: volumes.clone(), what };
     registry.register(
         "volume_held_requests",
         "Requests that had to wait because of the volume's limits",
-        shown(What::Held),
+        shown(LimitMetricKind::Held),
     );
     registry.register_with_unit(
         "volume_held",
         "Time for which they had to wait, all together",
         Unit::Seconds,
-        shown(What::HeldTime),
+        shown(LimitMetricKind::HeldTime),
     );
     registry.register(
         "volume_iops_limit",
         "Requests per second that the volume may do",
-        shown(What::Iops),
+        shown(LimitMetricKind::Iops),
     );
     registry.register_with_unit(
         "volume_bandwidth_limit",
         "Data that the volume may read and write per second",
         Unit::Bytes,
-        shown(What::Bandwidth),
+        shown(LimitMetricKind::Bandwidth),
     );
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum What {
+enum LimitMetricKind {
     Held,
     HeldTime,
     Iops,
@@ -77,12 +77,12 @@ enum What {
 
 /// One metric of all volumes.
 #[derive(Debug)]
-struct Shown {
+struct LimitMetric {
     volumes: Volumes,
-    what: What,
+    what: LimitMetricKind,
 }
 
-impl EncodeMetric for Shown {
+impl EncodeMetric for LimitMetric {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         for (volume, counts) in self.volumes.shown() {
             let (counts, limits) = (&counts.limited, counts.limited.limits());
@@ -91,13 +91,15 @@ impl EncodeMetric for Shown {
             // Volumes that are counted together have no common limits.
             let has_limits = volume != OTHERS && limits.is_limited();
             let gauge = match self.what {
-                What::Held | What::HeldTime if held == 0 && !has_limits => continue,
-                What::Held => {
+                LimitMetricKind::Held | LimitMetricKind::HeldTime if held == 0 && !has_limits => {
+                    continue;
+                }
+                LimitMetricKind::Held => {
                     let mut encoder = encoder.encode_family(&labels)?;
                     encoder.encode_counter::<NoLabelSet, _, u64>(&held, None)?;
                     continue;
                 }
-                What::HeldTime => {
+                LimitMetricKind::HeldTime => {
                     let time = Duration::from_nanos(counts.held_nanos.load(Ordering::Relaxed))
                         .as_secs_f64();
                     encoder
@@ -105,8 +107,8 @@ impl EncodeMetric for Shown {
                         .encode_counter::<NoLabelSet, _, u64>(&time, None)?;
                     continue;
                 }
-                What::Iops => limits.iops.map(u64::from),
-                What::Bandwidth => limits.bandwidth.map(|bandwidth| bandwidth.0),
+                LimitMetricKind::Iops => limits.iops.map(u64::from),
+                LimitMetricKind::Bandwidth => limits.bandwidth.map(|bandwidth| bandwidth.0),
             };
             if let Some(limit) = gauge.filter(|_| has_limits) {
                 encoder.encode_family(&labels)?.encode_gauge(&limit)?;
@@ -117,8 +119,8 @@ impl EncodeMetric for Shown {
 
     fn metric_type(&self) -> MetricType {
         match self.what {
-            What::Held | What::HeldTime => MetricType::Counter,
-            What::Iops | What::Bandwidth => MetricType::Gauge,
+            LimitMetricKind::Held | LimitMetricKind::HeldTime => MetricType::Counter,
+            LimitMetricKind::Iops | LimitMetricKind::Bandwidth => MetricType::Gauge,
         }
     }
 }

@@ -4,7 +4,7 @@
 //! Used by [`volumes`](super). Requests in flight are not counted here: the sessions are asked when
 //! somebody looks.
 
-use super::{Counts, OTHERS, Volumes, lock};
+use super::{Counters, OTHERS, Volumes, lock};
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
@@ -60,7 +60,7 @@ pub(crate) struct Sample {
     pub(crate) inflight: Option<u64>,
 }
 
-impl Counts {
+impl Counters {
     fn sample(&self) -> Sample {
         let classes = self.latency.each_ref().map(|latency| latency.counts());
         Sample {

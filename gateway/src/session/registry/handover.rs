@@ -1,11 +1,11 @@
-//! Holds sessions still, by holding the locks of their slots. Links that want such a volume wait
-//! for its slot.
+//! Holds sessions still, by holding the locks of their cells. Links that want such a volume wait
+//! for its cell.
 //!
 //! Called by upgrades. The old process holds all sessions, so that none is opened, joined or closed
 //! while it hands them over. The new process holds those that it receives, so that none is served
 //! too early. A single session is held to replace it by another.
 
-use super::{Listed, Registry, Session};
+use super::{Registry, Session, VolumeListing};
 use crate::engine::{Engine, OpenError};
 use spline_types::VolumeName;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ pub(crate) struct Held {
 /// A session that is held still.
 pub(crate) struct HeldSession {
     pub(crate) session: Arc<Session>,
-    slot: Guard,
+    cell: Guard,
 }
 
 impl Registry {
@@ -37,25 +37,25 @@ impl Registry {
     /// # Errors
     /// The volume that took too long. Nothing is held then.
     pub(crate) async fn hold(self: &Arc<Self>, until: Instant) -> Result<Held, VolumeName> {
-        let slots: Vec<_> = {
-            let mut slots = self.slots();
-            slots.held = Some(slots.list());
-            slots.by_name.iter().map(|(name, slot)| (name.clone(), Arc::clone(slot))).collect()
+        let table: Vec<_> = {
+            let mut table = self.table();
+            table.held = Some(table.list());
+            table.by_name.iter().map(|(name, cell)| (name.clone(), Arc::clone(cell))).collect()
         };
         // Created before the locks are taken, so that they are released in any case.
         let mut held =
             Held { registry: Arc::clone(self), sessions: Vec::new(), _empty: Vec::new() };
-        for (name, slot) in slots {
-            let Ok(slot) = timeout_at(until.into(), slot.lock_owned()).await else {
+        for (name, cell) in table {
+            let Ok(cell) = timeout_at(until.into(), cell.lock_owned()).await else {
                 return Err(name);
             };
-            match slot.clone() {
-                Some(session) => held.sessions.push(HeldSession { session, slot }),
-                None => held._empty.push(slot),
+            match cell.clone() {
+                Some(session) => held.sessions.push(HeldSession { session, cell }),
+                None => held._empty.push(cell),
             }
         }
         let sessions = held.sessions.iter().map(|held| Arc::clone(&held.session)).collect();
-        self.slots().held = Some(Listed { sessions, busy: Vec::new() });
+        self.table().held = Some(VolumeListing { sessions, busy: Vec::new() });
         Ok(held)
     }
 
@@ -69,18 +69,18 @@ impl Registry {
         name: &VolumeName,
         engine: Arc<dyn Engine>,
     ) -> Result<Reserved, OpenError> {
-        let slot = self.slot(name).await?.lock_owned().await;
-        Ok(Reserved { session: self.opened(name, engine), slot })
+        let cell = self.cell(name).await?.lock_owned().await;
+        Ok(Reserved { session: self.opened(name, engine), cell })
     }
 }
 
 impl Registry {
     /// Holds one session still. Returns `None` if it is not served any more.
     pub(crate) async fn hold_one(&self, session: &Arc<Session>) -> Option<HeldSession> {
-        let slot = self.slots().by_name.get(&session.name).cloned()?;
-        let slot = slot.lock_owned().await;
-        let is_served = slot.as_ref().is_some_and(|served| Arc::ptr_eq(served, session));
-        is_served.then(|| HeldSession { session: Arc::clone(session), slot })
+        let cell = self.table().by_name.get(&session.name).cloned()?;
+        let cell = cell.lock_owned().await;
+        let is_served = cell.as_ref().is_some_and(|served| Arc::ptr_eq(served, session));
+        is_served.then(|| HeldSession { session: Arc::clone(session), cell })
     }
 }
 
@@ -90,7 +90,7 @@ impl HeldSession {
         registry.metrics.sessions.dec();
         self.session = registry.opened(&self.session.name, engine);
         self.session.engine.serve();
-        *self.slot = Some(Arc::clone(&self.session));
+        *self.cell = Some(Arc::clone(&self.session));
         Arc::clone(&self.session)
     }
 
@@ -109,13 +109,13 @@ impl HeldSession {
         session.in_doubt.store(false, Ordering::Release);
         session.engine.close().await;
         registry.ended(&session, lost);
-        *self.slot = None;
+        *self.cell = None;
     }
 }
 
 impl Drop for Held {
     fn drop(&mut self) {
-        self.registry.slots().held = None;
+        self.registry.table().held = None;
         self.registry.released.notify_waiters();
     }
 }
@@ -124,7 +124,7 @@ impl Drop for Held {
 /// session.
 pub(crate) struct Reserved {
     pub(crate) session: Arc<Session>,
-    slot: Guard,
+    cell: Guard,
 }
 
 impl Reserved {
@@ -132,8 +132,8 @@ impl Reserved {
     pub(crate) fn enter(mut self, registry: &Arc<Registry>) -> Arc<Session> {
         let session = Arc::clone(&self.session);
         session.engine.serve();
-        *self.slot = Some(Arc::clone(&session));
-        drop(self.slot);
+        *self.cell = Some(Arc::clone(&session));
+        drop(self.cell);
         registry.link_left(Arc::clone(&session), None);
         session
     }

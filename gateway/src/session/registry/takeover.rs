@@ -1,13 +1,13 @@
 //! Replaces a session that waits for its volume by one that has it, on the destination of a
 //! migration.
 //!
-//! Called by the registry and the service, with the volume's slot locked. A waiting session carries
-//! out no change. It withdraws the first one and ends its links ([`Session::execute`]), and a link
-//! that returns with it makes the takeover. So nebd learns the new epoch before it can write
+//! Called by the registry and the service, with the volume's cell locked. A waiting session
+//! executes no change. It withdraws the first one and ends its links ([`Session::execute`]), and a
+//! link that returns with it makes the takeover. So nebd learns the new epoch before it can write
 //! (`no_late_duplicate`), and treats a takeover that fails like any other open: it waits, or fails
 //! its requests.
 
-use super::{RETURN_LIMIT, Registry, Slot, prove};
+use super::{RETURN_LIMIT, Registry, SessionCell, prove};
 use crate::engine::{OpenError, OpenMode, OpenOptions};
 use crate::session::Session;
 use spline_types::{Epoch, VolumeName};
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tracing::info;
 
 /// The result of a takeover that an operator has asked for.
-pub(crate) struct Taken {
+pub(crate) struct TakeoverOutcome {
     /// This gateway did not have the volume before.
     pub(crate) is_new: bool,
     pub(crate) epoch: Epoch,
@@ -24,10 +24,10 @@ pub(crate) struct Taken {
 
 /// If a takeover is due, holds a link without a change back until another link of its export has
 /// had time to make it.
-pub(super) async fn let_writer_return(slot: &Slot) {
-    let due = slot.lock().await.clone().filter(|open| open.is_due());
+pub(super) async fn let_writer_return(cell: &SessionCell) {
+    let due = cell.lock().await.clone().filter(|open| open.is_due());
     if let Some(waiting) = due {
-        // The slot tells how it went.
+        // The cell tells how it went.
         let _ = tokio::time::timeout(RETURN_LIMIT, waiting.replaced.cancelled()).await;
     }
 }
@@ -43,12 +43,12 @@ impl Registry {
         self: &Arc<Self>,
         name: &VolumeName,
         force: bool,
-    ) -> Result<Taken, OpenError> {
+    ) -> Result<TakeoverOutcome, OpenError> {
         self.let_others_return().await;
-        let slot = self.slot(name).await?;
+        let cell = self.cell(name).await?;
         let taken = async {
-            prove(&slot, false).await?;
-            let mut session = slot.lock().await;
+            prove(&cell, false).await?;
+            let mut session = cell.lock().await;
             match session.clone() {
                 _ if self.is_leaving() => {
                     Err(OpenError::Unavailable("this gateway is stopping; try again".to_owned()))
@@ -57,12 +57,13 @@ impl Registry {
                     "the volume has gone to another gateway: volume={name}; end its export here"
                 ))),
                 Some(open) if !open.engine.waits() => {
-                    Ok(Taken { is_new: false, epoch: open.engine.traits().epoch })
+                    Ok(TakeoverOutcome { is_new: false, epoch: open.engine.traits().epoch })
                 }
-                Some(open) if open.is_due() || open.is_used() => {
-                    Ok(Taken { is_new: true, epoch: self.take(&mut session, open, force).await? })
-                }
-                _ if self.slots().wanted_back().contains_key(name) => Err(OpenError::Unavailable(
+                Some(open) if open.is_due() || open.is_used() => Ok(TakeoverOutcome {
+                    is_new: true,
+                    epoch: self.take(&mut session, open, force).await?,
+                }),
+                _ if self.table().wanted_back().contains_key(name) => Err(OpenError::Unavailable(
                     format!("an export is reopening the volume, try again: volume={name}"),
                 )),
                 _ => Err(OpenError::NotFound(format!(
@@ -72,18 +73,18 @@ impl Registry {
             }
         };
         let taken = taken.await;
-        self.forget(name, &slot);
+        self.forget(name, &cell);
         taken
     }
 
-    /// Prepares a slot for a link, if its session waits: makes a takeover that is due, or ends a
+    /// Prepares a cell for a link, if its session waits: makes a takeover that is due, or ends a
     /// session that the link must not join.
-    pub(super) async fn take_turns(
+    pub(super) async fn take_over_if_due(
         self: &Arc<Self>,
-        slot: &mut Option<Arc<Session>>,
+        cell: &mut Option<Arc<Session>>,
         options: &OpenOptions,
     ) -> Result<(), OpenError> {
-        if let Some(open) = slot.as_ref().filter(|open| {
+        if let Some(open) = cell.as_ref().filter(|open| {
             options.mode != OpenMode::Alone && open.engine.traits().read_only && open.is_used()
         }) {
             return Err(OpenError::Held(format!(
@@ -92,7 +93,7 @@ impl Registry {
                 open.name
             )));
         }
-        let Some(waiting) = slot.clone().filter(|open| open.engine.waits()) else { return Ok(()) };
+        let Some(waiting) = cell.clone().filter(|open| open.engine.waits()) else { return Ok(()) };
         match (options.mode, options.resumes) {
             (OpenMode::Alone, None) if waiting.is_used() => Err(OpenError::Held(format!(
                 "an export of this host waits for the volume as the destination of a migration: \
@@ -105,10 +106,10 @@ impl Registry {
                 Ok(())
             }
             (OpenMode::Take, Some(_)) if waiting.is_due() => {
-                self.take(slot, waiting, false).await.map(drop)
+                self.take(cell, waiting, false).await.map(drop)
             }
             (OpenMode::Wait, Some(_))
-                if waiting.is_due() && self.slots().wanted_back().contains_key(&waiting.name) =>
+                if waiting.is_due() && self.table().wanted_back().contains_key(&waiting.name) =>
             {
                 Err(OpenError::Unavailable(format!(
                     "the takeover has not succeeded yet, try again: volume={}",
@@ -121,10 +122,10 @@ impl Registry {
         }
     }
 
-    /// Fences the source, and replaces the waiting session in its slot. Returns the new epoch.
+    /// Fences the source, and replaces the waiting session in its cell. Returns the new epoch.
     async fn take(
         self: &Arc<Self>,
-        slot: &mut Option<Arc<Session>>,
+        cell: &mut Option<Arc<Session>>,
         waiting: Arc<Session>,
         force: bool,
     ) -> Result<Epoch, OpenError> {
@@ -139,7 +140,7 @@ impl Registry {
                 self.metrics.takeovers_failed.inc();
                 if matches!(error, OpenError::Unavailable(_)) {
                     // The takeover stays due for as long as nebd tries.
-                    self.slots().wanted_back().insert(name.clone(), Instant::now());
+                    self.table().wanted_back().insert(name.clone(), Instant::now());
                     waiting.restart_grace();
                     self.link_left(waiting, None);
                 }
@@ -151,7 +152,7 @@ impl Registry {
         info!(volume = %name, %epoch, ?took, "volume is taken over, the source is fenced");
         let session = self.opened(name, engine);
         session.engine.serve();
-        *slot = Some(Arc::clone(&session));
+        *cell = Some(Arc::clone(&session));
         self.link_left(session, None);
 
         waiting.leaving.cancel();

@@ -17,7 +17,7 @@ struct Memory {
 }
 
 fn copysets(segment: SegmentIndex) -> Arc<[CopysetId]> {
-    (0..64).map(|place| CopysetId::new(segment.get() * 64 + place + 1)).collect()
+    (0..64).map(|position| CopysetId::new(segment.get() * 64 + position + 1)).collect()
 }
 
 impl Chunks for Memory {

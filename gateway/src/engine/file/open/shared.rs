@@ -3,13 +3,13 @@
 //! Called on a thread of the runtime that may block. The file is locked before the record is
 //! claimed, because the holder gives a record back whenever it gets the file's lock.
 
-use super::{Files, Opened};
+use super::{Files, OpenFile};
 use crate::engine::file::FileEngine;
 use crate::engine::file::descriptor::direct;
 use crate::engine::file::shared::holder::Holding;
 use crate::engine::file::shared::rules::{Claim, FIRST, Obstacle};
 use crate::engine::file::shared::waiter::Waiting;
-use crate::engine::file::shared::{Place, Role};
+use crate::engine::file::shared::{Role, SharedFile};
 use crate::engine::{OpenError, OpenMode, OpenOptions};
 use rustix::fs::{Advice, fadvise};
 use spline_types::Epoch;
@@ -19,7 +19,7 @@ impl Files {
     /// Serves a shared file that has just been opened.
     pub(super) fn claim(
         &self,
-        place: Place,
+        shared_file: SharedFile,
         file: OwnedFd,
         options: &OpenOptions,
     ) -> Result<FileEngine, OpenError> {
@@ -31,27 +31,31 @@ impl Files {
             _ => Claim::Open,
         };
         // The holder must not lose a file that can not be served here.
-        let opened = self.look(&place.path, file, true, options.known)?;
+        let opened = self.inspect(&shared_file.path, file, true, options.known)?;
         let free = match takes || options.force {
-            true => place.ask(claim)?,
-            false => place.judge_stored(claim)?,
+            true => shared_file.ask(claim)?,
+            false => shared_file.judge_stored(claim)?,
         };
         if let Err(obstacle) = free
             && (!options.force || obstacle == Obstacle::Over)
         {
-            return Err(place.refusal(obstacle, takes));
+            return Err(shared_file.refusal(obstacle, takes));
         }
-        Self::give_way(&place.path, &opened.disk.buffered, options)?;
+        Self::give_way(&shared_file.path, &opened.disk.buffered, options)?;
         // Looks again, because the holder may have enlarged the file.
-        let opened =
-            match self.lock_and_look(&place.path, opened.disk.buffered, true, options.known) {
-                Err(OpenError::Held(why)) if takes => return Err(OpenError::Unavailable(why)),
-                opened => opened?,
-            };
-        let epoch = place
+        let opened = match self.lock_and_inspect(
+            &shared_file.path,
+            opened.disk.buffered,
+            true,
+            options.known,
+        ) {
+            Err(OpenError::Held(why)) if takes => return Err(OpenError::Unavailable(why)),
+            opened => opened?,
+        };
+        let epoch = shared_file
             .claim(claim, options.force)?
-            .map_err(|obstacle| place.refusal(obstacle, takes))?;
-        let engine = self.hold(place, opened, epoch, true);
+            .map_err(|obstacle| shared_file.refusal(obstacle, takes))?;
+        let engine = self.hold(shared_file, opened, epoch, true);
         fadvise(&engine.file.disk.buffered, 0, None, Advice::DontNeed).map_err(|error| {
             let path = engine.file.path.display();
             OpenError::Internal(format!("can not empty the page cache: path={path} error={error}"))
@@ -64,18 +68,24 @@ impl Files {
     /// keep writing.
     pub(in crate::engine::file) fn go_on(
         &self,
-        place: Place,
-        opened: Opened,
+        shared_file: SharedFile,
+        opened: OpenFile,
         epoch: Epoch,
     ) -> Result<FileEngine, OpenError> {
-        Ok(match place.claim(Claim::Kept(epoch), false)? {
-            Ok(epoch) => self.hold(place, opened, epoch, true),
-            Err(_) => self.hold(place, opened, epoch, false),
+        Ok(match shared_file.claim(Claim::Kept(epoch), false)? {
+            Ok(epoch) => self.hold(shared_file, opened, epoch, true),
+            Err(_) => self.hold(shared_file, opened, epoch, false),
         })
     }
 
-    fn hold(&self, place: Place, opened: Opened, epoch: Epoch, serves: bool) -> FileEngine {
-        let mut engine = self.serve(&place.path, opened);
+    fn hold(
+        &self,
+        shared_file: SharedFile,
+        opened: OpenFile,
+        epoch: Epoch,
+        serves: bool,
+    ) -> FileEngine {
+        let mut engine = self.serve(&shared_file.path, opened);
         if !serves {
             engine.file.running.close();
         }
@@ -83,24 +93,24 @@ impl Files {
         if epoch > FIRST {
             engine.traits.run_since = epoch;
         }
-        engine.role = Role::Holds(Holding::begin(place, &engine.file, epoch));
+        engine.role = Role::Holds(Holding::begin(shared_file, &engine.file, epoch));
         engine
     }
 
     /// Serves a shared file for an export that waits. Blocks.
     pub(super) fn wait(
         &self,
-        place: Place,
+        shared_file: SharedFile,
         file: OwnedFd,
         options: &OpenOptions,
     ) -> Result<FileEngine, OpenError> {
-        let mut opened = self.look(&place.path, file, true, options.known)?;
-        let since = place.knock(options.resumes)?;
-        opened.disk.direct = direct(&opened.disk.buffered, false, &place.path);
-        let mut engine = self.serve(&place.path, opened);
+        let mut opened = self.inspect(&shared_file.path, file, true, options.known)?;
+        let since = shared_file.knock(options.resumes)?;
+        opened.disk.direct = direct(&opened.disk.buffered, false, &shared_file.path);
+        let mut engine = self.serve(&shared_file.path, opened);
         engine.traits.epoch = since;
         engine.traits.run_since = options.resumes.unwrap_or(since);
-        engine.role = Role::Waits(Waiting::begin(place, &engine.file, since));
+        engine.role = Role::Waits(Waiting::begin(shared_file, &engine.file, since));
         Ok(engine)
     }
 }

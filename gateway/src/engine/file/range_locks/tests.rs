@@ -10,13 +10,13 @@ fn range(offset: u64, length: u64) -> ByteRange {
 
 #[test]
 fn neighbours_in_a_page_wait_and_others_do_not() {
-    let overlaps = Overlaps::default();
-    let direct = overlaps.hold(range(4096, 4096), false).now_or_never().expect("free");
-    let also = overlaps.hold(range(4096, 4096), false).now_or_never().expect("shared");
-    overlaps.hold(range(0, 512), true).now_or_never().expect("another page");
-    let mut small = Box::pin(overlaps.hold(range(8191, 1), true));
+    let range_locks = RangeLocks::default();
+    let direct = range_locks.hold(range(4096, 4096), false).now_or_never().expect("free");
+    let also = range_locks.hold(range(4096, 4096), false).now_or_never().expect("shared");
+    range_locks.hold(range(0, 512), true).now_or_never().expect("another page");
+    let mut small = Box::pin(range_locks.hold(range(8191, 1), true));
     assert!((&mut small).now_or_never().is_none());
-    let mut later = Box::pin(overlaps.hold(range(4096, 4096), false));
+    let mut later = Box::pin(range_locks.hold(range(4096, 4096), false));
     assert!((&mut later).now_or_never().is_none(), "no overtaking");
     drop(direct);
     assert!((&mut small).now_or_never().is_none());
@@ -29,10 +29,10 @@ fn neighbours_in_a_page_wait_and_others_do_not() {
 
 #[test]
 fn one_that_gives_up_waiting_blocks_nobody() {
-    let overlaps = Overlaps::default();
-    let first = overlaps.hold(range(0, 512), true).now_or_never().expect("free");
-    let mut second = Box::pin(overlaps.hold(range(512, 512), true));
-    let mut third = Box::pin(overlaps.hold(range(1024, 512), true));
+    let range_locks = RangeLocks::default();
+    let first = range_locks.hold(range(0, 512), true).now_or_never().expect("free");
+    let mut second = Box::pin(range_locks.hold(range(512, 512), true));
+    let mut third = Box::pin(range_locks.hold(range(1024, 512), true));
     assert!((&mut second).now_or_never().is_none() && (&mut third).now_or_never().is_none());
     drop(second);
     drop(first);
@@ -45,10 +45,10 @@ proptest! {
         claims in prop::collection::vec((0u64..6, 1u64..3, any::<bool>()), 1..40),
         order in prop::collection::vec(any::<prop::sample::Index>(), 80),
     ) {
-        let overlaps = Overlaps::default();
+        let range_locks = RangeLocks::default();
         let mut waiting: Vec<_> = claims
             .iter()
-            .map(|(page, pages, alone)| overlaps.hold(range(page * 4096, pages * 4096), *alone).boxed())
+            .map(|(page, pages, alone)| range_locks.hold(range(page * 4096, pages * 4096), *alone).boxed())
             .collect();
         let mut held = Vec::new();
         let mut picks = order.iter();
@@ -57,7 +57,7 @@ proptest! {
                 Some(hold) => { held.push(hold); false }
                 None => true,
             });
-            let table = overlaps.table();
+            let table = range_locks.table();
             let now: Vec<Claim> = table.held.iter().flatten().copied().collect();
             drop(table);
             for (at, claim) in now.iter().enumerate() {

@@ -4,7 +4,7 @@
 
 use super::record::Record;
 use super::rules::{self, Claim, Obstacle};
-use super::{LOOK_OFTEN, Place, now};
+use super::{LOOK_OFTEN, SharedFile, now};
 use crate::engine::OpenError;
 use spline_types::Epoch;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 /// nebd tries again.
 const ASK_LIMIT: Duration = Duration::from_secs(3);
 
-impl Place {
+impl SharedFile {
     fn judge(&self, record: Option<&Record>, claim: Claim) -> Result<(), Obstacle> {
         rules::claim(record, &self.me, claim, false, now()).map(drop)
     }

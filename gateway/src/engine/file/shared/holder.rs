@@ -9,7 +9,7 @@
 
 use super::record::{Record, State};
 use super::store::Store;
-use super::{KNOCK_EVERY, LOOK_OFTEN, LOOK_SELDOM, Place, blocking, now};
+use super::{KNOCK_EVERY, LOOK_OFTEN, LOOK_SELDOM, SharedFile, blocking, now};
 use crate::engine::OpenError;
 use crate::engine::file::File;
 use crate::engine::file::descriptor::{reopen, retried};
@@ -33,7 +33,7 @@ pub(super) type Holdings = Mutex<HashMap<Store, CancellationToken>>;
 
 /// A file for which the record names this gateway.
 pub(in crate::engine::file) struct Holding {
-    place: Place,
+    shared_file: SharedFile,
     /// The session's file and epoch, if there is a session.
     file: Weak<File>,
     epoch: Epoch,
@@ -50,7 +50,7 @@ pub(in crate::engine::file) struct Holding {
 impl Holding {
     /// For a session. Blocks.
     pub(in crate::engine::file) fn begin(
-        place: Place,
+        shared_file: SharedFile,
         file: &Arc<File>,
         epoch: Epoch,
     ) -> Arc<Self> {
@@ -58,7 +58,7 @@ impl Holding {
         let probe = Mutex::new(reopen(&file.disk.buffered, OFlags::RDWR).ok());
         let (file, ended) = (Arc::downgrade(file), CancellationToken::new());
         let holding = Arc::new(Self {
-            place,
+            shared_file,
             file,
             epoch,
             probe,
@@ -71,13 +71,17 @@ impl Holding {
     }
 
     /// For a file that an earlier process of this gateway may have had. Blocks.
-    pub(super) fn inherit(place: Place, grace: Duration) {
-        let record =
-            place.store.peek().or_else(|| place.store.change(|record| record.clone()).ok()?);
-        if let Some(Record { epoch, .. }) = record.filter(|record| record.is_used_by(&place.me)) {
+    pub(super) fn inherit(shared_file: SharedFile, grace: Duration) {
+        let record = shared_file
+            .store
+            .peek()
+            .or_else(|| shared_file.store.change(|record| record.clone()).ok()?);
+        if let Some(Record { epoch, .. }) =
+            record.filter(|record| record.is_used_by(&shared_file.me))
+        {
             let (kept_until, ended) = (Instant::now() + grace, CancellationToken::new());
             Arc::new(Self {
-                place,
+                shared_file,
                 file: Weak::new(),
                 epoch,
                 probe: Mutex::default(),
@@ -91,12 +95,12 @@ impl Holding {
 
     /// Starts the watch. That of a session replaces an earlier one.
     fn start(self: &Arc<Self>) {
-        let mut holdings = self.place.holdings.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut holdings = self.shared_file.holdings.lock().unwrap_or_else(PoisonError::into_inner);
         holdings.retain(|_, ended| !ended.is_cancelled());
-        if self.file.strong_count() == 0 && holdings.contains_key(&self.place.store) {
+        if self.file.strong_count() == 0 && holdings.contains_key(&self.shared_file.store) {
             return;
         }
-        if let Some(earlier) = holdings.insert(self.place.store.clone(), self.ended.clone()) {
+        if let Some(earlier) = holdings.insert(self.shared_file.store.clone(), self.ended.clone()) {
             earlier.cancel();
         }
         tokio::spawn(self.ended.clone().run_until_cancelled_owned(Arc::clone(self).watch()));
@@ -128,7 +132,7 @@ impl Holding {
             return Ok(record);
         }
         self.let_go().await?;
-        if !record.is_used_by(&self.place.me) {
+        if !record.is_used_by(&self.shared_file.me) {
             self.ended.cancel();
         } else if record.asker.is_some() || Instant::now() >= self.kept_until {
             blocking(self, |this| this.give_back(Duration::ZERO)).await?;
@@ -146,7 +150,7 @@ impl Holding {
     /// Reads the record, and loses the session if somebody asks for the file or has taken it.
     /// Blocks.
     fn look(&self) -> Result<Record, OpenError> {
-        let Place { store, me, path, .. } = &self.place;
+        let SharedFile { store, me, path, .. } = &self.shared_file;
         let file = self.file.upgrade().filter(|file| !file.status.borrow().lost);
         if let Some(record) =
             store.peek().filter(|record| file.is_none() || record.clone().answer(me, self.epoch))
@@ -228,7 +232,8 @@ impl Holding {
         }
         // NFS grants an exclusive lock only to a file that is open for writing.
         let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::NOCTTY | OFlags::NONBLOCK;
-        let probe = kept.take().map_or_else(|| open(&self.place.path, flags, Mode::empty()), Ok);
+        let probe =
+            kept.take().map_or_else(|| open(&self.shared_file.path, flags, Mode::empty()), Ok);
         let probe = probe.map_err(|error| self.failed(error))?;
         let locked = retried(limit, || flock(&probe, FlockOperation::NonBlockingLockExclusive));
         if locked == Err(Errno::WOULDBLOCK) {
@@ -238,13 +243,13 @@ impl Holding {
         let sync =
             |()| fdatasync(&probe).inspect_err(|_| self.is_damaged.store(true, Ordering::Release));
         locked.and_then(sync).map_err(|error| self.failed(error))?;
-        self.place.store.change(|record| {
+        self.shared_file.store.change(|record| {
             // Not earlier, or an open on this host could come in between. Not later, or the
             // destination would find the file locked.
             drop(probe);
             if let Some(record) = record {
                 record.expire(now());
-                record.give_back(&self.place.me);
+                record.give_back(&self.shared_file.me);
             }
         })?;
         self.ended.cancel();
@@ -254,7 +259,7 @@ impl Holding {
     fn failed(&self, error: impl std::fmt::Display) -> OpenError {
         OpenError::Unavailable(format!(
             "can not close and sync a file: path={} error={error}",
-            self.place.path.display()
+            self.shared_file.path.display()
         ))
     }
 }

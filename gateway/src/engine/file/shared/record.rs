@@ -21,10 +21,10 @@ const ID_CHARS_MAX: usize = 120;
 pub(in crate::engine::file) struct Name(String);
 
 impl Name {
-    /// `place` tells gateways apart whose config was copied with its id.
-    pub(super) fn new(id: &str, place: &str) -> Self {
+    /// `host` tells gateways apart whose config was copied with its id.
+    pub(super) fn new(id: &str, host: &str) -> Self {
         let shown: String = id.chars().filter(char::is_ascii_graphic).take(ID_CHARS_MAX).collect();
-        Self(format!("{shown}#{:016x}", hash(&format!("{id}\n{place}"))))
+        Self(format!("{shown}#{:016x}", hash(&format!("{id}\n{host}"))))
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Used by `Files` and the file engine. Must not disturb the holder.
 
-use super::{KNOCK_EVERY, Place, blocking};
+use super::{KNOCK_EVERY, SharedFile, blocking};
 use crate::engine::file::File;
 use crate::engine::{EngineAnswer, OpenError};
 use rustix::fs::{Advice, fadvise};
@@ -12,12 +12,12 @@ use std::sync::{Arc, Weak};
 
 /// A file for which this gateway waits.
 pub(in crate::engine::file) struct Waiting {
-    place: Place,
+    shared_file: SharedFile,
     file: Weak<File>,
     since: Epoch,
 }
 
-impl Place {
+impl SharedFile {
     /// Tells the holder that somebody waits. Returns the holder's epoch.
     pub(in crate::engine::file) fn knock(&self, since: Option<Epoch>) -> Result<Epoch, OpenError> {
         self.store.change(|record| match record {
@@ -42,11 +42,11 @@ impl Place {
 impl Waiting {
     /// Begins to knock, and goes on as long as the file is open.
     pub(in crate::engine::file) fn begin(
-        place: Place,
+        shared_file: SharedFile,
         file: &Arc<File>,
         since: Epoch,
     ) -> Arc<Self> {
-        let waiting = Arc::new(Self { place, file: Arc::downgrade(file), since });
+        let waiting = Arc::new(Self { shared_file, file: Arc::downgrade(file), since });
         tokio::spawn(Arc::clone(&waiting).keep_knocking());
         waiting
     }
@@ -65,7 +65,7 @@ impl Waiting {
     pub(in crate::engine::file) async fn verify_ownership(
         self: &Arc<Self>,
     ) -> Result<(), OpenError> {
-        let knocked = blocking(self, |this| this.place.knock(Some(this.since))).await;
+        let knocked = blocking(self, |this| this.shared_file.knock(Some(this.since))).await;
         let (Err(OpenError::Held(_)), Some(file)) = (&knocked, self.file.upgrade()) else {
             return knocked.map(drop);
         };
@@ -76,15 +76,15 @@ impl Waiting {
 }
 
 impl File {
-    /// Carries out a request while another host writes the file. Blocks.
-    pub(in crate::engine::file) fn carry_out_waiting(
+    /// Executes a request while another host writes the file. Blocks.
+    pub(in crate::engine::file) fn execute_waiting(
         &self,
         request: BlockRequest,
     ) -> Result<EngineAnswer, Fault> {
         match request.op {
             BlockOp::Read => {}
             op if op.modifies() => return Err(Fault::ReadOnly),
-            _ => return self.carry_out(request, &[]),
+            _ => return self.execute_blocking(request, &[]),
         }
         // Direct IO needs whole pages, at an address that is a multiple too.
         let (range, page) = (request.range, PAGE_BYTES as usize);
