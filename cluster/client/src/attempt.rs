@@ -46,9 +46,9 @@ impl SeqTable {
     /// Ends an attempt: the session no longer waits for it.
     pub(crate) fn end(&mut self, copyset: CopysetId, seq: Seq) {
         if let Some(live) = self.live.get_mut(&copyset)
-            && let Ok(place) = live.binary_search(&seq.get())
+            && let Ok(position) = live.binary_search(&seq.get())
         {
-            live.remove(place);
+            live.remove(position);
         }
     }
 

@@ -2,7 +2,7 @@
 //! gateway's cluster engine. Must never know guests' requests.
 
 use crate::eras::follower::Followers;
-use crate::fencing::{Turns, Unfinished};
+use crate::fencing::{FencingPermits, UnfinishedFencing};
 use crate::layers::{Layer, copysets_of};
 use crate::mds_types::{MetaError, OpenOptions, OpenedSession, Renewal};
 use crate::metrics::Metrics;
@@ -77,8 +77,8 @@ struct Shared {
     network: Arc<Transport>,
     routes: Arc<Routes>,
     metrics: Arc<Metrics>,
-    unfinished: Unfinished,
-    turns: Turns,
+    unfinished: UnfinishedFencing,
+    fencing_permits: FencingPermits,
     waits: Waits,
     recovery_reports: RecoveryReports,
     followers: Arc<Followers<Transport>>,
@@ -91,7 +91,8 @@ impl ClusterClient {
         let metrics = Arc::new(Metrics::register(metrics));
         let network = Arc::new(Transport::new(&config, metrics.clone()));
         let routes = Arc::new(Routes::default());
-        let (unfinished, turns) = (Unfinished::default(), Turns::default());
+        let (unfinished, fencing_permits) =
+            (UnfinishedFencing::default(), FencingPermits::default());
         Self {
             shared: Arc::new(Shared {
                 followers: Followers::new(network.clone()),
@@ -100,7 +101,7 @@ impl ClusterClient {
                 routes,
                 metrics,
                 unfinished,
-                turns,
+                fencing_permits,
                 waits: Waits::default(),
                 recovery_reports: RecoveryReports::default(),
             }),
@@ -172,7 +173,7 @@ impl ClusterClient {
         renewal.sessions.retain(|renewed| self.recovery_reports().renewed(renewed, history));
         stream::iter(sessions.to_vec())
             .for_each_concurrent(RECOVERY_REPORTS_AT_ONCE, |session| {
-                self.testify(gateway, session, history)
+                self.send_recovery_report(gateway, session, history)
             })
             .await;
         Ok(renewal)
@@ -180,10 +181,15 @@ impl ClusterClient {
 
     /// Describes a session to the metadata of `history`, unless that knows it. After a failure the
     /// next renewal tries again.
-    async fn testify(&self, gateway: &str, (volume, epoch): (VolumeId, Epoch), history: u64) {
+    async fn send_recovery_report(
+        &self,
+        gateway: &str,
+        (volume, epoch): (VolumeId, Epoch),
+        history: u64,
+    ) {
         let Some(recovery_report) = self.recovery_reports().of((volume, epoch)) else { return };
         let Some(known) = recovery_report.owed_to(history) else { return };
-        match self.shared.network.mds.testify(gateway, known).await {
+        match self.shared.network.mds.send_recovery_report(gateway, known).await {
             Ok(()) => {
                 tracing::info!(
                     %volume, %epoch, "the metadata was restored, and has been told of this session"
@@ -270,7 +276,7 @@ impl ClusterClient {
         &self.shared.followers
     }
 
-    pub(crate) fn unfinished(&self) -> &Unfinished {
+    pub(crate) fn unfinished(&self) -> &UnfinishedFencing {
         &self.shared.unfinished
     }
 
@@ -278,8 +284,8 @@ impl ClusterClient {
         &self.shared.recovery_reports
     }
 
-    pub(crate) fn turns(&self) -> &Turns {
-        &self.shared.turns
+    pub(crate) fn fencing_permits(&self) -> &FencingPermits {
+        &self.shared.fencing_permits
     }
 
     /// Connects to the chunkservers that lead a session's copysets, so that its first requests need
@@ -325,7 +331,7 @@ pub(crate) fn all_copysets(opened: &OpenedSession) -> HashSet<CopysetId> {
     opened
         .segments
         .values()
-        .flat_map(|s| crate::fencing::turns(s).iter().copied())
+        .flat_map(|s| crate::fencing::repeating_prefix(s).iter().copied())
         .chain(copysets_of(&opened.layers))
         .collect()
 }

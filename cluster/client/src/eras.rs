@@ -90,7 +90,7 @@ impl Eras {
         Self { session, cut, era: AtomicU64::new(era.get()), may_hold: AtomicBool::new(false) }
     }
 
-    /// False for a data path that only reads or fills.
+    /// False for a data path that only reads or copies up.
     pub(crate) const fn has_session(&self) -> bool {
         self.session.1.get() > 0
     }
@@ -105,7 +105,7 @@ impl Eras {
         SessionEra { session: self.session, era: cut.era, hold: cut.hold_at(Instant::now()) }
     }
 
-    /// Carries out an order. Returns whether that was a cut.
+    /// Executes an order. Returns whether that was a cut.
     pub(crate) fn obey(&self, order: SessionEra) -> bool {
         let mut is_cut = false;
         self.cut.send_modify(|cut| {

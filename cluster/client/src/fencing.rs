@@ -1,4 +1,4 @@
-//! Shuts older sessions out of a volume, and checks whether this one was shut out. Once every
+//! Fences older sessions of a volume, and checks whether this one was fenced. Once every
 //! copyset of the volume has logged an epoch, a gateway with an older session is refused
 //! everywhere, even if it can not reach the metadata server (`one_writer`).
 //!
@@ -11,7 +11,7 @@ use crate::OpenedSession;
 use crate::layers::bitmap_cache::TRUST;
 use crate::layers::is_layered;
 use crate::transport::Network;
-use crate::volume::{Aim, Session, Span, VolumeClient};
+use crate::volume::{ChunkView, Session, Span, VolumeClient};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use spline_types::limits::SEGMENT_CHUNKS;
 use spline_types::{
@@ -31,58 +31,60 @@ const PARALLEL: usize = 64;
 const PARALLEL_TAKEOVER: usize = 1024;
 /// After this time without an answer a copyset is put back and asked again later, so that the next
 /// can be asked. Long enough to give up on a hanging leader.
-const TURN: Duration = Duration::from_secs(2);
+const COPYSET_LIMIT: Duration = Duration::from_secs(2);
 /// Most volumes whose unfinished openings are remembered. If there are more, all are forgotten and
 /// start again.
 const UNFINISHED_MAX: usize = 1024;
 /// As [`PARALLEL`], while the session is served. Fewer, because guests' requests wait for those log
 /// entries.
 const PARALLEL_BESIDE: usize = 8;
-/// Sessions that shut older ones out in the background at the same time. After an upgrade all
+/// Sessions that fence older ones in the background at the same time. After an upgrade all
 /// sessions of a host need to.
-const TURNS: usize = 4;
+const BACKGROUND_SESSIONS_MAX: usize = 4;
 /// Pause before such a session asks copysets again that did not answer.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Most copysets that a line of the log names.
 const NAMED_MAX: usize = 8;
 /// Most copysets that one [`VolumeClient::prove`] asks. The answer of one is enough.
-const WITNESSES: usize = 8;
+const PROOF_COPYSETS_MAX: usize = 8;
 /// Time without an answer before it asks one more.
-const WITNESS_PATIENCE: Duration = Duration::from_millis(500);
+const PROOF_PATIENCE: Duration = Duration::from_millis(500);
 /// Length of the range whose status is requested: as short as possible.
 const ASKED_BYTES: u32 = 512;
 
 /// A copyset, and one of its chunks that belongs to the volume.
-type Place = (CopysetId, ChunkId);
+type FenceTarget = (CopysetId, ChunkId);
 
 /// All copysets with chunks of one volume, as far as its session knows them.
 #[derive(Debug)]
-pub(crate) struct Places {
+pub(crate) struct FenceTargets {
     volume: VolumeId,
     chunks: Mutex<HashMap<CopysetId, ChunkIndex>>,
 }
 
-impl Places {
+impl FenceTargets {
     pub(crate) fn new(opened: &OpenedSession) -> Self {
-        let places = Self { volume: opened.volume, chunks: Mutex::default() };
-        opened.segments.iter().for_each(|(segment, copysets)| places.add(*segment, copysets));
-        places
+        let targets = Self { volume: opened.volume, chunks: Mutex::default() };
+        opened.segments.iter().for_each(|(segment, copysets)| targets.add(*segment, copysets));
+        targets
     }
 
     /// Adds the copysets of an allocated segment.
     pub(crate) fn add(&self, segment: SegmentIndex, copysets: &[CopysetId]) {
         let mut chunks = self.chunks();
-        for (copyset, index) in turns(copysets).iter().zip(segment.get() * SEGMENT_CHUNKS..) {
+        for (copyset, index) in
+            repeating_prefix(copysets).iter().zip(segment.get() * SEGMENT_CHUNKS..)
+        {
             chunks.entry(*copyset).or_insert(ChunkIndex::new(index));
         }
     }
 
     /// Returns at most `limit` copysets.
-    fn known(&self, limit: usize) -> Vec<Place> {
-        let place = |(copyset, index): (&CopysetId, &ChunkIndex)| {
+    fn known(&self, limit: usize) -> Vec<FenceTarget> {
+        let target = |(copyset, index): (&CopysetId, &ChunkIndex)| {
             (*copyset, ChunkId { volume: self.volume, index: *index })
         };
-        self.chunks().iter().take(limit).map(place).collect()
+        self.chunks().iter().take(limit).map(target).collect()
     }
 
     // An entry is either complete or absent, so a poisoned lock is usable.
@@ -93,16 +95,16 @@ impl Places {
 
 /// The start of a segment's copysets that the rest only repeats. It spares a large volume millions
 /// of look-ups.
-pub(crate) fn turns(copysets: &[CopysetId]) -> &[CopysetId] {
+pub(crate) fn repeating_prefix(copysets: &[CopysetId]) -> &[CopysetId] {
     let period = (1..copysets.len()).find(|period| copysets.starts_with(&copysets[*period..]));
     &copysets[..period.unwrap_or(copysets.len())]
 }
 
 /// The progress of openings that were given up, so that the next attempt continues there.
 #[derive(Debug, Default)]
-pub(crate) struct Unfinished(Mutex<HashMap<VolumeId, (Epoch, HashSet<CopysetId>)>>);
+pub(crate) struct UnfinishedFencing(Mutex<HashMap<VolumeId, (Epoch, HashSet<CopysetId>)>>);
 
-impl Unfinished {
+impl UnfinishedFencing {
     /// Returns the copysets that need not log a session's epoch, because they have logged that of
     /// the previous one. This holds only if the previous session was this client's and was never
     /// served: then they refuse every older session, and there is none in between.
@@ -123,13 +125,13 @@ impl Unfinished {
     }
 }
 
-/// Limits how many sessions shut older ones out in the background.
+/// Limits how many sessions fence older ones in the background.
 #[derive(Debug)]
-pub(crate) struct Turns(Semaphore);
+pub(crate) struct FencingPermits(Semaphore);
 
-impl Default for Turns {
+impl Default for FencingPermits {
     fn default() -> Self {
-        Self(Semaphore::new(TURNS))
+        Self(Semaphore::new(BACKGROUND_SESSIONS_MAX))
     }
 }
 
@@ -152,7 +154,7 @@ impl VolumeClient {
     /// Why older sessions still can.
     pub async fn fence_off_older(&self, limit: Duration) -> Result<(), NotFenced> {
         let fenced = self.log_epoch(PARALLEL, limit).await;
-        if fenced != Err(NotFenced::Lost) && !self.places.known(1).is_empty() {
+        if fenced != Err(NotFenced::Lost) && !self.targets.known(1).is_empty() {
             // So long an older session may read a layer without asking a copyset. It may have one
             // even if this session has none.
             tokio::time::sleep(TRUST).await;
@@ -173,18 +175,19 @@ impl VolumeClient {
     /// Finds the leader of each copyset, and connects to it. Logs nothing if this data path has no
     /// session.
     pub(crate) async fn find_leaders(&self) {
-        let mut places = self.places.known(usize::MAX).into();
+        let mut targets = self.targets.known(usize::MAX).into();
         // Requests find the others by themselves.
-        let _ = self.session.fence_off(&mut places, PARALLEL, Instant::now() + TURN).await;
+        let _ =
+            self.session.fence_off(&mut targets, PARALLEL, Instant::now() + COPYSET_LIMIT).await;
     }
 
     async fn log_epoch(&self, parallel: usize, limit: Duration) -> Result<(), NotFenced> {
         let (volume, epoch) = (self.volume, self.epoch);
         let unfinished = self.cluster.unfinished();
-        let (begun, places) = (Instant::now(), self.places.known(usize::MAX));
+        let (begun, targets) = (Instant::now(), self.targets.known(usize::MAX));
         let told = unfinished.take(volume, epoch);
-        let mut waiting: VecDeque<Place> =
-            places.iter().copied().filter(|(copyset, _)| !told.contains(copyset)).collect();
+        let mut waiting: VecDeque<FenceTarget> =
+            targets.iter().copied().filter(|(copyset, _)| !told.contains(copyset)).collect();
         let asked = waiting.len();
         let fenced = self.session.fence_off(&mut waiting, parallel, begun + limit).await;
         let took = begun.elapsed();
@@ -199,7 +202,7 @@ impl VolumeClient {
         }
         let mut silent: Vec<CopysetId> = waiting.into_iter().map(|(copyset, _)| copyset).collect();
         silent.sort_unstable();
-        let told = places.into_iter().map(|(copyset, _)| copyset);
+        let told = targets.into_iter().map(|(copyset, _)| copyset);
         unfinished.put(
             volume,
             epoch,
@@ -212,13 +215,13 @@ impl VolumeClient {
     /// Takes as long as there are copysets without a majority, and ends with the session.
     pub async fn fence_off_older_meanwhile(&self) {
         let (volume, epoch, begun) = (self.volume, self.epoch, Instant::now());
-        let places = self.places.known(usize::MAX);
-        let copysets = places.len();
+        let targets = self.targets.known(usize::MAX);
+        let copysets = targets.len();
         let _counted = self.session.metrics.fencing();
         let fenced = tokio::select! {
             biased;
             () = self.fenced() => return,
-            fenced = self.session.fence_off_all(places, self.cluster.turns()) => fenced,
+            fenced = self.session.fence_off_all(targets, self.cluster.fencing_permits()) => fenced,
         };
         if fenced.is_ok() {
             tracing::info!(
@@ -237,7 +240,7 @@ impl VolumeClient {
     /// # Errors
     /// `Fenced` if one did; otherwise as [`VolumeClient::execute`].
     pub async fn prove(&self) -> Result<(), Fault> {
-        self.session.prove(self.places.known(WITNESSES)).await
+        self.session.prove(self.targets.known(PROOF_COPYSETS_MAX)).await
     }
 
     /// As [`VolumeClient::prove`], for a volume without chunks. Asks the metadata server whether
@@ -266,7 +269,7 @@ impl<N: Network> Session<N> {
     /// `Fenced` if there is a newer session.
     pub(crate) async fn fence_off(
         &self,
-        waiting: &mut VecDeque<Place>,
+        waiting: &mut VecDeque<FenceTarget>,
         parallel: usize,
         until: Instant,
     ) -> Result<Option<Fault>, Fault> {
@@ -274,18 +277,18 @@ impl<N: Network> Session<N> {
         loop {
             while asked.len() < parallel
                 && Instant::now() < until
-                && let Some(place) = waiting.pop_front()
+                && let Some(target) = waiting.pop_front()
             {
-                let give_up_at = until.min(Instant::now() + TURN);
-                asked.push(async move { (place, self.ask(place, Some(give_up_at)).await) });
+                let give_up_at = until.min(Instant::now() + COPYSET_LIMIT);
+                asked.push(async move { (target, self.ask(target, Some(give_up_at)).await) });
             }
-            let Some((place, answer)) = asked.next().await else { break };
+            let Some((target, answer)) = asked.next().await else { break };
             match answer {
                 Ok(()) => {}
                 Err(Fault::Fenced) => return Err(Fault::Fenced),
-                Err(Fault::Unavailable(_)) => waiting.push_back(place),
+                Err(Fault::Unavailable(_)) => waiting.push_back(target),
                 Err(fault) => {
-                    refusing.push(place);
+                    refusing.push(target);
                     last = Some(fault);
                 }
             }
@@ -301,16 +304,17 @@ impl<N: Network> Session<N> {
     /// `Fenced` if there is a newer session, or if this one has ended.
     pub(crate) async fn fence_off_all(
         &self,
-        places: Vec<Place>,
-        turns: &Turns,
+        targets: Vec<FenceTarget>,
+        fencing_permits: &FencingPermits,
     ) -> Result<(), Fault> {
-        let (mut waiting, mut said) = (VecDeque::from(places), false);
+        let (mut waiting, mut said) = (VecDeque::from(targets), false);
         loop {
             let before = waiting.len();
             let fault = {
                 // The semaphore is never closed.
-                let _turn = turns.0.acquire().await.map_err(|_| Fault::Internal)?;
-                self.fence_off(&mut waiting, PARALLEL_BESIDE, Instant::now() + TURN).await?
+                let _permit = fencing_permits.0.acquire().await.map_err(|_| Fault::Internal)?;
+                self.fence_off(&mut waiting, PARALLEL_BESIDE, Instant::now() + COPYSET_LIMIT)
+                    .await?
             };
             self.metrics.fenced_copysets.inc_by((before - waiting.len()) as u64);
             let Some((_, chunk)) = waiting.front() else { return Ok(()) };
@@ -335,30 +339,34 @@ impl<N: Network> Session<N> {
     }
 
     /// Asks one copyset after the other whether there is a newer session. The first answer counts.
-    pub(crate) async fn prove(&self, places: Vec<Place>) -> Result<(), Fault> {
-        let mut places = places.into_iter();
+    pub(crate) async fn prove(&self, targets: Vec<FenceTarget>) -> Result<(), Fault> {
+        let mut targets = targets.into_iter();
         let mut asked = FuturesUnordered::new();
         let mut last = Fault::Unavailable(Unavailable::Unreachable);
         loop {
-            let next = places.next();
+            let next = targets.next();
             let more = next.is_some();
-            asked.extend(next.map(|place| self.ask(place, self.give_up_at(Instant::now()))));
+            asked.extend(next.map(|target| self.ask(target, self.give_up_at(Instant::now()))));
             tokio::select! {
                 answer = asked.next() => match answer {
                     Some(answer @ (Ok(()) | Err(Fault::Fenced))) => return answer,
                     Some(Err(fault)) => last = fault,
                     None => return Err(last),
                 },
-                () = tokio::time::sleep(WITNESS_PATIENCE), if more => {}
+                () = tokio::time::sleep(PROOF_PATIENCE), if more => {}
             }
         }
     }
 
     /// Makes one copyset log the epoch, unless it has.
-    async fn ask(&self, (copyset, chunk): Place, give_up_at: Option<Instant>) -> Result<(), Fault> {
+    async fn ask(
+        &self,
+        (copyset, chunk): FenceTarget,
+        give_up_at: Option<Instant>,
+    ) -> Result<(), Fault> {
         let range = ChunkRange::new(0, ASKED_BYTES).ok_or(Fault::Internal)?;
         let span = Span { copyset, chunk, op: ChunkOp::Status, range };
-        let aim = Aim::Session { layered: is_layered(&self.layers, chunk.index) };
+        let aim = ChunkView::Session { layered: is_layered(&self.layers, chunk.index) };
         match self.call(span, aim, Vec::new(), give_up_at).await {
             // Damage is only found after the epoch was logged.
             Ok(_) | Err(Fault::Corrupt | Fault::Invalid(Invalid::Uncovered)) => Ok(()),

@@ -1,9 +1,9 @@
 //! Copies what a clone reads from its layers into the clone, chunk by chunk. Needs no session, so
 //! the clone may be in use.
 //!
-//! Called by the worker. Must never know: tasks. Each `Fill` is true by itself, whatever the cover
-//! is when it arrives: zeros are sent only for ranges in which the layers have zeros. A chunk is
-//! filled to its end, because the clone may grow.
+//! Called by the worker. Must never know: tasks. Each `Fill` is true by itself, whatever the clone
+//! bitmap is when it arrives: zeros are sent only for ranges in which the layers have zeros. A
+//! chunk is copied up to its end, because the clone may grow.
 
 use crate::client::ClusterClient;
 use crate::layers::{Layer, Look, Segments, is_zero};
@@ -15,7 +15,7 @@ use spline_types::{
 };
 use std::sync::Arc;
 
-/// Fills the chunks of one clone. Clones share it.
+/// Copies up the chunks of one clone. Clones share it.
 #[derive(Clone)]
 pub struct Flattener {
     volume: VolumeId,
@@ -43,18 +43,18 @@ impl Flattener {
         }
     }
 
-    /// The chunks that have a layer below them, in order. When all are filled, the clone needs no
-    /// layer.
+    /// The chunks that have a layer below them, in order. When all are copied up, the clone needs
+    /// no layer.
     pub fn chunks(&self) -> Vec<ChunkIndex> {
         self.session.layers.iter().take(1).flat_map(Layer::chunks).collect()
     }
 
-    /// Covers all blocks of one of these chunks, and returns the bytes of data that were sent.
+    /// Copies up all blocks of one of these chunks, and returns the bytes of data that were sent.
     /// Waits while the cluster can not serve that. May be dropped at any time.
     ///
     /// # Errors
     /// As the copysets return them: `NoSpace`, `Corrupt`, `Gone`.
-    pub async fn fill(&self, index: ChunkIndex) -> Result<u64, Fault> {
+    pub async fn copy_up(&self, index: ChunkIndex) -> Result<u64, Fault> {
         let chunk = ChunkId { volume: self.volume, index };
         let Some(copyset) = self.segments.copyset_of(index) else {
             tracing::error!(%chunk, "clone lacks a segment that its layer has");
@@ -65,7 +65,7 @@ impl Flattener {
 }
 
 impl<N: Network> Session<N> {
-    /// See [`Flattener::fill`]. Holds one eighth in memory.
+    /// See [`Flattener::copy_up`]. Holds one eighth in memory.
     pub(crate) async fn flatten(&self, copyset: CopysetId, chunk: ChunkId) -> Result<u64, Fault> {
         let whole = Span { copyset, chunk, op: ChunkOp::Fill, range: ChunkRange::whole() };
         let look = |op, range| {
@@ -74,19 +74,19 @@ impl<N: Network> Session<N> {
                 Look { chunk: chunk.index, op, range, give_up_at: None },
             )
         };
-        let cover = self.cover(whole).await?;
-        let is_open = |range| cover.gaps(range).next().is_some();
+        let bitmap = self.bitmap(whole).await?;
+        let is_open = |range| bitmap.gaps(range).next().is_some();
         if !is_open(whole.range) {
             return Ok(0);
         }
         // If the guest has overwritten all that the layer has, the layer is not asked. It may be
         // lost.
-        let inside = self.layers.first().and_then(|layer| layer.place_of(chunk.index));
+        let inside = self.layers.first().and_then(|layer| layer.locate(chunk.index));
         let end = inside.map_or(0, |(_, inside)| inside.next_multiple_of(CHUNK_BLOCK_BYTES));
-        if cover.gaps(whole.range).all(|gap| gap.offset() >= end)
+        if bitmap.gaps(whole.range).all(|gap| gap.offset() >= end)
             && let Some(range) = ChunkRange::new(end, CHUNK_BYTES - end)
         {
-            return self.fill(Span { range, ..whole }, None, None).await.map(|()| 0);
+            return self.copy_up(Span { range, ..whole }, None, None).await.map(|()| 0);
         }
 
         let mut sent = 0;
@@ -95,7 +95,7 @@ impl<N: Network> Session<N> {
                 continue;
             }
             if !has_data {
-                self.fill(Span { range, ..whole }, None, None).await?;
+                self.copy_up(Span { range, ..whole }, None, None).await?;
                 continue;
             }
             let mut data = look(ChunkOp::Read, range).await?.into_data()?;
@@ -105,7 +105,7 @@ impl<N: Network> Session<N> {
                 let data = Some(data.split_to(range.length() as usize)).filter(|_| has_data);
                 if is_open(range) {
                     sent += data.as_ref().map_or(0, |data| data.len() as u64);
-                    self.fill(Span { range, ..whole }, data, None).await?;
+                    self.copy_up(Span { range, ..whole }, data, None).await?;
                 }
             }
         }
@@ -120,7 +120,7 @@ fn steps(extents: &[Extent]) -> Vec<(ChunkRange, bool)> {
         let end = at + extent.length as usize;
         if !extent.zero {
             parts[at / CHUNK_PART_BYTES as usize..end.div_ceil(CHUNK_PART_BYTES as usize)]
-                .fill(true);
+                .copy_up(true);
         }
         at = end;
     }

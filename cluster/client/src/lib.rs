@@ -12,7 +12,7 @@
 //!
 //! Modules in the order of a request: [`client`] (opens sessions) → [`volume`] (one session; sends
 //! each span until it is answered) → `route` (which chunkserver) → `attempt` (fence tag) →
-//! `transport` → `retry` (judges the outcome). [`fencing`] shuts older sessions out, before the
+//! `transport` → `retry` (judges the outcome). [`fencing`] fences older sessions, before the
 //! first span or in the background. [`mds_types`] has the types for calls to the metadata server,
 //! `metrics` counts. `recovery_report` keeps what restored metadata must be told.
 //! `waiting_requests` shows a caller which copysets hold it up.

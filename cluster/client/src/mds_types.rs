@@ -42,7 +42,7 @@ pub enum MetaError {
         /// Its words.
         message: String,
     },
-    /// No metadata server answered. Whether the last one carried the call out is unknown.
+    /// No metadata server answered. Whether the last one executed the call is unknown.
     #[error(
         "no metadata server answers; check that it runs and that the address is right: {tried}"
     )]

@@ -58,7 +58,7 @@ pub(crate) struct Metrics {
     pub(crate) cuts: Counter,
     pub(crate) held_seconds: Histogram,
     pub(crate) layer_reads: Counter,
-    pub(crate) cover_hits: Counter,
+    pub(crate) bitmap_hits: Counter,
 }
 
 impl Metrics {
@@ -83,7 +83,7 @@ impl Metrics {
             // 1 ms to 1 s, the longest hold.
             held_seconds: Histogram::new(exponential_buckets(1e-3, 2.0, 11)),
             layer_reads: Counter::default(),
-            cover_hits: Counter::default(),
+            bitmap_hits: Counter::default(),
         };
         registry.register(
             "spline_client_request_seconds",
@@ -153,24 +153,24 @@ impl Metrics {
         registry.register(
             "spline_client_cover_hits",
             "Times that it did so without a round trip, because the cover was known",
-            self.cover_hits.clone(),
+            self.bitmap_hits.clone(),
         );
     }
 
     /// Counts a span until the returned guard is dropped.
-    pub(crate) fn enter(&self) -> Counted<'_> {
-        Counted::new(&self.inflight)
+    pub(crate) fn enter(&self) -> GaugeGuard<'_> {
+        GaugeGuard::new(&self.inflight)
     }
 
-    /// Counts a session that shuts older ones out in the background, until the returned guard is
+    /// Counts a session that fences older ones in the background, until the returned guard is
     /// dropped.
-    pub(crate) fn fencing(&self) -> Counted<'_> {
-        Counted::new(&self.fencing)
+    pub(crate) fn fencing(&self) -> GaugeGuard<'_> {
+        GaugeGuard::new(&self.fencing)
     }
 
     pub(crate) fn answered(&self, op: ChunkOp, took: Duration) {
-        let place = OPS.iter().position(|&o| o == op).unwrap_or(0);
-        self.latency[place].observe(took.as_secs_f64());
+        let position = OPS.iter().position(|&o| o == op).unwrap_or(0);
+        self.latency[position].observe(took.as_secs_f64());
     }
 
     pub(crate) fn failed(&self, fault: Fault) {
@@ -181,7 +181,7 @@ impl Metrics {
         self.retries.get_or_create(&ReasonLabel { reason: reason.name() }).inc();
     }
 
-    /// Records that an opening volume had this many copysets shut out older sessions.
+    /// Records that an opening volume had this many copysets fence older sessions.
     pub(crate) fn fenced(&self, copysets: usize, took: Duration) {
         self.fence_seconds.observe(took.as_secs_f64());
         self.fenced_copysets.inc_by(copysets as u64);
@@ -193,16 +193,16 @@ impl Metrics {
 }
 
 /// Is counted by a gauge until it is dropped.
-pub(crate) struct Counted<'a>(&'a Gauge<i64, AtomicI64>);
+pub(crate) struct GaugeGuard<'a>(&'a Gauge<i64, AtomicI64>);
 
-impl<'a> Counted<'a> {
+impl<'a> GaugeGuard<'a> {
     fn new(gauge: &'a Gauge<i64, AtomicI64>) -> Self {
         gauge.inc();
         Self(gauge)
     }
 }
 
-impl Drop for Counted<'_> {
+impl Drop for GaugeGuard<'_> {
     fn drop(&mut self) {
         self.0.dec();
     }

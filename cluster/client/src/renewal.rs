@@ -18,9 +18,9 @@ pub(crate) fn renewal_period(lease: Duration) -> Duration {
 
 /// Renewals, which end when this is dropped or their session is fenced.
 #[derive(Debug)]
-pub(crate) struct Renewing(AbortHandle);
+pub(crate) struct RenewalTask(AbortHandle);
 
-impl Renewing {
+impl RenewalTask {
     pub(crate) fn start(
         session: &Arc<Session<Transport>>,
         renewals: impl Future<Output = ()> + Send + 'static,
@@ -30,7 +30,7 @@ impl Renewing {
     }
 }
 
-impl Drop for Renewing {
+impl Drop for RenewalTask {
     fn drop(&mut self) {
         self.0.abort();
     }

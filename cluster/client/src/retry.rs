@@ -60,7 +60,7 @@ pub(crate) enum Step {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Judgement {
     pub(crate) step: Step,
-    /// The attempt may have been carried out, or may still be. The request must not be answered
+    /// The attempt may have been executed, or may still be. The request must not be answered
     /// while a later command could be overtaken by it (`no_late_duplicate`).
     pub(crate) abandoned: bool,
 }
@@ -80,7 +80,7 @@ pub(crate) fn judge(op: ChunkOp, outcome: Outcome) -> Judgement {
             Unavailable::Unreachable => (elsewhere(Reason::Unreachable), unless_read),
         },
         // The cause of an internal error is unknown, so it is unknown whether the command was
-        // carried out.
+        // executed.
         Ok(Answer { result: Err(Fault::Internal), .. }) => {
             (Step::Finish(Err(Fault::Internal)), unless_read)
         }

@@ -23,7 +23,7 @@ const ASK_PAUSE: Duration = Duration::from_millis(100);
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
     table: RwLock<Table>,
-    asking: Mutex<Asking>,
+    asking: Mutex<PendingLookup>,
     learned: Notify,
 }
 
@@ -43,7 +43,7 @@ struct Route {
 }
 
 #[derive(Debug, Default)]
-struct Asking {
+struct PendingLookup {
     /// Copysets to ask for with the next call.
     wanted: HashSet<CopysetId>,
     /// A task is calling the metadata server. It takes `wanted` before it ends.

@@ -8,9 +8,9 @@
 use crate::client::ClusterClient;
 use crate::layers::{Layer, Look, copysets_of};
 use crate::mds_types::{MetaError, WhichSnapshot};
-use crate::renewal::{Renewing, renewal_period};
+use crate::renewal::{RenewalTask, renewal_period};
 use crate::transport::{Network, Transport};
-use crate::volume::{Aim, Session, Span, SpanAnswer};
+use crate::volume::{ChunkView, Session, Span, SpanAnswer};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use spline_types::geometry::chunk_ranges;
@@ -35,7 +35,7 @@ pub struct SnapshotReader {
     geometry: Geometry,
     /// Its first layer is the snapshot.
     session: Arc<Session<Transport>>,
-    _renewing: Arc<Renewing>,
+    _renewing: Arc<RenewalTask>,
 }
 
 #[derive(Clone)]
@@ -79,7 +79,7 @@ impl ClusterClient {
         let opened = network.mds.open_snapshot(which, reader).await?;
         let lease = Lease { network, snapshot: opened.snapshot, reader };
         let session = Arc::new(self.data_path(opened.on_unavailable, opened.layers));
-        let _renewing = Arc::new(Renewing::start(&session, lease.clone().renew(opened.lease)));
+        let _renewing = Arc::new(RenewalTask::start(&session, lease.clone().renew(opened.lease)));
         self.learn_routes(copysets_of(&session.layers).collect()).await;
         Ok(SnapshotReader { lease, geometry: opened.geometry, session, _renewing })
     }
@@ -197,11 +197,11 @@ impl<N: Network> Session<N> {
     pub(crate) async fn changes(&self, since: Option<Era>) -> Result<Vec<ChunkChanges>, Fault> {
         let mut all = BTreeMap::<ChunkIndex, ChunkChanges>::new();
         for (layer, chunks) in self.layers.iter().zip(self.changes_by_layer(since).await?).rev() {
-            // What shows through has not changed: a chunk with a cover never vanishes.
+            // What shows through has not changed: a chunk with a clone bitmap never vanishes.
             all.values_mut().for_each(|chunk| chunk.changed = 0);
             all.extend(chunks.into_iter().map(|chunk| (chunk.index, chunk)));
             all.retain(|index, chunk| {
-                let Some((_, inside)) = layer.place_of(*index) else { return false };
+                let Some((_, inside)) = layer.locate(*index) else { return false };
                 let eighths = u8::MAX >> (u8::BITS - inside.div_ceil(EIGHTH_BYTES));
                 chunk.filled &= eighths;
                 chunk.changed =
@@ -219,14 +219,15 @@ impl<N: Network> Session<N> {
         let (mut lists, mut listed) = (Vec::new(), BTreeSet::new());
         for (depth, layer) in self.layers.iter().enumerate() {
             let is_inside =
-                |index| self.layers[..depth].iter().all(|above| above.place_of(index).is_some());
+                |index| self.layers[..depth].iter().all(|above| above.locate(index).is_some());
             if !layer.chunks().any(|index| !listed.contains(&index) && is_inside(index)) {
                 break;
             }
 
             let base = since.filter(|_| depth == 0).unwrap_or_default();
-            let places: BTreeMap<_, _> = layer.segments.places().collect();
-            let answers = stream::iter(places).map(|place| self.changes_in(layer, place, base));
+            let placements: BTreeMap<_, _> = layer.segments.placements().collect();
+            let answers =
+                stream::iter(placements).map(|placement| self.changes_in(layer, placement, base));
             let chunks: Vec<_> = answers.buffer_unordered(PARALLEL).try_concat().await?;
             listed.extend(chunks.iter().map(|chunk| chunk.index));
             lists.push(chunks);
@@ -244,7 +245,12 @@ impl<N: Network> Session<N> {
         let span = Span { copyset, chunk, op: ChunkOp::Changes, range: ChunkRange::whole() };
         let payload = vec![Bytes::copy_from_slice(&base.get().to_le_bytes())];
         let body = self
-            .call(span, Aim::snapshot(layer.era, false), payload, self.give_up_at(Instant::now()))
+            .call(
+                span,
+                ChunkView::snapshot(layer.era, false),
+                payload,
+                self.give_up_at(Instant::now()),
+            )
             .await?;
         let mut chunks = decode_changes(&body).map_err(|error| {
             tracing::error!(%copyset, %error, "chunkserver returned an invalid list of changes");

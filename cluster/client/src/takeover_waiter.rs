@@ -3,7 +3,7 @@
 //! fenced by them.
 //!
 //! Called by the gateway's cluster engine. It remembers only what can not change: layers, and the
-//! places of allocated segments. Must never know: when the takeover comes.
+//! placement of allocated segments. Must never know: when the takeover comes.
 
 use crate::client::{ClusterClient, all_copysets};
 use crate::mds_types::{MetaError, OpenOptions, OpenedSession};
@@ -88,7 +88,7 @@ impl Waiter {
         if self.is_over() { Err(Fault::Fenced) } else { Ok(()) }
     }
 
-    /// Carries out a read or a status.
+    /// Executes a read or a status.
     ///
     /// # Errors
     /// `ReadOnly` for a change; otherwise as [`VolumeClient::execute`].
@@ -130,7 +130,7 @@ impl Waiter {
             cluster.learn_routes(all_copysets(&now)).await;
             now.segments
                 .iter()
-                .for_each(|(index, copysets)| self.client.places.add(*index, copysets));
+                .for_each(|(index, copysets)| self.client.targets.add(*index, copysets));
             self.has_grown.notify_one();
         }
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);

@@ -7,8 +7,8 @@
 use crate::attempt::Attempts;
 use crate::client::{ClientConfig, ClusterClient};
 use crate::eras::Eras;
-use crate::fencing::Places;
-use crate::layers::bitmap_cache::Covers;
+use crate::fencing::FenceTargets;
+use crate::layers::bitmap_cache::BitmapCache;
 use crate::layers::{Layer, is_layered};
 use crate::mds_types::{MetaError, OpenedSession};
 use crate::metrics::Metrics;
@@ -75,18 +75,18 @@ impl SpanAnswer {
 
 /// Which state of its chunk a span means.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Aim {
+pub(crate) enum ChunkView {
     /// The present one. Each attempt has a fence tag, and the era in which it begins.
     Session { layered: bool },
     /// One that anybody may ask for. Late attempts do no harm.
     Anybody(View),
 }
 
-impl Aim {
+impl ChunkView {
     /// The session's chunk, which has a layer below it.
     pub(crate) const CLONE: Self = Self::Session { layered: true };
-    /// The cover of such a chunk, to read or to fill it.
-    pub(crate) const COVER: Self = Self::Anybody(View { layered: true, ..View::PLAIN });
+    /// The clone bitmap of such a chunk, to read or to copy it up.
+    pub(crate) const BITMAP: Self = Self::Anybody(View { layered: true, ..View::PLAIN });
 
     pub(crate) const fn snapshot(era: Era, layered: bool) -> Self {
         Self::Anybody(View { era, snapshot: true, layered })
@@ -99,7 +99,7 @@ pub struct VolumeClient {
     pub(crate) cluster: ClusterClient,
     pub(crate) volume: VolumeId,
     pub(crate) epoch: Epoch,
-    pub(crate) places: Arc<Places>,
+    pub(crate) targets: Arc<FenceTargets>,
     recovery_report: Arc<RecoveryReport>,
     pub(crate) session: Arc<Session<Transport>>,
 }
@@ -121,24 +121,25 @@ impl VolumeClient {
             opened.epoch,
             opened.era,
         );
-        let (volume, epoch, places) = (opened.volume, opened.epoch, Arc::new(Places::new(opened)));
+        let (volume, epoch, targets) =
+            (opened.volume, opened.epoch, Arc::new(FenceTargets::new(opened)));
         Self {
             recovery_report: cluster.recovery_reports().add(opened, session.eras.clone()),
             cluster,
             volume,
             epoch,
-            places,
+            targets,
             session: Arc::new(session),
         }
     }
 
-    /// Carries out one span. `payload` is the data of a write, with the length of the range, in any
+    /// Executes one span. `payload` is the data of a write, with the length of the range, in any
     /// number of parts; otherwise it is empty. While the cluster can not serve the span, waits as
     /// long as the volume's policy allows.
     ///
     /// # Errors
     /// `Fenced` once the session is lost; `Unavailable` when the policy's time is over; any other
-    /// fault as the copyset returned it. After an error a write may have been carried out
+    /// fault as the copyset returned it. After an error a write may have been executed
     /// completely, partly or not at all.
     pub async fn execute(&self, span: Span, payload: Vec<Bytes>) -> Result<SpanAnswer, Fault> {
         self.session.execute(span, payload).await
@@ -167,7 +168,7 @@ impl VolumeClient {
     pub async fn allocate_segment(&self, index: SegmentIndex) -> Result<Arc<[CopysetId]>, Fault> {
         let ask = || self.cluster.allocate_segment(self.volume, self.epoch, index);
         let copysets = self.of_metadata(&format!("allocate segment {index}"), ask).await?;
-        self.places.add(index, &copysets);
+        self.targets.add(index, &copysets);
         self.recovery_report.allocated(index, &copysets);
         Ok(copysets)
     }
@@ -243,7 +244,7 @@ pub(crate) struct Session<N> {
     pub(crate) fence: Fence,
     pub(crate) eras: Arc<Eras>,
     pub(crate) layers: Arc<[Layer]>,
-    pub(crate) covers: Covers,
+    pub(crate) bitmaps: BitmapCache,
     pub(crate) waits: Waits,
     /// `None` without a session.
     pub(crate) volume: Option<VolumeId>,
@@ -251,7 +252,7 @@ pub(crate) struct Session<N> {
 
 /// The progress of one span.
 struct Progress {
-    aim: Aim,
+    aim: ChunkView,
     /// How long the next attempt may take.
     patience: Duration,
     /// The highest seq that was abandoned, that is, given up without a definite answer.
@@ -279,7 +280,7 @@ impl<N: Network> Session<N> {
     ) -> Self {
         let (attempts, eras) =
             (Attempts::new(NO_SESSION.epoch), Arc::new(Eras::new(Default::default(), Era::FIRST)));
-        let (fence, covers, waits, volume) = Default::default();
+        let (fence, bitmaps, waits, volume) = Default::default();
         Self {
             config,
             network,
@@ -290,7 +291,7 @@ impl<N: Network> Session<N> {
             fence,
             eras,
             layers,
-            covers,
+            bitmaps,
             waits,
             volume,
         }
@@ -319,7 +320,12 @@ impl<N: Network> Session<N> {
             return Box::pin(self.execute_beside_layers(span, payload)).await;
         }
         let body = self
-            .call(span, Aim::Session { layered: false }, payload, self.give_up_at(Instant::now()))
+            .call(
+                span,
+                ChunkView::Session { layered: false },
+                payload,
+                self.give_up_at(Instant::now()),
+            )
             .await?;
         answer_of(&span, body).inspect_err(|fault| self.metrics.failed(*fault))
     }
@@ -329,7 +335,7 @@ impl<N: Network> Session<N> {
     pub(crate) async fn call(
         &self,
         span: Span,
-        aim: Aim,
+        aim: ChunkView,
         payload: Vec<Bytes>,
         give_up_at: Option<Instant>,
     ) -> Result<Bytes, Fault> {
@@ -364,7 +370,7 @@ impl<N: Network> Session<N> {
     async fn drive(
         &self,
         span: Span,
-        aim: Aim,
+        aim: ChunkView,
         payload: Vec<Bytes>,
         started: Instant,
         give_up_at: Option<Instant>,
@@ -393,7 +399,7 @@ impl<N: Network> Session<N> {
             };
             match self.attempt(&span, &payload, server, address, &mut progress).await {
                 // That is about a deleted volume, not about this session.
-                Step::Finish(Err(Fault::Fenced)) if matches!(aim, Aim::Anybody(_)) => {
+                Step::Finish(Err(Fault::Fenced)) if matches!(aim, ChunkView::Anybody(_)) => {
                     break Err(Fault::Invalid(Invalid::Gone));
                 }
                 Step::Finish(result) => break result,
@@ -452,11 +458,11 @@ impl<N: Network> Session<N> {
     ) -> Step {
         let &Span { copyset, chunk, op, range } = span;
         let (attempt, view) = match progress.aim {
-            Aim::Session { layered } => (
+            ChunkView::Session { layered } => (
                 Some(self.attempts.begin(copyset)),
                 View { era: self.eras.now(), snapshot: false, layered },
             ),
-            Aim::Anybody(view) => (None, view),
+            ChunkView::Anybody(view) => (None, view),
         };
         let fence = attempt.as_ref().map_or(NO_SESSION, |attempt| attempt.fence);
         let command = ChunkCommand { copyset, chunk, op, range, fence, view };

@@ -1,4 +1,4 @@
-//! A session for a program that writes a volume without a gateway. It shuts older sessions out,
+//! A session for a program that writes a volume without a gateway. It fences older sessions,
 //! renews its lease and follows eras by itself.
 //!
 //! Called by the command line. Must never know where the data comes from.
@@ -6,7 +6,7 @@
 use crate::client::ClusterClient;
 use crate::fencing::NotFenced;
 use crate::mds_types::{MetaError, OpenOptions};
-use crate::renewal::{Renewing, renewal_period};
+use crate::renewal::{RenewalTask, renewal_period};
 use crate::volume::{Span, VolumeClient};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// Longest wait for the copysets to shut out a session that was not closed. Several elections take
+/// Longest wait for the copysets to fence a session that was not closed. Several elections take
 /// less.
 const FENCE_LIMIT: Duration = Duration::from_secs(30);
 /// Spans of one call that run at the same time (`bounded`).
@@ -37,7 +37,7 @@ pub struct VolumeWriter {
     grown: AtomicU64,
     /// Locked during an allocation.
     segments: Mutex<HashMap<SegmentIndex, Arc<[CopysetId]>>>,
-    _renewing: Renewing,
+    _renewing: RenewalTask,
 }
 
 impl ClusterClient {
@@ -53,7 +53,7 @@ impl ClusterClient {
     ) -> Result<VolumeWriter, MetaError> {
         let opened = self.open_session(name, holder, OpenOptions::default()).await?;
         let client = self.session(&opened);
-        let _renewing = Renewing::start(
+        let _renewing = RenewalTask::start(
             &client.session,
             renew(client.clone(), holder.to_owned(), opened.lease),
         );
@@ -160,13 +160,13 @@ impl VolumeWriter {
         range: ChunkRange,
         data: Option<Bytes>,
     ) -> Result<(), Fault> {
-        let (segment, place) = segment_of(index);
+        let (segment, position) = segment_of(index);
         let mut segments = self.segments.lock().await;
         if data.is_some() && !segments.contains_key(&segment) {
             segments.insert(segment, self.client.allocate_segment(segment).await?);
         }
         let Some(copysets) = segments.get(&segment) else { return Ok(()) };
-        let copyset = *copysets.get(place as usize).ok_or(Fault::Internal)?;
+        let copyset = *copysets.get(position as usize).ok_or(Fault::Internal)?;
         drop(segments);
         let op = if data.is_some() { ChunkOp::Write } else { ChunkOp::Discard };
         let span =

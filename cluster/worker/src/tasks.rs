@@ -13,34 +13,34 @@ use spline_types::limits::CHUNK_BYTES;
 use spline_types::{ByteRange, ChunkChanges, Era, Fault, Geometry};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Chunks that one flatten fills at once: enough to keep the three copysets of a segment busy.
+/// Chunks that one flatten copies up at once: enough to keep the three copysets of a segment busy.
 const CHUNKS_AT_ONCE: usize = 4;
 
 /// How far a flatten is, in bytes.
 #[derive(Default)]
-pub(crate) struct Filled {
+pub(crate) struct FlattenProgress {
     pub(crate) done: AtomicU64,
     pub(crate) total: AtomicU64,
     pub(crate) sent: AtomicU64,
 }
 
-/// Fills all chunks. One that an earlier attempt has filled costs one request.
+/// Copies up all chunks. One that an earlier attempt has copied costs one request.
 pub(crate) async fn flatten(
     shared: &Shared,
     clone: &Flattener,
-    filled: &Filled,
+    progress: &FlattenProgress,
 ) -> Result<(), Fault> {
     let chunks = clone.chunks();
-    filled.total.store(chunks.len() as u64 * u64::from(CHUNK_BYTES), Relaxed);
-    let fill = |chunk| async move {
-        let sent = clone.fill(chunk).await?;
-        filled.done.fetch_add(CHUNK_BYTES.into(), Relaxed);
-        filled.sent.fetch_add(sent, Relaxed);
+    progress.total.store(chunks.len() as u64 * u64::from(CHUNK_BYTES), Relaxed);
+    let copy_up = |chunk| async move {
+        let sent = clone.copy_up(chunk).await?;
+        progress.done.fetch_add(CHUNK_BYTES.into(), Relaxed);
+        progress.sent.fetch_add(sent, Relaxed);
         shared.metrics.flattened_bytes.inc_by(sent);
         shared.pace.take(sent).await;
         Ok(())
     };
-    stream::iter(chunks).map(Ok).try_for_each_concurrent(CHUNKS_AT_ONCE, fill).await
+    stream::iter(chunks).map(Ok).try_for_each_concurrent(CHUNKS_AT_ONCE, copy_up).await
 }
 
 /// Makes a backup, and closes the snapshot.

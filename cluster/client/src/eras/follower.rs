@@ -1,5 +1,5 @@
 //! Waits at the metadata server for cuts. One call names all sessions; it is answered when there is
-//! an order, or after a second. The next call tells that the order was carried out. A new session
+//! an order, or after a second. The next call tells that the order was executed. A new session
 //! has calls of its own until that call names it, so no cut waits for a second.
 //!
 //! Called by `volume`. Must never know: leases. A session that is lost learns so from its renewal.
@@ -75,13 +75,13 @@ impl<N: Network> Followers<N> {
     }
 
     async fn follow_new(self: Arc<Self>, session: Arc<Session<N>>, round: u64) {
-        let _turn = self.newcomers.acquire().await;
+        let _permit = self.newcomers.acquire().await;
         while self.table().round == round && !session.fence.is_shut() {
             self.call(std::slice::from_ref(&session)).await;
         }
     }
 
-    /// Makes one call and carries out its orders. Returns when the next one is due.
+    /// Makes one call and executes its orders. Returns when the next one is due.
     async fn call(&self, sessions: &[Arc<Session<N>>]) {
         let reports =
             || sessions.iter().map(|session| session.eras.report()).collect::<Vec<SessionEra>>();

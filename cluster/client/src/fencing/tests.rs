@@ -1,17 +1,17 @@
 //! Tests over a scripted network and paused time.
 
 use super::*;
-use crate::volume::tests::{Does, session};
+use crate::volume::tests::{Behaviour, session};
 use spline_types::OnUnavailable;
 
 const LIMIT: Duration = Duration::from_secs(5);
 const VOLUME: VolumeId = VolumeId::new(1);
 
-fn places(copysets: impl IntoIterator<Item = u32>) -> Vec<Place> {
-    let place = |copyset| {
+fn targets(copysets: impl IntoIterator<Item = u32>) -> Vec<FenceTarget> {
+    let target = |copyset| {
         (CopysetId::new(copyset), ChunkId { volume: VOLUME, index: ChunkIndex::new(copyset) })
     };
-    copysets.into_iter().map(place).collect()
+    copysets.into_iter().map(target).collect()
 }
 
 fn ids(copysets: impl IntoIterator<Item = u32>) -> HashSet<CopysetId> {
@@ -22,10 +22,10 @@ fn ids(copysets: impl IntoIterator<Item = u32>) -> HashSet<CopysetId> {
 /// each, and in time.
 #[tokio::test(start_paused = true)]
 async fn copysets_that_are_silent_hold_up_nobody_else() {
-    let session = session(OnUnavailable::Wait, [Does::Tells; 3]);
+    let session = session(OnUnavailable::Wait, [Behaviour::Tells; 3]);
     let (silent, well) = (1..=100, 101..=500);
     session.network.silent.lock().expect("whole").extend(ids(silent.clone()));
-    let mut waiting = VecDeque::from(places(1..=500));
+    let mut waiting = VecDeque::from(targets(1..=500));
     let begun = Instant::now();
     assert_eq!(session.fence_off(&mut waiting, PARALLEL, begun + LIMIT).await, Ok(None));
     assert!(begun.elapsed() < LIMIT + Duration::from_millis(10), "{:?}", begun.elapsed());
@@ -46,14 +46,14 @@ async fn copysets_that_are_silent_hold_up_nobody_else() {
 /// ended too early.
 #[tokio::test(start_paused = true)]
 async fn beside_what_is_served_all_copysets_are_told_in_the_end() {
-    let session = session(OnUnavailable::Wait, [Does::Tells; 3]);
+    let session = session(OnUnavailable::Wait, [Behaviour::Tells; 3]);
     let (silent, all) = (1..=100, 1..=300);
     session.network.silent.lock().expect("whole").extend(ids(silent));
     let fencing = tokio::spawn({
         let session = session.clone();
-        async move { session.fence_off_all(places(1..=300), &Turns::default()).await }
+        async move { session.fence_off_all(targets(1..=300), &FencingPermits::default()).await }
     });
-    tokio::time::sleep(2 * 13 * (TURN + RETRY_AFTER)).await;
+    tokio::time::sleep(2 * 13 * (COPYSET_LIMIT + RETRY_AFTER)).await;
     assert!(!fencing.is_finished());
     assert_eq!(session.metrics.fenced_copysets.get(), 200, "each that could hear it");
     session.network.silent.lock().expect("whole").clear();
@@ -63,17 +63,20 @@ async fn beside_what_is_served_all_copysets_are_told_in_the_end() {
 
 #[tokio::test(start_paused = true)]
 async fn a_newer_session_ends_it() {
-    let fenced = Does::Says(Fault::Fenced, None);
+    let fenced = Behaviour::Says(Fault::Fenced, None);
     let session = session(OnUnavailable::Wait, [fenced; 3]);
     let fencing =
-        session.fence_off(&mut places(1..=3).into(), PARALLEL, Instant::now() + LIMIT).await;
+        session.fence_off(&mut targets(1..=3).into(), PARALLEL, Instant::now() + LIMIT).await;
     assert_eq!(fencing, Err(Fault::Fenced));
-    assert_eq!(session.fence_off_all(places(1..=3), &Turns::default()).await, Err(Fault::Fenced));
+    assert_eq!(
+        session.fence_off_all(targets(1..=3), &FencingPermits::default()).await,
+        Err(Fault::Fenced)
+    );
 }
 
 #[test]
 fn an_opening_goes_on_where_the_one_before_ended() {
-    let unfinished = Unfinished::default();
+    let unfinished = UnfinishedFencing::default();
     let epoch = Epoch::new;
     unfinished.put(VOLUME, epoch(7), ids(1..=3));
     assert_eq!(unfinished.take(VOLUME, epoch(8)), ids(1..=3));
@@ -89,34 +92,34 @@ fn an_opening_goes_on_where_the_one_before_ended() {
 
 #[tokio::test(start_paused = true)]
 async fn any_copyset_can_prove_a_session() {
-    let session = session(OnUnavailable::Wait, [Does::Tells; 3]);
+    let session = session(OnUnavailable::Wait, [Behaviour::Tells; 3]);
     session.network.silent.lock().expect("whole").extend(ids(1..=2));
     let begun = Instant::now();
-    assert_eq!(session.prove(places(1..=3)).await, Ok(()));
-    assert_eq!(begun.elapsed().as_secs(), (2 * WITNESS_PATIENCE).as_secs());
-    (1..=3).for_each(|server| session.script(server, Does::Says(Fault::Fenced, None)));
-    assert_eq!(session.prove(places(1..=3)).await, Err(Fault::Fenced));
+    assert_eq!(session.prove(targets(1..=3)).await, Ok(()));
+    assert_eq!(begun.elapsed().as_secs(), (2 * PROOF_PATIENCE).as_secs());
+    (1..=3).for_each(|server| session.script(server, Behaviour::Says(Fault::Fenced, None)));
+    assert_eq!(session.prove(targets(1..=3)).await, Err(Fault::Fenced));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_proof_fails_when_the_policy_says_so() {
     let limit = Duration::from_secs(3);
-    let session = session(OnUnavailable::FailAfter(limit), [Does::Refuses; 3]);
+    let session = session(OnUnavailable::FailAfter(limit), [Behaviour::Refuses; 3]);
     let begun = Instant::now();
-    let proof = session.prove(places(1..=2)).await;
+    let proof = session.prove(targets(1..=2)).await;
     assert_eq!(proof, Err(Fault::Unavailable(Unavailable::Unreachable)));
     let took = begun.elapsed();
-    assert!(took >= limit && took < limit + 2 * WITNESS_PATIENCE, "{took:?}");
+    assert!(took >= limit && took < limit + 2 * PROOF_PATIENCE, "{took:?}");
 }
 
 #[test]
 fn a_copyset_is_known_by_one_of_its_chunks() {
-    let places = Places { volume: VOLUME, chunks: Mutex::default() };
+    let targets = FenceTargets { volume: VOLUME, chunks: Mutex::default() };
     let set = CopysetId::new;
-    places.add(SegmentIndex::new(0), &[set(5), set(6), set(5)]);
-    places.add(SegmentIndex::new(2), &[set(6), set(7)]);
-    assert_eq!(places.known(2).len(), 2);
-    let mut all = places.known(usize::MAX);
+    targets.add(SegmentIndex::new(0), &[set(5), set(6), set(5)]);
+    targets.add(SegmentIndex::new(2), &[set(6), set(7)]);
+    assert_eq!(targets.known(2).len(), 2);
+    let mut all = targets.known(usize::MAX);
     all.sort_unstable_by_key(|(copyset, _)| *copyset);
     let indexes: Vec<_> =
         all.iter().map(|(copyset, chunk)| (copyset.get(), chunk.index.get())).collect();
@@ -126,8 +129,8 @@ fn a_copyset_is_known_by_one_of_its_chunks() {
 #[test]
 fn the_turns_of_a_segment_leave_no_copyset_out() {
     let mut copysets: Vec<_> = (0..64).map(|chunk| CopysetId::new(chunk % 3)).collect();
-    assert_eq!(turns(&copysets), &copysets[..3]);
+    assert_eq!(fencing_permits(&copysets), &copysets[..3]);
     copysets[63] = CopysetId::new(9);
-    assert_eq!(turns(&copysets), copysets);
-    assert_eq!(turns(&[]), []);
+    assert_eq!(fencing_permits(&copysets), copysets);
+    assert_eq!(fencing_permits(&[]), []);
 }

@@ -1,5 +1,5 @@
-//! Remembers which blocks have no cover, so that a read of them goes straight to the layer below.
-//! Called by `layers`. Has no clock.
+//! Remembers which blocks are not in a clone bitmap, so that a read of them goes straight to the
+//! layer below. Called by `layers`. Has no clock.
 //!
 //! A `Fill` changes nothing that is read, and a snapshot never changes. So only changes of the
 //! clone can make an entry wrong:
@@ -27,10 +27,10 @@ const ENTRIES_MAX: usize = 16_384;
 /// How long an answer counts, so that a clone that was flattened stops to load its parent.
 const AGE_MAX: Duration = Duration::from_secs(60);
 
-/// The covers that one session knows, of the clone and of its layers.
+/// The clone bitmaps that one session knows, of the clone and of its layers.
 #[derive(Debug, Default)]
-pub(crate) struct Covers {
-    entries: Mutex<HashMap<ChunkId, Known>>,
+pub(crate) struct BitmapCache {
+    entries: Mutex<HashMap<ChunkId, CachedBitmap>>,
     confirmed: Mutex<Option<Instant>>,
     /// Whether this session has marked the volume as a clone.
     pub(super) is_marked: AtomicBool,
@@ -38,13 +38,13 @@ pub(crate) struct Covers {
 
 /// Holds the entry of one chunk.
 #[derive(Clone, Debug)]
-pub(super) struct Known(Arc<Mutex<Entry>>);
+pub(super) struct CachedBitmap(Arc<Mutex<Entry>>);
 
 #[derive(Debug)]
 struct Entry {
-    /// Blocks that are covered, or may be soon.
-    cover: Cover,
-    /// When the copyset was last asked. Before its first answer any block may be covered.
+    /// Blocks that the chunk has of its own, or may have soon.
+    bitmap: Cover,
+    /// When the copyset was last asked. Before its first answer any block may be the chunk's own.
     asked: Option<Instant>,
 }
 
@@ -53,23 +53,23 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Covers {
+impl BitmapCache {
     /// The entry of a chunk. Must be taken before the request is sent from whose answer it learns.
-    pub(super) fn of(&self, chunk: ChunkId) -> Known {
+    pub(super) fn of(&self, chunk: ChunkId) -> CachedBitmap {
         let mut entries = lock(&self.entries);
         if entries.len() >= ENTRIES_MAX {
             let idle = entries.extract_if(|_, known| Arc::strong_count(&known.0) == 1);
             idle.take(ENTRIES_MAX / 8).for_each(drop);
         }
-        let new = || Known(Arc::new(Mutex::new(Entry { cover: Cover::NONE, asked: None })));
+        let new = || CachedBitmap(Arc::new(Mutex::new(Entry { bitmap: Cover::NONE, asked: None })));
         entries.entry(chunk).or_insert_with(new).clone()
     }
 
     /// Notes a change before it is sent.
     #[must_use = "the entry must be held until the change has ended"]
-    pub(super) fn changing(&self, chunk: ChunkId, range: ChunkRange) -> Known {
+    pub(super) fn changing(&self, chunk: ChunkId, range: ChunkRange) -> CachedBitmap {
         let known = self.of(chunk);
-        lock(&known.0).cover.add(range);
+        lock(&known.0).bitmap.add(range);
         known
     }
 
@@ -85,16 +85,16 @@ impl Covers {
     }
 }
 
-impl Known {
+impl CachedBitmap {
     /// Whether the layer below shows in all of the range.
     pub(super) fn is_uncovered(&self, range: ChunkRange, now: Instant) -> bool {
         let entry = lock(&self.0);
-        entry.asked.is_some_and(|at| now < at + AGE_MAX) && !entry.cover.has_any(range)
+        entry.asked.is_some_and(|at| now < at + AGE_MAX) && !entry.bitmap.has_any(range)
     }
 
-    pub(super) fn learn(&self, cover: &Cover, asked: Instant) {
+    pub(super) fn learn(&self, bitmap: &Cover, asked: Instant) {
         let mut entry = lock(&self.0);
-        entry.cover.0.iter_mut().zip(&cover.0).for_each(|(known, word)| *known |= word);
+        entry.bitmap.0.iter_mut().zip(&bitmap.0).for_each(|(known, word)| *known |= word);
         entry.asked = Some(asked);
     }
 }
@@ -107,13 +107,14 @@ mod tests {
     #[test]
     fn a_full_cache_does_not_forget_a_running_change() {
         let chunk = |index| ChunkId { volume: VolumeId::new(1), index: ChunkIndex::new(index) };
-        let (covers, now, range) =
-            (Covers::default(), Instant::now(), ChunkRange::new(0, 1).unwrap());
-        let _running: Vec<_> = (0..100).map(|index| covers.changing(chunk(index), range)).collect();
-        (100..2 * ENTRIES_MAX as u32).for_each(|index| drop(covers.of(chunk(index))));
-        assert!(lock(&covers.entries).len() <= ENTRIES_MAX);
+        let (bitmaps, now, range) =
+            (BitmapCache::default(), Instant::now(), ChunkRange::new(0, 1).unwrap());
+        let _running: Vec<_> =
+            (0..100).map(|index| bitmaps.changing(chunk(index), range)).collect();
+        (100..2 * ENTRIES_MAX as u32).for_each(|index| drop(bitmaps.of(chunk(index))));
+        assert!(lock(&bitmaps.entries).len() <= ENTRIES_MAX);
         for index in 0..=100 {
-            let known = covers.of(chunk(index));
+            let known = bitmaps.of(chunk(index));
             known.learn(&Cover::NONE, now);
             assert_eq!(known.is_uncovered(range, now), index == 100);
         }

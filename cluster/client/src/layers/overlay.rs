@@ -4,28 +4,29 @@ use crate::volume::SpanAnswer;
 use bytes::BytesMut;
 use spline_types::{ChunkOp, ChunkRange, Cover, Extent, Fault};
 
-/// The answer of a chunk with a cover. It spans the whole range, and means nothing in the gaps.
-pub(super) struct Own {
+/// The answer of a chunk with a clone bitmap. It spans the whole range, and means nothing in the
+/// gaps.
+pub(super) struct OwnData {
     pub(super) answer: SpanAnswer,
-    pub(super) cover: Cover,
+    pub(super) bitmap: Cover,
     pub(super) range: ChunkRange,
 }
 
-impl Own {
+impl OwnData {
     /// The range from the first gap to the last.
     pub(super) fn missing(&self) -> Option<ChunkRange> {
-        let mut gaps = self.cover.gaps(self.range);
+        let mut gaps = self.bitmap.gaps(self.range);
         let first = gaps.next()?;
         between(first.offset(), gaps.last().unwrap_or(first).end())
     }
 
     /// Fills the gaps from `below`, the layer's answer for the `missing` range.
     pub(super) fn over(self, below: &SpanAnswer, missing: ChunkRange) -> Result<SpanAnswer, Fault> {
-        let Self { answer, cover, range } = self;
+        let Self { answer, bitmap, range } = self;
         match (answer, below) {
             (SpanAnswer::Data(own), SpanAnswer::Data(below)) => {
                 let mut data = BytesMut::from(own);
-                for gap in cover.gaps(range) {
+                for gap in bitmap.gaps(range) {
                     let within = |all: ChunkRange| {
                         (gap.offset() - all.offset()) as usize..(gap.end() - all.offset()) as usize
                     };
@@ -37,7 +38,7 @@ impl Own {
                 let mut own = Extents { rest: &own, at: range.offset().into() };
                 let mut below = Extents { rest: below, at: missing.offset().into() };
                 let (mut all, mut at) = (Vec::new(), range.offset());
-                for gap in cover.gaps(range) {
+                for gap in bitmap.gaps(range) {
                     own.copy(at, gap.offset(), &mut all);
                     below.copy(gap.offset(), gap.end(), &mut all);
                     at = gap.end();

@@ -106,7 +106,7 @@ async fn a_chain_is_its_model() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_known_cover_spares_the_round_trip_until_another_session_may_write() {
+async fn a_known_bitmap_spares_the_round_trip_until_another_session_may_write() {
     let (cluster, clone) = clone_over(SET).await;
     clone.read(0, 1).await.unwrap();
     cluster.state().sent.clear();
@@ -127,7 +127,7 @@ async fn a_late_answer_proves_nothing_about_the_present() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cover_that_was_overtaken_by_a_discard_does_not_show_the_layer() {
+async fn a_bitmap_that_was_overtaken_by_a_discard_does_not_show_the_layer() {
     let (cluster, clone) = clone_over(SET).await;
     cluster.state().late = Some(2 * MOMENT);
     let discard = async {
@@ -197,8 +197,9 @@ async fn a_flatten_sends_only_what_is_missing_and_never_false_zeros() {
         (1 << 16, 0)
     );
     let state = cluster.state();
-    let fills = state.sent.iter().filter(|it| it.op == ChunkOp::Fill);
-    let parts: Vec<_> = fills.map(|it| (it.range.offset() >> 16, it.range.end() >> 16)).collect();
+    let copy_ups = state.sent.iter().filter(|it| it.op == ChunkOp::Fill);
+    let parts: Vec<_> =
+        copy_ups.map(|it| (it.range.offset() >> 16, it.range.end() >> 16)).collect();
     assert_eq!(parts, [(1, 5), (5, 6), (6, 256)]);
 }
 
@@ -226,7 +227,7 @@ async fn changes_include_what_shows_through() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reader_without_a_session_never_trusts_the_cover_of_a_clone() {
+async fn a_reader_without_a_session_never_trusts_the_bitmap_of_a_clone() {
     let (cluster, source) = clone_over(SET).await;
     let reader = Arc::into_inner(cluster.session(CLONE, &source.layers)).unwrap();
     let reader = reader.of(VolumeId::new(CLONE), spline_types::Epoch::new(0), Era::FIRST);
@@ -280,7 +281,7 @@ async fn a_chunk_that_was_written_over_a_lost_layer_has_zeros_if_the_true_one_la
     cluster.session(CLONE, &[layer(CLONE, 1 << 30, SET)]).write(0, 4096, 2).await.unwrap();
     let without_chunks =
         |volume| Layer { segments: Segments(BTreeMap::new()), ..layer(volume, 1 << 30, SET) };
-    let look = Look {
+    let look = LayerRead {
         chunk: ChunkIndex::new(0),
         op: ChunkOp::Read,
         range: ChunkRange::new(4095, 2).unwrap(),

@@ -27,11 +27,11 @@ const RELAYS_MAX: usize = 4;
 /// the same time share a system call, and their answers arrive on the thread that waits for them.
 #[derive(Debug, Default)]
 pub(super) struct Chunkservers {
-    known: RwLock<Known>,
+    known: RwLock<KnownPeer>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct KnownPeer {
     /// By role too: a host that was accepted as a worker must get no request for a chunkserver.
     callers: HashMap<(SocketAddr, Role, runtime::Id), Caller>,
     /// Which chunkserver is expected at each address, if the metadata server has said so: an
@@ -146,7 +146,7 @@ impl Chunkservers {
     }
 }
 
-impl Known {
+impl KnownPeer {
     fn note_copyset(&mut self, members: &[SocketAddr]) {
         for member in members {
             let relays = self.relays.entry(*member).or_default();

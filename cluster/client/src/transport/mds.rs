@@ -15,9 +15,9 @@ use crate::mds_types::{
     MetaError, OpenOptions, OpenedSession, Renewal, RenewedSession, RouteUpdate, SessionState,
 };
 use crate::metrics::Metrics;
-use cluster_pin::Home;
-use gateway_nonce::Place;
-use newest_revision::{Revision, Seen};
+use cluster_pin::ClusterPin;
+use gateway_nonce::GatewayNonce;
+use newest_revision::{NewestRevision, Revision};
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::fault::{cause_of, fault_of};
 use spline_rpc::leader::{Answered, Call, Failure, Leader, Repeat, is_passing};
@@ -44,9 +44,9 @@ const ANSWER_BYTES_MAX: usize = 64 << 20;
 /// The metadata servers of a cluster.
 pub(crate) struct Mds {
     pub(crate) leader: Arc<Leader>,
-    home: Home,
-    place: Place,
-    seen: Seen,
+    pin: ClusterPin,
+    nonce: GatewayNonce,
+    newest_revision: NewestRevision,
     /// Whether the last session was closed successfully. If not, its nebd may reconnect and need
     /// it.
     given_back: AtomicBool,
@@ -67,13 +67,13 @@ impl Mds {
             leader = leader.remembering(file.with_extension("servers"));
         }
         let leader = Arc::new(leader);
-        let home = Home::remembered(config.cluster_file.as_deref());
-        let place = Place::beside(config.cluster_file.as_deref());
+        let home = ClusterPin::remembered(config.cluster_file.as_deref());
+        let nonce = GatewayNonce::beside(config.cluster_file.as_deref());
         Self {
             leader,
             home,
-            place,
-            seen: Seen::default(),
+            nonce,
+            newest_revision: NewestRevision::default(),
             given_back: AtomicBool::new(true),
             metrics,
         }
@@ -81,14 +81,14 @@ impl Mds {
 
     /// The cluster that has opened a session for this client, or for the previous process.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
-        self.home.id()
+        self.pin.id()
     }
 
     /// Forgets the cluster's id, because the last session has ended and nobody waits to reopen it.
     /// If that session could not be closed, the id is kept.
     pub(crate) fn leave_cluster(&self) {
         if self.given_back.load(Ordering::Acquire) {
-            self.home.forget();
+            self.pin.forget();
         }
     }
 
@@ -118,7 +118,7 @@ impl Mds {
         options: OpenOptions,
     ) -> pb::OpenSessionRequest {
         let OpenOptions { force, resumes, known, newest } = options;
-        let (history, revision) = self.seen.newest(self.home.id().as_ref());
+        let (history, revision) = self.newest_revision.newest(self.pin.id().as_ref());
         pb::OpenSessionRequest {
             volume: volume.as_str().into(),
             gateway: gateway.into(),
@@ -126,7 +126,7 @@ impl Mds {
             resumed_epoch: resumes.map(Epoch::get),
             known_id: known.map(VolumeId::get),
             newest_epoch: newest.map(Epoch::get),
-            place: self.place.text(),
+            place: self.nonce.text(),
             newest_level: Level::newest().get(),
             history,
             revision,
@@ -145,9 +145,9 @@ impl Mds {
         self.judge(from, told, (reply.history, reply.revision))?;
         let opened = translate(reply)
             .map_err(|what| MetaError::BadReply { address: from.address.clone(), what })?;
-        self.home
+        self.pin
             .settle(from.cluster.as_ref())
-            .map_err(|other| self.home.refusal(&from.address, other))?;
+            .map_err(|other| self.pin.refusal(&from.address, other))?;
         Ok(opened)
     }
 
@@ -158,8 +158,8 @@ impl Mds {
         asked: &[(VolumeId, Epoch)],
     ) -> Result<(Renewal, u64), MetaError> {
         let refs = asked.iter().map(|&(volume, epoch)| session_ref(volume, epoch)).collect();
-        let (history, revision) = self.seen.newest(self.home.id().as_ref());
-        let (gateway, place) = (gateway.into(), self.place.text());
+        let (history, revision) = self.newest_revision.newest(self.pin.id().as_ref());
+        let (gateway, place) = (gateway.into(), self.nonce.text());
         let request =
             pb::RenewSessionsRequest { gateway, sessions: refs, place, history, revision };
         let (from, reply) = self
@@ -171,9 +171,9 @@ impl Mds {
         // A session may have been opened while the metadata server was an older build that does not
         // name its cluster.
         if reply.sessions.iter().any(|session| !session.lost) {
-            self.home
+            self.pin
                 .settle(from.cluster.as_ref())
-                .map_err(|other| self.home.refusal(&from.address, other))?;
+                .map_err(|other| self.pin.refusal(&from.address, other))?;
         }
         let sessions = reply.sessions.into_iter().map(|session| RenewedSession {
             volume: VolumeId::new(session.volume_id),
@@ -194,7 +194,7 @@ impl Mds {
         ))
     }
 
-    pub(crate) async fn testify(
+    pub(crate) async fn send_recovery_report(
         &self,
         gateway: &str,
         session: OpenedSession,
@@ -225,7 +225,7 @@ impl Mds {
             era: session.era.get(),
             layers: session.layers.iter().map(layer).collect(),
             gateway: gateway.into(),
-            place: self.place.text(),
+            place: self.nonce.text(),
             newest_level: Level::newest().get(),
         };
         let send = |channel, request| async move {
@@ -306,7 +306,7 @@ impl Mds {
 
     /// Refuses an answer that is based on older data than the client had seen before the call.
     fn judge(&self, from: &Source, told: Revision, answered: Revision) -> Result<(), MetaError> {
-        self.seen.judge(from.cluster.as_ref(), told, answered).map_err(|message| {
+        self.newest_revision.judge(from.cluster.as_ref(), told, answered).map_err(|message| {
             MetaError::Refused {
                 address: from.address.clone(),
                 fault: Fault::Unavailable(Unavailable::Unreachable),
@@ -338,7 +338,7 @@ impl Mds {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let cluster = self.home.id();
+        let cluster = self.pin.id();
         let asked =
             self.leader.ask(Call { cluster: cluster.as_ref(), repeat }, message, send).await;
         let (outcome, answer) = match asked {
@@ -356,7 +356,7 @@ impl Mds {
                 ("unreachable", Err(MetaError::Unreachable { tried }))
             }
             Err(Failure::OtherCluster { address, other }) => {
-                let refusal = self.home.refusal(&address, other);
+                let refusal = self.pin.refusal(&address, other);
                 tracing::warn!(
                     "answers of a metadata server are ignored, open volumes are still served: \
                      {refusal}"

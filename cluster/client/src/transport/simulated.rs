@@ -1,5 +1,5 @@
-//! A cluster in memory for tests with paused time: chunks with covers, workers, and a metadata
-//! server that orders cuts.
+//! A cluster in memory for tests with paused time: chunks with clone bitmaps, workers, and a
+//! metadata server that orders cuts.
 
 use super::Network;
 use crate::eras::SessionEra;
@@ -81,9 +81,9 @@ impl State {
         }
         let new =
             || (vec![0; CHUNK_BYTES as usize], if view.layered { Cover::NONE } else { Cover::ALL });
-        let (data, cover) = self.chunks.entry(volume).or_insert_with(new);
+        let (data, bitmap) = self.chunks.entry(volume).or_insert_with(new);
         let data = &mut data[range.offset() as usize..range.end() as usize];
-        let gaps: Vec<_> = cover.gaps(range).collect();
+        let gaps: Vec<_> = bitmap.gaps(range).collect();
         if op.modifies() {
             if gaps.iter().any(|gap| (gap.offset() | gap.end()) % 4096 != 0) {
                 return Err(Fault::Invalid(Invalid::Uncovered));
@@ -96,7 +96,7 @@ impl State {
                     ..(part.end() - range.offset()) as usize;
                 data[part.clone()].copy_from_slice(&payload[part]);
             }
-            cover.add(range);
+            bitmap.add(range);
             return Ok(Bytes::new());
         }
         let extent = |part: &[u8]| Extent {
@@ -109,13 +109,13 @@ impl State {
             _ if !view.layered && !gaps.is_empty() => {
                 return Err(Fault::Invalid(Invalid::Uncovered));
             }
-            ChunkOp::Read if cover.has_any(range) => Bytes::copy_from_slice(data),
-            ChunkOp::Status if cover.has_any(range) => {
+            ChunkOp::Read if bitmap.has_any(range) => Bytes::copy_from_slice(data),
+            ChunkOp::Status if bitmap.has_any(range) => {
                 encode_extents(&data.chunks(512).map(extent).collect::<Vec<_>>())
             }
             _ => Bytes::new(),
         };
-        Ok(if view.layered { [encode_cover(cover), body].concat().into() } else { body })
+        Ok(if view.layered { [encode_cover(bitmap), body].concat().into() } else { body })
     }
 }
 

@@ -13,7 +13,7 @@ const SET: CopysetId = CopysetId::new(1);
 
 /// What a chunkserver does with an attempt.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Does {
+pub(crate) enum Behaviour {
     Serves,
     /// Answers a status.
     Tells,
@@ -27,9 +27,9 @@ pub(crate) enum Does {
 /// Three chunkservers, 1 to 3, whose behaviour the test changes; logs every attempt.
 #[derive(Default)]
 pub(crate) struct Scripted {
-    does: Mutex<HashMap<u32, Does>>,
+    does: Mutex<HashMap<u32, Behaviour>>,
     /// Overrides `does` for the first attempts, in order.
-    first: Mutex<Vec<Does>>,
+    first: Mutex<Vec<Behaviour>>,
     seen: Mutex<Vec<(u32, FenceTag)>>,
     mds_is_down: AtomicBool,
     /// Copysets without a leader.
@@ -58,21 +58,21 @@ impl Network for Scripted {
         };
         let does = first.unwrap_or_else(|| self.does.lock().expect("whole")[&server]);
         match does {
-            Does::Serves => Ok(Answer { result: Ok(Bytes::new()), leader_hint: None }),
-            Does::Tells => {
+            Behaviour::Serves => Ok(Answer { result: Ok(Bytes::new()), leader_hint: None }),
+            Behaviour::Tells => {
                 let extent =
                     Extent { length: command.range.length().into(), hole: true, zero: true };
                 Ok(Answer { result: Ok(encode_extents(&[extent])), leader_hint: None })
             }
-            Does::Stalls => {
+            Behaviour::Stalls => {
                 tokio::time::sleep_until(deadline).await;
                 Err(CallError::Deadline)
             }
-            Does::Says(fault, hint) => {
+            Behaviour::Says(fault, hint) => {
                 Ok(Answer { result: Err(fault), leader_hint: hint.map(ChunkserverId::new) })
             }
-            Does::Loses => Err(CallError::Lost("reset".into())),
-            Does::Refuses => Err(CallError::NotSent("refused".into())),
+            Behaviour::Loses => Err(CallError::Lost("reset".into())),
+            Behaviour::Refuses => Err(CallError::NotSent("refused".into())),
         }
     }
 
@@ -98,7 +98,7 @@ impl Network for Scripted {
 
 const NOT_LEADER: Fault = Fault::Unavailable(Unavailable::NotLeader);
 
-pub(crate) fn session(policy: OnUnavailable, does: [Does; 3]) -> Arc<Session<Scripted>> {
+pub(crate) fn session(policy: OnUnavailable, does: [Behaviour; 3]) -> Arc<Session<Scripted>> {
     let network = Scripted { does: Mutex::new((1..).zip(does).collect()), ..Scripted::default() };
     let metrics =
         Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
@@ -123,7 +123,7 @@ async fn write(session: &Session<Scripted>) -> Result<SpanAnswer, Fault> {
 }
 
 impl Session<Scripted> {
-    pub(crate) fn script(&self, server: u32, does: Does) {
+    pub(crate) fn script(&self, server: u32, does: Behaviour) {
         self.network.does.lock().expect("whole").insert(server, does);
     }
 
@@ -143,8 +143,8 @@ async fn settle() {
 
 #[tokio::test(start_paused = true)]
 async fn hints_lead_to_the_leader_and_it_is_remembered() {
-    let knows = Does::Says(NOT_LEADER, Some(3));
-    let session = session(OnUnavailable::Wait, [knows, knows, Does::Serves]);
+    let knows = Behaviour::Says(NOT_LEADER, Some(3));
+    let session = session(OnUnavailable::Wait, [knows, knows, Behaviour::Serves]);
     assert_eq!(write(&session).await, Ok(SpanAnswer::Written));
     assert_eq!(write(&session).await, Ok(SpanAnswer::Written));
     assert_eq!(session.servers(), [1, 3, 3]);
@@ -152,7 +152,8 @@ async fn hints_lead_to_the_leader_and_it_is_remembered() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stalled_leader_is_left_after_its_deadline_and_its_attempt_is_dead_before_the_next() {
-    let session = session(OnUnavailable::Wait, [Does::Stalls, Does::Serves, Does::Serves]);
+    let session =
+        session(OnUnavailable::Wait, [Behaviour::Stalls, Behaviour::Serves, Behaviour::Serves]);
     let started = Instant::now();
     assert_eq!(write(&session).await, Ok(SpanAnswer::Written));
     let took = started.elapsed();
@@ -167,8 +168,8 @@ async fn a_stalled_leader_is_left_after_its_deadline_and_its_attempt_is_dead_bef
 
 #[tokio::test(start_paused = true)]
 async fn an_election_is_waited_out() {
-    let nobody = Does::Says(NOT_LEADER, None);
-    let session = session(OnUnavailable::Wait, [nobody, nobody, Does::Refuses]);
+    let nobody = Behaviour::Says(NOT_LEADER, None);
+    let session = session(OnUnavailable::Wait, [nobody, nobody, Behaviour::Refuses]);
     let writing = tokio::spawn({
         let session = session.clone();
         async move { write(&session).await }
@@ -177,16 +178,17 @@ async fn an_election_is_waited_out() {
     assert!(!writing.is_finished());
     let attempts = session.seen().len();
     assert!(attempts < 60 * 3 * 3, "pauses keep it from spinning: attempts={attempts}");
-    session.script(2, Does::Serves);
+    session.script(2, Behaviour::Serves);
     assert_eq!(writing.await.expect("no panic"), Ok(SpanAnswer::Written));
 }
 
 #[tokio::test(start_paused = true)]
 async fn known_copysets_are_served_without_the_metadata_server() {
-    let session = session(OnUnavailable::Wait, [Does::Serves, Does::Serves, Does::Serves]);
+    let session =
+        session(OnUnavailable::Wait, [Behaviour::Serves, Behaviour::Serves, Behaviour::Serves]);
     assert_eq!(write(&session).await, Ok(SpanAnswer::Written));
     session.network.mds_is_down.store(true, Ordering::SeqCst);
-    session.script(1, Does::Refuses);
+    session.script(1, Behaviour::Refuses);
     let started = Instant::now();
     assert_eq!(write(&session).await, Ok(SpanAnswer::Written));
     assert_eq!(started.elapsed(), Duration::ZERO);
@@ -195,8 +197,10 @@ async fn known_copysets_are_served_without_the_metadata_server() {
 #[tokio::test(start_paused = true)]
 async fn fail_after_fails_past_its_time_and_not_before() {
     let limit = Duration::from_secs(7);
-    let session =
-        session(OnUnavailable::FailAfter(limit), [Does::Refuses, Does::Stalls, Does::Loses]);
+    let session = session(
+        OnUnavailable::FailAfter(limit),
+        [Behaviour::Refuses, Behaviour::Stalls, Behaviour::Loses],
+    );
     let started = Instant::now();
     assert_eq!(write(&session).await, Err(Fault::Unavailable(Unavailable::Unreachable)));
     let took = started.elapsed();
@@ -210,7 +214,7 @@ async fn fail_after_fails_past_its_time_and_not_before() {
 async fn a_fault_that_no_retry_repairs_is_answered_at_once() {
     let session = session(
         OnUnavailable::Wait,
-        [Does::Says(Fault::NoSpace, None), Does::Serves, Does::Serves],
+        [Behaviour::Says(Fault::NoSpace, None), Behaviour::Serves, Behaviour::Serves],
     );
     assert_eq!(write(&session).await, Err(Fault::NoSpace));
     assert_eq!(session.seen().len(), 1);
@@ -218,7 +222,8 @@ async fn a_fault_that_no_retry_repairs_is_answered_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn a_fenced_session_fails_those_that_wait_and_those_that_come() {
-    let session = session(OnUnavailable::Wait, [Does::Refuses, Does::Refuses, Does::Refuses]);
+    let session =
+        session(OnUnavailable::Wait, [Behaviour::Refuses, Behaviour::Refuses, Behaviour::Refuses]);
     let waiting = tokio::spawn({
         let session = session.clone();
         async move { write(&session).await }
@@ -232,13 +237,14 @@ async fn a_fenced_session_fails_those_that_wait_and_those_that_come() {
 
 #[tokio::test(start_paused = true)]
 async fn one_refusal_by_a_newer_epoch_ends_the_session() {
-    let session = session(OnUnavailable::Wait, [Does::Stalls, Does::Stalls, Does::Stalls]);
+    let session =
+        session(OnUnavailable::Wait, [Behaviour::Stalls, Behaviour::Stalls, Behaviour::Stalls]);
     let waiting = tokio::spawn({
         let session = session.clone();
         async move { write(&session).await }
     });
     settle().await;
-    session.script(1, Does::Says(Fault::Fenced, None));
+    session.script(1, Behaviour::Says(Fault::Fenced, None));
     assert_eq!(write(&session).await, Err(Fault::Fenced));
     assert_eq!(waiting.await.expect("no panic"), Err(Fault::Fenced));
     session.fence.shut_down().await;
@@ -249,10 +255,11 @@ async fn one_refusal_by_a_newer_epoch_ends_the_session() {
 /// and after writes that ran at the same time.
 #[tokio::test(start_paused = true)]
 async fn a_retry_waits_until_the_floor_has_passed_what_was_abandoned() {
-    let session = session(OnUnavailable::Wait, [Does::Serves, Does::Serves, Does::Serves]);
+    let session =
+        session(OnUnavailable::Wait, [Behaviour::Serves, Behaviour::Serves, Behaviour::Serves]);
     assert_eq!(write(&session).await, Ok(SpanAnswer::Written));
     let older = session.attempts.begin(SET);
-    session.network.first.lock().expect("whole").push(Does::Loses);
+    session.network.first.lock().expect("whole").push(Behaviour::Loses);
     let writing = tokio::spawn({
         let session = session.clone();
         async move { write(&session).await }
@@ -271,9 +278,10 @@ async fn a_retry_waits_until_the_floor_has_passed_what_was_abandoned() {
 
 #[tokio::test(start_paused = true)]
 async fn a_read_does_not_wait_for_older_attempts() {
-    let session = session(OnUnavailable::Wait, [Does::Serves, Does::Serves, Does::Serves]);
+    let session =
+        session(OnUnavailable::Wait, [Behaviour::Serves, Behaviour::Serves, Behaviour::Serves]);
     let _older = session.attempts.begin(SET);
-    session.network.first.lock().expect("whole").push(Does::Loses);
+    session.network.first.lock().expect("whole").push(Behaviour::Loses);
     let read = session.execute(
         Span { range: ChunkRange::new(0, 0).expect("inside"), ..span(ChunkOp::Read) },
         Vec::new(),
@@ -283,7 +291,8 @@ async fn a_read_does_not_wait_for_older_attempts() {
 
 #[tokio::test(start_paused = true)]
 async fn a_reply_of_the_wrong_length_is_not_taken_for_data() {
-    let session = session(OnUnavailable::Wait, [Does::Serves, Does::Serves, Does::Serves]);
+    let session =
+        session(OnUnavailable::Wait, [Behaviour::Serves, Behaviour::Serves, Behaviour::Serves]);
     assert_eq!(session.execute(span(ChunkOp::Read), Vec::new()).await, Err(Fault::Internal));
     assert_eq!(session.execute(span(ChunkOp::Status), Vec::new()).await, Err(Fault::Internal));
 }
@@ -294,7 +303,7 @@ async fn a_reply_of_the_wrong_length_is_not_taken_for_data() {
 async fn a_fault_of_unknown_effect_is_answered_only_when_the_floor_has_passed_it() {
     let session = session(
         OnUnavailable::Wait,
-        [Does::Says(Fault::Internal, None), Does::Serves, Does::Serves],
+        [Behaviour::Says(Fault::Internal, None), Behaviour::Serves, Behaviour::Serves],
     );
     let older = session.attempts.begin(SET);
     let writing = tokio::spawn({

@@ -4,7 +4,7 @@ use super::conversions::{self, Failed};
 use super::stall::{Stall, Waiting};
 use crate::Shared;
 use crate::stores::Place;
-use crate::tasks::{self, Filled};
+use crate::tasks::{self, FlattenProgress};
 use spline_backup::{Error, Job, Progress, Store};
 use spline_client::Waits;
 use spline_rpc::mds as pb;
@@ -21,7 +21,7 @@ pub(super) struct Attempt {
     pub(super) number: u32,
     kind: &'static str,
     /// A flatten counts in this, all others in `progress`.
-    filled: Filled,
+    flatten_progress: FlattenProgress,
     progress: Progress,
     pub(super) stall: Stall,
     has_ended: AtomicBool,
@@ -36,17 +36,25 @@ impl Attempt {
             Some(Work::Verify(_)) => "verify",
             None => "unknown",
         };
-        let (filled, progress, stall, has_ended) = Default::default();
-        Self { task: order.task, number: order.attempt, kind, filled, progress, stall, has_ended }
+        let (flatten_progress, progress, stall, has_ended) = Default::default();
+        Self {
+            task: order.task,
+            number: order.attempt,
+            kind,
+            flatten_progress,
+            progress,
+            stall,
+            has_ended,
+        }
     }
 
     pub(super) fn report(&self) -> pb::TaskAttempt {
-        let Self { filled, progress, .. } = self;
+        let Self { flatten_progress, progress, .. } = self;
         let progress = pb::TaskProgress {
-            done_bytes: progress.done() + filled.done.load(Relaxed),
-            total_bytes: progress.total() + filled.total.load(Relaxed),
-            read_bytes: progress.read_bytes() + filled.sent.load(Relaxed),
-            sent_bytes: progress.sent_bytes() + filled.sent.load(Relaxed),
+            done_bytes: progress.done() + flatten_progress.done.load(Relaxed),
+            total_bytes: progress.total() + flatten_progress.total.load(Relaxed),
+            read_bytes: progress.read_bytes() + flatten_progress.sent.load(Relaxed),
+            sent_bytes: progress.sent_bytes() + flatten_progress.sent.load(Relaxed),
         };
         pb::TaskAttempt { task: self.task, attempt: self.number, progress: Some(progress) }
     }
@@ -126,7 +134,7 @@ impl Attempt {
                     work.segments,
                     work.layers,
                 )?;
-                tasks::flatten(shared, &clone, &self.filled).await?;
+                tasks::flatten(shared, &clone, &self.flatten_progress).await?;
                 Ok(pb::TaskOutcome::default())
             }
             Work::Backup(work) => self.back_up(shared, &place.name, &store?, work).await,

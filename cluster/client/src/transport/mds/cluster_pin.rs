@@ -15,13 +15,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The remembered cluster.
-pub(super) struct Home {
+pub(super) struct ClusterPin {
     id: Mutex<Option<ClusterId>>,
     /// The file with the id; `None` if it is not stored.
     file: Option<PathBuf>,
 }
 
-impl Home {
+impl ClusterPin {
     /// Reads the id that an earlier process has written to `file`.
     pub(super) fn remembered(file: Option<&Path>) -> Self {
         let id = file.and_then(|path| match read(path) {

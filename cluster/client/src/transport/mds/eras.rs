@@ -60,9 +60,9 @@ impl Mds {
             .await?;
         let opened = opened(reply)
             .map_err(|what| MetaError::BadReply { address: from.address.clone(), what })?;
-        self.home
+        self.pin
             .settle(from.cluster.as_ref())
-            .map_err(|other| self.home.refusal(&from.address, other))?;
+            .map_err(|other| self.pin.refusal(&from.address, other))?;
         Ok(opened)
     }
 

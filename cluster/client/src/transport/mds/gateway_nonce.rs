@@ -1,8 +1,8 @@
 //! Tells gateways with the same id apart. A gateway's id contains the host name, and hosts that
-//! were cloned from one image have the same name. Each gateway therefore also sends its place, so
-//! that none takes over a volume that the gateway of another host serves.
+//! were cloned from one image have the same name. Each gateway therefore also sends a nonce
+//! (`place` on the wire), so that none takes over a volume that the gateway of another host serves.
 //!
-//! Called by the metadata client. The place is a random text in a file beside the one with the
+//! Called by the metadata client. The nonce is a random text in a file beside the one with the
 //! cluster's id, which is beside the gateway's socket. The next gateway on this host finds it,
 //! another host does not, and it is gone after a boot.
 
@@ -14,14 +14,14 @@ use std::sync::OnceLock;
 /// Longest text that is accepted from the file, bytes.
 const BYTES_MAX: usize = 64;
 
-/// The place. It is read or created when it is first needed.
-pub(super) struct Place {
-    /// The file; `None` if there is none, and then no place is sent.
+/// The nonce. It is read or created when it is first needed.
+pub(super) struct GatewayNonce {
+    /// The file; `None` if there is none, and then no nonce is sent.
     file: Option<PathBuf>,
     text: OnceLock<Option<String>>,
 }
 
-impl Place {
+impl GatewayNonce {
     pub(super) fn beside(cluster_file: Option<&Path>) -> Self {
         let file = cluster_file.map(|path| {
             let mut path = path.as_os_str().to_owned();
@@ -31,7 +31,7 @@ impl Place {
         Self { file, text: OnceLock::new() }
     }
 
-    /// Returns the place. `None` if it can not be stored, because the next process could then not
+    /// Returns the nonce. `None` if it can not be stored, because the next process could then not
     /// send the same one.
     pub(super) fn text(&self) -> Option<String> {
         let path = self.file.as_ref()?;
@@ -70,16 +70,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_process_is_at_the_same_place_and_another_socket_is_not() {
+    fn the_next_process_has_the_same_nonce_and_another_socket_has_not() {
         let dir = tempfile::tempdir().expect("directory");
-        let place = |name: &str| Place::beside(Some(&dir.path().join(name))).text();
-        let first = place("a.cluster").expect("is kept");
+        let nonce = |name: &str| GatewayNonce::beside(Some(&dir.path().join(name))).text();
+        let first = nonce("a.cluster").expect("is kept");
         assert_eq!(first.len(), 32);
-        assert_eq!(place("a.cluster").as_ref(), Some(&first));
-        assert_ne!(place("b.cluster").as_ref(), Some(&first));
+        assert_eq!(nonce("a.cluster").as_ref(), Some(&first));
+        assert_ne!(nonce("b.cluster").as_ref(), Some(&first));
         std::fs::write(dir.path().join("a.cluster.place"), "").expect("writes");
-        assert_ne!(place("a.cluster").expect("is made anew"), first);
-        assert_eq!(place("no/such/directory"), None, "it could not be found again");
-        assert_eq!(Place::beside(None).text(), None);
+        assert_ne!(nonce("a.cluster").expect("is made anew"), first);
+        assert_eq!(nonce("no/such/directory"), None, "it could not be found again");
+        assert_eq!(GatewayNonce::beside(None).text(), None);
     }
 }

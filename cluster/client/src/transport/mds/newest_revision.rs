@@ -12,9 +12,9 @@ pub(super) type Revision = (u64, u64);
 
 /// The newest revision, and its cluster.
 #[derive(Default)]
-pub(super) struct Seen(Mutex<(Option<ClusterId>, Revision)>);
+pub(super) struct NewestRevision(Mutex<(Option<ClusterId>, Revision)>);
 
-impl Seen {
+impl NewestRevision {
     fn lock(&self) -> MutexGuard<'_, (Option<ClusterId>, Revision)> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -55,7 +55,7 @@ mod tests {
     fn an_answer_must_not_be_older_than_what_was_seen_before_the_call() {
         let (home, other): (ClusterId, ClusterId) =
             ("a".parse().expect("an id"), "b".parse().expect("an id"));
-        let (home, seen) = (Some(&home), Seen::default());
+        let (home, seen) = (Some(&home), NewestRevision::default());
         seen.judge(home, seen.newest(home), (0, 7)).expect("newer");
         seen.judge(home, (0, 5), (0, 6)).expect("two calls at once: the other one was quicker");
         assert_eq!((seen.newest(home), seen.newest(None)), ((0, 7), (0, 0)));
