@@ -2,7 +2,7 @@
 //! and the backups that need them.
 
 use crate::error::if_readable;
-use crate::family_folder::Shelf;
+use crate::family_folder::FamilyFolder;
 use crate::key::{Key, Object};
 use crate::store::{Item, each};
 use crate::{BackupId, Error, Result};
@@ -18,7 +18,7 @@ const SAMPLES: usize = 3;
 /// Servers name their classes freely, and one class may have tiers. Then only a read tells, and
 /// counts for the data of the same age: that of one attempt. The samples are random, because a read
 /// keeps an object out of the archive.
-pub(crate) async fn objects(shelf: &Shelf, items: &[Item]) -> Result<BTreeSet<Object>> {
+pub(crate) async fn objects(folder: &FamilyFolder, items: &[Item]) -> Result<BTreeSet<Object>> {
     let mut archived = BTreeSet::new();
     let mut doubtful: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for item in items {
@@ -36,8 +36,8 @@ pub(crate) async fn objects(shelf: &Shelf, items: &[Item]) -> Result<BTreeSet<Ob
     let found = each(doubtful.into_values().collect(), |mut group| async move {
         group.shuffle(&mut rand::rng());
         for sample in group.iter().take(SAMPLES) {
-            let key = shelf.path(sample);
-            match shelf.store.in_turn(EIGHTH_BYTES as usize, shelf.store.get(&key)).await {
+            let key = folder.path(sample);
+            match folder.store.in_turn(EIGHTH_BYTES as usize, folder.store.get(&key)).await {
                 Err(Error::Archived(_)) => return Ok(group),
                 other => drop(other?),
             }
@@ -50,7 +50,7 @@ pub(crate) async fn objects(shelf: &Shelf, items: &[Item]) -> Result<BTreeSet<Ob
 
 /// The backups among `manifests` that need one of the objects.
 pub(crate) async fn backups(
-    shelf: &Shelf,
+    folder: &FamilyFolder,
     manifests: Vec<Object>,
     archived: &BTreeSet<Object>,
 ) -> Result<BTreeSet<BackupId>> {
@@ -64,14 +64,14 @@ pub(crate) async fn backups(
         if archived.contains(&key) {
             return Ok(Some(id));
         }
-        let Some(manifest) = if_readable(shelf.manifest(key).await)? else { return Ok(None) };
+        let Some(manifest) = if_readable(folder.manifest(key).await)? else { return Ok(None) };
         for &index in indexes {
             let Some(segment) = manifest.segments.get(&index) else { continue };
             let key = Object::List(segment.writer, index);
             if archived.contains(&key) {
                 return Ok(Some(id));
             }
-            let list = if_readable(shelf.list(key).await)?.unwrap_or_default();
+            let list = if_readable(folder.list(key).await)?.unwrap_or_default();
             if list.iter().any(|(eighth, entry)| {
                 archived.contains(&Object::Data(entry.writer, index, *eighth))
             }) {

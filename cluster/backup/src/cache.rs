@@ -49,31 +49,31 @@ pub(crate) struct Recent<V> {
 
 #[derive(Default)]
 struct State<V> {
-    slots: HashMap<Object, Slot<V>>,
+    entries: HashMap<Object, Entry<V>>,
     by_use: BTreeMap<u64, Object>,
     uses: u64,
     bytes: u64,
 }
 
-struct Slot<V> {
+struct Entry<V> {
     cell: Arc<OnceCell<Result<V>>>,
     used: u64,
     bytes: u64,
 }
 
 impl<V> State<V> {
-    fn take(&mut self, key: Object) -> Option<Slot<V>> {
-        let slot = self.slots.remove(&key)?;
-        self.by_use.remove(&slot.used);
-        self.bytes -= slot.bytes;
-        Some(slot)
+    fn take(&mut self, key: Object) -> Option<Entry<V>> {
+        let entry = self.entries.remove(&key)?;
+        self.by_use.remove(&entry.used);
+        self.bytes -= entry.bytes;
+        Some(entry)
     }
 
     fn put(&mut self, key: Object, cell: &Arc<OnceCell<Result<V>>>, bytes: u64, limit: u64) {
         self.uses += 1;
         self.bytes += bytes;
         self.by_use.insert(self.uses, key);
-        self.slots.insert(key, Slot { cell: cell.clone(), used: self.uses, bytes });
+        self.entries.insert(key, Entry { cell: cell.clone(), used: self.uses, bytes });
         while self.bytes > limit
             && let Some((_, oldest)) = self.by_use.pop_first()
         {
@@ -98,7 +98,7 @@ impl<V: Clone> Recent<V> {
             let mut state = self.state();
             let (cell, bytes) = state
                 .take(key)
-                .map_or_else(|| (Arc::default(), ENTRY_BYTES), |slot| (slot.cell, slot.bytes));
+                .map_or_else(|| (Arc::default(), ENTRY_BYTES), |entry| (entry.cell, entry.bytes));
             state.put(key, &cell, bytes, self.limit);
             cell
         };

@@ -1,8 +1,8 @@
 //! Lists, finds and pins backups.
 
-use crate::family_folder::Shelf;
+use crate::family_folder::FamilyFolder;
 use crate::format::Manifest;
-use crate::key::{Key, Object, ROOT, check_name};
+use crate::key::{Key, Object, ROOT, ensure_name};
 use crate::store::each;
 use crate::{BackupId, BackupRef, Error, Family, Result, Store};
 use spline_types::{Era, Geometry, SegmentIndex, VolumeId};
@@ -70,7 +70,7 @@ impl Store {
     pub async fn families(&self) -> Result<Vec<Family>> {
         let mut families = Vec::new();
         for cluster in self.folders(&format!("{ROOT}/")).await? {
-            if check_name("a cluster", &cluster).is_ok() {
+            if ensure_name("a cluster", &cluster).is_ok() {
                 let names = self.folders(&format!("{ROOT}/{cluster}/")).await?;
                 let volumes = names.iter().filter_map(|name| name.parse().ok()).map(VolumeId::new);
                 families.extend(volumes.map(|volume| Family { cluster: cluster.clone(), volume }));
@@ -92,17 +92,17 @@ impl Store {
         family: &Family,
         damaged: &BTreeSet<Object>,
     ) -> Result<Vec<Listed>> {
-        let shelf = &Shelf::new(self, family)?;
-        let mut survey = shelf.survey_of(&["x/", "p/", "b/", "a/"]).await?;
-        survey.damaged.extend(damaged);
+        let folder = &FamilyFolder::new(self, family)?;
+        let mut family_index = folder.survey_of(&["x/", "p/", "b/", "a/"]).await?;
+        family_index.damaged.extend(damaged);
 
-        let survey = &survey;
-        let mut listed = each(survey.counted(), |key| async move {
+        let family_index = &family_index;
+        let mut listed = each(family_index.counted(), |key| async move {
             let id = key.writer().id;
-            let (info, damaged_objects, is_archived) = match shelf.manifest(key).await {
+            let (info, damaged_objects, is_archived) = match folder.manifest(key).await {
                 Ok(manifest) => (
                     Some(Info::of(&manifest)),
-                    count_damage(shelf, &manifest, &survey.damaged).await?,
+                    count_damage(folder, &manifest, &family_index.damaged).await?,
                     false,
                 ),
                 Err(Error::Damaged(_)) => (None, 1, false),
@@ -110,20 +110,20 @@ impl Store {
                 Err(error) => return Err(error),
             };
             let (deleted, pins) =
-                (survey.deleted.contains(&id), survey.users(id).cloned().collect());
+                (family_index.deleted.contains(&id), family_index.users(id).cloned().collect());
             Ok(Listed {
                 backup: BackupRef { family: family.clone(), id },
                 info,
                 deleted,
                 pins,
                 damaged_objects,
-                archived: is_archived || survey.archived.contains(&id),
+                archived: is_archived || family_index.archived.contains(&id),
             })
         })
         .await?;
         if listed.iter().any(|listed| listed.damaged_objects > 0) {
             // What was deleted and swept meanwhile is not damaged.
-            let later = shelf.survey().await?;
+            let later = folder.family_index().await?;
             listed.retain(|listed| !later.is_dead(listed.backup.id));
         }
         listed.sort_by_key(|listed| (listed.info.as_ref().map(|info| info.era), listed.backup.id));
@@ -146,8 +146,8 @@ impl Store {
     /// [`Error::NotFound`] if there is none.
     pub async fn find(&self, id: BackupId) -> Result<BackupRef> {
         let found = each(self.families().await?, |family| async move {
-            let survey = Shelf::new(self, &family)?.survey_of(&["b/"]).await?;
-            Ok(survey.manifest(id).map(|_| BackupRef { family, id }))
+            let family_index = FamilyFolder::new(self, &family)?.survey_of(&["b/"]).await?;
+            Ok(family_index.manifest(id).map(|_| BackupRef { family, id }))
         });
         found.await?.into_iter().flatten().min().ok_or_else(|| self.no_such(id))
     }
@@ -155,31 +155,31 @@ impl Store {
     /// Checks a backup as [`Self::pin`] does, for a store that takes no pin. Nothing then keeps a
     /// sweep from removing it once it is deleted.
     pub async fn info(&self, backup: &BackupRef) -> Result<Info> {
-        Ok(Info::of(&Shelf::new(self, &backup.family)?.open(backup.id).await?))
+        Ok(Info::of(&FamilyFolder::new(self, &backup.family)?.open(backup.id).await?))
     }
 
     /// Keeps a backup readable until [`Self::unpin`], which must follow also if this call fails.
-    /// After that, the name `user` must not be used again: the store may carry out the removal once
+    /// After that, the name `user` must not be used again: the store may execute the removal once
     /// more.
     ///
     /// # Errors
     /// [`Error::NotFound`] if the backup is not finished, or deleted.
     pub async fn pin(&self, backup: &BackupRef, user: &str) -> Result<Info> {
-        check_name("a pin", user)?;
-        let shelf = Shelf::new(self, &backup.family)?;
+        ensure_name("a pin", user)?;
+        let folder = FamilyFolder::new(self, &backup.family)?;
         // Only spares a pin that would hold what is known to be deleted.
-        shelf.usable(backup.id).await?;
-        Ok(Info::of(&shelf.pin(backup.id, user).await?))
+        folder.usable(backup.id).await?;
+        Ok(Info::of(&folder.pin(backup.id, user).await?))
     }
 
     /// Removes a pin, if it exists.
     pub async fn unpin(&self, backup: &BackupRef, user: &str) -> Result<()> {
-        check_name("a pin", user)?;
-        let shelf = Shelf::new(self, &backup.family)?;
-        match shelf.remove(Key::Pin(backup.id, user.into())).await {
+        ensure_name("a pin", user)?;
+        let folder = FamilyFolder::new(self, &backup.family)?;
+        match folder.remove(Key::Pin(backup.id, user.into())).await {
             Err(refusal @ Error::ReadOnly(_)) => {
-                let survey = shelf.survey_of(&["p/"]).await?;
-                let is_pinned = survey.users(backup.id).any(|other| other == user);
+                let family_index = folder.survey_of(&["p/"]).await?;
+                let is_pinned = family_index.users(backup.id).any(|other| other == user);
                 if is_pinned { Err(refusal) } else { Ok(()) }
             }
             other => other,
@@ -197,7 +197,7 @@ impl Store {
 
 /// How many of these objects a backup needs. Reads only the lists of their segments.
 pub(crate) async fn count_damage(
-    shelf: &Shelf,
+    folder: &FamilyFolder,
     manifest: &Manifest,
     damaged: &BTreeSet<Object>,
 ) -> Result<u64> {
@@ -205,7 +205,7 @@ pub(crate) async fn count_damage(
     let mut count = 0;
     for index in indexes {
         let Some(segment) = manifest.segments.get(&index) else { continue };
-        count += match shelf.list(Object::List(segment.writer, index)).await {
+        count += match folder.list(Object::List(segment.writer, index)).await {
             Ok(list) => list
                 .iter()
                 .filter(|(eighth, entry)| {

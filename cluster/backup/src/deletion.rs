@@ -1,6 +1,6 @@
 //! Deletes a backup: by a mark, or by removals alone if the store has no room for one.
 
-use crate::family_folder::Shelf;
+use crate::family_folder::FamilyFolder;
 use crate::inventory::Inventory;
 use crate::key::Key;
 use crate::sweep::Sweep;
@@ -23,13 +23,13 @@ impl Store {
     /// [`Error::Full`] on such a store if the backup is pinned, or if it is not finished and
     /// removing its parts has not made room.
     pub async fn delete(&self, backup: &BackupRef) -> Result<Deleted> {
-        let (shelf, id) = (Shelf::new(self, &backup.family)?, backup.id);
-        match self.mark(&shelf.path(Key::Deleted(id))).await {
+        let (folder, id) = (FamilyFolder::new(self, &backup.family)?, backup.id);
+        match self.mark(&folder.path(Key::Deleted(id))).await {
             Ok(was_full) => Ok(Deleted { was_full }),
             Err(Error::Full(_)) => {
                 let ended_early =
                     |error| Error::Unavailable(format!("a deletion ended early: {error}"));
-                tokio::spawn(delete_unmarked(shelf, id)).await.map_err(ended_early)??;
+                tokio::spawn(delete_unmarked(folder, id)).await.map_err(ended_early)??;
                 Ok(Deleted { was_full: true })
             }
             Err(error) => Err(error),
@@ -37,90 +37,90 @@ impl Store {
     }
 }
 
-async fn delete_unmarked(shelf: Shelf, id: BackupId) -> Result<()> {
-    let shelf = &shelf;
-    let survey = shelf.survey().await?;
-    if survey.deleted.contains(&id) {
+async fn delete_unmarked(folder: FamilyFolder, id: BackupId) -> Result<()> {
+    let folder = &folder;
+    let family_index = folder.family_index().await?;
+    if family_index.deleted.contains(&id) {
         return Ok(());
     }
 
-    let manifests = survey.manifests.get(&id).into_iter().flatten().copied().collect();
-    let named = Inventory::take(shelf, manifests).await?;
+    let manifests = family_index.manifests.get(&id).into_iter().flatten().copied().collect();
+    let named = Inventory::take(folder, manifests).await?;
     // Without manifest and mark, nothing would tell a later sweep what to free. A backup that
     // hinders sweeps itself must go all the same.
     if named.unreadable.is_empty()
         && named.archived.is_empty()
-        && Sweep::plan(shelf, &[], None).await?.swept.is_blocked
+        && Sweep::plan(folder, &[], None).await?.swept.is_blocked
     {
         return Err(Error::Full(format!(
             "the store is full, and nothing can be freed while another backup of this volume is \
              archived; delete that one first: store={} backup={id}",
-            shelf.store.name
+            folder.store.name
         )));
     }
-    if let Err(error) = remove_manifests(shelf, id, &named).await {
+    if let Err(error) = remove_manifests(folder, id, &named).await {
         // Whoever has written a pin meanwhile has found room.
-        return if shelf.try_mark(Key::Deleted(id)).await? { Ok(()) } else { Err(error) };
+        return if folder.try_mark(Key::Deleted(id)).await? { Ok(()) } else { Err(error) };
     }
 
     // Only `named` still knows what this backup took from others that were deleted in this way.
-    let has_orphans = named.writers().any(|writer| survey.is_unfinished(writer));
-    let mut is_marked = shelf.try_mark(Key::Deleted(id)).await?;
+    let has_orphans = named.writers().any(|writer| family_index.is_unfinished(writer));
+    let mut is_marked = folder.try_mark(Key::Deleted(id)).await?;
     if is_marked && !has_orphans {
         return Ok(());
     }
 
-    let sweep = Sweep::plan(shelf, &[], Some((id, &named))).await?;
+    let sweep = Sweep::plan(folder, &[], Some((id, &named))).await?;
     for batch in sweep.batches() {
-        sweep.remove(shelf, batch).await?;
-        is_marked = is_marked || shelf.try_mark(Key::Deleted(id)).await?;
+        sweep.remove(folder, batch).await?;
+        is_marked = is_marked || folder.try_mark(Key::Deleted(id)).await?;
     }
     match is_marked || !named.manifests.is_empty() {
         true => Ok(()),
         // Only the mark keeps an attempt that still runs from finishing the backup.
-        false => shelf.mark(Key::Deleted(id)).await,
+        false => folder.mark(Key::Deleted(id)).await,
     }
 }
 
 /// The missing manifest stands for the mark. A reader pins and then reads the manifest: either that
 /// fails, or the pin is seen here.
-async fn remove_manifests(shelf: &Shelf, id: BackupId, named: &Inventory) -> Result<()> {
+async fn remove_manifests(folder: &FamilyFolder, id: BackupId, named: &Inventory) -> Result<()> {
     let mut copies = Vec::new();
     for key in &named.manifests {
-        let key = shelf.path(key);
-        let copy = match shelf.store.get(&key).await {
+        let key = folder.path(key);
+        let copy = match folder.store.get(&key).await {
             // Nobody can open it.
             Err(Error::Archived(_)) => None,
             other => other?,
         };
         copies.push((key, copy));
     }
-    check_unpinned(shelf, id).await?;
+    ensure_unpinned(folder, id).await?;
 
     let remove = async {
         // The latest goes last, so that no earlier one is read in its place.
         for (key, _) in &copies {
-            shelf.store.remove(key).await?;
+            folder.store.remove(key).await?;
         }
-        check_unpinned(shelf, id).await
+        ensure_unpinned(folder, id).await
     };
     let result = remove.await;
     if result.is_err() {
         for (key, copy) in copies.iter().rev() {
             if let Some(copy) = copy {
-                shelf.store.put(key, copy).await?;
+                folder.store.put(key, copy).await?;
             }
         }
     }
     result
 }
 
-async fn check_unpinned(shelf: &Shelf, id: BackupId) -> Result<()> {
-    let survey = shelf.survey().await?;
-    let Some(user) = survey.users(id).next() else { return Ok(()) };
+async fn ensure_unpinned(folder: &FamilyFolder, id: BackupId) -> Result<()> {
+    let family_index = folder.family_index().await?;
+    let Some(user) = family_index.users(id).next() else { return Ok(()) };
     Err(Error::Full(format!(
         "the store is full and the backup is in use, delete another one first: store={} \
          backup={id} pin={user:?}",
-        shelf.store.name
+        folder.store.name
     )))
 }

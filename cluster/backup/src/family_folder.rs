@@ -1,8 +1,8 @@
 //! The folder of one family: reads and writes its objects and marks, and checks what it reads.
 
-use crate::family_index::Survey;
+use crate::family_index::FamilyIndex;
 use crate::format::{self, Entry, List, Manifest, Unreadable};
-use crate::key::{Key, Object, ROOT, check_name};
+use crate::key::{Key, Object, ROOT, ensure_name};
 use crate::store::{aside, each};
 use crate::{BackupId, Error, Family, Result, Store};
 use bytes::Bytes;
@@ -32,22 +32,22 @@ impl Store {
 pub(crate) struct Medium(Option<u64>);
 
 #[derive(Clone)]
-pub(crate) struct Shelf {
+pub(crate) struct FamilyFolder {
     pub(crate) store: Store,
-    folder: String,
+    prefix: String,
 }
 
-impl Shelf {
+impl FamilyFolder {
     pub(crate) fn new(store: &Store, family: &Family) -> Result<Self> {
-        check_name("a cluster", &family.cluster)?;
+        ensure_name("a cluster", &family.cluster)?;
         Ok(Self {
             store: store.clone(),
-            folder: format!("{ROOT}/{}/{}/", family.cluster, family.volume),
+            prefix: format!("{ROOT}/{}/{}/", family.cluster, family.volume),
         })
     }
 
     pub(crate) fn path(&self, key: impl Display) -> String {
-        format!("{}{key}", self.folder)
+        format!("{}{key}", self.prefix)
     }
 
     pub(crate) async fn mark(&self, key: Key) -> Result<()> {
@@ -78,7 +78,7 @@ impl Shelf {
 
     /// Fails if the disk was swapped: what was read from one, or written to it, says nothing about
     /// the other.
-    pub(crate) async fn check_medium(&self, before: Medium) -> Result<()> {
+    pub(crate) async fn ensure_same_medium(&self, before: Medium) -> Result<()> {
         if before.0.is_none() || self.medium().await? == before {
             return Ok(());
         }
@@ -90,8 +90,12 @@ impl Shelf {
 
     /// Fails if a backup that somebody reads has left no trace on a disk that can be swapped. That
     /// is no damage: it is on another disk.
-    pub(crate) async fn check_disk_has(&self, survey: &Survey, id: BackupId) -> Result<()> {
-        if !survey.is_unfinished(id) || self.medium().await?.0.is_none() {
+    pub(crate) async fn ensure_disk_has(
+        &self,
+        family_index: &FamilyIndex,
+        id: BackupId,
+    ) -> Result<()> {
+        if !family_index.is_unfinished(id) || self.medium().await?.0.is_none() {
             return Ok(());
         }
         Err(Error::Unavailable(format!(
@@ -108,19 +112,19 @@ impl Shelf {
     /// reader pins and then looks for the deletion: so who sees a deletion that the reader missed,
     /// sees the pin. A backup writes its manifest and then unpins its base: so who misses the pin,
     /// sees the manifest.
-    pub(crate) async fn survey(&self) -> Result<Survey> {
+    pub(crate) async fn family_index(&self) -> Result<FamilyIndex> {
         self.survey_of(&["x/", "p/", "b/"]).await
     }
 
     /// A survey that knows only these folders.
-    pub(crate) async fn survey_of(&self, folders: &[&str]) -> Result<Survey> {
-        let mut survey = Survey::default();
-        for folder in folders {
-            for name in self.store.names(&self.path(folder)).await? {
-                survey.add(format!("{folder}{name}"));
+    pub(crate) async fn survey_of(&self, folders: &[&str]) -> Result<FamilyIndex> {
+        let mut family_index = FamilyIndex::default();
+        for prefix in folders {
+            for name in self.store.names(&self.path(prefix)).await? {
+                family_index.add(format!("{prefix}{name}"));
             }
         }
-        Ok(survey)
+        Ok(family_index)
     }
 
     /// Pins a backup, and returns its manifest if it was not deleted before. The pin stays in any
@@ -141,10 +145,10 @@ impl Shelf {
 
     /// The manifest's key, if the backup is finished and not deleted.
     pub(crate) async fn usable(&self, id: BackupId) -> Result<Object> {
-        let survey = self.survey_of(&["x/", "b/"]).await?;
-        survey
+        let family_index = self.survey_of(&["x/", "b/"]).await?;
+        family_index
             .manifest(id)
-            .filter(|_| !survey.deleted.contains(&id))
+            .filter(|_| !family_index.deleted.contains(&id))
             .ok_or_else(|| self.store.no_such(id))
     }
 

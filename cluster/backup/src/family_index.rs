@@ -7,7 +7,7 @@ use spline_types::Era;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default, Debug)]
-pub(crate) struct Survey {
+pub(crate) struct FamilyIndex {
     pub(crate) deleted: BTreeSet<BackupId>,
     pub(crate) damaged: BTreeSet<Object>,
     pub(crate) archived: BTreeSet<BackupId>,
@@ -18,7 +18,7 @@ pub(crate) struct Survey {
     pub(crate) unknown: Option<String>,
 }
 
-impl Survey {
+impl FamilyIndex {
     pub(crate) fn add(&mut self, key: String) {
         match Key::parse(&key) {
             Some(Key::Deleted(id)) => self.deleted.extend([id]),

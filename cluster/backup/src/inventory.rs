@@ -1,8 +1,8 @@
 //! Everything that some manifests name, for sweeps and verifications.
 
 use crate::error::is_damaged;
-use crate::family_folder::Shelf;
-use crate::family_index::Survey;
+use crate::family_folder::FamilyFolder;
+use crate::family_index::FamilyIndex;
 use crate::format::Entry;
 use crate::key::{Key, Object};
 use crate::store::{PARALLEL, each};
@@ -23,11 +23,11 @@ pub(crate) struct Inventory {
 
 impl Inventory {
     /// Reads the manifests, and each of their lists once.
-    pub(crate) async fn take(shelf: &Shelf, manifests: Vec<Object>) -> Result<Self> {
+    pub(crate) async fn take(folder: &FamilyFolder, manifests: Vec<Object>) -> Result<Self> {
         let mut all = Self { manifests: manifests.iter().copied().collect(), ..Self::default() };
         let mut lists = BTreeSet::new();
         let mut reads = stream::iter(manifests)
-            .map(|key| async move { (key, shelf.manifest(key).await) })
+            .map(|key| async move { (key, folder.manifest(key).await) })
             .buffer_unordered(PARALLEL);
         while let Some((key, manifest)) = reads.next().await {
             let segments =
@@ -37,7 +37,7 @@ impl Inventory {
             );
         }
         let mut reads = stream::iter(lists)
-            .map(|(index, key)| async move { (index, key, shelf.list(key).await) })
+            .map(|(index, key)| async move { (index, key, folder.list(key).await) })
             .buffer_unordered(PARALLEL);
         while let Some((index, key, list)) = reads.next().await {
             all.lists.insert(key);
@@ -83,19 +83,19 @@ pub(crate) struct Damage {
 /// after the store has answered listings. The others were deleted and swept meanwhile, or a proxy
 /// answered for a store that was away.
 pub(crate) async fn mark_damage(
-    shelf: &Shelf,
+    folder: &FamilyFolder,
     suspects: BTreeSet<Object>,
-    backups: fn(&Survey) -> Vec<Object>,
+    backups: fn(&FamilyIndex) -> Vec<Object>,
 ) -> Result<Damage> {
     if suspects.is_empty() {
         return Ok(Damage::default());
     }
 
-    let survey = shelf.survey().await?;
-    let needed = &Inventory::take(shelf, backups(&survey)).await?;
+    let family_index = folder.family_index().await?;
+    let needed = &Inventory::take(folder, backups(&family_index)).await?;
     let confirmed = each(suspects.into_iter().collect(), |key| async move {
         let is_confirmed = match needed.data.get(&key) {
-            Some(entry) => is_damaged(shelf.data_in_turn(key, *entry).await)?,
+            Some(entry) => is_damaged(folder.data_in_turn(key, *entry).await)?,
             None => needed.unreadable.contains(&key),
         };
         Ok(is_confirmed.then_some(key))
@@ -103,14 +103,14 @@ pub(crate) async fn mark_damage(
     let objects: BTreeSet<_> = confirmed.await?.into_iter().flatten().collect();
 
     let mut marks = Vec::new();
-    for object in objects.difference(&survey.damaged) {
+    for object in objects.difference(&family_index.damaged) {
         tracing::error!(
-            store = %shelf.store.name,
-            key = shelf.path(object),
+            store = %folder.store.name,
+            key = folder.path(object),
             "an object of a backup is missing or damaged"
         );
-        shelf.store.metrics.damaged_objects.inc();
+        folder.store.metrics.damaged_objects.inc();
         marks.push(Key::Damaged(*object));
     }
-    Ok(Damage { unwritten: shelf.try_marks(marks).await?, objects })
+    Ok(Damage { unwritten: folder.try_marks(marks).await?, objects })
 }

@@ -1,5 +1,5 @@
 //! Names of backups, and the keys of their objects. A key has one content for ever, so a request
-//! may be carried out late or twice.
+//! may be executed late or twice.
 
 use crate::{Error, Result};
 use spline_types::{Era, SegmentIndex, VolumeId};
@@ -74,7 +74,7 @@ pub struct BackupRef {
 }
 
 /// Checks that a name can be part of a key.
-pub(crate) fn check_name(what: &str, name: &str) -> Result<()> {
+pub(crate) fn ensure_name(what: &str, name: &str) -> Result<()> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     if name.len() <= NAME_BYTES_MAX && name.starts_with(|c| c != '.') && name.chars().all(allowed) {
         return Ok(());
@@ -197,7 +197,7 @@ impl Key {
             ("a", rest) => Self::Archived(rest.parse().ok()?),
             ("p", rest) => {
                 let (id, user) =
-                    rest.split_once('-').filter(|(_, user)| check_name("a pin", user).is_ok())?;
+                    rest.split_once('-').filter(|(_, user)| ensure_name("a pin", user).is_ok())?;
                 Self::Pin(id.parse().ok()?, user.into())
             }
             _ => Self::Object(Object::parse(text)?),

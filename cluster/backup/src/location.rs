@@ -1,7 +1,7 @@
 //! Where a store is, and the keys for it. There is no default endpoint, and keys are never looked
 //! for.
 
-use crate::key::check_name;
+use crate::key::ensure_name;
 use crate::{Error, Result};
 use std::fmt;
 use std::path::PathBuf;
@@ -14,10 +14,10 @@ const PREFIX_BYTES_MAX: usize = 700;
 
 /// Where a store is.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Location(pub(crate) Place);
+pub struct Location(pub(crate) Address);
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Place {
+pub(crate) enum Address {
     Directory(PathBuf),
     S3(Bucket),
 }
@@ -43,7 +43,7 @@ impl Location {
         let invalid = |why: &str| Error::Invalid(format!("{why}: store={url:?}"));
         if url.starts_with('/') {
             return match endpoint.or(region) {
-                None => Ok(Self(Place::Directory(url.into()))),
+                None => Ok(Self(Address::Directory(url.into()))),
                 Some(_) => {
                     Err(invalid("a directory has no endpoint and no region, leave them out"))
                 }
@@ -63,10 +63,10 @@ impl Location {
             )));
         }
         let region = region.unwrap_or(REGION_DEFAULT);
-        check_name("a region", region)?;
+        ensure_name("a region", region)?;
         let mut parts = path.trim_end_matches('/').split('/');
         let name = parts.next().unwrap_or_default();
-        check_name("a bucket", name)?;
+        ensure_name("a bucket", name)?;
         let prefix: String = parts.clone().flat_map(|part| [part, "/"]).collect();
         if prefix.len() > PREFIX_BYTES_MAX || !parts.all(is_part_of_prefix) {
             return Err(invalid(&format!(
@@ -74,7 +74,7 @@ impl Location {
                  part that is empty, is . or .., or has a space at its start or end"
             )));
         }
-        Ok(Self(Place::S3(Bucket {
+        Ok(Self(Address::S3(Bucket {
             endpoint: endpoint.into(),
             region: region.into(),
             name: name.into(),
@@ -84,7 +84,7 @@ impl Location {
 
     /// Whether the store can only be opened with [`Keys`].
     pub fn needs_keys(&self) -> bool {
-        matches!(self.0, Place::S3(_))
+        matches!(self.0, Address::S3(_))
     }
 }
 
@@ -122,7 +122,7 @@ fn is_endpoint(text: &str) -> bool {
     let is_plain = !authority.is_empty()
         && !authority.ends_with(':')
         && authority.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:[]".contains(c))
-        && parts.all(|part| check_name("a path", part).is_ok());
+        && parts.all(|part| ensure_name("a path", part).is_ok());
 
     let is_host = |host| match host {
         Host::Domain(name) => is_host_name(name),
@@ -134,15 +134,15 @@ fn is_endpoint(text: &str) -> bool {
 }
 
 fn is_host_name(name: &str) -> bool {
-    name.split('.').all(|label| check_name("a host", label).is_ok())
+    name.split('.').all(|label| ensure_name("a host", label).is_ok())
         && name.rsplit('.').next().is_some_and(|last| last.starts_with(char::is_alphabetic))
 }
 
 impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Place::Directory(path) => path.display().fmt(f),
-            Place::S3(bucket) => bucket.fmt(f),
+            Address::Directory(path) => path.display().fmt(f),
+            Address::S3(bucket) => bucket.fmt(f),
         }
     }
 }

@@ -57,7 +57,7 @@ fn known_bytes(size: u64, base: &Manifest) -> u64 {
 pub(crate) fn steps(size: u64, changes: &[ChunkChanges], base: Option<&Manifest>) -> Vec<Step> {
     let mut steps = BTreeMap::new();
     for chunk in changes {
-        let (index, place) = segment_of(chunk.index);
+        let (index, position) = segment_of(chunk.index);
         let filled = chunk.filled & below(size, chunk);
         let known = base.map_or(0, |base| below(known_bytes(size, base), chunk));
         let base = base.and_then(|base| base.segments.get(&index)).copied();
@@ -67,8 +67,8 @@ pub(crate) fn steps(size: u64, changes: &[ChunkChanges], base: Option<&Manifest>
             changed: Eighths::NONE,
             base,
         });
-        step.filled.0[place as usize] |= filled;
-        step.changed.0[place as usize] |= filled & (chunk.changed | !known);
+        step.filled.0[position as usize] |= filled;
+        step.changed.0[position as usize] |= filled & (chunk.changed | !known);
     }
     steps.into_values().filter(|step| step.filled != Eighths::NONE).collect()
 }

@@ -1,8 +1,8 @@
 //! Reads a backup like a volume. Every byte was compared with its hash: what is missing or damaged
 //! is an error, never zeros.
 
-use crate::family_folder::Shelf;
-use crate::family_index::Survey;
+use crate::family_folder::FamilyFolder;
+use crate::family_index::FamilyIndex;
 use crate::format::{Manifest, Segment};
 use crate::inventory::mark_damage;
 use crate::key::Object;
@@ -21,7 +21,7 @@ const EIGHTH: u64 = EIGHTH_BYTES as u64;
 pub struct Reader(Arc<Open>);
 
 struct Open {
-    shelf: Shelf,
+    folder: FamilyFolder,
     id: BackupId,
     manifest: Manifest,
     info: Info,
@@ -35,14 +35,14 @@ impl Store {
     /// # Errors
     /// [`Error::NotFound`] if it has no manifest, [`Error::Damaged`] if that can not be read.
     pub async fn reader(&self, backup: &BackupRef, cache: &Cache) -> Result<Reader> {
-        let shelf = Shelf::new(self, &backup.family)?;
-        let Some(key) = shelf.survey_of(&["b/"]).await?.manifest(backup.id) else {
-            shelf.check_disk_has(&shelf.survey_of(&["x/"]).await?, backup.id).await?;
+        let folder = FamilyFolder::new(self, &backup.family)?;
+        let Some(key) = folder.survey_of(&["b/"]).await?.manifest(backup.id) else {
+            folder.ensure_disk_has(&folder.survey_of(&["x/"]).await?, backup.id).await?;
             return Err(self.no_such(backup.id));
         };
-        let manifest = confirmed(&shelf, backup.id, key, || shelf.manifest(key)).await?;
+        let manifest = confirmed(&folder, backup.id, key, || folder.manifest(key)).await?;
         Ok(Reader(Arc::new(Open {
-            shelf,
+            folder,
             id: backup.id,
             info: Info::of(&manifest),
             manifest,
@@ -125,19 +125,21 @@ impl Reader {
 
     /// The bytes of a piece. Zeros at its end may be left out.
     async fn piece(&self, piece: Range<u64>) -> Result<Bytes> {
-        let Open { shelf, id, cache, .. } = &*self.0;
+        let Open { folder, id, cache, .. } = &*self.0;
         let Some((index, segment, eighth)) = self.stored(piece.start) else {
             return Ok(Bytes::new());
         };
         let key = Object::List(segment.writer, index);
         let list = cache
             .lists
-            .get(key, async { confirmed(shelf, *id, key, || shelf.list(key)).await.map(Arc::new) })
+            .get(key, async {
+                confirmed(folder, *id, key, || folder.list(key)).await.map(Arc::new)
+            })
             .await?;
         let entry = *list.get(&eighth).ok_or_else(|| {
             Error::Damaged(format!(
                 "a list does not fit its manifest, restore another backup: key={} eighth={eighth}",
-                shelf.path(key)
+                folder.path(key)
             ))
         })?;
         let key = Object::Data(entry.writer, index, eighth);
@@ -145,15 +147,15 @@ impl Reader {
         let is_whole = piece.end - piece.start == EIGHTH;
         let read = || async move {
             if is_whole {
-                shelf.data_in_turn(key, entry).await
+                folder.data_in_turn(key, entry).await
             } else {
-                shelf.data(key, entry).await
+                folder.data(key, entry).await
             }
         };
-        let data = cache.data.get(key, confirmed(shelf, *id, key, read)).await?;
-        let place =
+        let data = cache.data.get(key, confirmed(folder, *id, key, read)).await?;
+        let position =
             |offset: u64| ((offset - piece.start / EIGHTH * EIGHTH) as usize).min(data.len());
-        Ok(data.slice(place(piece.start)..place(piece.end)))
+        Ok(data.slice(position(piece.start)..position(piece.end)))
     }
 }
 
@@ -161,7 +163,7 @@ impl Reader {
 /// store that answers listings and has the backup. It is marked, so that the next backup does not
 /// inherit it.
 async fn confirmed<T, F: Future<Output = Result<T>>>(
-    shelf: &Shelf,
+    folder: &FamilyFolder,
     id: BackupId,
     key: Object,
     read: impl Fn() -> F,
@@ -172,13 +174,13 @@ async fn confirmed<T, F: Future<Output = Result<T>>>(
     };
 
     let is_confirmed = async {
-        let survey = shelf.survey_of(&["x/", "b/"]).await?;
-        shelf.check_disk_has(&survey, id).await?;
-        if survey.damaged.contains(&key) {
+        let family_index = folder.survey_of(&["x/", "b/"]).await?;
+        folder.ensure_disk_has(&family_index, id).await?;
+        if family_index.damaged.contains(&key) {
             return Ok(false);
         }
         Ok::<_, Error>(
-            mark_damage(shelf, [key].into(), Survey::counted).await?.objects.contains(&key),
+            mark_damage(folder, [key].into(), FamilyIndex::counted).await?.objects.contains(&key),
         )
     };
     match Box::pin(is_confirmed).await {

@@ -11,7 +11,7 @@ mod watchdog;
 
 pub(crate) use watchdog::Activity;
 
-use crate::location::Place;
+use crate::location::Address;
 use crate::{Error, Keys, Location, Metrics, Result};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -19,11 +19,11 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
-use transfer_window::Window;
+use transfer_window::TransferWindow;
 use watchdog::Watchdog;
 
-/// Most requests that one call has under way; a [`Window`] may allow fewer. At 50 ms for an eighth,
-/// they move 640 MiB a second, with 64 MiB of buffers.
+/// Most requests that one call has under way; a [`TransferWindow`] may allow fewer. At 50 ms for an
+/// eighth, they move 640 MiB a second, with 64 MiB of buffers.
 pub(crate) const PARALLEL: usize = 16;
 /// Most bytes that are read of an object. The largest, the manifest of a full volume of 64 TiB, has
 /// 6 MiB.
@@ -119,8 +119,8 @@ pub struct Store {
     /// Its location, for messages.
     pub(crate) name: Arc<str>,
     pub(crate) metrics: Metrics,
-    uploads: Arc<Window>,
-    downloads: Arc<Window>,
+    uploads: Arc<TransferWindow>,
+    downloads: Arc<TransferWindow>,
     watchdog: Watchdog,
 }
 
@@ -146,14 +146,14 @@ impl Store {
         metrics: &Metrics,
     ) -> Result<Self> {
         let backend: Arc<dyn Backend> = match &location.0 {
-            Place::Directory(path) => Arc::new(directory::Directory(path.clone())),
-            Place::S3(bucket) => Arc::new(s3::S3::new(bucket, keys, Arc::new(renewed))?),
+            Address::Directory(path) => Arc::new(directory::Directory(path.clone())),
+            Address::S3(bucket) => Arc::new(s3::S3::new(bucket, keys, Arc::new(renewed))?),
         };
         Ok(Self::new(backend, &location.to_string(), metrics))
     }
 
     pub(crate) fn new(backend: Arc<dyn Backend>, name: &str, metrics: &Metrics) -> Self {
-        let [uploads, downloads] = [Window::new(), Window::new()].map(Arc::new);
+        let [uploads, downloads] = [TransferWindow::new(), TransferWindow::new()].map(Arc::new);
         Self {
             backend,
             name: name.into(),

@@ -5,8 +5,8 @@
 
 use crate::archived_objects;
 use crate::error::is_damaged;
-use crate::family_folder::{Medium, Shelf};
-use crate::family_index::Survey;
+use crate::family_folder::{FamilyFolder, Medium};
+use crate::family_index::FamilyIndex;
 use crate::inventory::{Damage, Inventory, mark_damage};
 use crate::key::{Key, Object, Writer};
 use crate::store::{Item, PARALLEL, each};
@@ -52,16 +52,16 @@ impl Store {
         running: &[BackupId],
         progress: &Progress,
     ) -> Result<Swept> {
-        let shelf = &Shelf::new(self, family)?;
-        let sweep = Sweep::plan(shelf, running, None).await?;
+        let folder = &FamilyFolder::new(self, family)?;
+        let sweep = Sweep::plan(folder, running, None).await?;
 
         progress.add_total(sweep.swept.removed_bytes);
         for batch in sweep.batches() {
-            sweep.remove(shelf, batch).await?;
+            sweep.remove(folder, batch).await?;
             progress.add_done(batch.iter().map(|item| item.length).sum());
         }
-        shelf.check_medium(sweep.medium).await?;
-        shelf.try_marks(sweep.unwritten).await?;
+        folder.ensure_same_medium(sweep.medium).await?;
+        folder.try_marks(sweep.unwritten).await?;
         Ok(sweep.swept)
     }
 }
@@ -80,61 +80,65 @@ impl Sweep {
     /// `unmarked` is a backup that is being deleted without a mark, with what its manifests named
     /// before they were removed.
     pub(crate) async fn plan(
-        shelf: &Shelf,
+        folder: &FamilyFolder,
         running: &[BackupId],
         unmarked: Option<(BackupId, &Inventory)>,
     ) -> Result<Self> {
-        let medium = shelf.medium().await?;
-        let (mut survey, items) = view(shelf).await?;
+        let medium = folder.medium().await?;
+        let (mut family_index, items) = view(folder).await?;
         if let Some((id, _)) = unmarked
-            && survey.manifest(id).is_none()
+            && family_index.manifest(id).is_none()
         {
-            survey.deleted.insert(id);
+            family_index.deleted.insert(id);
         }
         // Before anything can fail: one of these may be what keeps a half swept backup counting.
-        each(survey.spent_pins(), |pin| shelf.remove(pin)).await?;
+        each(family_index.spent_pins(), |pin| folder.remove(pin)).await?;
 
-        let needed = Inventory::take(shelf, survey.counted()).await?;
+        let needed = Inventory::take(folder, family_index.counted()).await?;
         // Somebody may have opened one of these while it was the latest. Those that came too late
         // may name what is gone.
-        let all = survey.manifests.values().flatten().copied();
+        let all = family_index.manifests.values().flatten().copied();
         let (dead, counted): (Vec<_>, Vec<_>) =
-            all.partition(|key| survey.is_dead(key.writer().id));
+            all.partition(|key| family_index.is_dead(key.writer().id));
         let superseded = counted.into_iter().filter(|key| !needed.names(key)).collect();
-        let superseded = Inventory::take(shelf, superseded).await?;
+        let superseded = Inventory::take(folder, superseded).await?;
 
-        let now = now(shelf, &survey, &items, running).await?;
-        shelf.check_medium(medium).await?;
-        shelf
+        let now = now(folder, &family_index, &items, running).await?;
+        folder.ensure_same_medium(medium).await?;
+        folder
             .try_marks(
-                abandoned(&survey, &items, running, now).into_iter().map(Key::Deleted).collect(),
+                abandoned(&family_index, &items, running, now)
+                    .into_iter()
+                    .map(Key::Deleted)
+                    .collect(),
             )
             .await?;
         let (archived_objects, mut unwritten) =
-            mark_archived(shelf, &survey, &needed, &items).await?;
-        let mut damage = find_damage(shelf, &needed, &items).await?;
-        check_known(shelf, &survey, &needed, &superseded, &damage).await?;
-        damage.objects.extend(survey.damaged.iter().filter(|object| needed.names(object)));
+            mark_archived(folder, &family_index, &needed, &items).await?;
+        let mut damage = find_damage(folder, &needed, &items).await?;
+        ensure_needs_known(folder, &family_index, &needed, &superseded, &damage).await?;
+        damage.objects.extend(family_index.damaged.iter().filter(|object| needed.names(object)));
         unwritten.extend(damage.unwritten);
 
         // A backup that another one names was finished once. Without manifest and mark, it was
         // deleted on a full store.
-        let is_orphan = |id| survey.is_unfinished(id) && !running.contains(&id);
+        let is_orphan = |id| family_index.is_unfinished(id) && !running.contains(&id);
         let has_orphans =
             items.iter().filter_map(|item| Key::parse(&item.name)).any(|key| is_orphan(key.id()));
-        let dead = Inventory::take(shelf, if has_orphans { dead } else { Vec::new() }).await?;
+        let dead = Inventory::take(folder, if has_orphans { dead } else { Vec::new() }).await?;
         let is_released = |object: &Object| {
             dead.names(object) || unmarked.is_some_and(|(_, named)| named.names(object))
         };
         let is_unused = |object: &Object| {
             let id = object.writer().id;
-            (survey.is_dead(id) || is_orphan(id) && is_released(object))
+            (family_index.is_dead(id) || is_orphan(id) && is_released(object))
                 && !needed.names(object)
                 && !superseded.names(object)
         };
 
         let is_blocked = !needed.archived.is_empty() || !superseded.archived.is_empty();
-        let rubbish = if is_blocked { Vec::new() } else { rubbish(&survey, items, is_unused, now) };
+        let rubbish =
+            if is_blocked { Vec::new() } else { rubbish(&family_index, items, is_unused, now) };
         let swept = Swept {
             removed_objects: rubbish.len() as u64,
             removed_bytes: rubbish.iter().map(|item| item.length).sum(),
@@ -153,83 +157,83 @@ impl Sweep {
     }
 
     /// Fails if the disk was swapped, because a copy of it may still need these objects.
-    pub(crate) async fn remove(&self, shelf: &Shelf, batch: &[Item]) -> Result<()> {
-        shelf.check_medium(self.medium).await?;
-        let keys = batch.iter().map(|item| shelf.path(&item.name)).collect();
-        each(keys, |key: String| async move { shelf.store.remove(&key).await }).await.map(drop)
+    pub(crate) async fn remove(&self, folder: &FamilyFolder, batch: &[Item]) -> Result<()> {
+        folder.ensure_same_medium(self.medium).await?;
+        let keys = batch.iter().map(|item| folder.path(&item.name)).collect();
+        each(keys, |key: String| async move { folder.store.remove(&key).await }).await.map(drop)
     }
 }
 
 /// A survey, and after it all items, which show the same manifests and pins. A listing that seems
 /// complete may be a proxy's page.
-async fn view(shelf: &Shelf) -> Result<(Survey, Vec<Item>)> {
-    let store = &shelf.store;
+async fn view(folder: &FamilyFolder) -> Result<(FamilyIndex, Vec<Item>)> {
+    let store = &folder.store;
     for _ in 0..VIEWS_MAX {
-        let mut survey = shelf.survey().await?;
-        if let Some(key) = &survey.unknown {
+        let mut family_index = folder.family_index().await?;
+        if let Some(key) = &family_index.unknown {
             return Err(Error::Refused(format!(
                 "a key is unknown, so nothing is swept; remove it, or install the build that \
                  wrote it: store={} key={:?}",
                 store.name,
-                shelf.path(key)
+                folder.path(key)
             )));
         }
 
-        let items = store.items(&shelf.path("")).await?;
+        let items = store.items(&folder.path("")).await?;
         let names: BTreeSet<_> =
             items.iter().map(|item| &item.name).filter(|name| !name.starts_with("d/")).collect();
-        let mut listed = Survey::default();
+        let mut listed = FamilyIndex::default();
         names.into_iter().for_each(|name| listed.add(name.clone()));
-        if listed.manifests == survey.manifests && listed.pins == survey.pins {
-            survey.archived = listed.archived;
-            return Ok((survey, items));
+        if listed.manifests == family_index.manifests && listed.pins == family_index.pins {
+            family_index.archived = listed.archived;
+            return Ok((family_index, items));
         }
     }
     Err(Error::Unavailable(format!(
         "the store's listings contradict each other, so nothing is swept; check it and any proxy \
          before it: store={} folder={}",
         store.name,
-        shelf.path("")
+        folder.path("")
     )))
 }
 
 /// Fails unless it is known what the backups need.
-async fn check_known(
-    shelf: &Shelf,
-    survey: &Survey,
+async fn ensure_needs_known(
+    folder: &FamilyFolder,
+    family_index: &FamilyIndex,
     needed: &Inventory,
     superseded: &Inventory,
     damage: &Damage,
 ) -> Result<()> {
-    let store = &shelf.store.name;
+    let store = &folder.store.name;
     if let Some(key) = needed.unreadable.intersection(&damage.objects).next() {
         return Err(Error::Damaged(format!(
             "a list can not be read, so nothing is swept; delete the backups that `spline backup \
              ls` shows as damaged: store={store} key={}",
-            shelf.path(key)
+            folder.path(key)
         )));
     }
 
     // A list may also be missing because another sweep took it, after a backup that this one does
     // not know was built on it.
     if !needed.unreadable.is_empty()
-        || !superseded.unreadable.is_empty() && has_died(shelf, superseded).await?
+        || !superseded.unreadable.is_empty() && has_died(folder, superseded).await?
     {
         return Err(Error::Unavailable(format!(
             "a list was missing, so nothing is swept; try again, or remove the pin that `spline \
              backup ls` shows for a deleted backup: store={store} folder={}",
-            shelf.path("")
+            folder.path("")
         )));
     }
 
     // A deletion on a full store has met this pin, and is about to put the manifest back.
-    let mut unfinished = survey.pins.keys().filter(|id| survey.is_unfinished(**id));
-    match unfinished.find_map(|id| Some(Key::Pin(*id, survey.users(*id).next()?.clone()))) {
+    let mut unfinished = family_index.pins.keys().filter(|id| family_index.is_unfinished(**id));
+    match unfinished.find_map(|id| Some(Key::Pin(*id, family_index.users(*id).next()?.clone()))) {
         None => Ok(()),
         Some(pin) => Err(Error::Unavailable(format!(
             "a pinned backup has no manifest, so nothing is swept; try again, or remove the pin \
              from the store: store={store} key={:?}",
-            shelf.path(pin)
+            folder.path(pin)
         ))),
     }
 }
@@ -237,8 +241,8 @@ async fn check_known(
 /// The time that ages are counted to. Where one decides, the store's clock must agree: to a worker,
 /// all that a file server with a late clock has just written looks old.
 async fn now(
-    shelf: &Shelf,
-    survey: &Survey,
+    folder: &FamilyFolder,
+    family_index: &FamilyIndex,
     items: &[Item],
     running: &[BackupId],
 ) -> Result<SystemTime> {
@@ -246,45 +250,45 @@ async fn now(
     let expires =
         |item: &Item| is_partial(item) || matches!(Key::parse(&item.name), Some(Key::Deleted(_)));
     if !items.iter().any(|item| is_old(item, now) && expires(item))
-        && abandoned(survey, items, running, now).is_empty()
+        && abandoned(family_index, items, running, now).is_empty()
     {
         return Ok(now);
     }
-    Ok(shelf.store.clock().await?.unwrap_or(SystemTime::UNIX_EPOCH).min(now))
+    Ok(folder.store.clock().await?.unwrap_or(SystemTime::UNIX_EPOCH).min(now))
 }
 
 /// Marks the backups that need archived objects, and unmarks the others. Returns how many objects,
 /// and the marks that are not written.
 async fn mark_archived(
-    shelf: &Shelf,
-    survey: &Survey,
+    folder: &FamilyFolder,
+    family_index: &FamilyIndex,
     needed: &Inventory,
     items: &[Item],
 ) -> Result<(u64, Vec<Key>)> {
-    let mut objects = archived_objects::objects(shelf, items).await?;
+    let mut objects = archived_objects::objects(folder, items).await?;
     // What an archived list names is not known.
     objects.retain(|object| needed.names(object) || !needed.archived.is_empty());
     objects.extend(&needed.archived);
 
-    let backups = archived_objects::backups(shelf, survey.counted(), &objects).await?;
+    let backups = archived_objects::backups(folder, family_index.counted(), &objects).await?;
     let marks = |ids: BTreeSet<BackupId>| ids.into_iter().map(Key::Archived).collect::<Vec<_>>();
-    let unwritten = shelf.try_marks(marks(&backups - &survey.archived)).await?;
-    each(marks(&survey.archived - &backups), |key| shelf.remove(key)).await?;
+    let unwritten = folder.try_marks(marks(&backups - &family_index.archived)).await?;
+    each(marks(&family_index.archived - &backups), |key| folder.remove(key)).await?;
     Ok((objects.len() as u64, unwritten))
 }
 
 /// Whether one of these backups counts no more.
-async fn has_died(shelf: &Shelf, backups: &Inventory) -> Result<bool> {
-    let survey = shelf.survey().await?;
+async fn has_died(folder: &FamilyFolder, backups: &Inventory) -> Result<bool> {
+    let family_index = folder.family_index().await?;
     Ok(backups
         .manifests
         .iter()
         .map(|key| key.writer().id)
-        .any(|id| survey.is_dead(id) || survey.manifest(id).is_none()))
+        .any(|id| family_index.is_dead(id) || family_index.manifest(id).is_none()))
 }
 
 /// Reads the data that is not listed with its length, and marks what is damaged.
-async fn find_damage(shelf: &Shelf, needed: &Inventory, items: &[Item]) -> Result<Damage> {
+async fn find_damage(folder: &FamilyFolder, needed: &Inventory, items: &[Item]) -> Result<Damage> {
     let lengths: BTreeMap<_, _> = items.iter().map(|item| (&item.name, item.length)).collect();
     let suspects = needed
         .data
@@ -292,13 +296,13 @@ async fn find_damage(shelf: &Shelf, needed: &Inventory, items: &[Item]) -> Resul
         .filter(|(key, entry)| lengths.get(&key.to_string()) != Some(&entry.length.into()));
     let suspects = suspects.map(|(key, entry)| (*key, *entry)).collect();
     let bad = each(suspects, |(key, entry)| async move {
-        Ok(is_damaged(shelf.data_in_turn(key, entry).await)?.then_some(key))
+        Ok(is_damaged(folder.data_in_turn(key, entry).await)?.then_some(key))
     })
     .await?;
     mark_damage(
-        shelf,
+        folder,
         bad.into_iter().flatten().chain(needed.unreadable.clone()).collect(),
-        Survey::kept,
+        FamilyIndex::kept,
     )
     .await
 }
@@ -323,7 +327,7 @@ fn author(key: &Key) -> Option<BackupId> {
 
 /// Backups that were begun, and that nobody will finish or delete.
 fn abandoned(
-    survey: &Survey,
+    family_index: &FamilyIndex,
     items: &[Item],
     running: &[BackupId],
     now: SystemTime,
@@ -334,13 +338,13 @@ fn abandoned(
             *idle.entry(id).or_insert(true) &= is_old(item, now) && !item.name.starts_with("b/");
         }
     }
-    idle.retain(|id, is_idle| *is_idle && survey.is_unfinished(*id) && !running.contains(id));
+    idle.retain(|id, is_idle| *is_idle && family_index.is_unfinished(*id) && !running.contains(id));
     idle.into_keys().collect()
 }
 
 /// The items to remove. Files of others stay.
 fn rubbish(
-    survey: &Survey,
+    family_index: &FamilyIndex,
     mut items: Vec<Item>,
     is_unused: impl Fn(&Object) -> bool,
     now: SystemTime,
@@ -353,13 +357,14 @@ fn rubbish(
         // It outlives the rest, for a manifest that comes late.
         Some(Key::Deleted(id)) => {
             is_old(item, now)
-                && survey.is_dead(id)
-                && survey.manifest(id).is_none()
+                && family_index.is_dead(id)
+                && family_index.manifest(id).is_none()
                 && !present.contains(&id)
         }
         None => {
             let backup = item.name.split('/').nth(1).and_then(|folder| folder.parse().ok());
-            is_partial(item) && (is_old(item, now) || backup.is_some_and(|id| survey.is_dead(id)))
+            is_partial(item)
+                && (is_old(item, now) || backup.is_some_and(|id| family_index.is_dead(id)))
         }
     });
     items

@@ -6,8 +6,8 @@
 use crate::archived_objects;
 use crate::catalog::count_damage;
 use crate::error::if_readable;
-use crate::family_folder::{Medium, Shelf, compute};
-use crate::family_index::Survey;
+use crate::family_folder::{FamilyFolder, Medium, compute};
+use crate::family_index::FamilyIndex;
 use crate::format::{self, Eighths, Entry, Label, List, Manifest, Segment};
 use crate::inventory::mark_damage;
 use crate::key::{Key, Object, Writer};
@@ -85,20 +85,20 @@ impl Store {
         source: &impl Source,
         progress: &Progress,
     ) -> Result<Outcome> {
-        let (shelf, id) = (Shelf::new(self, &job.backup.family)?, job.backup.id);
+        let (folder, id) = (FamilyFolder::new(self, &job.backup.family)?, job.backup.id);
         let (read_before, sent_before) = (progress.read_bytes(), progress.sent_bytes());
-        let medium = shelf.medium().await?;
-        let survey = shelf.survey().await?;
-        if survey.deleted.contains(&id) {
+        let medium = folder.medium().await?;
+        let family_index = folder.family_index().await?;
+        if family_index.deleted.contains(&id) {
             return Err(self.no_such(id));
         }
         let writer = Writer::new(id, job.attempt);
         let (shunned, shunned_segments, suspects) = Default::default();
-        let slots = Semaphore::new(PARALLEL);
+        let permits = Semaphore::new(PARALLEL);
         let mut upload = Upload {
-            shelf,
+            folder,
             medium,
-            survey,
+            family_index,
             shunned,
             shunned_segments,
             suspects,
@@ -106,7 +106,7 @@ impl Store {
             job,
             source,
             progress,
-            slots,
+            permits,
         };
         let (manifest, base, mismatch) = match upload.finished().await? {
             Some(manifest) => (manifest, None, false),
@@ -115,7 +115,7 @@ impl Store {
         // Also after another attempt has finished: this ends the pins of all attempts in between.
         let key = Object::Manifest(writer, job.era);
         upload.send_index(key, &format::encode_manifest(key, &manifest)).await?;
-        upload.shelf.open(id).await?;
+        upload.folder.open(id).await?;
         if let Some(base) = base {
             upload.unpin(base).await;
         }
@@ -130,10 +130,10 @@ impl Store {
 }
 
 struct Upload<'a, S> {
-    shelf: Shelf,
+    folder: FamilyFolder,
     medium: Medium,
     /// Taken at the start.
-    survey: Survey,
+    family_index: FamilyIndex,
     /// Objects that the backup must not name: they are damaged or archived.
     shunned: BTreeSet<Object>,
     shunned_segments: BTreeSet<SegmentIndex>,
@@ -145,18 +145,19 @@ struct Upload<'a, S> {
     progress: &'a Progress,
     /// Limits the eighths in memory. It is fair, so segments end one after the other, and an
     /// attempt that dies loses little.
-    slots: Semaphore,
+    permits: Semaphore,
 }
 
 impl<S: Source> Upload<'_, S> {
     /// The manifest of another attempt, unless that names something damaged.
     async fn finished(&self) -> Result<Option<Manifest>> {
-        match self.survey.manifest(self.writer.id) {
+        match self.family_index.manifest(self.writer.id) {
             Some(key) if key == Object::Manifest(key.writer(), self.job.era) => {
-                let Some(manifest) = if_readable(self.shelf.manifest(key).await)? else {
+                let Some(manifest) = if_readable(self.folder.manifest(key).await)? else {
                     return Ok(None);
                 };
-                let damaged = count_damage(&self.shelf, &manifest, &self.survey.damaged).await?;
+                let damaged =
+                    count_damage(&self.folder, &manifest, &self.family_index.damaged).await?;
                 Ok((damaged == 0).then_some(manifest))
             }
             Some(key) => Err(Error::Invalid(format!(
@@ -170,7 +171,7 @@ impl<S: Source> Upload<'_, S> {
     /// comparison.
     async fn make(&mut self) -> Result<(Manifest, Option<BackupId>, bool)> {
         let (job, geometry) = (self.job, self.source.geometry());
-        if self.survey.counted().len() >= VOLUME_BACKUPS_MAX {
+        if self.family_index.counted().len() >= VOLUME_BACKUPS_MAX {
             return Err(Error::Refused(format!(
                 "the volume has too many backups, delete some with `spline backup rm`: volume={} \
                  limit={VOLUME_BACKUPS_MAX}",
@@ -179,7 +180,7 @@ impl<S: Source> Upload<'_, S> {
         }
         let (base_id, base) = self.pin_base().await?.unzip();
         self.shunned = self.archived(base_id).await?;
-        self.shunned.extend(&self.survey.damaged);
+        self.shunned.extend(&self.family_index.damaged);
         self.shunned_segments = self.shunned.iter().filter_map(|object| object.segment()).collect();
 
         let changes =
@@ -207,9 +208,9 @@ impl<S: Source> Upload<'_, S> {
             written.into_iter().flatten().map(|(index, segment, _)| (index, segment)).collect();
         let manifest = Manifest { geometry, era: job.era, label, segments };
 
-        self.check_new_damage(&manifest).await?;
+        self.ensure_no_new_damage(&manifest).await?;
         let suspects = std::mem::take(self.suspects.get_mut());
-        if let Err(error) = mark_damage(&self.shelf, suspects, Survey::counted).await {
+        if let Err(error) = mark_damage(&self.folder, suspects, FamilyIndex::counted).await {
             tracing::warn!(%error, "damage can not be marked, run spline backup verify");
         }
         Ok((manifest, base_id, mismatch))
@@ -218,10 +219,10 @@ impl<S: Source> Upload<'_, S> {
     /// The archived objects of the volume, if a sweep has found that the base needs some.
     async fn archived(&self, base: Option<BackupId>) -> Result<BTreeSet<Object>> {
         match base {
-            Some(base) if self.shelf.survey_of(&["a/"]).await?.archived.contains(&base) => {
+            Some(base) if self.folder.survey_of(&["a/"]).await?.archived.contains(&base) => {
                 archived_objects::objects(
-                    &self.shelf,
-                    &self.shelf.store.items(&self.shelf.path("")).await?,
+                    &self.folder,
+                    &self.folder.store.items(&self.folder.path("")).await?,
                 )
                 .await
             }
@@ -231,14 +232,14 @@ impl<S: Source> Upload<'_, S> {
 
     /// Fails if the manifest names what others have marked since the start. The next attempt knows
     /// the marks, and keeps the rest.
-    async fn check_new_damage(&self, manifest: &Manifest) -> Result<()> {
-        let marked = &self.shelf.survey_of(&["x/"]).await?.damaged - &self.survey.damaged;
-        match count_damage(&self.shelf, manifest, &marked).await? {
+    async fn ensure_no_new_damage(&self, manifest: &Manifest) -> Result<()> {
+        let marked = &self.folder.survey_of(&["x/"]).await?.damaged - &self.family_index.damaged;
+        match count_damage(&self.folder, manifest, &marked).await? {
             0 => Ok(()),
             objects => Err(Error::Unavailable(format!(
                 "data that this backup builds on was found damaged meanwhile, try again: store={} \
                  objects={objects}",
-                self.shelf.store.name
+                self.folder.store.name
             ))),
         }
     }
@@ -248,8 +249,10 @@ impl<S: Source> Upload<'_, S> {
             return Ok(None);
         }
         // A pin on itself would keep this backup for ever.
-        for id in self.survey.bases(self.job.era).into_iter().filter(|id| *id != self.writer.id) {
-            match self.shelf.pin(id, &self.writer.user()).await {
+        for id in
+            self.family_index.bases(self.job.era).into_iter().filter(|id| *id != self.writer.id)
+        {
+            match self.folder.pin(id, &self.writer.user()).await {
                 Ok(base) if base.geometry.size <= self.source.geometry().size => {
                     return Ok(Some((id, base)));
                 }
@@ -263,7 +266,7 @@ impl<S: Source> Upload<'_, S> {
     }
 
     async fn unpin(&self, base: BackupId) {
-        if let Err(error) = self.shelf.remove(Key::Pin(base, self.writer.user())).await {
+        if let Err(error) = self.folder.remove(Key::Pin(base, self.writer.user())).await {
             tracing::warn!(%base, %error, "a pin is left for the next sweep");
         }
     }
@@ -271,7 +274,7 @@ impl<S: Source> Upload<'_, S> {
     /// The latest list that other attempts have written for each segment.
     async fn earlier_lists(&self) -> Result<BTreeMap<SegmentIndex, Object>> {
         let folder = format!("s/{}/", self.writer.id);
-        let items = self.shelf.store.items(&self.shelf.path(&folder)).await?;
+        let items = self.folder.store.items(&self.folder.path(&folder)).await?;
         let keys: BTreeSet<_> =
             items.iter().filter_map(|item| Key::parse(&format!("{folder}{}", item.name))).collect();
         let list =
@@ -283,7 +286,7 @@ impl<S: Source> Upload<'_, S> {
     async fn base_list(&self, step: &Step) -> Result<Option<List>> {
         let Some(base) = step.base else { return Ok(Some(List::new())) };
         let key = Object::List(base.writer, step.index);
-        let list = self.shelf.list(key).await;
+        let list = self.folder.list(key).await;
         if matches!(list, Err(Error::Damaged(_))) {
             self.suspects.lock().await.insert(key);
         }
@@ -363,7 +366,7 @@ impl<S: Source> Upload<'_, S> {
         list.retain(|eighth, _| unchanged.has(*eighth));
         if let Some(key) = earlier {
             // The other entries are from that attempt's base, which this one may not have pinned.
-            let entries = if_readable(self.shelf.list(key).await)?.into_iter().flatten();
+            let entries = if_readable(self.folder.list(key).await)?.into_iter().flatten();
             list.extend(entries.filter(|(_, entry)| entry.writer.id == self.writer.id));
         }
         let mut present = Eighths::NONE;
@@ -378,7 +381,7 @@ impl<S: Source> Upload<'_, S> {
     }
 
     async fn eighth(&self, index: SegmentIndex, eighth: u16) -> Result<Option<(u16, Entry)>> {
-        let _slot = self.slots.acquire().await;
+        let _permit = self.permits.acquire().await;
         let data = self.read(index, eighth).await?;
         let mut entry = None;
         if !data.is_empty() {
@@ -408,12 +411,12 @@ impl<S: Source> Upload<'_, S> {
 
     /// Sends a list or the manifest, to the disk that has what it names.
     async fn send_index(&self, key: Object, bytes: &Bytes) -> Result<()> {
-        self.shelf.check_medium(self.medium).await?;
+        self.folder.ensure_same_medium(self.medium).await?;
         self.send(key, bytes).await
     }
 
     async fn send(&self, key: Object, bytes: &Bytes) -> Result<()> {
-        self.shelf.store.put(&self.shelf.path(key), bytes).await?;
+        self.folder.store.put(&self.folder.path(key), bytes).await?;
         self.progress.add_sent(bytes.len() as u64);
         Ok(())
     }

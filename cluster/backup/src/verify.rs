@@ -1,8 +1,8 @@
 //! Reads backups and compares their hashes.
 
 use crate::archived_objects;
-use crate::family_folder::Shelf;
-use crate::family_index::Survey;
+use crate::family_folder::FamilyFolder;
+use crate::family_index::FamilyIndex;
 use crate::inventory::{Inventory, mark_damage};
 use crate::key::{Key, Object};
 use crate::store::each;
@@ -46,29 +46,29 @@ impl Store {
         if percent > 100 {
             return Err(Error::Invalid(format!("not a part, use 0% to 100%: value={percent}%")));
         }
-        let shelf = &Shelf::new(self, family)?;
-        let medium = shelf.medium().await?;
-        let survey = shelf.survey().await?;
-        let mut manifests = survey.counted();
+        let folder = &FamilyFolder::new(self, family)?;
+        let medium = folder.medium().await?;
+        let family_index = folder.family_index().await?;
+        let mut manifests = family_index.counted();
         if let Some(id) = only {
             manifests = vec![
-                survey
+                family_index
                     .manifest(id)
-                    .filter(|_| !survey.is_dead(id))
+                    .filter(|_| !family_index.is_dead(id))
                     .ok_or_else(|| self.no_such(id))?,
             ];
         }
-        let inventory = Inventory::take(shelf, manifests).await?;
+        let inventory = Inventory::take(folder, manifests).await?;
         let data = inventory.data.iter().map(|(key, entry)| (*key, *entry));
         let (marked, mut chosen): (Vec<_>, Vec<_>) =
-            data.partition(|(key, _)| survey.damaged.contains(key));
+            data.partition(|(key, _)| family_index.damaged.contains(key));
         chosen.shuffle(&mut rand::rng());
         chosen.truncate((chosen.len() * percent as usize).div_ceil(100));
         chosen.extend(marked);
         progress.add_total(chosen.iter().map(|(_, entry)| u64::from(entry.length)).sum());
 
         let reads = each(chosen, |(key, entry)| async move {
-            let read = match shelf.data_in_turn(key, entry).await {
+            let read = match folder.data_in_turn(key, entry).await {
                 Ok(_) => Read::Intact,
                 Err(Error::Damaged(_)) => Read::Damaged,
                 Err(Error::Archived(_)) => Read::Archived,
@@ -91,19 +91,19 @@ impl Store {
             verified.objects += 1;
             verified.read_bytes += length;
         }
-        shelf.check_medium(medium).await?;
+        folder.ensure_same_medium(medium).await?;
 
         let is_intact = |key: &&Object| inventory.names(key) && !archived.contains(key);
-        let repaired = survey.damaged.difference(&bad).filter(is_intact).copied().collect();
-        match each(repaired, |key| shelf.remove(Key::Damaged(key))).await {
+        let repaired = family_index.damaged.difference(&bad).filter(is_intact).copied().collect();
+        match each(repaired, |key| folder.remove(Key::Damaged(key))).await {
             Ok(_) | Err(Error::ReadOnly(_)) => (),
             Err(error) => return Err(error),
         }
 
-        let needy = archived_objects::backups(shelf, survey.counted(), &archived).await?;
-        shelf.try_marks(needy.into_iter().map(Key::Archived).collect()).await?;
+        let needy = archived_objects::backups(folder, family_index.counted(), &archived).await?;
+        folder.try_marks(needy.into_iter().map(Key::Archived).collect()).await?;
 
-        let damage = mark_damage(shelf, bad, Survey::counted).await?;
+        let damage = mark_damage(folder, bad, FamilyIndex::counted).await?;
         if !damage.objects.is_empty() {
             let listed = self.list_with(family, &damage.objects).await?;
             let hurt = listed.iter().filter(|listed| listed.damaged_objects > 0);

@@ -6,7 +6,7 @@
 //! metadata server any more.
 
 use crate::Shared;
-use crate::stores::Located;
+use crate::stores::BackupLocation;
 use bytes::Bytes;
 use spline_backup::{Cache, Error, Reader};
 use spline_types::limits::VOLUME_INFLIGHT_BYTES;
@@ -44,7 +44,7 @@ pub(crate) struct Layers {
 }
 
 struct Layer {
-    source: Located,
+    source: BackupLocation,
     reader: OnceCell<Reader>,
     room: Semaphore,
     unanswered: Unanswered,
@@ -149,7 +149,7 @@ impl Layers {
         layer: &Layer,
         command: ChunkCommand,
     ) -> Result<Bytes, Error> {
-        let Located { store, backup } = &layer.source;
+        let BackupLocation { store, backup } = &layer.source;
         let open = || async { shared.stores.open(store)?.reader(backup, &self.cache).await };
         let reader = layer.reader.get_or_try_init(open).await?;
         let range = command.range.in_volume(command.chunk.index);

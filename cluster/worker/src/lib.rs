@@ -1,4 +1,4 @@
-//! The worker: carries out long tasks, and is the only process that talks to backup stores. It
+//! The worker: executes long tasks, and is the only process that talks to backup stores. It
 //! keeps no state, so any number may run, and any of them may be killed at any time.
 //!
 //! Knows: the cluster client, backup stores and their keys, the calls of the metadata server for
@@ -36,7 +36,7 @@ struct Shared {
     client: ClusterClient,
     stores: stores::Stores,
     layers: layers::Layers,
-    pace: rate_limiter::Pace,
+    rate_limiter: rate_limiter::RateLimiter,
     metrics: metrics::Metrics,
 }
 
@@ -79,7 +79,7 @@ impl Worker {
             client,
             stores: stores::Stores::new(config.keys, registry),
             layers: layers::Layers::new(config.cache),
-            pace: rate_limiter::Pace::new(config.task_rate),
+            rate_limiter: rate_limiter::RateLimiter::new(config.task_rate),
             metrics: metrics::Metrics::register(registry),
         });
         let stop = CancellationToken::new();

@@ -12,9 +12,9 @@ use tokio::time::{Instant, sleep_until};
 const BURST: Duration = Duration::from_millis(100);
 
 /// A rate that several tasks share. They take turns.
-pub(crate) struct Pace(Option<Mutex<Bucket>>);
+pub(crate) struct RateLimiter(Option<Mutex<Bucket>>);
 
-impl Pace {
+impl RateLimiter {
     /// 0 means no limit.
     pub(crate) fn new(per_second: ByteSize) -> Self {
         Self(
@@ -39,10 +39,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn tasks_share_the_rate_and_a_cancelled_one_leaves_no_debt() {
-        let (pace, begun) = (Pace::new(ByteSize(1000)), Instant::now());
-        futures_util::future::join_all((0..10).map(|_| pace.take(1000))).await;
-        assert!(tokio::time::timeout(BURST, pace.take(1 << 30)).await.is_err());
-        pace.take(1).await;
+        let (rate_limiter, begun) = (RateLimiter::new(ByteSize(1000)), Instant::now());
+        futures_util::future::join_all((0..10).map(|_| rate_limiter.take(1000))).await;
+        assert!(tokio::time::timeout(BURST, rate_limiter.take(1 << 30)).await.is_err());
+        rate_limiter.take(1).await;
         assert_eq!((begun.elapsed() + BURST).as_secs(), 10);
     }
 }

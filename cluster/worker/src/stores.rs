@@ -14,7 +14,7 @@ const OPEN_MAX: usize = 256;
 
 /// A store, as the metadata server knows it.
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Place {
+pub(crate) struct StoreSpec {
     pub(crate) name: String,
     pub(crate) url: String,
     pub(crate) endpoint: Option<String>,
@@ -24,8 +24,8 @@ pub(crate) struct Place {
 
 /// A backup in its store.
 #[derive(PartialEq, Eq)]
-pub(crate) struct Located {
-    pub(crate) store: Place,
+pub(crate) struct BackupLocation {
+    pub(crate) store: StoreSpec,
     pub(crate) backup: BackupRef,
 }
 
@@ -33,7 +33,7 @@ pub(crate) struct Located {
 pub(crate) struct Stores {
     keys: Arc<KeyTable>,
     metrics: Metrics,
-    open: Mutex<HashMap<Place, Store>>,
+    open: Mutex<HashMap<StoreSpec, Store>>,
 }
 
 impl Stores {
@@ -43,14 +43,14 @@ impl Stores {
         Self { keys: Arc::new(keys), metrics: Metrics::register(registry), open: Mutex::default() }
     }
 
-    pub(crate) fn open(&self, place: &Place) -> Result<Store, Error> {
+    pub(crate) fn open(&self, spec: &StoreSpec) -> Result<Store, Error> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(store) = open.get(place) {
+        if let Some(store) = open.get(spec) {
             return Ok(store.clone());
         }
         let location =
-            Location::parse(&place.url, place.endpoint.as_deref(), place.region.as_deref())?;
-        let (table, name) = (self.keys.clone(), place.name.clone());
+            Location::parse(&spec.url, spec.endpoint.as_deref(), spec.region.as_deref())?;
+        let (table, name) = (self.keys.clone(), spec.name.clone());
         let keys = match location.needs_keys() {
             // A slip in the file must not stop a store that was set up before.
             true => present_keys(&table, &name)
@@ -59,12 +59,12 @@ impl Stores {
         };
         let store =
             Store::open_with(&location, keys, move || present_keys(&table, &name), &self.metrics)?;
-        let store = if place.read_only { store.read_only() } else { store };
+        let store = if spec.read_only { store.read_only() } else { store };
 
         if open.len() >= OPEN_MAX {
             open.clear();
         }
-        open.insert(place.clone(), store.clone());
+        open.insert(spec.clone(), store.clone());
         Ok(store)
     }
 }
@@ -132,7 +132,7 @@ mod tests {
         let open = |name: &str| {
             let endpoint = Some("http://127.0.0.1".into());
             stores
-                .open(&Place {
+                .open(&StoreSpec {
                     name: name.into(),
                     url: "s3://b".into(),
                     endpoint,

@@ -1,10 +1,10 @@
-//! Flattens a clone, or backs a snapshot up, at the worker's pace.
+//! Flattens a clone, or backs a snapshot up, within the worker's rate limit.
 //!
 //! Called by `service`. Must not know attempts: each function may be dropped at any time, and may
 //! run on two workers at once.
 
 use crate::Shared;
-use crate::rate_limiter::Pace;
+use crate::rate_limiter::RateLimiter;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use spline_backup::{Error, Job, Outcome, Progress, Source, Store};
@@ -37,7 +37,7 @@ pub(crate) async fn flatten(
         progress.done.fetch_add(CHUNK_BYTES.into(), Relaxed);
         progress.sent.fetch_add(sent, Relaxed);
         shared.metrics.flattened_bytes.inc_by(sent);
-        shared.pace.take(sent).await;
+        shared.rate_limiter.take(sent).await;
         Ok(())
     };
     stream::iter(chunks).map(Ok).try_for_each_concurrent(CHUNKS_AT_ONCE, copy_up).await
@@ -51,18 +51,18 @@ pub(crate) async fn back_up(
     job: &Job,
     progress: &Progress,
 ) -> Result<Outcome, Error> {
-    let source = Paced { snapshot, pace: &shared.pace };
+    let source = RateLimitedSource { snapshot, rate_limiter: &shared.rate_limiter };
     let outcome = store.back_up(job, &source, progress).await;
     source.snapshot.close().await;
     outcome
 }
 
-struct Paced<'a> {
+struct RateLimitedSource<'a> {
     snapshot: SnapshotReader,
-    pace: &'a Pace,
+    rate_limiter: &'a RateLimiter,
 }
 
-impl Source for Paced<'_> {
+impl Source for RateLimitedSource<'_> {
     fn geometry(&self) -> Geometry {
         self.snapshot.geometry()
     }
@@ -72,7 +72,7 @@ impl Source for Paced<'_> {
     }
 
     async fn read(&self, range: ByteRange) -> Result<Bytes, Fault> {
-        self.pace.take(range.length()).await;
+        self.rate_limiter.take(range.length()).await;
         self.snapshot.read(range).await
     }
 }

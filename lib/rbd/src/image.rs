@@ -253,7 +253,7 @@ impl Image {
         Ok(owner.map(Owner))
     }
 
-    /// Takes the lock away from a client. The cluster carries out nothing more for that client,
+    /// Takes the lock away from a client. The cluster executes nothing more for that client,
     /// neither for this image nor for others, and not even what is already on its way.
     ///
     /// # Errors

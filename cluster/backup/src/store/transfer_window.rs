@@ -19,7 +19,7 @@ const FAST: Duration = Duration::from_secs(4);
 /// A round of slower transfers halves it.
 const SLOW: Duration = Duration::from_secs(12);
 
-pub(super) struct Window {
+pub(super) struct TransferWindow {
     state: Mutex<State>,
     /// Held by the first in the queue, so that transfers start in the order in which they came.
     first: tokio::sync::Mutex<()>,
@@ -63,21 +63,21 @@ impl State {
 }
 
 /// Is given back also if the transfer is dropped.
-struct Room<'a> {
-    window: &'a Window,
+struct WindowPermit<'a> {
+    window: &'a TransferWindow,
     bytes: usize,
     start: Instant,
     is_ok: bool,
 }
 
-impl Drop for Room<'_> {
+impl Drop for WindowPermit<'_> {
     fn drop(&mut self) {
         self.window.state().leave(self.bytes, self.start.elapsed(), self.is_ok);
         self.window.freed.notify_one();
     }
 }
 
-impl Window {
+impl TransferWindow {
     pub(super) fn new() -> Self {
         let state =
             State { size: START_BYTES, used: 0, is_full: false, last_success: Instant::now() };
@@ -93,7 +93,7 @@ impl Window {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Carries a transfer out when there is room for it.
+    /// Executes a transfer when there is room for it.
     pub(super) async fn run<T>(
         &self,
         bytes: usize,
@@ -119,11 +119,11 @@ impl Window {
         result
     }
 
-    async fn enter(&self, bytes: usize) -> Room<'_> {
+    async fn enter(&self, bytes: usize) -> WindowPermit<'_> {
         let _first = self.first.lock().await;
         while !self.state().enter(bytes, Instant::now()) {
             self.freed.notified().await;
         }
-        Room { window: self, bytes, start: Instant::now(), is_ok: false }
+        WindowPermit { window: self, bytes, start: Instant::now(), is_ok: false }
     }
 }

@@ -84,7 +84,7 @@ impl Activity {
         Self { last: Arc::new(Mutex::new(Instant::now())), store }
     }
 
-    /// That of the request which the caller is carrying out.
+    /// That of the request which the caller is executing.
     pub(crate) fn current() -> Self {
         CURRENT.try_with(Self::clone).unwrap_or_else(|_| Self::new(Watchdog::default()))
     }

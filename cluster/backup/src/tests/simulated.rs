@@ -157,7 +157,7 @@ impl World {
         (self.connect(None, Some(gate.clone())), gate)
     }
 
-    /// A client whose requests are slow, fail, are carried out late and twice, and are answered
+    /// A client whose requests are slow, fail, are executed late and twice, and are answered
     /// with lies.
     pub(super) fn faulty(&self, seed: u64) -> Store {
         self.connect(Some(seed), None)
@@ -266,11 +266,11 @@ impl Backend for Client {
                 return None;
             }
             let mut bytes = state.objects.get(key)?.0.to_vec();
-            let place = self.roll(bytes.len());
+            let position = self.roll(bytes.len());
             match self.lies(key).then(|| self.roll(4)) {
                 None => (),
-                Some(0) => bytes[place] ^= 1,
-                Some(1) => bytes.truncate(place),
+                Some(0) => bytes[position] ^= 1,
+                Some(1) => bytes.truncate(position),
                 Some(2) => bytes = state.objects.range(key.to_owned()..).nth(1)?.1.0.to_vec(),
                 Some(_) => return None,
             }

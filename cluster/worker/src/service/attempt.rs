@@ -1,9 +1,9 @@
 //! One attempt at a task, from its order to the report of its end.
 
-use super::conversions::{self, Failed};
-use super::stall::{Stall, Waiting};
+use super::conversions::{self, Failure};
+use super::stall::{Stall, WaitReason};
 use crate::Shared;
-use crate::stores::Place;
+use crate::stores::StoreSpec;
 use crate::tasks::{self, FlattenProgress};
 use spline_backup::{Error, Job, Progress, Store};
 use spline_client::Waits;
@@ -79,7 +79,7 @@ impl Attempt {
         tracing::info!(task, attempt = self.number, kind, "attempt begins");
         let (outcome, failure) = match self.watched(&shared, order).await {
             Ok(outcome) => (Some(outcome), None),
-            Err(Failed(failure)) => {
+            Err(Failure(failure)) => {
                 tracing::warn!(task, kind, error = failure.message, "attempt has failed");
                 (None, Some(failure))
             }
@@ -96,24 +96,24 @@ impl Attempt {
         &self,
         shared: &Shared,
         order: pb::TaskOrder,
-    ) -> Result<pb::TaskOutcome, Failed> {
-        let work = order.work.ok_or_else(Failed::unknown)?;
-        let place = conversions::place(order.store);
+    ) -> Result<pb::TaskOutcome, Failure> {
+        let work = order.work.ok_or_else(Failure::unknown)?;
+        let spec = conversions::store_spec(order.store);
         // A flatten may have none, and needs no keys for one.
-        let store = shared.stores.open(&place);
+        let store = shared.stores.open(&spec);
         let (waits, is_indirect) = (Waits::default(), matches!(work, Work::Flatten(_)));
-        let look = || Waiting {
+        let look = || WaitReason {
             copysets: waits.all(),
-            store: &place.name,
+            store: &spec.name,
             silence: store.as_ref().map(Store::silent_for).unwrap_or_default(),
             is_indirect,
         };
         tokio::select! {
             biased;
-            ended = waits.watch(self.work(shared, work, &place, store.clone())) => ended,
+            ended = waits.watch(self.work(shared, work, &spec, store.clone())) => ended,
             reason = self.stall.watch(look) => {
                 self.ended(shared, "stalled");
-                Err(Failed::new(reason, true))
+                Err(Failure::new(reason, true))
             }
         }
     }
@@ -122,10 +122,10 @@ impl Attempt {
         &self,
         shared: &Shared,
         work: Work,
-        place: &Place,
+        spec: &StoreSpec,
         store: Result<Store, Error>,
-    ) -> Result<pb::TaskOutcome, Failed> {
-        let failed = |error| Failed::at(&place.name, error);
+    ) -> Result<pb::TaskOutcome, Failure> {
+        let failed = |error| Failure::at(&spec.name, error);
         let store = store.map_err(failed);
         match work {
             Work::Flatten(work) => {
@@ -137,9 +137,9 @@ impl Attempt {
                 tasks::flatten(shared, &clone, &self.flatten_progress).await?;
                 Ok(pb::TaskOutcome::default())
             }
-            Work::Backup(work) => self.back_up(shared, &place.name, &store?, work).await,
+            Work::Backup(work) => self.back_up(shared, &spec.name, &store?, work).await,
             Work::Sweep(work) => self.sweep(&store?, work).await.map_err(failed),
-            Work::Verify(work) => self.verify(&store?, place.read_only, work).await.map_err(failed),
+            Work::Verify(work) => self.verify(&store?, spec.read_only, work).await.map_err(failed),
         }
     }
 
@@ -149,8 +149,8 @@ impl Attempt {
         name: &str,
         store: &Store,
         work: pb::BackupWork,
-    ) -> Result<pb::TaskOutcome, Failed> {
-        let failed = |error| Failed::at(name, error);
+    ) -> Result<pb::TaskOutcome, Failure> {
+        let failed = |error| Failure::at(name, error);
         let job = Job {
             backup: conversions::backup(work.backup).map_err(failed)?,
             attempt: self.number,
@@ -264,8 +264,8 @@ mod tests {
             [Ok(()), Ok(())]
         );
 
-        let Failed(failure) =
-            Failed::at("nas", require_marks(&found, 1, false).expect_err("unmarked"));
+        let Failure(failure) =
+            Failure::at("nas", require_marks(&found, 1, false).expect_err("unmarked"));
         assert!(
             !failure.transient && failure.message.ends_with("objects=1 backups=b1"),
             "{failure:?}"

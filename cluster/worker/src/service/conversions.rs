@@ -1,15 +1,15 @@
 //! Translates between the messages of the metadata server and the words of the backup library.
 
-use crate::stores::Place;
+use crate::stores::StoreSpec;
 use spline_backup::{BackupId, BackupRef, Error, Family, Listed, Store};
 use spline_client::MetaError;
 use spline_rpc::mds as pb;
 use spline_types::{Fault, VolumeId};
 
-pub(super) fn place(store: Option<pb::BackupStore>) -> Place {
+pub(super) fn store_spec(store: Option<pb::BackupStore>) -> StoreSpec {
     let pb::BackupStore { name, url, endpoint, region, read_only } = store.unwrap_or_default();
     let given = |text: String| (!text.is_empty()).then_some(text);
-    Place { name, url, endpoint: given(endpoint), region: given(region), read_only }
+    StoreSpec { name, url, endpoint: given(endpoint), region: given(region), read_only }
 }
 
 pub(super) fn backup(address: Option<pb::BackupAddress>) -> Result<BackupRef, Error> {
@@ -68,9 +68,9 @@ pub(super) fn listed(store: &str, listed: Listed) -> pb::VolumeBackup {
 }
 
 /// Why a task or a question has failed.
-pub(super) struct Failed(pub(super) pb::WorkFailure);
+pub(super) struct Failure(pub(super) pb::WorkFailure);
 
-impl Failed {
+impl Failure {
     pub(super) fn new(message: String, transient: bool) -> Self {
         Self(pb::WorkFailure { message, transient, ..Default::default() })
     }
@@ -102,13 +102,13 @@ impl Failed {
     }
 }
 
-impl From<MetaError> for Failed {
+impl From<MetaError> for Failure {
     fn from(error: MetaError) -> Self {
         Self::new(error.to_string(), matches!(error.fault(), Fault::Unavailable(_)))
     }
 }
 
-impl From<Fault> for Failed {
+impl From<Fault> for Failure {
     fn from(fault: Fault) -> Self {
         let message = match fault {
             Fault::Corrupt => "data below the volume is damaged: check a backup with `spline \

@@ -2,7 +2,7 @@
 //! it, because ids mean something else in every other one.
 
 use super::conversions;
-use crate::stores::Located;
+use crate::stores::BackupLocation;
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::leader::{Call, Failure, Leader, Repeat};
 use spline_rpc::mds as pb;
@@ -42,7 +42,7 @@ impl Mds {
     }
 
     /// The backup that a layer stands for; `None` if nothing needs the layer any more.
-    pub(crate) async fn layer(&self, id: VolumeId) -> anyhow::Result<Option<Located>> {
+    pub(crate) async fn layer(&self, id: VolumeId) -> anyhow::Result<Option<BackupLocation>> {
         let request = pb::FindLayerRequest { volume_id: id.get() };
         let found = match self
             .ask(request, |mut to, request| async move { to.find_layer(request).await })
@@ -53,8 +53,8 @@ impl Mds {
             }
             found => found?,
         };
-        Ok(Some(Located {
-            store: conversions::place(found.store),
+        Ok(Some(BackupLocation {
+            store: conversions::store_spec(found.store),
             backup: conversions::backup(found.backup)?,
         }))
     }

@@ -1,5 +1,5 @@
 //! Notices that an attempt stands still, says what it waits for, and ends it after a while, so that
-//! its place is free for other tasks.
+//! its permit is free for other tasks.
 //!
 //! It looks at requests that wait, not at the bytes done: on a slow line, or at a low rate, those
 //! stand still for minutes.
@@ -20,7 +20,7 @@ const STORE_LIMIT: Duration = Duration::from_secs(120);
 const LAYER_LIMIT: Duration = crate::layers::REQUEST_LIMIT;
 
 /// What an attempt waits for, and for how long so far.
-pub(super) struct Waiting<'a> {
+pub(super) struct WaitReason<'a> {
     /// One for each request that waits.
     pub(super) copysets: Vec<(CopysetId, Duration)>,
     /// The name of its store, if it has one.
@@ -31,7 +31,7 @@ pub(super) struct Waiting<'a> {
     pub(super) is_indirect: bool,
 }
 
-impl Waiting<'_> {
+impl WaitReason<'_> {
     /// The wait that is closest to its limit, in words, and whether it has reached that.
     fn worst(&self, age: Duration) -> Option<(String, bool)> {
         let is_layer = |copyset: &CopysetId| *copyset == CopysetId::WORKERS;
@@ -82,7 +82,7 @@ impl Stall {
     }
 
     /// Keeps the reason up to date, and returns it when the attempt is to end.
-    pub(super) async fn watch<'a>(&self, look: impl Fn() -> Waiting<'a>) -> String {
+    pub(super) async fn watch<'a>(&self, look: impl Fn() -> WaitReason<'a>) -> String {
         let began = Instant::now();
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
@@ -113,7 +113,7 @@ mod tests {
             (vec![], false, false, "", None),
         ] {
             let (stall, began) = (Stall::default(), Instant::now());
-            let mut watch = std::pin::pin!(stall.watch(|| Waiting {
+            let mut watch = std::pin::pin!(stall.watch(|| WaitReason {
                 copysets: copysets.iter().map(|copyset| (*copyset, began.elapsed())).collect(),
                 store: "nas",
                 // Since before the attempt began.

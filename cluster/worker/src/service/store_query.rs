@@ -1,8 +1,8 @@
 //! Answers one question of the metadata server about a store. Each may be asked twice.
 
-use super::conversions::{self, Failed};
+use super::conversions::{self, Failure};
 use crate::Shared;
-use crate::stores::Place;
+use crate::stores::StoreSpec;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use spline_backup::{Error, Listed, Probed, Store};
@@ -28,7 +28,7 @@ pub(super) async fn run(shared: Arc<Shared>, asked: pb::StoreQuestion) {
         None => "unknown",
     };
     let mut answer = pb::StoreAnswer { question: asked.id, ..Default::default() };
-    let place = conversions::place(asked.store);
+    let spec = conversions::store_spec(asked.store);
     let late = |_| {
         Err(Error::Unavailable(format!("it is too slow, check it: limit={}s", LIMIT.as_secs())))
     };
@@ -36,16 +36,16 @@ pub(super) async fn run(shared: Arc<Shared>, asked: pb::StoreQuestion) {
         Some(question) => {
             let found = tokio::time::timeout(
                 LIMIT,
-                find(&shared, &place, question, asked.others, &mut answer),
+                find(&shared, &spec, question, asked.others, &mut answer),
             )
             .await;
-            found.unwrap_or_else(late).map_err(|error| Failed::at(&place.name, error))
+            found.unwrap_or_else(late).map_err(|error| Failure::at(&spec.name, error))
         }
-        None => Err(Failed::unknown()),
+        None => Err(Failure::unknown()),
     };
 
     shared.metrics.questions.count(kind, if result.is_ok() { "ok" } else { "failed" });
-    if let Err(Failed(failure)) = result {
+    if let Err(Failure(failure)) = result {
         tracing::warn!(kind, error = failure.message, "a question about a store has failed");
         answer.failure = Some(failure);
     }
@@ -56,23 +56,23 @@ pub(super) async fn run(shared: Arc<Shared>, asked: pb::StoreQuestion) {
 
 async fn find(
     shared: &Shared,
-    place: &Place,
+    spec: &StoreSpec,
     question: Question,
     others: Vec<pb::BackupStore>,
     answer: &mut pb::StoreAnswer,
 ) -> Result<(), Error> {
-    let store = shared.stores.open(place)?;
+    let store = shared.stores.open(spec)?;
     match question {
         Question::Test(_) => {
             let Probed { is_new, read_only, warnings } = store.probe().await?;
             (answer.is_new, answer.warnings) = (is_new, warnings);
-            answer.unwritable = read_only.filter(|_| !place.read_only).unwrap_or_default();
+            answer.unwritable = read_only.filter(|_| !spec.read_only).unwrap_or_default();
             compare(shared, &store, others, answer).await;
         }
         Question::List(filter) => {
             let found = list(&store, filter).await?;
             answer.backups =
-                found.into_iter().map(|listed| conversions::listed(&place.name, listed)).collect();
+                found.into_iter().map(|listed| conversions::listed(&spec.name, listed)).collect();
         }
         Question::Delete(backup) => {
             answer.full = store.delete(&conversions::backup(Some(backup))?).await?.was_full
@@ -102,7 +102,7 @@ async fn compare(
     answer: &mut pb::StoreAnswer,
 ) {
     let compare = |other| async move {
-        let other = conversions::place(Some(other));
+        let other = conversions::store_spec(Some(other));
         let is_same = async { store.same_as(&shared.stores.open(&other)?).await };
         let is_same = tokio::time::timeout(COMPARISON_LIMIT, is_same).await;
         (other.name, is_same.ok().and_then(Result::ok))

@@ -33,13 +33,13 @@ impl Image {
         }
 
         let step = if is_fast { range.length() } else { FIRST_STEP_BYTES };
-        search(range, most, step, |found, end| self.find_data(found, end))
+        search(range, most, step, |collector, end| self.find_data(collector, end))
     }
 
     /// Adds the data from where the search stands up to `end`.
-    fn find_data(&self, found: &mut Found, end: u64) -> Result<(), RbdError> {
-        let (from, argument) = (found.at, ptr::from_mut(found).cast());
-        // SAFETY: `found` outlives the call, which calls `on_extent` on this thread only.
+    fn find_data(&self, collector: &mut ExtentCollector, end: u64) -> Result<(), RbdError> {
+        let (from, argument) = (collector.at, ptr::from_mut(collector).cast());
+        // SAFETY: `collector` outlives the call, which calls `on_extent` on this thread only.
         let got = unsafe {
             (self.functions.rbd_diff_iterate2)(
                 self.image,
@@ -52,7 +52,11 @@ impl Image {
                 argument,
             )
         };
-        if found.is_full() { Ok(()) } else { checked("rbd_diff_iterate2", got.into()).map(drop) }
+        if collector.is_full() {
+            Ok(())
+        } else {
+            checked("rbd_diff_iterate2", got.into()).map(drop)
+        }
     }
 
     /// Calls a function of the library that tells one property of an image.
@@ -72,27 +76,27 @@ fn search(
     range: ByteRange,
     most: usize,
     mut step: u64,
-    mut find_data: impl FnMut(&mut Found, u64) -> Result<(), RbdError>,
+    mut find_data: impl FnMut(&mut ExtentCollector, u64) -> Result<(), RbdError>,
 ) -> Result<Vec<Extent>, RbdError> {
-    let mut found = Found { at: range.offset(), most, list: Vec::new() };
-    while found.at < range.end() && found.list.len() < most.min(2) {
-        let end = found.at.saturating_add(step).min(range.end());
-        find_data(&mut found, end)?;
-        found.hole_until(end);
+    let mut collector = ExtentCollector { at: range.offset(), most, list: Vec::new() };
+    while collector.at < range.end() && collector.list.len() < most.min(2) {
+        let end = collector.at.saturating_add(step).min(range.end());
+        find_data(&mut collector, end)?;
+        collector.hole_until(end);
         step = step.saturating_mul(2);
     }
-    Ok(found.list)
+    Ok(collector.list)
 }
 
 /// The extents of a range that have been found.
-struct Found {
+struct ExtentCollector {
     /// Where the next one begins.
     at: u64,
     most: usize,
     list: Vec<Extent>,
 }
 
-impl Found {
+impl ExtentCollector {
     fn is_full(&self) -> bool {
         self.list.len() >= self.most
     }
@@ -117,11 +121,11 @@ unsafe extern "C" fn on_extent(
     argument: *mut c_void,
 ) -> c_int {
     // SAFETY: `find_data` waits for the library meanwhile.
-    let found = unsafe { &mut *argument.cast::<Found>() };
-    found.hole_until(offset);
-    found.push(offset + length as u64, exists == 0);
+    let collector = unsafe { &mut *argument.cast::<ExtentCollector>() };
+    collector.hole_until(offset);
+    collector.push(offset + length as u64, exists == 0);
     // An error ends the search.
-    if found.is_full() { -libc::ECANCELED } else { 0 }
+    if collector.is_full() { -libc::ECANCELED } else { 0 }
 }
 
 #[cfg(test)]
@@ -137,13 +141,13 @@ mod tests {
             let is_hole = |object: u64| (object / run) % 2 == 1;
             let (mut at, mut looked_at) = (0, 0);
             while at < OBJECTS * OBJECT {
-                let find_data = |found: &mut Found, end: u64| {
-                    looked_at += (end - found.at) / OBJECT;
+                let find_data = |collector: &mut ExtentCollector, end: u64| {
+                    looked_at += (end - collector.at) / OBJECT;
                     for object in
-                        (found.at / OBJECT..end / OBJECT).filter(|object| !is_hole(*object))
+                        (collector.at / OBJECT..end / OBJECT).filter(|object| !is_hole(*object))
                     {
-                        found.hole_until(object * OBJECT);
-                        found.push((object + 1) * OBJECT, false);
+                        collector.hole_until(object * OBJECT);
+                        collector.push((object + 1) * OBJECT, false);
                     }
                     Ok(())
                 };

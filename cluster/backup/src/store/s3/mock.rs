@@ -2,7 +2,7 @@
 //! `tests/fault`.
 
 use super::S3;
-use crate::location::Place;
+use crate::location::Address;
 use crate::{Keys, Location, Result};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -97,7 +97,9 @@ pub(super) fn open(
     endpoint: &str,
     keys: impl Fn() -> Result<Keys> + Send + Sync + 'static,
 ) -> Result<S3> {
-    let Place::S3(bucket) = Location::parse(url, Some(endpoint), None)?.0 else { panic!("{url}") };
+    let Address::S3(bucket) = Location::parse(url, Some(endpoint), None)?.0 else {
+        panic!("{url}")
+    };
     S3::new(&bucket, keys()?, Arc::new(keys))
 }
 
