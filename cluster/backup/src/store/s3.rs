@@ -10,6 +10,7 @@ mod listing;
 #[cfg(test)]
 mod mock;
 mod reply;
+mod request;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -18,9 +19,10 @@ use super::{Answer, Backend, Item, PAUSES, TRIES_MIN, aside};
 use crate::location::Bucket;
 use crate::{Error, Keys, Result};
 use bytes::Bytes;
-use client::{Client, Request};
+use client::Client;
 use listing::Page;
 use reply::Reply;
+use request::Request;
 use reqwest::StatusCode;
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -5,6 +5,7 @@
 //! limits the total time.
 
 use super::reply::Reply;
+use super::request::Request;
 use super::{failure, tls};
 use crate::format::sha256;
 use crate::location::Bucket;
@@ -37,26 +38,6 @@ const PROGRESS_BYTES: usize = 4 << 10;
 /// What signatures want encoded in a query, and in a path.
 const QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 const PATH: &AsciiSet = &QUERY.remove(b'/');
-
-/// Keys are from the store's prefix on, the prefix of a listing is from the bucket on.
-pub(super) enum Request<'a> {
-    Put { key: &'a str, bytes: &'a Bytes, has_checksum: bool },
-    Get(&'a str),
-    Head(&'a str),
-    Delete(&'a str),
-    List { prefix: &'a str, is_shallow: bool, token: Option<&'a str> },
-}
-
-impl Request<'_> {
-    pub(super) fn op(&self) -> &'static str {
-        match self {
-            Self::Put { .. } => "put",
-            Self::Get(_) | Self::Head(_) => "get",
-            Self::Delete(_) => "delete",
-            Self::List { .. } => "list",
-        }
-    }
-}
 
 pub(super) struct Client {
     http: reqwest::Client,
