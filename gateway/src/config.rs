@@ -144,13 +144,15 @@ impl Config {
     /// # Errors
     /// A message that names the key, its value and what is allowed.
     pub fn check(&self) -> Result<(), String> {
-        let within =
-            |key: &str, value: u64, low: u64, high: u64| match (low..=high).contains(&value) {
-                true => Ok(()),
-                false => Err(format!(
+        let within = |key: &str, value: u64, low: u64, high: u64| {
+            if (low..=high).contains(&value) {
+                Ok(())
+            } else {
+                Err(format!(
                     "value is out of range: key={key} value={value} allowed={low}..={high}"
-                )),
-            };
+                ))
+            }
+        };
         within(
             "inflight_requests",
             self.inflight_requests as u64,

@@ -75,10 +75,11 @@ async fn delete_unmarked(folder: FamilyFolder, id: BackupId) -> Result<()> {
         sweep.remove(folder, batch).await?;
         is_marked = is_marked || folder.try_mark(Key::Deleted(id)).await?;
     }
-    match is_marked || !named.manifests.is_empty() {
-        true => Ok(()),
+    if is_marked || !named.manifests.is_empty() {
+        Ok(())
+    } else {
         // Only the mark keeps an attempt that still runs from finishing the backup.
-        false => folder.mark(Key::Deleted(id)).await,
+        folder.mark(Key::Deleted(id)).await
     }
 }
 

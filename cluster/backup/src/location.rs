@@ -94,10 +94,12 @@ impl Bucket {
     pub(crate) fn url(&self, in_host: bool) -> Option<Url> {
         let Self { endpoint, name, .. } = self;
         let (scheme, rest) = endpoint.split_once("://")?;
-        let url = match in_host {
-            false => format!("{endpoint}/{name}"),
-            true if rest.starts_with(&format!("{name}.")) => endpoint.clone(),
-            true => format!("{scheme}://{name}.{rest}"),
+        let url = if !in_host {
+            format!("{endpoint}/{name}")
+        } else if rest.starts_with(&format!("{name}.")) {
+            endpoint.clone()
+        } else {
+            format!("{scheme}://{name}.{rest}")
         };
         Url::parse(&url).ok().filter(|url| !in_host || url.domain().is_some())
     }
@@ -207,13 +209,12 @@ impl Keys {
                 && text.chars().all(|c| c.is_ascii_graphic())
                 && Url::parse(text).is_ok_and(is_plain)
         };
-        match proxy.as_deref().is_none_or(|proxy| proxy.is_empty() || is_proxy(proxy)) {
-            true => Ok(()),
-            false => {
-                Err("proxy: write http://[USER:PASSWORD@]HOST:PORT or the same with https://, or \
+        if proxy.as_deref().is_none_or(|proxy| proxy.is_empty() || is_proxy(proxy)) {
+            Ok(())
+        } else {
+            Err("proxy: write http://[USER:PASSWORD@]HOST:PORT or the same with https://, or \
                      \"\" for none"
-                    .into())
-            }
+                .into())
         }
     }
 }

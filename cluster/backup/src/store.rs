@@ -227,9 +227,10 @@ impl Store {
             self.backend.put(key, bytes.clone()).await?;
             Activity::current().note();
             self.metrics.sent_bytes.inc_by(bytes.len() as u64);
-            let is_there = match is_small || self.backend.may_alter() {
-                true => self.backend.get(key).await?.as_ref() == Some(bytes),
-                false => self.backend.length(key).await? == Some(bytes.len() as u64),
+            let is_there = if is_small || self.backend.may_alter() {
+                self.backend.get(key).await?.as_ref() == Some(bytes)
+            } else {
+                self.backend.length(key).await? == Some(bytes.len() as u64)
             };
             if !is_there {
                 self.metrics.wrong_answers.inc();

@@ -371,9 +371,10 @@ impl<S: Source> Upload<'_, S> {
         }
         let mut present = Eighths::NONE;
         for (eighth, entry) in &list {
-            match self.shunned.contains(&Object::Data(entry.writer, step.index, *eighth)) {
-                true => missing.add(*eighth),
-                false => present.add(*eighth),
+            if self.shunned.contains(&Object::Data(entry.writer, step.index, *eighth)) {
+                missing.add(*eighth);
+            } else {
+                present.add(*eighth);
             }
         }
         list.retain(|eighth, _| present.has(*eighth));

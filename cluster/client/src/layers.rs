@@ -126,9 +126,10 @@ impl<N: Network> Session<N> {
         let give_up_at = self.give_up_at(Instant::now());
         let look =
             LayerRead { chunk: span.chunk.index, op: span.op, range: span.range, give_up_at };
-        match span.op.modifies() {
-            true => self.change_clone(span, payload, look).await.map(|_| SpanAnswer::Written),
-            false => self.look_at_clone(span, look).await,
+        if span.op.modifies() {
+            self.change_clone(span, payload, look).await.map(|_| SpanAnswer::Written)
+        } else {
+            self.look_at_clone(span, look).await
         }
     }
 
@@ -273,17 +274,14 @@ impl<N: Network> Session<N> {
                 Some((Span { copyset, chunk, op, range }, layer.era, below))
             });
             let Some((span, era, below)) = found else { return Ok(zeros(op, range.length())) };
-            let plain = match is_layered(below, chunk) {
-                true => None,
-                false => {
-                    match self
-                        .call(span, ChunkView::snapshot(era, false), Vec::new(), give_up_at)
-                        .await
-                    {
-                        // As in `execute_beside_layers`.
-                        Err(UNCOVERED) if is_known(below, span.chunk.volume) => None,
-                        body => Some(body?),
-                    }
+            let plain = if is_layered(below, chunk) {
+                None
+            } else {
+                match self.call(span, ChunkView::snapshot(era, false), Vec::new(), give_up_at).await
+                {
+                    // As in `execute_beside_layers`.
+                    Err(UNCOVERED) if is_known(below, span.chunk.volume) => None,
+                    body => Some(body?),
                 }
             };
             let answer = match plain {
@@ -322,13 +320,14 @@ impl<N: Network> Session<N> {
         if is_live && self.eras.has_session() {
             self.bitmaps.confirmed(now);
         }
-        match bitmap.has_any(span.range) {
-            true => Ok(Some(Box::new(OwnData {
+        if bitmap.has_any(span.range) {
+            Ok(Some(Box::new(OwnData {
                 answer: answer_of(&span, body)?,
                 bitmap,
                 range: span.range,
-            }))),
-            false => Ok(None),
+            })))
+        } else {
+            Ok(None)
         }
     }
 

@@ -374,13 +374,14 @@ impl ClusterSession {
     /// belong to another volume.
     fn ensure_same_name(&self) -> Result<(), OpenError> {
         let called = self.called.lock().unwrap_or_else(PoisonError::into_inner);
-        match called.name == self.name.as_str() {
-            true => Ok(()),
-            false => Err(OpenError::Unavailable(format!(
+        if called.name == self.name.as_str() {
+            Ok(())
+        } else {
+            Err(OpenError::Unavailable(format!(
                 "the volume served under this name has been renamed, end its exports first: \
                  volume={} name={}",
                 self.name, called.name
-            ))),
+            )))
         }
     }
 

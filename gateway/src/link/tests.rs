@@ -340,9 +340,10 @@ impl Engine for Gated {
             if self.over.load(Ordering::Acquire) {
                 self.status.send_modify(|now| now.lost = true);
             }
-            match by_name && self.renamed.load(Ordering::Acquire) {
-                true => Err(OpenError::Unavailable("renamed".to_owned())),
-                false => Ok(()),
+            if by_name && self.renamed.load(Ordering::Acquire) {
+                Err(OpenError::Unavailable("renamed".to_owned()))
+            } else {
+                Ok(())
             }
         })
     }
@@ -396,9 +397,10 @@ impl Opener for One {
         let (over, proofs) = (Arc::clone(&self.0.over), Arc::clone(&self.0.proofs));
         let (renamed, away) = (Arc::clone(&self.0.renamed), Arc::clone(&self.0.away));
         let (size, epoch, limits) = (Arc::clone(&self.0.size), self.0.epoch, self.0.limits.clone());
-        let status = match over.swap(false, Ordering::AcqRel) {
-            true => watch::Sender::new(EngineStatus { size: SIZE, lost: false }),
-            false => self.0.status.clone(),
+        let status = if over.swap(false, Ordering::AcqRel) {
+            watch::Sender::new(EngineStatus { size: SIZE, lost: false })
+        } else {
+            self.0.status.clone()
         };
         Box::pin(async move {
             if away.load(Ordering::Acquire) {

@@ -301,9 +301,10 @@ impl Registry {
         let engine = engine?;
         if let Err(refused) = begin_writing(engine.as_ref(), caller.access).await {
             // A file that nebd has kept stays locked.
-            match kept {
-                true => drop(engine.release().await),
-                false => engine.close().await,
+            if kept {
+                drop(engine.release().await);
+            } else {
+                engine.close().await;
             }
             return Err(refused);
         }
@@ -352,15 +353,16 @@ impl Registry {
     /// Closes a session. Returns whether it was lost to another gateway.
     async fn end(&self, session: &Session) -> bool {
         let mut lost = session.is_lost();
-        match session.in_doubt.swap(false, Ordering::AcqRel) && !lost {
-            true => lost = self.settle(session).await,
+        if session.in_doubt.swap(false, Ordering::AcqRel) && !lost {
+            lost = self.settle(session).await;
+        } else if session.loans.any() {
             // A borrower without a link still has the file and its lock.
-            false if session.loans.any() => drop(session.engine.release().await),
+            drop(session.engine.release().await);
+        } else if session.engine.waits() && self.is_leaving() {
             // The export goes on waiting with the next gateway.
-            false if session.engine.waits() && self.is_leaving() => {
-                drop(session.engine.release().await)
-            }
-            false => session.engine.close().await,
+            drop(session.engine.release().await);
+        } else {
+            session.engine.close().await;
         }
         self.ended(session, lost);
         lost
@@ -410,11 +412,13 @@ impl Registry {
     pub(crate) fn link_left(self: &Arc<Self>, session: Arc<Session>, parted: PartedSocket) {
         let Some(joined) = session.idle_since() else { return };
         let registry = Arc::clone(self);
-        let grace = match parted.is_some() || session.is_lost() {
-            true => Duration::ZERO,
+        let grace = if parted.is_some() || session.is_lost() {
+            Duration::ZERO
+        } else if joined == 0 || session.is_due() {
             // This gateway has made nebd reconnect.
-            false if joined == 0 || session.is_due() => self.limits.grace.max(RETURN_LIMIT),
-            false => self.limits.grace,
+            self.limits.grace.max(RETURN_LIMIT)
+        } else {
+            self.limits.grace
         };
         self.graces.spawn(async move {
             tokio::select! {
@@ -500,9 +504,10 @@ impl Registry {
 
 /// Tells the engine about a link that may write.
 async fn begin_writing(engine: &dyn Engine, access: Access) -> Result<(), OpenError> {
-    match access.writes && !engine.waits() {
-        true => engine.begin_writing(access.shared).await,
-        false => Ok(()),
+    if access.writes && !engine.waits() {
+        engine.begin_writing(access.shared).await
+    } else {
+        Ok(())
     }
 }
 

@@ -108,9 +108,10 @@ impl Reopening {
         let registry = &self.links.registry;
         let opening = async {
             let _opening = session.opening.lock().await;
-            match session.in_doubt.load(Ordering::Acquire) {
-                true => registry.engines().open(&session.name, session.anew()).await.map(Some),
-                false => Ok(None),
+            if session.in_doubt.load(Ordering::Acquire) {
+                registry.engines().open(&session.name, session.anew()).await.map(Some)
+            } else {
+                Ok(None)
             }
         };
         let opened = timeout(OPEN_LIMIT, opening).await;

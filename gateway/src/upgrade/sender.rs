@@ -320,9 +320,10 @@ impl HandoverSender {
         held.sessions.iter().for_each(|held| held.session.engine.abort_handover());
         let mut over = Vec::new();
         for Offered { held, .. } in &offered {
-            match opening && held.session.engine.is_taken_by_adoption() {
-                true => over.push(Arc::clone(&held.session)),
-                false => held.session.engine.abort_handover(),
+            if opening && held.session.engine.is_taken_by_adoption() {
+                over.push(Arc::clone(&held.session));
+            } else {
+                held.session.engine.abort_handover();
             }
         }
         // Before the cells are released, because a session that ends now is in doubt too.

@@ -118,9 +118,10 @@ impl Image {
         unsafe { (functions.rados_ioctx_set_namespace)(io.1, namespace.as_ptr()) };
         let snapshot = snapshot.as_ref().map_or(ptr::null(), |name| name.as_ptr());
         let mut handle = ptr::null_mut();
-        let (call, open) = match read_only {
-            true => ("rbd_open_read_only", functions.rbd_open_read_only),
-            false => ("rbd_open", functions.rbd_open),
+        let (call, open) = if read_only {
+            ("rbd_open_read_only", functions.rbd_open_read_only)
+        } else {
+            ("rbd_open", functions.rbd_open)
         };
         // SAFETY: the texts outlive the call, which writes the handle. A null snapshot means the
         // image itself.

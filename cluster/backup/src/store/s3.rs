@@ -200,9 +200,10 @@ impl Backend for S3 {
 
     fn get<'a>(&'a self, key: &'a str) -> Answer<'a, Option<Bytes>> {
         Box::pin(self.ask(Request::Get(key), |reply| {
-            match reply.is_of_object() && reply.is_framed() {
-                true => Some(Some(reply.body.clone())),
-                false => reply.is_no_such_key().then_some(None),
+            if reply.is_of_object() && reply.is_framed() {
+                Some(Some(reply.body.clone()))
+            } else {
+                reply.is_no_such_key().then_some(None)
             }
         }))
     }
@@ -229,11 +230,10 @@ impl Backend for S3 {
                 StatusCode::OK => Some(false),
                 _ => reply.is_no_such_key().then_some(true),
             });
-            match is_sure.await? || self.length(key).await?.is_none() {
-                true => Ok(()),
-                false => {
-                    Err(Error::Unavailable(format!("it still shows {key}, which was just deleted")))
-                }
+            if is_sure.await? || self.length(key).await?.is_none() {
+                Ok(())
+            } else {
+                Err(Error::Unavailable(format!("it still shows {key}, which was just deleted")))
             }
         })
     }

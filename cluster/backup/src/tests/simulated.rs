@@ -230,12 +230,12 @@ impl Client {
                 world.state().change(&key, bytes);
             });
         }
-        self.request(move |state| match self.lies(key) {
-            false => state.change(key, bytes),
-            true if key.contains("/d/") && self.once_in(2) => {
-                state.change(key, bytes.map(|bytes| bytes.slice(1..)))
+        self.request(move |state| {
+            if !self.lies(key) {
+                state.change(key, bytes);
+            } else if key.contains("/d/") && self.once_in(2) {
+                state.change(key, bytes.map(|bytes| bytes.slice(1..)));
             }
-            true => (),
         })
     }
 }

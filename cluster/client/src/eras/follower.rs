@@ -52,9 +52,10 @@ impl<N: Network> Followers<N> {
     /// Lets a session follow until it is fenced or dropped.
     pub(crate) fn add(self: &Arc<Self>, session: &Arc<Session<N>>) {
         let mut table = self.table();
-        match table.sessions.is_empty() {
-            true => tokio::spawn(self.clone().follow_all()),
-            false => tokio::spawn(self.clone().follow_new(session.clone(), table.round)),
+        if table.sessions.is_empty() {
+            tokio::spawn(self.clone().follow_all())
+        } else {
+            tokio::spawn(self.clone().follow_new(session.clone(), table.round))
         };
         table.sessions.push(Arc::downgrade(session));
     }

@@ -88,9 +88,10 @@ impl Leases {
                 (held.is_empty(), period)
             };
             let pause = async {
-                match idle {
-                    true => self.filled.notified().await,
-                    false => tokio::time::sleep(period).await,
+                if idle {
+                    self.filled.notified().await;
+                } else {
+                    tokio::time::sleep(period).await;
                 }
             };
             tokio::select! {

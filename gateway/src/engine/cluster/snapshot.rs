@@ -102,13 +102,14 @@ impl Engine for SnapshotEngine {
             }
             let named = self.cluster.open_snapshot(&self.name).await.map_err(refused)?;
             named.close().await;
-            match identity_of(&named) == Some(self.identity) {
-                true => Ok(()),
-                false => Err(OpenError::Held(format!(
+            if identity_of(&named) == Some(self.identity) {
+                Ok(())
+            } else {
+                Err(OpenError::Held(format!(
                     "this host still exports an earlier snapshot of this name; end that export, \
                      or rename the snapshot: volume={}",
                     self.name
-                ))),
+                )))
             }
         })
     }

@@ -38,9 +38,10 @@ pub(super) fn identity(stat: &Stat, device: bool) -> Option<Identity> {
 /// the end of the file. The part beyond reads as zeros, and a write there makes the file longer by
 /// less than a block. On a device, the bytes after the last whole block can not be used.
 pub(super) fn geometry(file: &OwnedFd, device: bool) -> Result<Geometry, Errno> {
-    let block_size = match device && ioctl_blksszget(file)? == BlockSize::B4096.bytes() {
-        true => BlockSize::B4096,
-        false => BlockSize::B512,
+    let block_size = if device && ioctl_blksszget(file)? == BlockSize::B4096.bytes() {
+        BlockSize::B4096
+    } else {
+        BlockSize::B512
     };
     let (bytes, block) = (seek(file, SeekFrom::End(0))?, u64::from(block_size.bytes()));
     let size = if device { bytes - bytes % block } else { bytes.next_multiple_of(block) };

@@ -29,9 +29,10 @@ impl File {
         let lent = || -> Result<Loan, Errno> {
             let file = &self.disk.buffered;
             let access = if writes { OFlags::RDWR } else { OFlags::RDONLY };
-            let buffered = match writes {
-                true => rustix::io::fcntl_dupfd_cloexec(file, 0)?,
-                false => reopen(file, access)?,
+            let buffered = if writes {
+                rustix::io::fcntl_dupfd_cloexec(file, 0)?
+            } else {
+                reopen(file, access)?
             };
             let direct = self
                 .disk

@@ -300,9 +300,10 @@ impl Files {
 
     /// Checks whether a path is below a root. Only looks at the name.
     pub(super) fn ensure_below_root(&self, path: &Path) -> Result<(), OpenError> {
-        match self.roots.iter().any(|root| path.starts_with(root)) {
-            true => Ok(()),
-            false => Err(refused(path, Errno::XDEV)),
+        if self.roots.iter().any(|root| path.starts_with(root)) {
+            Ok(())
+        } else {
+            Err(refused(path, Errno::XDEV))
         }
     }
 

@@ -91,24 +91,21 @@ impl Holder {
     ) -> Result<Record, OpenError> {
         let failed = |error| refused(volume.as_str(), &error);
         let last = self.last(opened, volume)?;
-        let plan = match without_lock {
-            true => self.plan_without_lock(volume, last.clone(), options.force)?,
-            false => {
-                let owner = opened.image.owner().map_err(failed)?;
-                let watchers = opened.image.watchers().map_err(failed)?;
-                let is_watched = owner
-                    .as_ref()
-                    .is_some_and(|owner| watchers.iter().any(|one| one.address == owner.0));
-                let is_closed = last
-                    .as_ref()
-                    .is_some_and(|last| self.client_file.is_released(image, last.epoch));
-                let owner =
-                    owner.map(|owner| (owner.clone(), self.client_file.origin_of(&owner.0)));
-                let lock_state = LockState { owner, is_watched, last: last.clone(), is_closed };
-                lock_state
-                    .plan(self.client_file.nonce(), options.force)
-                    .map_err(|InUse(owner)| in_use(volume, &owner))?
-            }
+        let plan = if without_lock {
+            self.plan_without_lock(volume, last.clone(), options.force)?
+        } else {
+            let owner = opened.image.owner().map_err(failed)?;
+            let watchers = opened.image.watchers().map_err(failed)?;
+            let is_watched = owner
+                .as_ref()
+                .is_some_and(|owner| watchers.iter().any(|one| one.address == owner.0));
+            let is_closed =
+                last.as_ref().is_some_and(|last| self.client_file.is_released(image, last.epoch));
+            let owner = owner.map(|owner| (owner.clone(), self.client_file.origin_of(&owner.0)));
+            let lock_state = LockState { owner, is_watched, last: last.clone(), is_closed };
+            lock_state
+                .plan(self.client_file.nonce(), options.force)
+                .map_err(|InUse(owner)| in_use(volume, &owner))?
         };
         if let Some(resumed) =
             options.resumes.filter(|resumed| *resumed < plan.since && !options.read_only)

@@ -48,9 +48,10 @@ impl Drop for ImageEntry {
 impl ImageTable {
     pub(super) fn begin(self: &Arc<Self>, name: &VolumeName) -> Result<OpeningEntry, OpenError> {
         let mut opening = self.opening.lock().unwrap_or_else(PoisonError::into_inner);
-        match opening.insert(name.clone()) {
-            true => Ok(OpeningEntry(Arc::clone(self), name.clone())),
-            false => Err(no_answer(name)),
+        if opening.insert(name.clone()) {
+            Ok(OpeningEntry(Arc::clone(self), name.clone()))
+        } else {
+            Err(no_answer(name))
         }
     }
 

@@ -54,11 +54,12 @@ pub(super) fn open(
 ) -> Result<ReadyImage, OpenError> {
     let reader = || inspect(cluster, at, volume, images, options.known, Purpose::Read);
     if at.snapshot.is_some() {
-        return match options.read_only {
-            true => reader(),
-            false => Err(OpenError::NotFound(format!(
+        return if options.read_only {
+            reader()
+        } else {
+            Err(OpenError::NotFound(format!(
                 "a snapshot can only be read, add --read-only: volume={volume}"
-            ))),
+            )))
         };
     }
     if options.mode != OpenMode::Alone {

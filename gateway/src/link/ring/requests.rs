@@ -159,9 +159,10 @@ fn bring(
     at: usize,
     part: &[u8],
 ) -> Result<(), NotDone> {
-    match connection.is_closed(Instant::now()) {
-        true => Err(NotDone::Left),
-        false => data.copy_in(at, part).map_err(|_| vanished(&session.name).into()),
+    if connection.is_closed(Instant::now()) {
+        Err(NotDone::Left)
+    } else {
+        data.copy_in(at, part).map_err(|_| vanished(&session.name).into())
     }
 }
 

@@ -239,9 +239,10 @@ fn connector(
     // Without TLS the host needs no CAs.
     let has_tls = base.scheme() == "https"
         || proxy.is_some_and(|proxy| proxy.uri().scheme_str() == Some("https"));
-    builder = match has_tls {
-        true => builder.tls_backend_preconfigured(tls::config(certificates)?),
-        false => builder.tls_certs_only([]),
+    builder = if has_tls {
+        builder.tls_backend_preconfigured(tls::config(certificates)?)
+    } else {
+        builder.tls_certs_only([])
     };
     Ok(builder.build()?)
 }

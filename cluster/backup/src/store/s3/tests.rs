@@ -94,21 +94,23 @@ async fn a_listing_that_may_be_incomplete_is_refused() {
 #[tokio::test]
 async fn a_listing_follows_its_token_and_shows_classes() {
     let has_failed = AtomicBool::new(false);
-    let mock = Mock::start(move |head| match head.contains("continuation-token=a%2B%26b&") {
-        false => listing(&format!(
+    let mock = Mock::start(move |head| if !head.contains("continuation-token=a%2B%26b&") {
+listing(&format!(
             "<Prefix>p/f/</Prefix><IsTruncated>true</IsTruncated><NextContinuationToken>a+&amp;b</\
              NextContinuationToken>{}{}",
             object("p/f/", "STANDARD"),
             object("p/f/1", "STANDARD")
-        )),
-        true if !has_failed.swap(true, Relaxed) => error(500, "InternalError", ""),
-        true => listing(&format!(
+        ))
+} else if !has_failed.swap(true, Relaxed) {
+error(500, "InternalError", "")
+} else {
+listing(&format!(
             "<IsTruncated>false</IsTruncated>{}<CommonPrefixes><Prefix>p/f/g/</Prefix></\
              CommonPrefixes>{}",
             object("p/f/2", "GLACIER"),
             object("p/f/3", "GLACIER_IR")
-        )),
-    })
+        ))
+})
     .await;
 
     let items = mock.store().items("f/").await.unwrap();

@@ -32,9 +32,10 @@ impl Files {
         };
         // The holder must not lose a file that can not be served here.
         let opened = self.inspect(&shared_file.path, file, true, options.known)?;
-        let free = match takes || options.force {
-            true => shared_file.ask(claim)?,
-            false => shared_file.judge_stored(claim)?,
+        let free = if takes || options.force {
+            shared_file.ask(claim)?
+        } else {
+            shared_file.judge_stored(claim)?
         };
         if let Err(obstacle) = free
             && (!options.force || obstacle == Obstacle::Over)

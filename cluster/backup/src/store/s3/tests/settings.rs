@@ -150,9 +150,12 @@ fn the_proxy_of_the_environment_is_not_for_this_host() {
 
 #[tokio::test]
 async fn a_new_session_token_is_taken_up_and_a_broken_file_is_not() {
-    let mock = Mock::start(|head| match head.contains("x-amz-security-token: new") {
-        true => found(head),
-        false => error(400, "ExpiredToken", ""),
+    let mock = Mock::start(|head| {
+        if head.contains("x-amz-security-token: new") {
+            found(head)
+        } else {
+            error(400, "ExpiredToken", "")
+        }
     })
     .await;
     let with_token = |token: &str| Ok(Keys { session_token: Some(token.into()), ..keys() });
