@@ -73,10 +73,10 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 pub(crate) mod buffer;
-pub mod cluster;
+mod cluster;
 pub(crate) mod doorbell;
-pub mod file;
-pub mod rbd;
+mod file;
+mod rbd;
 
 /// Properties of an open engine, which do not change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

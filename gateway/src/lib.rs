@@ -12,9 +12,9 @@
 #![deny(unsafe_code)]
 
 mod clock;
-pub mod config;
-pub mod engine;
-pub mod upgrade;
+mod config;
+mod engine;
+mod upgrade;
 
 mod gateway;
 mod link;

@@ -29,7 +29,7 @@
 
 mod drain;
 mod exit_decision;
-pub mod launch;
+mod launch;
 mod link_transfer;
 mod oom_score;
 mod protocol;

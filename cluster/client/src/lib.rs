@@ -21,17 +21,17 @@
 //! [`flatten`] and [`writer`] serve the worker and the command line too; `renewal` keeps their
 //! leases. [`takeover_waiter`] reads a volume whose session another gateway has.
 
-pub mod client;
-pub mod fencing;
-pub mod flatten;
-pub mod mds_types;
+mod client;
+mod fencing;
+mod flatten;
+mod mds_types;
 mod recovery_report;
 mod renewal;
-pub mod snapshot;
-pub mod takeover_waiter;
-pub mod volume;
+mod snapshot;
+mod takeover_waiter;
+mod volume;
 mod waiting_requests;
-pub mod writer;
+mod writer;
 
 mod attempt;
 mod eras;

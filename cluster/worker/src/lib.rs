@@ -8,7 +8,7 @@
 //! `rate_limiter`, `stores`. In the order of a restored volume's read: `listener` → `layers` →
 //! `stores`.
 
-pub mod config;
+mod config;
 mod rate_limiter;
 
 mod layers;
