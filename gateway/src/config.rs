@@ -153,6 +153,7 @@ impl Config {
                 ))
             }
         };
+
         within(
             "inflight_requests",
             self.inflight_requests as u64,
@@ -165,6 +166,7 @@ impl Config {
             REQUEST_BYTES_MAX.into(),
             INFLIGHT_BYTES_MAX,
         )?;
+
         for (key, value, most) in [
             ("drain_limit", self.drain_limit, DRAIN_LIMIT_MAX),
             ("upgrade_limit", self.upgrade_limit, UPGRADE_LIMIT_MAX),
@@ -176,6 +178,7 @@ impl Config {
                 ));
             }
         }
+
         // Only the metadata server receives the id.
         if !self.mds.is_empty() && self.effective_id().len() > ID_BYTES_MAX {
             return Err(format!(
@@ -187,7 +190,9 @@ impl Config {
             ("admin_listen", self.admin_listen),
             ("metrics_listen", self.metrics_listen),
         ])?;
+
         self.file_roots.iter().try_for_each(|root| path::check_absolute("file_roots", root))?;
+
         for (at, limit) in self.limits.iter().enumerate() {
             limit.check()?;
             if self.limits[..at].iter().any(|other| other.volume == limit.volume) {
@@ -209,6 +214,7 @@ impl Config {
         for (at, shared) in self.shared_files.iter().enumerate() {
             shared.check(&self.shared_files[..at])?;
         }
+
         path::check_absolute("trust_dir", &self.trust_dir)?;
         path::check_absolute("link_socket", &self.link_socket)
     }

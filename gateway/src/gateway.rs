@@ -76,6 +76,7 @@ impl Parts {
         let buffers = BufferPool::new();
         let engines = Engines::new(&config, &id, buffers.clone(), metrics);
         let counts = Arc::new(Metrics::new(metrics));
+
         let limits = SessionLimits {
             requests: config.inflight_requests,
             bytes: config.inflight_bytes.0,
@@ -87,6 +88,7 @@ impl Parts {
             Arc::clone(&counts),
             leaving.clone(),
         ));
+
         let links = Arc::new(Links {
             registry: Arc::clone(&registry),
             metrics: counts,
@@ -97,6 +99,7 @@ impl Parts {
             }),
             drain_limit: config.drain_limit,
         });
+
         Self { config, id, registry, links, guard: Guard::new(metrics), leaving }
     }
 
@@ -114,6 +117,7 @@ impl Parts {
         let (outcome, replaced) = watch::channel(None);
         let (links, servers) = (TaskTracker::new(), TaskTracker::new());
         let exit_decision = Arc::new(ExitDecision::default());
+
         let handover = match launch {
             None => None,
             Some(launch) => Some(Arc::new(HandoverSender {
@@ -148,6 +152,7 @@ impl Parts {
                 links: AtomicU32::new(0),
             })),
         };
+
         if listener.is_awaited() {
             registry.await_returning();
         }
@@ -175,6 +180,7 @@ impl Parts {
             servers.spawn(gone.clone().run_until_cancelled_owned(reports));
         }
         servers.spawn(listener.run(shared, links.clone(), leaving.clone(), committed.clone()));
+
         let admin_address = admin.as_ref().map(Admin::address);
         let service = Arc::new(Service::new(id.clone(), Arc::clone(&registry), handover));
         if let Some(listener) = listening::for_people(&config.admin_socket) {
@@ -187,9 +193,11 @@ impl Parts {
         if let Some(admin) = admin {
             servers.spawn(admin.serve(service.guarded(&guard), [gone.clone(), committed]));
         }
+
         if let Some(watched) = Watchdog::of_environment() {
             servers.spawn(watchdog::feed(watched, Arc::clone(&registry), gone.clone()));
         }
+
         info!(id, link_socket = %link_path.display(), "gateway serves");
         let drain_limit = config.drain_limit;
         Ok(Gateway {

@@ -119,6 +119,7 @@ pub(crate) async fn serve(mut stream: UnixStream, links: Arc<Links>) {
         return;
     };
     let Some(greeted) = hello::greet(&mut stream, &socket, &links).await else { return };
+
     let membership = greeted.membership;
     let session = Arc::clone(&membership.session);
     let volume = &session.name;
@@ -126,6 +127,7 @@ pub(crate) async fn serve(mut stream: UnixStream, links: Arc<Links>) {
         %volume, read_only = greeted.facts.read_only, ring = membership.has_ring(), "link is open"
     );
     links.metrics.links.inc();
+
     let parted = match greeted.carrier {
         Carrier::Ring(ring, doorbell) => {
             let control = control::Control::new(stream);
@@ -142,6 +144,7 @@ pub(crate) async fn serve(mut stream: UnixStream, links: Arc<Links>) {
             link.run(membership, socket, links.drain_limit).await
         }
     };
+
     links.metrics.links.dec();
     links.registry.link_left(session, parted);
 }
@@ -291,12 +294,14 @@ async fn wind_up(
             return;
         }
     };
+
     let drained = async {
         poll_fn(|cx| link.poll_ended(cx)).await;
         poll_fn(|cx| link.poll_flush(cx)).await
     };
     // A failed socket is noticed when the farewell is written.
     drop(tokio::time::timeout(drain_limit, drained).await);
+
     link.push(farewell);
     let said = tokio::time::timeout(FAREWELL_LIMIT, poll_fn(|cx| link.poll_flush(cx))).await;
     if !matches!(said, Ok(Ok(()))) {

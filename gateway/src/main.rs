@@ -86,17 +86,21 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     let Some(config) = flags.common.start("spline-gateway", overrides, check)? else {
         return Ok(());
     };
+
     // First of all, because relative paths and the descriptor of the channel may change later.
     let launch =
         Launch::of_this_process().context("can not find out how this process was started")?;
     let predecessor = Predecessor::of_environment()?;
+
     memory::keep_freed();
     let stop = signals::Stop::install().context("can not install signal handlers")?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+
     let mut registry = prometheus_client::registry::Registry::default();
     let trust = Trust::open(config.trust())?;
     trust.register(&mut registry);
     spline_trust::install(trust);
+
     let (gateway, page) = runtime.block_on(async {
         match predecessor {
             Some(predecessor) => {
@@ -108,6 +112,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     let page = page.map(|socket| metrics::serve_on(socket, registry)).transpose()?;
     let announced =
         flags.common.announce(&format!("links at {}", gateway.link_path().display()))?;
+
     let stop = stop.into_socket()?;
     let replaced: Option<bool> = runtime.block_on(async {
         let stop = tokio::net::UnixStream::from_std(stop)?;
@@ -125,6 +130,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         // now, and closing them here would close them there.
         std::process::exit(i32::from(!replaced));
     }
+
     drop(announced);
     runtime.block_on(gateway.shutdown());
     drop(page);

@@ -91,6 +91,7 @@ struct OpMetrics {
 impl Metrics {
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let registry = registry.sub_registry_with_prefix("spline_gateway");
+
         let bytes = Family::<OpLabel, Counter>::default();
         let inflight = Family::<OpLabel, Gauge>::default();
         let latency = Family::<OpLabel, Latency>::default();
@@ -119,6 +120,7 @@ impl Metrics {
             upgrades: Family::default(),
             stalls: Counter::default(),
         };
+
         let requests = latency::Requests(metrics.ops.each_ref().map(|op| op.latency.clone()));
         registry.register("requests", "Requests that ended, by operation", requests);
         registry.register_with_unit("data", "Data of requests that succeeded", Unit::Bytes, bytes);
@@ -134,6 +136,7 @@ impl Metrics {
             "Requests that failed, by operation and fault",
             metrics.faults.clone(),
         );
+
         registry.register("sessions", "Open sessions", metrics.sessions.clone());
         registry.register("links", "Links that are served", metrics.links.clone());
         registry.register(
@@ -173,6 +176,7 @@ impl Metrics {
             "Attempts to take a volume over that failed",
             metrics.takeovers_failed.clone(),
         );
+
         metrics.volumes.register(registry);
         metrics.register_upgrades(registry);
         metrics
@@ -315,6 +319,7 @@ mod tests {
     fn what_is_counted_is_shown() {
         let mut registry = Registry::default();
         let metrics = Metrics::new(&mut registry);
+
         for op in BlockOp::ALL {
             metrics.started(op, 512);
         }
@@ -322,6 +327,7 @@ mod tests {
         metrics.ended(&disk, BlockOp::Read, 512, None, Duration::from_millis(1));
         metrics.ended(&disk, BlockOp::Write, 512, Some(Fault::NoSpace), Duration::from_millis(101));
         metrics.upgrade_ended("done");
+
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &registry).expect("encodes");
         for line in [

@@ -208,6 +208,7 @@ impl GatewayService for Service {
         let by = Who::of(&request);
         let pb::TakeOverRequest { volume, force } = request.into_inner();
         let name: VolumeName = volume.parse().map_err(Status::invalid_argument)?;
+
         let registry = Arc::clone(&self.registry);
         // Runs as a task of its own, because the caller may disconnect in the middle.
         let taken = tokio::spawn(async move {
@@ -216,6 +217,7 @@ impl GatewayService for Service {
             taken
         })
         .await;
+
         match taken
             .map_err(|error| Status::internal(format!("takeover has ended: error={error}")))?
         {
@@ -242,10 +244,12 @@ impl GatewayService for Service {
                  process",
             ));
         };
+
         let (by, binary) = (Who::of(&request), request.into_inner().binary);
         // The upgrade logs its outcome itself.
         info!(%by, binary, "asked to upgrade");
         let binary = (!binary.is_empty()).then(|| PathBuf::from(binary));
+
         // Runs as a task of its own, because the caller may disconnect in the middle.
         let upgraded = tokio::spawn(async move { handover.run(binary).await });
         match upgraded.await {

@@ -150,12 +150,14 @@ impl Session {
     ) -> Self {
         let (since, paused, members) = (SystemTime::now(), Mutex::default(), Mutex::default());
         let (is_handed_over, in_doubt) = (AtomicBool::new(false), AtomicBool::new(false));
+
         counts.follow(engine.limits());
         let (admitted, lent) = (admission.probe(), Arc::downgrade(&loans));
         counts.follow_inflight(Box::new(move || {
             Some(admitted()? + u64::from(lent.upgrade()?.load().1))
         }));
         let throttle = Throttle::new(engine.limits(), Arc::clone(&counts));
+
         Self {
             name,
             engine,
@@ -185,6 +187,7 @@ impl Session {
     pub(crate) fn join(self: &Arc<Self>, caller: Caller<'_>) -> Membership {
         let Caller { instance, access, socket, ring } = caller;
         let mut members = self.members();
+
         let mut predecessors = Vec::new();
         for member in members.now.values() {
             if member.instance == instance || member.stop.is_cancelled() || hung_up(&member.socket)
@@ -193,6 +196,7 @@ impl Session {
                 predecessors.push(member.ended.clone());
             }
         }
+
         members.joined += 1;
         let id = members.joined;
         let (stop, ended) = (CancellationToken::new(), CancellationToken::new());
@@ -203,6 +207,7 @@ impl Session {
             Member { instance, access, ring, orders: tell, socket, stop: stopped, ended: done };
         members.now.insert(id, member);
         self.links.send_replace(members.now.len());
+
         let (session, status) = (Arc::clone(self), self.engine.status());
         Membership {
             session,

@@ -41,6 +41,7 @@ impl Location {
         let [endpoint, region] =
             [endpoint, region].map(|text| text.filter(|text| !text.is_empty()));
         let invalid = |why: &str| Error::Invalid(format!("{why}: store={url:?}"));
+
         if url.starts_with('/') {
             return match endpoint.or(region) {
                 None => Ok(Self(Address::Directory(url.into()))),
@@ -49,9 +50,11 @@ impl Location {
                 }
             };
         }
+
         let path = url
             .strip_prefix("s3://")
             .ok_or_else(|| invalid("not a store, use s3://BUCKET/PREFIX or an absolute path"))?;
+
         let endpoint = endpoint.ok_or_else(|| {
             invalid("a store in S3 needs its server, add --endpoint https://HOST")
         })?;
@@ -62,8 +65,10 @@ impl Location {
                  value={endpoint:?}"
             )));
         }
+
         let region = region.unwrap_or(REGION_DEFAULT);
         ensure_name("a region", region)?;
+
         let mut parts = path.trim_end_matches('/').split('/');
         let name = parts.next().unwrap_or_default();
         ensure_name("a bucket", name)?;
@@ -74,6 +79,7 @@ impl Location {
                  part that is empty, is . or .., or has a space at its start or end"
             )));
         }
+
         Ok(Self(Address::S3(Bucket {
             endpoint: endpoint.into(),
             region: region.into(),

@@ -20,11 +20,13 @@ impl Metrics {
     /// Makes the metrics, and adds them to `registry`.
     pub fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
+
         registry.register(
             "spline_backup_requests",
             "Requests to backup stores, by operation and result",
             metrics.requests.clone(),
         );
+
         for (name, help, counter) in [
             ("spline_backup_sent_bytes", "Bytes written to backup stores", &metrics.sent_bytes),
             (
@@ -50,6 +52,7 @@ impl Metrics {
         ] {
             registry.register(name, help, counter.clone());
         }
+
         metrics
     }
 

@@ -129,6 +129,7 @@ impl Reader {
         let Some((index, segment, eighth)) = self.stored(piece.start) else {
             return Ok(Bytes::new());
         };
+
         let key = Object::List(segment.writer, index);
         let list = cache
             .lists
@@ -142,6 +143,7 @@ impl Reader {
                 folder.path(key)
             ))
         })?;
+
         let key = Object::Data(entry.writer, index, eighth);
         // A flatten reads whole eighths. What a guest waits for passes those.
         let is_whole = piece.end - piece.start == EIGHTH;
@@ -153,6 +155,7 @@ impl Reader {
             }
         };
         let data = cache.data.get(key, confirmed(folder, *id, key, read)).await?;
+
         let position =
             |offset: u64| ((offset - piece.start / EIGHTH * EIGHTH) as usize).min(data.len());
         Ok(data.slice(position(piece.start)..position(piece.end)))

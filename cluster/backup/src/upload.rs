@@ -87,11 +87,13 @@ impl Store {
     ) -> Result<Outcome> {
         let (folder, id) = (FamilyFolder::new(self, &job.backup.family)?, job.backup.id);
         let (read_before, sent_before) = (progress.read_bytes(), progress.sent_bytes());
+
         let medium = folder.medium().await?;
         let family_index = folder.family_index().await?;
         if family_index.deleted.contains(&id) {
             return Err(self.no_such(id));
         }
+
         let writer = Writer::new(id, job.attempt);
         let (shunned, shunned_segments, suspects) = Default::default();
         let permits = Semaphore::new(PARALLEL);
@@ -108,10 +110,12 @@ impl Store {
             progress,
             permits,
         };
+
         let (manifest, base, mismatch) = match upload.finished().await? {
             Some(manifest) => (manifest, None, false),
             None => upload.make().await?,
         };
+
         // Also after another attempt has finished: this ends the pins of all attempts in between.
         let key = Object::Manifest(writer, job.era);
         upload.send_index(key, &format::encode_manifest(key, &manifest)).await?;
@@ -119,6 +123,7 @@ impl Store {
         if let Some(base) = base {
             upload.unpin(base).await;
         }
+
         Ok(Outcome {
             info: Info::of(&manifest),
             base: base.filter(|_| !mismatch),
@@ -326,9 +331,11 @@ impl<S: Source> Upload<'_, S> {
         if base.is_some() && step.is_as_base() && !self.shunned_segments.contains(&index) {
             return Ok(step.base.map(|segment| (index, segment, 0)));
         }
+
         let (mut list, missing) = self.inherit(&step, base, earlier).await?;
         self.progress.add_total(self.bytes_of(index, missing.without(step.changed)));
         self.progress.add_done(self.bytes_of(index, step.changed.without(missing)));
+
         let mut uploads: FuturesUnordered<_> =
             missing.iter().map(|eighth| self.eighth(index, eighth)).collect();
         while let Some(entry) = uploads.try_next().await? {
@@ -337,8 +344,10 @@ impl<S: Source> Upload<'_, S> {
         if list.is_empty() {
             return Ok(None);
         }
+
         let key = Object::List(self.writer, index);
         self.send_index(key, &format::encode_list(key, &list)).await?;
+
         let mut stored = Eighths::NONE;
         list.keys().for_each(|eighth| stored.add(*eighth));
         let length = |entry: &Entry| u64::from(entry.length);

@@ -184,15 +184,18 @@ impl VolumeClient {
     async fn log_epoch(&self, parallel: usize, limit: Duration) -> Result<(), NotFenced> {
         let (volume, epoch) = (self.volume, self.epoch);
         let unfinished = self.cluster.unfinished();
+
         let (begun, targets) = (Instant::now(), self.targets.known(usize::MAX));
         let told = unfinished.take(volume, epoch);
         let mut waiting: VecDeque<FenceTarget> =
             targets.iter().copied().filter(|(copyset, _)| !told.contains(copyset)).collect();
         let asked = waiting.len();
+
         let fenced = self.session.fence_off(&mut waiting, parallel, begun + limit).await;
         let took = begun.elapsed();
         let Ok(fault) = fenced else { return Err(NotFenced::Lost) };
         self.session.metrics.fenced(asked - waiting.len(), took);
+
         if waiting.is_empty() {
             tracing::info!(%volume, %epoch, copysets = asked, ?took, "older sessions are shut out");
             return Ok(());
@@ -200,6 +203,7 @@ impl VolumeClient {
         if let Some(fault) = fault {
             tracing::warn!(%volume, %fault, "copysets refuse to log the epoch of a new session");
         }
+
         let mut silent: Vec<CopysetId> = waiting.into_iter().map(|(copyset, _)| copyset).collect();
         silent.sort_unstable();
         let told = targets.into_iter().map(|(copyset, _)| copyset);

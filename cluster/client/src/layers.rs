@@ -306,6 +306,7 @@ impl<N: Network> Session<N> {
     ) -> Result<Option<Box<OwnData>>, Fault> {
         let (known, now) = (self.bitmaps.of(span.chunk), Instant::now());
         let is_live = aim == ChunkView::CLONE;
+
         if by_cache
             && known.is_uncovered(span.range, now)
             && (!is_live || self.bitmaps.is_trusted(now))
@@ -313,6 +314,7 @@ impl<N: Network> Session<N> {
             self.metrics.bitmap_hits.inc();
             return Ok(None);
         }
+
         let mut body = self.call(span, aim, Vec::new(), look.give_up_at).await?;
         let bitmap = bitmap_of(&span, &mut body)?;
         known.learn(&bitmap, now);
@@ -320,6 +322,7 @@ impl<N: Network> Session<N> {
         if is_live && self.eras.has_session() {
             self.bitmaps.confirmed(now);
         }
+
         if bitmap.has_any(span.range) {
             Ok(Some(Box::new(OwnData {
                 answer: answer_of(&span, body)?,

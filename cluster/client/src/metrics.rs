@@ -85,6 +85,7 @@ impl Metrics {
             layer_reads: Counter::default(),
             bitmap_hits: Counter::default(),
         };
+
         registry.register(
             "spline_client_request_seconds",
             "Time from a span's start to its answer, retries included",
@@ -130,6 +131,7 @@ impl Metrics {
             "Sessions that are served while some copysets have not shut out older sessions yet",
             metrics.fencing.clone(),
         );
+
         metrics.register_snapshots(registry);
         metrics
     }

@@ -188,6 +188,7 @@ impl VolumeClient {
         let give_up_at = session.give_up_at(started);
         let mut backoff = Backoff::new(&session.config);
         let (mut told, _wait) = (false, session.waits.begin(volume, None, started));
+
         loop {
             let error = match session.fence.or_fenced(ask()).await? {
                 Ok(answer) => return Ok(answer),
@@ -386,6 +387,7 @@ impl<N: Network> Session<N> {
             told: false,
             wait: None,
         };
+
         let result = loop {
             // Rule 1 of no_late_duplicate.
             self.settled(&span, &progress).await;
@@ -442,6 +444,7 @@ impl<N: Network> Session<N> {
                 }
             }
         };
+
         // Rule 2 of no_late_duplicate.
         self.settled(&span, &progress).await;
         result
@@ -497,6 +500,7 @@ impl<N: Network> Session<N> {
     async fn pause(&self, span: &Span, progress: &mut Progress) {
         self.wait(span, progress);
         let waited = progress.started.elapsed();
+
         if waited > SLOW && !std::mem::replace(&mut progress.told, true) {
             let (chunk, op, addresses) =
                 (span.chunk, span.op.name(), self.routes.addresses(span.copyset));
@@ -523,8 +527,10 @@ impl<N: Network> Session<N> {
                 }
             }
         }
+
         let pause = until(progress.backoff.pause(&mut rand::rng()), progress.give_up_at);
         let pause = pause.saturating_duration_since(Instant::now());
+
         if self.routes.target(span.copyset, &[]).is_none() {
             self.routes.learned_within(pause).await;
         } else {

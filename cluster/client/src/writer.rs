@@ -53,10 +53,12 @@ impl ClusterClient {
     ) -> Result<VolumeWriter, MetaError> {
         let opened = self.open_session(name, holder, OpenOptions::default()).await?;
         let client = self.session(&opened);
+
         let _renewing = RenewalTask::start(
             &client.session,
             renew(client.clone(), holder.to_owned(), opened.lease),
         );
+
         if !opened.given_back
             && let Err(why) = client.fence_off_older(FENCE_LIMIT).await
         {
@@ -72,6 +74,7 @@ impl ClusterClient {
                 (self.config().mds.join(","), format!("{what}: volume={name}"));
             return Err(MetaError::Refused { address, fault, message });
         }
+
         client.follow_eras();
         Ok(VolumeWriter {
             client,

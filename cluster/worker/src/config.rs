@@ -90,10 +90,12 @@ impl Config {
     /// The first wrong value, with its key and what would be right.
     pub fn check(&self) -> anyhow::Result<()> {
         let Self { tasks, task_rate, cache, .. } = *self;
+
         ensure!(
             !self.mds.is_empty(),
             "mds: no metadata server is given, write [\"10.0.0.1:6700\"] or use --mds"
         );
+
         address::check_distinct(&[
             ("listen", self.listen),
             ("metrics_listen", self.metrics_listen),
@@ -107,12 +109,14 @@ impl Config {
                  its port: value={told}"
             );
         }
+
         ensure!(tasks <= TASKS_MAX, "tasks: write a number from 0 to {TASKS_MAX}: value={tasks}");
         ensure!(
             task_rate.0 == 0 || task_rate >= RATE_MIN,
             "task_rate: write at least {RATE_MIN}, or 0 for no limit: value={task_rate}"
         );
         ensure!(cache >= CACHE_MIN, "cache: write at least {CACHE_MIN}: value={cache}");
+
         for (name, keys) in &self.keys.stores {
             keys.check().map_err(|why| anyhow!("keys.{name}.{why}"))?;
         }

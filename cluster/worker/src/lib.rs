@@ -60,6 +60,7 @@ impl Worker {
 
     async fn open(config: Config, registry: &mut Registry) -> anyhow::Result<Self> {
         config.check()?;
+
         let has_joined = spline_trust::current().credentials().is_some();
         let listen = match config.listen {
             Some(listen) => listen,
@@ -68,6 +69,7 @@ impl Worker {
         let socket = TcpListener::bind(listen).await;
         let socket = socket.with_context(|| format!("can not listen: listen={listen}"))?;
         let address = socket.local_addr()?;
+
         let client = ClusterClient::new(
             ClientConfig { mds: config.mds, ..ClientConfig::default() },
             registry,
@@ -82,6 +84,7 @@ impl Worker {
             rate_limiter: rate_limiter::RateLimiter::new(config.task_rate),
             metrics: metrics::Metrics::register(registry),
         });
+
         let stop = CancellationToken::new();
         let mut serving = JoinSet::new();
         serving.spawn(service::under_policy(
@@ -91,6 +94,7 @@ impl Worker {
         ));
         serving.spawn(layers::forget_ended(Arc::clone(&shared)));
         let working = JoinSet::from_iter([service::run(shared, config.tasks, stop.clone())]);
+
         Ok(Self { address, stop, working, serving })
     }
 

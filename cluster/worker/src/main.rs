@@ -67,20 +67,25 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     let Some(mut config) = flags.common.start("worker", overrides, Config::check)? else {
         return Ok(());
     };
+
     memory::keep_freed();
     let stop = signals::Stop::install()?;
+
     config.mds = HostDir::new(&config.trust_dir).servers_or(config.mds);
     spline_trust::install(Trust::open(Settings {
         dir: Some(config.trust_dir.clone()),
         policy_file: None,
         local_tls: config.local_tls,
     })?);
+
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let mut registry = Registry::default();
     let scrapers = config.metrics_listen.map(metrics::listen).transpose()?;
+
     let worker = runtime.block_on(Worker::start(config, &mut registry))?;
     let _metrics = scrapers.map(|socket| metrics::serve_on(socket, registry)).transpose()?;
     let _announced = flags.common.announce(&format!("backups on {}", worker.address()))?;
+
     stop.wait();
     tracing::info!("stopping");
     runtime.block_on(worker.shutdown());

@@ -37,6 +37,7 @@ impl Metrics {
             request_seconds: latency_histogram(),
             flattened_bytes: Counter::default(),
         };
+
         let registry = registry.sub_registry_with_prefix("spline_worker");
         registry.register(
             "connected",
@@ -57,6 +58,7 @@ impl Metrics {
             "Bytes copied into clones",
             all.flattened_bytes.clone(),
         );
+
         all
     }
 }

@@ -96,11 +96,13 @@ impl Rbd {
             ));
             (ceph.name.clone(), Arc::new(Cluster { config: ceph.clone(), connections }))
         };
+
         let limits = config.limits.iter().filter_map(|limit| {
             let name: VolumeName = limit.volume.parse().ok()?;
             // The config has been checked.
             name.as_str().starts_with(PREFIX).then(|| Some((name, limit.limits().ok()?)))?
         });
+
         let images = Arc::<ImageTable>::default();
         let registry = registry.sub_registry_with_prefix("spline_gateway");
         registry.register("ceph_images", "Open RBD images", images.count.clone());
@@ -116,6 +118,7 @@ impl Rbd {
             "Takeovers of RBD images whose source did not release the lock",
             blocklisted.clone(),
         );
+
         let holder = Arc::new(Holder { client_file, gateway: id.to_owned(), blocklisted });
         Self {
             clusters,
@@ -201,6 +204,7 @@ impl Rbd {
             (Arc::clone(&self.holder), Arc::clone(&self.images), name.clone());
         let connections = Arc::clone(&cluster.connections);
         let (identity, epoch) = (inherited.identity, inherited.epoch);
+
         let work = {
             let (cluster, at, opening) =
                 (Arc::clone(&cluster), at.clone(), self.images.begin(name)?);
@@ -225,6 +229,7 @@ impl Rbd {
                 Ok(ready)
             }
         };
+
         let ready =
             timeout(OPEN_LIMIT, apart(work, drop)).await.map_err(|_| no_answer(name))???;
         Ok(self.engine(name, at, &cluster.config, connections, ready, false))
@@ -252,6 +257,7 @@ impl Rbd {
             run_since,
             on_unavailable: config.on_unavailable,
         };
+
         let size = usable(ready.length);
         let opened = Arc::new(DroppedApart::new(ready.opened));
         let volume = Arc::new(Volume {
@@ -273,10 +279,12 @@ impl Rbd {
             block_statuses: Volume::block_statuses(),
             verifying: Arc::new(Semaphore::new(1)),
         });
+
         if is_ours {
             volume.attend(&opened);
             volume.stage.send_replace(Stage::Serving(opened));
         }
+
         let limits = self.limits.get(name).copied().unwrap_or(VolumeLimits::NONE);
         Arc::new(RbdEngine {
             volume,

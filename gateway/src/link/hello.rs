@@ -75,6 +75,7 @@ pub(super) async fn greet(
             return None;
         }
     };
+
     let opened = match LinkVersion::choose(hello.versions) {
         Ok(version) => {
             let holds = version >= LinkVersion::V5 && hello.features & FEATURE_HOLDS != 0;
@@ -113,6 +114,7 @@ pub(super) async fn greet(
         }
         Err(error) => Err(Refused { refusal: Refusal::Version, text: error.to_string() }),
     };
+
     let (membership, version, carrier, lent) = match opened {
         Ok(opened) => opened,
         Err(refused) => {
@@ -122,6 +124,7 @@ pub(super) async fn greet(
             return None;
         }
     };
+
     let accepted = accepted(&membership, version, hello.read_only, lent.is_some());
     if !send_with(stream, &Welcome::Accepted(accepted), lent.and_then(Lent::into_loan)).await {
         warn!(volume = %hello.volume, "welcome did not reach nebd");
@@ -131,6 +134,7 @@ pub(super) async fn greet(
         links.registry.link_left(session, None);
         return None;
     }
+
     let facts = LinkFacts { version, instance: hello.instance, read_only: hello.read_only };
     Some(AcceptedHello { membership, facts, carrier })
 }
@@ -174,6 +178,7 @@ async fn lend(
 ) -> Result<Option<Lent>, Refused> {
     let session = Arc::clone(&membership.session);
     let later = |text: String| Refused { refusal: Refusal::Unavailable, text };
+
     let borrows =
         version >= LinkVersion::V5 && hello.features & FEATURE_LEND != 0 && session.engine.lends();
     if borrows || shown.is_some() {
@@ -188,6 +193,7 @@ async fn lend(
             Err(_) => return Err(later("this gateway is stopping; try again".to_owned())),
         }
     }
+
     let too_many = || {
         later(format!(
             "too many processes and threads have borrowed the volume's file: volume={}",
@@ -201,6 +207,7 @@ async fn lend(
             .then_some(Some(Lent::Before))
             .ok_or_else(too_many);
     }
+
     if !session.loans.settled(hello.instance, SETTLE_LIMIT).await {
         return Err(later(format!(
             "another process of this host has borrowed the volume's file but has no link, or its \
@@ -210,10 +217,12 @@ async fn lend(
     }
     // A nebd that has kept the file may have reconnected since this link joined.
     one_writer(&session, matches!(hello.mode, Mode::Resume { .. }), access).map_err(refused)?;
+
     if !borrows {
         return Ok(None);
     }
     let loan = session.engine.lend(!hello.read_only).await.map_err(refused)?;
+
     let watch = loan
         .watch
         .try_clone()
@@ -305,6 +314,7 @@ fn accepted(
     let session = &membership.session;
     let traits = session.engine.traits();
     let waits = if session.engine.waits() { FEATURE_WAITS } else { 0 };
+
     Accepted {
         version,
         features: waits
@@ -348,6 +358,7 @@ async fn read_hello(stream: &UnixStream) -> Result<(Hello, Vec<OwnedFd>), HelloE
     let mut fds = Vec::new();
     let mut have = 0;
     let mut want = HELLO_VERSIONS_BYTES;
+
     loop {
         while have < want {
             let part = &mut bytes[have..want];

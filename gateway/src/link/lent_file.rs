@@ -50,11 +50,13 @@ impl LentLink {
     ) -> PartedSocket {
         let session = Arc::clone(&membership.session);
         let volume = &session.name;
+
         if !session.engine.lends() {
             // `lend_files` was switched off after nebd borrowed the file, or the file goes to
             // another host.
             self.say(Message::Recall).await;
         }
+
         let ending = loop {
             tokio::select! {
                 said = self.next() => match said {
@@ -78,6 +80,7 @@ impl LentLink {
                 }
             }
         };
+
         refuse_orders(&mut membership);
         // A gateway that ends, or passes the volume on, does not recall the file, so the guest
         // notices nothing.
@@ -87,6 +90,7 @@ impl LentLink {
         if is_closed || matches!(ending, Ending::Lost) {
             self.recall(links.drain_limit).await;
         }
+
         info!(%volume, reason = %ending, "link is closed");
         match ending {
             Ending::Detached => session.loans.returned(facts.instance),

@@ -164,6 +164,7 @@ fn bind_anew(path: &Path) -> anyhow::Result<UnixListener> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error).with_context(|| format!("can not look at path={shown}")),
     }
+
     let listener = listening::replace(path, SOCKET_MODE).with_context(|| {
         format!("can not listen; check that the directory exists: link_socket={shown}")
     })?;
@@ -223,6 +224,7 @@ mod tests {
         let path = dir.path().join("gateway.sock");
         drop(std::os::unix::net::UnixListener::bind(&path).expect("binds"));
         drop(Listener::bind(&path).expect("replaces the stale one"));
+
         drop(std::os::unix::net::UnixListener::bind(&path).expect("binds"));
         let listener = Listener::bind(&path).expect("replaces the stale one");
         assert!(listener.is_awaited(), "there was one before");
@@ -230,17 +232,21 @@ mod tests {
             std::fs::metadata(&path).expect("exists").permissions().mode() & 0o777,
             SOCKET_MODE
         );
+
         let refused = Listener::bind(&path).err().expect("one is enough");
         assert!(refused.to_string().contains("another gateway runs"), "{refused}");
         std::os::unix::net::UnixStream::connect(&path).expect("the first still listens");
+
         drop(listener);
         assert!(!path.exists());
+
         // systemd, which starts a gateway when somebody connects.
         let systemds = std::os::unix::net::UnixListener::bind(&path).expect("binds");
         let refused = Listener::bind(&path).err().expect("is not taken away").to_string();
         assert!(refused.contains("systemctl") && refused.contains("link_socket="), "{refused}");
         std::os::unix::net::UnixStream::connect(&path).expect("has its name still");
         drop(systemds);
+
         std::fs::remove_file(&path).expect("removes");
         std::fs::write(&path, "precious").expect("writes");
         assert!(Listener::bind(&path).is_err(), "a file is not a stale socket");

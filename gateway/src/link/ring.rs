@@ -174,6 +174,7 @@ impl RingLink {
         if let Some(ending) = self.hear(cx)? {
             return Ok(Poll::Ready(ending));
         }
+
         let since = Instant::now();
         for _ in 0..ITERATIONS_MAX {
             let taken = self.take(cx)?;
@@ -197,6 +198,7 @@ impl RingLink {
                 Poll::Ready(()) => self.ring.wake(),
             }
         }
+
         // Lets other tasks run first.
         cx.waker().wake_by_ref();
         Ok(Poll::Pending)
@@ -325,6 +327,7 @@ impl RingLink {
             Err(NotDone::Fault(fault)) => Some(Err(fault)),
             Ok(payload) => Some(Ok(payload)),
         };
+
         let request = ongoing.request;
         let (bytes, took) =
             (super::data_of(&request).into(), now.saturating_duration_since(ongoing.since));
@@ -336,6 +339,7 @@ impl RingLink {
                 self.metrics.ended(&self.session.counts, request.op, bytes, result.err(), took)
             }
         }
+
         if self.deaf {
             return Ok(());
         }

@@ -178,12 +178,14 @@ async fn a_file_is_served() {
         Nebd::hello(connect(&gateway).await, &volume, 1, Mode::Open, false).await;
     let Welcome::Accepted(accepted) = welcome else { panic!("{welcome:?}") };
     assert_eq!((accepted.geometry.size, accepted.traits.volatile_cache), (SIZE, true));
+
     let data: Vec<u8> = (0..300_000u32).map(|n| (n / 7) as u8).collect();
     let nothing = (Completion::Done(()), Vec::new());
     assert_eq!(nebd.ask(1, BlockOp::Write, 4096, 300_000, &data).await, nothing);
     assert_eq!(nebd.ask(2, BlockOp::Flush, 0, 0, &[]).await, nothing);
     let (completion, read) = nebd.ask(3, BlockOp::Read, 4096, 300_000, &[]).await;
     assert!(completion == Completion::Done(()) && read == data);
+
     assert_eq!(
         nebd.ask(4, BlockOp::WriteZeroes { no_hole: false, fast: true }, 0, 8192, &[]).await,
         nothing
@@ -192,15 +194,19 @@ async fn a_file_is_served() {
         nebd.ask(5, BlockOp::Read, 8000, 192, &[]).await,
         (Completion::Done(()), vec![0; 192])
     );
+
     let (_, extents) = nebd.ask(6, BlockOp::Status, SIZE - 4096, 4096, &[]).await;
     let hole = Extent { length: 4096, hole: true, zero: true };
     assert_eq!(spline_link::extents::decode(&extents, 4096), Ok(vec![hole]));
+
     let past_end = Completion::Failed(Fault::Invalid(Invalid::PastEnd));
     assert_eq!(nebd.ask(7, BlockOp::Write, SIZE - 512, 1024, &[0; 1024]).await.0, past_end);
     assert_eq!(nebd.ask(8, BlockOp::Read, u64::MAX - 512, 512, &[]).await.0, past_end);
+
     let (mut reader, _) = Nebd::hello(connect(&gateway).await, &volume, 2, Mode::Open, true).await;
     let refused = reader.ask(1, BlockOp::Discard, 0, 4096, &[]).await.0;
     assert_eq!(refused, Completion::Failed(Fault::ReadOnly));
+
     gateway.shutdown().await;
     assert_eq!(nebd.next().await, Some((Message::Leaving, Vec::new())));
     assert_eq!(nebd.next().await, None);
@@ -211,6 +217,7 @@ async fn every_request_of_a_burst_is_answered_once() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let (gateway, volume) = file_gateway(dir.path(), |config| config.inflight_requests = 8).await;
     let mut nebd = Nebd::open(connect(&gateway).await, &volume, 1, Mode::Open).await;
+
     let mut burst = Vec::new();
     for id in 0..500u64 {
         let block = id % 100 * 4096;
@@ -239,6 +246,7 @@ async fn every_request_of_a_burst_is_answered_once() {
         }
     }
     nebd.stream.write_all(&burst).await.expect("sends");
+
     let mut seen = [false; 500];
     for _ in 100..500 {
         let Some((Message::Reply { id, completion: Completion::Done(()) }, payload)) =
@@ -253,6 +261,7 @@ async fn every_request_of_a_burst_is_answered_once() {
             "id={id}"
         );
     }
+
     gateway.shutdown().await;
 }
 
@@ -261,18 +270,22 @@ async fn what_breaks_the_contract_cuts_only_its_own_link() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let (gateway, volume) = file_gateway(dir.path(), |_| {}).await;
     let mut good = Nebd::open(connect(&gateway).await, &volume, 1, Mode::Open).await;
+
     for bytes in [&b"GET / HTTP/1.1\r\nHost: somewhere.example\r\n\r\n"[..], &[0; 300], &[0xff; 32]]
     {
         let mut stream = connect(&gateway).await;
         stream.write_all(bytes).await.expect("sends");
         assert_eq!(stream.read(&mut [0; 16]).await.unwrap_or(0), 0, "cut without a word");
     }
+
     let mut bad = Nebd::open(connect(&gateway).await, &volume, 2, Mode::Open).await;
     bad.send(Message::Leaving, &[]).await;
     assert_eq!(bad.next().await, None, "only a gateway leaves");
+
     let mut half = Nebd::open(connect(&gateway).await, &volume, 3, Mode::Open).await;
     half.request(1, BlockOp::Write, 0, 1 << 20, &[]).await;
     drop(half);
+
     for (name, refusal) in
         [("file:/etc/passwd", Refusal::NotFound), ("no-such-volume", Refusal::NotFound)]
     {
@@ -282,6 +295,7 @@ async fn what_breaks_the_contract_cuts_only_its_own_link() {
             "{welcome:?}"
         );
     }
+
     assert_eq!(good.ask(1, BlockOp::Read, 0, 512, &[]).await, (Completion::Done(()), vec![0; 512]));
     gateway.shutdown().await;
 }
@@ -544,6 +558,7 @@ async fn a_link_from_before_another_gateway_had_the_volume_is_refused() {
 async fn a_link_that_knows_another_volume_by_the_name_is_refused() {
     let bench = Bench::new(16, Duration::from_secs(60));
     let mut first = bench.link(1, Mode::Open).await;
+
     for (mode, known, fits) in
         [(RESUME, 12, false), (Mode::Open, 12, false), (RESUME, 11, true), (Mode::Open, 11, true)]
     {
@@ -559,6 +574,7 @@ async fn a_link_that_knows_another_volume_by_the_name_is_refused() {
             }
         }
     }
+
     // After a rename the session still serves its volume, but not a nebd that knows only the name.
     bench.engine.renamed.store(true, Ordering::Release);
     for (known, fits) in [(None, false), (Some(gated_volume()), true)] {
@@ -569,6 +585,7 @@ async fn a_link_that_knows_another_volume_by_the_name_is_refused() {
             matches!(&welcome, Welcome::Refused(why) if why.refusal == Refusal::Unavailable);
         assert_eq!(refused, !fits, "{welcome:?}");
     }
+
     assert_eq!(first.ask(1000, BlockOp::Flush, 0, 0, &[]).await.0, Completion::Done(()));
 }
 

@@ -138,6 +138,7 @@ mod tests {
             ours.observe(Duration::from_micros(micros));
             theirs.observe(Duration::from_micros(micros).as_secs_f64());
         }
+
         let shown = |register: &dyn Fn(&mut Registry)| {
             let (mut registry, mut text) = (Registry::default(), String::new());
             register(&mut registry);
@@ -148,12 +149,14 @@ mod tests {
                 .map(|line| line.rsplit(' ').next().unwrap_or_default().to_owned())
                 .collect::<Vec<_>>()
         };
+
         let mut text = String::new();
         let mut registry = Registry::default();
         registry.register("latency", "it", ours.clone());
         encode(&mut text, &registry).expect("encodes");
         // Prometheus computes no quantile without it.
         assert!(text.contains("le=\"+Inf\"} 12\n"), "{text}");
+
         let ours_shown = shown(&|registry| registry.register("latency", "it", ours.clone()));
         assert_eq!(
             ours_shown,

@@ -271,6 +271,7 @@ pub(crate) mod tests {
         let zeroes = BlockOp::WriteZeroes { no_hole: true, fast: true };
         again.ended(zeroes, Some(Fault::Unsupported), Duration::ZERO);
         drop(first);
+
         let shown = page(&volumes);
         for line in [
             "volume_faults_total{volume=\"vm/a\",fault=\"no_space\"} 1\n",
@@ -283,13 +284,16 @@ pub(crate) mod tests {
             assert!(shown.contains(line), "{line} in {shown}");
         }
         assert!(!shown.contains("flush") && !shown.contains(OTHERS), "{shown}");
+
         again.ended(BlockOp::Write, Some(Fault::Fenced), Duration::ZERO);
         drop(again);
         let fenced = "volume_faults_total{volume=\"vm/a\",fault=\"fenced\"} 1\n";
         assert!(page(&volumes).contains(fenced), "the last fault is seen after the close");
+
         let back = volumes.of(&name("vm/a"));
         volumes.forget(Instant::now() + 2 * KEPT);
         assert!(page(&volumes).contains(fenced), "a volume that comes back goes on");
+
         drop(back);
         volumes.forget(Instant::now() + 2 * KEPT);
         assert!(!page(&volumes).contains("vm/a"));

@@ -190,6 +190,7 @@ mod tests {
     fn many_threads_stay_within_the_limits_and_all_are_served() {
         let admission = Arc::new(Admission::new(3, 100));
         let (now, rounds) = (Arc::new(AtomicU64::new(0)), 2_000);
+
         let threads: Vec<_> = (0..4u32)
             .map(|thread| {
                 let (admission, now) = (Arc::clone(&admission), Arc::clone(&now));
@@ -209,6 +210,7 @@ mod tests {
                 })
             })
             .collect();
+
         for thread in threads {
             thread.join().expect("is served");
         }

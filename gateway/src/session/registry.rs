@@ -207,12 +207,14 @@ impl Registry {
         if is_snapshot {
             options.mode = OpenMode::Alone;
         }
+
         let begins = begins_to_write(&options, caller.access);
         // A borrowed file stays locked until its borrower has reconnected. A returning nebd may
         // know another snapshot by this name.
         if begins || (options.resumes.is_none() && (is_snapshot || path_of(name).is_some())) {
             self.let_others_return().await;
         }
+
         let cell = self.cell(name).await?;
         if begins {
             let_others_go(&cell, caller.access).await;
@@ -220,6 +222,7 @@ impl Registry {
         if options.mode == OpenMode::Wait && options.resumes.is_some() {
             takeover::let_writer_return(&cell).await;
         }
+
         let joined = self.join_cell(&cell, name, options, caller).await;
         if joined.is_err() {
             self.forget(name, &cell);
@@ -249,17 +252,20 @@ impl Registry {
         if options.resumes.is_none() {
             verify_ownership(cell, options.known.is_none()).await?;
         }
+
         let mut session = cell.lock().await;
         // Keeps the counters for the volume's next session.
         let _counts = session.as_ref().map(|open| Arc::clone(&open.counts));
         if self.leaving.is_cancelled() {
             return Err(OpenError::Unavailable("this gateway is stopping; try again".to_owned()));
         }
+
         self.take_over_if_due(&mut session, &options).await?;
         if options.mode == OpenMode::Take {
             // Only a session that waits is taken over.
             options.mode = OpenMode::Wait;
         }
+
         if let Some(open) = session.as_ref() {
             // A read-only session is replaced for a writer if nobody uses it any more.
             let too_narrow =
@@ -279,6 +285,7 @@ impl Registry {
             self.end(open).await;
             *session = None;
         }
+
         if begins_to_write(&options, caller.access) && self.table().wanted_back().contains_key(name)
         {
             return Err(OpenError::Unavailable(format!(
@@ -287,6 +294,7 @@ impl Registry {
                  another"
             )));
         }
+
         let (resumes, kept) = (options.resumes.is_some(), options.kept.is_some());
         // Do not wait for the lock if a nebd that still has the file may reconnect, because that
         // nebd needs this cell.
@@ -294,11 +302,13 @@ impl Registry {
         let gives_way =
             options.gives_way || (resumes && is_young) || self.table().loans_of(name).any();
         let options = OpenOptions { gives_way, ..options };
+
         let engine = self.engines.open(name, options).await;
         if matches!(engine, Err(OpenError::Unavailable(_))) && resumes && caller.access.writes {
             self.table().wanted_back().insert(name.clone(), Instant::now());
         }
         let engine = engine?;
+
         if let Err(refused) = begin_writing(engine.as_ref(), caller.access).await {
             // A file that nebd has kept stays locked.
             if kept {
@@ -308,6 +318,7 @@ impl Registry {
             }
             return Err(refused);
         }
+
         let opened = self.opened(name, engine);
         opened.engine.serve();
         let membership = opened.join(caller);

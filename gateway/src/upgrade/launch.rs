@@ -60,9 +60,11 @@ pub(crate) fn check(binary: &Path) -> Result<(), String> {
     if !binary.is_absolute() {
         return Err(format!("path of the new binary is not absolute: binary={shown}"));
     }
+
     let real = binary
         .canonicalize()
         .map_err(|error| format!("no such binary: binary={shown} error={error}"))?;
+
     let user = rustix::process::geteuid().as_raw();
     for path in real.ancestors() {
         let found = path
@@ -81,6 +83,7 @@ pub(crate) fn check(binary: &Path) -> Result<(), String> {
             ));
         }
     }
+
     match real.metadata() {
         Ok(found) if found.is_file() && found.mode() & 0o111 != 0 => Ok(()),
         _ => Err(format!("not an executable file: binary={shown}")),

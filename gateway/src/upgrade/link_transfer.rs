@@ -40,10 +40,12 @@ pub(super) async fn send(
         stopped_ns: monotonic_ns().saturating_sub(nanoseconds(frozen.stopped.elapsed())),
         partial: frozen.partial.clone(),
     };
+
     let RingFds { memory, to_gateway, to_nebd } = &frozen.ring;
     let own = [&frozen.socket, memory, to_gateway, to_nebd];
     let fds: Vec<BorrowedFd<'_>> = own.into_iter().chain(&frozen.fds).map(AsFd::as_fd).collect();
     channel.send(&Message::Link(state), &fds).await?;
+
     for regions in frozen.regions.chunks(PACKET_REGIONS_MAX) {
         let told = regions.iter().map(|region| RegionState {
             number: region.number,

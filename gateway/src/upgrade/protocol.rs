@@ -182,6 +182,7 @@ impl Message {
     /// Encodes the message. Texts that are too long are cut; lists must not be too long.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Writer::new(HEADER_BYTES);
+
         match self {
             Self::Hello { versions, product } => {
                 out.u16(versions.min);
@@ -237,6 +238,7 @@ impl Message {
             }
             Self::Proven | Self::Commit | Self::Finish | Self::Main => {}
         }
+
         let version = match self {
             Self::Hello { .. } | Self::Refused { .. } => ANY_VERSION,
             Self::Loan { .. } => StateVersion::V2 as u16,

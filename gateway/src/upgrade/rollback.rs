@@ -114,10 +114,12 @@ impl Reopening {
                 Ok(None)
             }
         };
+
         let opened = timeout(OPEN_LIMIT, opening).await;
         let opened = opened.unwrap_or_else(|_| {
             Err(OpenError::Unavailable("no metadata server answers in time".to_owned()))
         });
+
         match opened {
             Ok(None) => {}
             Ok(Some(engine)) => match registry.hold_one(session).await {

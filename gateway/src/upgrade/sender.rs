@@ -111,8 +111,10 @@ impl HandoverSender {
         let one = self.one.try_lock().ok().filter(|_| self.outcome.borrow().is_none());
         let Some(_one) = one else { return Err(self.refused(UpgradeError::Busy)) };
         let binary = self.may_begin(binary).await.map_err(|error| self.refused(error))?;
+
         info!(binary = %binary.display(), "upgrade begins");
         let result = self.replace(&binary, Instant::now() + self.upgrade_limit).await;
+
         match &result {
             Ok(upgraded) => {
                 self.metrics.upgrade_ended("done");
@@ -159,6 +161,7 @@ impl HandoverSender {
         let not_started = |error| UpgradeError::Start { binary: binary.to_owned(), error };
         let (channel, theirs) = Channel::pair().map_err(not_started)?;
         let mut child = Child::start(binary, &self.launch, theirs).map_err(not_started)?;
+
         let made_ready = async {
             let product = self.within(Phase::Proof, until, self.prove(&channel)).await?;
             Ok((product, self.prepare(&channel, until).await?))
@@ -170,11 +173,13 @@ impl HandoverSender {
                 return Err(UpgradeError::Failed { phase, why, binary: binary.to_owned(), said });
             }
         };
+
         if let Err(why) = self.decide(&channel) {
             self.abort(given.0, given.1, true);
             let (phase, said) = (Phase::Preparation, child.end().await);
             return Err(UpgradeError::Failed { phase, why, binary: binary.to_owned(), said });
         }
+
         // From here on this process never serves its sessions again. The cells stay locked, so that
         // no link joins one.
         let given = ManuallyDrop::new(given);
@@ -186,6 +191,7 @@ impl HandoverSender {
             .iter()
             .filter(|held| held.session.engine.waits())
             .for_each(|held| held.session.leaving.cancel());
+
         let pid = child.id();
         match self.commit(&channel, &given.0, pid).await {
             Ok((sessions, links, pause)) => {
@@ -235,6 +241,7 @@ impl HandoverSender {
         };
         // Set only once.
         let _ = channel.version.set(version);
+
         let offer = Offer {
             version: version as u16,
             product: spline_process::VERSION.to_owned(),
@@ -244,6 +251,7 @@ impl HandoverSender {
             metrics_listen: self.metrics_listen.clone(),
         };
         channel.send(&Message::Offer(offer), &[]).await?;
+
         match heard(channel, "proven").await? {
             Message::Proven => Ok(product),
             came => Err(unexpected("proven", &came)),
@@ -295,7 +303,9 @@ impl HandoverSender {
             metrics: metrics.is_some(),
         };
         channel.send(&Message::Sockets(sockets), &fds).await?;
+
         channel.send(&Message::Leaders(self.registry.engines().leaders(LEADERS_MAX)), &[]).await?;
+
         for Offered { number, held, passed } in offered {
             let traits = held.session.engine.traits();
             let state = SessionState {
@@ -381,6 +391,7 @@ impl HandoverSender {
         let session = &offered.held.session;
         let stopped_ns = monotonic_ns();
         let number = offered.number;
+
         let message = match stop(session, self.drain_limit).await {
             Some(frozen) => {
                 for frozen in &frozen {
@@ -408,6 +419,7 @@ impl HandoverSender {
                 Message::Kept { session: number }
             }
         };
+
         channel.send(&message, &[]).await
     }
 }

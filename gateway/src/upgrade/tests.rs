@@ -281,10 +281,12 @@ impl Lab {
             mds: Vec::new(),
             ..Config::default()
         };
+
         let (old, new) = (Side::new(None), Side::new(refuses));
         let listener = Listener::bind(&config.link_socket).expect("binds");
         let (channel, socket) = Channel::pair().expect("opens");
         let links = listener.pass().expect("passes");
+
         let handover = HandoverSender {
             launch: Launch { binary: "/bin/true".into(), arguments: Vec::new() },
             id: "g".into(),
@@ -308,6 +310,7 @@ impl Lab {
             one: tokio::sync::Mutex::default(),
             links: 0.into(),
         };
+
         Self {
             old,
             new,
@@ -345,6 +348,7 @@ async fn sessions_go_over_and_are_never_closed() {
     lab.old.serve("disk", 4, true).await;
     lab.old.serve("file:/a", 0, true).await;
     let socket = lab.socket.take().expect("once");
+
     let old = async {
         lab.handover.prove(&lab.channel).await.expect("proves");
         let (offered, held) = lab.handover.prepare(&lab.channel, soon()).await.expect("prepares");
@@ -361,8 +365,10 @@ async fn sessions_go_over_and_are_never_closed() {
         assert_eq!((taken.0, taken.1), (2, 0));
         std::mem::forget((offered, held));
     };
+
     let (ended, ()) = tokio::join!(lab.run_new(socket), old);
     ended.expect("takes over");
+
     let mut told = lab.old.log();
     told.sort();
     assert_eq!(
@@ -376,10 +382,12 @@ async fn sessions_go_over_and_are_never_closed() {
             "release file:/a@0"
         ]
     );
+
     assert_eq!(lab.new.served(), [("disk".to_owned(), 5), ("file:/a".to_owned(), 0)]);
     let mut told = lab.new.log();
     told.sort();
     assert_eq!(told, ["serve disk@5", "serve file:/a@0"]);
+
     assert!(lab.handover.committed.is_cancelled(), "the old one accepts nothing more");
     assert_eq!(lab.new.join("disk").await, 5);
     // A link that comes to the old process waits until that has ended.
@@ -394,11 +402,13 @@ async fn a_new_one_that_can_not_open_a_volume_is_refused_and_the_old_one_goes_on
     lab.old.serve("file:/a", 0, true).await;
     let socket = lab.socket.take().expect("once");
     lab.old.metadata.away.store(true, Ordering::Release);
+
     let (ended, refused) = tokio::join!(lab.run_new(socket), lab.make_ready());
     assert!(format!("{:#}", ended.expect_err("refuses")).contains("nobody answers"));
     let (phase, why) = refused.expect_err("is given up");
     assert_eq!(phase, Phase::Preparation);
     assert!(why.to_string().contains("can not open a volume: volume="), "{why}");
+
     let mut told = lab.old.log();
     told.sort();
     // The file's descriptor was only shared. The session of the cluster may have another epoch by
@@ -410,6 +420,7 @@ async fn a_new_one_that_can_not_open_a_volume_is_refused_and_the_old_one_goes_on
         "served as before"
     );
     assert!(lab.handover.run(Some("/bin/true".into())).now_or_never().is_none(), "waits for it");
+
     lab.old.metadata.away.store(false, Ordering::Release);
     lab.handover.reopening.ended().await;
     assert_eq!(
@@ -470,6 +481,7 @@ async fn an_old_one_that_dies_half_way_leaves_the_rest_to_be_opened_anew() {
     let socket = lab.socket.take().expect("once");
     let (old, theirs) =
         (std::mem::replace(&mut lab.channel, Channel::pair().expect("opens").0), socket);
+
     let state = |number, name: &str| {
         let (name, epoch) = (name.parse().expect("a name"), Epoch::new(4));
         let identity = Identity::new(0, 7).expect("an identity");
@@ -482,6 +494,7 @@ async fn an_old_one_that_dies_half_way_leaves_the_rest_to_be_opened_anew() {
             file: false,
         })
     };
+
     let scripted = async {
         assert!(matches!(
             old.hear().await,
@@ -514,6 +527,7 @@ async fn an_old_one_that_dies_half_way_leaves_the_rest_to_be_opened_anew() {
         // It is gone.
         drop(old);
     };
+
     let (ended, ()) = tokio::join!(lab.run_new(theirs), scripted);
     ended.expect("goes on by itself");
     assert_eq!(lab.new.served(), [("b".to_owned(), 5)]);
@@ -555,6 +569,7 @@ async fn a_volume_whose_opening_hangs_is_named() {
     let lab = Lab::new(None);
     lab.old.serve("disk", 4, true).await;
     lab.old.serve("stuck", 4, true).await;
+
     let sessions = lab.old.registry.sessions();
     let stuck =
         sessions.iter().find(|session| session.name.to_string() == "stuck").expect("is served");
@@ -568,6 +583,7 @@ async fn a_volume_whose_opening_hangs_is_named() {
             (1, vec!["stuck".parse().expect("a name")])
         );
     }
+
     let refused = lab
         .handover
         .prepare(&lab.channel, Instant::now())
@@ -575,6 +591,7 @@ async fn a_volume_whose_opening_hangs_is_named() {
         .map(drop)
         .expect_err("is given up");
     assert!(refused.1.to_string().contains("volume=stuck"), "{}", refused.1);
+
     drop(busy);
     assert_eq!(
         (lab.old.join("disk").await, lab.old.join("stuck").await),

@@ -48,6 +48,7 @@ impl Client {
         let (cluster, user) = (text("ceph")?, text(&format!("client.{}", settings.user))?);
         let file =
             settings.config_file.as_ref().map(|path| text(&path.to_string_lossy())).transpose()?;
+
         let mut rados = ptr::null_mut();
         // SAFETY: the texts outlive the call, which writes the handle.
         let created = unsafe {
@@ -56,10 +57,12 @@ impl Client {
         checked("rados_create2", created.into())?;
         // From here on the handle is shut down if something fails.
         let mut client = Self { functions, rados, fsid: String::new() };
+
         let path = file.as_ref().map_or(ptr::null(), |path| path.as_ptr());
         // SAFETY: the handle is not connected yet; a null path means the default places.
         let read = unsafe { (functions.rados_conf_read_file)(rados, path) };
         checked("rados_conf_read_file", read.into())?;
+
         for (option, value) in &settings.options {
             let (name, content) = (text(option)?, text(value)?);
             // SAFETY: the handle is not connected yet, and the texts outlive the call.
@@ -69,8 +72,10 @@ impl Client {
                 return Err(RbdError::Option { option, value, errno: errno_of(set.into()) });
             }
         }
+
         // SAFETY: configured, and connected only here.
         checked("rados_connect", unsafe { (functions.rados_connect)(rados) }.into())?;
+
         let mut fsid = [0; FSID_BYTES];
         // SAFETY: writes at most so many bytes.
         let got =

@@ -106,8 +106,10 @@ impl Image {
         let (pool, namespace, image) =
             (text(&name.pool)?, text(&name.namespace)?, text(&name.image)?);
         let snapshot = name.snapshot.as_deref().map(text).transpose()?;
+
         let changed = eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC);
         let changed = changed.map_err(|errno| RbdError::Call { call: "eventfd", errno })?;
+
         let mut io = ptr::null_mut();
         // SAFETY: the client is connected, and the call writes the handle.
         let created =
@@ -116,6 +118,7 @@ impl Image {
         let io = Io(functions, io);
         // SAFETY: nobody else uses the handle yet.
         unsafe { (functions.rados_ioctx_set_namespace)(io.1, namespace.as_ptr()) };
+
         let snapshot = snapshot.as_ref().map_or(ptr::null(), |name| name.as_ptr());
         let mut handle = ptr::null_mut();
         let (call, open) = if read_only {
@@ -127,6 +130,7 @@ impl Image {
         // image itself.
         checked(call, unsafe { open(io.1, image.as_ptr(), &raw mut handle, snapshot) }.into())?;
         let io = std::mem::ManuallyDrop::new(io).1;
+
         // From here on the image is closed if something fails.
         let mut image = Self { functions, image: handle, io, changed, watch: None, client };
         if !read_only {

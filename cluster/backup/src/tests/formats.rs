@@ -46,9 +46,11 @@ fn version_1_is_golden() {
             .unwrap(),
         "abc"
     );
+
     let list = List::from([(9, entry)]);
     assert_eq!(format::encode_list(LIST, &list), bytes(LIST_1));
     assert_eq!(format::decode_list(LIST, &bytes(LIST_1)), Ok(list));
+
     let mut stored = Eighths::NONE;
     stored.add(9);
     let manifest = Manifest {

@@ -39,6 +39,7 @@ async fn random_schedule(seed: u64) -> Vec<&'static str> {
     let (world, mut dice, mut calls) =
         (World::default(), StdRng::seed_from_u64(seed), JoinSet::new());
     let (mut volume, mut snapshots) = (Volume::new(3 << 30), Vec::new());
+
     for round in 0..16usize {
         let mut eighth = || dice.random_range(0..3) * 512 + dice.random_range(6..9);
         volume.eighths.remove(&eighth());
@@ -77,6 +78,7 @@ async fn random_schedule(seed: u64) -> Vec<&'static str> {
             });
         }
     }
+
     let done = calls.join_all().await;
     sleep(LONG).await;
     assert_space_comes_back(&world, &snapshots).await;

@@ -87,6 +87,7 @@ impl<N: Network> Followers<N> {
         let reports =
             || sessions.iter().map(|session| session.eras.report()).collect::<Vec<SessionEra>>();
         let (begun, told) = (Instant::now(), reports());
+
         let pause = match self.network.follow(&told).await {
             Ok(orders) => {
                 let orders: HashMap<_, _> =
@@ -111,6 +112,7 @@ impl<N: Network> Followers<N> {
                 REFUSED_PAUSE
             }
         };
+
         tokio::time::sleep_until(begun + pause).await;
     }
 }

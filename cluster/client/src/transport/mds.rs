@@ -162,12 +162,14 @@ impl Mds {
         let (gateway, place) = (gateway.into(), self.nonce.text());
         let request =
             pb::RenewSessionsRequest { gateway, sessions: refs, place, history, revision };
+
         let (from, reply) = self
             .ask("renew", request, |channel, request| async move {
                 sessions(channel).renew(request).await
             })
             .await?;
         self.judge(&from, (history, revision), (reply.history, reply.revision))?;
+
         // A session may have been opened while the metadata server was an older build that does not
         // name its cluster.
         if reply.sessions.iter().any(|session| !session.lost) {
@@ -175,6 +177,7 @@ impl Mds {
                 .settle(from.cluster.as_ref())
                 .map_err(|other| self.pin.refusal(&from.address, other))?;
         }
+
         let sessions = reply.sessions.into_iter().map(|session| RenewedSession {
             volume: VolumeId::new(session.volume_id),
             epoch: Epoch::new(session.epoch),
@@ -209,6 +212,7 @@ impl Mds {
             size_bytes: layer.size,
             segments: layer.segments.0.iter().map(segment).collect(),
         };
+
         let request = pb::TestifyRequest {
             volume: Some(pb::Volume {
                 id: session.volume.get(),
@@ -228,6 +232,7 @@ impl Mds {
             place: self.nonce.text(),
             newest_level: Level::newest().get(),
         };
+
         let send = |channel, request| async move {
             pb::recovery_client::RecoveryClient::new(channel).testify(request).await
         };
@@ -278,6 +283,7 @@ impl Mds {
                 async move { { client }.routes(request).await }
             })
             .await?;
+
         let mut update = RouteUpdate::default();
         for server in reply.chunkservers {
             match resolve(&server.address).await {
@@ -296,11 +302,13 @@ impl Mds {
                 }
             }
         }
+
         for route in reply.routes {
             let leader = (route.leader != 0).then(|| ChunkserverId::new(route.leader));
             let members = route.members.into_iter().map(ChunkserverId::new).collect();
             update.copysets.insert(CopysetId::new(route.copyset), (members, leader));
         }
+
         Ok(update)
     }
 
@@ -341,6 +349,7 @@ impl Mds {
         let cluster = self.pin.id();
         let asked =
             self.leader.ask(Call { cluster: cluster.as_ref(), repeat }, message, send).await;
+
         let (outcome, answer) = match asked {
             Ok(Answered { message, address, cluster }) => {
                 ("ok", Ok((Source { address, cluster }, message)))
@@ -364,6 +373,7 @@ impl Mds {
                 ("other_cluster", Err(refusal))
             }
         };
+
         self.metrics.mds_called(call, outcome);
         answer
     }

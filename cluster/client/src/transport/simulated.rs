@@ -79,11 +79,13 @@ impl State {
         if let Some(fault) = self.faults.get(&volume) {
             return Err(*fault);
         }
+
         let new =
             || (vec![0; CHUNK_BYTES as usize], if view.layered { Cover::NONE } else { Cover::ALL });
         let (data, bitmap) = self.chunks.entry(volume).or_insert_with(new);
         let data = &mut data[range.offset() as usize..range.end() as usize];
         let gaps: Vec<_> = bitmap.gaps(range).collect();
+
         if op.modifies() {
             if gaps.iter().any(|gap| (gap.offset() | gap.end()) % 4096 != 0) {
                 return Err(Fault::Invalid(Invalid::Uncovered));
@@ -99,6 +101,7 @@ impl State {
             bitmap.add(range);
             return Ok(Bytes::new());
         }
+
         let extent = |part: &[u8]| Extent {
             length: part.len() as u64,
             hole: is_zero(part),

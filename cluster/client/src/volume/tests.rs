@@ -49,9 +49,11 @@ impl Network for Scripted {
         let server = u32::from(to.port());
         self.seen.lock().expect("whole").push((server, command.fence));
         self.asked.lock().expect("whole").push(command.copyset);
+
         if self.silent.lock().expect("whole").contains(&command.copyset) {
             return Ok(Answer { result: Err(NOT_LEADER), leader_hint: None });
         }
+
         let first = {
             let mut first = self.first.lock().expect("whole");
             (!first.is_empty()).then(|| first.remove(0))
@@ -346,6 +348,7 @@ impl tracing::Subscriber for Warnings {
 async fn a_request_that_waits_for_the_metadata_server_is_told_of_once() {
     let warnings = Warnings::default();
     let _listening = tracing::subscriber::set_default(warnings.clone());
+
     let config = crate::ClientConfig { mds: Vec::new(), ..crate::ClientConfig::default() };
     let cluster = ClusterClient::new(config, &mut prometheus_client::registry::Registry::default());
     let volume = cluster.session(&OpenedSession {
@@ -366,8 +369,10 @@ async fn a_request_that_waits_for_the_metadata_server_is_told_of_once() {
         era: Era::FIRST,
         layers: Arc::default(),
     });
+
     let failed = volume.allocate_segment(SegmentIndex::new(3)).await;
     assert_eq!(failed, Err(Fault::Unavailable(Unavailable::Unreachable)));
+
     let lines = warnings.0.lock().expect("whole").clone();
     let waits = lines
         .iter()

@@ -71,6 +71,7 @@ pub(crate) async fn execute<C: Chunks>(
         ChunkOp::Status => shortened(request.range, STATUS_BYTES_MAX),
         _ => request.range,
     };
+
     let mut joined = Joined::new(op);
     let mut pieces = pieces(chunks, op, range);
     let first = pieces.next();
@@ -91,6 +92,7 @@ pub(crate) async fn execute<C: Chunks>(
             }
         }
     }
+
     if joined.has_holes && joined.fault.is_none() {
         Box::pin(chunks.confirm()).await?;
     }

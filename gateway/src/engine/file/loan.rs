@@ -18,6 +18,7 @@ impl File {
         if self.disk.is_damaged() {
             return Err(OpenError::Internal(spline_file::DiskError::Damaged.to_string()));
         }
+
         // A closed engine may have dropped its lock.
         let _running = self.running.token();
         if self.running.is_closed() {
@@ -26,6 +27,7 @@ impl File {
                 self.path.display()
             )));
         }
+
         let lent = || -> Result<Loan, Errno> {
             let file = &self.disk.buffered;
             let access = if writes { OFlags::RDWR } else { OFlags::RDONLY };
@@ -43,6 +45,7 @@ impl File {
             let (watch, alive) = pipe_with(PipeFlags::CLOEXEC)?;
             Ok(Loan { watch, alive, buffered, syncs: reopen(file, OFlags::RDONLY)?, direct })
         };
+
         lent().map_err(|error| {
             OpenError::Unavailable(format!(
                 "can not lend a file: path={} error={error}",

@@ -119,6 +119,7 @@ impl Files {
                 None => Ok(self.serve(path, opened)),
             };
         }
+
         let (buffered, writable) = match self.resolve(path, OFlags::RDWR) {
             Ok(fd) => (fd, true),
             Err(Errno::ROFS | Errno::ACCESS | Errno::PERM) if options.read_only => {
@@ -126,6 +127,7 @@ impl Files {
             }
             Err(error) => return Err(refused(path, error)),
         };
+
         match (shared_file.filter(|_| writable), options.mode) {
             (Some(shared_file), OpenMode::Wait) => self.wait(shared_file, buffered, options),
             (Some(shared_file), OpenMode::Alone | OpenMode::Take) => {
@@ -147,6 +149,7 @@ impl Files {
     pub(super) fn serve(&self, path: &Path, opened: OpenFile) -> FileEngine {
         info!(path = %path.display(), direct = opened.disk.direct.is_some(), "file is open");
         let limits = self.limits_of(path);
+
         let file = File {
             path: path.to_owned(),
             disk: opened.disk,
@@ -162,6 +165,7 @@ impl Files {
             status: watch::Sender::new(EngineStatus { size: opened.geometry.size, lost: false }),
             running: TaskTracker::new(),
         };
+
         let traits = EngineTraits {
             volatile_cache: true,
             read_only: opened.read_only,
@@ -173,6 +177,7 @@ impl Files {
             run_since: Epoch::new(0),
             on_unavailable: OnUnavailable::Wait,
         };
+
         FileEngine { file: Arc::new(file), traits, role: Role::Local }
     }
 
@@ -245,6 +250,7 @@ impl Files {
     ) -> Result<OpenFile, OpenError> {
         let shown = path.display();
         let failed = |error| unusable(path, error);
+
         let stat = fstat(&buffered).map_err(failed)?;
         let device = match FileType::from_raw_mode(stat.st_mode) {
             FileType::RegularFile => false,
@@ -255,15 +261,18 @@ impl Files {
                 )));
             }
         };
+
         let identity = identity(&stat, device).ok_or_else(|| {
             OpenError::Internal(format!("file has neither device nor inode: path={shown}"))
         })?;
         if let Some(known) = known.filter(|known| *known != identity) {
             return Err(replaced(shown, identity, known));
         }
+
         // O_NONBLOCK was only needed to open the file. With it, io_uring would not wait for a busy
         // device.
         fcntl_setfl(&buffered, OFlags::empty()).map_err(failed)?;
+
         let geometry = geometry(&buffered, device).map_err(failed)?;
         match geometry.size {
             0 => {
@@ -278,6 +287,7 @@ impl Files {
                 )));
             }
         }
+
         let direct = match self.io {
             FileIo::Direct => direct(&buffered, writable, path),
             FileIo::Buffered => None,
@@ -287,6 +297,7 @@ impl Files {
         let syncs = reopen(&buffered, OFlags::RDONLY)
             .or_else(|_| buffered.try_clone().map_err(|_| Errno::MFILE));
         let disk = Disk::new(buffered, direct, syncs.map_err(failed)?).map_err(failed)?;
+
         let rotational = rotational(if device { stat.st_rdev } else { stat.st_dev });
         Ok(OpenFile {
             disk,

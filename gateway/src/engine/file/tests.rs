@@ -233,6 +233,7 @@ async fn a_file_is_opened_once_and_only_below_a_root() {
     std::os::unix::fs::symlink("../outside/secret", root.join("link")).expect("links");
     std::os::unix::fs::symlink("disk", root.join("alias")).expect("links");
     let files = files(&root, FileIo::Direct);
+
     let engine = files.open(&path, &OpenOptions::default()).expect("opens");
     assert!(matches!(
         files.open(&root.join("alias"), &OpenOptions::default()),
@@ -242,14 +243,17 @@ async fn a_file_is_opened_once_and_only_below_a_root() {
         files.open(&path, &OpenOptions { read_only: true, ..OpenOptions::default() }),
         Err(OpenError::Held(_))
     ));
+
     engine.close().await;
     files.open(&path, &OpenOptions::default()).expect("opens again").close().await;
+
     for bad in
         [&secret, &root.join("link"), &root.join("none"), &root.join("../outside/secret"), &root]
     {
         let refused = files.open(bad, &OpenOptions::default()).err();
         assert!(matches!(refused, Some(OpenError::NotFound(_))), "{} {refused:?}", bad.display());
     }
+
     std::fs::write(root.join("empty"), "").expect("writes");
     assert!(matches!(
         files.open(&root.join("empty"), &OpenOptions::default()),

@@ -184,16 +184,19 @@ mod tests {
         let path = dir.path().join("gateway.sock.ceph");
         let (first, other) =
             (ClientFile::at(path.clone()), ClientFile::at(dir.path().join("other")));
+
         first.add("192.0.2.7:0/1");
         first.add("192.0.2.7:0/2");
         assert_eq!(first.origin_of("192.0.2.7:0/1"), ClientOrigin::Ours);
         first.give_up("192.0.2.7:0/1");
         assert_eq!(first.origin_of("192.0.2.7:0/1"), ClientOrigin::Before);
+
         let next = ClientFile::at(path.clone());
         assert_eq!(next.nonce(), first.nonce());
         assert_eq!(next.origin_of("192.0.2.7:0/2"), ClientOrigin::Before);
         assert_eq!(next.origin_of("192.0.2.7:0/"), ClientOrigin::Foreign);
         assert_eq!(other.origin_of("192.0.2.7:0/2"), ClientOrigin::Foreign);
+
         let image = Identity::new(1, 2).expect("not 0");
         let epoch = Epoch::new(7);
         first.note(image, epoch, false);
@@ -201,6 +204,7 @@ mod tests {
         next.note(image, epoch, true);
         assert!(!next.is_released(image, epoch), "taken again");
         assert_ne!(other.nonce(), first.nonce());
+
         (0..10_000).for_each(|client| {
             next.add(&format!("192.0.2.8:0/{client}"));
             next.close(&format!("192.0.2.8:0/{client}"));

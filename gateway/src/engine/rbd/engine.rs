@@ -36,6 +36,7 @@ impl RbdEngine {
         let stage = volume.stage.send_replace(Stage::Ended);
         volume.taking.close();
         let mut entry = self.entry.lock().unwrap_or_else(PoisonError::into_inner).take();
+
         let opened = match stage {
             Stage::Serving(opened) => opened,
             // An attempt to take the image gives it back when it sees that the session has ended.
@@ -51,6 +52,7 @@ impl RbdEngine {
             // Dropping the image closes it.
             Stage::Adopted(_) | Stage::Ended => return true,
         };
+
         opened.drain().await;
         let volume = Arc::clone(volume);
         let give_back = move || {
@@ -59,6 +61,7 @@ impl RbdEngine {
             drop(entry);
         };
         let given_back = timeout(CLOSE_LIMIT, apart(give_back, drop)).await;
+
         if !matches!(given_back, Ok(Ok(()))) {
             tracing::warn!(
                 volume = %self.volume.name,

@@ -91,6 +91,7 @@ impl Holder {
     ) -> Result<Record, OpenError> {
         let failed = |error| refused(volume.as_str(), &error);
         let last = self.last(opened, volume)?;
+
         let plan = if without_lock {
             self.plan_without_lock(volume, last.clone(), options.force)?
         } else {
@@ -107,6 +108,7 @@ impl Holder {
                 .plan(self.client_file.nonce(), options.force)
                 .map_err(|InUse(owner)| in_use(volume, &owner))?
         };
+
         if let Some(resumed) =
             options.resumes.filter(|resumed| *resumed < plan.since && !options.read_only)
         {
@@ -116,6 +118,7 @@ impl Holder {
                 plan.since
             )));
         }
+
         if without_lock {
             if let Some(last) = last.filter(|_| plan.from.is_some()) {
                 self.fence(opened, &last, &plan).map_err(failed)?;
@@ -137,6 +140,7 @@ impl Holder {
                 )));
             }
         }
+
         let state = if without_lock { State::Open } else { State::Locked };
         self.begin(opened, image, plan.epoch, plan.since, state).map_err(failed)
     }
@@ -254,6 +258,7 @@ impl Holder {
             let client = opened.connection.address().to_owned();
             return self.store(opened, &Record { client, ..record.clone() }).map(|()| true);
         }
+
         match opened.image.owner()? {
             None if self.client_file.is_released(image, record.epoch) => {}
             None => return Ok(false),
@@ -270,6 +275,7 @@ impl Holder {
                 }
             },
         }
+
         opened.image.lock()?;
         self.client_file.note(image, record.epoch, true);
         // Somebody may have had the lock for a moment. After an error the image is closed, which

@@ -17,6 +17,7 @@ pub(super) fn parse(text: &str) -> Result<(String, ImageName), String> {
              rbd:pool/namespace/image or rbd:pool/image@snapshot"
         )
     };
+
     let (cluster, rest) = match text.split_once(':') {
         // A colon after the pool belongs to the image.
         Some((cluster, rest)) if !cluster.contains(['/', '@']) => (cluster, rest),
@@ -26,6 +27,7 @@ pub(super) fn parse(text: &str) -> Result<(String, ImageName), String> {
         Some((path, snapshot)) => (path, Some(snapshot.to_owned())),
         None => (rest, None),
     };
+
     let parts: Vec<&str> = path.split('/').collect();
     let (pool, namespace, image) = match parts.as_slice() {
         [image] => (DEFAULT_POOL, "", *image),
@@ -33,12 +35,14 @@ pub(super) fn parse(text: &str) -> Result<(String, ImageName), String> {
         [pool, namespace, image] => (*pool, *namespace, *image),
         _ => return Err(wrong()),
     };
+
     if pool.is_empty()
         || image.is_empty()
         || snapshot.as_ref().is_some_and(|name| name.contains(['@', '/']))
     {
         return Err(wrong());
     }
+
     let (pool, namespace, image) = (pool.to_owned(), namespace.to_owned(), image.to_owned());
     Ok((cluster.to_owned(), ImageName { pool, namespace, image, snapshot }))
 }

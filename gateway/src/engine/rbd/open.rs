@@ -53,6 +53,7 @@ pub(super) fn open(
     options: &OpenOptions,
 ) -> Result<ReadyImage, OpenError> {
     let reader = || inspect(cluster, at, volume, images, options.known, Purpose::Read);
+
     if at.snapshot.is_some() {
         return if options.read_only {
             reader()
@@ -62,6 +63,7 @@ pub(super) fn open(
             )))
         };
     }
+
     if options.mode != OpenMode::Alone {
         let purpose = if options.mode == OpenMode::Wait { Purpose::Wait } else { Purpose::Write };
         return migrate(
@@ -72,6 +74,7 @@ pub(super) fn open(
             options,
         );
     }
+
     let taken =
         inspect(cluster, at, volume, images, options.known, Purpose::Write).and_then(|ready| {
             let record = holder.take(
@@ -128,10 +131,12 @@ pub(super) fn inspect(
     let failed = |error: RbdError| refused(volume.as_str(), &error);
     let opened = cluster.clients.open(at, purpose != Purpose::Write).map_err(failed)?;
     let image = &opened.image;
+
     let identity = identity(&opened, at).map_err(failed)?;
     if let Some(known) = known.filter(|known| *known != identity) {
         return Err(replaced(volume, identity, known));
     }
+
     let without_lock = !read_only && !image.has_lock().map_err(failed)?;
     if without_lock && !cluster.config.without_lock.iter().any(|allowed| *allowed == path(at)) {
         let path = path(at);
@@ -141,6 +146,7 @@ pub(super) fn inspect(
              without_lock = [\"{path}\"] in [[ceph]] of the gateway's config"
         )));
     }
+
     let length = image.size().map_err(failed)?;
     if !(1..=VOLUME_BYTES_MAX).contains(&usable(length)) {
         return Err(OpenError::NotFound(format!(
@@ -148,6 +154,7 @@ pub(super) fn inspect(
              limit={VOLUME_BYTES_MAX}"
         )));
     }
+
     let volatile_cache = !read_only && image.is_cached().map_err(failed)?;
     let entry = match purpose {
         Purpose::Wait => images.entry(identity, false),

@@ -127,10 +127,12 @@ impl Takeover<'_> {
                 return Ok(());
             }
         }
+
         // The owner was about to begin a session, so it was asked for the wrong one.
         if self.source()?.as_ref() != last {
             return Err(self.again());
         }
+
         warn!(
             volume = %self.volume,
             client = owner.0,

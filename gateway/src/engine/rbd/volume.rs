@@ -219,6 +219,7 @@ impl Volume {
             // The image has shrunk, and librbd would execute a part.
             return Err(Errno::INVAL);
         }
+
         match request.op {
             BlockOp::Read if self.waits && self.traits.volatile_cache => {
                 return self.read_past_cache(running, range).await;
@@ -241,6 +242,7 @@ impl Volume {
             }
             BlockOp::Write | BlockOp::Flush | BlockOp::Discard | BlockOp::WriteZeroes { .. } => {}
         }
+
         if request.fua && request.op.modifies() && self.traits.volatile_cache {
             let flush = BlockRequest { op: BlockOp::Flush, ..*request };
             Self::request(self.running(&opened, &flush).await, Op::Flush, ByteRange::EMPTY).await?;
@@ -457,6 +459,7 @@ impl Volume {
     /// no later process of this gateway goes on with the session.
     async fn yield_to_destination(&self) {
         let Ok(opened) = self.serving().await else { return };
+
         let _taking = self.taking.token();
         let is_ours = self.stage.send_if_modified(|stage| {
             // After an upgrade, the destination asks the next process.
@@ -470,7 +473,9 @@ impl Volume {
         if !is_ours {
             return;
         }
+
         opened.drain().await;
+
         // The library flushes its cache first.
         let volume = self.name.clone();
         let unlock = move || match opened.image.unlock() {

@@ -54,6 +54,7 @@ impl RingLink {
             true => drop(tokio::time::timeout(freeze.drain_limit, drained).await),
             false => drained.await,
         }
+
         // A dropped future no longer touches nebd's memory.
         self.running.clear();
         let mut withdrawn = 0;
@@ -69,11 +70,13 @@ impl RingLink {
             withdrawn += 1;
             self.deaf |= self.ring.push(&requests::withdrawn(request.id)).is_err();
         }
+
         self.publish();
         if self.deaf {
             // nebd has corrupted the ring: its link is closed.
             return;
         }
+
         let volume = self.session.name.clone();
         match self.into_frozen(stopped, withdrawn) {
             // If the receiver is gone, the link is closed, and nebd connects again.

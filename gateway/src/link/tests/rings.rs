@@ -121,6 +121,7 @@ async fn a_file_is_served_from_shared_memory() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let (gateway, volume) = file_gateway(dir.path(), |_| {}).await;
     let mut nebd = RingNebd::open(connect(&gateway).await, &volume).await;
+
     // Aligned and unaligned, in one piece and in many, without overlaps.
     let shapes: [(u64, Vec<Piece>); 4] = [
         (0, vec![piece(0, 0, 65536)]),
@@ -144,6 +145,7 @@ async fn a_file_is_served_from_shared_memory() {
         nebd.memory.read(there.offset, &mut back).expect("fits");
         assert!(back == data, "{round}");
     }
+
     let zeroes = BlockOp::WriteZeroes { no_hole: false, fast: true };
     assert_eq!(nebd.ask(4, zeroes, 0, 8192, &[]).await, DONE);
     let (completion, bytes) =
@@ -153,11 +155,13 @@ async fn a_file_is_served_from_shared_memory() {
     let hole = Extent { length: 4096, hole: true, zero: true };
     assert_eq!(completion, Completion::Done(()));
     assert_eq!(spline_link::extents::decode(&extents, 4096), Ok(vec![hole]));
+
     let past_end = Completion::Failed(Fault::Invalid(Invalid::PastEnd));
     assert_eq!(
         nebd.ask(6, BlockOp::Read, SIZE - 512, 1024, &[piece(0, 0, 1024)]).await.0,
         past_end
     );
+
     gateway.shutdown().await;
     assert_eq!(nebd.control.next().await, Some((Message::Leaving, Vec::new())));
     nebd.expect_cut().await;
@@ -217,6 +221,7 @@ async fn what_makes_no_sense_cuts_the_link_and_no_other() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let (gateway, volume) = file_gateway(dir.path(), |_| {}).await;
     let mut other = RingNebd::open(connect(&gateway).await, &volume).await;
+
     type Act = fn(&mut RingNebd);
     let bad: [(&str, Act); 6] = [
         ("a region that is not there", |nebd| {
@@ -242,6 +247,7 @@ async fn what_makes_no_sense_cuts_the_link_and_no_other() {
             passing::send(nebd.control.stream.as_fd(), &flush, &[]).expect("sends");
         }),
     ];
+
     for (number, (what, act)) in bad.into_iter().enumerate() {
         let mut nebd = RingNebd::open(connect(&gateway).await, &volume).await;
         act(&mut nebd);
@@ -255,6 +261,7 @@ async fn what_makes_no_sense_cuts_the_link_and_no_other() {
 async fn a_nebd_that_takes_no_answers_is_cut_and_nothing_of_it_stays() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let (gateway, volume) = file_gateway(dir.path(), |_| {}).await;
+
     let (mut ring, fds) = NebdRing::create().expect("creates");
     let list = [fds.memory.as_fd(), fds.to_gateway.as_fd(), fds.to_nebd.as_fd()];
     let (stream, _) =
@@ -262,11 +269,13 @@ async fn a_nebd_that_takes_no_answers_is_cut_and_nothing_of_it_stays() {
     let memory = SharedMemory::create("guest", 4096).expect("creates");
     passing::send(stream.as_fd(), &region_frame(0, 0, 4096), &[memory.fd()]).expect("sends");
     let mut control = Nebd { stream };
+
     // These requests are refused, so that many end in one iteration.
     for id in 0..ENTRIES {
         ring.push(&request(id, BlockOp::Read, 1 << 40, 512), &[piece(0, 0, 512)]);
     }
     ring.publish();
+
     // No answer is read; the same requests are published once more.
     let bytes = fds.memory.try_clone().expect("clones");
     let cells = SharedMemory::map(bytes, 0, 4096).expect("maps");
@@ -279,6 +288,7 @@ async fn a_nebd_that_takes_no_answers_is_cut_and_nothing_of_it_stays() {
         }
     };
     tokio::time::timeout(PATIENCE, all_answered).await.expect("they are refused");
+
     cells.write(submitted, &(2 * ENTRIES).to_le_bytes()).expect("is there");
     rustix::io::write(&fds.to_gateway, &1u64.to_ne_bytes()).expect("rings");
     assert_eq!(tokio::time::timeout(PATIENCE, control.next()).await.expect("it has ended"), None);
@@ -288,14 +298,17 @@ async fn a_nebd_that_takes_no_answers_is_cut_and_nothing_of_it_stays() {
 async fn who_brings_no_good_ring_is_served_over_the_socket() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let (gateway, volume) = file_gateway(dir.path(), |_| {}).await;
+
     let fds = || NebdRing::create().expect("creates").1;
     let list = |fds: &RingFds| -> Vec<OwnedFd> {
         let all = [fds.memory.as_fd(), fds.to_gateway.as_fd(), fds.to_nebd.as_fd()];
         all.iter().map(|fd| fd.try_clone_to_owned().expect("clones")).collect()
     };
+
     let old = VersionRange { min: 3, max: 3 };
     let mut swapped = list(&fds());
     swapped.swap(0, 2);
+
     for (versions, fds) in [
         (old, list(&fds())),
         (VersionRange::OURS, Vec::new()),
@@ -371,6 +384,7 @@ async fn requests_that_wait_for_their_turn_go_with_the_link() {
     let (ours, theirs) = UnixStream::pair().expect("a pair");
     tokio::spawn(serve(theirs, Arc::clone(&bench.links)));
     let mut nebd = RingNebd::open(ours, "volume").await;
+
     // The engine ends these at once.
     let mut open: std::collections::BTreeSet<u64> = (1000..1000 + COUNT).collect();
     for id in &open {
@@ -378,14 +392,17 @@ async fn requests_that_wait_for_their_turn_go_with_the_link() {
     }
     nebd.push(&request(2000, BlockOp::Flush, 0, 0), &[]);
     nebd.ring.publish();
+
     // A flush is never held, so only a few others come before it.
     let mut ended = nebd.next().await;
     while ended.id.get() != 2000 {
         assert!(open.remove(&ended.id.get()) && ended.completion == Completion::Done(()));
         ended = nebd.next().await;
     }
+
     let frozen = freeze(&bench, PATIENCE).await.expect("is given away at once");
     assert!(frozen.withdrawn > 0);
+
     let mut withdrawn = 0;
     while !open.is_empty() {
         let answer = nebd.next().await;
@@ -434,9 +451,11 @@ async fn a_link_is_given_away_and_gone_on_with() {
     nebd.push(&request(1003, BlockOp::Write, 0, 512), &[piece(0, 0, 512)]);
     nebd.ring.publish();
     assert_eq!(nebd.next().await.id.get(), 1003);
+
     let frozen = freeze(&bench, Duration::from_millis(50)).await.expect("is given away");
     assert_eq!((frozen.withdrawn, frozen.position.taken, frozen.position.answered), (6, 7, 7));
     assert!(frozen.stopped <= Instant::now());
+
     // Requests sent meanwhile wait in the ring, and a region in the socket.
     nebd.push(&request(1004, BlockOp::Write, 0, 512), &[piece(1, 0, 512)]);
     nebd.ring.publish();
@@ -447,12 +466,14 @@ async fn a_link_is_given_away_and_gone_on_with() {
         let answer = nebd.next().await;
         assert_eq!((answer.id.get(), answer.completion), (id, Completion::Withdrawn), "{op:?}");
     }
+
     // These requests could end now, if they still existed.
     bench.engine.gate.add_permits(EACH.len());
     let session = Arc::clone(bench.links.registry.sessions().first().expect("is open"));
     let (begun, hears) = oneshot::channel();
     tokio::spawn(resume(frozen, session, Arc::clone(&bench.links), begun));
     hears.await.expect("it is gone on with");
+
     assert_eq!(
         nebd.control.next().await,
         Some((Message::Renewed { epoch: Epoch::new(7) }, Vec::new()))
@@ -468,6 +489,7 @@ async fn a_link_is_given_away_and_gone_on_with() {
         (None, 0),
         "complete_once"
     );
+
     nebd.control.send(Message::Detach, &[]).await;
     nebd.expect_cut().await;
 }
@@ -480,6 +502,7 @@ async fn a_link_to_a_file_is_given_away_when_what_it_does_has_ended() {
     let mut nebd = busy(&file).await;
     let mut given_away = pin!(freeze(&file, Duration::ZERO));
     assert!(given_away.as_mut().now_or_never().is_none(), "the order is given");
+
     // A link of the cluster that is frozen later, with the same limit, is already handed over by
     // now.
     let cluster = Bench::new(64, Duration::from_secs(60));
@@ -490,10 +513,12 @@ async fn a_link_to_a_file_is_given_away_when_what_it_does_has_ended() {
     );
     assert!(given_away.as_mut().now_or_never().is_none(), "it is waited for");
     assert_eq!(nebd.ring.pop().expect("valid"), None);
+
     file.engine.gate.add_permits(EACH.len());
     let frozen = given_away.await.expect("is given away");
     let all = EACH.len() as u64;
     assert_eq!((frozen.withdrawn, frozen.position.taken, frozen.position.answered), (0, all, all));
+
     let mut answered = Vec::new();
     while let Some(answer) = nebd.ring.pop().expect("valid") {
         assert_eq!((answer.completion, answer.payload), DONE);
@@ -558,16 +583,19 @@ async fn a_link_goes_over_to_a_session_that_is_opened_anew_and_is_served_until_t
     tokio::spawn(serve(theirs, Arc::clone(&bench.links)));
     let mut nebd = RingNebd::open(ours, "volume").await;
     let old = Arc::clone(bench.links.registry.sessions().first().expect("is open"));
+
     bench.engine.away.store(true, Ordering::Release);
     let reopening =
         Reopening::new(Arc::clone(&bench.links), TaskTracker::new(), bench.leaving.clone());
     reopening.begin(vec![Arc::clone(&old)]);
     bench.until(|log| log.contains(&("away", 0))).await;
+
     let page = [piece(0, 0, 512)];
     assert_eq!(nebd.ask(1000, BlockOp::Write, 0, 512, &page).await, DONE, "served meanwhile");
     nebd.push(&request(1, BlockOp::Write, 0, 512), &page);
     nebd.ring.publish();
     bench.until(|log| log.contains(&("start", 1))).await;
+
     bench.engine.away.store(false, Ordering::Release);
     reopening.ended().await;
     let answer = nebd.next().await;
@@ -577,6 +605,7 @@ async fn a_link_goes_over_to_a_session_that_is_opened_anew_and_is_served_until_t
         Some((Message::Renewed { epoch: Epoch::new(7) }, Vec::new()))
     );
     assert_eq!(nebd.control.next().await, Some((Message::Resized { size: SIZE }, Vec::new())));
+
     bench.engine.gate.add_permits(1);
     assert_eq!(nebd.ask(1, BlockOp::Write, 0, 512, &page).await, DONE);
     let new = Arc::clone(bench.links.registry.sessions().first().expect("is open"));
@@ -601,8 +630,10 @@ async fn progress_is_what_every_link_makes_and_nothing_less() {
     let mut nebd = bench.link(1, Mode::Open).await;
     nebd.request(1, BlockOp::Write, 0, 512, &[0; 512]).await;
     bench.until(|log| log.contains(&("start", 1))).await;
+
     let served = tokio::time::timeout(PATIENCE, progress(&bench.links.registry)).await;
     served.expect("a request that waits for its disk is no reason");
+
     // nebd disconnects. The link waits for the request, but the watchdog must not wait for the
     // link.
     drop(nebd);
@@ -612,6 +643,7 @@ async fn progress_is_what_every_link_makes_and_nothing_less() {
         asked.expect("a link that winds up is no reason");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
+
     // A member whose task does nothing.
     let session = Arc::clone(bench.links.registry.sessions().first().expect("is open"));
     let (socket, _theirs) = std::os::unix::net::UnixStream::pair().expect("a pair");
@@ -622,6 +654,7 @@ async fn progress_is_what_every_link_makes_and_nothing_less() {
     let hung =
         tokio::time::timeout(Duration::from_millis(50), progress(&bench.links.registry)).await;
     assert!(hung.is_err(), "it has not answered");
+
     drop(hangs);
     tokio::time::timeout(PATIENCE, progress(&bench.links.registry)).await.expect("it is gone");
 }

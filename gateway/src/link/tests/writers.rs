@@ -129,6 +129,7 @@ async fn who_had_the_volume_comes_first_however_long_it_can_not_be_had() {
     let name = "volume".parse().expect("a name");
     let (socket, _other_end) = std::os::unix::net::UnixStream::pair().expect("a pair");
     let socket = Arc::new(socket.into());
+
     let join = |process, resumes: Option<Epoch>| {
         let access = Access { process: Some(process), writes: true, shared: false };
         let caller =
@@ -140,14 +141,17 @@ async fn who_had_the_volume_comes_first_however_long_it_can_not_be_had() {
         };
         bench.links.registry.join(&name, options, caller)
     };
+
     bench.engine.away.store(true, Ordering::Release);
     assert!(join(7, Some(Epoch::new(7))).await.is_err());
+
     bench.engine.away.store(false, Ordering::Release);
     let early = join(1, None).await.err();
     assert!(
         matches!(&early, Some(OpenError::Unavailable(why)) if why.contains("is waiting to reopen it")),
         "{early:?}"
     );
+
     let _returned = join(7, Some(Epoch::new(7))).await.expect("it has a guest");
     assert!(matches!(join(1, None).await, Err(OpenError::Held(_))));
 }

@@ -137,6 +137,7 @@ mod tests {
         limited.follow(set.subscribe());
         free.follow(watch::Sender::new(VolumeLimits::NONE).subscribe());
         limited.held(Duration::from_millis(1500));
+
         let page = || super::super::tests::page(&volumes);
         for line in [
             "volume_held_requests_total{volume=\"a\"} 1\n",
@@ -152,6 +153,7 @@ mod tests {
             "{}",
             page()
         );
+
         set.send_replace(VolumeLimits::NONE);
         assert!(
             !page().contains("limit{") && page().contains("held_requests_total{volume=\"a\"} 1\n")

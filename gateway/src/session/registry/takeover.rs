@@ -46,6 +46,7 @@ impl Registry {
     ) -> Result<TakeoverOutcome, OpenError> {
         self.let_others_return().await;
         let cell = self.cell(name).await?;
+
         let taken = async {
             prove(&cell, false).await?;
             let mut session = cell.lock().await;
@@ -72,6 +73,7 @@ impl Registry {
                 ))),
             }
         };
+
         let taken = taken.await;
         self.forget(name, &cell);
         taken

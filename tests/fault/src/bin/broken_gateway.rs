@@ -79,11 +79,13 @@ fn real(path: &str) -> anyhow::Result<String> {
 fn between(path: &str, name: &str, old: &OwnedFd) -> anyhow::Result<()> {
     let (what, kind) = name.split_once("-at-").context("unknown name")?;
     let kind: u16 = kind.parse()?;
+
     let (ours, theirs) =
         socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
     let mut command = Command::new(path);
     command.arg0(BOUND).arg(real(path)?).args(std::env::args_os().skip(1));
     let mut new: Child = command.stdin(Stdio::from(theirs)).spawn()?;
+
     loop {
         let mut ready = [PollFd::new(old, PollFlags::IN), PollFd::new(&ours, PollFlags::IN)];
         poll(&mut ready, None)?;
@@ -99,6 +101,7 @@ fn between(path: &str, name: &str, old: &OwnedFd) -> anyhow::Result<()> {
         }
         forward(&to, &packet, &fds)?;
     }
+
     // One gateway has ended. The new one may continue alone.
     drop(ours);
     let status = new.wait()?;

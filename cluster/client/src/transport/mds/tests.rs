@@ -65,21 +65,25 @@ fn answers_are_checked() {
         given_back: true,
         ..Default::default()
     };
+
     let good = opened(reply.clone()).expect("fine");
     assert_eq!(
         (good.volume, good.epoch, good.run_since, good.lease),
         (VolumeId::new(3), Epoch::new(9), Epoch::new(4), Duration::from_secs(10))
     );
     assert_eq!(good.segments[&SegmentIndex::new(1)].len(), 64);
+
     assert!(opened(pb::OpenSessionReply { volume: None, ..reply.clone() }).is_err());
     for run_since in [0, 10] {
         let odd =
             opened(pb::OpenSessionReply { run_since, ..reply.clone() }).expect_err("no such run");
         assert!(odd.contains(&format!("run_since={run_since}")), "{odd}");
     }
+
     let mut short = reply.clone();
     short.segments[0].copysets.pop();
     assert!(opened(short).expect_err("63 copysets").contains("copysets=63"));
+
     let mut odd = reply;
     odd.volume.as_mut().expect("set").block_size = 1000;
     assert!(opened(odd).expect_err("odd").contains("block_size=1000"));

@@ -44,14 +44,17 @@ impl Chunks for Memory {
     ) -> Result<SpanAnswer, Fault> {
         tokio::task::yield_now().await;
         assert_eq!(copyset.get(), span.chunk.get() + 1, "asked the wrong copyset");
+
         self.asked.lock().expect("unpoisoned").push((op, span.chunk));
         if self.broken == Some(span.chunk) {
             return Err(Fault::Corrupt);
         }
+
         let mut chunks = self.chunks.lock().expect("unpoisoned");
         let known = chunks.contains_key(&span.chunk);
         let range = span.range.offset() as usize..span.range.end() as usize;
         let chunk = chunks.entry(span.chunk).or_insert_with(|| vec![0; CHUNK_BYTES as usize]);
+
         Ok(match op {
             ChunkOp::Read | ChunkOp::Peek | ChunkOp::Cover | ChunkOp::Changes => {
                 SpanAnswer::Data(Bytes::copy_from_slice(&chunk[range]))
@@ -108,6 +111,7 @@ async fn a_request_over_several_chunks_is_one() {
 async fn segments_that_are_not_there_cost_no_io() {
     let memory = Memory::default();
     assert!(read(&memory, 5, 3 << 20).await.iter().all(|byte| *byte == 0));
+
     for op in [
         BlockOp::Discard,
         BlockOp::WriteZeroes { no_hole: false, fast: true },
@@ -120,11 +124,14 @@ async fn segments_that_are_not_there_cost_no_io() {
             Ok(EngineAnswer::Done)
         );
     }
+
     let status = execute(&memory, request(BlockOp::Status, 4096, 60 << 40), Bytes::new()).await;
     let hole = Extent { length: STATUS_BYTES_MAX, hole: true, zero: true };
     assert_eq!(status, Ok(EngineAnswer::Extents(vec![hole])));
+
     assert!(memory.asked.lock().expect("unpoisoned").is_empty());
     assert!(memory.segments.lock().expect("unpoisoned").is_empty());
+
     let keep = BlockOp::WriteZeroes { no_hole: true, fast: false };
     assert_eq!(
         execute(&memory, request(keep, 0, 4096), Bytes::new()).await,

@@ -30,6 +30,7 @@ impl Files {
             Some(epoch) if !options.read_only => Claim::Resume(epoch),
             _ => Claim::Open,
         };
+
         // The holder must not lose a file that can not be served here.
         let opened = self.inspect(&shared_file.path, file, true, options.known)?;
         let free = if takes || options.force {
@@ -42,6 +43,7 @@ impl Files {
         {
             return Err(shared_file.refusal(obstacle, takes));
         }
+
         Self::give_way(&shared_file.path, &opened.disk.buffered, options)?;
         // Looks again, because the holder may have enlarged the file.
         let opened = match self.lock_and_inspect(
@@ -53,10 +55,12 @@ impl Files {
             Err(OpenError::Held(why)) if takes => return Err(OpenError::Unavailable(why)),
             opened => opened?,
         };
+
         let epoch = shared_file
             .claim(claim, options.force)?
             .map_err(|obstacle| shared_file.refusal(obstacle, takes))?;
         let engine = self.hold(shared_file, opened, epoch, true);
+
         fadvise(&engine.file.disk.buffered, 0, None, Advice::DontNeed).map_err(|error| {
             let path = engine.file.path.display();
             OpenError::Internal(format!("can not empty the page cache: path={path} error={error}"))

@@ -50,8 +50,10 @@ proptest! {
             .iter()
             .map(|(page, pages, alone)| range_locks.hold(range(page * 4096, pages * 4096), *alone).boxed())
             .collect();
+
         let mut held = Vec::new();
         let mut picks = order.iter();
+
         for _ in 0..=claims.len() {
             waiting.retain_mut(|hold| match hold.now_or_never() {
                 Some(hold) => { held.push(hold); false }
@@ -68,6 +70,7 @@ proptest! {
                 drop(held.swap_remove(at));
             }
         }
+
         held.clear();
         while !waiting.is_empty() {
             let before = waiting.len();

@@ -152,11 +152,13 @@ impl Holding {
     fn look(&self) -> Result<Record, OpenError> {
         let SharedFile { store, me, path, .. } = &self.shared_file;
         let file = self.file.upgrade().filter(|file| !file.status.borrow().lost);
+
         if let Some(record) =
             store.peek().filter(|record| file.is_none() || record.clone().answer(me, self.epoch))
         {
             return Ok(record);
         }
+
         let (goes_on, record) = store.change(|record| {
             // A record that somebody has removed is written again.
             let ours = Record {
@@ -170,6 +172,7 @@ impl Holding {
             record.expire(now());
             (record.answer(me, self.epoch), record.clone())
         })?;
+
         if let Some(file) = file.filter(|_| !goes_on && !self.ended.is_cancelled()) {
             match record.asker.as_ref().filter(|_| record.holder == *me) {
                 Some((destination, _)) => {
@@ -230,6 +233,7 @@ impl Holding {
                 self.failed("a sync has failed and writes may be lost; another host needs --force")
             );
         }
+
         // NFS grants an exclusive lock only to a file that is open for writing.
         let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::NOCTTY | OFlags::NONBLOCK;
         let probe =
@@ -240,9 +244,11 @@ impl Holding {
             *kept = Some(probe);
             return Ok(());
         }
+
         let sync =
             |()| fdatasync(&probe).inspect_err(|_| self.is_damaged.store(true, Ordering::Release));
         locked.and_then(sync).map_err(|error| self.failed(error))?;
+
         self.shared_file.store.change(|record| {
             // Not earlier, or an open on this host could come in between. Not later, or the
             // destination would find the file locked.
