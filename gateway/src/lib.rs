@@ -6,21 +6,20 @@
 //! Knows: links to nebd, sessions, engines, limits of each volume.
 //! Must never know: NBD, vhost-user, what is connected to nebd; raft, how chunkservers store data.
 //!
-//! A request passes `link` → `session` (limits, admission) → [`engine`], and its answer returns the
-//! same way. `service` serves operators and systemd, and [`upgrade`] replaces the process.
+//! A request passes `link` → `session` (limits, admission) → `engine`, and its answer returns the
+//! same way. `service` serves operators and systemd, and `upgrade` replaces the process.
 
 #![deny(unsafe_code)]
 
 mod clock;
 mod config;
 mod engine;
-mod upgrade;
-
 mod gateway;
 mod link;
 mod metrics;
 mod service;
 mod session;
+mod upgrade;
 
 pub use config::{Config, FileIo};
 pub use gateway::Gateway;

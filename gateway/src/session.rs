@@ -307,8 +307,8 @@ impl Session {
         self.due.load(Ordering::Acquire)
     }
 
-    /// Executes a request that was [checked](Self::check). A session that waits has nothing to
-    /// flush. It withdraws a change and ends its links, which return for the takeover.
+    /// Executes a request that was [checked](Self::ensure_allowed). A session that waits has
+    /// nothing to flush. It withdraws a change and ends its links, which return for the takeover.
     pub(crate) fn execute(
         &self,
         request: BlockRequest,
@@ -329,7 +329,11 @@ impl Session {
     ///
     /// # Errors
     /// `Invalid`, `ReadOnly`.
-    pub(crate) fn check(&self, request: &BlockRequest, read_only: bool) -> Result<(), Fault> {
+    pub(crate) fn ensure_allowed(
+        &self,
+        request: &BlockRequest,
+        read_only: bool,
+    ) -> Result<(), Fault> {
         self.engine.geometry().check(request.op, request.range)?;
         if request.op.modifies() && (read_only || self.engine.traits().read_only) {
             return Err(Fault::ReadOnly);

@@ -1,13 +1,13 @@
 //! The planned upgrade: the running process starts the new binary, checks that it can serve, and
-//! passes its sockets, files and sessions on to it.
+//! hands its sockets, files and sessions over to it. That is the handover.
 //!
 //! Called by the service (in the old process) and by `main` (in the new one). The modules in the
-//! order of an upgrade: [`launch`] (which binary) → `child` (starts it) → `channel` and `protocol`
+//! order of an upgrade: `launch` (which binary) → `child` (starts it) → `channel` and `protocol`
 //! (how the two processes talk) → `sender` (the old process) and `receiver` (the new one), with
-//! `link_transfer` for both. `version` lists the versions of the state that is passed on.
-//! `rollback` repairs the sessions after a failed upgrade, `exit_decision` decides what a stop in
-//! the middle of an upgrade does, and `oom_score` tells the kernel which of the two processes to
-//! kill if memory runs out.
+//! `link_transfer` for both. `drain` ends a session's requests. `version` lists the versions of the
+//! state that is passed on. `rollback` repairs the sessions after a failed upgrade, `exit_decision`
+//! decides what a stop in the middle of an upgrade does, and `oom_score` tells the kernel which of
+//! the two processes to kill if memory runs out.
 //!
 //! An upgrade has three phases:
 //!
@@ -27,6 +27,8 @@
 //! which chunkservers learn from its first command. The new process does not touch a file before
 //! the old one's last operation on it has ended.
 
+mod channel;
+mod child;
 mod drain;
 mod exit_decision;
 mod launch;
@@ -36,9 +38,6 @@ mod protocol;
 mod receiver;
 mod rollback;
 mod sender;
-
-mod channel;
-mod child;
 #[cfg(test)]
 mod tests;
 mod version;

@@ -278,10 +278,10 @@ impl<S: Source> Upload<'_, S> {
 
     /// The latest list that other attempts have written for each segment.
     async fn earlier_lists(&self) -> Result<BTreeMap<SegmentIndex, Object>> {
-        let folder = format!("s/{}/", self.writer.id);
-        let items = self.folder.store.items(&self.folder.path(&folder)).await?;
+        let lists = format!("s/{}/", self.writer.id);
+        let items = self.folder.store.items(&self.folder.path(&lists)).await?;
         let keys: BTreeSet<_> =
-            items.iter().filter_map(|item| Key::parse(&format!("{folder}{}", item.name))).collect();
+            items.iter().filter_map(|item| Key::parse(&format!("{lists}{}", item.name))).collect();
         let list =
             |key| if let Key::Object(list) = key { list.segment().zip(Some(list)) } else { None };
         Ok(keys.into_iter().filter_map(list).collect())

@@ -10,36 +10,35 @@
 //! call, one return value), `bounded` (attempts and pauses have limits; the gateway limits the
 //! number of requests).
 //!
-//! Modules in the order of a request: [`client`] (opens sessions) → [`volume`] (one session; sends
+//! Modules in the order of a request: `client` (opens sessions) → `volume` (one session; sends
 //! each span until it is answered) → `route` (which chunkserver) → `attempt` (fence tag) →
-//! `transport` → `retry` (judges the outcome). [`fencing`] fences older sessions, before the
-//! first span or in the background. [`mds_types`] has the types for calls to the metadata server,
+//! `transport` → `retry` (judges the outcome). `fencing` fences older sessions, before the
+//! first span or in the background. `mds_types` has the types for calls to the metadata server,
 //! `metrics` counts. `recovery_report` keeps what restored metadata must be told.
 //! `waiting_requests` shows a caller which copysets hold it up.
 //!
-//! `eras` cuts a session, `layers` reads through to what lies below a clone. [`snapshot`],
-//! [`flatten`] and [`writer`] serve the worker and the command line too; `renewal` keeps their
-//! leases. [`takeover_waiter`] reads a volume whose session another gateway has.
+//! `eras` cuts a session, `layers` reads through to what lies below a clone. `snapshot`,
+//! `flatten` and `writer` serve the worker and the command line too; `renewal` keeps their
+//! leases. `takeover_waiter` reads a volume whose session another gateway has.
 
+mod attempt;
 mod client;
+mod eras;
 mod fencing;
 mod flatten;
+mod layers;
 mod mds_types;
+mod metrics;
 mod recovery_report;
 mod renewal;
+mod retry;
+mod route;
 mod snapshot;
 mod takeover_waiter;
+mod transport;
 mod volume;
 mod waiting_requests;
 mod writer;
-
-mod attempt;
-mod eras;
-mod layers;
-mod metrics;
-mod retry;
-mod route;
-mod transport;
 
 pub use client::{ClientConfig, ClusterClient};
 pub use fencing::NotFenced;

@@ -9,11 +9,10 @@
 //! `stores`.
 
 mod config;
-mod rate_limiter;
-
 mod layers;
 mod listener;
 mod metrics;
+mod rate_limiter;
 mod service;
 mod stores;
 mod tasks;

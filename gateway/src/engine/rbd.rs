@@ -4,11 +4,13 @@
 //! links. A write is durable when it is answered, because the library's cache is off, unless the
 //! image's own options turn it on.
 //!
-//! - `name`: which image a volume is. `connections`: connections to a cluster. `client_file`:
-//!   the connections of earlier processes.
+//! - `open`: opens an image for a session. `image_table`: the images that are open. `engine`: the
+//!   `Engine` of one of them. `volume`: serves its requests.
+//! - `name`: which image a volume is. `connections`: connections to a cluster. `client_file`: the
+//!   connections of earlier processes.
 //! - `holder`: takes an image and gives it back; `record`: what it stores there.
-//! - `takeover`: gets an image from the source of a migration.
-//! - `volume`: serves requests. `blocking_calls`: threads for calls that may hang.
+//! - `takeover`: gets an image from the source of a migration, by `takeover_notes`.
+//! - `blocking_calls`: threads for calls that may hang.
 
 mod blocking_calls;
 mod client_file;

@@ -131,7 +131,7 @@ impl Link {
 
     fn start(&mut self, request: BlockRequest, payload: Bytes, permit: Permit) {
         self.metrics.started(request.op, data_of(&request).into());
-        let work = match self.session.check(&request, self.read_only) {
+        let work = match self.session.ensure_allowed(&request, self.read_only) {
             Ok(()) => Work::Engine(self.session.execute(request, payload)),
             Err(fault) => Work::Refused(fault),
         };

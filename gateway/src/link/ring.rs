@@ -284,7 +284,7 @@ impl RingLink {
 
     fn start(&mut self, request: BlockRequest, data: SharedData, permit: Permit, since: Instant) {
         self.metrics.started(request.op, super::data_of(&request).into());
-        let refused = self.session.check(&request, self.facts.read_only).err();
+        let refused = self.session.ensure_allowed(&request, self.facts.read_only).err();
         let ticket = self.requests.insert(RunningRequest { request, permit, since });
         if let Some(fault) = refused {
             return self.running.push(Box::pin(std::future::ready((ticket, Err(fault.into())))));

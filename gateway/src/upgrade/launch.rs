@@ -55,7 +55,7 @@ fn found(given: &OsStr, search: &OsStr) -> Option<PathBuf> {
 ///
 /// # Errors
 /// What is wrong, in one line.
-pub(crate) fn check(binary: &Path) -> Result<(), String> {
+pub(crate) fn ensure_trusted(binary: &Path) -> Result<(), String> {
     let shown = binary.display();
     if !binary.is_absolute() {
         return Err(format!("path of the new binary is not absolute: binary={shown}"));
@@ -106,18 +106,18 @@ mod tests {
         let binary = root.join("gateway");
         std::fs::write(&binary, "#!/bin/true").expect("writes");
         with_mode(&binary, 0o755);
-        assert_eq!(check(&binary), Ok(()));
+        assert_eq!(ensure_trusted(&binary), Ok(()));
         std::os::unix::fs::symlink(&binary, root.join("link")).expect("links");
-        assert_eq!(check(&root.join("link")), Ok(()), "what it leads to is looked at");
+        assert_eq!(ensure_trusted(&root.join("link")), Ok(()), "what it leads to is looked at");
         for (path, mode) in [(&binary, 0o775), (&binary, 0o644), (&root, 0o777)] {
             let before = path.metadata().expect("is there").mode();
             with_mode(path, mode);
-            let refused = check(&binary).expect_err("refused");
+            let refused = ensure_trusted(&binary).expect_err("refused");
             assert!(refused.contains("binary="), "{refused}");
             with_mode(path, before);
         }
         for path in [Path::new("gateway"), &root.join("none"), &root] {
-            check(path).expect_err("refused");
+            ensure_trusted(path).expect_err("refused");
         }
     }
 

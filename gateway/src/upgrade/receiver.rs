@@ -121,7 +121,7 @@ impl HandoverReceiver {
             Message::Refused { reason } => bail!("the previous process refuses: {reason}"),
             came => bail!(unexpected("offer", &came)),
         };
-        check(&offer, config)?;
+        ensure_offer_fits(&offer, config)?;
         registry.engines().reach().await?;
         info!(version = %offer.product, "takes over from a process of this version");
         self.channel.send(&Message::Proven, &[]).await?;
@@ -359,7 +359,7 @@ fn listener(
 }
 
 /// Checks that this process is the same gateway as the old one, and knows its version.
-fn check(offer: &Offer, config: &Config) -> anyhow::Result<()> {
+fn ensure_offer_fits(offer: &Offer, config: &Config) -> anyhow::Result<()> {
     StateVersion::from_raw(offer.version)?;
     let (id, link_socket) = (config.effective_id(), config.link_socket.display().to_string());
     let same = |key: &str, old: &str, new: &str| {

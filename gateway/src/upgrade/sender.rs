@@ -151,7 +151,7 @@ impl HandoverSender {
             .await
             .map_err(|_| UpgradeError::Reopening)?;
         let Some(binary) = binary else { return Ok(self.launch.binary.clone()) };
-        launch::check(&binary).map_err(UpgradeError::Binary)?;
+        launch::ensure_trusted(&binary).map_err(UpgradeError::Binary)?;
         Ok(binary)
     }
 

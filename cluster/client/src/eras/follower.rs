@@ -53,10 +53,10 @@ impl<N: Network> Followers<N> {
     pub(crate) fn add(self: &Arc<Self>, session: &Arc<Session<N>>) {
         let mut table = self.table();
         if table.sessions.is_empty() {
-            tokio::spawn(self.clone().follow_all())
+            tokio::spawn(self.clone().follow_all());
         } else {
-            tokio::spawn(self.clone().follow_new(session.clone(), table.round))
-        };
+            tokio::spawn(self.clone().follow_new(session.clone(), table.round));
+        }
         table.sessions.push(Arc::downgrade(session));
     }
 

@@ -129,7 +129,7 @@ pub(super) fn inspect(
 ) -> Result<ReadyImage, OpenError> {
     let read_only = purpose == Purpose::Read;
     let failed = |error: RbdError| refused(volume.as_str(), &error);
-    let opened = cluster.clients.open(at, purpose != Purpose::Write).map_err(failed)?;
+    let opened = cluster.connections.open(at, purpose != Purpose::Write).map_err(failed)?;
     let image = &opened.image;
 
     let identity = identity(&opened, at).map_err(failed)?;
