@@ -284,7 +284,10 @@ async fn wind_up(
             let leaving = session.leaving.clone();
             tokio::select! {
                 () = poll_fn(|cx| link.poll_ended(cx)) => {}
-                () = async { leaving.cancelled().await; tokio::time::sleep(drain_limit).await } => return,
+                () = async {
+                    leaving.cancelled().await;
+                    tokio::time::sleep(drain_limit).await
+                } => return,
             }
             if matches!(ending, Ending::Detached) {
                 // If nebd does not read its last answers, it does not need them.

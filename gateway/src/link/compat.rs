@@ -93,7 +93,9 @@ impl Link {
                     // order is dropped.
                     Signal::End(Ending::Frozen(_)) => {}
                     Signal::End(ending) => return ending,
-                    Signal::Resized(size) => self.writer.push(&Header::bare(Message::Resized { size })),
+                    Signal::Resized(size) => {
+                        self.writer.push(&Header::bare(Message::Resized { size }));
+                    }
                 }
             }
         }

@@ -61,7 +61,8 @@ impl LentLink {
             tokio::select! {
                 said = self.next() => match said {
                     Ok(Incoming::Counts(counts)) => {
-                        session.loans.loaded(facts.instance, (counts.inflight, counts.inflight_bytes));
+                        let load = (counts.inflight, counts.inflight_bytes);
+                        session.loans.loaded(facts.instance, load);
                         links.metrics.reported(&session.counts, &counts);
                         if counts.is_damaged {
                             session.engine.mark_sync_failed();

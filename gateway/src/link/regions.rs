@@ -107,7 +107,10 @@ pub(crate) struct SharedData {
 
 /// A piece is outside of shared memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("piece of a request is not in shared memory: region={} offset={} length={}", .0.region, .0.offset, .0.length)]
+#[error(
+    "piece of a request is not in shared memory: region={} offset={} length={}",
+    .0.region, .0.offset, .0.length
+)]
 pub(crate) struct NotShared(pub(crate) Piece);
 
 impl SharedData {

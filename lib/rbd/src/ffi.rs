@@ -55,10 +55,14 @@ macro_rules! functions {
             ///
             /// # Safety
             /// The library is librbd, and stays loaded as long as the functions are used.
-            pub(crate) unsafe fn find(library: &libloading::Library) -> Result<Self, libloading::Error> {
+            pub(crate) unsafe fn find(
+                library: &libloading::Library,
+            ) -> Result<Self, libloading::Error> {
                 // SAFETY: the type is the same under both names.
                 let blocklist = unsafe {
-                    library.get("rados_blocklist_add").or_else(|_| library.get("rados_blacklist_add"))
+                    library
+                        .get("rados_blocklist_add")
+                        .or_else(|_| library.get("rados_blacklist_add"))
                 };
                 Ok(Self {
                     rados_blocklist_add: *blocklist?,
@@ -86,7 +90,9 @@ functions! {
     rados_getxattr: fn(Handle, *const c_char, *const c_char, *mut c_char, size_t) -> c_int;
     rados_setxattr: fn(Handle, *const c_char, *const c_char, *const c_char, size_t) -> c_int;
     rados_rmxattr: fn(Handle, *const c_char, *const c_char) -> c_int;
-    rados_notify2: fn(Handle, *const c_char, *const c_char, c_int, u64, *mut *mut c_char, *mut size_t) -> c_int;
+    rados_notify2: fn(
+        Handle, *const c_char, *const c_char, c_int, u64, *mut *mut c_char, *mut size_t
+    ) -> c_int;
     rbd_open: fn(Handle, *const c_char, *mut Handle, *const c_char) -> c_int;
     rbd_open_read_only: fn(Handle, *const c_char, *mut Handle, *const c_char) -> c_int;
     rbd_close: fn(Handle) -> c_int;

@@ -102,7 +102,9 @@ impl TransferWindow {
         let mut outage = self.outage.subscribe();
         let mut room = tokio::select! {
             biased;
-            _ = outage.changed() => return Err(outage.borrow().clone().expect("only errors are sent")),
+            _ = outage.changed() => {
+                return Err(outage.borrow().clone().expect("only errors are sent"));
+            }
             room = self.enter(bytes) => room,
         };
 

@@ -62,9 +62,8 @@ async fn the_mark_is_written_as_soon_as_it_fits_and_a_pin_holds() {
     world.state().pinned.insert("clone".into(), first.id());
     fill(&world, 1);
 
-    assert!(
-        matches!(store.delete(&first.backup()).await, Err(Error::Full(text)) if text.contains("clone"))
-    );
+    let result = store.delete(&first.backup()).await;
+    assert!(matches!(result, Err(Error::Full(text)) if text.contains("clone")));
     store.delete(&second.backup()).await.unwrap();
     assert_eq!(world.keys("x/"), [format!("{FOLDER}x/{}", second.id())]);
 }
@@ -117,9 +116,8 @@ async fn a_backup_keeps_its_manifest_while_its_space_could_not_be_freed() {
     world.state().classes.insert(list, "GLACIER");
     world.state().quota = Some(0);
 
-    assert!(
-        matches!(store.delete(&second.backup()).await, Err(Error::Full(text)) if text.contains("archived"))
-    );
+    let result = store.delete(&second.backup()).await;
+    assert!(matches!(result, Err(Error::Full(text)) if text.contains("archived")));
     assert_eq!(world.keys("b/").len(), 3);
     store.delete(&third.backup()).await.unwrap();
     store.delete(&second.backup()).await.unwrap();

@@ -92,8 +92,7 @@ async fn a_store_whose_listings_lag_fails_the_test() {
     let world = World::default();
     world.store().probe().await.unwrap();
     world.state().is_lagging = true;
-    assert!(
-        matches!(world.store().probe().await, Err(Error::Refused(text)) if text.contains("does not list"))
-    );
+    let result = world.store().probe().await;
+    assert!(matches!(result, Err(Error::Refused(text)) if text.contains("does not list")));
     assert!(world.state().objects.is_empty());
 }

@@ -25,8 +25,12 @@ proptest! {
     /// Attempts never carry a floor above their own seq, floors never fall, and an attempt that is
     /// waited for is never below a floor that was handed out.
     #[test]
-    fn floors_only_rise_and_spare_the_living(steps in prop::collection::vec((any::<bool>(), any::<prop::sample::Index>()), 1..200)) {
-        let (mut seq_table, mut live, mut highest) = (SeqTable::default(), BTreeSet::new(), Seq::new(0));
+    fn floors_only_rise_and_spare_the_living(
+        steps in prop::collection::vec((any::<bool>(), any::<prop::sample::Index>()), 1..200)
+    ) {
+        let mut seq_table = SeqTable::default();
+        let mut live = BTreeSet::new();
+        let mut highest = Seq::new(0);
         for (begin, which) in steps {
             if begin || live.is_empty() {
                 let (seq, floor) = seq_table.begin(A);

@@ -418,7 +418,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
     #[test]
     fn a_file_behaves_like_memory(steps in prop::collection::vec(step(), 1..40)) {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
         runtime.block_on(async {
             let dir = tempfile::tempdir().expect("temporary directory");
             for (way, _, engine) in engines(dir.path()) {
@@ -437,7 +438,8 @@ proptest! {
                         _ => {
                             model[range].fill(0);
                             let op = BlockOp::WriteZeroes { no_hole: op == 2, fast: false };
-                            let done = engine.execute(request(op, offset as u64, length as u64), Bytes::new()).await;
+                            let zeroes = request(op, offset as u64, length as u64);
+                            let done = engine.execute(zeroes, Bytes::new()).await;
                             assert_eq!(done, Ok(EngineAnswer::Done));
                         }
                     }

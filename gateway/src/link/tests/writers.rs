@@ -148,7 +148,10 @@ async fn who_had_the_volume_comes_first_however_long_it_can_not_be_had() {
     bench.engine.away.store(false, Ordering::Release);
     let early = join(1, None).await.err();
     assert!(
-        matches!(&early, Some(OpenError::Unavailable(why)) if why.contains("is waiting to reopen it")),
+        matches!(
+            &early,
+            Some(OpenError::Unavailable(why)) if why.contains("is waiting to reopen it")
+        ),
         "{early:?}"
     );
 

@@ -78,7 +78,10 @@ fn golden() -> Vec<(Message, &'static [u8])> {
             b"\x10\0\x01\0\x31\0\0\0\x01\0\0\0\x02\0\0\0\x04\0\x01\0\0\0\x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x08\0\0\0\0\0\0\0\x01\0\x09",
         ),
         (
-            Message::Regions { link: 2, regions: vec![RegionState { number: 3, offset: 4, length: 5 }] },
+            Message::Regions {
+                link: 2,
+                regions: vec![RegionState { number: 3, offset: 4, length: 5 }],
+            },
             b"\x11\0\x01\0\x1c\0\0\0\x02\0\0\0\x01\0\0\0\x03\0\0\0\x04\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0",
         ),
         (

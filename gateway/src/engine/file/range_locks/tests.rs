@@ -48,7 +48,9 @@ proptest! {
         let range_locks = RangeLocks::default();
         let mut waiting: Vec<_> = claims
             .iter()
-            .map(|(page, pages, alone)| range_locks.hold(range(page * 4096, pages * 4096), *alone).boxed())
+            .map(|(page, pages, alone)| {
+                range_locks.hold(range(page * 4096, pages * 4096), *alone).boxed()
+            })
             .collect();
 
         let mut held = Vec::new();
