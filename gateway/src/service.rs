@@ -245,7 +245,8 @@ impl GatewayService for Service {
             ));
         };
 
-        let (by, binary) = (Who::of(&request), request.into_inner().binary);
+        let by = Who::of(&request);
+        let binary = request.into_inner().binary;
         // The upgrade logs its outcome itself.
         info!(%by, binary, "asked to upgrade");
         let binary = (!binary.is_empty()).then(|| PathBuf::from(binary));

@@ -148,11 +148,15 @@ impl Session {
         loans: Arc<Loans>,
         leaving: CancellationToken,
     ) -> Self {
-        let (since, paused, members) = (SystemTime::now(), Mutex::default(), Mutex::default());
-        let (is_handed_over, in_doubt) = (AtomicBool::new(false), AtomicBool::new(false));
+        let since = SystemTime::now();
+        let paused = Mutex::default();
+        let members = Mutex::default();
+        let is_handed_over = AtomicBool::new(false);
+        let in_doubt = AtomicBool::new(false);
 
         counts.follow(engine.limits());
-        let (admitted, lent) = (admission.probe(), Arc::downgrade(&loans));
+        let admitted = admission.probe();
+        let lent = Arc::downgrade(&loans);
         counts.follow_inflight(Box::new(move || {
             Some(admitted()? + u64::from(lent.upgrade()?.load().1))
         }));
@@ -208,7 +212,8 @@ impl Session {
         members.now.insert(id, member);
         self.links.send_replace(members.now.len());
 
-        let (session, status) = (Arc::clone(self), self.engine.status());
+        let session = Arc::clone(self);
+        let status = self.engine.status();
         Membership {
             session,
             id,

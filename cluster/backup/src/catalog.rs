@@ -109,8 +109,8 @@ impl Store {
                 Err(Error::Archived(_)) => (None, 0, true),
                 Err(error) => return Err(error),
             };
-            let (deleted, pins) =
-                (family_index.deleted.contains(&id), family_index.users(id).cloned().collect());
+            let deleted = family_index.deleted.contains(&id);
+            let pins = family_index.users(id).cloned().collect();
             Ok(Listed {
                 backup: BackupRef { family: family.clone(), id },
                 info,

@@ -23,7 +23,8 @@ impl Store {
     /// [`Error::Full`] on such a store if the backup is pinned, or if it is not finished and
     /// removing its parts has not made room.
     pub async fn delete(&self, backup: &BackupRef) -> Result<Deleted> {
-        let (folder, id) = (FamilyFolder::new(self, &backup.family)?, backup.id);
+        let folder = FamilyFolder::new(self, &backup.family)?;
+        let id = backup.id;
         match self.mark(&folder.path(Key::Deleted(id))).await {
             Ok(was_full) => Ok(Deleted { was_full }),
             Err(Error::Full(_)) => {

@@ -175,7 +175,9 @@ impl FamilyFolder {
         key: Object,
         decode: impl Fn(&[u8]) -> Result<T, Unreadable> + Copy + Send + 'static,
     ) -> Result<T> {
-        let (store, key, mut state) = (&self.store.name, self.path(key), "missing");
+        let store = &self.store.name;
+        let key = self.path(key);
+        let mut state = "missing";
         for _ in 0..READS_MAX {
             if let Some(bytes) = self.store.get(&key).await? {
                 match compute(bytes, decode).await? {

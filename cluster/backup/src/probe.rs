@@ -41,7 +41,8 @@ impl Store {
             ..Probed::default()
         };
 
-        let (folder, mut names) = (test_folder(), Vec::new());
+        let folder = test_folder();
+        let mut names = Vec::new();
         let written = self.write_test_objects(&folder, &mut names).await;
         for name in &names {
             self.remove(&format!("{folder}{name}")).await?;

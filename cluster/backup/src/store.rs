@@ -175,8 +175,12 @@ impl Store {
         op: &'static str,
         request: impl Fn() -> F,
     ) -> Result<T> {
-        let (mut pause, mut first_failure, mut tries, mut silences) = (PAUSES.0, None, 0, 0);
-        let (watched, limit) = (self.watchdog.begin(), self.backend.silence_limit());
+        let mut pause = PAUSES.0;
+        let mut first_failure = None;
+        let mut tries = 0;
+        let mut silences = 0;
+        let watched = self.watchdog.begin();
+        let limit = self.backend.silence_limit();
         loop {
             tries += 1;
             let result = watched.run(limit, request()).await.unwrap_or_else(|| {

@@ -85,7 +85,8 @@ impl Store {
         source: &impl Source,
         progress: &Progress,
     ) -> Result<Outcome> {
-        let (folder, id) = (FamilyFolder::new(self, &job.backup.family)?, job.backup.id);
+        let folder = FamilyFolder::new(self, &job.backup.family)?;
+        let id = job.backup.id;
         let (read_before, sent_before) = (progress.read_bytes(), progress.sent_bytes());
 
         let medium = folder.medium().await?;
@@ -175,7 +176,8 @@ impl<S: Source> Upload<'_, S> {
     /// Writes data and lists. Returns the manifest, the pinned base, and whether that failed the
     /// comparison.
     async fn make(&mut self) -> Result<(Manifest, Option<BackupId>, bool)> {
-        let (job, geometry) = (self.job, self.source.geometry());
+        let job = self.job;
+        let geometry = self.source.geometry();
         if self.family_index.counted().len() >= VOLUME_BACKUPS_MAX {
             return Err(Error::Refused(format!(
                 "the volume has too many backups, delete some with `spline backup rm`: volume={} \
@@ -307,8 +309,8 @@ impl<S: Source> Upload<'_, S> {
         .await?;
         let differs = hash != list.get(&eighth).map(|entry| entry.hash);
         if differs {
-            let (volume, offset) =
-                (&self.job.volume_name, self.range_of(step.index, eighth).offset());
+            let volume = &self.job.volume_name;
+            let offset = self.range_of(step.index, eighth).offset();
             tracing::error!(
                 volume,
                 offset,

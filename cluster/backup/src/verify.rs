@@ -79,7 +79,8 @@ impl Store {
             progress.add_done(length);
             Ok((key, length, read))
         });
-        let (mut bad, mut archived) = (inventory.unreadable.clone(), inventory.archived.clone());
+        let mut bad = inventory.unreadable.clone();
+        let mut archived = inventory.archived.clone();
         let mut verified =
             Verified { backups: inventory.manifests.len() as u64, ..Verified::default() };
         for (key, length, read) in reads.await? {

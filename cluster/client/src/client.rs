@@ -91,8 +91,8 @@ impl ClusterClient {
         let metrics = Arc::new(Metrics::register(metrics));
         let network = Arc::new(Transport::new(&config, metrics.clone()));
         let routes = Arc::new(Routes::default());
-        let (unfinished, fencing_permits) =
-            (UnfinishedFencing::default(), FencingPermits::default());
+        let unfinished = UnfinishedFencing::default();
+        let fencing_permits = FencingPermits::default();
         Self {
             shared: Arc::new(Shared {
                 followers: Followers::new(network.clone()),

@@ -124,7 +124,8 @@ impl Eras {
         if !self.may_hold.load(Ordering::SeqCst) {
             return None;
         }
-        let (mut cuts, since) = (self.cut.subscribe(), Instant::now());
+        let mut cuts = self.cut.subscribe();
+        let since = Instant::now();
         let held = Some(*cuts.borrow()).filter(|cut| cut.hold_at(since) == Hold::Holding)?;
         // Boxed, because every request has this future. It ends the same way with or without a
         // release.

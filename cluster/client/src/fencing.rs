@@ -185,7 +185,8 @@ impl VolumeClient {
         let (volume, epoch) = (self.volume, self.epoch);
         let unfinished = self.cluster.unfinished();
 
-        let (begun, targets) = (Instant::now(), self.targets.known(usize::MAX));
+        let begun = Instant::now();
+        let targets = self.targets.known(usize::MAX);
         let told = unfinished.take(volume, epoch);
         let mut waiting: VecDeque<FenceTarget> =
             targets.iter().copied().filter(|(copyset, _)| !told.contains(copyset)).collect();
@@ -218,7 +219,9 @@ impl VolumeClient {
     /// As [`VolumeClient::fence_off_older`], but in the background while the session is served.
     /// Takes as long as there are copysets without a majority, and ends with the session.
     pub async fn fence_off_older_meanwhile(&self) {
-        let (volume, epoch, begun) = (self.volume, self.epoch, Instant::now());
+        let volume = self.volume;
+        let epoch = self.epoch;
+        let begun = Instant::now();
         let targets = self.targets.known(usize::MAX);
         let copysets = targets.len();
         let _counted = self.session.metrics.fencing();
@@ -277,7 +280,9 @@ impl<N: Network> Session<N> {
         parallel: usize,
         until: Instant,
     ) -> Result<Option<Fault>, Fault> {
-        let (mut asked, mut refusing, mut last) = (FuturesUnordered::new(), Vec::new(), None);
+        let mut asked = FuturesUnordered::new();
+        let mut refusing = Vec::new();
+        let mut last = None;
         loop {
             while asked.len() < parallel
                 && Instant::now() < until
@@ -311,7 +316,8 @@ impl<N: Network> Session<N> {
         targets: Vec<FenceTarget>,
         fencing_permits: &FencingPermits,
     ) -> Result<(), Fault> {
-        let (mut waiting, mut said) = (VecDeque::from(targets), false);
+        let mut waiting = VecDeque::from(targets);
+        let mut said = false;
         loop {
             let before = waiting.len();
             let fault = {

@@ -287,8 +287,8 @@ impl<N: Network> Session<N> {
             let answer = match plain {
                 Some(body) => answer_of(&span, body)?,
                 None => {
-                    let (look, aim) =
-                        (LayerRead { range: span.range, ..look }, ChunkView::snapshot(era, true));
+                    let look = LayerRead { range: span.range, ..look };
+                    let aim = ChunkView::snapshot(era, true);
                     self.complete(self.own(span, aim, true, look).await?, below, look).await?
                 }
             };
@@ -304,7 +304,8 @@ impl<N: Network> Session<N> {
         by_cache: bool,
         look: LayerRead,
     ) -> Result<Option<Box<OwnData>>, Fault> {
-        let (known, now) = (self.bitmaps.of(span.chunk), Instant::now());
+        let known = self.bitmaps.of(span.chunk);
+        let now = Instant::now();
         let is_live = aim == ChunkView::CLONE;
 
         if by_cache

@@ -179,7 +179,8 @@ impl Routes {
                 return;
             }
         }
-        let (routes, network) = (self.clone(), network.clone());
+        let routes = self.clone();
+        let network = network.clone();
         tokio::spawn(async move {
             while let Some(wanted) = routes.take_wanted() {
                 let asked_at = Instant::now();

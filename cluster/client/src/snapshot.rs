@@ -75,7 +75,8 @@ impl ClusterClient {
     }
 
     async fn reader(&self, which: WhichSnapshot<'_>) -> Result<SnapshotReader, MetaError> {
-        let (network, reader) = (self.network().clone(), rand::random());
+        let network = self.network().clone();
+        let reader = rand::random();
         let opened = network.mds.open_snapshot(which, reader).await?;
         let lease = Lease { network, snapshot: opened.snapshot, reader };
         let session = Arc::new(self.data_path(opened.on_unavailable, opened.layers));
@@ -159,7 +160,8 @@ impl SnapshotReader {
     }
 
     async fn look(&self, op: ChunkOp, range: ByteRange) -> Result<Vec<SpanAnswer>, Fault> {
-        let (session, give_up_at) = (&self.session, self.session.give_up_at(Instant::now()));
+        let session = &self.session;
+        let give_up_at = self.session.give_up_at(Instant::now());
         let look = |(chunk, range)| {
             session.look_through(&session.layers, Look { chunk, op, range, give_up_at })
         };
@@ -216,7 +218,8 @@ impl<N: Network> Session<N> {
     /// Deeper ones are not asked: after a restore of the metadata, a flattened snapshot may name a
     /// layer that is long gone.
     async fn changes_by_layer(&self, since: Option<Era>) -> Result<Vec<Vec<ChunkChanges>>, Fault> {
-        let (mut lists, mut listed) = (Vec::new(), BTreeSet::new());
+        let mut lists = Vec::new();
+        let mut listed = BTreeSet::new();
         for (depth, layer) in self.layers.iter().enumerate() {
             let is_inside =
                 |index| self.layers[..depth].iter().all(|above| above.locate(index).is_some());

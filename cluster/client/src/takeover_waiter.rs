@@ -45,7 +45,8 @@ impl ClusterClient {
         gateway: &str,
         options: OpenOptions,
     ) -> Result<Waiter, MetaError> {
-        let (number, begun) = (rand::random(), Instant::now());
+        let number = rand::random();
+        let begun = Instant::now();
         let known = self.network().mds.wait(name, gateway, options, number, None).await?;
         self.learn_routes(all_copysets(&known)).await;
         // Restored metadata may name an older epoch than the caller has seen.
@@ -114,7 +115,8 @@ impl Waiter {
     }
 
     async fn ask(&self) -> Result<(), MetaError> {
-        let (cluster, count) = (&self.client.cluster, self.known().segments.len() as u32);
+        let cluster = &self.client.cluster;
+        let count = self.known().segments.len() as u32;
         let asked = cluster
             .network()
             .mds

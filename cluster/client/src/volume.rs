@@ -121,8 +121,9 @@ impl VolumeClient {
             opened.epoch,
             opened.era,
         );
-        let (volume, epoch, targets) =
-            (opened.volume, opened.epoch, Arc::new(FenceTargets::new(opened)));
+        let volume = opened.volume;
+        let epoch = opened.epoch;
+        let targets = Arc::new(FenceTargets::new(opened));
         Self {
             recovery_report: cluster.recovery_reports().add(opened, session.eras.clone()),
             cluster,
@@ -183,11 +184,13 @@ impl VolumeClient {
     where
         A: Future<Output = Result<T, MetaError>>,
     {
-        let (session, volume) = (&self.session, self.volume);
+        let session = &self.session;
+        let volume = self.volume;
         let started = Instant::now();
         let give_up_at = session.give_up_at(started);
         let mut backoff = Backoff::new(&session.config);
-        let (mut told, _wait) = (false, session.waits.begin(volume, None, started));
+        let mut told = false;
+        let _wait = session.waits.begin(volume, None, started);
 
         loop {
             let error = match session.fence.or_fenced(ask()).await? {
@@ -279,8 +282,8 @@ impl<N: Network> Session<N> {
         policy: OnUnavailable,
         layers: Arc<[Layer]>,
     ) -> Self {
-        let (attempts, eras) =
-            (Attempts::new(NO_SESSION.epoch), Arc::new(Eras::new(Default::default(), Era::FIRST)));
+        let attempts = Attempts::new(NO_SESSION.epoch);
+        let eras = Arc::new(Eras::new(Default::default(), Era::FIRST));
         let (fence, bitmaps, waits, volume) = Default::default();
         Self {
             config,
@@ -502,8 +505,9 @@ impl<N: Network> Session<N> {
         let waited = progress.started.elapsed();
 
         if waited > SLOW && !std::mem::replace(&mut progress.told, true) {
-            let (chunk, op, addresses) =
-                (span.chunk, span.op.name(), self.routes.addresses(span.copyset));
+            let chunk = span.chunk;
+            let op = span.op.name();
+            let addresses = self.routes.addresses(span.copyset);
             match span.copyset {
                 CopysetId::WORKERS => tracing::warn!(
                     %chunk,

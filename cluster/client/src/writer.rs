@@ -70,8 +70,8 @@ impl ClusterClient {
                      spline cluster status --copysets",
                 ),
             };
-            let (address, message) =
-                (self.config().mds.join(","), format!("{what}: volume={name}"));
+            let address = self.config().mds.join(",");
+            let message = format!("{what}: volume={name}");
             return Err(MetaError::Refused { address, fault, message });
         }
 

@@ -106,7 +106,8 @@ impl Layers {
         };
         let bytes = if command.op == ChunkOp::Read { command.range.length() } else { 0 };
         let _room = layer.room.try_acquire_many(bytes.max(REQUEST_BYTES_MIN)).map_err(|_| AWAY)?;
-        let (store, backup) = (&layer.source.store.name, layer.source.backup.id);
+        let store = &layer.source.store.name;
+        let backup = layer.source.backup.id;
         layer.unanswered.asked(Instant::now());
         let read = tokio::time::timeout(REQUEST_LIMIT, self.read(shared, &layer, command))
             .await

@@ -120,7 +120,8 @@ impl Work {
         }
         for order in reply.orders {
             if !self.runs(order.task, order.attempt) {
-                let (task, attempt) = (order.task, Arc::new(Attempt::of(&order)));
+                let task = order.task;
+                let attempt = Arc::new(Attempt::of(&order));
                 let handle = tokio::spawn(Arc::clone(&attempt).run(Arc::clone(shared), order));
                 self.attempts.insert(task, (attempt, AbortOnDropHandle::new(handle)));
             }

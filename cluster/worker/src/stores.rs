@@ -50,7 +50,8 @@ impl Stores {
         }
         let location =
             Location::parse(&spec.url, spec.endpoint.as_deref(), spec.region.as_deref())?;
-        let (table, name) = (self.keys.clone(), spec.name.clone());
+        let table = self.keys.clone();
+        let name = spec.name.clone();
         let keys = match location.needs_keys() {
             // A slip in the file must not stop a store that was set up before.
             true => present_keys(&table, &name)

@@ -126,7 +126,8 @@ impl Engine for FileEngine {
         request: BlockRequest,
         payload: Bytes,
     ) -> BoxFuture<'static, Result<EngineAnswer, Fault>> {
-        let (file, waits) = (Arc::clone(&self.file), self.waits());
+        let file = Arc::clone(&self.file);
+        let waits = self.waits();
         Box::pin(async move {
             let hold = file.range_locks.hold(request.range, request.op.modifies()).await;
             // Counted before the check, so that either `close` waits for this request, or the
@@ -154,7 +155,8 @@ impl Engine for FileEngine {
     }
 
     fn lend(&self, writes: bool) -> BoxFuture<'_, Result<Loan, OpenError>> {
-        let (file, writes) = (Arc::clone(&self.file), writes && !self.traits.read_only);
+        let file = Arc::clone(&self.file);
+        let writes = writes && !self.traits.read_only;
         Box::pin(async move {
             let lent = tokio::task::spawn_blocking(move || file.lend(writes)).await;
             lent.map_err(|error| {
@@ -193,7 +195,8 @@ impl Engine for FileEngine {
                 Role::Holds(holding) => return holding.close(lost).await,
                 Role::Waits(_) => return,
             }
-            let (file, path) = (&self.file.disk.buffered, self.file.path.display());
+            let file = &self.file.disk.buffered;
+            let path = self.file.path.display();
             // Other holders of the descriptors no longer use them, so the next user may have the
             // file at once.
             image_lock::give_back(file.as_fd());

@@ -177,8 +177,9 @@ impl Rbd {
             (Arc::clone(&self.holder), Arc::clone(&self.images), name.clone());
         let connections = Arc::clone(&cluster.connections);
         let work = {
-            let (cluster, at, opening) =
-                (Arc::clone(&cluster), at.clone(), self.images.begin(name)?);
+            let cluster = Arc::clone(&cluster);
+            let at = at.clone();
+            let opening = self.images.begin(name)?;
             move || {
                 let _opening = opening;
                 open(&cluster, &at, &volume, &holder, &images, &options)
@@ -208,8 +209,9 @@ impl Rbd {
         let (identity, epoch) = (inherited.identity, inherited.epoch);
 
         let work = {
-            let (cluster, at, opening) =
-                (Arc::clone(&cluster), at.clone(), self.images.begin(name)?);
+            let cluster = Arc::clone(&cluster);
+            let at = at.clone();
+            let opening = self.images.begin(name)?;
             move || {
                 let _opening = opening;
                 let purpose = if epoch.get() == 0 { Purpose::Read } else { Purpose::Write };

@@ -155,7 +155,8 @@ impl Link {
             // Fenced by the process that this one hands over to: the request is withdrawn, and
             // nebd sends it again.
             let withdrawn = ended.answer == Err(Fault::Fenced) && self.session.withdraws();
-            let (op, bytes) = (ended.request.op, data_of(&ended.request).into());
+            let op = ended.request.op;
+            let bytes = data_of(&ended.request).into();
             if withdrawn {
                 self.metrics.dropped(op, bytes);
                 continue;

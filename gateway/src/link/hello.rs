@@ -282,7 +282,9 @@ async fn join(
         Mode::Resume { epoch } => Some(epoch),
     };
     let kept = shown.and_then(|shown| shown.buffered.as_ref()?.try_clone().ok()).map(Arc::new);
-    let (read_only, force, known) = (hello.read_only, hello.force, hello.identity);
+    let read_only = hello.read_only;
+    let force = hello.force;
+    let known = hello.identity;
     let waits = hello.features & FEATURE_WAITS != 0 && !read_only && shown.is_none();
     let mode = match waits {
         true if hello.features & FEATURE_CHANGES != 0 => OpenMode::Take,

@@ -52,7 +52,8 @@ impl Listener {
     /// Returns what another process needs to listen on the same socket. This one keeps listening
     /// too.
     pub(crate) fn pass(&self) -> io::Result<InheritedListener> {
-        let (socket, lock) = (self.listener.as_fd().try_clone_to_owned()?, self.lock.try_clone()?);
+        let socket = self.listener.as_fd().try_clone_to_owned()?;
+        let lock = self.lock.try_clone()?;
         Ok(InheritedListener { socket, lock, is_systemds: self.is_systemds })
     }
 
@@ -114,7 +115,8 @@ impl Listener {
                     warn!(limit = LINKS_MAX, "too many links, a new one is closed");
                 }
                 Ok((stream, _)) => {
-                    let (stream, shared) = (stream.into_std(), Arc::clone(&links));
+                    let stream = stream.into_std();
+                    let shared = Arc::clone(&links);
                     links.loops.spawn(&tasks, async {
                         match stream.and_then(tokio::net::UnixStream::from_std) {
                             Ok(stream) => link::serve(stream, shared).await,

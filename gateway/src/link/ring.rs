@@ -329,8 +329,8 @@ impl RingLink {
         };
 
         let request = ongoing.request;
-        let (bytes, took) =
-            (super::data_of(&request).into(), now.saturating_duration_since(ongoing.since));
+        let bytes = super::data_of(&request).into();
+        let took = now.saturating_duration_since(ongoing.since);
         match result {
             None => self.metrics.dropped(request.op, bytes),
             // nebd has disconnected and its memory is gone, so no guest sees this error.

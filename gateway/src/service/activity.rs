@@ -21,11 +21,13 @@ pub(crate) async fn report(
     registry: Arc<Registry>,
     metrics: Arc<Metrics>,
 ) {
-    let (mut meter, mut since, mut pause) = (Meter::default(), Instant::now(), OFTEN);
+    let mut meter = Meter::default();
+    let mut since = Instant::now();
+    let mut pause = OFTEN;
     loop {
         tokio::time::sleep(pause).await;
-        let (samples, now) =
-            (metrics.samples(|name| registry.engines().is_of_cluster(name)), Instant::now());
+        let samples = metrics.samples(|name| registry.engines().is_of_cluster(name));
+        let now = Instant::now();
         let volumes = meter.measure(samples, now - since);
         since = now;
         pause = match registry.engines().cluster_id().and_then(|id| id.parse().ok()) {
@@ -54,7 +56,8 @@ impl Meter {
         samples: Vec<(String, Sample)>,
         period: Duration,
     ) -> Vec<pb::VolumeActivity> {
-        let (mut previous, mut open) = (std::mem::take(&mut self.0), Vec::new());
+        let mut previous = std::mem::take(&mut self.0);
+        let mut open = Vec::new();
         for (name, now) in samples {
             let (before, waited) = previous.remove(&name).unwrap_or_default();
             let waits = before.inflight > Some(0)
@@ -62,7 +65,8 @@ impl Meter {
                 && before.latencies == now.latencies;
             let waited = if waits { waited + period } else { Duration::ZERO };
             if let Some(inflight) = now.inflight {
-                let (name, waiting_ms) = (name.clone(), waited.as_millis() as u64);
+                let name = name.clone();
+                let waiting_ms = waited.as_millis() as u64;
                 open.push(pb::VolumeActivity {
                     name,
                     inflight,
@@ -97,7 +101,8 @@ fn between(before: &Sample, now: &Sample, period: Duration) -> pb::VolumeActivit
 
 /// The 99th percentile in nanoseconds, interpolated within its class as Prometheus does.
 fn p99(latencies: &[u64; LATENCIES]) -> Option<u64> {
-    let (mut rank, mut lower) = (latencies.iter().sum::<u64>() as f64 * 0.99, 0);
+    let mut rank = latencies.iter().sum::<u64>() as f64 * 0.99;
+    let mut lower = 0;
     for (class, count) in latencies.iter().map(|count| *count as f64).enumerate() {
         let upper = LATENCY_BOUNDS.get(class).copied().unwrap_or(lower);
         if count > 0.0 && rank <= count {

@@ -127,7 +127,9 @@ impl Registry {
         metrics: Arc<Metrics>,
         leaving: CancellationToken,
     ) -> Self {
-        let (table, released, graces) = (Mutex::default(), Notify::new(), TaskTracker::new());
+        let table = Mutex::default();
+        let released = Notify::new();
+        let graces = TaskTracker::new();
         let newcomers_from = OnceLock::new();
         Self { engines, limits, metrics, leaving, table, released, newcomers_from, graces }
     }

@@ -138,7 +138,8 @@ impl<T> Held<T> {
         let mut limits = throttle.limits.clone();
         let is_limited = limits.borrow_and_update().is_limited();
         let (turn, turns) = mpsc::unbounded_channel();
-        let (throttle, waiting) = (Arc::clone(throttle), HashMap::new());
+        let throttle = Arc::clone(throttle);
+        let waiting = HashMap::new();
         Self { throttle, link, limits, is_limited, waiting, count: 0, turn, turns }
     }
 

@@ -130,7 +130,8 @@ impl HandoverReceiver {
         let Message::Sockets(told) = message else { bail!(unexpected("sockets", &message)) };
         let sockets = Sockets::new(told, fds, &offer, config)?;
         let states = self.sessions(registry).await?;
-        let (reserved, arriving) = (open(registry, states).await?, PendingLinks::default());
+        let reserved = open(registry, states).await?;
+        let arriving = PendingLinks::default();
         let pending = PendingSessions {
             reserved,
             arriving,
@@ -361,7 +362,8 @@ fn listener(
 /// Checks that this process is the same gateway as the old one, and knows its version.
 fn ensure_offer_fits(offer: &Offer, config: &Config) -> anyhow::Result<()> {
     StateVersion::from_raw(offer.version)?;
-    let (id, link_socket) = (config.effective_id(), config.link_socket.display().to_string());
+    let id = config.effective_id();
+    let link_socket = config.link_socket.display().to_string();
     let same = |key: &str, old: &str, new: &str| {
         ensure!(
             old == new,

@@ -176,7 +176,8 @@ impl HandoverSender {
 
         if let Err(why) = self.decide(&channel) {
             self.abort(given.0, given.1, true);
-            let (phase, said) = (Phase::Preparation, child.end().await);
+            let phase = Phase::Preparation;
+            let said = child.end().await;
             return Err(UpgradeError::Failed { phase, why, binary: binary.to_owned(), said });
         }
 

@@ -65,7 +65,8 @@ impl Directory {
         key: &str,
         work: impl FnOnce(&Path, &Path, &Activity) -> io::Result<T> + Send + 'static,
     ) -> Answer<'_, T> {
-        let (top, path) = (self.0.join(ROOT), self.0.join(key));
+        let top = self.0.join(ROOT);
+        let path = self.0.join(key);
         let checked = move |activity: Activity| {
             let is_mounted = || {
                 fs::metadata(&top).map_err(|error| match error.kind() {
@@ -259,7 +260,8 @@ impl Backend for Directory {
 
     fn items<'a>(&'a self, folder: &'a str) -> Answer<'a, Vec<Item>> {
         self.run(Access::Read, folder, |_, path, activity| {
-            let (mut items, mut folders) = (Vec::new(), vec![String::new()]);
+            let mut items = Vec::new();
+            let mut folders = vec![String::new()];
             while let Some(folder) = folders.pop() {
                 for (name, entry) in entries(&path.join(&folder), activity)? {
                     if !entry.is_dir() {

@@ -138,7 +138,8 @@ impl S3 {
     /// Hands each page of a listing to `take`.
     async fn list(&self, folder: &str, is_shallow: bool, mut take: impl FnMut(Page)) -> Result<()> {
         let prefix = format!("{}{folder}", self.bucket.prefix);
-        let (mut token, mut seen) = (None, HashSet::new());
+        let mut token = None;
+        let mut seen = HashSet::new();
         loop {
             let mut page = self.page(&prefix, is_shallow, token.as_deref()).await?;
             token = page.next.take();

@@ -86,7 +86,8 @@ impl<N: Network> Followers<N> {
     async fn call(&self, sessions: &[Arc<Session<N>>]) {
         let reports =
             || sessions.iter().map(|session| session.eras.report()).collect::<Vec<SessionEra>>();
-        let (begun, told) = (Instant::now(), reports());
+        let begun = Instant::now();
+        let told = reports();
 
         let pause = match self.network.follow(&told).await {
             Ok(orders) => {

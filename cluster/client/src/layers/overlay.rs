@@ -37,7 +37,8 @@ impl OwnData {
             (SpanAnswer::Extents(own), SpanAnswer::Extents(below)) => {
                 let mut own = Extents { rest: &own, at: range.offset().into() };
                 let mut below = Extents { rest: below, at: missing.offset().into() };
-                let (mut all, mut at) = (Vec::new(), range.offset());
+                let mut all = Vec::new();
+                let mut at = range.offset();
                 for gap in bitmap.gaps(range) {
                     own.copy(at, gap.offset(), &mut all);
                     below.copy(gap.offset(), gap.end(), &mut all);

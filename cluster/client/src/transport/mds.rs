@@ -159,7 +159,8 @@ impl Mds {
     ) -> Result<(Renewal, u64), MetaError> {
         let refs = asked.iter().map(|&(volume, epoch)| session_ref(volume, epoch)).collect();
         let (history, revision) = self.newest_revision.newest(self.pin.id().as_ref());
-        let (gateway, place) = (gateway.into(), self.nonce.text());
+        let gateway = gateway.into();
+        let place = self.nonce.text();
         let request =
             pb::RenewSessionsRequest { gateway, sessions: refs, place, history, revision };
 
@@ -388,7 +389,8 @@ const fn session_ref(volume: VolumeId, epoch: Epoch) -> pb::SessionRef {
 }
 
 fn refused(address: &str, status: &Status) -> MetaError {
-    let (address, message) = (address.to_owned(), cause_of(status));
+    let address = address.to_owned();
+    let message = cause_of(status);
     match status.code() {
         Code::NotFound => MetaError::NotFound { address, message },
         Code::AlreadyExists => MetaError::Replaced { address, message },

@@ -101,7 +101,8 @@ impl Attempt {
         let spec = conversions::store_spec(order.store);
         // A flatten may have none, and needs no keys for one.
         let store = shared.stores.open(&spec);
-        let (waits, is_indirect) = (Waits::default(), matches!(work, Work::Flatten(_)));
+        let waits = Waits::default();
+        let is_indirect = matches!(work, Work::Flatten(_));
         let look = || WaitReason {
             copysets: waits.all(),
             store: &spec.name,
@@ -170,7 +171,8 @@ impl Attempt {
 
     async fn sweep(&self, store: &Store, work: pb::SweepWork) -> Result<pb::TaskOutcome, Error> {
         let running = work.running.iter().map(|id| id.parse()).collect::<Result<Vec<_>, _>>()?;
-        let (mut sum, mut errors) = (pb::TaskOutcome::default(), Errors::default());
+        let mut sum = pb::TaskOutcome::default();
+        let mut errors = Errors::default();
         for family in conversions::matches(store, work.filter).await?.0 {
             if let Some(swept) =
                 errors.put_off(store.sweep(&family, &running, &self.progress).await)?
@@ -191,7 +193,8 @@ impl Attempt {
         work: pb::VerifyWork,
     ) -> Result<pb::TaskOutcome, Error> {
         let (families, only) = conversions::matches(store, work.filter).await?;
-        let (mut sum, mut errors) = (pb::TaskOutcome::default(), Errors::default());
+        let mut sum = pb::TaskOutcome::default();
+        let mut errors = Errors::default();
         let mut unmarked = 0;
         for family in families {
             if let Some(found) =

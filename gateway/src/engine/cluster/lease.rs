@@ -45,7 +45,9 @@ struct Table {
 impl Leases {
     /// Starts the renewals.
     pub(super) fn start(client: ClusterClient, gateway: String) -> Arc<Self> {
-        let (table, filled, stopped) = (Mutex::default(), Notify::new(), CancellationToken::new());
+        let table = Mutex::default();
+        let filled = Notify::new();
+        let stopped = CancellationToken::new();
         let asked = AtomicU64::new(0);
         let leases = Arc::new(Self { client, gateway, table, filled, stopped, asked });
         tokio::spawn(Arc::clone(&leases).run());

@@ -123,7 +123,8 @@ impl Engine for SnapshotEngine {
         request: BlockRequest,
         _: Bytes,
     ) -> BoxFuture<'static, Result<EngineAnswer, Fault>> {
-        let (reader, range) = (self.reader.clone(), request.range);
+        let reader = self.reader.clone();
+        let range = request.range;
         Box::pin(async move {
             match request.op {
                 BlockOp::Read => {

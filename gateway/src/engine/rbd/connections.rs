@@ -75,7 +75,8 @@ impl OpenImage {
         share: Share,
         open: &watch::Sender<usize>,
     ) -> Self {
-        let (running, blocklisted) = (TaskTracker::new(), CancellationToken::new());
+        let running = TaskTracker::new();
+        let blocklisted = CancellationToken::new();
         Self { image, connection, running, blocklisted, share, counted: OpenCount::new(open) }
     }
 

@@ -107,7 +107,8 @@ impl Engine for RbdEngine {
             // A thread that hangs keeps the turn.
             let permit = timeout(VERIFY_LIMIT, Arc::clone(&volume.verifying).acquire_owned()).await;
             let permit = permit.map_err(|_| again("Ceph does not answer"))?;
-            let (has_lock, asked) = (volume.has_lock(), Arc::clone(&volume));
+            let has_lock = volume.has_lock();
+            let asked = Arc::clone(&volume);
             let look = move || {
                 let _permit = permit;
                 let owner = if has_lock { opened.image.owner()? } else { None };

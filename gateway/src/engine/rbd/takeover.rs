@@ -92,7 +92,8 @@ impl Takeover<'_> {
     /// `Unavailable` if the lock changes hands meanwhile, as in an upgrade of the source. `Held` as
     /// for [`Self::source`].
     pub(super) fn run(&self, image: Identity) -> Result<Record, OpenError> {
-        let (opened, failed) = (self.opened, |error| self.failed(&error));
+        let opened = self.opened;
+        let failed = |error| self.failed(&error);
         // In this order, so that the record is not older than the owner.
         let owner = opened.image.owner().map_err(failed)?;
         let last = self.source()?;
@@ -112,7 +113,8 @@ impl Takeover<'_> {
 
     /// Makes the source lose the lock.
     fn free_from(&self, owner: &Owner, last: Option<&Record>) -> Result<(), OpenError> {
-        let (opened, failed) = (self.opened, |error| self.failed(&error));
+        let opened = self.opened;
+        let failed = |error| self.failed(&error);
         if opened.image.watchers().map_err(failed)?.iter().any(|watcher| watcher.address == owner.0)
         {
             opened
@@ -145,7 +147,8 @@ impl Takeover<'_> {
 
     /// Returns whether the owner has released the lock in time.
     fn ask(&self, owner: &Owner, last: Option<&Record>) -> Result<bool, RbdError> {
-        let (image, until) = (&self.opened.image, Instant::now() + ANSWER_LIMIT);
+        let image = &self.opened.image;
+        let until = Instant::now() + ANSWER_LIMIT;
         let is_alive = image.announce(ANSWER_LIMIT)?;
         // Other programs only understand the request of librbd, which would wait half a minute for
         // a dead one. Gateways refuse it.

@@ -214,7 +214,8 @@ impl Volume {
         request: &BlockRequest,
         payload: &Bytes,
     ) -> Result<EngineAnswer, Errno> {
-        let (range, opened) = (request.range, Arc::clone(&running.opened));
+        let range = request.range;
+        let opened = Arc::clone(&running.opened);
         if request.op.modifies() && range.end() > self.length.load(Ordering::Acquire) {
             // The image has shrunk, and librbd would execute a part.
             return Err(Errno::INVAL);
@@ -385,7 +386,8 @@ impl Volume {
             client = failed.connection.address(),
             "Ceph has shut this client out, the image is opened again"
         );
-        let (volume, refused) = (Arc::clone(self), Arc::clone(&failed.connection));
+        let volume = Arc::clone(self);
+        let refused = Arc::clone(&failed.connection);
         self.taking.spawn(async move { volume.take(None, Some(refused)).await });
     }
 
@@ -394,7 +396,9 @@ impl Volume {
     /// blocklisted.
     async fn take(self: &Arc<Self>, mut opened: Option<Shared>, refused: Option<Arc<Connection>>) {
         loop {
-            let (volume, open, refused) = (Arc::clone(self), opened.take(), refused.clone());
+            let volume = Arc::clone(self);
+            let open = opened.take();
+            let refused = refused.clone();
             let attempt = move || {
                 refused.iter().for_each(|connection| volume.connections.retire(connection));
                 let opened = match open {
@@ -555,7 +559,8 @@ async fn done(start: impl FnOnce(oneshot::Sender<Result<u64, Errno>>)) -> Result
 async fn look(changed: Doorbell, image: Weak<DroppedApart<OpenImage>>, volume: Weak<Volume>) {
     while poll_fn(|cx| changed.poll(cx)).await.is_ok() {
         let (Some(opened), Some(volume)) = (image.upgrade(), volume.upgrade()) else { return };
-        let (open, changed) = (Arc::clone(&opened), Arc::clone(&volume));
+        let open = Arc::clone(&opened);
+        let changed = Arc::clone(&volume);
         let look = move || {
             changed.measured(open.image.size()?);
             // Unlike the size, this always asks Ceph, and so shows whether the connection is

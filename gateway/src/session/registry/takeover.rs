@@ -131,7 +131,8 @@ impl Registry {
         waiting: Arc<Session>,
         force: bool,
     ) -> Result<Epoch, OpenError> {
-        let (name, begun) = (&waiting.name, Instant::now());
+        let name = &waiting.name;
+        let begun = Instant::now();
         let engine = match self
             .engines
             .open(name, OpenOptions { mode: OpenMode::Take, force, ..waiting.anew() })
@@ -149,7 +150,8 @@ impl Registry {
                 return Err(error);
             }
         };
-        let (epoch, took) = (engine.traits().epoch, begun.elapsed());
+        let epoch = engine.traits().epoch;
+        let took = begun.elapsed();
         self.metrics.takeover.observe(took.as_secs_f64());
         info!(volume = %name, %epoch, ?took, "volume is taken over, the source is fenced");
         let session = self.opened(name, engine);

@@ -91,7 +91,8 @@ impl<T> Queue<T> {
     /// Takes the next request whose turn has come. Drops requests that are no longer `wanted`.
     pub(super) fn next(&mut self, now: Instant, wanted: impl Fn(&T) -> bool) -> Next<T> {
         loop {
-            let (level, ready_at) = (self.level, self.ready_at());
+            let level = self.level;
+            let ready_at = self.ready_at();
             let lines = self.clients.iter_mut().filter(|(_, line)| !line.waiting.is_empty());
             let Some((client, line)) = lines.min_by_key(|(_, line)| line.used.max(level)) else {
                 return Next::Nobody;
@@ -100,7 +101,8 @@ impl<T> Queue<T> {
             if let Some(at) = ready_at.filter(|at| is_wanted && *at > now) {
                 return Next::At(at);
             }
-            let (client, first) = (*client, line.waiting.pop_front());
+            let client = *client;
+            let first = line.waiting.pop_front();
             self.waiting -= 1;
             if let Some((bytes, request)) = first.filter(|_| is_wanted) {
                 self.charge(client, bytes, now);

@@ -79,7 +79,8 @@ impl Image {
     /// # Errors
     /// If the cluster refuses it.
     pub fn announce(&self, limit: Duration) -> Result<bool, RbdError> {
-        let (header, limit_ms) = (self.header()?, limit.as_secs().max(1) * 1000);
+        let header = self.header()?;
+        let limit_ms = limit.as_secs().max(1) * 1000;
         // Clients of RBD take an empty message for a change of the header.
         // SAFETY: the text outlives the call. Null pointers mean no message, and that the answers
         // are not wanted.

@@ -118,7 +118,8 @@ impl Client {
         activity.note();
 
         let length = response.content_length().unwrap_or(0).min(OBJECT_BYTES_MAX as u64);
-        let (mut body, mut noted) = (Vec::with_capacity(length as usize), 0);
+        let mut body = Vec::with_capacity(length as usize);
+        let mut noted = 0;
         while body.len() < OBJECT_BYTES_MAX
             && let Some(part) = response.chunk().await?
         {
@@ -167,7 +168,8 @@ impl Client {
         let mut head = HttpRequest::new(HttpRequestBody::empty());
         *head.method_mut() = method.clone();
         *head.uri_mut() = url.as_str().parse()?;
-        let (mut signed, mut hash) = (reqwest::Request::new(method, url), sha256(&[]));
+        let mut signed = reqwest::Request::new(method, url);
+        let mut hash = sha256(&[]);
 
         if let Request::Put { bytes, has_checksum, .. } = *request {
             hash = sha256(&[bytes]);

@@ -118,7 +118,8 @@ pub(super) fn may_be_about_checksum(reply: &Reply) -> bool {
 
 /// The error for a reply that is not the expected one. `via` names the proxy, if there is one.
 pub(super) fn of_reply(request: &Request<'_>, reply: &Reply, store: &str, via: &str) -> Error {
-    let (status, error) = (reply.status.as_u16(), reply.error());
+    let status = reply.status.as_u16();
+    let error = reply.error();
     let cause = format!("{}{via}", describe(reply, error.as_ref()));
     let text = |what: &str| format!("{what}: store={store} op={} cause={cause}", request.op());
     let refused =

@@ -76,7 +76,8 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Peer for T {}
 
 /// Reads a request, and returns its head.
 pub(super) async fn receive(peer: &mut impl Peer) -> String {
-    let (mut peer, mut head) = (BufReader::new(peer), String::new());
+    let mut peer = BufReader::new(peer);
+    let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         assert!(peer.read_line(&mut head).await.unwrap() > 0);
     }

@@ -56,7 +56,8 @@ impl Holding {
     ) -> Arc<Self> {
         // If this fails, the file is opened by its name later.
         let probe = Mutex::new(reopen(&file.disk.buffered, OFlags::RDWR).ok());
-        let (file, ended) = (Arc::downgrade(file), CancellationToken::new());
+        let file = Arc::downgrade(file);
+        let ended = CancellationToken::new();
         let holding = Arc::new(Self {
             shared_file,
             file,
@@ -79,7 +80,8 @@ impl Holding {
         if let Some(Record { epoch, .. }) =
             record.filter(|record| record.is_used_by(&shared_file.me))
         {
-            let (kept_until, ended) = (Instant::now() + grace, CancellationToken::new());
+            let kept_until = Instant::now() + grace;
+            let ended = CancellationToken::new();
             Arc::new(Self {
                 shared_file,
                 file: Weak::new(),
@@ -107,7 +109,9 @@ impl Holding {
     }
 
     async fn watch(self: Arc<Self>) {
-        let (mut seen, mut often_until, mut told) = ((0, None), Instant::now(), None);
+        let mut seen = (0, None);
+        let mut often_until = Instant::now();
+        let mut told = None;
         loop {
             let looked = self.step().await;
             match &looked {

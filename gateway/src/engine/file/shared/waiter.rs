@@ -87,7 +87,8 @@ impl File {
             _ => return self.execute_blocking(request, &[]),
         }
         // Direct IO needs whole pages, at an address that is a multiple too.
-        let (range, page) = (request.range, PAGE_BYTES as usize);
+        let range = request.range;
+        let page = PAGE_BYTES as usize;
         let start = range.offset() - range.offset() % PAGE_BYTES;
         let length = (range.end().next_multiple_of(PAGE_BYTES) - start) as usize;
         let mut memory = vec![0; length + page];
