@@ -6,7 +6,7 @@
 //! chunk is copied up to its end, because the clone may grow.
 
 use crate::client::ClusterClient;
-use crate::layers::{Layer, Look, Segments, is_zero};
+use crate::layers::{Layer, LayerRead, Segments, is_zero};
 use crate::transport::{Network, Transport};
 use crate::volume::{Session, Span};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BYTES, CHUNK_PART_BYTES, EIGHTH_BYTES};
@@ -71,7 +71,7 @@ impl<N: Network> Session<N> {
         let look = |op, range| {
             self.look_through(
                 &self.layers,
-                Look { chunk: chunk.index, op, range, give_up_at: None },
+                LayerRead { chunk: chunk.index, op, range, give_up_at: None },
             )
         };
         let bitmap = self.bitmap(whole).await?;
@@ -120,7 +120,7 @@ fn steps(extents: &[Extent]) -> Vec<(ChunkRange, bool)> {
         let end = at + extent.length as usize;
         if !extent.zero {
             parts[at / CHUNK_PART_BYTES as usize..end.div_ceil(CHUNK_PART_BYTES as usize)]
-                .copy_up(true);
+                .fill(true);
         }
         at = end;
     }

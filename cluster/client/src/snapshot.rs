@@ -6,7 +6,7 @@
 //! data.
 
 use crate::client::ClusterClient;
-use crate::layers::{Layer, Look, copysets_of};
+use crate::layers::{Layer, LayerRead, copysets_of};
 use crate::mds_types::{MetaError, WhichSnapshot};
 use crate::renewal::{RenewalTask, renewal_period};
 use crate::transport::{Network, Transport};
@@ -163,7 +163,7 @@ impl SnapshotReader {
         let session = &self.session;
         let give_up_at = self.session.give_up_at(Instant::now());
         let look = |(chunk, range)| {
-            session.look_through(&session.layers, Look { chunk, op, range, give_up_at })
+            session.look_through(&session.layers, LayerRead { chunk, op, range, give_up_at })
         };
         stream::iter(chunk_ranges(range)).map(look).buffered(PARALLEL).try_collect().await
     }

@@ -127,7 +127,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 mod tests {
     use super::*;
     use crate::volume::Span;
-    use crate::volume::tests::{Does, session};
+    use crate::volume::tests::{Behaviour, session};
     use spline_types::{ChunkId, ChunkIndex, ChunkOp, ChunkRange, OnUnavailable};
 
     #[test]
@@ -144,7 +144,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_request_shows_its_copyset_until_it_is_answered() {
-        let (session, waits) = (session(OnUnavailable::Wait, [Does::Serves; 3]), Waits::default());
+        let (session, waits) =
+            (session(OnUnavailable::Wait, [Behaviour::Serves; 3]), Waits::default());
         let (copyset, time) = (CopysetId::new(7), Duration::from_secs(20));
         let chunk = ChunkId { volume: VolumeId::new(1), index: ChunkIndex::new(0) };
         let span = Span { copyset, chunk, op: ChunkOp::Discard, range: ChunkRange::whole() };

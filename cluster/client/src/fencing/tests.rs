@@ -129,8 +129,8 @@ fn a_copyset_is_known_by_one_of_its_chunks() {
 #[test]
 fn the_turns_of_a_segment_leave_no_copyset_out() {
     let mut copysets: Vec<_> = (0..64).map(|chunk| CopysetId::new(chunk % 3)).collect();
-    assert_eq!(fencing_permits(&copysets), &copysets[..3]);
+    assert_eq!(repeating_prefix(&copysets), &copysets[..3]);
     copysets[63] = CopysetId::new(9);
-    assert_eq!(fencing_permits(&copysets), copysets);
-    assert_eq!(fencing_permits(&[]), []);
+    assert_eq!(repeating_prefix(&copysets), copysets);
+    assert_eq!(repeating_prefix(&[]), []);
 }

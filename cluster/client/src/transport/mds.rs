@@ -67,11 +67,11 @@ impl Mds {
             leader = leader.remembering(file.with_extension("servers"));
         }
         let leader = Arc::new(leader);
-        let home = ClusterPin::remembered(config.cluster_file.as_deref());
+        let pin = ClusterPin::remembered(config.cluster_file.as_deref());
         let nonce = GatewayNonce::beside(config.cluster_file.as_deref());
         Self {
             leader,
-            home,
+            pin,
             nonce,
             newest_revision: NewestRevision::default(),
             given_back: AtomicBool::new(true),

@@ -79,10 +79,7 @@ impl ServerCertVerifier for Pinning {
 
         match verify_server_name(&parsed, name) {
             Err(InvalidCertificate(NotValidForNameContext { presented, .. }))
-                if presented.is_empty() =>
-            {
-                ()
-            }
+                if presented.is_empty() => {}
             other => other?,
         }
         Ok(ServerCertVerified::assertion())
