@@ -114,9 +114,8 @@ async fn nothing_is_swept_while_listings_contradict_each_other() {
     let keys = world.keys("");
     for folder in ["b/", "p/", ""] {
         world.state().blank_folder = Some(format!("{FOLDER}{folder}"));
-        assert!(
-            matches!(sweep(&store).await, Err(Error::Unavailable(text)) if text.contains("contradict"))
-        );
+        let result = sweep(&store).await;
+        assert!(matches!(result, Err(Error::Unavailable(text)) if text.contains("contradict")));
         assert_eq!(world.keys(""), keys);
     }
 }

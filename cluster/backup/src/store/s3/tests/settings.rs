@@ -162,9 +162,8 @@ async fn a_new_session_token_is_taken_up_and_a_broken_file_is_not() {
     let (file, read) = tokio::sync::watch::channel(with_token("old"));
     let store =
         open("s3://b", &format!("http://{}", mock.address), move || read.borrow().clone()).unwrap();
-    assert!(
-        matches!(store.get("k").await, Err(Error::Unavailable(text)) if text.contains("has expired"))
-    );
+    let result = store.get("k").await;
+    assert!(matches!(result, Err(Error::Unavailable(text)) if text.contains("has expired")));
 
     let broken = Error::Refused("line 3".into());
     for content in [with_token("new"), Err(broken.clone())] {
@@ -264,9 +263,8 @@ async fn a_private_ca_is_trusted_without_a_restart() {
     assert!(store.get("k").await.unwrap_err().to_string().contains("unknown CA, set ca_file"));
 
     file.send(key.serialize_pem()).unwrap();
-    assert!(
-        matches!(store.prepare().await, Err(Error::Refused(text)) if text.contains("no certificates"))
-    );
+    let result = store.prepare().await;
+    assert!(matches!(result, Err(Error::Refused(text)) if text.contains("no certificates")));
 
     file.send(ca.pem()).unwrap();
     store.prepare().await.unwrap();
