@@ -306,9 +306,9 @@ impl ClusterClient {
     }
 
     /// Takes over the presumed leaders of another client of the cluster.
-    pub fn believe(&self, leaders: &[(CopysetId, ChunkserverId)]) {
+    pub fn adopt_leaders(&self, leaders: &[(CopysetId, ChunkserverId)]) {
         for (copyset, leader) in leaders {
-            self.shared.routes.believe(*copyset, *leader);
+            self.shared.routes.adopt_leaders(*copyset, *leader);
         }
     }
 

@@ -429,7 +429,7 @@ impl<N: Network> Session<N> {
                     }
                     self.routes.doubt(span.copyset, server);
                     if let Some(leader) = leader_hint.filter(|&leader| leader != server) {
-                        self.routes.believe(span.copyset, leader);
+                        self.routes.adopt_leaders(span.copyset, leader);
                     }
                     tracing::debug!(
                         chunk = %span.chunk,
@@ -475,7 +475,7 @@ impl<N: Network> Session<N> {
         let deadline = until(progress.patience, progress.give_up_at);
         let outcome = self.network.attempt(address, &command, payload.to_vec(), deadline).await;
         if let Ok(Answer { result: Ok(_), .. }) = outcome {
-            self.routes.believe(copyset, server);
+            self.routes.adopt_leaders(copyset, server);
         }
         let judgement = judge(op, outcome);
         if judgement.abandoned && attempt.is_some() {

@@ -384,7 +384,7 @@ async fn open(
     let opened: Vec<Option<(u32, Reserved)>> = stream::iter(states)
         .map(|(state, passed)| async move {
             let SessionState { number, name, epoch, identity, read_only, .. } = state;
-            let inherited = InheritedVolume { epoch, identity, read_only, passed };
+            let inherited = InheritedVolume { epoch, identity, read_only, state: passed };
             match registry.engines().adopt(&name, inherited).await {
                 Ok(engine) => Ok(Some((number, registry.reserve(&name, engine).await?))),
                 Err(error @ OpenError::Held(_)) => {

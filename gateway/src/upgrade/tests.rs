@@ -167,7 +167,7 @@ impl Opener for Source {
             return std::future::ready(Err(refused)).boxed();
         }
         assert_eq!(
-            inherited.passed.file.is_some(),
+            inherited.state.file.is_some(),
             inherited.epoch.get() == 0,
             "a file comes with its descriptor"
         );

@@ -7,7 +7,7 @@
 //! (`no_late_duplicate`), and treats a takeover that fails like any other open: it waits, or fails
 //! its requests.
 
-use super::{RETURN_LIMIT, Registry, SessionCell, prove};
+use super::{RETURN_LIMIT, Registry, SessionCell, verify_ownership};
 use crate::engine::{OpenError, OpenMode, OpenOptions};
 use crate::session::Session;
 use spline_types::{Epoch, VolumeName};
@@ -48,7 +48,7 @@ impl Registry {
         let cell = self.cell(name).await?;
 
         let taken = async {
-            prove(&cell, false).await?;
+            verify_ownership(&cell, false).await?;
             let mut session = cell.lock().await;
             match session.clone() {
                 _ if self.is_leaving() => {

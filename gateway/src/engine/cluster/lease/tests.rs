@@ -73,10 +73,10 @@ async fn an_answer_that_was_overtaken_brings_no_old_name_back() {
     apply(&held, &answer(&[(3, alive(2 * SIZE, "moved"))]), 2);
     // Asked for before the rename, held up on its way.
     apply(&held, &answer(&[(3, alive(SIZE, "disk"))]), 1);
-    assert!(volume.is_called_so().is_err(), "the name may be another volume's by now");
+    assert!(volume.ensure_same_name().is_err(), "the name may be another volume's by now");
     assert_eq!(volume.status.borrow().size, 2 * SIZE);
     apply(&held, &answer(&[(3, alive(2 * SIZE, "disk"))]), 3);
-    assert!(volume.is_called_so().is_ok());
+    assert!(volume.ensure_same_name().is_ok());
 }
 
 #[tokio::test]
