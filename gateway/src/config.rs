@@ -8,10 +8,10 @@ mod ceph;
 mod limit;
 mod shared_files;
 
-pub use ceph::Ceph;
-pub use limit::Limit;
+pub(crate) use ceph::Ceph;
+pub(crate) use limit::Limit;
 use serde::{Deserialize, Serialize};
-pub use shared_files::SharedFiles;
+pub(crate) use shared_files::SharedFiles;
 use spline_process::config::{address, duration, path, size};
 use spline_types::ByteSize;
 use spline_types::limits::{REQUEST_BYTES_MAX, VOLUME_INFLIGHT_BYTES, VOLUME_INFLIGHT_REQUESTS};

@@ -80,41 +80,41 @@ mod rbd;
 
 /// Properties of an open engine, which do not change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct EngineTraits {
+pub(crate) struct EngineTraits {
     /// A power cut may lose answered writes, until a flush is answered.
-    pub volatile_cache: bool,
+    pub(crate) volatile_cache: bool,
     /// Writes are refused.
-    pub read_only: bool,
+    pub(crate) read_only: bool,
     /// Write-zeroes is faster than writing zeros.
-    pub fast_zero: bool,
+    pub(crate) fast_zero: bool,
     /// Seeks are slow, as on a hard disk.
-    pub rotational: bool,
+    pub(crate) rotational: bool,
     /// The smallest aligned range, in bytes, whose discard gives space back: a power of two. 0:
     /// nothing that guests should know.
-    pub discard_bytes: u32,
+    pub(crate) discard_bytes: u32,
     /// Identifies the volume even after a rename.
-    pub identity: Identity,
+    pub(crate) identity: Identity,
     /// Number of the session; 0 for engines without sessions.
-    pub epoch: Epoch,
+    pub(crate) epoch: Epoch,
     /// The first session since which no other gateway has held the volume; 0 for engines without
     /// sessions.
-    pub run_since: Epoch,
+    pub(crate) run_since: Epoch,
     /// What happens to requests while the volume is unavailable.
-    pub on_unavailable: OnUnavailable,
+    pub(crate) on_unavailable: OnUnavailable,
 }
 
 /// Properties that may change while an engine is open; links watch them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct EngineStatus {
+pub(crate) struct EngineStatus {
     /// Bytes of the volume; only grows.
-    pub size: u64,
+    pub(crate) size: u64,
     /// A newer session exists (`one_writer`): every later request is refused with `Fenced`.
-    pub lost: bool,
+    pub(crate) lost: bool,
 }
 
 /// The result of a request that succeeded.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum EngineAnswer {
+pub(crate) enum EngineAnswer {
     /// Done, without data.
     Done,
     /// The bytes of a read, in order; together exactly as long as the range.
@@ -126,7 +126,7 @@ pub enum EngineAnswer {
 
 /// Why a volume could not be opened. The text is one line for people.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum OpenError {
+pub(crate) enum OpenError {
     /// The volume does not exist, or must not be served here.
     #[error("{0}")]
     NotFound(String),
@@ -268,10 +268,10 @@ pub(crate) trait Engine: Send + Sync + 'static {
 
 /// What the next process needs to serve a volume, apart from its traits.
 #[derive(Debug, Default)]
-pub struct HandoverState {
+pub(crate) struct HandoverState {
     /// The open file, for engines that have one. The lock belongs to it, so it must not be released
     /// any more.
-    pub file: Option<OwnedFd>,
+    pub(crate) file: Option<OwnedFd>,
 }
 
 /// A session that another process of this gateway still serves, and hands over to this one.

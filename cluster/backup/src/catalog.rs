@@ -131,7 +131,8 @@ impl Store {
     }
 
     /// The backups of all volumes of all clusters, by volume, and then oldest first.
-    pub async fn list_all(&self) -> Result<Vec<Listed>> {
+    #[cfg(test)]
+    pub(crate) async fn list_all(&self) -> Result<Vec<Listed>> {
         let mut listed =
             each(self.families().await?, |family| async move { self.list(&family).await })
                 .await?

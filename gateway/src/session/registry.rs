@@ -314,7 +314,7 @@ impl Registry {
         if let Err(refused) = begin_writing(engine.as_ref(), caller.access).await {
             // A file that nebd has kept stays locked.
             if kept {
-                drop(engine.release().await);
+                engine.release().await;
             } else {
                 engine.close().await;
             }
@@ -370,10 +370,10 @@ impl Registry {
             lost = self.settle(session).await;
         } else if session.loans.any() {
             // A borrower without a link still has the file and its lock.
-            drop(session.engine.release().await);
+            session.engine.release().await;
         } else if session.engine.waits() && self.is_leaving() {
             // The export goes on waiting with the next gateway.
-            drop(session.engine.release().await);
+            session.engine.release().await;
         } else {
             session.engine.close().await;
         }
