@@ -104,7 +104,7 @@ impl Parts {
     }
 
     /// Starts to serve. With `launch`, the gateway can be replaced by another process. `metrics` is
-    /// the socket of its metrics page, which is passed on too.
+    /// the socket of its metrics page, which is handed over too.
     fn serve(
         self,
         listener: Listener,

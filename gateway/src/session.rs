@@ -40,7 +40,7 @@ pub(crate) struct Session {
     /// Holds requests back that exceed the volume's limits.
     pub(crate) throttle: Arc<Throttle>,
     /// The volume's metrics.
-    pub(crate) counts: Arc<VolumeMetrics>,
+    pub(crate) metrics: Arc<VolumeMetrics>,
     /// Cancelled when the session's links must end, because the gateway ends or an operator closed
     /// the volume.
     pub(crate) leaving: CancellationToken,
@@ -144,7 +144,7 @@ impl Session {
         name: VolumeName,
         engine: Arc<dyn Engine>,
         admission: Admission,
-        counts: Arc<VolumeMetrics>,
+        metrics: Arc<VolumeMetrics>,
         loans: Arc<Loans>,
         leaving: CancellationToken,
     ) -> Self {
@@ -154,20 +154,20 @@ impl Session {
         let is_handed_over = AtomicBool::new(false);
         let in_doubt = AtomicBool::new(false);
 
-        counts.follow(engine.limits());
+        metrics.follow(engine.limits());
         let admitted = admission.probe();
         let lent = Arc::downgrade(&loans);
-        counts.follow_inflight(Box::new(move || {
+        metrics.follow_inflight(Box::new(move || {
             Some(admitted()? + u64::from(lent.upgrade()?.load().1))
         }));
-        let throttle = Throttle::new(engine.limits(), Arc::clone(&counts));
+        let throttle = Throttle::new(engine.limits(), Arc::clone(&metrics));
 
         Self {
             name,
             engine,
             admission,
             throttle,
-            counts,
+            metrics,
             leaving,
             since,
             is_handed_over,

@@ -50,7 +50,7 @@ impl Info {
 
 /// A backup that counts.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Listed {
+pub struct ListedBackup {
     /// Where it lies.
     pub backup: BackupRef,
     /// `None` if its manifest is damaged or archived.
@@ -82,7 +82,7 @@ impl Store {
     }
 
     /// The backups of a volume, oldest first.
-    pub async fn list(&self, family: &Family) -> Result<Vec<Listed>> {
+    pub async fn list(&self, family: &Family) -> Result<Vec<ListedBackup>> {
         self.list_with(family, &BTreeSet::new()).await
     }
 
@@ -91,7 +91,7 @@ impl Store {
         &self,
         family: &Family,
         damaged: &BTreeSet<Object>,
-    ) -> Result<Vec<Listed>> {
+    ) -> Result<Vec<ListedBackup>> {
         let folder = &FamilyFolder::new(self, family)?;
         let mut family_index = folder.survey_of(&["x/", "p/", "b/", "a/"]).await?;
         family_index.damaged.extend(damaged);
@@ -111,7 +111,7 @@ impl Store {
             };
             let deleted = family_index.deleted.contains(&id);
             let pins = family_index.users(id).cloned().collect();
-            Ok(Listed {
+            Ok(ListedBackup {
                 backup: BackupRef { family: family.clone(), id },
                 info,
                 deleted,
@@ -132,7 +132,7 @@ impl Store {
 
     /// The backups of all volumes of all clusters, by volume, and then oldest first.
     #[cfg(test)]
-    pub(crate) async fn list_all(&self) -> Result<Vec<Listed>> {
+    pub(crate) async fn list_all(&self) -> Result<Vec<ListedBackup>> {
         let mut listed =
             each(self.families().await?, |family| async move { self.list(&family).await })
                 .await?

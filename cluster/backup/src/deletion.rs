@@ -8,7 +8,7 @@ use crate::{BackupId, BackupRef, Error, Result, Store};
 
 /// What a deletion met.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Deleted {
+pub struct DeletionReport {
     /// The store had no room for a single byte, so a sweep should follow at once.
     pub was_full: bool,
 }
@@ -22,16 +22,16 @@ impl Store {
     /// # Errors
     /// [`Error::Full`] on such a store if the backup is pinned, or if it is not finished and
     /// removing its parts has not made room.
-    pub async fn delete(&self, backup: &BackupRef) -> Result<Deleted> {
+    pub async fn delete(&self, backup: &BackupRef) -> Result<DeletionReport> {
         let folder = FamilyFolder::new(self, &backup.family)?;
         let id = backup.id;
         match self.mark(&folder.path(Key::Deleted(id))).await {
-            Ok(was_full) => Ok(Deleted { was_full }),
+            Ok(was_full) => Ok(DeletionReport { was_full }),
             Err(Error::Full(_)) => {
                 let ended_early =
                     |error| Error::Unavailable(format!("a deletion ended early: {error}"));
                 tokio::spawn(delete_unmarked(folder, id)).await.map_err(ended_early)??;
-                Ok(Deleted { was_full: true })
+                Ok(DeletionReport { was_full: true })
             }
             Err(error) => Err(error),
         }

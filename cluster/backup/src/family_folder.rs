@@ -116,7 +116,7 @@ impl FamilyFolder {
         self.survey_of(&["x/", "p/", "b/"]).await
     }
 
-    /// A survey that knows only these folders.
+    /// An index of the family that knows only these folders.
     pub(crate) async fn survey_of(&self, folders: &[&str]) -> Result<FamilyIndex> {
         let mut family_index = FamilyIndex::default();
         for prefix in folders {

@@ -13,7 +13,7 @@ const LENGTHS: [usize; 3] = [8, 8, EIGHTH_BYTES as usize + 1];
 
 /// What the test of a store found.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Probed {
+pub struct ProbeReport {
     /// No cluster has anything in it.
     pub is_new: bool,
     /// Why it takes no writes, if so. Its backups can be listed, verified and read.
@@ -34,11 +34,11 @@ impl Store {
     /// # Errors
     /// [`Error::Refused`] if it does not. [`Error::ReadOnly`] or [`Error::Full`] only if it has no
     /// backups either, or refuses removals alone.
-    pub async fn probe(&self) -> Result<Probed> {
+    pub async fn probe(&self) -> Result<ProbeReport> {
         self.prepare().await?;
-        let mut probed = Probed {
+        let mut probed = ProbeReport {
             is_new: self.folders(&format!("{ROOT}/")).await?.is_empty(),
-            ..Probed::default()
+            ..ProbeReport::default()
         };
 
         let folder = test_folder();

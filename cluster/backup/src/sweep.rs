@@ -24,7 +24,7 @@ const BATCH: usize = 4 * PARALLEL;
 
 /// What a sweep did.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct Swept {
+pub struct SweepReport {
     /// Objects and marks that it removed.
     pub removed_objects: u64,
     /// Their bytes.
@@ -51,7 +51,7 @@ impl Store {
         family: &Family,
         running: &[BackupId],
         progress: &Progress,
-    ) -> Result<Swept> {
+    ) -> Result<SweepReport> {
         let folder = &FamilyFolder::new(self, family)?;
         let sweep = Sweep::plan(folder, running, None).await?;
 
@@ -73,7 +73,7 @@ pub(crate) struct Sweep {
     /// Marks for which the store had no room.
     unwritten: Vec<Key>,
     medium: Medium,
-    pub(crate) swept: Swept,
+    pub(crate) swept: SweepReport,
 }
 
 impl Sweep {
@@ -139,7 +139,7 @@ impl Sweep {
         let is_blocked = !needed.archived.is_empty() || !superseded.archived.is_empty();
         let rubbish =
             if is_blocked { Vec::new() } else { rubbish(&family_index, items, is_unused, now) };
-        let swept = Swept {
+        let swept = SweepReport {
             removed_objects: rubbish.len() as u64,
             removed_bytes: rubbish.iter().map(|item| item.length).sum(),
             damaged_objects: damage.objects.len() as u64,
@@ -164,8 +164,8 @@ impl Sweep {
     }
 }
 
-/// A survey, and after it all items, which show the same manifests and pins. A listing that seems
-/// complete may be a proxy's page.
+/// An index of the family, and after it all items, which show the same manifests and pins. A
+/// listing that seems complete may be a proxy's page.
 async fn view(folder: &FamilyFolder) -> Result<(FamilyIndex, Vec<Item>)> {
     let store = &folder.store;
     for _ in 0..VIEWS_MAX {

@@ -11,7 +11,7 @@ use rand::seq::SliceRandom;
 
 /// What a verification found.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Verified {
+pub struct VerifyReport {
     /// Backups that it looked at. If a whole store has none, nothing was verified.
     pub backups: u64,
     /// Data objects that it read.
@@ -42,7 +42,7 @@ impl Store {
         only: Option<BackupId>,
         percent: u32,
         progress: &Progress,
-    ) -> Result<Verified> {
+    ) -> Result<VerifyReport> {
         if percent > 100 {
             return Err(Error::Invalid(format!("not a part, use 0% to 100%: value={percent}%")));
         }
@@ -82,7 +82,7 @@ impl Store {
         let mut bad = inventory.unreadable.clone();
         let mut archived = inventory.archived.clone();
         let mut verified =
-            Verified { backups: inventory.manifests.len() as u64, ..Verified::default() };
+            VerifyReport { backups: inventory.manifests.len() as u64, ..VerifyReport::default() };
         for (key, length, read) in reads.await? {
             if read == Read::Archived {
                 archived.insert(key);
@@ -110,7 +110,7 @@ impl Store {
             let hurt = listed.iter().filter(|listed| listed.damaged_objects > 0);
             verified.hurt = hurt.map(|listed| listed.backup.id).collect();
         }
-        Ok(Verified {
+        Ok(VerifyReport {
             damaged_objects: damage.objects.len() as u64,
             unmarked_objects: damage.unwritten.len() as u64,
             archived_objects: archived.len() as u64,

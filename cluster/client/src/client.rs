@@ -308,7 +308,7 @@ impl ClusterClient {
     /// Takes over the presumed leaders of another client of the cluster.
     pub fn adopt_leaders(&self, leaders: &[(CopysetId, ChunkserverId)]) {
         for (copyset, leader) in leaders {
-            self.shared.routes.adopt_leaders(*copyset, *leader);
+            self.shared.routes.note_leader(*copyset, *leader);
         }
     }
 

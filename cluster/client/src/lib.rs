@@ -48,5 +48,5 @@ pub use mds_types::{MetaError, OpenOptions, OpenedSession, Renewal, RenewedSessi
 pub use snapshot::SnapshotReader;
 pub use takeover_waiter::Waiter;
 pub use volume::{Span, SpanAnswer, VolumeClient};
-pub use waiting_requests::{Silent, VolumeWait, Waits};
+pub use waiting_requests::{SilentServer, VolumeWait, Waits};
 pub use writer::VolumeWriter;

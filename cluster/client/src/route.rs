@@ -70,7 +70,7 @@ impl Table {
 
     /// Records the leader that a replica has named, or that has answered as leader. It may not be
     /// in the list of members yet.
-    pub(crate) fn adopt_leaders(&mut self, copyset: CopysetId, leader: ChunkserverId) {
+    pub(crate) fn note_leader(&mut self, copyset: CopysetId, leader: ChunkserverId) {
         let route = self.copysets.entry(copyset).or_default();
         route.leader = Some(leader);
         if route.doubted == Some(leader) {
@@ -120,12 +120,12 @@ impl Routes {
         self.read().target(copyset, asked)
     }
 
-    /// See [`Table::adopt_leaders`]. Takes no write lock if nothing changes.
-    pub(crate) fn adopt_leaders(&self, copyset: CopysetId, leader: ChunkserverId) {
+    /// See [`Table::note_leader`]. Takes no write lock if nothing changes.
+    pub(crate) fn note_leader(&self, copyset: CopysetId, leader: ChunkserverId) {
         if self.read().copysets.get(&copyset).is_some_and(|route| route.leader == Some(leader)) {
             return;
         }
-        self.write().adopt_leaders(copyset, leader);
+        self.write().note_leader(copyset, leader);
     }
 
     /// See [`Table::doubt`].

@@ -16,7 +16,7 @@ use crate::recovery_report::RecoveryReport;
 use crate::retry::{Answer, Backoff, Reason, Step, judge};
 use crate::route::Routes;
 use crate::transport::{Network, Transport};
-use crate::waiting_requests::{Silent, Wait, Waits};
+use crate::waiting_requests::{SilentServer, Wait, Waits};
 use bytes::Bytes;
 use spline_types::{
     ChunkCommand, ChunkId, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Era, Extent,
@@ -416,7 +416,7 @@ impl<N: Network> Session<N> {
                         // nothing of the network.
                         let is_unreached = reason == Reason::NotSent;
                         self.wait(&span, &mut progress)
-                            .note(Silent { chunkserver: server, is_unreached });
+                            .note(SilentServer { chunkserver: server, is_unreached });
                     } else if let Some(wait) = &progress.wait {
                         wait.note_answer(server);
                     }
@@ -429,7 +429,7 @@ impl<N: Network> Session<N> {
                     }
                     self.routes.doubt(span.copyset, server);
                     if let Some(leader) = leader_hint.filter(|&leader| leader != server) {
-                        self.routes.adopt_leaders(span.copyset, leader);
+                        self.routes.note_leader(span.copyset, leader);
                     }
                     tracing::debug!(
                         chunk = %span.chunk,
@@ -475,7 +475,7 @@ impl<N: Network> Session<N> {
         let deadline = until(progress.patience, progress.give_up_at);
         let outcome = self.network.attempt(address, &command, payload.to_vec(), deadline).await;
         if let Ok(Answer { result: Ok(_), .. }) = outcome {
-            self.routes.adopt_leaders(copyset, server);
+            self.routes.note_leader(copyset, server);
         }
         let judgement = judge(op, outcome);
         if judgement.abandoned && attempt.is_some() {

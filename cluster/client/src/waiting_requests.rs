@@ -17,12 +17,12 @@ pub(crate) struct Wait {
     volume: VolumeId,
     copyset: Option<CopysetId>,
     since: Instant,
-    silent: Mutex<Option<Silent>>,
+    silent: Mutex<Option<SilentServer>>,
 }
 
 /// A chunkserver that has given a request no answer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Silent {
+pub struct SilentServer {
     /// Its id.
     pub chunkserver: ChunkserverId,
     /// There was no connection to it.
@@ -39,7 +39,7 @@ pub struct VolumeWait {
     /// Its copyset; `None` if it waits for a metadata server.
     pub copyset: Option<CopysetId>,
     /// The last chunkserver that has not answered it.
-    pub silent: Option<Silent>,
+    pub silent: Option<SilentServer>,
 }
 
 /// Some requests that wait. Clones share them.
@@ -110,7 +110,7 @@ impl Waits {
 }
 
 impl Wait {
-    pub(crate) fn note(&self, silent: Silent) {
+    pub(crate) fn note(&self, silent: SilentServer) {
         *lock(&self.silent) = Some(silent);
     }
 
@@ -133,7 +133,7 @@ mod tests {
     #[test]
     fn a_chunkserver_counts_as_silent_until_it_answers_itself() {
         let wait = Waits::default().begin(VolumeId::new(1), None, Instant::now());
-        wait.note(Silent { chunkserver: ChunkserverId::new(1), is_unreached: true });
+        wait.note(SilentServer { chunkserver: ChunkserverId::new(1), is_unreached: true });
 
         let is_silent_after = |id| {
             wait.note_answer(ChunkserverId::new(id));

@@ -167,7 +167,7 @@ impl Link {
                 self.metrics.dropped(op, bytes);
                 continue;
             }
-            self.metrics.ended(&self.session.counts, op, bytes, fault, ended.took);
+            self.metrics.ended(&self.session.metrics, op, bytes, fault, ended.took);
             reply(&mut self.writer, ended);
         }
         any

@@ -63,7 +63,7 @@ impl LentLink {
                     Ok(Incoming::Counts(counts)) => {
                         let load = (counts.inflight, counts.inflight_bytes);
                         session.loans.loaded(facts.instance, load);
-                        links.metrics.reported(&session.counts, &counts);
+                        links.metrics.reported(&session.metrics, &counts);
                         if counts.is_damaged {
                             session.engine.mark_sync_failed();
                         }
@@ -83,7 +83,7 @@ impl LentLink {
         };
 
         refuse_orders(&mut membership);
-        // A gateway that ends, or passes the volume on, does not recall the file, so the guest
+        // A gateway that ends, or hands the volume over, does not recall the file, so the guest
         // notices nothing.
         let is_closed = matches!(ending, Ending::Leaving)
             && !links.registry.is_leaving()

@@ -40,7 +40,7 @@ pub(crate) struct Listener {
     is_awaited: bool,
 }
 
-/// A listening socket that is passed on to the next process of the gateway.
+/// A listening socket that is handed over to the next process of the gateway.
 pub(crate) struct InheritedListener {
     pub(crate) socket: OwnedFd,
     /// The open file that holds the lock. Every process that has it holds the lock.
@@ -57,7 +57,7 @@ impl Listener {
         Ok(InheritedListener { socket, lock, is_systemds: self.is_systemds })
     }
 
-    /// Listens on a socket that another process has passed on.
+    /// Listens on a socket that another process has handed over.
     pub(crate) fn adopt(path: &Path, passed: InheritedListener) -> io::Result<Self> {
         let InheritedListener { socket, lock, is_systemds } = passed;
         if !rustix::net::sockopt::socket_acceptconn(&socket)? {

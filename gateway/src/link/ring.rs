@@ -336,7 +336,7 @@ impl RingLink {
             // nebd has disconnected and its memory is gone, so no guest sees this error.
             Some(Err(_)) if self.deaf => self.metrics.dropped(request.op, bytes),
             Some(result) => {
-                self.metrics.ended(&self.session.counts, request.op, bytes, result.err(), took)
+                self.metrics.ended(&self.session.metrics, request.op, bytes, result.err(), took)
             }
         }
 

@@ -34,7 +34,7 @@ const OTHERS: &str = "(others)";
 #[derive(Debug)]
 pub(crate) struct VolumeMetrics {
     name: VolumeName,
-    counts: Arc<Counters>,
+    counters: Arc<Counters>,
 }
 
 #[derive(Debug, Default)]
@@ -51,7 +51,7 @@ struct Counters {
 
 impl Drop for VolumeMetrics {
     fn drop(&mut self) {
-        *lock(&self.counts.left) = Some(Instant::now());
+        *lock(&self.counters.left) = Some(Instant::now());
     }
 }
 
@@ -62,7 +62,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl VolumeMetrics {
     /// Counts a request that has succeeded or failed.
     pub(super) fn ended(&self, op: BlockOp, fault: Option<Fault>, took: Duration) {
-        self.counts.latency[op.place()].observe(took);
+        self.counters.latency[op.place()].observe(took);
         if let Some(fault) = fault {
             self.failed(op, fault, 1);
         }
@@ -70,27 +70,27 @@ impl VolumeMetrics {
 
     /// Counts the data of requests that succeeded.
     pub(super) fn moved(&self, op: BlockOp, bytes: u64) {
-        self.counts.bytes[op.place()].fetch_add(bytes, Ordering::Relaxed);
+        self.counters.bytes[op.place()].fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Shows the requests in flight of a session until it ends.
     pub(crate) fn follow_inflight(&self, probe: load::Probe) {
-        self.counts.inflight.follow(probe);
+        self.counters.inflight.follow(probe);
     }
 
     /// Counts a request that had to wait for `time` because of the volume's limits.
     pub(crate) fn held(&self, time: Duration) {
-        self.counts.limited.held(time);
+        self.counters.limited.held(time);
     }
 
     /// Shows these limits from now on.
     pub(crate) fn follow(&self, limits: watch::Receiver<VolumeLimits>) {
-        self.counts.limited.follow(limits);
+        self.counters.limited.follow(limits);
     }
 
     /// As [`Metrics::reported`](super::Metrics::reported).
     pub(super) fn reported(&self, op: BlockOp, counts: &OpCounts) {
-        self.counts.latency[op.place()].add(counts);
+        self.counters.latency[op.place()].add(counts);
         self.moved(op, counts.bytes);
         for (fault, count) in Fault::ALL.into_iter().zip(counts.faults) {
             self.failed(op, fault, count.into());
@@ -104,7 +104,7 @@ impl VolumeMetrics {
             // The client asked for an error if zeroing is not faster than writing.
             return;
         }
-        self.counts.faults[fault.place()].fetch_add(count, Ordering::Relaxed);
+        self.counters.faults[fault.place()].fetch_add(count, Ordering::Relaxed);
         // The log limits equal lines to one a minute. Another field, such as the operation, would
         // make each line different.
         tracing::warn!(
@@ -120,7 +120,7 @@ impl VolumeMetrics {
 #[derive(Debug)]
 struct LabelledVolume {
     held: Weak<VolumeMetrics>,
-    counts: Arc<Counters>,
+    counters: Arc<Counters>,
 }
 
 impl LabelledVolume {
@@ -130,7 +130,8 @@ impl LabelledVolume {
 
     /// Whether a scraper may not have read the last counts yet.
     fn is_news(&self, now: Instant) -> bool {
-        self.is_held() || lock(&self.counts.left).is_none_or(|left| now.duration_since(left) < KEPT)
+        self.is_held()
+            || lock(&self.counters.left).is_none_or(|left| now.duration_since(left) < KEPT)
     }
 }
 
@@ -151,15 +152,18 @@ impl Volumes {
         if let Some(held) = known.and_then(|known| known.held.upgrade()) {
             return held;
         }
-        let lately = known.map(|known| Arc::clone(&known.counts));
+        let lately = known.map(|known| Arc::clone(&known.counters));
         if lately.is_none() && labelled.len() >= LABELLED_MAX {
             labelled.retain(|_, volume| volume.is_held());
         }
         let has_label = lately.is_some() || labelled.len() < LABELLED_MAX;
-        let counts = if has_label { lately.unwrap_or_default() } else { Arc::clone(&self.others) };
-        let volume = Arc::new(VolumeMetrics { name: name.clone(), counts: Arc::clone(&counts) });
+        let counters =
+            if has_label { lately.unwrap_or_default() } else { Arc::clone(&self.others) };
+        let volume =
+            Arc::new(VolumeMetrics { name: name.clone(), counters: Arc::clone(&counters) });
         if has_label {
-            labelled.insert(name.clone(), LabelledVolume { held: Arc::downgrade(&volume), counts });
+            labelled
+                .insert(name.clone(), LabelledVolume { held: Arc::downgrade(&volume), counters });
         }
         volume
     }
@@ -169,7 +173,7 @@ impl Volumes {
         self.forget(Instant::now());
         let mut shown: Vec<_> = lock(&self.labelled)
             .iter()
-            .map(|(name, known)| (name.to_string(), Arc::clone(&known.counts)))
+            .map(|(name, known)| (name.to_string(), Arc::clone(&known.counters)))
             .collect();
         shown.push((OTHERS.to_owned(), Arc::clone(&self.others)));
         shown
@@ -203,9 +207,11 @@ struct Latencies(Volumes);
 
 impl EncodeMetric for Latencies {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        for (volume, counts) in self.0.shown() {
-            for (op, latency) in
-                BlockOp::ALL.iter().zip(&counts.latency).filter(|(_, latency)| !latency.is_empty())
+        for (volume, counters) in self.0.shown() {
+            for (op, latency) in BlockOp::ALL
+                .iter()
+                .zip(&counters.latency)
+                .filter(|(_, latency)| !latency.is_empty())
             {
                 latency.encode(
                     encoder.encode_family(&[("volume", volume.as_str()), ("op", op.name())])?,
@@ -227,8 +233,8 @@ struct Faults(Volumes);
 
 impl EncodeMetric for Faults {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        for (volume, counts) in self.0.shown() {
-            for (fault, count) in Fault::ALL.iter().zip(&counts.faults) {
+        for (volume, counters) in self.0.shown() {
+            for (fault, count) in Fault::ALL.iter().zip(&counters.faults) {
                 let count = count.load(Ordering::Relaxed);
                 if count > 0 || volume != OTHERS {
                     let labels = [("volume", volume.as_str()), ("fault", fault.name())];

@@ -257,7 +257,7 @@ impl Registry {
 
         let mut session = cell.lock().await;
         // Keeps the counters for the volume's next session.
-        let _counts = session.as_ref().map(|open| Arc::clone(&open.counts));
+        let _metrics = session.as_ref().map(|open| Arc::clone(&open.metrics));
         if self.leaving.is_cancelled() {
             return Err(OpenError::Unavailable("this gateway is stopping; try again".to_owned()));
         }
@@ -340,13 +340,13 @@ impl Registry {
         );
         self.metrics.sessions.inc();
         let admission = Admission::new(self.limits.requests, self.limits.bytes);
-        let counts = self.metrics.of_volume(name);
+        let metrics = self.metrics.of_volume(name);
         let loans = self.table().loans_of(name);
         Arc::new(Session::new(
             name.clone(),
             engine,
             admission,
-            counts,
+            metrics,
             loans,
             self.leaving.child_token(),
         ))

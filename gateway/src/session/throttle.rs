@@ -30,7 +30,7 @@ const TOGETHER: Duration = Duration::from_millis(10);
 /// The limits of one volume, and the requests that wait for them.
 pub(crate) struct Throttle {
     limits: watch::Receiver<VolumeLimits>,
-    counts: Arc<VolumeMetrics>,
+    metrics: Arc<VolumeMetrics>,
     state: Mutex<State>,
 }
 
@@ -50,13 +50,13 @@ struct Ticket {
 }
 
 impl Throttle {
-    /// Follows `limits`, and counts in `counts` what was held back.
+    /// Follows `limits`, and counts in `metrics` what was held back.
     pub(crate) fn new(
         limits: watch::Receiver<VolumeLimits>,
-        counts: Arc<VolumeMetrics>,
+        metrics: Arc<VolumeMetrics>,
     ) -> Arc<Self> {
         let state = State { queue: Queue::new(), links: 0, is_running: false };
-        Arc::new(Self { limits, counts, state: Mutex::new(state) })
+        Arc::new(Self { limits, metrics, state: Mutex::new(state) })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -99,7 +99,7 @@ impl Throttle {
         loop {
             match state.queue.next(now, |ticket| !ticket.link.is_closed()) {
                 Next::Go(Ticket { number, link, since }) => {
-                    self.counts.held(now.saturating_duration_since(since));
+                    self.metrics.held(now.saturating_duration_since(since));
                     // The link may have ended just now.
                     let _ = link.send(number);
                 }

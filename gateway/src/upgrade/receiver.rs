@@ -344,7 +344,7 @@ impl Sockets {
     }
 }
 
-/// Returns the socket that was passed on if the config has the same address, and otherwise binds
+/// Returns the socket that was handed over if the config has the same address, and otherwise binds
 /// the address from the config.
 fn listener(
     passed: Option<OwnedFd>,

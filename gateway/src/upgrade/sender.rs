@@ -1,7 +1,7 @@
 //! The old process's side of an upgrade.
 //!
 //! Called by the service. Knows: how the new process is started, what it is told, in which order
-//! sessions are handed over. Must not know: the parts of a link, what an engine passes on.
+//! sessions are handed over. Must not know: the parts of a link, what an engine hands over.
 //! `bounded`: every wait for the other process has a limit.
 
 mod error;
@@ -41,7 +41,7 @@ const PARALLEL: usize = 32;
 /// before this one ends.
 const TAKEN_LIMIT: Duration = Duration::from_secs(5);
 
-/// Everything that this process can pass on, and what it needs to do so.
+/// Everything that this process can hand over, and what it needs to do so.
 pub(crate) struct HandoverSender {
     pub(crate) launch: Launch,
     /// The settings that the new process is told. Its version is not prescribed.

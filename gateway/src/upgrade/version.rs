@@ -1,4 +1,4 @@
-//! Versions of the state that one process of a gateway passes on to the next, and of the messages
+//! Versions of the state that one process of a gateway hands over to the next, and of the messages
 //! that contain it.
 
 /// Every version, newest first.
@@ -7,7 +7,7 @@
 pub(crate) enum StateVersion {
     /// Also lists the nebds that have borrowed a session's file.
     V2 = 2,
-    /// Sessions with name, epoch, identity and what their engine passes on. Links with a ring are
+    /// Sessions with name, epoch, identity and what their engine hands over. Links with a ring are
     /// handed over with their socket; other links reconnect.
     V1 = 1,
 }

@@ -2,11 +2,11 @@
 
 use super::simulated::{FOLDER, LONG, World, sweep};
 use super::volume::{Volume, family};
-use crate::{Error, Progress, Store, Verified};
+use crate::{Error, Progress, Store, VerifyReport};
 use std::pin::pin;
 use tokio::time::timeout;
 
-pub(super) async fn verify(store: &Store, percent: u32) -> Verified {
+pub(super) async fn verify(store: &Store, percent: u32) -> VerifyReport {
     store.verify(&family(), None, percent, &Progress::default()).await.unwrap()
 }
 

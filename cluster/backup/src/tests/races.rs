@@ -182,7 +182,7 @@ async fn remove_unmarked(store: &Store, snapshot: &Volume) {
 
 #[tokio::test(start_paused = true)]
 async fn a_backup_pins_its_base_at_each_step_of_a_deletion_without_a_mark() {
-    /// A survey, the pin, and the base's manifest.
+    /// An index of the family, the pin, and the base's manifest.
     const UNTIL_BASE_IS_OPEN: usize = 6 + 2 + 4 + 1;
     let (start, base, next) = two_snapshots().await;
     start.state().no_room_for = Some("/x/");

@@ -4,7 +4,7 @@
 use super::volume::{Volume, content, family};
 use crate::key::{Key, Object};
 use crate::store::{Answer, Backend, Item};
-use crate::{BackupId, Error, Metrics, Progress, Result, Store, Swept, format};
+use crate::{BackupId, Error, Metrics, Progress, Result, Store, SweepReport, format};
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -18,7 +18,7 @@ pub(super) const FOLDER: &str = "spline1/c1/7/";
 /// Longer than anything takes that is not stopped.
 pub(super) const LONG: Duration = Duration::from_secs(100_000);
 
-pub(super) async fn sweep(store: &Store) -> Result<Swept> {
+pub(super) async fn sweep(store: &Store) -> Result<SweepReport> {
     store.sweep(&family(), &[], &Progress::default()).await
 }
 

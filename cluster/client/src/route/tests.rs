@@ -44,12 +44,12 @@ fn one_that_did_not_lead_is_asked_last_until_it_is_named_again() {
     // The metadata server's older information does not replace what replicas answered.
     table.apply(update(&[1, 2, 3], Some(1)));
     assert_eq!(target(&table, &[]), Some(2));
-    table.adopt_leaders(SET, id(3));
+    table.note_leader(SET, id(3));
     // A late failure of 1 does not change that 3 leads.
     table.doubt(SET, id(1));
     assert_eq!(target(&table, &[]), Some(3));
     table.doubt(SET, id(3));
-    table.adopt_leaders(SET, id(1));
+    table.note_leader(SET, id(1));
     assert_eq!(target(&table, &[]), Some(1));
 }
 
@@ -67,10 +67,10 @@ fn who_leads_is_told_on_and_believed() {
     let (known, fresh) = (Routes::default(), Routes::default());
     known.write().apply(update(&[1, 2, 3], None));
     assert_eq!(known.leaders(10), []);
-    known.adopt_leaders(SET, id(3));
+    known.note_leader(SET, id(3));
     assert_eq!(known.leaders(10), [(SET, id(3))]);
     assert_eq!(known.leaders(0), []);
-    fresh.adopt_leaders(SET, id(3));
+    fresh.note_leader(SET, id(3));
     assert_eq!(fresh.unknown([SET].into()), [SET], "its members are to be asked for all the same");
     fresh.write().apply(update(&[1, 2, 3], Some(1)));
     assert_eq!(target(&fresh.read(), &[]), Some(3), "what was seen wins over what was reported");

@@ -1,7 +1,7 @@
 //! Translates between the messages of the metadata server and the words of the backup library.
 
 use crate::stores::StoreSpec;
-use spline_backup::{BackupId, BackupRef, Error, Family, Listed, Store};
+use spline_backup::{BackupId, BackupRef, Error, Family, ListedBackup, Store};
 use spline_client::MetaError;
 use spline_rpc::mds as pb;
 use spline_types::{Fault, VolumeId};
@@ -38,7 +38,7 @@ pub(super) async fn matches(
     Ok((families, id))
 }
 
-pub(super) fn listed(store: &str, listed: Listed) -> pb::VolumeBackup {
+pub(super) fn listed(store: &str, listed: ListedBackup) -> pb::VolumeBackup {
     let described = match listed.info {
         None => pb::VolumeBackup { unreadable: true, ..Default::default() },
         Some(info) => pb::VolumeBackup {

@@ -5,7 +5,7 @@ use crate::Shared;
 use crate::stores::StoreSpec;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use spline_backup::{Error, Listed, Probed, Store};
+use spline_backup::{Error, ListedBackup, ProbeReport, Store};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::store_question::Question;
 use std::sync::Arc;
@@ -64,7 +64,7 @@ async fn find(
     let store = shared.stores.open(spec)?;
     match question {
         Question::Test(_) => {
-            let Probed { is_new, read_only, warnings } = store.probe().await?;
+            let ProbeReport { is_new, read_only, warnings } = store.probe().await?;
             (answer.is_new, answer.warnings) = (is_new, warnings);
             answer.unwritable = read_only.filter(|_| !spec.read_only).unwrap_or_default();
             compare(shared, &store, others, answer).await;
@@ -118,7 +118,7 @@ async fn compare(
     }
 }
 
-async fn list(store: &Store, filter: pb::BackupAddress) -> Result<Vec<Listed>, Error> {
+async fn list(store: &Store, filter: pb::BackupAddress) -> Result<Vec<ListedBackup>, Error> {
     let (families, only) = match conversions::matches(store, Some(filter)).await {
         Err(Error::NotFound(_)) => return Ok(Vec::new()),
         found => found?,

@@ -40,7 +40,7 @@ impl Handover {
         self.stage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits while the session is being passed on.
+    /// Waits while the session is being handed over.
     ///
     /// # Errors
     /// `Fenced` once the session has been handed over.

@@ -1,4 +1,4 @@
-//! Passes a file on to the next process of the gateway, as an open descriptor. The lock belongs to
+//! Hands a file over to the next process of the gateway, as an open descriptor. The lock belongs to
 //! the open file, not to a process, so nobody else can lock the file in between.
 //!
 //! Called by `Engines` and by the file engine. Must not know the other process.

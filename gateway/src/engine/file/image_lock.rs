@@ -6,7 +6,7 @@
 //! QEMU (`block/file-posix.c`) locks single bytes of an image. Byte 100 + N means "I do this", byte
 //! 200 + N means "nobody else may do this", where N is 0 for reading and 1 for writing. All locks
 //! are shared, so they do not exclude each other. Instead each program checks for bytes that
-//! contradict what it wants to do. The locks belong to the open file. So they are passed on with
+//! contradict what it wants to do. The locks belong to the open file. So they are handed over with
 //! its descriptor to the next process of the gateway, and a check through that descriptor does not
 //! see its own locks.
 #![allow(unsafe_code)]

@@ -118,7 +118,7 @@ impl Drop for OpenCount {
     }
 }
 
-/// A share in a slot's connection.
+/// A share in a cell's connection.
 struct Share(Arc<ConnectionCell>);
 
 impl Share {
@@ -259,7 +259,7 @@ impl Connections {
         Ok(())
     }
 
-    /// Blocks while a slot connects. No image is opened any more through a connection that Ceph has
+    /// Blocks while a cell connects. No image is opened any more through a connection that Ceph has
     /// blocklisted.
     pub(super) fn retire(&self, connection: &Arc<Connection>) {
         for cell in &self.cells {

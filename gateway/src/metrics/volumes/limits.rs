@@ -84,9 +84,9 @@ struct LimitMetric {
 
 impl EncodeMetric for LimitMetric {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        for (volume, counts) in self.volumes.shown() {
-            let (counts, limits) = (&counts.limited, counts.limited.limits());
-            let held = counts.held.load(Ordering::Relaxed);
+        for (volume, counters) in self.volumes.shown() {
+            let (counters, limits) = (&counters.limited, counters.limited.limits());
+            let held = counters.held.load(Ordering::Relaxed);
             let labels = [("volume", volume.as_str())];
             // Volumes that are counted together have no common limits.
             let has_limits = volume != OTHERS && limits.is_limited();
@@ -100,7 +100,7 @@ impl EncodeMetric for LimitMetric {
                     continue;
                 }
                 LimitMetricKind::HeldTime => {
-                    let time = Duration::from_nanos(counts.held_nanos.load(Ordering::Relaxed))
+                    let time = Duration::from_nanos(counters.held_nanos.load(Ordering::Relaxed))
                         .as_secs_f64();
                     encoder
                         .encode_family(&labels)?

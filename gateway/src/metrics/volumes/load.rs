@@ -88,7 +88,7 @@ impl Volumes {
         let is_wanted =
             |label: &str| label == OTHERS || label.parse().is_ok_and(|name| wanted(&name));
         let shown = self.shown().into_iter().filter(|(label, _)| is_wanted(label));
-        shown.map(|(label, counts)| (label, counts.sample())).collect()
+        shown.map(|(label, counters)| (label, counters.sample())).collect()
     }
 }
 
@@ -111,9 +111,9 @@ struct Data(Volumes);
 
 impl EncodeMetric for Data {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        for (volume, counts) in self.0.shown() {
+        for (volume, counters) in self.0.shown() {
             for op in WITH_DATA {
-                let bytes = counts.bytes[op.place()].load(Ordering::Relaxed);
+                let bytes = counters.bytes[op.place()].load(Ordering::Relaxed);
                 if bytes > 0 || volume != OTHERS {
                     let labels = [("volume", volume.as_str()), ("op", op.name())];
                     encoder
@@ -135,8 +135,8 @@ struct Requests(Volumes);
 
 impl EncodeMetric for Requests {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        for (volume, counts) in self.0.shown() {
-            if let Some(requests) = counts.inflight.now() {
+        for (volume, counters) in self.0.shown() {
+            if let Some(requests) = counters.inflight.now() {
                 encoder.encode_family(&[("volume", volume.as_str())])?.encode_gauge(&requests)?;
             }
         }

@@ -20,7 +20,7 @@ type Guard = OwnedMutexGuard<Option<Arc<Session>>>;
 pub(crate) struct Held {
     registry: Arc<Registry>,
     pub(crate) sessions: Vec<HeldSession>,
-    /// Slots without a session.
+    /// Cells without a session.
     _empty: Vec<Guard>,
 }
 

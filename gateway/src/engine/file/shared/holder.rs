@@ -217,7 +217,7 @@ impl Holding {
     /// Gives the file of a released engine back, so that another host can open it as soon as its
     /// export has ended.
     pub(in crate::engine::file) async fn close(self: &Arc<Self>, lost: bool) {
-        // A borrower that has not heard of the loss needs the session's slot.
+        // A borrower that has not heard of the loss needs the session's cell.
         let limit = if lost { Duration::ZERO } else { CLOSE_LIMIT };
         if let Err(error) = blocking(self, move |this| this.give_back(limit)).await {
             warn!(%error, "shared file is not given back yet");
