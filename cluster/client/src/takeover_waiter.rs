@@ -128,6 +128,7 @@ impl Waiter {
                 self.leave();
             }
         })?;
+
         if !now.segments.is_empty() {
             cluster.learn_routes(all_copysets(&now)).await;
             now.segments
@@ -135,6 +136,7 @@ impl Waiter {
                 .for_each(|(index, copysets)| self.client.targets.add(*index, copysets));
             self.has_grown.notify_one();
         }
+
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         known.segments.extend(now.segments);
         known.geometry.size = known.geometry.size.max(now.geometry.size);
