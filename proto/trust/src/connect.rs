@@ -7,7 +7,7 @@ use crate::certificate::Verified;
 use crate::refusal::explain;
 use crate::stream::{Carrier, Socket};
 use crate::tls::{Anchor, Check};
-use crate::view::Ground;
+use crate::view::{Ground, View};
 use crate::{Credentials, Peer, PeerKind, Refusal, Role, Stream, Token, Trust, local};
 use rustls::pki_types::ServerName;
 use std::io;
@@ -17,6 +17,16 @@ use std::time::SystemTime;
 use tokio::io::DuplexStream;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+
+/// How a server is spoken to.
+enum Security {
+    /// In plain text within this host, whatever the policy becomes.
+    PlainLocal,
+    /// In plain text, until this host has a certificate and the server is ready.
+    PlainForNow,
+    /// By TLS, with these credentials.
+    Tls(Arc<Credentials>),
+}
 
 impl Trust {
     /// Connects to a server whose host must have `role`. Speaks plain text within this host,
@@ -41,19 +51,14 @@ impl Trust {
 
     /// Whether [`connect`](Self::connect) would speak plain text to this address.
     pub fn is_plain_to(&self, address: SocketAddr) -> bool {
-        let (view, ip) = (self.view(), address.ip().to_canonical());
-        let is_local = ip.is_loopback() || local::addresses().contains(&ip);
-        view.credentials.is_none()
-            || (is_local && !self.has_local_tls())
-            || view.is_not_ready(address, SystemTime::now())
+        let view = self.view();
+        let is_not_ready = view.is_not_ready(address, SystemTime::now());
+        !matches!(self.security(&view, local::is_own(address), is_not_ready), Security::Tls(_))
     }
 
     /// What is known of a server that is spoken to in plain text.
     pub fn plain_server(address: SocketAddr) -> Peer {
-        let ip = address.ip().to_canonical();
-        let is_local = ip.is_loopback() || local::addresses().contains(&ip);
-        let user = is_local.then(|| local::listener_at(address)).flatten();
-        Peer { address, kind: user.map_or(PeerKind::Plain, PeerKind::Local) }
+        Peer { address, kind: plain_kind(address, local::is_own(address)) }
     }
 
     /// Speaks TLS with the server at `address` through a pipe. Whoever carries the pipe's bytes can
@@ -83,23 +88,29 @@ impl Trust {
     ) -> io::Result<Stream> {
         let tcp = open(address).await?;
         let (here, there) = (tcp.local_addr()?, tcp.peer_addr()?);
-        let is_local =
-            local::is_loop(here, there) || local::addresses().contains(&there.ip().to_canonical());
-        let stays_plain = is_local && !self.has_local_tls();
-        let view = self.view();
-        let Some(own) = view.credentials.clone().filter(|_| !stays_plain && !is_not_ready) else {
-            let user = is_local.then(|| local::listener_at(there)).flatten();
-            let stream = Stream::plain(
-                tcp,
-                here,
-                Peer { address, kind: user.map_or(PeerKind::Plain, PeerKind::Local) },
-            );
-            if !stays_plain {
-                self.watch(&stream, Ground::PlainTo);
-            }
-            return Ok(stream);
-        };
-        self.secure(Carrier::Tcp(tcp), address, role, own).await
+        let is_local = local::is_loop(here, there) || local::is_own(there);
+
+        let security = self.security(&self.view(), is_local, is_not_ready);
+        if let Security::Tls(own) = security {
+            return self.secure(Carrier::Tcp(tcp), address, role, own).await;
+        }
+
+        let stream = Stream::plain(tcp, here, Peer { address, kind: plain_kind(there, is_local) });
+        if matches!(security, Security::PlainForNow) {
+            self.watch(&stream, Ground::PlainTo);
+        }
+        Ok(stream)
+    }
+
+    /// Decides whether a server is spoken to by TLS.
+    fn security(&self, view: &View, is_local: bool, is_not_ready: bool) -> Security {
+        if is_local && !self.has_local_tls() {
+            return Security::PlainLocal;
+        }
+        match &view.credentials {
+            Some(own) if !is_not_ready => Security::Tls(Arc::clone(own)),
+            _ => Security::PlainForNow,
+        }
     }
 
     async fn secure(
@@ -138,6 +149,12 @@ pub async fn connect_to_join(address: SocketAddr, token: &Token) -> io::Result<S
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
     }
     made.map(|(stream, _)| stream)
+}
+
+/// Who listens at an address without TLS. The kernel knows that only on this host.
+fn plain_kind(address: SocketAddr, is_local: bool) -> PeerKind {
+    let user = is_local.then(|| local::listener_at(address)).flatten();
+    user.map_or(PeerKind::Plain, PeerKind::Local)
 }
 
 async fn open(address: SocketAddr) -> io::Result<TcpStream> {

@@ -89,6 +89,12 @@ pub(crate) fn is_loop(here: SocketAddr, there: SocketAddr) -> bool {
     there.is_loopback() || there == here.ip().to_canonical()
 }
 
+/// Whether the address is on loopback or on one of this host's interfaces.
+pub(crate) fn is_own(address: SocketAddr) -> bool {
+    let ip = address.ip().to_canonical();
+    ip.is_loopback() || addresses().contains(&ip)
+}
+
 fn find(end: SocketAddr, other: SocketAddr) -> io::Result<Option<Found>> {
     let flags = SocketFlags::CLOEXEC;
     let kernel =
