@@ -7,39 +7,26 @@
 
 use crate::block;
 use crate::history::History;
-use crate::room::Room;
-use crate::tenure::Tenure;
-use anyhow::{Context, bail, ensure};
-use rand::RngExt;
-use rand::SeedableRng;
-use rand::rngs::StdRng;
+use crate::in_flight::{InFlight, check_read};
+use crate::load_thread::LoadThread;
+use anyhow::ensure;
 use spline_harness::nbd::errno::ENOSPC;
 use spline_harness::nbd::{Connection, Kind, Receiver, Sender};
 use spline_harness::wait_until;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+
+pub(crate) use crate::in_flight::offset;
+pub use crate::in_flight::{BLOCKS, EXPORT_BYTES};
+pub use crate::load_thread::RECOVERY_LIMIT;
 
 /// Requests in flight.
 pub const DEPTH: usize = 32;
-/// Blocks of the workload.
-pub const BLOCKS: usize = 512;
-/// Size that the export must have. The blocks are in groups of four, one MiB apart, and so in eight
-/// chunks.
-pub const EXPORT_BYTES: u64 = (BLOCKS as u64 / 4) << 20;
-/// Time limit for a killed process and its clients to recover. This takes far less, but the machine
-/// may be slow.
-pub const RECOVERY_LIMIT: Duration = Duration::from_secs(90);
 
 /// NBD_ESHUTDOWN: the session is over.
 const ESHUTDOWN: u32 = 108;
-
-/// Position of a block.
-pub(crate) fn offset(number: usize) -> u64 {
-    ((number as u64 / 4) << 20) + (number as u64 % 4) * block::BYTES as u64
-}
 
 /// How long a request waited for its answer, including reconnections. This is what a guest notices.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,31 +37,24 @@ pub struct Wait {
     pub time: Duration,
 }
 
-/// State that the running workload shares.
+/// What only an NBD client shares with its test.
 #[derive(Debug, Default)]
-struct Told {
-    answered: AtomicU64,
+pub struct NbdState {
     reconnected: AtomicU64,
     /// The waits of all answered requests.
     waits: Mutex<Vec<Wait>>,
-    stop: AtomicBool,
     /// The connection may end, because the test kills nebd.
     nebd_may_die: AtomicBool,
-    tenure: Tenure,
-    room: Room,
 }
 
-impl Told {
+impl NbdState {
     fn waits(&self) -> MutexGuard<'_, Vec<Wait>> {
         self.waits.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A running workload.
-pub struct Workload {
-    told: Arc<Told>,
-    thread: JoinHandle<anyhow::Result<History>>,
-}
+/// A running workload of an NBD client.
+pub type Workload = LoadThread<NbdState>;
 
 impl Workload {
     /// Starts with an export. `seed` determines the order of blocks.
@@ -90,109 +70,32 @@ impl Workload {
         history: History,
         seed: u64,
     ) -> Self {
-        let told = Arc::new(Told::default());
-        let runner = Runner {
-            socket: socket.to_owned(),
-            export: export.to_owned(),
-            history,
-            random: StdRng::seed_from_u64(seed),
-            slots: vec![None; depth],
-            waiting_since: None,
-            told: Arc::clone(&told),
-        };
-        let thread = std::thread::spawn(move || {
-            let outcome = runner.run();
-            if let Err(error) = &outcome {
-                // Callers that wait for progress only see that there is none.
-                eprintln!("workload: {error:#}");
-            }
-            outcome
-        });
-        Self { told, thread }
-    }
-
-    /// Requests answered so far.
-    pub fn answered(&self) -> u64 {
-        self.told.answered.load(Ordering::Acquire)
+        let (socket, export) = (socket.to_owned(), export.to_owned());
+        Self::spawn("workload", move |control, shared| {
+            let requests = InFlight::new(depth, history, seed, control);
+            let first_sent = vec![Instant::now(); depth];
+            Runner { socket, export, requests, first_sent, waiting_since: None, shared }.run()
+        })
     }
 
     /// Number of reconnections.
     pub fn reconnected(&self) -> u64 {
-        self.told.reconnected.load(Ordering::Acquire)
+        self.shared.reconnected.load(Ordering::Acquire)
     }
 
     /// Longest wait for an answer so far.
     pub fn longest_wait(&self) -> Duration {
-        self.told.waits().iter().map(|wait| wait.time).max().unwrap_or_default()
+        self.shared.waits().iter().map(|wait| wait.time).max().unwrap_or_default()
     }
 
     /// All waits that have ended since the last call.
     pub fn take_waits(&self) -> Vec<Wait> {
-        std::mem::take(&mut *self.told.waits())
+        std::mem::take(&mut *self.shared.waits())
     }
 
     /// From now on, the connection may end.
     pub fn expect_nebd_to_die(&self) {
-        self.told.nebd_may_die.store(true, Ordering::Release);
-    }
-
-    /// Another gateway is about to open the volume: from now on, errors may say that the session is
-    /// lost.
-    pub fn threaten(&self) {
-        self.told.tenure.threaten();
-    }
-
-    /// Another gateway serves the volume from now on. Waits for the error that says so, and for the
-    /// answers to all requests in flight. Returns the history, in which these requests may have
-    /// been carried out or not.
-    ///
-    /// # Errors
-    /// If a later request is served, or another defect was found.
-    pub fn end_of_tenure(self) -> anyhow::Result<History> {
-        self.told.tenure.end(Instant::now());
-        wait_until("the session to be over", RECOVERY_LIMIT, || {
-            Ok(self.thread.is_finished().then_some(()))
-        })?;
-        self.join()
-    }
-
-    /// Decides whether its writes may be refused.
-    pub fn room(&self) -> &Room {
-        &self.told.room
-    }
-
-    /// Waits for `count` further answers.
-    ///
-    /// # Errors
-    /// If they take too long, or the workload has found a defect.
-    pub fn wait_for_progress(&self, count: u64) -> anyhow::Result<()> {
-        let wanted = self.answered() + count;
-        wait_until("requests to be answered", RECOVERY_LIMIT, || {
-            Ok((self.answered() >= wanted || self.thread.is_finished()).then_some(()))
-        })?;
-        ensure!(self.answered() >= wanted, "workload ended: answered={}", self.answered());
-        Ok(())
-    }
-
-    /// Begins [`Self::finish`] without waiting for it.
-    pub fn stop(&self) {
-        self.told.stop.store(true, Ordering::Release);
-    }
-
-    /// Stops sending, waits for all answers, reads all blocks and returns the history.
-    ///
-    /// # Errors
-    /// The defect that the workload has found.
-    pub fn finish(self) -> anyhow::Result<History> {
-        self.stop();
-        self.join()
-    }
-
-    fn join(self) -> anyhow::Result<History> {
-        match self.thread.join() {
-            Ok(outcome) => outcome,
-            Err(_) => bail!("workload panicked"),
-        }
+        self.shared.nebd_may_die.store(true, Ordering::Release);
     }
 }
 
@@ -204,31 +107,21 @@ pub fn verify(socket: &Path, export: &str, history: &mut History) -> anyhow::Res
     let mut connection = Connection::open(socket, export, RECOVERY_LIMIT)?;
     for number in 0..history.blocks() {
         let bytes = connection.succeed(Kind::Read, offset(number), block::BYTES as u32, &[])?;
-        let version = block::read(number as u64, &bytes).map_err(anyhow::Error::msg)?;
-        history.read(number, version).map_err(anyhow::Error::msg)?;
+        check_read(history, number, &bytes)?;
     }
     connection.close()
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Request {
-    block: usize,
-    is_read: bool,
-    /// Time when the request was first sent, perhaps over an earlier connection.
-    since: Instant,
-    sent: Instant,
 }
 
 struct Runner {
     socket: PathBuf,
     export: String,
-    history: History,
-    random: StdRng,
-    /// Requests in flight. The cookie is the index.
-    slots: Vec<Option<Request>>,
+    /// The cookie of a request is its tag.
+    requests: InFlight,
+    /// For each tag, when its request was first sent, perhaps over an earlier connection.
+    first_sent: Vec<Instant>,
     /// Since when the oldest request of an ended connection has waited. Reset with the next answer.
     waiting_since: Option<Instant>,
-    told: Arc<Told>,
+    shared: Arc<NbdState>,
 }
 
 /// Why a connection is no longer used.
@@ -246,13 +139,13 @@ impl Runner {
     fn run(mut self) -> anyhow::Result<History> {
         loop {
             match self.serve_connection()? {
-                End::Connection => _ = self.told.reconnected.fetch_add(1, Ordering::AcqRel),
-                End::Fenced => return Ok(self.history),
+                End::Connection => _ = self.shared.reconnected.fetch_add(1, Ordering::AcqRel),
+                End::Fenced => return Ok(self.requests.history),
                 End::Done => break,
             }
         }
-        verify(&self.socket, &self.export, &mut self.history)?;
-        Ok(self.history)
+        verify(&self.socket, &self.export, &mut self.requests.history)?;
+        Ok(self.requests.history)
     }
 
     fn serve_connection(&mut self) -> anyhow::Result<End> {
@@ -265,114 +158,69 @@ impl Runner {
             connection.size()
         );
         let (mut sender, mut receiver) = connection.split()?;
-        for slot in 0..self.slots.len() {
-            if self.issue(&mut sender, slot).is_err() {
+        for tag in 0..self.requests.depth() {
+            if self.issue(&mut sender, tag).is_err() {
                 return self.connection_lost();
             }
         }
         let mut is_over = false;
-        while self.slots.iter().any(Option::is_some) {
+        while !self.requests.is_empty() {
             let Ok(Some(reply)) = receiver.reply() else { return self.connection_lost() };
-            let (errno, slot) = (reply.errno, usize::try_from(reply.cookie)?);
-            let is_full = errno == ENOSPC && self.found_no_room(slot);
+            let (errno, tag) = (reply.errno, usize::try_from(reply.cookie)?);
+            let is_full = errno == ENOSPC && self.requests.end_if_disk_full(tag);
             ensure!(
                 is_full || matches!(errno, 0 | ESHUTDOWN),
-                "client got an error: errno={errno} cookie={slot}"
+                "client got an error: errno={errno} cookie={tag}"
             );
-            if !is_full && self.refused(slot, errno == ESHUTDOWN)? {
+            if !is_full && self.requests.end_if_fenced(tag, errno == ESHUTDOWN)? {
                 is_over = true;
                 continue;
             }
-            if !is_full && !self.complete(&mut receiver, slot)? {
+            if !is_full && !self.complete(&mut receiver, tag)? {
                 return self.connection_lost();
             }
-            let goes_on = !is_over && !self.told.stop.load(Ordering::Acquire);
-            if goes_on && self.issue(&mut sender, slot).is_err() {
+            let goes_on = !is_over && !self.requests.is_stopped();
+            if goes_on && self.issue(&mut sender, tag).is_err() {
                 return self.connection_lost();
             }
         }
         Ok(if is_over { End::Fenced } else { End::Done })
     }
 
-    /// Ends a failed request if a full disk explains that. Returns whether it does.
-    fn found_no_room(&mut self, slot: usize) -> bool {
-        let is_excused =
-            |request: &mut Request| !request.is_read && self.told.room.excuses(request.sent);
-        let Some(request) = self.slots.get_mut(slot).and_then(|place| place.take_if(is_excused))
-        else {
-            return false;
-        };
-        self.history.refused(request.block);
-        self.told.answered.fetch_add(1, Ordering::AcqRel);
-        true
-    }
-
-    /// Whether an answer means that the session is lost. That request may have been carried out or
-    /// not.
-    fn refused(&mut self, slot: usize, fenced: bool) -> anyhow::Result<bool> {
-        let place = self.slots.get_mut(slot).context("unknown cookie")?;
-        let request = place.context("answered twice: complete_once")?;
-        if !self.told.tenure.judge(request.sent, fenced).map_err(anyhow::Error::msg)? {
-            return Ok(false);
-        }
-        *place = None;
-        if !request.is_read {
-            self.history.lost(request.block);
-        }
-        Ok(true)
-    }
-
-    /// Sends a request for a block that has none in flight; two of three are writes.
-    fn issue(&mut self, sender: &mut Sender, slot: usize) -> anyhow::Result<()> {
-        let block = loop {
-            let block = self.random.random_range(0..BLOCKS);
-            if !self.slots.iter().flatten().any(|request| request.block == block) {
-                break block;
-            }
-        };
-        let is_read = self.random.random_range(0..3) == 0;
-        let sent = Instant::now();
-        let since = self.waiting_since.unwrap_or(sent);
-        self.slots[slot] = Some(Request { block, is_read, since, sent });
-        let (kind, data) = match is_read {
-            true => (Kind::Read, Vec::new()),
-            false => (Kind::Write, block::fill(block as u64, self.history.begin_write(block))),
-        };
-        sender.send(kind, slot as u64, offset(block), block::BYTES as u32, &data)
+    fn issue(&mut self, sender: &mut Sender, tag: usize) -> anyhow::Result<()> {
+        self.first_sent[tag] = self.waiting_since.unwrap_or_else(Instant::now);
+        let (block, data) = self.requests.begin(tag);
+        let kind = if data.is_some() { Kind::Write } else { Kind::Read };
+        sender.send(kind, tag as u64, offset(block), block::BYTES as u32, &data.unwrap_or_default())
     }
 
     /// Receives an answer. Returns false if the connection ended within it.
-    fn complete(&mut self, receiver: &mut Receiver, slot: usize) -> anyhow::Result<bool> {
-        let request = self.slots.get_mut(slot).context("unknown cookie")?;
-        let request = *request.as_ref().context("answered twice: complete_once")?;
-        if request.is_read {
-            let mut bytes = vec![0; block::BYTES];
+    fn complete(&mut self, receiver: &mut Receiver, tag: usize) -> anyhow::Result<bool> {
+        let mut bytes = Vec::new();
+        if self.requests.get(tag)?.is_read {
+            bytes.resize(block::BYTES, 0);
             if receiver.data(&mut bytes).is_err() {
                 return Ok(false);
             }
-            let version = block::read(request.block as u64, &bytes).map_err(anyhow::Error::msg)?;
-            self.history.read(request.block, version).map_err(anyhow::Error::msg)?;
-        } else {
-            self.history.acknowledged(request.block);
         }
-        self.slots[slot] = None;
+
+        // The wait is recorded first: a test that sees the answer counted may ask for it.
+        let since = self.first_sent[tag];
         self.waiting_since = None;
-        self.told.waits().push(Wait { since: request.since, time: request.since.elapsed() });
-        self.told.answered.fetch_add(1, Ordering::AcqRel);
+        self.shared.waits().push(Wait { since, time: since.elapsed() });
+        self.requests.complete(tag, &bytes)?;
         Ok(true)
     }
 
     /// Handles the end of the connection, which is a defect unless the test kills nebd.
     fn connection_lost(&mut self) -> anyhow::Result<End> {
         ensure!(
-            self.told.nebd_may_die.load(Ordering::Acquire),
+            self.shared.nebd_may_die.load(Ordering::Acquire),
             "connection ended, though nebd was not killed"
         );
-        for request in self.slots.iter_mut().filter_map(Option::take) {
-            self.waiting_since =
-                Some(self.waiting_since.map_or(request.since, |oldest| oldest.min(request.since)));
-            if !request.is_read {
-                self.history.lost(request.block);
+        for (tag, &since) in self.first_sent.iter().enumerate() {
+            if self.requests.abandon(tag) {
+                self.waiting_since = Some(self.waiting_since.map_or(since, |old| old.min(since)));
             }
         }
         Ok(End::Connection)

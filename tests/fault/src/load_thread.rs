@@ -1,0 +1,116 @@
+//! A test must watch and stop a workload, whichever protocol it speaks. So each runs on a thread
+//! that owns the history, and shares a few counters and flags with the test.
+
+use crate::history::History;
+use crate::room::Room;
+use crate::tenure::Tenure;
+use anyhow::{bail, ensure};
+use spline_harness::wait_until;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+/// Time limit for a killed process and its clients to recover. This takes far less, but the machine
+/// may be slow.
+pub const RECOVERY_LIMIT: Duration = Duration::from_secs(90);
+
+/// What every workload shares with its test.
+#[derive(Debug, Default)]
+pub(crate) struct Control {
+    pub(crate) answered: AtomicU64,
+    pub(crate) stop: AtomicBool,
+    pub(crate) tenure: Tenure,
+    pub(crate) room: Room,
+}
+
+/// A running workload. `S` is what only this kind of workload shares with its test.
+pub struct LoadThread<S> {
+    name: &'static str,
+    control: Arc<Control>,
+    pub(crate) shared: Arc<S>,
+    thread: JoinHandle<anyhow::Result<History>>,
+}
+
+impl<S: Default + Send + Sync + 'static> LoadThread<S> {
+    pub(crate) fn spawn(
+        name: &'static str,
+        run: impl FnOnce(Arc<Control>, Arc<S>) -> anyhow::Result<History> + Send + 'static,
+    ) -> Self {
+        let control = Arc::new(Control::default());
+        let shared = Arc::new(S::default());
+
+        let (its_control, its_shared) = (Arc::clone(&control), Arc::clone(&shared));
+        let thread = std::thread::spawn(move || {
+            // Callers that wait for progress only see that there is none.
+            run(its_control, its_shared).inspect_err(|error| eprintln!("{name}: {error:#}"))
+        });
+        Self { name, control, shared, thread }
+    }
+
+    /// Requests answered so far.
+    pub fn answered(&self) -> u64 {
+        self.control.answered.load(Ordering::Acquire)
+    }
+
+    /// Another gateway is about to open the volume: from now on, errors may say that the session is
+    /// lost.
+    pub fn threaten(&self) {
+        self.control.tenure.threaten();
+    }
+
+    /// Another gateway serves the volume from now on. Waits for the error that says so, and for the
+    /// answers to all requests in flight. Returns the history, in which these requests may have
+    /// been carried out or not.
+    ///
+    /// # Errors
+    /// If a later request is served, or another defect was found.
+    pub fn end_of_tenure(self) -> anyhow::Result<History> {
+        self.control.tenure.end(Instant::now());
+        wait_until("the session to be over", RECOVERY_LIMIT, || {
+            Ok(self.thread.is_finished().then_some(()))
+        })?;
+        self.join()
+    }
+
+    /// Decides whether its writes may be refused.
+    pub fn room(&self) -> &Room {
+        &self.control.room
+    }
+
+    /// Waits for `count` further answers.
+    ///
+    /// # Errors
+    /// If they take too long, or the workload has found a defect.
+    pub fn wait_for_progress(&self, count: u64) -> anyhow::Result<()> {
+        let wanted = self.answered() + count;
+        wait_until(
+            &format!("requests of the {} to be answered", self.name),
+            RECOVERY_LIMIT,
+            || Ok((self.answered() >= wanted || self.thread.is_finished()).then_some(())),
+        )?;
+        ensure!(self.answered() >= wanted, "workload ended: answered={}", self.answered());
+        Ok(())
+    }
+
+    /// Begins [`Self::finish`] without waiting for it.
+    pub fn stop(&self) {
+        self.control.stop.store(true, Ordering::Release);
+    }
+
+    /// Stops sending, waits for all answers, reads all blocks and returns the history.
+    ///
+    /// # Errors
+    /// The defect that the workload has found.
+    pub fn finish(self) -> anyhow::Result<History> {
+        self.stop();
+        self.join()
+    }
+
+    fn join(self) -> anyhow::Result<History> {
+        match self.thread.join() {
+            Ok(outcome) => outcome,
+            Err(_) => bail!("workload panicked"),
+        }
+    }
+}
