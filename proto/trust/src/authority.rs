@@ -5,8 +5,10 @@
 //! Versions of the text: 1: the line `spline-authority 1`, then in PEM the key (P-256, PKCS #8) and
 //! its certificate.
 
-use crate::text::blocks;
-use crate::{Certificate, Credentials, Fingerprint, Host, HostKey, PublicKey, TrustError, files};
+use crate::encoding::blocks;
+use crate::{
+    Certificate, Credentials, Fingerprint, Host, HostKey, PublicKey, TrustError, private_files,
+};
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyUsagePurpose, date_time_ymd,
@@ -95,7 +97,7 @@ impl Authority {
     /// # Errors
     /// If it can not be written.
     pub fn save(&self, path: &Path) -> Result<(), TrustError> {
-        files::replace(path, self.encode().as_bytes(), None)
+        private_files::replace(path, self.encode().as_bytes(), None)
     }
 
     /// Reads the file; `None` if there is none.
@@ -103,7 +105,11 @@ impl Authority {
     /// # Errors
     /// If it can not be read, or is damaged.
     pub fn load(path: &Path) -> Result<Option<Self>, TrustError> {
-        files::load(path, Self::decode, "copy it from another metadata server, or from a backup")
+        private_files::load(
+            path,
+            Self::decode,
+            "copy it from another metadata server, or from a backup",
+        )
     }
 }
 

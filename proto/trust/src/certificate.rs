@@ -1,6 +1,6 @@
 //! Certificates, and the check that an authority has issued one. Pure: it reads no clock.
 
-use crate::text::{hash, hex_as_text, serde_as_text};
+use crate::encoding::{hash, hex_as_text, serde_as_text};
 use crate::{Host, Refusal, TrustError};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, UnixTime};

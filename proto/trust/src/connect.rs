@@ -4,10 +4,10 @@
 //! Called by `wire`, `rpc` and `spline join`, which bring their own time limits.
 
 use crate::certificate::Verified;
+use crate::policy_view::{Ground, View};
 use crate::refusal::explain;
 use crate::stream::{Carrier, Socket};
 use crate::tls::{Anchor, Check};
-use crate::view::{Ground, View};
 use crate::{Credentials, Peer, PeerKind, Refusal, Role, Stream, Token, Trust, local};
 use rustls::pki_types::ServerName;
 use std::io;

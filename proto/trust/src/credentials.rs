@@ -4,7 +4,7 @@
 //! certificate, and the authorities.
 
 use crate::certificate::{Verified, verify};
-use crate::text::{blocks, hex_as_text};
+use crate::encoding::{blocks, hex_as_text};
 use crate::{Certificate, Fingerprint, Host, TrustError};
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm};
 use rustls::pki_types::PrivatePkcs8KeyDer;

@@ -1,7 +1,7 @@
 //! What a certificate says of a host: name, generation and roles, and how they are written as DNS
 //! names. Pure.
 
-use crate::text::serde_as_text;
+use crate::encoding::serde_as_text;
 use crate::{Policy, TrustError};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

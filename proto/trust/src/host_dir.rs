@@ -4,7 +4,7 @@
 //! `next.key` is the key for which a certificate is being asked: after a crash the host asks again
 //! for the same key. `mds` lists the metadata servers; only that file is for all users to read.
 
-use crate::files::{self, Owner};
+use crate::private_files::{self, Owner};
 use crate::{Credentials, HostKey, TrustError};
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
@@ -54,7 +54,7 @@ impl HostDir {
     /// # Errors
     /// If they can not be read, or are damaged.
     pub fn load(&self) -> Result<Option<Credentials>, TrustError> {
-        files::load(
+        private_files::load(
             &self.file(),
             Credentials::decode,
             "remove it, and let this host join again: spline host add",
@@ -66,7 +66,7 @@ impl HostDir {
     /// # Errors
     /// If they can not be written.
     pub fn store(&self, credentials: &Credentials) -> Result<(), TrustError> {
-        files::replace(&self.file(), credentials.encode().as_bytes(), self.prepare()?)?;
+        private_files::replace(&self.file(), credentials.encode().as_bytes(), self.prepare()?)?;
         // If it stays, `next_key` sees that it is in use.
         let _ = fs::remove_file(self.0.join(NEXT_KEY));
         Ok(())
@@ -80,12 +80,12 @@ impl HostDir {
     pub fn next_key(&self) -> Result<HostKey, TrustError> {
         let path = self.0.join(NEXT_KEY);
         let in_use = self.load().ok().flatten().map(|credentials| credentials.key.public());
-        let kept = files::read(&path)?.and_then(|pem| HostKey::decode(&pem).ok());
+        let kept = private_files::read(&path)?.and_then(|pem| HostKey::decode(&pem).ok());
         if let Some(key) = kept.filter(|key| Some(key.public()) != in_use) {
             return Ok(key);
         }
         let key = HostKey::generate()?;
-        files::replace(&path, key.encode().as_bytes(), self.prepare()?)?;
+        private_files::replace(&path, key.encode().as_bytes(), self.prepare()?)?;
         Ok(key)
     }
 
@@ -95,7 +95,7 @@ impl HostDir {
     /// If the directory can not be created or opened.
     pub fn try_lock(&self) -> Result<Option<HostLock>, TrustError> {
         let path = self.0.join(LOCK);
-        let opened = match files::create(&path, self.prepare()?, files::PRIVATE) {
+        let opened = match private_files::create(&path, self.prepare()?, private_files::PRIVATE) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => File::open(&path),
             created => created,
         };
@@ -114,7 +114,12 @@ impl HostDir {
     /// If they can not be written.
     pub fn set_servers(&self, servers: &[String]) -> Result<(), TrustError> {
         let lines = servers.join("\n") + "\n";
-        files::replace_with_mode(&self.0.join(SERVERS), lines.as_bytes(), self.prepare()?, 0o644)
+        private_files::replace_with_mode(
+            &self.0.join(SERVERS),
+            lines.as_bytes(),
+            self.prepare()?,
+            0o644,
+        )
     }
 
     /// Replaces the recorded IP addresses. Host names stay, because they still lead to the cluster
@@ -151,7 +156,7 @@ impl HostDir {
     /// files.
     fn prepare(&self) -> Result<Option<Owner>, TrustError> {
         let is_root = rustix::process::geteuid().is_root();
-        let parent = files::parent(&self.0);
+        let parent = private_files::parent(&self.0);
         let prepare = || {
             fs::create_dir_all(parent)?;
             match DirBuilder::new().mode(0o755).create(&self.0) {

@@ -13,44 +13,44 @@
 
 #![forbid(unsafe_code)]
 
+mod acceptor;
 mod authority;
 mod certificate;
 mod connect;
 mod credentials;
+mod encoding;
 mod error;
-mod files;
-mod gate;
 mod host;
 mod host_dir;
+mod kill_switch;
 pub mod local;
 mod network;
 mod peer;
 mod policy;
-mod rate;
-mod recent;
+mod policy_view;
+mod private_files;
+mod rate_limit;
+mod recent_set;
 mod refusal;
 mod stream;
-mod switch;
 #[cfg(test)]
 mod tests;
-mod text;
 mod tls;
 mod token;
 mod trust;
-mod view;
 
+pub use acceptor::Gate;
 pub use authority::Authority;
 pub use certificate::{Certificate, Fingerprint};
 pub use connect::connect_to_join;
 pub use credentials::{Credentials, HostKey, PublicKey};
 pub use error::TrustError;
-pub use gate::Gate;
 pub use host::{Generation, Host, HostName, Role};
 pub use host_dir::{DEFAULT_DIR, HostDir, HostLock};
 pub use network::Network;
 pub use peer::{Peer, PeerKind};
 pub use policy::{POLICY_FILE, Plain, Policy};
-pub use rate::Rate;
+pub use rate_limit::Rate;
 pub use refusal::Refusal;
 pub use stream::{ReadHalf, Stream, WriteHalf};
 pub use token::{Secret, SecretHash, Token};

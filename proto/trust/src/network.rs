@@ -1,7 +1,7 @@
 //! A range of addresses, such as `10.0.0.0/24`. Pure.
 
 use crate::TrustError;
-use crate::text::serde_as_text;
+use crate::encoding::serde_as_text;
 use ipnet::IpNet;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

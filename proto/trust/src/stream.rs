@@ -25,13 +25,13 @@ macro_rules! pass_writes {
     };
 }
 
-mod secure;
+mod buffered_tls;
 
-pub(crate) use secure::{Carrier, Socket};
+pub(crate) use buffered_tls::{Carrier, Socket};
 
 use crate::Peer;
-use crate::switch::{Side, Switch};
-use secure::Secure;
+use crate::kill_switch::{Side, Switch};
+use buffered_tls::Secure;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};

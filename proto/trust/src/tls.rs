@@ -5,7 +5,7 @@
 //! found.
 
 use crate::certificate::{Verified, verify};
-use crate::view::View;
+use crate::policy_view::View;
 use crate::{Certificate, Credentials, Fingerprint, Refusal, Role};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;

@@ -3,7 +3,7 @@
 //!
 //! Versions: 1: `spl1-`, the authority's fingerprint, `-`, the secret; each 32 hexadecimal digits.
 
-use crate::text::{hash, hex_as_text, serde_as_text};
+use crate::encoding::{hash, hex_as_text, serde_as_text};
 use crate::{Fingerprint, TrustError};
 use std::fmt;
 use std::str::FromStr;

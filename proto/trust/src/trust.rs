@@ -1,16 +1,16 @@
 //! The trust of a process: its host's credentials and the cluster's policy, both kept current.
 //!
-//! A thread looks for new credentials, and has [`watch`] judge the open connections. [`record`]
+//! A thread looks for new credentials, and has [`connection_watch`] judge the open connections. [`peer_record`]
 //! keeps what was seen and refused.
 
-mod record;
-mod watch;
+mod connection_watch;
+mod peer_record;
 
-pub use record::OldKey;
+pub use peer_record::OldKey;
 
-use crate::view::View;
+use crate::policy_view::View;
 use crate::{
-    Certificate, Credentials, Fingerprint, Host, HostDir, Policy, TrustError, files, lock,
+    Certificate, Credentials, Fingerprint, Host, HostDir, Policy, TrustError, lock, private_files,
 };
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock, Mutex, Weak};
@@ -57,8 +57,8 @@ struct Shared {
     loaded: Mutex<Option<Fingerprint>>,
     /// Whether the policy has yet to reach its file. Held while a policy is applied.
     is_unsaved: Mutex<bool>,
-    watched: Mutex<Vec<watch::Watched>>,
-    record: record::Record,
+    watched: Mutex<Vec<connection_watch::Watched>>,
+    record: peer_record::Record,
 }
 
 impl Trust {
@@ -78,7 +78,7 @@ impl Trust {
         let remedy = "remove it while a metadata server runs, which sends it again";
         if let Some(path) = &policy_file
             && let Some((policy, issuer)) =
-                files::load(path, |text| Policy::decode_with(text.as_bytes()), remedy)?
+                private_files::load(path, |text| Policy::decode_with(text.as_bytes()), remedy)?
         {
             (view.policy, view.issuer_then) = (Some(Arc::new(policy)), issuer);
         }
@@ -101,7 +101,7 @@ impl Trust {
     pub fn reload(&self) -> Result<(), TrustError> {
         let Some(dir) = &self.0.dir else { return Ok(()) };
         let mut loaded = lock(&self.0.loaded);
-        let found = files::read(&dir.file())?.map(|text| Fingerprint::of(text.as_bytes()));
+        let found = private_files::read(&dir.file())?.map(|text| Fingerprint::of(text.as_bytes()));
         if found != *loaded
             && let Some(credentials) = dir.load()?
         {
@@ -137,7 +137,7 @@ impl Trust {
             self.review(Instant::now(), SystemTime::now());
         }
         if let (true, Some(path)) = (*is_unsaved, &self.0.policy_file) {
-            files::replace(path, &policy.encode_with(self.view().issuer_then), None)?;
+            private_files::replace(path, &policy.encode_with(self.view().issuer_then), None)?;
         }
         *is_unsaved = false;
         Ok(())

@@ -103,7 +103,7 @@ fn a_rate_saves_up_one_second_at_most() {
 
 #[test]
 fn only_the_latest_peers_are_remembered() {
-    let (mut recent, start) = (crate::recent::Recent::default(), Instant::now());
+    let (mut recent, start) = (crate::recent_set::Recent::default(), Instant::now());
     (0..1100).for_each(|number| recent.note(number, start + Duration::from_millis(number)));
     let listed = recent.list(start + Duration::from_secs(2));
     assert_eq!((listed.len(), listed[0].0), (1024, 76));

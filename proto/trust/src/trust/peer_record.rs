@@ -4,8 +4,8 @@
 //! `bounded`: the lists, and the lines that reach the log.
 
 use crate::certificate::Verified;
-use crate::recent::Recent;
-use crate::view::Ground;
+use crate::policy_view::Ground;
+use crate::recent_set::Recent;
 use crate::{Generation, HostName, Rate, Refusal, Trust, lock};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;

@@ -1,15 +1,15 @@
 //! Accepts connections, and hands out those whose other end is known.
 //!
 //! Called by the accept loop of each server. Must not know what a peer may do. Each new connection
-//! takes a place in a [`room`], and an [`arrival`] identifies it in a task of its own, so a slow
+//! takes a place in a [`pending_pool`], and an [`new_connection`] identifies it in a task of its own, so a slow
 //! caller delays nobody.
 
-mod arrival;
-mod room;
+mod new_connection;
+mod pending_pool;
 
 use crate::{Peer, Rate, Refusal, Stream, Trust, local};
-use arrival::Arrival;
-use room::{Room, Source};
+use new_connection::Arrival;
+use pending_pool::{Room, Source};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -65,10 +65,10 @@ impl Gate {
             listener,
             trust,
             arrivals: JoinSet::new(),
-            strangers: Room::new(room::STRANGERS),
-            hosts: Room::new(room::HOSTS),
-            users: Room::new(room::USERS),
-            own: Room::new(room::OWN),
+            strangers: Room::new(pending_pool::STRANGERS),
+            hosts: Room::new(pending_pool::HOSTS),
+            users: Room::new(pending_pool::USERS),
+            own: Room::new(pending_pool::OWN),
             handshakes: Arc::new(Mutex::new(Rate::per_second(HANDSHAKES_PER_SECOND))),
             is_blind,
             addresses: (Instant::now(), local::addresses()),

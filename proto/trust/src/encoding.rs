@@ -36,11 +36,11 @@ macro_rules! hex_as_text {
             type Err = crate::TrustError;
 
             fn from_str(text: &str) -> Result<Self, Self::Err> {
-                crate::text::from_hex(text, $what).map(Self)
+                crate::encoding::from_hex(text, $what).map(Self)
             }
         }
 
-        crate::text::serde_as_text!($name);
+        crate::encoding::serde_as_text!($name);
     };
 }
 pub(crate) use {hex_as_text, serde_as_text};

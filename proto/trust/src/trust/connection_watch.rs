@@ -1,7 +1,7 @@
 //! Judges open connections again, and ends those that policy or credentials no longer allow.
 
-use crate::switch::{End, Switch};
-use crate::view::{Ground, Verdict, View};
+use crate::kill_switch::{End, Switch};
+use crate::policy_view::{Ground, Verdict, View};
 use crate::{Stream, Trust, lock};
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;

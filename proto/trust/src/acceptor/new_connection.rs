@@ -1,12 +1,12 @@
 //! Finds out who has made one connection: by its first byte, then by the kernel, the policy or a
 //! handshake. Counts each refusal once.
 
-use super::room::{Place, Source};
+use super::pending_pool::{Place, Source};
+use crate::kill_switch::End;
+use crate::policy_view::Ground;
 use crate::refusal::{NOT_JOINED_ALERT, explain, tls_error};
 use crate::stream::{Carrier, Socket, first_byte};
-use crate::switch::End;
 use crate::tls::{Anchor, Check};
-use crate::view::Ground;
 use crate::{Peer, PeerKind, Rate, Refusal, Stream, TLS_HANDSHAKE, Trust, local, lock};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
