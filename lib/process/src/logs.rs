@@ -21,13 +21,13 @@
 //! tracing::warn!(volume, fault, "request failed, add disk space or delete volumes");
 //! ```
 
-mod limited;
+mod formatter;
+mod message_kind;
 mod repeats;
-mod sameness;
 
 use crate::environment;
 use anyhow::Context;
-use limited::{Limited, Limiter};
+use formatter::{Limited, Limiter};
 use std::error::Error;
 use std::fs::File;
 use std::io::IsTerminal;

@@ -3,10 +3,10 @@
 //! Called by the [`guard`](crate::guard). [`unix`] handles unix sockets, [`spline_trust::Gate`]
 //! TCP. Must not know which call it is.
 
+mod origin;
 pub mod unix;
-mod who;
 
-pub use who::Who;
+pub use origin::Who;
 
 use nix::unistd::{Gid, Group, Uid, User, getgrouplist};
 use spline_trust::{Host, Peer, PeerKind};

@@ -5,11 +5,11 @@
 //! the role that a call requires, [`caller`](crate::caller) identifies who makes it, and `judge`
 //! decides. Refusals are counted and logged.
 
-mod judge;
-mod lines;
+mod authorization;
+mod log_limit;
 
 use crate::caller::{Caller, Who, user_in};
-use crate::raw;
+use crate::raw_message;
 use crate::relay::Relay;
 use crate::rights::{self, Right, Role};
 use prometheus_client::metrics::counter::Counter;
@@ -36,7 +36,7 @@ const LOOK_BYTES_MAX: usize = 1 << 20;
 pub struct Guard {
     trust: Trust,
     refused: Family<[(&'static str, &'static str); 2], Counter>,
-    lines: Arc<Mutex<lines::Lines>>,
+    lines: Arc<Mutex<log_limit::Lines>>,
     relay: Option<Arc<Relay>>,
 }
 
@@ -68,7 +68,8 @@ impl Guard {
     ) -> Result<Who, Status> {
         let (asking, here, policy) = (caller.clone(), self.trust.host(), self.trust.policy());
         let decide = move || {
-            judge::judge(&asking, right, policy.as_deref()).map(|()| asking.who(named, here))
+            authorization::judge(&asking, right, policy.as_deref())
+                .map(|()| asking.who(named, here))
         };
         let decided = match caller.is_ordinary() {
             // Looking up users and groups may use the network.
@@ -141,8 +142,8 @@ where
                 return Ok(relay.pass(right, user, request).await);
             }
             if let Some(bytes_max) = bytes_max(&caller, right) {
-                match raw::read(std::mem::take(request.body_mut()), bytes_max).await {
-                    Ok(message) => *request.body_mut() = raw::body(message),
+                match raw_message::read(std::mem::take(request.body_mut()), bytes_max).await {
+                    Ok(message) => *request.body_mut() = raw_message::body(message),
                     Err(refusal) => return Ok(refusal.into_http()),
                 }
             }

@@ -4,7 +4,7 @@
 //! one configured address that answers is enough. While the servers elect a leader, the call is
 //! repeated. Must never know what a call means.
 
-mod book;
+mod address_book;
 mod search;
 
 use crate::channel::{self, Way};
@@ -12,7 +12,7 @@ use crate::cluster_id::{ClusterId, OtherCluster};
 use crate::fault::cause_of;
 use crate::mds::ListMembersRequest;
 use crate::mds::members_client::MembersClient;
-use book::Book;
+use address_book::Book;
 use search::Search;
 use spline_trust::Role;
 use std::collections::{BTreeMap, HashMap};
@@ -59,12 +59,14 @@ pub fn is_not_leader(status: &Status) -> bool {
 
 /// The addresses that an answer lists.
 pub fn servers_in(metadata: &MetadataMap) -> Vec<String> {
-    book::addresses(metadata.get(SERVERS).and_then(|value| value.to_str().ok()).unwrap_or_default())
+    address_book::addresses(
+        metadata.get(SERVERS).and_then(|value| value.to_str().ok()).unwrap_or_default(),
+    )
 }
 
 /// The servers that the caller of a request has repeatedly failed to reach.
 pub fn unreached_in(metadata: &MetadataMap) -> Vec<String> {
-    book::addresses(
+    address_book::addresses(
         metadata.get(UNREACHED).and_then(|value| value.to_str().ok()).unwrap_or_default(),
     )
 }

@@ -20,7 +20,7 @@ pub mod fault;
 pub mod guard;
 pub mod hosts;
 pub mod leader;
-pub mod raw;
+pub mod raw_message;
 pub mod relay;
 pub mod resolver;
 pub mod rights;

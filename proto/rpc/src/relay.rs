@@ -8,7 +8,7 @@ use crate::caller::{Caller, name_user};
 use crate::cluster_id::ClusterId;
 use crate::fault::cause_of;
 use crate::leader::{self, Call, Failure, Leader, Repeat};
-use crate::raw::{self, Raw};
+use crate::raw_message::{self, Raw};
 use crate::rights::{Right, Role};
 use prost::bytes::Bytes;
 use std::error::Error;
@@ -110,7 +110,7 @@ async fn ask(
         request.into_inner(),
         |channel, mut request| {
             name_user(request.metadata_mut(), user);
-            raw::send(channel, right.call, request)
+            raw_message::send(channel, right.call, request)
         },
     );
     let answered = asked.await.map_err(status_of)?;

@@ -2,10 +2,10 @@
 //! give them.
 //!
 //! tonic's own stubs compile its whole machinery again for each pair of messages, in each crate
-//! that makes the call. These only encode and decode. All else is done on [bytes](crate::raw), and
+//! that makes the call. These only encode and decode. All else is done on [bytes](crate::raw_message), and
 //! compiled once. `build.rs` calls [`service`] for each service.
 
-use crate::raw::Raw;
+use crate::raw_message::Raw;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt};

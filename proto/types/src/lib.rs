@@ -7,25 +7,24 @@
 //! [`chunk`] → [`fault`]. All of them use [`ids`], [`size`], [`duration`] and [`limits`]. [`level`]
 //! decides in which version each format is written.
 
-pub mod bucket;
 pub mod chunk;
-pub mod cover;
+pub mod clone_bitmap;
 pub mod duration;
 pub mod fault;
 pub mod geometry;
 pub mod ids;
 pub mod level;
 pub mod limits;
+mod number;
 pub mod range;
 pub mod request;
 pub mod size;
+pub mod token_bucket;
 pub mod volume;
 pub mod volume_limits;
-mod written;
 
-pub use bucket::Bucket;
 pub use chunk::{ChunkChanges, ChunkCommand, ChunkId, ChunkOp, FenceTag, View};
-pub use cover::Cover;
+pub use clone_bitmap::Cover;
 pub use fault::{Fault, Invalid, Unavailable};
 pub use geometry::{BlockSize, Geometry};
 pub use ids::{
@@ -36,5 +35,6 @@ pub use level::{ClusterLevel, Level, Versions};
 pub use range::{ByteRange, ChunkRange, Extent};
 pub use request::{BlockOp, BlockRequest, Completion};
 pub use size::ByteSize;
+pub use token_bucket::Bucket;
 pub use volume::{OnUnavailable, SnapshotName, VolumeName};
 pub use volume_limits::{LimitChange, LimitChanges, VolumeLimits};

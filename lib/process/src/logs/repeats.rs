@@ -1,6 +1,6 @@
 //! Decides which repeated messages are written, and which are only counted.
 //!
-//! Called by the [formatter](super::limited), which passes the time. Must not know: tracing, or how
+//! Called by the [formatter](super::formatter), which passes the time. Must not know: tracing, or how
 //! messages are written.
 //!
 //! Invariants: the first message of each kind is written. At most [`KINDS_MAX`] kinds are

@@ -1,6 +1,6 @@
 //! Determines the kind of a message, and shortens its text.
 //!
-//! Called by the [formatter](super::limited). Must not know: what happens to a message.
+//! Called by the [formatter](super::formatter). Must not know: what happens to a message.
 
 use super::repeats::Kind;
 use std::fmt::{self, Debug, Write};

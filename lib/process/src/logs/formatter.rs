@@ -4,8 +4,8 @@
 //! is ready and when it ends. Nothing is formatted or written while the lock is held. Must not
 //! know: what is logged.
 
+use super::message_kind;
 use super::repeats::{MINUTE, Repeats, Stopped, Verdict};
-use super::sameness;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -87,10 +87,10 @@ impl Limiter {
     }
 
     fn judge(self: &Arc<Self>, event: &Event<'_>) -> Verdict {
-        let kind = sameness::kind(event);
+        let kind = message_kind::kind(event);
         let verdict = self.state().repeats.judge(kind, Instant::now());
         if verdict == (Verdict::Hold { first: true }) {
-            let words = (*event.metadata().level(), sameness::words(event));
+            let words = (*event.metadata().level(), message_kind::words(event));
             self.state().repeats.keep(kind, words);
             self.watch();
         }
