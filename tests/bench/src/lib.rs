@@ -7,18 +7,17 @@
 //!
 //! Modules: [`fio`], [`load`] and [`guest`] run one workload. [`rest`] measures an idle server,
 //! [`idle`] many idle guests. [`upgrade`] measures how long guests wait when the gateway is
-//! replaced, with [`asking`]. [`ceph`] compares ways to an image of Ceph, and [`replicated`] our
-//! cluster with it and other peers; [`counters`] and [`written`] count what that costs. [`exports`]
+//! replaced, with [`probe_guest`]. [`ceph`] compares ways to an image of Ceph, and [`replicated`] our
+//! cluster with it and other peers; [`kernel_counters`] and [`diskstats`] count what that costs. [`exports`]
 //! starts many exports, [`peers`] the other servers. [`cpu`] reads processor times, [`floor`]
 //! measures the disk, [`report`] makes tables. `src/main.rs` uses all of them. [`metadata`]
 //! measures three metadata servers, [`drain`] the move of a disk, [`snapshots`] cuts and backups,
 //! [`migration`] the pause of a guest that moves, [`tls`] the cost of encryption, [`grey`] what one
 //! sick server costs.
 
-pub mod asking;
 pub mod ceph;
-pub mod counters;
 pub mod cpu;
+pub mod diskstats;
 pub mod drain;
 pub mod exports;
 pub mod failover;
@@ -27,6 +26,7 @@ pub mod floor;
 pub mod grey;
 pub mod guest;
 pub mod idle;
+pub mod kernel_counters;
 pub mod large_cluster;
 pub mod large_disk;
 pub mod load;
@@ -35,10 +35,10 @@ pub mod migration;
 pub mod nbd_tls;
 mod opener;
 pub mod peers;
+pub mod probe_guest;
 pub mod replicated;
 pub mod report;
 pub mod rest;
 pub mod snapshots;
 pub mod tls;
 pub mod upgrade;
-pub mod written;

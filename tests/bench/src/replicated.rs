@@ -10,7 +10,7 @@ pub mod sustained;
 
 use crate::fio::{self, Figures, Workload};
 use crate::report::{self, Series};
-use crate::{counters, guest, written};
+use crate::{diskstats, guest, kernel_counters};
 use anyhow::Context;
 use spline_harness::vhost::Shown;
 use spline_harness::{Ceph, Cluster, Export, VhostExport};
@@ -253,9 +253,9 @@ fn speed_rows(
     for round in 0..run.rounds {
         // Each round starts with another one.
         for at in (0..sides.len()).map(|step| (round + step) % sides.len()) {
-            let before = counters::machine_seconds()?;
+            let before = kernel_counters::machine_seconds()?;
             let figures = sides[at].run(workload, run)?;
-            all[at].push(figures, counters::machine_seconds()? - before);
+            all[at].push(figures, kernel_counters::machine_seconds()? - before);
         }
     }
 
@@ -279,17 +279,17 @@ fn speed_rows(
 }
 
 fn count_row(side: &Side, workload: &Workload, run: &Run) -> anyhow::Result<String> {
-    let (pids, before) = (side.pids(), written::to_disks()?);
+    let (pids, before) = (side.pids(), diskstats::to_disks()?);
     let of_servers = || match pids.is_empty() {
         true => Ok((side.run(workload, run)?, None)),
-        false => counters::during(&pids, || side.run(workload, run))
+        false => kernel_counters::during(&pids, || side.run(workload, run))
             .map(|(figures, events)| (figures, Some(events))),
     };
-    let ((Figures { requests, .. }, servers), machine) = counters::during(&[], of_servers)?;
-    let amplification = (written::to_disks()? - before)
+    let ((Figures { requests, .. }, servers), machine) = kernel_counters::during(&[], of_servers)?;
+    let amplification = (diskstats::to_disks()? - before)
         / (requests * f64::from(workload.block_bytes) * REPLICAS as f64);
 
-    let cells = |events: counters::Events| {
+    let cells = |events: kernel_counters::Events| {
         format!("{:.1} | {:.1}", events.calls / requests, events.switches / requests)
     };
     let written =

@@ -3,8 +3,8 @@
 //! Called by `main`. Writes after a snapshot and reads of a clone are measured beside Ceph, in
 //! [`crate::replicated`].
 
-use crate::asking::{Asking, Manner};
 use crate::cpu;
+use crate::probe_guest::{Asking, Manner};
 use crate::replicated::grow_logs;
 use crate::report::{median, percentile};
 use anyhow::{Context, ensure};

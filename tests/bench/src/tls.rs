@@ -9,7 +9,7 @@ use crate::replicated::{Run, SMALL_WRITES, WORKLOADS, grow_logs};
 use crate::report::{self, Series};
 use crate::{cpu, load};
 use anyhow::{Context, ensure};
-use spline_fault::certified;
+use spline_fault::tls_cluster;
 use spline_harness::{Cluster, Export};
 
 /// Most rounds, seconds of a run, and bytes of a volume. With these the measurement takes less than
@@ -55,7 +55,7 @@ pub fn section(wanted: &str, run: &Run) -> anyhow::Result<String> {
         seconds: run.seconds.min(MOST.seconds),
         span: run.span.min(MOST.span),
     };
-    let (secure, _keys) = certified::start(None)?;
+    let (secure, _keys) = tls_cluster::start(None)?;
     let sides =
         [Side::filled(Cluster::start()?.upgraded()?, run.span)?, Side::filled(secure, run.span)?];
     let mut table = report::HEAD.to_owned();
@@ -78,7 +78,7 @@ pub fn section(wanted: &str, run: &Run) -> anyhow::Result<String> {
         }
         table += &report::rows(workload.name, "load generator", workload.block_bytes, &rows);
     }
-    let frames = sides.each_ref().map(|side| certified::frames(&side.cluster));
+    let frames = sides.each_ref().map(|side| tls_cluster::frames(&side.cluster));
     let [[plain, stray_tls], [stray_plain, tls]] = frames;
     ensure!(
         plain > 0.0 && tls > 0.0 && stray_plain + stray_tls < 1.0,

@@ -3,8 +3,8 @@
 //! Called by `main`. Knows: `spline gateway upgrade`, kill -9, the metrics of nebd. Must not know:
 //! how an upgrade works.
 
-use crate::asking::{Asking, Manner};
 use crate::exports::{self, Disk, Engine};
+use crate::probe_guest::{Asking, Manner};
 use crate::report::{median, percentile};
 use anyhow::{Context, ensure};
 use spline_harness::vhost::Shown;

@@ -3,13 +3,13 @@
 //!
 //! Called by the tests of bad guests and bad messages. Numbers and layouts are written again from
 //! virtio 1.2 and QEMU's vhost-user page, so that this guest does not repeat mistakes of the
-//! device. Modules: [`memory`] → [`ring`] → [`message`] → [`stage`]. Must never know: the device's
+//! device. Modules: [`memory`] → [`ring`] → [`message`] → [`fixture`]. Must never know: the device's
 //! code.
 
+pub mod fixture;
 pub mod memory;
 pub mod message;
 pub mod ring;
-pub mod stage;
 
 use anyhow::{Context, ensure};
 use memory::Memory;

@@ -3,20 +3,20 @@
 //! crate.
 //!
 //! One file for each behaviour. Those that NBD and vhost-user-blk share are in `tests/behaviours/`:
-//! each is written once for a [`disk`], and tested in every [`place`]. Those of NBD alone are in
+//! each is written once for a [`disk`], and tested in every [`disk_server`]. Those of NBD alone are in
 //! `tests/`.
 //!
 //! One file for each kind of bad input. `tests/bad_input/` is for NBD: [`raw`] sends single bytes,
-//! and [`stage`] checks nebd meanwhile. `tests/bad_guest/` and `tests/bad_message/` are for
+//! and [`fixture`] checks nebd meanwhile. `tests/bad_guest/` and `tests/bad_message/` are for
 //! vhost-user-blk: [`guest`] is driver and front-end, and [`guest::stage`] checks nebd. Must never
 //! know: how Spline works.
 
 pub mod disk;
+pub mod disk_server;
 pub mod extended;
+pub mod fixture;
 pub mod guest;
-pub mod place;
 pub mod raw;
-pub mod stage;
 
 use anyhow::{Context, ensure};
 use std::fs::File;

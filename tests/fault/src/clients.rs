@@ -1,8 +1,8 @@
 //! Two clients that verify their data while the servers of a cluster change: one needs only
 //! chunkservers, the other keeps allocating. Neither may get an error or lose its connection.
 
+use crate::allocating_load::{self, Spread, SpreadLoad};
 use crate::history::History;
-use crate::spread::{self, Spread, SpreadLoad};
 use crate::workload::{self, BLOCKS, RECOVERY_LIMIT, Workload};
 use anyhow::Context;
 use spline_harness::{Cluster, Export, wait_until};
@@ -32,8 +32,10 @@ impl Clients {
             cluster.create_volume(&name, &bytes.to_string())?;
             cluster.export(&name, false)
         };
-        let exports =
-            [serve("steady", workload::EXPORT_BYTES)?, serve("spread", spread::EXPORT_BYTES)?];
+        let exports = [
+            serve("steady", workload::EXPORT_BYTES)?,
+            serve("spread", allocating_load::EXPORT_BYTES)?,
+        ];
         let steady = Workload::start_with(
             DEPTH,
             &exports[0].socket,

@@ -4,10 +4,10 @@
 //! which each server has a host and a disk of its own.
 
 mod node;
-mod site;
+mod testbed;
 
 pub use node::Node;
-pub use site::{Plan, Site, VOLUME};
+pub use testbed::{Plan, Site, VOLUME};
 
 use spline_harness::small_disk::{Frozen, SmallDisk};
 use spline_harness::throttle::{Rate, Throttle};

@@ -1,9 +1,9 @@
 //! A test must watch and stop a workload, whichever protocol it speaks. So each runs on a thread
 //! that owns the history, and shares a few counters and flags with the test.
 
+use crate::free_space::Room;
 use crate::history::History;
-use crate::room::Room;
-use crate::tenure::Tenure;
+use crate::ownership::Tenure;
 use anyhow::{bail, ensure};
 use spline_harness::wait_until;
 use std::sync::Arc;

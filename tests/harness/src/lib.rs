@@ -10,7 +10,7 @@
 //! Ceph cluster), [`dev`] (`spline dev`), [`export`] (a nebd for NBD clients), [`vhost`] (a nebd
 //! for a guest), [`storage_daemon`] (qemu-storage-daemon, for comparison), [`guest`] (a virtual
 //! machine, controlled by [`qmp`]), [`machine`] (a host with systemd), [`host`] (one of several
-//! gateways), [`network`] (namespaces for them), [`moving`] (a guest that migrates). They use
+//! gateways), [`network`] (namespaces for them), [`migrating_guest`] (a guest that migrates). They use
 //! [`process`], [`binaries`] and [`ports`].
 //!
 //! To act and measure: [`nbd`] and [`virtio`] send requests, [`tool`] runs programs of others,
@@ -28,7 +28,7 @@ pub mod guest;
 pub mod host;
 pub mod machine;
 pub mod metrics;
-pub mod moving;
+pub mod migrating_guest;
 pub mod nbd;
 pub mod nbds;
 pub mod network;

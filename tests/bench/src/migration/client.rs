@@ -5,7 +5,7 @@ use anyhow::{Context, ensure};
 use spline_conformance::guest::message::{request, u32s};
 use spline_conformance::guest::{Guest, OK, Piece, Setup, header, kind};
 use spline_harness::cluster::START_LIMIT;
-use spline_harness::moving::Disk;
+use spline_harness::migrating_guest::Disk;
 use spline_harness::nbd::{Connection, Kind, Receiver, Sender};
 use spline_harness::{Export, Host, VhostExport};
 

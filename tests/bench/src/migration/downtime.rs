@@ -3,7 +3,7 @@
 
 use super::client::{Served, Way};
 use super::{GIB, cells, milliseconds};
-use spline_harness::moving::{Disk, Qemu};
+use spline_harness::migrating_guest::{Disk, Qemu};
 use spline_harness::{Cluster, Host};
 
 /// Writes all the time. Answers each line when the disk has answered 100 further writes.

@@ -4,7 +4,7 @@
 //! Called by `main`.
 
 use super::{FILL, Run, SMALL_WRITES, grow_logs, start_ours};
-use crate::{counters, fio, report};
+use crate::{fio, kernel_counters, report};
 use spline_harness::tool::Tool;
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ pub fn section(run: &Run) -> anyhow::Result<String> {
     let pids: Vec<u32> = cluster.chunkservers.iter().filter_map(|process| process.id()).collect();
     let of_each = |field| {
         pids.iter()
-            .map(|pid| Ok(counters::of_status(*pid, field)? as f64))
+            .map(|pid| Ok(kernel_counters::of_status(*pid, field)? as f64))
             .collect::<anyhow::Result<Vec<_>>>()
     };
 

@@ -1,6 +1,6 @@
 //! The next client reads what was written, also after the server was killed.
 
-use spline_conformance::place::{Place, on};
+use spline_conformance::disk_server::{Place, on};
 use spline_conformance::{MIB, pattern};
 
 pub(crate) fn check(place: &Place) -> anyhow::Result<()> {

@@ -1,7 +1,7 @@
 //! A discarded range reads as zeros and can be written again. The data around it does not change.
 
 use spline_conformance::disk::Request;
-use spline_conformance::place::{Place, on};
+use spline_conformance::disk_server::{Place, on};
 use spline_conformance::{MIB, pattern};
 
 pub(crate) fn check(place: &Place) -> anyhow::Result<()> {

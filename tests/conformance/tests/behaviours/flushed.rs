@@ -1,7 +1,7 @@
 //! Flushes succeed without writes, after writes, and between them.
 
 use spline_conformance::disk::Request;
-use spline_conformance::place::{Place, on};
+use spline_conformance::disk_server::{Place, on};
 use spline_conformance::{MIB, pattern};
 
 pub(crate) fn check(place: &Place) -> anyhow::Result<()> {

@@ -15,7 +15,7 @@ mod several_queues;
 mod sizes_and_alignments;
 mod zeroed;
 
-use spline_conformance::place::{Behaviour, Front, Place, try_all};
+use spline_conformance::disk_server::{Behaviour, Front, Place, try_all};
 use spline_harness::{Ceph, Rig, rounds, tempdir};
 
 const BEHAVIOURS: [Behaviour; 12] = [

@@ -1,7 +1,7 @@
 //! More requests in flight than a queue holds: each is answered once, with its own data.
 
 use spline_conformance::disk::{Request, same};
-use spline_conformance::place::{Place, on};
+use spline_conformance::disk_server::{Place, on};
 use spline_conformance::{MIB, pattern};
 
 const REQUESTS: u64 = 400;

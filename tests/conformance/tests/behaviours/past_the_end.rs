@@ -2,7 +2,7 @@
 //! continue.
 
 use spline_conformance::disk::Request;
-use spline_conformance::place::{Place, on};
+use spline_conformance::disk_server::{Place, on};
 use spline_conformance::{MIB, pattern};
 
 const DISK: u64 = 8 * MIB;

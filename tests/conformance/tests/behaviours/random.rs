@@ -4,7 +4,7 @@
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use spline_conformance::disk::{Disk, Request, same};
-use spline_conformance::place::{Place, QUEUES, on};
+use spline_conformance::disk_server::{Place, QUEUES, on};
 use spline_conformance::{MIB, pattern};
 
 const DISK: u64 = 20 * MIB;

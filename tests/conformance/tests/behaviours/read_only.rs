@@ -3,7 +3,7 @@
 use anyhow::ensure;
 use spline_conformance::MIB;
 use spline_conformance::disk::Request;
-use spline_conformance::place::{Place, on};
+use spline_conformance::disk_server::{Place, on};
 
 pub(crate) fn check(place: &Place) -> anyhow::Result<()> {
     let served = place.serve_read_only(8 * MIB)?;

@@ -2,7 +2,7 @@
 //! as many as the device accepts.
 
 use spline_conformance::disk::{Request, same};
-use spline_conformance::place::{Place, on};
+use spline_conformance::disk_server::{Place, on};
 use spline_conformance::{MIB, pattern};
 
 pub(crate) fn check(place: &Place) -> anyhow::Result<()> {

@@ -3,7 +3,7 @@
 
 use anyhow::ensure;
 use spline_conformance::disk::{Request, same};
-use spline_conformance::place::{Place, QUEUES, on};
+use spline_conformance::disk_server::{Place, QUEUES, on};
 use spline_conformance::{MIB, pattern};
 
 const EACH: u64 = 64;

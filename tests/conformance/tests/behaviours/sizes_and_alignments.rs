@@ -2,7 +2,7 @@
 //! their own bytes.
 
 use spline_conformance::disk::Disk;
-use spline_conformance::place::{Place, on};
+use spline_conformance::disk_server::{Place, on};
 use spline_conformance::{MIB, pattern};
 
 const DISK: u64 = 64 * MIB;

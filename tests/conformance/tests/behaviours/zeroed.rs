@@ -2,7 +2,7 @@
 //! change.
 
 use spline_conformance::disk::Request;
-use spline_conformance::place::{Place, on};
+use spline_conformance::disk_server::{Place, on};
 use spline_conformance::{MIB, pattern};
 
 pub(crate) fn check(place: &Place) -> anyhow::Result<()> {

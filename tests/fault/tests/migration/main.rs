@@ -1,8 +1,8 @@
 //! An export waits for a volume that another gateway has, and takes it over.
 
+mod cancelled;
 mod cluster;
-mod given_up;
 mod hook;
 mod proxmox;
 mod system;
-mod turns;
+mod takeover_rules;

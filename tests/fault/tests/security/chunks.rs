@@ -7,9 +7,9 @@ use anyhow::{Context, Result, ensure};
 use caller::{
     Server, as_user, beat, end_of_copy, fails_with, ping, plain_text, relay, request, trust_in,
 };
-use spline_fault::certified::{self, Keys};
 use spline_fault::history::History;
 use spline_fault::operator::{insist, wait_for_replicas};
+use spline_fault::tls_cluster::{self, Keys};
 use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload};
 use spline_harness::network::Namespace;
 use spline_harness::{Cluster, Export, nbd, ports, rounds, seed, wait_until};
@@ -33,7 +33,7 @@ struct Stage {
 impl Stage {
     /// With one copyset, a further chunkserver gets no replica unless another one leaves.
     fn play(test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
-        let (cluster, keys) = certified::start(Some(1))?;
+        let (cluster, keys) = tls_cluster::start(Some(1))?;
         let mut stage = Self { cluster, keys };
         test(&mut stage).with_context(|| stage.cluster.logs())
     }
@@ -331,7 +331,7 @@ fn replicas_change(stage: &mut Stage, load: &Workload) -> Result<()> {
     cluster.mds.kill9()?;
     [1, 3].into_iter().try_for_each(|at| cluster.chunkservers[at].restart())?;
     load.wait_for_progress(PROGRESS).context("without a metadata server")?;
-    let [plain, tls] = certified::frames(cluster);
+    let [plain, tls] = tls_cluster::frames(cluster);
     ensure!(plain < 1.0 && tls > 0.0, "plain={plain} tls={tls}");
     Ok(())
 }

@@ -1,8 +1,8 @@
 //! Tests that need network namespaces or several users.
 
 mod floods;
+mod host_registry;
 mod hosts;
 mod plain_nbd;
-mod register;
 mod roles;
 mod tokens;

@@ -2,7 +2,7 @@
 //! NBD, and compared with copies in memory. `SPLINE_SEED` repeats the steps of a run,
 //! `SPLINE_ROUNDS` makes it longer.
 
-use crate::stage;
+use crate::helpers;
 use anyhow::{Context, ensure};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -71,7 +71,7 @@ struct Open {
 impl Open {
     fn new(cluster: &Cluster, model: Model) -> anyhow::Result<Self> {
         let export = cluster.export(&model.name, false)?;
-        let client = stage::connect(&export)?;
+        let client = helpers::connect(&export)?;
         ensure!(
             client.size() == model.size,
             "{}: size={} expected={}",
@@ -139,7 +139,7 @@ impl Open {
             ensure!(fits, "{} has a wrong block status: {extent}", self.export.volume);
         }
         self.client.close()?;
-        stage::close(cluster, self.export)?;
+        helpers::close(cluster, self.export)?;
         Ok(self.model)
     }
 }
@@ -287,7 +287,7 @@ fn run(cluster: &Cluster, seed: u64) -> anyhow::Result<()> {
 
 #[test]
 fn clone_is_its_model() -> anyhow::Result<()> {
-    let (cluster, seed) = (stage::start()?, seed()?);
+    let (cluster, seed) = (helpers::start()?, seed()?);
     let _worker = cluster.start_worker("")?;
     println!("SPLINE_SEED={seed}");
     run(&cluster, seed).with_context(|| format!("SPLINE_SEED={seed}\n{}", cluster.logs()))

@@ -5,7 +5,7 @@
 //! `space_comes_back`. `SPLINE_SEED` sets the order of the steps, and `SPLINE_SOAK_SECONDS` the
 //! duration.
 
-mod late;
+mod late_messages;
 mod restore;
 mod steps;
 
@@ -16,7 +16,7 @@ use rand::{RngExt, SeedableRng};
 use restore::Origin;
 use spline_fault::disk::check_sound_except;
 use spline_fault::operator::{insist, list};
-use spline_fault::stamps::{self, CELLS, StampLoad, VOLUME_BYTES};
+use spline_fault::stamp_load::{self, CELLS, StampLoad, VOLUME_BYTES};
 use spline_fault::timeline::{Timeline, Window};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::tool::Tool;
@@ -187,8 +187,8 @@ impl Stage {
             name,
             true,
         )?;
-        let stamps = stamps::read_all(&export).with_context(|| format!("name={name}"))?;
-        crate::stage::close(&self.cluster, export).map(|()| stamps)
+        let stamps = stamp_load::read_all(&export).with_context(|| format!("name={name}"))?;
+        crate::helpers::close(&self.cluster, export).map(|()| stamps)
     }
 
     fn check_unchanged(&mut self, kept: &Kept) -> anyhow::Result<()> {
@@ -306,7 +306,7 @@ impl Stage {
         self.cluster.restart_all()?;
         for mut disk in std::mem::take(&mut self.disks) {
             StampLoad::start(&disk.export, disk.load.finish()?, 0)?.finish()?;
-            crate::stage::close(&self.cluster, disk.export)?;
+            crate::helpers::close(&self.cluster, disk.export)?;
         }
         self.snapshots.clone().iter().try_for_each(|kept| self.check_unchanged(kept))?;
         while let Some(backup) = self.backups.pop() {
@@ -334,9 +334,9 @@ fn space_comes_back(cluster: &Cluster, most_used: f64) -> anyhow::Result<f64> {
 #[test]
 fn space_of_large_writes_comes_back_after_a_restart() -> anyhow::Result<()> {
     const BYTES: usize = 1 << 20;
-    let mut cluster = crate::stage::start()?;
+    let mut cluster = crate::helpers::start()?;
     cluster.create_volume("disk", "1M")?;
-    crate::stage::write(&cluster, "disk", 0, &vec![1; BYTES])?;
+    crate::helpers::write(&cluster, "disk", 0, &vec![1; BYTES])?;
     cluster.restart_all()?;
     cluster.wait_until_led()?;
     insist(&cluster, &["volume", "rm", "disk", "--yes"])?;

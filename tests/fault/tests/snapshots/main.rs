@@ -1,16 +1,16 @@
 //! Snapshots, clones and backups, with real processes. One file for each aspect.
 
+mod backup_fixture;
 mod backups;
 mod clone_model;
 mod commands;
 mod exports;
+mod helpers;
 mod history;
 mod lost_cluster;
 mod old_metadata;
 mod replicas;
 mod schedules;
-mod site;
-mod stage;
 mod system;
 mod tasks;
 mod transfer;

@@ -1,6 +1,6 @@
 //! Tasks outlive their workers and the commands that began them, and end when they are cancelled.
 
-use crate::site::{MIB, Model, Site, id_of, objects};
+use crate::backup_fixture::{MIB, Model, Site, id_of, objects};
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};

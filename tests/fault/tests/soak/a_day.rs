@@ -6,18 +6,18 @@
 //! A seed determines the sequence; one day follows the other. The test prints the seed and each
 //! event. `SPLINE_SEED` sets the seed, and `SPLINE_SOAK_SECONDS` the duration.
 //!
-//! [`stage`] has the cluster and its clients. The events are in [`disks`] and [`metadata`].
+//! [`fixture`] has the cluster and its clients. The events are in [`disks`] and [`metadata`].
 
 mod disks;
+mod fixture;
 mod metadata;
-mod stage;
 
 use anyhow::Context;
+use fixture::Stage;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 use spline_harness::{Stalls, seed, soak_time};
-use stage::Stage;
 use std::io::Write;
 use std::time::{Duration, Instant};
 

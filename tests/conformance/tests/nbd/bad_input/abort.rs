@@ -1,10 +1,10 @@
 //! ABORT at any point of the handshake: the server answers ACK and closes the connection. It
 //! ignores what was sent after it (NBD proto.md, "NBD_OPT_ABORT").
 
+use spline_conformance::fixture::play;
 use spline_conformance::raw::{
     BASE_ALLOCATION, Raw, context_data, info_data, opt, option, option_of, rep,
 };
-use spline_conformance::stage::play;
 
 #[test]
 fn ends_the_session_wherever_it_stands() -> anyhow::Result<()> {

@@ -1,8 +1,8 @@
 //! A wrong magic number of an option: the server closes the connection, because it can not find the
 //! next option.
 
+use spline_conformance::fixture::play;
 use spline_conformance::raw::{OPTION_MAGIC, Raw, opt, option, rep};
-use spline_conformance::stage::play;
 
 #[test]
 fn closes_the_connection() -> anyhow::Result<()> {

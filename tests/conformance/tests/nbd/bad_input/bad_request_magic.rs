@@ -2,8 +2,8 @@
 //! that was sent after it.
 
 use anyhow::ensure;
+use spline_conformance::fixture::play;
 use spline_conformance::raw::{REQUEST_MAGIC, Raw, cmd, request};
-use spline_conformance::stage::play;
 
 #[test]
 fn closes_the_connection() -> anyhow::Result<()> {

@@ -2,10 +2,10 @@
 //! once however many the client requests (NBD proto.md, "Metadata querying").
 
 use anyhow::ensure;
+use spline_conformance::fixture::{Stage, play};
 use spline_conformance::raw::{
     BASE_ALLOCATION, Raw, chunk, cmd, context_data, errno, flag, opt, rep,
 };
-use spline_conformance::stage::{Stage, play};
 
 /// Selects the contexts in `queries` and enters transmission. The server must select `found`
 /// contexts.

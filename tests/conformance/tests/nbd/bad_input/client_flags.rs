@@ -1,7 +1,7 @@
 //! Unknown client flags: the server must close the connection (NBD proto.md, "Client flags").
 
+use spline_conformance::fixture::play;
 use spline_conformance::raw::{Raw, opt, option};
-use spline_conformance::stage::play;
 
 #[test]
 fn unknown_flags_close_the_connection() -> anyhow::Result<()> {

@@ -2,8 +2,8 @@
 //! its requests end without an answer, and the server keeps nothing of the client.
 
 use anyhow::{Context, ensure};
+use spline_conformance::fixture::{Stage, play_unlent};
 use spline_conformance::raw::{Raw, cmd, request};
-use spline_conformance::stage::{Stage, play_unlent};
 
 /// Sends writes, reads and a flush that stay in flight, because the gateway is suspended.
 fn busy(stage: &Stage) -> anyhow::Result<Raw> {

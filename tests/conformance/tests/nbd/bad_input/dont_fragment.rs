@@ -3,8 +3,8 @@
 //! proto.md, "NBD_CMD_FLAG_DF").
 
 use anyhow::ensure;
+use spline_conformance::fixture::play;
 use spline_conformance::raw::{Raw, chunk, cmd, errno, flag};
-use spline_conformance::stage::play;
 
 #[test]
 fn without_structured_replies_is_invalid() -> anyhow::Result<()> {

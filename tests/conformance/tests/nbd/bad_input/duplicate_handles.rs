@@ -2,8 +2,8 @@
 //! gets one answer, and connections do not affect each other.
 
 use anyhow::{Context, ensure};
+use spline_conformance::fixture::play_unlent;
 use spline_conformance::raw::{Raw, cmd, request};
-use spline_conformance::stage::play_unlent;
 
 const HANDLE: u64 = 0xdead_beef_dead_beef;
 

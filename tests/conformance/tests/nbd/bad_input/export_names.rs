@@ -3,8 +3,8 @@
 //! error reply, so the server closes the connection (NBD proto.md, "Option types").
 
 use anyhow::ensure;
+use spline_conformance::fixture::{DISK, Stage, play, play_on};
 use spline_conformance::raw::{BASE_ALLOCATION, Raw, context_data, info_data, opt, option, rep};
-use spline_conformance::stage::{DISK, Stage, play, play_on};
 use spline_harness::{Export, Process, Rig, binaries, wait_until};
 use std::ffi::OsString;
 use std::time::Duration;

@@ -3,8 +3,8 @@
 
 use anyhow::ensure;
 use spline_conformance::extended::{Extended, OPTION, PAYLOAD, request};
+use spline_conformance::fixture::{DISK, play};
 use spline_conformance::raw::{self, Raw, cmd, errno, opt, rep};
-use spline_conformance::stage::{DISK, play};
 
 #[test]
 fn they_replace_structured_replies_and_need_go() -> anyhow::Result<()> {

@@ -2,8 +2,8 @@
 //! proto.md, "NBD_CMD_FLAG_FUA").
 
 use anyhow::ensure;
+use spline_conformance::fixture::play;
 use spline_conformance::raw::{Raw, chunk, cmd, flag};
-use spline_conformance::stage::play;
 
 #[test]
 fn is_accepted_with_every_command() -> anyhow::Result<()> {

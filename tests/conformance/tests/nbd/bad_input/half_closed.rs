@@ -2,8 +2,8 @@
 //! incomplete one, and closes the connection.
 
 use anyhow::ensure;
+use spline_conformance::fixture::play;
 use spline_conformance::raw::{Raw, cmd, info_data, opt, option, rep, request};
-use spline_conformance::stage::play;
 
 #[test]
 fn in_the_handshake() -> anyhow::Result<()> {

@@ -2,8 +2,8 @@
 //! this client waits.
 
 use anyhow::ensure;
+use spline_conformance::fixture::{DISK, Stage, play_on};
 use spline_conformance::raw::{Raw, cmd, opt, option, request};
-use spline_conformance::stage::{DISK, Stage, play_on};
 use std::io::Write;
 use std::os::unix::net::UnixStream;
 

@@ -2,8 +2,8 @@
 //! range past the end.
 
 use anyhow::ensure;
+use spline_conformance::fixture::play;
 use spline_conformance::raw::{Raw, chunk, cmd, errno};
-use spline_conformance::stage::play;
 
 const RANGES: [(u64, u32); 5] = [
     (u64::MAX, 1),

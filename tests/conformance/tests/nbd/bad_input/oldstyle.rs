@@ -3,8 +3,8 @@
 //! (NBD proto.md, "Newstyle negotiation").
 
 use anyhow::ensure;
+use spline_conformance::fixture::{DISK, play};
 use spline_conformance::raw::{Raw, cmd, opt, option, request};
-use spline_conformance::stage::{DISK, play};
 
 #[test]
 fn oldstyle_is_closed() -> anyhow::Result<()> {

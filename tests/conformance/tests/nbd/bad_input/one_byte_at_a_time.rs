@@ -1,11 +1,11 @@
 //! A client that sends single bytes is slow, but served like any other.
 
 use anyhow::ensure;
+use spline_conformance::fixture::play;
 use spline_conformance::raw::{
     BASE_ALLOCATION, CLIENT_FLAGS, Raw, chunk, cmd, context_data, info_data, opt, option, rep,
     request,
 };
-use spline_conformance::stage::play;
 
 fn trickle(raw: &mut Raw, bytes: &[u8]) -> anyhow::Result<()> {
     bytes.iter().try_for_each(|byte| raw.send(&[*byte]))

@@ -3,10 +3,10 @@
 //! closes the connection.
 
 use anyhow::ensure;
+use spline_conformance::fixture::play;
 use spline_conformance::raw::{
     BASE_ALLOCATION, Raw, context_data, info_data, opt, option, option_of, rep,
 };
-use spline_conformance::stage::play;
 
 const WITH_DATA: [u32; 4] = [opt::INFO, opt::GO, opt::LIST_META_CONTEXT, opt::SET_META_CONTEXT];
 const UNKNOWN: [u32; 5] = [0, 4, 12, 12_345, u32::MAX];

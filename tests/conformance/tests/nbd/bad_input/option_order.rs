@@ -2,10 +2,10 @@
 //! option does not depend on the others, and GO always ends the handshake.
 
 use anyhow::ensure;
+use spline_conformance::fixture::{Stage, play};
 use spline_conformance::raw::{
     BASE_ALLOCATION, Raw, chunk, cmd, context_data, info_data, opt, option, rep,
 };
-use spline_conformance::stage::{Stage, play};
 
 const OPTIONS: [u32; 5] = [opt::LIST, opt::INFO, opt::STARTTLS, opt::STRUCTURED_REPLY, opt::GO];
 

@@ -2,8 +2,8 @@
 //! (NBD proto.md, "Error values"). Ranges that end exactly at the end are served.
 
 use anyhow::ensure;
+use spline_conformance::fixture::{DISK, play};
 use spline_conformance::raw::{Raw, cmd, errno};
-use spline_conformance::stage::{DISK, play};
 
 #[test]
 fn by_one_byte() -> anyhow::Result<()> {

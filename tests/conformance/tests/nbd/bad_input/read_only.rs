@@ -2,8 +2,8 @@
 //! proto.md, "Transmission flags").
 
 use anyhow::ensure;
+use spline_conformance::fixture::{DISK, play_on};
 use spline_conformance::raw::{Raw, cmd, errno, flag};
-use spline_conformance::stage::{DISK, play_on};
 
 #[test]
 fn is_not_permitted() -> anyhow::Result<()> {

@@ -3,8 +3,8 @@
 //! TLS (NBD proto.md, "NOTLS mode").
 
 use anyhow::ensure;
+use spline_conformance::fixture::play;
 use spline_conformance::raw::{Raw, info_data, opt, option, rep};
-use spline_conformance::stage::play;
 
 /// The first TLS record of a client: handshake, version 1.0, ClientHello.
 const CLIENT_HELLO: [u8; 11] = [0x16, 3, 1, 0, 200, 1, 0, 0, 196, 3, 3];

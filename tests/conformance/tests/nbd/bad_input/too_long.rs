@@ -3,8 +3,8 @@
 //! whole disk.
 
 use anyhow::ensure;
+use spline_conformance::fixture::{DISK, play};
 use spline_conformance::raw::{Raw, cmd, errno, request};
-use spline_conformance::stage::{DISK, play};
 
 const LIMIT: u32 = 32 << 20;
 

@@ -2,9 +2,9 @@
 //! one byte.
 
 use anyhow::ensure;
+use spline_conformance::fixture::play;
 use spline_conformance::pattern;
 use spline_conformance::raw::{INFO_BLOCK_SIZE, Raw};
-use spline_conformance::stage::play;
 
 const RANGES: [(u64, u32); 6] = [(1, 512), (0, 1), (511, 1), (513, 1023), (4095, 2), (0, 511)];
 

@@ -1,8 +1,8 @@
 //! Unknown commands: EINVAL, and the connection stays open. The server expects no data after them,
 //! whatever their length is.
 
+use spline_conformance::fixture::play;
 use spline_conformance::raw::{Raw, cmd, errno, flag};
-use spline_conformance::stage::play;
 
 #[test]
 fn is_invalid_and_the_connection_goes_on() -> anyhow::Result<()> {

@@ -3,8 +3,8 @@
 //! documented for the command).
 
 use anyhow::ensure;
+use spline_conformance::fixture::play;
 use spline_conformance::raw::{Raw, cmd, errno, flag};
-use spline_conformance::stage::play;
 
 #[test]
 fn are_invalid_and_nothing_is_done() -> anyhow::Result<()> {

@@ -3,8 +3,8 @@
 //! for writes, else EINVAL) and a block status (EINVAL).
 
 use anyhow::ensure;
+use spline_conformance::fixture::{DISK, play};
 use spline_conformance::raw::{Raw, chunk, cmd, errno, flag};
-use spline_conformance::stage::{DISK, play};
 
 #[test]
 fn by_simple_replies() -> anyhow::Result<()> {

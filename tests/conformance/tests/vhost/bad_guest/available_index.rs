@@ -1,6 +1,6 @@
 //! The guest moves the available index further than the queue is long, or backwards.
 
-use spline_conformance::guest::stage::play;
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::{Guest, Setup};
 
 fn jump(guest: &mut Guest, to: u16) -> anyhow::Result<()> {

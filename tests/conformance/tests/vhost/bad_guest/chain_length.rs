@@ -1,7 +1,7 @@
 //! Chains that loop, or are longer than the queue.
 
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::ring::{Desc, NEXT, WRITE};
-use spline_conformance::guest::stage::play;
 use spline_conformance::guest::{OK, Piece, Setup, header, kind};
 
 #[test]

@@ -2,7 +2,7 @@
 //! above the length limit.
 
 use anyhow::ensure;
-use spline_conformance::guest::stage::{SECTORS, play};
+use spline_conformance::guest::fixture::{SECTORS, play};
 use spline_conformance::guest::{IOERR, OK, Piece, UNSUPP, header, kind, range};
 
 #[test]

@@ -1,7 +1,7 @@
 //! Notifications without requests, requests without notifications, and queues that are not enabled.
 
 use anyhow::ensure;
-use spline_conformance::guest::stage::play;
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::{OK, Piece, Setup, header, kind};
 use vhost::VhostBackend;
 use vhost::vhost_user::VhostUserFrontend;

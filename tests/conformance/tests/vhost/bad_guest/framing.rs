@@ -2,7 +2,7 @@
 //! must work.
 
 use anyhow::ensure;
-use spline_conformance::guest::stage::play;
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::{Guest, OK, Piece, Setup, header, kind};
 use spline_conformance::pattern;
 

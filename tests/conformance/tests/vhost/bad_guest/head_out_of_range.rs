@@ -1,7 +1,7 @@
 //! The available ring names a descriptor that the table does not have.
 
 use spline_conformance::guest::Setup;
-use spline_conformance::guest::stage::play;
+use spline_conformance::guest::fixture::play;
 
 #[test]
 fn breaks_the_queue() -> anyhow::Result<()> {

@@ -2,8 +2,8 @@
 //! fetched.
 
 use anyhow::ensure;
+use spline_conformance::guest::fixture::play_unlent;
 use spline_conformance::guest::ring::{Desc, WRITE};
-use spline_conformance::guest::stage::play_unlent;
 use spline_conformance::guest::{OK, PATIENCE, Piece, Setup, header, kind};
 use spline_harness::wait_until;
 

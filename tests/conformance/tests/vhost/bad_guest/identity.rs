@@ -1,7 +1,7 @@
 //! GET_ID: twenty bytes of serial number; a buffer that is shorter or longer does no harm.
 
 use anyhow::ensure;
-use spline_conformance::guest::stage::play;
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::{IOERR, OK, Piece, UNANSWERED, header, kind};
 
 #[test]

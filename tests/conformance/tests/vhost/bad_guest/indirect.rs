@@ -3,8 +3,8 @@
 //! and tables that were not negotiated.
 
 use anyhow::ensure;
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::ring::{Desc, INDIRECT, NEXT, WRITE};
-use spline_conformance::guest::stage::play;
 use spline_conformance::guest::{Guest, OK, Piece, Setup, UNANSWERED, feature, header, kind};
 
 fn setup() -> Setup {

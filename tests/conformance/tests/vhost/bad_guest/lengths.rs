@@ -2,7 +2,7 @@
 //! may have, does no harm.
 
 use anyhow::ensure;
-use spline_conformance::guest::stage::play;
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::{IOERR, OK, Piece, header, kind};
 
 #[test]

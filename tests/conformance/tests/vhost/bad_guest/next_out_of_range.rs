@@ -1,7 +1,7 @@
 //! A chain continues at a descriptor that the table does not have.
 
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::ring::{Desc, NEXT};
-use spline_conformance::guest::stage::play;
 use spline_conformance::guest::{Piece, Setup, header, kind};
 
 #[test]

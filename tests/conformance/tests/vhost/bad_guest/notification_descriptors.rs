@@ -1,8 +1,8 @@
 //! Notification descriptors that are not eventfds, or full or blocking ones: at worst the guest
 //! gets no notification.
 
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::message::request;
-use spline_conformance::guest::stage::play;
 use spline_conformance::guest::{Guest, Piece, header, kind};
 use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd};

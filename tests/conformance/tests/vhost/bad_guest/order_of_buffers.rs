@@ -1,7 +1,7 @@
 //! A buffer for the device to read comes after one for it to write, which virtio 1.2, 2.7.4.2
 //! forbids.
 
-use spline_conformance::guest::stage::play;
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::{Piece, Setup, header, kind};
 
 #[test]

@@ -1,9 +1,9 @@
 //! Buffers outside the guest's memory: before it, after it, half inside, at addresses of the
 //! front-end, and around the end of the address space.
 
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::memory::{BYTES, GUEST, USER};
 use spline_conformance::guest::ring::{Desc, NEXT, WRITE};
-use spline_conformance::guest::stage::play;
 use spline_conformance::guest::{Piece, Setup, header, kind};
 
 #[test]

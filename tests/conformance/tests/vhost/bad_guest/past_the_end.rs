@@ -1,7 +1,7 @@
 //! Sectors after the end of the disk, and sector numbers that overflow.
 
 use anyhow::ensure;
-use spline_conformance::guest::stage::{SECTORS, play};
+use spline_conformance::guest::fixture::{SECTORS, play};
 use spline_conformance::guest::{IOERR, OK, Piece, header, kind, range};
 
 #[test]

@@ -2,7 +2,7 @@
 //! offered: UNSUPP).
 
 use anyhow::ensure;
-use spline_conformance::guest::stage::play_as;
+use spline_conformance::guest::fixture::play_as;
 use spline_conformance::guest::{IOERR, Piece, UNSUPP, feature, header, kind, range};
 use spline_harness::vhost::Shown;
 use vhost::VhostBackend;

@@ -2,7 +2,7 @@
 //! gets one answer.
 
 use anyhow::ensure;
-use spline_conformance::guest::stage::play_unlent;
+use spline_conformance::guest::fixture::play_unlent;
 use spline_conformance::guest::{PATIENCE, Piece, Setup, header, kind};
 use spline_harness::wait_until;
 

@@ -1,7 +1,7 @@
 //! Requests without a buffer for the status, or with one that the device may not write, and
 //! truncated headers.
 
-use spline_conformance::guest::stage::play;
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::{Piece, Setup, header, kind};
 
 #[test]

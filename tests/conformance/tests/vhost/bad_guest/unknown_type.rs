@@ -1,6 +1,6 @@
 //! Unknown request types: UNSUPP (virtio 1.2, 5.2.6).
 
-use spline_conformance::guest::stage::play;
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::{Piece, UNSUPP, header};
 
 #[test]

@@ -1,8 +1,8 @@
 //! Buffers that overlap the queue itself: the guest only damages its own queue.
 
 use anyhow::ensure;
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::ring::{Desc, WRITE};
-use spline_conformance::guest::stage::play;
 use spline_conformance::guest::{Guest, PATIENCE, Piece, Setup, header, kind};
 use spline_harness::wait_until;
 

@@ -1,8 +1,8 @@
 //! Reads of the configuration space after its end, and writes to it.
 
 use anyhow::ensure;
+use spline_conformance::guest::fixture::{SECTORS, play};
 use spline_conformance::guest::message::{request, u32s};
-use spline_conformance::guest::stage::{SECTORS, play};
 use spline_conformance::guest::{Guest, Setup};
 
 /// Largest configuration of a device (VHOST_USER_MAX_CONFIG_SIZE).

@@ -1,8 +1,8 @@
 //! Descriptors with messages that need none, and too many with others: nebd closes all of them.
 
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::message::{Raw, request, u32s, u64s};
 use spline_conformance::guest::ring::Doorbell;
-use spline_conformance::guest::stage::play;
 use spline_conformance::guest::{Guest, Setup};
 use std::os::fd::BorrowedFd;
 

@@ -3,9 +3,9 @@
 
 use anyhow::ensure;
 use rustix::fs::MemfdFlags;
+use spline_conformance::guest::fixture::{SECTORS, Stage, play, play_unlent};
 use spline_conformance::guest::memory::{BYTES, GUEST, Memory};
 use spline_conformance::guest::message::{request, u64s};
-use spline_conformance::guest::stage::{SECTORS, Stage, play, play_unlent};
 use spline_conformance::guest::{Guest, IOERR, OK, Piece, Setup, feature, header, kind};
 use std::fs::File;
 use std::os::fd::AsFd;

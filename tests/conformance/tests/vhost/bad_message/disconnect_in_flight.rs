@@ -2,7 +2,7 @@
 //! the next guest start.
 
 use anyhow::ensure;
-use spline_conformance::guest::stage::{play, play_unlent};
+use spline_conformance::guest::fixture::{play, play_unlent};
 use spline_conformance::guest::{PATIENCE, Piece, Setup, header, kind};
 use spline_harness::wait_until;
 

@@ -2,8 +2,8 @@
 //! that were not negotiated.
 
 use anyhow::ensure;
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::message::{Verdict, request, u64s};
-use spline_conformance::guest::stage::play;
 use spline_conformance::guest::{Guest, Setup};
 use vhost::VhostBackend;
 

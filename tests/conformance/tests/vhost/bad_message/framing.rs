@@ -2,8 +2,8 @@
 //! requests, and messages sent byte by byte.
 
 use anyhow::ensure;
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::message::{PLAIN, REPLY, Raw, message, request, u32s, u64s};
-use spline_conformance::guest::stage::play;
 
 #[test]
 fn heads_that_no_message_has() -> anyhow::Result<()> {

@@ -1,9 +1,9 @@
 //! The front-end returns the in-flight record with a wrong size, without a file, or full of
 //! garbage. nebd checks everything before it uses it.
 
+use spline_conformance::guest::fixture::{Stage, play};
 use spline_conformance::guest::message::{Verdict, request, u64s};
 use spline_conformance::guest::ring::Doorbell;
-use spline_conformance::guest::stage::{Stage, play};
 use spline_conformance::guest::{Guest, Setup};
 use spline_conformance::pattern;
 use std::os::fd::{AsFd, BorrowedFd};

@@ -3,8 +3,8 @@
 
 use anyhow::ensure;
 use rustix::fs::MemfdFlags;
+use spline_conformance::guest::fixture::{play, play_unlent};
 use spline_conformance::guest::memory::{BYTES, GUEST, USER};
-use spline_conformance::guest::stage::{play, play_unlent};
 use spline_conformance::guest::{OK, PATIENCE, Piece, Setup, header, kind};
 use spline_conformance::pattern;
 use spline_harness::wait_until;

@@ -2,9 +2,9 @@
 //! many as the device accepts.
 
 use anyhow::ensure;
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::memory::{BYTES, GUEST, USER};
 use spline_conformance::guest::message::{Verdict, request, u64s};
-use spline_conformance::guest::stage::play;
 use spline_conformance::guest::{Guest, Setup};
 use std::os::fd::AsFd;
 use vhost::vhost_user::VhostUserFrontend;

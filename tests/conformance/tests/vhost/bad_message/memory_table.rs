@@ -1,10 +1,10 @@
 //! Tables of memory regions that overlap, are empty, overflow, are too many, or have no file or one
 //! that can not be mapped.
 
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::memory::{BYTES, GUEST, USER};
 use spline_conformance::guest::message::{request, u32s, u64s};
 use spline_conformance::guest::ring::Doorbell;
-use spline_conformance::guest::stage::play;
 use spline_conformance::guest::{Guest, Setup};
 use std::os::fd::{AsFd, BorrowedFd};
 

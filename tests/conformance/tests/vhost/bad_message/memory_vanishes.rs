@@ -1,8 +1,8 @@
 //! A front-end truncates the memory that it has shared: nebd survives, other exports keep working,
 //! and the next guest is served.
 
+use spline_conformance::guest::fixture::{play, play_unlent};
 use spline_conformance::guest::message::request;
-use spline_conformance::guest::stage::{play, play_unlent};
 use spline_conformance::guest::{Piece, Setup, header, kind};
 
 #[test]

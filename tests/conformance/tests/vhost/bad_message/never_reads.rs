@@ -2,8 +2,8 @@
 //! only this front-end waits.
 
 use anyhow::ensure;
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::message::{PLAIN, Raw, message, request};
-use spline_conformance::guest::stage::play;
 use std::io::{ErrorKind, Write};
 
 #[test]

@@ -1,9 +1,9 @@
 //! Messages that come before others that they need: an error, a closed connection or no effect, but
 //! no queue starts.
 
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::message::{Raw, Verdict, request, u32s, u64s};
 use spline_conformance::guest::ring::Doorbell;
-use spline_conformance::guest::stage::play;
 use spline_conformance::guest::{Guest, PATIENCE, Setup};
 use std::os::fd::BorrowedFd;
 use vhost::VhostBackend;

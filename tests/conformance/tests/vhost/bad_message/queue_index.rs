@@ -1,9 +1,9 @@
 //! Messages about queues that the device does not have.
 
 use spline_conformance::guest::Guest;
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::message::{request, u32s, u64s};
 use spline_conformance::guest::ring::Doorbell;
-use spline_conformance::guest::stage::play;
 
 #[test]
 fn is_turned_down() -> anyhow::Result<()> {

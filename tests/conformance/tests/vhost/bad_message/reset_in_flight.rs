@@ -2,9 +2,9 @@
 //! device can be set up again.
 
 use anyhow::ensure;
+use spline_conformance::guest::fixture::{play, play_unlent};
 use spline_conformance::guest::message::{Verdict, request};
 use spline_conformance::guest::ring::Ring;
-use spline_conformance::guest::stage::{play, play_unlent};
 use spline_conformance::guest::{PATIENCE, Piece, Setup, UNANSWERED, header, kind};
 use spline_harness::wait_until;
 

@@ -1,9 +1,9 @@
 //! Virtqueues outside the memory, half outside, misaligned or around the end of the address space,
 //! and at guest addresses instead of addresses of the front-end.
 
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::memory::{BYTES, GUEST, USER};
 use spline_conformance::guest::message::{Verdict, request, u32s, u64s};
-use spline_conformance::guest::stage::play;
 use spline_conformance::guest::{Guest, Setup};
 use vhost::VhostBackend;
 

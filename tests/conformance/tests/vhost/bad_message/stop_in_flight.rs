@@ -1,8 +1,8 @@
 //! GET_VRING_BASE with requests in flight: the answer comes after theirs, and nothing follows it.
 
 use anyhow::ensure;
+use spline_conformance::guest::fixture::play_unlent;
 use spline_conformance::guest::message::{request, u32s};
-use spline_conformance::guest::stage::play_unlent;
 use spline_conformance::guest::{OK, PATIENCE, Piece, Setup, header, kind};
 use spline_harness::wait_until;
 

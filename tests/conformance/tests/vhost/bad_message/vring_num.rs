@@ -1,8 +1,8 @@
 //! Invalid queue sizes: zero, not a power of two, or above the device's limit.
 
 use spline_conformance::guest::Guest;
+use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::message::{Verdict, request, u32s};
-use spline_conformance::guest::stage::play;
 
 #[test]
 fn is_turned_down() -> anyhow::Result<()> {

@@ -8,13 +8,13 @@
 //! fails. `SPLINE_SEED` sets the seed, and `SPLINE_SOAK_SECONDS` the duration.
 
 use anyhow::{Context, ensure};
-use spline_fault::bays::{Bays, SMALL_BYTES};
 use spline_fault::disk::check_all_sound;
+use spline_fault::free_space::Room;
 use spline_fault::guest::GuestLoad;
 use spline_fault::history::History;
-use spline_fault::large::{self, LargeLoad};
-use spline_fault::room::Room;
+use spline_fault::large_load::{self, LargeLoad};
 use spline_fault::schedule::{Costs, LEASE, Mistake, Planned, Schedule, Side, Step, Taking};
+use spline_fault::server_disks::{Bays, SMALL_BYTES};
 use spline_fault::workload::{BLOCKS, DEPTH, EXPORT_BYTES, RECOVERY_LIMIT, Workload, verify};
 use spline_harness::vhost::{Shown, VhostExport};
 use spline_harness::{Cluster, Export, Process, Rig, Shape, Stalls, seed, soak_time, wait_until};
@@ -94,7 +94,7 @@ impl Stage {
             .map(|name| rig.serve(name, EXPORT_BYTES))
             .collect::<Result<Vec<_>, _>>()?;
         let guest = rig.export_to_guest(&rig.create(GUEST, EXPORT_BYTES)?, Shown::default())?;
-        let large = rig.serve(LARGE, large::USED_BYTES + SMALL_BYTES)?;
+        let large = rig.serve(LARGE, large_load::USED_BYTES + SMALL_BYTES)?;
         let large_load = LargeLoad::start(&large, seed)?;
         while large_load.written() < PURGED_AFTER {
             large_load.wait_for_progress(1)?;
@@ -238,10 +238,10 @@ impl Stage {
                 self.cluster().wait_until_led()?;
                 self.rooms().for_each(Room::runs_short);
                 self.is_full = true;
-                self.bays.fill(&self.large, large::USED_BYTES)?;
+                self.bays.fill(&self.large, large_load::USED_BYTES)?;
             }
             Step::FreeDisk => {
-                self.bays.free(cluster_of(&mut self.rig), &self.large, large::USED_BYTES)?;
+                self.bays.free(cluster_of(&mut self.rig), &self.large, large_load::USED_BYTES)?;
                 self.is_full = false;
                 self.rooms().for_each(|room| room.comes_back(Instant::now()));
             }

@@ -1,13 +1,13 @@
 //! Files and block devices that several hosts see. Needs root for loop devices.
 
-mod site;
+mod testbed;
 
 use anyhow::Context;
-use site::{Site, Way};
 use spline_fault::guest::GuestLoad;
 use spline_fault::history::History;
 use spline_fault::workload::{BLOCKS, RECOVERY_LIMIT};
 use spline_harness::{rounds, wait_until};
+use testbed::{Site, Way};
 
 const MIGRATE: &[&str] = &["--migrate"];
 /// Here only the record keeps hosts apart, and exports write without their gateways.

@@ -3,17 +3,17 @@
 //! cancelled. The guest sees no error, all of its memory arrives, and the exports that it has left
 //! refuse writes.
 
+mod host;
 mod load;
 mod round;
-mod site;
 
 use anyhow::{Context, ensure};
+use host::{Exports, Site};
 use load::{DISK_BYTES, DISKS, SCRIPT};
 use round::{Moment, Round, Side};
-use site::{Exports, Site};
 use spline_fault::block;
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::moving::{Disk, Qemu};
+use spline_harness::migrating_guest::{Disk, Qemu};
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::network::Namespace;
 use spline_harness::{Cluster, Export, Host, guest, rounds, wait_until};

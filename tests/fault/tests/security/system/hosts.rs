@@ -1,15 +1,15 @@
 //! The life of a cluster's trust on several hosts, while a client writes. It gets no error, and the
 //! history checker judges its reads.
 
-mod stage;
+mod fixture;
 
 use anyhow::{Context, Result, ensure};
+use fixture::{GUESTS, Host, Stage, VOLUME};
 use spline_fault::workload::{RECOVERY_LIMIT, verify};
 use spline_harness::cluster::configured;
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::{Tool, wait_until};
 use spline_trust::HostDir;
-use stage::{GUESTS, Host, Stage, VOLUME};
 use std::fs::File;
 use std::io::Write;
 use std::path::PathBuf;
@@ -132,7 +132,7 @@ fn a_new_cluster_is_closed_and_changes_its_keys_under_load() -> Result<()> {
         stage.hosts[GUESTS].spline(&[
             "join",
             "--again",
-            stage::FIRST_MDS,
+            fixture::FIRST_MDS,
             invited[0]["token"].as_str().context("no token")?,
         ])?;
         load.wait_for_progress(SOME)?;

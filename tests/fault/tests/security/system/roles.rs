@@ -4,10 +4,9 @@
 //! nothing, and a refusal came before that.
 
 mod relay;
-mod site;
+mod testbed;
 
 use anyhow::{Context, ensure};
-use site::{LIMIT, MEMBER, ORDINARY, ROOT, Server, Site, plain, with};
 use spline_harness::{metrics, wait_until};
 use spline_rpc::mds::{self as pb, cluster_client::ClusterClient, volumes_client::VolumesClient};
 use spline_rpc::rights::{RIGHTS, Right, Role as Needs};
@@ -16,6 +15,7 @@ use spline_trust::{Role, Trust};
 use std::error::Error;
 use std::io::Write;
 use std::net::{Shutdown, TcpStream};
+use testbed::{LIMIT, MEMBER, ORDINARY, ROOT, Server, Site, plain, with};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};

@@ -16,7 +16,7 @@ use anyhow::{Context, ensure};
 use rand::RngExt;
 use serde_json::Value;
 use spline_fault::operator::list;
-use spline_fault::stamps;
+use spline_fault::stamp_load;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::{Export, tool, wait_calmly};
 use std::collections::BTreeMap;
@@ -101,7 +101,7 @@ impl Stage {
             let disk = &mut self.disks[at];
             if disk.origin.restored > self.copied || self.random.random_ratio(1, 4) {
                 let (timeline, now) = (disk.load.finish()?, std::time::Instant::now());
-                let (stamps, origin) = (stamps::read_all(&disk.export)?, disk.origin.clone());
+                let (stamps, origin) = (stamp_load::read_all(&disk.export)?, disk.origin.clone());
                 timeline.point(&stamps, now..=now).map_err(anyhow::Error::msg)?;
                 let name = self.stop(at)?;
                 let id = self.spline(&["volume", "info", &name])?["id"].clone();
@@ -215,8 +215,8 @@ impl Stage {
     ) -> anyhow::Result<()> {
         let export = Export::start(self.cluster.dir(), &self.gateways[0], name, true)?;
         let found = match may_lose_layer {
-            true => stamps::read_each(&export),
-            false => stamps::read_all(&export).map(|all| all.into_iter().map(Some).collect()),
+            true => stamp_load::read_each(&export),
+            false => stamp_load::read_all(&export).map(|all| all.into_iter().map(Some).collect()),
         };
         let found =
             found.with_context(|| format!("after a restore: name={name} was={}", kept.name))?;
@@ -230,7 +230,7 @@ impl Stage {
             );
             self.lost_cells += usize::from(found.is_none());
         }
-        crate::stage::close(&self.cluster, export)
+        crate::helpers::close(&self.cluster, export)
     }
 
     /// Deletes what has come back and what may be damaged. Closed volumes are opened again, or

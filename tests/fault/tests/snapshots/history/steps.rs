@@ -1,7 +1,7 @@
 //! What happens to the cluster and its volumes while snapshots are cut.
 
-use super::{Disk, Kept, Origin, ROTTING, STORE, Stage, late};
-use crate::stage::close;
+use super::{Disk, Kept, Origin, ROTTING, STORE, Stage, late_messages};
+use crate::helpers::close;
 use anyhow::Context;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
@@ -9,7 +9,7 @@ use spline_fault::block;
 use spline_fault::disk::{check_sound_except, rot};
 use spline_fault::failover::{replace_disk, wait_until_refilled};
 use spline_fault::operator::pull_disk;
-use spline_fault::stamps::{self, StampLoad};
+use spline_fault::stamp_load::{self, StampLoad};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::Export;
 use std::time::Instant;
@@ -102,7 +102,7 @@ impl Stage {
             Step::LateWrite => {
                 let volume = self.name("late");
                 self.cut_beside(|stage| {
-                    late::stays_out(&stage.cluster, &stage.gateways[1], &volume)
+                    late_messages::stays_out(&stage.cluster, &stage.gateways[1], &volume)
                 })?;
                 self.remove(&volume)
             }
@@ -160,10 +160,11 @@ impl Stage {
     /// The `lagging` chunkserver has older versions of the rotten blocks, with the same checksums.
     fn rot(&mut self, disk: usize, lagging: usize) -> anyhow::Result<()> {
         self.cut_beside(|stage| stage.cluster.chunkservers[lagging].kill9())?;
-        let mut newest = stamps::read_all(&self.disks[disk].export)?;
+        let mut newest = stamp_load::read_all(&self.disks[disk].export)?;
         newest.sort_unstable();
         let chosen = newest.iter().rev().step_by(3).take(ROTTEN_CELLS).filter(|stamp| **stamp != 0);
-        let blocks: Vec<_> = chosen.map(|stamp| stamps::content(*stamp, block::BYTES)).collect();
+        let blocks: Vec<_> =
+            chosen.map(|stamp| stamp_load::content(*stamp, block::BYTES)).collect();
 
         self.cut_beside(|stage| {
             stage.cluster.chunkservers[lagging].start()?;

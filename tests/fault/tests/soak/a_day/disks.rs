@@ -1,6 +1,6 @@
 //! Events of chunkservers. Each begins with a healthy cluster, and leaves at least three zones.
 
-use super::stage::Stage;
+use super::fixture::Stage;
 use rand::RngExt;
 use spline_fault::operator::{forget, insist, maintain, pull_disk, retire, wait_for_replicas};
 use std::collections::BTreeSet;

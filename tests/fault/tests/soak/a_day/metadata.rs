@@ -1,6 +1,6 @@
 //! Events of metadata servers. Each begins and ends with three of them.
 
-use super::stage::Stage;
+use super::fixture::Stage;
 use anyhow::{Context, bail};
 use rand::seq::IndexedRandom;
 use serde_json::Value;

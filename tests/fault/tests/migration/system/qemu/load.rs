@@ -3,7 +3,7 @@
 use anyhow::{Context, Error, ensure};
 use spline_fault::block;
 use spline_harness::Tool;
-use spline_harness::moving::{Disk, Qemu};
+use spline_harness::migrating_guest::{Disk, Qemu};
 use std::path::Path;
 
 pub(super) const SCRIPT: &str = include_str!("load.sh");

@@ -1,7 +1,7 @@
 //! Users can not read their host's key. Its gateway, or its metadata server if that follows, calls
 //! the leader for them.
 
-use super::site::{LIMIT, MEMBER, ORDINARY, ROOT, Server, Site, plain};
+use super::testbed::{LIMIT, MEMBER, ORDINARY, ROOT, Server, Site, plain};
 use super::{Needs, OF_MDS, RIGHTS, refusal};
 use anyhow::Context;
 use futures_util::TryStreamExt;

@@ -4,7 +4,7 @@ use super::load::{DISKS, UNUSED};
 use anyhow::{Context, ensure};
 use spline_fault::block;
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::moving::Disk;
+use spline_harness::migrating_guest::Disk;
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::network::Namespace;
 use spline_harness::virtio::{VirtioDisk, Wish};

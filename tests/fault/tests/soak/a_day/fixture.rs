@@ -5,11 +5,11 @@ use super::{Event, say};
 use anyhow::{Context, ensure};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use spline_fault::allocating_load::Spread;
 use spline_fault::clients::Clients;
 use spline_fault::disk::check_all_sound;
-use spline_fault::large::{self, LargeLoad};
+use spline_fault::large_load::{self, LargeLoad};
 use spline_fault::operator::{insist, list, stop, wait_until_healthy};
-use spline_fault::spread::Spread;
 use spline_harness::{Cluster, Export, Shape, Tool};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -54,7 +54,7 @@ impl Stage {
             "volume",
             "create",
             LARGE,
-            &large::USED_BYTES.to_string(),
+            &large_load::USED_BYTES.to_string(),
             "--limit",
             "iops=40",
         ])?;

@@ -1,10 +1,9 @@
 //! What the metadata servers keep of hosts, through moved disks, changes of the leader, lost keys
 //! and restores.
 
-mod site;
+mod testbed;
 
 use anyhow::{Result, ensure};
-use site::Site;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::wait_until;
 use spline_rpc::mds::{
@@ -12,6 +11,7 @@ use spline_rpc::mds::{
     hosts_client::HostsClient, recovery_client::RecoveryClient,
 };
 use spline_trust::{POLICY_FILE, Policy};
+use testbed::Site;
 use tonic::{Code, Status};
 
 /// The longer half of each test belongs to `make soak`.

@@ -5,8 +5,8 @@
 //! neighbouring lanes change one chunk at the same time.
 
 use crate::block;
+use crate::free_space::Room;
 use crate::history::History;
-use crate::room::Room;
 use crate::workload::RECOVERY_LIMIT;
 use anyhow::{Context, anyhow, bail, ensure};
 use rand::rngs::StdRng;
