@@ -1,4 +1,4 @@
-//! A local file or block device as a disk. Carries out guests' requests by system calls that may
+//! A local file or block device as a disk. Executes guests' requests by system calls that may
 //! block.
 //!
 //! Used by nebd for a file that a gateway has lent, and by the gateway for nebds that cannot borrow
@@ -156,7 +156,7 @@ impl Disk {
         }
     }
 
-    /// Carries out a request whose data is in the caller's buffer. Blocks.
+    /// Executes a request whose data is in the caller's buffer. Blocks.
     ///
     /// # Errors
     /// Why not.
@@ -184,7 +184,7 @@ impl Disk {
         unsafe { self.carry_out(op, range, fua, piece.as_slice()) }
     }
 
-    /// Carries out a request. Blocks.
+    /// Executes a request. Blocks.
     ///
     /// # Errors
     /// Why not.

@@ -23,7 +23,7 @@ pub struct Device(pub u32);
 
 /// What a connected device says of itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Taken {
+pub struct ConnectionInfo {
     /// The name that it was given when it was connected. Empty if it was given none.
     pub backend: String,
     /// Bytes.
@@ -48,7 +48,7 @@ impl Device {
     }
 
     /// The connected devices, with their names.
-    pub fn all() -> Vec<(Self, Taken)> {
+    pub fn all() -> Vec<(Self, ConnectionInfo)> {
         let names = fs::read_dir("/sys/block")
             .into_iter()
             .flatten()
@@ -72,12 +72,15 @@ impl Device {
     }
 
     /// `None` if it is not connected. It stays connected when the other end of its socket has died.
-    pub fn taken(self) -> Option<Taken> {
+    pub fn taken(self) -> Option<ConnectionInfo> {
         let read = |name: &str| fs::read_to_string(self.sysfs().join(name)).ok();
         read("pid")?;
         // Sysfs counts in units of 512 bytes, whatever the device's blocks are.
         let size = read("size").and_then(|size| size.trim().parse::<u64>().ok()).unwrap_or(0) * 512;
-        Some(Taken { backend: read("backend").unwrap_or_default().trim_end().to_owned(), size })
+        Some(ConnectionInfo {
+            backend: read("backend").unwrap_or_default().trim_end().to_owned(),
+            size,
+        })
     }
 
     /// Number of requests that were answered, and of those under way.
@@ -87,7 +90,7 @@ impl Device {
         // and 16th number, those under way the 9th.
         let numbers: Vec<u64> =
             text.split_whitespace().filter_map(|number| number.parse().ok()).collect();
-        let at = |place: usize| numbers.get(place - 1).copied().unwrap_or(0);
+        let at = |field: usize| numbers.get(field - 1).copied().unwrap_or(0);
         (at(1) + at(5) + at(12) + at(16), at(9))
     }
 

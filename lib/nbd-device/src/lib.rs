@@ -20,7 +20,7 @@ mod device;
 mod netlink;
 mod users;
 
-pub use device::{Device, Taken};
+pub use device::{ConnectionInfo, Device};
 pub use netlink::{Change, Kernel, Shape};
 pub use users::User;
 

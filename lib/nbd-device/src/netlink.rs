@@ -118,7 +118,7 @@ impl Kernel {
         message.number(DEAD_CONN_TIMEOUT, dead_seconds);
         message.attribute(BACKEND_IDENTIFIER, &with_end(backend));
         message.socket(socket);
-        self.carry_out("connect", device, &message)
+        self.execute("connect", device, &message)
     }
 
     /// Changes a connected device. `backend` is its name.
@@ -137,7 +137,7 @@ impl Kernel {
             Change::Socket(socket) => message.socket(socket),
             Change::Size(size) => message.number(SIZE_BYTES, size),
         }
-        self.carry_out("change", device, &message)
+        self.execute("change", device, &message)
     }
 
     /// Disconnects a device. All requests that wait for it fail.
@@ -145,7 +145,7 @@ impl Kernel {
     /// # Errors
     /// If it is not connected.
     pub fn disconnect(&self, device: Device) -> Result<(), DeviceError> {
-        let done = self.carry_out("disconnect", device, &self.message(DISCONNECT, device));
+        let done = self.execute("disconnect", device, &self.message(DISCONNECT, device));
         device.untune();
         done
     }
@@ -156,7 +156,7 @@ impl Kernel {
         message
     }
 
-    fn carry_out(
+    fn execute(
         &self,
         what: &'static str,
         device: Device,
@@ -217,7 +217,7 @@ impl Message {
         let mut bytes = self.0.clone();
         let length = bytes.len() as u32;
         bytes[..4].copy_from_slice(&length.to_ne_bytes());
-        // The kernel carries out most requests before this returns.
+        // The kernel executes most requests before this returns.
         send(socket.as_fd(), &bytes, SendFlags::empty())?;
         let mut answer = None;
         loop {

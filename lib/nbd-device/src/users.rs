@@ -67,7 +67,7 @@ pub(crate) fn of(device: Device) -> Vec<User> {
     }
     let swaps = fs::read_to_string("/proc/swaps").unwrap_or_default();
     let mut swaps = swaps.lines().filter_map(|line| line.split_whitespace().next());
-    if swaps.any(|place| numbers.contains(&*number_of(Path::new(place)).unwrap_or_default())) {
+    if swaps.any(|path| numbers.contains(&*number_of(Path::new(path)).unwrap_or_default())) {
         users.insert(User::Swap);
     }
     // A mount may only be visible to some processes.

@@ -27,7 +27,7 @@ mod repeats;
 
 use crate::environment;
 use anyhow::Context;
-use formatter::{Limited, Limiter};
+use formatter::{LimitedFormatter, Limiter};
 use std::error::Error;
 use std::fs::File;
 use std::io::IsTerminal;
@@ -55,11 +55,15 @@ pub fn init(process: &str, json: bool) -> anyhow::Result<()> {
     let result = match json {
         true => {
             let builder = builder.json().flatten_event(true);
-            builder.map_event_format(|format| Limited::new(format, true, limiter)).try_init()
+            builder
+                .map_event_format(|format| LimitedFormatter::new(format, true, limiter))
+                .try_init()
         }
         false => {
             let builder = builder.with_ansi(std::io::stderr().is_terminal());
-            builder.map_event_format(|format| Limited::new(format, false, limiter)).try_init()
+            builder
+                .map_event_format(|format| LimitedFormatter::new(format, false, limiter))
+                .try_init()
         }
     };
     begin(process, result, &strange)
@@ -75,8 +79,8 @@ pub fn init_to_file(process: &str, path: &Path, default: &str) -> anyhow::Result
     let file = file.with_context(|| format!("can not open the log: path={}", path.display()))?;
     let (filter, strange) = filter(default)?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false);
-    let builder =
-        builder.map_event_format(|format| Limited::new(format, false, Arc::clone(&LIMITER)));
+    let builder = builder
+        .map_event_format(|format| LimitedFormatter::new(format, false, Arc::clone(&LIMITER)));
     let result = builder.with_writer(Mutex::new(file)).try_init();
     LIMITER.allow_thread();
     begin(process, result, &strange)

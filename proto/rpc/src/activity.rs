@@ -2,7 +2,7 @@
 //!
 //! Called by gateways and chunkservers. A report that fails is dropped without a warning: the
 //! metadata server may be of an older build, and heartbeats and renewals already say when it is
-//! away. Must never know: how the figures are measured.
+//! away. Must never know: how the metrics are measured.
 
 use crate::cluster_id::ClusterId;
 use crate::leader::{Answered, Call, Failure, Leader, Repeat};

@@ -20,7 +20,7 @@ const HEAD_START: Duration = Duration::from_millis(250);
 
 /// Which servers a caller accepts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Way {
+pub(crate) enum ServerProof {
     /// All that the policy allows.
     Allowed,
     /// Only those that certainly belong to the cluster.
@@ -38,7 +38,7 @@ pub async fn connect(
     role: Role,
     tune: impl FnOnce(Endpoint) -> Endpoint,
 ) -> io::Result<Channel> {
-    connect_by(Way::Allowed, trust, address, role, tune).await
+    connect_by(ServerProof::Allowed, trust, address, role, tune).await
 }
 
 /// A channel that ends with `stream`.
@@ -54,7 +54,7 @@ pub async fn over(stream: Stream) -> io::Result<Channel> {
 }
 
 pub(crate) async fn connect_by(
-    way: Way,
+    proof: ServerProof,
     trust: Trust,
     address: &str,
     role: Role,
@@ -71,16 +71,22 @@ pub(crate) async fn connect_by(
         return endpoint.connect().await.map_err(cause);
     }
     let address = address.to_owned();
-    let connector = tower::service_fn(move |_| dial_any(way, trust.clone(), address.clone(), role));
+    let connector =
+        tower::service_fn(move |_| dial_any(proof, trust.clone(), address.clone(), role));
     endpoint.connect_with_connector(connector).await.map_err(cause)
 }
 
-async fn dial_any(way: Way, trust: Trust, name: String, role: Role) -> io::Result<TokioIo<Stream>> {
+async fn dial_any(
+    proof: ServerProof,
+    trust: Trust,
+    name: String,
+    role: Role,
+) -> io::Result<TokioIo<Stream>> {
     let mut attempts = futures_util::stream::FuturesUnordered::new();
     let mut addresses = crate::resolver::resolve(&name).await?.into_iter();
     let mut failure = io::Error::other("its name has no address");
     loop {
-        attempts.extend(addresses.next().map(|address| dial(way, &trust, address, role)));
+        attempts.extend(addresses.next().map(|address| dial(proof, &trust, address, role)));
         match tokio::time::timeout(HEAD_START, tokio_stream::StreamExt::next(&mut attempts)).await {
             Ok(Some(Ok(stream))) => return Ok(TokioIo::new(stream)),
             Ok(Some(Err(error))) => failure = error,
@@ -90,20 +96,28 @@ async fn dial_any(way: Way, trust: Trust, name: String, role: Role) -> io::Resul
     }
 }
 
-async fn dial(way: Way, trust: &Trust, address: SocketAddr, role: Role) -> io::Result<Stream> {
-    let stream = match way {
-        Way::Allowed => trust.connect(address, role).await?,
-        Way::Proven => trust.connect_securely(address, role).await?,
+async fn dial(
+    proof: ServerProof,
+    trust: &Trust,
+    address: SocketAddr,
+    role: Role,
+) -> io::Result<Stream> {
+    let stream = match proof {
+        ServerProof::Allowed => trust.connect(address, role).await?,
+        ServerProof::Proven => trust.connect_securely(address, role).await?,
     };
     // Any user may take the port of a server that is down. People, also root, may call a cluster
     // that another user runs.
     let is_server = !rustix::process::geteuid().is_root()
         && (trust.credentials().is_some() || trust.policy().is_some());
-    let must_prove =
-        way == Way::Proven || (is_server && matches!(stream.peer().kind, PeerKind::Local(_)));
+    let must_prove = proof == ServerProof::Proven
+        || (is_server && matches!(stream.peer().kind, PeerKind::Local(_)));
     // A process of root beside a server of the user who has the host's key.
-    let keeper = || Some(PeerKind::Local(trust.dir()?.path().metadata().ok()?.uid()));
-    if !must_prove || stream.peer().is_proven() || keeper().as_ref() == Some(&stream.peer().kind) {
+    let owner_of_keys = || Some(PeerKind::Local(trust.dir()?.path().metadata().ok()?.uid()));
+    if !must_prove
+        || stream.peer().is_proven()
+        || owner_of_keys().as_ref() == Some(&stream.peer().kind)
+    {
         return Ok(stream);
     }
     Err(io::Error::other(format!(

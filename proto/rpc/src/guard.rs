@@ -2,7 +2,7 @@
 //! the roles of calls.
 //!
 //! Called by the servers, which wrap their services in [`Guarded`]. [`rights`](crate::rights) has
-//! the role that a call requires, [`caller`](crate::caller) identifies who makes it, and `judge`
+//! the role that a call requires, [`caller`](crate::caller) identifies who makes it, and `authorize`
 //! decides. Refusals are counted and logged.
 
 mod authorization;
@@ -36,7 +36,7 @@ const LOOK_BYTES_MAX: usize = 1 << 20;
 pub struct Guard {
     trust: Trust,
     refused: Family<[(&'static str, &'static str); 2], Counter>,
-    lines: Arc<Mutex<log_limit::Lines>>,
+    log_limit: Arc<Mutex<log_limit::LogLimit>>,
     relay: Option<Arc<Relay>>,
 }
 
@@ -49,7 +49,7 @@ impl Guard {
             "Calls that the caller had no right to make",
             refused.clone(),
         );
-        Self { trust: spline_trust::current(), refused, lines: Arc::default(), relay: None }
+        Self { trust: spline_trust::current(), refused, log_limit: Arc::default(), relay: None }
     }
 
     /// The same guard, but it hands the calls of this host's users that it allows to `relay`, if
@@ -66,10 +66,10 @@ impl Guard {
         right: &'static Right,
         named: Option<String>,
     ) -> Result<Who, Status> {
-        let (asking, here, policy) = (caller.clone(), self.trust.host(), self.trust.policy());
+        let (subject, here, policy) = (caller.clone(), self.trust.host(), self.trust.policy());
         let decide = move || {
-            authorization::judge(&asking, right, policy.as_deref())
-                .map(|()| asking.who(named, here))
+            authorization::authorize(&subject, right, policy.as_deref())
+                .map(|()| subject.who(named, here))
         };
         let decided = match caller.is_ordinary() {
             // Looking up users and groups may use the network.
@@ -81,7 +81,11 @@ impl Guard {
         decided.inspect_err(|refusal| {
             self.refused.get_or_create(&[("call", right.call), ("caller", caller.kind())]).inc();
             let from = caller.address().unwrap_or(Ipv4Addr::LOCALHOST.into());
-            if self.lines.lock().unwrap_or_else(PoisonError::into_inner).admit(from, Instant::now())
+            if self
+                .log_limit
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .admit(from, Instant::now())
             {
                 tracing::warn!(call = right.call, %from, why = refusal.message(), "call refused");
             }

@@ -6,7 +6,7 @@
 
 mod renewal;
 
-use crate::channel::Way;
+use crate::channel::ServerProof;
 use crate::cluster_id::ClusterId;
 use crate::leader::{Call, Failure, Leader, Repeat};
 use crate::mds as pb;
@@ -38,7 +38,7 @@ pub struct Process {
 
 /// Follows the servers that `leader` knows, for ever, on connections of its own.
 pub async fn follow(leader: Arc<Leader>, process: Process) {
-    let mut follower = Follower::new(&leader, &process);
+    let mut follower = PolicyFollower::new(&leader, &process);
     loop {
         // The process's other calls warn if the metadata servers are away.
         if let Err(error) = follower.round().await {
@@ -53,10 +53,10 @@ pub async fn follow(leader: Arc<Leader>, process: Process) {
 /// # Errors
 /// If no metadata server answers, or its policy can not be read.
 pub async fn follow_once(leader: &Leader, process: &Process) -> Result<(), Failure> {
-    Follower::new(leader, process).round().await
+    PolicyFollower::new(leader, process).round().await
 }
 
-struct Follower<'a> {
+struct PolicyFollower<'a> {
     process: &'a Process,
     trust: Trust,
     /// For the time before the host has joined.
@@ -71,10 +71,10 @@ struct Follower<'a> {
     servers: Vec<String>,
 }
 
-impl<'a> Follower<'a> {
+impl<'a> PolicyFollower<'a> {
     fn new(leader: &Leader, process: &'a Process) -> Self {
-        let [any, proven] =
-            [Way::Allowed, Way::Proven].map(|way| leader.for_bulk(CALL_LIMIT).with_way(way));
+        let [any, proven] = [ServerProof::Allowed, ServerProof::Proven]
+            .map(|proof| leader.for_bulk(CALL_LIMIT).with_proof(proof));
         Self {
             process,
             trust: spline_trust::current(),

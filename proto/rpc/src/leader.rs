@@ -7,12 +7,12 @@
 mod address_book;
 mod search;
 
-use crate::channel::{self, Way};
+use crate::channel::{self, ServerProof};
 use crate::cluster_id::{ClusterId, OtherCluster};
 use crate::fault::cause_of;
 use crate::mds::ListMembersRequest;
 use crate::mds::members_client::MembersClient;
-use address_book::Book;
+use address_book::AddressBook;
 use search::Search;
 use spline_trust::Role;
 use std::collections::{BTreeMap, HashMap};
@@ -71,7 +71,7 @@ pub fn unreached_in(metadata: &MetadataMap) -> Vec<String> {
     )
 }
 
-/// Whether a call may be sent again although it may have been carried out.
+/// Whether a call may be sent again although it may have been executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Repeat {
     /// It may.
@@ -134,8 +134,8 @@ pub struct Leader {
     election_limit: Duration,
     silence: Duration,
     user: Option<String>,
-    way: Way,
-    book: Arc<Mutex<Book>>,
+    proof: ServerProof,
+    book: Arc<Mutex<AddressBook>>,
     /// Connections by address, and by whether pings watch them.
     channels: Mutex<HashMap<(String, bool), Channel>>,
 }
@@ -149,8 +149,8 @@ impl Leader {
             election_limit: limit,
             silence: SILENCE,
             user: None,
-            way: Way::Allowed,
-            book: Arc::new(Mutex::new(Book::new(addresses))),
+            proof: ServerProof::Allowed,
+            book: Arc::new(Mutex::new(AddressBook::new(addresses))),
             channels: Mutex::default(),
         }
     }
@@ -179,8 +179,8 @@ impl Leader {
         Self { election_limit, ..self }
     }
 
-    pub(crate) fn with_way(self, way: Way) -> Self {
-        Self { way, ..self }
+    pub(crate) fn with_proof(self, proof: ServerProof) -> Self {
+        Self { proof, ..self }
     }
 
     /// A client with the same addresses, for large messages. It has connections of its own, and its
@@ -191,7 +191,7 @@ impl Leader {
             limit,
             election_limit: limit,
             user: self.user.clone(),
-            way: self.way,
+            proof: self.proof,
             silence: CONNECT_LIMIT,
             book: Arc::clone(&self.book),
             channels: Mutex::default(),
@@ -252,7 +252,7 @@ impl Leader {
         let known = lock(&self.channels).get(&key).cloned();
         let channel = match known {
             Some(channel) => channel,
-            None => connect(address, self.way, has_others.then_some(self.silence)).await?,
+            None => connect(address, self.proof, has_others.then_some(self.silence)).await?,
         };
         lock(&self.channels).insert(key, channel.clone());
         if repeat == Repeat::Never && has_others {
@@ -272,7 +272,11 @@ impl Leader {
 }
 
 /// With `silence`, HTTP/2 pings end calls to a host that is silent for so long.
-async fn connect(address: &str, way: Way, silence: Option<Duration>) -> Result<Channel, String> {
+async fn connect(
+    address: &str,
+    proof: ServerProof,
+    silence: Option<Duration>,
+) -> Result<Channel, String> {
     let limit = silence.unwrap_or(CONNECT_LIMIT);
     let tune = |endpoint: Endpoint| match silence {
         Some(silence) => {
@@ -282,9 +286,10 @@ async fn connect(address: &str, way: Way, silence: Option<Duration>) -> Result<C
     };
     // The channel also connects again by itself, and a handshake with a process that hangs would
     // never end.
-    let made = channel::connect_by(way, spline_trust::current(), address, Role::Mds, |endpoint| {
-        tune(endpoint).connect_timeout(limit)
-    });
+    let made =
+        channel::connect_by(proof, spline_trust::current(), address, Role::Mds, |endpoint| {
+            tune(endpoint).connect_timeout(limit)
+        });
     let made = tokio::time::timeout(limit, made).await;
     made.map_err(|_| "no connection in time")?.map_err(|error| error.to_string())
 }

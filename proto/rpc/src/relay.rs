@@ -34,15 +34,15 @@ const CALLS_MAX: usize = 32;
 /// The way from this host's users to the metadata servers.
 pub struct Relay {
     is_needed: Box<dyn Fn(&Caller) -> bool + Send + Sync>,
-    looks: Lane,
-    changes: Lane,
+    looks: CallPool,
+    changes: CallPool,
 }
 
-/// Connections and places for one kind of calls. A user who does not read answers must not hold up
+/// Connections and permits for one kind of calls. A user who does not read answers must not hold up
 /// admins, or the process's own calls.
-struct Lane {
+struct CallPool {
     leader: Leader,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl Relay {
@@ -51,11 +51,11 @@ impl Relay {
         leader: &Leader,
         is_needed: impl Fn(&Caller) -> bool + Send + Sync + 'static,
     ) -> Self {
-        let lane = || Lane {
+        let pool = || CallPool {
             leader: leader.for_bulk(CALL_LIMIT).with_election_limit(ELECTION_LIMIT),
-            places: Arc::new(Semaphore::new(CALLS_MAX)),
+            permits: Arc::new(Semaphore::new(CALLS_MAX)),
         };
-        Self { is_needed: Box::new(is_needed), looks: lane(), changes: lane() }
+        Self { is_needed: Box::new(is_needed), looks: pool(), changes: pool() }
     }
 
     /// Whether this call is to be passed on now. Those of servers and of other hosts never are.
@@ -73,18 +73,18 @@ impl Relay {
         user: &str,
         request: http::Request<Body>,
     ) -> http::Response<Body> {
-        let (lane, repeat) = match right.role {
+        let (pool, repeat) = match right.role {
             Role::Reader => (&self.looks, Repeat::Harmless),
             _ => (&self.changes, Repeat::Never),
         };
-        let place = Arc::new(Arc::clone(&lane.places).acquire_owned().await);
+        let permit = Arc::new(Arc::clone(&pool.permits).acquire_owned().await);
         let service = tower::service_fn(|request| {
-            let place = Arc::clone(&place);
+            let permit = Arc::clone(&permit);
             async move {
-                let answer = ask(&lane.leader, right, repeat, user, request).await?;
+                let answer = ask(&pool.leader, right, repeat, user, request).await?;
                 Ok::<_, Status>(answer.map(|messages| -> BoxStream<Bytes> {
                     Box::pin(messages.map(move |message| {
-                        let _until_the_last = &place;
+                        let _until_the_last = &permit;
                         message
                     }))
                 }))

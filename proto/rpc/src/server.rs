@@ -36,7 +36,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// A connection that a gate has accepted.
+    /// A connection that an acceptor has accepted.
     pub fn of_gate((stream, peer): (spline_trust::Stream, Peer)) -> Self {
         Self::new(stream, peer.into())
     }
@@ -46,10 +46,10 @@ impl Connection {
     }
 }
 
-/// All connections of a gate.
-pub fn incoming(gate: Gate) -> impl Stream<Item = Connection> + Send {
-    futures_util::stream::unfold(gate, |mut gate| async move {
-        Some((Connection::of_gate(gate.accept().await), gate))
+/// All connections of an acceptor.
+pub fn incoming(acceptor: Gate) -> impl Stream<Item = Connection> + Send {
+    futures_util::stream::unfold(acceptor, |mut acceptor| async move {
+        Some((Connection::of_gate(acceptor.accept().await), acceptor))
     })
 }
 

@@ -1,15 +1,15 @@
 //! Accepts connections, and hands out those whose other end is known.
 //!
 //! Called by the accept loop of each server. Must not know what a peer may do. Each new connection
-//! takes a place in a [`pending_pool`], and an [`new_connection`] identifies it in a task of its own, so a slow
+//! takes a permit in a [`pending_pool`], and a [`new_connection`] identifies it in a task of its own, so a slow
 //! caller delays nobody.
 
 mod new_connection;
 mod pending_pool;
 
 use crate::{Peer, Rate, Refusal, Stream, Trust, local};
-use new_connection::Arrival;
-use pending_pool::{Room, Source};
+use new_connection::NewConnection;
+use pending_pool::{PendingPool, Source};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -22,7 +22,7 @@ const HANDSHAKES_PER_SECOND: u32 = 200;
 /// Connections that the kernel keeps until they are accepted. If there are more, a host of the
 /// cluster waits a second for its next try.
 const BACKLOG: i32 = 4096;
-/// Most connections that have lost their place, but whose tasks have yet to run and close them.
+/// Most connections that have lost their permit, but whose tasks have yet to run and close them.
 /// Then accepting waits for those.
 const LEAVING_MAX: usize = 64;
 /// Pause after a failed accept. Most likely no descriptor is left, and the loop must not spin.
@@ -37,10 +37,10 @@ pub struct Gate {
     listener: TcpListener,
     trust: Trust,
     arrivals: JoinSet<Option<Stream>>,
-    strangers: Room,
-    hosts: Room,
-    users: Room,
-    own: Room,
+    strangers: PendingPool,
+    hosts: PendingPool,
+    users: PendingPool,
+    own: PendingPool,
     handshakes: Arc<Mutex<Rate>>,
     /// Whether the kernel never names the users of connections.
     is_blind: bool,
@@ -65,10 +65,10 @@ impl Gate {
             listener,
             trust,
             arrivals: JoinSet::new(),
-            strangers: Room::new(pending_pool::STRANGERS),
-            hosts: Room::new(pending_pool::HOSTS),
-            users: Room::new(pending_pool::USERS),
-            own: Room::new(pending_pool::OWN),
+            strangers: PendingPool::new(pending_pool::STRANGERS),
+            hosts: PendingPool::new(pending_pool::HOSTS),
+            users: PendingPool::new(pending_pool::USERS),
+            own: PendingPool::new(pending_pool::OWN),
             handshakes: Arc::new(Mutex::new(Rate::per_second(HANDSHAKES_PER_SECOND))),
             is_blind,
             addresses: (Instant::now(), local::addresses()),
@@ -100,13 +100,13 @@ impl Gate {
     /// If the system fails to accept. Pause before the next call.
     pub async fn try_accept(&mut self) -> io::Result<(Stream, Peer)> {
         loop {
-            let placed: usize = [&self.strangers, &self.hosts, &self.users, &self.own]
-                .map(Room::taken)
+            let permits: usize = [&self.strangers, &self.hosts, &self.users, &self.own]
+                .map(PendingPool::holders)
                 .iter()
                 .sum();
-            let has_room = self.arrivals.len() < placed + LEAVING_MAX;
+            let has_room = self.arrivals.len() < permits + LEAVING_MAX;
             tokio::select! {
-                // Finished arrivals hold no place, so they must not pile up.
+                // Finished arrivals hold no permit, so they must not pile up.
                 biased;
                 Some(arrived) = self.arrivals.join_next() => {
                     if let Ok(Some(stream)) = arrived {
@@ -122,24 +122,24 @@ impl Gate {
         }
     }
 
-    /// Gives a new connection its place, or closes it.
+    /// Gives a new connection its permit, or closes it.
     pub(crate) fn receive(&mut self, tcp: TcpStream, mut there: SocketAddr) {
         let Ok(here) = tcp.set_nodelay(true).and_then(|()| tcp.local_addr()) else { return };
         there.set_ip(there.ip().to_canonical());
         let source = self.source(here, there);
-        let (room, is_limited) = match source {
+        let (pool, is_limited) = match source {
             Source::User(uid) if local::is_privileged(uid) => (&mut self.own, false),
             Source::User(_) | Source::Unnamed => (&mut self.users, true),
             Source::Remote(address) if self.trust.knows(address) => (&mut self.hosts, false),
             Source::Remote(_) => (&mut self.strangers, true),
         };
-        let Some(place) = room.enter(source) else {
+        let Some(permit) = pool.enter(source) else {
             return self.trust.refuse(Refusal::Crowded, there);
         };
         let handshakes = is_limited.then(|| Arc::clone(&self.handshakes));
         self.arrivals.spawn(
-            Arrival { trust: self.trust.clone(), here, there, source, handshakes }
-                .admit(tcp, place),
+            NewConnection { trust: self.trust.clone(), here, there, source, handshakes }
+                .admit(tcp, permit),
         );
     }
 

@@ -87,7 +87,7 @@ serde_as_text!(Certificate);
 
 /// A host, and the authority that vouches for it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Verified {
+pub(crate) struct VerifiedHost {
     pub(crate) host: Host,
     pub(crate) issuer: Fingerprint,
 }
@@ -97,7 +97,7 @@ pub(crate) struct Verified {
 pub(crate) fn verify<'a, 'der: 'a>(
     certificate: &CertificateDer<'_>,
     authorities: impl Iterator<Item = &'a CertificateDer<'der>>,
-) -> Result<Verified, Refusal> {
+) -> Result<VerifiedHost, Refusal> {
     let parsed = EndEntityCert::try_from(certificate).map_err(|_| Refusal::Foreign)?;
     let algorithms = crate::tls::PROVIDER.signature_verification_algorithms.all;
     let time = UnixTime::since_unix_epoch(CHECKED_AT);
@@ -118,7 +118,7 @@ pub(crate) fn verify<'a, 'der: 'a>(
         ) {
             Ok(_) => {
                 let host = host_in(&parsed).ok_or(Refusal::NoHost)?;
-                return Ok(Verified { host, issuer: Fingerprint::of(authority) });
+                return Ok(VerifiedHost { host, issuer: Fingerprint::of(authority) });
             }
             Err(webpki::Error::CertExpired { .. }) => return Err(Refusal::Expired),
             Err(_) => {}

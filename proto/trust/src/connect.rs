@@ -3,11 +3,11 @@
 //!
 //! Called by `wire`, `rpc` and `spline join`, which bring their own time limits.
 
-use crate::certificate::Verified;
-use crate::policy_view::{Ground, View};
+use crate::certificate::VerifiedHost;
+use crate::policy_view::{Basis, PolicyView};
 use crate::refusal::explain;
 use crate::stream::{Carrier, Socket};
-use crate::tls::{Anchor, Check};
+use crate::tls::{Anchor, PeerCheck};
 use crate::{Credentials, Peer, PeerKind, Refusal, Role, Stream, Token, Trust, local};
 use rustls::pki_types::ServerName;
 use std::io;
@@ -97,13 +97,13 @@ impl Trust {
 
         let stream = Stream::plain(tcp, here, Peer { address, kind: plain_kind(there, is_local) });
         if matches!(security, Security::PlainForNow) {
-            self.watch(&stream, Ground::PlainTo);
+            self.watch(&stream, Basis::PlainTo);
         }
         Ok(stream)
     }
 
     /// Decides whether a server is spoken to by TLS.
-    fn security(&self, view: &View, is_local: bool, is_not_ready: bool) -> Security {
+    fn security(&self, view: &PolicyView, is_local: bool, is_not_ready: bool) -> Security {
         if is_local && !self.has_local_tls() {
             return Security::PlainLocal;
         }
@@ -120,13 +120,13 @@ impl Trust {
         role: Role,
         own: Arc<Credentials>,
     ) -> io::Result<Stream> {
-        let check = Check::new(Anchor::View(self.view()), Some(role));
+        let check = PeerCheck::new(Anchor::View(self.view()), Some(role));
         let made = handshake(carrier, address, role, &check, Some(&own)).await;
         if let Some(refusal) = check.refusal.get() {
             self.refuse_shown(*refusal, address, check.shown.get());
         }
         let (stream, peer) = made?;
-        self.watch(&stream, Ground::Tls { peer, own });
+        self.watch(&stream, Basis::Tls { peer, own });
         Ok(stream)
     }
 }
@@ -138,7 +138,7 @@ impl Trust {
 /// If there is no connection; `PermissionDenied` if the server is not a metadata server of that
 /// cluster.
 pub async fn connect_to_join(address: SocketAddr, token: &Token) -> io::Result<Stream> {
-    let check = Check::new(Anchor::Token(token.authority), Some(Role::Mds));
+    let check = PeerCheck::new(Anchor::Token(token.authority), Some(Role::Mds));
     let made =
         handshake(Carrier::Tcp(open(address).await?), address, Role::Mds, &check, None).await;
     if check.refusal.get() == Some(&Refusal::Foreign) {
@@ -167,9 +167,9 @@ async fn handshake(
     carrier: Carrier,
     address: SocketAddr,
     role: Role,
-    check: &Arc<Check>,
+    check: &Arc<PeerCheck>,
     own: Option<&Credentials>,
-) -> io::Result<(Stream, Verified)> {
+) -> io::Result<(Stream, VerifiedHost)> {
     let here = match &carrier {
         Carrier::Tcp(tcp) => tcp.local_addr()?,
         Carrier::Relayed(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),

@@ -3,7 +3,7 @@
 //! Versions of the text: 1: the line `spline-host 1`, then in PEM the key (P-256, PKCS #8), its
 //! certificate, and the authorities.
 
-use crate::certificate::{Verified, verify};
+use crate::certificate::{VerifiedHost, verify};
 use crate::encoding::{blocks, hex_as_text};
 use crate::{Certificate, Fingerprint, Host, TrustError};
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm};
@@ -105,7 +105,7 @@ pub struct Credentials {
     pub(crate) key: HostKey,
     certificate: Certificate,
     authorities: Vec<Certificate>,
-    verified: Verified,
+    verified: VerifiedHost,
     /// What a handshake shows. It includes the issuer, of which a joining host knows only the
     /// fingerprint.
     pub(crate) shown: Arc<CertifiedKey>,

@@ -25,7 +25,7 @@ pub enum Role {
     Mds,
     /// Makes the calls for people.
     Admin,
-    /// Carries out tasks and speaks for backup stores. Reads snapshots and fills clones.
+    /// Executes tasks and speaks for backup stores. Reads snapshots and copies up blocks of clones.
     Worker,
 }
 

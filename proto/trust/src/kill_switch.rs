@@ -23,12 +23,12 @@ pub(crate) enum Side {
 }
 
 #[derive(Default, Debug)]
-pub(crate) struct Switch {
+pub(crate) struct KillSwitch {
     end: OnceLock<End>,
     wakers: [AtomicWaker; 2],
 }
 
-impl Switch {
+impl KillSwitch {
     /// The first reason stays.
     pub(crate) fn turn_off(&self, end: End) {
         let _ = self.end.set(end);

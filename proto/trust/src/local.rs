@@ -1,6 +1,6 @@
 //! Finds the owner of the other end of a TCP connection, if it is on this host: sock_diag(7).
 //!
-//! Called by the gate, and for connections to this host. The kernel answers at once, so nothing
+//! Called by the acceptor, and for connections to this host. The kernel answers at once, so nothing
 //! here blocks.
 
 use rustix::net::{
@@ -21,7 +21,7 @@ const ANSWER_BYTES: usize = HEADER_BYTES + 72;
 const ESTABLISHED: u8 = 1;
 
 /// A socket, as the kernel describes it.
-struct Found {
+struct SocketInfo {
     state: u8,
     uid: u32,
     inode: u32,
@@ -95,7 +95,7 @@ pub(crate) fn is_own(address: SocketAddr) -> bool {
     ip.is_loopback() || addresses().contains(&ip)
 }
 
-fn find(end: SocketAddr, other: SocketAddr) -> io::Result<Option<Found>> {
+fn find(end: SocketAddr, other: SocketAddr) -> io::Result<Option<SocketInfo>> {
     let flags = SocketFlags::CLOEXEC;
     let kernel =
         socket_with(AddressFamily::NETLINK, SocketType::DGRAM, flags, Some(netlink::SOCK_DIAG))?;
@@ -108,7 +108,7 @@ fn find(end: SocketAddr, other: SocketAddr) -> io::Result<Option<Found>> {
     };
     // Any other message is an error: there is no such socket.
     let is_socket = length == ANSWER_BYTES && answer[4..6] == BY_FAMILY.to_ne_bytes();
-    Ok(is_socket.then(|| Found {
+    Ok(is_socket.then(|| SocketInfo {
         state: answer[HEADER_BYTES + 1],
         uid: field(64),
         inode: field(68),

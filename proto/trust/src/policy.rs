@@ -38,7 +38,7 @@ pub struct Policy {
     pub plain: Vec<Plain>,
     /// Servers that have no certificate yet. Counts only while the cluster is open.
     pub not_ready: BTreeSet<SocketAddr>,
-    /// Addresses of the cluster's hosts. A flood from elsewhere does not take their places.
+    /// Addresses of the cluster's hosts. A flood from elsewhere does not take their permits.
     pub known: BTreeSet<IpAddr>,
     /// The host of each chunkserver id.
     pub chunkservers: BTreeMap<u32, HostName>,

@@ -1,7 +1,7 @@
 //! What follows from a host's credentials and the policy together: whom to trust, when to use TLS,
 //! which connections must end. Pure.
 
-use crate::certificate::Verified;
+use crate::certificate::VerifiedHost;
 use crate::{Certificate, Credentials, Fingerprint, Policy, Refusal};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::time::SystemTime;
 
 /// Credentials and policy at one moment.
 #[derive(Clone, Default, Debug)]
-pub(crate) struct View {
+pub(crate) struct PolicyView {
     pub(crate) credentials: Option<Arc<Credentials>>,
     pub(crate) policy: Option<Arc<Policy>>,
     /// The authority of this host's certificate when the policy arrived.
@@ -18,13 +18,13 @@ pub(crate) struct View {
 
 /// The reason for which a connection was allowed.
 #[derive(Debug)]
-pub(crate) enum Ground {
+pub(crate) enum Basis {
     /// The caller's network may speak plain text.
     PlainFrom,
     /// One of the two hosts had no certificate.
     PlainTo,
     /// Both have shown certificates.
-    Tls { peer: Verified, own: Arc<Credentials> },
+    Tls { peer: VerifiedHost, own: Arc<Credentials> },
 }
 
 /// What becomes of an open connection.
@@ -36,7 +36,7 @@ pub(crate) enum Verdict {
     Cut(Refusal),
 }
 
-impl View {
+impl PolicyView {
     pub(crate) fn issuer(&self) -> Option<Fingerprint> {
         self.credentials.as_ref().map(|credentials| credentials.issuer())
     }
@@ -59,7 +59,7 @@ impl View {
         }
     }
 
-    pub(crate) fn accepts(&self, peer: &Verified) -> Result<(), Refusal> {
+    pub(crate) fn accepts(&self, peer: &VerifiedHost) -> Result<(), Refusal> {
         if !has(self.authorities(), peer.issuer) {
             Err(Refusal::Foreign)
         } else if self.policy_of_keys().is_some_and(|policy| policy.has_revoked(&peer.host)) {
@@ -83,13 +83,13 @@ impl View {
         })
     }
 
-    pub(crate) fn judge(&self, ground: &Ground, address: SocketAddr, now: SystemTime) -> Verdict {
-        match (ground, &self.credentials) {
-            (Ground::PlainFrom, _) if !self.accepts_plain(address.ip(), now) => {
+    pub(crate) fn judge(&self, basis: &Basis, address: SocketAddr, now: SystemTime) -> Verdict {
+        match (basis, &self.credentials) {
+            (Basis::PlainFrom, _) if !self.accepts_plain(address.ip(), now) => {
                 Verdict::Cut(Refusal::Plain)
             }
-            (Ground::PlainTo, Some(_)) if !self.is_not_ready(address, now) => Verdict::Renew,
-            (Ground::Tls { peer, own }, Some(current)) => match self.accepts(peer) {
+            (Basis::PlainTo, Some(_)) if !self.is_not_ready(address, now) => Verdict::Renew,
+            (Basis::Tls { peer, own }, Some(current)) => match self.accepts(peer) {
                 Err(refusal) => Verdict::Cut(refusal),
                 Ok(()) if own.certificate() != current.certificate() => Verdict::Renew,
                 Ok(()) => Verdict::Keep,

@@ -10,15 +10,15 @@ const AGE_MAX: Duration = Duration::from_secs(600);
 const ENTRIES_MAX: usize = 1024;
 
 #[derive(Debug)]
-pub(crate) struct Recent<K>(BTreeMap<K, Instant>);
+pub(crate) struct RecentSet<K>(BTreeMap<K, Instant>);
 
-impl<K> Default for Recent<K> {
+impl<K> Default for RecentSet<K> {
     fn default() -> Self {
         Self(BTreeMap::new())
     }
 }
 
-impl<K: Ord + Clone> Recent<K> {
+impl<K: Ord + Clone> RecentSet<K> {
     pub(crate) fn note(&mut self, key: K, now: Instant) {
         self.0.insert(key, now);
         if self.0.len() > ENTRIES_MAX

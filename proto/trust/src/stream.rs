@@ -30,8 +30,8 @@ mod buffered_tls;
 pub(crate) use buffered_tls::{Carrier, Socket};
 
 use crate::Peer;
-use crate::kill_switch::{Side, Switch};
-use buffered_tls::Secure;
+use crate::kill_switch::{KillSwitch, Side};
+use buffered_tls::BufferedTls;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
@@ -44,7 +44,7 @@ use tokio_rustls::TlsStream;
 
 enum Transport {
     Plain(TcpStream),
-    Tls(Box<Secure>),
+    Tls(Box<BufferedTls>),
 }
 
 /// A connection whose other end is known. The parts of a vectored write share TLS records. What was
@@ -53,8 +53,8 @@ pub struct Stream {
     transport: Transport,
     here: SocketAddr,
     peer: Peer,
-    pub(crate) switch: Arc<Switch>,
-    /// Tells the gate by its drop that the place of a caller without rights is free.
+    pub(crate) switch: Arc<KillSwitch>,
+    /// Tells the acceptor by its drop that the permit of a caller without rights is free.
     pub(crate) presence: Option<oneshot::Sender<()>>,
 }
 
@@ -70,7 +70,7 @@ impl Stream {
     }
 
     pub(crate) fn tls(tls: TlsStream<Socket>, here: SocketAddr, peer: Peer) -> Self {
-        let transport = Transport::Tls(Box::new(Secure::new(tls, peer.host().is_some())));
+        let transport = Transport::Tls(Box::new(BufferedTls::new(tls, peer.host().is_some())));
         Self { transport, here, peer, switch: Arc::default(), presence: None }
     }
 
@@ -171,7 +171,7 @@ type Writer = Box<dyn AsyncWrite + Send + Sync + Unpin>;
 /// The reading half of a [`Stream`].
 pub struct ReadHalf {
     read: Reader,
-    switch: Arc<Switch>,
+    switch: Arc<KillSwitch>,
     _presence: Option<Arc<oneshot::Sender<()>>>,
 }
 
@@ -189,7 +189,7 @@ impl AsyncRead for ReadHalf {
 /// The writing half of a [`Stream`].
 pub struct WriteHalf {
     write: Writer,
-    switch: Arc<Switch>,
+    switch: Arc<KillSwitch>,
     _presence: Option<Arc<oneshot::Sender<()>>>,
 }
 

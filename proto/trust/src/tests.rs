@@ -45,7 +45,7 @@ fn closed(revision: u64, authorities: &[&Authority]) -> Policy {
     Policy { cluster: "c".into(), revision, authorities, ..Policy::default() }
 }
 
-/// An address that the gate is told for a connection on loopback. Nothing is sent there.
+/// An address that the acceptor is told for a connection on loopback. Nothing is sent there.
 fn far(number: u16) -> IpAddr {
     [0x2001, 0xdb8, 0, 0, 0, 0, 0, number].into()
 }
@@ -80,7 +80,7 @@ async fn listener() -> (TcpListener, SocketAddr) {
 /// A process on a host of its own.
 struct Node {
     trust: Trust,
-    gate: Gate,
+    acceptor: Gate,
     address: SocketAddr,
     dir: TempDir,
 }
@@ -92,7 +92,7 @@ impl Node {
 
     async fn within(dir: TempDir) -> Self {
         let (trust, (listener, address)) = (Trust::open(settings(&dir)).unwrap(), listener().await);
-        Self { gate: Gate::new(listener, trust.clone()), trust, address, dir }
+        Self { acceptor: Gate::new(listener, trust.clone()), trust, address, dir }
     }
 
     fn join(&self, authority: &Authority, host: &Host) {
@@ -100,10 +100,10 @@ impl Node {
         self.trust.reload().unwrap();
     }
 
-    /// Runs the gate during `work`. It must let nobody in.
+    /// Runs the acceptor during `work`. It must let nobody in.
     async fn refusing<T>(&mut self, work: impl Future<Output = T>) -> T {
         tokio::select! {
-            (_, peer) = self.gate.accept() => panic!("{peer} was let in"),
+            (_, peer) = self.acceptor.accept() => panic!("{peer} was let in"),
             outcome = soon(work) => outcome,
         }
     }
@@ -114,8 +114,8 @@ impl Node {
         assert_eq!(trust.refused(refusal), count);
     }
 
-    /// A connection that the gate takes for one from `address`, and on which `bytes` have been
-    /// sent. Lets no task of the gate run.
+    /// A connection that the acceptor takes for one from `address`, and on which `bytes` have been
+    /// sent. Lets no task of the acceptor run.
     fn called_from(&mut self, address: IpAddr, bytes: &[u8]) -> TcpStream {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let mut caller = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
@@ -124,7 +124,7 @@ impl Node {
             end.set_nonblocking(true).unwrap();
             TcpStream::from_std(end).unwrap()
         });
-        self.gate.receive(accepted, (address, 1).into());
+        self.acceptor.receive(accepted, (address, 1).into());
         caller
     }
 
@@ -135,7 +135,7 @@ impl Node {
             send(&mut stream, 7).await;
             stream
         };
-        let (made, (mut accepted, _)) = tokio::join!(calling, soon(server.gate.accept()));
+        let (made, (mut accepted, _)) = tokio::join!(calling, soon(server.acceptor.accept()));
         assert_eq!(accepted.peek().await.unwrap(), Some(7));
         assert_eq!(hear(&mut accepted).await.unwrap(), 7);
         (made, accepted)

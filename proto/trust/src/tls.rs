@@ -1,11 +1,11 @@
 //! The settings of TLS, and the check of the other side's certificate in a handshake: TLS 1.3 only,
 //! no resumption, no early data.
 //!
-//! Called by `connect` and the gate. Each handshake has its own [`Check`], which keeps what it has
+//! Called by `connect` and the acceptor. Each handshake has its own [`PeerCheck`], which keeps what it has
 //! found.
 
-use crate::certificate::{Verified, verify};
-use crate::policy_view::View;
+use crate::certificate::{VerifiedHost, verify};
+use crate::policy_view::PolicyView;
 use crate::{Certificate, Credentials, Fingerprint, Refusal, Role};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
@@ -24,23 +24,23 @@ pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> =
 #[derive(Debug)]
 pub(crate) enum Anchor {
     /// Those that credentials and policy accept.
-    View(View),
+    View(PolicyView),
     /// Those of the authority that a token names. The server shows that authority's certificate.
     Token(Fingerprint),
 }
 
 /// Checks the other side of one handshake.
 #[derive(Debug)]
-pub(crate) struct Check {
+pub(crate) struct PeerCheck {
     anchor: Anchor,
     role: Option<Role>,
     /// Whose certificate was shown. It is proved only when the handshake has succeeded, or failed
     /// with `Revoked`.
-    pub(crate) shown: OnceLock<Verified>,
+    pub(crate) shown: OnceLock<VerifiedHost>,
     pub(crate) refusal: OnceLock<Refusal>,
 }
 
-impl Check {
+impl PeerCheck {
     pub(crate) fn new(anchor: Anchor, role: Option<Role>) -> Arc<Self> {
         Arc::new(Self { anchor, role, shown: OnceLock::new(), refusal: OnceLock::new() })
     }
@@ -146,7 +146,7 @@ macro_rules! signatures {
     };
 }
 
-impl ServerCertVerifier for Check {
+impl ServerCertVerifier for PeerCheck {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -161,7 +161,7 @@ impl ServerCertVerifier for Check {
     signatures!();
 }
 
-impl ClientCertVerifier for Check {
+impl ClientCertVerifier for PeerCheck {
     /// A host that joins has no certificate yet.
     fn client_auth_mandatory(&self) -> bool {
         false

@@ -8,7 +8,7 @@ mod peer_record;
 
 pub use peer_record::OldKey;
 
-use crate::policy_view::View;
+use crate::policy_view::PolicyView;
 use crate::{
     Certificate, Credentials, Fingerprint, Host, HostDir, Policy, TrustError, lock, private_files,
 };
@@ -52,13 +52,13 @@ struct Shared {
     dir: Option<HostDir>,
     policy_file: Option<PathBuf>,
     local_tls: bool,
-    view: Mutex<View>,
+    view: Mutex<PolicyView>,
     /// The hash of the file of credentials that was last taken. Held while it is read.
     loaded: Mutex<Option<Fingerprint>>,
     /// Whether the policy has yet to reach its file. Held while a policy is applied.
     is_unsaved: Mutex<bool>,
-    watched: Mutex<Vec<connection_watch::Watched>>,
-    record: peer_record::Record,
+    watched: Mutex<Vec<connection_watch::WatchedConnection>>,
+    record: peer_record::PeerRecord,
 }
 
 impl Trust {
@@ -74,7 +74,7 @@ impl Trust {
     /// If a file is damaged: going on without it could open a closed cluster.
     pub fn open(settings: Settings) -> Result<Self, TrustError> {
         let Settings { dir, policy_file, local_tls } = settings;
-        let mut view = View::default();
+        let mut view = PolicyView::default();
         let remedy = "remove it while a metadata server runs, which sends it again";
         if let Some(path) = &policy_file
             && let Some((policy, issuer)) =
@@ -173,7 +173,7 @@ impl Trust {
         self.0.local_tls
     }
 
-    pub(crate) fn view(&self) -> View {
+    pub(crate) fn view(&self) -> PolicyView {
         lock(&self.0.view).clone()
     }
 }

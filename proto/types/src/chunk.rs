@@ -80,7 +80,7 @@ pub struct FenceTag {
     pub floor: Seq,
 }
 
-/// One attempt to carry out one span, as it is sent to the copyset's leader. The payload is sent
+/// One attempt to execute one span, as it is sent to the copyset's leader. The payload is sent
 /// separately.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ChunkCommand {

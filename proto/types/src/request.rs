@@ -94,9 +94,9 @@ pub struct BlockRequest {
 /// How a request ends. Each request ends exactly once (`complete_once`).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Completion<T = ()> {
-    /// Carried out.
+    /// Executed.
     Done(T),
-    /// Not carried out, or only in part, for this reason.
+    /// Not executed, or only in part, for this reason.
     Failed(Fault),
     /// The gateway process is leaving. The guest is told nothing, and the request is sent again to
     /// the next process.

@@ -117,7 +117,7 @@ impl LimitChange {
         }
     }
 
-    fn is_allowed(self) -> Result<Self, String> {
+    fn validate(self) -> Result<Self, String> {
         let (fits, allowed) = match self {
             Self::Iops(value) => (
                 value.is_none_or(|value| IOPS.contains(&value)),
@@ -171,7 +171,7 @@ impl FromStr for LimitChange {
                 ));
             }
         };
-        change.is_allowed()
+        change.validate()
     }
 }
 
@@ -206,7 +206,7 @@ impl TryFrom<Vec<LimitChange>> for LimitChanges {
             if let Some(other) = changes[..at].iter().find(|other| other.name() == change.name()) {
                 return Err(format!("the same limit twice, leave one out: {other} {change}"));
             }
-            change.is_allowed()?;
+            change.validate()?;
         }
         Ok(Self(changes))
     }

@@ -3,7 +3,7 @@
 //!
 //! Called by `connection`, and by the listeners of chunkserver and worker. Must never know frames
 //! or copysets. `bounded`: callers without a role get none of a server's connections, and only
-//! [`TOLD_MAX`] of them wait for the reason.
+//! [`REJECTIONS_MAX`] of them wait for the reason.
 
 use crate::connection::accept_if;
 use crate::greeting::Identity;
@@ -16,23 +16,28 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 /// Most refused callers that are being told why. More are a flood, and are closed without a word.
-pub const TOLD_MAX: usize = 64;
+pub const REJECTIONS_MAX: usize = 64;
 /// How long a refused caller may take to greet. Our own processes give up sooner.
 const TELL_LIMIT: Duration = Duration::from_secs(5);
 
 /// A listener that hands out only the connections of some roles.
 #[derive(Debug)]
 pub struct Door {
-    gate: Gate,
+    acceptor: Gate,
     trust: Trust,
     roles: &'static [Role],
-    telling: JoinSet<()>,
+    rejections: JoinSet<()>,
 }
 
 impl Door {
     /// Admits those who have one of `roles`.
     pub fn new(listener: TcpListener, trust: Trust, roles: &'static [Role]) -> Self {
-        Self { gate: Gate::new(listener, trust.clone()), trust, roles, telling: JoinSet::new() }
+        Self {
+            acceptor: Gate::new(listener, trust.clone()),
+            trust,
+            roles,
+            rejections: JoinSet::new(),
+        }
     }
 
     /// The next connection of an admitted peer. Cancel safe.
@@ -41,26 +46,26 @@ impl Door {
     /// If the system could not accept a connection. It may be called again.
     pub async fn accept(&mut self) -> io::Result<Stream> {
         loop {
-            let (stream, peer) = self.gate.try_accept().await?;
+            let (stream, peer) = self.acceptor.try_accept().await?;
             if self.roles.iter().any(|role| peer.may_act_as(*role)) {
                 return Ok(stream);
             }
-            self.turn_away(stream, peer);
+            self.reject(stream, peer);
         }
     }
 
-    fn turn_away(&mut self, stream: Stream, peer: Peer) {
+    fn reject(&mut self, stream: Stream, peer: Peer) {
         match peer.kind {
             PeerKind::Local(_) => self.trust.refuse(Refusal::LocalUser, peer.address),
             PeerKind::Certified(_) => self.trust.refuse(Refusal::WrongRole, peer.address),
             PeerKind::Nobody if stream.is_tls() => self.trust.refuse(Refusal::NoHost, peer.address),
-            // The gate has counted it.
+            // The acceptor has counted it.
             PeerKind::Nobody | PeerKind::Plain => {}
         }
-        while self.telling.try_join_next().is_some() {}
-        if self.telling.len() < TOLD_MAX {
+        while self.rejections.try_join_next().is_some() {}
+        if self.rejections.len() < REJECTIONS_MAX {
             let roles = self.roles;
-            self.telling.spawn(async move {
+            self.rejections.spawn(async move {
                 let refuse = |from: &Identity| {
                     let lacked = Some(role_of(from)).filter(|role| roles.contains(role));
                     Err::<(), _>(peer.why_not(lacked.unwrap_or(Role::Gateway)))

@@ -3,7 +3,7 @@
 //! chunkservers. Must never know the content of a request.
 //!
 //! [`CallError`] tells the caller what it may conclude from a failed call. Only `NotSent` proves
-//! that the request was not carried out; `no_late_duplicate` relies on this.
+//! that the request was not executed; `no_late_duplicate` relies on this.
 //!
 //! `link` is one connection, and ends it if the peer falls silent. `peer` makes connections:
 //! directly, or else by way of a relay.
@@ -35,16 +35,16 @@ const SILENCE_LIMIT: Duration = Duration::from_secs(3);
 /// packet.
 const GUESTS_SILENCE_LIMIT: Duration = Duration::from_millis(400);
 
-/// Why a call has no reply, and whether the request may have been carried out.
+/// Why a call has no reply, and whether the request may have been executed.
 #[derive(thiserror::Error, Clone, PartialEq, Eq, Debug)]
 pub enum CallError {
     /// The request certainly never reached the peer.
     #[error("not sent: {0}")]
     NotSent(Arc<str>),
-    /// The connection ended first. The request may have been carried out, or may still be.
+    /// The connection ended first. The request may have been executed, or may still be.
     #[error("connection lost before the reply: {0}")]
     Lost(Arc<str>),
-    /// No reply in time. The request may have been carried out, or may still be.
+    /// No reply in time. The request may have been executed, or may still be.
     #[error("no reply in time")]
     Deadline,
 }
@@ -95,11 +95,11 @@ impl Caller {
     }
 
     /// Sends a request and waits for the reply until `deadline`. A call that is dropped may have
-    /// been carried out, as after `Deadline`. `meta` encodes for the newest level that both sides
+    /// been executed, as after `Deadline`. `meta` encodes for the newest level that both sides
     /// know.
     ///
     /// # Errors
-    /// [`CallError`]. Only `NotSent` proves that the request was not carried out.
+    /// [`CallError`]. Only `NotSent` proves that the request was not executed.
     pub async fn call(
         &self,
         kind: Kind,

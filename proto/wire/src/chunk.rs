@@ -158,7 +158,7 @@ pub fn decode_request(meta: &[u8]) -> Result<ChunkCommand, DecodeError> {
 /// The answer of a chunkserver. The payload of the frame carries data and extents.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Reply {
-    /// Whether the request was carried out, or why not.
+    /// Whether the request was executed, or why not.
     pub result: Result<(), Fault>,
     /// The leader of the copyset, as far as this replica knows. Never id 0, which the metadata
     /// server does not assign.
@@ -166,10 +166,10 @@ pub struct Reply {
 }
 
 impl Reply {
-    /// Carried out.
+    /// Executed.
     pub const DONE: Self = Self { result: Ok(()), leader_hint: None };
 
-    /// Not carried out.
+    /// Not executed.
     pub const fn failed(fault: Fault) -> Self {
         Self { result: Err(fault), leader_hint: None }
     }

@@ -196,7 +196,7 @@ async fn let_in<T>(
     let greeting = receiver.greeting().await?;
     // Judged first: the other reasons tell of this server.
     match judge(&greeting.from)
-        .and_then(|verdict| greeting.is_for(me).and(is_new_enough).map(|()| verdict))
+        .and_then(|verdict| greeting.ensure_for(me).and(is_new_enough).map(|()| verdict))
     {
         Ok(verdict) => {
             let answer = Greeting { from: me.clone(), to: greeting.from.party.clone() };
@@ -331,7 +331,7 @@ impl FrameSender {
 pub struct FrameReceiver {
     read: Box<dyn AsyncRead + Send + Unpin>,
     buffer: BytesMut,
-    partial: Option<Partial>,
+    partial: Option<PartialFrame>,
     version: u16,
     pongs: WeakOutbox,
     peer: Option<Identity>,
@@ -349,7 +349,7 @@ impl std::fmt::Debug for FrameReceiver {
 }
 
 /// A frame whose payload is being read into its own buffer.
-struct Partial {
+struct PartialFrame {
     head: Head,
     meta: Bytes,
     payload: BytesMut,
@@ -431,12 +431,12 @@ impl FrameReceiver {
                 if partial.payload.len() < partial.head.payload_bytes {
                     continue;
                 }
-                let Partial { head, meta, payload } = self.partial.take().expect("just seen");
+                let PartialFrame { head, meta, payload } = self.partial.take().expect("just seen");
                 return finish(head, meta, payload.freeze()).map(Some);
             }
             let wanted = match self.take_buffered()? {
                 Buffered::Frame(frame) => return Ok(Some(frame)),
-                Buffered::Partial => continue,
+                Buffered::PartialFrame => continue,
                 Buffered::Needs(wanted) => wanted,
             };
             // Replaces the buffer if received frames still refer to it, or if it is nearly full.
@@ -479,8 +479,8 @@ impl FrameReceiver {
         let mut payload = ending_on_a_page(head.payload_bytes);
         payload.extend_from_slice(&self.buffer);
         self.buffer.clear();
-        self.partial = Some(Partial { head, meta, payload });
-        Ok(Buffered::Partial)
+        self.partial = Some(PartialFrame { head, meta, payload });
+        Ok(Buffered::PartialFrame)
     }
 }
 
@@ -498,7 +498,7 @@ fn ending_on_a_page(bytes: usize) -> BytesMut {
 enum Buffered {
     Frame(Frame),
     /// `partial` was set.
-    Partial,
+    PartialFrame,
     /// The buffer must hold this many bytes before the next step.
     Needs(usize),
 }

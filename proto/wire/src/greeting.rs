@@ -50,7 +50,7 @@ impl Greeting {
     ///
     /// # Errors
     /// The reason and the remedy, for the logs of both sides.
-    pub fn is_for(&self, me: &Identity) -> Result<(), String> {
+    pub fn ensure_for(&self, me: &Identity) -> Result<(), String> {
         let differ = |a: &str, b: &str| !a.is_empty() && !b.is_empty() && a != b;
         let (from, to) = (&self.from, &self.to);
         if differ(&from.cluster, &me.cluster) {
@@ -152,18 +152,18 @@ mod tests {
             to: Party { id, store: store.into() },
         };
         for (cluster, id, store) in [("c1", 2, "s2"), ("", 2, "s2"), ("c1", 0, ""), ("c1", 2, "")] {
-            assert_eq!(from(cluster, id, store).is_for(&me), Ok(()), "{cluster} {id} {store}");
+            assert_eq!(from(cluster, id, store).ensure_for(&me), Ok(()), "{cluster} {id} {store}");
         }
-        let refused = from("c9", 2, "s2").is_for(&me).expect_err("another cluster");
+        let refused = from("c9", 2, "s2").ensure_for(&me).expect_err("another cluster");
         assert!(
             refused.contains("another cluster") && refused.contains("cluster=c1 its_cluster=c9"),
             "{refused}"
         );
-        let refused = from("c1", 2, "old").is_for(&me).expect_err("the disk was replaced");
+        let refused = from("c1", 2, "old").ensure_for(&me).expect_err("the disk was replaced");
         assert!(
             refused.contains("was a disk or an address changed: store=s2 meant=old"),
             "{refused}"
         );
-        assert!(from("c1", 4, "").is_for(&me).is_err(), "the address was another one's");
+        assert!(from("c1", 4, "").ensure_for(&me).is_err(), "the address was another one's");
     }
 }

@@ -124,7 +124,7 @@ impl Outbox {
     /// Starts the writer task of `writer`. Must be called inside a tokio runtime.
     pub fn start(writer: impl AsyncWrite + Send + Unpin + 'static) -> Self {
         let shared = Arc::new(Shared::default());
-        tokio::spawn(run(writer, Closing(shared.clone())));
+        tokio::spawn(run(writer, CloseGuard(shared.clone())));
         Self(Arc::new(Handle(shared)))
     }
 
@@ -292,9 +292,9 @@ impl Shared {
 }
 
 /// Marks the queue as closed when the writer ends for any reason.
-struct Closing(Arc<Shared>);
+struct CloseGuard(Arc<Shared>);
 
-impl Drop for Closing {
+impl Drop for CloseGuard {
     fn drop(&mut self) {
         let dropped = {
             let mut queue = self.0.lock();
@@ -307,7 +307,7 @@ impl Drop for Closing {
     }
 }
 
-async fn run(mut writer: impl AsyncWrite + Unpin, shared: Closing) {
+async fn run(mut writer: impl AsyncWrite + Unpin, shared: CloseGuard) {
     let mut batch = Batch::default();
     let mut written = 0;
     while shared.0.next_batch(written, &mut batch).await {

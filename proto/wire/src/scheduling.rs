@@ -1,4 +1,4 @@
-//! Lets tasks gather their work within one turn of the event loop.
+//! Lets tasks gather their work within one iteration of the event loop.
 
 use std::future::poll_fn;
 use std::task::Poll;

@@ -2,7 +2,7 @@
 
 use std::os::fd::RawFd;
 
-/// Places of `tcpi_total_retrans`, `tcpi_data_segs_out` and `tcpi_dsack_dups`, in steps of four
+/// Offsets of `tcpi_total_retrans`, `tcpi_data_segs_out` and `tcpi_dsack_dups`, in steps of four
 /// bytes. Not all C libraries name them.
 const RETRANSMITTED: usize = 25;
 const SENT: usize = 39;

@@ -9,13 +9,13 @@
 /// The state of one block.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct Register {
-    /// The newest write that is known to have been carried out; 0: none.
+    /// The newest write that is known to have been executed; 0: none.
     known: u64,
-    /// Later writes that were never answered. Each may have been carried out or not, or may still
+    /// Later writes that were never answered. Each may have been executed or not, or may still
     /// be.
     unknown: Vec<u64>,
     /// Writes that were answered with an error. Unlike those of an ended connection, they may still
-    /// be carried out after a read.
+    /// be executed after a read.
     refused: Vec<u64>,
     /// Versions that are zeros, oldest first.
     zeroed: Vec<u64>,

@@ -61,7 +61,7 @@ impl<S: Default + Send + Sync + 'static> LoadThread<S> {
 
     /// Another gateway serves the volume from now on. Waits for the error that says so, and for the
     /// answers to all requests in flight. Returns the history, in which these requests may have
-    /// been carried out or not.
+    /// been executed or not.
     ///
     /// # Errors
     /// If a later request is served, or another defect was found.

@@ -1,6 +1,6 @@
 //! An endless sequence of random faults, determined by a seed.
 //!
-//! Called by the test that carries out the steps. Has no side effects. At most one chunkserver is
+//! Called by the test that executes the steps. Has no side effects. At most one chunkserver is
 //! away at a time, and not for long. So there is always a majority, except for some seconds while
 //! two disks are swapped, and every request is answered in the end. One disk is full at times,
 //! while other faults go on.

@@ -5,7 +5,7 @@
 //! know: what is logged.
 
 use super::message_kind;
-use super::repeats::{MINUTE, Repeats, Stopped, Verdict};
+use super::repeats::{EndedRepeats, MINUTE, Repeats, Verdict};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ use tracing_subscriber::registry::LookupSpan;
 const STACK_BYTES: usize = 256 << 10;
 
 /// Formats messages with `inner`, unless they are held back as repetitions.
-pub(super) struct Limited<F> {
+pub(super) struct LimitedFormatter<F> {
     inner: F,
     json: bool,
     limiter: Arc<Limiter>,
@@ -37,13 +37,13 @@ struct State {
     is_watched: bool,
 }
 
-impl<F> Limited<F> {
+impl<F> LimitedFormatter<F> {
     pub(super) fn new(inner: F, json: bool, limiter: Arc<Limiter>) -> Self {
         Self { inner, json, limiter }
     }
 }
 
-impl<S, N, F> FormatEvent<S, N> for Limited<F>
+impl<S, N, F> FormatEvent<S, N> for LimitedFormatter<F>
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -136,7 +136,7 @@ impl Limiter {
     /// Reports the messages that were held back and have not occurred for `pause`.
     pub(super) fn tell(&self, pause: Duration) {
         let stopped = self.state().repeats.stopped(pause, Instant::now());
-        for Stopped { words: (level, what), held: repeated, ago } in stopped {
+        for EndedRepeats { words: (level, what), held: repeated, ago } in stopped {
             let last_seconds_ago = ago.as_secs();
             match level {
                 Level::INFO => {

@@ -2,7 +2,7 @@
 //!
 //! Called by the [formatter](super::formatter). Must not know: what happens to a message.
 
-use super::repeats::Kind;
+use super::repeats::MessageKind;
 use std::fmt::{self, Debug, Write};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
@@ -44,20 +44,20 @@ const WORDS_BYTES_MAX: usize = 400;
 /// The kind of an event: its place in the source, what it concerns, and its text without numbers.
 /// The meaning of a library's fields is unknown, so all their numbers are ignored: a library may
 /// fail to reach a hundred groups of three peers each.
-pub(super) fn kind(event: &Event<'_>) -> Kind {
+pub(super) fn kind(event: &Event<'_>) -> MessageKind {
     let metadata = event.metadata();
     let mut hasher = DefaultHasher::new();
     metadata.callsite().hash(&mut hasher);
     let site = hasher.finish();
     let own = metadata.target().starts_with("spline");
-    let mut about = About { hasher, few: FEW, own, error: *metadata.level() == Level::ERROR };
+    let mut about = Subject { hasher, few: FEW, own, error: *metadata.level() == Level::ERROR };
     event.record(&mut about);
-    Kind { site, whole: about.hasher.finish(), few: about.few, error: about.error }
+    MessageKind { site, whole: about.hasher.finish(), few: about.few, error: about.error }
 }
 
 /// The text of an event in one line, which may be cut.
 pub(super) fn words(event: &Event<'_>) -> String {
-    let mut words = Words(format!("{}:", event.metadata().target()));
+    let mut words = ShortText(format!("{}:", event.metadata().target()));
     event.record(&mut words);
     if words.0.len() > WORDS_BYTES_MAX {
         words.0.truncate(words.0.floor_char_boundary(WORDS_BYTES_MAX));
@@ -66,14 +66,14 @@ pub(super) fn words(event: &Event<'_>) -> String {
     words.0
 }
 
-struct About {
+struct Subject {
     hasher: DefaultHasher,
     few: u32,
     own: bool,
     error: bool,
 }
 
-impl Visit for About {
+impl Visit for Subject {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         let name = field.name();
         field.index().hash(&mut self.hasher);
@@ -81,7 +81,7 @@ impl Visit for About {
         // enough.
         let names = NAMES.contains(&name) || (self.error && name == "chunk");
         if !(self.own && names) {
-            let _ = write!(Unnumbered { hasher: &mut self.hasher, skips: false }, "{value:?}");
+            let _ = write!(NumberFilter { hasher: &mut self.hasher, skips: false }, "{value:?}");
             return;
         }
         if name == FAULT {
@@ -97,12 +97,12 @@ impl Visit for About {
 }
 
 /// Writes text without its numbers, and without the rest of a word after a digit.
-struct Unnumbered<'a> {
+struct NumberFilter<'a> {
     hasher: &'a mut DefaultHasher,
     skips: bool,
 }
 
-impl Write for Unnumbered<'_> {
+impl Write for NumberFilter<'_> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         for byte in text.bytes() {
             self.skips = byte.is_ascii_digit() || (self.skips && byte.is_ascii_alphanumeric());
@@ -114,9 +114,9 @@ impl Write for Unnumbered<'_> {
     }
 }
 
-struct Words(String);
+struct ShortText(String);
 
-impl Visit for Words {
+impl Visit for ShortText {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         let _ = match field.name() {
             "message" => write!(self.0, " {value:?}"),

@@ -19,7 +19,7 @@ const KINDS_MAX: usize = 512;
 
 /// Identifies the kind of a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Kind {
+pub(super) struct MessageKind {
     /// Hash of the place in the source.
     pub site: u64,
     /// Hash of the place and of what the message concerns.
@@ -49,7 +49,7 @@ pub(super) enum Verdict {
 
 /// Messages that were held back and have stopped since.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) struct Stopped<W> {
+pub(super) struct EndedRepeats<W> {
     /// Their text.
     pub words: W,
     /// How many were held back.
@@ -59,7 +59,7 @@ pub(super) struct Stopped<W> {
 }
 
 #[derive(Debug)]
-struct Seen<W> {
+struct KindHistory<W> {
     last: Instant,
     written: Instant,
     shown: u32,
@@ -70,7 +70,7 @@ struct Seen<W> {
 /// Recent messages. `W` is the stored text of a message.
 #[derive(Debug)]
 pub(super) struct Repeats<W> {
-    kinds: HashMap<u64, Seen<W>>,
+    kinds: HashMap<u64, KindHistory<W>>,
 }
 
 impl<W> Default for Repeats<W> {
@@ -81,11 +81,11 @@ impl<W> Default for Repeats<W> {
 
 impl<W> Repeats<W> {
     /// Decides on one message.
-    pub(super) fn judge(&mut self, kind: Kind, now: Instant) -> Verdict {
+    pub(super) fn judge(&mut self, kind: MessageKind, now: Instant) -> Verdict {
         let Some(key) = self.key(kind, now) else {
             return Verdict::Write { held: 0, last_of_few: false };
         };
-        let new = Seen { last: now, written: now, shown: 0, held: 0, words: None };
+        let new = KindHistory { last: now, written: now, shown: 0, held: 0, words: None };
         let seen = self.kinds.entry(key).or_insert(new);
         if now.saturating_duration_since(seen.last) >= MINUTE {
             seen.shown = 0;
@@ -103,7 +103,7 @@ impl<W> Repeats<W> {
     }
 
     /// The key under which a message is counted; `None` if it is not counted.
-    fn key(&mut self, kind: Kind, now: Instant) -> Option<u64> {
+    fn key(&mut self, kind: MessageKind, now: Instant) -> Option<u64> {
         if self.kinds.len() < KINDS_MAX || self.kinds.contains_key(&kind.whole) {
             return Some(kind.whole);
         }
@@ -119,7 +119,7 @@ impl<W> Repeats<W> {
 
     /// Stores the text of the first message that is held back, to report it when the message has
     /// stopped.
-    pub(super) fn keep(&mut self, kind: Kind, words: W) {
+    pub(super) fn keep(&mut self, kind: MessageKind, words: W) {
         let key = if self.kinds.contains_key(&kind.whole) { kind.whole } else { kind.site };
         if let Some(seen) = self.kinds.get_mut(&key) {
             seen.words = Some(words);
@@ -127,13 +127,14 @@ impl<W> Repeats<W> {
     }
 
     /// Removes and returns the messages that were held back and have not occurred for `pause`.
-    pub(super) fn stopped(&mut self, pause: Duration, now: Instant) -> Vec<Stopped<W>> {
-        let over =
-            |seen: &Seen<W>| seen.held > 0 && now.saturating_duration_since(seen.last) >= pause;
+    pub(super) fn stopped(&mut self, pause: Duration, now: Instant) -> Vec<EndedRepeats<W>> {
+        let over = |seen: &KindHistory<W>| {
+            seen.held > 0 && now.saturating_duration_since(seen.last) >= pause
+        };
         let taken = self.kinds.extract_if(|_, seen| over(seen));
         let told = taken.filter_map(|(_, seen)| {
             let ago = now.saturating_duration_since(seen.last);
-            seen.words.map(|words| Stopped { words, held: seen.held, ago })
+            seen.words.map(|words| EndedRepeats { words, held: seen.held, ago })
         });
         told.collect()
     }
@@ -151,8 +152,8 @@ mod tests {
 
     const FEW: u32 = 3;
 
-    fn kind(site: u64, about: u64) -> Kind {
-        Kind { site, whole: site << 32 | about | 1 << 63, few: FEW, error: false }
+    fn kind(site: u64, about: u64) -> MessageKind {
+        MessageKind { site, whole: site << 32 | about | 1 << 63, few: FEW, error: false }
     }
 
     fn written(verdict: Verdict) -> bool {
@@ -177,7 +178,7 @@ mod tests {
         assert_eq!(lines, expected);
         assert_eq!(repeats.next_look(), Some(at(1799 + 600)));
         assert_eq!(repeats.stopped(MINUTE, at(1799 + 599)), []);
-        let end = Stopped { words: 1203, held: 597, ago: MINUTE };
+        let end = EndedRepeats { words: 1203, held: 597, ago: MINUTE };
         assert_eq!(repeats.stopped(MINUTE, at(1799 + 600)), [end]);
         assert_eq!(
             (repeats.next_look(), repeats.stopped(MINUTE, at(9999))),
@@ -210,7 +211,10 @@ mod tests {
     fn errors_are_written_however_many_there_are() {
         let (now, mut repeats) = (Instant::now(), Repeats::<()>::default());
         for about in 0..10_000 {
-            assert!(written(repeats.judge(Kind { error: true, ..kind(1, about) }, now)), "{about}");
+            assert!(
+                written(repeats.judge(MessageKind { error: true, ..kind(1, about) }, now)),
+                "{about}"
+            );
         }
         assert!(repeats.kinds.len() <= KINDS_MAX);
         let others =
@@ -228,7 +232,7 @@ mod tests {
             for (site, about, pause, error) in messages {
                 now += Duration::from_millis(pause);
                 // Few kinds at first, so that some repeat.
-                let kind = Kind { error, ..kind(site, if about < 5000 { about % 3 } else { about }) };
+                let kind = MessageKind { error, ..kind(site, if about < 5000 { about % 3 } else { about }) };
                 match repeats.judge(kind, now) {
                     Verdict::Write { held, .. } => told += held,
                     Verdict::Hold { first } => {

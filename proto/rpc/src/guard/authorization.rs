@@ -11,7 +11,11 @@ use spline_trust::{Policy, Role as HostRole};
 use tonic::{Code, Status};
 
 /// May block if the caller [is an ordinary user](Caller::is_ordinary).
-pub(super) fn judge(caller: &Caller, right: &Right, policy: Option<&Policy>) -> Result<(), Status> {
+pub(super) fn authorize(
+    caller: &Caller,
+    right: &Right,
+    policy: Option<&Policy>,
+) -> Result<(), Status> {
     let code = if right.role == Role::Admin { Code::PermissionDenied } else { Code::Unavailable };
     let refuse = |who: String, remedy: String| {
         Err(Status::new(code, format!("{who} may not {}: {remedy}", right.does)))
@@ -81,7 +85,7 @@ mod tests {
 
     fn judged(uid: u32, call: &str) -> Status {
         let caller = Caller::User { uid, groups: Vec::new() };
-        judge(&caller, rights::of(call).expect("a call"), None).expect_err("refused")
+        authorize(&caller, rights::of(call).expect("a call"), None).expect_err("refused")
     }
 
     #[test]
@@ -116,7 +120,7 @@ mod tests {
                 };
                 let caller = Caller::Certified(host, [192, 0, 2, 1].into());
                 [Policy::default(), lists("a"), lists("b")]
-                    .map(|policy| judge(&caller, right, Some(&policy)).is_ok())
+                    .map(|policy| authorize(&caller, right, Some(&policy)).is_ok())
             };
             assert_eq!(may(HostRole::Gateway), [true, true, false], "{right:?}");
             assert_eq!(may(HostRole::Worker), [true; 3], "{right:?}");
@@ -129,7 +133,7 @@ mod tests {
         let of_processes = [Role::Gateway, Role::Chunkserver, Role::Worker, Role::GatewayOrWorker];
         for right in rights::RIGHTS.iter().filter(|right| of_processes.contains(&right.role)) {
             for caller in [Caller::User { uid: 54_321, groups: Vec::new() }, Caller::Unknown] {
-                let refused = judge(&caller, right, None).expect_err("refused");
+                let refused = authorize(&caller, right, None).expect_err("refused");
                 assert_eq!(refused.code(), Code::Unavailable, "{right:?}");
             }
         }

@@ -12,12 +12,12 @@ const ADDRESSES_MAX: usize = 16;
 
 /// The lines of the present second.
 #[derive(Default)]
-pub(super) struct Lines {
+pub(super) struct LogLimit {
     since: Option<Instant>,
     written: HashMap<IpAddr, u32>,
 }
 
-impl Lines {
+impl LogLimit {
     pub(super) fn admit(&mut self, from: IpAddr, now: Instant) -> bool {
         if self.since.is_none_or(|since| now - since >= Duration::from_secs(1)) {
             *self = Self { since: Some(now), written: HashMap::new() };
@@ -38,7 +38,7 @@ mod tests {
     #[test]
     fn one_address_hides_no_other_and_many_do_not_fill_the_log() {
         let (mut lines, now, at) =
-            (Lines::default(), Instant::now(), |last| IpAddr::from([192, 0, 2, last]));
+            (LogLimit::default(), Instant::now(), |last| IpAddr::from([192, 0, 2, last]));
         assert_eq!((0..100).filter(|_| lines.admit(at(0), now)).count(), 10);
         assert_eq!((1..100).filter(|last| lines.admit(at(*last), now)).count(), 15);
         assert!(lines.admit(at(0), now + Duration::from_secs(1)));

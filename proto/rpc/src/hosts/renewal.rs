@@ -70,8 +70,8 @@ mod tests {
     #[test]
     fn one_process_renews_and_the_next_goes_on_with_its_key()
     -> Result<(), Box<dyn std::error::Error>> {
-        let (place, authority) = (tempfile::tempdir()?, Authority::generate()?);
-        let dir = HostDir::new(place.path());
+        let (temporary, authority) = (tempfile::tempdir()?, Authority::generate()?);
+        let dir = HostDir::new(temporary.path());
         let host = Host { name: "a".parse()?, generation: Generation::FIRST, roles: [].into() };
         let due = authority.credentials(&host)?;
         dir.store(&due)?;

@@ -21,14 +21,14 @@ pub(super) fn addresses(list: &str) -> Vec<String> {
 }
 
 #[derive(Debug)]
-pub(super) struct Book {
+pub(super) struct AddressBook {
     configured: Vec<String>,
     listed: BTreeSet<String>,
     order: Vec<String>,
     file: Option<PathBuf>,
 }
 
-impl Book {
+impl AddressBook {
     pub(super) fn new(configured: Vec<String>) -> Self {
         Self { order: configured.clone(), configured, listed: BTreeSet::new(), file: None }
     }
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn followers_add_addresses_and_only_the_leader_takes_them_away() {
-        let mut book = Book::new(vec!["mds:1".into()]);
+        let mut book = AddressBook::new(vec!["mds:1".into()]);
         book.learn("127.0.0.3:1,/etc/passwd", false);
         book.learn("127.0.0.2:1", false);
         assert_eq!(book.in_order(), ["mds:1", "127.0.0.3:1", "127.0.0.2:1"]);
@@ -121,7 +121,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("directory");
         let file = dir.path().join("servers");
         let start = |configured: &str| {
-            let mut book = Book::new(vec![configured.into()]);
+            let mut book = AddressBook::new(vec![configured.into()]);
             book.remember_in(file.clone());
             book
         };

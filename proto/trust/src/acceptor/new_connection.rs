@@ -1,12 +1,12 @@
 //! Finds out who has made one connection: by its first byte, then by the kernel, the policy or a
 //! handshake. Counts each refusal once.
 
-use super::pending_pool::{Place, Source};
+use super::pending_pool::{Permit, Source};
 use crate::kill_switch::End;
-use crate::policy_view::Ground;
+use crate::policy_view::Basis;
 use crate::refusal::{NOT_JOINED_ALERT, explain, tls_error};
 use crate::stream::{Carrier, Socket, first_byte};
-use crate::tls::{Anchor, Check};
+use crate::tls::{Anchor, PeerCheck};
 use crate::{Peer, PeerKind, Rate, Refusal, Stream, TLS_HANDSHAKE, Trust, local, lock};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -26,7 +26,7 @@ const PAUSES_MILLIS: [u64; 4] = [0, 10, 100, 500];
 /// Most bytes that are discarded of a refused caller: more than it sends before it first reads.
 const DISCARDED_BYTES_MAX: u64 = 64 << 10;
 
-pub(super) struct Arrival {
+pub(super) struct NewConnection {
     pub(super) trust: Trust,
     pub(super) here: SocketAddr,
     pub(super) there: SocketAddr,
@@ -42,20 +42,20 @@ enum Outcome {
     Gone,
 }
 
-impl Arrival {
-    pub(super) async fn admit(self, tcp: TcpStream, mut place: Place) -> Option<Stream> {
+impl NewConnection {
+    pub(super) async fn admit(self, tcp: TcpStream, mut permit: Permit) -> Option<Stream> {
         let since = Instant::now();
         let outcome = tokio::select! {
             // After a stall of this process, what has arrived counts before the time that has
             // passed.
             biased;
             outcome = self.identify(tcp) => outcome,
-            refusal = expiry(&mut place) => self.refuse(refusal),
+            refusal = expiry(&mut permit) => self.refuse(refusal),
         };
-        place.time = place.time.saturating_sub(since.elapsed());
+        permit.time = permit.time.saturating_sub(since.elapsed());
         match outcome {
             Outcome::Known(stream) if stream.peer().kind == PeerKind::Nobody => {
-                Some(tolerate(stream, place))
+                Some(tolerate(stream, permit))
             }
             Outcome::Known(stream) => Some(stream),
             Outcome::Told(mut tcp) => {
@@ -65,7 +65,7 @@ impl Arrival {
                 let (mut rest, mut nowhere) = (tcp.take(DISCARDED_BYTES_MAX), tokio::io::sink());
                 tokio::select! {
                     _ = tokio::io::copy(&mut rest, &mut nowhere) => None,
-                    _ = expiry(&mut place) => None,
+                    _ = expiry(&mut permit) => None,
                 }
             }
             Outcome::Gone => None,
@@ -100,7 +100,7 @@ impl Arrival {
         };
         let stream = Stream::plain(tcp, self.here, Peer { address: self.there, kind });
         if stream.peer().kind == PeerKind::Plain {
-            self.trust.watch(&stream, Ground::PlainFrom);
+            self.trust.watch(&stream, Basis::PlainFrom);
         }
         Outcome::Known(stream)
     }
@@ -125,7 +125,7 @@ impl Arrival {
             let _ = tcp.write_all(&NOT_JOINED_ALERT).await;
             return Outcome::Told(Carrier::Tcp(tcp));
         };
-        let check = Check::new(Anchor::View(view), None);
+        let check = PeerCheck::new(Anchor::View(view), None);
         let Ok(config) = check.server(&own) else { return self.refuse(Refusal::Handshake) };
         match TlsAcceptor::from(Arc::new(config))
             .accept(Socket::new(Carrier::Tcp(tcp)))
@@ -139,7 +139,7 @@ impl Arrival {
                     .map_or(PeerKind::Nobody, |shown| PeerKind::Certified(shown.host.clone()));
                 let stream = Stream::tls(tls.into(), self.here, Peer { address: self.there, kind });
                 if let Some(peer) = check.shown.get().cloned() {
-                    self.trust.watch(&stream, Ground::Tls { peer, own });
+                    self.trust.watch(&stream, Basis::Tls { peer, own });
                 }
                 Outcome::Known(stream)
             }
@@ -164,17 +164,17 @@ impl Arrival {
     }
 }
 
-/// Waits until the place is lost, or its time is over.
-async fn expiry(place: &mut Place) -> Refusal {
-    tokio::time::timeout(place.time, &mut place.lost)
+/// Waits until the permit is lost, or its time is over.
+async fn expiry(permit: &mut Permit) -> Refusal {
+    tokio::time::timeout(permit.time, &mut permit.lost)
         .await
         .map_or(Refusal::Slow, |_| Refusal::Crowded)
 }
 
-/// Lets a caller without rights speak for as long as it has its place.
-fn tolerate(mut stream: Stream, mut place: Place) -> Stream {
+/// Lets a caller without rights speak for as long as it has its permit.
+fn tolerate(mut stream: Stream, mut permit: Permit) -> Stream {
     if stream.is_tls() {
-        place.time = JOIN_TIME;
+        permit.time = JOIN_TIME;
     }
     let (presence, gone) = oneshot::channel();
     stream.presence = Some(presence);
@@ -182,7 +182,7 @@ fn tolerate(mut stream: Stream, mut place: Place) -> Stream {
     tokio::spawn(async move {
         tokio::select! {
             _ = gone => {}
-            refusal = expiry(&mut place) => switch.turn_off(End::Refused(refusal)),
+            refusal = expiry(&mut permit) => switch.turn_off(End::Refused(refusal)),
         }
     });
     stream

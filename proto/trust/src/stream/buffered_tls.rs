@@ -81,13 +81,13 @@ impl AsyncRead for Socket {
 pass_writes!(Socket, |this, cx, write| write(Pin::new(&mut this.carrier), cx));
 
 /// A connection after its handshake.
-pub(crate) struct Secure {
+pub(crate) struct BufferedTls {
     tls: TlsStream<Socket>,
     /// An error that came behind data, for the next read.
     failed: Option<io::Error>,
 }
 
-impl Secure {
+impl BufferedTls {
     pub(super) fn new(mut tls: TlsStream<Socket>, is_certified: bool) -> Self {
         if is_certified {
             tls.get_mut().0.buffer = vec![0; READ_BYTES];
@@ -120,7 +120,7 @@ fn failure(error: io::Error) -> Option<io::Error> {
     (error.kind() != io::ErrorKind::UnexpectedEof).then(|| explain(error))
 }
 
-impl AsyncRead for Secure {
+impl AsyncRead for BufferedTls {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -142,4 +142,4 @@ impl AsyncRead for Secure {
     }
 }
 
-pass_writes!(Secure, |this, cx, write| write(Pin::new(&mut this.tls), cx));
+pass_writes!(BufferedTls, |this, cx, write| write(Pin::new(&mut this.tls), cx));

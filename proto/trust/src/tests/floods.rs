@@ -14,7 +14,7 @@ async fn the_ninth_connection_is_closed_at_once_and_slow_ones_in_time() {
     silent.push(server.called_from(far(1), b""));
     assert_eq!(server.trust.refused(Refusal::Crowded), 1);
 
-    let (mut nobody, _) = soon(server.gate.accept()).await;
+    let (mut nobody, _) = soon(server.acceptor.accept()).await;
     let (mut made, mut accepted) = client.call(&mut server).await;
     let mut drops = tokio::time::interval(Duration::from_millis(50));
     soon(async {
@@ -44,7 +44,7 @@ async fn strangers_displace_the_oldest_stranger_and_no_disk_of_a_known_host() {
     hear(&mut strangers[0]).await.unwrap_err();
     for disk in &mut disks {
         send(disk, b'P').await;
-        assert_eq!(soon(server.gate.accept()).await.1.address.ip(), far(999));
+        assert_eq!(soon(server.acceptor.accept()).await.1.address.ip(), far(999));
     }
 }
 
@@ -88,7 +88,7 @@ async fn own_processes_are_named_while_many_connect() {
         });
     }
     for _ in 0..2000 {
-        assert_eq!(soon(server.gate.accept()).await.1.kind, PeerKind::Local(local::own_user()));
+        assert_eq!(soon(server.acceptor.accept()).await.1.kind, PeerKind::Local(local::own_user()));
     }
 }
 
@@ -103,7 +103,7 @@ fn a_rate_saves_up_one_second_at_most() {
 
 #[test]
 fn only_the_latest_peers_are_remembered() {
-    let (mut recent, start) = (crate::recent_set::Recent::default(), Instant::now());
+    let (mut recent, start) = (crate::recent_set::RecentSet::default(), Instant::now());
     (0..1100).for_each(|number| recent.note(number, start + Duration::from_millis(number)));
     let listed = recent.list(start + Duration::from_secs(2));
     assert_eq!((listed.len(), listed[0].0), (1024, 76));

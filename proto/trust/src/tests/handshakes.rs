@@ -1,7 +1,7 @@
 //! Who gets through a handshake, and what both sides hear if not.
 
 use super::*;
-use crate::tls::{Anchor, Check};
+use crate::tls::{Anchor, PeerCheck};
 use rustls::pki_types::UnixTime;
 use rustls::sign::CertifiedKey;
 use std::sync::Arc;
@@ -9,8 +9,9 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// Calls the server with a certificate that no host's directory would take.
 async fn show(server: &mut Node, shown: CertifiedKey) -> io::Result<u8> {
-    let config =
-        Check::new(Anchor::View(server.trust.view()), None).client(Some(Arc::new(shown))).unwrap();
+    let config = PeerCheck::new(Anchor::View(server.trust.view()), None)
+        .client(Some(Arc::new(shown)))
+        .unwrap();
     let tcp = TcpStream::connect(server.address).await?;
     let calling =
         TlsConnector::from(Arc::new(config)).connect("mds.spline".try_into().unwrap(), tcp);
@@ -156,7 +157,7 @@ async fn wrong_clocks_keep_nobody_out() {
     // The last two put a clock at 1970, before the certificates begin.
     for years in [1, -1, 500, -500] {
         let checks =
-            [&client, &server].map(|node| Check::new(Anchor::View(node.trust.view()), None));
+            [&client, &server].map(|node| PeerCheck::new(Anchor::View(node.trust.view()), None));
         let mut calling =
             checks[0].client(Some(client.trust.credentials().unwrap().shown.clone())).unwrap();
         let mut serving = checks[1].server(&server.trust.credentials().unwrap()).unwrap();
@@ -217,7 +218,7 @@ async fn a_join_reaches_only_a_metadata_server_of_the_tokens_authority() {
     let (authority, mut gateway, mut server) = cluster().await;
     let token = Token::generate(authority.fingerprint()).unwrap();
     let (made, (mut accepted, peer)) =
-        tokio::join!(connect_to_join(server.address, &token), soon(server.gate.accept()));
+        tokio::join!(connect_to_join(server.address, &token), soon(server.acceptor.accept()));
     assert_eq!(peer.kind, PeerKind::Nobody);
     talk(&mut made.unwrap(), &mut accepted).await;
     says(gateway.refusing(connect_to_join(gateway.address, &token)).await, "lacks the role");
@@ -226,7 +227,7 @@ async fn a_join_reaches_only_a_metadata_server_of_the_tokens_authority() {
     let mut other =
         Authority::generate().unwrap().credentials(&host("server", 1, Role::Mds)).unwrap();
     Arc::make_mut(&mut other.shown).cert.push(authority.certificate().der().clone());
-    let config = Check::new(Anchor::Token(token.authority), None).server(&other).unwrap();
+    let config = PeerCheck::new(Anchor::Token(token.authority), None).server(&other).unwrap();
     let (listener, address) = listener().await;
     let serving =
         async { TlsAcceptor::from(Arc::new(config)).accept(listener.accept().await?.0).await };
@@ -252,7 +253,7 @@ async fn a_host_of_gateways_is_taken_for_a_worker_only_while_the_policy_allows_i
             stream
         };
         assert!(
-            tokio::join!(calling, soon(server.gate.accept())).0.peer().may_act_as(Role::Worker)
+            tokio::join!(calling, soon(server.acceptor.accept())).0.peer().may_act_as(Role::Worker)
         );
     };
 

@@ -39,7 +39,7 @@ async fn s_client(
 async fn openssl_accepts_our_certificates_and_gets_no_ticket() {
     let (authority, client, mut server) = cluster().await;
     let serving = tokio::spawn(async move {
-        let (mut stream, peer) = server.gate.accept().await;
+        let (mut stream, peer) = server.acceptor.accept().await;
         stream.write_all(format!("welcome, {peer}").as_bytes()).await.unwrap();
         stream.shutdown().await.unwrap();
         stream

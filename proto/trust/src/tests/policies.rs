@@ -26,7 +26,7 @@ fn spread_passes(node: &Node) {
 
 async fn plain_from(server: &mut Node, number: u16) -> (PeerKind, Stream, TcpStream) {
     let caller = server.called_from(far(number), b"P");
-    let (stream, peer) = soon(server.gate.accept()).await;
+    let (stream, peer) = soon(server.acceptor.accept()).await;
     (peer.kind, stream, caller)
 }
 
@@ -125,7 +125,7 @@ async fn a_server_is_called_in_plain_text_only_while_it_is_not_ready_in_an_open_
         let (mut made, _accepted) = client.call(&mut server).await;
         let (secure, _) = tokio::join!(
             client.trust.connect_securely(server.address, Role::Mds),
-            soon(server.gate.accept())
+            soon(server.acceptor.accept())
         );
         assert!(!made.is_tls() && secure.unwrap().is_tls());
         client.trust.apply(next).unwrap();

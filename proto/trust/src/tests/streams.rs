@@ -39,7 +39,7 @@ async fn parts_share_full_records_and_a_changed_record_is_an_error() {
     let calling = tokio::spawn(async move { client.trust.connect(address, Role::Mds).await });
     let mut before = relay.accept().await.unwrap().0;
     let (mut accepted, _) = tokio::select! {
-        accepted = soon(server.gate.accept()) => accepted,
+        accepted = soon(server.acceptor.accept()) => accepted,
         _ = tokio::io::copy_bidirectional(&mut before, &mut behind) => panic!("the connection has ended"),
     };
     let mut made = calling.await.unwrap().unwrap();

@@ -1,7 +1,7 @@
 //! Judges open connections again, and ends those that policy or credentials no longer allow.
 
-use crate::kill_switch::{End, Switch};
-use crate::policy_view::{Ground, Verdict, View};
+use crate::kill_switch::{End, KillSwitch};
+use crate::policy_view::{Basis, PolicyView, Verdict};
 use crate::{Stream, Trust, lock};
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
@@ -17,22 +17,22 @@ const GRACE: Duration = Duration::from_secs(1);
 
 /// An open connection.
 #[derive(Debug)]
-pub(super) struct Watched {
-    switch: Weak<Switch>,
+pub(super) struct WatchedConnection {
+    switch: Weak<KillSwitch>,
     address: SocketAddr,
-    ground: Ground,
+    basis: Basis,
     ends: Option<Instant>,
 }
 
 impl Trust {
     /// Watches a new connection. It is judged at once, because the policy may have changed during
     /// its handshake.
-    pub(crate) fn watch(&self, stream: &Stream, ground: Ground) {
+    pub(crate) fn watch(&self, stream: &Stream, basis: Basis) {
         self.0.record.handshakes.inc_by(stream.is_tls().into());
-        let mut one = Watched {
+        let mut one = WatchedConnection {
             switch: Arc::downgrade(&stream.switch),
             address: stream.peer().address,
-            ground,
+            basis,
             ends: None,
         };
         let mut all = lock(&self.0.watched);
@@ -51,9 +51,15 @@ impl Trust {
     }
 
     /// Ends the connection if it is due. Returns whether it goes on.
-    fn keeps(&self, one: &mut Watched, view: &View, now: Instant, date: SystemTime) -> bool {
+    fn keeps(
+        &self,
+        one: &mut WatchedConnection,
+        view: &PolicyView,
+        now: Instant,
+        date: SystemTime,
+    ) -> bool {
         let Some(switch) = one.switch.upgrade() else { return false };
-        match view.judge(&one.ground, one.address, date) {
+        match view.judge(&one.basis, one.address, date) {
             Verdict::Keep => one.ends = None,
             Verdict::Renew => {
                 let delay = GRACE
@@ -71,7 +77,7 @@ impl Trust {
                 return false;
             }
         }
-        self.note(&one.ground, one.address.ip(), now);
+        self.note(&one.basis, one.address.ip(), now);
         true
     }
 }

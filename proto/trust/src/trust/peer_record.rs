@@ -3,9 +3,9 @@
 //!
 //! `bounded`: the lists, and the lines that reach the log.
 
-use crate::certificate::Verified;
-use crate::policy_view::Ground;
-use crate::recent_set::Recent;
+use crate::certificate::VerifiedHost;
+use crate::policy_view::Basis;
+use crate::recent_set::RecentSet;
 use crate::{Generation, HostName, Rate, Refusal, Trust, lock};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -31,13 +31,13 @@ pub struct OldKey {
 }
 
 #[derive(Default, Debug)]
-pub(super) struct Record {
+pub(super) struct PeerRecord {
     refused: Family<[(&'static str, &'static str); 1], Counter>,
     pub(super) handshakes: Counter,
     lines: Mutex<[Option<Rate>; Refusal::ALL.len()]>,
-    plain: Mutex<Recent<IpAddr>>,
-    certified: Mutex<Recent<IpAddr>>,
-    old: Mutex<Recent<OldKey>>,
+    plain: Mutex<RecentSet<IpAddr>>,
+    certified: Mutex<RecentSet<IpAddr>>,
+    old: Mutex<RecentSet<OldKey>>,
 }
 
 impl Trust {
@@ -93,9 +93,9 @@ impl Trust {
         &self,
         refusal: Refusal,
         address: SocketAddr,
-        shown: Option<&Verified>,
+        shown: Option<&VerifiedHost>,
     ) {
-        let Some(Verified { host, .. }) = shown else { return self.refuse(refusal, address) };
+        let Some(VerifiedHost { host, .. }) = shown else { return self.refuse(refusal, address) };
         if refusal == Refusal::Revoked {
             let key = OldKey {
                 host: host.name.clone(),
@@ -120,11 +120,11 @@ impl Trust {
             || lock(&self.0.record.certified).has(&address, Instant::now())
     }
 
-    pub(super) fn note(&self, ground: &Ground, address: IpAddr, now: Instant) {
-        match ground {
-            Ground::PlainFrom => lock(&self.0.record.plain).note(address, now),
-            Ground::Tls { .. } => lock(&self.0.record.certified).note(address, now),
-            Ground::PlainTo => {}
+    pub(super) fn note(&self, basis: &Basis, address: IpAddr, now: Instant) {
+        match basis {
+            Basis::PlainFrom => lock(&self.0.record.plain).note(address, now),
+            Basis::Tls { .. } => lock(&self.0.record.certified).note(address, now),
+            Basis::PlainTo => {}
         }
     }
 

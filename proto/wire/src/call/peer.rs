@@ -102,9 +102,9 @@ impl State {
 }
 
 /// The right to connect. It also ends if the task's runtime does.
-struct Connecting(Arc<Peer>);
+struct ConnectGuard(Arc<Peer>);
 
-impl Drop for Connecting {
+impl Drop for ConnectGuard {
     fn drop(&mut self) {
         self.0.state().connecting = None;
         self.0.changed.notify_waiters();
@@ -149,7 +149,7 @@ impl Peer {
             (is_due.then(|| state.begin_connecting(now)), state.connecting)
         };
         if let Some(was_silent) = was_silent {
-            let connecting = Connecting(Arc::clone(self));
+            let connecting = ConnectGuard(Arc::clone(self));
             tokio::spawn(async move { connecting.0.connect(was_silent).await });
         }
 
@@ -199,9 +199,9 @@ impl Peer {
         if relays.is_empty() {
             return None;
         }
-        let tries = (1..).zip(&relays).map(|(turn, relay)| {
+        let tries = (1..).zip(&relays).map(|(rank, relay)| {
             Box::pin(async move {
-                sleep(turn * HEAD_START).await;
+                sleep(rank * HEAD_START).await;
                 Ok::<_, WireError>((
                     relay.greeting.to.id,
                     probed(relay::connect(relay, &self.server).await?).await?,

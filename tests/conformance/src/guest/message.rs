@@ -59,7 +59,7 @@ const HUNG: Duration = Duration::from_secs(120);
 /// The result of a message that needs an answer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// The device has carried it out.
+    /// The device has executed it.
     Accepted,
     /// The device answered with an error.
     Refused,

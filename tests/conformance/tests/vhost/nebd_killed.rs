@@ -1,5 +1,5 @@
 //! nebd is killed with requests of a guest in flight, and started again. With the in-flight record
-//! that the front-end returns, it carries out exactly the unanswered requests, in order, and
+//! that the front-end returns, it executes exactly the unanswered requests, in order, and
 //! answers each once.
 
 use anyhow::{Context, ensure};

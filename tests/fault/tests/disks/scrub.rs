@@ -167,7 +167,7 @@ fn finds_damage_and_lost_writes() -> anyhow::Result<()> {
     cluster.chunkservers[2].start()?;
     cluster.spline(&["cluster", "status", "--wait", "1min"])?;
     write(&mut client, 7, 2)?;
-    // So much log that a stopping server makes a checkpoint. Else it would carry out the lost write
+    // So much log that a stopping server makes a checkpoint. Else it would execute the lost write
     // again.
     (0..CHECKPOINT_WRITES).try_for_each(|_| write(&mut client, 8, 1))?;
     write(&mut client, 9, 2)?;

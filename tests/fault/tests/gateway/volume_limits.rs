@@ -1,4 +1,4 @@
-//! Limits of volumes reach gateways that run. Held requests are carried out once, also if the
+//! Limits of volumes reach gateways that run. Held requests are executed once, also if the
 //! gateway is upgraded or killed meanwhile, and other volumes and clients are served.
 
 use anyhow::{Context, ensure};

@@ -42,7 +42,7 @@ fn connect(attempt: u32, error: &str) {
 #[test]
 fn a_flood_is_a_few_lines_of_text_and_its_end() {
     let (page, limiter) = (Page::default(), Arc::new(Limiter::default()));
-    let format = |format| Limited::new(format, false, Arc::clone(&limiter));
+    let format = |format| LimitedFormatter::new(format, false, Arc::clone(&limiter));
     let builder =
         tracing_subscriber::fmt().without_time().with_ansi(false).with_writer(page.clone());
     tracing::subscriber::with_default(builder.map_event_format(format).finish(), || {
@@ -89,7 +89,7 @@ fn a_flood_is_a_few_lines_of_text_and_its_end() {
 #[test]
 fn json_says_the_same() {
     let (page, limiter) = (Page::default(), Arc::new(Limiter::default()));
-    let format = |format| Limited::new(format, true, Arc::clone(&limiter));
+    let format = |format| LimitedFormatter::new(format, true, Arc::clone(&limiter));
     let builder = tracing_subscriber::fmt().with_writer(page.clone()).json().flatten_event(true);
     tracing::subscriber::with_default(builder.map_event_format(format).finish(), || {
         for attempt in 0..9 {
@@ -108,7 +108,7 @@ fn json_says_the_same() {
 #[test]
 fn messages_below_info_are_not_limited() {
     let page = Page::default();
-    let format = |format| Limited::new(format, false, Arc::default());
+    let format = |format| LimitedFormatter::new(format, false, Arc::default());
     let builder = tracing_subscriber::fmt().with_max_level(Level::TRACE).with_writer(page.clone());
     tracing::subscriber::with_default(builder.map_event_format(format).finish(), || {
         (0..50).for_each(|_| tracing::debug!("a detail"));
@@ -119,7 +119,7 @@ fn messages_below_info_are_not_limited() {
 #[test]
 fn numbers_in_messages_of_libraries_do_not_count() {
     let page = Page::default();
-    let format = |format| Limited::new(format, false, Arc::default());
+    let format = |format| LimitedFormatter::new(format, false, Arc::default());
     let builder = tracing_subscriber::fmt().with_writer(page.clone());
     tracing::subscriber::with_default(builder.map_event_format(format).finish(), || {
         for peer in 0..100 {

@@ -1,4 +1,4 @@
-//! A wrong magic number of a request: the server closes the connection, and carries out nothing
+//! A wrong magic number of a request: the server closes the connection, and executes nothing
 //! that was sent after it.
 
 use anyhow::ensure;

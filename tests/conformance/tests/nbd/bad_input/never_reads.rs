@@ -98,7 +98,7 @@ fn writes_that_do_not_go_on() -> anyhow::Result<()> {
     play_on(&|rig| rig.serve("disk", DISK), GROWTH_KIB + CLIENTS as u64 * 2048, |stage| {
         let length: u32 = 32 << 20;
         let begun = [enter(), request(cmd::WRITE, 0, 1, (0, length))].concat();
-        // All but the last bytes, so the write is never carried out.
+        // All but the last bytes, so the write is never executed.
         let most = length as usize - (1 << 20);
         let _halves = (0..CLIENTS)
             .map(|_| flood(stage, &begun, &[7; 4096], most))

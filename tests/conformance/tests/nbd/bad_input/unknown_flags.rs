@@ -1,5 +1,5 @@
 //! Command flags that a command does not have: EINVAL. The server skips the data of a write and
-//! carries out nothing (NBD proto.md, "Command flags": a client must not set a bit that is not
+//! executes nothing (NBD proto.md, "Command flags": a client must not set a bit that is not
 //! documented for the command).
 
 use anyhow::ensure;

@@ -1,4 +1,4 @@
-//! The guest changes a request after the device has fetched it: the device carries out what it has
+//! The guest changes a request after the device has fetched it: the device executes what it has
 //! fetched.
 
 use anyhow::ensure;

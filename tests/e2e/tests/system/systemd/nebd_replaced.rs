@@ -1,5 +1,5 @@
 //! A running nebd is replaced by another build, which is rarely necessary. QEMU reconnects, and
-//! nebd carries out the requests in its in-flight record. NBD clients connect again.
+//! nebd executes the requests in its in-flight record. NBD clients connect again.
 
 use super::host::{self, GATEWAY, LIMIT, NBD_SOCKET, NEBD, VHOST_SOCKET};
 use crate::guest::scripts::script;

@@ -154,7 +154,7 @@ impl Stage {
         guest_load.wait_for_progress(answers).with_context(|| format!("volume={GUEST}"))
     }
 
-    /// Carries out steps until the time is over. Each step is added to `done` first.
+    /// Executes steps until the time is over. Each step is added to `done` first.
     fn follow(
         &mut self,
         schedule: Schedule,

@@ -63,7 +63,7 @@ fn other_host(rig: &mut Rig, more: &str) -> anyhow::Result<Rig> {
     Rig::file_with(&format!("{}{more}", ceph(rig)?.section()))
 }
 
-/// Creates a user that may not shut out other clients, with its key in `dir`. Returns the section
+/// Creates a user that may not blocklist other clients, with its key in `dir`. Returns the section
 /// for a gateway's config.
 fn weak_user(ceph: &Ceph, name: &str, dir: &Path) -> anyhow::Result<String> {
     let (client, keyring) = (format!("client.{name}"), dir.join("keyring").display().to_string());
@@ -170,7 +170,7 @@ fn taken_by_another_host(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Ceph shuts out a whole connection when the lock of one of its images is broken. The others go
+/// Ceph blocklists a whole connection when the lock of one of its images is broken. The others go
 /// on.
 fn another_image_is_taken(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()> {
     let volumes = (0..5).map(|number| rig.serve(&format!("shared{number}"), EXPORT_BYTES));

@@ -18,7 +18,7 @@ pub(crate) const CASES: [(&str, Case); 3] = [
     ("a third gateway", third_gateway),
 ];
 
-/// These wait for Ceph to shut clients out, or need more packages.
+/// These wait for Ceph to blocklist clients, or need more packages.
 pub(crate) const SLOW_CASES: [(&str, Case); 7] = [
     ("from a released gateway", from_a_released_gateway),
     ("from QEMU's driver", from_qemu),

@@ -17,7 +17,7 @@ use std::time::Duration;
 pub(super) enum Fault {
     /// 503, and the server hears nothing.
     Busy,
-    /// 500, after the server has carried it out.
+    /// 500, after the server has executed it.
     Failed,
     Delayed,
     /// The server gets it again, some requests later.
@@ -192,7 +192,7 @@ impl Proxy {
         self.way.state().dice = Some(StdRng::seed_from_u64(seed));
     }
 
-    /// Carries out the remaining repetitions. Returns the faults that never happened.
+    /// Executes the remaining repetitions. Returns the faults that never happened.
     pub(super) fn end_faults(&self) -> anyhow::Result<Vec<Fault>> {
         self.way.state().dice = None;
         let late = std::mem::take(&mut self.way.state().late);
