@@ -31,14 +31,14 @@ pub struct Run {
 }
 
 /// A way to an image.
-enum Way {
+enum AccessPath {
     /// fio opens the image itself.
     Fio { config: String, image: &'static str },
     /// A server with a socket for the driver of a guest, and its processes.
     Guest { socket: PathBuf, pids: Vec<u32> },
 }
 
-impl Way {
+impl AccessPath {
     /// Runs a workload. Returns the figures, and the processor time of client and server in
     /// seconds.
     fn run(&self, workload: &Workload, run: &Run) -> anyhow::Result<(Figures, f64)> {
@@ -86,14 +86,14 @@ pub fn section(workloads: &[Workload], run: &Run) -> anyhow::Result<String> {
         [own].into_iter().chain(servers.iter().copied().flatten()).collect()
     };
     let ways = [
-        ("fio's rbd engine", Way::Fio { config, image: "fio" }),
+        ("fio's rbd engine", AccessPath::Fio { config, image: "fio" }),
         (
             "QEMU's rbd driver",
-            Way::Guest { socket: daemon.socket.clone(), pids: with(&[daemon.process.id()]) },
+            AccessPath::Guest { socket: daemon.socket.clone(), pids: with(&[daemon.process.id()]) },
         ),
         (
             "nebd + gateway",
-            Way::Guest {
+            AccessPath::Guest {
                 socket: export.socket.clone(),
                 pids: with(&[export.nebd.id(), rig.gateway().id()]),
             },

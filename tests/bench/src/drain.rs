@@ -32,7 +32,7 @@ const CASES: [(&str, &str, &[Workload]); 3] = [
 ];
 
 /// The results of one drain.
-struct Drained {
+struct DrainResult {
     /// MB/s of the drain, and of the plain copy.
     speeds: (f64, f64),
     /// The p99 of each guest in microseconds, during the drain and before it.
@@ -76,7 +76,7 @@ fn drain(
     guests: &[Workload],
     span: u64,
     watched: Duration,
-) -> anyhow::Result<Drained> {
+) -> anyhow::Result<DrainResult> {
     let mut cluster = Cluster::start_as(&Shape {
         default_times: true,
         copysets: Some(COPYSETS),
@@ -112,7 +112,7 @@ fn drain(
         cluster.spline(&["cluster", "drain", &old, "--wait", "10m"]).map(drop)
     })?;
     let speed = span as f64 / 1e6 / begun.elapsed().as_secs_f64();
-    Ok(Drained { speeds: (speed, copy), p99: during.into_iter().zip(before).collect() })
+    Ok(DrainResult { speeds: (speed, copy), p99: during.into_iter().zip(before).collect() })
 }
 
 /// Runs guests for as long as `work` takes. Returns the p99 of each.

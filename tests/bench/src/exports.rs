@@ -80,7 +80,7 @@ pub fn sum(disks: &[Disk], metric: &str) -> anyhow::Result<f64> {
 }
 
 /// An NBD export and its client.
-pub struct Served {
+pub struct ConnectedExport {
     /// The connection.
     pub client: Connection,
     /// The nebd.
@@ -91,11 +91,11 @@ pub struct Served {
 ///
 /// # Errors
 /// Names the process that did not start.
-pub fn served(rig: &Rig, count: usize) -> anyhow::Result<Vec<Served>> {
+pub fn served(rig: &Rig, count: usize) -> anyhow::Result<Vec<ConnectedExport>> {
     let one = |number: usize| {
         let export = rig.serve(&format!("disk{number}"), VOLUME_BYTES)?;
         let client = Connection::open(&export.socket, &export.volume, HANDSHAKE)?;
-        Ok::<_, anyhow::Error>(Served { client, export })
+        Ok::<_, anyhow::Error>(ConnectedExport { client, export })
     };
     (0..count).map(|number| one(number).with_context(|| format!("volume={number}"))).collect()
 }

@@ -42,11 +42,11 @@ pub fn copy_mb_per_second(dir: &Path, bytes: u64) -> io::Result<f64> {
     let (from, to) = (tempfile::tempfile_in(dir)?, tempfile::tempfile_in(dir)?);
     let mut piece = vec![0u8; 1 << 20];
     rand::fill(&mut piece[..]);
-    let places = (0..bytes).step_by(piece.len());
-    places.clone().try_for_each(|at| from.write_all_at(&piece, at))?;
+    let offsets = (0..bytes).step_by(piece.len());
+    offsets.clone().try_for_each(|at| from.write_all_at(&piece, at))?;
     uncache_file(&from)?;
     let start = Instant::now();
-    for at in places {
+    for at in offsets {
         from.read_exact_at(&mut piece, at)?;
         to.write_all_at(&piece, at)?;
         // This begins to write the piece, so that the disk reads and writes at the same time.

@@ -7,7 +7,7 @@ use crate::fio::{self, Answer, Workload};
 use crate::replicated::Run;
 use crate::report::{median, percentile};
 use anyhow::{Context, anyhow};
-use spline_fault::grey::{Fault, Plan, Site};
+use spline_fault::grey::{Fault, Testbed, TestbedPlan};
 use spline_harness::Ceph;
 use spline_harness::small_disk::SmallDisk;
 use std::ops::Range;
@@ -25,7 +25,7 @@ const SETTLING: Duration = Duration::from_secs(5);
 const OF_CEPH: [Fault; 2] = [Fault::DeviceHangs, Fault::DiskSlow(10)];
 
 /// What the client has felt in one run.
-struct Felt {
+struct ClientImpact {
     /// Requests a second before the fault.
     iops: f64,
     /// The longest request, seconds.
@@ -65,38 +65,38 @@ pub fn section(wanted: &str, run: &Run) -> anyhow::Result<String> {
     Ok(text)
 }
 
-fn row(fault: Fault, system: &str, rounds: &[Felt]) -> String {
-    let all = |figure: fn(&Felt) -> f64| Vec::from_iter(rounds.iter().map(figure));
-    let (stalls, p99) = (all(|felt| felt.stall), median(&all(|felt| felt.p99)));
+fn row(fault: Fault, system: &str, rounds: &[ClientImpact]) -> String {
+    let all = |figure: fn(&ClientImpact) -> f64| Vec::from_iter(rounds.iter().map(figure));
+    let (stalls, p99) = (all(|impact| impact.stall), median(&all(|impact| impact.p99)));
     let row = format!(
         "| {fault} | {system} | {:.0} | {:.2} | {:.2} | {:.2} | {} |\n",
-        median(&all(|felt| felt.iops)),
+        median(&all(|impact| impact.iops)),
         median(&stalls),
         percentile(&stalls, 1.0),
-        median(&all(|felt| felt.requests)),
+        median(&all(|impact| impact.requests)),
         if p99.is_finite() { format!("{p99:.2}") } else { "no answer".to_owned() },
     );
     eprint!("{row}");
     row
 }
 
-fn of_ours(fault: Fault, run: &Run) -> anyhow::Result<Felt> {
-    Site::with(Plan { mds_config: "", ..Plan::default() }, |site| {
-        let (uri, sick) = (site.export().uri(), site.chunkservers().start);
+fn of_ours(fault: Fault, run: &Run) -> anyhow::Result<ClientImpact> {
+    Testbed::with(TestbedPlan { mds_config: "", ..TestbedPlan::default() }, |testbed| {
+        let (uri, sick) = (testbed.export().uri(), testbed.chunkservers().start);
         fio::fill(&uri, &FILL, SPAN)?;
-        felt(
+        impact(
             run,
             |seconds| fio::answers(&uri, &LOAD, SPAN, seconds),
             |lasting| {
-                site.begin(sick, fault)?;
+                testbed.begin(sick, fault)?;
                 lasting();
-                site.heal(sick)
+                testbed.heal(sick)
             },
         )
     })
 }
 
-fn of_ceph(fault: Fault, run: &Run) -> anyhow::Result<Vec<Felt>> {
+fn of_ceph(fault: Fault, run: &Run) -> anyhow::Result<Vec<ClientImpact>> {
     let disks =
         (0..3).map(|_| SmallDisk::mount_direct(4 << 30)).collect::<anyhow::Result<Vec<_>>>()?;
     let mut ceph = Ceph::start_on(&Vec::from_iter(disks.iter().map(|disk| Some(disk.path()))))?;
@@ -106,7 +106,7 @@ fn of_ceph(fault: Fault, run: &Run) -> anyhow::Result<Vec<Felt>> {
     fio::fill_image(&config, "bench", &FILL, SPAN)?;
 
     let round = |_| {
-        felt(
+        impact(
             run,
             |seconds| fio::answers_of_image(&config, "bench", &LOAD, SPAN, seconds),
             |lasting| {
@@ -121,11 +121,11 @@ fn of_ceph(fault: Fault, run: &Run) -> anyhow::Result<Vec<Felt>> {
 
 /// Runs `load` for the seconds that it is given. Meanwhile `suffer` begins the fault, calls its
 /// argument, and ends the fault.
-fn felt(
+fn impact(
     run: &Run,
     load: impl FnOnce(u64) -> anyhow::Result<Vec<Answer>> + Send,
     suffer: impl FnOnce(&mut dyn FnMut()) -> anyhow::Result<()>,
-) -> anyhow::Result<Felt> {
+) -> anyhow::Result<ClientImpact> {
     let length = SETTLING + Duration::from_secs(run.seconds.into());
     let (answers, begun) = std::thread::scope(|scope| {
         let load = scope.spawn(|| load((BEFORE + length).as_secs() + 1));
@@ -141,7 +141,7 @@ fn felt(
     let (iops, p99) = figures(&answers, begun - (BEFORE - Duration::from_secs(1))..begun);
     let during = figures(&answers, begun + SETTLING..begun + length);
     let stall = answers.iter().filter(|answer| answer.at >= begun).map(|answer| answer.took).max();
-    Ok(Felt {
+    Ok(ClientImpact {
         iops,
         stall: stall.unwrap_or(length).as_secs_f64(),
         requests: during.0 / iops,

@@ -9,7 +9,7 @@ use crate::load::figures;
 use anyhow::ensure;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use spline_harness::virtio::{Answered, Slot, VirtioDisk, Wish};
+use spline_harness::virtio::{Answer, IoBuffer, OpenOptions, VirtioDisk};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -19,8 +19,8 @@ const QUEUE_SIZE: u16 = 256;
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// One virtqueue, and memory for requests.
-pub fn wish(memory: usize) -> Wish {
-    Wish { queues: 1, queue_size: QUEUE_SIZE, read_only: false, memory }
+pub fn options(memory: usize) -> OpenOptions {
+    OpenOptions { queues: 1, queue_size: QUEUE_SIZE, read_only: false, memory }
 }
 
 /// Runs `workload` for `seconds` on the first `span_bytes` of the device at this socket.
@@ -34,14 +34,14 @@ pub fn run(
     seconds: u32,
 ) -> anyhow::Result<Figures> {
     let (block, depth) = (workload.block_bytes as usize, workload.depth as usize);
-    let disk = VirtioDisk::open(socket, wish(block * depth))?;
-    let blocks = span_bytes.min(disk.facts().size) / block as u64;
+    let disk = VirtioDisk::open(socket, options(block * depth))?;
+    let blocks = span_bytes.min(disk.properties().size) / block as u64;
     ensure!(blocks > 0, "the span holds no block: span={span_bytes} block={block}");
     let mut random = StdRng::seed_from_u64(0x5eed);
     let mut data = vec![0; block];
     random.fill(&mut data[..]);
     let slots = (0..depth)
-        .map(|slot| disk.slot(slot * block, &[block]))
+        .map(|slot| disk.buffer(slot * block, &[block]))
         .collect::<anyhow::Result<Vec<_>>>()?;
     (0..depth).try_for_each(|slot| disk.fill(slot * block, &data))?;
     let load = Load {
@@ -68,8 +68,8 @@ pub fn run(
 /// Those of the device, and the first failed request.
 pub fn write_whole(socket: &Path, bytes: u64) -> anyhow::Result<()> {
     const BLOCK: usize = 1 << 20;
-    let mut disk = VirtioDisk::open(socket, wish(BLOCK))?;
-    let slot = disk.slot(0, &[BLOCK])?;
+    let mut disk = VirtioDisk::open(socket, options(BLOCK))?;
+    let slot = disk.buffer(0, &[BLOCK])?;
     let mut data = vec![0; BLOCK];
     StdRng::seed_from_u64(0xf111).fill(&mut data[..]);
     disk.fill(0, &data)?;
@@ -77,7 +77,7 @@ pub fn write_whole(socket: &Path, bytes: u64) -> anyhow::Result<()> {
         disk.write(0, at * BLOCK as u64, &slot, 0);
         let mut answers = Vec::new();
         disk.reap(0, 1, PATIENCE, &mut answers)?;
-        ensure!(answers == [Answered { tag: 0, result: 0 }], "{answers:?}");
+        ensure!(answers == [Answer { tag: 0, result: 0 }], "{answers:?}");
     }
     Ok(())
 }
@@ -88,12 +88,12 @@ pub fn write_whole(socket: &Path, bytes: u64) -> anyhow::Result<()> {
 /// Those of the device.
 pub fn first_read_us(socket: &Path) -> anyhow::Result<f64> {
     let begun = Instant::now();
-    let mut disk = VirtioDisk::open(socket, wish(4096))?;
-    let slot = disk.slot(0, &[4096])?;
+    let mut disk = VirtioDisk::open(socket, options(4096))?;
+    let slot = disk.buffer(0, &[4096])?;
     disk.read(0, 0, &slot, 0);
     let mut answers = Vec::new();
     disk.reap(0, 1, PATIENCE, &mut answers)?;
-    ensure!(answers == [Answered { tag: 0, result: 0 }], "{answers:?}");
+    ensure!(answers == [Answer { tag: 0, result: 0 }], "{answers:?}");
     Ok(begun.elapsed().as_secs_f64() * 1e6)
 }
 
@@ -102,8 +102,8 @@ pub fn first_read_us(socket: &Path) -> anyhow::Result<f64> {
 /// # Errors
 /// Those of the device.
 pub fn idle(socket: &Path) -> anyhow::Result<VirtioDisk> {
-    let mut disk = VirtioDisk::open(socket, wish(4096))?;
-    let slot = disk.slot(0, &[4096])?;
+    let mut disk = VirtioDisk::open(socket, options(4096))?;
+    let slot = disk.buffer(0, &[4096])?;
     disk.read(0, 0, &slot, 0);
     disk.reap(0, 1, PATIENCE, &mut Vec::new())?;
     Ok(disk)
@@ -111,7 +111,7 @@ pub fn idle(socket: &Path) -> anyhow::Result<VirtioDisk> {
 
 struct Load {
     disk: VirtioDisk,
-    slots: Vec<Slot>,
+    slots: Vec<IoBuffer>,
     /// The share of reads, percent.
     reads: u32,
     is_random: bool,

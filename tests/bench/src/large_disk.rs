@@ -66,8 +66,8 @@ const LAYOUTS: [Layout; 3] = [
 impl Layout {
     /// The slot of a part, counted from the beginning of the volume.
     fn slot(&self, part: u32) -> Slot {
-        let place = part.wrapping_mul(self.stride) % (self.slabs * SLAB_SLOTS);
-        Slot(first_of(place / SLAB_SLOTS) + place % SLAB_SLOTS)
+        let position = part.wrapping_mul(self.stride) % (self.slabs * SLAB_SLOTS);
+        Slot(first_of(position / SLAB_SLOTS) + position % SLAB_SLOTS)
     }
 
     /// Adds the chunks of `volume` to a data directory. Returns the blocks that can be read.
@@ -125,7 +125,7 @@ fn first_of(slab: u32) -> u32 {
 }
 
 /// A cluster with one chunkserver.
-struct Lab {
+struct Fixture {
     // The order matters: the processes must be dropped first.
     chunkserver: Process,
     _others: [Process; 2],
@@ -136,7 +136,7 @@ struct Lab {
     disk: SmallDisk,
 }
 
-impl Lab {
+impl Fixture {
     fn start() -> anyhow::Result<Self> {
         let (disk, dir) = (SmallDisk::mount(DISK_BYTES)?, tempfile::tempdir()?);
         let free = ports::free(4)?;
@@ -179,9 +179,9 @@ impl Lab {
         );
         let _others = [start("spline-mds", of_mds)?, start("spline-gateway", of_gateway)?];
         let chunkserver = start("spline-chunkserver", of_chunkserver)?;
-        let lab = Self { chunkserver, _others, mds, listen, metrics, dir, disk };
-        lab.wait_until_it_leads()?;
-        Ok(lab)
+        let fixture = Self { chunkserver, _others, mds, listen, metrics, dir, disk };
+        fixture.wait_until_it_leads()?;
+        Ok(fixture)
     }
 
     fn create_volume(&self, name: &str, size: &str) -> anyhow::Result<VolumeId> {
@@ -238,34 +238,34 @@ impl Lab {
 }
 
 fn row(layout: &Layout, rounds: u32) -> anyhow::Result<String> {
-    let mut lab = Lab::start()?;
-    let resting = lab.create_volume("resting", "1T")?;
-    lab.create_volume(BUSY, "1G")?;
-    lab.chunkserver.terminate(START_LIMIT)?;
-    let samples = layout.lay_out(&lab.disk.path().join("data"), resting)?;
-    let starts = (0..rounds).map(|_| lab.cold_start()).collect::<anyhow::Result<Vec<_>>>()?;
-    let export = Export::start(lab.dir.path(), &lab.dir.path().join("link"), BUSY, false)?;
+    let mut fixture = Fixture::start()?;
+    let resting = fixture.create_volume("resting", "1T")?;
+    fixture.create_volume(BUSY, "1G")?;
+    fixture.chunkserver.terminate(START_LIMIT)?;
+    let samples = layout.lay_out(&fixture.disk.path().join("data"), resting)?;
+    let starts = (0..rounds).map(|_| fixture.cold_start()).collect::<anyhow::Result<Vec<_>>>()?;
+    let export = Export::start(fixture.dir.path(), &fixture.dir.path().join("link"), BUSY, false)?;
     let mut client = Connection::open(&export.socket, BUSY, START_LIMIT)?;
     let (seconds, bytes): (Vec<_>, Vec<_>) =
-        (0..rounds).map(|_| lab.checkpoint(&mut client)).collect::<anyhow::Result<_>>()?;
-    let chunks = lab.metric("chunk_files")?;
+        (0..rounds).map(|_| fixture.checkpoint(&mut client)).collect::<anyhow::Result<_>>()?;
+    let chunks = fixture.metric("chunk_files")?;
     ensure!(
         chunks >= f64::from(layout.slabs * SLAB_SLOTS / STEP),
         "some data is gone: chunks={chunks}"
     );
 
-    let resting_mib = lab.told("status", "VmRSS:")? / 1024.0;
-    let pages_before = lab.metric("checksum_page_writes_total")?;
-    load::run(lab.listen, &samples)?;
+    let resting_mib = fixture.told("status", "VmRSS:")? / 1024.0;
+    let pages_before = fixture.metric("checksum_page_writes_total")?;
+    load::run(fixture.listen, &samples)?;
     Ok(format!(
         "| {} | {:.2} | {resting_mib:.0} | {:.0} | {:.1} | {:.0} | {} | {:.0} |\n",
         layout.name,
         median(&starts),
-        lab.told("status", "VmHWM:")? / 1024.0,
+        fixture.told("status", "VmHWM:")? / 1024.0,
         median(&seconds) * 1e3,
         median(&bytes) / 1024.0,
         samples.len(),
-        lab.metric("checksum_page_writes_total")? - pages_before,
+        fixture.metric("checksum_page_writes_total")? - pages_before,
     ))
 }
 

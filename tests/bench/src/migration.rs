@@ -8,7 +8,7 @@ mod downtime;
 
 use crate::report::{median, percentile};
 use anyhow::Context;
-use client::{Client, DEPTH, Served, Way};
+use client::{AnyExport, Client, DEPTH, Protocol};
 use spline_harness::{Cluster, Host, Shape};
 use std::time::{Duration, Instant};
 
@@ -48,10 +48,10 @@ pub fn section(moves: u32) -> anyhow::Result<String> {
          |---|---|---:|---:|---:|---:|---:|---:|---:|---:|\n"
     );
     let mut measure = |case: &str, volume: &str, segments: u64| {
-        for way in Way::ALL {
-            let times = pauses(&hosts, way, volume, segments, moves)
-                .with_context(|| format!("{case}, {}", way.name()))?;
-            text += &format!("| {case} | {} |{}\n", way.name(), cells(&times));
+        for protocol in Protocol::ALL {
+            let times = pauses(&hosts, protocol, volume, segments, moves)
+                .with_context(|| format!("{case}, {}", protocol.name()))?;
+            text += &format!("| {case} | {} |{}\n", protocol.name(), cells(&times));
         }
         anyhow::Ok(())
     };
@@ -69,19 +69,19 @@ pub fn section(moves: u32) -> anyhow::Result<String> {
 /// move.
 fn pauses(
     hosts: &[Host; 2],
-    way: Way,
+    protocol: Protocol,
     volume: &str,
     segments: u64,
     moves: u32,
 ) -> anyhow::Result<Vec<[f64; 4]>> {
     // Also with the first export, so that it does not matter which host had the volume last.
-    let mut export = Served::waiting(&hosts[1], way, volume)?;
+    let mut export = AnyExport::waiting(&hosts[1], protocol, volume)?;
     let mut source = Client::connect(&export)?;
     source.start()?;
     (0..segments).try_for_each(|segment| source.write(segment * GIB))?;
     let mut times = Vec::new();
     for (round, host) in (0..u64::from(moves)).zip(hosts.iter().cycle()) {
-        let next = Served::waiting(host, way, volume)?;
+        let next = AnyExport::waiting(host, protocol, volume)?;
         let mut destination = Client::connect(&next)?;
         std::thread::sleep(PRE_COPY);
         let offset = round % segments * GIB;

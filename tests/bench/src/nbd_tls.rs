@@ -24,7 +24,7 @@ const SPAN: u64 = 256 << 20;
 const TIME: Duration = Duration::from_secs(3);
 
 /// A way to the volume.
-struct Way {
+struct AccessPath {
     name: &'static str,
     address: SocketAddr,
     has_tls: bool,
@@ -68,15 +68,15 @@ fn table(rig: &Rig, rounds: u32) -> anyhow::Result<String> {
         .transpose()?;
     let nebd = export.nebd.id();
     let mut ways = vec![
-        Way { name: "nebd, plain TCP", address: free[0], has_tls: false, pids: vec![nebd] },
-        Way {
+        AccessPath { name: "nebd, plain TCP", address: free[0], has_tls: false, pids: vec![nebd] },
+        AccessPath {
             name: "spline-nbds + nebd",
             address: server.address,
             has_tls: true,
             pids: vec![nebd, server.process.id()],
         },
     ];
-    ways.extend(nbdkit.iter().map(|nbdkit| Way {
+    ways.extend(nbdkit.iter().map(|nbdkit| AccessPath {
         name: "nbdkit file, TLS",
         address: free[1],
         has_tls: true,
@@ -141,7 +141,7 @@ fn nbdkit(file: &str, address: SocketAddr, server: &Nbds, keys: &Path) -> anyhow
 /// processor time in seconds.
 fn run(
     mut client: Client<impl Read + Write>,
-    way: &Way,
+    way: &AccessPath,
     workload: &Workload,
     time: Duration,
 ) -> anyhow::Result<(Figures, f64)> {

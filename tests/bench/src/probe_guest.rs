@@ -8,7 +8,7 @@ use crate::guest;
 use anyhow::{Context, anyhow, ensure};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use spline_harness::virtio::{Slot, VirtioDisk};
+use spline_harness::virtio::{IoBuffer, VirtioDisk};
 use spline_harness::wait_until;
 use std::path::Path;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// How a guest sends requests.
 #[derive(Clone, Copy, Debug)]
-pub enum Manner {
+pub enum Pattern {
     /// Reads a random block each millisecond, or as soon as the previous read was answered.
     Probe,
     /// Keeps this many writes to random blocks in flight.
@@ -37,7 +37,7 @@ pub enum Manner {
 const EVERY: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Default)]
-struct Told {
+struct Shared {
     answered: AtomicU64,
     errors: AtomicU64,
     /// Longest time between two answers since the last query, microseconds.
@@ -47,29 +47,29 @@ struct Told {
 
 /// A guest that sends requests. Call [`finish`](Self::finish): dropping it leaves its thread
 /// running.
-pub struct Asking {
-    told: Arc<Told>,
+pub struct ProbeGuest {
+    shared: Arc<Shared>,
     thread: JoinHandle<anyhow::Result<()>>,
 }
 
-impl Asking {
+impl ProbeGuest {
     /// Connects, writes the first `span` bytes of the disk, and continues in its own thread.
     ///
     /// # Errors
     /// Those of the device.
-    pub fn start(socket: &Path, span: u64, manner: Manner) -> anyhow::Result<Self> {
+    pub fn start(socket: &Path, span: u64, pattern: Pattern) -> anyhow::Result<Self> {
         guest::write_whole(socket, span)?;
-        let told = Arc::new(Told::default());
-        let (socket, seen) = (socket.to_owned(), Arc::clone(&told));
+        let shared = Arc::new(Shared::default());
+        let (socket, seen) = (socket.to_owned(), Arc::clone(&shared));
         // The driver can not move to another thread.
-        let asks = move || Asker::new(&socket, span, manner, seen)?.run();
+        let asks = move || Runner::new(&socket, span, pattern, seen)?.run();
         let thread = std::thread::Builder::new().name("guest".into()).spawn(asks)?;
-        Ok(Self { told, thread })
+        Ok(Self { shared, thread })
     }
 
     /// The longest time between two answers since the last call, or since the start.
     pub fn take_longest(&self) -> Duration {
-        Duration::from_micros(self.told.longest_us.swap(0, Ordering::AcqRel))
+        Duration::from_micros(self.shared.longest_us.swap(0, Ordering::AcqRel))
     }
 
     /// Waits for `count` further answers.
@@ -77,21 +77,21 @@ impl Asking {
     /// # Errors
     /// If they do not arrive.
     pub fn wait_for(&self, count: u64) -> anyhow::Result<()> {
-        let wanted = self.told.answered.load(Ordering::Acquire) + count;
+        let wanted = self.shared.answered.load(Ordering::Acquire) + count;
         wait_until("a guest's requests to be answered", PATIENCE, || {
             ensure!(!self.thread.is_finished(), "the guest has ended");
-            Ok((self.told.answered.load(Ordering::Acquire) >= wanted).then_some(()))
+            Ok((self.shared.answered.load(Ordering::Acquire) >= wanted).then_some(()))
         })
     }
 
     /// Number of failed requests.
     pub fn errors(&self) -> u64 {
-        self.told.errors.load(Ordering::Acquire)
+        self.shared.errors.load(Ordering::Acquire)
     }
 
     /// Number of answered requests.
     pub fn answered(&self) -> u64 {
-        self.told.answered.load(Ordering::Acquire)
+        self.shared.answered.load(Ordering::Acquire)
     }
 
     /// Stops sending and ends the thread.
@@ -99,53 +99,58 @@ impl Asking {
     /// # Errors
     /// Those of the device.
     pub fn finish(self) -> anyhow::Result<()> {
-        self.told.stop.store(true, Ordering::Release);
+        self.shared.stop.store(true, Ordering::Release);
         self.thread.join().map_err(|_| anyhow!("a guest's thread panicked"))?
     }
 }
 
-struct Asker {
+struct Runner {
     disk: VirtioDisk,
-    slots: Vec<Slot>,
-    manner: Manner,
+    buffers: Vec<IoBuffer>,
+    pattern: Pattern,
     blocks: u64,
     random: StdRng,
-    told: Arc<Told>,
+    shared: Arc<Shared>,
 }
 
-impl Asker {
-    fn new(socket: &Path, span: u64, manner: Manner, told: Arc<Told>) -> anyhow::Result<Self> {
-        let depth = match manner {
-            Manner::Probe => 1,
-            Manner::Write { depth } => depth,
+impl Runner {
+    fn new(
+        socket: &Path,
+        span: u64,
+        pattern: Pattern,
+        shared: Arc<Shared>,
+    ) -> anyhow::Result<Self> {
+        let depth = match pattern {
+            Pattern::Probe => 1,
+            Pattern::Write { depth } => depth,
         };
-        let disk = VirtioDisk::open(socket, guest::wish(depth * BLOCK))?;
-        let slots = (0..depth)
-            .map(|slot| disk.slot(slot * BLOCK, &[BLOCK]))
+        let disk = VirtioDisk::open(socket, guest::options(depth * BLOCK))?;
+        let buffers = (0..depth)
+            .map(|slot| disk.buffer(slot * BLOCK, &[BLOCK]))
             .collect::<anyhow::Result<_>>()?;
         let (blocks, random) = (span / BLOCK as u64, StdRng::seed_from_u64(0x5eed));
-        Ok(Self { disk, slots, manner, blocks, random, told })
+        Ok(Self { disk, buffers, pattern, blocks, random, shared })
     }
 
     fn run(mut self) -> anyhow::Result<()> {
-        let (mut answers, mut in_flight) = (Vec::new(), self.slots.len());
+        let (mut answers, mut in_flight) = (Vec::new(), self.buffers.len());
         (0..in_flight).for_each(|slot| self.ask(slot));
         let (mut last, mut due) = (Instant::now(), Instant::now());
         while in_flight > 0 {
             answers.clear();
             self.disk.reap(0, 1, PATIENCE, &mut answers).context("a guest got no answer")?;
             let now = Instant::now();
-            self.told.longest_us.fetch_max((now - last).as_micros() as u64, Ordering::AcqRel);
+            self.shared.longest_us.fetch_max((now - last).as_micros() as u64, Ordering::AcqRel);
             last = now;
             for answer in &answers {
-                self.told.errors.fetch_add(u64::from(answer.result != 0), Ordering::AcqRel);
+                self.shared.errors.fetch_add(u64::from(answer.result != 0), Ordering::AcqRel);
             }
-            self.told.answered.fetch_add(answers.len() as u64, Ordering::AcqRel);
-            if self.told.stop.load(Ordering::Acquire) {
+            self.shared.answered.fetch_add(answers.len() as u64, Ordering::AcqRel);
+            if self.shared.stop.load(Ordering::Acquire) {
                 in_flight -= answers.len();
                 continue;
             }
-            if matches!(self.manner, Manner::Probe) {
+            if matches!(self.pattern, Pattern::Probe) {
                 // Missed reads are not repeated: there is only one at a time.
                 due = (due + EVERY).max(now);
                 std::thread::sleep(due - now);
@@ -157,9 +162,9 @@ impl Asker {
 
     fn ask(&mut self, slot: usize) {
         let offset = self.random.random_range(0..self.blocks) * BLOCK as u64;
-        match self.manner {
-            Manner::Probe => self.disk.read(0, offset, &self.slots[slot], slot),
-            Manner::Write { .. } => self.disk.write(0, offset, &self.slots[slot], slot),
+        match self.pattern {
+            Pattern::Probe => self.disk.read(0, offset, &self.buffers[slot], slot),
+            Pattern::Write { .. } => self.disk.write(0, offset, &self.buffers[slot], slot),
         }
     }
 }

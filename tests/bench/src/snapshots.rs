@@ -4,7 +4,7 @@
 //! [`crate::replicated`].
 
 use crate::cpu;
-use crate::probe_guest::{Asking, Manner};
+use crate::probe_guest::{Pattern, ProbeGuest};
 use crate::replicated::grow_logs;
 use crate::report::{median, percentile};
 use anyhow::{Context, ensure};
@@ -60,7 +60,7 @@ pub fn cuts(rounds: u32) -> anyhow::Result<String> {
                 Shown::default(),
             )?;
             guests.push((
-                Asking::start(&export.socket, SPAN / volumes, Manner::Write { depth: 32 })?,
+                ProbeGuest::start(&export.socket, SPAN / volumes, Pattern::Write { depth: 32 })?,
                 export,
             ));
         }

@@ -4,7 +4,7 @@
 //! how an upgrade works.
 
 use crate::exports::{self, Disk, Engine};
-use crate::probe_guest::{Asking, Manner};
+use crate::probe_guest::{Pattern, ProbeGuest};
 use crate::report::{median, percentile};
 use anyhow::{Context, ensure};
 use spline_harness::vhost::Shown;
@@ -47,8 +47,8 @@ struct Gaps {
 struct Host {
     rig: Rig,
     disks: Vec<Disk>,
-    prober: Asking,
-    writer: Asking,
+    prober: ProbeGuest,
+    writer: ProbeGuest,
 }
 
 /// Measures `volumes` volumes in `rounds` of each kind, with the engines whose name contains
@@ -91,13 +91,13 @@ impl Host {
         ensure!(volumes >= 2, "two of the volumes are asked: volumes={volumes}");
         let rig = engine.start()?;
         let mut disks = exports::disks(&rig, volumes, Shown { read_only: false, queues: 1 })?;
-        let mut ask = |number: usize, manner| {
+        let mut ask = |number: usize, pattern| {
             let disk = &mut disks[number];
             // A device accepts one front-end at a time.
             drop(disk.guest.take());
-            Asking::start(&disk.export.socket, SPAN, manner)
+            ProbeGuest::start(&disk.export.socket, SPAN, pattern)
         };
-        let (writer, prober) = (ask(0, Manner::Write { depth: DEPTH })?, ask(1, Manner::Probe)?);
+        let (writer, prober) = (ask(0, Pattern::Write { depth: DEPTH })?, ask(1, Pattern::Probe)?);
         Ok(Self { rig, disks, prober, writer })
     }
 

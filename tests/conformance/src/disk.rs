@@ -70,7 +70,7 @@ pub type Answer = Result<Vec<u8>, i32>;
 
 /// Properties that a disk reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Facts {
+pub struct DiskProperties {
     /// Size in bytes.
     pub size: u64,
     /// Preferred block size in bytes.
@@ -86,7 +86,7 @@ pub struct Facts {
 /// A client of a disk, with one or more queues (connections, virtqueues).
 pub trait Disk {
     /// The properties that the disk reports.
-    fn facts(&self) -> Facts;
+    fn properties(&self) -> DiskProperties;
 
     /// Number of queues.
     fn queues(&self) -> usize;

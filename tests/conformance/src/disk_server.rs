@@ -16,7 +16,7 @@ pub const QUEUES: u16 = 4;
 
 /// The client of a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Front {
+pub enum Frontend {
     /// NBD clients.
     Nbd,
     /// The driver of a guest.
@@ -25,34 +25,34 @@ pub enum Front {
 
 /// A server of disks.
 #[derive(Debug)]
-pub struct Place {
-    front: Front,
-    ground: Ground,
+pub struct DiskServer {
+    frontend: Frontend,
+    backend: Backend,
     disks: Cell<u32>,
 }
 
 #[derive(Debug)]
-enum Ground {
+enum Backend {
     Ours(Rig),
     StorageDaemon(PathBuf),
 }
 
-impl Place {
+impl DiskServer {
     /// Spline, with an engine.
-    pub fn ours(front: Front, rig: Rig) -> Self {
-        Self { front, ground: Ground::Ours(rig), disks: Cell::new(0) }
+    pub fn ours(frontend: Frontend, rig: Rig) -> Self {
+        Self { frontend, backend: Backend::Ours(rig), disks: Cell::new(0) }
     }
 
     /// The next disks are for other clients.
-    pub fn turn_to(&mut self, front: Front) {
-        self.front = front;
+    pub fn switch_to(&mut self, frontend: Frontend) {
+        self.frontend = frontend;
     }
 
     /// qemu-storage-daemon, with files in `dir`.
     pub fn storage_daemon(dir: &Path) -> Self {
         Self {
-            front: Front::Vhost,
-            ground: Ground::StorageDaemon(dir.to_owned()),
+            frontend: Frontend::Vhost,
+            backend: Backend::StorageDaemon(dir.to_owned()),
             disks: Cell::new(0),
         }
     }
@@ -61,7 +61,7 @@ impl Place {
     ///
     /// # Errors
     /// Why it can not be served.
-    pub fn serve(&self, bytes: u64) -> anyhow::Result<Served> {
+    pub fn serve(&self, bytes: u64) -> anyhow::Result<ServedDisk> {
         self.serve_as(bytes, false)
     }
 
@@ -69,46 +69,46 @@ impl Place {
     ///
     /// # Errors
     /// Why it can not be served.
-    pub fn serve_read_only(&self, bytes: u64) -> anyhow::Result<Served> {
+    pub fn serve_read_only(&self, bytes: u64) -> anyhow::Result<ServedDisk> {
         self.serve_as(bytes, true)
     }
 
-    fn serve_as(&self, bytes: u64, read_only: bool) -> anyhow::Result<Served> {
+    fn serve_as(&self, bytes: u64, read_only: bool) -> anyhow::Result<ServedDisk> {
         let number = self.disks.get();
         self.disks.set(number + 1);
         let name = format!("disk{number}");
-        let rig = match &self.ground {
-            Ground::Ours(rig) => rig,
-            Ground::StorageDaemon(dir) => {
+        let rig = match &self.backend {
+            Backend::Ours(rig) => rig,
+            Backend::StorageDaemon(dir) => {
                 let file = dir.join(format!("{name}.img"));
                 std::fs::File::create(&file)?.set_len(bytes)?;
                 let serving = Serving { read_only, queues: QUEUES };
-                return Ok(Served::StorageDaemon(StorageDaemon::start(
+                return Ok(ServedDisk::StorageDaemon(StorageDaemon::start(
                     dir, &name, &file, serving,
                 )?));
             }
         };
         let volume = rig.create(&name, bytes)?;
-        Ok(match self.front {
-            Front::Nbd => Served::Nbd(rig.export(&volume, read_only)?),
-            Front::Vhost => {
-                Served::Vhost(rig.export_to_guest(&volume, Shown { read_only, queues: QUEUES })?)
-            }
+        Ok(match self.frontend {
+            Frontend::Nbd => ServedDisk::Nbd(rig.export(&volume, read_only)?),
+            Frontend::Vhost => ServedDisk::Vhost(
+                rig.export_to_guest(&volume, Shown { read_only, queues: QUEUES })?,
+            ),
         })
     }
 
     /// The rig, if the server is Spline.
     pub fn rig(&self) -> Option<&Rig> {
-        match &self.ground {
-            Ground::Ours(rig) => Some(rig),
-            Ground::StorageDaemon(_) => None,
+        match &self.backend {
+            Backend::Ours(rig) => Some(rig),
+            Backend::StorageDaemon(_) => None,
         }
     }
 }
 
 /// A disk that is served.
 #[derive(Debug)]
-pub enum Served {
+pub enum ServedDisk {
     /// Spline over NBD.
     Nbd(Export),
     /// Spline as a vhost-user-blk device.
@@ -117,7 +117,7 @@ pub enum Served {
     StorageDaemon(StorageDaemon),
 }
 
-impl Served {
+impl ServedDisk {
     /// A client with one queue.
     ///
     /// # Errors
@@ -165,17 +165,17 @@ impl Served {
 }
 
 /// A behaviour's name, and its test.
-pub type Behaviour = (&'static str, fn(&Place) -> anyhow::Result<()>);
+pub type Behaviour = (&'static str, fn(&DiskServer) -> anyhow::Result<()>);
 
 /// Tests all behaviours in one place, even if some fail.
 ///
 /// # Errors
 /// All failures.
-pub fn try_all(place: &Place, behaviours: &[Behaviour]) -> anyhow::Result<()> {
+pub fn try_all(server: &DiskServer, behaviours: &[Behaviour]) -> anyhow::Result<()> {
     let mut failed = Vec::new();
     for (name, behaviour) in behaviours {
         let begun = std::time::Instant::now();
-        let outcome = behaviour(place);
+        let outcome = behaviour(server);
         println!(
             "{name}: {} ({:.1} s)",
             if outcome.is_ok() { "ok" } else { "FAILED" },
@@ -198,6 +198,6 @@ pub fn try_all(place: &Place, behaviours: &[Behaviour]) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// The failure.
-pub fn on(served: &Served, test: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
+pub fn on(served: &ServedDisk, test: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
     test().with_context(|| served.log_tail())
 }

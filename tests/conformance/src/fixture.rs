@@ -25,7 +25,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 
 /// The disk for bad inputs.
 #[derive(Debug)]
-pub struct Stage {
+pub struct Fixture {
     /// Its gateway, which uses a file. The test is about nebd.
     pub rig: Rig,
     /// The disk.
@@ -37,7 +37,7 @@ pub struct Stage {
 ///
 /// # Errors
 /// The failed check.
-pub fn play(test: impl FnOnce(&Stage) -> anyhow::Result<()>) -> anyhow::Result<()> {
+pub fn play(test: impl FnOnce(&Fixture) -> anyhow::Result<()>) -> anyhow::Result<()> {
     play_on(&|rig| rig.serve("disk", DISK), GROWTH_KIB, test)
 }
 
@@ -46,7 +46,7 @@ pub fn play(test: impl FnOnce(&Stage) -> anyhow::Result<()>) -> anyhow::Result<(
 ///
 /// # Errors
 /// The failed check.
-pub fn play_unlent(test: impl FnOnce(&Stage) -> anyhow::Result<()>) -> anyhow::Result<()> {
+pub fn play_unlent(test: impl FnOnce(&Fixture) -> anyhow::Result<()>) -> anyhow::Result<()> {
     play_with(Rig::file_unlent()?, &|rig| rig.serve("disk", DISK), GROWTH_KIB, test)
 }
 
@@ -57,7 +57,7 @@ pub fn play_unlent(test: impl FnOnce(&Stage) -> anyhow::Result<()>) -> anyhow::R
 pub fn play_on(
     serve: &dyn Fn(&Rig) -> anyhow::Result<Export>,
     growth_kib: u64,
-    test: impl FnOnce(&Stage) -> anyhow::Result<()>,
+    test: impl FnOnce(&Fixture) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     play_with(Rig::file()?, serve, growth_kib, test)
 }
@@ -66,55 +66,55 @@ fn play_with(
     rig: Rig,
     serve: &dyn Fn(&Rig) -> anyhow::Result<Export>,
     growth_kib: u64,
-    test: impl FnOnce(&Stage) -> anyhow::Result<()>,
+    test: impl FnOnce(&Fixture) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let export = serve(&rig)?;
-    let mut stage = Stage { rig, export };
-    let mut witness = Raw::entered(&stage.export)?;
-    let read_only = stage.read_only()?;
+    let mut fixture = Fixture { rig, export };
+    let mut bystander = Raw::entered(&fixture.export)?;
+    let read_only = fixture.read_only()?;
     // When the second request is answered, nebd has finished with all earlier clients.
-    (0..2).try_for_each(|round| work(&mut witness, round, read_only))?;
-    let (sockets, peak) = (stage.sockets()?, stage.peak_kib()?);
+    (0..2).try_for_each(|round| work(&mut bystander, round, read_only))?;
+    let (sockets, peak) = (fixture.sockets()?, fixture.peak_kib()?);
     let (stop, stopped) = mpsc::channel::<()>();
     let bystander = std::thread::spawn(move || -> anyhow::Result<Raw> {
         let mut round = 1;
         loop {
             let last = stopped.recv_timeout(PAUSE) != Err(RecvTimeoutError::Timeout);
             round += 1;
-            work(&mut witness, round, read_only).with_context(|| format!("round={round}"))?;
+            work(&mut bystander, round, read_only).with_context(|| format!("round={round}"))?;
             if last {
-                return Ok(witness);
+                return Ok(bystander);
             }
         }
     });
-    let outcome = test(&stage).and_then(|()| stage.wait_until_quiet(sockets));
+    let outcome = test(&fixture).and_then(|()| fixture.wait_until_quiet(sockets));
     drop(stop);
     let Ok(worked) = bystander.join() else { bail!("the bystander panicked") };
-    outcome.with_context(|| stage.export.nebd.log_tail())?;
+    outcome.with_context(|| fixture.export.nebd.log_tail())?;
     worked.context("another connection was disturbed")?;
-    stage.export.nebd.assert_running()?;
-    let grown = stage.peak_kib()?.saturating_sub(peak);
+    fixture.export.nebd.assert_running()?;
+    let grown = fixture.peak_kib()?.saturating_sub(peak);
     ensure!(grown <= growth_kib, "nebd grew: kib={grown} limit={growth_kib}");
-    ensure!(!stage.export.nebd.log()?.contains("panicked"), "{}", stage.export.nebd.log_tail());
+    ensure!(!fixture.export.nebd.log()?.contains("panicked"), "{}", fixture.export.nebd.log_tail());
     Ok(())
 }
 
 /// One round of the other client: writes a block of its part and reads it again.
-fn work(witness: &mut Raw, round: u64, read_only: bool) -> anyhow::Result<()> {
-    let place = DISK - BYSTANDER + round % (BYSTANDER / 4096) * 4096;
+fn work(bystander: &mut Raw, round: u64, read_only: bool) -> anyhow::Result<()> {
+    let offset = DISK - BYSTANDER + round % (BYSTANDER / 4096) * 4096;
     if read_only {
-        return witness.read(place, 4096).map(drop);
+        return bystander.read(offset, 4096).map(drop);
     }
-    let data = pattern(round, place, 4096);
-    witness.write(place, &data)?;
+    let data = pattern(round, offset, 4096);
+    bystander.write(offset, &data)?;
     ensure!(
-        witness.read(place, 4096)? == data,
-        "read something else than was written: offset={place}"
+        bystander.read(offset, 4096)? == data,
+        "read something else than was written: offset={offset}"
     );
     Ok(())
 }
 
-impl Stage {
+impl Fixture {
     /// The socket for clients.
     pub fn socket(&self) -> &Path {
         &self.export.socket
@@ -128,11 +128,11 @@ impl Stage {
     /// The gateway of the disk. A test can suspend it, so that requests stay in flight.
     ///
     /// # Errors
-    /// If the disk does not come from this stage, which does not happen.
+    /// If the disk does not come from this fixture, which does not happen.
     pub fn gateway(&self) -> anyhow::Result<&Process> {
         match &self.rig {
             Rig::File { gateway, .. } => Ok(gateway),
-            Rig::Cluster(_) => bail!("the stage is on files"),
+            Rig::Cluster(_) => bail!("the fixture is on files"),
         }
     }
 

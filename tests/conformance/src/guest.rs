@@ -252,9 +252,9 @@ impl Guest {
         if self.setup.inflight {
             let (queues, size) = (self.setup.queues, self.setup.size);
             if self.inflight.is_none() {
-                let wish = VhostUserInflight::new(0, 0, queues, size);
+                let options = VhostUserInflight::new(0, 0, queues, size);
                 self.inflight =
-                    Some(self.frontend.get_inflight_fd(&wish).context("GET_INFLIGHT_FD")?);
+                    Some(self.frontend.get_inflight_fd(&options).context("GET_INFLIGHT_FD")?);
             }
             if let Some((area, file)) = &self.inflight {
                 self.frontend.set_inflight_fd(area, file.as_raw_fd()).context("SET_INFLIGHT_FD")?;
@@ -298,9 +298,9 @@ impl Guest {
     /// # Errors
     /// If there is not enough memory.
     pub fn describe(&mut self, queue: usize, pieces: &[Piece]) -> anyhow::Result<Chain> {
-        let places = self.place(pieces)?;
+        let buffers = self.allocate(pieces)?;
         let writes = |at: usize| if matches!(pieces[at], Piece::In(_)) { WRITE } else { 0 };
-        let parts: Vec<Desc> = (places.iter().enumerate())
+        let parts: Vec<Desc> = (buffers.iter().enumerate())
             .map(|(at, (address, length))| Desc {
                 address: *address,
                 length: *length,
@@ -309,7 +309,7 @@ impl Guest {
             })
             .collect();
         let head = self.rings[queue].chain(&self.memory, &parts)?;
-        Ok(Chain { head, pieces: places })
+        Ok(Chain { head, pieces: buffers })
     }
 
     /// Copies each piece to its own place in memory. The last byte that the device may write is set
@@ -317,8 +317,8 @@ impl Guest {
     ///
     /// # Errors
     /// If there is not enough memory.
-    pub fn place(&mut self, pieces: &[Piece]) -> anyhow::Result<Vec<(u64, u32)>> {
-        let mut places = Vec::new();
+    pub fn allocate(&mut self, pieces: &[Piece]) -> anyhow::Result<Vec<(u64, u32)>> {
+        let mut buffers = Vec::new();
         for piece in pieces {
             let bytes = match piece {
                 Piece::Out(bytes) => bytes.clone(),
@@ -326,9 +326,9 @@ impl Guest {
             };
             let address = self.memory.take(bytes.len() as u64)?;
             self.memory.write(address, &bytes)?;
-            places.push((address, bytes.len() as u32));
+            buffers.push((address, bytes.len() as u32));
         }
-        Ok(places)
+        Ok(buffers)
     }
 
     /// Offers a chain to the device and notifies it.

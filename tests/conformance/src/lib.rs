@@ -8,7 +8,7 @@
 //!
 //! One file for each kind of bad input. `tests/bad_input/` is for NBD: [`raw`] sends single bytes,
 //! and [`fixture`] checks nebd meanwhile. `tests/bad_guest/` and `tests/bad_message/` are for
-//! vhost-user-blk: [`guest`] is driver and front-end, and [`guest::stage`] checks nebd. Must never
+//! vhost-user-blk: [`guest`] is driver and front-end, and [`guest::fixture`] checks nebd. Must never
 //! know: how Spline works.
 
 pub mod disk;

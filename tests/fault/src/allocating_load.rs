@@ -27,14 +27,14 @@ const BLOCKS: usize = 3;
 const PAUSE_STEP: Duration = Duration::from_millis(25);
 
 /// A running workload.
-pub struct SpreadLoad {
+pub struct AllocatingLoad {
     segments: Arc<AtomicUsize>,
     /// A message ends a pause. The end of the channel ends the workload.
     hurry: Sender<()>,
-    thread: JoinHandle<anyhow::Result<Spread>>,
+    thread: JoinHandle<anyhow::Result<AllocatedBlocks>>,
 }
 
-impl SpreadLoad {
+impl AllocatingLoad {
     /// Starts with an export that was never written. `seed` determines the requests.
     ///
     /// # Errors
@@ -42,8 +42,10 @@ impl SpreadLoad {
     pub fn start(export: &Export, seed: u64) -> anyhow::Result<Self> {
         let client = Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?;
         let (segments, (hurry, hurried)) = (Arc::new(AtomicUsize::new(0)), channel());
-        let spread =
-            Spread { history: History::new(SEGMENTS * BLOCKS), segments: Arc::clone(&segments) };
+        let spread = AllocatedBlocks {
+            history: History::new(SEGMENTS * BLOCKS),
+            segments: Arc::clone(&segments),
+        };
         let thread = std::thread::spawn(move || {
             // Callers that wait for progress only see that there is none.
             spread
@@ -76,7 +78,7 @@ impl SpreadLoad {
     ///
     /// # Errors
     /// The defect that the workload has found.
-    pub fn finish(self) -> anyhow::Result<Spread> {
+    pub fn finish(self) -> anyhow::Result<AllocatedBlocks> {
         drop(self.hurry);
         wait_until("the last allocation", RECOVERY_LIMIT, || {
             Ok(self.thread.is_finished().then_some(()))
@@ -86,12 +88,12 @@ impl SpreadLoad {
 }
 
 /// What the blocks of the workload may contain.
-pub struct Spread {
+pub struct AllocatedBlocks {
     history: History,
     segments: Arc<AtomicUsize>,
 }
 
-impl Spread {
+impl AllocatedBlocks {
     /// Reads the blocks of all allocated segments and checks them against the history.
     ///
     /// # Errors

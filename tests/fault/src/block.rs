@@ -34,9 +34,9 @@ pub fn read(block: u64, bytes: &[u8]) -> Result<u64, String> {
     if bytes == wanted {
         return Ok(version);
     }
-    let place = bytes.iter().zip(&wanted).position(|(found, wanted)| found != wanted);
+    let position = bytes.iter().zip(&wanted).position(|(found, wanted)| found != wanted);
     Err(format!(
-        "block holds what no write made: block={block} version={version} differs_at={place:?}"
+        "block holds what no write made: block={block} version={version} differs_at={position:?}"
     ))
 }
 

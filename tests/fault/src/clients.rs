@@ -1,7 +1,7 @@
 //! Two clients that verify their data while the servers of a cluster change: one needs only
 //! chunkservers, the other keeps allocating. Neither may get an error or lose its connection.
 
-use crate::allocating_load::{self, Spread, SpreadLoad};
+use crate::allocating_load::{self, AllocatedBlocks, AllocatingLoad};
 use crate::history::History;
 use crate::workload::{self, BLOCKS, RECOVERY_LIMIT, Workload};
 use anyhow::Context;
@@ -17,7 +17,7 @@ pub struct Clients {
     /// Reads and writes one segment.
     pub steady: Workload,
     /// Writes to new segments.
-    pub spread: SpreadLoad,
+    pub spread: AllocatingLoad,
     exports: [Export; 2],
 }
 
@@ -43,7 +43,7 @@ impl Clients {
             History::new(BLOCKS),
             seed,
         );
-        let clients = Self { steady, spread: SpreadLoad::start(&exports[1], seed)?, exports };
+        let clients = Self { steady, spread: AllocatingLoad::start(&exports[1], seed)?, exports };
         clients.go_on()?;
         Ok(clients)
     }
@@ -97,7 +97,7 @@ impl Clients {
     ///
     /// # Errors
     /// The defect that a client has found.
-    pub fn close(mut self, cluster: &mut Cluster) -> anyhow::Result<Spread> {
+    pub fn close(mut self, cluster: &mut Cluster) -> anyhow::Result<AllocatedBlocks> {
         self.go_on()?;
         let mut spread = self.spread.finish()?;
         cluster.gateway.restart()?;

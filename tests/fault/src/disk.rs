@@ -23,8 +23,9 @@ pub fn find(
     for slab in fs::read_dir(cluster.data_dir(chunkserver).join("pool"))? {
         let slab = slab?.path();
         let content = fs::read(&slab)?;
-        if let Some(place) = content.chunks_exact(block::BYTES).position(|found| found == bytes) {
-            return Ok(Some((slab, (place * block::BYTES) as u64)));
+        if let Some(position) = content.chunks_exact(block::BYTES).position(|found| found == bytes)
+        {
+            return Ok(Some((slab, (position * block::BYTES) as u64)));
         }
     }
     Ok(None)
@@ -55,9 +56,9 @@ pub fn rot(cluster: &Cluster, chunkserver: usize, blocks: &[Vec<u8>]) -> anyhow:
         };
         let mut content = Vec::new();
         file.read_to_end(&mut content)?;
-        for (place, found) in content.chunks_exact(block::BYTES).enumerate() {
+        for (position, found) in content.chunks_exact(block::BYTES).enumerate() {
             if blocks.iter().any(|block| block == found) {
-                file.write_all_at(&[found[100] ^ 4], (place * block::BYTES + 100) as u64)?;
+                file.write_all_at(&[found[100] ^ 4], (position * block::BYTES + 100) as u64)?;
                 count += 1;
             }
         }

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 /// Whether the cluster of a workload has room.
 #[derive(Debug, Default)]
-pub struct Room(Mutex<State>);
+pub struct FreeSpace(Mutex<State>);
 
 #[derive(Clone, Copy, Debug, Default)]
 enum State {
@@ -20,7 +20,7 @@ enum State {
     Back(Instant),
 }
 
-impl Room {
+impl FreeSpace {
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -52,12 +52,12 @@ mod tests {
 
     #[test]
     fn only_writes_that_met_a_full_disk_may_be_refused() {
-        let (room, sent) = (Room::default(), Instant::now());
-        assert!(!room.excuses(sent));
-        room.runs_short();
-        assert!(room.excuses(sent));
-        room.comes_back(sent + Duration::from_secs(1));
-        assert!(room.excuses(sent), "was under way");
-        assert!(!room.excuses(sent + Duration::from_secs(2)));
+        let (free_space, sent) = (FreeSpace::default(), Instant::now());
+        assert!(!free_space.excuses(sent));
+        free_space.runs_short();
+        assert!(free_space.excuses(sent));
+        free_space.comes_back(sent + Duration::from_secs(1));
+        assert!(free_space.excuses(sent), "was under way");
+        assert!(!free_space.excuses(sent + Duration::from_secs(2)));
     }
 }

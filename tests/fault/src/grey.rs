@@ -1,13 +1,13 @@
 //! Grey failures: a disk, a link or a host that hangs or crawls, but does not die. Needs root.
 //!
-//! Called by tests and by the benchmark. A [`Site`] is a closed cluster with default times, in
+//! Called by tests and by the benchmark. A [`Testbed`] is a closed cluster with default times, in
 //! which each server has a host and a disk of its own.
 
 mod node;
 mod testbed;
 
 pub use node::Node;
-pub use testbed::{Plan, Site, VOLUME};
+pub use testbed::{Testbed, TestbedPlan, VOLUME};
 
 use spline_harness::small_disk::{Frozen, SmallDisk};
 use spline_harness::throttle::{Rate, Throttle};

@@ -10,7 +10,7 @@ use crate::in_flight::{BLOCKS, EXPORT_BYTES, InFlight, offset};
 use crate::load_thread::{LoadThread, RECOVERY_LIMIT};
 use crate::workload::DEPTH;
 use anyhow::{Context, ensure};
-use spline_harness::virtio::{Slot, VirtioDisk, Wish};
+use spline_harness::virtio::{IoBuffer, OpenOptions, VirtioDisk};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -47,22 +47,26 @@ impl GuestLoad {
 struct Runner {
     disk: VirtioDisk,
     /// The buffer of each request.
-    buffers: Vec<Slot>,
+    buffers: Vec<IoBuffer>,
     requests: InFlight,
     shared: Arc<GuestState>,
 }
 
 impl Runner {
     fn new(socket: &Path, requests: InFlight, shared: Arc<GuestState>) -> anyhow::Result<Self> {
-        let wish =
-            Wish { queues: 1, queue_size: 128, read_only: false, memory: DEPTH * block::BYTES };
-        let disk = VirtioDisk::open(socket, wish)?;
+        let options = OpenOptions {
+            queues: 1,
+            queue_size: 128,
+            read_only: false,
+            memory: DEPTH * block::BYTES,
+        };
+        let disk = VirtioDisk::open(socket, options)?;
         ensure!(
-            disk.facts().size >= EXPORT_BYTES,
+            disk.properties().size >= EXPORT_BYTES,
             "disk is too small: bytes={}",
-            disk.facts().size
+            disk.properties().size
         );
-        let buffer = |at| disk.slot(at * block::BYTES, &[block::BYTES]);
+        let buffer = |at| disk.buffer(at * block::BYTES, &[block::BYTES]);
         let buffers = (0..DEPTH).map(buffer).collect::<anyhow::Result<_>>()?;
         Ok(Self { disk, buffers, requests, shared })
     }

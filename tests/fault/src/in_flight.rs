@@ -86,8 +86,9 @@ impl InFlight {
 
     /// Ends a failed request if a full disk explains that. Returns whether it does.
     pub(crate) fn end_if_disk_full(&mut self, tag: usize) -> bool {
-        let is_excused =
-            |request: &mut Request| !request.is_read && self.control.room.excuses(request.sent);
+        let is_excused = |request: &mut Request| {
+            !request.is_read && self.control.free_space.excuses(request.sent)
+        };
         let Some(request) = self.requests.get_mut(tag).and_then(|entry| entry.take_if(is_excused))
         else {
             return false;
@@ -100,7 +101,7 @@ impl InFlight {
     /// Ends a request if its answer means that the session is lost. Returns whether it does.
     pub(crate) fn end_if_fenced(&mut self, tag: usize, fenced: bool) -> anyhow::Result<bool> {
         let sent = self.get(tag)?.sent;
-        let is_lost = self.control.tenure.judge(sent, fenced).map_err(anyhow::Error::msg)?;
+        let is_lost = self.control.ownership.judge(sent, fenced).map_err(anyhow::Error::msg)?;
         if is_lost {
             self.abandon(tag);
         }

@@ -5,7 +5,7 @@
 //! neighbouring lanes change one chunk at the same time.
 
 use crate::block;
-use crate::free_space::Room;
+use crate::free_space::FreeSpace;
 use crate::history::History;
 use crate::workload::RECOVERY_LIMIT;
 use anyhow::{Context, anyhow, bail, ensure};
@@ -32,17 +32,17 @@ const PARTS_MAX: usize = 8;
 pub const USED_BYTES: u64 = (LANES + 1) * CHUNK_BYTES;
 
 #[derive(Debug, Default)]
-struct Told {
+struct Shared {
     answered: AtomicU64,
     written: AtomicU64,
     refused: AtomicU64,
     stop: AtomicBool,
-    room: Room,
+    free_space: FreeSpace,
 }
 
 /// A running workload.
 pub struct LargeLoad {
-    told: Arc<Told>,
+    shared: Arc<Shared>,
     threads: Vec<JoinHandle<anyhow::Result<Lane>>>,
 }
 
@@ -52,35 +52,35 @@ impl LargeLoad {
     /// # Errors
     /// If the export does not serve.
     pub fn start(export: &Export, seed: u64) -> anyhow::Result<Self> {
-        let told = Arc::new(Told::default());
+        let shared = Arc::new(Shared::default());
         let mut threads = Vec::new();
         for number in 1..=LANES {
-            let (client, told) = (connect(export)?, Arc::clone(&told));
+            let (client, shared) = (connect(export)?, Arc::clone(&shared));
             let first = number * CHUNK_BYTES / block::BYTES as u64 - BLOCKS as u64 / 2;
             let lane = Lane { first, history: History::new(BLOCKS) };
             let random = StdRng::seed_from_u64(seed.wrapping_add(number));
             threads.push(std::thread::spawn(move || {
                 // Callers that wait for progress only see that there is none.
-                lane.run(client, random, &told)
+                lane.run(client, random, &shared)
                     .inspect_err(|error| eprintln!("large workload: {error:#}"))
             }));
         }
-        Ok(Self { told, threads })
+        Ok(Self { shared, threads })
     }
 
     /// Decides whether its writes may be refused.
-    pub fn room(&self) -> &Room {
-        &self.told.room
+    pub fn free_space(&self) -> &FreeSpace {
+        &self.shared.free_space
     }
 
     /// Bytes of all acknowledged writes.
     pub fn written(&self) -> u64 {
-        self.told.written.load(Ordering::Acquire)
+        self.shared.written.load(Ordering::Acquire)
     }
 
     /// Number of requests that were refused because a disk was full.
     pub fn refused(&self) -> u64 {
-        self.told.refused.load(Ordering::Acquire)
+        self.shared.refused.load(Ordering::Acquire)
     }
 
     /// Waits for `count` further answers.
@@ -88,7 +88,7 @@ impl LargeLoad {
     /// # Errors
     /// If they take too long, or the workload has found a defect.
     pub fn wait_for_progress(&self, count: u64) -> anyhow::Result<()> {
-        let answered = || self.told.answered.load(Ordering::Acquire);
+        let answered = || self.shared.answered.load(Ordering::Acquire);
         let has_ended = || self.threads.iter().any(JoinHandle::is_finished);
         let wanted = answered() + count;
         wait_until("large requests to be answered", RECOVERY_LIMIT, || {
@@ -103,7 +103,7 @@ impl LargeLoad {
     /// # Errors
     /// The defect that the workload has found.
     pub fn finish(self) -> anyhow::Result<Vec<Lane>> {
-        self.told.stop.store(true, Ordering::Release);
+        self.shared.stop.store(true, Ordering::Release);
         wait_until("the last large requests to be answered", RECOVERY_LIMIT, || {
             Ok(self.threads.iter().all(JoinHandle::is_finished).then_some(()))
         })?;
@@ -134,27 +134,27 @@ impl Lane {
         mut self,
         mut client: Connection,
         mut random: StdRng,
-        told: &Told,
+        shared: &Shared,
     ) -> anyhow::Result<Self> {
         let mut recent = 0..BLOCKS;
-        while !told.stop.load(Ordering::Acquire) {
+        while !shared.stop.load(Ordering::Acquire) {
             let (kind, blocks) = choose(&mut random, &recent);
             match kind {
                 Kind::Read => self.read(&mut client, blocks.clone()),
-                _ => self.change(&mut client, kind, blocks.clone(), told),
+                _ => self.change(&mut client, kind, blocks.clone(), shared),
             }
             .with_context(|| format!("kind={kind:?} first={} blocks={blocks:?}", self.first))?;
             if kind == Kind::Write && blocks.len() >= PART {
                 recent = blocks;
             }
-            told.answered.fetch_add(1, Ordering::AcqRel);
+            shared.answered.fetch_add(1, Ordering::AcqRel);
         }
         self.read(&mut client, 0..BLOCKS)?;
         Ok(self)
     }
 
     /// Offset and length of some blocks.
-    fn place(&self, blocks: &Range<usize>) -> (u64, u32) {
+    fn range_of(&self, blocks: &Range<usize>) -> (u64, u32) {
         (
             (self.first + blocks.start as u64) * block::BYTES as u64,
             (blocks.len() * block::BYTES) as u32,
@@ -162,7 +162,7 @@ impl Lane {
     }
 
     fn read(&mut self, client: &mut Connection, blocks: Range<usize>) -> anyhow::Result<()> {
-        let (offset, length) = self.place(&blocks);
+        let (offset, length) = self.range_of(&blocks);
         let data = client.succeed(Kind::Read, offset, length, &[])?;
         for (number, bytes) in blocks.zip(data.chunks_exact(block::BYTES)) {
             let version =
@@ -177,7 +177,7 @@ impl Lane {
         client: &mut Connection,
         kind: Kind,
         blocks: Range<usize>,
-        told: &Told,
+        shared: &Shared,
     ) -> anyhow::Result<()> {
         let mut data = Vec::new();
         for number in blocks.clone() {
@@ -189,15 +189,15 @@ impl Lane {
                 _ => self.history.begin_zeroing(number),
             }
         }
-        let ((offset, length), sent) = (self.place(&blocks), Instant::now());
+        let ((offset, length), sent) = (self.range_of(&blocks), Instant::now());
         match client.call(kind, offset, length, &data)?.0 {
             0 => {
                 blocks.for_each(|number| self.history.acknowledged(number));
-                told.written.fetch_add(data.len() as u64, Ordering::AcqRel);
+                shared.written.fetch_add(data.len() as u64, Ordering::AcqRel);
             }
-            errno::ENOSPC if told.room.excuses(sent) => {
+            errno::ENOSPC if shared.free_space.excuses(sent) => {
                 blocks.for_each(|number| self.history.refused(number));
-                told.refused.fetch_add(1, Ordering::AcqRel);
+                shared.refused.fetch_add(1, Ordering::AcqRel);
             }
             errno => bail!("client got an error: errno={errno}"),
         }

@@ -1,9 +1,9 @@
 //! A test must watch and stop a workload, whichever protocol it speaks. So each runs on a thread
 //! that owns the history, and shares a few counters and flags with the test.
 
-use crate::free_space::Room;
+use crate::free_space::FreeSpace;
 use crate::history::History;
-use crate::ownership::Tenure;
+use crate::ownership::Ownership;
 use anyhow::{bail, ensure};
 use spline_harness::wait_until;
 use std::sync::Arc;
@@ -20,8 +20,8 @@ pub const RECOVERY_LIMIT: Duration = Duration::from_secs(90);
 pub(crate) struct Control {
     pub(crate) answered: AtomicU64,
     pub(crate) stop: AtomicBool,
-    pub(crate) tenure: Tenure,
-    pub(crate) room: Room,
+    pub(crate) ownership: Ownership,
+    pub(crate) free_space: FreeSpace,
 }
 
 /// A running workload. `S` is what only this kind of workload shares with its test.
@@ -56,7 +56,7 @@ impl<S: Default + Send + Sync + 'static> LoadThread<S> {
     /// Another gateway is about to open the volume: from now on, errors may say that the session is
     /// lost.
     pub fn threaten(&self) {
-        self.control.tenure.threaten();
+        self.control.ownership.threaten();
     }
 
     /// Another gateway serves the volume from now on. Waits for the error that says so, and for the
@@ -65,8 +65,8 @@ impl<S: Default + Send + Sync + 'static> LoadThread<S> {
     ///
     /// # Errors
     /// If a later request is served, or another defect was found.
-    pub fn end_of_tenure(self) -> anyhow::Result<History> {
-        self.control.tenure.end(Instant::now());
+    pub fn end_of_ownership(self) -> anyhow::Result<History> {
+        self.control.ownership.end(Instant::now());
         wait_until("the session to be over", RECOVERY_LIMIT, || {
             Ok(self.thread.is_finished().then_some(()))
         })?;
@@ -74,8 +74,8 @@ impl<S: Default + Send + Sync + 'static> LoadThread<S> {
     }
 
     /// Decides whether its writes may be refused.
-    pub fn room(&self) -> &Room {
-        &self.control.room
+    pub fn free_space(&self) -> &FreeSpace {
+        &self.control.free_space
     }
 
     /// Waits for `count` further answers.

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 /// State of the gateway to which a workload is connected.
 #[derive(Debug, Default)]
-pub struct Tenure(Mutex<State>);
+pub struct Ownership(Mutex<State>);
 
 #[derive(Clone, Copy, Debug, Default)]
 enum State {
@@ -21,7 +21,7 @@ enum State {
     Over(Instant),
 }
 
-impl Tenure {
+impl Ownership {
     fn set(&self, state: State) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = state;
     }
@@ -63,16 +63,19 @@ mod tests {
 
     #[test]
     fn nothing_is_served_that_was_sent_after_its_end() {
-        let (tenure, sent) = (Tenure::default(), Instant::now());
-        assert_eq!(tenure.judge(sent, false), Ok(false));
-        assert!(tenure.judge(sent, true).is_err(), "no reason for an error");
-        tenure.threaten();
-        assert_eq!((tenure.judge(sent, false), tenure.judge(sent, true)), (Ok(false), Ok(true)));
+        let (ownership, sent) = (Ownership::default(), Instant::now());
+        assert_eq!(ownership.judge(sent, false), Ok(false));
+        assert!(ownership.judge(sent, true).is_err(), "no reason for an error");
+        ownership.threaten();
+        assert_eq!(
+            (ownership.judge(sent, false), ownership.judge(sent, true)),
+            (Ok(false), Ok(true))
+        );
         let end = sent + Duration::from_secs(1);
-        tenure.end(end);
-        assert_eq!(tenure.judge(sent, false), Ok(false), "was under way");
+        ownership.end(end);
+        assert_eq!(ownership.judge(sent, false), Ok(false), "was under way");
         let later = end + Duration::from_millis(1);
-        assert!(tenure.judge(later, false).is_err());
-        assert_eq!(tenure.judge(later, true), Ok(true));
+        assert!(ownership.judge(later, false).is_err());
+        assert_eq!(ownership.judge(later, true), Ok(true));
     }
 }

@@ -46,7 +46,7 @@ pub enum Step {
     CutLinks,
     /// The gateway is cut off from the metadata server, and another gateway opens one of its
     /// volumes and uses it. At the end, the first gateway has the volume again.
-    TakeElsewhere(Taking),
+    TakeElsewhere(Seizure),
     /// The metadata server is killed and started again.
     KillMetadataServer,
     /// A chunkserver is killed.
@@ -83,7 +83,7 @@ impl Mistake {
 
 /// How another gateway takes a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Taking {
+pub struct Seizure {
     /// The volume.
     pub volume: usize,
     /// By force, while the lease is valid.
@@ -126,7 +126,7 @@ impl Step {
 
 /// A step and its time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Planned {
+pub struct PlannedStep {
     /// The number of answers that each client gets first; 0: the step follows the previous one at
     /// once.
     pub answers: u64,
@@ -134,7 +134,7 @@ pub struct Planned {
     pub step: Step,
 }
 
-impl fmt::Display for Planned {
+impl fmt::Display for PlannedStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "after {} answers: {:?}", self.answers, self.step)
     }
@@ -242,13 +242,17 @@ impl Schedule {
         }
     }
 
-    fn taking(&mut self) -> Taking {
+    fn taking(&mut self) -> Seizure {
         let killed = match self.random.random_range(0..4) {
             0 => Some(Side::Old),
             1 => Some(Side::New),
             _ => None,
         };
-        Taking { volume: self.random.random_range(0..VOLUMES), force: self.random.random(), killed }
+        Seizure {
+            volume: self.random.random_range(0..VOLUMES),
+            force: self.random.random(),
+            killed,
+        }
     }
 
     fn freeze(&mut self) -> Duration {
@@ -260,9 +264,9 @@ impl Schedule {
 }
 
 impl Iterator for Schedule {
-    type Item = Planned;
+    type Item = PlannedStep;
 
-    fn next(&mut self) -> Option<Planned> {
+    fn next(&mut self) -> Option<PlannedStep> {
         let at_once = self.random.random_range(0..4) == 0;
         let answers = if at_once { 0 } else { self.random.random_range(1..=ANSWERS_MAX) };
         let step = self.step();
@@ -275,7 +279,7 @@ impl Iterator for Schedule {
             Step::FreeDisk => self.full = None,
             _ => {}
         }
-        Some(Planned { answers, step })
+        Some(PlannedStep { answers, step })
     }
 }
 

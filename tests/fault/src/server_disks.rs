@@ -20,23 +20,24 @@ pub const SMALL_BYTES: u64 = 1000 << 20;
 const BALLAST_STEP: u32 = 1 << 20;
 
 /// The disks. Must be dropped after the cluster.
-pub struct Bays {
+pub struct ServerDisks {
     small: SmallDisk,
     /// Has the data directory of the first chunkserver.
     first: TempDir,
 }
 
-impl Bays {
+impl ServerDisks {
     /// Mounts the small disk for the first chunkserver.
     ///
     /// # Errors
     /// As [`SmallDisk::mount`].
     pub fn new() -> anyhow::Result<Self> {
-        let bays = Self { small: SmallDisk::mount(SMALL_BYTES)?, first: tempfile::tempdir()? };
-        let data = bays.small.path().join("data");
+        let server_disks =
+            Self { small: SmallDisk::mount(SMALL_BYTES)?, first: tempfile::tempdir()? };
+        let data = server_disks.small.path().join("data");
         fs::create_dir(&data)?;
-        std::os::unix::fs::symlink(data, bays.first_data_dir())?;
-        Ok(bays)
+        std::os::unix::fs::symlink(data, server_disks.first_data_dir())?;
+        Ok(server_disks)
     }
 
     /// The data directory that the first chunkserver must have.
@@ -137,7 +138,7 @@ impl Bays {
         })
     }
 
-    /// Undoes [`Bays::fill`], and waits until all chunkservers know that there is room.
+    /// Undoes [`ServerDisks::fill`], and waits until all chunkservers know that there is room.
     ///
     /// # Errors
     /// If one of them stays full.

@@ -35,7 +35,7 @@ const ESHUTDOWN: u32 = 108;
 static NEXT_STAMP: AtomicU64 = AtomicU64::new(1);
 
 /// Offset and length of a cell.
-fn place(cell: usize) -> (u64, u32) {
+fn range_of(cell: usize) -> (u64, u32) {
     let (offset, length) = match (cell % CHUNK_CELLS) as u64 {
         sector @ 0..6 => (sector * 512, 512),
         block @ 6..15 => ((block - 5) * (20 << 10), 4096),
@@ -76,7 +76,7 @@ fn stamp_of(cell: usize, bytes: &[u8]) -> anyhow::Result<u64> {
 pub fn read_each(export: &Export) -> anyhow::Result<Vec<Option<u64>>> {
     let (mut client, mut stamps) =
         (Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?, Vec::new());
-    for (cell, (offset, length)) in (0..CELLS).map(place).enumerate() {
+    for (cell, (offset, length)) in (0..CELLS).map(range_of).enumerate() {
         stamps.push(match client.call(Kind::Read, offset, length, &[])? {
             (0, read) => Some(stamp_of(cell, &read)?),
             (errno::EIO, _) => None,
@@ -94,8 +94,8 @@ pub fn read_all(export: &Export) -> anyhow::Result<Vec<u64>> {
     let (mut client, mut stamps) =
         (Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?, Vec::new());
     for first in (0..CELLS).step_by(CHUNK_CELLS) {
-        let used = client.succeed(Kind::Read, place(first).0, USED_BYTES, &[])?;
-        for (cell, (offset, length)) in (first..).zip((0..CHUNK_CELLS).map(place)) {
+        let used = client.succeed(Kind::Read, range_of(first).0, USED_BYTES, &[])?;
+        for (cell, (offset, length)) in (first..).zip((0..CHUNK_CELLS).map(range_of)) {
             stamps.push(stamp_of(cell, &used[offset as usize..][..length as usize])?);
         }
     }
@@ -135,7 +135,7 @@ impl Shared {
                 + lane;
             let (cell, kind) =
                 first.next().unwrap_or((cell, kinds[random.random_range(0..kinds.len())]));
-            let (offset, length) = place(cell);
+            let (offset, length) = range_of(cell);
             let stamp = if kind == Kind::Write { NEXT_STAMP.fetch_add(1, SeqCst) } else { 0 };
             let data = if stamp == 0 { Vec::new() } else { content(stamp, length as usize) };
             let begun = Instant::now();

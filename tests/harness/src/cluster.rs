@@ -36,7 +36,7 @@ pub struct Cluster {
     pub chunkservers: Vec<Process>,
     /// The gateway.
     pub gateway: Process,
-    seats: metadata::Seats,
+    mds_servers: metadata::MdsServers,
     gateway_admin: SocketAddr,
     chunkserver_addresses: Vec<SocketAddr>,
     metrics_addresses: Vec<SocketAddr>,
@@ -108,9 +108,9 @@ impl Cluster {
             Tool::new("tar").args(["-xzf".as_ref(), archive.as_os_str()]).within(root).run()?;
         }
         let addresses = ports::free(2 * CHUNKSERVERS + 3)?;
-        let mut seats = metadata::Seats::new(shape);
-        let mds = seats.add(root, addresses[0])?;
-        let mds_address = seats.first();
+        let mut mds_servers = metadata::MdsServers::new(shape);
+        let mds = mds_servers.add(root, addresses[0])?;
+        let mds_address = mds_servers.first();
         let (mut chunkservers, mut chunkserver_addresses) = (Vec::new(), Vec::new());
         let hold = Arc::new(Hold::default());
         let count = shape.chunkservers.unwrap_or(CHUNKSERVERS);
@@ -157,7 +157,7 @@ impl Cluster {
             chunkservers,
             gateway,
             more_mds: Vec::new(),
-            seats,
+            mds_servers,
             gateway_admin,
             chunkserver_addresses,
             metrics_addresses,
@@ -266,7 +266,7 @@ impl Cluster {
     /// Address of the first metadata server that was not removed: the only one in the configs of
     /// gateways and chunkservers.
     pub fn mds_address(&self) -> SocketAddr {
-        self.seats.first()
+        self.mds_servers.first()
     }
 
     /// Address of the gateway's administration.
@@ -364,7 +364,7 @@ impl Cluster {
     /// If there is no such program.
     pub fn command(&self, arguments: &[&str]) -> anyhow::Result<Command> {
         let mut command = Command::new(binaries::find("spline")?);
-        command.args(arguments).args(["--json", "--mds", &self.seats.addresses().join(",")]);
+        command.args(arguments).args(["--json", "--mds", &self.mds_servers.addresses().join(",")]);
         command.env("SPLINE_GATEWAY_ADMIN", self.gateway_admin.to_string());
         Ok(command)
     }

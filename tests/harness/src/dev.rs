@@ -52,8 +52,8 @@ impl Dev {
     /// # Errors
     /// If the output does not contain it.
     pub fn fact(&self, name: &str) -> anyhow::Result<String> {
-        let facts: Value = serde_json::from_str(&self.said)?;
-        Ok(facts[name].as_str().with_context(|| format!("no such fact: {name}"))?.to_owned())
+        let properties: Value = serde_json::from_str(&self.said)?;
+        Ok(properties[name].as_str().with_context(|| format!("no such fact: {name}"))?.to_owned())
     }
 
     /// The URI of its disk.

@@ -48,7 +48,7 @@ pub struct Machine {
     /// Sockets of vhost-user-blk devices and their number of queues: /dev/vda, /dev/vdb, ...
     pub disks: Vec<(PathBuf, u16)>,
     /// What it boots.
-    pub boots: Boots,
+    pub boots: BootSource,
     /// Debian's release, which decides the kernel.
     pub suite: Suite,
     /// Its memory.
@@ -68,7 +68,7 @@ pub enum Suite {
 
 /// What a guest boots.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Boots {
+pub enum BootSource {
     /// Linux with the programs of guest-image. Runs the script.
     Script,
     /// The file system on this disk. There is no script, only the console.
@@ -85,7 +85,7 @@ impl Machine {
         Self {
             cpus: 2,
             disks,
-            boots: Boots::Script,
+            boots: BootSource::Script,
             suite: Suite::Bookworm,
             memory_kib: 512 << 10,
             more: Vec::new(),
@@ -141,9 +141,9 @@ impl Guest {
             command.arg("--disk").arg(format!("{},queues={queues}", socket.display()));
         }
         match &machine.boots {
-            Boots::Root(device) => command.args(["--root", device]),
-            Boots::FirstDisk => command.arg("--boot"),
-            Boots::Script => {
+            BootSource::Root(device) => command.args(["--root", device]),
+            BootSource::FirstDisk => command.arg("--boot"),
+            BootSource::Script => {
                 std::fs::write(file("sh"), script)?;
                 command.arg(file("sh"))
             }

@@ -14,7 +14,7 @@ const PIECE_BYTES: usize = 64 << 10;
 
 /// A server that is cut off.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Island {
+pub struct IsolatedServer {
     /// The address behind its proxy.
     pub listen: SocketAddr,
     /// Its process id, by which its connections to the others are told apart.
@@ -24,7 +24,7 @@ pub struct Island {
 /// Controls the proxies of a group.
 #[derive(Debug, Default)]
 pub struct Partition {
-    island: Mutex<Option<Island>>,
+    island: Mutex<Option<IsolatedServer>>,
     changed: Condvar,
 }
 
@@ -45,7 +45,7 @@ impl Partition {
                 let (client, server) = (Arc::new(client), Arc::new(server));
                 for (from, to) in [(Arc::clone(&client), Arc::clone(&server)), (server, client)] {
                     let partition = Arc::clone(&partition);
-                    let is_cut = move |island: Island| {
+                    let is_cut = move |island: IsolatedServer| {
                         island.listen == target || has_connection(island.process, source, address)
                     };
                     std::thread::spawn(move || partition.pump(&from, &to, is_cut));
@@ -56,16 +56,21 @@ impl Partition {
     }
 
     /// Cuts a server off, or repairs the network.
-    pub fn set(&self, island: Option<Island>) {
+    pub fn set(&self, island: Option<IsolatedServer>) {
         *self.island() = island;
         self.changed.notify_all();
     }
 
-    fn island(&self) -> MutexGuard<'_, Option<Island>> {
+    fn island(&self) -> MutexGuard<'_, Option<IsolatedServer>> {
         self.island.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn pump(&self, mut from: &TcpStream, mut to: &TcpStream, is_cut: impl Fn(Island) -> bool) {
+    fn pump(
+        &self,
+        mut from: &TcpStream,
+        mut to: &TcpStream,
+        is_cut: impl Fn(IsolatedServer) -> bool,
+    ) {
         let _ = to.set_nodelay(true);
         let mut piece = vec![0; PIECE_BYTES];
         while let Ok(count @ 1..) = from.read(&mut piece) {

@@ -21,12 +21,12 @@ const PIECE_BYTES: usize = 64 << 10;
 pub struct Hold {
     state: Mutex<State>,
     changed: Condvar,
-    open: Mutex<Open>,
+    open: Mutex<Connections>,
 }
 
 /// The open connections.
 #[derive(Debug, Default)]
-struct Open {
+struct Connections {
     is_cut: bool,
     clients: Vec<Weak<TcpStream>>,
 }
@@ -69,7 +69,7 @@ impl Hold {
         self.changed.notify_all();
     }
 
-    fn open(&self) -> MutexGuard<'_, Open> {
+    fn open(&self) -> MutexGuard<'_, Connections> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

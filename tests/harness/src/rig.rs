@@ -18,7 +18,7 @@ use tempfile::TempDir;
 
 /// An upgrade in progress.
 #[derive(Debug)]
-pub struct Upgrading(JoinHandle<anyhow::Result<String>>);
+pub struct PendingUpgrade(JoinHandle<anyhow::Result<String>>);
 
 /// A gateway, with a cluster or without.
 #[derive(Debug)]
@@ -96,8 +96,8 @@ impl Rig {
     /// If it does not start.
     pub fn rbd(ceph: Ceph, more: &str) -> anyhow::Result<Self> {
         let mut rig = Self::file_with(&format!("{more}\n{}", ceph.section()))?;
-        if let Self::File { ceph: place, .. } = &mut rig {
-            *place = Some(Box::new(ceph));
+        if let Self::File { ceph: field, .. } = &mut rig {
+            *field = Some(Box::new(ceph));
         }
         Ok(rig)
     }
@@ -264,13 +264,13 @@ impl Rig {
     ///
     /// # Errors
     /// If the command can not be run.
-    pub fn begin_upgrade(&self, binary: Option<&Path>) -> anyhow::Result<Upgrading> {
+    pub fn begin_upgrade(&self, binary: Option<&Path>) -> anyhow::Result<PendingUpgrade> {
         Process::adopt_orphans()?;
         let mut command = gateway_command("upgrade", self.gateway_admin())?;
         if let Some(binary) = binary {
             command.arg("--binary").arg(binary);
         }
-        Ok(Upgrading(std::thread::spawn(move || tool::run(&mut command))))
+        Ok(PendingUpgrade(std::thread::spawn(move || tool::run(&mut command))))
     }
 
     /// Waits for the end of an upgrade. Afterwards, [`Rig::gateway`] is the new process. Returns
@@ -278,7 +278,7 @@ impl Rig {
     ///
     /// # Errors
     /// Why the gateway was not upgraded.
-    pub fn end_upgrade(&mut self, upgrading: Upgrading) -> anyhow::Result<Value> {
+    pub fn end_upgrade(&mut self, upgrading: PendingUpgrade) -> anyhow::Result<Value> {
         let text = upgrading.0.join().map_err(|_| anyhow::anyhow!("panicked"))??;
         let told: Value =
             serde_json::from_str(&text).with_context(|| format!("not json: {text:?}"))?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// The waits of one kind of fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-struct Seen {
+struct Waits {
     rounds: u32,
     longest: Duration,
     total: Duration,
@@ -15,28 +15,28 @@ struct Seen {
 
 /// Longest waits by kind of fault.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Stalls(BTreeMap<&'static str, Seen>);
+pub struct Stalls(BTreeMap<&'static str, Waits>);
 
 impl Stalls {
     /// Adds a round with this kind of fault, in which the longest wait of a client was `longest`.
     pub fn add(&mut self, kind: &'static str, longest: Duration) {
-        let seen = self.0.entry(kind).or_default();
-        seen.rounds += 1;
-        seen.longest = seen.longest.max(longest);
-        seen.total += longest;
+        let waits = self.0.entry(kind).or_default();
+        waits.rounds += 1;
+        waits.longest = waits.longest.max(longest);
+        waits.total += longest;
     }
 }
 
 impl fmt::Display for Stalls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{:<34} {:>6} {:>13} {:>10}", "fault", "rounds", "longest stall", "mean")?;
-        for (kind, seen) in &self.0 {
-            let mean = seen.total / seen.rounds.max(1);
+        for (kind, waits) in &self.0 {
+            let mean = waits.total / waits.rounds.max(1);
             writeln!(
                 f,
                 "{kind:<34} {:>6} {:>11.3} s {:>8.3} s",
-                seen.rounds,
-                seen.longest.as_secs_f64(),
+                waits.rounds,
+                waits.longest.as_secs_f64(),
                 mean.as_secs_f64()
             )?;
         }

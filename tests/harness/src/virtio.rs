@@ -17,7 +17,7 @@ const BATCH: usize = 64;
 
 /// Requested options.
 #[derive(Clone, Copy, Debug)]
-pub struct Wish {
+pub struct OpenOptions {
     /// Virtqueues.
     pub queues: usize,
     /// Descriptors in each queue; a power of two.
@@ -30,7 +30,7 @@ pub struct Wish {
 
 /// Properties that the device reports.
 #[derive(Clone, Copy, Debug)]
-pub struct Facts {
+pub struct DiskProperties {
     /// Size of the disk in bytes.
     pub size: u64,
     /// Its block size, bytes.
@@ -52,13 +52,13 @@ pub struct Facts {
 /// A buffer in the memory for requests, in the pieces that the device sees. Must outlive the
 /// requests that use it.
 #[derive(Debug)]
-pub struct Slot {
+pub struct IoBuffer {
     pieces: Vec<iovec>,
 }
 
 /// An answered request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Answered {
+pub struct Answer {
     /// The tag of the request.
     pub tag: usize,
     /// 0, or minus an error number.
@@ -72,12 +72,12 @@ pub struct VirtioDisk {
     device: Blkio,
     region: MemoryRegion,
     memory: File,
-    facts: Facts,
+    properties: DiskProperties,
 }
 
 impl std::fmt::Debug for VirtioDisk {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("VirtioDisk").field("facts", &self.facts).finish_non_exhaustive()
+        f.debug_struct("VirtioDisk").field("facts", &self.properties).finish_non_exhaustive()
     }
 }
 
@@ -86,14 +86,14 @@ impl VirtioDisk {
     ///
     /// # Errors
     /// If the device or the driver refuses an option.
-    pub fn open(socket: &Path, wish: Wish) -> anyhow::Result<Self> {
+    pub fn open(socket: &Path, options: OpenOptions) -> anyhow::Result<Self> {
         let mut device = Blkio::new("virtio-blk-vhost-user")?;
         device.set_str("path", &socket.to_string_lossy())?;
-        device.set_bool("read-only", wish.read_only)?;
+        device.set_bool("read-only", options.read_only)?;
         device.connect().with_context(|| format!("connecting to {}", socket.display()))?;
         let bytes = |name: &str| device.get_u64(name);
         let count = |name: &str| device.get_i32(name).map(|value| value.max(0) as usize);
-        let facts = Facts {
+        let properties = DiskProperties {
             size: bytes("capacity")?,
             block_size: count("request-alignment")? as u64,
             piece_max: count("max-segment-len")?,
@@ -103,20 +103,20 @@ impl VirtioDisk {
             queues: count("max-queues")?,
             volatile: device.get_bool("flush-needed")?,
         };
-        device.set_i32("num-queues", i32::try_from(wish.queues)?)?;
-        device.set_i32("queue-size", i32::from(wish.queue_size))?;
+        device.set_i32("num-queues", i32::try_from(options.queues)?)?;
+        device.set_i32("queue-size", i32::from(options.queue_size))?;
         let queues = device.start()?.queues;
-        let region = device.alloc_mem_region(wish.memory)?;
+        let region = device.alloc_mem_region(options.memory)?;
         device.map_mem_region(&region)?;
         // Open the same memory as a file.
         let memory =
             File::options().read(true).write(true).open(format!("/proc/self/fd/{}", region.fd))?;
-        Ok(Self { queues, device, region, memory, facts })
+        Ok(Self { queues, device, region, memory, properties })
     }
 
     /// The properties that the device reported.
-    pub fn facts(&self) -> Facts {
-        self.facts
+    pub fn properties(&self) -> DiskProperties {
+        self.properties
     }
 
     /// The current size according to the device.
@@ -148,10 +148,11 @@ impl VirtioDisk {
     ///
     /// # Errors
     /// If the range exceeds the memory.
-    pub fn slot(&self, at: usize, lengths: &[usize]) -> anyhow::Result<Slot> {
+    pub fn buffer(&self, at: usize, lengths: &[usize]) -> anyhow::Result<IoBuffer> {
         let end = at + lengths.iter().sum::<usize>();
         ensure!(end <= self.region.len, "outside the memory: end={end} memory={}", self.region.len);
-        let piece_max = if self.facts.piece_max == 0 { usize::MAX } else { self.facts.piece_max };
+        let piece_max =
+            if self.properties.piece_max == 0 { usize::MAX } else { self.properties.piece_max };
         let mut pieces = Vec::new();
         let mut address = self.region.addr + at;
         for length in lengths {
@@ -162,18 +163,18 @@ impl VirtioDisk {
                 (address, left) = (address + piece, left - piece);
             }
         }
-        Ok(Slot { pieces })
+        Ok(IoBuffer { pieces })
     }
 
     /// Reads from `offset` into a slot.
-    pub fn read(&mut self, queue: usize, offset: u64, slot: &Slot, tag: usize) {
-        let (pieces, count) = (slot.pieces.as_ptr(), slot.pieces.len() as u32);
+    pub fn read(&mut self, queue: usize, offset: u64, buffer: &IoBuffer, tag: usize) {
+        let (pieces, count) = (buffer.pieces.as_ptr(), buffer.pieces.len() as u32);
         self.queues[queue].readv(offset, pieces, count, tag, ReqFlags::empty());
     }
 
     /// Writes a slot to `offset`.
-    pub fn write(&mut self, queue: usize, offset: u64, slot: &Slot, tag: usize) {
-        let (pieces, count) = (slot.pieces.as_ptr(), slot.pieces.len() as u32);
+    pub fn write(&mut self, queue: usize, offset: u64, buffer: &IoBuffer, tag: usize) {
+        let (pieces, count) = (buffer.pieces.as_ptr(), buffer.pieces.len() as u32);
         self.queues[queue].writev(offset, pieces, count, tag, ReqFlags::empty());
     }
 
@@ -203,7 +204,7 @@ impl VirtioDisk {
         queue: usize,
         least: usize,
         mut limit: Duration,
-        out: &mut Vec<Answered>,
+        out: &mut Vec<Answer>,
     ) -> anyhow::Result<()> {
         let mut completions = [const { MaybeUninit::<Completion>::uninit() }; BATCH];
         let least = least.min(BATCH);
@@ -213,7 +214,7 @@ impl VirtioDisk {
         for completion in &completions[..count] {
             // SAFETY: `do_io` returns how many completions it has written, starting with the first.
             let completion = unsafe { completion.assume_init_ref() };
-            out.push(Answered { tag: completion.user_data, result: completion.ret });
+            out.push(Answer { tag: completion.user_data, result: completion.ret });
         }
         Ok(())
     }

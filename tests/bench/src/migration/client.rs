@@ -15,12 +15,12 @@ const DATA: [u8; 4096] = [0x5a; 4096];
 const SECTOR: u64 = 512;
 
 #[derive(Clone, Copy)]
-pub(super) enum Way {
+pub(super) enum Protocol {
     Nbd,
     Vhost,
 }
 
-impl Way {
+impl Protocol {
     pub(super) const ALL: [Self; 2] = [Self::Nbd, Self::Vhost];
 
     pub(super) fn name(self) -> &'static str {
@@ -31,16 +31,16 @@ impl Way {
     }
 }
 
-pub(super) enum Served {
+pub(super) enum AnyExport {
     Nbd(Export),
     Vhost(VhostExport),
 }
 
-impl Served {
-    pub(super) fn waiting(host: &Host, way: Way, volume: &str) -> anyhow::Result<Self> {
-        match way {
-            Way::Nbd => host.nbd(volume, &["--migrate"]).map(Self::Nbd),
-            Way::Vhost => host.vhost(volume, &["--migrate"]).map(Self::Vhost),
+impl AnyExport {
+    pub(super) fn waiting(host: &Host, protocol: Protocol, volume: &str) -> anyhow::Result<Self> {
+        match protocol {
+            Protocol::Nbd => host.nbd(volume, &["--migrate"]).map(Self::Nbd),
+            Protocol::Vhost => host.vhost(volume, &["--migrate"]).map(Self::Vhost),
         }
     }
 
@@ -64,14 +64,14 @@ pub(super) enum Client {
 
 impl Client {
     /// What QEMU does when it starts.
-    pub(super) fn connect(export: &Served) -> anyhow::Result<Self> {
+    pub(super) fn connect(export: &AnyExport) -> anyhow::Result<Self> {
         match export {
-            Served::Nbd(export) => {
+            AnyExport::Nbd(export) => {
                 let mut connection = Connection::open(&export.socket, &export.volume, START_LIMIT)?;
                 connection.succeed(Kind::Read, 0, SECTOR as u32, &[])?;
                 connection.split().map(|(sender, receiver)| Self::Nbd(sender, receiver))
             }
-            Served::Vhost(export) => {
+            AnyExport::Vhost(export) => {
                 let setup = Setup { inflight: true, ..Setup::default() };
                 Ok(Self::Vhost(Box::new(Guest::greeted(&export.socket, setup)?)))
             }

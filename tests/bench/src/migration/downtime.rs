@@ -1,7 +1,7 @@
 //! The downtime of a guest in QEMU that writes to a volume, and of the same guest on a file that
 //! QEMU opens itself.
 
-use super::client::{Served, Way};
+use super::client::{AnyExport, Protocol};
 use super::{GIB, cells, milliseconds};
 use spline_harness::migrating_guest::{Disk, Qemu};
 use spline_harness::{Cluster, Host};
@@ -35,10 +35,11 @@ pub(super) fn table(cluster: &Cluster, hosts: &[Host; 2], moves: u32) -> anyhow:
     let file = cluster.dir().join("guest.img");
     std::fs::File::create(&file)?.set_len(GIB)?;
     cluster.create_volume("guest", &GIB.to_string())?;
-    for way in [None, Some(Way::Nbd), Some(Way::Vhost)] {
-        let serve = |host| way.map(|way| Served::waiting(host, way, "guest")).transpose();
-        let disks = |export: &Option<Served>| {
-            [export.as_ref().map_or(Disk::File(file.clone()), Served::disk)]
+    for protocol in [None, Some(Protocol::Nbd), Some(Protocol::Vhost)] {
+        let serve =
+            |host| protocol.map(|protocol| AnyExport::waiting(host, protocol, "guest")).transpose();
+        let disks = |export: &Option<AnyExport>| {
+            [export.as_ref().map_or(Disk::File(file.clone()), AnyExport::disk)]
         };
         let mut export = serve(&hosts[1])?;
         let mut source = Qemu::boot(&hosts[1].dir, &disks(&export), SCRIPT)?;
@@ -51,12 +52,15 @@ pub(super) fn table(cluster: &Cluster, hosts: &[Host; 2], moves: u32) -> anyhow:
             times.push([downtime.as_secs_f64() * 1e3, milliseconds(|| destination.resume())?]);
             writes(&mut destination)?;
             std::mem::replace(&mut source, destination).guest.leave()?;
-            std::mem::replace(&mut export, next).map(Served::end).transpose()?;
+            std::mem::replace(&mut export, next).map(AnyExport::end).transpose()?;
         }
         source.guest.leave()?;
-        export.map(Served::end).transpose()?;
-        text +=
-            &format!("| {} |{}\n", way.map_or("a file, without Spline", Way::name), cells(&times));
+        export.map(AnyExport::end).transpose()?;
+        text += &format!(
+            "| {} |{}\n",
+            protocol.map_or("a file, without Spline", Protocol::name),
+            cells(&times)
+        );
     }
     Ok(text)
 }

@@ -1,6 +1,6 @@
 //! The NBD client: one connection for each queue.
 
-use super::{Answer, Disk, Facts, Request};
+use super::{Answer, Disk, DiskProperties, Request};
 use crate::raw::{INFO_BLOCK_SIZE, Raw};
 use anyhow::{Context, ensure};
 use spline_harness::nbd::{Connection, Kind, Receiver, Sender};
@@ -16,7 +16,7 @@ const SEND_WRITE_ZEROES: u16 = 1 << 6;
 /// Several connections to one export.
 #[derive(Debug)]
 pub struct NbdDisk {
-    facts: Facts,
+    properties: DiskProperties,
     connections: Vec<(Sender, Receiver)>,
 }
 
@@ -30,7 +30,7 @@ impl NbdDisk {
         let (size, flags, block_size) =
             raw.go_with_block_size(export.as_bytes(), &[INFO_BLOCK_SIZE])?;
         drop(raw);
-        let facts = Facts {
+        let properties = DiskProperties {
             size,
             block_size: u64::from(block_size),
             read_only: flags & READ_ONLY != 0,
@@ -38,13 +38,16 @@ impl NbdDisk {
             zeroes: flags & SEND_WRITE_ZEROES != 0,
         };
         let connect = |_| Connection::open(socket, export, HANDSHAKE)?.split();
-        Ok(Self { facts, connections: (0..queues).map(connect).collect::<anyhow::Result<_>>()? })
+        Ok(Self {
+            properties,
+            connections: (0..queues).map(connect).collect::<anyhow::Result<_>>()?,
+        })
     }
 }
 
 impl Disk for NbdDisk {
-    fn facts(&self) -> Facts {
-        self.facts
+    fn properties(&self) -> DiskProperties {
+        self.properties
     }
 
     fn queues(&self) -> usize {

@@ -1,8 +1,8 @@
 //! The client that acts as a guest: the driver of the `blkio` crate.
 
-use super::{Answer, Disk, Facts, Request};
+use super::{Answer, Disk, DiskProperties, Request};
 use anyhow::{Context, ensure};
-use spline_harness::virtio::{Slot, VirtioDisk, Wish};
+use spline_harness::virtio::{IoBuffer, OpenOptions, VirtioDisk};
 use std::path::Path;
 use std::time::Duration;
 
@@ -27,8 +27,8 @@ impl GuestDisk {
     /// # Errors
     /// If the device or the driver refuses.
     pub fn open(socket: &Path, queues: usize, read_only: bool) -> anyhow::Result<Self> {
-        let wish = Wish { queues, queue_size: QUEUE_SIZE, read_only, memory: MEMORY };
-        Ok(Self { device: VirtioDisk::open(socket, wish)?, read_only, queues })
+        let options = OpenOptions { queues, queue_size: QUEUE_SIZE, read_only, memory: MEMORY };
+        Ok(Self { device: VirtioDisk::open(socket, options)?, read_only, queues })
     }
 
     /// The properties that the device reports.
@@ -36,7 +36,7 @@ impl GuestDisk {
         &self.device
     }
 
-    fn ask(&mut self, queue: usize, tag: usize, request: &Request, slot: &Slot) {
+    fn ask(&mut self, queue: usize, tag: usize, request: &Request, slot: &IoBuffer) {
         match request {
             Request::Read { offset, .. } => self.device.read(queue, *offset, slot, tag),
             Request::Write { offset, .. } => self.device.write(queue, *offset, slot, tag),
@@ -51,7 +51,7 @@ impl GuestDisk {
     }
 
     /// Assigns memory to the requests, and copies the data of writes there.
-    fn slots(&self, requests: &[(usize, Request)]) -> anyhow::Result<Vec<(usize, Slot)>> {
+    fn slots(&self, requests: &[(usize, Request)]) -> anyhow::Result<Vec<(usize, IoBuffer)>> {
         let mut at = 0;
         let mut slots = Vec::new();
         for (_, request) in requests {
@@ -71,14 +71,14 @@ impl GuestDisk {
 }
 
 impl Disk for GuestDisk {
-    fn facts(&self) -> Facts {
-        let facts = self.device.facts();
-        Facts {
-            size: facts.size,
-            block_size: facts.block_size,
+    fn properties(&self) -> DiskProperties {
+        let properties = self.device.properties();
+        DiskProperties {
+            size: properties.size,
+            block_size: properties.block_size,
             read_only: self.read_only,
-            discards: facts.discard_max > 0,
-            zeroes: facts.zeroes_max > 0,
+            discards: properties.discard_max > 0,
+            zeroes: properties.zeroes_max > 0,
         }
     }
 

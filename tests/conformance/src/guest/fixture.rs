@@ -31,7 +31,7 @@ const LIMIT: Duration = Duration::from_secs(40);
 
 /// The disk of a bad guest.
 #[derive(Debug)]
-pub struct Stage {
+pub struct Fixture {
     /// Its gateway, which uses a file. The test is about nebd.
     pub rig: Rig,
     /// The disk.
@@ -40,7 +40,7 @@ pub struct Stage {
 
 /// The resources of a process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Held {
+struct Resources {
     descriptors: usize,
     threads: usize,
 }
@@ -50,16 +50,16 @@ struct Held {
 ///
 /// # Errors
 /// The failed check.
-pub fn play(test: impl FnOnce(&mut Stage) -> anyhow::Result<()>) -> anyhow::Result<()> {
+pub fn play(test: impl FnOnce(&mut Fixture) -> anyhow::Result<()>) -> anyhow::Result<()> {
     play_as(Shown::default(), test)
 }
 
 /// Like [`play`], but the gateway serves the disk itself, so that a test can delay requests by
-/// [suspending](Stage::gateway) it.
+/// [suspending](Fixture::gateway) it.
 ///
 /// # Errors
 /// The failed check.
-pub fn play_unlent(test: impl FnOnce(&mut Stage) -> anyhow::Result<()>) -> anyhow::Result<()> {
+pub fn play_unlent(test: impl FnOnce(&mut Fixture) -> anyhow::Result<()>) -> anyhow::Result<()> {
     play_on(Rig::file_unlent()?, Shown::default(), test)
 }
 
@@ -69,7 +69,7 @@ pub fn play_unlent(test: impl FnOnce(&mut Stage) -> anyhow::Result<()>) -> anyho
 /// The failed check.
 pub fn play_as(
     shown: Shown,
-    test: impl FnOnce(&mut Stage) -> anyhow::Result<()>,
+    test: impl FnOnce(&mut Fixture) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     play_on(Rig::file()?, shown, test)
 }
@@ -77,56 +77,56 @@ pub fn play_as(
 fn play_on(
     rig: Rig,
     shown: Shown,
-    test: impl FnOnce(&mut Stage) -> anyhow::Result<()>,
+    test: impl FnOnce(&mut Fixture) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let (disk, other) = (rig.create("disk", DISK)?, rig.create("other", DISK)?);
     let export = rig.export_to_guest_beside(&disk, shown, &other)?;
-    let mut stage = Stage { rig, export };
-    let other = stage.export.neighbour.clone().context("a neighbour was asked for")?;
-    let mut witness = wait_until("the neighbour to be served", LIMIT, || {
+    let mut fixture = Fixture { rig, export };
+    let other = fixture.export.neighbour.clone().context("a neighbour was asked for")?;
+    let mut bystander = wait_until("the neighbour to be served", LIMIT, || {
         nbd::Connection::open(&other.socket, &other.volume, LIMIT).map(Some)
     })?;
-    (0..2).try_for_each(|round| work(&mut witness, round))?;
+    (0..2).try_for_each(|round| work(&mut bystander, round))?;
     // Use each queue once, so that every thread of nebd has its link.
-    (0..2).try_for_each(|_| stage.warm_up(shown))?;
-    let (held, memory) = (stage.settled()?, stage.own_kib()?);
+    (0..2).try_for_each(|_| fixture.warm_up(shown))?;
+    let (held, memory) = (fixture.settled()?, fixture.own_kib()?);
     let (stop, stopped) = mpsc::channel::<()>();
     let neighbour = std::thread::spawn(move || -> anyhow::Result<()> {
         let mut round = 1;
         loop {
             let last = stopped.recv_timeout(PAUSE) != Err(RecvTimeoutError::Timeout);
             round += 1;
-            work(&mut witness, round).with_context(|| format!("round={round}"))?;
+            work(&mut bystander, round).with_context(|| format!("round={round}"))?;
             if last {
                 return Ok(());
             }
         }
     });
-    let outcome = test(&mut stage)
-        .and_then(|()| stage.works(shown.read_only).context("a good guest that comes afterwards"))
-        .and_then(|()| stage.wait_until_held(held));
+    let outcome = test(&mut fixture)
+        .and_then(|()| fixture.works(shown.read_only).context("a good guest that comes afterwards"))
+        .and_then(|()| fixture.wait_until_held(held));
     drop(stop);
     let Ok(worked) = neighbour.join() else { bail!("the neighbour panicked") };
-    outcome.with_context(|| stage.export.nebd.log_tail())?;
+    outcome.with_context(|| fixture.export.nebd.log_tail())?;
     worked.context("another export was disturbed")?;
-    stage.export.nebd.assert_running()?;
-    let grown = stage.own_kib()?.saturating_sub(memory);
+    fixture.export.nebd.assert_running()?;
+    let grown = fixture.own_kib()?.saturating_sub(memory);
     ensure!(grown <= GROWTH_KIB, "nebd grew: kib={grown} limit={GROWTH_KIB}");
-    ensure!(!stage.export.nebd.log()?.contains("panicked"), "{}", stage.export.nebd.log_tail());
+    ensure!(!fixture.export.nebd.log()?.contains("panicked"), "{}", fixture.export.nebd.log_tail());
     Ok(())
 }
 
 /// One round of the neighbour: writes a block and reads it again.
-fn work(witness: &mut nbd::Connection, round: u64) -> anyhow::Result<()> {
-    let place = round % 16 * 4096;
-    let data = pattern(round, place, 4096);
-    witness.succeed(nbd::Kind::Write, place, 4096, &data)?;
-    let found = witness.succeed(nbd::Kind::Read, place, 4096, &[])?;
-    ensure!(found == data, "read something else than was written: offset={place}");
+fn work(bystander: &mut nbd::Connection, round: u64) -> anyhow::Result<()> {
+    let offset = round % 16 * 4096;
+    let data = pattern(round, offset, 4096);
+    bystander.succeed(nbd::Kind::Write, offset, 4096, &data)?;
+    let found = bystander.succeed(nbd::Kind::Read, offset, 4096, &[])?;
+    ensure!(found == data, "read something else than was written: offset={offset}");
     Ok(())
 }
 
-impl Stage {
+impl Fixture {
     /// The socket for front-ends.
     pub fn socket(&self) -> &Path {
         &self.export.socket
@@ -202,7 +202,7 @@ impl Stage {
         guest.repair(0)
     }
 
-    /// Like [`Stage::breaks`], but the device may also answer the request with an error. `wrong`
+    /// Like [`Fixture::breaks`], but the device may also answer the request with an error. `wrong`
     /// returns the address of the status byte.
     ///
     /// # Errors
@@ -222,20 +222,20 @@ impl Stage {
         self.export.nebd.id().context("nebd does not run")
     }
 
-    fn held(&self) -> anyhow::Result<Held> {
+    fn held(&self) -> anyhow::Result<Resources> {
         let process = format!("/proc/{}", self.nebd_id()?);
         let threads = std::fs::read_dir(format!("{process}/task"))?.flatten().filter(|thread| {
             let name = std::fs::read_to_string(thread.path().join("comm")).unwrap_or_default();
             !PASSING.iter().any(|passing| name.starts_with(passing))
         });
-        Ok(Held {
+        Ok(Resources {
             descriptors: std::fs::read_dir(format!("{process}/fd"))?.count(),
             threads: threads.count(),
         })
     }
 
     /// The resources of nebd after it has noticed that all connections are closed.
-    fn settled(&self) -> anyhow::Result<Held> {
+    fn settled(&self) -> anyhow::Result<Resources> {
         let mut last = self.held()?;
         let mut same = 0;
         wait_until("nebd to let go", LIMIT, || {
@@ -247,7 +247,7 @@ impl Stage {
     }
 
     /// Waits until nebd has no more resources than this.
-    fn wait_until_held(&self, before: Held) -> anyhow::Result<()> {
+    fn wait_until_held(&self, before: Resources) -> anyhow::Result<()> {
         wait_until("nebd to close what the guest left", LIMIT, || {
             let now = self.held()?;
             let listed = || -> Vec<String> {

@@ -1,10 +1,10 @@
 //! The next client reads what was written, also after the server was killed.
 
-use spline_conformance::disk_server::{Place, on};
+use spline_conformance::disk_server::{DiskServer, on};
 use spline_conformance::{MIB, pattern};
 
-pub(crate) fn check(place: &Place) -> anyhow::Result<()> {
-    let mut served = place.serve(64 * MIB)?;
+pub(crate) fn check(server: &DiskServer) -> anyhow::Result<()> {
+    let mut served = server.serve(64 * MIB)?;
     on(&served, || {
         for round in 0..5u64 {
             // The previous client has disconnected without DISC.

@@ -1,11 +1,11 @@
 //! A discarded range reads as zeros and can be written again. The data around it does not change.
 
 use spline_conformance::disk::Request;
-use spline_conformance::disk_server::{Place, on};
+use spline_conformance::disk_server::{DiskServer, on};
 use spline_conformance::{MIB, pattern};
 
-pub(crate) fn check(place: &Place) -> anyhow::Result<()> {
-    let served = place.serve(64 * MIB)?;
+pub(crate) fn check(server: &DiskServer) -> anyhow::Result<()> {
+    let served = server.serve(64 * MIB)?;
     on(&served, || {
         let mut disk = served.open()?;
         let mut content = pattern(1, 0, 34 << 20);

@@ -1,11 +1,11 @@
 //! Flushes succeed without writes, after writes, and between them.
 
 use spline_conformance::disk::Request;
-use spline_conformance::disk_server::{Place, on};
+use spline_conformance::disk_server::{DiskServer, on};
 use spline_conformance::{MIB, pattern};
 
-pub(crate) fn check(place: &Place) -> anyhow::Result<()> {
-    let served = place.serve(64 * MIB)?;
+pub(crate) fn check(server: &DiskServer) -> anyhow::Result<()> {
+    let served = server.serve(64 * MIB)?;
     on(&served, || {
         let mut disk = served.open()?;
         disk.succeed(Request::Flush)?;

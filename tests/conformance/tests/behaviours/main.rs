@@ -15,7 +15,7 @@ mod several_queues;
 mod sizes_and_alignments;
 mod zeroed;
 
-use spline_conformance::disk_server::{Behaviour, Front, Place, try_all};
+use spline_conformance::disk_server::{Behaviour, DiskServer, Frontend, try_all};
 use spline_harness::{Ceph, Rig, rounds, tempdir};
 
 const BEHAVIOURS: [Behaviour; 12] = [
@@ -35,28 +35,28 @@ const BEHAVIOURS: [Behaviour; 12] = [
 
 #[test]
 fn nbd_on_files() -> anyhow::Result<()> {
-    try_all(&Place::ours(Front::Nbd, Rig::file()?), &BEHAVIOURS)
+    try_all(&DiskServer::ours(Frontend::Nbd, Rig::file()?), &BEHAVIOURS)
 }
 
 #[test]
 fn nbd_on_a_cluster() -> anyhow::Result<()> {
-    try_all(&Place::ours(Front::Nbd, Rig::cluster()?), &BEHAVIOURS)
+    try_all(&DiskServer::ours(Frontend::Nbd, Rig::cluster()?), &BEHAVIOURS)
 }
 
 #[test]
 fn vhost_on_files() -> anyhow::Result<()> {
-    try_all(&Place::ours(Front::Vhost, Rig::file()?), &BEHAVIOURS)
+    try_all(&DiskServer::ours(Frontend::Vhost, Rig::file()?), &BEHAVIOURS)
 }
 
 #[test]
 fn vhost_on_a_cluster() -> anyhow::Result<()> {
-    try_all(&Place::ours(Front::Vhost, Rig::cluster()?), &BEHAVIOURS)
+    try_all(&DiskServer::ours(Frontend::Vhost, Rig::cluster()?), &BEHAVIOURS)
 }
 
 #[test]
 fn vhost_of_qemu_storage_daemon() -> anyhow::Result<()> {
     let dir = tempdir()?;
-    try_all(&Place::storage_daemon(dir.path()), &BEHAVIOURS)
+    try_all(&DiskServer::storage_daemon(dir.path()), &BEHAVIOURS)
 }
 
 mod system {
@@ -65,12 +65,12 @@ mod system {
     #[test]
     fn rbd_images() -> anyhow::Result<()> {
         let ceph = Ceph::start(1)?;
-        let mut place = Place::ours(Front::Vhost, Rig::rbd(ceph, "")?);
-        try_all(&place, &BEHAVIOURS)?;
+        let mut server = DiskServer::ours(Frontend::Vhost, Rig::rbd(ceph, "")?);
+        try_all(&server, &BEHAVIOURS)?;
         // tests/fault uses NBD, so that make soak alone tests everything twice.
         if rounds(1) > 1 {
-            place.turn_to(Front::Nbd);
-            try_all(&place, &BEHAVIOURS)?;
+            server.switch_to(Frontend::Nbd);
+            try_all(&server, &BEHAVIOURS)?;
         }
         Ok(())
     }

@@ -1,13 +1,13 @@
 //! More requests in flight than a queue holds: each is answered once, with its own data.
 
 use spline_conformance::disk::{Request, same};
-use spline_conformance::disk_server::{Place, on};
+use spline_conformance::disk_server::{DiskServer, on};
 use spline_conformance::{MIB, pattern};
 
 const REQUESTS: u64 = 400;
 
-pub(crate) fn check(place: &Place) -> anyhow::Result<()> {
-    let served = place.serve(64 * MIB)?;
+pub(crate) fn check(server: &DiskServer) -> anyhow::Result<()> {
+    let served = server.serve(64 * MIB)?;
     on(&served, || {
         let mut disk = served.open()?;
         // Not in the order of the disk, and with different lengths.

@@ -2,13 +2,13 @@
 //! continue.
 
 use spline_conformance::disk::Request;
-use spline_conformance::disk_server::{Place, on};
+use spline_conformance::disk_server::{DiskServer, on};
 use spline_conformance::{MIB, pattern};
 
 const DISK: u64 = 8 * MIB;
 
-pub(crate) fn check(place: &Place) -> anyhow::Result<()> {
-    let served = place.serve(DISK)?;
+pub(crate) fn check(server: &DiskServer) -> anyhow::Result<()> {
+    let served = server.serve(DISK)?;
     on(&served, || {
         let mut disk = served.open()?;
         let last = pattern(1, DISK - 4096, 4096);

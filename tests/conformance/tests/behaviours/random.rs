@@ -4,7 +4,7 @@
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use spline_conformance::disk::{Disk, Request, same};
-use spline_conformance::disk_server::{Place, QUEUES, on};
+use spline_conformance::disk_server::{DiskServer, QUEUES, on};
 use spline_conformance::{MIB, pattern};
 
 const DISK: u64 = 20 * MIB;
@@ -15,9 +15,9 @@ const BATCH: usize = 48;
 /// order.
 const STRIP: u64 = DISK / BATCH as u64 / SECTOR * SECTOR;
 
-pub(crate) fn check(place: &Place) -> anyhow::Result<()> {
+pub(crate) fn check(server: &DiskServer) -> anyhow::Result<()> {
     let rounds = if std::env::var_os("SPLINE_ROUNDS").is_some() { 400 } else { 25 };
-    let served = place.serve(DISK)?;
+    let served = server.serve(DISK)?;
     on(&served, || {
         let mut disk = served.open_with(usize::from(QUEUES), false)?;
         let mut random = StdRng::seed_from_u64(0x5eed);

@@ -3,18 +3,22 @@
 use anyhow::ensure;
 use spline_conformance::MIB;
 use spline_conformance::disk::Request;
-use spline_conformance::disk_server::{Place, on};
+use spline_conformance::disk_server::{DiskServer, on};
 
-pub(crate) fn check(place: &Place) -> anyhow::Result<()> {
-    let served = place.serve_read_only(8 * MIB)?;
+pub(crate) fn check(server: &DiskServer) -> anyhow::Result<()> {
+    let served = server.serve_read_only(8 * MIB)?;
     on(&served, || {
         // A driver that wants to write refuses the disk. NBD clients see it in the flags.
         ensure!(
-            served.open().map_or(true, |disk| disk.facts().read_only),
+            served.open().map_or(true, |disk| disk.properties().read_only),
             "it does not say that it is read-only"
         );
         let mut disk = served.open_with(1, true)?;
-        ensure!(disk.facts().read_only && disk.facts().size == 8 * MIB, "{:?}", disk.facts());
+        ensure!(
+            disk.properties().read_only && disk.properties().size == 8 * MIB,
+            "{:?}",
+            disk.properties()
+        );
         disk.holds(0, &vec![0; MIB as usize])?;
         disk.refuse(Request::write(0, vec![1; 4096]))?;
         disk.refuse(Request::Discard { offset: 0, length: 4096 })?;

@@ -3,20 +3,24 @@
 
 use anyhow::ensure;
 use spline_conformance::MIB;
-use spline_conformance::disk_server::{Place, on};
+use spline_conformance::disk_server::{DiskServer, on};
 
-pub(crate) fn check(place: &Place) -> anyhow::Result<()> {
+pub(crate) fn check(server: &DiskServer) -> anyhow::Result<()> {
     for size in [MIB, 64 * MIB, 3 * 1024 * MIB] {
-        let served = place.serve(size)?;
+        let served = server.serve(size)?;
         on(&served, || {
             let disk = served.open()?;
-            let facts = disk.facts();
-            ensure!(facts.size == size, "{facts:?} wanted={size}");
+            let properties = disk.properties();
+            ensure!(properties.size == size, "{properties:?} wanted={size}");
             ensure!(
-                facts.block_size.is_power_of_two() && (512..=4096).contains(&facts.block_size),
-                "{facts:?}"
+                properties.block_size.is_power_of_two()
+                    && (512..=4096).contains(&properties.block_size),
+                "{properties:?}"
             );
-            ensure!(!facts.read_only && facts.discards && facts.zeroes, "{facts:?}");
+            ensure!(
+                !properties.read_only && properties.discards && properties.zeroes,
+                "{properties:?}"
+            );
             Ok(())
         })?;
     }

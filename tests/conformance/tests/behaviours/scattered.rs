@@ -2,11 +2,11 @@
 //! as many as the device accepts.
 
 use spline_conformance::disk::{Request, same};
-use spline_conformance::disk_server::{Place, on};
+use spline_conformance::disk_server::{DiskServer, on};
 use spline_conformance::{MIB, pattern};
 
-pub(crate) fn check(place: &Place) -> anyhow::Result<()> {
-    let served = place.serve(64 * MIB)?;
+pub(crate) fn check(server: &DiskServer) -> anyhow::Result<()> {
+    let served = server.serve(64 * MIB)?;
     let mut shapes: Vec<Vec<usize>> = vec![
         vec![512],
         vec![1, 511],

@@ -3,13 +3,13 @@
 
 use anyhow::ensure;
 use spline_conformance::disk::{Request, same};
-use spline_conformance::disk_server::{Place, QUEUES, on};
+use spline_conformance::disk_server::{DiskServer, QUEUES, on};
 use spline_conformance::{MIB, pattern};
 
 const EACH: u64 = 64;
 
-pub(crate) fn check(place: &Place) -> anyhow::Result<()> {
-    let served = place.serve(64 * MIB)?;
+pub(crate) fn check(server: &DiskServer) -> anyhow::Result<()> {
+    let served = server.serve(64 * MIB)?;
     on(&served, || {
         let queues = usize::from(QUEUES);
         let mut disk = served.open_with(queues, false)?;

@@ -2,15 +2,15 @@
 //! their own bytes.
 
 use spline_conformance::disk::Disk;
-use spline_conformance::disk_server::{Place, on};
+use spline_conformance::disk_server::{DiskServer, on};
 use spline_conformance::{MIB, pattern};
 
 const DISK: u64 = 64 * MIB;
 /// Bytes around a write that must not change.
 const AROUND: u64 = 8192;
 
-pub(crate) fn check(place: &Place) -> anyhow::Result<()> {
-    let served = place.serve(DISK)?;
+pub(crate) fn check(server: &DiskServer) -> anyhow::Result<()> {
+    let served = server.serve(DISK)?;
     on(&served, || {
         let mut disk = served.open()?;
         for (number, length) in

@@ -2,11 +2,11 @@
 //! change.
 
 use spline_conformance::disk::Request;
-use spline_conformance::disk_server::{Place, on};
+use spline_conformance::disk_server::{DiskServer, on};
 use spline_conformance::{MIB, pattern};
 
-pub(crate) fn check(place: &Place) -> anyhow::Result<()> {
-    let served = place.serve(64 * MIB)?;
+pub(crate) fn check(server: &DiskServer) -> anyhow::Result<()> {
+    let served = server.serve(64 * MIB)?;
     on(&served, || {
         let mut disk = served.open()?;
         for (round, unmap) in [(0, false), (1, true)] {

@@ -124,14 +124,14 @@ const SECTORS: usize = 4;
 struct Writer {
     guest: Guest,
     /// Addresses of header, data and status of each slot.
-    places: Vec<[u64; 3]>,
+    buffers: Vec<[u64; 3]>,
     versions: Vec<u64>,
     waiting: BTreeSet<u16>,
 }
 
 impl Writer {
     fn new(mut guest: Guest) -> anyhow::Result<Self> {
-        let mut places = Vec::new();
+        let mut buffers = Vec::new();
         for slot in 0..SLOTS {
             let pieces = [
                 Piece::Out(header(kind::OUT, u64::from(slot) * 64)),
@@ -139,7 +139,7 @@ impl Writer {
                 Piece::In(1),
             ];
             let found: Vec<u64> =
-                guest.place(&pieces)?.into_iter().map(|(address, _)| address).collect();
+                guest.allocate(&pieces)?.into_iter().map(|(address, _)| address).collect();
             let [head, data, status] = found[..] else { anyhow::bail!("three pieces") };
             let parts = [(head, 16, NEXT), (data, SECTORS as u32 * 512, NEXT), (status, 1, WRITE)];
             for (at, (address, length, flags)) in (slot * 3..).zip(parts) {
@@ -149,9 +149,9 @@ impl Writer {
                     Desc { address, length, flags, next: at + 1 },
                 )?;
             }
-            places.push([head, data, status]);
+            buffers.push([head, data, status]);
         }
-        Ok(Self { guest, places, versions: vec![0; usize::from(SLOTS)], waiting: BTreeSet::new() })
+        Ok(Self { guest, buffers, versions: vec![0; usize::from(SLOTS)], waiting: BTreeSet::new() })
     }
 
     fn data(slot: u16, version: u64) -> Vec<u8> {
@@ -164,8 +164,8 @@ impl Writer {
             let at = usize::from(slot);
             self.versions[at] += 1;
             let memory = &self.guest.memory;
-            memory.write(self.places[at][1], &Self::data(slot, self.versions[at]))?;
-            memory.write(self.places[at][2], &[UNANSWERED])?;
+            memory.write(self.buffers[at][1], &Self::data(slot, self.versions[at]))?;
+            memory.write(self.buffers[at][2], &[UNANSWERED])?;
             self.guest.rings[0].offer(&self.guest.memory, slot * 3)?;
             self.waiting.insert(slot);
         }
@@ -183,7 +183,7 @@ impl Writer {
                 head % 3 == 0 && self.waiting.remove(&slot),
                 "answered twice, or never asked: head={head}"
             );
-            let status = self.guest.memory.read(self.places[usize::from(slot)][2], 1)?[0];
+            let status = self.guest.memory.read(self.buffers[usize::from(slot)][2], 1)?[0];
             ensure!(status == OK, "slot={slot} status={status}");
             taken += 1;
         }

@@ -10,12 +10,12 @@ use std::process::Command;
 
 /// A directory, and an address at which nothing listens. A process that starts by mistake reaches
 /// no other one.
-struct Place {
+struct Sandbox {
     dir: tempfile::TempDir,
     silent: TcpListener,
 }
 
-impl Place {
+impl Sandbox {
     fn new() -> anyhow::Result<Self> {
         Ok(Self { dir: tempdir()?, silent: TcpListener::bind("127.0.0.1:0")? })
     }
@@ -98,9 +98,9 @@ fn wrong_values_are_refused_before_anything_happens() -> anyhow::Result<()> {
         ("spline-chunkserver", "no_such_key = 1", "no_such_key", "expected"),
         ("spline-nebd", "no_such_key = 1", "no_such_key", "expected"),
     ] {
-        let place = Place::new()?;
+        let sandbox = Sandbox::new()?;
         for more in [&["--print-config"][..], &[]] {
-            let said = place.process(name, line, more)?.fails()?;
+            let said = sandbox.process(name, line, more)?.fails()?;
             for word in [key, remedy, "config.toml"] {
                 ensure!(said.contains(word), "{name} {line} {more:?}, not {word:?}: {said}");
             }
@@ -108,7 +108,7 @@ fn wrong_values_are_refused_before_anything_happens() -> anyhow::Result<()> {
                 said.trim_end().lines().count() == 1,
                 "{name} {line} {more:?}, not one sentence: {said}"
             );
-            let left = std::fs::read_dir(place.path())?.count();
+            let left = std::fs::read_dir(sandbox.path())?.count();
             ensure!(left == 1, "{name} has made files although it was to refuse: {line}");
         }
     }
@@ -117,8 +117,8 @@ fn wrong_values_are_refused_before_anything_happens() -> anyhow::Result<()> {
 
 #[test]
 fn a_start_that_fails_is_one_line_for_people() -> anyhow::Result<()> {
-    let place = Place::new()?;
-    let taken = place.silent.local_addr()?.to_string();
+    let sandbox = Sandbox::new()?;
+    let taken = sandbox.silent.local_addr()?.to_string();
     for (name, flags) in [
         ("spline-mds", "--data-dir data --listen 127.0.0.1:0".to_owned()),
         ("spline-chunkserver", format!("--data-dir data --listen 127.0.0.1:0 --mds {taken}")),
@@ -141,7 +141,7 @@ fn a_start_that_fails_is_one_line_for_people() -> anyhow::Result<()> {
                 .arg(binaries::find(name)?)
                 .args(flags.split(' '))
                 .args(mistake.split(' '));
-            let ended = command.env("RUST_BACKTRACE", "1").current_dir(place.path()).output()?;
+            let ended = command.env("RUST_BACKTRACE", "1").current_dir(sandbox.path()).output()?;
             let said = String::from_utf8(ended.stderr)?;
             ensure!(ended.status.code() == Some(1), "{name} {mistake}: {}: {said}", ended.status);
             let sentences: Vec<&str> =
@@ -157,9 +157,9 @@ fn a_start_that_fails_is_one_line_for_people() -> anyhow::Result<()> {
 
 #[test]
 fn every_process_reads_the_same_spellings() -> anyhow::Result<()> {
-    let place = Place::new()?;
+    let sandbox = Sandbox::new()?;
     let prints = |name: &str, line: &str, wanted: &str| {
-        let printed = place.process(name, line, &["--print-config"])?.run()?;
+        let printed = sandbox.process(name, line, &["--print-config"])?.run()?;
         ensure!(
             printed.lines().any(|line| line == wanted),
             "{name} {line:?}, not {wanted:?}: {printed}"
@@ -209,8 +209,8 @@ fn a_worker_starts_with_the_rate_flag_of_an_earlier_release() -> anyhow::Result<
 
 #[test]
 fn paths_are_read_by_one_rule() -> anyhow::Result<()> {
-    let place = Place::new()?;
-    let here = place.path().canonicalize()?;
+    let sandbox = Sandbox::new()?;
+    let here = sandbox.path().canonicalize()?;
     for (name, key) in [
         ("spline-mds", "data_dir"),
         ("spline-chunkserver", "data_dir"),
@@ -218,10 +218,10 @@ fn paths_are_read_by_one_rule() -> anyhow::Result<()> {
         ("spline-nebd", "gateway_socket"),
     ] {
         for (written, meant) in
-            [("~/a b", place.path().join("a b")), ("./x", here.join("x")), ("/x", "/x".into())]
+            [("~/a b", sandbox.path().join("a b")), ("./x", here.join("x")), ("/x", "/x".into())]
         {
             let line = format!("{key} = \"{written}\"");
-            let printed = place.process(name, &line, &["--print-config"])?.run()?;
+            let printed = sandbox.process(name, &line, &["--print-config"])?.run()?;
             let wanted = format!("{key} = \"{}\"", meant.display());
             ensure!(printed.contains(&wanted), "{name}, not {wanted}: {printed}");
         }

@@ -1,4 +1,4 @@
-//! One host of a [`Site`](super::Site): a network namespace, a disk, and one server.
+//! One host of a [`Testbed`](super::Testbed): a network namespace, a disk, and one server.
 
 use super::{DiskFault, Fault};
 use anyhow::Context;

@@ -20,9 +20,9 @@ const DISK_BYTES: u64 = 4 << 30;
 /// The last byte of the first node's address. The switch has 1.
 const FIRST: u8 = 2;
 
-/// The servers of a site.
+/// The servers of a testbed.
 #[derive(Clone, Copy, Debug)]
-pub struct Plan {
+pub struct TestbedPlan {
     /// Number of metadata servers.
     pub metadata_servers: usize,
     /// Number of chunkservers, each in a zone of its own.
@@ -33,7 +33,7 @@ pub struct Plan {
     pub chunkserver_config: &'static str,
 }
 
-impl Default for Plan {
+impl Default for TestbedPlan {
     /// The smallest cluster, which starts fast.
     fn default() -> Self {
         let chunkserver_config = "spare_chunks = 2\nlog_segment = '32M'\nscrub_rate = '0'\n";
@@ -46,34 +46,35 @@ impl Default for Plan {
     }
 }
 
-/// The running cluster. Tests name a host by its index in [`Site::nodes`].
+/// The running cluster. Tests name a host by its index in [`Testbed::nodes`].
 #[derive(Debug)]
-pub struct Site {
+pub struct Testbed {
     export: Option<Export>,
     /// The metadata servers, then the chunkservers, then the gateway, then any workers.
     pub nodes: Vec<Node>,
-    plan: Plan,
+    plan: TestbedPlan,
     /// The administrator's host.
     switch: Namespace,
     dir: TempDir,
 }
 
-impl Site {
-    /// Starts a site, runs `play` on it, and adds the servers' logs to its error.
+impl Testbed {
+    /// Starts a testbed, runs `play` on it, and adds the servers' logs to its error.
     ///
     /// # Errors
     /// Those of `play`, or what did not start.
-    pub fn with<T>(plan: Plan, play: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+    pub fn with<T>(plan: TestbedPlan, play: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         let (dir, switch) =
             (tempfile::Builder::new().prefix("spline-").tempdir()?, Namespace::with_switch()?);
-        let mut site = Self { export: None, nodes: Vec::new(), plan, switch, dir };
-        site.start().and_then(|()| play(&mut site)).with_context(|| site.logs())
+        let mut testbed = Self { export: None, nodes: Vec::new(), plan, switch, dir };
+        testbed.start().and_then(|()| play(&mut testbed)).with_context(|| testbed.logs())
     }
 
     fn start(&mut self) -> Result<()> {
         let home = self.dir.path().to_owned();
         let first = format!("['192.0.2.{FIRST}:{PORT}']");
-        let Plan { metadata_servers, chunkservers, mds_config, chunkserver_config } = self.plan;
+        let TestbedPlan { metadata_servers, chunkservers, mds_config, chunkserver_config } =
+            self.plan;
         for at in 0..metadata_servers {
             let (join, socket) =
                 (if at == 0 { "[]" } else { &first }, home.join(format!("mds{at}.sock")));
@@ -189,7 +190,7 @@ impl Site {
         Ok(load)
     }
 
-    /// Gives the host `at` a fault, until [`Site::heal`].
+    /// Gives the host `at` a fault, until [`Testbed::heal`].
     ///
     /// # Errors
     /// Those of the system.

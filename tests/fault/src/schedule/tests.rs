@@ -32,7 +32,7 @@ proptest! {
     #[test]
     fn at_most_one_chunkserver_is_away_and_not_for_long(seed: u64) {
         let mut away = None;
-        for (at, Planned { step, .. }) in Schedule::new(seed).take(STEPS).enumerate() {
+        for (at, PlannedStep { step, .. }) in Schedule::new(seed).take(STEPS).enumerate() {
             match step {
                 Step::ReplaceDisk(_) | Step::SwapDisks(_) | Step::FillDisk | Step::FreeDisk => {
                     prop_assert_eq!(away, None);
@@ -54,7 +54,7 @@ proptest! {
     #[test]
     fn a_disk_is_not_full_for_long(seed: u64) {
         let mut full = None;
-        for (at, Planned { step, .. }) in Schedule::new(seed).take(STEPS).enumerate() {
+        for (at, PlannedStep { step, .. }) in Schedule::new(seed).take(STEPS).enumerate() {
             match step {
                 Step::FillDisk => prop_assert_eq!(full.replace(at), None),
                 Step::FreeDisk => prop_assert!(full.take().is_some()),

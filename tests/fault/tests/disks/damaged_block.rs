@@ -36,8 +36,8 @@ fn blocks_that_two_of_three_replicas_have_damaged_are_read_and_repaired() {
     }
     let last = block::fill(BLOCKS - 1, 1);
     wait_until("every replica to have applied", RECOVERY_LIMIT, || {
-        let places = (0..3).map(|server| find(&cluster, server, &last));
-        Ok(places.collect::<anyhow::Result<Option<Vec<_>>>>()?.map(drop))
+        let locations = (0..3).map(|server| find(&cluster, server, &last));
+        Ok(locations.collect::<anyhow::Result<Option<Vec<_>>>>()?.map(drop))
     })
     .expect("all apply");
     // Whichever replica leads has two of the three blocks damaged.

@@ -63,9 +63,9 @@ fn a_chunkserver_without_file_descriptors_goes_on() {
                 Connection::open(&export.socket, "disk", 2 * RECOVERY_LIMIT).expect("connects");
             while !stop.load(Ordering::Relaxed) {
                 let number = written.load(Ordering::Relaxed);
-                let (place, data) = (number % VOLUME, data(number % VOLUME));
+                let (offset, data) = (number % VOLUME, data(number % VOLUME));
                 client
-                    .succeed(Kind::Write, place * MIB, MIB as u32, &data)
+                    .succeed(Kind::Write, offset * MIB, MIB as u32, &data)
                     .expect("it is not full");
                 written.store(number + 1, Ordering::Relaxed);
             }
@@ -75,9 +75,9 @@ fn a_chunkserver_without_file_descriptors_goes_on() {
         went_on.expect("goes on");
     });
     let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT).expect("connects");
-    for place in 0..written.into_inner().min(VOLUME) {
-        let read = client.succeed(Kind::Read, place * MIB, MIB as u32, &[]).expect("reads");
-        assert!(read == data(place), "place={place}");
+    for offset in 0..written.into_inner().min(VOLUME) {
+        let read = client.succeed(Kind::Read, offset * MIB, MIB as u32, &[]).expect("reads");
+        assert!(read == data(offset), "place={offset}");
     }
     cluster.chunkservers.iter_mut().for_each(|server| server.assert_running().expect("runs on"));
 }

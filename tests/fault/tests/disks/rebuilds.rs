@@ -20,13 +20,13 @@ const PIECE: u64 = 512 << 10;
 const RECEIVED: &str = "spline_raft_snapshot_items_received_total";
 
 /// A cluster of one copyset.
-struct Lab {
+struct Fixture {
     client: Connection,
     export: Export,
     cluster: Cluster,
 }
 
-impl Lab {
+impl Fixture {
     /// Starts a cluster with so many pieces of data.
     fn new(chunkserver_config: &'static str, pieces: u64) -> anyhow::Result<Self> {
         let mds_config = "rebuild_after = \"3s\"\n";
@@ -121,24 +121,24 @@ fn write(client: &mut Connection, offset: u64, data: &[u8]) -> anyhow::Result<()
 
 #[test]
 fn a_copy_that_outlasts_checkpoints_is_made_once() -> anyhow::Result<()> {
-    let mut lab = Lab::new("checkpoint_log = \"4M\"\nsnapshot_rate = \"2M\"\n", 16)?;
+    let mut fixture = Fixture::new("checkpoint_log = \"4M\"\nsnapshot_rate = \"2M\"\n", 16)?;
     // Several checkpoints during the copy, but less than the leader keeps, however fast the machine
     // is.
     wait_until("a level with limits", RECOVERY_LIMIT, || {
-        lab.cluster.spline(&["cluster", "upgrade"]).map(Some)
+        fixture.cluster.spline(&["cluster", "upgrade"]).map(Some)
     })?;
-    lab.cluster.spline(&["volume", "set", "disk", "iops=300"])?;
-    let newcomer = lab.rebuild_under_writes(16, 16 << 10)?;
-    assert_eq!(lab.cluster.metric(newcomer, RECEIVED)?, 16.0);
-    assert_eq!(lab.cluster.metric_of_all("spline_raft_proposals_paced_total"), 0.0);
+    fixture.cluster.spline(&["volume", "set", "disk", "iops=300"])?;
+    let newcomer = fixture.rebuild_under_writes(16, 16 << 10)?;
+    assert_eq!(fixture.cluster.metric(newcomer, RECEIVED)?, 16.0);
+    assert_eq!(fixture.cluster.metric_of_all("spline_raft_proposals_paced_total"), 0.0);
     Ok(())
 }
 
 #[test]
 fn writes_that_outrun_every_copy_are_slowed_down_until_one_ends() -> anyhow::Result<()> {
-    let mut lab = Lab::new("checkpoint_log = \"64K\"\nsnapshot_rate = \"3M\"\n", 16)?;
-    lab.rebuild_under_writes(16, 128 << 10)?;
-    assert!(lab.cluster.metric_of_all("spline_raft_proposals_paced_total") > 0.0);
+    let mut fixture = Fixture::new("checkpoint_log = \"64K\"\nsnapshot_rate = \"3M\"\n", 16)?;
+    fixture.rebuild_under_writes(16, 128 << 10)?;
+    assert!(fixture.cluster.metric_of_all("spline_raft_proposals_paced_total") > 0.0);
     Ok(())
 }
 
@@ -156,58 +156,58 @@ fn sealed(version: u64) -> Vec<u8> {
 #[test]
 fn a_replica_that_returns_gets_what_has_changed_even_if_its_checksum_has_not() -> anyhow::Result<()>
 {
-    let mut lab = Lab::new("checkpoint_log = \"64K\"\n", 8)?;
-    write(&mut lab.client, PIECE, &sealed(1))?;
-    lab.wait_until_victim_has(&sealed(1))?;
-    lab.checkpoints(0..3, 2.0)?;
-    lab.leave_behind(|client| write(client, PIECE, &sealed(2)))?;
-    lab.cluster.chunkservers[VICTIM].start()?;
-    lab.wait_until_victim_has(&sealed(2))?;
-    assert_eq!(lab.cluster.metric(VICTIM, RECEIVED)?, 2.0, "the other pieces have not changed");
+    let mut fixture = Fixture::new("checkpoint_log = \"64K\"\n", 8)?;
+    write(&mut fixture.client, PIECE, &sealed(1))?;
+    fixture.wait_until_victim_has(&sealed(1))?;
+    fixture.checkpoints(0..3, 2.0)?;
+    fixture.leave_behind(|client| write(client, PIECE, &sealed(2)))?;
+    fixture.cluster.chunkservers[VICTIM].start()?;
+    fixture.wait_until_victim_has(&sealed(2))?;
+    assert_eq!(fixture.cluster.metric(VICTIM, RECEIVED)?, 2.0, "the other pieces have not changed");
     Ok(())
 }
 
 fn log_names_damaged_data(is_running: bool) -> anyhow::Result<()> {
-    let mut lab = Lab::new("", 0)?;
+    let mut fixture = Fixture::new("", 0)?;
     let large = |first: u64| {
         (first..first + 16).flat_map(|number| block::fill(number, 1)).collect::<Vec<_>>()
     };
     // While another one is down, the victim has logged every write that is answered.
-    lab.cluster.chunkservers[0].kill9()?;
+    fixture.cluster.chunkservers[0].kill9()?;
     for first in [0, 16] {
-        write(&mut lab.client, first * block::BYTES as u64, &large(first))?;
+        write(&mut fixture.client, first * block::BYTES as u64, &large(first))?;
     }
-    lab.cluster.chunkservers[VICTIM].kill9()?;
-    lab.cluster.chunkservers[1].kill9()?;
+    fixture.cluster.chunkservers[VICTIM].kill9()?;
+    fixture.cluster.chunkservers[1].kill9()?;
     if !is_running {
-        damage(&lab.cluster, VICTIM, 3)?;
+        damage(&fixture.cluster, VICTIM, 3)?;
     }
     // Alone, it applies nothing.
-    lab.cluster.chunkservers[VICTIM].start()?;
+    fixture.cluster.chunkservers[VICTIM].start()?;
     wait_until("the victim to serve", RECOVERY_LIMIT, || {
-        lab.cluster.metrics_page(VICTIM).map(Some)
+        fixture.cluster.metrics_page(VICTIM).map(Some)
     })?;
     if is_running {
-        damage(&lab.cluster, VICTIM, 3)?;
+        damage(&fixture.cluster, VICTIM, 3)?;
     }
     // One case replaces it on its own chunkserver, the other elsewhere.
     let mut newcomer = VICTIM;
     if is_running {
-        newcomer = lab.cluster.add_chunkserver(None)?;
+        newcomer = fixture.cluster.add_chunkserver(None)?;
         wait_until("the newcomer to serve", RECOVERY_LIMIT, || {
-            lab.cluster.metrics_page(newcomer).map(Some)
+            fixture.cluster.metrics_page(newcomer).map(Some)
         })?;
     }
-    (0..VICTIM).try_for_each(|server| lab.cluster.chunkservers[server].start())?;
+    (0..VICTIM).try_for_each(|server| fixture.cluster.chunkservers[server].start())?;
     wait_until("a sound replica instead of the damaged one", RECOVERY_LIMIT, || {
-        ensure!(!lab.cluster.data_dir(VICTIM).join("copysets/1").exists(), "it is still there");
-        let places =
-            [newcomer, VICTIM].map(|server| find(&lab.cluster, server, &block::fill(3, 1)));
-        Ok(places.into_iter().flatten().flatten().next())
+        ensure!(!fixture.cluster.data_dir(VICTIM).join("copysets/1").exists(), "it is still there");
+        let locations =
+            [newcomer, VICTIM].map(|server| find(&fixture.cluster, server, &block::fill(3, 1)));
+        Ok(locations.into_iter().flatten().flatten().next())
     })?;
-    let said = lab.cluster.chunkservers[VICTIM].log()?;
+    let said = fixture.cluster.chunkservers[VICTIM].log()?;
     ensure!(said.contains("its log is damaged, it will be replaced"), "{said}");
-    lab.cluster.spline(&["cluster", "status", "--wait", "1min"]).map(drop)
+    fixture.cluster.spline(&["cluster", "status", "--wait", "1min"]).map(drop)
 }
 
 #[test]
@@ -227,25 +227,26 @@ mod system {
     #[test]
     fn newcomers_that_die_or_fill_up_are_given_up() -> anyhow::Result<()> {
         let disk = SmallDisk::mount(512 << 20)?;
-        let mut lab = Lab::new("checkpoint_log = \"1M\"\nsnapshot_rate = \"16M\"\n", 160)?;
-        let before = lab.leave_behind(|_| Ok(()))?;
-        let dies = lab.cluster.add_chunkserver(None)?;
-        lab.wait_until_receiving(dies)?;
-        lab.cluster.chunkservers[dies].kill9()?;
+        let mut fixture = Fixture::new("checkpoint_log = \"1M\"\nsnapshot_rate = \"16M\"\n", 160)?;
+        let before = fixture.leave_behind(|_| Ok(()))?;
+        let dies = fixture.cluster.add_chunkserver(None)?;
+        fixture.wait_until_receiving(dies)?;
+        fixture.cluster.chunkservers[dies].kill9()?;
 
-        let fills_up = lab.cluster.add_chunkserver(Some(disk.path().join("data")))?;
-        lab.wait_until_receiving(fills_up)?;
+        let fills_up = fixture.cluster.add_chunkserver(Some(disk.path().join("data")))?;
+        fixture.wait_until_receiving(fills_up)?;
         disk.fill()?;
         wait_until("the newcomer to be full", RECOVERY_LIMIT, || {
-            Ok(lab
+            Ok(fixture
                 .cluster
                 .status()?
                 .server(fills_up)
                 .is_some_and(|server| server.full)
                 .then_some(()))
         })?;
-        let last = lab.cluster.add_chunkserver(None)?;
-        write(&mut lab.client, 200 * PIECE, &block::fill(1, 1)).context("the members have room")?;
-        wait_until_refilled(&lab.cluster, last, before)
+        let last = fixture.cluster.add_chunkserver(None)?;
+        write(&mut fixture.client, 200 * PIECE, &block::fill(1, 1))
+            .context("the members have room")?;
+        wait_until_refilled(&fixture.cluster, last, before)
     }
 }

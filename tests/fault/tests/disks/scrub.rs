@@ -25,8 +25,8 @@ fn write(client: &mut Connection, number: u64, version: u64) -> anyhow::Result<(
 fn is_everywhere(cluster: &Cluster, number: u64, version: u64) -> anyhow::Result<()> {
     let bytes = block::fill(number, version);
     wait_until("every replica to have applied", RECOVERY_LIMIT, || {
-        let places = (0..3).map(|server| find(cluster, server, &bytes));
-        Ok(places.collect::<anyhow::Result<Option<Vec<_>>>>()?.map(drop))
+        let locations = (0..3).map(|server| find(cluster, server, &bytes));
+        Ok(locations.collect::<anyhow::Result<Option<Vec<_>>>>()?.map(drop))
     })
 }
 

@@ -134,7 +134,7 @@ fn a_new_disk_does_not_vote_for_the_old_one() -> anyhow::Result<()> {
     let export = cluster.export("disk", false)?;
     let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1);
     workload.wait_for_progress(PROGRESS)?;
-    let (witness, behind) = (0, 2);
+    let (bystander, behind) = (0, 2);
     cluster.chunkservers[behind].kill9()?;
     workload.wait_for_progress(PROGRESS)?;
     // Replaces the disk of one of the two chunkservers that have acknowledged these writes.
@@ -149,7 +149,7 @@ fn a_new_disk_does_not_vote_for_the_old_one() -> anyhow::Result<()> {
     })?;
 
     cluster.mds.kill9()?;
-    cluster.chunkservers[witness].kill9()?;
+    cluster.chunkservers[bystander].kill9()?;
     cluster.chunkservers[behind].start()?;
     wait_until("the one that is behind to have asked for votes", RECOVERY_LIMIT, || {
         let refused =
@@ -162,7 +162,7 @@ fn a_new_disk_does_not_vote_for_the_old_one() -> anyhow::Result<()> {
     let leads = cluster.metric(behind, "spline_chunkserver_leaders")?;
     ensure!(leads == 0.0, "it leads without writes that were acknowledged: copysets={leads}");
 
-    cluster.chunkservers[witness].start()?;
+    cluster.chunkservers[bystander].start()?;
     cluster.mds.start()?;
     wait_until_refilled(&cluster, VICTIM, before)?;
     workload.wait_for_progress(PROGRESS)?;

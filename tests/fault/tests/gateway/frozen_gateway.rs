@@ -71,7 +71,7 @@ fn answers(mut receiver: Receiver, count: usize) -> anyhow::Result<Vec<u32>> {
 
 /// A volume with version 1 in all blocks. Its gateway is suspended while writes of version 2 are in
 /// flight at every stage.
-struct Lab {
+struct Fixture {
     cluster: Cluster,
     export: Export,
     receiver: Receiver,
@@ -79,7 +79,7 @@ struct Lab {
     sent: usize,
 }
 
-impl Lab {
+impl Fixture {
     /// With `taken`, the gateway itself has received some of the writes.
     fn new(taken: &[u64]) -> anyhow::Result<Self> {
         let cluster = Cluster::start_as(&Shape { proxied: true, ..Shape::default() })?;
@@ -149,7 +149,7 @@ fn replace_by_hand(cluster: &Cluster) -> anyhow::Result<Process> {
 }
 
 fn replaced_by_hand() -> anyhow::Result<()> {
-    let Lab { mut cluster, export, receiver, sent } = Lab::new(&TAKEN)?;
+    let Fixture { mut cluster, export, receiver, sent } = Fixture::new(&TAKEN)?;
     let _again = replace_by_hand(&cluster)?;
     ensure!(answers(receiver, sent)? == vec![0; sent], "every write is answered");
     let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT)?;
@@ -192,7 +192,7 @@ fn a_frozen_gateway_that_has_requests_in_a_guests_memory() {
 
 fn lease_runs_out() -> anyhow::Result<()> {
     // Ignore requests that may have been answered before the suspension.
-    let Lab { mut cluster, receiver, sent, export: _first } = Lab::new(&[])?;
+    let Fixture { mut cluster, receiver, sent, export: _first } = Fixture::new(&[])?;
     let (_other, socket) = cluster.second_gateway()?;
     let said = Export::refused(cluster.dir(), &socket, "disk")?;
     ensure!(said.contains("open on another gateway"), "{said}");

@@ -4,7 +4,7 @@
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::{Connection, Kind, errno};
 use spline_harness::vhost::Shown;
-use spline_harness::virtio::{VirtioDisk, Wish};
+use spline_harness::virtio::{OpenOptions, VirtioDisk};
 use spline_harness::{Cluster, Export, Rig, Shape, wait_until};
 use std::time::Duration;
 
@@ -91,8 +91,8 @@ fn a_file_grows_under_its_exports() {
 fn last_block_of(disk: &mut VirtioDisk, size: u64) {
     let fill = (size / GIB) as u8;
     let (from, to) = (
-        disk.slot(0, &[BLOCK as usize]).expect("room"),
-        disk.slot(BLOCK as usize, &[BLOCK as usize]).expect("room"),
+        disk.buffer(0, &[BLOCK as usize]).expect("room"),
+        disk.buffer(BLOCK as usize, &[BLOCK as usize]).expect("room"),
     );
     disk.fill(0, &[fill; BLOCK as usize]).expect("fills");
     let mut answers = Vec::new();
@@ -116,9 +116,9 @@ fn a_device_grows_under_its_guest() {
         file.set_len(size).expect("grows");
     };
     let export = rig.export_to_guest(&volume, Shown::default()).expect("device");
-    let wish = Wish { queues: 1, queue_size: 16, read_only: false, memory: 1 << 20 };
-    let mut disk = VirtioDisk::open(&export.socket, wish).expect("connects");
-    assert_eq!(disk.facts().size, GIB);
+    let options = OpenOptions { queues: 1, queue_size: 16, read_only: false, memory: 1 << 20 };
+    let mut disk = VirtioDisk::open(&export.socket, options).expect("connects");
+    assert_eq!(disk.properties().size, GIB);
     let grown_to = |disk: &VirtioDisk, size| {
         wait_until("the new size to be seen", RECOVERY_LIMIT, || {
             Ok((disk.size_now()? == size).then_some(()))

@@ -4,7 +4,7 @@
 use anyhow::{Context, ensure};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::{Connection, Kind};
-use spline_harness::virtio::{Answered, VirtioDisk, Wish};
+use spline_harness::virtio::{Answered, OpenOptions, VirtioDisk};
 use spline_harness::{Process, Rig, Tool, binaries, metrics, ports, wait_until};
 use std::io::{Read, Write};
 use std::net::SocketAddr;
@@ -116,8 +116,8 @@ fn one_volume_is_seen_both_ways_and_a_client_does_not_hold_up_the_device() -> an
     wait_until("the device to serve", RECOVERY_LIMIT, || {
         spline_harness::vhost::answers(&socket).map(Some)
     })?;
-    let wish = Wish { queues: 2, queue_size: 16, read_only: false, memory: 1 << 20 };
-    let mut device = VirtioDisk::open(&socket, wish)?;
+    let options = OpenOptions { queues: 2, queue_size: 16, read_only: false, memory: 1 << 20 };
+    let mut device = VirtioDisk::open(&socket, options)?;
     // Fills the buffers that the clients of one export may use.
     let (mut sender, _receiver) = shared.connect(0)?.split()?;
     for cookie in 0..200 {

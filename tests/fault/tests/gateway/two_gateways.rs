@@ -48,14 +48,14 @@ fn answers(mut receiver: Receiver, count: usize) -> anyhow::Result<(Receiver, Ve
     thread.join().map_err(|_| anyhow::anyhow!("panicked"))?
 }
 
-struct Lab {
+struct Fixture {
     cluster: Cluster,
     first: Export,
     _other: Process,
     other_socket: std::path::PathBuf,
 }
 
-impl Lab {
+impl Fixture {
     /// A volume that the first gateway serves, with version 1 in every block, and a second gateway
     /// that was refused.
     fn new() -> Self {
@@ -70,7 +70,7 @@ impl Lab {
 
 #[test]
 fn a_forced_open_fences_the_first_gateway() {
-    let Lab { mut cluster, first, _other, other_socket } = Lab::new();
+    let Fixture { mut cluster, first, _other, other_socket } = Fixture::new();
     let mut old = Connection::open(&first.socket, "disk", RECOVERY_LIMIT).expect("connects");
     [HELD, DELAYED, OTHER].into_iter().for_each(|number| write(&mut old, number, 1));
     let said = Export::refused(cluster.dir(), &other_socket, "disk").expect("is refused");
@@ -116,7 +116,7 @@ fn a_forced_open_fences_the_first_gateway() {
 
 #[test]
 fn a_forced_open_takes_the_volume_back() {
-    let Lab { cluster, first, _other, other_socket } = Lab::new();
+    let Fixture { cluster, first, _other, other_socket } = Fixture::new();
     let second =
         Export::start_by_force(cluster.dir(), &other_socket, "disk").expect("takes the volume");
     let mut new = Connection::open(&second.socket, "disk", RECOVERY_LIMIT).expect("connects");
@@ -135,7 +135,7 @@ fn a_forced_open_takes_the_volume_back() {
 
 #[test]
 fn waiting_writes_do_not_overwrite_those_of_another_gateway() {
-    let Lab { mut cluster, first, _other, other_socket } = Lab::new();
+    let Fixture { mut cluster, first, _other, other_socket } = Fixture::new();
     let mut old = Connection::open(&first.socket, "disk", RECOVERY_LIMIT).expect("connects");
     write(&mut old, HELD, 1);
     cluster.gateway.kill9().expect("dies");

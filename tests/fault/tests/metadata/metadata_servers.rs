@@ -35,12 +35,12 @@ enum Victim {
 }
 
 impl Victim {
-    fn of(turn: usize) -> Self {
-        [Self::Leader, Self::Subject][turn % 2]
+    fn of(iteration: usize) -> Self {
+        [Self::Leader, Self::Subject][iteration % 2]
     }
 }
 
-struct Lab {
+struct Fixture {
     clients: Clients,
     cluster: Cluster,
     runtime: Runtime,
@@ -51,7 +51,7 @@ struct Lab {
 /// unharmed.
 fn with_servers(
     count: usize,
-    test: impl FnOnce(&mut Lab) -> anyhow::Result<()>,
+    test: impl FnOnce(&mut Fixture) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let seed = seed()?;
     let cluster = Cluster::start_as(&Shape {
@@ -63,20 +63,20 @@ fn with_servers(
     cluster.create_volume(MARKER, "1G")?;
     let clients = Clients::start(&cluster, seed)?;
     let epochs = clients.epochs(&cluster)?;
-    let mut lab =
-        Lab { clients, cluster, runtime: Runtime::new()?, random: StdRng::seed_from_u64(seed) };
+    let mut fixture =
+        Fixture { clients, cluster, runtime: Runtime::new()?, random: StdRng::seed_from_u64(seed) };
     let run = || {
-        lab.cluster.grow_metadata(count)?;
-        lab.clients.go_on()?;
-        test(&mut lab)?;
-        lab.cluster.wait_for_metadata_group()?;
-        lab.clients.go_on()?;
-        let now = lab.clients.epochs(&lab.cluster)?;
+        fixture.cluster.grow_metadata(count)?;
+        fixture.clients.go_on()?;
+        test(&mut fixture)?;
+        fixture.cluster.wait_for_metadata_group()?;
+        fixture.clients.go_on()?;
+        let now = fixture.clients.epochs(&fixture.cluster)?;
         ensure!(now == epochs, "sessions were opened anew: before={epochs:?} now={now:?}");
         Ok(())
     };
-    let outcome = run().and_then(|()| lab.clients.finish(&mut lab.cluster));
-    outcome.with_context(|| format!("{}seed={seed}", lab.cluster.logs()))
+    let outcome = run().and_then(|()| fixture.clients.finish(&mut fixture.cluster));
+    outcome.with_context(|| format!("{}seed={seed}", fixture.cluster.logs()))
 }
 
 async fn marker_bytes(channel: Channel) -> Result<u64, tonic::Status> {
@@ -85,7 +85,7 @@ async fn marker_bytes(channel: Channel) -> Result<u64, tonic::Status> {
     Ok(volume.into_inner().size_bytes)
 }
 
-impl Lab {
+impl Fixture {
     /// A connection to exactly this server. `spline` would go on to the leader.
     fn connect(&self, at: usize) -> anyhow::Result<Channel> {
         let endpoint =
@@ -224,37 +224,38 @@ impl Lab {
 /// The leader hands over before it ends.
 #[test]
 fn leader_stops() -> anyhow::Result<()> {
-    with_servers(3, |lab| {
-        let (before, leader) = (lab.cluster.metadata_group()?, lab.cluster.metadata_leader()?);
-        let status = lab.cluster.metadata_server(leader).terminate(RECOVERY_LIMIT)?;
+    with_servers(3, |fixture| {
+        let (before, leader) =
+            (fixture.cluster.metadata_group()?, fixture.cluster.metadata_leader()?);
+        let status = fixture.cluster.metadata_server(leader).terminate(RECOVERY_LIMIT)?;
         ensure!(status.success(), "{status}");
-        lab.all_works()?;
-        let after = lab.cluster.metadata_group()?;
+        fixture.all_works()?;
+        let after = fixture.cluster.metadata_group()?;
         ensure!(
             after.leader != before.leader && after.term > before.term,
             "before={before:?} after={after:?}"
         );
-        let said = lab.cluster.metadata_server(leader).log_tail();
+        let said = fixture.cluster.metadata_server(leader).log_tail();
         ensure!(said.contains("handed over"), "the others had to notice by themselves:\n{said}");
-        lab.cluster.metadata_server(leader).start()
+        fixture.cluster.metadata_server(leader).start()
     })
 }
 
 #[test]
 fn leader_killed() -> anyhow::Result<()> {
-    with_servers(3, |lab| (0..rounds(2)).try_for_each(|_| lab.survives_loss_of(1)))
+    with_servers(3, |fixture| (0..rounds(2)).try_for_each(|_| fixture.survives_loss_of(1)))
 }
 
 #[test]
 fn follower_lost() -> anyhow::Result<()> {
-    with_servers(3, |lab| {
-        lab.leader_stays(|lab, follower| {
-            lab.cluster.metadata_server(follower).kill9()?;
-            lab.all_works()?;
+    with_servers(3, |fixture| {
+        fixture.leader_stays(|fixture, follower| {
+            fixture.cluster.metadata_server(follower).kill9()?;
+            fixture.all_works()?;
             wait_until("a warning that no further server may fail", RECOVERY_LIMIT, || {
-                Ok(lab.cluster.metadata_group()?.warnings.pop())
+                Ok(fixture.cluster.metadata_group()?.warnings.pop())
             })?;
-            lab.cluster.metadata_server(follower).start()
+            fixture.cluster.metadata_server(follower).start()
         })
     })
 }
@@ -263,13 +264,13 @@ fn follower_lost() -> anyhow::Result<()> {
 /// repaired.
 #[test]
 fn election_in_vain() -> anyhow::Result<()> {
-    with_servers(3, |lab| {
-        lab.leader_stays(|lab, follower| {
-            lab.cluster.cut_off(follower)?;
-            lab.work_for(ELECTIONS)?;
-            lab.clients.go_on()?;
-            ensure!(!lab.serves(follower)?, "a follower serves on its own");
-            lab.cluster.repair();
+    with_servers(3, |fixture| {
+        fixture.leader_stays(|fixture, follower| {
+            fixture.cluster.cut_off(follower)?;
+            fixture.work_for(ELECTIONS)?;
+            fixture.clients.go_on()?;
+            ensure!(!fixture.serves(follower)?, "a follower serves on its own");
+            fixture.cluster.repair();
             Ok(())
         })
     })
@@ -277,20 +278,20 @@ fn election_in_vain() -> anyhow::Result<()> {
 
 #[test]
 fn leader_cut_off() -> anyhow::Result<()> {
-    with_servers(3, |lab| {
-        let old = lab.cluster.metadata_leader()?;
-        let mut volumes = VolumesClient::new(lab.connect(old)?);
-        lab.cluster.cut_off(old)?;
+    with_servers(3, |fixture| {
+        let old = fixture.cluster.metadata_leader()?;
+        let mut volumes = VolumesClient::new(fixture.connect(old)?);
+        fixture.cluster.cut_off(old)?;
         let request = pb::ResizeVolumeRequest { name: MARKER.into(), size_bytes: 2 << 30 };
-        let change = lab.runtime.spawn(async move { volumes.resize(request).await });
-        lab.wait_for_successor(old)?;
-        ensure!(!lab.serves(old)?, "two servers answer as leaders");
-        lab.all_works()?;
-        lab.cluster.repair();
-        let change = lab.runtime.block_on(change)?;
+        let change = fixture.runtime.spawn(async move { volumes.resize(request).await });
+        fixture.wait_for_successor(old)?;
+        ensure!(!fixture.serves(old)?, "two servers answer as leaders");
+        fixture.all_works()?;
+        fixture.cluster.repair();
+        let change = fixture.runtime.block_on(change)?;
         ensure!(change.is_err(), "a server without a majority has made a change: {change:?}");
-        lab.cluster.wait_for_metadata_group()?;
-        let marker = lab.cluster.spline(&["volume", "info", MARKER])?;
+        fixture.cluster.wait_for_metadata_group()?;
+        let marker = fixture.cluster.spline(&["volume", "info", MARKER])?;
         ensure!(
             marker["size_bytes"] == 1 << 30,
             "a change that no other server had came back: {marker}"
@@ -303,26 +304,26 @@ fn leader_cut_off() -> anyhow::Result<()> {
 /// own clock can warn it.
 #[test]
 fn leader_frozen() -> anyhow::Result<()> {
-    with_servers(3, |lab| {
-        let old = lab.cluster.metadata_leader()?;
-        let channel = lab.connect(old)?;
-        lab.runtime.block_on(marker_bytes(channel.clone()))?;
-        lab.cluster.metadata_server(old).stop()?;
-        lab.cluster.cut_off(old)?;
-        lab.wait_for_successor(old)?;
-        lab.cluster.spline(&["volume", "resize", MARKER, "2G"])?;
+    with_servers(3, |fixture| {
+        let old = fixture.cluster.metadata_leader()?;
+        let channel = fixture.connect(old)?;
+        fixture.runtime.block_on(marker_bytes(channel.clone()))?;
+        fixture.cluster.metadata_server(old).stop()?;
+        fixture.cluster.cut_off(old)?;
+        fixture.wait_for_successor(old)?;
+        fixture.cluster.spline(&["volume", "resize", MARKER, "2G"])?;
         let questions: Vec<_> =
-            (0..8).map(|_| lab.runtime.spawn(marker_bytes(channel.clone()))).collect();
-        lab.all_works()?;
-        lab.cluster.metadata_server(old).cont()?;
+            (0..8).map(|_| fixture.runtime.spawn(marker_bytes(channel.clone()))).collect();
+        fixture.all_works()?;
+        fixture.cluster.metadata_server(old).cont()?;
         for question in questions {
-            let answer = lab.runtime.block_on(question)?;
+            let answer = fixture.runtime.block_on(question)?;
             ensure!(
                 answer.as_ref().is_err_and(|status| status.code() == Code::Unavailable),
                 "{answer:?}"
             );
         }
-        lab.cluster.repair();
+        fixture.cluster.repair();
         Ok(())
     })
 }
@@ -331,59 +332,59 @@ fn leader_frozen() -> anyhow::Result<()> {
 /// one that has the volumes.
 #[test]
 fn leases_expired() -> anyhow::Result<()> {
-    with_servers(3, |lab| {
-        let (old, follower) = (lab.cluster.metadata_leader()?, lab.follower()?);
-        lab.cluster.metadata_server(follower).stop()?;
-        lab.cluster.metadata_server(old).kill9()?;
-        lab.work_for(LEASE.1 * 3 / 2)?;
-        lab.cluster.gateway.stop()?;
-        lab.cluster.metadata_server(follower).cont()?;
-        let mut sessions = SessionsClient::new(lab.connect(lab.wait_for_successor(old)?)?);
-        for volume in lab.clients.volumes() {
+    with_servers(3, |fixture| {
+        let (old, follower) = (fixture.cluster.metadata_leader()?, fixture.follower()?);
+        fixture.cluster.metadata_server(follower).stop()?;
+        fixture.cluster.metadata_server(old).kill9()?;
+        fixture.work_for(LEASE.1 * 3 / 2)?;
+        fixture.cluster.gateway.stop()?;
+        fixture.cluster.metadata_server(follower).cont()?;
+        let mut sessions = SessionsClient::new(fixture.connect(fixture.wait_for_successor(old)?)?);
+        for volume in fixture.clients.volumes() {
             let (gateway, newest_level) = ("other".into(), spline_types::Level::newest().get());
             let request =
                 pb::OpenSessionRequest { volume, gateway, newest_level, ..Default::default() };
-            let answer = lab.runtime.block_on(sessions.open(request));
+            let answer = fixture.runtime.block_on(sessions.open(request));
             ensure!(
                 answer.as_ref().is_err_and(|status| status.code() == Code::FailedPrecondition),
                 "{answer:?}"
             );
         }
-        lab.cluster.gateway.cont()?;
-        lab.all_works()?;
-        lab.cluster.metadata_server(old).start()
+        fixture.cluster.gateway.cont()?;
+        fixture.all_works()?;
+        fixture.cluster.metadata_server(old).start()
     })
 }
 
 #[test]
 fn all_stopped() -> anyhow::Result<()> {
-    with_servers(3, |lab| {
-        (0..3).try_for_each(|at| lab.cluster.metadata_server(at).kill9())?;
-        lab.work_for(LEASE.1 * 3 / 2)?;
+    with_servers(3, |fixture| {
+        (0..3).try_for_each(|at| fixture.cluster.metadata_server(at).kill9())?;
+        fixture.work_for(LEASE.1 * 3 / 2)?;
         // The only configured address stays dead, so a chunkserver must have the others on its
         // disk.
-        lab.cluster.chunkservers[0].restart()?;
-        (1..3).try_for_each(|at| lab.cluster.metadata_server(at).start())?;
-        lab.all_works()?;
-        lab.cluster.mds.start()
+        fixture.cluster.chunkservers[0].restart()?;
+        (1..3).try_for_each(|at| fixture.cluster.metadata_server(at).start())?;
+        fixture.all_works()?;
+        fixture.cluster.mds.start()
     })
 }
 
 #[test]
 fn member_added() -> anyhow::Result<()> {
     (0..rounds(1)).try_for_each(|round| {
-        with_servers(1, |lab| {
-            for (turn, voters) in [(1, 1), (0, 3), (0, 3), (1, 5)] {
-                let victim = Victim::of(round + turn);
-                let new = lab.add(victim)?;
-                lab.cluster.wait_for_metadata_group()?;
-                lab.kill_and_start(victim, new)?;
-                let group = lab.cluster.wait_for_metadata_group()?;
+        with_servers(1, |fixture| {
+            for (iteration, voters) in [(1, 1), (0, 3), (0, 3), (1, 5)] {
+                let victim = Victim::of(round + iteration);
+                let new = fixture.add(victim)?;
+                fixture.cluster.wait_for_metadata_group()?;
+                fixture.kill_and_start(victim, new)?;
+                let group = fixture.cluster.wait_for_metadata_group()?;
                 let found = group.members.iter().filter(|member| member.role != "learner").count();
                 ensure!(found == voters, "voters={found} wanted={voters} {group:?}");
-                lab.clients.go_on()?;
+                fixture.clients.go_on()?;
             }
-            lab.survives_loss_of(2)
+            fixture.survives_loss_of(2)
         })
     })
 }
@@ -391,17 +392,17 @@ fn member_added() -> anyhow::Result<()> {
 #[test]
 fn member_removed() -> anyhow::Result<()> {
     (0..rounds(1)).try_for_each(|round| {
-        with_servers(5, |lab| {
-            lab.remove(lab.cluster.metadata_leader()?, Victim::of(round))?;
-            for turn in 1..4 {
-                lab.remove(lab.follower()?, Victim::of(round + turn))?;
+        with_servers(5, |fixture| {
+            fixture.remove(fixture.cluster.metadata_leader()?, Victim::of(round))?;
+            for iteration in 1..4 {
+                fixture.remove(fixture.follower()?, Victim::of(round + iteration))?;
             }
-            let last = lab.cluster.metadata_id(lab.cluster.metadata_leader()?)?;
+            let last = fixture.cluster.metadata_id(fixture.cluster.metadata_leader()?)?;
             ensure!(
-                lab.cluster.spline(&["mds", "rm", &last.to_string()]).is_err(),
+                fixture.cluster.spline(&["mds", "rm", &last.to_string()]).is_err(),
                 "the last server was removed"
             );
-            lab.all_works()
+            fixture.all_works()
         })
     })
 }
@@ -410,34 +411,34 @@ fn member_removed() -> anyhow::Result<()> {
 #[test]
 fn member_replaced() -> anyhow::Result<()> {
     (0..rounds(1)).try_for_each(|round| {
-        with_servers(3, |lab| {
+        with_servers(3, |fixture| {
             let ids =
-                (0..3).map(|at| lab.cluster.metadata_id(at)).collect::<Result<Vec<_>, _>>()?;
+                (0..3).map(|at| fixture.cluster.metadata_id(at)).collect::<Result<Vec<_>, _>>()?;
             // One that runs.
-            lab.add(Victim::of(round))?;
-            lab.remove(0, Victim::of(round))?;
+            fixture.add(Victim::of(round))?;
+            fixture.remove(0, Victim::of(round))?;
 
             // One that is dead, and returns too late.
-            lab.cluster.metadata_server(1).kill9()?;
-            let new = lab.add(Victim::of(round + 1))?;
-            lab.cluster.remove_metadata_member(ids[1])?;
-            lab.kill_and_start(Victim::of(round + 1), new)?;
-            lab.is_turned_away(1)?;
+            fixture.cluster.metadata_server(1).kill9()?;
+            let new = fixture.add(Victim::of(round + 1))?;
+            fixture.cluster.remove_metadata_member(ids[1])?;
+            fixture.kill_and_start(Victim::of(round + 1), new)?;
+            fixture.is_turned_away(1)?;
 
             // One that has lost its disk, and keeps its address. It must not vote under its old id.
-            lab.cluster.metadata_server(2).kill9()?;
-            std::fs::remove_dir_all(lab.cluster.metadata_dir(2))?;
-            let file = lab.cluster.dir().join("mds3.toml");
-            let join = format!("join = [\"{}\", ", lab.cluster.metadata_address(new));
+            fixture.cluster.metadata_server(2).kill9()?;
+            std::fs::remove_dir_all(fixture.cluster.metadata_dir(2))?;
+            let file = fixture.cluster.dir().join("mds3.toml");
+            let join = format!("join = [\"{}\", ", fixture.cluster.metadata_address(new));
             std::fs::write(&file, std::fs::read_to_string(&file)?.replace("join = [", &join))?;
-            lab.cluster.metadata_server(2).start()?;
-            lab.cluster.remove_metadata_member(ids[2])?;
-            let group = lab.cluster.wait_for_metadata_group()?;
+            fixture.cluster.metadata_server(2).start()?;
+            fixture.cluster.remove_metadata_member(ids[2])?;
+            let group = fixture.cluster.wait_for_metadata_group()?;
             ensure!(
                 group.members.iter().all(|member| !ids.contains(&member.id)),
                 "first={ids:?} {group:?}"
             );
-            lab.survives_loss_of(1)
+            fixture.survives_loss_of(1)
         })
     })
 }

@@ -58,13 +58,13 @@ impl Disk {
 }
 
 /// The cluster's own gateway is the source, `host` the destination.
-struct Lab {
+struct Fixture {
     host: Host,
     metrics: SocketAddr,
     cluster: Cluster,
 }
 
-impl Lab {
+impl Fixture {
     fn start() -> Result<Self> {
         let (cluster, metrics) = (Cluster::start()?.upgraded()?, ports::free(1)?[0]);
         Ok(Self {
@@ -200,13 +200,14 @@ impl Lab {
 
 #[test]
 fn a_waiting_export_follows_all_that_happens_to_its_volume() -> Result<()> {
-    let mut lab = Lab::start()?;
+    let mut fixture = Fixture::start()?;
     let mut cases = || {
-        lab.segments_sizes_limits_and_snapshots()
+        fixture
+            .segments_sizes_limits_and_snapshots()
             .context("segments, sizes, limits and snapshots")?;
-        lab.clones_and_restores().context("clones and restores")?;
-        lab.leases().context("leases")?;
-        lab.interrupted().context("interrupted")
+        fixture.clones_and_restores().context("clones and restores")?;
+        fixture.leases().context("leases")?;
+        fixture.interrupted().context("interrupted")
     };
-    cases().with_context(|| lab.host.gateway.log_tail())
+    cases().with_context(|| fixture.host.gateway.log_tail())
 }

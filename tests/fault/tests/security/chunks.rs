@@ -25,17 +25,17 @@ const DENIED: &str = "spline_chunkserver_denied_requests";
 /// Requests after which a guest counts as served.
 const PROGRESS: u64 = 20;
 
-struct Stage {
+struct Fixture {
     cluster: Cluster,
     keys: Keys,
 }
 
-impl Stage {
+impl Fixture {
     /// With one copyset, a further chunkserver gets no replica unless another one leaves.
     fn play(test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         let (cluster, keys) = tls_cluster::start(Some(1))?;
-        let mut stage = Self { cluster, keys };
-        test(&mut stage).with_context(|| stage.cluster.logs())
+        let mut fixture = Self { cluster, keys };
+        test(&mut fixture).with_context(|| fixture.cluster.logs())
     }
 
     fn add_fourth(&mut self) -> Result<usize> {
@@ -68,8 +68,8 @@ fn admits(server: Server, trust: &Trust, id: u32) -> Result<()> {
     })
 }
 
-fn outsiders(stage: &Stage, server: Server, elsewhere: &Namespace) -> Result<()> {
-    let (none, gateway) = (Trust::none(), stage.trust("gateway")?);
+fn outsiders(fixture: &Fixture, server: Server, elsewhere: &Namespace) -> Result<()> {
+    let (none, gateway) = (Trust::none(), fixture.trust("gateway")?);
     admits(server, &none, 0)?;
     elsewhere.within(|| admits(server, &gateway, 0))?;
     let own = gateway.credentials().context("has not joined")?;
@@ -78,13 +78,13 @@ fn outsiders(stage: &Stage, server: Server, elsewhere: &Namespace) -> Result<()>
     let (other, key) = (Authority::generate()?, HostKey::generate()?);
     let certificate = other.issue(own.host(), &key.public())?;
     let authorities = own.authorities().iter().chain([other.certificate()]).cloned().collect();
-    HostDir::new(stage.keys.dir("foreign")).store(&Credentials::new(
+    HostDir::new(fixture.keys.dir("foreign")).store(&Credentials::new(
         key,
         certificate,
         authorities,
     )?)?;
 
-    for id in [0, stage.chunkserver(1)?.id] {
+    for id in [0, fixture.chunkserver(1)?.id] {
         let write = |trust: &Trust| server.ask(trust, id, request(1, ChunkOp::Write)?);
         server.refuses("local_user", "local user 65534 may not act as", || {
             as_user(NOBODY, || write(&none))
@@ -100,31 +100,32 @@ fn outsiders(stage: &Stage, server: Server, elsewhere: &Namespace) -> Result<()>
                 )
             })
         })?;
-        server.refuses("foreign", "of another cluster", || write(&stage.trust("foreign")?))?;
+        server.refuses("foreign", "of another cluster", || write(&fixture.trust("foreign")?))?;
         let other_role =
             if id != 0 && server.role == Role::Chunkserver { "gateway" } else { "chunkserver2" };
         for host in ["mds", "admin", other_role] {
             server.refuses("wrong_role", &format!("host {host} may not act as"), || {
-                write(&stage.trust(host)?)
+                write(&fixture.trust(host)?)
             })?;
         }
     }
     Ok(())
 }
 
-fn wrong_ids(stage: &Stage, worker: Server) -> Result<()> {
+fn wrong_ids(fixture: &Fixture, worker: Server) -> Result<()> {
     let (first, second, third) =
-        (stage.chunkserver(0)?, stage.chunkserver(1)?, stage.chunkserver(2)?);
-    let peer = stage.trust("chunkserver2")?;
+        (fixture.chunkserver(0)?, fixture.chunkserver(1)?, fixture.chunkserver(2)?);
+    let peer = fixture.trust("chunkserver2")?;
     admits(first, &peer, second.id)?;
     let why = "belongs to host chunkserver3, not to host chunkserver2";
     first.refuses("wrong_host", why, || first.ask(&peer, third.id, ping()))?;
     first.refuses("wrong_host", "is not known to belong", || first.ask(&peer, 99, ping()))?;
 
     // The same from a client's side: another host answers at a chunkserver's address.
-    let client = stage.trust("gateway")?;
+    let client = fixture.trust("gateway")?;
     client.apply(wait_until("the policy to be kept", RECOVERY_LIMIT, || {
-        let policy = Policy::decode(&std::fs::read(stage.cluster.data_dir(0).join(POLICY_FILE))?)?;
+        let policy =
+            Policy::decode(&std::fs::read(fixture.cluster.data_dir(0).join(POLICY_FILE))?)?;
         Ok((policy.chunkservers.len() == 4).then_some(policy))
     })?)?;
     admits(third, &client, 0)?;
@@ -143,15 +144,15 @@ fn wrong_ids(stage: &Stage, worker: Server) -> Result<()> {
     )
 }
 
-fn wrong_requests(stage: &Stage) -> Result<()> {
-    let server = stage.chunkserver(0)?;
-    let copyset = insist(&stage.cluster, &["cluster", "status"])?["copysets"][0]["id"]
+fn wrong_requests(fixture: &Fixture) -> Result<()> {
+    let server = fixture.chunkserver(0)?;
+    let copyset = insist(&fixture.cluster, &["cluster", "status"])?["copysets"][0]["id"]
         .as_u64()
         .context("no copyset")?
         .try_into()?;
-    let gateway = (stage.trust("gateway")?, 0);
-    let member = (stage.trust("chunkserver2")?, stage.chunkserver(1)?.id);
-    let outsider = (stage.trust("chunkserver4")?, stage.chunkserver(3)?.id);
+    let gateway = (fixture.trust("gateway")?, 0);
+    let member = (fixture.trust("chunkserver2")?, fixture.chunkserver(1)?.id);
+    let outsider = (fixture.trust("chunkserver4")?, fixture.chunkserver(3)?.id);
     admits(server, &outsider.0, outsider.1)?;
     let ask = |(trust, id): &(Trust, u32), frame: Frame| server.ask(trust, *id, frame);
     let result =
@@ -164,11 +165,11 @@ fn wrong_requests(stage: &Stage) -> Result<()> {
 
     ensure!(result(&member, ChunkOp::Peek)? == Ok(()));
     ensure!(!raft(&member)?.contains("not known as a member"));
-    let carried_out = || stage.cluster.metric(0, "spline_chunkserver_requests_total");
+    let carried_out = || fixture.cluster.metric(0, "spline_chunkserver_requests_total");
     let before = carried_out()?;
     let of_gateways =
         [ChunkOp::Read, ChunkOp::Write, ChunkOp::Discard].map(|op| (&member, op, "wrong_role"));
-    let worker = (stage.trust("worker")?, 0);
+    let worker = (fixture.trust("worker")?, 0);
     let of_sessions = [ChunkOp::Read, ChunkOp::Write, ChunkOp::Discard, ChunkOp::Peek]
         .map(|op| (&worker, op, "wrong_role"));
     for (who, op, reason) in of_gateways.into_iter().chain(of_sessions).chain([(
@@ -189,20 +190,20 @@ fn wrong_requests(stage: &Stage) -> Result<()> {
         ensure!(said.contains("not known as a member"), "{said}");
         server.counts(DENIED, reason, || ask(who, beat(copyset, server.id)).map(drop))?;
     }
-    ensure!(stage.cluster.chunkservers[0].log()?.contains("request refused"));
+    ensure!(fixture.cluster.chunkservers[0].log()?.contains("request refused"));
     Ok(())
 }
 
-fn wrong_relays(stage: &Stage) -> Result<()> {
+fn wrong_relays(fixture: &Fixture) -> Result<()> {
     let (server, peer, outsider) =
-        (stage.chunkserver(0)?, stage.chunkserver(1)?, stage.chunkserver(3)?);
-    let (gateway, member) = (stage.trust("gateway")?, stage.trust("chunkserver3")?);
+        (fixture.chunkserver(0)?, fixture.chunkserver(1)?, fixture.chunkserver(3)?);
+    let (gateway, member) = (fixture.trust("gateway")?, fixture.trust("chunkserver3")?);
     ensure!(server.ask(&gateway, 0, relay(peer.id))?.kind == Kind::Relay);
 
     for (trust, from, to, why) in [
         (&gateway, 0, outsider.id, "shares no copyset"),
         (&gateway, 0, server.id, "shares no copyset"),
-        (&member, stage.chunkserver(2)?.id, peer.id, "only gateways and workers"),
+        (&member, fixture.chunkserver(2)?.id, peer.id, "only gateways and workers"),
     ] {
         fails_with(why, server.ask(trust, from, relay(to)).and_then(unless_refusal))?;
     }
@@ -211,7 +212,7 @@ fn wrong_relays(stage: &Stage) -> Result<()> {
     let stream = gateway.connect(server.address, server.role);
     ensure!(server.converse(stream, &gateway, 0, vec![relay(peer.id), plain_text()]).is_err());
     wait_until("the relay to say why", RECOVERY_LIMIT, || {
-        Ok(stage.cluster.chunkservers[0].log()?.contains("only TLS is relayed").then_some(()))
+        Ok(fixture.cluster.chunkservers[0].log()?.contains("only TLS is relayed").then_some(()))
     })
 }
 
@@ -220,11 +221,12 @@ fn unless_refusal(answer: Frame) -> Result<Frame> {
     Ok(answer)
 }
 
-fn removed_host(stage: &mut Stage, servers: [Server; 2]) -> Result<()> {
-    let gateway = stage.trust("gateway")?;
-    stage.cluster.chunkservers[2].stop()?;
-    let unconfirmed = stage.cluster.spline(&["host", "rm", "gateway"])?["unconfirmed"].to_string();
-    stage.cluster.chunkservers[2].cont()?;
+fn removed_host(fixture: &mut Fixture, servers: [Server; 2]) -> Result<()> {
+    let gateway = fixture.trust("gateway")?;
+    fixture.cluster.chunkservers[2].stop()?;
+    let unconfirmed =
+        fixture.cluster.spline(&["host", "rm", "gateway"])?["unconfirmed"].to_string();
+    fixture.cluster.chunkservers[2].cont()?;
     ensure!(
         unconfirmed.contains("on chunkserver3"),
         "a suspended server is not named: {unconfirmed}"
@@ -242,18 +244,18 @@ fn removed_host(stage: &mut Stage, servers: [Server; 2]) -> Result<()> {
 
 #[test]
 fn a_guest_gets_no_error_from_refusals_and_new_replicas() -> Result<()> {
-    Stage::play(|stage| {
-        let (_export, load) = stage.load()?;
-        keys_change(stage, &load)?;
-        backup_is_read(stage)?;
-        replicas_change(stage, &load)?;
+    Fixture::play(|fixture| {
+        let (_export, load) = fixture.load()?;
+        keys_change(fixture, &load)?;
+        backup_is_read(fixture)?;
+        replicas_change(fixture, &load)?;
         load.finish().map(drop)
     })
 }
 
 /// The gateway's host is removed and joins again.
-fn keys_change(stage: &Stage, load: &Workload) -> Result<()> {
-    let Stage { cluster, keys } = stage;
+fn keys_change(fixture: &Fixture, load: &Workload) -> Result<()> {
+    let Fixture { cluster, keys } = fixture;
     for _ in 1..rounds(1) {
         let broken = || cluster.metric_of_all("spline_raft_links_broken");
         let before = broken();
@@ -273,7 +275,7 @@ fn keys_change(stage: &Stage, load: &Workload) -> Result<()> {
         })?;
         load.wait_for_progress(PROGRESS)?;
     }
-    stage.chunkserver(0)?.counts("spline_connections_refused", "revoked", || {
+    fixture.chunkserver(0)?.counts("spline_connections_refused", "revoked", || {
         cluster.spline(&["host", "rm", "gateway"]).map(drop)
     })?;
     keys.join(cluster, "gateway", "gateway")?;
@@ -283,7 +285,7 @@ fn keys_change(stage: &Stage, load: &Workload) -> Result<()> {
 
 /// A worker is refused on a host of gateways. With no role but its own it makes a backup, serves it
 /// to the gateway, and flattens.
-fn backup_is_read(Stage { cluster, keys }: &Stage) -> Result<()> {
+fn backup_is_read(Fixture { cluster, keys }: &Fixture) -> Result<()> {
     let config = keys.join(cluster, "backups", "gateway")?;
     let mut refused = cluster.start_worker(&config)?;
     wait_until("the worker to be refused, and a warning", RECOVERY_LIMIT, || {
@@ -316,9 +318,9 @@ fn backup_is_read(Stage { cluster, keys }: &Stage) -> Result<()> {
 }
 
 /// An empty replica is filled. Then it needs the vote of one whose log does not name it.
-fn replicas_change(stage: &mut Stage, load: &Workload) -> Result<()> {
-    stage.add_fourth()?;
-    let cluster = &mut stage.cluster;
+fn replicas_change(fixture: &mut Fixture, load: &Workload) -> Result<()> {
+    fixture.add_fourth()?;
+    let cluster = &mut fixture.cluster;
     let leaving = cluster.chunkserver_id(2)?;
     cluster.chunkservers[1].kill9()?;
     insist(cluster, &["cluster", "drain", &leaving.to_string()])?;
@@ -344,33 +346,33 @@ mod system {
         let here = Namespace::with_switch()?;
         let elsewhere = here.attach(2)?;
         here.within(|| {
-            Stage::play(|stage| {
-                stage.add_fourth()?;
+            Fixture::play(|fixture| {
+                fixture.add_fourth()?;
                 // A caller without a certificate only talks to hosts that have the role mds.
-                let config = stage.keys.join(&stage.cluster, "worker", "worker,mds")?;
-                let process = stage.cluster.start_worker(&format!(
+                let config = fixture.keys.join(&fixture.cluster, "worker", "worker,mds")?;
+                let process = fixture.cluster.start_worker(&format!(
                     "{config}metrics_listen = \"{}\"\n",
                     ports::free(1)?[0]
                 ))?;
                 let worker = Server::of(
-                    &stage.cluster.dir().join(format!("{}.toml", process.name())),
+                    &fixture.cluster.dir().join(format!("{}.toml", process.name())),
                     Role::Worker,
                     0,
                 )?;
-                let servers = [stage.chunkserver(0)?, worker];
+                let servers = [fixture.chunkserver(0)?, worker];
                 for role in ["mds", "admin"] {
-                    stage.keys.join(&stage.cluster, role, role)?;
+                    fixture.keys.join(&fixture.cluster, role, role)?;
                 }
-                servers.iter().try_for_each(|server| outsiders(stage, *server, &elsewhere))?;
-                wrong_ids(stage, worker)?;
-                wrong_requests(stage)?;
-                wrong_relays(stage)?;
-                removed_host(stage, servers)?;
+                servers.iter().try_for_each(|server| outsiders(fixture, *server, &elsewhere))?;
+                wrong_ids(fixture, worker)?;
+                wrong_requests(fixture)?;
+                wrong_relays(fixture)?;
+                removed_host(fixture, servers)?;
 
-                stage.cluster.mds.kill9()?;
-                stage.cluster.chunkservers[0].restart()?;
+                fixture.cluster.mds.kill9()?;
+                fixture.cluster.chunkservers[0].restart()?;
                 admits(servers[0], &Trust::none(), 0)?;
-                let removed = stage.trust("gateway")?;
+                let removed = fixture.trust("gateway")?;
                 servers[0]
                     .refuses("revoked", "revoked", || servers[0].ask(&removed, 0, ping()))
                     .context("after a restart on its own")

@@ -21,7 +21,7 @@ const PATIENT: &str = "--handshake-seconds=600";
 const ALLOCATION: &[u8] = b"\0\0\0\x01\0\0\0\x0fbase:allocation";
 
 /// A server with two writable exports. The client `web1` may write `own` and read `golden`.
-struct Served {
+struct TlsServer {
     server: Nbds,
     own: Export,
     golden: Export,
@@ -29,7 +29,7 @@ struct Served {
     rig: Rig,
 }
 
-impl Served {
+impl TlsServer {
     fn start(flags: &[&str]) -> Result<Self> {
         let rig = Rig::file()?;
         let mut server = Nbds::new(rig.dir().join("a"))?;
@@ -75,7 +75,7 @@ fn extended_request(kind: Kind, length: u64) -> Vec<u8> {
 
 #[test]
 fn stock_clients_list_write_and_read() -> Result<()> {
-    let Served { server, own, golden, web1, rig } = &Served::start(&[PATIENT])?;
+    let TlsServer { server, own, golden, web1, rig } = &TlsServer::start(&[PATIENT])?;
     let _hidden = server.serve(rig, "hidden", BYTES.into(), "")?;
     server.serve(rig, "web1-dead", BYTES.into(), "")?.nebd.kill9()?;
     let listed = Tool::new("nbdinfo").args(["--list", "--json", &server.uri("", web1)]).json()?;
@@ -123,8 +123,8 @@ fn stock_clients_list_write_and_read() -> Result<()> {
 
 #[test]
 fn no_certificate_a_foreign_one_and_an_expired_one_are_refused() -> Result<()> {
-    let served = Served::start(&[PATIENT])?;
-    let Served { server, web1, rig, .. } = &served;
+    let served = TlsServer::start(&[PATIENT])?;
+    let TlsServer { server, web1, rig, .. } = &served;
     let openssl =
         |keys: &Path, flags: &str| Tool::new("openssl").within(keys).args(flags.split(' ')).run();
     // With a section of its own, only TLS stands in a certificate's way.
@@ -174,7 +174,7 @@ fn no_certificate_a_foreign_one_and_an_expired_one_are_refused() -> Result<()> {
 
 #[test]
 fn nothing_counts_before_tls() -> Result<()> {
-    let Served { server, own, web1, .. } = &Served::start(&[PATIENT])?;
+    let TlsServer { server, own, web1, .. } = &TlsServer::start(&[PATIENT])?;
     let go = naming(&own.volume, &[0, 0]);
     let mut client = Client::connect(server.address)?;
     for number in [
@@ -234,7 +234,7 @@ fn silent_and_slow_handshakes_end() -> Result<()> {
 #[test]
 fn connections_are_limited_and_outlive_the_listener() -> Result<()> {
     for limit in ["--max-connections", "--max-connections-per-source"] {
-        let mut served = Served::start(&[PATIENT, limit, "2"])?;
+        let mut served = TlsServer::start(&[PATIENT, limit, "2"])?;
         let (mut first, second) = (served.open(&served.web1)?, served.open(&served.web1)?);
         served.refuses(&served.web1, &format!("limit={limit:?}"))?;
         drop(second);
@@ -249,8 +249,8 @@ fn connections_are_limited_and_outlive_the_listener() -> Result<()> {
 
 #[test]
 fn other_exports_look_as_if_they_did_not_exist() -> Result<()> {
-    let served = Served::start(&[PATIENT])?;
-    let Served { server, own, golden, web1, rig } = &served;
+    let served = TlsServer::start(&[PATIENT])?;
+    let TlsServer { server, own, golden, web1, rig } = &served;
     let hidden = server.serve(rig, "hidden", BYTES.into(), "")?;
     // A status file of a granted volume that names the socket of another.
     let false_one = own.volume.replace("-a.img", "-b");
@@ -288,7 +288,7 @@ fn other_exports_look_as_if_they_did_not_exist() -> Result<()> {
 
 #[test]
 fn a_reader_that_writes_is_cut() -> Result<()> {
-    let served = Served::start(&[PATIENT])?;
+    let served = TlsServer::start(&[PATIENT])?;
     let (volume, file) = (&served.golden.volume, served.rig.dir().join("golden.img"));
     let content = vec![5; BYTES as usize];
     fs::write(&file, &content)?;
@@ -325,8 +325,8 @@ fn a_reader_that_writes_is_cut() -> Result<()> {
 
 #[test]
 fn a_client_ends_with_its_right_and_others_go_on() -> Result<()> {
-    let served = Served::start(&[PATIENT])?;
-    let Served { server, own, web1, .. } = &served;
+    let served = TlsServer::start(&[PATIENT])?;
+    let TlsServer { server, own, web1, .. } = &served;
     let web2 = server.add("web2", &["--write", "*"])?;
     let (mut other, mut stuck, mut undecided) =
         (served.open(&web2)?, served.open(web1)?, served.connect(web1)?);

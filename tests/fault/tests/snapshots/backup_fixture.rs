@@ -10,13 +10,13 @@ use std::path::{Path, PathBuf};
 
 pub(crate) const MIB: usize = 1 << 20;
 
-pub(crate) struct Site {
+pub(crate) struct BackupFixture {
     pub(crate) worker: Process,
     pub(crate) cluster: Cluster,
     pub(crate) store: PathBuf,
 }
 
-impl Site {
+impl BackupFixture {
     pub(crate) fn start(worker_config: &str) -> anyhow::Result<Self> {
         let cluster = helpers::start()?;
         let worker = cluster.start_worker(worker_config)?;

@@ -1,6 +1,6 @@
 //! Backups to a directory: what they send, what they restore, and what they leave behind.
 
-use crate::backup_fixture::{MIB, Model, Site, id_of, objects};
+use crate::backup_fixture::{BackupFixture, MIB, Model, id_of, objects};
 use crate::helpers;
 use anyhow::{Context, ensure};
 use serde_json::json;
@@ -9,9 +9,9 @@ use spline_harness::nbd::{Kind, errno};
 use spline_harness::wait_until;
 
 /// Data in two chunks and across their border. The volume ends within an eighth.
-fn volume(site: &Site) -> anyhow::Result<Model> {
+fn volume(fixture: &BackupFixture) -> anyhow::Result<Model> {
     Model::create(
-        &site.cluster,
+        &fixture.cluster,
         "vm",
         21 * MIB,
         &[(0, MIB), (15 * MIB, 2 * MIB), (21 * MIB - 512, 512)],
@@ -20,56 +20,56 @@ fn volume(site: &Site) -> anyhow::Result<Model> {
 
 #[test]
 fn a_second_backup_sends_only_changes_and_deletion_empties_the_store() -> anyhow::Result<()> {
-    let site = Site::start("")?;
+    let fixture = BackupFixture::start("")?;
     let ranges: Vec<_> = (0..16).map(|eighth| (eighth * 2 * MIB, MIB / 4)).collect();
-    let before = Model::create(&site.cluster, "vm", 32 * MIB, &ranges)?;
-    let first = site.back_up("vm --name first")?;
-    let after = before.changed(&site.cluster, "vm", &[(18 * MIB + 512, 512)])?;
-    ensure!(site.back_up("vm --name first")? == first, "a named backup is made once");
-    let told = site.run("backup create vm")?;
+    let before = Model::create(&fixture.cluster, "vm", 32 * MIB, &ranges)?;
+    let first = fixture.back_up("vm --name first")?;
+    let after = before.changed(&fixture.cluster, "vm", &[(18 * MIB + 512, 512)])?;
+    ensure!(fixture.back_up("vm --name first")? == first, "a named backup is made once");
+    let told = fixture.run("backup create vm")?;
     let (second, bytes) = (id_of(&told)?, |key: &str| told[key].as_u64().unwrap_or(0) as usize);
     ensure!(told["base"] == first && (MIB / 4..MIB / 2).contains(&bytes("sent_bytes")), "{told}");
     // Some unchanged eighths are compared.
     ensure!((2 * MIB..=10 * MIB).contains(&bytes("read_bytes")), "{told}");
-    ensure!(objects(&site.store, "/d/")?.len() == 17);
-    site.restores_to(&first, &before)?;
+    ensure!(objects(&fixture.store, "/d/")?.len() == 17);
+    fixture.restores_to(&first, &before)?;
 
-    let copy = site.cluster.add_store("copy")?;
-    spline_harness::Tool::new("cp").args(["-aT"]).args([&site.store, &copy]).run()?;
-    site.says(&format!("backup rm {first} --yes"), 1, "--store")?;
-    site.run("backup store rm copy")?;
-    site.says(&format!("backup rm {first}"), 2, "--yes")?;
-    site.run(&format!("backup rm {first} --yes"))?;
+    let copy = fixture.cluster.add_store("copy")?;
+    spline_harness::Tool::new("cp").args(["-aT"]).args([&fixture.store, &copy]).run()?;
+    fixture.says(&format!("backup rm {first} --yes"), 1, "--store")?;
+    fixture.run("backup store rm copy")?;
+    fixture.says(&format!("backup rm {first}"), 2, "--yes")?;
+    fixture.run(&format!("backup rm {first} --yes"))?;
     wait_until("the replaced eighth to be swept", RECOVERY_LIMIT, || {
-        site.run("backup sweep")?;
-        Ok((objects(&site.store, "/d/")?.len() == 16).then_some(()))
+        fixture.run("backup sweep")?;
+        Ok((objects(&fixture.store, "/d/")?.len() == 16).then_some(()))
     })?;
-    ensure!(site.run(&format!("backup rm {first} --yes"))?["existed"] == false);
-    site.says(&format!("backup restore {first} other"), 4, &first)?;
-    site.says(&format!("backup restore {second} vm"), 3, "vm")?;
-    site.restores_to(&second, &after)?;
+    ensure!(fixture.run(&format!("backup rm {first} --yes"))?["existed"] == false);
+    fixture.says(&format!("backup restore {first} other"), 4, &first)?;
+    fixture.says(&format!("backup restore {second} vm"), 3, "vm")?;
+    fixture.restores_to(&second, &after)?;
 
-    site.run(&format!("backup rm {second} --yes"))?;
-    site.sweep_until_empty()?;
-    ensure!(site.run("backup ls")? == json!([]));
+    fixture.run(&format!("backup rm {second} --yes"))?;
+    fixture.sweep_until_empty()?;
+    ensure!(fixture.run("backup ls")? == json!([]));
     Ok(())
 }
 
 #[test]
 fn a_lazy_volume_waits_for_its_worker_and_its_store() -> anyhow::Result<()> {
-    let mut site = Site::start("")?;
-    let mut model = volume(&site)?;
-    let id = site.back_up("vm")?;
-    site.run(&format!("backup restore {id} lazy --lazy"))?;
-    site.run(&format!("backup rm {id} --yes"))?;
-    site.run("backup sweep")?;
-    site.says("backup store rm local", 5, "lazy")?;
-    let export = site.cluster.export("lazy", false)?;
+    let mut fixture = BackupFixture::start("")?;
+    let mut model = volume(&fixture)?;
+    let id = fixture.back_up("vm")?;
+    fixture.run(&format!("backup restore {id} lazy --lazy"))?;
+    fixture.run(&format!("backup rm {id} --yes"))?;
+    fixture.run("backup sweep")?;
+    fixture.says("backup store rm local", 5, "lazy")?;
+    let export = fixture.cluster.export("lazy", false)?;
     let mut client = helpers::connect(&export)?;
     model.write(&mut client, 512, 512)?;
     model.check(&mut client, 0, MIB)?;
 
-    site.worker.kill9()?;
+    fixture.worker.kill9()?;
     // Whole blocks need no layer.
     model.write(&mut client, 16 * MIB, 4096)?;
     model.check(&mut client, 16 * MIB, 4096)?;
@@ -78,11 +78,11 @@ fn a_lazy_volume_waits_for_its_worker_and_its_store() -> anyhow::Result<()> {
         model.check(&mut client, 0, 21 * MIB).map(|()| (model, client))
     });
     // The next worker has another address, and at first an empty mount point.
-    let unmounted = site.store.with_extension("away");
-    std::fs::rename(&site.store, &unmounted)?;
-    std::fs::create_dir(&site.store)?;
+    let unmounted = fixture.store.with_extension("away");
+    std::fs::rename(&fixture.store, &unmounted)?;
+    std::fs::create_dir(&fixture.store)?;
     let metrics = spline_harness::ports::free(1)?[0];
-    site.worker = site.cluster.start_worker(&format!("metrics_listen = \"{metrics}\""))?;
+    fixture.worker = fixture.cluster.start_worker(&format!("metrics_listen = \"{metrics}\""))?;
     wait_until("the worker to miss the store", RECOVERY_LIMIT, || {
         let refused = match spline_harness::rounds(1) {
             1 => r#"spline_backup_requests_total{op="list",result="failed""#,
@@ -92,66 +92,66 @@ fn a_lazy_volume_waits_for_its_worker_and_its_store() -> anyhow::Result<()> {
         Ok((spline_harness::metrics::sum(metrics, refused)? > 0.0).then_some(()))
     })?;
     ensure!(!guest.is_finished(), "the guest must wait");
-    std::fs::rename(&unmounted, &site.store)?;
+    std::fs::rename(&unmounted, &fixture.store)?;
     wait_until("the guest to go on", RECOVERY_LIMIT, || Ok(guest.is_finished().then_some(())))?;
     let (model, mut client) = guest.join().ok().context("the guest has panicked")??;
 
-    site.run("flatten lazy")?;
-    site.sweep_until_empty()?;
-    site.worker.kill9()?;
+    fixture.run("flatten lazy")?;
+    fixture.sweep_until_empty()?;
+    fixture.worker.kill9()?;
     model.check(&mut client, 0, 21 * MIB)
 }
 
 #[test]
 fn backups_of_a_clone_and_of_a_lazy_volume_hold_their_layers() -> anyhow::Result<()> {
-    let site = Site::start("")?;
-    let parent = volume(&site)?;
-    site.run("clone vm child")?;
-    let child = parent.changed(&site.cluster, "child", &[(4096, 512), (8 * MIB, 8192)])?;
-    let of_child = site.back_up("child")?;
-    site.run(&format!("backup restore {of_child} lazy --lazy"))?;
-    let lazy = child.changed(&site.cluster, "lazy", &[(8192, 512)])?;
-    let of_lazy = site.back_up("lazy")?;
-    let later = lazy.changed(&site.cluster, "lazy", &[(18 * MIB, 512)])?;
-    site.run("flatten lazy")?;
-    let told = site.run("backup create lazy")?;
+    let fixture = BackupFixture::start("")?;
+    let parent = volume(&fixture)?;
+    fixture.run("clone vm child")?;
+    let child = parent.changed(&fixture.cluster, "child", &[(4096, 512), (8 * MIB, 8192)])?;
+    let of_child = fixture.back_up("child")?;
+    fixture.run(&format!("backup restore {of_child} lazy --lazy"))?;
+    let lazy = child.changed(&fixture.cluster, "lazy", &[(8192, 512)])?;
+    let of_lazy = fixture.back_up("lazy")?;
+    let later = lazy.changed(&fixture.cluster, "lazy", &[(18 * MIB, 512)])?;
+    fixture.run("flatten lazy")?;
+    let told = fixture.run("backup create lazy")?;
     ensure!(told["base"] == of_lazy, "{told}");
 
-    site.run(&format!("backup rm {of_child} --yes"))?;
+    fixture.run(&format!("backup rm {of_child} --yes"))?;
     wait_until("the first backup to be swept", RECOVERY_LIMIT, || {
-        site.run("backup sweep")?;
-        Ok(objects(&site.store, &format!("/d/{of_child}"))?.is_empty().then_some(()))
+        fixture.run("backup sweep")?;
+        Ok(objects(&fixture.store, &format!("/d/{of_child}"))?.is_empty().then_some(()))
     })?;
-    site.restores_to(&of_lazy, &lazy)?;
-    site.restores_to(&id_of(&told)?, &later)
+    fixture.restores_to(&of_lazy, &lazy)?;
+    fixture.restores_to(&id_of(&told)?, &later)
 }
 
 #[test]
 fn damage_is_found_and_never_read_and_the_next_backup_is_sound() -> anyhow::Result<()> {
-    let site = Site::start("")?;
-    let model = volume(&site)?;
-    let first = site.back_up("vm")?;
-    ensure!(site.run("backup verify")?["objects"] == 4);
-    site.run(&format!("backup restore {first} hurt --lazy"))?;
-    let first_eighth = &objects(&site.store, "/d/")?[0];
+    let fixture = BackupFixture::start("")?;
+    let model = volume(&fixture)?;
+    let first = fixture.back_up("vm")?;
+    ensure!(fixture.run("backup verify")?["objects"] == 4);
+    fixture.run(&format!("backup restore {first} hurt --lazy"))?;
+    let first_eighth = &objects(&fixture.store, "/d/")?[0];
     let mut bytes = std::fs::read(first_eighth)?;
     bytes[1000] ^= 1;
     std::fs::write(first_eighth, bytes)?;
 
-    let export = site.cluster.export("hurt", false)?;
+    let export = fixture.cluster.export("hurt", false)?;
     let mut client = helpers::connect(&export)?;
     ensure!(client.call(Kind::Read, 0, 4096, &[])?.0 == errno::EIO);
-    ensure!(site.run("backup ls vm")?[0]["damaged_objects"] == 1);
-    site.says(&format!("backup verify {first}"), 1, "objects=1")?;
-    site.says(&format!("backup restore {first} whole"), 1, "--lazy")?;
+    ensure!(fixture.run("backup ls vm")?[0]["damaged_objects"] == 1);
+    fixture.says(&format!("backup verify {first}"), 1, "objects=1")?;
+    fixture.says(&format!("backup restore {first} whole"), 1, "--lazy")?;
     model.check(&mut client, 2 * MIB, 19 * MIB)?;
-    site.says("flatten hurt", 1, "damaged")?;
+    fixture.says("flatten hurt", 1, "damaged")?;
 
-    let second = site.back_up("vm")?;
+    let second = fixture.back_up("vm")?;
     ensure!(
-        objects(&site.store, &format!("/d/{second}"))?.len() == 1,
+        objects(&fixture.store, &format!("/d/{second}"))?.len() == 1,
         "only the damaged eighth is sent again"
     );
-    site.run(&format!("backup verify {second}"))?;
-    site.restores_to(&second, &model)
+    fixture.run(&format!("backup verify {second}"))?;
+    fixture.restores_to(&second, &model)
 }

@@ -62,13 +62,13 @@ impl Model {
 }
 
 /// An export stays open as long as it can, so that its session has old layers and cached covers.
-struct Open {
+struct OpenVolume {
     model: Model,
     client: Connection,
     export: Export,
 }
 
-impl Open {
+impl OpenVolume {
     fn new(cluster: &Cluster, model: Model) -> anyhow::Result<Self> {
         let export = cluster.export(&model.name, false)?;
         let client = helpers::connect(&export)?;
@@ -147,7 +147,7 @@ impl Open {
 struct Family<'a> {
     cluster: &'a Cluster,
     random: StdRng,
-    volumes: Vec<Open>,
+    volumes: Vec<OpenVolume>,
     snapshots: Vec<Model>,
     names: usize,
 }
@@ -169,7 +169,7 @@ impl Family<'_> {
             let size = if self.random.random() { self.grown(source.size) } else { source.size };
             let name = format!("v{}", self.names);
             self.spline(&["clone", &source.name, &name, "--size", &size.to_string()])?;
-            self.volumes.push(Open::new(
+            self.volumes.push(OpenVolume::new(
                 self.cluster,
                 Model { name, size, depth: source.depth + 1, ..source },
             )?);
@@ -209,7 +209,7 @@ impl Family<'_> {
                 let size = self.grown(model.size);
                 self.volumes.remove(at).close(self.cluster)?;
                 self.spline(&["volume", "resize", &model.name, &size.to_string()])?;
-                self.volumes.insert(at, Open::new(self.cluster, Model { size, ..model })?);
+                self.volumes.insert(at, OpenVolume::new(self.cluster, Model { size, ..model })?);
             }
             Step::Rollback => {
                 let snapshots: Vec<_> =
@@ -217,8 +217,10 @@ impl Family<'_> {
                 let Some(&snapshot) = snapshots.choose(&mut self.random) else { return Ok(()) };
                 let Model { name, size, .. } = self.volumes.remove(at).close(self.cluster)?;
                 self.spline(&["snapshot", "rollback", &snapshot.name])?;
-                self.volumes
-                    .insert(at, Open::new(self.cluster, Model { name, size, ..snapshot.clone() })?);
+                self.volumes.insert(
+                    at,
+                    OpenVolume::new(self.cluster, Model { name, size, ..snapshot.clone() })?,
+                );
             }
             Step::Flatten => self.flatten(at)?,
             Step::DeleteSnapshot if !self.snapshots.is_empty() => {
@@ -227,7 +229,7 @@ impl Family<'_> {
                 self.spline(&[
                     "snapshot",
                     "rm",
-                    &Open::new(self.cluster, snapshot)?.close(self.cluster)?.name,
+                    &OpenVolume::new(self.cluster, snapshot)?.close(self.cluster)?.name,
                 ])?;
             }
             Step::DeleteVolume if self.volumes.len() > 2 => {
@@ -249,7 +251,8 @@ fn run(cluster: &Cluster, seed: u64) -> anyhow::Result<()> {
     let (mut random, size) = (StdRng::seed_from_u64(seed), WINDOWS[1] + 201 * 512);
     cluster.create_volume("v0", &size.to_string())?;
     let windows = WINDOWS.map(|_| vec![0; WINDOW as usize]);
-    let mut first = Open::new(cluster, Model { name: "v0".to_owned(), size, windows, depth: 0 })?;
+    let mut first =
+        OpenVolume::new(cluster, Model { name: "v0".to_owned(), size, windows, depth: 0 })?;
     first.write(0..size, &mut random)?;
     let mut family =
         Family { cluster, random, volumes: vec![first], snapshots: Vec::new(), names: 0 };
@@ -276,7 +279,7 @@ fn run(cluster: &Cluster, seed: u64) -> anyhow::Result<()> {
             family.step(step, at).with_context(|| format!("step={step:?}"))?;
         }
     }
-    let snapshots = family.snapshots.into_iter().map(|snapshot| Open::new(cluster, snapshot));
+    let snapshots = family.snapshots.into_iter().map(|snapshot| OpenVolume::new(cluster, snapshot));
     family
         .volumes
         .into_iter()

@@ -8,7 +8,7 @@ use spline_fault::operator::list;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::{Connection, Kind, errno};
 use spline_harness::vhost::Shown;
-use spline_harness::virtio::{VirtioDisk, Wish};
+use spline_harness::virtio::{OpenOptions, VirtioDisk};
 use spline_harness::{Cluster, Export, Rig, Shape, Tool, VhostExport, tempdir, wait_calmly};
 use std::path::Path;
 
@@ -75,15 +75,15 @@ fn several_hosts_export_a_snapshot_for_reading_only() -> anyhow::Result<()> {
 
     let guests =
         VhostExport::start(cluster.dir(), &cluster.gateway_socket(), "vm1@a", Shown::default())?;
-    let wish = Wish { queues: 1, queue_size: 128, read_only: true, memory: 1 << 20 };
-    let mut disk = VirtioDisk::open(&guests.socket, wish)?;
-    let (slot, mut answers, mut data) = (disk.slot(0, &[131_072])?, Vec::new(), vec![0; 131_072]);
+    let options = OpenOptions { queues: 1, queue_size: 128, read_only: true, memory: 1 << 20 };
+    let mut disk = VirtioDisk::open(&guests.socket, options)?;
+    let (slot, mut answers, mut data) = (disk.buffer(0, &[131_072])?, Vec::new(), vec![0; 131_072]);
     disk.read(0, at as u64, &slot, 0);
     disk.reap(0, 1, RECOVERY_LIMIT, &mut answers)?;
     disk.take(0, &mut data)?;
     ensure!(answers[0].result == 0 && image[at..].starts_with(&data));
     drop(disk);
-    let refused = VirtioDisk::open(&guests.socket, Wish { read_only: false, ..wish })
+    let refused = VirtioDisk::open(&guests.socket, OpenOptions { read_only: false, ..options })
         .err()
         .context("writable")?;
     ensure!(format!("{refused:#}").contains("read-only"), "{refused:#}");

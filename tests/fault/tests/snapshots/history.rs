@@ -55,7 +55,7 @@ struct Disk {
 
 /// A snapshot or a backup, and what it held when it was first read.
 #[derive(Clone)]
-struct Kept {
+struct SavedContent {
     name: String,
     stamps: Vec<u64>,
     /// That of its volume.
@@ -64,7 +64,7 @@ struct Kept {
     cut: u64,
 }
 
-impl Kept {
+impl SavedContent {
     fn volume(&self) -> &str {
         self.name.split('@').next().unwrap_or_default()
     }
@@ -73,10 +73,10 @@ impl Kept {
 /// The names of the snapshots of one cut, each with the index of its disk.
 type Cut = Vec<(usize, String)>;
 
-struct Stage {
+struct Fixture {
     disks: Vec<Disk>,
-    snapshots: Vec<Kept>,
-    backups: Vec<Kept>,
+    snapshots: Vec<SavedContent>,
+    backups: Vec<SavedContent>,
     workers: [Process; 2],
     _other_gateway: Process,
     gateways: [PathBuf; 2],
@@ -96,7 +96,7 @@ struct Stage {
     most_mib: u64,
 }
 
-impl Stage {
+impl Fixture {
     fn new(seed: u64, is_soak: bool) -> anyhow::Result<Self> {
         Process::adopt_orphans()?;
         // So little log that replicas which were away often need a copy.
@@ -117,7 +117,7 @@ impl Stage {
         let (disks, snapshots, backups, names, cuts, refused, most_used) = Default::default();
         let (copied, restores, lost_cells, rotten_blocks, most_mib) = Default::default();
         let random = StdRng::seed_from_u64(seed);
-        let mut stage = Self {
+        let mut fixture = Self {
             disks,
             snapshots,
             backups,
@@ -137,10 +137,10 @@ impl Stage {
             most_used,
             most_mib,
         };
-        stage.add_disk(0)?;
-        stage.copy_metadata()?;
-        stage.add_disk(1)?;
-        Ok(stage)
+        fixture.add_disk(0)?;
+        fixture.copy_metadata()?;
+        fixture.add_disk(1)?;
+        Ok(fixture)
     }
 
     /// Puts an empty volume in a free place.
@@ -191,7 +191,7 @@ impl Stage {
         crate::helpers::close(&self.cluster, export).map(|()| stamps)
     }
 
-    fn check_unchanged(&mut self, kept: &Kept) -> anyhow::Result<()> {
+    fn check_unchanged(&mut self, kept: &SavedContent) -> anyhow::Result<()> {
         let found = self.read(&kept.name)?;
         ensure!(
             found == kept.stamps,
@@ -222,7 +222,7 @@ impl Stage {
                 .timeline()
                 .point(&stamps, window)
                 .map_err(|why| anyhow!("{why} snapshot={name}"))?;
-            self.snapshots.push(Kept {
+            self.snapshots.push(SavedContent {
                 name,
                 stamps,
                 origin: self.disks[disk].origin.clone(),
@@ -352,20 +352,20 @@ fn random_steps_keep_the_invariants() {
         round.shuffle(&mut random);
         round
     });
-    let (mut stage, mut done) =
-        (Stage::new(seed, time > USUAL_TIME).expect("clients at work"), Vec::new());
+    let (mut fixture, mut done) =
+        (Fixture::new(seed, time > USUAL_TIME).expect("clients at work"), Vec::new());
     let end = Instant::now() + time;
     let steps =
         rounds.enumerate().take_while(|(done, _)| *done < STEPS_MIN || Instant::now() < end);
     let followed = steps
         .map(|(_, step)| step)
         .inspect(|step| done.push(*step))
-        .try_for_each(|step| stage.follow(step));
+        .try_for_each(|step| fixture.follow(step));
     let left = followed
-        .and_then(|()| stage.finish().context("in the end"))
+        .and_then(|()| fixture.finish().context("in the end"))
         .unwrap_or_else(|error| panic!("{error:#}\nseed={seed} steps={done:?}"));
-    let Stage { cuts, refused, restores, lost_cells, rotten_blocks, most_used, most_mib, .. } =
-        stage;
+    let Fixture { cuts, refused, restores, lost_cells, rotten_blocks, most_used, most_mib, .. } =
+        fixture;
     if done.len() >= 3 * Step::ALL.len() {
         assert!(
             restores > 0 && rotten_blocks > 0,

@@ -40,7 +40,7 @@ fn reads(cluster: &Cluster, name: &str, first: u8, rest: u8) -> anyhow::Result<(
 #[test]
 fn snapshots_and_clones_outlive_the_metadata() -> anyhow::Result<()> {
     let mut cluster = start()?;
-    let (backup, keeper) = (cluster.dir().join("backup"), cluster.data_dir(0));
+    let (backup, data_dir) = (cluster.dir().join("backup"), cluster.data_dir(0));
     cluster.create_volume("disk", "1M")?;
     for (byte, name) in [(1, "disk@dead"), (2, "disk@old"), (3, "disk@new")] {
         cluster.spline(&["mds", "backup", &backup.to_string_lossy()])?;
@@ -68,7 +68,7 @@ fn snapshots_and_clones_outlive_the_metadata() -> anyhow::Result<()> {
     cluster.spline(&["clone", "disk@new", "untouched"])?;
     wait_until("the deletion and the catalogue", RECOVERY_LIMIT, || {
         let is_freed = cluster.spline(&["volume", "info", "disk"])?["bytes_stored"] == 2 * SIZE;
-        Ok(String::from_utf8_lossy(&fs::read(keeper.join("catalogue"))?)
+        Ok(String::from_utf8_lossy(&fs::read(data_dir.join("catalogue"))?)
             .find("untouched")
             .filter(|_| is_freed))
     })?;
@@ -98,7 +98,7 @@ fn snapshots_and_clones_outlive_the_metadata() -> anyhow::Result<()> {
         let is_aside = |name: &str| {
             name.strip_prefix("catalogue.").is_some_and(|number| number.parse::<u64>().is_ok())
         };
-        Ok(fs::read_dir(&keeper)?
+        Ok(fs::read_dir(&data_dir)?
             .flatten()
             .find(|file| is_aside(&file.file_name().to_string_lossy())))
     })?;

@@ -13,7 +13,7 @@ mod fixture;
 mod metadata;
 
 use anyhow::Context;
-use fixture::Stage;
+use fixture::Fixture;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
@@ -26,37 +26,37 @@ use std::time::{Duration, Instant};
 const USUAL_TIME: Duration = Duration::from_secs(6);
 
 /// An event's name, and what happens.
-type Event = (&'static str, fn(&mut Stage) -> anyhow::Result<()>);
+type Event = (&'static str, fn(&mut Fixture) -> anyhow::Result<()>);
 
 /// The events of a day, and how often each happens.
 const DAY: [(usize, Event); 15] = [
-    (4, ("disk added", Stage::grow)),
-    (2, ("disk drained and removed", Stage::drain)),
-    (1, ("drain called off", Stage::call_off_drain)),
-    (1, ("disk lost, given up", Stage::give_up_disk)),
-    (1, ("disk lost, rebuilt unasked", Stage::lose_disk)),
-    (2, ("zone maintained", Stage::maintain_zone)),
-    (1, ("leaders balanced", Stage::balance_leaders)),
-    (3, ("metadata leader killed", Stage::kill_leader)),
-    (1, ("metadata leader stopped", Stage::stop_leader)),
-    (1, ("metadata leader frozen", Stage::freeze_leader)),
-    (1, ("metadata leader cut off", Stage::cut_off_leader)),
-    (1, ("metadata server replaced", Stage::replace_member)),
-    (3, ("backup", Stage::back_up)),
-    (2, ("gateway killed", Stage::kill_gateway)),
-    (2, ("volumes created and deleted", Stage::change_volumes)),
+    (4, ("disk added", Fixture::grow)),
+    (2, ("disk drained and removed", Fixture::drain)),
+    (1, ("drain called off", Fixture::call_off_drain)),
+    (1, ("disk lost, given up", Fixture::give_up_disk)),
+    (1, ("disk lost, rebuilt unasked", Fixture::lose_disk)),
+    (2, ("zone maintained", Fixture::maintain_zone)),
+    (1, ("leaders balanced", Fixture::balance_leaders)),
+    (3, ("metadata leader killed", Fixture::kill_leader)),
+    (1, ("metadata leader stopped", Fixture::stop_leader)),
+    (1, ("metadata leader frozen", Fixture::freeze_leader)),
+    (1, ("metadata leader cut off", Fixture::cut_off_leader)),
+    (1, ("metadata server replaced", Fixture::replace_member)),
+    (3, ("backup", Fixture::back_up)),
+    (2, ("gateway killed", Fixture::kill_gateway)),
+    (2, ("volumes created and deleted", Fixture::change_volumes)),
 ];
 /// Each day also has one of these, in turn.
 const RESTORES: [Event; 3] = [
-    ("restore from a backup", Stage::restore_backup),
-    ("restore from a survivor", Stage::restore_survivor),
-    ("restore from the chunkservers", Stage::restore_catalogue),
+    ("restore from a backup", Fixture::restore_backup),
+    ("restore from a survivor", Fixture::restore_survivor),
+    ("restore from the chunkservers", Fixture::restore_catalogue),
 ];
 /// What may interrupt an event.
 const INTERRUPTIONS: [Event; 3] = [
-    ("metadata leader", Stage::restart_leader),
-    ("chunkserver", Stage::restart_chunkserver),
-    ("gateway", Stage::kill_gateway),
+    ("metadata leader", Fixture::restart_leader),
+    ("chunkserver", Fixture::restart_chunkserver),
+    ("gateway", Fixture::kill_gateway),
 ];
 
 /// Not with a macro, because the test harness would hide the output of a successful test.
@@ -64,7 +64,12 @@ fn say(text: &str) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }
 
-fn live(stage: &mut Stage, seed: u64, time: Duration, stalls: &mut Stalls) -> anyhow::Result<()> {
+fn live(
+    fixture: &mut Fixture,
+    seed: u64,
+    time: Duration,
+    stalls: &mut Stalls,
+) -> anyhow::Result<()> {
     let (mut random, begun) = (StdRng::seed_from_u64(seed), Instant::now());
     for (day, restore) in RESTORES.into_iter().cycle().skip((seed % 3) as usize).enumerate() {
         let mut events: Vec<Event> = DAY
@@ -78,11 +83,11 @@ fn live(stage: &mut Stage, seed: u64, time: Duration, stalls: &mut Stalls) -> an
                 return Ok(());
             }
             say(&format!("{:>5} s, day {}: {name}", begun.elapsed().as_secs(), day + 1));
-            stage.random = StdRng::seed_from_u64(random.random());
-            stage.interruption =
+            fixture.random = StdRng::seed_from_u64(random.random());
+            fixture.interruption =
                 INTERRUPTIONS.choose(&mut random).copied().filter(|_| random.random_bool(0.7));
-            event(stage).context(name)?;
-            stalls.add(name, stage.settle().with_context(|| format!("after: {name}"))?);
+            event(fixture).context(name)?;
+            stalls.add(name, fixture.settle().with_context(|| format!("after: {name}"))?);
         }
     }
     Ok(())
@@ -92,10 +97,10 @@ fn live(stage: &mut Stage, seed: u64, time: Duration, stalls: &mut Stalls) -> an
 fn a_day_in_ten_minutes() -> anyhow::Result<()> {
     let (seed, time) = (seed()?, soak_time(USUAL_TIME)?);
     say(&format!("\na day: seed={seed} time={time:?} (again: SPLINE_SEED={seed})"));
-    let (mut stage, mut stalls) = (Stage::new(seed)?, Stalls::default());
-    live(&mut stage, seed, time, &mut stalls)
-        .with_context(|| format!("{}{stalls}seed={seed}", stage.cluster.logs()))?;
-    let counts = stage.finish().with_context(|| format!("{stalls}in the end: seed={seed}"))?;
+    let (mut fixture, mut stalls) = (Fixture::new(seed)?, Stalls::default());
+    live(&mut fixture, seed, time, &mut stalls)
+        .with_context(|| format!("{}{stalls}seed={seed}", fixture.cluster.logs()))?;
+    let counts = fixture.finish().with_context(|| format!("{stalls}in the end: seed={seed}"))?;
     say(&format!("a day: seed={seed} violations=0 {counts:?}\n{stalls}"));
     Ok(())
 }

@@ -28,7 +28,7 @@ use spline_fault::block;
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::tool::Tool;
 use spline_harness::vhost::{Shown, VhostExport};
-use spline_harness::virtio::{VirtioDisk, Wish};
+use spline_harness::virtio::{OpenOptions, VirtioDisk};
 use spline_harness::{Cluster, Export, Shape, cluster, wait_until};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -96,8 +96,8 @@ fn check_writes(file: &Path, blocks: u64, sent: u64, unanswered: &[u64]) -> anyh
 fn block_bytes(cluster: &Cluster, volume: &str) -> anyhow::Result<u64> {
     let export =
         VhostExport::start(cluster.dir(), &cluster.gateway_socket(), volume, Shown::default())?;
-    let wish = Wish { queues: 1, queue_size: 16, read_only: false, memory: 1 << 20 };
-    Ok(VirtioDisk::open(&export.socket, wish)?.facts().block_size)
+    let options = OpenOptions { queues: 1, queue_size: 16, read_only: false, memory: 1 << 20 };
+    Ok(VirtioDisk::open(&export.socket, options)?.properties().block_size)
 }
 
 fn opens_whole(release: &str) -> anyhow::Result<()> {

@@ -5,7 +5,7 @@
 //! given all.
 
 use super::{COPYSETS, Cluster, START_LIMIT, Shape, configured, made};
-use crate::partition::{Island, Partition};
+use crate::partition::{IsolatedServer, Partition};
 use crate::{Process, ports, wait_until};
 use anyhow::{Context, ensure};
 use serde::Deserialize;
@@ -42,7 +42,7 @@ pub struct Member {
 }
 
 #[derive(Debug)]
-struct Seat {
+struct MdsAddress {
     listen: SocketAddr,
     advertised: SocketAddr,
     is_retired: bool,
@@ -50,13 +50,13 @@ struct Seat {
 
 /// Addresses and settings of the metadata servers.
 #[derive(Debug)]
-pub(super) struct Seats {
-    all: Vec<Seat>,
+pub(super) struct MdsServers {
+    all: Vec<MdsAddress>,
     settings: String,
     partition: Option<Arc<Partition>>,
 }
 
-impl Seats {
+impl MdsServers {
     pub(super) fn new(shape: &Shape) -> Self {
         let copysets = shape.copysets.unwrap_or(COPYSETS);
         let mut settings = format!("copysets = {copysets}\n");
@@ -87,19 +87,19 @@ impl Seats {
             text += &format!("join = {:?}\n", self.addresses());
         }
         text.extend(self.settings.split_inclusive('\n').filter(is_own));
-        self.all.push(Seat { listen, advertised, is_retired: false });
+        self.all.push(MdsAddress { listen, advertised, is_retired: false });
         configured(root, &name, "spline-mds", &text)
     }
 
     pub(super) fn first(&self) -> SocketAddr {
-        self.all.iter().find(|seat| !seat.is_retired).unwrap_or(&self.all[0]).advertised
+        self.all.iter().find(|server| !server.is_retired).unwrap_or(&self.all[0]).advertised
     }
 
     pub(super) fn addresses(&self) -> Vec<String> {
         self.all
             .iter()
-            .filter(|seat| !seat.is_retired)
-            .map(|seat| seat.advertised.to_string())
+            .filter(|server| !server.is_retired)
+            .map(|server| server.advertised.to_string())
             .collect()
     }
 }
@@ -111,7 +111,7 @@ fn name(at: usize) -> String {
 impl Cluster {
     /// Indexes of the metadata servers that are not retired.
     pub fn metadata_servers(&self) -> Vec<usize> {
-        (0..self.seats.all.len()).filter(|at| !self.seats.all[*at].is_retired).collect()
+        (0..self.mds_servers.all.len()).filter(|at| !self.mds_servers.all[*at].is_retired).collect()
     }
 
     /// The process of a metadata server.
@@ -127,7 +127,7 @@ impl Cluster {
     /// The address on which a metadata server listens. The test reaches it there even if it is cut
     /// off.
     pub fn metadata_address(&self, at: usize) -> SocketAddr {
-        self.seats.all[at].listen
+        self.mds_servers.all[at].listen
     }
 
     /// Starts one more metadata server, and returns its index without waiting for it.
@@ -135,7 +135,7 @@ impl Cluster {
     /// # Errors
     /// If it does not start.
     pub fn add_metadata_server(&mut self) -> anyhow::Result<usize> {
-        let mut process = self.seats.add(self.dir.path(), ports::free(1)?[0])?;
+        let mut process = self.mds_servers.add(self.dir.path(), ports::free(1)?[0])?;
         process.start()?;
         self.more_mds.push(process);
         Ok(self.more_mds.len())
@@ -172,7 +172,7 @@ impl Cluster {
     pub fn metadata_leader(&self) -> anyhow::Result<usize> {
         let group = self.metadata_group()?;
         let leads = |at: &usize| self.id_in(&group, *at) == group.leader;
-        (0..self.seats.all.len())
+        (0..self.mds_servers.all.len())
             .find(leads)
             .with_context(|| format!("an unknown server leads: {group:?}"))
     }
@@ -188,7 +188,7 @@ impl Cluster {
     }
 
     fn id_in(&self, group: &Group, at: usize) -> Option<u64> {
-        let address = self.seats.all[at].advertised.to_string();
+        let address = self.mds_servers.all[at].advertised.to_string();
         group
             .members
             .iter()
@@ -216,7 +216,7 @@ impl Cluster {
                 && servers.iter().all(|at| self.id_in(&group, *at).is_some())
                 && group.members.iter().all(|member| member.role == "leader" || follows(member))
                 && learners + servers.len() % 2 <= 1;
-            ensure!(is_complete, "wanted={:?} {group:?}", self.seats.addresses());
+            ensure!(is_complete, "wanted={:?} {group:?}", self.mds_servers.addresses());
             Ok(Some(group))
         })
     }
@@ -244,7 +244,7 @@ impl Cluster {
         self.metadata_server(at).kill9()?;
         std::fs::remove_dir_all(self.metadata_dir(at))?;
         let before = format!("mds = [\"{}\"]", self.mds_address());
-        self.seats.all[at].is_retired = true;
+        self.mds_servers.all[at].is_retired = true;
         let after = format!("mds = [\"{}\"]", self.mds_address());
         for process in self.chunkservers.iter().chain([&self.gateway]) {
             let (file, new) =
@@ -263,13 +263,14 @@ impl Cluster {
     /// If the cluster's shape is not `partitioned`, or the server does not run.
     pub fn cut_off(&mut self, at: usize) -> anyhow::Result<()> {
         let process = self.metadata_server(at).id().context("does not run")?;
-        let partition = self.seats.partition.as_ref().context("the shape is not partitioned")?;
-        partition.set(Some(Island { listen: self.metadata_address(at), process }));
+        let partition =
+            self.mds_servers.partition.as_ref().context("the shape is not partitioned")?;
+        partition.set(Some(IsolatedServer { listen: self.metadata_address(at), process }));
         Ok(())
     }
 
     /// Ends [`Cluster::cut_off`]. What was sent meanwhile arrives now.
     pub fn repair(&self) {
-        self.seats.partition.iter().for_each(|partition| partition.set(None));
+        self.mds_servers.partition.iter().for_each(|partition| partition.set(None));
     }
 }

@@ -23,7 +23,8 @@ impl Cluster {
     /// If it does not start.
     pub fn start_worker(&self, more: &str) -> anyhow::Result<Process> {
         let listen = ports::free(1)?[0];
-        let text = format!("mds = {:?}\nlisten = \"{listen}\"\n{more}", self.seats.addresses());
+        let text =
+            format!("mds = {:?}\nlisten = \"{listen}\"\n{more}", self.mds_servers.addresses());
         let mut worker =
             configured(self.dir(), &format!("worker-{}", listen.port()), "spline-worker", &text)?;
         worker.start()?;

@@ -39,24 +39,24 @@ pub(super) fn find(recipe: &Recipe) -> anyhow::Result<PathBuf> {
     let own = std::env::current_exe()?;
     // target/debug/deps/test
     let target = own.ancestors().nth(3).context("a test lies in target")?;
-    let place = target.join(recipe.version);
+    let path = target.join(recipe.version);
     let lock = File::options()
         .create(true)
         .truncate(false)
         .write(true)
         .open(target.join("machine-root.lock"))?;
     flock(&lock, FlockOperation::LockExclusive)?;
-    if !place.exists() {
-        make(recipe, &place)?;
+    if !path.exists() {
+        make(recipe, &path)?;
     }
-    Ok(place)
+    Ok(path)
 }
 
-fn make(recipe: &Recipe, place: &Path) -> anyhow::Result<()> {
-    let partial = place.with_extension("partial");
+fn make(recipe: &Recipe, path: &Path) -> anyhow::Result<()> {
+    let partial = path.with_extension("partial");
     let _ = std::fs::remove_dir_all(&partial);
     let mut command = Command::new("mmdebstrap");
     command.args(["--quiet", "--variant=minbase", recipe.packages, STRIP, SUITE]).arg(&partial);
     tool::run(&mut command).context("making the root of a machine")?;
-    Ok(std::fs::rename(&partial, place)?)
+    Ok(std::fs::rename(&partial, path)?)
 }

@@ -8,8 +8,8 @@ use spline_conformance::raw::{
 
 #[test]
 fn ends_the_session_wherever_it_stands() -> anyhow::Result<()> {
-    play(|stage| {
-        let contexts = context_data(stage.name(), &[BASE_ALLOCATION]);
+    play(|fixture| {
+        let contexts = context_data(fixture.name(), &[BASE_ALLOCATION]);
         let steps: [(u32, &[u8], &[u32]); 4] = [
             (opt::LIST, &[], &[rep::SERVER, rep::ACK]),
             (opt::STRUCTURED_REPLY, &[], &[rep::ACK]),
@@ -18,7 +18,7 @@ fn ends_the_session_wherever_it_stands() -> anyhow::Result<()> {
         ];
         for before in 0..=steps.len() {
             for data in [&b""[..], b"bye", &[0xff; 4000]] {
-                let mut raw = Raw::haggling(stage.socket())?;
+                let mut raw = Raw::haggling(fixture.socket())?;
                 for (name, data, kinds) in &steps[..before] {
                     raw.expect(*name, data, kinds)?;
                 }
@@ -32,9 +32,9 @@ fn ends_the_session_wherever_it_stands() -> anyhow::Result<()> {
 
 #[test]
 fn nothing_behind_it_is_carried_out() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut raw = Raw::haggling(stage.socket())?;
-        let go = option(opt::GO, &info_data(stage.name(), &[]));
+    play(|fixture| {
+        let mut raw = Raw::haggling(fixture.socket())?;
+        let go = option(opt::GO, &info_data(fixture.name(), &[]));
         raw.send(
             &[option(opt::LIST, &[]), option(opt::ABORT, &[]), go, vec![0x55; 3000]].concat(),
         )?;
@@ -42,11 +42,11 @@ fn nothing_behind_it_is_carried_out() -> anyhow::Result<()> {
         raw.expect_replies(opt::ABORT, &[rep::ACK])?;
         raw.closed()?;
         // A client that does not wait for the answer.
-        let mut rude = Raw::haggling(stage.socket())?;
+        let mut rude = Raw::haggling(fixture.socket())?;
         rude.send(&option(opt::ABORT, &[]))?;
         drop(rude);
         // A client that disconnects within the option.
-        let mut cut = Raw::haggling(stage.socket())?;
+        let mut cut = Raw::haggling(fixture.socket())?;
         cut.send(&option_of(opt::ABORT, 100, b"abc"))
     })
 }

@@ -7,9 +7,9 @@ use spline_conformance::raw::{REQUEST_MAGIC, Raw, cmd, request};
 
 #[test]
 fn closes_the_connection() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for bit in 0..32 {
-            let mut raw = Raw::entered(&stage.export)?;
+            let mut raw = Raw::entered(&fixture.export)?;
             raw.read(0, 512)?;
             let mut bytes = request(cmd::WRITE, 0, 9, (0, 512));
             bytes[..4].copy_from_slice(&(REQUEST_MAGIC ^ 1 << bit).to_be_bytes());
@@ -20,10 +20,10 @@ fn closes_the_connection() -> anyhow::Result<()> {
             raw.cut_by(&bytes)?;
         }
         for reply_magic in [0x6744_6698u32, 0x668e_33ef, 0, u32::MAX] {
-            let mut raw = Raw::structured(&stage.export)?;
+            let mut raw = Raw::structured(&fixture.export)?;
             raw.cut_by(&[&reply_magic.to_be_bytes()[..], &[0; 24]].concat())?;
         }
-        let found = Raw::entered(&stage.export)?.read(0, 1024)?;
+        let found = Raw::entered(&fixture.export)?.read(0, 1024)?;
         ensure!(found == vec![0; 1024], "something was written");
         Ok(())
     })

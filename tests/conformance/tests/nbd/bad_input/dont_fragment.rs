@@ -8,8 +8,8 @@ use spline_conformance::raw::{Raw, chunk, cmd, errno, flag};
 
 #[test]
 fn without_structured_replies_is_invalid() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut raw = Raw::entered(&stage.export)?;
+    play(|fixture| {
+        let mut raw = Raw::entered(&fixture.export)?;
         for range in [(0, 512), (0, 1 << 20), (0, 0)] {
             raw.expect_errno((cmd::READ, flag::DF), range, &[], errno::EINVAL)?;
         }
@@ -19,10 +19,10 @@ fn without_structured_replies_is_invalid() -> anyhow::Result<()> {
 
 #[test]
 fn one_chunk_over_data_and_holes() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut writer = Raw::entered(&stage.export)?;
+    play(|fixture| {
+        let mut writer = Raw::entered(&fixture.export)?;
         writer.write(64 << 10, &[9; 4096])?;
-        let mut raw = Raw::structured(&stage.export)?;
+        let mut raw = Raw::structured(&fixture.export)?;
         raw.ask((cmd::READ, 0), (0, 256 << 10), &[])?;
         let mut kinds = Vec::new();
         while let Some(part) = Some(raw.chunk()?) {

@@ -8,22 +8,22 @@ use spline_conformance::raw::{self, Raw, cmd, errno, opt, rep};
 
 #[test]
 fn they_replace_structured_replies_and_need_go() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut raw = Raw::haggling(stage.socket())?;
+    play(|fixture| {
+        let mut raw = Raw::haggling(fixture.socket())?;
         raw.expect(OPTION, &[0], &[rep::ERR_INVALID])?;
         raw.expect(OPTION, &[0; 6000], &[rep::ERR_TOO_BIG])?;
         for option in [opt::STRUCTURED_REPLY, OPTION, OPTION] {
             raw.expect(option, &[], &[rep::ACK])?;
         }
         raw.expect(opt::STRUCTURED_REPLY, &[], &[rep::ERR_EXT_HEADER_REQD])?;
-        raw.cut_by(&raw::option(opt::EXPORT_NAME, stage.name()))
+        raw.cut_by(&raw::option(opt::EXPORT_NAME, fixture.name()))
     })
 }
 
 #[test]
 fn payloads_of_refused_requests_are_skipped() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut client = Extended::entered(&stage.export)?;
+    play(|fixture| {
+        let mut client = Extended::entered(&fixture.export)?;
         client.expect((cmd::WRITE, PAYLOAD), (0, 512), &[1; 512], 0)?;
         let payload = request((cmd::WRITE_ZEROES, 0), 0, (0, 512));
         for command in
@@ -36,7 +36,7 @@ fn payloads_of_refused_requests_are_skipped() -> anyhow::Result<()> {
         client.expect((cmd::TRIM, PAYLOAD), (0, 32 << 20), &vec![0; 32 << 20], errno::EINVAL)?;
         ensure!(client.read(0, 512)? == [1; 512]);
         // For a compact client the flag is unknown, and announces nothing.
-        let mut compact = Raw::entered(&stage.export)?;
+        let mut compact = Raw::entered(&fixture.export)?;
         compact.expect_errno((cmd::TRIM, PAYLOAD), (0, 32), &[], errno::EINVAL)?;
         compact.expect_errno((cmd::WRITE, PAYLOAD), (0, 32), &payload, errno::EINVAL)
     })
@@ -45,8 +45,8 @@ fn payloads_of_refused_requests_are_skipped() -> anyhow::Result<()> {
 /// QEMU writes like this.
 #[test]
 fn a_write_has_its_data_also_without_the_flag() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut client = Extended::entered(&stage.export)?;
+    play(|fixture| {
+        let mut client = Extended::entered(&fixture.export)?;
         client.expect((cmd::WRITE, 0), (0, 512), &[1; 512], 0)?;
         client.expect((cmd::WRITE, 0), (DISK, 512), &[2; 512], errno::ENOSPC)?;
         ensure!(client.read(0, 512)? == [1; 512]);
@@ -56,8 +56,8 @@ fn a_write_has_its_data_also_without_the_flag() -> anyhow::Result<()> {
 
 #[test]
 fn all_bits_of_a_length_count() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut client = Extended::entered(&stage.export)?;
+    play(|fixture| {
+        let mut client = Extended::entered(&fixture.export)?;
         for range in [(0, 1 << 32), (0, (1 << 32) + 512), (1 << 63, 1 << 63), (512, u64::MAX)] {
             for command in [cmd::READ, cmd::TRIM, cmd::CACHE, cmd::BLOCK_STATUS, cmd::FLUSH] {
                 client.expect((command, 0), range, &[], errno::EINVAL)?;
@@ -73,7 +73,7 @@ fn all_bits_of_a_length_count() -> anyhow::Result<()> {
 
 #[test]
 fn what_can_not_be_skipped_closes_the_connection() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for bytes in [
             request((cmd::WRITE, 0), 1, (0, 1 << 32)),
             request((cmd::WRITE, PAYLOAD), 1, (0, (32 << 20) + 1)),
@@ -81,8 +81,8 @@ fn what_can_not_be_skipped_closes_the_connection() -> anyhow::Result<()> {
             request((cmd::BLOCK_STATUS, PAYLOAD), 1, (0, u64::MAX)),
             raw::request(cmd::READ, 0, 1, (0, 512)).repeat(2),
         ] {
-            Extended::entered(&stage.export)?.raw.cut_by(&bytes)?;
+            Extended::entered(&fixture.export)?.raw.cut_by(&bytes)?;
         }
-        Raw::structured(&stage.export)?.cut_by(&request((cmd::READ, 0), 1, (0, 512)))
+        Raw::structured(&fixture.export)?.cut_by(&request((cmd::READ, 0), 1, (0, 512)))
     })
 }

@@ -7,8 +7,8 @@ use spline_conformance::raw::{Raw, chunk, cmd, flag};
 
 #[test]
 fn is_accepted_with_every_command() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut raw = Raw::entered(&stage.export)?;
+    play(|fixture| {
+        let mut raw = Raw::entered(&fixture.export)?;
         raw.expect_errno((cmd::WRITE, flag::FUA), (0, 4096), &[0x42; 4096], 0)?;
         raw.expect_errno((cmd::READ, flag::FUA), (0, 4096), &[], 0)?;
         ensure!(raw.bytes(4096)? == [0x42; 4096]);
@@ -19,7 +19,7 @@ fn is_accepted_with_every_command() -> anyhow::Result<()> {
         }
         raw.expect_errno((cmd::READ, flag::FUA), (0, 512), &[], 0)?;
         raw.bytes(512)?;
-        let mut structured = Raw::structured(&stage.export)?;
+        let mut structured = Raw::structured(&fixture.export)?;
         structured.ask((cmd::BLOCK_STATUS, flag::FUA), (0, 4096), &[])?;
         let status = structured.chunk()?;
         ensure!(status.kind == chunk::BLOCK_STATUS, "{status:?}");

@@ -7,13 +7,13 @@ use spline_conformance::raw::{Raw, cmd, info_data, opt, option, rep, request};
 
 #[test]
 fn in_the_handshake() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut silent = Raw::greeted(stage.socket())?;
+    play(|fixture| {
+        let mut silent = Raw::greeted(fixture.socket())?;
         silent.half_close()?;
         silent.closed()?;
-        let mut raw = Raw::haggling(stage.socket())?;
+        let mut raw = Raw::haggling(fixture.socket())?;
         raw.send(&option(opt::LIST, &[]))?;
-        raw.send(&option(opt::GO, &info_data(stage.name(), &[])))?;
+        raw.send(&option(opt::GO, &info_data(fixture.name(), &[])))?;
         raw.half_close()?;
         raw.expect_replies(opt::LIST, &[rep::SERVER, rep::ACK])?;
         raw.expect_replies(opt::GO, &[rep::INFO, rep::ACK])?;
@@ -23,8 +23,8 @@ fn in_the_handshake() -> anyhow::Result<()> {
 
 #[test]
 fn with_requests_in_flight() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut raw = Raw::entered(&stage.export)?;
+    play(|fixture| {
+        let mut raw = Raw::entered(&fixture.export)?;
         for cookie in 0..64u64 {
             let data = [cookie as u8; 4096];
             raw.send(
@@ -44,15 +44,15 @@ fn with_requests_in_flight() -> anyhow::Result<()> {
 
 #[test]
 fn in_the_middle_of_a_message() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         let whole = [&request(cmd::WRITE, 0, 1, (0, 4096))[..], &[0xbb; 4096]].concat();
         for end in [1, 4, 27, 28, 29, 1000, whole.len() - 1] {
-            let mut raw = Raw::entered(&stage.export)?;
+            let mut raw = Raw::entered(&fixture.export)?;
             raw.send(&whole[..end])?;
             raw.half_close()?;
             raw.closed()?;
         }
-        let found = Raw::entered(&stage.export)?.read(0, 4096)?;
+        let found = Raw::entered(&fixture.export)?.read(0, 4096)?;
         ensure!(found == vec![0; 4096], "half a write was carried out");
         Ok(())
     })

@@ -2,7 +2,7 @@
 //! this client waits.
 
 use anyhow::ensure;
-use spline_conformance::fixture::{DISK, Stage, play_on};
+use spline_conformance::fixture::{DISK, Fixture, play_on};
 use spline_conformance::raw::{Raw, cmd, opt, option, request};
 use std::io::Write;
 use std::os::unix::net::UnixStream;
@@ -14,12 +14,12 @@ const CLIENTS: usize = 12;
 
 /// Sends until the server accepts no more. Returns the number of accepted bytes.
 fn flood(
-    stage: &Stage,
+    fixture: &Fixture,
     prefix: &[u8],
     message: &[u8],
     most: usize,
 ) -> anyhow::Result<(UnixStream, usize)> {
-    let mut stream = UnixStream::connect(stage.socket())?;
+    let mut stream = UnixStream::connect(fixture.socket())?;
     stream.write_all(prefix)?;
     stream.set_nonblocking(true)?;
     let (mut sent, mut full) = (0, 0);
@@ -31,7 +31,7 @@ fn flood(
             Ok(bytes) => (sent, full) = (sent + bytes, 0),
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
                 full += 1;
-                stage.works()?;
+                fixture.works()?;
             }
             Err(error) => return Err(error.into()),
         }
@@ -46,46 +46,46 @@ fn enter() -> Vec<u8> {
 
 #[test]
 fn large_reads() -> anyhow::Result<()> {
-    play_on(&|rig| rig.serve("disk", DISK), GROWTH_KIB, |stage| {
+    play_on(&|rig| rig.serve("disk", DISK), GROWTH_KIB, |fixture| {
         let read = request(cmd::READ, 0, 1, (0, 8 << 20));
-        let (stream, sent) = flood(stage, &enter(), &read, 64 << 20)?;
+        let (stream, sent) = flood(fixture, &enter(), &read, 64 << 20)?;
         ensure!(sent < 8 << 20, "requests are taken without end: bytes={sent}");
-        stage.works()?;
+        fixture.works()?;
         drop(stream);
-        stage.works()
+        fixture.works()
     })
 }
 
 #[test]
 fn small_reads() -> anyhow::Result<()> {
-    play_on(&|rig| rig.serve("disk", DISK), GROWTH_KIB, |stage| {
+    play_on(&|rig| rig.serve("disk", DISK), GROWTH_KIB, |fixture| {
         let read = request(cmd::READ, 0, 1, (0, 4096));
-        let (_stream, sent) = flood(stage, &enter(), &read, 64 << 20)?;
+        let (_stream, sent) = flood(fixture, &enter(), &read, 64 << 20)?;
         ensure!(sent < 8 << 20, "requests are taken without end: bytes={sent}");
-        stage.works()
+        fixture.works()
     })
 }
 
 #[test]
 fn refused_requests() -> anyhow::Result<()> {
-    play_on(&|rig| rig.serve("disk", DISK), GROWTH_KIB, |stage| {
+    play_on(&|rig| rig.serve("disk", DISK), GROWTH_KIB, |fixture| {
         let unknown = request(99, 0, 1, (0, 4096));
-        let (_stream, sent) = flood(stage, &enter(), &unknown, 256 << 20)?;
+        let (_stream, sent) = flood(fixture, &enter(), &unknown, 256 << 20)?;
         ensure!(sent < 64 << 20, "requests are answered without end: bytes={sent}");
-        stage.works()
+        fixture.works()
     })
 }
 
 #[test]
 fn many_at_once() -> anyhow::Result<()> {
     // Together they use as much as one client may, and in addition 1 MiB each.
-    play_on(&|rig| rig.serve("disk", DISK), GROWTH_KIB + CLIENTS as u64 * 2048, |stage| {
+    play_on(&|rig| rig.serve("disk", DISK), GROWTH_KIB + CLIENTS as u64 * 2048, |fixture| {
         let read = request(cmd::READ, 0, 1, (0, 1 << 20));
         let floods = (0..CLIENTS)
-            .map(|_| flood(stage, &enter(), &read, 64 << 20))
+            .map(|_| flood(fixture, &enter(), &read, 64 << 20))
             .collect::<anyhow::Result<Vec<_>>>()?;
         ensure!(floods.iter().all(|(_, sent)| *sent < 8 << 20));
-        let mut raw = Raw::entered(&stage.export)?;
+        let mut raw = Raw::entered(&fixture.export)?;
         for round in 0..50 {
             raw.write(round * 4096, &[round as u8; 4096])?;
         }
@@ -95,14 +95,14 @@ fn many_at_once() -> anyhow::Result<()> {
 
 #[test]
 fn writes_that_do_not_go_on() -> anyhow::Result<()> {
-    play_on(&|rig| rig.serve("disk", DISK), GROWTH_KIB + CLIENTS as u64 * 2048, |stage| {
+    play_on(&|rig| rig.serve("disk", DISK), GROWTH_KIB + CLIENTS as u64 * 2048, |fixture| {
         let length: u32 = 32 << 20;
         let begun = [enter(), request(cmd::WRITE, 0, 1, (0, length))].concat();
         // All but the last bytes, so the write is never executed.
         let most = length as usize - (1 << 20);
         let _halves = (0..CLIENTS)
-            .map(|_| flood(stage, &begun, &[7; 4096], most))
+            .map(|_| flood(fixture, &begun, &[7; 4096], most))
             .collect::<anyhow::Result<Vec<_>>>()?;
-        stage.works()
+        fixture.works()
     })
 }

@@ -15,8 +15,8 @@ const RANGES: [(u64, u32); 5] = [
 
 #[test]
 fn is_past_the_end() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut raw = Raw::entered(&stage.export)?;
+    play(|fixture| {
+        let mut raw = Raw::entered(&fixture.export)?;
         for range in RANGES {
             for command in [cmd::READ, cmd::TRIM, cmd::CACHE] {
                 raw.expect_errno((command, 0), range, &[], errno::EINVAL)?;
@@ -36,8 +36,8 @@ fn is_past_the_end() -> anyhow::Result<()> {
 
 #[test]
 fn with_structured_replies_too() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut raw = Raw::structured(&stage.export)?;
+    play(|fixture| {
+        let mut raw = Raw::structured(&fixture.export)?;
         for range in RANGES {
             for command in [cmd::READ, cmd::BLOCK_STATUS] {
                 let cookie = raw.ask((command, 0), range, &[])?;

@@ -13,9 +13,9 @@ fn trickle(raw: &mut Raw, bytes: &[u8]) -> anyhow::Result<()> {
 
 #[test]
 fn is_served_like_any_other() -> anyhow::Result<()> {
-    play(|stage| {
-        let name = stage.name();
-        let mut raw = Raw::greeted(stage.socket())?;
+    play(|fixture| {
+        let name = fixture.name();
+        let mut raw = Raw::greeted(fixture.socket())?;
         trickle(&mut raw, &CLIENT_FLAGS.to_be_bytes())?;
         trickle(&mut raw, &option(opt::LIST, &[]))?;
         raw.expect_replies(opt::LIST, &[rep::SERVER, rep::ACK])?;

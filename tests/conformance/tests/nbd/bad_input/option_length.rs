@@ -13,8 +13,8 @@ const UNKNOWN: [u32; 5] = [0, 4, 12, 12_345, u32::MAX];
 
 #[test]
 fn no_data_where_some_must_be() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut raw = Raw::haggling(stage.socket())?;
+    play(|fixture| {
+        let mut raw = Raw::haggling(fixture.socket())?;
         raw.expect(opt::STRUCTURED_REPLY, &[], &[rep::ACK])?;
         for name in WITH_DATA {
             raw.expect(name, &[], &[rep::ERR_INVALID])?;
@@ -23,14 +23,14 @@ fn no_data_where_some_must_be() -> anyhow::Result<()> {
             raw.expect(name, &[], &[rep::ERR_UNSUP])?;
         }
         raw.expect(opt::LIST, &[], &[rep::SERVER, rep::ACK])?;
-        raw.go(stage.name(), &[]).map(drop)
+        raw.go(fixture.name(), &[]).map(drop)
     })
 }
 
 #[test]
 fn data_where_none_may_be() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut raw = Raw::haggling(stage.socket())?;
+    play(|fixture| {
+        let mut raw = Raw::haggling(fixture.socket())?;
         for name in [opt::LIST, opt::STRUCTURED_REPLY] {
             for data in [&b"x"[..], &[0; 4], &[0xff; 4000]] {
                 raw.expect(name, data, &[rep::ERR_INVALID])?;
@@ -39,7 +39,7 @@ fn data_where_none_may_be() -> anyhow::Result<()> {
         for name in UNKNOWN {
             raw.expect(name, &[0xff; 4000], &[rep::ERR_UNSUP])?;
         }
-        raw.go(stage.name(), &[])?;
+        raw.go(fixture.name(), &[])?;
         // The refused options had no effect: replies are still simple.
         raw.read(0, 512).map(drop)
     })
@@ -47,9 +47,9 @@ fn data_where_none_may_be() -> anyhow::Result<()> {
 
 #[test]
 fn lengths_inside_the_data_that_do_not_fit() -> anyhow::Result<()> {
-    play(|stage| {
-        let name = stage.name();
-        let mut raw = Raw::haggling(stage.socket())?;
+    play(|fixture| {
+        let name = fixture.name();
+        let mut raw = Raw::haggling(fixture.socket())?;
         raw.expect(opt::STRUCTURED_REPLY, &[], &[rep::ACK])?;
         let (info, contexts) = (info_data(name, &[1, 3]), context_data(name, &[BASE_ALLOCATION]));
         for (options, good) in [(&WITH_DATA[..2], &info), (&WITH_DATA[2..], &contexts)] {
@@ -81,8 +81,8 @@ fn lengths_inside_the_data_that_do_not_fit() -> anyhow::Result<()> {
 
 #[test]
 fn longer_than_any_option_but_skipped() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut raw = Raw::haggling(stage.socket())?;
+    play(|fixture| {
+        let mut raw = Raw::haggling(fixture.socket())?;
         for length in [6000, 65_536] {
             for name in [opt::LIST, opt::INFO, opt::GO, opt::SET_META_CONTEXT] {
                 raw.expect(name, &vec![0x49; length], &[rep::ERR_TOO_BIG])?;
@@ -94,17 +94,17 @@ fn longer_than_any_option_but_skipped() -> anyhow::Result<()> {
                 raw.expect(name, &vec![0x49; length], &[rep::ERR_UNSUP])?;
             }
         }
-        raw.go(stage.name(), &[]).map(drop)
+        raw.go(fixture.name(), &[]).map(drop)
     })
 }
 
 #[test]
 fn a_known_option_of_four_gigabytes_closes_the_connection() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         let without_data = [opt::EXPORT_NAME, opt::ABORT, opt::LIST, opt::STRUCTURED_REPLY];
         for name in without_data.into_iter().chain(WITH_DATA) {
             for length in [u32::MAX, 1 << 31, 1 << 20] {
-                let mut raw = Raw::haggling(stage.socket())?;
+                let mut raw = Raw::haggling(fixture.socket())?;
                 raw.cut_by(&option_of(name, length, &[0; 64]))?;
             }
         }
@@ -114,18 +114,18 @@ fn a_known_option_of_four_gigabytes_closes_the_connection() -> anyhow::Result<()
 
 #[test]
 fn cut_off_in_the_middle() -> anyhow::Result<()> {
-    play(|stage| {
-        let whole = option(opt::GO, &info_data(stage.name(), &[3]));
+    play(|fixture| {
+        let whole = option(opt::GO, &info_data(fixture.name(), &[3]));
         for end in 0..whole.len() {
-            let mut gone = Raw::haggling(stage.socket())?;
+            let mut gone = Raw::haggling(fixture.socket())?;
             gone.send(&whole[..end])?;
             drop(gone);
-            let mut half = Raw::haggling(stage.socket())?;
+            let mut half = Raw::haggling(fixture.socket())?;
             half.send(&whole[..end])?;
             half.half_close()?;
             half.closed()?;
         }
-        let mut flags = Raw::greeted(stage.socket())?;
+        let mut flags = Raw::greeted(fixture.socket())?;
         flags.send(&[0, 0])?;
         flags.half_close()?;
         flags.closed()

@@ -7,8 +7,8 @@ use spline_conformance::raw::{Raw, cmd, errno};
 
 #[test]
 fn by_one_byte() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut raw = Raw::entered(&stage.export)?;
+    play(|fixture| {
+        let mut raw = Raw::entered(&fixture.export)?;
         for range in
             [(DISK, 1), (DISK - 1, 2), (DISK - 511, 512), (DISK - 4096, 4097), (0, DISK as u32 + 1)]
         {
@@ -27,7 +27,7 @@ fn by_one_byte() -> anyhow::Result<()> {
             raw.expect_errno((command, 0), (DISK - 512, 512), &[], 0)?;
         }
         ensure!(raw.bytes(512)?.len() == 512);
-        let log = stage.export.nebd.log()?;
+        let log = fixture.export.nebd.log()?;
         let told: Vec<_> =
             log.lines().filter(|line| line.contains("guest gets an error")).collect();
         ensure!(

@@ -7,9 +7,9 @@ use spline_conformance::raw::{Raw, cmd, errno, flag};
 
 #[test]
 fn is_not_permitted() -> anyhow::Result<()> {
-    play_on(&|rig| rig.export(&rig.create("disk", DISK)?, true), 8 << 10, |stage| {
-        let mut raw = Raw::haggling(stage.socket())?;
-        let (_, flags) = raw.go(stage.name(), &[])?;
+    play_on(&|rig| rig.export(&rig.create("disk", DISK)?, true), 8 << 10, |fixture| {
+        let mut raw = Raw::haggling(fixture.socket())?;
+        let (_, flags) = raw.go(fixture.name(), &[])?;
         // READ_ONLY is set; TRIM, WRITE_ZEROES and FAST_ZERO are not.
         ensure!(flags & 2 != 0 && flags & (1 << 5 | 1 << 6 | 1 << 11) == 0, "flags={flags:#x}");
         for range in [(0, 512), (1, 1), (0, 1 << 20), (DISK, 512), (u64::MAX, 512)] {

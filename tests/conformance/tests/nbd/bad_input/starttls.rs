@@ -11,9 +11,9 @@ const CLIENT_HELLO: [u8; 11] = [0x16, 3, 1, 0, 200, 1, 0, 0, 196, 3, 3];
 
 #[test]
 fn plain_text_behind_it_is_plain_text() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut raw = Raw::haggling(stage.socket())?;
-        let go = option(opt::GO, &info_data(stage.name(), &[]));
+    play(|fixture| {
+        let mut raw = Raw::haggling(fixture.socket())?;
+        let go = option(opt::GO, &info_data(fixture.name(), &[]));
         let pipelined = [option(opt::STARTTLS, &[]), option(opt::LIST, &[]), go];
         raw.send(&pipelined.concat())?;
         raw.expect_replies(opt::STARTTLS, &[rep::ERR_UNSUP])?;
@@ -25,8 +25,8 @@ fn plain_text_behind_it_is_plain_text() -> anyhow::Result<()> {
 
 #[test]
 fn a_client_that_starts_tls_regardless_is_closed() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut raw = Raw::haggling(stage.socket())?;
+    play(|fixture| {
+        let mut raw = Raw::haggling(fixture.socket())?;
         raw.send(&[&option(opt::STARTTLS, &[])[..], &CLIENT_HELLO, &[0; 200]].concat())?;
         raw.expect_replies(opt::STARTTLS, &[rep::ERR_UNSUP])?;
         raw.closed()
@@ -35,12 +35,12 @@ fn a_client_that_starts_tls_regardless_is_closed() -> anyhow::Result<()> {
 
 #[test]
 fn repeated_or_with_data_it_stays_an_error() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut raw = Raw::haggling(stage.socket())?;
+    play(|fixture| {
+        let mut raw = Raw::haggling(fixture.socket())?;
         for data in [&b""[..], b"x", &CLIENT_HELLO, b""] {
             let replies = raw.expect(opt::STARTTLS, data, &[rep::ERR_UNSUP])?;
             ensure!(replies[0].data.is_ascii(), "the error's text is one for people: {replies:?}");
         }
-        raw.go(stage.name(), &[]).map(drop)
+        raw.go(fixture.name(), &[]).map(drop)
     })
 }

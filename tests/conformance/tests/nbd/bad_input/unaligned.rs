@@ -10,10 +10,10 @@ const RANGES: [(u64, u32); 6] = [(1, 512), (0, 1), (511, 1), (513, 1023), (4095,
 
 #[test]
 fn served_whether_the_client_asked_for_the_block_size_or_not() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut knows = Raw::haggling(stage.socket())?;
-        knows.go(stage.name(), &[INFO_BLOCK_SIZE])?;
-        for mut raw in [knows, Raw::entered(&stage.export)?] {
+    play(|fixture| {
+        let mut knows = Raw::haggling(fixture.socket())?;
+        knows.go(fixture.name(), &[INFO_BLOCK_SIZE])?;
+        for mut raw in [knows, Raw::entered(&fixture.export)?] {
             let mut expected = pattern(1, 0, 8192);
             raw.write(0, &expected)?;
             for (seed, (offset, length)) in RANGES.into_iter().enumerate() {

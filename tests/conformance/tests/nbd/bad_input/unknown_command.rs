@@ -6,8 +6,8 @@ use spline_conformance::raw::{Raw, cmd, errno, flag};
 
 #[test]
 fn is_invalid_and_the_connection_goes_on() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut raw = Raw::entered(&stage.export)?;
+    play(|fixture| {
+        let mut raw = Raw::entered(&fixture.export)?;
         for command in (cmd::BLOCK_STATUS + 1..40).chain([255, 256, 0x7fff, 0x8000, 0xfffe, 0xffff])
         {
             for range in [(0, 0), (0, 512), (u64::MAX, u32::MAX)] {
@@ -17,7 +17,7 @@ fn is_invalid_and_the_connection_goes_on() -> anyhow::Result<()> {
             }
         }
         raw.read(0, 512)?;
-        let mut structured = Raw::structured(&stage.export)?;
+        let mut structured = Raw::structured(&fixture.export)?;
         let cookie = structured.ask((99, 0), (0, 512), &[])?;
         let chunk = structured.chunk()?;
         anyhow::ensure!(

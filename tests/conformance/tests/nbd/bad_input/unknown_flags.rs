@@ -8,8 +8,8 @@ use spline_conformance::raw::{Raw, cmd, errno, flag};
 
 #[test]
 fn are_invalid_and_nothing_is_done() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut raw = Raw::entered(&stage.export)?;
+    play(|fixture| {
+        let mut raw = Raw::entered(&fixture.export)?;
         raw.write(0, &[0x77; 4096])?;
         for (command, known) in [
             (cmd::READ, flag::FUA),

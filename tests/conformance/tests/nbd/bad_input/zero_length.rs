@@ -8,8 +8,8 @@ use spline_conformance::raw::{Raw, chunk, cmd, errno, flag};
 
 #[test]
 fn by_simple_replies() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut raw = Raw::entered(&stage.export)?;
+    play(|fixture| {
+        let mut raw = Raw::entered(&fixture.export)?;
         for command in [cmd::READ, cmd::WRITE, cmd::TRIM, cmd::CACHE, cmd::WRITE_ZEROES] {
             for offset in [0, 1, 4096, DISK - 1, DISK] {
                 raw.expect_errno((command, 0), (offset, 0), &[], 0)?;
@@ -34,8 +34,8 @@ fn by_simple_replies() -> anyhow::Result<()> {
 
 #[test]
 fn by_structured_replies() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut raw = Raw::structured(&stage.export)?;
+    play(|fixture| {
+        let mut raw = Raw::structured(&fixture.export)?;
         let cookie = raw.ask((cmd::READ, 0), (0, 0), &[])?;
         let none = raw.chunk()?;
         ensure!(

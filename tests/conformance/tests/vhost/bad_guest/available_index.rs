@@ -10,9 +10,9 @@ fn jump(guest: &mut Guest, to: u16) -> anyhow::Result<()> {
 
 #[test]
 fn ahead_of_the_queue() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for to in [129, 1000, 40_000] {
-            stage.breaks(Setup::default(), |guest| jump(guest, to))?;
+            fixture.breaks(Setup::default(), |guest| jump(guest, to))?;
         }
         Ok(())
     })
@@ -20,8 +20,8 @@ fn ahead_of_the_queue() -> anyhow::Result<()> {
 
 #[test]
 fn back() -> anyhow::Result<()> {
-    play(|stage| {
-        stage.breaks(Setup::default(), |guest| {
+    play(|fixture| {
+        fixture.breaks(Setup::default(), |guest| {
             for sector in 0..10 {
                 guest.read(sector, 512)?;
             }

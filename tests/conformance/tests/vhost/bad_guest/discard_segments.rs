@@ -7,8 +7,8 @@ use spline_conformance::guest::{IOERR, OK, Piece, UNSUPP, header, kind, range};
 
 #[test]
 fn of_a_wrong_number_or_size() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = stage.guest()?;
+    play(|fixture| {
+        let mut guest = fixture.guest()?;
         guest.write(0, &[1; 8192])?;
         for kind in [kind::DISCARD, kind::WRITE_ZEROES] {
             for bytes in [
@@ -31,8 +31,8 @@ fn of_a_wrong_number_or_size() -> anyhow::Result<()> {
 
 #[test]
 fn with_unknown_flags() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = stage.guest()?;
+    play(|fixture| {
+        let mut guest = fixture.guest()?;
         guest.write(0, &[1; 4096])?;
         let ask = |kind, flags| {
             [Piece::Out(header(kind, 0)), Piece::Out(range(0, 8, flags)), Piece::In(1)]
@@ -57,8 +57,8 @@ fn with_unknown_flags() -> anyhow::Result<()> {
 
 #[test]
 fn of_lengths_beyond_all_limits() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = stage.guest()?;
+    play(|fixture| {
+        let mut guest = fixture.guest()?;
         guest.write(0, &[1; 4096])?;
         for kind in [kind::DISCARD, kind::WRITE_ZEROES] {
             for (sector, sectors) in

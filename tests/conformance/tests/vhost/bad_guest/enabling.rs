@@ -8,8 +8,8 @@ use vhost::vhost_user::VhostUserFrontend;
 
 #[test]
 fn kicks_without_work() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = stage.guest()?;
+    play(|fixture| {
+        let mut guest = fixture.guest()?;
         for _ in 0..20_000 {
             guest.rings[0].kick.ring()?;
         }
@@ -19,8 +19,8 @@ fn kicks_without_work() -> anyhow::Result<()> {
 
 #[test]
 fn a_queue_that_is_not_enabled_is_left_alone() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = stage.guest_as(Setup { queues: 2, ..Setup::default() })?;
+    play(|fixture| {
+        let mut guest = fixture.guest_as(Setup { queues: 2, ..Setup::default() })?;
         guest.frontend.set_vring_enable(0, false)?;
         let pieces = [Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)];
         let chain = guest.ask(0, &pieces)?;
@@ -37,8 +37,8 @@ fn a_queue_that_is_not_enabled_is_left_alone() -> anyhow::Result<()> {
 
 #[test]
 fn work_that_came_before_the_queue_was_started() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = stage.guest()?;
+    play(|fixture| {
+        let mut guest = fixture.guest()?;
         guest.frontend.get_vring_base(0)?;
         let chain =
             guest.ask(0, &[Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)])?;
@@ -50,8 +50,8 @@ fn work_that_came_before_the_queue_was_started() -> anyhow::Result<()> {
 
 #[test]
 fn stopped_and_started_again_and_again() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = stage.guest()?;
+    play(|fixture| {
+        let mut guest = fixture.guest()?;
         for round in 0..100u64 {
             guest.write(round, &[round as u8; 512])?;
             let base = guest.frontend.get_vring_base(0)?;

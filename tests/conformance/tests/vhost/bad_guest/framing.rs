@@ -44,8 +44,8 @@ fn round_trip(
 
 #[test]
 fn any_works() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = stage.guest()?;
+    play(|fixture| {
+        let mut guest = fixture.guest()?;
         let status = [Piece::In(1)];
         // Header and data in one buffer; the header in two or sixteen buffers; its end in the same
         // buffer as data; data in odd pieces.
@@ -74,8 +74,8 @@ fn any_works() -> anyhow::Result<()> {
 
 #[test]
 fn empty_buffers_count_for_nothing() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = stage.guest()?;
+    play(|fixture| {
+        let mut guest = fixture.guest()?;
         let empty = || Piece::Out(Vec::new());
         let data = pattern(1, 2, 512);
         let write = [
@@ -92,7 +92,7 @@ fn empty_buffers_count_for_nothing() -> anyhow::Result<()> {
         guest_ends(&mut guest, chain.status())?;
         let mut guest = {
             drop(guest);
-            stage.guest()?
+            fixture.guest()?
         };
         let found = guest.read(3, 512)?;
         ensure!(found == data || found == vec![0; 512], "something else was written");
@@ -109,9 +109,9 @@ fn guest_ends(guest: &mut Guest, status: u64) -> anyhow::Result<()> {
 
 #[test]
 fn with_event_indexes() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         let features = spline_conformance::guest::feature::EVENT_INDEX;
-        let mut guest = stage.guest_as(Setup { features, ..Setup::default() })?;
+        let mut guest = fixture.guest_as(Setup { features, ..Setup::default() })?;
         for round in 0..300u16 {
             // Request an interrupt for the next used entry.
             let at = guest.rings[0].available + 4 + 2 * 128;

@@ -5,9 +5,9 @@ use spline_conformance::guest::fixture::play;
 
 #[test]
 fn breaks_the_queue() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for head in [128, 1024, 65_535] {
-            stage.breaks(Setup::default(), |guest| guest.offer(0, head))?;
+            fixture.breaks(Setup::default(), |guest| guest.offer(0, head))?;
         }
         Ok(())
     })

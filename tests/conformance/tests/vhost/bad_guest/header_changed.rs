@@ -9,10 +9,10 @@ use spline_harness::wait_until;
 
 #[test]
 fn nothing_changes() -> anyhow::Result<()> {
-    play_unlent(|stage| {
-        let mut guest = stage.guest_as(Setup { inflight: true, ..Setup::default() })?;
+    play_unlent(|fixture| {
+        let mut guest = fixture.guest_as(Setup { inflight: true, ..Setup::default() })?;
         guest.write(800, &[4; 512])?;
-        stage.gateway().stop()?;
+        fixture.gateway().stop()?;
         let write = [Piece::Out(header(kind::OUT, 0)), Piece::Out(vec![1; 512]), Piece::In(1)];
         let chain = guest.ask(0, &write)?;
         wait_until("the request to be fetched", PATIENCE, || {
@@ -25,7 +25,7 @@ fn nothing_changes() -> anyhow::Result<()> {
                 Desc { address: u64::MAX - 4, length: u32::MAX, flags: WRITE, next: 60_000 };
             guest.rings[0].set(&guest.memory, chain.head + at, elsewhere)?;
         }
-        stage.gateway().cont()?;
+        fixture.gateway().cont()?;
         ensure!(guest.finish(0, &chain)? == OK);
         ensure!(guest.read(800, 512)? == [4; 512], "the changed header was obeyed");
         ensure!(guest.read(0, 512)? == [1; 512], "the fetched header was not obeyed");

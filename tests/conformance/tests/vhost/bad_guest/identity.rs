@@ -6,8 +6,8 @@ use spline_conformance::guest::{IOERR, OK, Piece, UNANSWERED, header, kind};
 
 #[test]
 fn whatever_the_buffer() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = stage.guest()?;
+    play(|fixture| {
+        let mut guest = fixture.guest()?;
         let chain =
             guest.ask(0, &[Piece::Out(header(kind::GET_ID, 0)), Piece::In(20), Piece::In(1)])?;
         let (_, written) = guest.used(0)?;

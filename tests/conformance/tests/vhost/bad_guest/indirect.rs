@@ -13,16 +13,17 @@ fn setup() -> Setup {
 
 /// A read of one sector in three descriptors, and the address of its status.
 fn read(guest: &mut Guest) -> anyhow::Result<(Vec<Desc>, u64)> {
-    let places = guest.place(&[Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)])?;
+    let buffers =
+        guest.allocate(&[Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)])?;
     let flags = [NEXT, NEXT | WRITE, WRITE];
-    let descs = places.iter().zip(flags).zip(1..);
+    let descs = buffers.iter().zip(flags).zip(1..);
     let descs = descs.map(|(((address, length), flags), next)| Desc {
         address: *address,
         length: *length,
         flags,
         next,
     });
-    Ok((descs.collect(), places[2].0))
+    Ok((descs.collect(), buffers[2].0))
 }
 
 /// Writes a table to memory, this many bytes away from its alignment. Returns its address.
@@ -40,9 +41,9 @@ fn point(guest: &mut Guest, desc: Desc) -> anyhow::Result<()> {
 
 #[test]
 fn well_formed() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for off in [0, 1, 8] {
-            let mut guest = stage.guest_as(setup())?;
+            let mut guest = fixture.guest_as(setup())?;
             let (descs, status) = read(&mut guest)?;
             let address = table(&mut guest, &descs, off)?;
             point(&mut guest, Desc { address, length: 48, flags: INDIRECT, next: 0 })?;
@@ -50,7 +51,7 @@ fn well_formed() -> anyhow::Result<()> {
             ensure!(guest.memory.read(status, 1)? == [OK], "off={off}");
         }
         // After direct descriptors, at the end of a chain (virtio 1.2, 2.7.5.3.2).
-        let mut guest = stage.guest_as(setup())?;
+        let mut guest = fixture.guest_as(setup())?;
         let (descs, status) = read(&mut guest)?;
         let rest = [Desc { next: 1, ..descs[1] }, descs[2]];
         let address = table(&mut guest, &rest, 0)?;
@@ -70,27 +71,27 @@ fn well_formed() -> anyhow::Result<()> {
 
 #[test]
 fn longer_than_the_queue() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         // virtio 1.2, 2.7.5.3.1 forbids this to drivers, but QEMU accepts it. The request may be
         // served, or break the queue.
-        let mut guest = stage.guest_as(Setup { size: 8, ..setup() })?;
-        let places =
-            guest.place(&[Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)])?;
-        let mut descs = vec![Desc { address: places[0].0, length: 16, flags: NEXT, next: 1 }];
+        let mut guest = fixture.guest_as(Setup { size: 8, ..setup() })?;
+        let buffers =
+            guest.allocate(&[Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)])?;
+        let mut descs = vec![Desc { address: buffers[0].0, length: 16, flags: NEXT, next: 1 }];
         descs.extend((0..512).map(|at| Desc {
-            address: places[1].0 + at,
+            address: buffers[1].0 + at,
             length: 1,
             flags: NEXT | WRITE,
             next: at as u16 + 2,
         }));
-        descs.push(Desc { address: places[2].0, length: 1, flags: WRITE, next: 0 });
+        descs.push(Desc { address: buffers[2].0, length: 1, flags: WRITE, next: 0 });
         let address = table(&mut guest, &descs, 0)?;
         point(
             &mut guest,
             Desc { address, length: descs.len() as u32 * 16, flags: INDIRECT, next: 0 },
         )?;
         spline_harness::wait_until("an end", spline_conformance::guest::PATIENCE, || {
-            let status = guest.memory.read(places[2].0, 1)?[0];
+            let status = guest.memory.read(buffers[2].0, 1)?[0];
             ensure!(status == OK || status == UNANSWERED, "status={status}");
             Ok((status == OK || guest.rings[0].error.is_rung()?).then_some(()))
         })?;
@@ -100,9 +101,9 @@ fn longer_than_the_queue() -> anyhow::Result<()> {
 
 #[test]
 fn of_a_wrong_size() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for length in [0, 1, 15, 17, 47, 16 * 1025, 0x10_0000, 0xffff_fff0, 0xffff_ffff] {
-            stage.breaks(setup(), |guest| {
+            fixture.breaks(setup(), |guest| {
                 let (descs, _) = read(guest)?;
                 let address = table(guest, &descs, 0)?;
                 point(guest, Desc { address, length, flags: INDIRECT, next: 0 })
@@ -114,15 +115,15 @@ fn of_a_wrong_size() -> anyhow::Result<()> {
 
 #[test]
 fn within_another() -> anyhow::Result<()> {
-    play(|stage| {
-        stage.breaks(setup(), |guest| {
+    play(|fixture| {
+        fixture.breaks(setup(), |guest| {
             let (descs, _) = read(guest)?;
             let inner = table(guest, &descs, 0)?;
             let outer =
                 table(guest, &[Desc { address: inner, length: 48, flags: INDIRECT, next: 0 }], 0)?;
             point(guest, Desc { address: outer, length: 16, flags: INDIRECT, next: 0 })
         })?;
-        stage.breaks(setup(), |guest| {
+        fixture.breaks(setup(), |guest| {
             // The table refers to itself.
             let address = table(guest, &[Desc { address: 0, length: 0, flags: 0, next: 0 }], 0)?;
             let own = Desc { address, length: 16, flags: INDIRECT, next: 0 };
@@ -134,8 +135,8 @@ fn within_another() -> anyhow::Result<()> {
 
 #[test]
 fn in_front_of_other_descriptors() -> anyhow::Result<()> {
-    play(|stage| {
-        stage.breaks(setup(), |guest| {
+    play(|fixture| {
+        fixture.breaks(setup(), |guest| {
             let (descs, _) = read(guest)?;
             let address = table(guest, &descs, 0)?;
             guest.rings[0].set(&guest.memory, 1, descs[2])?;
@@ -146,9 +147,9 @@ fn in_front_of_other_descriptors() -> anyhow::Result<()> {
 
 #[test]
 fn that_loop_or_go_astray() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for next in [0, 1, 3, 65_535] {
-            stage.breaks(setup(), |guest| {
+            fixture.breaks(setup(), |guest| {
                 let (mut descs, _) = read(guest)?;
                 descs[1].next = next;
                 let address = table(guest, &descs, 0)?;
@@ -161,11 +162,11 @@ fn that_loop_or_go_astray() -> anyhow::Result<()> {
 
 #[test]
 fn outside_memory() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for address in
             [0, 0x1000, 0x3fff_fff0, 0x4000_0000 + (16 << 20) - 16, u64::MAX - 15, u64::MAX]
         {
-            stage.breaks(setup(), |guest| {
+            fixture.breaks(setup(), |guest| {
                 point(guest, Desc { address, length: 48, flags: INDIRECT, next: 0 })
             })?;
         }
@@ -175,8 +176,8 @@ fn outside_memory() -> anyhow::Result<()> {
 
 #[test]
 fn that_were_not_agreed_upon() -> anyhow::Result<()> {
-    play(|stage| {
-        stage.breaks(Setup::default(), |guest| {
+    play(|fixture| {
+        fixture.breaks(Setup::default(), |guest| {
             let (descs, _) = read(guest)?;
             let address = table(guest, &descs, 0)?;
             point(guest, Desc { address, length: 48, flags: INDIRECT, next: 0 })

@@ -7,8 +7,8 @@ use spline_conformance::guest::{IOERR, OK, Piece, header, kind};
 
 #[test]
 fn not_a_multiple_of_a_sector() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = stage.guest()?;
+    play(|fixture| {
+        let mut guest = fixture.guest()?;
         guest.write(0, &[1; 4096])?;
         for length in [1, 511, 513, 1000, 4095] {
             let header_of = |kind| Piece::Out(header(kind, 0));
@@ -25,8 +25,8 @@ fn not_a_multiple_of_a_sector() -> anyhow::Result<()> {
 
 #[test]
 fn nothing() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = stage.guest()?;
+    play(|fixture| {
+        let mut guest = fixture.guest()?;
         for kind in [kind::IN, kind::OUT] {
             let status = guest.status(0, &[Piece::Out(header(kind, 0)), Piece::In(1)])?;
             ensure!(status == OK || status == IOERR, "kind={kind} status={status}");
@@ -37,8 +37,8 @@ fn nothing() -> anyhow::Result<()> {
 
 #[test]
 fn flushes_with_data() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = stage.guest()?;
+    play(|fixture| {
+        let mut guest = fixture.guest()?;
         for pieces in [
             vec![Piece::Out(header(kind::FLUSH, u64::MAX)), Piece::In(1)],
             vec![Piece::Out(header(kind::FLUSH, 0)), Piece::Out(vec![3; 700]), Piece::In(1)],
@@ -53,17 +53,17 @@ fn flushes_with_data() -> anyhow::Result<()> {
 
 #[test]
 fn four_mebibytes_and_more_in_one_request() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = stage.guest()?;
+    play(|fixture| {
+        let mut guest = fixture.guest()?;
         // The same buffer many times: 100 times 1 MiB is more than a request may have.
-        let place = guest.place(&[Piece::Out(vec![5; 1 << 20])])?[0];
+        let buffer = guest.allocate(&[Piece::Out(vec![5; 1 << 20])])?[0];
         for (count, wanted) in [(4, OK), (40, IOERR), (100, IOERR)] {
-            let ends = guest.place(&[Piece::Out(header(kind::OUT, 0)), Piece::In(1)])?;
+            let ends = guest.allocate(&[Piece::Out(header(kind::OUT, 0)), Piece::In(1)])?;
             let desc = |(address, length): (u64, u32), flags| {
                 spline_conformance::guest::ring::Desc { address, length, flags, next: 0 }
             };
             let mut parts = vec![desc(ends[0], 0)];
-            parts.extend(vec![desc(place, 0); count]);
+            parts.extend(vec![desc(buffer, 0); count]);
             parts.push(desc(ends[1], spline_conformance::guest::ring::WRITE));
             let head = guest.rings[0].chain(&guest.memory, &parts)?;
             guest.offer(0, head)?;

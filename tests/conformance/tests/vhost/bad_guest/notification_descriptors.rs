@@ -21,9 +21,9 @@ fn ask(guest: &mut Guest) -> anyhow::Result<()> {
 
 #[test]
 fn a_full_counter_that_would_block() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for request in [request::SET_VRING_CALL, request::SET_VRING_ERR] {
-            let mut guest = stage.guest()?;
+            let mut guest = fixture.guest()?;
             let full = rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC)?;
             rustix::io::write(&full, &(u64::MAX - 1).to_ne_bytes())?;
             give(&guest, request, full.as_fd())?;
@@ -31,7 +31,7 @@ fn a_full_counter_that_would_block() -> anyhow::Result<()> {
             guest.offer(0, 9999)?;
             // If a thread of nebd hung now, the next guest would not be served.
             drop(guest);
-            stage.works(false)?;
+            fixture.works(false)?;
         }
         Ok(())
     })
@@ -39,7 +39,7 @@ fn a_full_counter_that_would_block() -> anyhow::Result<()> {
 
 #[test]
 fn files_pipes_and_sockets() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         let (reader, writer) = std::io::pipe()?;
         let (socket, other) = std::os::unix::net::UnixStream::pair()?;
         let (null, zero) =
@@ -47,12 +47,12 @@ fn files_pipes_and_sockets() -> anyhow::Result<()> {
         drop(other);
         for request in [request::SET_VRING_KICK, request::SET_VRING_CALL, request::SET_VRING_ERR] {
             for fd in [reader.as_fd(), writer.as_fd(), socket.as_fd(), null.as_fd(), zero.as_fd()] {
-                let mut guest = stage.guest()?;
+                let mut guest = fixture.guest()?;
                 give(&guest, request, fd)?;
                 let _ = ask(&mut guest);
                 let _ = guest.offer(0, 9999);
             }
         }
-        stage.works(false)
+        fixture.works(false)
     })
 }

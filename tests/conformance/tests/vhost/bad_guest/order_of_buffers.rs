@@ -6,13 +6,13 @@ use spline_conformance::guest::{Piece, Setup, header, kind};
 
 #[test]
 fn breaks_the_queue() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for pieces in [
             vec![Piece::In(512), Piece::Out(header(kind::IN, 0)), Piece::In(1)],
             vec![Piece::Out(header(kind::OUT, 0)), Piece::In(1), Piece::Out(vec![1; 512])],
             vec![Piece::In(1), Piece::Out(header(kind::FLUSH, 0))],
         ] {
-            stage.breaks(Setup::default(), |guest| guest.ask(0, &pieces).map(drop))?;
+            fixture.breaks(Setup::default(), |guest| guest.ask(0, &pieces).map(drop))?;
         }
         Ok(())
     })

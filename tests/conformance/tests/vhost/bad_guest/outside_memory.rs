@@ -8,7 +8,7 @@ use spline_conformance::guest::{Piece, Setup, header, kind};
 
 #[test]
 fn breaks_the_queue() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for (address, length) in [
             (0, 512),
             (GUEST - 512, 512),
@@ -24,17 +24,17 @@ fn breaks_the_queue() -> anyhow::Result<()> {
             (u64::MAX - 0xffff_fffe, u32::MAX),
         ] {
             for flags in [0, WRITE] {
-                stage.fails(Setup::default(), |guest| {
+                fixture.fails(Setup::default(), |guest| {
                     let kind = if flags == 0 { kind::OUT } else { kind::IN };
-                    let places = guest.place(&[Piece::Out(header(kind, 0)), Piece::In(1)])?;
+                    let buffers = guest.allocate(&[Piece::Out(header(kind, 0)), Piece::In(1)])?;
                     let parts = [
-                        Desc { address: places[0].0, length: 16, flags: NEXT, next: 0 },
+                        Desc { address: buffers[0].0, length: 16, flags: NEXT, next: 0 },
                         Desc { address, length, flags, next: 0 },
-                        Desc { address: places[1].0, length: 1, flags: WRITE, next: 0 },
+                        Desc { address: buffers[1].0, length: 1, flags: WRITE, next: 0 },
                     ];
                     let head = guest.rings[0].chain(&guest.memory, &parts)?;
                     guest.offer(0, head)?;
-                    Ok(places[1].0)
+                    Ok(buffers[1].0)
                 })?;
             }
         }

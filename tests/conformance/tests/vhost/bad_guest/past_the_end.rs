@@ -6,8 +6,8 @@ use spline_conformance::guest::{IOERR, OK, Piece, header, kind, range};
 
 #[test]
 fn is_refused() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = stage.guest()?;
+    play(|fixture| {
+        let mut guest = fixture.guest()?;
         for sector in [
             SECTORS,
             SECTORS - 7,
@@ -31,7 +31,7 @@ fn is_refused() -> anyhow::Result<()> {
             &[Piece::Out(header(kind::IN, SECTORS - 8)), Piece::In(4096), Piece::In(1)],
             OK,
         )?;
-        let log = stage.export.nebd.log()?;
+        let log = fixture.export.nebd.log()?;
         let told: Vec<_> =
             log.lines().filter(|line| line.contains("guest gets an error")).collect();
         ensure!(

@@ -9,8 +9,8 @@ use vhost::VhostBackend;
 
 #[test]
 fn is_refused() -> anyhow::Result<()> {
-    play_as(Shown { read_only: true, ..Shown::default() }, |stage| {
-        let mut guest = stage.guest()?;
+    play_as(Shown { read_only: true, ..Shown::default() }, |fixture| {
+        let mut guest = fixture.guest()?;
         ensure!(guest.frontend.get_features()? & feature::READ_ONLY != 0, "it does not say so");
         guest.expect(
             &[Piece::Out(header(kind::OUT, 0)), Piece::Out(vec![1; 512]), Piece::In(1)],

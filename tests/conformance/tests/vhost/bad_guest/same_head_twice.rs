@@ -8,9 +8,9 @@ use spline_harness::wait_until;
 
 #[test]
 fn while_it_is_in_flight() -> anyhow::Result<()> {
-    play_unlent(|stage| {
-        let mut guest = stage.guest_as(Setup { inflight: true, ..Setup::default() })?;
-        stage.gateway().stop()?;
+    play_unlent(|fixture| {
+        let mut guest = fixture.guest_as(Setup { inflight: true, ..Setup::default() })?;
+        fixture.gateway().stop()?;
         let pieces = [Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)];
         let chain = guest.ask(0, &pieces)?;
         wait_until("the request to be fetched", PATIENCE, || {
@@ -20,7 +20,7 @@ fn while_it_is_in_flight() -> anyhow::Result<()> {
             guest.offer(0, chain.head)?;
         }
         guest.broken(0)?;
-        stage.gateway().cont()?;
+        fixture.gateway().cont()?;
         // A request that was fetched before gets one answer.
         ensure!(guest.used(0)?.0 == u32::from(chain.head));
         guest.repair(0)?;
@@ -31,9 +31,9 @@ fn while_it_is_in_flight() -> anyhow::Result<()> {
 
 #[test]
 fn in_one_go() -> anyhow::Result<()> {
-    play_unlent(|stage| {
-        let mut guest = stage.guest()?;
-        stage.gateway().stop()?;
+    play_unlent(|fixture| {
+        let mut guest = fixture.guest()?;
+        fixture.gateway().stop()?;
         let chain =
             guest.describe(0, &[Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)])?;
         for _ in 0..16 {
@@ -41,7 +41,7 @@ fn in_one_go() -> anyhow::Result<()> {
         }
         guest.rings[0].kick.ring()?;
         guest.broken(0)?;
-        stage.gateway().cont()?;
+        fixture.gateway().cont()?;
         guest.repair(0)
     })
 }

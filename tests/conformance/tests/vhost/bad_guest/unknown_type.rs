@@ -5,8 +5,8 @@ use spline_conformance::guest::{Piece, UNSUPP, header};
 
 #[test]
 fn is_unsupported() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = stage.guest()?;
+    play(|fixture| {
+        let mut guest = fixture.guest()?;
         // Including types that are not offered: the legacy barrier and SCSI commands, lifetime,
         // secure erase and zones.
         for kind in [2, 3, 5, 6, 7, 9, 10, 12, 14, 15, 16, 24, 1 << 31, u32::MAX] {

@@ -10,8 +10,8 @@ const MOST: u32 = 256;
 
 #[test]
 fn is_read_within_its_bounds() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = Guest::greeted(stage.socket(), Setup::default())?;
+    play(|fixture| {
+        let mut guest = Guest::greeted(fixture.socket(), Setup::default())?;
         let whole = guest.config(0, 60)?;
         ensure!(whole[..8] == SECTORS.to_le_bytes(), "{whole:?}");
         for offset in [0, 1, 8, 59] {
@@ -23,7 +23,7 @@ fn is_read_within_its_bounds() -> anyhow::Result<()> {
 
 #[test]
 fn beyond_its_end() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for (offset, size, room) in [
             (0, 0, 0),
             (0, MOST + 1, MOST + 1),
@@ -37,7 +37,7 @@ fn beyond_its_end() -> anyhow::Result<()> {
             (0, 60, 8),
             (0, 8, 60),
         ] {
-            let guest = Guest::greeted(stage.socket(), Setup::default())?;
+            let guest = Guest::greeted(fixture.socket(), Setup::default())?;
             let body = [u32s(&[offset, size, 0]), vec![0; room as usize]].concat();
             // An error is a reply without content, or a closed connection.
             if let Ok(reply) = guest.raw.call(request::GET_CONFIG, &body, &[]) {
@@ -50,14 +50,14 @@ fn beyond_its_end() -> anyhow::Result<()> {
 
 #[test]
 fn is_not_written() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for (offset, size) in [(0, 8), (32, 1), (u32::MAX, 1), (0, MOST + 1)] {
-            let mut guest = Guest::greeted(stage.socket(), Setup::default())?;
+            let mut guest = Guest::greeted(fixture.socket(), Setup::default())?;
             let before = guest.config(0, 60)?;
             let body = [u32s(&[offset, size, 0]), vec![0xff; size as usize]].concat();
             let _ = guest.raw.verdict(request::SET_CONFIG, &body, &[])?;
             drop(guest);
-            let mut guest = Guest::greeted(stage.socket(), Setup::default())?;
+            let mut guest = Guest::greeted(fixture.socket(), Setup::default())?;
             ensure!(guest.config(0, 60)? == before, "the configuration was changed");
         }
         Ok(())

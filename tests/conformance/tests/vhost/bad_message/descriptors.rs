@@ -8,7 +8,7 @@ use std::os::fd::BorrowedFd;
 
 #[test]
 fn are_closed() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         let doorbell = Doorbell::new()?;
         let inflight = [u64s(&[0, 0]), u32s(&[0x0080_0001])].concat();
         for (kind, body) in [
@@ -33,7 +33,7 @@ fn are_closed() -> anyhow::Result<()> {
             (999, vec![]),
         ] {
             for count in [1, 2, 33, 253] {
-                let guest = Guest::greeted(stage.socket(), Setup::default())?;
+                let guest = Guest::greeted(fixture.socket(), Setup::default())?;
                 let fds: Vec<BorrowedFd<'_>> = (0..count).map(|_| doorbell.fd()).collect();
                 let _ = guest.raw.verdict(kind, &body, &fds)?;
                 let _ = guest.raw.verdict(kind, &body, &fds);
@@ -45,10 +45,10 @@ fn are_closed() -> anyhow::Result<()> {
 
 #[test]
 fn beside_half_a_message() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         let doorbell = Doorbell::new()?;
         for _ in 0..20 {
-            let raw = Raw::connect(stage.socket())?;
+            let raw = Raw::connect(fixture.socket())?;
             let fds = [doorbell.fd(); 100];
             for byte in u32s(&[request::SET_MEM_TABLE, 1]) {
                 if raw.send(&[byte], &fds).is_err() {
@@ -62,8 +62,8 @@ fn beside_half_a_message() -> anyhow::Result<()> {
 
 #[test]
 fn replaced_again_and_again() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = stage.guest()?;
+    play(|fixture| {
+        let mut guest = fixture.guest()?;
         for _ in 0..200 {
             for kind in [request::SET_VRING_CALL, request::SET_VRING_ERR, request::SET_VRING_KICK] {
                 let ring = &guest.rings[0];

@@ -3,7 +3,7 @@
 
 use anyhow::ensure;
 use rustix::fs::MemfdFlags;
-use spline_conformance::guest::fixture::{SECTORS, Stage, play, play_unlent};
+use spline_conformance::guest::fixture::{Fixture, SECTORS, play, play_unlent};
 use spline_conformance::guest::memory::{BYTES, GUEST, Memory};
 use spline_conformance::guest::message::{request, u64s};
 use spline_conformance::guest::{Guest, IOERR, OK, Piece, Setup, feature, header, kind};
@@ -42,19 +42,19 @@ fn asking(kind: u32, sector: u64) -> [Piece; 3] {
 
 #[test]
 fn that_is_impossible() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         let log = log_file(1 << 20)?;
         for (bytes, offset) in
             [(LOG_BYTES - 1, 0), (0, 0), (2 << 20, 0), (u64::MAX, 0), (LOG_BYTES, u64::MAX)]
         {
-            stage.guest()?.turned_down(
+            fixture.guest()?.turned_down(
                 request::SET_LOG_BASE,
                 &u64s(&[bytes, offset]),
                 &[log.as_fd()],
             )?;
         }
         // A log that vanishes harms only its front-end.
-        let mut guest = stage.guest()?;
+        let mut guest = fixture.guest()?;
         begin_log(&guest, LOG_BYTES)?.set_len(0)?;
         guest.read(0, 512).map(drop)
     })
@@ -70,8 +70,8 @@ fn of_a_volume_that_the_gateway_serves() -> anyhow::Result<()> {
     play_unlent(migrates)
 }
 
-fn migrates(stage: &mut Stage) -> anyhow::Result<()> {
-    let mut guest = stage.guest_as(Setup { queues: 2, inflight: true, ..Setup::default() })?;
+fn migrates(fixture: &mut Fixture) -> anyhow::Result<()> {
+    let mut guest = fixture.guest_as(Setup { queues: 2, inflight: true, ..Setup::default() })?;
     guest.write(0, &[7; 3 * PAGE as usize])?;
     // The first migration is cancelled after the stop.
     begin_log(&guest, LOG_BYTES)?;
@@ -116,7 +116,7 @@ fn migrates(stage: &mut Stage) -> anyhow::Result<()> {
 
     // The destination has the copy, no record, and no notification.
     (guest.memory.file, guest.inflight) = (copy.file, None);
-    guest.reconnect(stage.socket())?;
+    guest.reconnect(fixture.socket())?;
     ensure!(guest.finish(0, &untaken)? == OK);
     ensure!(guest.memory.read(untaken.pieces[1].0, 512)? == [7; 512]);
     ensure!(

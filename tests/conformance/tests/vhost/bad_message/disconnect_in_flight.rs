@@ -8,10 +8,10 @@ use spline_harness::wait_until;
 
 #[test]
 fn nothing_comes_late() -> anyhow::Result<()> {
-    play_unlent(|stage| {
+    play_unlent(|fixture| {
         for round in 0..4u8 {
-            let mut guest = stage.guest_as(Setup { inflight: true, ..Setup::default() })?;
-            stage.gateway().stop()?;
+            let mut guest = fixture.guest_as(Setup { inflight: true, ..Setup::default() })?;
+            fixture.gateway().stop()?;
             for sector in 0..16 {
                 let data = Piece::Out(vec![100 + round; 512]);
                 guest.ask(0, &[Piece::Out(header(kind::OUT, sector)), data, Piece::In(1)])?;
@@ -21,8 +21,8 @@ fn nothing_comes_late() -> anyhow::Result<()> {
             })?;
             let memory = guest.memory.file.try_clone()?;
             drop(guest);
-            stage.gateway().cont()?;
-            let mut next = stage.guest()?;
+            fixture.gateway().cont()?;
+            let mut next = fixture.guest()?;
             next.write(0, &[round; 8192])?;
             ensure!(
                 next.read(0, 8192)? == [round; 8192],
@@ -36,11 +36,11 @@ fn nothing_comes_late() -> anyhow::Result<()> {
 
 #[test]
 fn two_at_a_time() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut first = stage.guest()?;
+    play(|fixture| {
+        let mut first = fixture.guest()?;
         // The second front-end is refused, or waits until the first one has disconnected. The first
         // one does not notice.
-        let second = std::os::unix::net::UnixStream::connect(stage.socket())?;
+        let second = std::os::unix::net::UnixStream::connect(fixture.socket())?;
         for sector in 0..100 {
             first.write(sector, &[7; 512])?;
         }

@@ -9,13 +9,13 @@ use vhost::VhostBackend;
 
 #[test]
 fn that_were_not_offered() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for bit in [0, 3, 4, 24, 33, 34, 40, 63] {
-            let guest = Guest::greeted(stage.socket(), Setup::default())?;
+            let guest = Guest::greeted(fixture.socket(), Setup::default())?;
             guest.turned_down(request::SET_FEATURES, &u64s(&[guest.features | 1 << bit]), &[])?;
         }
         for bit in [8, 20, 40, 63] {
-            let guest = Guest::greeted(stage.socket(), Setup::default())?;
+            let guest = Guest::greeted(fixture.socket(), Setup::default())?;
             guest.turned_down(request::SET_PROTOCOL_FEATURES, &u64s(&[1 << 3 | 1 << bit]), &[])?;
         }
         Ok(())
@@ -24,8 +24,8 @@ fn that_were_not_offered() -> anyhow::Result<()> {
 
 #[test]
 fn again_while_queues_run() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = stage.guest()?;
+    play(|fixture| {
+        let mut guest = fixture.guest()?;
         guest.write(0, &[1; 512])?;
         // The same features again change nothing. QEMU sends them to turn the log on and off.
         guest.frontend.set_features(guest.features)?;
@@ -42,8 +42,8 @@ fn again_while_queues_run() -> anyhow::Result<()> {
 
 #[test]
 fn none_at_all() -> anyhow::Result<()> {
-    play(|stage| {
-        let guest = Guest::greeted(stage.socket(), Setup::default())?;
+    play(|fixture| {
+        let guest = Guest::greeted(fixture.socket(), Setup::default())?;
         // A legacy driver may be served or not, but must do no harm.
         let _ = guest.raw.verdict(request::SET_FEATURES, &u64s(&[0]), &[])?;
         Ok(())

@@ -7,7 +7,7 @@ use spline_conformance::guest::message::{PLAIN, REPLY, Raw, message, request, u3
 
 #[test]
 fn heads_that_no_message_has() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for (kind, flags, size) in [
             (request::GET_FEATURES, 0, 0),
             (request::GET_FEATURES, 2, 0),
@@ -21,7 +21,7 @@ fn heads_that_no_message_has() -> anyhow::Result<()> {
             (999, PLAIN, 0),
             (u32::MAX, u32::MAX, u32::MAX),
         ] {
-            let raw = Raw::connect(stage.socket())?;
+            let raw = Raw::connect(fixture.socket())?;
             raw.send(&u32s(&[kind, flags, size]), &[])?;
             raw.closed().map_err(|error| {
                 error.context(format!("kind={kind} flags={flags:#x} size={size}"))
@@ -33,7 +33,7 @@ fn heads_that_no_message_has() -> anyhow::Result<()> {
 
 #[test]
 fn bodies_of_a_wrong_length() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for (kind, length) in [
             (request::SET_FEATURES, 0),
             (request::SET_FEATURES, 7),
@@ -54,7 +54,7 @@ fn bodies_of_a_wrong_length() -> anyhow::Result<()> {
             (request::SET_VRING_ENABLE, 5),
         ] {
             let guest =
-                spline_conformance::guest::Guest::greeted(stage.socket(), Default::default())?;
+                spline_conformance::guest::Guest::greeted(fixture.socket(), Default::default())?;
             let mut body = vec![0; length];
             if kind == request::SET_MEM_TABLE && length > 0 {
                 body[0] = 1;
@@ -67,10 +67,10 @@ fn bodies_of_a_wrong_length() -> anyhow::Result<()> {
 
 #[test]
 fn cut_off() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         let whole = message(request::SET_FEATURES, PLAIN, &u64s(&[1 << 32]));
         for length in 0..whole.len() {
-            let raw = Raw::connect(stage.socket())?;
+            let raw = Raw::connect(fixture.socket())?;
             raw.send(&whole[..length.max(1)], &[])?;
             raw.stream()?.shutdown(std::net::Shutdown::Write)?;
             raw.closed()?;
@@ -81,8 +81,8 @@ fn cut_off() -> anyhow::Result<()> {
 
 #[test]
 fn one_byte_at_a_time() -> anyhow::Result<()> {
-    play(|stage| {
-        let raw = Raw::connect(stage.socket())?;
+    play(|fixture| {
+        let raw = Raw::connect(fixture.socket())?;
         let ask = message(request::GET_FEATURES, PLAIN, &[]);
         let whole = [message(request::SET_OWNER, PLAIN, &[]), ask.clone(), ask].concat();
         for byte in whole {
@@ -96,9 +96,9 @@ fn one_byte_at_a_time() -> anyhow::Result<()> {
 
 #[test]
 fn noise() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for seed in 0..20 {
-            let raw = Raw::connect(stage.socket())?;
+            let raw = Raw::connect(fixture.socket())?;
             // The device may close the connection before everything is sent.
             let _ = raw.send(&spline_conformance::pattern(seed, 0, 8192), &[]);
             raw.closed()?;

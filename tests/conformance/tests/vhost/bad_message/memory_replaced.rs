@@ -14,11 +14,11 @@ use vhost::{VhostBackend, VhostUserMemoryRegionInfo};
 
 #[test]
 fn in_flight() -> anyhow::Result<()> {
-    play_unlent(|stage| {
-        let mut guest = stage.guest_as(Setup { inflight: true, ..Setup::default() })?;
+    play_unlent(|fixture| {
+        let mut guest = fixture.guest_as(Setup { inflight: true, ..Setup::default() })?;
         let data = pattern(3, 0, 8192);
         guest.write(100, &data)?;
-        stage.gateway().stop()?;
+        fixture.gateway().stop()?;
         let mut chains = Vec::new();
         for sector in 100..116 {
             chains.push(
@@ -45,7 +45,7 @@ fn in_flight() -> anyhow::Result<()> {
         let frontend = guest.frontend.clone();
         let regions = [guest.memory.region(), plugged];
         let plugging = std::thread::spawn(move || frontend.set_mem_table(&regions).map(drop));
-        stage.gateway().cont()?;
+        fixture.gateway().cont()?;
         let outcome = plugging.join().map_err(|_| anyhow::anyhow!("panicked"))?;
         outcome?;
         for _ in 0..16 {
@@ -66,8 +66,8 @@ fn in_flight() -> anyhow::Result<()> {
 
 #[test]
 fn the_rings_lie_nowhere_any_more() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = stage.guest()?;
+    play(|fixture| {
+        let mut guest = fixture.guest()?;
         guest.write(0, &[1; 512])?;
         let elsewhere = VhostUserMemoryRegionInfo {
             guest_phys_addr: GUEST + (1 << 40),
@@ -79,6 +79,6 @@ fn the_rings_lie_nowhere_any_more() -> anyhow::Result<()> {
                 guest.ask(0, &[Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)])?;
         }
         drop(guest);
-        stage.works(false)
+        fixture.works(false)
     })
 }

@@ -17,7 +17,7 @@ fn body(guest: u64, bytes: u64, user: u64, offset: u64) -> Vec<u8> {
 
 #[test]
 fn what_makes_no_sense_is_turned_down() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for (kind, region, files) in [
             (request::ADD_MEM_REG, body(GUEST, BYTES, USER, 0), 1),
             (request::ADD_MEM_REG, body(GUEST + BYTES - 4096, 8192, USER + BYTES, 0), 1),
@@ -30,7 +30,7 @@ fn what_makes_no_sense_is_turned_down() -> anyhow::Result<()> {
             (request::REM_MEM_REG, body(GUEST + BYTES, 4096, USER + BYTES, 0), 0),
             (request::REM_MEM_REG, body(GUEST, 4096, USER, 0), 0),
         ] {
-            let guest = stage.guest()?;
+            let guest = fixture.guest()?;
             let fds = vec![guest.memory.file.as_fd(); files];
             guest.turned_down(kind, &region, &fds)?;
         }
@@ -40,8 +40,8 @@ fn what_makes_no_sense_is_turned_down() -> anyhow::Result<()> {
 
 #[test]
 fn to_the_limit() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = Guest::greeted(stage.socket(), Setup::default())?;
+    play(|fixture| {
+        let mut guest = Guest::greeted(fixture.socket(), Setup::default())?;
         let slots = guest.frontend.get_max_mem_slots()?;
         ensure!((8..=4096).contains(&slots), "slots={slots}");
         let region = |at: u64| body(GUEST + at * 4096, 4096, USER + at * 4096, at % 4096 * 4096);
@@ -61,8 +61,8 @@ fn to_the_limit() -> anyhow::Result<()> {
 
 #[test]
 fn taken_away_from_under_a_queue() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = stage.guest()?;
+    play(|fixture| {
+        let mut guest = fixture.guest()?;
         guest.write(0, &[1; 512])?;
         let verdict = guest.raw.verdict(request::REM_MEM_REG, &body(GUEST, BYTES, USER, 0), &[])?;
         if verdict == Verdict::Accepted {
@@ -71,6 +71,6 @@ fn taken_away_from_under_a_queue() -> anyhow::Result<()> {
             let _ = guest.broken(0);
         }
         drop(guest);
-        stage.works(false)
+        fixture.works(false)
     })
 }

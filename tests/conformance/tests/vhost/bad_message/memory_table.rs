@@ -18,10 +18,10 @@ fn table(regions: &[Region]) -> Vec<u8> {
 }
 
 fn turned_down(
-    stage: &spline_conformance::guest::stage::Stage,
+    fixture: &spline_conformance::guest::fixture::Fixture,
     regions: &[Region],
 ) -> anyhow::Result<()> {
-    let guest = Guest::greeted(stage.socket(), Setup::default())?;
+    let guest = Guest::greeted(fixture.socket(), Setup::default())?;
     let fds: Vec<BorrowedFd<'_>> = regions.iter().map(|_| guest.memory.file.as_fd()).collect();
     let verdict = guest.turned_down(request::SET_MEM_TABLE, &table(regions), &fds);
     verdict.map(drop).map_err(|error| error.context(format!("{regions:x?}")))
@@ -29,7 +29,7 @@ fn turned_down(
 
 #[test]
 fn regions_that_no_memory_has() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         let half = BYTES / 2;
         for regions in [
             vec![[GUEST, 0, USER, 0]],
@@ -44,7 +44,7 @@ fn regions_that_no_memory_has() -> anyhow::Result<()> {
             vec![[GUEST, BYTES, USER, 0], [GUEST, BYTES, USER + BYTES, 0]],
             vec![[GUEST, BYTES, USER, 0], [GUEST + BYTES, half, USER + 4096, 0]],
         ] {
-            turned_down(stage, &regions)?;
+            turned_down(fixture, &regions)?;
         }
         Ok(())
     })
@@ -52,11 +52,11 @@ fn regions_that_no_memory_has() -> anyhow::Result<()> {
 
 #[test]
 fn regions_beyond_their_file() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for region in
             [[GUEST, BYTES + 4096, USER, 0], [GUEST, BYTES, USER, 4096], [GUEST, 4096, USER, BYTES]]
         {
-            turned_down(stage, &[region])?;
+            turned_down(fixture, &[region])?;
         }
         Ok(())
     })
@@ -64,15 +64,15 @@ fn regions_beyond_their_file() -> anyhow::Result<()> {
 
 #[test]
 fn none_and_too_many() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         let region = |at: u64| [GUEST + at * 65_536, 65_536, USER + at * 65_536, at * 65_536];
         // This device accepts at most 32 descriptors in a message.
         for count in [0u64, 33, 100] {
-            turned_down(stage, &(0..count).map(region).collect::<Vec<_>>())?;
+            turned_down(fixture, &(0..count).map(region).collect::<Vec<_>>())?;
         }
         // A wrong number of regions.
         for (said, given) in [(0, 1), (2, 1), (u32::MAX, 1), (8, 1)] {
-            let guest = Guest::greeted(stage.socket(), Setup::default())?;
+            let guest = Guest::greeted(fixture.socket(), Setup::default())?;
             let mut body = table(&(0..given).map(region).collect::<Vec<_>>());
             body[..4].copy_from_slice(&said.to_le_bytes());
             let fds = vec![guest.memory.file.as_fd(); given as usize];
@@ -84,10 +84,10 @@ fn none_and_too_many() -> anyhow::Result<()> {
 
 #[test]
 fn files_missing_or_too_many() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         let regions = [[GUEST, 65_536, USER, 0], [GUEST + 65_536, 65_536, USER + 65_536, 65_536]];
         for count in [0, 1, 3, 8, 100, 253] {
-            let guest = Guest::greeted(stage.socket(), Setup::default())?;
+            let guest = Guest::greeted(fixture.socket(), Setup::default())?;
             let fds = vec![guest.memory.file.as_fd(); count];
             guest.turned_down(request::SET_MEM_TABLE, &table(&regions), &fds)?;
         }
@@ -97,16 +97,16 @@ fn files_missing_or_too_many() -> anyhow::Result<()> {
 
 #[test]
 fn files_that_can_not_be_mapped() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         let (reader, _writer) = std::io::pipe()?;
         let doorbell = Doorbell::new()?;
         let (socket, _other) = std::os::unix::net::UnixStream::pair()?;
-        let read_only = std::fs::File::open(stage.rig.dir().join("disk.img"))?;
-        let directory = std::fs::File::open(stage.rig.dir())?;
+        let read_only = std::fs::File::open(fixture.rig.dir().join("disk.img"))?;
+        let directory = std::fs::File::open(fixture.rig.dir())?;
         for fd in
             [reader.as_fd(), doorbell.fd(), socket.as_fd(), read_only.as_fd(), directory.as_fd()]
         {
-            let guest = Guest::greeted(stage.socket(), Setup::default())?;
+            let guest = Guest::greeted(fixture.socket(), Setup::default())?;
             guest.turned_down(
                 request::SET_MEM_TABLE,
                 &table(&[[GUEST, 65_536, USER, 0]]),

@@ -7,15 +7,15 @@ use spline_conformance::guest::{Piece, Setup, header, kind};
 
 #[test]
 fn all_of_it() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for _ in 0..3 {
-            let guest = stage.guest()?;
+            let guest = fixture.guest()?;
             guest.memory.file.set_len(0)?;
             guest.rings[0].kick.ring()?;
             // The queue may break, but messages must be answered or the connection closed.
             let _ = guest.raw.verdict(request::GET_FEATURES, &[], &[])?;
             drop(guest);
-            stage.works(false)?;
+            fixture.works(false)?;
         }
         Ok(())
     })
@@ -23,9 +23,9 @@ fn all_of_it() -> anyhow::Result<()> {
 
 #[test]
 fn the_buffers() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for kind in [kind::IN, kind::OUT] {
-            let mut guest = stage.guest()?;
+            let mut guest = fixture.guest()?;
             let data =
                 if kind == kind::IN { Piece::In(65_536) } else { Piece::Out(vec![1; 65_536]) };
             let chain = guest.describe(0, &[Piece::Out(header(kind, 0)), data, Piece::In(1)])?;
@@ -34,7 +34,7 @@ fn the_buffers() -> anyhow::Result<()> {
             guest.offer(0, chain.head)?;
             let _ = guest.raw.verdict(request::GET_FEATURES, &[], &[])?;
             drop(guest);
-            stage.works(false)?;
+            fixture.works(false)?;
         }
         Ok(())
     })
@@ -42,10 +42,10 @@ fn the_buffers() -> anyhow::Result<()> {
 
 #[test]
 fn while_requests_are_in_flight() -> anyhow::Result<()> {
-    play_unlent(|stage| {
-        let mut guest = stage.guest_as(Setup { inflight: true, ..Setup::default() })?;
+    play_unlent(|fixture| {
+        let mut guest = fixture.guest_as(Setup { inflight: true, ..Setup::default() })?;
         guest.write(0, &[1; 4096])?;
-        stage.gateway().stop()?;
+        fixture.gateway().stop()?;
         for _ in 0..16 {
             guest.ask(0, &[Piece::Out(header(kind::IN, 0)), Piece::In(4096), Piece::In(1)])?;
         }
@@ -55,16 +55,16 @@ fn while_requests_are_in_flight() -> anyhow::Result<()> {
             || Ok((guest.recorded(0)?.len() == 16).then_some(())),
         )?;
         guest.memory.file.set_len(0)?;
-        stage.gateway().cont()?;
+        fixture.gateway().cont()?;
         drop(guest);
-        stage.works(false)
+        fixture.works(false)
     })
 }
 
 #[test]
 fn the_record_of_what_is_in_flight() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = stage.guest_as(Setup { inflight: true, ..Setup::default() })?;
+    play(|fixture| {
+        let mut guest = fixture.guest_as(Setup { inflight: true, ..Setup::default() })?;
         guest.write(0, &[1; 512])?;
         if let Some((_, file)) = &guest.inflight {
             // The device may have sealed the file or not.
@@ -73,6 +73,6 @@ fn the_record_of_what_is_in_flight() -> anyhow::Result<()> {
         let _ = guest.ask(0, &[Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)])?;
         let _ = guest.raw.verdict(request::GET_FEATURES, &[], &[])?;
         drop(guest);
-        stage.works(false)
+        fixture.works(false)
     })
 }

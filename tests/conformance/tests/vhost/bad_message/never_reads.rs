@@ -8,13 +8,13 @@ use std::io::{ErrorKind, Write};
 
 #[test]
 fn is_bounded() -> anyhow::Result<()> {
-    play(|stage| {
-        let raw = Raw::connect(stage.socket())?;
+    play(|fixture| {
+        let raw = Raw::connect(fixture.socket())?;
         let batch = message(request::GET_FEATURES, PLAIN, &[]).repeat(4096);
         let mut stream = raw.stream()?;
         stream.set_nonblocking(true)?;
         let (mut sent, mut full) = (0, 0);
-        let mut neighbour = stage.neighbour()?;
+        let mut neighbour = fixture.neighbour()?;
         // The buffer stays full while the neighbour is served, so it is the device that does not
         // read.
         while full < 20 && sent < 64 << 20 {

@@ -10,7 +10,7 @@ use vhost::VhostBackend;
 
 #[test]
 fn everything_first() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         let doorbell = Doorbell::new()?;
         let none: &[BorrowedFd<'_>] = &[];
         for (kind, body, fds) in [
@@ -34,7 +34,7 @@ fn everything_first() -> anyhow::Result<()> {
             (request::SET_PROTOCOL_FEATURES, u64s(&[u64::MAX]), none),
             (request::SET_BACKEND_REQ_FD, vec![], none),
         ] {
-            let raw = Raw::connect(stage.socket())?;
+            let raw = Raw::connect(fixture.socket())?;
             raw.say(kind, &body, fds)?;
             // An answer and a closed connection are both fine.
             let _ = raw.stream()?.shutdown(std::net::Shutdown::Write);
@@ -46,8 +46,8 @@ fn everything_first() -> anyhow::Result<()> {
 
 #[test]
 fn a_queue_without_memory() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = Guest::greeted(stage.socket(), Setup::default())?;
+    play(|fixture| {
+        let mut guest = Guest::greeted(fixture.socket(), Setup::default())?;
         // Without SET_MEM_TABLE, the addresses are invalid.
         let error = guest.start_queue(0);
         anyhow::ensure!(error.is_err(), "a queue without memory was started");
@@ -57,9 +57,9 @@ fn a_queue_without_memory() -> anyhow::Result<()> {
 
 #[test]
 fn a_queue_without_addresses_or_size() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for number in [false, true] {
-            let mut guest = Guest::greeted(stage.socket(), Setup::default())?;
+            let mut guest = Guest::greeted(fixture.socket(), Setup::default())?;
             guest.frontend.set_mem_table(&[guest.memory.region()])?;
             if number {
                 guest.frontend.set_vring_num(0, 128)?;
@@ -85,8 +85,8 @@ fn a_queue_without_addresses_or_size() -> anyhow::Result<()> {
 
 #[test]
 fn twice_over() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = stage.guest()?;
+    play(|fixture| {
+        let mut guest = fixture.guest()?;
         guest.write(0, &[1; 512])?;
         // A front-end that repeats its messages: the device may refuse them, but must answer soon.
         for _ in 0..3 {

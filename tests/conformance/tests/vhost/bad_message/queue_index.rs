@@ -7,7 +7,7 @@ use spline_conformance::guest::ring::Doorbell;
 
 #[test]
 fn is_turned_down() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for index in [4u32, 16, 255, 256, 65_536, u32::MAX] {
             for kind in [
                 request::SET_VRING_NUM,
@@ -15,7 +15,7 @@ fn is_turned_down() -> anyhow::Result<()> {
                 request::SET_VRING_ENABLE,
                 request::SET_VRING_ADDR,
             ] {
-                let guest = Guest::greeted(stage.socket(), Default::default())?;
+                let guest = Guest::greeted(fixture.socket(), Default::default())?;
                 let mut body = u32s(&[index, 1]);
                 if kind == request::SET_VRING_ADDR {
                     body.extend(u64s(&[0, 0, 0, 0]));
@@ -26,7 +26,7 @@ fn is_turned_down() -> anyhow::Result<()> {
         // In these messages, the index has eight bits (vhost-user, "A vring index").
         for index in [4u64, 16, 255] {
             for kind in [request::SET_VRING_KICK, request::SET_VRING_CALL, request::SET_VRING_ERR] {
-                let guest = Guest::greeted(stage.socket(), Default::default())?;
+                let guest = Guest::greeted(fixture.socket(), Default::default())?;
                 guest.turned_down(kind, &u64s(&[index]), &[Doorbell::new()?.fd()])?;
             }
         }

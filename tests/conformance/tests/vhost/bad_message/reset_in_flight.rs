@@ -10,11 +10,11 @@ use spline_harness::wait_until;
 
 #[test]
 fn nothing_comes_late() -> anyhow::Result<()> {
-    play_unlent(|stage| {
+    play_unlent(|fixture| {
         for reset in [request::RESET_DEVICE, request::RESET_OWNER] {
-            let mut guest = stage.guest_as(Setup { inflight: true, ..Setup::default() })?;
+            let mut guest = fixture.guest_as(Setup { inflight: true, ..Setup::default() })?;
             guest.write(0, &[1; 4096])?;
-            stage.gateway().stop()?;
+            fixture.gateway().stop()?;
             let read = [Piece::Out(header(kind::IN, 0)), Piece::In(4096), Piece::In(1)];
             let chains =
                 (0..16).map(|_| guest.ask(0, &read)).collect::<anyhow::Result<Vec<_>>>()?;
@@ -23,8 +23,8 @@ fn nothing_comes_late() -> anyhow::Result<()> {
             })?;
             guest.raw.say(reset, &[], &[])?;
             // The answers must come after the reset has begun.
-            stage.export.nebd.wait_until_idle()?;
-            stage.gateway().cont()?;
+            fixture.export.nebd.wait_until_idle()?;
+            fixture.gateway().cont()?;
             // The answer comes when the reset is complete.
             guest.raw.call(request::GET_FEATURES, &[], &[])?;
             let answered = guest.rings[0].unseen(&guest.memory)?;
@@ -51,8 +51,8 @@ fn nothing_comes_late() -> anyhow::Result<()> {
 
 #[test]
 fn again_and_again() -> anyhow::Result<()> {
-    play(|stage| {
-        let mut guest = stage.guest()?;
+    play(|fixture| {
+        let mut guest = fixture.guest()?;
         for round in 0..20u8 {
             guest.ask(0, &[Piece::Out(header(kind::IN, 0)), Piece::In(4096), Piece::In(1)])?;
             let verdict = guest.raw.verdict(request::RESET_DEVICE, &[], &[])?;

@@ -9,7 +9,7 @@ use vhost::VhostBackend;
 
 #[test]
 fn is_turned_down() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         let good = [USER, USER + (64 << 10), USER + (32 << 10)];
         for part in 0..3 {
             for address in [
@@ -25,12 +25,12 @@ fn is_turned_down() -> anyhow::Result<()> {
             ] {
                 // The three parts need an alignment of 16, 2 and 4, so an odd address is wrong for
                 // all.
-                let mut places = good;
-                places[part] = address;
-                let guest = Guest::greeted(stage.socket(), Setup::default())?;
+                let mut buffers = good;
+                buffers[part] = address;
+                let guest = Guest::greeted(fixture.socket(), Setup::default())?;
                 guest.frontend.set_mem_table(&[guest.memory.region()])?;
                 guest.frontend.set_vring_num(0, 128)?;
-                let [descriptors, used, available] = places;
+                let [descriptors, used, available] = buffers;
                 let body = [u32s(&[0, 0]), u64s(&[descriptors, used, available, 0])].concat();
                 let mut verdict = guest.raw.verdict(request::SET_VRING_ADDR, &body, &[])?;
                 // At the latest when the queue starts.

@@ -8,17 +8,17 @@ use spline_harness::wait_until;
 
 #[test]
 fn waits_for_the_answers() -> anyhow::Result<()> {
-    play_unlent(|stage| {
-        let mut guest = stage.guest_as(Setup { inflight: true, ..Setup::default() })?;
+    play_unlent(|fixture| {
+        let mut guest = fixture.guest_as(Setup { inflight: true, ..Setup::default() })?;
         guest.write(0, &[1; 4096])?;
-        stage.gateway().stop()?;
+        fixture.gateway().stop()?;
         let read = [Piece::Out(header(kind::IN, 0)), Piece::In(4096), Piece::In(1)];
         let chains = (0..16).map(|_| guest.ask(0, &read)).collect::<anyhow::Result<Vec<_>>>()?;
         wait_until("the requests to be fetched", PATIENCE, || {
             Ok((guest.recorded(0)?.len() == 16).then_some(()))
         })?;
         guest.raw.say(request::GET_VRING_BASE, &u32s(&[0, 0]), &[])?;
-        stage.gateway().cont()?;
+        fixture.gateway().cont()?;
         let base = guest.raw.reply(request::GET_VRING_BASE)?;
         ensure!(base == u32s(&[0, 17]), "base={base:?}");
         ensure!(guest.rings[0].unseen(&guest.memory)? == 16, "answered before the requests were");

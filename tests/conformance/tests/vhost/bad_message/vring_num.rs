@@ -6,9 +6,9 @@ use spline_conformance::guest::message::{Verdict, request, u32s};
 
 #[test]
 fn is_turned_down() -> anyhow::Result<()> {
-    play(|stage| {
+    play(|fixture| {
         for size in [0, 3, 100, 127, 2048, 32_768, 65_535, 65_536 + 128, u32::MAX] {
-            let mut guest = Guest::greeted(stage.socket(), Default::default())?;
+            let mut guest = Guest::greeted(fixture.socket(), Default::default())?;
             let verdict = guest.raw.verdict(request::SET_VRING_NUM, &u32s(&[0, size]), &[])?;
             // Or when the queue starts.
             if verdict == Verdict::Accepted {

@@ -47,9 +47,12 @@ fn wrong_addresses_are_named_as_such() -> anyhow::Result<()> {
     let dir = TempDir::new()?;
     let dev = Dev::start(dir.path())?;
     let (mds, gateway) = (dev.fact("mds")?, dev.fact("gateway_admin")?);
-    let facts: serde_json::Value = serde_json::from_str(&dev.said)?;
-    let page =
-        facts["metrics"][0].as_str().unwrap_or_default().trim_end_matches("/metrics").to_owned();
+    let properties: serde_json::Value = serde_json::from_str(&dev.said)?;
+    let page = properties["metrics"][0]
+        .as_str()
+        .unwrap_or_default()
+        .trim_end_matches("/metrics")
+        .to_owned();
     let page = page.trim_start_matches("http://");
     let volumes =
         |address: &str| sentence(dev.command()?.args(["volume", "ls", "--mds", address]), 1, "");

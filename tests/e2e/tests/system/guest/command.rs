@@ -15,19 +15,19 @@ dd if=/dev/vda bs=64k count=4 iflag=direct 2>/run/dd | cmp - /run/blocks
 "#;
 
 /// `spline vhost` for this cluster. Dropping it ends the exports that it has started.
-struct Exported<'a> {
+struct VhostCommand<'a> {
     cluster: &'a Cluster,
     runtime_dir: String,
 }
 
-impl Exported<'_> {
+impl VhostCommand<'_> {
     fn vhost(&self, arguments: &[&str]) -> anyhow::Result<Value> {
-        let place = ["--runtime-dir", &self.runtime_dir];
-        self.cluster.spline(&[&["vhost"], arguments, &place[..]].concat())
+        let location = ["--runtime-dir", &self.runtime_dir];
+        self.cluster.spline(&[&["vhost"], arguments, &location[..]].concat())
     }
 }
 
-impl Drop for Exported<'_> {
+impl Drop for VhostCommand<'_> {
     fn drop(&mut self) {
         let _ = self.vhost(&["rm", "vm/disk"]);
     }
@@ -38,7 +38,7 @@ fn serves_a_guest_from_export_to_removal() -> anyhow::Result<()> {
     let cluster = Cluster::start()?;
     cluster.create_volume("vm/disk", "64M")?;
     let runtime_dir = cluster.dir().join("run").to_string_lossy().into_owned();
-    let exported = Exported { cluster: &cluster, runtime_dir };
+    let exported = VhostCommand { cluster: &cluster, runtime_dir };
     let gateway = cluster.gateway_socket().to_string_lossy().into_owned();
     let export = [
         "export",
@@ -50,10 +50,13 @@ fn serves_a_guest_from_export_to_removal() -> anyhow::Result<()> {
         "--gateway",
         &gateway,
     ];
-    let facts = exported.vhost(&export)?;
-    let socket = facts["socket"].as_str().context("a socket")?;
-    ensure!(facts["queues"] == 2 && facts["qemu"][1].to_string().contains(socket), "{facts}");
-    ensure!(exported.vhost(&export)? == facts, "what is exported as it is wanted is answered");
+    let properties = exported.vhost(&export)?;
+    let socket = properties["socket"].as_str().context("a socket")?;
+    ensure!(
+        properties["queues"] == 2 && properties["qemu"][1].to_string().contains(socket),
+        "{properties}"
+    );
+    ensure!(exported.vhost(&export)? == properties, "what is exported as it is wanted is answered");
     let other =
         exported.vhost(&[&export[..], &["--read-only"]].concat()).expect_err("it is written to");
     ensure!(other.to_string().contains("exported already, for writing too"), "{other}");

@@ -3,7 +3,7 @@
 //! any more.
 
 use anyhow::Context;
-use spline_harness::guest::{self, Boots, Machine};
+use spline_harness::guest::{self, BootSource, Machine};
 use spline_harness::vhost::{Shown, VhostExport};
 use spline_harness::{Cluster, Guest, Tool, binaries};
 use std::path::{Path, PathBuf};
@@ -40,8 +40,10 @@ fn boots_from_a_volume_and_mounts_its_own() -> anyhow::Result<()> {
 
     let export =
         VhostExport::start(cluster.dir(), &cluster.gateway_socket(), VOLUME, Shown::default())?;
-    let machine =
-        Machine { boots: Boots::Root("/dev/vda".into()), ..Machine::new([(&*export.socket, 4)]) };
+    let machine = Machine {
+        boots: BootSource::Root("/dev/vda".into()),
+        ..Machine::new([(&*export.socket, 4)])
+    };
     let mut guest = Guest::start(cluster.dir(), "debian", &machine, "")?;
     guest.wait_for_console("login: ")?;
     guest.tell("root")?;

@@ -18,7 +18,7 @@ const SIZE: u64 = 128 << 20;
 const PLUGGED: &str = "vdc";
 
 /// A guest that writes, and the processes behind its disk.
-struct Stage {
+struct Fixture {
     guest: Guest,
     /// The guest's first disk.
     export: VhostExport,
@@ -30,59 +30,59 @@ struct Stage {
     size: u64,
 }
 
-type Fault = fn(&mut Stage) -> anyhow::Result<()>;
+type Fault = fn(&mut Fixture) -> anyhow::Result<()>;
 
 const FAULTS: [(&str, Fault); 7] = [
     ("none", none),
-    ("nebd", |stage| stage.export.nebd.restart()),
-    ("gateway", |stage| stage.cluster.gateway.restart()),
+    ("nebd", |fixture| fixture.export.nebd.restart()),
+    ("gateway", |fixture| fixture.cluster.gateway.restart()),
     ("leader chunkserver", leader_chunkserver),
     ("guest stopped and continued", stop_and_continue),
     ("volume resized", resize),
     ("another disk plugged and unplugged", plug_and_unplug),
 ];
 
-fn none(stage: &mut Stage) -> anyhow::Result<()> {
-    stage.guest.wait_for_beats(BEATS)
+fn none(fixture: &mut Fixture) -> anyhow::Result<()> {
+    fixture.guest.wait_for_beats(BEATS)
 }
 
-fn leader_chunkserver(stage: &mut Stage) -> anyhow::Result<()> {
-    let leader = stage.cluster.by_leadership()?[0];
-    stage.cluster.chunkservers[leader].restart()
+fn leader_chunkserver(fixture: &mut Fixture) -> anyhow::Result<()> {
+    let leader = fixture.cluster.by_leadership()?[0];
+    fixture.cluster.chunkservers[leader].restart()
 }
 
-fn stop_and_continue(stage: &mut Stage) -> anyhow::Result<()> {
-    let mut qmp = stage.guest.qmp()?;
+fn stop_and_continue(fixture: &mut Fixture) -> anyhow::Result<()> {
+    let mut qmp = fixture.guest.qmp()?;
     qmp.execute("stop", json!({}))?;
     let status = qmp.execute("query-status", json!({}))?;
     ensure!(status["running"] == false, "{status}");
     // Also stop the gateway while no requests are in flight.
-    stage.cluster.gateway.restart()?;
+    fixture.cluster.gateway.restart()?;
     qmp.execute("cont", json!({})).map(drop)
 }
 
-fn resize(stage: &mut Stage) -> anyhow::Result<()> {
-    stage.size += SIZE;
-    let size = stage.size.to_string();
-    stage.cluster.spline(&["volume", "resize", "disk", &size])?;
-    stage.guest.tell(&format!("size {size}"))?;
-    stage.guest.wait_for(&format!("sized {size}")).map(drop)
+fn resize(fixture: &mut Fixture) -> anyhow::Result<()> {
+    fixture.size += SIZE;
+    let size = fixture.size.to_string();
+    fixture.cluster.spline(&["volume", "resize", "disk", &size])?;
+    fixture.guest.tell(&format!("size {size}"))?;
+    fixture.guest.wait_for(&format!("sized {size}")).map(drop)
 }
 
-fn plug_and_unplug(stage: &mut Stage) -> anyhow::Result<()> {
-    let mut qmp = stage.guest.qmp()?;
+fn plug_and_unplug(fixture: &mut Fixture) -> anyhow::Result<()> {
+    let mut qmp = fixture.guest.qmp()?;
     for (order, answer) in [("fill", "filled"), ("compare", "same")] {
-        qmp.plug_disk(&stage.second.socket)?;
-        stage.guest.tell(&format!("{order} {PLUGGED}"))?;
-        stage.guest.wait_for(answer)?;
+        qmp.plug_disk(&fixture.second.socket)?;
+        fixture.guest.tell(&format!("{order} {PLUGGED}"))?;
+        fixture.guest.wait_for(answer)?;
         qmp.unplug_disk()?;
-        stage.guest.tell(&format!("gone {PLUGGED}"))?;
-        stage.guest.wait_for(&format!("gone {PLUGGED}"))?;
+        fixture.guest.tell(&format!("gone {PLUGGED}"))?;
+        fixture.guest.wait_for(&format!("gone {PLUGGED}"))?;
     }
     Ok(())
 }
 
-impl Stage {
+impl Fixture {
     fn new() -> anyhow::Result<Self> {
         let cluster = Cluster::start()?;
         cluster.create_volume("disk", &SIZE.to_string())?;
@@ -112,17 +112,18 @@ impl Stage {
 
 #[test]
 fn are_latency_to_a_guest_that_writes_and_verifies() {
-    let mut stage = Stage::new().expect("a guest at work");
+    let mut fixture = Fixture::new().expect("a guest at work");
     for round in 1..=rounds(USUAL_ROUNDS) {
         for (kind, fault) in FAULTS {
-            let survived = stage.survive(kind, fault);
+            let survived = fixture.survive(kind, fault);
             survived.unwrap_or_else(|error| panic!("round={round} fault={kind}: {error:#}"));
         }
     }
-    stage.guest.tell("stop").expect("still there");
-    let passes = stage.guest.wait_for("passes ").expect("verified");
+    fixture.guest.tell("stop").expect("still there");
+    let passes = fixture.guest.wait_for("passes ").expect("verified");
     assert_ne!(passes, "0");
-    stage.guest.finish().expect("no error in the guest");
+    fixture.guest.finish().expect("no error in the guest");
     // Not with a macro, because the test harness would hide the table of a successful test.
-    let _ = write!(std::io::stderr(), "\n{}passes written and verified: {passes}\n", stage.stalls);
+    let _ =
+        write!(std::io::stderr(), "\n{}passes written and verified: {passes}\n", fixture.stalls);
 }

@@ -6,7 +6,7 @@
 //! made for, neither is found.
 
 use anyhow::Context;
-use spline_harness::guest::{Boots, Machine};
+use spline_harness::guest::{BootSource, Machine};
 use spline_harness::vhost::VhostExport;
 use spline_harness::{Cluster, Guest, Tool};
 use std::os::unix::fs::FileExt;
@@ -86,7 +86,7 @@ pub(crate) fn create(cluster: &Cluster, volume: &str) -> anyhow::Result<()> {
 
 /// Boots the guest.
 pub(crate) fn boots(cluster: &Cluster, export: &VhostExport) -> anyhow::Result<()> {
-    let machine = Machine { boots: Boots::FirstDisk, ..Machine::new([(&*export.socket, 1)]) };
+    let machine = Machine { boots: BootSource::FirstDisk, ..Machine::new([(&*export.socket, 1)]) };
     let mut guest = Guest::start(cluster.dir(), "bios", &machine, "")?;
     guest.wait_for_console(SAID)
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 /// Rounds of the load to wait for before and after each build.
 const BEATS: u64 = 5;
 /// Directory of these builds.
-const PLACE: &str = "/usr/lib/spline-test";
+const BUILDS_DIR: &str = "/usr/lib/spline-test";
 /// A build that fails when it takes over. If systemd starts it, it is a normal gateway, which is
 /// then upgraded to the installed build.
 const SCRIPT: &str = "#!/bin/bash
@@ -37,10 +37,10 @@ const AFTER: [&str; 3] = ["dies-at-10", "dies-at-11", "hangs-at-10"];
 /// Installs a build that fails in an upgrade as its name says, and is a normal gateway if systemd
 /// starts it.
 fn install(machine: &Machine, name: &str) -> anyhow::Result<()> {
-    let place = machine.path(PLACE);
-    std::fs::create_dir_all(&place)?;
+    let builds_dir = machine.path(BUILDS_DIR);
+    std::fs::create_dir_all(&builds_dir)?;
     for (program, to) in [("broken_gateway", name), ("spline-gateway", "real")] {
-        let to = place.join(to);
+        let to = builds_dir.join(to);
         // The real gateway may be running.
         if to.exists() {
             continue;
@@ -48,8 +48,8 @@ fn install(machine: &Machine, name: &str) -> anyhow::Result<()> {
         std::fs::copy(binaries::find(program)?, &to)?;
         std::fs::set_permissions(&to, std::fs::Permissions::from_mode(0o755))?;
     }
-    std::fs::write(place.join(format!("{name}.real")), format!("{PLACE}/real"))?;
-    let program = SCRIPT.replace("$NAME", name).replace("$PLACE", PLACE);
+    std::fs::write(builds_dir.join(format!("{name}.real")), format!("{BUILDS_DIR}/real"))?;
+    let program = SCRIPT.replace("$NAME", name).replace("$PLACE", BUILDS_DIR);
     host::replace(machine, "spline-gateway", program.as_bytes())
 }
 

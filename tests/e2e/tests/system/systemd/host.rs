@@ -52,11 +52,11 @@ pub(crate) fn repository() -> PathBuf {
 
 /// The directory of the binaries under test.
 pub(crate) fn bin_dir() -> anyhow::Result<PathBuf> {
-    let mut place = None;
+    let mut binaries_dir = None;
     for name in BINARIES {
-        place = binaries::find(name)?.parent().map(Path::to_owned);
+        binaries_dir = binaries::find(name)?.parent().map(Path::to_owned);
     }
-    place.context("a directory of binaries")
+    binaries_dir.context("a directory of binaries")
 }
 
 /// Runs a target of the Makefile with the binaries under test, and installs to `root`.
@@ -115,11 +115,11 @@ pub(crate) fn add_a_guest(machine: &Machine, gateway_config: &str) -> anyhow::Re
 
 /// Replaces an installed program, as `make install` does.
 pub(crate) fn replace(machine: &Machine, name: &str, program: &[u8]) -> anyhow::Result<()> {
-    let (new, place) =
+    let (new, binaries_dir) =
         (machine.path(&format!("/usr/bin/.{name}.new")), machine.path(&format!("/usr/bin/{name}")));
     std::fs::write(&new, program)?;
     std::fs::set_permissions(&new, std::fs::Permissions::from_mode(0o755))?;
-    Ok(std::fs::rename(new, place)?)
+    Ok(std::fs::rename(new, binaries_dir)?)
 }
 
 /// The same build with another version number of the same length: changes every place where the

@@ -100,7 +100,7 @@ impl Checker {
 }
 
 /// A cluster whose first chunkserver has a disk that can be filled.
-struct Lab {
+struct Fixture {
     // The order matters: the processes must be dropped first.
     checker: Checker,
     _export: Export,
@@ -108,7 +108,7 @@ struct Lab {
     disk: SmallDisk,
 }
 
-impl Lab {
+impl Fixture {
     /// Writes a block in each of the first chunks, and waits until log and spare files are
     /// prepared.
     fn new() -> anyhow::Result<Self> {
@@ -194,74 +194,75 @@ impl Lab {
 
 #[test]
 fn new_chunks_are_refused_until_there_is_room_and_the_rest_goes_on() {
-    let mut lab = Lab::new().expect("lab");
-    let process = lab.cluster.chunkservers[SMALL].id();
-    lab.fill().expect("fills");
+    let mut fixture = Fixture::new().expect("fixture");
+    let process = fixture.cluster.chunkservers[SMALL].id();
+    fixture.fill().expect("fills");
     let refused: Vec<usize> = (FIRST + 1..FIRST + 6)
-        .filter(|chunk| !lab.checker.write(*chunk).expect("a clear answer"))
+        .filter(|chunk| !fixture.checker.write(*chunk).expect("a clear answer"))
         .collect();
     assert!(!refused.is_empty(), "nothing was refused on a full disk");
-    lab.checker.overwrite(LOG_ROUNDS).expect("what has its place goes on");
-    lab.checker.verify().expect("nothing acknowledged is lost");
+    fixture.checker.overwrite(LOG_ROUNDS).expect("what has its place goes on");
+    fixture.checker.verify().expect("nothing acknowledged is lost");
 
-    lab.disk.free().expect("frees the disk");
+    fixture.disk.free().expect("frees the disk");
     wait_until("writes to go on", RECOVERY_LIMIT, || {
-        Ok(lab.checker.write(refused[0])?.then_some(()))
+        Ok(fixture.checker.write(refused[0])?.then_some(()))
     })
     .expect("goes on by itself");
-    lab.wait_until_full(false).expect("cluster status says so");
-    assert_eq!(lab.cluster.chunkservers[SMALL].id(), process, "without a restart");
-    let said = lab.cluster.chunkservers[SMALL].log().expect("log");
+    fixture.wait_until_full(false).expect("cluster status says so");
+    assert_eq!(fixture.cluster.chunkservers[SMALL].id(), process, "without a restart");
+    let said = fixture.cluster.chunkservers[SMALL].log().expect("log");
     for line in ["no more chunks can be made", "chunks can be made again"] {
         assert_eq!(said.matches(line).count(), 1, "{line}: {said}");
     }
     assert!(said.contains("free or add disk space"), "{said}");
-    lab.check_majority_and_cold_start().expect("nothing acknowledged is lost");
+    fixture.check_majority_and_cold_start().expect("nothing acknowledged is lost");
 }
 
 #[test]
 fn a_directory_where_chunks_have_taken_all_room_recovers_at_a_start() {
-    let mut lab = Lab::new().expect("lab");
-    lab.fill().expect("fills");
-    lab.checker.overwrite(FEW_ROUNDS).expect("what has its place goes on");
-    lab.cluster.chunkservers[SMALL].kill9().expect("kills");
-    lab.leave_all_to_chunks().expect("fills");
-    lab.cluster.restart_all().expect("restarts");
-    lab.checker.verify().expect("nothing acknowledged is lost");
+    let mut fixture = Fixture::new().expect("fixture");
+    fixture.fill().expect("fills");
+    fixture.checker.overwrite(FEW_ROUNDS).expect("what has its place goes on");
+    fixture.cluster.chunkservers[SMALL].kill9().expect("kills");
+    fixture.leave_all_to_chunks().expect("fills");
+    fixture.cluster.restart_all().expect("restarts");
+    fixture.checker.verify().expect("nothing acknowledged is lost");
     // While another chunkserver is down, nothing is acknowledged without the full one.
-    lab.cluster.chunkservers[2].kill9().expect("kills");
-    lab.checker.overwrite(LOG_ROUNDS).expect("what has its place goes on after a restart");
+    fixture.cluster.chunkservers[2].kill9().expect("kills");
+    fixture.checker.overwrite(LOG_ROUNDS).expect("what has its place goes on after a restart");
 }
 
 #[test]
 fn a_disk_full_of_chunks_goes_on_and_takes_back_what_is_discarded_and_deleted() {
-    let mut lab = Lab::new().expect("lab");
-    lab.cluster.create_volume("other", "1G").expect("volume");
-    let mut export = lab.cluster.export("other", false).expect("export");
+    let mut fixture = Fixture::new().expect("fixture");
+    fixture.cluster.create_volume("other", "1G").expect("volume");
+    let mut export = fixture.cluster.export("other", false).expect("export");
     let mut other = Connection::open(&export.socket, "other", RECOVERY_LIMIT).expect("connects");
     for piece in 0..16 {
         other.succeed(Kind::Write, piece << 20, 1 << 20, &vec![9; 1 << 20]).expect("writes");
     }
-    let written = lab.add_ballast().expect("fills the disk");
+    let written = fixture.add_ballast().expect("fills the disk");
     assert!(written > DISCARDED, "the disk was full after {written} MiB");
-    assert!(!lab.checker.write(FIRST).expect("a clear answer"), "there is no room");
-    lab.checker.overwrite(FEW_ROUNDS).expect("what has its place goes on");
+    assert!(!fixture.checker.write(FIRST).expect("a clear answer"), "there is no room");
+    fixture.checker.overwrite(FEW_ROUNDS).expect("what has its place goes on");
 
-    let writes_again = |lab: &mut Lab, chunk: usize| {
+    let writes_again = |fixture: &mut Fixture, chunk: usize| {
         wait_until("space to be used again", RECOVERY_LIMIT, || {
-            Ok(lab.checker.write(chunk)?.then_some(()))
+            Ok(fixture.checker.write(chunk)?.then_some(()))
         })
     };
-    lab.checker
+    fixture
+        .checker
         .client
         .succeed(Kind::Trim, BALLAST, (DISCARDED << 20) as u32, &[])
         .expect("discards on a full disk");
-    writes_again(&mut lab, FIRST).expect("there is room");
+    writes_again(&mut fixture, FIRST).expect("there is room");
     other.close().expect("closes");
     assert!(export.nebd.terminate(RECOVERY_LIMIT).expect("ends").success());
-    lab.cluster.spline(&["volume", "rm", "other", "--yes"]).expect("deletes");
+    fixture.cluster.spline(&["volume", "rm", "other", "--yes"]).expect("deletes");
     for chunk in FIRST + 1..FIRST + 4 {
-        writes_again(&mut lab, chunk).expect("there is room");
+        writes_again(&mut fixture, chunk).expect("there is room");
     }
-    lab.check_majority_and_cold_start().expect("nothing acknowledged is lost");
+    fixture.check_majority_and_cold_start().expect("nothing acknowledged is lost");
 }

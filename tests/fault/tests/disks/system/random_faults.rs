@@ -9,12 +9,12 @@
 
 use anyhow::{Context, ensure};
 use spline_fault::disk::check_all_sound;
-use spline_fault::free_space::Room;
+use spline_fault::free_space::FreeSpace;
 use spline_fault::guest::GuestLoad;
 use spline_fault::history::History;
 use spline_fault::large_load::{self, LargeLoad};
-use spline_fault::schedule::{Costs, LEASE, Mistake, Planned, Schedule, Side, Step, Taking};
-use spline_fault::server_disks::{Bays, SMALL_BYTES};
+use spline_fault::schedule::{Costs, LEASE, Mistake, PlannedStep, Schedule, Seizure, Side, Step};
+use spline_fault::server_disks::{SMALL_BYTES, ServerDisks};
 use spline_fault::workload::{BLOCKS, DEPTH, EXPORT_BYTES, RECOVERY_LIMIT, Workload, verify};
 use spline_harness::vhost::{Shown, VhostExport};
 use spline_harness::{Cluster, Export, Process, Rig, Shape, Stalls, seed, soak_time, wait_until};
@@ -48,7 +48,7 @@ const PROGRESS: u64 = 200;
 const BEGINNING: u64 = 2 * DEPTH as u64;
 
 /// A cluster, its clients, and their results.
-struct Stage {
+struct Fixture {
     loads: Vec<Workload>,
     /// `None` while the other gateway has the volume.
     guest_load: Option<GuestLoad>,
@@ -62,7 +62,7 @@ struct Stage {
     other: (Process, PathBuf),
     // After the other processes, because they print logs from its directory when they are dropped.
     rig: Rig,
-    bays: Bays,
+    server_disks: ServerDisks,
     /// Whether a disk is full.
     is_full: bool,
     /// The chunkserver that is down, and its error.
@@ -75,14 +75,14 @@ struct Stage {
     seed: u64,
 }
 
-impl Stage {
+impl Fixture {
     fn new(seed: u64) -> anyhow::Result<Self> {
-        let bays = Bays::new()?;
+        let server_disks = ServerDisks::new()?;
         let rig = Rig::cluster_as(&Shape {
             lease: LEASE,
             wired: true,
             checkpoint_log: CHECKPOINT_LOG,
-            first_data_dir: Some(bays.first_data_dir()),
+            first_data_dir: Some(server_disks.first_data_dir()),
             ..Shape::default()
         })?;
         let Rig::Cluster(cluster) = &rig else { unreachable!("a cluster") };
@@ -110,7 +110,7 @@ impl Stage {
         let loads = exports.iter().zip(1..).map(start).collect();
         let guest_load = Some(GuestLoad::start(&guest.socket, History::new(BLOCKS), seed));
         let (away, costs) = (None, Costs::default());
-        let stage = Self {
+        let fixture = Self {
             loads,
             guest_load,
             large_load,
@@ -120,7 +120,7 @@ impl Stage {
             stranger,
             other,
             rig,
-            bays,
+            server_disks,
             is_full: false,
             away,
             costs,
@@ -128,21 +128,21 @@ impl Stage {
             refused: 0,
             seed,
         };
-        stage.wait_for_progress(BEGINNING)?;
-        Ok(stage)
+        fixture.wait_for_progress(BEGINNING)?;
+        Ok(fixture)
     }
 
     fn cluster(&mut self) -> &mut Cluster {
         cluster_of(&mut self.rig)
     }
 
-    fn rooms(&self) -> impl Iterator<Item = &Room> {
+    fn rooms(&self) -> impl Iterator<Item = &FreeSpace> {
         let small = self
             .loads
             .iter()
-            .map(Workload::room)
-            .chain(self.guest_load.iter().map(GuestLoad::room));
-        small.chain([self.large_load.room()])
+            .map(Workload::free_space)
+            .chain(self.guest_load.iter().map(GuestLoad::free_space));
+        small.chain([self.large_load.free_space()])
     }
 
     fn wait_for_progress(&self, answers: u64) -> anyhow::Result<()> {
@@ -159,7 +159,7 @@ impl Stage {
         &mut self,
         schedule: Schedule,
         time: Duration,
-        done: &mut Vec<Planned>,
+        done: &mut Vec<PlannedStep>,
     ) -> anyhow::Result<()> {
         let end = Instant::now() + time;
         for planned in schedule {
@@ -215,7 +215,7 @@ impl Stage {
                 // majority.
                 self.cluster().wait_until_led()?;
                 self.cluster().chunkservers[number].kill9()?;
-                self.bays.keep_majority_without(cluster_of(&mut self.rig), number)?;
+                self.server_disks.keep_majority_without(cluster_of(&mut self.rig), number)?;
                 self.away = Some((number, None));
             }
             Step::MistakeChunkserver(number, mistake) => {
@@ -233,17 +233,21 @@ impl Stage {
                 self.cluster().chunkservers[number].start()?;
             }
             Step::ReplaceDisk(number) => self.rebuild(number)?,
-            Step::SwapDisks(number) => self.bays.swap(cluster_of(&mut self.rig), number)?,
+            Step::SwapDisks(number) => self.server_disks.swap(cluster_of(&mut self.rig), number)?,
             Step::FillDisk => {
                 self.cluster().wait_until_led()?;
-                self.rooms().for_each(Room::runs_short);
+                self.rooms().for_each(FreeSpace::runs_short);
                 self.is_full = true;
-                self.bays.fill(&self.large, large_load::USED_BYTES)?;
+                self.server_disks.fill(&self.large, large_load::USED_BYTES)?;
             }
             Step::FreeDisk => {
-                self.bays.free(cluster_of(&mut self.rig), &self.large, large_load::USED_BYTES)?;
+                self.server_disks.free(
+                    cluster_of(&mut self.rig),
+                    &self.large,
+                    large_load::USED_BYTES,
+                )?;
                 self.is_full = false;
-                self.rooms().for_each(|room| room.comes_back(Instant::now()));
+                self.rooms().for_each(|free_space| free_space.comes_back(Instant::now()));
             }
         }
         Ok(())
@@ -252,7 +256,7 @@ impl Stage {
     /// Replaces a disk, and checks that the new one was not filled from the logs alone.
     fn rebuild(&mut self, number: usize) -> anyhow::Result<()> {
         let cluster = cluster_of(&mut self.rig);
-        self.bays.replace(cluster, number)?;
+        self.server_disks.replace(cluster, number)?;
         let pieces = cluster.metric(number, "spline_raft_snapshot_items_received")?;
         ensure!(pieces > 0.0, "the new disk got no data by a snapshot");
         Ok(())
@@ -262,8 +266,10 @@ impl Stage {
     fn mistake(&mut self, number: usize, mistake: Mistake, is_made: bool) -> anyhow::Result<()> {
         let cluster = cluster_of(&mut self.rig);
         match mistake {
-            Mistake::Unmounted => self.bays.mount(cluster, number, None, !is_made),
-            Mistake::LogUnmounted => self.bays.mount(cluster, number, Some("raft"), !is_made),
+            Mistake::Unmounted => self.server_disks.mount(cluster, number, None, !is_made),
+            Mistake::LogUnmounted => {
+                self.server_disks.mount(cluster, number, Some("raft"), !is_made)
+            }
             Mistake::OtherCluster => {
                 let file = cluster.dir().join(format!("chunkserver{}.toml", number + 1));
                 let (own, other) = (cluster.mds_address().to_string(), self.stranger.1.clone());
@@ -273,22 +279,22 @@ impl Stage {
         }
     }
 
-    fn take_elsewhere(&mut self, taking: Taking) -> anyhow::Result<()> {
+    fn take_elsewhere(&mut self, taking: Seizure) -> anyhow::Result<()> {
         self.wait_until_steered()?;
         // A client that still waits for its gateway would also wait for the metadata server.
         self.wait_for_progress(1)?;
         self.cluster().wire().cut();
-        let place = taking.volume;
-        if let Some(name) = DISKS.get(place) {
-            let load = self.loads.remove(place);
+        let position = taking.volume;
+        if let Some(name) = DISKS.get(position) {
+            let load = self.loads.remove(position);
             load.threaten();
-            let history = self.work_elsewhere(name, taking, || load.end_of_tenure())?;
-            let load = Workload::start(&self.exports[place].socket, name, history, self.seed);
-            self.loads.insert(place, load);
+            let history = self.work_elsewhere(name, taking, || load.end_of_ownership())?;
+            let load = Workload::start(&self.exports[position].socket, name, history, self.seed);
+            self.loads.insert(position, load);
         } else {
             let load = self.guest_load.take().context("its volume is elsewhere")?;
             load.threaten();
-            let history = self.work_elsewhere(GUEST, taking, || load.end_of_tenure())?;
+            let history = self.work_elsewhere(GUEST, taking, || load.end_of_ownership())?;
             self.guest_load = Some(GuestLoad::start(&self.guest.socket, history, self.seed));
         }
         Ok(())
@@ -300,7 +306,7 @@ impl Stage {
     fn work_elsewhere(
         &mut self,
         volume: &str,
-        taking: Taking,
+        taking: Seizure,
         end: impl FnOnce() -> anyhow::Result<History>,
     ) -> anyhow::Result<History> {
         let cluster = cluster_of(&mut self.rig);
@@ -408,15 +414,15 @@ fn say(text: &str) {
 fn random_faults_lose_nothing() {
     let (seed, time) = (seed().expect("a seed"), soak_time(USUAL_TIME).expect("a time"));
     say(&format!("schedule: seed={seed} time={time:?} (again: SPLINE_SEED={seed})"));
-    let mut stage = Stage::new(seed).expect("clients at work");
+    let mut fixture = Fixture::new(seed).expect("clients at work");
     let mut done = Vec::new();
-    let followed = stage.follow(Schedule::new(seed), time, &mut done);
-    let (steps, cut, refused) = (done.len(), stage.cut, stage.refused);
-    let (large_mib, no_room) = (stage.large_load.written() >> 20, stage.large_load.refused());
+    let followed = fixture.follow(Schedule::new(seed), time, &mut done);
+    let (steps, cut, refused) = (done.len(), fixture.cut, fixture.refused);
+    let (large_mib, no_room) = (fixture.large_load.written() >> 20, fixture.large_load.refused());
     if let Err(error) = followed {
         panic!("seed={seed} steps={steps}\n{}\n{error:#}", told(&done));
     }
-    let stalls = stage.finish().unwrap_or_else(|error| {
+    let stalls = fixture.finish().unwrap_or_else(|error| {
         panic!("seed={seed} steps={steps}\n{}\n{error:#}", told(&done));
     });
     say(&format!(
@@ -426,6 +432,6 @@ fn random_faults_lose_nothing() {
     ));
 }
 
-fn told(done: &[Planned]) -> String {
+fn told(done: &[PlannedStep]) -> String {
     done.iter().map(|planned| format!("{planned}\n")).collect()
 }

@@ -31,7 +31,7 @@ const CASES: [(&str, Case); 10] = [
     ("killed, then written elsewhere", written_elsewhere),
     ("foreign clients", foreign_clients),
     ("without a lock", without_a_lock),
-    ("without the right to shut out", without_the_right_to_shut_out),
+    ("without the right to blocklist", without_the_right_to_blocklist),
     ("snapshots", snapshots),
     ("Ceph is away", ceph_is_away),
 ];
@@ -160,7 +160,7 @@ fn taken_by_another_host(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
         client.succeed(Kind::Write, at, zeros.len() as u32, &zeros)?;
     }
     rig.gateway().cont()?;
-    load.end_of_tenure()?;
+    load.end_of_ownership()?;
     for at in (0..EXPORT_BYTES).step_by(zeros.len()) {
         ensure!(
             client.succeed(Kind::Read, at, zeros.len() as u32, &[])? == zeros,
@@ -183,7 +183,7 @@ fn another_image_is_taken(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<
     let robbed = loads.remove(0);
     robbed.threaten();
     let _second = Export::start_by_force(other.dir(), &other.gateway_socket(), &exports[0].volume)?;
-    robbed.end_of_tenure()?;
+    robbed.end_of_ownership()?;
     loads.iter().try_for_each(|load| load.wait_for_progress(PROGRESS))?;
     let longest = loads.iter().map(Workload::longest_wait).max().context("loads")?;
     stalls.add("another image taken", longest);
@@ -207,7 +207,7 @@ fn written_elsewhere(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     let mut second = Export::start_by_force(other.dir(), &other.gateway_socket(), &export.volume)?;
     second.nebd.terminate(RECOVERY_LIMIT)?;
     rig.gateway_mut().start()?;
-    load.end_of_tenure().map(drop)
+    load.end_of_ownership().map(drop)
 }
 
 fn foreign_clients(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
@@ -259,12 +259,12 @@ fn without_a_lock(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()> {
     ensure!(said.contains("another Ceph client has the image"), "{said}");
     load.threaten();
     let second = Export::start_by_force(third.dir(), &third.gateway_socket(), &export.volume)?;
-    verify(&second.socket, &second.volume, &mut load.end_of_tenure()?)
+    verify(&second.socket, &second.volume, &mut load.end_of_ownership()?)
 }
 
 /// A gateway can not take the lock of its dead predecessor then. Guests wait until the user has the
 /// right.
-fn without_the_right_to_shut_out(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
+fn without_the_right_to_blocklist(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     let dir = tempdir()?;
     let ceph = ceph(rig)?;
     ceph.rbd(&["create", "--size", &format!("{EXPORT_BYTES}B"), "weak"]).run()?;

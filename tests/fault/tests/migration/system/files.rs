@@ -7,27 +7,27 @@ use spline_fault::guest::GuestLoad;
 use spline_fault::history::History;
 use spline_fault::workload::{BLOCKS, RECOVERY_LIMIT};
 use spline_harness::{rounds, wait_until};
-use testbed::{Site, Way};
+use testbed::{Access, Testbed};
 
 const MIGRATE: &[&str] = &["--migrate"];
 /// Here only the record keeps hosts apart, and exports write without their gateways.
-const LENT_DEVICES: Way = Way { devices: true, lent: true };
+const LENT_DEVICES: Access = Access { devices: true, lent: true };
 
 /// Runs a test in all four ways at once, because it mostly waits.
-fn each_way(test: impl Fn(&Site) -> anyhow::Result<()> + Sync) -> anyhow::Result<()> {
+fn each_access(test: impl Fn(&Testbed) -> anyhow::Result<()> + Sync) -> anyhow::Result<()> {
     let ways = [(true, true), (true, false), (false, true), (false, false)]
-        .map(|(devices, lent)| Way { devices, lent });
-    let run = &|way| test(&Site::new(way)?).with_context(|| format!("{way:?}"));
+        .map(|(devices, lent)| Access { devices, lent });
+    let run = &|access| test(&Testbed::new(access)?).with_context(|| format!("{access:?}"));
     std::thread::scope(|scope| {
-        let runs = ways.map(|way| scope.spawn(move || run(way)));
+        let runs = ways.map(|access| scope.spawn(move || run(access)));
         runs.into_iter().try_for_each(|run| run.join().map_err(|_| anyhow::anyhow!("panicked"))?)
     })
 }
 
 #[test]
 fn there_and_back_nothing_stale_is_read() -> anyhow::Result<()> {
-    each_way(|site| {
-        let sides = [site.side("a")?, site.side("b")?];
+    each_access(|testbed| {
+        let sides = [testbed.side("a")?, testbed.side("b")?];
         let mut source = sides[0].open(&[])?;
         sides[1].refuses(&[], "in use by another gateway")?;
         // A migration that is cancelled.
@@ -54,8 +54,8 @@ fn there_and_back_nothing_stale_is_read() -> anyhow::Result<()> {
 
 #[test]
 fn a_busy_guest_loses_no_write_though_gateways_are_replaced() -> anyhow::Result<()> {
-    each_way(|site| {
-        let (mut from, mut to) = (site.side("a")?, site.side("b")?);
+    each_access(|testbed| {
+        let (mut from, mut to) = (testbed.side("a")?, testbed.side("b")?);
         let mut source = from.host.vhost(&from.volume, &[])?;
         let mut guest = GuestLoad::start(&source.socket, History::new(BLOCKS), 0);
         for round in 1..=rounds(1) {
@@ -68,7 +68,7 @@ fn a_busy_guest_loses_no_write_though_gateways_are_replaced() -> anyhow::Result<
             wait_until("the takeover", RECOVERY_LIMIT, || {
                 to.host.spline(&["export", "take-over", &to.volume]).map(Some)
             })?;
-            guest = GuestLoad::start(&destination.socket, guest.end_of_tenure()?, round as u64);
+            guest = GuestLoad::start(&destination.socket, guest.end_of_ownership()?, round as u64);
             guest.wait_for_progress(100)?;
             std::mem::replace(&mut source, destination).nebd.terminate(RECOVERY_LIMIT)?;
             std::mem::swap(&mut from, &mut to);
@@ -79,14 +79,14 @@ fn a_busy_guest_loses_no_write_though_gateways_are_replaced() -> anyhow::Result<
 
 #[test]
 fn a_takeover_survives_the_death_of_both_gateways_and_fences_a_third() -> anyhow::Result<()> {
-    each_way(|site| {
-        let (mut a, mut b, c) = (site.side("a")?, site.side("b")?, site.side("c")?);
+    each_access(|testbed| {
+        let (mut a, mut b, c) = (testbed.side("a")?, testbed.side("b")?, testbed.side("c")?);
         let mut source = a.open(&[])?;
         let (destination, mut third) = (b.open(MIGRATE)?, c.open(MIGRATE)?);
         source.write(1)?;
         a.host.gateway.kill9()?;
         let mut destination = destination.take_during(|| {
-            site.wait_for_record("asker b#")?;
+            testbed.wait_for_record("asker b#")?;
             b.host.restart()?;
             a.host.restart()
         })?;
@@ -99,17 +99,17 @@ fn a_takeover_survives_the_death_of_both_gateways_and_fences_a_third() -> anyhow
 
 #[test]
 fn the_destination_waits_for_a_borrower_that_no_gateway_knows() -> anyhow::Result<()> {
-    let site = Site::new(LENT_DEVICES)?;
-    let (mut a, b) = (site.side("a")?, site.side("b")?);
+    let testbed = Testbed::new(LENT_DEVICES)?;
+    let (mut a, b) = (testbed.side("a")?, testbed.side("b")?);
     let mut source = a.open(&[])?;
     source.write(1)?;
     source.export.nebd.stop()?;
     let mut destination = b.open(MIGRATE)?.take_during(|| {
-        site.wait_for_record("state yielding")?;
+        testbed.wait_for_record("state yielding")?;
         a.host.restart()?;
         a.host.upgrade()?;
         b.wait_for_log("the source has not confirmed")?;
-        site.wait_for_record("state yielding")?;
+        testbed.wait_for_record("state yielding")?;
         source.export.nebd.cont()
     })?;
     source.is_fenced()?;
@@ -118,8 +118,8 @@ fn the_destination_waits_for_a_borrower_that_no_gateway_knows() -> anyhow::Resul
 
 #[test]
 fn force_takes_a_device_from_a_silent_host_which_stops_when_it_returns() -> anyhow::Result<()> {
-    let site = Site::new(LENT_DEVICES)?;
-    let (mut a, b) = (site.side("a")?, site.side("b")?);
+    let testbed = Testbed::new(LENT_DEVICES)?;
+    let (mut a, b) = (testbed.side("a")?, testbed.side("b")?);
     let mut source = a.open(&[])?;
     a.host.gateway.kill9()?;
     b.refuses(&[], "--force if that host is off")?;
@@ -130,32 +130,33 @@ fn force_takes_a_device_from_a_silent_host_which_stops_when_it_returns() -> anyh
     source.is_fenced()?;
     forced.write(1)?;
     // A holder that answers is fenced in order.
-    site.side("c")?.open(&["--force"])?.reads(1)?;
+    testbed.side("c")?.open(&["--force"])?.reads(1)?;
     forced.is_fenced()
 }
 
 #[test]
 fn a_host_that_has_restarted_gives_its_files_back() -> anyhow::Result<()> {
-    let site = Site::new(LENT_DEVICES)?;
-    let mut a = site.side_with("a", &format!("session_grace = \"10ms\"\n{}", site.section("a")))?;
+    let testbed = Testbed::new(LENT_DEVICES)?;
+    let mut a =
+        testbed.side_with("a", &format!("session_grace = \"10ms\"\n{}", testbed.section("a")))?;
     let mut source = a.open(&[])?;
     source.write(1)?;
     a.host.gateway.kill9()?;
     drop(source);
     a.host.restart()?;
-    site.wait_for_record("state closed")?;
-    site.side("b")?.open(&[])?.reads(1)
+    testbed.wait_for_record("state closed")?;
+    testbed.side("b")?.open(&[])?.reads(1)
 }
 
 #[test]
 fn both_gateways_need_the_section_and_a_reload_adds_it() -> anyhow::Result<()> {
-    let site = Site::new(LENT_DEVICES)?;
-    let (mut a, b) = (site.side_with("a", "")?, site.side("b")?);
+    let testbed = Testbed::new(LENT_DEVICES)?;
+    let (mut a, b) = (testbed.side_with("a", "")?, testbed.side("b")?);
     a.refuses(MIGRATE, "name its directory in [[shared_files]]")?;
     let mut source = a.open(&[])?;
     b.refuses(MIGRATE, "no gateway keeps a record")?;
     let config = a.host.dir.join("gateway-a.toml");
-    std::fs::write(&config, std::fs::read_to_string(&config)? + &site.section("a"))?;
+    std::fs::write(&config, std::fs::read_to_string(&config)? + &testbed.section("a"))?;
     a.host.upgrade()?;
     source.write(1)?;
     let mut destination = b.open(MIGRATE)?;

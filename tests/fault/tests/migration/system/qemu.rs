@@ -8,7 +8,7 @@ mod load;
 mod round;
 
 use anyhow::{Context, ensure};
-use host::{Exports, Site};
+use host::{Exports, IsolatedHost};
 use load::{DISK_BYTES, DISKS, SCRIPT};
 use round::{Moment, Round, Side};
 use spline_fault::block;
@@ -24,17 +24,17 @@ use std::path::{Path, PathBuf};
 /// Moves of the [`control`].
 const CONTROL_MOVES: usize = 6;
 
-struct Stage {
+struct Fixture {
     qemu: Qemu,
     exports: Exports,
     /// Where the guest runs.
-    source: Site,
-    destination: Site,
+    source: IsolatedHost,
+    destination: IsolatedHost,
     volumes: [String; DISKS],
     program: Disk,
 }
 
-impl Stage {
+impl Fixture {
     fn new(cluster: &Cluster, switch: &Namespace) -> anyhow::Result<Self> {
         let dir = cluster.dir().canonicalize()?;
         let volumes = [
@@ -50,14 +50,14 @@ impl Stage {
         let files = format!(
             "file_roots = [{dir:?}]\n[[shared_files]]\npath = {dir:?}\nrecords = {records:?}\n"
         );
-        let site = |name, number| {
+        let host_of = |name, number| {
             let network = switch.attach(number)?;
             Host::join(cluster, name)?;
             let host = network.within(|| Host::of(cluster, name, &files))?;
-            anyhow::Ok(Site { host, network })
+            anyhow::Ok(IsolatedHost { host, network })
         };
         let (mut source, destination, program) =
-            (site("a", 2)?, site("b", 3)?, load::program(&dir)?);
+            (host_of("a", 2)?, host_of("b", 3)?, load::program(&dir)?);
         let exports = source.on(|host| Exports::start(host, &volumes, &[]))?;
         let mut qemu = source.on(|host| Qemu::boot(&host.dir, &exports.disks(&program), SCRIPT))?;
         load::goes_on(&mut qemu)?;
@@ -120,13 +120,13 @@ impl Stage {
 
     fn disturb(&mut self, round: Round, now: Moment) -> anyhow::Result<()> {
         match round {
-            Round::Kill(side, moment) if moment == now => self.site(side).on(Host::restart),
-            Round::Upgrade(side, moment) if moment == now => self.site(side).on(Host::upgrade),
+            Round::Kill(side, moment) if moment == now => self.host_of(side).on(Host::restart),
+            Round::Upgrade(side, moment) if moment == now => self.host_of(side).on(Host::upgrade),
             _ => Ok(()),
         }
     }
 
-    fn site(&mut self, side: Side) -> &mut Site {
+    fn host_of(&mut self, side: Side) -> &mut IsolatedHost {
         match side {
             Side::Source => &mut self.source,
             Side::Destination => &mut self.destination,
@@ -199,18 +199,19 @@ fn a_guest_moves_there_and_back() -> anyhow::Result<()> {
             trips => control().context("without Spline").map(|()| round::long(trips))?,
         };
         let cluster = Cluster::start()?.upgraded()?;
-        let mut stage = Stage::new(&cluster, &switch)?;
+        let mut fixture = Fixture::new(&cluster, &switch)?;
         let mut played = BTreeMap::<Round, usize>::new();
         for (number, round) in plan.into_iter().enumerate() {
-            stage.play(round).with_context(|| {
-                let logs = [&stage.source, &stage.destination].map(|Site { host, .. }| {
-                    format!("---- {} ----\n{}\n", host.gateway.name(), host.gateway.log_tail())
-                });
+            fixture.play(round).with_context(|| {
+                let logs =
+                    [&fixture.source, &fixture.destination].map(|IsolatedHost { host, .. }| {
+                        format!("---- {} ----\n{}\n", host.gateway.name(), host.gateway.log_tail())
+                    });
                 format!("round={number} kind={round:?}\n{}", logs.concat())
             })?;
             *played.entry(round).or_default() += 1;
         }
-        let summary = stage.finish()?;
+        let summary = fixture.finish()?;
         played.iter().for_each(|(round, count)| report(&format!("{count:4} {round:?}")));
         report(&format!("{} migrations, {summary}", played.values().sum::<usize>()));
         Ok(())

@@ -11,7 +11,7 @@ use spline_rpc::mds::{
     hosts_client::HostsClient, recovery_client::RecoveryClient,
 };
 use spline_trust::{POLICY_FILE, Policy};
-use testbed::Site;
+use testbed::Testbed;
 use tonic::{Code, Status};
 
 /// The longer half of each test belongs to `make soak`.
@@ -20,7 +20,7 @@ fn is_soak() -> bool {
 }
 
 /// Makes each call of chunkserver 1 from a host.
-fn as_chunkserver(site: &Site, host: usize) -> [Result<()>; 4] {
+fn as_chunkserver(testbed: &Testbed, host: usize) -> [Result<()>; 4] {
     let (address, store_uuid) = (format!("192.0.2.{host}:6800"), "disk".to_owned());
     let from = Some(pb::ChunkserverAddress {
         id: 1,
@@ -41,45 +41,45 @@ fn as_chunkserver(site: &Site, host: usize) -> [Result<()>; 4] {
         pb::DiskActivity { chunkserver_id: 1, ..Default::default() },
     );
     [
-        site.call(host, async |to| ClusterClient::new(to).register(first).await).map(drop),
-        site.call(host, async |to| ClusterClient::new(to).heartbeat(beat).await).map(drop),
-        site.call(host, async |to| RecoveryClient::new(to).attend(attend).await).map(drop),
-        site.call(host, async |to| ActivityClient::new(to).report_disk(load).await).map(drop),
+        testbed.call(host, async |to| ClusterClient::new(to).register(first).await).map(drop),
+        testbed.call(host, async |to| ClusterClient::new(to).heartbeat(beat).await).map(drop),
+        testbed.call(host, async |to| RecoveryClient::new(to).attend(attend).await).map(drop),
+        testbed.call(host, async |to| ActivityClient::new(to).report_disk(load).await).map(drop),
     ]
 }
 
 #[test]
 fn a_chunkserver_id_belongs_to_one_host() -> Result<()> {
-    Site::play(|site| {
-        [2, 3].into_iter().try_for_each(|host| site.admit(1, host, ""))?;
+    Testbed::play(|testbed| {
+        [2, 3].into_iter().try_for_each(|host| testbed.admit(1, host, ""))?;
         for (owner, other) in [(2, 3), (3, 2)] {
-            as_chunkserver(site, owner).into_iter().collect::<Result<()>>()?;
+            as_chunkserver(testbed, owner).into_iter().collect::<Result<()>>()?;
             let remedy = format!("host adopt h{other} 1");
-            for outcome in as_chunkserver(site, other) {
+            for outcome in as_chunkserver(testbed, other) {
                 let status: Status = outcome.expect_err("is refused").downcast()?;
                 ensure!(
                     status.code() == Code::Unavailable && status.message().ends_with(&remedy),
                     "{status}"
                 );
             }
-            site.spline(1, &remedy)?;
+            testbed.spline(1, &remedy)?;
         }
-        site.says(1, "host adopt h2 7", "no such chunkserver")?;
-        site.says(1, "host adopt h9 1", "no such host")
+        testbed.says(1, "host adopt h2 7", "no such chunkserver")?;
+        testbed.says(1, "host adopt h9 1", "no such host")
     })
 }
 
 #[test]
 fn the_key_reaches_only_servers_that_have_joined_and_any_of_them_may_lead() -> Result<()> {
-    Site::play(|site| {
-        site.done(1, "cluster open")?;
-        [2, 3].into_iter().try_for_each(|host| site.start(host, "mds"))?;
+    Testbed::play(|testbed| {
+        testbed.done(1, "cluster open")?;
+        [2, 3].into_iter().try_for_each(|host| testbed.start(host, "mds"))?;
         wait_until("three votes", RECOVERY_LIMIT, || {
-            Ok((site.spline(1, "mds status")?.to_string().matches("\"follower\"").count() == 2)
+            Ok((testbed.spline(1, "mds status")?.to_string().matches("\"follower\"").count() == 2)
                 .then_some(()))
         })?;
         let fetch = |authorities| {
-            site.call(2, async |to| {
+            testbed.call(2, async |to| {
                 HostsClient::new(to).fetch_keys(pb::FetchKeysRequest { authorities }).await
             })
         };
@@ -89,43 +89,43 @@ fn the_key_reaches_only_servers_that_have_joined_and_any_of_them_may_lead() -> R
             "the key is given over plain text"
         );
 
-        site.kill(1, "mds")?;
-        site.done(2, "volume create meanwhile 1G")?;
+        testbed.kill(1, "mds")?;
+        testbed.done(2, "volume create meanwhile 1G")?;
         wait_until("the new leader to lack the key", RECOVERY_LIMIT, || {
-            let said = [2, 3].map(|host| site.spline(host, "host add h2"));
+            let said = [2, 3].map(|host| testbed.spline(host, "host add h2"));
             Ok(format!("{said:?}").contains("lacks the authority's key").then_some(()))
         })?;
-        site.start(1, "mds")?;
-        [2, 3].into_iter().try_for_each(|host| site.admit(1, host, "--role mds"))?;
-        let has_key = |host| site.path(host, "mds/authority.key").exists();
+        testbed.start(1, "mds")?;
+        [2, 3].into_iter().try_for_each(|host| testbed.admit(1, host, "--role mds"))?;
+        let has_key = |host| testbed.path(host, "mds/authority.key").exists();
         wait_until("the key to be passed on", RECOVERY_LIMIT, || {
             Ok((has_key(2) && has_key(3)).then_some(()))
         })?;
-        site.done(1, "cluster close")?;
-        site.done(2, "volume create closed 1G")?;
+        testbed.done(1, "cluster close")?;
+        testbed.done(2, "volume create closed 1G")?;
         if !is_soak() {
             return Ok(());
         }
 
-        site.done(1, "authority replace")?;
-        site.kill(1, "mds")?;
-        site.says(2, "authority show", "trusting")?;
-        site.start(1, "mds")?;
-        site.done(2, "authority replace --wait 60s")?;
-        site.kill(1, "mds")?;
+        testbed.done(1, "authority replace")?;
+        testbed.kill(1, "mds")?;
+        testbed.says(2, "authority show", "trusting")?;
+        testbed.start(1, "mds")?;
+        testbed.done(2, "authority replace --wait 60s")?;
+        testbed.kill(1, "mds")?;
         // Its log begins with an authority that is gone.
-        site.admit(2, 4, "--role mds")?;
-        site.start(1, "mds")?;
-        site.start(4, "mds")?;
+        testbed.admit(2, 4, "--role mds")?;
+        testbed.start(1, "mds")?;
+        testbed.start(4, "mds")?;
         wait_until("the new server to get the key", RECOVERY_LIMIT, || {
-            Ok(site.path(4, "mds/authority.key").exists().then_some(()))
+            Ok(testbed.path(4, "mds/authority.key").exists().then_some(()))
         })
     })
 }
 
 /// The policy that the chunkserver of host 2 keeps.
-fn kept(site: &Site, what: &str, fits: impl Fn(&Policy) -> bool) -> Result<Policy> {
-    let path = site.path(2, "chunkserver").join(POLICY_FILE);
+fn kept(testbed: &Testbed, what: &str, fits: impl Fn(&Policy) -> bool) -> Result<Policy> {
+    let path = testbed.path(2, "chunkserver").join(POLICY_FILE);
     wait_until(what, RECOVERY_LIMIT, || {
         Ok(Some(Policy::decode(&std::fs::read(&path)?)?).filter(&fits))
     })
@@ -133,13 +133,13 @@ fn kept(site: &Site, what: &str, fits: impl Fn(&Policy) -> bool) -> Result<Polic
 
 #[test]
 fn after_a_restore_new_keys_work_and_revoked_ones_do_not() -> Result<()> {
-    Site::play(|site| {
-        [2, 3].into_iter().try_for_each(|host| site.admit(1, host, ""))?;
-        site.start(2, "chunkserver")?;
-        site.done(1, "mds backup copy")?;
-        site.admit(1, 4, "")?;
-        site.spline(1, "host rm h3")?;
-        site.spline(1, "host renew h2 --wait 60s")?;
+    Testbed::play(|testbed| {
+        [2, 3].into_iter().try_for_each(|host| testbed.admit(1, host, ""))?;
+        testbed.start(2, "chunkserver")?;
+        testbed.done(1, "mds backup copy")?;
+        testbed.admit(1, 4, "")?;
+        testbed.spline(1, "host rm h3")?;
+        testbed.spline(1, "host renew h2 --wait 60s")?;
         let removed = "h3".parse()?;
         let is_out =
             |policy: &Policy| policy.lowest.get(&removed).is_some_and(|lowest| lowest.get() > 1);
@@ -151,33 +151,33 @@ fn after_a_restore_new_keys_work_and_revoked_ones_do_not() -> Result<()> {
         for (round, (lost, arguments)) in
             ways.into_iter().enumerate().take(if is_soak() { 3 } else { 1 })
         {
-            let before = kept(site, "the revocation", is_out)?;
-            site.restore(lost, arguments)?;
-            site.done(1, &format!("volume create after{round} 1G"))?;
+            let before = kept(testbed, "the revocation", is_out)?;
+            testbed.restore(lost, arguments)?;
+            testbed.done(1, &format!("volume create after{round} 1G"))?;
             ensure!(is_out(
-                &kept(site, "a new policy", |policy| policy.revision > before.revision + 1000)?
+                &kept(testbed, "a new policy", |policy| policy.revision > before.revision + 1000)?
             ));
-            site.done(4, "volume ls")?;
-            site.says(3, "volume ls", "revoked")?;
+            testbed.done(4, "volume ls")?;
+            testbed.says(3, "volume ls", "revoked")?;
         }
         if !is_soak() {
             return Ok(());
         }
 
         // The last way had no key. The hosts still trust this server, so none joins again.
-        site.says(1, "cluster status", "key_missing")?;
-        site.spline(1, "authority replace --wait 60s")?;
-        site.restore(&["mds"], &["copy"])?;
-        site.done(1, "volume create older-than-the-authority 1G")?;
+        testbed.says(1, "cluster status", "key_missing")?;
+        testbed.spline(1, "authority replace --wait 60s")?;
+        testbed.restore(&["mds"], &["copy"])?;
+        testbed.done(1, "volume create older-than-the-authority 1G")?;
 
         // Without the key and without a certificate they must.
-        std::fs::remove_file(site.path(1, "").with_file_name("copy.key"))?;
-        site.restore(&["mds", "trust"], &["copy"])?;
-        site.says(1, "cluster status", "no_certificate")?;
-        site.spline(1, "authority replace")?;
-        site.admit(1, 2, "")?;
-        site.spline(1, "host rm h3")?;
-        site.done(1, "volume create all-keys-lost 1G")?;
-        site.spline(1, "authority replace --wait 60s").map(drop)
+        std::fs::remove_file(testbed.path(1, "").with_file_name("copy.key"))?;
+        testbed.restore(&["mds", "trust"], &["copy"])?;
+        testbed.says(1, "cluster status", "no_certificate")?;
+        testbed.spline(1, "authority replace")?;
+        testbed.admit(1, 2, "")?;
+        testbed.spline(1, "host rm h3")?;
+        testbed.done(1, "volume create all-keys-lost 1G")?;
+        testbed.spline(1, "authority replace --wait 60s").map(drop)
     })
 }

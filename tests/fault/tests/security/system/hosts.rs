@@ -4,7 +4,7 @@
 mod fixture;
 
 use anyhow::{Context, Result, ensure};
-use fixture::{GUESTS, Host, Stage, VOLUME};
+use fixture::{Fixture, GUESTS, Host, VOLUME};
 use spline_fault::workload::{RECOVERY_LIMIT, verify};
 use spline_harness::cluster::configured;
 use spline_harness::nbd::{Connection, Kind};
@@ -40,9 +40,9 @@ for port in 6700, 6800:
     except ssl.SSLError as error:
         print(error.reason)";
 
-fn played(play: impl FnOnce(&mut Stage) -> Result<()>) -> Result<()> {
-    let mut stage = Stage::new()?;
-    play(&mut stage).with_context(|| stage.logs())
+fn played(play: impl FnOnce(&mut Fixture) -> Result<()>) -> Result<()> {
+    let mut fixture = Fixture::new()?;
+    play(&mut fixture).with_context(|| fixture.logs())
 }
 
 /// Whether what a client writes can be read on the network.
@@ -60,20 +60,20 @@ fn is_readable(host: &Host, client: &mut Connection) -> Result<bool> {
 
 #[test]
 fn a_new_cluster_is_closed_and_changes_its_keys_under_load() -> Result<()> {
-    played(|stage| {
-        stage.start(0, None)?;
-        stage.until_done(&["cluster", "upgrade"])?;
-        stage.hosts[1].is_refused(LOOK, "join")?;
-        let servers = stage.until_done(&["host", "add", "two", "three", "--role", "mds"])?;
-        let guests = stage.until_done(&["host", "add", "four"])?;
+    played(|fixture| {
+        fixture.start(0, None)?;
+        fixture.until_done(&["cluster", "upgrade"])?;
+        fixture.hosts[1].is_refused(LOOK, "join")?;
+        let servers = fixture.until_done(&["host", "add", "two", "three", "--role", "mds"])?;
+        let guests = fixture.until_done(&["host", "add", "four"])?;
         for (at, invitation) in [(1, &servers[0]), (2, &servers[1]), (GUESTS, &guests[0])] {
-            stage.hosts[at].join(invitation)?;
-            stage.start(at, None)?;
+            fixture.hosts[at].join(invitation)?;
+            fixture.start(at, None)?;
         }
-        let (export, load) = stage.load()?;
-        stage.hosts[GUESTS].is_refused(&["volume", "create", "other", "1G"], "admin")?;
-        let Host { network, dir, .. } = &stage.hosts[GUESTS];
-        stage.hosts[GUESTS].spline(&[
+        let (export, load) = fixture.load()?;
+        fixture.hosts[GUESTS].is_refused(&["volume", "create", "other", "1G"], "admin")?;
+        let Host { network, dir, .. } = &fixture.hosts[GUESTS];
+        fixture.hosts[GUESTS].spline(&[
             "nbd",
             "client",
             "add",
@@ -91,13 +91,13 @@ fn a_new_cluster_is_closed_and_changes_its_keys_under_load() -> Result<()> {
         );
 
         let (keys, stolen) =
-            (stage.hosts[GUESTS].dir.join("trust"), stage.hosts[GUESTS].dir.join("stolen"));
+            (fixture.hosts[GUESTS].dir.join("trust"), fixture.hosts[GUESTS].dir.join("stolen"));
         Tool::new("cp").args(["-a"]).args([&keys, &stolen]).run()?;
         let as_thief = ["volume", "ls", "--trust-dir", stolen.to_str().context("a path")?];
-        stage.hosts[GUESTS].spline(&as_thief)?;
-        stage.hosts[0].spline(&["host", "renew", "four", "--wait", "90s"])?;
+        fixture.hosts[GUESTS].spline(&as_thief)?;
+        fixture.hosts[0].spline(&["host", "renew", "four", "--wait", "90s"])?;
         load.wait_for_progress(SOME)?;
-        stage.hosts[0].spline(&["authority", "replace", "--wait", "90s"])?;
+        fixture.hosts[0].spline(&["authority", "replace", "--wait", "90s"])?;
         load.wait_for_progress(SOME)?;
         // The thief trusts the new authority too, so that the server is the one that refuses.
         let renewed = HostDir::new(&keys).load()?.context("the host has no key")?;
@@ -107,29 +107,29 @@ fn a_new_cluster_is_closed_and_changes_its_keys_under_load() -> Result<()> {
             .iter()
             .try_for_each(|authority| file.write_all(authority.pem().as_bytes()))?;
         wait_until("the old authority to be refused", RECOVERY_LIMIT, || {
-            stage.hosts[GUESTS].is_refused(&as_thief, "refuses this host").map(Some)
+            fixture.hosts[GUESTS].is_refused(&as_thief, "refuses this host").map(Some)
         })?;
 
-        stage.hosts.iter_mut().for_each(Host::kill);
-        (0..=GUESTS).try_for_each(|at| stage.start(at, None))?;
+        fixture.hosts.iter_mut().for_each(Host::kill);
+        (0..=GUESTS).try_for_each(|at| fixture.start(at, None))?;
         load.wait_for_progress(SOME)?;
-        stage.until_whole()?;
+        fixture.until_whole()?;
 
-        stage.until_done(&["host", "rm", "four"])?;
+        fixture.until_done(&["host", "rm", "four"])?;
         wait_until("the removed host to be refused", RECOVERY_LIMIT, || {
-            Ok(stage.hosts[GUESTS].spline(LOOK).err())
+            Ok(fixture.hosts[GUESTS].spline(LOOK).err())
         })?;
         wait_until("a chunkserver to refuse it too", RECOVERY_LIMIT, || {
             let log = |at: usize| {
                 std::fs::read_to_string(
-                    stage.hosts[at].dir.join(format!("chunkserver{}.log", at + 1)),
+                    fixture.hosts[at].dir.join(format!("chunkserver{}.log", at + 1)),
                 )
             };
             Ok((log(0)? + &log(1)? + &log(2)?).contains("revoked").then_some(()))
         })?;
         // Its guests wait, and go on when it has joined again.
-        let invited = stage.until_done(&["host", "add", "four"])?;
-        stage.hosts[GUESTS].spline(&[
+        let invited = fixture.until_done(&["host", "add", "four"])?;
+        fixture.hosts[GUESTS].spline(&[
             "join",
             "--again",
             fixture::FIRST_MDS,
@@ -142,10 +142,10 @@ fn a_new_cluster_is_closed_and_changes_its_keys_under_load() -> Result<()> {
 
 #[test]
 fn a_chunkserver_of_another_host_may_not_report_loopback() -> Result<()> {
-    played(|stage| {
-        stage.start(0, None)?;
-        stage.hosts[1].join(&stage.until_done(&["host", "add", "two"])?[0])?;
-        let Host { network, dir, .. } = &stage.hosts[1];
+    played(|fixture| {
+        fixture.start(0, None)?;
+        fixture.hosts[1].join(&fixture.until_done(&["host", "add", "two"])?[0])?;
+        let Host { network, dir, .. } = &fixture.hosts[1];
         let (disk, trust) = (dir.join("disk"), dir.join("trust"));
         let config =
             format!("data_dir = {disk:?}\ntrust_dir = {trust:?}\nlisten = '127.0.0.1:6800'\n");
@@ -162,61 +162,61 @@ fn a_chunkserver_of_another_host_may_not_report_loopback() -> Result<()> {
 #[test]
 fn an_open_cluster_is_closed_under_load() -> Result<()> {
     let released = std::env::var_os("SPLINE_RELEASED_DIR").map(PathBuf::from);
-    played(|stage| {
-        stage.start(0, released.as_deref())?;
-        stage.until_done(&["cluster", "upgrade"])?;
+    played(|fixture| {
+        fixture.start(0, released.as_deref())?;
+        fixture.until_done(&["cluster", "upgrade"])?;
         if released.is_none() {
-            stage.until_done(&["cluster", "open"])?;
+            fixture.until_done(&["cluster", "open"])?;
         }
-        (1..=GUESTS).try_for_each(|at| stage.start(at, released.as_deref()))?;
-        let (export, load) = stage.load()?;
+        (1..=GUESTS).try_for_each(|at| fixture.start(at, released.as_deref()))?;
+        let (export, load) = fixture.load()?;
         if released.is_some() {
             for at in 0..=GUESTS {
-                stage.start(at, None)?;
-                stage.until_whole()?;
+                fixture.start(at, None)?;
+                fixture.until_whole()?;
                 load.wait_for_progress(SOME)?;
             }
-            stage.until_done(&["cluster", "upgrade"])?;
-            stage.until_done(&["authority", "show"])?;
+            fixture.until_done(&["cluster", "upgrade"])?;
+            fixture.until_done(&["authority", "show"])?;
             // With one, a host would take no policy from a later leader that has none.
             let is_certified = |host: &Host| host.dir.join("trust/host.pem").exists();
             ensure!(
-                !stage.hosts.iter().any(is_certified),
+                !fixture.hosts.iter().any(is_certified),
                 "the upgrade alone has made a certificate"
             );
         }
         let mut client = Connection::open(&export.socket, VOLUME, RECOVERY_LIMIT)?;
         wait_until("plain text on the network", RECOVERY_LIMIT, || {
-            Ok(is_readable(&stage.hosts[GUESTS], &mut client)?.then_some(()))
+            Ok(is_readable(&fixture.hosts[GUESTS], &mut client)?.then_some(()))
         })?;
 
         for lasting in
             [&["host", "add", "stranger"][..], &["cluster", "open"], &["authority", "replace"]]
         {
-            stage.hosts[GUESTS].is_refused(lasting, "in plain text")?;
+            fixture.hosts[GUESTS].is_refused(lasting, "in plain text")?;
         }
         let invitations = wait_until("tokens from the leader's host", RECOVERY_LIMIT, || {
             let all =
-                stage.hosts.iter().find_map(|host| host.spline(&["host", "add", "--all"]).ok());
+                fixture.hosts.iter().find_map(|host| host.spline(&["host", "add", "--all"]).ok());
             Ok(all.filter(|all| all.as_array().is_some_and(|all| all.len() == 3)))
         })?;
         for invitation in invitations.as_array().into_iter().flatten() {
-            let host = stage
+            let host = fixture
                 .hosts
                 .iter()
                 .find(|host| invitation["addresses"][0] == host.address)
                 .context("an unknown address")?;
             wait_until("the refusal to name the host", RECOVERY_LIMIT, || {
-                stage.hosts[0].is_refused(&["cluster", "close"], &host.address).map(Some)
+                fixture.hosts[0].is_refused(&["cluster", "close"], &host.address).map(Some)
             })?;
             host.join(invitation)?;
             load.wait_for_progress(SOME)?;
         }
         // On a slow machine, a server may confirm it only after the command's time.
         wait_until("all servers to confirm the close", RECOVERY_LIMIT, || {
-            Ok(stage.until_done(&["cluster", "close"])?["unconfirmed"][0].is_null().then_some(()))
+            Ok(fixture.until_done(&["cluster", "close"])?["unconfirmed"][0].is_null().then_some(()))
         })?;
-        let (host, empty) = (&stage.hosts[GUESTS], tempfile::tempdir()?);
+        let (host, empty) = (&fixture.hosts[GUESTS], tempfile::tempdir()?);
         ensure!(
             !is_readable(host, &mut client)?,
             "data is readable on the network of a closed cluster"
@@ -226,7 +226,7 @@ fn an_open_cluster_is_closed_under_load() -> Result<()> {
             host.is_refused(&without_key, "join").map(Some)
         })?;
 
-        stage.until_done(&["cluster", "open", "--for", "1h"])?;
+        fixture.until_done(&["cluster", "open", "--for", "1h"])?;
         wait_until("the way back", RECOVERY_LIMIT, || host.spline(&without_key).map(Some))?;
         load.wait_for_progress(SOME)?;
         verify(&export.socket, VOLUME, &mut load.finish()?)

@@ -15,7 +15,7 @@ use spline_trust::{Role, Trust};
 use std::error::Error;
 use std::io::Write;
 use std::net::{Shutdown, TcpStream};
-use testbed::{LIMIT, MEMBER, ORDINARY, ROOT, Server, Site, plain, with};
+use testbed::{LIMIT, MEMBER, ORDINARY, ROOT, Server, Testbed, plain, with};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
@@ -51,12 +51,12 @@ impl Caller {
     /// Makes all calls that begin with `prefix`.
     fn tries(
         &self,
-        site: &Site,
+        testbed: &Testbed,
         (server, prefix): (&Server, &str),
         connect: impl AsyncFn() -> std::io::Result<Channel> + Sync,
     ) -> anyhow::Result<()> {
         let rights = || RIGHTS.iter().filter(|right| right.call.starts_with(prefix));
-        site.run(self.host, self.uid, async || {
+        testbed.run(self.host, self.uid, async || {
             let (before, mut channel, mut answers) =
                 (metrics::page(server.metrics)?, connect().await?, Vec::new());
             for right in rights() {
@@ -106,15 +106,15 @@ async fn refusal(channel: &Channel, call: &str, bytes: usize) -> anyhow::Result<
         .context("it was served")
 }
 
-fn connections_refused(site: &Site, server: &Server, reason: &str) -> anyhow::Result<f64> {
+fn connections_refused(testbed: &Testbed, server: &Server, reason: &str) -> anyhow::Result<f64> {
     let series = format!("spline_connections_refused_total{{reason=\"{reason}\"}}");
-    site.hosts[0].within(|| metrics::sum(server.metrics, &series))
+    testbed.hosts[0].within(|| metrics::sum(server.metrics, &series))
 }
 
 #[test]
 fn each_call_is_for_its_role_alone() -> anyhow::Result<()> {
-    let (site, mds) = Site::start()?;
-    let gateway = site.gateway(0, "first", &mds)?;
+    let (testbed, mds) = Testbed::start()?;
+    let gateway = testbed.gateway(0, "first", &mds)?;
     let servers = [(&mds, OF_MDS), (&gateway, OF_GATEWAY)];
     assert!(
         RIGHTS.iter().all(|right| servers.iter().any(|(_, prefix)| right.call.starts_with(prefix)))
@@ -135,8 +135,8 @@ fn each_call_is_for_its_role_alone() -> anyhow::Result<()> {
         Caller::user(ROOT, "root", &all),
     ] {
         for to in servers {
-            user.tries(&site, to, async || plain(&to.0.socket).await)?;
-            user.tries(&site, to, async || plain(&to.0.port.to_string()).await)?;
+            user.tries(&testbed, to, async || plain(&to.0.socket).await)?;
+            user.tries(&testbed, to, async || plain(&to.0.port.to_string()).await)?;
         }
     }
     let log = mds.process.log()?;
@@ -146,7 +146,7 @@ fn each_call_is_for_its_role_alone() -> anyhow::Result<()> {
     );
 
     wait_until("the newest level", LIMIT, || {
-        site.run(0, ROOT, async || {
+        testbed.run(0, ROOT, async || {
             let mut cluster = ClusterClient::new(plain(&mds.socket).await?);
             Ok(Some(cluster.upgrade(pb::UpgradeClusterRequest::default()).await?.into_inner()))
         })
@@ -158,31 +158,31 @@ fn each_call_is_for_its_role_alone() -> anyhow::Result<()> {
         (Role::Mds, Needs::Mds),
         (Role::Admin, Needs::Admin),
     ] {
-        let trust = site.join(&mds, role.as_str(), &[role])?;
+        let trust = testbed.join(&mds, role.as_str(), &[role])?;
         let mut may = vec![Needs::Reader, Needs::Server, needs];
         // A host with the authority's key gets this role too.
         may.extend((role == Role::Mds).then_some(Needs::Admin));
         may.extend([Role::Gateway, Role::Worker].contains(&role).then_some(Needs::GatewayOrWorker));
         let host = Caller { host: 1, uid: ROOT, may, name: format!("host {role}"), label: "host" };
         for to in servers {
-            host.tries(&site, to, async || with(&trust, &to.0.port.to_string()).await)?;
+            host.tries(&testbed, to, async || with(&trust, &to.0.port.to_string()).await)?;
         }
-        assert_eq!(may_speak_raft(&site, &mds, (1, ROOT), &trust)?, role == Role::Mds, "{role}");
+        assert_eq!(may_speak_raft(&testbed, &mds, (1, ROOT), &trust)?, role == Role::Mds, "{role}");
     }
-    assert!(!may_speak_raft(&site, &mds, (0, MEMBER), &Trust::none())?);
+    assert!(!may_speak_raft(&testbed, &mds, (0, MEMBER), &Trust::none())?);
 
-    let token = site.token(&mds, "late", &[])?;
+    let token = testbed.token(&mds, "late", &[])?;
     let nobody =
         Caller { host: 1, uid: ROOT, may: Vec::new(), name: "192.0.2.2".into(), label: "nobody" };
     let keyless = async |to: &Server| {
         channel::over(spline_trust::connect_to_join(to.port, &token).await?).await
     };
     for to in servers {
-        nobody.tries(&site, to, async || plain(&to.0.port.to_string()).await)?;
-        nobody.tries(&site, to, async || keyless(to.0).await)?;
+        nobody.tries(&testbed, to, async || plain(&to.0.port.to_string()).await)?;
+        nobody.tries(&testbed, to, async || keyless(to.0).await)?;
     }
-    assert!(!may_speak_raft(&site, &mds, (1, ROOT), &Trust::none())?);
-    let long = site.run(1, ROOT, async || {
+    assert!(!may_speak_raft(&testbed, &mds, (1, ROOT), &Trust::none())?);
+    let long = testbed.run(1, ROOT, async || {
         refusal(&keyless(&mds).await?, "spline.mds.v1.Hosts/Join", 17 << 10).await
     })?;
     assert_eq!(long.code(), Code::OutOfRange, "{long}");
@@ -192,13 +192,13 @@ fn each_call_is_for_its_role_alone() -> anyhow::Result<()> {
 /// Sends a wrong greeting with the first byte of raft, and waits until the server has ended the
 /// connection.
 fn may_speak_raft(
-    site: &Site,
+    testbed: &Testbed,
     mds: &Server,
     (host, uid): (usize, u32),
     trust: &Trust,
 ) -> anyhow::Result<bool> {
-    let before = connections_refused(site, mds, "wrong_role")?;
-    site.run(host, uid, async || {
+    let before = connections_refused(testbed, mds, "wrong_role")?;
+    testbed.run(host, uid, async || {
         let mut stream = trust.connect(mds.port, Role::Mds).await?;
         stream.write_all(&[b'S'; 64]).await?;
         stream.flush().await?;
@@ -206,13 +206,13 @@ fn may_speak_raft(
         let _ = stream.read_to_end(&mut Vec::new()).await;
         Ok(())
     })?;
-    Ok(connections_refused(site, mds, "wrong_role")? == before)
+    Ok(connections_refused(testbed, mds, "wrong_role")? == before)
 }
 
 /// What the kernel keeps of a closed socket has no owner, which reads as root.
 #[test]
 fn a_caller_that_has_closed_is_not_root() -> anyhow::Result<()> {
-    let (site, mds) = Site::start()?;
+    let (testbed, mds) = Testbed::start()?;
     let create = |name: u8| {
         let frame = |kind, flags, stream, body: &[u8]| {
             [&[0, 0, body.len() as u8, kind, flags, 0, 0, 0, stream], body].concat()
@@ -231,14 +231,14 @@ fn a_caller_that_has_closed_is_not_root() -> anyhow::Result<()> {
     mds.process.stop()?;
     // A child that another test is just starting may hold the socket too, so dropping it is not
     // enough.
-    site.run(0, ORDINARY, async || Ok(create(b'a')?.shutdown(Shutdown::Both)?))?;
+    testbed.run(0, ORDINARY, async || Ok(create(b'a')?.shutdown(Shutdown::Both)?))?;
     mds.process.cont()?;
     wait_until("the refusal", LIMIT, || {
-        Ok((connections_refused(&site, &mds, "local_user")? > 0.0).then_some(()))
+        Ok((connections_refused(&testbed, &mds, "local_user")? > 0.0).then_some(()))
     })?;
-    let _open = site.run(0, ROOT, async || create(b'b'))?;
+    let _open = testbed.run(0, ROOT, async || create(b'b'))?;
     let volumes = wait_until("the same call of root", LIMIT, || {
-        site.run(0, ROOT, async || {
+        testbed.run(0, ROOT, async || {
             let listed = VolumesClient::new(plain(&mds.socket).await?)
                 .list(pb::ListVolumesRequest::default())
                 .await?;
@@ -251,13 +251,13 @@ fn a_caller_that_has_closed_is_not_root() -> anyhow::Result<()> {
 
 #[test]
 fn a_server_does_not_obey_another_user_who_has_the_port() -> anyhow::Result<()> {
-    let (site, _mds) = Site::start()?;
+    let (testbed, _mds) = Testbed::start()?;
     let trust = Trust::none();
     trust.apply(spline_trust::Policy::default())?;
     for (uid, is_accepted) in [(ORDINARY, false), (MEMBER, true), (ROOT, true)] {
         let listener =
-            site.run(0, uid, async || Ok(std::net::TcpListener::bind("127.0.0.1:0")?))?;
-        let made = site
+            testbed.run(0, uid, async || Ok(std::net::TcpListener::bind("127.0.0.1:0")?))?;
+        let made = testbed
             .run(0, MEMBER, async || Ok(with(&trust, &listener.local_addr()?.to_string()).await?));
         assert_eq!(made.is_ok(), is_accepted, "{uid}: {made:?}");
     }

@@ -11,7 +11,7 @@
 //! Deleted volumes and snapshots may come back, and so may sessions, for one lease. After the
 //! catalogue is restored, nothing is lost.
 
-use super::{Kept, Stage};
+use super::{Fixture, SavedContent};
 use anyhow::{Context, ensure};
 use rand::RngExt;
 use serde_json::Value;
@@ -38,20 +38,20 @@ pub(super) struct Origin {
 }
 
 /// A volume that is closed during the restore.
-struct Closed {
+struct ClosedVolume {
     at: usize,
     id: Value,
-    content: Kept,
+    content: SavedContent,
 }
 
 /// What there was before the restore.
-struct Before {
-    closed: Vec<Closed>,
+struct StateBefore {
+    closed: Vec<ClosedVolume>,
     /// The rows of `snapshot ls`, by full name.
     snapshots: BTreeMap<String, Value>,
 }
 
-impl Stage {
+impl Fixture {
     pub(super) fn copy_metadata(&mut self) -> anyhow::Result<()> {
         self.copied = self.names;
         self.spline(&["mds", "backup", &self.cluster.dir().join(COPY).to_string_lossy()]).map(drop)
@@ -62,7 +62,7 @@ impl Stage {
             .iter()
             .map(|row| (full_name(row), row.clone()))
             .collect();
-        let before = Before { closed: self.close_some()?, snapshots };
+        let before = StateBefore { closed: self.close_some()?, snapshots };
         // The catalogue follows only after some seconds.
         let probe = (self.is_soak && self.random.random_ratio(1, 3)).then(|| self.name("probe"));
         if let Some(probe) = &probe {
@@ -95,7 +95,7 @@ impl Stage {
 
     /// Closes the disks whose clients might get errors, and others at random. Returns them in the
     /// order of their places.
-    fn close_some(&mut self) -> anyhow::Result<Vec<Closed>> {
+    fn close_some(&mut self) -> anyhow::Result<Vec<ClosedVolume>> {
         let mut closed = Vec::new();
         for at in (0..self.disks.len()).rev() {
             let disk = &mut self.disks[at];
@@ -105,7 +105,10 @@ impl Stage {
                 timeline.point(&stamps, now..=now).map_err(anyhow::Error::msg)?;
                 let name = self.stop(at)?;
                 let id = self.spline(&["volume", "info", &name])?["id"].clone();
-                closed.insert(0, Closed { at, id, content: Kept { name, stamps, origin, cut: 0 } });
+                closed.insert(
+                    0,
+                    ClosedVolume { at, id, content: SavedContent { name, stamps, origin, cut: 0 } },
+                );
             }
         }
         Ok(closed)
@@ -159,8 +162,8 @@ impl Stage {
 
     /// Checks closed volumes and all snapshots, and gives these their names back. The source knows
     /// all up to the time `known`.
-    fn check_restored(&mut self, before: &Before, known: u64) -> anyhow::Result<()> {
-        for Closed { id, content, .. } in &before.closed {
+    fn check_restored(&mut self, before: &StateBefore, known: u64) -> anyhow::Result<()> {
+        for ClosedVolume { id, content, .. } in &before.closed {
             let name = self.volume_with(id)?;
             ensure!(
                 content.origin.created > known || name == content.name,
@@ -210,7 +213,7 @@ impl Stage {
     fn check_remains(
         &mut self,
         name: &str,
-        kept: &Kept,
+        kept: &SavedContent,
         may_lose_layer: bool,
     ) -> anyhow::Result<()> {
         let export = Export::start(self.cluster.dir(), &self.gateways[0], name, true)?;
@@ -235,9 +238,9 @@ impl Stage {
 
     /// Deletes what has come back and what may be damaged. Closed volumes are opened again, or
     /// replaced.
-    fn tidy_up(&mut self, before: Before, known: u64) -> anyhow::Result<()> {
+    fn tidy_up(&mut self, before: StateBefore, known: u64) -> anyhow::Result<()> {
         self.snapshots.retain(|kept| !before.may_lose_layer(kept, known));
-        for Closed { at, content, .. } in before.closed {
+        for ClosedVolume { at, content, .. } in before.closed {
             match content.origin.created > known {
                 true => self.add_disk(at)?,
                 false => self.resume(at, &content.name, &content, content.origin.clone())?,
@@ -262,8 +265,8 @@ impl Stage {
     }
 }
 
-impl Before {
-    fn may_lose_layer(&self, snapshot: &Kept, known: u64) -> bool {
+impl StateBefore {
+    fn may_lose_layer(&self, snapshot: &SavedContent, known: u64) -> bool {
         let Origin { created, restored, may_be_flat, .. } = snapshot.origin;
         let is_closed = self.closed.iter().any(|closed| closed.content.name == snapshot.volume());
         restored > known

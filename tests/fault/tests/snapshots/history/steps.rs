@@ -1,6 +1,6 @@
 //! What happens to the cluster and its volumes while snapshots are cut.
 
-use super::{Disk, Kept, Origin, ROTTING, STORE, Stage, late_messages};
+use super::{Disk, Fixture, Origin, ROTTING, STORE, SavedContent, late_messages};
 use crate::helpers::close;
 use anyhow::Context;
 use rand::RngExt;
@@ -71,25 +71,25 @@ impl Step {
     ];
 }
 
-impl Stage {
+impl Fixture {
     pub(super) fn happen(&mut self, step: Step) -> anyhow::Result<()> {
         let (disk, server) = (self.random.random_range(0..2), self.random.random_range(0..3));
         match step {
-            Step::UpgradeGateway => self.cut_beside(|stage| {
-                let pid = stage.spline(&["gateway", "upgrade"])?["pid"]
+            Step::UpgradeGateway => self.cut_beside(|fixture| {
+                let pid = fixture.spline(&["gateway", "upgrade"])?["pid"]
                     .as_u64()
                     .context("a process id")?;
-                stage.cluster.gateway.follow(pid.try_into()?, RECOVERY_LIMIT)
+                fixture.cluster.gateway.follow(pid.try_into()?, RECOVERY_LIMIT)
             }),
-            Step::KillGateway => self.cut_beside(|stage| stage.cluster.gateway.restart()),
-            Step::TakeOver => self.cut_beside(|stage| stage.take_over(disk)),
+            Step::KillGateway => self.cut_beside(|fixture| fixture.cluster.gateway.restart()),
+            Step::TakeOver => self.cut_beside(|fixture| fixture.take_over(disk)),
             Step::KillMetadataLeader => {
                 let leader = self.cluster.metadata_leader()?;
-                self.cut_beside(|stage| stage.cluster.metadata_server(leader).restart())
+                self.cut_beside(|fixture| fixture.cluster.metadata_server(leader).restart())
             }
             Step::KillChunkserver => {
-                self.cut_beside(|stage| stage.cluster.chunkservers[server].kill9())?;
-                self.cut_beside(|stage| stage.cluster.chunkservers[server].start())
+                self.cut_beside(|fixture| fixture.cluster.chunkservers[server].kill9())?;
+                self.cut_beside(|fixture| fixture.cluster.chunkservers[server].start())
             }
             Step::ReplaceDisk => {
                 let before = self.cluster.chunkserver_id(server)?;
@@ -97,20 +97,20 @@ impl Stage {
                 std::fs::create_dir(self.cluster.data_dir(server))?;
                 replace_disk(&mut self.cluster, server, before)?;
                 self.cut_beside(|_| Ok(()))?;
-                self.cut_beside(|stage| wait_until_refilled(&stage.cluster, server, before))
+                self.cut_beside(|fixture| wait_until_refilled(&fixture.cluster, server, before))
             }
             Step::LateWrite => {
                 let volume = self.name("late");
-                self.cut_beside(|stage| {
-                    late_messages::stays_out(&stage.cluster, &stage.gateways[1], &volume)
+                self.cut_beside(|fixture| {
+                    late_messages::stays_out(&fixture.cluster, &fixture.gateways[1], &volume)
                 })?;
                 self.remove(&volume)
             }
             Step::Delete => {
                 let kept = self.snapshot_of(disk)?;
                 self.snapshots.retain(|other| other.name != kept.name);
-                self.cut_beside(|stage| {
-                    stage.spline(&["snapshot", "rm", &kept.name, "--yes"]).map(drop)
+                self.cut_beside(|fixture| {
+                    fixture.spline(&["snapshot", "rm", &kept.name, "--yes"]).map(drop)
                 })
             }
             Step::Rollback => {
@@ -126,16 +126,16 @@ impl Stage {
                 let may_be_flat =
                     matches!(step, Step::Flatten) || layers.context("layers")? >= LAYERS_FLATTENED;
                 self.replace(disk, &clone, &kept, kept.origin.restored, may_be_flat)?;
-                self.cut_beside(|stage| match step {
-                    Step::Flatten => stage
+                self.cut_beside(|fixture| match step {
+                    Step::Flatten => fixture
                         .spline(&["flatten", &clone, "--no-wait"])
-                        .and_then(|_| stage.workers[disk].restart()),
+                        .and_then(|_| fixture.workers[disk].restart()),
                     _ => Ok(()),
                 })
             }
             Step::BackUp => {
                 let older = self.snapshot_of(disk)?;
-                self.cut_beside(|stage| stage.back_up(older))?;
+                self.cut_beside(|fixture| fixture.back_up(older))?;
                 let other = self.snapshot_of(disk)?;
                 self.back_up(other)
             }
@@ -149,7 +149,7 @@ impl Stage {
                 if is_flattened {
                     self.spline(&["flatten", &clone, "--no-wait"])?;
                 }
-                self.cut_beside(|stage| stage.workers[disk].restart())
+                self.cut_beside(|fixture| fixture.workers[disk].restart())
             }
             Step::Rot => self.rot(disk, server % ROTTING),
             Step::CopyMetadata => self.copy_metadata(),
@@ -159,16 +159,16 @@ impl Stage {
 
     /// The `lagging` chunkserver has older versions of the rotten blocks, with the same checksums.
     fn rot(&mut self, disk: usize, lagging: usize) -> anyhow::Result<()> {
-        self.cut_beside(|stage| stage.cluster.chunkservers[lagging].kill9())?;
+        self.cut_beside(|fixture| fixture.cluster.chunkservers[lagging].kill9())?;
         let mut newest = stamp_load::read_all(&self.disks[disk].export)?;
         newest.sort_unstable();
         let chosen = newest.iter().rev().step_by(3).take(ROTTEN_CELLS).filter(|stamp| **stamp != 0);
         let blocks: Vec<_> =
             chosen.map(|stamp| stamp_load::content(*stamp, block::BYTES)).collect();
 
-        self.cut_beside(|stage| {
-            stage.cluster.chunkservers[lagging].start()?;
-            rot(&stage.cluster, ROTTING, &blocks).map(|count| stage.rotten_blocks += count)
+        self.cut_beside(|fixture| {
+            fixture.cluster.chunkservers[lagging].start()?;
+            rot(&fixture.cluster, ROTTING, &blocks).map(|count| fixture.rotten_blocks += count)
         })?;
         check_sound_except(&mut self.cluster, Some(ROTTING))
     }
@@ -189,7 +189,7 @@ impl Stage {
     }
 
     /// Any snapshot of a disk. Cuts until it has one.
-    fn snapshot_of(&mut self, disk: usize) -> anyhow::Result<Kept> {
+    fn snapshot_of(&mut self, disk: usize) -> anyhow::Result<SavedContent> {
         let prefix = format!("{}@", self.disks[disk].export.volume);
         loop {
             let own: Vec<_> =
@@ -213,7 +213,7 @@ impl Stage {
         &mut self,
         at: usize,
         volume: &str,
-        content: &Kept,
+        content: &SavedContent,
         origin: Origin,
     ) -> anyhow::Result<()> {
         let disk = self
@@ -227,7 +227,7 @@ impl Stage {
         &mut self,
         at: usize,
         clone: &str,
-        content: &Kept,
+        content: &SavedContent,
         restored: u64,
         may_be_flat: bool,
     ) -> anyhow::Result<()> {
@@ -248,13 +248,13 @@ impl Stage {
         self.spline(&["volume", "rm", volume, "--snapshots", "delete", "--yes"]).map(drop)
     }
 
-    fn back_up(&mut self, snapshot: Kept) -> anyhow::Result<()> {
+    fn back_up(&mut self, snapshot: SavedContent) -> anyhow::Result<()> {
         let name = self.spline(&["backup", "create", &snapshot.name, "--to", STORE])?["id"]
             .as_str()
             .context("an id")?
             .to_owned();
         self.backups.retain(|kept| kept.name != name);
-        self.backups.push(Kept { name, ..snapshot });
+        self.backups.push(SavedContent { name, ..snapshot });
         while self.backups.len() > BACKUPS_MAX {
             let backup = self.backups.swap_remove(self.random.random_range(0..self.backups.len()));
             self.retire(backup)?;
@@ -263,8 +263,9 @@ impl Stage {
     }
 
     /// Checks that a backup restores, and deletes it.
-    pub(super) fn retire(&mut self, backup: Kept) -> anyhow::Result<()> {
-        let (id, restored) = (backup.name.clone(), Kept { name: self.name("restored"), ..backup });
+    pub(super) fn retire(&mut self, backup: SavedContent) -> anyhow::Result<()> {
+        let (id, restored) =
+            (backup.name.clone(), SavedContent { name: self.name("restored"), ..backup });
         self.spline(&["backup", "restore", &id, &restored.name, "--wait"])?;
         self.spline(&["backup", "rm", &id, "--yes"])?;
         self.spline(&["backup", "sweep", STORE, "--no-wait"])?;

@@ -22,7 +22,7 @@ const WINDOW: usize = 4 * EIGHTH;
 /// The windows of a volume.
 type Content = Vec<Vec<u8>>;
 
-struct Site {
+struct Fixture {
     cluster: Cluster,
     proxy: Proxy,
     _server: Server,
@@ -32,14 +32,14 @@ struct Site {
     backups: BTreeMap<String, Content>,
 }
 
-impl Site {
+impl Fixture {
     /// With the store `s3a`, and one worker.
     fn start() -> anyhow::Result<(Self, Process)> {
         let (server, seed) = (Server::start()?, seed()?);
         println!("SPLINE_SEED={seed}");
         let (cluster, proxy, dice) =
             (helpers::start()?, Proxy::start(server.address)?, StdRng::seed_from_u64(seed));
-        let mut site = Self {
+        let mut fixture = Self {
             cluster,
             proxy,
             _server: server,
@@ -47,10 +47,10 @@ impl Site {
             volumes: BTreeMap::new(),
             backups: BTreeMap::new(),
         };
-        let worker = site.worker(1)?;
-        wait_until("the store to be added", RECOVERY_LIMIT, || site.add_store("s3a").map(Some))?;
-        site.proxy.begin_faults(site.dice.random());
-        Ok((site, worker))
+        let worker = fixture.worker(1)?;
+        wait_until("the store to be added", RECOVERY_LIMIT, || fixture.add_store("s3a").map(Some))?;
+        fixture.proxy.begin_faults(fixture.dice.random());
+        Ok((fixture, worker))
     }
 
     fn worker(&self, tasks: u32) -> anyhow::Result<Process> {
@@ -199,82 +199,82 @@ impl Site {
 
 #[test]
 fn backups_restore_though_the_store_lies_and_their_bases_are_deleted() -> anyhow::Result<()> {
-    let (mut site, _first) = Site::start()?;
-    let _second = site.worker(2)?;
-    site.create("vm1", 1)?;
-    let (mut base, task) = site.begin("vm1")?;
-    site.wait(task)?;
+    let (mut fixture, _first) = Fixture::start()?;
+    let _second = fixture.worker(2)?;
+    fixture.create("vm1", 1)?;
+    let (mut base, task) = fixture.begin("vm1")?;
+    fixture.wait(task)?;
     for round in 0..rounds(2) {
-        site.change("vm1", &[round % 4])?;
+        fixture.change("vm1", &[round % 4])?;
         // The base goes before the manifest arrives, or before the pin does.
         let (pattern, builds_on) = [("/b/", base.as_str()), ("-backup-", "")][round % 2];
-        site.proxy.hold(pattern);
-        let (id, task) = site.begin("vm1")?;
-        let put = site.proxy.held()?;
-        site.delete_and_sweep(&base)?;
+        fixture.proxy.hold(pattern);
+        let (id, task) = fixture.begin("vm1")?;
+        let put = fixture.proxy.held()?;
+        fixture.delete_and_sweep(&base)?;
         drop(put);
-        let task = site.wait(task)?;
+        let task = fixture.wait(task)?;
         ensure!(task["outcome"]["base"] == builds_on, "{task}");
-        site.spline("backup sweep")?;
-        site.restore_all()?;
+        fixture.spline("backup sweep")?;
+        fixture.restore_all()?;
         base = id;
     }
-    site.spline("backup verify")?;
-    assert_eq!(site.proxy.end_faults()?, [], "faults that never happened");
-    site.meet_lasting_faults(&base)?;
-    let refusal = format!("{:#}", site.add_store("mistyped").expect_err("the secret is wrong"));
+    fixture.spline("backup verify")?;
+    assert_eq!(fixture.proxy.end_faults()?, [], "faults that never happened");
+    fixture.meet_lasting_faults(&base)?;
+    let refusal = format!("{:#}", fixture.add_store("mistyped").expect_err("the secret is wrong"));
     ensure!(refusal.contains("check the keys"), "{refusal}");
-    site.delete_all()
+    fixture.delete_all()
 }
 
 #[test]
 fn backups_restore_after_one_worker_is_killed_and_one_suspended() -> anyhow::Result<()> {
-    let (mut site, mut killed) = Site::start()?;
-    site.create("large", 2)?;
-    site.create("small", 1)?;
-    let (base, task) = site.begin("small")?;
-    site.wait(task)?;
-    site.change("small", &[1])?;
+    let (mut fixture, mut killed) = Fixture::start()?;
+    fixture.create("large", 2)?;
+    fixture.create("small", 1)?;
+    let (base, task) = fixture.begin("small")?;
+    fixture.wait(task)?;
+    fixture.change("small", &[1])?;
 
     // One worker stops in the second segment, the other with its manifest under way. Each has room
     // for one task.
-    site.proxy.hold("-1-0 ");
-    let (large, large_task) = site.begin("large")?;
-    let data = site.proxy.held()?;
+    fixture.proxy.hold("-1-0 ");
+    let (large, large_task) = fixture.begin("large")?;
+    let data = fixture.proxy.held()?;
     let lists = format!("/s/{large}/");
     wait_until("the first list", RECOVERY_LIMIT, || {
-        Ok((site.proxy.objects(&lists) == 1).then_some(()))
+        Ok((fixture.proxy.objects(&lists) == 1).then_some(()))
     })?;
-    let mut suspended = site.worker(1)?;
-    site.proxy.hold("/b/");
-    let (small, small_task) = site.begin("small")?;
-    let manifest = site.proxy.held()?;
+    let mut suspended = fixture.worker(1)?;
+    fixture.proxy.hold("/b/");
+    let (small, small_task) = fixture.begin("small")?;
+    let manifest = fixture.proxy.held()?;
     killed.kill9()?;
     suspended.stop()?;
 
-    let _third = site.worker(2)?;
-    site.delete_and_sweep(&base)?;
-    let (large_task, small_task) = (site.wait(large_task)?, site.wait(small_task)?);
+    let _third = fixture.worker(2)?;
+    fixture.delete_and_sweep(&base)?;
+    let (large_task, small_task) = (fixture.wait(large_task)?, fixture.wait(small_task)?);
     ensure!(large_task["attempt"] == 2 && small_task["attempt"] == 2, "{large_task} {small_task}");
     ensure!(
         large_task["progress"]["read_bytes"] == WINDOW,
         "the first segment was read again: {large_task}"
     );
-    site.spline("backup sweep")?;
+    fixture.spline("backup sweep")?;
 
     // The manifest that arrives now names objects of the deleted base.
     drop((data, manifest));
     suspended.cont()?;
     let manifests = format!("/b/{small}");
     wait_until("the late manifest", RECOVERY_LIMIT, || {
-        Ok((site.proxy.objects(&manifests) == 2).then_some(()))
+        Ok((fixture.proxy.objects(&manifests) == 2).then_some(()))
     })?;
-    site.change("small", &[2])?;
-    let (_, task) = site.begin("small")?;
-    ensure!(site.wait(task)?["outcome"]["base"] == *small);
-    site.spline("backup sweep")?;
-    site.restore_all()?;
+    fixture.change("small", &[2])?;
+    let (_, task) = fixture.begin("small")?;
+    ensure!(fixture.wait(task)?["outcome"]["base"] == *small);
+    fixture.spline("backup sweep")?;
+    fixture.restore_all()?;
     suspended.assert_running()?;
-    site.proxy.end_faults()?;
-    site.delete_all()
+    fixture.proxy.end_faults()?;
+    fixture.delete_all()
 }

@@ -1,6 +1,6 @@
 //! Events of chunkservers. Each begins with a healthy cluster, and leaves at least three zones.
 
-use super::fixture::Stage;
+use super::fixture::Fixture;
 use rand::RngExt;
 use spline_fault::operator::{forget, insist, maintain, pull_disk, retire, wait_for_replicas};
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ pub(crate) struct Disk {
     pub(crate) zone: usize,
 }
 
-impl Stage {
+impl Fixture {
     fn any_disk(&mut self) -> Disk {
         self.disks[self.random.random_range(0..self.disks.len())]
     }

@@ -5,7 +5,7 @@ use super::{Event, say};
 use anyhow::{Context, ensure};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use spline_fault::allocating_load::Spread;
+use spline_fault::allocating_load::AllocatedBlocks;
 use spline_fault::clients::Clients;
 use spline_fault::disk::check_all_sound;
 use spline_fault::large_load::{self, LargeLoad};
@@ -20,12 +20,12 @@ const SPACE_MAX: u64 = 6 << 10;
 /// The volume with large writes and discards, which stays open all the time.
 const LARGE: &str = "large";
 
-pub(crate) struct Stage {
+pub(crate) struct Fixture {
     pub(crate) clients: Clients,
     large: (LargeLoad, Export),
     /// A volume that no gateway has open, so that a restore learns of it from the chunkservers
     /// alone: its id and content.
-    closed: Option<(u64, Spread)>,
+    closed: Option<(u64, AllocatedBlocks)>,
     pub(crate) cluster: Cluster,
     /// The chunkservers that run.
     pub(crate) disks: Vec<Disk>,
@@ -38,7 +38,7 @@ pub(crate) struct Stage {
     seed: u64,
 }
 
-impl Stage {
+impl Fixture {
     pub(crate) fn new(seed: u64) -> anyhow::Result<Self> {
         let cluster = Cluster::start_as(&Shape {
             copysets: Some(9),
@@ -60,7 +60,7 @@ impl Stage {
         ])?;
         let export = cluster.export(LARGE, false)?;
         let disks = (0..3).map(|at| Ok(Disk { at, id: cluster.chunkserver_id(at)?, zone: at + 1 }));
-        let mut stage = Self {
+        let mut fixture = Self {
             clients: Clients::start(&cluster, seed)?,
             large: (LargeLoad::start(&export, seed)?, export),
             closed: None,
@@ -71,10 +71,10 @@ impl Stage {
             counts: BTreeMap::new(),
             seed,
         };
-        stage.back_up()?;
-        stage.cluster.grow_metadata(3)?;
-        stage.settle()?;
-        Ok(stage)
+        fixture.back_up()?;
+        fixture.cluster.grow_metadata(3)?;
+        fixture.settle()?;
+        Ok(fixture)
     }
 
     /// A figure for the report at the end.

@@ -1,6 +1,6 @@
 //! Events of metadata servers. Each begins and ends with three of them.
 
-use super::fixture::Stage;
+use super::fixture::Fixture;
 use anyhow::{Context, bail};
 use rand::seq::IndexedRandom;
 use serde_json::Value;
@@ -16,7 +16,7 @@ const SURVIVOR: &str = "survivor";
 
 type Action = fn(&mut Process) -> anyhow::Result<()>;
 
-impl Stage {
+impl Fixture {
     /// Segments must be allocated while the leader is away.
     fn without_leader(&mut self, leave: Action, come_back: Action) -> anyhow::Result<()> {
         let leader = self.cluster.metadata_leader()?;

@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use serde_json::Value;
-use spline_fault::grey::{Fault, Plan, Site, VOLUME};
+use spline_fault::grey::{Fault, Testbed, TestbedPlan, VOLUME};
 use spline_fault::workload::{self, EXPORT_BYTES, RECOVERY_LIMIT};
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::{Export, Tool, rounds, wait_until};
@@ -15,36 +15,39 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 fn is_demoted_by(fault: Fault, health: &str) -> Result<()> {
-    with_sick_chunkserver(Plan::default(), fault, |site, _, sick, _| {
-        until_demoted(site, sick, health)
+    with_sick_chunkserver(TestbedPlan::default(), fault, |testbed, _, sick, _| {
+        until_demoted(testbed, sick, health)
     })
 }
 
-fn three_metadata_servers() -> Plan {
-    Plan { metadata_servers: 3, ..Plan::default() }
+fn three_metadata_servers() -> TestbedPlan {
+    TestbedPlan { metadata_servers: 3, ..TestbedPlan::default() }
 }
 
 #[test]
 fn a_disk_that_hangs_below_the_file_system_is_drained() -> Result<()> {
     with_sick_chunkserver(
-        Plan { chunkservers: 4, ..Plan::default() },
+        TestbedPlan { chunkservers: 4, ..TestbedPlan::default() },
         Fault::DeviceHangs,
-        |site, _, sick, id| {
-            until_demoted(site, sick, "hanging_disk")?;
-            site.spline(&["cluster", "drain", id, "--wait", "90s"]).map(drop)
+        |testbed, _, sick, id| {
+            until_demoted(testbed, sick, "hanging_disk")?;
+            testbed.spline(&["cluster", "drain", id, "--wait", "90s"]).map(drop)
         },
     )
 }
 
 #[test]
 fn a_disk_that_hangs_for_long_is_rebuilt() -> Result<()> {
-    let plan = Plan {
+    let plan = TestbedPlan {
         chunkservers: 4,
         mds_config: "copysets = 6\nrebuild_after = '8s'\n",
-        ..Plan::default()
+        ..TestbedPlan::default()
     };
-    with_sick_chunkserver(plan, Fault::DeviceHangs, |site, _, sick, _| {
-        site.until("its replicas to be rebuilt", |status| site.row(status, sick)["copysets"] == 0)
+    with_sick_chunkserver(plan, Fault::DeviceHangs, |testbed, _, sick, _| {
+        testbed
+            .until("its replicas to be rebuilt", |status| {
+                testbed.row(status, sick)["copysets"] == 0
+            })
             .map(drop)
     })
 }
@@ -64,14 +67,17 @@ fn leaders_leave_a_host_that_is_reached_badly() -> Result<()> {
 #[test]
 fn leaders_leave_a_host_that_does_not_answer() -> Result<()> {
     [Fault::Suspended, Fault::Deaf, Fault::PeersCut].into_iter().try_for_each(|fault| {
-        with_sick_chunkserver(Plan::default(), fault, |site, _, sick, id| {
+        with_sick_chunkserver(TestbedPlan::default(), fault, |testbed, _, sick, id| {
             let names_it = |status: &Value| {
                 status["warnings"].to_string().contains(&format!("chunkserver {id}"))
             };
-            site.until("others to lead", |status| {
-                site.row(status, sick)["leaders"] == 0 && status["exit"] == 0 && names_it(status)
-            })
-            .map(drop)
+            testbed
+                .until("others to lead", |status| {
+                    testbed.row(status, sick)["leaders"] == 0
+                        && status["exit"] == 0
+                        && names_it(status)
+                })
+                .map(drop)
         })
     })
 }
@@ -79,23 +85,23 @@ fn leaders_leave_a_host_that_does_not_answer() -> Result<()> {
 #[test]
 fn new_parts_of_a_volume_are_written_whatever_ails_the_leading_metadata_server() -> Result<()> {
     Fault::ALL.into_iter().filter(|fault| *fault != Fault::PeersCut).try_for_each(|fault| {
-        Site::with(three_metadata_servers(), |site| {
-            site.spline(&["volume", "resize", VOLUME, "8G"])?;
-            let (load, group) = (site.load(DEPTH)?, site.spline(&["mds", "status"])?);
+        Testbed::with(three_metadata_servers(), |testbed| {
+            testbed.spline(&["volume", "resize", VOLUME, "8G"])?;
+            let (load, group) = (testbed.load(DEPTH)?, testbed.spline(&["mds", "status"])?);
             let members = group["members"].as_array().context("no members")?;
             let leader =
                 members.iter().find(|member| member["role"] == "leader").context("no leader")?;
-            let sick = site
+            let sick = testbed
                 .nodes
                 .iter()
                 .position(|node| leader["address"] == node.address())
                 .context("no such host")?;
             let mut client = wait_until("the new size", RECOVERY_LIMIT, || {
-                Ok(Some(Connection::open(&site.export().socket, VOLUME, RECOVERY_LIMIT)?)
+                Ok(Some(Connection::open(&testbed.export().socket, VOLUME, RECOVERY_LIMIT)?)
                     .filter(|it| it.size() == 8 << 30))
             })?;
 
-            site.begin(sick, fault)?;
+            testbed.begin(sick, fault)?;
             let begun = Instant::now();
             for segment in 1..8 {
                 client.succeed(Kind::Write, segment << 30, 4096, &[7; 4096])?;
@@ -103,7 +109,7 @@ fn new_parts_of_a_volume_are_written_whatever_ails_the_leading_metadata_server()
             eprintln!("{fault}: seven allocations took {:.1?}", begun.elapsed());
             load.wait_for_progress(SOME)?;
 
-            site.heal(sick)?;
+            testbed.heal(sick)?;
             load.finish().map(drop)
         })
         .with_context(|| fault.to_string())
@@ -112,61 +118,62 @@ fn new_parts_of_a_volume_are_written_whatever_ails_the_leading_metadata_server()
 
 #[test]
 fn a_gateway_needs_no_disk_and_reports_that_it_reaches_no_chunkserver() -> Result<()> {
-    Site::with(Plan::default(), |site| {
-        let (load, gateway) = (site.load(DEPTH)?, site.gateway());
+    Testbed::with(TestbedPlan::default(), |testbed| {
+        let (load, gateway) = (testbed.load(DEPTH)?, testbed.gateway());
         for fault in [Fault::FileSystemHangs, Fault::DeviceHangs, Fault::PacketLoss(5)] {
-            site.begin(gateway, fault)?;
+            testbed.begin(gateway, fault)?;
             load.wait_for_progress(10 * SOME)?;
-            site.heal(gateway)?;
+            testbed.heal(gateway)?;
         }
 
-        site.chunkservers().try_for_each(|at| site.begin(at, Fault::GatewayCut))?;
-        let status = site.until_warned(
+        testbed.chunkservers().try_for_each(|at| testbed.begin(at, Fault::GatewayCut))?;
+        let status = testbed.until_warned(
             "guest_waits",
             &[VOLUME, &format!("the firewall between gateway{gateway} and")],
         )?;
         ensure!(status["exit"] == 3, "{status}");
-        site.chunkservers().try_for_each(|at| site.heal(at))?;
+        testbed.chunkservers().try_for_each(|at| testbed.heal(at))?;
 
-        site.begin(gateway, Fault::Deaf)?;
-        let status = site.until_warned("silent_gateway", &[VOLUME, "reaches the cluster"])?;
+        testbed.begin(gateway, Fault::Deaf)?;
+        let status = testbed.until_warned("silent_gateway", &[VOLUME, "reaches the cluster"])?;
         ensure!(status["exit"] == 3, "{status}");
-        site.heal(gateway)?;
-        site.until("writes to go on", |status| status["exit"] == 0)?;
+        testbed.heal(gateway)?;
+        testbed.until("writes to go on", |status| status["exit"] == 0)?;
         load.finish().map(drop)
     })
 }
 
 #[test]
 fn a_restored_volume_is_read_whatever_ails_one_of_two_workers() -> Result<()> {
-    Site::with(Plan::default(), |site| {
-        let workers = [site.add("worker", "")?, site.add("worker", "")?];
-        let store = site.dir().join("store");
+    Testbed::with(TestbedPlan::default(), |testbed| {
+        let workers = [testbed.add("worker", "")?, testbed.add("worker", "")?];
+        let store = testbed.dir().join("store");
         std::fs::create_dir(&store)?;
         wait_until("a worker", RECOVERY_LIMIT, || {
-            site.spline(&["backup", "store", "add", "local", &store.to_string_lossy()]).map(Some)
+            testbed.spline(&["backup", "store", "add", "local", &store.to_string_lossy()]).map(Some)
         })?;
-        let mut history = site.load(DEPTH)?.finish()?;
-        let backup = site.spline(&["backup", "create", VOLUME])?;
-        site.spline(&[
+        let mut history = testbed.load(DEPTH)?.finish()?;
+        let backup = testbed.spline(&["backup", "create", VOLUME])?;
+        testbed.spline(&[
             "backup",
             "restore",
             backup["id"].as_str().context("no id")?,
             "lazy",
             "--lazy",
         ])?;
-        let export = Export::start(site.dir(), &site.dir().join("gateway.sock"), "lazy", false)?;
+        let export =
+            Export::start(testbed.dir(), &testbed.dir().join("gateway.sock"), "lazy", false)?;
 
         for fault in
             [Fault::DeviceHangs, Fault::GatewayCut, Fault::LargePacketsLost, Fault::Suspended]
         {
             for sick in workers {
-                site.begin(sick, fault)?;
+                testbed.begin(sick, fault)?;
                 let begun = Instant::now();
                 workload::verify(&export.socket, "lazy", &mut history)
                     .with_context(|| fault.to_string())?;
                 eprintln!("{fault}: the reads took {:.1?}", begun.elapsed());
-                site.heal(sick)?;
+                testbed.heal(sick)?;
             }
         }
         Ok(())
@@ -174,11 +181,11 @@ fn a_restored_volume_is_read_whatever_ails_one_of_two_workers() -> Result<()> {
 }
 
 /// The leader of each copyset. Fails if a chunkserver is demoted.
-fn leaders_if_healthy(site: &Site) -> Result<Vec<Value>> {
-    let status = site.status()?;
+fn leaders_if_healthy(testbed: &Testbed) -> Result<Vec<Value>> {
+    let status = testbed.status()?;
     let is_healthy =
-        |at| matches!(site.row(&status, at)["health"].as_str(), None | Some("ok" | ""));
-    ensure!(site.chunkservers().all(is_healthy), "a false alarm: {status}");
+        |at| matches!(testbed.row(&status, at)["health"].as_str(), None | Some("ok" | ""));
+    ensure!(testbed.chunkservers().all(is_healthy), "a false alarm: {status}");
     Ok(status["copysets"]
         .as_array()
         .into_iter()
@@ -189,15 +196,15 @@ fn leaders_if_healthy(site: &Site) -> Result<Vec<Value>> {
 
 #[test]
 fn nothing_moves_if_all_disks_are_slow() -> Result<()> {
-    Site::with(Plan::default(), |site| {
-        let load = site.load(DEPTH)?;
-        let before = leaders_if_healthy(site)?;
-        site.chunkservers().try_for_each(|at| site.begin(at, Fault::DiskSlow(10)))?;
+    Testbed::with(TestbedPlan::default(), |testbed| {
+        let load = testbed.load(DEPTH)?;
+        let before = leaders_if_healthy(testbed)?;
+        testbed.chunkservers().try_for_each(|at| testbed.begin(at, Fault::DiskSlow(10)))?;
         for _ in 0..30 {
             load.wait_for_progress(10)?;
-            ensure!(leaders_if_healthy(site)? == before, "leaders have moved");
+            ensure!(leaders_if_healthy(testbed)? == before, "leaders have moved");
         }
-        site.chunkservers().try_for_each(|at| site.heal(at))?;
+        testbed.chunkservers().try_for_each(|at| testbed.heal(at))?;
         load.finish().map(drop)
     })
 }
@@ -205,8 +212,8 @@ fn nothing_moves_if_all_disks_are_slow() -> Result<()> {
 #[test]
 fn full_load_with_a_scrub_a_rebuild_and_busy_processors_demotes_nobody() -> Result<()> {
     let time = rounds::soak_time(Duration::from_secs(90))? / 3;
-    Site::with(Plan { chunkservers: 4, ..Plan::default() }, |site| {
-        let (load, is_over) = (site.load(workload::DEPTH)?, AtomicBool::new(false));
+    Testbed::with(TestbedPlan { chunkservers: 4, ..TestbedPlan::default() }, |testbed| {
+        let (load, is_over) = (testbed.load(workload::DEPTH)?, AtomicBool::new(false));
         let fio = Tool::new("fio").args([
             "--name=load",
             "--ioengine=nbd",
@@ -215,12 +222,12 @@ fn full_load_with_a_scrub_a_rebuild_and_busy_processors_demotes_nobody() -> Resu
             "--iodepth=32",
         ]);
         let fio = fio.args(["--time_based", "--size=768M"]).args([
-            format!("--uri={}", site.export().uri()),
+            format!("--uri={}", testbed.export().uri()),
             format!("--offset={EXPORT_BYTES}"),
             format!("--runtime={}", time.as_secs()),
         ]);
-        let lost = site.chunkservers().start;
-        let id = site.row(&site.status()?, lost)["id"].to_string();
+        let lost = testbed.chunkservers().start;
+        let id = testbed.row(&testbed.status()?, lost)["id"].to_string();
 
         std::thread::scope(|scope| {
             for _ in 0..std::thread::available_parallelism()?.get() {
@@ -233,15 +240,15 @@ fn full_load_with_a_scrub_a_rebuild_and_busy_processors_demotes_nobody() -> Resu
             let (begun, fio) = (Instant::now(), scope.spawn(|| fio.run()));
             let mut watch = || {
                 while !fio.is_finished() {
-                    if begun.elapsed() > time / 4 && site.nodes[lost].process.is_running()? {
-                        site.nodes[lost].process.kill9()?;
+                    if begun.elapsed() > time / 4 && testbed.nodes[lost].process.is_running()? {
+                        testbed.nodes[lost].process.kill9()?;
                         wait_until("its removal", RECOVERY_LIMIT, || {
-                            site.spline(&["cluster", "rm", &id, "--lost"]).map(Some)
+                            testbed.spline(&["cluster", "rm", &id, "--lost"]).map(Some)
                         })?;
                     }
-                    site.spline(&["cluster", "scrub", "--no-wait"])?;
+                    testbed.spline(&["cluster", "scrub", "--no-wait"])?;
                     load.wait_for_progress(10 * SOME)?;
-                    leaders_if_healthy(site)?;
+                    leaders_if_healthy(testbed)?;
                 }
                 anyhow::Ok(())
             };
@@ -250,9 +257,9 @@ fn full_load_with_a_scrub_a_rebuild_and_busy_processors_demotes_nobody() -> Resu
             watched.and(fio.join().expect("no panic"))
         })?;
 
-        for at in site.chunkservers() {
+        for at in testbed.chunkservers() {
             ensure!(
-                !site.nodes[at].process.log()?.contains("so others lead"),
+                !testbed.nodes[at].process.log()?.contains("so others lead"),
                 "a false alarm on host {at}"
             );
         }
@@ -264,14 +271,14 @@ fn full_load_with_a_scrub_a_rebuild_and_busy_processors_demotes_nobody() -> Resu
 fn random_grey_failures_lose_nothing() -> Result<()> {
     let (seed, time) = (rounds::seed()?, rounds::soak_time(Duration::from_secs(60))?);
     let mut random = StdRng::seed_from_u64(seed);
-    Site::with(
-        Plan { mds_config: "copysets = 6\ndemote_for = '1s'\n", ..three_metadata_servers() },
-        |site| {
-            let (load, begun, mut faults) = (site.load(workload::DEPTH)?, Instant::now(), 0);
+    Testbed::with(
+        TestbedPlan { mds_config: "copysets = 6\ndemote_for = '1s'\n", ..three_metadata_servers() },
+        |testbed| {
+            let (load, begun, mut faults) = (testbed.load(workload::DEPTH)?, Instant::now(), 0);
             while begun.elapsed() < time {
                 // One of three is followed by a second fault, on any server.
-                let first = random.random_range(site.chunkservers());
-                let second = Some(random.random_range(0..site.gateway()))
+                let first = random.random_range(testbed.chunkservers());
+                let second = Some(random.random_range(0..testbed.gateway()))
                     .filter(|at| *at != first && random.random_ratio(1, 3));
                 let sick = Vec::from_iter(
                     [Some(first), second]
@@ -283,35 +290,36 @@ fn random_grey_failures_lose_nothing() -> Result<()> {
                 eprintln!("{:.0?}: {sick:?}, {flaps} times", begun.elapsed());
 
                 for _ in 0..flaps {
-                    sick.iter().try_for_each(|(at, fault)| site.begin(*at, *fault))?;
+                    sick.iter().try_for_each(|(at, fault)| testbed.begin(*at, *fault))?;
                     // The length of the fault.
                     std::thread::sleep(Duration::from_millis(
                         random.random_range(100..6000 / flaps),
                     ));
-                    if flaps == 1 && second.is_none_or(|at| !site.chunkservers().contains(&at)) {
+                    if flaps == 1 && second.is_none_or(|at| !testbed.chunkservers().contains(&at)) {
                         load.wait_for_progress(SOME).context("during the fault")?;
                     }
-                    sick.iter().try_for_each(|(at, _)| site.heal(*at))?;
+                    sick.iter().try_for_each(|(at, _)| testbed.heal(*at))?;
                     std::thread::sleep(Duration::from_millis(random.random_range(0..1000)));
                     faults += sick.len();
                 }
 
                 // A metadata server that starts has forgotten the demotions, so leaders come back.
                 if random.random_ratio(1, 3) {
-                    let at = random.random_range(0..site.gateway());
-                    site.nodes[at].restart()?;
+                    let at = random.random_range(0..testbed.gateway());
+                    testbed.nodes[at].restart()?;
                 }
                 load.wait_for_progress(SOME).context("after the fault")?;
             }
 
             eprintln!("seed={seed} faults={faults} answered={}", load.answered());
             load.finish()?;
-            site.until("all replicas to catch up", |status| {
-                site.chunkservers().all(|at| {
-                    site.row(status, at)["state"] == "up" && site.row(status, at)["lagging"] == 0
+            testbed.until("all replicas to catch up", |status| {
+                testbed.chunkservers().all(|at| {
+                    testbed.row(status, at)["state"] == "up"
+                        && testbed.row(status, at)["lagging"] == 0
                 })
             })?;
-            site.spline(&["cluster", "scrub"]).map(drop)
+            testbed.spline(&["cluster", "scrub"]).map(drop)
         },
     )
 }

@@ -70,7 +70,7 @@ fn load(export: &Export, history: History) -> anyhow::Result<Workload> {
     Ok(load)
 }
 
-fn shut_out(host: &Host) -> anyhow::Result<usize> {
+fn times_blocklisted(host: &Host) -> anyhow::Result<usize> {
     Ok(host.gateway.log()?.matches("the source does not release the image").count())
 }
 
@@ -115,7 +115,7 @@ impl Guest {
     /// Checks that the source is fenced and that its writes are there. The hosts change roles.
     fn arrive(mut self, export: Export) -> anyhow::Result<Self> {
         let mut history =
-            self.load.end_of_tenure().with_context(|| self.source.gateway.log_tail())?;
+            self.load.end_of_ownership().with_context(|| self.source.gateway.log_tail())?;
         self.export.nebd.terminate(RECOVERY_LIMIT)?;
         verify(&export.socket, &export.volume, &mut history)?;
         Ok(Self {
@@ -144,7 +144,7 @@ fn there_and_back(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()> {
     for host in [&guest.source, &guest.destination] {
         let log = host.gateway.log()?;
         ensure!(log.contains("image is handed over"), "{log}");
-        ensure!(shut_out(host)? == 0 && !log.contains("shut this client out"), "{log}");
+        ensure!(times_blocklisted(host)? == 0 && !log.contains("shut this client out"), "{log}");
     }
     guest.finish()
 }
@@ -197,7 +197,10 @@ fn faults_while_waiting(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()
         guest.load.wait_for_progress(FEW)?;
         guest.destination.gateway.cont()?;
         guest.take_over(&waiting, "takeover after faults", stalls)?;
-        ensure!(shut_out(&guest.destination)? == 0, "the next process answers too: {name}");
+        ensure!(
+            times_blocklisted(&guest.destination)? == 0,
+            "the next process answers too: {name}"
+        );
         guest = guest.arrive(waiting).context(name)?;
     }
     guest.finish()
@@ -264,7 +267,7 @@ fn silent_source(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()> {
     let mut guest = Guest::start(rig, "silent")?;
     for (round, silence) in silences.into_iter().cycle().take(2 * rounds(1).min(4)).enumerate() {
         guest = by_force(guest, rig, stalls, round, silence).context(silence.0)?;
-        ensure!(shut_out(&guest.source)? > 0, "{}", guest.source.gateway.log_tail());
+        ensure!(times_blocklisted(&guest.source)? > 0, "{}", guest.source.gateway.log_tail());
     }
     guest.finish()
 }
@@ -295,7 +298,7 @@ fn dies_while_it_asks(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
         "is counted"
     );
     guest.source.restart()?;
-    let mut history = guest.load.end_of_tenure()?;
+    let mut history = guest.load.end_of_ownership()?;
     let export = guest.destination.nbd(&waiting.volume, &[])?;
     reads(&export, 1)?;
     verify(&export.socket, &export.volume, &mut history)
@@ -326,7 +329,11 @@ fn from_a_released_gateway(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result
     }
     let waiting = guest.wait()?;
     guest.take_over(&waiting, "takeover", stalls)?;
-    ensure!(shut_out(&guest.destination)? == 0, "{}", guest.destination.gateway.log_tail());
+    ensure!(
+        times_blocklisted(&guest.destination)? == 0,
+        "{}",
+        guest.destination.gateway.log_tail()
+    );
     guest.arrive(waiting)?.finish()
 }
 
@@ -356,7 +363,7 @@ fn from_qemu(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()> {
     let begun = Instant::now();
     write(&waiting, 1)?;
     stalls.add("takeover from QEMU", begun.elapsed());
-    ensure!(shut_out(&destination)? == 0, "{}", destination.gateway.log_tail());
+    ensure!(times_blocklisted(&destination)? == 0, "{}", destination.gateway.log_tail());
     ensure!(
         connect(&qemu)?.call(Kind::Write, SPARE, 4096, &[2; 4096])?.0 != 0,
         "QEMU still writes"

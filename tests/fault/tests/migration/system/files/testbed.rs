@@ -14,13 +14,13 @@ const OFFSET: u64 = 4000;
 const LENGTH: u32 = 1000;
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Way {
+pub(super) struct Access {
     pub(super) devices: bool,
     pub(super) lent: bool,
 }
 
-pub(super) struct Site {
-    way: Way,
+pub(super) struct Testbed {
+    access: Access,
     dir: TempDir,
     /// Below /dev, for links to devices.
     links: TempDir,
@@ -40,13 +40,16 @@ pub(super) struct User {
     client: Connection,
 }
 
-impl Site {
-    pub(super) fn new(way: Way) -> anyhow::Result<Self> {
-        let site =
-            Self { way, dir: spline_harness::tempdir()?, links: tempfile::tempdir_in("/dev/shm")? };
-        std::fs::create_dir(site.dir.path().join("records"))?;
-        File::create(site.dir.path().join("d"))?.set_len(EXPORT_BYTES)?;
-        Ok(site)
+impl Testbed {
+    pub(super) fn new(access: Access) -> anyhow::Result<Self> {
+        let testbed = Self {
+            access,
+            dir: spline_harness::tempdir()?,
+            links: tempfile::tempdir_in("/dev/shm")?,
+        };
+        std::fs::create_dir(testbed.dir.path().join("records"))?;
+        File::create(testbed.dir.path().join("d"))?.set_len(EXPORT_BYTES)?;
+        Ok(testbed)
     }
 
     pub(super) fn side(&self, name: &str) -> anyhow::Result<Side> {
@@ -54,7 +57,7 @@ impl Site {
     }
 
     fn directory(&self, name: &str) -> PathBuf {
-        if self.way.devices { self.links.path().join(name) } else { self.dir.path().to_owned() }
+        if self.access.devices { self.links.path().join(name) } else { self.dir.path().to_owned() }
     }
 
     pub(super) fn section(&self, name: &str) -> String {
@@ -63,9 +66,9 @@ impl Site {
     }
 
     pub(super) fn side_with(&self, name: &str, more: &str) -> anyhow::Result<Side> {
-        let (dir, lent, disk) = (self.dir.path(), self.way.lent, self.directory(name).join("d"));
+        let (dir, lent, disk) = (self.dir.path(), self.access.lent, self.directory(name).join("d"));
         std::fs::create_dir_all(self.directory(name))?;
-        let _device = self.way.devices.then(|| self.attach(&disk)).transpose()?;
+        let _device = self.access.devices.then(|| self.attach(&disk)).transpose()?;
         let config = format!(
             "mds = []\n\
              file_roots = [{dir:?}, \"/dev\"]\n\

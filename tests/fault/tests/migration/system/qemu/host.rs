@@ -7,18 +7,18 @@ use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::migrating_guest::Disk;
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::network::Namespace;
-use spline_harness::virtio::{VirtioDisk, Wish};
+use spline_harness::virtio::{OpenOptions, VirtioDisk};
 use spline_harness::{Export, Host, VhostExport};
 
 /// NBD_ESHUTDOWN: the session is over.
 const ESHUTDOWN: u32 = 108;
 
-pub(super) struct Site {
+pub(super) struct IsolatedHost {
     pub(super) host: Host,
     pub(super) network: Namespace,
 }
 
-impl Site {
+impl IsolatedHost {
     /// Runs `work` in this host's namespace.
     pub(super) fn on<T>(
         &mut self,
@@ -32,7 +32,7 @@ impl Site {
 pub(super) struct Exports {
     nbd: Export,
     /// A second client beside QEMU, which is connected for as long as the export runs.
-    witness: Connection,
+    bystander: Connection,
     vhost: [VhostExport; DISKS - 1],
 }
 
@@ -43,11 +43,11 @@ impl Exports {
         flags: &[&str],
     ) -> anyhow::Result<Self> {
         let nbd = host.nbd(&volumes[0], flags)?;
-        let mut witness = Connection::open(&nbd.socket, &nbd.volume, RECOVERY_LIMIT)?;
-        witness.succeed(Kind::Read, UNUSED, block::BYTES as u32, &[])?;
+        let mut bystander = Connection::open(&nbd.socket, &nbd.volume, RECOVERY_LIMIT)?;
+        bystander.succeed(Kind::Read, UNUSED, block::BYTES as u32, &[])?;
         Ok(Self {
             nbd,
-            witness,
+            bystander,
             vhost: [host.vhost(&volumes[1], flags)?, host.vhost(&volumes[2], flags)?],
         })
     }
@@ -62,7 +62,7 @@ impl Exports {
     /// a device has one front-end.
     pub(super) fn refuse_writes(&mut self) -> anyhow::Result<()> {
         let data = block::fill(UNUSED, 1);
-        let (errno, _) = self.witness.call(Kind::Write, UNUSED, data.len() as u32, &data)?;
+        let (errno, _) = self.bystander.call(Kind::Write, UNUSED, data.len() as u32, &data)?;
         ensure!(errno == ESHUTDOWN, "two writers: volume={} errno={errno}", self.nbd.volume);
         for export in &self.vhost {
             let result = write(export, &data).with_context(|| export.nebd.log_tail())?;
@@ -72,7 +72,7 @@ impl Exports {
     }
 
     pub(super) fn end(mut self) -> anyhow::Result<()> {
-        drop(self.witness);
+        drop(self.bystander);
         for nebd in self.vhost.iter_mut().map(|export| &mut export.nebd).chain([&mut self.nbd.nebd])
         {
             let status = nebd.terminate(RECOVERY_LIMIT)?;
@@ -84,9 +84,9 @@ impl Exports {
 
 /// The result of a write by a new front-end.
 fn write(export: &VhostExport, data: &[u8]) -> anyhow::Result<i32> {
-    let wish = Wish { queues: 1, queue_size: 128, read_only: false, memory: data.len() };
-    let mut disk = VirtioDisk::open(&export.socket, wish)?;
-    let (slot, mut answers) = (disk.slot(0, &[data.len()])?, Vec::new());
+    let options = OpenOptions { queues: 1, queue_size: 128, read_only: false, memory: data.len() };
+    let mut disk = VirtioDisk::open(&export.socket, options)?;
+    let (slot, mut answers) = (disk.buffer(0, &[data.len()])?, Vec::new());
     disk.fill(0, data)?;
     disk.write(0, UNUSED, &slot, 0);
     disk.reap(0, 1, RECOVERY_LIMIT, &mut answers)?;

@@ -32,14 +32,14 @@ pub(super) fn goes_on(qemu: &mut Qemu) -> anyhow::Result<()> {
 }
 
 /// What a guest has left on its disks.
-pub(super) struct Written {
+pub(super) struct WrittenData {
     /// For each disk, the offsets of blocks and their versions.
     blocks: Vec<Vec<(u64, u64)>>,
     verified_kib: u64,
 }
 
 /// Ends the guest, which must have found no error.
-pub(super) fn finish(mut qemu: Qemu) -> anyhow::Result<Written> {
+pub(super) fn finish(mut qemu: Qemu) -> anyhow::Result<WrittenData> {
     qemu.guest.tell("stop")?;
     let parse = |word: &str| {
         let (offset, version) = word.split_once('=').context("not OFFSET=VERSION")?;
@@ -49,10 +49,10 @@ pub(super) fn finish(mut qemu: Qemu) -> anyhow::Result<Written> {
     let blocks = (0..DISKS).map(disk).collect::<anyhow::Result<_>>()?;
     let verified_kib = qemu.guest.wait_for("verified")?.parse()?;
     qemu.guest.finish()?;
-    Ok(Written { blocks, verified_kib })
+    Ok(WrittenData { blocks, verified_kib })
 }
 
-impl Written {
+impl WrittenData {
     /// Checks that a disk has the last write to each block, and none to [`UNUSED`].
     pub(super) fn check(
         &self,

@@ -16,23 +16,23 @@ use tonic::{Response, Status};
 
 const FIRST: &str = "192.0.2.1:6700";
 
-pub(super) struct Site {
+pub(super) struct Testbed {
     servers: BTreeMap<(usize, &'static str), Process>,
     networks: Vec<Namespace>,
     dir: tempfile::TempDir,
 }
 
-impl Site {
+impl Testbed {
     pub(super) fn play(play: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         let mut networks = vec![Namespace::with_switch()?];
         for host in 2..=4 {
             networks.push(networks[0].attach(host)?);
         }
-        let mut site = Self { servers: BTreeMap::new(), networks, dir: tempfile::tempdir()? };
-        site.start(1, "mds")?;
+        let mut testbed = Self { servers: BTreeMap::new(), networks, dir: tempfile::tempdir()? };
+        testbed.start(1, "mds")?;
         let log =
             |server: &Process| format!("---- {} ----\n{}\n", server.name(), server.log_tail());
-        play(&mut site).with_context(|| site.servers.values().map(log).collect::<String>())
+        play(&mut testbed).with_context(|| testbed.servers.values().map(log).collect::<String>())
     }
 
     pub(super) fn path(&self, host: usize, name: &str) -> PathBuf {

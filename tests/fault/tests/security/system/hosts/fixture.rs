@@ -53,12 +53,12 @@ impl Host {
     }
 }
 
-pub(super) struct Stage {
+pub(super) struct Fixture {
     pub(super) hosts: Vec<Host>,
     _dir: tempfile::TempDir,
 }
 
-impl Stage {
+impl Fixture {
     pub(super) fn new() -> Result<Self> {
         let (root, switch) =
             (tempfile::Builder::new().prefix("spline-").tempdir()?, Namespace::with_switch()?);

@@ -1,7 +1,7 @@
 //! Users can not read their host's key. Its gateway, or its metadata server if that follows, calls
 //! the leader for them.
 
-use super::testbed::{LIMIT, MEMBER, ORDINARY, ROOT, Server, Site, plain};
+use super::testbed::{LIMIT, MEMBER, ORDINARY, ROOT, Server, Testbed, plain};
 use super::{Needs, OF_MDS, RIGHTS, refusal};
 use anyhow::Context;
 use futures_util::TryStreamExt;
@@ -17,14 +17,14 @@ use spline_trust::{Generation, HostDir, Role};
 use tonic::{Code, Request};
 
 /// Creates a volume from the second host, claiming to be alice.
-fn create(site: &Site, uid: u32, by: &str, name: &str) -> anyhow::Result<()> {
+fn create(testbed: &Testbed, uid: u32, by: &str, name: &str) -> anyhow::Result<()> {
     let mut request = Request::new(pb::CreateVolumeRequest {
         name: name.into(),
         size_bytes: 1 << 30,
         ..Default::default()
     });
     name_user(request.metadata_mut(), "alice");
-    site.run(1, uid, async || {
+    testbed.run(1, uid, async || {
         Ok(VolumesClient::new(plain(by).await?).create(request).await.map(drop)?)
     })
 }
@@ -33,19 +33,19 @@ fn assert_refused(outcome: anyhow::Result<()>, why: &str) {
     assert!(format!("{outcome:?}").contains(why), "{outcome:?}");
 }
 
-fn creator(site: &Site, mds: &Server, volume: &str) -> anyhow::Result<String> {
+fn creator(testbed: &Testbed, mds: &Server, volume: &str) -> anyhow::Result<String> {
     let request = pb::ListAuditRequest { about: volume.into(), ..Default::default() };
-    site.run(0, ROOT, async || {
+    testbed.run(0, ROOT, async || {
         let entries =
             AuditClient::new(plain(&mds.socket).await?).list(request).await?.into_inner().entries;
         entries.last().map(|entry| format!("{}@{}", entry.user, entry.host)).context("no entry")
     })
 }
 
-fn upgraded() -> anyhow::Result<(Site, Server)> {
-    let (site, mds) = Site::start()?;
+fn upgraded() -> anyhow::Result<(Testbed, Server)> {
+    let (testbed, mds) = Testbed::start()?;
     wait_until("the newest level", LIMIT, || {
-        site.run(0, ROOT, async || {
+        testbed.run(0, ROOT, async || {
             let raised = ClusterClient::new(plain(&mds.socket).await?)
                 .upgrade(pb::UpgradeClusterRequest::default())
                 .await?
@@ -53,13 +53,13 @@ fn upgraded() -> anyhow::Result<(Site, Server)> {
             Ok((raised.from == raised.level).then_some(()))
         })
     })?;
-    Ok((site, mds))
+    Ok((testbed, mds))
 }
 
 /// Waits until an ordinary user of the second host may look.
-fn look(site: &Site, by: &str) -> anyhow::Result<()> {
+fn look(testbed: &Testbed, by: &str) -> anyhow::Result<()> {
     let answer = wait_until("the list of volumes", LIMIT, || {
-        site.run(1, ORDINARY, async || {
+        testbed.run(1, ORDINARY, async || {
             Ok(Some(
                 VolumesClient::new(plain(by).await?)
                     .list(pb::ListVolumesRequest::default())
@@ -78,31 +78,33 @@ fn look(site: &Site, by: &str) -> anyhow::Result<()> {
 
 #[test]
 fn a_gateway_checks_and_names_the_user() -> anyhow::Result<()> {
-    let (site, mds) = upgraded()?;
+    let (testbed, mds) = upgraded()?;
     // Without a copyset there is no backup.
-    let _chunkserver = site.chunkserver(&mds)?;
-    site.join(&mds, "compute", &[Role::Gateway])?;
-    let mut gateway = site.gateway(1, "compute", &mds)?;
-    look(&site, &gateway.socket)?;
+    let _chunkserver = testbed.chunkserver(&mds)?;
+    testbed.join(&mds, "compute", &[Role::Gateway])?;
+    let mut gateway = testbed.gateway(1, "compute", &mds)?;
+    look(&testbed, &gateway.socket)?;
     assert_refused(
-        create(&site, ROOT, &gateway.socket, "a"),
+        create(&testbed, ROOT, &gateway.socket, "a"),
         "host compute may not create a volume",
     );
     gateway.process.kill9()?;
 
-    let trust = site.join(&mds, "desk", &[Role::Gateway, Role::Admin])?;
-    let gateway = site.gateway(1, "desk", &mds)?;
-    assert!(site.run(1, MEMBER, async || Ok(HostDir::new(site.path("desk")).load().is_err()))?);
+    let trust = testbed.join(&mds, "desk", &[Role::Gateway, Role::Admin])?;
+    let gateway = testbed.gateway(1, "desk", &mds)?;
+    assert!(
+        testbed.run(1, MEMBER, async || Ok(HostDir::new(testbed.path("desk")).load().is_err()))?
+    );
     assert_refused(
-        create(&site, ORDINARY, &gateway.socket, "a"),
+        create(&testbed, ORDINARY, &gateway.socket, "a"),
         "user nobody may not create a volume",
     );
     for (uid, volume, who) in [(MEMBER, "a", "daemon@desk"), (ROOT, "b", "alice@desk")] {
-        create(&site, uid, &gateway.socket, volume)?;
-        assert_eq!(creator(&site, &mds, volume)?, who);
+        create(&testbed, uid, &gateway.socket, volume)?;
+        assert_eq!(creator(&testbed, &mds, volume)?, who);
     }
-    assert_refused(create(&site, MEMBER, &gateway.socket, "a"), "exists");
-    site.run(1, MEMBER, async || {
+    assert_refused(create(&testbed, MEMBER, &gateway.socket, "a"), "exists");
+    testbed.run(1, MEMBER, async || {
         let (socket, port) =
             (plain(&gateway.socket).await?, plain(&gateway.port.to_string()).await?);
         for right in RIGHTS.iter().filter(|right| right.call.starts_with(OF_MDS)) {
@@ -125,7 +127,7 @@ fn a_gateway_checks_and_names_the_user() -> anyhow::Result<()> {
         Ok(trust.host().filter(|host| host.generation > Generation::FIRST))
     })?;
     wait_until("a backup, which is a stream", LIMIT, || {
-        site.run(1, MEMBER, async || {
+        testbed.run(1, MEMBER, async || {
             let mut client = RecoveryClient::new(plain(&gateway.socket).await?);
             let mut pieces = client.backup(pb::BackupRequest::default()).await?.into_inner();
             let (mut bytes, mut total) = (0, None);
@@ -140,16 +142,19 @@ fn a_gateway_checks_and_names_the_user() -> anyhow::Result<()> {
 
 #[test]
 fn a_follower_calls_the_leader_for_its_users() -> anyhow::Result<()> {
-    let (site, mds) = upgraded()?;
-    site.join(&mds, "second", &[Role::Mds])?;
-    let follower = site.mds(1, "second", &format!("join = [\"{}\"]\n", mds.port))?;
+    let (testbed, mds) = upgraded()?;
+    testbed.join(&mds, "second", &[Role::Mds])?;
+    let follower = testbed.mds(1, "second", &format!("join = [\"{}\"]\n", mds.port))?;
     for (by, volume) in [(&follower.socket, "a"), (&follower.port.to_string(), "b")] {
-        look(&site, by)?;
-        assert_refused(create(&site, ORDINARY, by, volume), "user nobody may not create a volume");
-        create(&site, MEMBER, by, volume)?;
-        assert_eq!(creator(&site, &mds, volume)?, "daemon@second");
+        look(&testbed, by)?;
+        assert_refused(
+            create(&testbed, ORDINARY, by, volume),
+            "user nobody may not create a volume",
+        );
+        create(&testbed, MEMBER, by, volume)?;
+        assert_eq!(creator(&testbed, &mds, volume)?, "daemon@second");
     }
-    let dir = HostDir::new(site.path("second"));
+    let dir = HostDir::new(testbed.path("second"));
     wait_until(
         "both addresses in trust_dir",
         LIMIT,

@@ -29,27 +29,25 @@ pub(super) struct Server {
     pub(super) socket: String,
 }
 
-pub(super) struct Site {
+pub(super) struct Testbed {
     /// At 192.0.2.1, with the first metadata server, and at 192.0.2.2.
     pub(super) hosts: [Namespace; 2],
     dir: tempfile::TempDir,
 }
 
-impl Site {
-    /// The site and its first metadata server, whose host's key is called `first`.
+impl Testbed {
+    /// The testbed and its first metadata server, whose host's key is called `first`.
     pub(super) fn start() -> anyhow::Result<(Self, Server)> {
         let (dir, first) = (spline_harness::tempdir()?, Namespace::with_switch()?);
         std::fs::set_permissions(dir.path(), Permissions::from_mode(0o755))?;
         std::fs::write(dir.path().join("group"), "root:x:0:\nspline-admin:x:4711:daemon\n")?;
         let second = first.attach(2)?;
-        let site = Self { hosts: [first, second], dir };
-        let mds = site.mds(0, "first", "replicas = 1\ncopysets = 1\n")?;
-        wait_until(
-            "the first certificate",
-            LIMIT,
-            || Ok(HostDir::new(site.path("first")).load()?),
-        )?;
-        Ok((site, mds))
+        let testbed = Self { hosts: [first, second], dir };
+        let mds = testbed.mds(0, "first", "replicas = 1\ncopysets = 1\n")?;
+        wait_until("the first certificate", LIMIT, || {
+            Ok(HostDir::new(testbed.path("first")).load()?)
+        })?;
+        Ok((testbed, mds))
     }
 
     pub(super) fn mds(&self, at: usize, key: &str, more: &str) -> anyhow::Result<Server> {

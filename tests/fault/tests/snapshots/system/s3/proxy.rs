@@ -163,20 +163,20 @@ impl State {
     }
 }
 
-struct Way {
+struct Upstream {
     server: SocketAddr,
     state: Mutex<State>,
 }
 
 pub(super) struct Proxy {
     pub(super) address: SocketAddr,
-    way: Arc<Way>,
+    way: Arc<Upstream>,
 }
 
 impl Proxy {
     pub(super) fn start(server: SocketAddr) -> anyhow::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        let way = Arc::new(Way { server, state: Mutex::default() });
+        let way = Arc::new(Upstream { server, state: Mutex::default() });
         let proxy = Self { address: listener.local_addr()?, way: way.clone() };
         thread::spawn(move || {
             for client in listener.incoming().flatten().take_while(|_| !way.state().has_ended) {
@@ -243,7 +243,7 @@ impl Drop for Proxy {
     }
 }
 
-impl Way {
+impl Upstream {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("no thread panics")
     }
