@@ -8,7 +8,7 @@
 //!
 //! Modules in the order in which a start uses them: [`environment`] → [`flags`] → [`config`] →
 //! [`logs`] → [`open_files`] → [`activation`] → [`listening`] → [`metrics`] → [`ready`] →
-//! [`watchdog`] → [`signals`]. A process that takes over from another one uses
+//! [`watchdog`] → [`signals`]. A process that replaces another one uses
 //! [`standard_streams`]. [`shortage`] explains errors of the system, [`memory`] configures the
 //! allocator, [`text`] decodes the files that people type.
 

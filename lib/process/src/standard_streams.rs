@@ -1,4 +1,4 @@
-//! Standard streams of a process that takes over from another one: it receives a descriptor as its
+//! Standard streams of a process that replaces another one: it receives a descriptor as its
 //! standard input, and later redirects its log.
 //!
 //! Called by the new process of an upgrade. Must not know what the streams carry.

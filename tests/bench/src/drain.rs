@@ -106,7 +106,7 @@ fn drain(
     // In the old one's zone, so that it gets those replicas and no others.
     cluster.add_chunkserver_in(1, config)?;
     // Its room is known only from its first heartbeat on.
-    cluster.wait_until_told()?;
+    cluster.wait_for_heartbeats()?;
     let begun = Instant::now();
     let during = beside(guests, &export, span, || {
         cluster.spline(&["cluster", "drain", &old, "--wait", "10m"]).map(drop)

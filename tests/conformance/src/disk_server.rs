@@ -1,4 +1,4 @@
-//! The places in which behaviours are tested: NBD and vhost-user-blk, with files and with a
+//! The servers on which behaviours are tested: NBD and vhost-user-blk, with files and with a
 //! cluster. The vhost-user-blk export of qemu-storage-daemon shows that the tests are right.
 
 use crate::disk::Disk;
@@ -167,7 +167,7 @@ impl ServedDisk {
 /// A behaviour's name, and its test.
 pub type Behaviour = (&'static str, fn(&DiskServer) -> anyhow::Result<()>);
 
-/// Tests all behaviours in one place, even if some fail.
+/// Tests all behaviours on one server, even if some fail.
 ///
 /// # Errors
 /// All failures.

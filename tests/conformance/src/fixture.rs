@@ -76,7 +76,7 @@ fn play_with(
     (0..2).try_for_each(|round| work(&mut bystander, round, read_only))?;
     let (sockets, peak) = (fixture.sockets()?, fixture.peak_kib()?);
     let (stop, stopped) = mpsc::channel::<()>();
-    let bystander = std::thread::spawn(move || -> anyhow::Result<Raw> {
+    let thread = std::thread::spawn(move || -> anyhow::Result<Raw> {
         let mut round = 1;
         loop {
             let last = stopped.recv_timeout(PAUSE) != Err(RecvTimeoutError::Timeout);
@@ -89,7 +89,7 @@ fn play_with(
     });
     let outcome = test(&fixture).and_then(|()| fixture.wait_until_quiet(sockets));
     drop(stop);
-    let Ok(worked) = bystander.join() else { bail!("the bystander panicked") };
+    let Ok(worked) = thread.join() else { bail!("the bystander panicked") };
     outcome.with_context(|| fixture.export.nebd.log_tail())?;
     worked.context("another connection was disturbed")?;
     fixture.export.nebd.assert_running()?;

@@ -3,11 +3,11 @@
 //! crate.
 //!
 //! One file for each behaviour. Those that NBD and vhost-user-blk share are in `tests/behaviours/`:
-//! each is written once for a [`disk`], and tested in every [`disk_server`]. Those of NBD alone are in
-//! `tests/`.
+//! each is written once for a [`disk`], and tested on every [`disk_server`]. Those of NBD alone are in
+//! `tests/nbd/`, and other projects' programs in `tests/tools/`.
 //!
-//! One file for each kind of bad input. `tests/bad_input/` is for NBD: [`raw`] sends single bytes,
-//! and [`fixture`] checks nebd meanwhile. `tests/bad_guest/` and `tests/bad_message/` are for
+//! One file for each kind of bad input. `tests/nbd/bad_input/` is for NBD: [`raw`] sends single bytes,
+//! and [`fixture`] checks nebd meanwhile. `tests/vhost/` is for
 //! vhost-user-blk: [`guest`] is driver and front-end, and [`guest::fixture`] checks nebd. Must never
 //! know: how Spline works.
 

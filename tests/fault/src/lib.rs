@@ -5,7 +5,7 @@
 //! works.
 //!
 //! Modules: [`block`] (blocks that name themselves) → [`history`] (the versions that each may have)
-//! → [`workload`] (an NBD client with 32 requests in flight), [`guest`] (the same with virtqueues),
+//! → [`workload`] (an NBD client with 32 requests in flight), [`guest`] (the same with virtqueues; both run on a [`load_thread`]),
 //! [`large_load`] (large writes and discards), [`ownership`] (until when a gateway may answer), [`free_space`]
 //! (when a write may be refused). [`schedule`] (random faults), [`failover`] (makes one replica
 //! serve all reads), [`broken`] (builds that fail during an upgrade), [`disk`] (damages blocks),

@@ -26,7 +26,7 @@ pub fn insist(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<Value> {
 ///
 /// # Errors
 /// If it succeeds even once, or keeps giving other reasons.
-pub fn is_refused(cluster: &Cluster, arguments: &[&str], why: &str) -> anyhow::Result<()> {
+pub fn ensure_refused(cluster: &Cluster, arguments: &[&str], why: &str) -> anyhow::Result<()> {
     let output = wait_calmly("a command to be refused", RECOVERY_LIMIT, || {
         let output = cluster.command(arguments)?.output()?;
         let said =
@@ -59,7 +59,7 @@ pub fn list(value: &Value) -> &[Value] {
 /// # Errors
 /// The first copyset that is not.
 pub fn wait_until_healthy(cluster: &Cluster) -> anyhow::Result<()> {
-    cluster.wait_until_told()?;
+    cluster.wait_for_heartbeats()?;
     wait_calmly("all copysets to be healthy", MOVE_LIMIT, || {
         let status = cluster.spline(&["cluster", "status"])?;
         let zone = |id: &Value| {
@@ -161,7 +161,7 @@ pub fn maintain(
     servers.iter().try_for_each(|at| stop(&mut cluster.chunkservers[*at]))?;
     meanwhile(cluster)?;
     servers.iter().try_for_each(|at| cluster.chunkservers[*at].start())?;
-    cluster.wait_until_told()?;
+    cluster.wait_for_heartbeats()?;
     insist(cluster, &["cluster", "keep", what])?;
     wait_until_healthy(cluster)
 }

@@ -106,7 +106,7 @@ impl ServerDisks {
     pub fn replace(&self, cluster: &mut Cluster, number: usize) -> anyhow::Result<()> {
         cluster.wait_until_led()?;
         // After a swap, the metadata server may not know yet who has which disk.
-        cluster.wait_until_told()?;
+        cluster.wait_for_heartbeats()?;
         let before = cluster.status()?.server(number).context("server")?.id;
         cluster.chunkservers[number].kill9()?;
         let dir = self.data_dir(cluster, number);
@@ -152,7 +152,7 @@ impl ServerDisks {
                     "log is full: chunkserver={number}"
                 );
             }
-            cluster.wait_until_told()?;
+            cluster.wait_for_heartbeats()?;
             let servers = cluster.status()?.servers;
             ensure!(
                 !servers.iter().any(|server| server.full && server.state == "up"),
@@ -161,8 +161,8 @@ impl ServerDisks {
             Ok(Some(()))
         })?;
         // A chunkserver reports again only after it has taken in the answer to the report before.
-        cluster.wait_until_told()?;
-        cluster.wait_until_told()?;
+        cluster.wait_for_heartbeats()?;
+        cluster.wait_for_heartbeats()?;
         in_time("the ballast to be discarded", export, move |client| {
             client.succeed(Kind::Trim, offset, SMALL_BYTES as u32, &[]).map(drop)
         })

@@ -71,7 +71,7 @@ pub fn start(copysets: Option<u32>) -> anyhow::Result<(Cluster, Keys)> {
         std::fs::write(&file, std::fs::read_to_string(&file)?.replace(unjoined, &config))?;
     }
     processes.into_iter().try_for_each(|process| process.start())?;
-    cluster.wait_until_told()?;
+    cluster.wait_for_heartbeats()?;
     cluster.wait_until_led()?;
     Ok((cluster, keys))
 }

@@ -132,14 +132,14 @@ osd data = {dir}/osd.$id
         for (osd, disk) in disks.iter().enumerate() {
             let (id, number) = (uuid()?, osd.to_string());
             self.ceph(&["osd", "create", &id, &number])?;
-            let path = self.dir.path().join(format!("osd.{osd}"));
+            let osd_dir = self.dir.path().join(format!("osd.{osd}"));
             if let Some(disk) = disk {
                 std::fs::create_dir(disk.join("osd"))?;
-                std::os::unix::fs::symlink(disk.join("osd"), &path)?;
+                std::os::unix::fs::symlink(disk.join("osd"), &osd_dir)?;
             } else {
-                std::fs::create_dir(&path)?;
+                std::fs::create_dir(&osd_dir)?;
             }
-            std::fs::write(path.join("type"), "bluestore\n")?;
+            std::fs::write(osd_dir.join("type"), "bluestore\n")?;
             let make = Tool::new("ceph-osd").args([OsString::from("-c"), path(&config)]);
             make.args(["-i", &number, "--mkfs", "--osd-uuid", &id, "--no-mon-config"]).run()?;
             self.spawn(&format!("osd{osd}"), "ceph-osd", &number)?;

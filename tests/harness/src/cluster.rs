@@ -435,7 +435,7 @@ impl Cluster {
     ///
     /// # Errors
     /// If one has not.
-    pub fn wait_until_told(&self) -> anyhow::Result<()> {
+    pub fn wait_for_heartbeats(&self) -> anyhow::Result<()> {
         let begun = Instant::now();
         wait_until("every chunkserver to be told", START_LIMIT, || {
             let (waited, status) = (begun.elapsed(), self.status()?);

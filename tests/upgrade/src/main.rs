@@ -11,7 +11,7 @@ use spline_fault::clients::Clients;
 use spline_fault::disk::check_all_sound;
 use spline_fault::failover::{replace_disk, wait_until_refilled};
 use spline_fault::operator::{
-    insist, is_refused, maintain, pull_disk, retire, stop, wait_until_healthy,
+    ensure_refused, insist, maintain, pull_disk, retire, stop, wait_until_healthy,
 };
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::{Cluster, Process, Shape, Tool, binaries};
@@ -112,7 +112,7 @@ impl Rehearsal<'_> {
         check_all_sound(&mut self.cluster)?;
         // This would close the way back.
         let monthly = ["snapshot", "schedule", &self.clients.volumes()[0], "monthly keep 1"];
-        is_refused(&self.cluster, &monthly, "spline cluster upgrade")?;
+        ensure_refused(&self.cluster, &monthly, "spline cluster upgrade")?;
 
         // Not in the reverse order, which would repeat the states. After a kill, the old build must
         // also read the new one's log.
@@ -132,14 +132,14 @@ impl Rehearsal<'_> {
         println!("  the level is raised");
         self.install_mds(self.new)?;
         if let Some(worker) = &mut self.worker {
-            is_refused(&self.cluster, &UPGRADE, "workers=")?;
+            ensure_refused(&self.cluster, &UPGRADE, "workers=")?;
             reinstall(worker, self.new)?;
         }
         for at in 0..3 {
-            is_refused(&self.cluster, &UPGRADE, "chunkservers=")?;
+            ensure_refused(&self.cluster, &UPGRADE, "chunkservers=")?;
             self.install_chunkserver(at, self.new)?;
         }
-        is_refused(&self.cluster, &UPGRADE, "(gateway gateway)")?;
+        ensure_refused(&self.cluster, &UPGRADE, "(gateway gateway)")?;
         self.reload_gateway(self.new)?;
         let told = insist(&self.cluster, &UPGRADE)?;
         ensure!(told["from"] == from && told["level"] == RELEASED_LEVEL + 1, "{told}");
@@ -147,13 +147,13 @@ impl Rehearsal<'_> {
         println!("  the old build is refused");
         let builds = (self.old, self.new);
         stop(&mut self.cluster.mds)?;
-        is_too_old(&mut self.cluster.mds, builds, "newer")?;
+        ensure_too_old(&mut self.cluster.mds, builds, "newer")?;
         self.cluster.mds.start()?;
         maintain(&mut self.cluster, "zone=z1", &[0], |cluster| {
-            is_too_old(&mut cluster.chunkservers[0], builds, "newer")
+            ensure_too_old(&mut cluster.chunkservers[0], builds, "newer")
         })?;
         let binary = self.old.join("spline-gateway");
-        is_refused(
+        ensure_refused(
             &self.cluster,
             &["gateway", "upgrade", "--binary", &binary.to_string_lossy()],
             "too old",
@@ -258,7 +258,11 @@ impl Rehearsal<'_> {
 }
 
 /// Checks that the old build of a stopped process does not start any more, and reports `why`.
-fn is_too_old(process: &mut Process, (old, new): (&Path, &Path), why: &str) -> anyhow::Result<()> {
+fn ensure_too_old(
+    process: &mut Process,
+    (old, new): (&Path, &Path),
+    why: &str,
+) -> anyhow::Result<()> {
     let before = process.log()?.len();
     process.install(old);
     process.start()?;

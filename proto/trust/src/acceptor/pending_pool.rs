@@ -1,7 +1,7 @@
-//! The permits of connections that have not proved who they are. Each kind of caller has its own
-//! pool, so a flood fills only one.
+//! Anybody can open connections and never prove who they are. So each needs a permit until it has.
+//! Each kind of caller has its own pool of them, so a flood fills only one.
 //!
-//! `bounded`: permits, permits of one source, and the time in a permit.
+//! `bounded`: permits, permits of one source, and the time for which one is held.
 
 use crate::lock;
 use std::collections::BTreeMap;

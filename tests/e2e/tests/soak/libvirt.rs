@@ -60,7 +60,7 @@ fn has_turn(host: &Host, turn: &str) -> anyhow::Result<()> {
     })
 }
 
-fn is_clean(host: &Host) -> anyhow::Result<()> {
+fn ensure_clean(host: &Host) -> anyhow::Result<()> {
     host.until(r#"! { ls /run/spline/nebd; systemctl list-units --all --no-legend 'spline-export@*'; grep -x spline /proc/*/comm; } | grep ."#)
 }
 
@@ -103,7 +103,7 @@ fn a_domain_migrates_there_and_back_and_survives_failed_migrations() -> anyhow::
             from.sh(&migrate(to))?;
             guest_writes(to)?;
             has_turn(to, "serving")?;
-            is_clean(from)?;
+            ensure_clean(from)?;
         }
     }
 
@@ -117,14 +117,14 @@ fn a_domain_migrates_there_and_back_and_survives_failed_migrations() -> anyhow::
         refused.contains("volume can not be exported") && refused.contains("host1"),
         "{refused}"
     );
-    is_clean(&second)?;
+    ensure_clean(&second)?;
 
     for (host, failure) in [
         (&first, "virsh domjobabort web"),
         (&second, "kill -KILL $(cat /run/libvirt/qemu/web.pid)"),
     ] {
         ensure!(!during_migration(&first, &second, || host.sh(failure))?, "{failure}");
-        is_clean(&second)?;
+        ensure_clean(&second)?;
         guest_writes(&first)?;
         has_turn(&first, "serving")?;
     }
@@ -149,8 +149,8 @@ fn a_domain_migrates_there_and_back_and_survives_failed_migrations() -> anyhow::
         first.until("grep -q ! /var/log/libvirt/qemu/console")?;
         first.sh("virsh destroy web")
     })?;
-    is_clean(&first)?;
-    is_clean(&second)?;
+    ensure_clean(&first)?;
+    ensure_clean(&second)?;
 
     // At a shutdown the hook stops services that systemd has ordered after the hook's caller.
     second.until("virsh start web")?;

@@ -22,7 +22,7 @@ fn write(client: &mut Connection, number: u64, version: u64) -> anyhow::Result<(
 }
 
 /// Waits until every replica has this version of a block on its disk.
-fn is_everywhere(cluster: &Cluster, number: u64, version: u64) -> anyhow::Result<()> {
+fn ensure_everywhere(cluster: &Cluster, number: u64, version: u64) -> anyhow::Result<()> {
     let bytes = block::fill(number, version);
     wait_until("every replica to have applied", RECOVERY_LIMIT, || {
         let locations = (0..3).map(|server| find(cluster, server, &bytes));
@@ -51,7 +51,7 @@ fn serve_metrics(cluster: &mut Cluster) -> anyhow::Result<SocketAddr> {
 /// Waits until status and metrics have these warnings about the data, and no others.
 fn warns_of(cluster: &Cluster, metrics: SocketAddr, kinds: &[&str]) -> anyhow::Result<()> {
     // Reports from before what the test has just done prove nothing.
-    cluster.wait_until_told()?;
+    cluster.wait_for_heartbeats()?;
     wait_until("the warnings", RECOVERY_LIMIT, || {
         let status = cluster.spline(&["cluster", "status"])?;
         let warnings = status["warnings"].as_array().context("warnings")?;
@@ -89,12 +89,12 @@ fn at_rest() -> anyhow::Result<Cluster> {
     let export = cluster.export("disk", false)?;
     let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT)?;
     (0..BLOCKS).try_for_each(|number| write(&mut client, number, 1))?;
-    is_everywhere(&cluster, BLOCKS - 1, 1)?;
+    ensure_everywhere(&cluster, BLOCKS - 1, 1)?;
     for server in &mut cluster.chunkservers {
         server.terminate(RECOVERY_LIMIT)?;
         server.start()?;
     }
-    cluster.wait_until_told()?;
+    cluster.wait_for_heartbeats()?;
     cluster.wait_until_led()?;
     Ok(cluster)
 }
@@ -102,7 +102,7 @@ fn at_rest() -> anyhow::Result<Cluster> {
 fn leaves_the_cache_alone() -> anyhow::Result<()> {
     let cluster = at_rest()?;
     wait_until("a check", RECOVERY_LIMIT, || cluster.spline(&["cluster", "scrub"]).map(Some))?;
-    cluster.wait_until_told()?;
+    cluster.wait_for_heartbeats()?;
     for server in 0..3 {
         ensure!(cluster.metric(server, "spline_chunkserver_scrubbed_bytes")? > 0.0);
         let cached = cluster.metric(server, "spline_chunkserver_open_chunks")?;
@@ -126,7 +126,7 @@ fn warns_of_lasting_damage() -> anyhow::Result<()> {
         .context("after a restart and a check of something else")?;
     let export = cluster.export("disk", false)?;
     write(&mut Connection::open(&export.socket, "disk", RECOVERY_LIMIT)?, 5, 2)?;
-    is_everywhere(&cluster, 5, 2)?;
+    ensure_everywhere(&cluster, 5, 2)?;
     cluster.spline(&["cluster", "scrub"])?;
     warns_of(&cluster, metrics, &[])
 }
@@ -140,7 +140,7 @@ fn finds_damage_and_lost_writes() -> anyhow::Result<()> {
     let export = cluster.export("disk", false)?;
     let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT)?;
     (0..BLOCKS).try_for_each(|number| write(&mut client, number, 1))?;
-    is_everywhere(&cluster, BLOCKS - 1, 1)?;
+    ensure_everywhere(&cluster, BLOCKS - 1, 1)?;
     for (server, number) in [(0, 3), (1, 20), (1, 21)] {
         damage(&cluster, server, number)?;
     }
@@ -154,7 +154,7 @@ fn finds_damage_and_lost_writes() -> anyhow::Result<()> {
     ensure!((sum(&told, "damaged_blocks"), sum(&told, "mended_blocks")) == (3, 3), "{told}");
     warns_of(&cluster, metrics, &[]).context("all was repaired")?;
     for number in [3, 20, 21] {
-        is_everywhere(&cluster, number, 1)?;
+        ensure_everywhere(&cluster, number, 1)?;
     }
     let told = cluster.spline(&["cluster", "scrub"])?;
     ensure!(sum(&told, "damaged_blocks") + sum(&told, "differing_chunks") == 0, "{told}");
@@ -172,7 +172,7 @@ fn finds_damage_and_lost_writes() -> anyhow::Result<()> {
     (0..CHECKPOINT_WRITES).try_for_each(|_| write(&mut client, 8, 1))?;
     write(&mut client, 9, 2)?;
     // Then it has all of that log.
-    is_everywhere(&cluster, 9, 2)?;
+    ensure_everywhere(&cluster, 9, 2)?;
     cluster.chunkservers[2].terminate(RECOVERY_LIMIT)?;
     copy_files(&copy, &pool)?;
     cluster.chunkservers[2].start()?;
@@ -199,7 +199,7 @@ fn finds_damage_and_lost_writes() -> anyhow::Result<()> {
     finder.stop()?;
     [7, 9].into_iter().try_for_each(|number| write(&mut client, number, 3))?;
     finder.cont()?;
-    is_everywhere(&cluster, 9, 3)?;
+    ensure_everywhere(&cluster, 9, 3)?;
     cluster.wait_until_led()?;
     cluster.spline(&["cluster", "scrub"])?;
     warns_of(&cluster, metrics, &[])

@@ -119,7 +119,7 @@ impl Fixture {
     /// Clients allocate, the chunkservers have found the leader, and a new volume can be opened.
     fn all_works(&mut self) -> anyhow::Result<()> {
         self.clients.go_on()?;
-        self.cluster.wait_until_told()?;
+        self.cluster.wait_for_heartbeats()?;
         let name = format!("new-{}", self.random.random::<u32>());
         self.cluster.create_volume(&name, "1G")?;
         self.cluster.export(&name, false).map(drop)
@@ -194,11 +194,11 @@ impl Fixture {
             .metadata_server(at)
             .wait_for_end(RECOVERY_LIMIT)
             .context("the removed server")?;
-        self.is_turned_away(at)
+        self.ensure_rejected(at)
     }
 
     /// Starts a server that was removed. It must end, and say why.
-    fn is_turned_away(&mut self, at: usize) -> anyhow::Result<()> {
+    fn ensure_rejected(&mut self, at: usize) -> anyhow::Result<()> {
         let server = self.cluster.metadata_server(at);
         let before = server.log()?.len();
         server.start()?;
@@ -423,7 +423,7 @@ fn member_replaced() -> anyhow::Result<()> {
             let new = fixture.add(Victim::of(round + 1))?;
             fixture.cluster.remove_metadata_member(ids[1])?;
             fixture.kill_and_start(Victim::of(round + 1), new)?;
-            fixture.is_turned_away(1)?;
+            fixture.ensure_rejected(1)?;
 
             // One that has lost its disk, and keeps its address. It must not vote under its old id.
             fixture.cluster.metadata_server(2).kill9()?;

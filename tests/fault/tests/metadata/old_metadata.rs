@@ -84,7 +84,7 @@ fn restore(cluster: &mut Cluster, source: impl AsRef<OsStr>) -> anyhow::Result<(
     cluster.mds.start()
 }
 
-fn is_refused<T>(outcome: anyhow::Result<T>, why: &str) -> anyhow::Result<()> {
+fn ensure_refused<T>(outcome: anyhow::Result<T>, why: &str) -> anyhow::Result<()> {
     let refused = format!("{:#}", outcome.err().with_context(|| format!("not refused: {why}"))?);
     ensure!(refused.contains(why), "{refused}");
     Ok(())
@@ -117,21 +117,21 @@ fn an_old_copy_of_the_metadata_gives_nothing_out_twice() -> anyhow::Result<()> {
     cluster.mds.start()?;
     let later = serve(&cluster, "later", "1G")?;
     mark(&later, &[0])?;
-    cluster.wait_until_told()?;
+    cluster.wait_for_heartbeats()?;
 
     lose_metadata(&mut cluster)?;
     copy(&kept, &dir)?;
     cluster.mds.start()?;
     wait_for_warning(&cluster, "old_copy", true)?;
-    is_refused(cluster.create_volume("new", "1G"), "spline-mds restore")?;
-    is_refused(backup(&cluster), "old copy")?;
+    ensure_refused(cluster.create_volume("new", "1G"), "spline-mds restore")?;
+    ensure_refused(backup(&cluster), "old copy")?;
     // The copy does not contain the later volume's session, and must not report it as lost.
     wait_until("a lease not to be renewed", RECOVERY_LIMIT, || {
         Ok(cluster.gateway.log()?.find("leases can not be renewed"))
     })?;
     mark(&later, &[1])?;
-    is_refused(restore(&mut cluster, &dir), "stop it first")?;
-    is_refused(restore(&mut cluster, &kept), "move it away")?;
+    ensure_refused(restore(&mut cluster, &dir), "stop it first")?;
+    ensure_refused(restore(&mut cluster, &kept), "move it away")?;
 
     lose_metadata(&mut cluster)?;
     restore(&mut cluster, &kept)?;
@@ -177,7 +177,7 @@ fn a_backup_is_brought_up_to_date_although_its_server_is_killed() -> anyhow::Res
     lose_metadata(&mut cluster)?;
     let cut = cluster.dir().join("cut");
     fs::write(&cut, &fs::read(&file)?[..100])?;
-    is_refused(restore(&mut cluster, &cut), "damaged or incomplete")?;
+    ensure_refused(restore(&mut cluster, &cut), "damaged or incomplete")?;
     restore(&mut cluster, &file)?;
     wait_until("the gateway to tell", START_LIMIT, || {
         cluster.spline(&["volume", "info", "later"]).map(Some)
@@ -186,7 +186,7 @@ fn a_backup_is_brought_up_to_date_although_its_server_is_killed() -> anyhow::Res
     mark(&grown, &[128])?;
     cluster.spline(&["cluster", "status", "--wait", "1min"])?;
     ensure!(has_moved(&cluster)?, "{:?}", cluster.status()?);
-    is_refused(cluster.spline(&["volume", "info", "deleted"]), "no such volume")?;
+    ensure_refused(cluster.spline(&["volume", "info", "deleted"]), "no such volume")?;
     // Only the gateway knew where these belong. Its next process has only what the metadata server
     // has.
     mark(&grown, &[65, 66])?;
@@ -202,7 +202,7 @@ fn a_survivor_is_restored_in_place_once_the_majority_is_gone() -> anyhow::Result
     let mut cluster = start(Shape { metadata_servers: Some(3), ..Shape::default() })?;
     let (dir, disk) = (cluster.metadata_dir(0), serve(&cluster, "disk", "2G")?);
     cluster.mds.terminate(RECOVERY_LIMIT)?;
-    is_refused(restore(&mut cluster, &dir), "still answer")?;
+    ensure_refused(restore(&mut cluster, &dir), "still answer")?;
     mark(&disk, &[64])?;
     cluster.retire_metadata_server(1)?;
     cluster.retire_metadata_server(2)?;
@@ -270,7 +270,7 @@ fn the_directory_of_a_killed_released_build_is_restored() -> anyhow::Result<()> 
 fn silent_copysets_hold_a_recovery_up_until_the_loss_is_accepted() -> anyhow::Result<()> {
     let mut cluster = start(Shape::default())?;
     let file = backup(&cluster)?;
-    is_refused(cluster.spline(&["mds", "accept-loss", "--yes"]), "no loss to accept")?;
+    ensure_refused(cluster.spline(&["mds", "accept-loss", "--yes"]), "no loss to accept")?;
     let found = format!("found-{}", closed(&cluster, "disk", &[0, 1, 65])?);
     // The last replica must have applied all writes.
     cluster.spline(&["cluster", "scrub"])?;
@@ -284,8 +284,8 @@ fn silent_copysets_hold_a_recovery_up_until_the_loss_is_accepted() -> anyhow::Re
         Ok(Some(()))
     })?;
     wait_for_warning(&cluster, "recovering", true)?;
-    is_refused(cluster.create_volume("new", "1G"), "was restored")?;
-    is_refused(cluster.spline(&["volume", "info", "disk"]), "was restored")?;
+    ensure_refused(cluster.create_volume("new", "1G"), "was restored")?;
+    ensure_refused(cluster.spline(&["volume", "info", "disk"]), "was restored")?;
     ensure!(cluster.spline(&["mds", "accept-loss", "--yes"])?["accepted"] == true);
     wait_for_warning(&cluster, "recovering", false)?;
     cluster.create_volume("new", "1G")?;

@@ -45,7 +45,7 @@ impl Disk {
         Ok(())
     }
 
-    fn is_fenced(&mut self, at: u64) -> Result<()> {
+    fn ensure_fenced(&mut self, at: u64) -> Result<()> {
         let (errno, _) = self.client.call(Kind::Write, at, BLOCK as u32, &[99; BLOCK as usize])?;
         ensure!(errno == ESHUTDOWN, "volume={} errno={errno}", self.export.volume);
         Ok(())
@@ -111,7 +111,7 @@ impl Fixture {
         ensure!(self.holder("vm")? == "gateway");
 
         waiting.write(GIB, 3)?;
-        source.is_fenced(GIB + CHUNK)?;
+        source.ensure_fenced(GIB + CHUNK)?;
         ensure!(
             metrics::sum(self.metrics, "spline_client_fence_seconds_count")? >= 1.0,
             "the write has not waited for the fence"
@@ -132,7 +132,7 @@ impl Fixture {
         waiting.has(&[(0, 2), (BLOCK, 1)])?;
         source.write(BLOCK, 3)?;
         waiting.write(2 * BLOCK, 4)?;
-        source.is_fenced(3 * BLOCK)?;
+        source.ensure_fenced(3 * BLOCK)?;
         waiting.has(&[(0, 2), (BLOCK, 3), (2 * BLOCK, 4), (3 * BLOCK, 1)])
     }
 
@@ -168,7 +168,7 @@ impl Fixture {
             "forced",
         )?)?;
         third.write(0, 1)?;
-        waiting.is_fenced(0)?;
+        waiting.ensure_fenced(0)?;
         third.has(&[(0, 1)])
     }
 
@@ -193,7 +193,7 @@ impl Fixture {
             metrics::sum(self.metrics, "spline_client_fence_seconds_count")? >= 1.0,
             "the write has not waited for the fence"
         );
-        source.is_fenced(CHUNK)?;
+        source.ensure_fenced(CHUNK)?;
         moved.has(&[(0, 2), (CHUNK, 1)])
     }
 }

@@ -36,7 +36,7 @@ fn read(client: &mut Connection) -> Result<u8> {
     Ok(client.succeed(Kind::Read, EXPORT_BYTES, 4096, &[])?[0])
 }
 
-fn is_refused(host: &Host, why: &str) -> Result<()> {
+fn ensure_refused(host: &Host, why: &str) -> Result<()> {
     let said = Export::refused(&host.dir, &host.socket, VOLUME)?;
     ensure!(said.contains(why), "{said}");
     Ok(())
@@ -47,13 +47,13 @@ fn a_destination_reads_until_it_takes_over() -> Result<()> {
     let (_cluster, [mut a, mut b]) = start()?;
     let source = a.nbd(VOLUME, &[])?;
     let mut old = connect(&source)?;
-    is_refused(&b, "open on another gateway")?;
+    ensure_refused(&b, "open on another gateway")?;
 
     // A first migration fails.
     b.nbd(VOLUME, MIGRATE)?.nebd.terminate(RECOVERY_LIMIT)?;
     let destination = b.nbd(VOLUME, MIGRATE)?;
     let mut new = connect(&destination)?;
-    is_refused(&b, "destination of a migration")?;
+    ensure_refused(&b, "destination of a migration")?;
     for step in 1..=5 {
         match step {
             2 => a.upgrade()?,

@@ -45,7 +45,7 @@ impl BackupFixture {
     pub(crate) fn restores_to(&self, id: &str, model: &Model) -> anyhow::Result<()> {
         let restored = self.run(&format!("backup restore {id} of-{id} --wait"))?;
         ensure!(restored["volume"]["layers"] == 0, "{restored}");
-        model.is_in(&self.cluster, &format!("of-{id}"))
+        model.ensure_in(&self.cluster, &format!("of-{id}"))
     }
 
     /// Pins and cancelled backups are cleaned up in the background, so one sweep may be too early.
@@ -134,7 +134,7 @@ impl Model {
         Ok(())
     }
 
-    pub(crate) fn is_in(&self, cluster: &Cluster, name: &str) -> anyhow::Result<()> {
+    pub(crate) fn ensure_in(&self, cluster: &Cluster, name: &str) -> anyhow::Result<()> {
         let found = helpers::content(cluster, name)?;
         ensure!(
             found == self.0,

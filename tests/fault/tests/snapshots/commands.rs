@@ -57,7 +57,8 @@ impl Shell {
     }
 
     pub(crate) fn refuses(&self, line: &str, status: i32, words: &str) -> anyhow::Result<()> {
-        is_refusal(&self.limited(line)?.output()?, status, words).with_context(|| line.to_owned())
+        ensure_refusal(&self.limited(line)?.output()?, status, words)
+            .with_context(|| line.to_owned())
     }
 
     /// The names in a list.
@@ -70,7 +71,7 @@ impl Shell {
     }
 }
 
-pub(crate) fn is_refusal(output: &Output, status: i32, words: &str) -> anyhow::Result<()> {
+pub(crate) fn ensure_refusal(output: &Output, status: i32, words: &str) -> anyhow::Result<()> {
     let said: Value =
         serde_json::from_slice(&output.stderr).with_context(|| format!("{output:?}"))?;
     let fits = said["error"].as_str().is_some_and(|error| error.contains(words));

@@ -106,7 +106,7 @@ fn an_export_keeps_its_snapshot_whatever_becomes_of_the_name() -> anyhow::Result
     let said = Export::refused(cluster.dir(), &cluster.gateway_socket(), "vm1@a")?;
     ensure!(said.contains("still exports an earlier snapshot"), "{said}");
     cluster.spline(&["snapshot", "rm", "vm1@old"])?;
-    cluster.wait_until_told()?;
+    cluster.wait_for_heartbeats()?;
     let mut rig = Rig::Cluster(Box::new(cluster));
     rig.upgrade(None)?;
     ensure!(read(&mut client)? == 1, "after an upgrade");

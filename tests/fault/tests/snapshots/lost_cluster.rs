@@ -65,6 +65,6 @@ fn the_page_restores_a_lost_cluster_from_its_backups() -> anyhow::Result<()> {
         "{data:?}"
     );
     ensure!(new.spline(&["backup", "schedule"])?.as_array().map(Vec::len) == Some(2));
-    web.is_in(&new, "web")?;
-    db.is_in(&new, "db")
+    web.ensure_in(&new, "web")?;
+    db.ensure_in(&new, "db")
 }

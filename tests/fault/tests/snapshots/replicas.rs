@@ -65,7 +65,7 @@ fn scrub(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 /// Checks that the victim has shared data once, and serves everything as the leader.
-fn is_whole(mut cluster: Cluster, contents: Contents) -> anyhow::Result<()> {
+fn ensure_whole(mut cluster: Cluster, contents: Contents) -> anyhow::Result<()> {
     scrub(&cluster)?;
     let (shared, mut copies) = (block::fill(SHARED, 1), 0);
     for slab in fs::read_dir(cluster.data_dir(VICTIM).join("pool"))? {
@@ -99,7 +99,7 @@ fn a_rebuilt_replica_has_all_snapshots_and_shares_their_data() -> anyhow::Result
     ensure!(cluster.metric(VICTIM, "spline_raft_snapshot_items_received_total")? > 0.0);
     ensure!(cluster.metric(VICTIM, "spline_chunkserver_blocks_mended")? == 0.0);
     cluster.chunkservers[VICTIM].restart()?;
-    is_whole(cluster, contents)
+    ensure_whole(cluster, contents)
 }
 
 #[test]
@@ -120,5 +120,5 @@ fn a_block_of_a_snapshot_and_a_lost_slab_are_repaired() -> anyhow::Result<()> {
         cluster.metric(VICTIM, "spline_chunkserver_lost_chunks")? > 0.0,
         "it was replaced, not repaired"
     );
-    is_whole(cluster, contents)
+    ensure_whole(cluster, contents)
 }

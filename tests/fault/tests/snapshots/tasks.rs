@@ -52,7 +52,7 @@ fn a_flatten_and_a_backup_survive_kill_9() -> anyhow::Result<()> {
     ensure!(fixture.run(&format!("task wait {backing_up}"))?["attempt"] == 2);
     ensure!(fixture.run("flatten child")?["task"].is_null());
     fixture.run("volume rm vm --yes")?;
-    child.is_in(&fixture.cluster, "child")?;
+    child.ensure_in(&fixture.cluster, "child")?;
     fixture.restores_to(&id_of(&backup)?, &parent)
 }
 
@@ -85,7 +85,7 @@ fn ctrl_c_ends_the_wait_and_cancel_ends_the_task() -> anyhow::Result<()> {
     ensure!(
         fixture.run("backup ls")? == json!([]) && fixture.run("volume info child")?["layers"] == 1
     );
-    model.is_in(&fixture.cluster, "child")?;
+    model.ensure_in(&fixture.cluster, "child")?;
 
     // A worker that is stopped gives its tasks back.
     fixture.run("backup create vm --no-wait")?;
@@ -138,6 +138,6 @@ fn a_store_has_one_name_may_change_its_disk_and_may_be_read_only() -> anyhow::Re
     ensure!(fixture.run(&format!("backup store add local {path}"))?["read_only"] == false);
     fixture.run(&format!("backup rm {id} --yes"))?;
     fixture.run("backup sweep")?;
-    model.is_in(&fixture.cluster, "new")?;
+    model.ensure_in(&fixture.cluster, "new")?;
     fixture.says(&format!("backup restore {id} new"), 3, "has been opened since")
 }

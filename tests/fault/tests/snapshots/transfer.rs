@@ -3,7 +3,7 @@
 mod containers;
 mod diffs;
 
-use crate::commands::{Shell, is_refusal};
+use crate::commands::{Shell, ensure_refusal};
 use crate::helpers;
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
@@ -163,7 +163,7 @@ fn refusals(sh: &Shell) -> anyhow::Result<()> {
     }
     for size in ["4", "6"] {
         let child = begin(sh, &format!("volume load - new --expect-size {size}"), b"12345")?;
-        is_refusal(&child.wait_with_output()?, 1, "--expect-size")?;
+        ensure_refusal(&child.wait_with_output()?, 1, "--expect-size")?;
     }
     assert_eq!(sh.names("volume ls")?, before);
     sh.script("test ! -e new; test ! -e *.partial; spline volume load image new --format raw")?;
@@ -210,7 +210,7 @@ fn interrupted_commands_leave_nothing() -> anyhow::Result<()> {
         save.stdout.as_mut().context("a pipe")?.read_exact(&mut [0])?;
         let ended = [end(load, signal)?, end(save, signal)?];
         if signal == Signal::INT {
-            ended.iter().try_for_each(|output| is_refusal(output, 1, "interrupted"))?;
+            ended.iter().try_for_each(|output| ensure_refusal(output, 1, "interrupted"))?;
             assert_eq!(sh.names("volume ls")?, "vm1");
         }
     }
@@ -221,7 +221,7 @@ fn interrupted_commands_leave_nothing() -> anyhow::Result<()> {
     sh.script("echo old > out")?;
     let save = begin(&sh, "volume save vm1 out --overwrite", &[])?;
     let waits = until(&sh, "snap ls --all", |all| all[0]["hidden"] == true);
-    is_refusal(&end(save, Signal::TERM)?, 1, "no file was written").and(waits)?;
+    ensure_refusal(&end(save, Signal::TERM)?, 1, "no file was written").and(waits)?;
     assert_eq!(sh.script("test ! -e *.partial; cat out")?, "old\n");
     Ok(())
 }

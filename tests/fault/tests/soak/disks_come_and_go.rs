@@ -5,7 +5,7 @@ use anyhow::{Context, anyhow, ensure};
 use spline_fault::clients::Clients;
 use spline_fault::disk::check_all_sound;
 use spline_fault::operator::{
-    insist, is_refused, maintain, pull_disk, retire, wait_for_replicas, wait_until_healthy,
+    ensure_refused, insist, maintain, pull_disk, retire, wait_for_replicas, wait_until_healthy,
 };
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::{Cluster, Export, Shape, Tool, wait_until};
@@ -87,7 +87,7 @@ fn two_chunkservers_join_and_two_old_ones_leave() -> anyhow::Result<()> {
         &Shape { copysets: Some(COPYSETS), chunkserver_config: CONFIG, ..Shape::default() },
         |cluster| {
             let old = [cluster.chunkserver_id(1)?, cluster.chunkserver_id(2)?];
-            is_refused(cluster, &["cluster", "drain", "zone=z2"], "zones")?;
+            ensure_refused(cluster, &["cluster", "drain", "zone=z2"], "zones")?;
             for new in
                 [cluster.add_chunkserver_in(4, CONFIG)?, cluster.add_chunkserver_in(5, CONFIG)?]
             {
@@ -96,7 +96,7 @@ fn two_chunkservers_join_and_two_old_ones_leave() -> anyhow::Result<()> {
                     count + 1 >= share
                 })?;
             }
-            is_refused(cluster, &["cluster", "rm", &old[0].to_string()], "drain")?;
+            ensure_refused(cluster, &["cluster", "rm", &old[0].to_string()], "drain")?;
             insist(cluster, &["cluster", "drain", "zone=z2"])?;
             retire(cluster, 2, old[1])?;
             retire(cluster, 1, old[0])?;

@@ -5,7 +5,7 @@
 
 use anyhow::{Context, ensure};
 use spline_fault::clients::Clients;
-use spline_fault::operator::{insist, is_refused, maintain, stop, wait_until_healthy};
+use spline_fault::operator::{ensure_refused, insist, maintain, stop, wait_until_healthy};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::{Cluster, Process, Shape, wait_until};
 use std::fs;
@@ -44,14 +44,14 @@ fn roll_chunkservers(
 }
 
 /// Raises the cluster's level.
-fn is_raised(cluster: &Cluster, (from, to): (u64, u64)) -> anyhow::Result<()> {
+fn ensure_raised(cluster: &Cluster, (from, to): (u64, u64)) -> anyhow::Result<()> {
     let told = insist(cluster, &UPGRADE)?;
     ensure!(told["from"] == from && told["level"] == to, "{told}");
     Ok(())
 }
 
 /// Checks that a process of the older build does not start any more, and reports `why`.
-fn is_too_old(process: &mut Process, why: &str) -> anyhow::Result<()> {
+fn ensure_too_old(process: &mut Process, why: &str) -> anyhow::Result<()> {
     process.terminate(RECOVERY_LIMIT)?;
     process.play_next_build(false);
     process.start()?;
@@ -82,8 +82,8 @@ fn newest_version(dir: &Path, is_kind: impl Fn(&Path) -> bool) -> anyhow::Result
 
 fn rolls_on_and_back(cluster: &mut Cluster) -> anyhow::Result<()> {
     let clients = Clients::start(cluster, 1)?;
-    is_raised(cluster, (0, 4))?;
-    is_raised(cluster, (4, 4)).context("this build knows no further level")?;
+    ensure_raised(cluster, (0, 4))?;
+    ensure_raised(cluster, (4, 4)).context("this build knows no further level")?;
 
     // The older build can still read everything that the next one has written.
     for is_next in [true, false] {
@@ -94,23 +94,23 @@ fn rolls_on_and_back(cluster: &mut Cluster) -> anyhow::Result<()> {
     }
 
     roll_metadata(cluster, &clients, true)?;
-    is_refused(cluster, &UPGRADE, "chunkservers=1,2,3")?;
+    ensure_refused(cluster, &UPGRADE, "chunkservers=1,2,3")?;
     roll_chunkservers(cluster, &clients, true)?;
-    is_refused(cluster, &UPGRADE, "steady-1 (gateway gateway)")?;
+    ensure_refused(cluster, &UPGRADE, "steady-1 (gateway gateway)")?;
     restart(&mut cluster.gateway, true)?;
     clients.go_on()?;
     let follower = (cluster.metadata_leader()? + 1) % 3;
     restart(cluster.metadata_server(follower), false)?;
     cluster.wait_for_metadata_group()?;
-    is_refused(cluster, &UPGRADE, "metadata server")?;
+    ensure_refused(cluster, &UPGRADE, "metadata server")?;
     restart(cluster.metadata_server(follower), true)?;
-    is_raised(cluster, (4, 5))?;
-    cluster.wait_until_told()?;
+    ensure_raised(cluster, (4, 5))?;
+    cluster.wait_for_heartbeats()?;
     clients.go_on()?;
     cluster.wait_for_metadata_group()?;
 
-    is_too_old(&mut cluster.mds, "start the newer binary")?;
-    is_too_old(&mut cluster.chunkservers[0], "level=5 known=0-4")?;
+    ensure_too_old(&mut cluster.mds, "start the newer binary")?;
+    ensure_too_old(&mut cluster.chunkservers[0], "level=5 known=0-4")?;
     wait_until_healthy(cluster)?;
     // It has made checkpoints when it stopped.
     let version = newest_version(&cluster.data_dir(0), |path| path.ends_with("checkpoint"))?;

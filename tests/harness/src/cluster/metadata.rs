@@ -151,7 +151,7 @@ impl Cluster {
             self.add_metadata_server()?;
         }
         self.wait_for_metadata_group()?;
-        self.wait_until_told()
+        self.wait_for_heartbeats()
     }
 
     /// The output of `spline mds status`, as soon as there is a leader.

@@ -14,7 +14,7 @@ use std::time::Duration;
 const BEATS: u64 = 5;
 /// Directory of these builds.
 const BUILDS_DIR: &str = "/usr/lib/spline-test";
-/// A build that fails when it takes over. If systemd starts it, it is a normal gateway, which is
+/// A build that fails during the handover. If systemd starts it, it is a normal gateway, which is
 /// then upgraded to the installed build.
 const SCRIPT: &str = "#!/bin/bash
 [ -z \"$SPLINE_HANDOVER_FD\" ] || exec $PLACE/$NAME \"$@\"

@@ -1,4 +1,4 @@
-//! `systemctl reload`: another build takes over while clients work. A build that can not serve
+//! `systemctl reload`: the gateway hands over to another build while clients work. A build that can not serve
 //! changes nothing.
 
 use super::host::{self, GATEWAY, LIMIT, NEBD, another_build};
@@ -120,7 +120,7 @@ fn the_one_that_took_over_is_watched_and_restarted_as_the_first_was() -> anyhow:
     machine.systemctl(&["kill", "--signal", "KILL", GATEWAY])?;
     host::wait_for_another(&machine, GATEWAY, &before)?;
     loads.iter_mut().try_for_each(|load| load.wait_for_beats(BEATS))?;
-    // A process that has taken over must also stop properly.
+    // A process that was started by a handover must also stop properly.
     reload(&machine, &mut loads)?;
     machine.systemctl(&["restart", GATEWAY])?;
     loads.iter_mut().try_for_each(|load| load.wait_for_beats(BEATS))?;

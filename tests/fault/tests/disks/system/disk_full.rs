@@ -147,7 +147,7 @@ impl Fixture {
         let written =
             checker.add_ballast(|| Ok(cluster.metric(SMALL, "spline_chunkserver_full")? == 1.0))?;
         self.wait_until_full(true)?;
-        self.cluster.wait_until_told()?;
+        self.cluster.wait_for_heartbeats()?;
         Ok(written)
     }
 

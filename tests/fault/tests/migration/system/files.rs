@@ -42,7 +42,7 @@ fn there_and_back_nothing_stale_is_read() -> anyhow::Result<()> {
             let unflushed = 3 + (round % 100) as u8;
             source.write(unflushed)?;
             destination.take()?;
-            source.is_fenced()?;
+            source.ensure_fenced()?;
             destination.reads(unflushed).context("after the takeover")?;
             std::mem::replace(&mut source, destination).end()?;
         }
@@ -92,8 +92,8 @@ fn a_takeover_survives_the_death_of_both_gateways_and_fences_a_third() -> anyhow
         })?;
         destination.reads(1)?;
         destination.end()?;
-        source.is_fenced()?;
-        third.is_fenced()
+        source.ensure_fenced()?;
+        third.ensure_fenced()
     })
 }
 
@@ -112,7 +112,7 @@ fn the_destination_waits_for_a_borrower_that_no_gateway_knows() -> anyhow::Resul
         testbed.wait_for_record("state yielding")?;
         source.export.nebd.cont()
     })?;
-    source.is_fenced()?;
+    source.ensure_fenced()?;
     destination.reads(1)
 }
 
@@ -127,11 +127,11 @@ fn force_takes_a_device_from_a_silent_host_which_stops_when_it_returns() -> anyh
     b.host.spline(&["export", "take-over", "--force", &b.volume])?;
     a.host.restart()?;
     wait_until("the file to be recalled", RECOVERY_LIMIT, || Ok(source.reads(0).err()))?;
-    source.is_fenced()?;
+    source.ensure_fenced()?;
     forced.write(1)?;
     // A holder that answers is fenced in order.
     testbed.side("c")?.open(&["--force"])?.reads(1)?;
-    forced.is_fenced()
+    forced.ensure_fenced()
 }
 
 #[test]
@@ -161,6 +161,6 @@ fn both_gateways_need_the_section_and_a_reload_adds_it() -> anyhow::Result<()> {
     source.write(1)?;
     let mut destination = b.open(MIGRATE)?;
     destination.take()?;
-    source.is_fenced()?;
+    source.ensure_fenced()?;
     destination.reads(1)
 }

@@ -63,7 +63,7 @@ fn a_new_cluster_is_closed_and_changes_its_keys_under_load() -> Result<()> {
     played(|fixture| {
         fixture.start(0, None)?;
         fixture.until_done(&["cluster", "upgrade"])?;
-        fixture.hosts[1].is_refused(LOOK, "join")?;
+        fixture.hosts[1].ensure_refused(LOOK, "join")?;
         let servers = fixture.until_done(&["host", "add", "two", "three", "--role", "mds"])?;
         let guests = fixture.until_done(&["host", "add", "four"])?;
         for (at, invitation) in [(1, &servers[0]), (2, &servers[1]), (GUESTS, &guests[0])] {
@@ -71,7 +71,7 @@ fn a_new_cluster_is_closed_and_changes_its_keys_under_load() -> Result<()> {
             fixture.start(at, None)?;
         }
         let (export, load) = fixture.load()?;
-        fixture.hosts[GUESTS].is_refused(&["volume", "create", "other", "1G"], "admin")?;
+        fixture.hosts[GUESTS].ensure_refused(&["volume", "create", "other", "1G"], "admin")?;
         let Host { network, dir, .. } = &fixture.hosts[GUESTS];
         fixture.hosts[GUESTS].spline(&[
             "nbd",
@@ -107,7 +107,7 @@ fn a_new_cluster_is_closed_and_changes_its_keys_under_load() -> Result<()> {
             .iter()
             .try_for_each(|authority| file.write_all(authority.pem().as_bytes()))?;
         wait_until("the old authority to be refused", RECOVERY_LIMIT, || {
-            fixture.hosts[GUESTS].is_refused(&as_thief, "refuses this host").map(Some)
+            fixture.hosts[GUESTS].ensure_refused(&as_thief, "refuses this host").map(Some)
         })?;
 
         fixture.hosts.iter_mut().for_each(Host::kill);
@@ -193,7 +193,7 @@ fn an_open_cluster_is_closed_under_load() -> Result<()> {
         for lasting in
             [&["host", "add", "stranger"][..], &["cluster", "open"], &["authority", "replace"]]
         {
-            fixture.hosts[GUESTS].is_refused(lasting, "in plain text")?;
+            fixture.hosts[GUESTS].ensure_refused(lasting, "in plain text")?;
         }
         let invitations = wait_until("tokens from the leader's host", RECOVERY_LIMIT, || {
             let all =
@@ -207,7 +207,7 @@ fn an_open_cluster_is_closed_under_load() -> Result<()> {
                 .find(|host| invitation["addresses"][0] == host.address)
                 .context("an unknown address")?;
             wait_until("the refusal to name the host", RECOVERY_LIMIT, || {
-                fixture.hosts[0].is_refused(&["cluster", "close"], &host.address).map(Some)
+                fixture.hosts[0].ensure_refused(&["cluster", "close"], &host.address).map(Some)
             })?;
             host.join(invitation)?;
             load.wait_for_progress(SOME)?;
@@ -223,7 +223,7 @@ fn an_open_cluster_is_closed_under_load() -> Result<()> {
         );
         let without_key = ["volume", "ls", "--trust-dir", empty.path().to_str().context("a path")?];
         wait_until("plain text to be refused", RECOVERY_LIMIT, || {
-            host.is_refused(&without_key, "join").map(Some)
+            host.ensure_refused(&without_key, "join").map(Some)
         })?;
 
         fixture.until_done(&["cluster", "open", "--for", "1h"])?;

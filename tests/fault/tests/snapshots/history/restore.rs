@@ -90,7 +90,7 @@ impl Fixture {
         wait_calmly("the others to join", RECOVERY_LIMIT, || {
             self.cluster.wait_for_metadata_group().map(Some)
         })?;
-        self.cluster.wait_until_told()
+        self.cluster.wait_for_heartbeats()
     }
 
     /// Closes the disks whose clients might get errors, and others at random. Returns them in the

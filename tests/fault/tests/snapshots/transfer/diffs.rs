@@ -1,7 +1,7 @@
 //! Diffs: those made here record by record, and those that Ceph's own `rbd` writes and reads.
 
 use super::{begin, compare, end, until};
-use crate::commands::{Shell, is_refusal};
+use crate::commands::{Shell, ensure_refusal};
 use crate::helpers;
 use anyhow::ensure;
 use rand::rngs::StdRng;
@@ -73,7 +73,7 @@ fn records_keep_their_order_and_chains_their_content() -> anyhow::Result<()> {
         };
         let diff = it.diff([&from, &to], size, &(0..40).map(&mut record).collect::<Vec<_>>())?;
         let part = &diff[..random.random_range(12..diff.len())];
-        is_refusal(
+        ensure_refusal(
             &begin(&it.sh, "volume load - vm1", part)?.wait_with_output()?,
             1,
             "breaks off",
@@ -107,7 +107,7 @@ fn a_diff_goes_on_after_its_own_writes_and_no_others() -> anyhow::Result<()> {
     helpers::close(&sh.0, export)?;
 
     let broken = begin(sh, "volume load - vm1", &diff[..diff.len() / 4])?.wait_with_output()?;
-    is_refusal(&broken, 1, "load it again")?;
+    ensure_refusal(&broken, 1, "load it again")?;
     // A guest changes a byte: in a record that was written, in one that was not, and beside them.
     for offset in [30_000, 900_000, 33_001] {
         let mut content = helpers::content(&sh.0, "vm1")?;

@@ -85,16 +85,16 @@ impl Fixture {
         let disk = self.leaving_disk()?;
         pull_disk(&mut self.cluster, disk.at)?;
         insist(&self.cluster, &["cluster", "rm", &disk.id.to_string(), "--lost"])?;
-        self.is_rebuilt(disk)
+        self.ensure_rebuilt(disk)
     }
 
     pub(crate) fn lose_disk(&mut self) -> anyhow::Result<()> {
         let disk = self.leaving_disk()?;
         pull_disk(&mut self.cluster, disk.at)?;
-        self.is_rebuilt(disk)
+        self.ensure_rebuilt(disk)
     }
 
-    fn is_rebuilt(&mut self, disk: Disk) -> anyhow::Result<()> {
+    fn ensure_rebuilt(&mut self, disk: Disk) -> anyhow::Result<()> {
         self.interrupt()?;
         wait_for_replicas(&self.cluster, disk.id, |count| count == 0)?;
         forget(&self.cluster, disk.id)

@@ -14,7 +14,7 @@ use spline_harness::{Export, Tool, rounds, wait_until};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-fn is_demoted_by(fault: Fault, health: &str) -> Result<()> {
+fn ensure_demoted_by(fault: Fault, health: &str) -> Result<()> {
     with_sick_chunkserver(TestbedPlan::default(), fault, |testbed, _, sick, _| {
         until_demoted(testbed, sick, health)
     })
@@ -54,14 +54,14 @@ fn a_disk_that_hangs_for_long_is_rebuilt() -> Result<()> {
 
 #[test]
 fn leaders_leave_disks_of_any_slowness() -> Result<()> {
-    [2, 100].into_iter().try_for_each(|iops| is_demoted_by(Fault::DiskSlow(iops), "slow_disk"))
+    [2, 100].into_iter().try_for_each(|iops| ensure_demoted_by(Fault::DiskSlow(iops), "slow_disk"))
 }
 
 #[test]
 fn leaders_leave_a_host_that_is_reached_badly() -> Result<()> {
     [Fault::PortClosed, Fault::PacketLoss(5)]
         .into_iter()
-        .try_for_each(|fault| is_demoted_by(fault, "bad_network"))
+        .try_for_each(|fault| ensure_demoted_by(fault, "bad_network"))
 }
 
 #[test]

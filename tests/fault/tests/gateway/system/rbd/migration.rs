@@ -58,7 +58,7 @@ fn reads(export: &Export, byte: u8) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn is_fenced(client: &mut Connection) -> anyhow::Result<()> {
+fn ensure_fenced(client: &mut Connection) -> anyhow::Result<()> {
     let (errno, _) = client.call(Kind::Write, SPARE, 4096, &[0xff; 4096])?;
     ensure!(errno == ESHUTDOWN, "is not fenced: errno={errno}");
     Ok(())
@@ -318,7 +318,7 @@ fn from_a_released_gateway(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result
         .run()?
         .contains("--migrate")
     {
-        is_refused(&guest.destination, &guest.export.volume, "too old to hand the image over")?;
+        ensure_refused(&guest.destination, &guest.export.volume, "too old to hand the image over")?;
         Process::adopt_orphans()?;
         let binary = binaries::find("spline-gateway")?.display().to_string();
         let told = guest.source.spline(&["gateway", "upgrade", "--binary", &binary])?;
@@ -375,10 +375,10 @@ fn from_qemu(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()> {
 fn without_a_lock(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     ceph(rig)?.rbd(&["create", "--size", "4M", "--image-feature", "layering", "bare"]).run()?;
     let destination = host(rig, "bare", "without_lock = [\"rbd/bare\"]\n")?;
-    is_refused(&destination, "rbd:rbd/bare", "which a migration needs")
+    ensure_refused(&destination, "rbd:rbd/bare", "which a migration needs")
 }
 
-fn is_refused(destination: &Host, volume: &str, why: &str) -> anyhow::Result<()> {
+fn ensure_refused(destination: &Host, volume: &str, why: &str) -> anyhow::Result<()> {
     let mut export = destination.prepare_nbd(volume, MIGRATE)?;
     export.nebd.start()?;
     export.nebd.wait_for_end(RECOVERY_LIMIT)?;

@@ -163,7 +163,7 @@ impl User {
         Ok(self)
     }
 
-    pub(super) fn is_fenced(&mut self) -> anyhow::Result<()> {
+    pub(super) fn ensure_fenced(&mut self) -> anyhow::Result<()> {
         ensure!(self.write(0xff).is_err(), "an export that has lost its file writes it");
         self.export.nebd.assert_running()
     }

@@ -36,7 +36,7 @@ impl Host {
         Ok(serde_json::from_str(&self.network.within(|| tool::run(&mut command))?)?)
     }
 
-    pub(super) fn is_refused(&self, arguments: &[&str], why: &str) -> Result<()> {
+    pub(super) fn ensure_refused(&self, arguments: &[&str], why: &str) -> Result<()> {
         let said =
             self.spline(arguments).err().with_context(|| format!("not refused: {arguments:?}"))?;
         ensure!(format!("{said:#}").contains(why), "{said:#}");
