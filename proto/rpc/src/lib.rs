@@ -5,8 +5,8 @@
 //! files, the [`spline_types::Fault`] that a gRPC status stands for ([`fault`]), for which cluster
 //! a call is meant ([`cluster_id`]), and who may make it ([`guard`] → [`rights`], [`caller`]).
 //! [`leader`] finds the metadata server that leads, and [`relay`] does so for users without a key.
-//! [`channel`] and [`server`] are the two ends of a connection, and [`stub`] gives calls their
-//! types. [`hosts`] keeps policy and certificate up to date. [`resolver`] looks up host names. Must
+//! [`channel`] and [`server`] are the two ends of a connection, and `stub` gives calls their
+//! types. [`hosts`] keeps policy and certificate up to date. `resolver` looks up host names. Must
 //! never know: the data plane, raft, which process serves a call.
 //!
 //! Generated types are used only in `*/service.rs` and `*/service/`, the client's transport, the
@@ -20,12 +20,12 @@ pub mod fault;
 pub mod guard;
 pub mod hosts;
 pub mod leader;
-pub mod raw_message;
+mod raw_message;
 pub mod relay;
-pub mod resolver;
+mod resolver;
 pub mod rights;
 pub mod server;
-pub mod stub;
+mod stub;
 
 /// `spline.mds.v1`: volumes, sessions, cluster.
 #[allow(missing_docs, unreachable_pub, clippy::all)]

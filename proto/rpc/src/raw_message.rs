@@ -1,7 +1,7 @@
 //! Messages as bytes, for code that handles calls without knowing them.
 //!
 //! Called by the [`relay`](crate::relay), the [`guard`](crate::guard) and the
-//! [`stub`](crate::stub)s. On the wire, a single answer is a stream of one message.
+//! `stub`s. On the wire, a single answer is a stream of one message.
 
 use prost::bytes::{Buf, BufMut, Bytes};
 use tonic::body::Body;

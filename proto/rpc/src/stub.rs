@@ -2,7 +2,7 @@
 //! give them.
 //!
 //! tonic's own stubs compile its whole machinery again for each pair of messages, in each crate
-//! that makes the call. These only encode and decode. All else is done on [bytes](crate::raw_message), and
+//! that makes the call. These only encode and decode. All else is done on bytes, and
 //! compiled once. `build.rs` calls [`service`] for each service.
 
 use crate::raw_message::Raw;

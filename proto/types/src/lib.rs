@@ -3,25 +3,25 @@
 //! Used by every crate. Contains ids, ranges, geometry, requests, completions, faults, the fence
 //! tag and limits. Must never know: how any of them is serialised, stored or sent.
 //!
-//! Modules in the order in which a request meets them: [`request`] → [`geometry`] → [`range`] →
-//! [`chunk`] → [`fault`]. All of them use [`ids`], [`size`], [`duration`] and [`limits`]. [`level`]
+//! Modules in the order in which a request meets them: `request` → [`geometry`] → `range` →
+//! `chunk` → `fault`. All of them use `ids`, `size`, [`duration`] and [`limits`]. `level`
 //! decides in which version each format is written.
 
-pub mod chunk;
-pub mod clone_bitmap;
+mod chunk;
+mod clone_bitmap;
 pub mod duration;
-pub mod fault;
+mod fault;
 pub mod geometry;
-pub mod ids;
-pub mod level;
+mod ids;
+mod level;
 pub mod limits;
 mod number;
-pub mod range;
-pub mod request;
-pub mod size;
-pub mod token_bucket;
-pub mod volume;
-pub mod volume_limits;
+mod range;
+mod request;
+mod size;
+mod token_bucket;
+mod volume;
+mod volume_limits;
 
 pub use chunk::{ChunkChanges, ChunkCommand, ChunkId, ChunkOp, FenceTag, View};
 pub use clone_bitmap::Cover;

@@ -1,6 +1,6 @@
 //! Numbers with a unit after them, as people write them.
 //!
-//! Called by [`crate::duration`] and [`crate::size`]. Must not know any unit.
+//! Called by [`crate::duration`] and `crate::size`. Must not know any unit.
 
 /// Most digits after the decimal point. Nobody needs more.
 const FRACTION_MAX: usize = 9;

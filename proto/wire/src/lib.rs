@@ -8,20 +8,20 @@
 //! encoding of chunk requests and replies. Must never know: routes, retries, sessions, raft
 //! messages, how chunks are stored.
 //!
-//! Modules in the order in which a request meets them: [`chunk`] (its meta) → [`call`] → [`frame`]
-//! → [`outbox`] → [`connection`] → [`fault`] (on the way back). [`greeting`] identifies the two
+//! Modules in the order in which a request meets them: [`chunk`] (its meta) → `call` → [`frame`]
+//! → `outbox` → `connection` → [`fault`] (on the way back). `greeting` identifies the two
 //! sides, [`version`] lists the changes between versions. [`access`] says who may connect.
 //! [`relay`] is the way to a chunkserver that can not be reached directly.
 
 pub mod access;
-pub mod call;
+mod call;
 pub mod chunk;
-pub mod connection;
+mod connection;
 pub mod fault;
 pub mod frame;
-pub mod greeting;
+mod greeting;
 pub mod layered;
-pub mod outbox;
+mod outbox;
 pub mod relay;
 pub mod version;
 

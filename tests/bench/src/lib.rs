@@ -7,8 +7,8 @@
 //!
 //! Modules: [`fio`], [`load`] and [`guest`] run one workload. [`rest`] measures an idle server,
 //! [`idle`] many idle guests. [`upgrade`] measures how long guests wait when the gateway is
-//! replaced, with [`probe_guest`]. [`ceph`] compares ways to an image of Ceph, and [`replicated`] our
-//! cluster with it and other peers; [`kernel_counters`] and [`diskstats`] count what that costs. [`exports`]
+//! replaced, with `probe_guest`. [`ceph`] compares ways to an image of Ceph, and [`replicated`] our
+//! cluster with it and other peers; `kernel_counters` and `diskstats` count what that costs. `exports`
 //! starts many exports, [`peers`] the other servers. [`cpu`] reads processor times, [`floor`]
 //! measures the disk, [`report`] makes tables. `src/main.rs` uses all of them. [`metadata`]
 //! measures three metadata servers, [`drain`] the move of a disk, [`snapshots`] cuts and backups,
@@ -17,16 +17,16 @@
 
 pub mod ceph;
 pub mod cpu;
-pub mod diskstats;
+mod diskstats;
 pub mod drain;
-pub mod exports;
+mod exports;
 pub mod failover;
 pub mod fio;
 pub mod floor;
 pub mod grey;
 pub mod guest;
 pub mod idle;
-pub mod kernel_counters;
+mod kernel_counters;
 pub mod large_cluster;
 pub mod large_disk;
 pub mod load;
@@ -35,7 +35,7 @@ pub mod migration;
 pub mod nbd_tls;
 mod opener;
 pub mod peers;
-pub mod probe_guest;
+mod probe_guest;
 pub mod replicated;
 pub mod report;
 pub mod rest;

@@ -6,41 +6,41 @@
 //! `spline --json`, and the NBD protocol, for which it has a small client. Must never know: the
 //! libraries of the processes.
 //!
-//! To start something: [`rig`] (a gateway with local files, or a cluster), [`cluster`], [`ceph`] (a
-//! Ceph cluster), [`dev`] (`spline dev`), [`export`] (a nebd for NBD clients), [`vhost`] (a nebd
+//! To start something: `rig` (a gateway with local files, or a cluster), [`cluster`], [`ceph`] (a
+//! Ceph cluster), `dev` (`spline dev`), [`export`] (a nebd for NBD clients), [`vhost`] (a nebd
 //! for a guest), [`storage_daemon`] (qemu-storage-daemon, for comparison), [`guest`] (a virtual
-//! machine, controlled by [`qmp`]), [`machine`] (a host with systemd), [`host`] (one of several
+//! machine, controlled by `qmp`), [`machine`] (a host with systemd), `host` (one of several
 //! gateways), [`network`] (namespaces for them), [`migrating_guest`] (a guest that migrates). They use
-//! [`process`], [`binaries`] and [`ports`].
+//! `process`, [`binaries`] and [`ports`].
 //!
 //! To act and measure: [`nbd`] and [`virtio`] send requests, [`tool`] runs programs of others,
-//! [`metrics`] reads metrics, [`proxy`] delays or cuts connections, [`partition`] cuts a server
+//! [`metrics`] reads metrics, `proxy` delays or cuts connections, `partition` cuts a server
 //! off, [`small_disk`] is a disk that can be filled or frozen, [`throttle`] slows it, [`wait`]
-//! waits for a condition, [`stalls`] collects how long clients waited. [`rounds`] reads
+//! waits for a condition, `stalls` collects how long clients waited. [`rounds`] reads
 //! `SPLINE_ROUNDS`, `SPLINE_SOAK_SECONDS` and `SPLINE_SEED`.
 
 pub mod binaries;
 pub mod ceph;
 pub mod cluster;
-pub mod dev;
+mod dev;
 pub mod export;
 pub mod guest;
-pub mod host;
+mod host;
 pub mod machine;
 pub mod metrics;
 pub mod migrating_guest;
 pub mod nbd;
 pub mod nbds;
 pub mod network;
-pub mod partition;
+mod partition;
 pub mod ports;
-pub mod process;
-pub mod proxy;
-pub mod qmp;
-pub mod rig;
+mod process;
+mod proxy;
+mod qmp;
+mod rig;
 pub mod rounds;
 pub mod small_disk;
-pub mod stalls;
+mod stalls;
 pub mod storage_daemon;
 pub mod throttle;
 pub mod tool;
