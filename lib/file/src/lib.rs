@@ -304,6 +304,7 @@ impl Disk {
                 )
             }
         };
+
         let mut moved = Ok(0);
         if self.takes_direct(range, pieces) {
             let _part = self.wait_to_write(range, true);
@@ -315,6 +316,7 @@ impl Disk {
             let _part = self.wait_to_write(range, false);
             moved = self.transfer(range, pieces, (before, false), step);
         }
+
         let failed = match moved {
             // If each write were synced on its own, it could consume the kernel's report of data
             // that another write has lost.
@@ -372,6 +374,7 @@ impl Disk {
         if fast {
             return Err(DiskError::of("write_zeroes")(Errno::OPNOTSUPP));
         }
+
         let _part = self.wait_to_write(range, false);
         let mut at = range.offset();
         while at < range.end() {
@@ -411,11 +414,13 @@ impl Disk {
         if self.is_device {
             return Ok(vec![Extent { length: range.length(), hole: false, zero: false }]);
         }
+
         let find = |from: SeekFrom| match seek(&self.syncs, from) {
             // There is no data, or no hole, up to the end of the file.
             Err(Errno::NXIO) => Ok(range.end()),
             found => found.map(|at| at.min(range.end())).map_err(DiskError::of("status")),
         };
+
         let mut list = Vec::new();
         let mut at = range.offset();
         while at < range.end() && list.len() < EXTENTS_MAX {

@@ -219,6 +219,7 @@ impl Message {
         bytes[..4].copy_from_slice(&length.to_ne_bytes());
         // The kernel executes most requests before this returns.
         send(socket.as_fd(), &bytes, SendFlags::empty())?;
+
         let mut answer = None;
         loop {
             let mut space = vec![0; ANSWER_BYTES];

@@ -59,17 +59,20 @@ pub(crate) fn of(device: Device) -> Vec<User> {
     let parts = parts(device);
     let numbers: BTreeSet<&str> = parts.iter().map(|(_, number)| number.as_str()).collect();
     let mut users = BTreeSet::new();
+
     for (path, _) in &parts {
         let holders = fs::read_dir(path.join("holders")).into_iter().flatten().flatten();
         users.extend(
             holders.map(|holder| User::Holder(holder.file_name().to_string_lossy().into_owned())),
         );
     }
+
     let swaps = fs::read_to_string("/proc/swaps").unwrap_or_default();
     let mut swaps = swaps.lines().filter_map(|line| line.split_whitespace().next());
     if swaps.any(|path| numbers.contains(&*number_of(Path::new(path)).unwrap_or_default())) {
         users.insert(User::Swap);
     }
+
     // A mount may only be visible to some processes.
     for process in fs::read_dir("/proc").into_iter().flatten().flatten() {
         let Some(pid) = process.file_name().to_str().and_then(|name| name.parse::<u32>().ok())
@@ -85,6 +88,7 @@ pub(crate) fn of(device: Device) -> Vec<User> {
             users.insert(User::Process { name: name.trim_end().to_owned(), pid });
         }
     }
+
     let is_exclusive = parts.iter().any(|(path, _)| {
         let flags = OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC;
         let node = Path::new("/dev").join(path.file_name().unwrap_or_default());

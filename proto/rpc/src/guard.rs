@@ -130,6 +130,7 @@ where
             // The answer of a server that does not know the call.
             return Box::pin(ready(Ok(Status::unimplemented("").into_http())));
         };
+
         // Call the instance for which `poll_ready` has succeeded, not its clone.
         let next = self.clone();
         let Self { mut inner, guard } = std::mem::replace(self, next);

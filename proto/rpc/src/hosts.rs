@@ -100,6 +100,7 @@ impl<'a> PolicyFollower<'a> {
             }
             answered => answered?,
         };
+
         if own.is_none() && self.trust.credentials().is_some() {
             return Err(Failure::Unreachable {
                 tried: "this host has just joined, and asks again".into(),
@@ -108,6 +109,7 @@ impl<'a> PolicyFollower<'a> {
         let reply = answered.message;
         self.answering = answered.cluster;
         let has_sent = std::mem::replace(&mut self.sends_policy, reply.send_policy);
+
         // After a restore, the policy at hand may be the last record of a revocation.
         let is_wanted = reply.send_policy && !has_sent && self.trust.policy().is_some();
         if !reply.policy.is_empty() && !is_wanted && self.process.name != Role::Mds.as_str() {
@@ -121,6 +123,7 @@ impl<'a> PolicyFollower<'a> {
             })?);
         }
         self.apply().await;
+
         if own.is_some() {
             self.keep_servers().await;
         }
@@ -166,6 +169,7 @@ impl<'a> PolicyFollower<'a> {
         let policy = (self.trust.policy()).filter(|policy| {
             self.answering.as_ref().is_none_or(|cluster| cluster.as_str() == policy.cluster)
         });
+
         let plain = (self.trust.spoke_plain().into_iter()).map(|(address, ago)| pb::PlainSpeaker {
             address: address.to_string(),
             seconds_ago: ago.as_secs(),
@@ -176,6 +180,7 @@ impl<'a> PolicyFollower<'a> {
             address: key.address.to_string(),
             seconds_ago: ago.as_secs(),
         });
+
         pb::FollowPolicyRequest {
             process: self.process.name.to_owned(),
             listen: self.process.listen.map(|address| address.to_string()).unwrap_or_default(),

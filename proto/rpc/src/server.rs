@@ -88,8 +88,10 @@ where
             ),
         )
     };
+
     let ((known, one), (strangers, other)) =
         (start(server, service.clone()), start(narrow, service));
+
     let sort = async move {
         let mut incoming = pin!(futures_util::StreamExt::take_until(incoming, stop));
         while let Some(connection) = incoming.next().await {

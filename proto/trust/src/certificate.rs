@@ -101,6 +101,7 @@ pub(crate) fn verify<'a, 'der: 'a>(
     let parsed = EndEntityCert::try_from(certificate).map_err(|_| Refusal::Foreign)?;
     let algorithms = crate::tls::PROVIDER.signature_verification_algorithms.all;
     let time = UnixTime::since_unix_epoch(CHECKED_AT);
+
     for authority in authorities {
         let Ok(anchor) = webpki::anchor_from_trusted_cert(authority) else { continue };
         if *anchor.subject != *parsed.issuer() {

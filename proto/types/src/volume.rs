@@ -37,6 +37,7 @@ impl FromStr for VolumeName {
             }
             _ => text,
         };
+
         let allowed = |c: char| {
             c.is_ascii_alphanumeric()
                 || matches!(c, '.' | '_' | '-' | ':' | '/')
@@ -50,6 +51,7 @@ impl FromStr for VolumeName {
         if fits {
             return Ok(Self(text.to_owned()));
         }
+
         let shown: String = text.chars().take(64).collect();
         Err(format!(
             "not a volume name: value={shown:?}; use 1 to {VOLUME_NAME_BYTES_MAX} letters, \

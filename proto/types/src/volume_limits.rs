@@ -151,6 +151,7 @@ impl FromStr for LimitChange {
         ) -> Result<Option<T>, String> {
             if text == "none" { Ok(None) } else { read(text).map(Some) }
         }
+
         let iops = |text: &str| {
             let wrong = |_| {
                 format!(
@@ -160,6 +161,7 @@ impl FromStr for LimitChange {
             };
             text.parse::<u32>().map_err(wrong)
         };
+
         let change = match text.split_once('=') {
             Some(("iops", count)) => Self::Iops(value(count, iops)?),
             Some(("bandwidth", size)) => Self::Bandwidth(value(size, str::parse)?),

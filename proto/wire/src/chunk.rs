@@ -121,6 +121,7 @@ pub fn decode_request(meta: &[u8]) -> Result<ChunkCommand, DecodeError> {
     check_version(meta)?;
     let bytes: &[u8; REQUEST_BYTES] =
         meta.try_into().map_err(|_| DecodeError::Length(meta.len()))?;
+
     let (offset, length) = (u32_at(bytes, 20), u32_at(bytes, 24));
     let bad = |field, value| DecodeError::Field { field, value };
     let flags = u16::from_le_bytes([bytes[2], bytes[3]]);
@@ -129,6 +130,7 @@ pub fn decode_request(meta: &[u8]) -> Result<ChunkCommand, DecodeError> {
         (_, era @ (0 | u64::MAX)) => return Err(bad("era", era)),
         (_, era) => (Era::new(era), u64::from(flags & !(SNAPSHOT | LAYERED))),
     };
+
     let reserved = unused | u64::from(u32_at(bytes, 28));
     if reserved != 0 {
         return Err(bad("reserved bytes", reserved));
@@ -137,6 +139,7 @@ pub fn decode_request(meta: &[u8]) -> Result<ChunkCommand, DecodeError> {
     if floor > seq {
         return Err(bad("floor above the seq", floor));
     }
+
     Ok(ChunkCommand {
         copyset: CopysetId::new(u32_at(bytes, 4)),
         chunk: ChunkId {

@@ -463,6 +463,7 @@ impl FrameReceiver {
         let Some(meta) = self.buffer.get(HEADER_BYTES..payload_at) else {
             return Ok(Buffered::Needs(payload_at));
         };
+
         // The header is verified before memory is allocated for the payload. If a short payload has
         // not arrived yet, this waits for it first, so that the header is verified only once.
         let whole = payload_at + head.payload_bytes;
@@ -470,12 +471,14 @@ impl FrameReceiver {
             return Ok(Buffered::Needs(whole));
         }
         Head::verify(header, meta)?;
+
         let mut front = self.buffer.split_to(payload_at.min(self.buffer.len()));
         let meta = front.split_off(HEADER_BYTES).freeze();
         if self.buffer.len() >= head.payload_bytes {
             let payload = self.buffer.split_to(head.payload_bytes).freeze();
             return finish(head, meta, payload).map(Buffered::Frame);
         }
+
         let mut payload = ending_on_a_page(head.payload_bytes);
         payload.extend_from_slice(&self.buffer);
         self.buffer.clear();

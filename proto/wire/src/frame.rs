@@ -146,6 +146,7 @@ impl Head {
         let [m0, m1, m2, m3, v0, v1, k0, k1, r @ .., _, _, _, _, p0, p1, p2, p3] = *bytes;
         let [r0, r1, r2, r3, r4, r5, r6, r7, l0, l1, l2, l3, n0, n1, n2, n3] = r;
         let bad = |what, value: u64| Err(WireError::Malformed { what, value });
+
         let magic = u32::from_le_bytes([m0, m1, m2, m3]);
         if magic != FRAME_MAGIC {
             return bad("magic", magic.into());
@@ -154,8 +155,10 @@ impl Head {
         if seen != version {
             return bad("version is not the negotiated one", seen.into());
         }
+
         let kind = u16::from_le_bytes([k0, k1]);
         let Some(kind) = Kind::from_number(kind) else { return bad("unknown kind", kind.into()) };
+
         let meta = u32::from_le_bytes([l0, l1, l2, l3]);
         if meta > META_BYTES_MAX {
             return bad("meta is longer than the limit", meta.into());
@@ -164,6 +167,7 @@ impl Head {
         if payload > PAYLOAD_BYTES_MAX {
             return bad("payload is longer than the limit", payload.into());
         }
+
         Ok(Self {
             kind,
             request: u64::from_le_bytes([r0, r1, r2, r3, r4, r5, r6, r7]),

@@ -332,6 +332,7 @@ async fn run(mut writer: impl AsyncWrite + Unpin, shared: CloseGuard) {
 async fn write_all(writer: &mut (impl AsyncWrite + Unpin), batch: &mut Batch) -> io::Result<usize> {
     // Both positions count bytes that are already written: of `copied`, and of the first piece.
     let (mut copied_at, mut piece_at, mut total) = (0, 0, 0);
+
     while !batch.pieces.is_empty() {
         let write = poll_fn(|cx| {
             let mut slices = [IoSlice::new(&[]); SLICES_MAX];
@@ -362,6 +363,7 @@ async fn write_all(writer: &mut (impl AsyncWrite + Unpin), batch: &mut Batch) ->
             batch.pieces.pop_front();
         }
     }
+
     // TLS keeps what the socket did not take, and sends it only when asked.
     tokio::time::timeout(STALL_LIMIT, writer.flush()).await??;
     batch.clear();

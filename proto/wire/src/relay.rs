@@ -129,6 +129,7 @@ async fn forward(
     mut needs_tls: bool,
 ) -> Result<(), WireError> {
     let (mut read, mut write) = tokio::io::split(stream);
+
     let inward = async {
         while let Ok(next) = timeout(IDLE_LIMIT, receiver.next()).await {
             let Some(frame) = next?.filter(|frame| frame.kind == Kind::Relay) else { break };
@@ -144,6 +145,7 @@ async fn forward(
         }
         Ok(())
     };
+
     let outward = async {
         let mut buffer = BytesMut::new();
         loop {
@@ -158,6 +160,7 @@ async fn forward(
             }
         }
     };
+
     tokio::select! {
         ended = inward => ended,
         ended = outward => ended,

@@ -67,11 +67,13 @@ pub fn section(workloads: &[Workload], run: &Run) -> anyhow::Result<String> {
     spline_harness::ceph::install(&[QEMU_DRIVER])?;
     let config = ceph.config().display().to_string();
     let rig = Rig::rbd(ceph, "")?;
+
     let fill = Workload { name: "fill", rw: "write", block_bytes: 4 << 20, depth: 4 };
     for image in ["fio", "qemu", "spline"] {
         rig.create(image, run.span)?;
         fio::fill_image(&config, image, &fill, run.span)?;
     }
+
     let image = format!("driver=rbd,pool=rbd,image=qemu,conf={config},cache.direct=on");
     let daemon = StorageDaemon::start_on(
         rig.dir(),
@@ -80,6 +82,7 @@ pub fn section(workloads: &[Workload], run: &Run) -> anyhow::Result<String> {
         Serving { read_only: false, queues: 1 },
     )?;
     let export = rig.export_to_guest("rbd:rbd/spline", Shown { read_only: false, queues: 1 })?;
+
     // This process is the client.
     let own = getpid().as_raw_nonzero().get().unsigned_abs();
     let with = |servers: &[Option<u32>]| {
@@ -99,6 +102,7 @@ pub fn section(workloads: &[Workload], run: &Run) -> anyhow::Result<String> {
             },
         ),
     ];
+
     let (mut text, mut compared) = (report::HEAD.to_owned(), report::AGAINST_HEAD.to_owned());
     for workload in workloads {
         let mut rows: Vec<_> =
@@ -117,6 +121,7 @@ pub fn section(workloads: &[Workload], run: &Run) -> anyhow::Result<String> {
         text += &report::rows(workload.name, "librbd", workload.block_bytes, &rows);
         compared += &report::against(workload.name, "librbd", &rows);
     }
+
     Ok(format!(
         "{head}Three replicas on one disk, and an image for each way: fio's rbd engine; the \
          driver of a guest with qemu-storage-daemon, which uses QEMU's rbd driver \

@@ -90,10 +90,12 @@ fn drain(
         &Workload { name: "fill", rw: "write", block_bytes: 1 << 20, depth: 8 },
         span,
     )?;
+
     let old =
         cluster.status()?.server(0).context("the first chunkserver is not listed")?.id.to_string();
     let copy = floor::copy_mb_per_second(cluster.dir(), span.min(1 << 30))?;
     floor::uncache(cluster.dir())?;
+
     let before = beside(guests, &export, span, || {
         std::thread::sleep(if guests.is_empty() {
             Duration::ZERO
@@ -103,10 +105,12 @@ fn drain(
         Ok(())
     })?;
     floor::uncache(cluster.dir())?;
+
     // In the old one's zone, so that it gets those replicas and no others.
     cluster.add_chunkserver_in(1, config)?;
     // Its room is known only from its first heartbeat on.
     cluster.wait_for_heartbeats()?;
+
     let begun = Instant::now();
     let during = beside(guests, &export, span, || {
         cluster.spline(&["cluster", "drain", &old, "--wait", "10m"]).map(drop)

@@ -21,6 +21,7 @@ pub fn table(kills: u32) -> anyhow::Result<String> {
     cluster.create_volume("bench", "1G")?;
     let export = cluster.export("bench", false)?;
     let workload = Workload::start(&export.socket, "bench", History::new(BLOCKS), 1);
+
     let mut stalls = Vec::new();
     for _ in 0..kills {
         // The one that the client uses most, because others may lead only copysets without data.
@@ -47,6 +48,7 @@ pub fn table(kills: u32) -> anyhow::Result<String> {
         })?;
     }
     workload.finish()?;
+
     Ok(format!(
         "\n\
          ## Death of a leader\n\n\

@@ -37,6 +37,7 @@ pub fn run(
     let disk = VirtioDisk::open(socket, options(block * depth))?;
     let blocks = span_bytes.min(disk.properties().size) / block as u64;
     ensure!(blocks > 0, "the span holds no block: span={span_bytes} block={block}");
+
     let mut random = StdRng::seed_from_u64(0x5eed);
     let mut data = vec![0; block];
     random.fill(&mut data[..]);
@@ -44,6 +45,7 @@ pub fn run(
         .map(|slot| disk.buffer(slot * block, &[block]))
         .collect::<anyhow::Result<Vec<_>>>()?;
     (0..depth).try_for_each(|slot| disk.fill(slot * block, &data))?;
+
     let load = Load {
         disk,
         slots,
@@ -128,6 +130,7 @@ impl Load {
         let mut latencies = Vec::new();
         let mut answers = Vec::new();
         let started = Instant::now();
+
         (0..self.slots.len()).for_each(|slot| self.send(slot));
         let mut in_flight = self.slots.len();
         while in_flight > 0 {

@@ -72,13 +72,16 @@ fn row(
     let gateway = [gateway_of(rig)?];
     let sessions = rig.gateway_status()?["sessions"].as_array().cloned().context("sessions")?;
     let links: u64 = sessions.iter().filter_map(|session| session["links"].as_u64()).sum();
+
     let (woken, busy, nebds_busy) =
         (switches(&gateway)?, cpu::exact_seconds(&gateway)?, cpu::exact_seconds(nebds)?);
     std::thread::sleep(WATCHED);
+
     let seconds = WATCHED.as_secs_f64();
     let woken = switches(&gateway)?.saturating_sub(woken) as f64 / seconds;
     let busy = (cpu::exact_seconds(&gateway)? - busy) / seconds * 100.0;
     let nebds_busy = (cpu::exact_seconds(nebds)? - nebds_busy) / seconds * 100.0;
+
     let after = memory_of_gateway(rig)?;
     let each = |after: u64, before: u64| (after as f64 - before as f64) / nebds.len() as f64;
     let own = each(after.own_kib, before.own_kib);
@@ -86,6 +89,7 @@ fn row(
     let all: Vec<Memory> =
         nebds.iter().map(|nebd| Memory::of(*nebd)).collect::<anyhow::Result<_>>()?;
     let nebd = all.iter().map(|memory| memory.own_kib).sum::<u64>() / nebds.len() as u64;
+
     let mut text = String::new();
     // Writing to a String can not fail.
     let _ = writeln!(

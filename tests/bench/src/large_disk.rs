@@ -141,6 +141,7 @@ impl Fixture {
         let (disk, dir) = (SmallDisk::mount(DISK_BYTES)?, tempfile::tempdir()?);
         let free = ports::free(4)?;
         let (mds, listen, metrics, admin) = (free[0], free[1], free[2], free[3]);
+
         let start = |name: &str, config: String| -> anyhow::Result<Process> {
             let file = dir.path().join(format!("{name}.toml"));
             fs::write(&file, config)?;
@@ -153,6 +154,7 @@ impl Fixture {
             process.start()?;
             Ok(process)
         };
+
         let (tables, link, data) =
             (dir.path().join("mds"), dir.path().join("link"), disk.path().join("data"));
         let of_mds = format!(
@@ -177,6 +179,7 @@ impl Fixture {
              scrub_rate = \"0\"\n\
              cache = \"{CACHE_MIB}M\"\n"
         );
+
         let _others = [start("spline-mds", of_mds)?, start("spline-gateway", of_gateway)?];
         let chunkserver = start("spline-chunkserver", of_chunkserver)?;
         let fixture = Self { chunkserver, _others, mds, listen, metrics, dir, disk };

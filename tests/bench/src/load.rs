@@ -49,10 +49,12 @@ pub fn run_while(
         workload.block_bytes
     );
     let (sender, receiver) = connection.split()?;
+
     // A reader must not follow a writer beside it from block to block.
     let mut random = StdRng::seed_from_u64(0x5eed + u64::from(workload.rw.contains("read")));
     let mut data = vec![0; workload.block_bytes as usize];
     random.fill(&mut data[..]);
+
     let load = Load {
         sender,
         receiver,

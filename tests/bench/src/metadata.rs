@@ -38,11 +38,13 @@ pub fn failover(kills: u32) -> anyhow::Result<String> {
     let export = cluster.export("bench", false)?;
     let workload = Workload::start_with(DEPTH, &export.socket, "bench", History::new(BLOCKS), 1);
     workload.wait_for_progress(1000)?;
+
     let mut opener = Opener::new(
         (0..SERVERS).map(|at| cluster.metadata_address(at).to_string()).collect(),
         "opened",
     )?;
     opener.open()?;
+
     let mut rounds = Vec::new();
     for _ in 0..kills {
         let leader = cluster.metadata_leader()?;
@@ -65,6 +67,7 @@ pub fn failover(kills: u32) -> anyhow::Result<String> {
         cluster.wait_for_metadata_group()?;
     }
     workload.finish()?;
+
     let mut text = format!(
         "\n\
          ## Death of the metadata's leader\n\n\
@@ -92,6 +95,7 @@ pub fn idle(watched: Duration) -> anyhow::Result<String> {
     let mut cluster = start(Some(100))?;
     cluster.create_volume("bench", "1G")?;
     let export = cluster.export("bench", false)?;
+
     let mut groups: Vec<(&str, Vec<u32>)> = vec![
         (
             "3 metadata servers",
@@ -107,12 +111,15 @@ pub fn idle(watched: Duration) -> anyhow::Result<String> {
     // Not the threads' own times: those of threads that end meanwhile would be missing.
     let used =
         || groups.iter().map(|(_, pids)| cpu::seconds(pids)).collect::<anyhow::Result<Vec<_>>>();
+
     sleep(SETTLING);
     let before = used()?;
     sleep(watched);
     let after = used()?;
+
     cluster.wait_until_led()?;
     cluster.wait_for_metadata_group()?;
+
     let copysets = cluster.status()?.leaders.len();
     let mut text = format!(
         "\n## A cluster at rest\n\n| {copysets} copysets | % of a processor |\n|---|---:|\n"

@@ -36,6 +36,7 @@ pub fn section(moves: u32) -> anyhow::Result<String> {
     };
     let cluster = Cluster::start_as(&shape)?.upgraded()?;
     let hosts = [Host::of(&cluster, "a", "")?, Host::of(&cluster, "b", "")?];
+
     let mut text = format!(
         "\n\
          ## Live migration\n\n\
@@ -47,6 +48,7 @@ pub fn section(moves: u32) -> anyhow::Result<String> {
          ordinary write, median | worst | pause, median | worst |\n\
          |---|---|---:|---:|---:|---:|---:|---:|---:|---:|\n"
     );
+
     let mut measure = |case: &str, volume: &str, segments: u64| {
         for protocol in Protocol::ALL {
             let times = pauses(&hosts, protocol, volume, segments, moves)
@@ -55,10 +57,13 @@ pub fn section(moves: u32) -> anyhow::Result<String> {
         }
         anyhow::Ok(())
     };
+
     cluster.create_volume("small", &GIB.to_string())?;
     measure("1 GiB", "small", 1)?;
+
     cluster.create_volume("large", &(SEGMENTS * GIB).to_string())?;
     measure(&format!("{SEGMENTS} GiB, data in each GiB"), "large", SEGMENTS)?;
+
     cluster.spline(&["snapshot", "create", "large@parent"])?;
     cluster.spline(&["clone", "large@parent", "clone"])?;
     measure("a clone of it, own data in 8 of them", "clone", 8)?;

@@ -61,6 +61,7 @@ fn table(rig: &Rig, rounds: u32) -> anyhow::Result<String> {
         &Workload { name: "fill", rw: "write", block_bytes: 1 << 20, depth: 8 },
         SPAN,
     )?;
+
     let nbdkit = export
         .volume
         .strip_prefix("file:")
@@ -82,6 +83,7 @@ fn table(rig: &Rig, rounds: u32) -> anyhow::Result<String> {
         has_tls: true,
         pids: vec![nbdkit.id()],
     }));
+
     let mut text = report::HEAD.to_owned();
     for workload in WORKLOADS.iter().filter(|workload| workload.depth > 1) {
         let mut rows: Vec<_> =
@@ -113,6 +115,7 @@ fn nbdkit(file: &str, address: SocketAddr, server: &Nbds, keys: &Path) -> anyhow
     for name in ["server-cert.pem", "server-key.pem"] {
         std::fs::copy(server.dir.join("nbd/server.pem"), keys.join(name))?;
     }
+
     let (port, certificates) =
         (address.port().to_string(), format!("--tls-certificates={}", keys.display()));
     let flags = [
@@ -127,6 +130,7 @@ fn nbdkit(file: &str, address: SocketAddr, server: &Nbds, keys: &Path) -> anyhow
         "file",
         file,
     ];
+
     let mut process =
         Process::new("nbdkit", "nbdkit".into(), flags.map(Into::into).into(), &server.dir);
     process.start()?;
@@ -151,6 +155,7 @@ fn run(
     let mut message = request(kind, 0, 0, bytes);
     message.resize(message.len() + bytes as usize - answer.len(), 0);
     random.fill(&mut message[..]);
+
     let pids: Vec<u32> = way
         .pids
         .iter()
@@ -158,6 +163,7 @@ fn run(
         .flat_map(|pid| [Some(*pid), newest_child(*pid)])
         .flatten()
         .collect();
+
     let (before, started) = (cpu::seconds(&pids)?, Instant::now());
     let (mut begun, mut latencies) = (Vec::new(), Vec::new());
     loop {
@@ -176,6 +182,7 @@ fn run(
         let cookie = client.reply(&mut answer)?;
         latencies.push(begun[cookie as usize].elapsed().as_secs_f64() * 1e6);
     }
+
     let measured = (load::figures(latencies, started.elapsed()), cpu::seconds(&pids)? - before);
     client.send(&request(Kind::Disconnect, 0, 0, 0))?;
     Ok(measured)

@@ -136,6 +136,7 @@ impl Runner {
         let (mut answers, mut in_flight) = (Vec::new(), self.buffers.len());
         (0..in_flight).for_each(|slot| self.ask(slot));
         let (mut last, mut due) = (Instant::now(), Instant::now());
+
         while in_flight > 0 {
             answers.clear();
             self.disk.reap(0, 1, PATIENCE, &mut answers).context("a guest got no answer")?;

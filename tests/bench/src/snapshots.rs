@@ -45,10 +45,12 @@ pub fn cuts(rounds: u32) -> anyhow::Result<String> {
          cut, median | worst | command, median | worst |\n\
          |---|---:|---:|---:|---:|---:|---:|\n"
     );
+
     let cluster = start()?;
     cluster.create_volume("first", &SPAN.to_string())?;
     grow_logs(&cluster.export("first", false)?, SPAN)?;
     rustix::fs::sync();
+
     for (case, volumes) in [("one volume", 1), ("ten volumes at one point", 10)] {
         let mut guests = Vec::new();
         for name in (0..volumes).map(|number| format!("disk{number}of{volumes}")) {
@@ -111,6 +113,7 @@ pub fn backups() -> anyhow::Result<String> {
     let export = cluster.export("bench", false)?;
     let mut client = Connection::open(&export.socket, "bench", START_LIMIT)?;
     let mut random = StdRng::seed_from_u64(0x5eed);
+
     let mut text = "\n\
                     ## Backups\n\n\
                     | written before the backup | MiB written | read | sent | seconds | worker's \
@@ -125,6 +128,7 @@ pub fn backups() -> anyhow::Result<String> {
         ("128 scattered blocks of 4 KiB", 128, 4096, 512),
         ("nothing", 0, 0, 1),
     ];
+
     for (case, writes, length, starts) in cases {
         let mut data = vec![0; length as usize];
         for write in 0..writes {

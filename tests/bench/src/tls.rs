@@ -58,6 +58,7 @@ pub fn section(wanted: &str, run: &Run) -> anyhow::Result<String> {
     let (secure, _keys) = tls_cluster::start(None)?;
     let sides =
         [Side::filled(Cluster::start()?.upgraded()?, run.span)?, Side::filled(secure, run.span)?];
+
     let mut table = report::HEAD.to_owned();
     // The load generator does not mix reads and writes.
     let is_measured = |workload: &&Workload| {
@@ -78,12 +79,14 @@ pub fn section(wanted: &str, run: &Run) -> anyhow::Result<String> {
         }
         table += &report::rows(workload.name, "load generator", workload.block_bytes, &rows);
     }
+
     let frames = sides.each_ref().map(|side| tls_cluster::frames(&side.cluster));
     let [[plain, stray_tls], [stray_plain, tls]] = frames;
     ensure!(
         plain > 0.0 && tls > 0.0 && stray_plain + stray_tls < 1.0,
         "the transports were mixed: frames={frames:?}"
     );
+
     Ok(format!(
         "\n\
          ## TLS\n\n\

@@ -72,9 +72,11 @@ fn play_with(
     let mut fixture = Fixture { rig, export };
     let mut bystander = Raw::entered(&fixture.export)?;
     let read_only = fixture.read_only()?;
+
     // When the second request is answered, nebd has finished with all earlier clients.
     (0..2).try_for_each(|round| work(&mut bystander, round, read_only))?;
     let (sockets, peak) = (fixture.sockets()?, fixture.peak_kib()?);
+
     let (stop, stopped) = mpsc::channel::<()>();
     let thread = std::thread::spawn(move || -> anyhow::Result<Raw> {
         let mut round = 1;
@@ -87,9 +89,11 @@ fn play_with(
             }
         }
     });
+
     let outcome = test(&fixture).and_then(|()| fixture.wait_until_quiet(sockets));
     drop(stop);
     let Ok(worked) = thread.join() else { bail!("the bystander panicked") };
+
     outcome.with_context(|| fixture.export.nebd.log_tail())?;
     worked.context("another connection was disturbed")?;
     fixture.export.nebd.assert_running()?;

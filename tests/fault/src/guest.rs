@@ -75,6 +75,7 @@ impl Runner {
         for tag in 0..DEPTH {
             self.issue(tag)?;
         }
+
         let (mut answers, mut last, mut is_over) = (Vec::new(), Instant::now(), false);
         while !self.requests.is_empty() {
             self.disk.reap(0, 1, RECOVERY_LIMIT, &mut answers)?;
@@ -101,6 +102,7 @@ impl Runner {
         if is_over {
             return Ok(self.requests.history);
         }
+
         for number in 0..BLOCKS {
             self.requests.begin_read(0, number);
             self.disk.read(0, offset(number), &self.buffers[0], 0);

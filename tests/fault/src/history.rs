@@ -106,6 +106,7 @@ impl History {
                 .find(|zeros| register.may_have(*zeros))
         };
         let version = if version == 0 { zeros().unwrap_or(0) } else { version };
+
         if !register.may_have(version) {
             let what = match version {
                 v if v > register.sent => "a write that was never sent",
@@ -118,6 +119,7 @@ impl History {
                 "block shows {what}: block={block} version={version} register={register:?}"
             ));
         }
+
         // From now on, older versions must not return. A write with an unknown result can not
         // arrive later either: its connection is closed, and the next one is served, so the write
         // has ended.

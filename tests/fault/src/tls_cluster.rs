@@ -56,6 +56,7 @@ pub fn start(copysets: Option<u32>) -> anyhow::Result<(Cluster, Keys)> {
         ..Shape::default()
     };
     let mut cluster = Cluster::start_as(&shape)?.upgraded()?;
+
     let joined = [
         first.to_owned(),
         keys.join(&cluster, "chunkserver2", "chunkserver")?,
@@ -70,6 +71,7 @@ pub fn start(copysets: Option<u32>) -> anyhow::Result<(Cluster, Keys)> {
         let file = dir.join(format!("{}.toml", process.name()));
         std::fs::write(&file, std::fs::read_to_string(&file)?.replace(unjoined, &config))?;
     }
+
     processes.into_iter().try_for_each(|process| process.start())?;
     cluster.wait_for_heartbeats()?;
     cluster.wait_until_led()?;

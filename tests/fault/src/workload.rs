@@ -158,11 +158,13 @@ impl Runner {
             connection.size()
         );
         let (mut sender, mut receiver) = connection.split()?;
+
         for tag in 0..self.requests.depth() {
             if self.issue(&mut sender, tag).is_err() {
                 return self.connection_lost();
             }
         }
+
         let mut is_over = false;
         while !self.requests.is_empty() {
             let Ok(Some(reply)) = receiver.reply() else { return self.connection_lost() };

@@ -53,6 +53,7 @@ impl Ceph {
         let dir = self.dir.path().display();
         let fsid = uuid()?;
         let monitor = ports::free(1)?[0];
+
         let text = format!(
             "[global]
 fsid = {}
@@ -88,6 +89,7 @@ osd data = {dir}/osd.$id
             fsid
         );
         std::fs::write(self.config(), text)?;
+
         let map = Tool::new("monmaptool").args([
             "--create",
             "--fsid",
@@ -97,6 +99,7 @@ osd data = {dir}/osd.$id
             &format!("[v2:{monitor}]"),
         ]);
         map.args([self.dir.path().join("monmap")]).run()?;
+
         let mut users = vec![
             ("mon.".to_owned(), vec!["mon", "allow *"]),
             ("client.admin".into(), vec!["mon", "allow *", "osd", "allow *", "mgr", "allow *"]),
@@ -120,6 +123,7 @@ osd data = {dir}/osd.$id
     fn begin(&mut self, disks: &[Option<&Path>]) -> anyhow::Result<()> {
         let (config, keyring) = (self.config(), self.keyring());
         let path = |path: &Path| path.as_os_str().to_owned();
+
         std::fs::create_dir(self.dir.path().join("mon"))?;
         let monitor = Tool::new("ceph-mon")
             .args([OsString::from("-c"), path(&config)])
@@ -129,6 +133,7 @@ osd data = {dir}/osd.$id
             .args([OsString::from("--keyring"), path(&keyring), "--monmap".into(), path(&map)])
             .run()?;
         self.spawn("mon", "ceph-mon", "a")?;
+
         for (osd, disk) in disks.iter().enumerate() {
             let (id, number) = (uuid()?, osd.to_string());
             self.ceph(&["osd", "create", &id, &number])?;
@@ -144,8 +149,10 @@ osd data = {dir}/osd.$id
             make.args(["-i", &number, "--mkfs", "--osd-uuid", &id, "--no-mon-config"]).run()?;
             self.spawn(&format!("osd{osd}"), "ceph-osd", &number)?;
         }
+
         self.ceph(&["osd", "pool", "create", "rbd", "16", "16"])?;
         self.ceph(&["osd", "pool", "application", "enable", "rbd", "rbd"])?;
+
         // Waits until the OSDs serve the pool.
         let mut command = Command::new("timeout");
         command.arg(START_LIMIT.as_secs().to_string()).args(["rbd", "-c"]).arg(&config).arg("ls");

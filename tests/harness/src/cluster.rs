@@ -107,10 +107,12 @@ impl Cluster {
         if let Some(archive) = &shape.data {
             Tool::new("tar").args(["-xzf".as_ref(), archive.as_os_str()]).within(root).run()?;
         }
+
         let addresses = ports::free(2 * CHUNKSERVERS + 3)?;
         let mut mds_servers = metadata::MdsServers::new(shape);
         let mds = mds_servers.add(root, addresses[0])?;
         let mds_address = mds_servers.first();
+
         let (mut chunkservers, mut chunkserver_addresses) = (Vec::new(), Vec::new());
         let hold = Arc::new(Hold::default());
         let count = shape.chunkservers.unwrap_or(CHUNKSERVERS);
@@ -144,6 +146,7 @@ impl Cluster {
             chunkserver_addresses.push(address);
             chunkservers.push(configured(root, &name, "spline-chunkserver", &text)?);
         }
+
         let gateway_admin = addresses[2 * CHUNKSERVERS + 1];
         let (wire, mut gateways_mds) = (Arc::new(Hold::default()), mds_address);
         if shape.wired {
@@ -152,6 +155,7 @@ impl Cluster {
             proxy::start(proxy, mds_address, Arc::clone(&wire))?;
         }
         let gateway = gateway(root, "gateway", gateways_mds, gateway_admin, shape.gateway_config)?;
+
         let mut cluster = Self {
             mds,
             chunkservers,
@@ -173,6 +177,7 @@ impl Cluster {
                 .chain(&mut cluster.chunkservers);
             all.for_each(|process| process.install(build));
         }
+
         cluster.mds.start()?;
         cluster.chunkservers.iter_mut().try_for_each(Process::start)?;
         cluster.gateway.start()?;
@@ -399,6 +404,7 @@ impl Cluster {
             .with_context(|| String::from_utf8_lossy(&output.stderr).into_owned())?;
         let servers = value["chunkservers"].as_array().context("chunkservers")?.iter();
         let copysets = value["copysets"].as_array().context("copysets")?.iter();
+
         Ok(Status {
             servers: servers
                 .map(|server| Server {

@@ -126,6 +126,7 @@ impl Guest {
     pub fn start(dir: &Path, name: &str, machine: &Machine, script: &str) -> anyhow::Result<Self> {
         let file = |ending: &str| dir.join(format!("guest-{name}.{ending}"));
         let (console, errors, qmp) = (file("console"), file("errors"), file("qmp"));
+
         let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../qemu/run-guest");
         let mut command = Command::new(program);
         let suite = match machine.suite {
@@ -137,6 +138,7 @@ impl Guest {
         command.arg(format!("--memory={}K", machine.memory_kib));
         command.args(machine.more.iter().map(|argument| format!("--qemu-argument={argument}")));
         command.arg("--serial").arg(&console).arg("--qmp").arg(&qmp);
+
         for (socket, queues) in &machine.disks {
             command.arg("--disk").arg(format!("{},queues={queues}", socket.display()));
         }
@@ -148,6 +150,7 @@ impl Guest {
                 command.arg(file("sh"))
             }
         };
+
         command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -155,6 +158,7 @@ impl Guest {
         let mut child = command.spawn().context("can not start run-guest")?;
         let input = child.stdin.take().context("piped")?;
         let output = BufReader::new(child.stdout.take().context("piped")?);
+
         let (sender, lines) = mpsc::channel();
         std::thread::spawn(move || {
             for line in output.lines().map_while(Result::ok) {

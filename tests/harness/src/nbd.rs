@@ -75,9 +75,11 @@ impl Connection {
         let mut stream =
             UnixStream::connect(socket).with_context(|| socket.display().to_string())?;
         stream.set_read_timeout(Some(timeout))?;
+
         let mut greeting = [0; 18];
         stream.read_exact(&mut greeting)?;
         ensure!(&greeting[..16] == b"NBDMAGICIHAVEOPT", "greeting={greeting:?}");
+
         let mut hello = vec![0, 0, 0, 3];
         hello.extend(b"IHAVEOPT\0\0\0\x07");
         hello.extend((export.len() as u32 + 6).to_be_bytes());
@@ -85,6 +87,7 @@ impl Connection {
         hello.extend(export.as_bytes());
         hello.extend([0, 0]);
         stream.write_all(&hello)?;
+
         let mut size = 0;
         loop {
             let mut head = [0; 20];

@@ -294,6 +294,7 @@ impl Process {
         let id = self.id().with_context(|| format!("does not run: process={}", self.name))?;
         let pid = i32::try_from(id).ok().and_then(Pid::from_raw).context("no such process id")?;
         let process = pidfd_open(pid, PidfdFlags::empty())?;
+
         let mut cut = 0;
         for entry in std::fs::read_dir(format!("/proc/{id}/fd"))? {
             let entry = entry?;

@@ -175,23 +175,27 @@ mod tests {
             (TcpListener::bind("127.0.0.1:0").expect("binds"), Arc::new(Hold::default()));
         let at = proxy.local_addr().expect("bound");
         start(proxy, server.local_addr().expect("bound"), Arc::clone(&hold)).expect("starts");
+
         let connect = || {
             let client = TcpStream::connect(at).expect("connects");
             let (server, _) = server.accept().expect("accepts");
             (client, server)
         };
         let ((mut first, mut at_first), (mut second, mut at_second)) = (connect(), connect());
+
         hold.arm(b"needle");
         first.write_all(b"hay need").expect("sends");
         let mut got = [0; 8];
         at_first.read_exact(&mut got).expect("flows");
         first.write_all(b"le late").expect("sends");
         hold.wait_until_held(LIMIT).expect("is held");
+
         // The sender gives up, but its data is still held.
         drop(first);
         second.write_all(b"needle").expect("sends");
         let mut got = [0; 6];
         at_second.read_exact(&mut got).expect("flows");
+
         hold.release();
         let mut rest = Vec::new();
         at_first.read_to_end(&mut rest).expect("arrives after all");

@@ -48,6 +48,7 @@ impl StorageDaemon {
         let socket = dir.join(format!("{name}.sock"));
         // That of an earlier daemon.
         let _ = std::fs::remove_file(&socket);
+
         let read_only = if serving.read_only { "on" } else { "off" };
         let writable = if serving.read_only { "off" } else { "on" };
         let arguments = [
@@ -63,6 +64,7 @@ impl StorageDaemon {
                 serving.queues
             ),
         ];
+
         let binary = PathBuf::from(
             Tool::new("sh").args(["-c", "command -v qemu-storage-daemon"]).run()?.trim(),
         );

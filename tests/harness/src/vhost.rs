@@ -92,6 +92,7 @@ impl VhostExport {
             socket: dir.join(format!("{name}-nbd.sock")),
         });
         let metrics = ports::free(1)?[0];
+
         let mut text = format!(
             "gateway_socket = {gateway:?}\n\
              metrics_listen = \"{metrics}\"\n\
@@ -108,6 +109,7 @@ impl VhostExport {
         if let Some(Neighbour { volume, socket }) = &neighbour {
             text += &format!("[[export]]\nvolume = {volume:?}\nlisten_unix = {socket:?}\n");
         }
+
         let nebd = configured(dir, &name, "spline-nebd", &text)?;
         Ok(Self { nebd, socket, volume: volume.to_owned(), neighbour, metrics })
     }

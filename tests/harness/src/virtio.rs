@@ -91,6 +91,7 @@ impl VirtioDisk {
         device.set_str("path", &socket.to_string_lossy())?;
         device.set_bool("read-only", options.read_only)?;
         device.connect().with_context(|| format!("connecting to {}", socket.display()))?;
+
         let bytes = |name: &str| device.get_u64(name);
         let count = |name: &str| device.get_i32(name).map(|value| value.max(0) as usize);
         let properties = DiskProperties {
@@ -103,9 +104,11 @@ impl VirtioDisk {
             queues: count("max-queues")?,
             volatile: device.get_bool("flush-needed")?,
         };
+
         device.set_i32("num-queues", i32::try_from(options.queues)?)?;
         device.set_i32("queue-size", i32::from(options.queue_size))?;
         let queues = device.start()?.queues;
+
         let region = device.alloc_mem_region(options.memory)?;
         device.map_mem_region(&region)?;
         // Open the same memory as a file.

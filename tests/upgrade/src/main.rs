@@ -46,6 +46,7 @@ fn main() -> anyhow::Result<()> {
     );
     let (old, new) = (old.canonicalize()?, binaries::find("spline")?.canonicalize()?);
     Process::adopt_orphans()?;
+
     // The usual level first: most faults show there too.
     for level in [RELEASED_LEVEL, 0] {
         println!("a cluster of the released build at level {level}");
@@ -78,6 +79,7 @@ fn main() -> anyhow::Result<()> {
         run.clients.finish(&mut run.cluster)?;
         check_all_sound(&mut run.cluster)?;
     }
+
     println!("no client got an error, and all data is there");
     Ok(())
 }

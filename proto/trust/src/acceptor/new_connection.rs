@@ -53,6 +53,7 @@ impl NewConnection {
             refusal = expiry(&mut permit) => self.refuse(refusal),
         };
         permit.time = permit.time.saturating_sub(since.elapsed());
+
         match outcome {
             Outcome::Known(stream) if stream.peer().kind == PeerKind::Nobody => {
                 Some(tolerate(stream, permit))
@@ -119,6 +120,7 @@ impl NewConnection {
         if self.handshakes.as_ref().is_some_and(|rate| !lock(rate).admit(Instant::now())) {
             return self.refuse(Refusal::Rate);
         }
+
         let view = self.trust.view();
         let Some(own) = view.credentials.clone() else {
             self.trust.refuse(Refusal::NotJoined, self.there);
@@ -127,6 +129,7 @@ impl NewConnection {
         };
         let check = PeerCheck::new(Anchor::View(view), None);
         let Ok(config) = check.server(&own) else { return self.refuse(Refusal::Handshake) };
+
         match TlsAcceptor::from(Arc::new(config))
             .accept(Socket::new(Carrier::Tcp(tcp)))
             .into_fallible()

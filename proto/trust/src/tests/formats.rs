@@ -61,12 +61,14 @@ fn a_policy_of_version_1_keeps_its_bytes() {
         chunkservers: [(4, "a".parse().unwrap())].into(),
         ..policies::revoking(&authority, "a", 3)
     };
+
     assert_eq!(
         String::from_utf8(policy.encode_with(Some(authority.fingerprint()))).unwrap(),
         golden
     );
     assert_eq!(Policy::decode(golden.as_bytes()).unwrap(), policy);
     assert_eq!(Policy::decode(&policy.encode()).unwrap(), policy);
+
     let policy = Policy { workers: Some(["a".parse().unwrap()].into()), ..policy };
     let golden = golden.replace(r#""a"}}"#, r#""a"},"workers":["a"]}"#);
     assert_eq!(
@@ -74,6 +76,7 @@ fn a_policy_of_version_1_keeps_its_bytes() {
         golden
     );
     assert_eq!(Policy::decode(golden.as_bytes()).unwrap(), policy);
+
     says(Policy::decode(br#"{"version":2,"policy":[]}"#), "version=2");
 }
 

@@ -147,8 +147,10 @@ async fn a_dropped_call_is_forgotten() {
         assert!(request.expect("fine").is_some());
         (sender, receiver)
     };
+
     let link = caller.0.current().expect("connected");
     assert_eq!(link.unanswered(), 0);
+
     // A late answer to it disturbs nobody.
     sender
         .send(Frame { kind: Kind::ChunkReply, request: 1, meta: Bytes::new(), payload: Vec::new() })

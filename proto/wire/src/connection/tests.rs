@@ -200,12 +200,14 @@ async fn who_is_not_meant_refuses_and_both_sides_hear_why() {
     let party = |id, store: &str| Party { id, store: store.to_owned() };
     let me = Identity { cluster: "c".into(), party: party(2, "new") };
     let from = Identity { cluster: "c".into(), party: party(1, "one") };
+
     let meet = async |store: &str, level| {
         let greeting = Greeting { from: from.clone(), to: party(2, store) };
         let accept =
             async { accept(listener.accept().await.expect("comes").0, &me, level, limit).await };
         tokio::join!(connect(addr, Role::Chunkserver, &greeting, limit), accept)
     };
+
     let (connected, accepted) = meet("new", Level::NAMED).await;
     let ((sender, receiver), (_, mut accepted)) =
         (connected.expect("is meant"), accepted.expect("is meant"));
@@ -214,6 +216,7 @@ async fn who_is_not_meant_refuses_and_both_sides_hear_why() {
         Frame { kind: Kind::ChunkRequest, request: 1, meta: Bytes::new(), payload: Vec::new() };
     sender.send(frame.clone()).await.expect("open");
     assert_eq!(accepted.next().await.expect("sound"), Some(frame), "the greeting is not seen");
+
     for (store, level, why) in [
         ("old", Level::NAMED, "store=new meant=old"),
         ("new", Level::new(5), "the caller's build is too old"),

@@ -32,9 +32,11 @@ pub(super) fn table(cluster: &Cluster, hosts: &[Host; 2], moves: u32) -> anyhow:
          | {moves} moves, ms | downtime, median | worst | `cont`, median | worst |\n\
          |---|---:|---:|---:|---:|\n"
     );
+
     let file = cluster.dir().join("guest.img");
     std::fs::File::create(&file)?.set_len(GIB)?;
     cluster.create_volume("guest", &GIB.to_string())?;
+
     for protocol in [None, Some(Protocol::Nbd), Some(Protocol::Vhost)] {
         let serve =
             |host| protocol.map(|protocol| AnyExport::waiting(host, protocol, "guest")).transpose();

@@ -51,6 +51,7 @@ pub fn section(run: &Run) -> anyhow::Result<String> {
     let sides = start(run)?;
     let mut text = format!("\n## Snapshots and clones beside Ceph\n{}", report::HEAD);
     let (writes, reads) = (&SMALL_WRITES, &SMALL_READS);
+
     for side in &sides {
         let clone = side.make_clone()?;
         let pids =
@@ -74,6 +75,7 @@ pub fn section(run: &Run) -> anyhow::Result<String> {
             text += &report::rows(workload.name, "fio", workload.block_bytes, &rows);
         }
     }
+
     let mut rows: Vec<_> =
         sides.iter().map(|side| (side.name().to_owned(), Series::default())).collect();
     for round in 0..run.rounds {
@@ -86,6 +88,7 @@ pub fn section(run: &Run) -> anyhow::Result<String> {
             rows[at].1.push(figures, cpu::seconds(&sides[at].pids())? - before);
         }
     }
+
     Ok(text
         + &report::rows(
             &format!("{}, after a snapshot", writes.name),

@@ -93,6 +93,7 @@ impl Disk for GuestDisk {
             self.ask(*queue, tag, request, slot);
             waiting[*queue] += 1;
         }
+
         // Notify every queue before waiting for one.
         let mut answered = Vec::new();
         for queue in 0..self.queues {
@@ -107,6 +108,7 @@ impl Disk for GuestDisk {
                 self.device.reap(queue, 1, PATIENCE, &mut answered)?;
             }
         }
+
         let mut answers: Vec<Option<Answer>> = vec![None; requests.len()];
         for answer in answered {
             let (_, request) = requests.get(answer.tag).context("nobody asked that")?;

@@ -83,13 +83,16 @@ fn play_on(
     let export = rig.export_to_guest_beside(&disk, shown, &other)?;
     let mut fixture = Fixture { rig, export };
     let other = fixture.export.neighbour.clone().context("a neighbour was asked for")?;
+
     let mut bystander = wait_until("the neighbour to be served", LIMIT, || {
         nbd::Connection::open(&other.socket, &other.volume, LIMIT).map(Some)
     })?;
     (0..2).try_for_each(|round| work(&mut bystander, round))?;
+
     // Use each queue once, so that every thread of nebd has its link.
     (0..2).try_for_each(|_| fixture.warm_up(shown))?;
     let (held, memory) = (fixture.settled()?, fixture.own_kib()?);
+
     let (stop, stopped) = mpsc::channel::<()>();
     let neighbour = std::thread::spawn(move || -> anyhow::Result<()> {
         let mut round = 1;
@@ -102,11 +105,13 @@ fn play_on(
             }
         }
     });
+
     let outcome = test(&mut fixture)
         .and_then(|()| fixture.works(shown.read_only).context("a good guest that comes afterwards"))
         .and_then(|()| fixture.wait_until_held(held));
     drop(stop);
     let Ok(worked) = neighbour.join() else { bail!("the neighbour panicked") };
+
     outcome.with_context(|| fixture.export.nebd.log_tail())?;
     worked.context("another export was disturbed")?;
     fixture.export.nebd.assert_running()?;

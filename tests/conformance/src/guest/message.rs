@@ -198,6 +198,7 @@ impl Raw {
                 .is_some_and(|errno| matches!(*errno, Errno::PIPE | Errno::CONNRESET));
             return if cut { Ok(Verdict::Closed) } else { Err(error) };
         }
+
         let mut head = [0; 12];
         match (&self.stream).read_exact(&mut head) {
             Ok(()) => {}
@@ -211,6 +212,7 @@ impl Raw {
             }
             Err(error) => bail!("no answer to {request}: {error}"),
         }
+
         let size = u32::from_le_bytes([head[8], head[9], head[10], head[11]]);
         ensure!(
             head[..8] == u32s(&[request, REPLY])[..] && size <= 4096,

@@ -46,6 +46,7 @@ fn batch(disk: &mut dyn Disk, random: &mut StdRng, copy: &mut [u8]) -> anyhow::R
         let queue = random.random_range(0..disk.queues());
         requests.push((queue, request(random, offset, length)));
     }
+
     let answers = disk.all_succeed(requests.clone())?;
     for ((_, request), found) in requests.into_iter().zip(answers) {
         match request {

@@ -23,6 +23,7 @@ pub(crate) fn check(server: &DiskServer) -> anyhow::Result<()> {
     // As many as fit in a ring of 128, with the header and the status.
     shapes.push(vec![512; 120]);
     shapes.push((0..120).map(|piece| if piece % 2 == 0 { 500 } else { 524 }).collect());
+
     on(&served, || {
         let mut disk = served.open()?;
         for (number, shape) in shapes.iter().enumerate() {

@@ -57,6 +57,7 @@ fn writes_to_a_read_only_export() -> anyhow::Result<()> {
 fn a_volume_that_is_not_there() -> anyhow::Result<()> {
     let Rig::Cluster(cluster) = Rig::cluster()? else { anyhow::bail!("a cluster was asked for") };
     ensure!(cluster.spline(&["volume", "info", "none"]).is_err());
+
     let gateway = cluster.gateway_socket();
     let nebd = spline_harness::binaries::find("spline-nebd")?;
     let socket = cluster.dir().join("none.sock");
@@ -76,6 +77,7 @@ fn a_volume_that_is_not_there() -> anyhow::Result<()> {
         cluster.dir(),
     );
     process.start()?;
+
     // nebd may refuse to start, or refuse clients, but must not show a disk.
     spline_harness::wait_until("a refusal", Duration::from_secs(30), || {
         let refused = Connection::open(&socket, "none", Duration::from_secs(1)).is_err();

@@ -55,11 +55,13 @@ fn exactly_what_was_unanswered_is_done_again() -> anyhow::Result<()> {
     let mut export = rig.export_to_guest(&rig.create("disk", DISK)?, Shown::default())?;
     let file = File::options().write(true).open(rig.dir().join("disk.img"))?;
     let mut guest = Guest::started(&export.socket, setup())?;
+
     for sector in 0..8 {
         guest.write(sector, &[1; 512])?;
     }
     // If an answered write were repeated, it would overwrite this.
     file.write_all_at(&[0xee; 8 * 512], 0)?;
+
     rig.gateway().stop()?;
     let mut chains = Vec::new();
     for sector in 100..110 {
@@ -74,11 +76,13 @@ fn exactly_what_was_unanswered_is_done_again() -> anyhow::Result<()> {
     wait_until("the requests to be fetched", PATIENCE, || {
         Ok((guest.recorded(0)?.len() == chains.len()).then_some(()))
     })?;
+
     export.nebd.kill9()?;
     rig.gateway().cont()?;
     export.restart()?;
     // A request that was offered while nebd was down.
     chains.push(write(&mut guest, 300, 7)?);
+
     guest.reconnect(&export.socket).with_context(|| export.nebd.log_tail())?;
     answered_once(&mut guest, &chains).with_context(|| export.nebd.log_tail())?;
     ensure!(
@@ -198,6 +202,7 @@ fn killed_at_random_moments() -> anyhow::Result<()> {
     let mut export = rig.export_to_guest(&rig.create("disk", DISK)?, Shown::default())?;
     let mut random = StdRng::seed_from_u64(0x5eed);
     let mut writer = Writer::new(Guest::started(&export.socket, setup())?)?;
+
     for round in 0..rounds {
         for _ in 0..random.random_range(1..20) {
             writer.offer()?;
@@ -221,6 +226,7 @@ fn killed_at_random_moments() -> anyhow::Result<()> {
             writer.guest.recorded(0)?
         );
     }
+
     drop(writer.guest.raw.stream()?.shutdown(std::net::Shutdown::Both));
     let mut reader = Guest::usual(&export.socket)?;
     for slot in 0..SLOTS {

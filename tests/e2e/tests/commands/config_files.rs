@@ -40,10 +40,12 @@ impl Sandbox {
                 "export = [{ volume = \"a\", listen_unix = \"a.sock\" }]",
             ],
         };
+
         let settings = settings.iter().filter(|setting| key(setting) != key(line));
         let text: String = settings.chain([&line]).map(|line| format!("{line}\n")).collect();
         let config = self.path().join("config.toml");
         std::fs::write(&config, text)?;
+
         let mut home = OsString::from("HOME=");
         home.push(self.path());
         // A process that starts by mistake is ended soon, and fails the test.
@@ -61,6 +63,7 @@ impl Sandbox {
 fn wrong_values_are_refused_before_anything_happens() -> anyhow::Result<()> {
     let long = "z".repeat(256);
     let (zone, id) = (format!("zone = \"{long}\""), format!("id = \"{long}\""));
+
     for (name, line, key, remedy) in [
         ("spline-chunkserver", "capacity = \"lots\"", "capacity", "such as 10G"),
         ("spline-chunkserver", "listen = \"localhost:0\"", "listen", "IP:PORT"),
@@ -119,6 +122,7 @@ fn wrong_values_are_refused_before_anything_happens() -> anyhow::Result<()> {
 fn a_start_that_fails_is_one_line_for_people() -> anyhow::Result<()> {
     let sandbox = Sandbox::new()?;
     let taken = sandbox.silent.local_addr()?.to_string();
+
     for (name, flags) in [
         ("spline-mds", "--data-dir data --listen 127.0.0.1:0".to_owned()),
         ("spline-chunkserver", format!("--data-dir data --listen 127.0.0.1:0 --mds {taken}")),
@@ -166,6 +170,7 @@ fn every_process_reads_the_same_spellings() -> anyhow::Result<()> {
         );
         anyhow::Ok(())
     };
+
     for minutes in ["2m", "2min", "2 minutes", "120s", "0h2m"] {
         prints(
             "spline-mds",
@@ -183,6 +188,7 @@ fn every_process_reads_the_same_spellings() -> anyhow::Result<()> {
         );
         prints("spline-nebd", &export, "stuck_seconds = 120")?;
     }
+
     for size in ["1G", "1Gi", "1GB", "1 GiB", "1024M", "1073741824"] {
         prints(
             "spline-gateway",

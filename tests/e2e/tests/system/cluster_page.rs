@@ -36,11 +36,13 @@ fn the_page_works_as_written() -> anyhow::Result<()> {
     // Skip the build: the binaries under test exist already, in another directory.
     ensure!(build.lines().count() == 2 && build.starts_with("make build"), "{build}");
     ensure!(rest.len() == 7, "{rest:?}");
+
     let mut path = Vec::new();
     for name in BINARIES {
         path.push(binaries::find(name)?.parent().context("a directory")?.to_owned());
     }
     path.extend(std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()));
+
     let dir = tempfile::tempdir()?;
     // Remove everything, whichever command fails.
     let script = format!(
@@ -58,6 +60,7 @@ fn the_page_works_as_written() -> anyhow::Result<()> {
         .env_remove("SPLINE_GATEWAY")
         .env_remove("SPLINE_RUNTIME_DIR");
     let output = Namespace::with_switch()?.within(|| Ok(shell.output()?))?;
+
     let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     ensure!(output.status.success(), "{} {said}", output.status);
     for wanted in

@@ -64,12 +64,15 @@ fn usage_is_sent_once_and_the_volumes_on_a_last_replica_are_named() -> anyhow::R
                 .then_some(()))
         })
     };
+
     write(&mut client, 0)?;
     stores(&cluster, MIB)?;
+
     let address = ports::free(1)?[0];
     cluster.mds.add_arguments(&["--metrics-listen", &address.to_string()]);
     cluster.mds.restart()?;
     stores(&cluster, MIB)?;
+
     let count = |name| metrics::sum(address, name);
     let sent = || {
         anyhow::Ok(
@@ -83,8 +86,10 @@ fn usage_is_sent_once_and_the_volumes_on_a_last_replica_are_named() -> anyhow::R
         })?;
         Ok((sent()? == before).then_some(()))
     })?;
+
     write(&mut client, 1)?;
     stores(&cluster, 2 * MIB)?;
+
     cluster.chunkservers[..2].iter_mut().try_for_each(|server| server.kill9())?;
     assert_eq!(status_with(&cluster, "; volumes: disk\"")?["writes"], "wait");
     for name in

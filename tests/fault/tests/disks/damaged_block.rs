@@ -28,6 +28,7 @@ fn blocks_that_two_of_three_replicas_have_damaged_are_read_and_repaired() {
     cluster.create_volume("disk", "1G").expect("volume");
     let export = cluster.export("disk", false).expect("export");
     let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT).expect("connects");
+
     for number in 0..BLOCKS {
         let data = block::fill(number, 1);
         client
@@ -40,6 +41,7 @@ fn blocks_that_two_of_three_replicas_have_damaged_are_read_and_repaired() {
         Ok(locations.collect::<anyhow::Result<Option<Vec<_>>>>()?.map(drop))
     })
     .expect("all apply");
+
     // Whichever replica leads has two of the three blocks damaged.
     for (server, number) in DAMAGED.into_iter().enumerate() {
         damage(&cluster, server, number).expect("damages");
@@ -49,6 +51,7 @@ fn blocks_that_two_of_three_replicas_have_damaged_are_read_and_repaired() {
         assert_eq!(read(&mut client, number), 1);
     }
     assert_eq!(repaired(&cluster), 2.0);
+
     let is_sound = |(server, number): (usize, u64)| {
         find(&cluster, server, &block::fill(number, 1)).expect("looks").is_some()
     };
@@ -58,6 +61,7 @@ fn blocks_that_two_of_three_replicas_have_damaged_are_read_and_repaired() {
         5,
         "three were left, and the leader has repaired its two"
     );
+
     // A client's write to a part of a damaged block is kept too.
     let data = block::fill(3, 2);
     client.succeed(Kind::Write, 3 * data.len() as u64, data.len() as u32, &data).expect("writes");

@@ -56,6 +56,7 @@ fn a_chunkserver_without_file_descriptors_goes_on() {
     let mut cluster = Cluster::start().expect("cluster");
     cluster.create_volume("disk", "1G").expect("volume");
     let export = cluster.export("disk", false).expect("export");
+
     let (written, stop) = (AtomicU64::new(0), AtomicBool::new(false));
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -74,6 +75,7 @@ fn a_chunkserver_without_file_descriptors_goes_on() {
         stop.store(true, Ordering::Relaxed);
         went_on.expect("goes on");
     });
+
     let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT).expect("connects");
     for offset in 0..written.into_inner().min(VOLUME) {
         let read = client.succeed(Kind::Read, offset * MIB, MIB as u32, &[]).expect("reads");

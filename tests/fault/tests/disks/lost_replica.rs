@@ -27,6 +27,7 @@ fn refill(harm: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::Result<Clus
     let export = cluster.export("disk", false)?;
     let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1);
     workload.wait_for_progress(PROGRESS)?;
+
     let before = cluster.status()?.server(VICTIM).context("server")?.id;
     wait_until("logs to be purged", RECOVERY_LIMIT, || {
         // Wait for each chunkserver that may lead when the killed one returns.
@@ -38,16 +39,19 @@ fn refill(harm: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::Result<Clus
         }
         Ok(Some(()))
     })?;
+
     cluster.chunkservers[VICTIM].kill9()?;
     harm(&cluster.data_dir(VICTIM))?;
     replace_disk(&mut cluster, VICTIM, before)?;
     wait_until_refilled(&cluster, VICTIM, before)?;
+
     // A member may lack the last few log entries, so some of its data may still be on the way.
     wait_until("a snapshot, since the log is purged", RECOVERY_LIMIT, || {
         let items = cluster.metric(VICTIM, "spline_raft_snapshot_items_received_total")?;
         Ok((items > 0.0).then_some(()))
     })?;
     workload.wait_for_progress(PROGRESS)?;
+
     let history = workload.finish()?;
     check_alone(&mut cluster, &export, history)?;
     wait_until(
@@ -97,11 +101,13 @@ fn replicas_whose_logs_name_lost_data_are_filled_again() {
     cluster.create_volume("disk", "1G").expect("volume");
     let export = cluster.export("disk", false).expect("export");
     let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT).expect("connects");
+
     let data = vec![7; 1 << 20];
     let offsets = || (0..8).map(|chunk| chunk * (16 << 20));
     for offset in offsets() {
         client.succeed(Kind::Write, offset, data.len() as u32, &data).expect("writes");
     }
+
     cluster.chunkservers[VICTIM].kill9().expect("killed");
     for slab in fs::read_dir(cluster.data_dir(VICTIM).join("pool")).expect("slabs") {
         let slab = slab.expect("slab");
@@ -110,6 +116,7 @@ fn replicas_whose_logs_name_lost_data_are_filled_again() {
         }
     }
     cluster.chunkservers[VICTIM].start().expect("starts");
+
     wait_until("all replicas to be there and the same", RECOVERY_LIMIT, || {
         let is_same = cluster.spline(&["cluster", "scrub"]).is_ok();
         cluster.spline(&["cluster", "status", "--wait", "1min"])?;

@@ -40,6 +40,7 @@ fn wait_for_members(
 fn one_zone_at_a_time_is_maintained() -> anyhow::Result<()> {
     let mut cluster = Cluster::start()?;
     let clients = Clients::start(&cluster, 1)?;
+
     for (words, why) in [
         ("drain zone=z1", "zones_left=2 replicas=3"),
         ("drain zone=z9", "no such chunkserver"),
@@ -51,6 +52,7 @@ fn one_zone_at_a_time_is_maintained() -> anyhow::Result<()> {
     ] {
         refused(&cluster, words, why);
     }
+
     let maintain = |at: usize| format!("maintain zone=z{} --for 30m", at + 1);
     let passed = std::thread::scope(|scope| {
         let cluster = &cluster;
@@ -59,13 +61,16 @@ fn one_zone_at_a_time_is_maintained() -> anyhow::Result<()> {
     });
     let away = usize::from(passed[0].is_none());
     assert_eq!((&passed[away], &passed[1 - away]), (&Some(vec![0]), &None));
+
     cluster.chunkservers[away].kill9()?;
     clients.go_on()?;
     run(&cluster, &format!("keep zone=z{}", away + 1), "id")?;
     refused(&cluster, "maintain zone=z3 --wait 1s", "not safe to stop");
+
     cluster.chunkservers[away].start()?;
     assert_eq!(run(&cluster, &maintain(2), "leads")?, [0]);
     assert_eq!(run(&cluster, "keep 127.0.0.1", "maintenance_left_ms")?, [0; 3]);
+
     // On a busy machine an election may come in between.
     wait_until("even leaders", RECOVERY_LIMIT, || {
         Ok((run(&cluster, "balance --leaders", "leads")? == [2; 3]).then_some(()))
@@ -87,18 +92,22 @@ fn an_only_disk_is_drained_across_a_restart_and_then_gets_two_more_replicas() ->
     for zone in 2..=4 {
         cluster.add_chunkserver_in(zone, "")?;
     }
+
     run(&cluster, "drain 1", "id")?;
     cluster.mds.kill9()?;
     cluster.mds.start()?;
     wait_for_members(&cluster, |members| !members.contains(&1))?;
+
     assert_eq!(run(&cluster, "drain zone=z1 --wait 1m", "replicas")?, [0]);
     assert_eq!(run(&cluster, "rm zone=z1", "id")?, [1]);
     wait_until("the removed one to be told", RECOVERY_LIMIT, || {
         Ok(cluster.chunkservers[0].log()?.contains("was removed from the cluster").then_some(()))
     })?;
     assert_eq!(cluster.status()?.servers.len(), 3);
+
     cluster.spline(&["cluster", "set", "replicas=3"])?;
     wait_for_members(&cluster, |members| members.len() == 3)?;
+
     cluster.chunkservers[1].kill9()?;
     clients.go_on()?;
     cluster.chunkservers[1].start()?;

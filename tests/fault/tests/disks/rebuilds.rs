@@ -172,6 +172,7 @@ fn log_names_damaged_data(is_running: bool) -> anyhow::Result<()> {
     let large = |first: u64| {
         (first..first + 16).flat_map(|number| block::fill(number, 1)).collect::<Vec<_>>()
     };
+
     // While another one is down, the victim has logged every write that is answered.
     fixture.cluster.chunkservers[0].kill9()?;
     for first in [0, 16] {
@@ -179,6 +180,7 @@ fn log_names_damaged_data(is_running: bool) -> anyhow::Result<()> {
     }
     fixture.cluster.chunkservers[VICTIM].kill9()?;
     fixture.cluster.chunkservers[1].kill9()?;
+
     if !is_running {
         damage(&fixture.cluster, VICTIM, 3)?;
     }
@@ -190,6 +192,7 @@ fn log_names_damaged_data(is_running: bool) -> anyhow::Result<()> {
     if is_running {
         damage(&fixture.cluster, VICTIM, 3)?;
     }
+
     // One case replaces it on its own chunkserver, the other elsewhere.
     let mut newcomer = VICTIM;
     if is_running {
@@ -199,6 +202,7 @@ fn log_names_damaged_data(is_running: bool) -> anyhow::Result<()> {
         })?;
     }
     (0..VICTIM).try_for_each(|server| fixture.cluster.chunkservers[server].start())?;
+
     wait_until("a sound replica instead of the damaged one", RECOVERY_LIMIT, || {
         ensure!(!fixture.cluster.data_dir(VICTIM).join("copysets/1").exists(), "it is still there");
         let locations =

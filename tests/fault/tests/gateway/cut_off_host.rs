@@ -191,11 +191,13 @@ fn copysets_without_a_majority() -> anyhow::Result<()> {
     drop(Client::new(&cluster, "disk", true)?);
     drop(Client::new(&cluster, "forced", true)?);
     cluster.gateway.restart()?;
+
     cluster.chunkservers[1..].iter_mut().try_for_each(spline_harness::Process::kill9)?;
     let socket = cluster.gateway_socket();
     let dir = cluster.dir().join("again");
     std::fs::create_dir(&dir)?;
     let opening = std::thread::spawn(move || Export::start(&dir, &socket, "disk", false));
+
     let log = cluster.dir().join("again/nebd-disk.log");
     wait_until("nebd to say what it waits for", RECOVERY_LIMIT, || {
         let said = std::fs::read_to_string(&log)?;
@@ -207,6 +209,7 @@ fn copysets_without_a_majority() -> anyhow::Result<()> {
         Ok(Some(()))
     })?;
     ensure!(!opening.is_finished(), "serves though the session before may still write");
+
     // As if their disks were lost for good: the rest of the volume is served.
     let forced = Export::start_by_force(cluster.dir(), &cluster.gateway_socket(), "forced")?;
     cluster.chunkservers[1].start()?;

@@ -220,6 +220,7 @@ fn in_the_middle_of_an_upgrade(mut rig: Rig) -> anyhow::Result<()> {
     let mut client = Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?;
     write_all(&mut client, 1)?;
     let (mut sender, receiver) = client.split()?;
+
     if let Rig::Cluster(cluster) = &rig {
         cluster.hold().arm(&block::fill(HELD, 2)[..256]);
     }
@@ -227,6 +228,7 @@ fn in_the_middle_of_an_upgrade(mut rig: Rig) -> anyhow::Result<()> {
     if let Rig::Cluster(cluster) = &rig {
         cluster.hold().wait_until_held(RECOVERY_LIMIT)?;
     }
+
     // Message 11 hands over the session.
     let binary =
         build(rig.dir(), Path::new(env!("CARGO_BIN_EXE_broken_gateway")), "freezes-at-11")?;
@@ -236,6 +238,7 @@ fn in_the_middle_of_an_upgrade(mut rig: Rig) -> anyhow::Result<()> {
     wait_until("the old process to be frozen", RECOVERY_LIMIT, || {
         Ok(std::fs::read_to_string(format!("/proc/{old}/stat"))?.contains(") T ").then_some(()))
     })?;
+
     let mut client = Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?;
     write_all(&mut client, 3)?;
     if let Rig::Cluster(cluster) = &rig {
@@ -244,6 +247,7 @@ fn in_the_middle_of_an_upgrade(mut rig: Rig) -> anyhow::Result<()> {
         std::thread::sleep(sleep());
         rig.gateway().cont()?;
     }
+
     let told = rig.end_upgrade(upgrading)?;
     ensure!(told["sessions"] == 1, "{told}");
     show(&mut client, 3)?;

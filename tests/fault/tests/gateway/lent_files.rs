@@ -29,12 +29,14 @@ fn a_lent_file_is_used_without_its_gateway() -> anyhow::Result<()> {
     let volume = rig.create("disk", EXPORT_BYTES)?;
     let disk = rig.export_to_guest(&volume, Shown { queues: 2, ..Shown::default() })?;
     let export = rig.serve("other", EXPORT_BYTES)?;
+
     let guest = GuestLoad::start(&disk.socket, History::new(BLOCKS), 1);
     let client = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 2);
     let both = || {
         guest.wait_for_progress(PROGRESS)?;
         client.wait_for_progress(PROGRESS)
     };
+
     for _ in 0..rounds(3) {
         both()?;
         rig.gateway().stop()?;
@@ -52,6 +54,7 @@ fn a_lent_file_is_used_without_its_gateway() -> anyhow::Result<()> {
         ensure!(refused.contains("already exported for writing"), "{refused}");
         both()?;
     }
+
     let gap = guest.longest_gap().max(client.longest_wait());
     eprintln!("longest gap: {gap:?}");
     guest.finish()?;
@@ -123,6 +126,7 @@ fn a_client_that_does_not_read_its_replies_delays_no_other() -> anyhow::Result<(
     for at in 0..READS {
         other.succeed(Kind::Write, at * MIB, MIB as u32, &content(at))?;
     }
+
     let (mut sender, mut receiver) = open()?.split()?;
     for at in 0..READS {
         sender.send(Kind::Read, at, at * MIB, MIB as u32, &[])?;
@@ -130,6 +134,7 @@ fn a_client_that_does_not_read_its_replies_delays_no_other() -> anyhow::Result<(
     for at in (0..READS).rev() {
         ensure!(other.succeed(Kind::Read, at * MIB, MIB as u32, &[])? == content(at), "at={at}");
     }
+
     let mut data = vec![0; MIB as usize];
     for _ in 0..READS {
         let reply = receiver.reply()?.context("an answer")?;

@@ -111,6 +111,7 @@ fn one_volume_is_seen_both_ways_and_a_client_does_not_hold_up_the_device() -> an
     let socket = rig.dir().join("device.sock");
     let more = format!("vhost_socket = {socket:?}\nvhost_queues = 2\n");
     std::fs::File::options().append(true).open(&shared.config)?.write_all(more.as_bytes())?;
+
     shared.nebd.start()?;
     let mut client = shared.connect(0)?;
     wait_until("the device to serve", RECOVERY_LIMIT, || {
@@ -118,6 +119,7 @@ fn one_volume_is_seen_both_ways_and_a_client_does_not_hold_up_the_device() -> an
     })?;
     let options = OpenOptions { queues: 2, queue_size: 16, read_only: false, memory: 1 << 20 };
     let mut device = VirtioDisk::open(&socket, options)?;
+
     // Fills the buffers that the clients of one export may use.
     let (mut sender, _receiver) = shared.connect(0)?.split()?;
     for cookie in 0..200 {
@@ -132,6 +134,7 @@ fn one_volume_is_seen_both_ways_and_a_client_does_not_hold_up_the_device() -> an
         ensure!(answers == [Answered { tag: 7, result: 0 }], "{answers:?}");
         ensure!(client.succeed(Kind::Read, 0, BLOCK, &[])? == vec![fill; BLOCK as usize]);
     }
+
     ensure!(written(rig.dir())?.len() == 2, "one file for each way: {:?}", written(rig.dir())?);
     let by_thread = |thread| shared.count("requests", &format!("{disk}\",thread=\"{thread}"));
     ensure!(
@@ -139,6 +142,7 @@ fn one_volume_is_seen_both_ways_and_a_client_does_not_hold_up_the_device() -> an
         "{}",
         metrics::page(shared.metrics)?
     );
+
     drop(device);
     shared.nebd.terminate(RECOVERY_LIMIT)?;
     ensure!(!socket.exists() && written(rig.dir())?.is_empty());

@@ -83,6 +83,7 @@ fn exports_whose_gateway_is_away_are_listed_as_waiting() {
     let export = VhostExport::start_beside(&dir, &gateway, "guest", Shown::default(), Some("disk"));
     let export = export.expect("export");
     let runtime_dir = dir.join("run-nebd-vhost-guest").to_string_lossy().into_owned();
+
     let wait_until_listed = |cluster: &Cluster, kind: &str, state: &str| {
         wait_until("another state", RECOVERY_LIMIT, || {
             let listed = cluster.spline(&[kind, "ls", "--runtime-dir", &runtime_dir])?;
@@ -91,15 +92,18 @@ fn exports_whose_gateway_is_away_are_listed_as_waiting() {
         })
         .unwrap_or_else(|error| panic!("{kind} {state}: {error:#}"));
     };
+
     let socket = &export.neighbour.as_ref().expect("a neighbour").socket;
     wait_until_listed(&cluster, "nbd", "serving");
     let client = Connection::open(socket, "disk", RECOVERY_LIMIT).expect("connects");
     let (mut asks, _answers) = client.split().expect("splits");
+
     cluster.gateway.stop().expect("stops");
     asks.send(Kind::Read, 1, 0, 4096, &[]).expect("sends");
     wait_until_listed(&cluster, "nbd", "waiting");
     cluster.gateway.cont().expect("goes on");
     wait_until_listed(&cluster, "nbd", "serving");
+
     cluster.gateway.kill9().expect("kills");
     for kind in ["nbd", "vhost"] {
         wait_until_listed(&cluster, kind, "waiting");

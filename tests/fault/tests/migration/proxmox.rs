@@ -9,12 +9,14 @@ use std::path::Path;
 fn the_plugin_serves_two_nodes() -> anyhow::Result<()> {
     let cluster = Cluster::start()?.upgraded()?;
     let _nodes = [Host::of(&cluster, "a", "")?, Host::of(&cluster, "b", "")?];
+
     // In taint mode Perl refuses a PATH that others may write to, as they may to a build directory.
     let bin = cluster.dir().join("bin");
     std::fs::DirBuilder::new().mode(0o700).create(&bin)?;
     for name in ["spline", "spline-nebd"] {
         symlink(binaries::find(name)?.canonicalize()?, bin.join(name))?;
     }
+
     Tool::new("timeout")
         .args([
             "--kill-after=30",

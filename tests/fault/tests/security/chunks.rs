@@ -275,6 +275,7 @@ fn keys_change(fixture: &Fixture, load: &Workload) -> Result<()> {
         })?;
         load.wait_for_progress(PROGRESS)?;
     }
+
     fixture.chunkserver(0)?.counts("spline_connections_refused", "revoked", || {
         cluster.spline(&["host", "rm", "gateway"]).map(drop)
     })?;

@@ -194,6 +194,7 @@ impl Family<'_> {
         self.names += 1;
         let model = self.volumes[at].model.clone();
         let own = format!("{}@", model.name);
+
         match step {
             Step::Cut => {
                 let name = format!("{own}s{}", self.names);
@@ -239,6 +240,7 @@ impl Family<'_> {
             }
             Step::DeleteSnapshot | Step::DeleteVolume => return Ok(()),
         }
+
         self.volumes.iter_mut().try_for_each(|volume| {
             (0..4).try_for_each(|_| volume.change(&mut self.random))?;
             volume.compare(0..volume.model.size)
@@ -256,6 +258,7 @@ fn run(cluster: &Cluster, seed: u64) -> anyhow::Result<()> {
     first.write(0..size, &mut random)?;
     let mut family =
         Family { cluster, random, volumes: vec![first], snapshots: Vec::new(), names: 0 };
+
     // Each run has a chain, and a rollback that brings layers back.
     for step in [Cut, CloneSnapshot, Resize, CloneVolume, Cut, Flatten, Rollback] {
         family.step(step, family.volumes.len() - 1)?;
@@ -279,6 +282,7 @@ fn run(cluster: &Cluster, seed: u64) -> anyhow::Result<()> {
             family.step(step, at).with_context(|| format!("step={step:?}"))?;
         }
     }
+
     let snapshots = family.snapshots.into_iter().map(|snapshot| OpenVolume::new(cluster, snapshot));
     family
         .volumes

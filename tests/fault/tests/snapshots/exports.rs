@@ -165,6 +165,7 @@ fn a_cut_waits_for_the_end_of_an_upgrade() -> anyhow::Result<()> {
     let mut rig = Rig::Cluster(Box::new(helpers::start()?));
     let export = rig.serve("vm1", 1 << 20)?;
     let mut client = connect(&export)?;
+
     for (name, fails) in [("vm1@done", false), ("vm1@failed", true)] {
         let dir = tempdir()?;
         let binary =

@@ -114,6 +114,7 @@ impl Fixture {
             [cluster.gateway_socket(), other],
         );
         cluster.add_store(STORE)?;
+
         let (disks, snapshots, backups, names, cuts, refused, most_used) = Default::default();
         let (copied, restores, lost_cells, rotten_blocks, most_mib) = Default::default();
         let random = StdRng::seed_from_u64(seed);
@@ -137,6 +138,7 @@ impl Fixture {
             most_used,
             most_mib,
         };
+
         fixture.add_disk(0)?;
         fixture.copy_metadata()?;
         fixture.add_disk(1)?;
@@ -245,9 +247,11 @@ impl Fixture {
             };
             planned.into_iter().map(run).collect::<Vec<_>>()
         });
+
         // Not a wait: the work is to fall anywhere among the cuts.
         std::thread::sleep(Duration::from_millis(self.random.random_range(0..80)));
         work(self)?;
+
         for (cut, called, output, mut answered) in
             cutter.join().map_err(|_| anyhow!("the cuts panicked"))?
         {
@@ -352,6 +356,7 @@ fn random_steps_keep_the_invariants() {
         round.shuffle(&mut random);
         round
     });
+
     let (mut fixture, mut done) =
         (Fixture::new(seed, time > USUAL_TIME).expect("clients at work"), Vec::new());
     let end = Instant::now() + time;
@@ -364,6 +369,7 @@ fn random_steps_keep_the_invariants() {
     let left = followed
         .and_then(|()| fixture.finish().context("in the end"))
         .unwrap_or_else(|error| panic!("{error:#}\nseed={seed} steps={done:?}"));
+
     let Fixture { cuts, refused, restores, lost_cells, rotten_blocks, most_used, most_mib, .. } =
         fixture;
     if done.len() >= 3 * Step::ALL.len() {
@@ -372,6 +378,7 @@ fn random_steps_keep_the_invariants() {
             "steps had no effect: restores={restores} rotten_blocks={rotten_blocks}"
         );
     }
+
     // Not with a macro, because the test harness would hide the output of a successful test.
     let _ = writeln!(
         std::io::stderr(),

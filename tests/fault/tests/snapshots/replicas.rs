@@ -24,6 +24,7 @@ fn family() -> anyhow::Result<(Cluster, Contents)> {
     let shape = Shape { checkpoint_log: "64K", copysets: Some(1), ..Shape::default() };
     let cluster = Cluster::start_as(&shape)?.upgraded()?;
     cluster.create_volume("disk", "1M")?;
+
     let mut disk: Vec<u8> = (0..BLOCKS).flat_map(|number| block::fill(number, 1)).collect();
     write(&cluster, "disk", 0, &disk)?;
     let mut contents = Contents::new();
@@ -33,11 +34,13 @@ fn family() -> anyhow::Result<(Cluster, Contents)> {
         disk[..block::BYTES].copy_from_slice(&block::fill(0, version));
         write(&cluster, "disk", 0, &disk[..block::BYTES])?;
     }
+
     cluster.spline(&["clone", "disk@b", "clone"])?;
     let (mut clone, export) = (contents[1].1.clone(), cluster.export("clone", false)?);
     let mut guest = connect(&export)?;
     guest.succeed(Kind::Trim, 8192, 8192, &[])?;
     clone[8192..16_384].fill(0);
+
     // So many that all of the above leaves the log.
     for _ in 0..64 {
         guest.succeed(Kind::Write, 20_992, 8192, &[9; 8192])?;
@@ -45,6 +48,7 @@ fn family() -> anyhow::Result<(Cluster, Contents)> {
     clone[20_992..][..8192].fill(9);
     guest.close()?;
     close(&cluster, export)?;
+
     contents.extend([("disk", disk), ("clone", clone)]);
     wait_until("checkpoints", RECOVERY_LIMIT, || {
         write(&cluster, "disk", 0, &contents[2].1[..65_024])?;

@@ -73,6 +73,7 @@ fn files(sh: &Shell) -> anyhow::Result<()> {
     ]);
     assert_eq!(found, json!([false, "raw", (2 << 20) + 3, (36 << 20) + 512]));
     compare(sh, "vm1", "in")?;
+
     assert_eq!(sh.json("volume load in vm1")?["existed"], true);
     for change in [
         "printf x >> other",
@@ -83,14 +84,17 @@ fn files(sh: &Shell) -> anyhow::Result<()> {
         sh.script(&format!("cp in other; {change}"))?;
         sh.refuses("volume load other vm1", 3, "vm1 exists").context(change)?;
     }
+
     sh.json("snap create vm1@a")?;
     let export = sh.0.export("vm1", false)?;
     helpers::connect(&export)?.succeed(Kind::Write, 0, 5, b"guest")?;
     assert_eq!(sh.json("volume save vm1 out")?["data_bytes"], (2 << 20) + 4096 + 512);
     helpers::close(&sh.0, export)?;
+
     sh.refuses("volume save vm1@a out", 3, "--overwrite")?;
     sh.refuses("volume save vm1@x out --overwrite", 4, "vm1@x")?;
     compare(sh, "vm1", "out")?;
+
     sh.script("spline volume save vm1@a out --overwrite; qemu-img compare -f raw -F raw in out")?;
     let file = sh.0.dir().join("out").metadata()?;
     ensure!(
@@ -145,6 +149,7 @@ fn refusals(sh: &Shell) -> anyhow::Result<()> {
             &format!("qemu-img convert -f {format} -O raw image"),
         )?;
     }
+
     sh.script("gzip -k image; touch empty")?;
     for (line, status, words) in [
         ("load image.gz new", 1, "gzip -dc image.gz |"),
@@ -161,10 +166,12 @@ fn refusals(sh: &Shell) -> anyhow::Result<()> {
     ] {
         sh.refuses(&format!("volume {line}"), status, words)?;
     }
+
     for size in ["4", "6"] {
         let child = begin(sh, &format!("volume load - new --expect-size {size}"), b"12345")?;
         ensure_refusal(&child.wait_with_output()?, 1, "--expect-size")?;
     }
+
     assert_eq!(sh.names("volume ls")?, before);
     sh.script("test ! -e new; test ! -e *.partial; spline volume load image new --format raw")?;
     compare(sh, "new", "image")
@@ -200,6 +207,7 @@ fn habits(sh: &Shell) -> anyhow::Result<()> {
 fn interrupted_commands_leave_nothing() -> anyhow::Result<()> {
     let sh = Shell(helpers::start()?);
     sh.script("echo data | spline volume load - vm1")?;
+
     for signal in [Signal::INT, Signal::KILL] {
         let load = begin(&sh, "volume load - half", &vec![7; 2 << 20])?;
         until(&sh, "volume ls", |all| {
@@ -216,6 +224,7 @@ fn interrupted_commands_leave_nothing() -> anyhow::Result<()> {
     }
     until(&sh, "volume ls", |all| all[0]["name"] == "vm1")?;
     until(&sh, "snap ls --all", |all| *all == json!([]))?;
+
     // Without chunkservers a save waits.
     sh.0.chunkservers.iter().try_for_each(|it| it.stop())?;
     sh.script("echo old > out")?;

@@ -57,6 +57,7 @@ fn under_fio(
     let serve = |name| cluster.create_volume(name, "4G").and_then(|()| cluster.export(name, false));
     let (cold, hot) = (serve("cold")?, Arc::new(serve("hot")?));
     fio(&cold, "randwrite", 0)?;
+
     let is_done = Arc::new(AtomicBool::new(false));
     let (export, ends) = (Arc::clone(&hot), Arc::clone(&is_done));
     let load = std::thread::spawn(move || {
@@ -67,11 +68,14 @@ fn under_fio(
         }
         anyhow::Ok(pass)
     });
+
     let outcome = test(&mut cluster).with_context(|| cluster.logs());
     is_done.store(true, Ordering::Release);
     outcome?;
+
     wait_until("fio to end", RECOVERY_LIMIT, || Ok(load.is_finished().then_some(())))?;
     let last = load.join().map_err(|_| anyhow!("panicked"))??;
+
     check_all_sound(&mut cluster)?;
     // Now only disks that joined later are left.
     pull_disk(&mut cluster, 0)?;
@@ -138,6 +142,7 @@ fn a_chunkserver_is_not_rebuilt_while_it_is_maintained() -> anyhow::Result<()> {
     let clients = Clients::start(&cluster, 1)?;
     let at = cluster.by_leadership()?[0];
     let id = cluster.chunkserver_id(at)?;
+
     maintain(&mut cluster, &id.to_string(), &[at], |cluster| {
         cluster.add_chunkserver_in(at + 1, "")?;
         let leader = cluster.metadata_leader()?;
@@ -153,6 +158,7 @@ fn a_chunkserver_is_not_rebuilt_while_it_is_maintained() -> anyhow::Result<()> {
         Ok(())
     })
     .with_context(|| cluster.logs())?;
+
     // Maintenance that nobody ends, ends by itself.
     insist(&cluster, &["cluster", "maintain", &id.to_string(), "--for", "3s"])?;
     pull_disk(&mut cluster, at)?;
@@ -164,6 +170,7 @@ fn a_chunkserver_is_not_rebuilt_while_it_is_maintained() -> anyhow::Result<()> {
 fn a_cluster_that_doubles_gets_new_copysets_which_outlive_a_lost_zone() -> anyhow::Result<()> {
     let mut cluster = Cluster::start_as(&Shape { copysets: Some(2), ..Shape::default() })?;
     let clients = Clients::start(&cluster, 3)?;
+
     for zone in [4, 4, 5] {
         cluster.add_chunkserver_in(zone, "")?;
     }
@@ -172,6 +179,7 @@ fn a_cluster_that_doubles_gets_new_copysets_which_outlive_a_lost_zone() -> anyho
     })?;
     cluster.spline(&["cluster", "status", "--wait", "1m"])?;
     clients.go_on()?;
+
     cluster.chunkservers[3..5].iter_mut().try_for_each(|server| server.kill9())?;
     let lost = wait_until("the zone to be given up", RECOVERY_LIMIT, || {
         cluster.spline(&["cluster", "rm", "zone=z4", "--lost"]).map(Some)
@@ -183,6 +191,7 @@ fn a_cluster_that_doubles_gets_new_copysets_which_outlive_a_lost_zone() -> anyho
         .filter_map(|server| server["id"].as_u64())
         .collect();
     assert_eq!(lost.len(), 2);
+
     wait_until("its replicas to be rebuilt", RECOVERY_LIMIT, || {
         let members = cluster.status()?.members;
         ensure!(

@@ -56,8 +56,10 @@ fn upgrade_under_load(mut rig: Rig, has_epochs: bool) -> anyhow::Result<()> {
     let export = rig.serve("disk", EXPORT_BYTES)?;
     let other = rig.dir().join("spline-gateway.other");
     std::fs::copy(binaries::find("spline-gateway")?, &other)?;
+
     let (mut history, mut stalls) = (History::new(BLOCKS), Stalls::default());
     let (mut before, mut pid) = (epoch(&rig)?, rig.gateway().id());
+
     for round in 0..rounds(4) {
         let workload = Workload::start(&export.socket, &export.volume, history, round as u64);
         workload.wait_for_progress(PROGRESS).context("before the upgrade")?;
@@ -74,6 +76,7 @@ fn upgrade_under_load(mut rig: Rig, has_epochs: bool) -> anyhow::Result<()> {
     }
     // Not with a macro, because the test harness would hide the table of a successful test.
     let _ = write!(std::io::stderr(), "\n{stalls}");
+
     // The last process is a normal gateway: it can be stopped and started again.
     let status = rig.gateway_mut().terminate(RECOVERY_LIMIT)?;
     ensure!(status.success(), "{status}");
@@ -174,6 +177,7 @@ fn refuse(mut rig: Rig) -> anyhow::Result<()> {
     let export = rig.serve("disk", EXPORT_BYTES)?;
     let pid = rig.gateway().id();
     let workload = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 1);
+
     for (name, said) in FAILING.into_iter().chain(HANGING) {
         workload.wait_for_progress(PROGRESS)?;
         let binary = broken(&rig, name)?;
@@ -194,6 +198,7 @@ fn refuse(mut rig: Rig) -> anyhow::Result<()> {
                 && rig.gateway_status()?["pid"].as_u64() == pid.map(u64::from)
         );
     }
+
     // An upgrade still works after all these failures.
     rig.upgrade(None)?;
     workload.wait_for_progress(PROGRESS)?;

@@ -104,6 +104,7 @@ fn opens_whole(release: &str) -> anyhow::Result<()> {
     let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("released");
     let data = Some(files.join(format!("{release}.tar.gz")));
     let cluster = Cluster::start_as(&Shape { data, lease: "2s", ..Shape::default() })?;
+
     let expected = std::fs::read_to_string(files.join(format!("{release}.expected")))?;
     let listed = cluster.spline(&["volume", "ls"])?;
     let names = listed.as_array().context("a list")?.iter().map(|volume| volume["name"].as_str());
@@ -111,6 +112,7 @@ fn opens_whole(release: &str) -> anyhow::Result<()> {
         names.eq(expected.lines().map(|line| line.split(' ').next())),
         "other volumes: {listed}"
     );
+
     for line in expected.lines() {
         let [name, bytes, block, ref content @ ..] = line.split(' ').collect::<Vec<_>>()[..] else {
             anyhow::bail!("not name, bytes, bytes of a block, content: {line:?}");
@@ -154,6 +156,7 @@ fn opens_whole(release: &str) -> anyhow::Result<()> {
         let read = client.succeed(Kind::Read, OFFSET, written.len() as u32, &[])?;
         ensure!(read == written, "volume={name} reads something else than what was written");
     }
+
     can_be_cut(&cluster.upgraded()?, expected.split(' ').next().context("a volume")?)
 }
 

@@ -20,21 +20,25 @@ fn stopped_at(kind: u16, heard: &str) -> anyhow::Result<()> {
     let workload =
         Workload::start(&export.socket, &export.volume, History::new(BLOCKS), kind.into());
     workload.wait_for_progress(PROGRESS)?;
+
     let broken = Path::new(env!("CARGO_BIN_EXE_broken_gateway"));
     let binary = build(rig.dir(), broken, &format!("waits-at-{kind}"))?;
     let upgrading = rig.begin_upgrade(Some(&binary))?;
     reached(&binary)?;
+
     let id = rig.gateway().id().and_then(|id| i32::try_from(id).ok()).context("runs")?;
     kill_process(Pid::from_raw(id).context("runs")?, Signal::TERM)?;
     wait_until("the stop to be heard", RECOVERY_LIMIT, || {
         Ok(rig.gateway().log()?.contains(heard).then_some(()))
     })?;
+
     go_on(&binary)?;
     wait_until("the old gateway to end", RECOVERY_LIMIT, || {
         Ok((!rig.gateway_mut().is_running()?).then_some(()))
     })?;
     // It does not matter whether the command gets an answer.
     drop(upgrading);
+
     // While a gateway still serves, another one can not use its socket.
     wait_until("another gateway to start", RECOVERY_LIMIT, || Ok(rig.gateway_mut().start().ok()))?;
     workload.wait_for_progress(PROGRESS)?;

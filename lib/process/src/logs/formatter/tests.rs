@@ -54,6 +54,7 @@ fn a_flood_is_a_few_lines_of_text_and_its_end() {
         connect(1000, "no route");
         limiter.tell(Duration::ZERO);
     });
+
     let mut lines = page.lines();
     let target = module_path!();
     let refused = |attempt: u32, more: &str| {
@@ -78,6 +79,7 @@ fn a_flood_is_a_few_lines_of_text_and_its_end() {
         ),
     ];
     assert_eq!(lines[..begin.len()], begin);
+
     let mut end = lines.split_off(begin.len());
     end.sort();
     assert_eq!(end.len(), 2, "{end:?}");

@@ -16,6 +16,7 @@ fn is_a_guest_as_others_are() -> anyhow::Result<()> {
     std::fs::File::create(&file)?.set_len(MIB)?;
     let daemon =
         StorageDaemon::start(dir.path(), "daemon", &file, Serving { read_only: false, queues: 2 })?;
+
     for features in [Setup::default().features, Setup::default().features | feature::INDIRECT] {
         let mut guest =
             Guest::started(&daemon.socket, Setup { queues: 2, features, ..Setup::default() })?;

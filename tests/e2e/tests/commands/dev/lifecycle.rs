@@ -69,6 +69,7 @@ fn the_check_finds_what_the_check_before_wrote() -> anyhow::Result<()> {
 fn volumes_from_birth_to_death() -> anyhow::Result<()> {
     let dir = TempDir::new()?;
     let dev = Dev::start(dir.path())?;
+
     ensure!(
         dev.spline(&["volume", "create", "vm/web", "1G", "--block-size", "512"])?["size_bytes"]
             == 1u64 << 30
@@ -76,6 +77,7 @@ fn volumes_from_birth_to_death() -> anyhow::Result<()> {
     ensure!(dev.spline(&["volume", "create", "vm/web", "1G"]).is_err(), "the name is taken");
     ensure!(dev.spline(&["volume", "resize", "vm/web", "2G"])?["size_bytes"] == 2u64 << 30);
     ensure!(dev.spline(&["volume", "resize", "vm/web", "1G"]).is_err(), "volumes do not shrink");
+
     dev.spline(&["volume", "rename", "vm/web", "vm/db"])?;
     let names = dev.spline(&["volume", "ls"])?;
     let names: Vec<&str> = names
@@ -88,11 +90,13 @@ fn volumes_from_birth_to_death() -> anyhow::Result<()> {
         names.contains(&"vm/db") && names.contains(&"disk0") && !names.contains(&"vm/web"),
         "{names:?}"
     );
+
     let info = dev.spline(&["volume", "info", "disk0"])?;
     ensure!(info["session"]["gateway"] == "dev", "{info}");
     ensure!(dev.spline(&["volume", "rm", "disk0", "--yes"]).is_err(), "it is open");
     dev.spline(&["volume", "rm", "vm/db", "--yes"])?;
     ensure!(dev.spline(&["volume", "info", "vm/db"]).is_err());
+
     let status = dev.spline(&["cluster", "status"])?;
     ensure!(status["chunkservers"].as_array().map(Vec::len) == Some(3), "{status}");
     Ok(())

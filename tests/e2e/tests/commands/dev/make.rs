@@ -87,6 +87,7 @@ fn a_home_that_the_shell_has_not_filled_in_is_refused() -> anyhow::Result<()> {
         std::fs::write(dir.path().join(name), "")?;
         std::fs::set_permissions(dir.path().join(name), PermissionsExt::from_mode(0o755))?;
     }
+
     let makefile = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../Makefile");
     for target in ["install", "uninstall"] {
         for path in ["DESTDIR=~/pkg", "PREFIX=~/.local"] {

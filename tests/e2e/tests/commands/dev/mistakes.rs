@@ -54,6 +54,7 @@ fn wrong_addresses_are_named_as_such() -> anyhow::Result<()> {
         .trim_end_matches("/metrics")
         .to_owned();
     let page = page.trim_start_matches("http://");
+
     let volumes =
         |address: &str| sentence(dev.command()?.args(["volume", "ls", "--mds", address]), 1, "");
     let gateways = |address: &str| {
@@ -67,6 +68,7 @@ fn wrong_addresses_are_named_as_such() -> anyhow::Result<()> {
     ] {
         ensure!(said.contains(why) && said.contains(address), "lacks {why:?} or {address}: {said}");
     }
+
     // The socket is that of an export, not of a gateway.
     let socket = dev.socket()?.to_string_lossy().into_owned();
     let said =

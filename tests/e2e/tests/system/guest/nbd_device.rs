@@ -52,9 +52,11 @@ fn outlives(suite: Suite) -> anyhow::Result<()> {
     let text = script(&[], include_str!("scripts/nbd_device.sh"));
     let machine = Machine { suite, ..Machine::new([(Path::new(&disk.socket), 2)]) };
     let mut guest = Guest::start(rig.dir(), "nbd-device", &machine, &text)?;
+
     let took = guest.wait_for("took ")?;
     let mapped = guest.wait_for("mapped ")?;
     ensure!(mapped == format!("/dev/nbd0 {}", 96 * MIB), "mapped={mapped}");
+
     let mut stalls = Stalls::default();
     let mut disturb = |guest: &mut Guest, what: &str, name: &'static str, answer: &str| {
         guest.wait_for_beats(BEATS)?;
@@ -69,16 +71,19 @@ fn outlives(suite: Suite) -> anyhow::Result<()> {
         disturb(&mut guest, "nebd", "nebd, under /dev/nbd0", "killed nebd")?;
         disturb(&mut guest, "gateway", "gateway, under /dev/nbd0", "killed gateway")?;
     }
+
     // Without a gateway nothing is answered, and nothing fails.
     guest.tell("away")?;
     guest.wait_for("away")?;
     guest.tell("back")?;
     guest.wait_for("back")?;
     guest.wait_for_beats(BEATS)?;
+
     guest.tell(&format!("grow {}", 128 * MIB))?;
     let grown: u64 = guest.wait_for("grown ")?.parse()?;
     ensure!(grown > 100 * MIB, "the file system has not grown: bytes={grown}");
     guest.wait_for_beats(BEATS)?;
+
     guest.tell("stop")?;
     guest.wait_for("unmapped")?;
     guest.finish()?;

@@ -19,6 +19,7 @@ fn upgraded_and_killed(ceph: Ceph, count: usize) -> anyhow::Result<Stalls> {
     let machine = Machine::new([(&*export.socket, 4)]);
     let mut guest =
         Guest::start(rig.dir(), "rbd", &machine, &script(&[], include_str!("scripts/faults.sh")))?;
+
     let mut stalls = Stalls::default();
     for round in 0..count {
         for kind in ["gateway upgraded", "gateway killed"] {
@@ -34,6 +35,7 @@ fn upgraded_and_killed(ceph: Ceph, count: usize) -> anyhow::Result<Stalls> {
             stalls.add(kind, guest.longest_gap()?);
         }
     }
+
     guest.tell("stop")?;
     guest.wait_for("verified")?;
     guest.finish()?;

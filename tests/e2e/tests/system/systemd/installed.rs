@@ -61,9 +61,11 @@ fn the_units_are_right_and_confined() -> anyhow::Result<()> {
     let machine = host::installed()?;
     let units = units()?;
     ensure!(units.iter().any(|unit| unit == GATEWAY), "{units:?}");
+
     let said = machine
         .run("sh", &["-c", &format!("systemd-analyze --man=no verify {} 2>&1", units.join(" "))])?;
     ensure!(said.trim().is_empty(), "{said}");
+
     for unit in units.iter().filter(|unit| unit.ends_with(".service")) {
         let said = machine.run("systemd-analyze", &["--no-pager", "security", unit])?;
         let overall = said
@@ -75,6 +77,7 @@ fn the_units_are_right_and_confined() -> anyhow::Result<()> {
     }
     // If a new gateway is killed because it uses too much memory, the old one must survive.
     ensure!(machine.property(GATEWAY, "OOMPolicy")? == "continue");
+
     for (program, config) in [
         ("spline-gateway", "gateway.toml"),
         ("spline-mds", "mds.toml"),
@@ -103,6 +106,7 @@ fn each_process_is_its_own_user_and_sockets_are_for_their_groups() -> anyhow::Re
         let found = machine.run("stat", &["--format=%U:%G %a", path])?;
         ensure!(found.trim() == wanted, "path={path} found={found} wanted={wanted}");
     }
+
     for (unit, wanted) in [(GATEWAY, "spline"), (NEBD, "spline-nebd")] {
         let process = format!("/proc/{}", host::main_pid(&machine, unit)?);
         let found = machine.run("stat", &["--format=%U", &process])?;
@@ -115,6 +119,7 @@ fn each_process_is_its_own_user_and_sockets_are_for_their_groups() -> anyhow::Re
         );
         machine.run("sh", &["-c", &test])?;
     }
+
     // nebd also confines itself, which the unit must allow.
     let journal = machine.journal(NEBD)?;
     ensure!(journal.contains("seccomp=true"), "{journal}");

@@ -38,6 +38,7 @@ fn another_build_of_nebd_takes_over_under_load() -> anyhow::Result<()> {
     let first = std::fs::read(binaries::find(PROGRAM)?)?;
     let version = running(&machine)?;
     let (other, other_version) = host::another_build(&first, &version)?;
+
     let dir = tempfile::tempdir()?;
     let hardware = Hardware::new([(&*machine.path(VHOST_SOCKET), 4)]);
     let text = script(&[], include_str!("../guest/scripts/faults.sh"));
@@ -45,6 +46,7 @@ fn another_build_of_nebd_takes_over_under_load() -> anyhow::Result<()> {
     // A client that names no export, because this one has no name.
     let client = Workload::start(&machine.path(NBD_SOCKET), "", History::new(BLOCKS), 1);
     client.expect_nebd_to_die();
+
     let mut stalls = Stalls::default();
     for round in 0..rounds(USUAL_ROUNDS) {
         for ((what, deed), (program, wanted)) in
@@ -65,6 +67,7 @@ fn another_build_of_nebd_takes_over_under_load() -> anyhow::Result<()> {
             stalls.add(what, guest.longest_gap()?);
         }
     }
+
     client.finish().context("nothing of the NBD client is lost")?;
     guest.tell("stop")?;
     ensure!(guest.wait_for("passes ")? != "0", "fio has verified nothing");

@@ -38,6 +38,7 @@ fn a_guest_that_verifies_goes_on_whatever_happens_to_the_gateway() -> anyhow::Re
     let hardware = Hardware::new([(&*machine.path(VHOST_SOCKET), 4)]);
     let text = script(&[], include_str!("../guest/scripts/faults.sh"));
     let mut guest = Guest::start(dir.path(), "systemd", &hardware, &text)?;
+
     let mut stalls = Stalls::default();
     let rounds = rounds(USUAL_ROUNDS);
     for round in 0..rounds {
@@ -55,6 +56,7 @@ fn a_guest_that_verifies_goes_on_whatever_happens_to_the_gateway() -> anyhow::Re
             stalls.add(what, guest.longest_gap()?);
         }
     }
+
     // nebd has the file itself, so the disk answers without a gateway.
     for unit in ["spline-gateway.socket", GATEWAY] {
         machine.systemctl(&["stop", unit])?;
@@ -66,6 +68,7 @@ fn a_guest_that_verifies_goes_on_whatever_happens_to_the_gateway() -> anyhow::Re
     stalls.add("gateway away, in a guest", guest.longest_gap()?);
     machine.systemctl(&["start", GATEWAY])?;
     guest.wait_for_beats(BEATS)?;
+
     guest.tell("stop")?;
     ensure!(guest.wait_for("passes ")? != "0", "fio has verified nothing");
     guest.finish()?;

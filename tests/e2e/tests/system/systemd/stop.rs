@@ -28,9 +28,11 @@ fn clients_wait_while_the_gateway_is_stopped_and_go_on() -> anyhow::Result<()> {
     let nebd = host::main_pid(&machine, NEBD)?;
     let mut loads = host::loads(&machine)?;
     beat(&mut loads)?;
+
     machine.systemctl(&["stop", SOCKET])?;
     ensure!(machine.property(GATEWAY, "ActiveState")? == "inactive", "it goes with its socket");
     drained(&machine, 1)?;
+
     // The answers of a round in progress may be on their way, so only the next round can not be
     // finished.
     let stopped = loads.each_ref().map(Load::beats);
@@ -40,8 +42,10 @@ fn clients_wait_while_the_gateway_is_stopped_and_go_on() -> anyhow::Result<()> {
         stopped.iter().zip(waiting).all(|(before, now)| now <= before + 1),
         "{stopped:?} {waiting:?}"
     );
+
     machine.systemctl(&["start", GATEWAY])?;
     beat(&mut loads)?;
+
     for load in loads {
         load.finish()?;
     }

@@ -78,8 +78,10 @@ fn to_another_build_and_back(gateway_config: &str) -> anyhow::Result<(usize, usi
     let program = std::fs::read(binaries::find("spline-gateway")?)?;
     let first = version(&machine)?;
     let (other_program, other) = another_build(&program, &first)?;
+
     loads.iter_mut().try_for_each(|load| load.wait_for_beats(BEATS))?;
     let links = links_opened(&machine)?;
+
     let mut stalls = Stalls::default();
     for _ in 0..rounds(USUAL_ROUNDS) {
         for (program, wanted) in [(&other_program, &other), (&program, &first)] {
@@ -90,6 +92,7 @@ fn to_another_build_and_back(gateway_config: &str) -> anyhow::Result<(usize, usi
             stalls.add("gateway upgraded, vhost-user-blk", loads[1].longest());
         }
     }
+
     let links_after = links_opened(&machine)?;
     ensure!(machine.property(GATEWAY, "NRestarts")? == "0");
     for load in loads {
@@ -98,6 +101,7 @@ fn to_another_build_and_back(gateway_config: &str) -> anyhow::Result<(usize, usi
     ensure!(host::main_pid(&machine, NEBD)? == nebd, "an upgrade never restarts nebd");
     let journal = machine.journal(GATEWAY)?;
     ensure!(!journal.contains("oom_score_adj"), "the unit lets it be expendable:\n{journal}");
+
     machine.finish();
     // Not with a macro, because the test harness would hide the table of a successful test.
     let _ = write!(std::io::stderr(), "\n{stalls}");
@@ -109,6 +113,7 @@ fn the_one_that_took_over_is_watched_and_restarted_as_the_first_was() -> anyhow:
     let machine = host::with_a_guest()?;
     let mut loads = host::loads(&machine)?;
     reload(&machine, &mut loads)?;
+
     // The new process reports to the watchdog.
     let fed = || machine.property(GATEWAY, "WatchdogTimestampMonotonic");
     for _ in 0..2 {
@@ -116,14 +121,17 @@ fn the_one_that_took_over_is_watched_and_restarted_as_the_first_was() -> anyhow:
         wait_until("the watchdog to be fed", LIMIT, || Ok((fed()? != before).then_some(())))?;
     }
     ensure!(machine.property(GATEWAY, "NRestarts")? == "0", "{}", machine.journal(GATEWAY)?);
+
     let before = host::main_pid(&machine, GATEWAY)?;
     machine.systemctl(&["kill", "--signal", "KILL", GATEWAY])?;
     host::wait_for_another(&machine, GATEWAY, &before)?;
     loads.iter_mut().try_for_each(|load| load.wait_for_beats(BEATS))?;
+
     // A process that was started by a handover must also stop properly.
     reload(&machine, &mut loads)?;
     machine.systemctl(&["restart", GATEWAY])?;
     loads.iter_mut().try_for_each(|load| load.wait_for_beats(BEATS))?;
+
     for load in loads {
         load.finish()?;
     }
@@ -161,6 +169,7 @@ fn a_build_that_can_not_serve_leaves_the_old_one_serving() -> anyhow::Result<()>
     let mut loads = host::loads(&machine)?;
     let (gateway, nebd) = (host::main_pid(&machine, GATEWAY)?, host::main_pid(&machine, NEBD)?);
     let links = links_opened(&machine)?;
+
     for (what, program, reason) in BAD {
         host::replace(&machine, PROGRAM, program.as_bytes())?;
         let journal = reload_fails(&machine).with_context(|| what.to_owned())?;
@@ -172,14 +181,17 @@ fn a_build_that_can_not_serve_leaves_the_old_one_serving() -> anyhow::Result<()>
         );
         loads.iter_mut().try_for_each(|load| load.wait_for_beats(BEATS)).context(what)?;
     }
+
     let group =
         machine.run("systemctl", &["show", "--value", "--property", "ControlGroup", GATEWAY])?;
     let left =
         machine.run("cat", &[&format!("/sys/fs/cgroup/systemd{}/cgroup.procs", group.trim())])?;
     ensure!(left.lines().count() == 1, "those that failed are gone: {left:?}");
     ensure!(links_opened(&machine)? == links, "nobody has noticed:\n{}", machine.journal(NEBD)?);
+
     host::replace(&machine, PROGRAM, &std::fs::read(binaries::find(PROGRAM)?)?)?;
     reload(&machine, &mut loads)?;
+
     for load in loads {
         load.finish()?;
     }

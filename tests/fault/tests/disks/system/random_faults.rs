@@ -89,16 +89,19 @@ impl Fixture {
         let other = cluster.second_gateway()?;
         let stranger = cluster.stranger()?;
         std::fs::create_dir(rig.dir().join(ELSEWHERE))?;
+
         let exports = DISKS
             .iter()
             .map(|name| rig.serve(name, EXPORT_BYTES))
             .collect::<Result<Vec<_>, _>>()?;
         let guest = rig.export_to_guest(&rig.create(GUEST, EXPORT_BYTES)?, Shown::default())?;
+
         let large = rig.serve(LARGE, large_load::USED_BYTES + SMALL_BYTES)?;
         let large_load = LargeLoad::start(&large, seed)?;
         while large_load.written() < PURGED_AFTER {
             large_load.wait_for_progress(1)?;
         }
+
         let start = |(export, number): (&Export, u64)| {
             Workload::start(
                 &export.socket,
@@ -109,6 +112,7 @@ impl Fixture {
         };
         let loads = exports.iter().zip(1..).map(start).collect();
         let guest_load = Some(GuestLoad::start(&guest.socket, History::new(BLOCKS), seed));
+
         let (away, costs) = (None, Costs::default());
         let fixture = Self {
             loads,
@@ -371,17 +375,20 @@ impl Fixture {
         self.loads.iter().for_each(Workload::stop);
         self.guest_load.iter().for_each(GuestLoad::stop);
         let mut lanes = self.large_load.finish().context(LARGE)?;
+
         let mut histories = Vec::new();
         for load in self.loads.drain(..) {
             histories.push(load.finish()?);
         }
         let guest_load = self.guest_load.take().context("its volume is elsewhere")?;
         let mut of_guest = guest_load.finish().context(GUEST)?;
+
         for nebd in
             self.exports.iter_mut().map(|export| &mut export.nebd).chain([&mut self.guest.nebd])
         {
             nebd.kill9()?;
         }
+
         let cluster = cluster_of(&mut self.rig);
         cluster.restart_all()?;
         for (export, history) in self.exports.iter_mut().zip(&mut histories) {
@@ -395,6 +402,7 @@ impl Fixture {
             .iter_mut()
             .try_for_each(|lane| lane.verify(&self.large))
             .context("after a cold start")?;
+
         check_all_sound(cluster_of(&mut self.rig))?;
         Ok(self.costs.stalls())
     }

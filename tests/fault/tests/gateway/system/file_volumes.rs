@@ -84,6 +84,7 @@ fn files_and_devices_are_served_to_their_last_byte() -> anyhow::Result<()> {
     // The kernel reads whole sectors only, so nobody can use the last 512 bytes.
     File::create(&large)?.set_len(8 * MIB + 512)?;
     let device = Device::over(&large)?;
+
     for (path, bytes, start) in
         [(&small, 374_272, content.as_slice()), (&device.0, 8 * MIB, &[0; 4096])]
     {
@@ -107,6 +108,7 @@ fn files_and_devices_are_served_to_their_last_byte() -> anyhow::Result<()> {
         );
         client.succeed(Kind::Flush, 0, 0, &[])?;
     }
+
     ensure!(
         std::fs::read(&small)?[..content.len() - 300] == content[..content.len() - 300],
         "the rest stays"

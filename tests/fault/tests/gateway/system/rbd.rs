@@ -94,6 +94,7 @@ fn finish_all(loads: Vec<Workload>) -> anyhow::Result<()> {
 fn killed_and_upgraded(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()> {
     let export = rig.serve("killed", EXPORT_BYTES)?;
     let mut history = History::new(BLOCKS);
+
     for round in 0..rounds(1) as u64 {
         for kind in ["gateway killed", "gateway upgraded", "gateway restarted"] {
             let workload = Workload::start(&export.socket, &export.volume, history, round);
@@ -111,6 +112,7 @@ fn killed_and_upgraded(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()>
             history = workload.finish().with_context(|| format!("round={round} {kind}"))?;
         }
     }
+
     // Otherwise Ceph would have taken the lock away after half a minute.
     ensure!(
         rig.gateway().log()?.contains("takes the image's lock away"),
@@ -144,6 +146,7 @@ fn taken_by_another_host(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     let export = rig.serve("taken", EXPORT_BYTES)?;
     let load = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 1);
     load.wait_for_progress(PROGRESS)?;
+
     let other = other_host(rig, "")?;
     let said = Export::refused(other.dir(), &other.gateway_socket(), &export.volume)?;
     ensure!(
@@ -151,6 +154,7 @@ fn taken_by_another_host(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
         "{said}"
     );
     load.wait_for_progress(PROGRESS)?;
+
     load.threaten();
     rig.gateway().stop()?;
     let second = Export::start_by_force(other.dir(), &other.gateway_socket(), &export.volume)?;
@@ -159,6 +163,7 @@ fn taken_by_another_host(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     for at in (0..EXPORT_BYTES).step_by(zeros.len()) {
         client.succeed(Kind::Write, at, zeros.len() as u32, &zeros)?;
     }
+
     rig.gateway().cont()?;
     load.end_of_ownership()?;
     for at in (0..EXPORT_BYTES).step_by(zeros.len()) {

@@ -45,11 +45,13 @@ impl Fixture {
         volumes[..2]
             .iter()
             .try_for_each(|volume| cluster.create_volume(volume, &DISK_BYTES.to_string()))?;
+
         let records = dir.join("records");
         std::fs::create_dir(&records)?;
         let files = format!(
             "file_roots = [{dir:?}]\n[[shared_files]]\npath = {dir:?}\nrecords = {records:?}\n"
         );
+
         let host_of = |name, number| {
             let network = switch.attach(number)?;
             Host::join(cluster, name)?;
@@ -58,6 +60,7 @@ impl Fixture {
         };
         let (mut source, destination, program) =
             (host_of("a", 2)?, host_of("b", 3)?, load::program(&dir)?);
+
         let exports = source.on(|host| Exports::start(host, &volumes, &[]))?;
         let mut qemu = source.on(|host| Qemu::boot(&host.dir, &exports.disks(&program), SCRIPT))?;
         load::goes_on(&mut qemu)?;
@@ -96,16 +99,19 @@ impl Fixture {
             return self.qemu.cancel().map(|()| Side::Source);
         }
         self.disturb(round, Moment::PreCopy)?;
+
         self.qemu.reach_switchover()?;
         if round == Round::Cancel(Moment::Switchover) {
             return self.qemu.cancel().map(|()| Side::Source);
         }
         self.disturb(round, Moment::Switchover)?;
+
         self.qemu.complete(next)?;
         self.qemu.compare_memory(next)?;
         if round == Round::Cancel(Moment::Arrived) {
             return Ok(Side::Source);
         }
+
         next.resume()?;
         // An emulated guest needs a while for its first write. A fault before it would be the same
         // as one at the switchover.

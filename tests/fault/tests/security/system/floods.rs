@@ -53,6 +53,7 @@ fn usage(server: &Process) -> Result<(usize, u64)> {
 fn flood(server: &Process, address: SocketAddr) -> Result<Vec<TcpStream>> {
     let unfinished = [&[22, 3, 1, 64, 0][..], &[0; 16_000]].concat();
     let (mut held, (_, before)) = (Vec::new(), usage(server)?);
+
     for (number, source) in SOURCES.cycle().take(CONNECTIONS).enumerate() {
         let socket = rustix::net::socket_with(
             AddressFamily::INET,

@@ -27,6 +27,7 @@ fn as_chunkserver(testbed: &Testbed, host: usize) -> [Result<()>; 4] {
         address: address.clone(),
         store_uuid: store_uuid.clone(),
     });
+
     let beat =
         pb::HeartbeatRequest { chunkserver_id: 1, address: address.clone(), ..Default::default() };
     let first = pb::RegisterRequest {
@@ -40,6 +41,7 @@ fn as_chunkserver(testbed: &Testbed, host: usize) -> [Result<()>; 4] {
         pb::AttendRequest { from, ..Default::default() },
         pb::DiskActivity { chunkserver_id: 1, ..Default::default() },
     );
+
     [
         testbed.call(host, async |to| ClusterClient::new(to).register(first).await).map(drop),
         testbed.call(host, async |to| ClusterClient::new(to).heartbeat(beat).await).map(drop),

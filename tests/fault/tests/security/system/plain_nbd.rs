@@ -36,6 +36,7 @@ fn other_hosts_need_allow_insecure() -> anyhow::Result<()> {
     let other = server.attach(2)?;
     let rig = Rig::file()?;
     let disk = Disk { volume: rig.create("disk", 1 << 20)?, rig };
+
     server.within(|| {
         for address in ["0.0.0.0:10809", "[::]:10809", "192.0.2.1:10809"] {
             let refused = disk.nbd("export", &["--tcp", address])?;

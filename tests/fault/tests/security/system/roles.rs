@@ -228,14 +228,17 @@ fn a_caller_that_has_closed_is_not_root() -> anyhow::Result<()> {
         )?;
         anyhow::Ok(stream)
     };
+
     mds.process.stop()?;
     // A child that another test is just starting may hold the socket too, so dropping it is not
     // enough.
     testbed.run(0, ORDINARY, async || Ok(create(b'a')?.shutdown(Shutdown::Both)?))?;
     mds.process.cont()?;
+
     wait_until("the refusal", LIMIT, || {
         Ok((connections_refused(&testbed, &mds, "local_user")? > 0.0).then_some(()))
     })?;
+
     let _open = testbed.run(0, ROOT, async || create(b'b'))?;
     let volumes = wait_until("the same call of root", LIMIT, || {
         testbed.run(0, ROOT, async || {

@@ -61,12 +61,14 @@ fn a_late_list_does_not_end_a_newer_snapshot() -> anyhow::Result<()> {
     let mut client = connect(&export)?;
     let mut write = |byte| client.succeed(Kind::Write, 0, BYTES as u32, &[byte; BYTES]);
     let dropped = || cluster.metric_of_all("spline_chunkserver_maps_dropped_total");
+
     let rounds =
         [1, 2, 3].map(|round| (round, format!("disk@old{round}"), format!("disk@new{round}")));
     for (round, old, _) in &rounds {
         write(*round)?;
         insist(&cluster, &["snapshot", "create", old])?;
     }
+
     for (round, old, new) in &rounds {
         write(10 + round)?;
         insist(&cluster, &["snapshot", "rm", old, "--yes"])?;
@@ -76,6 +78,7 @@ fn a_late_list_does_not_end_a_newer_snapshot() -> anyhow::Result<()> {
             Ok((dropped() >= f64::from(3 * round)).then_some(()))
         })?;
     }
+
     for (round, _, new) in &rounds {
         let found = content(&cluster, new)
             .with_context(|| format!("a late list has ended a snapshot: name={new}"))?;

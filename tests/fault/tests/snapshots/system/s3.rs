@@ -136,6 +136,7 @@ impl Fixture {
             kept.len() == self.backups.len() && kept.iter().all(|one| one["damaged_objects"] == 0),
             "{listed}"
         );
+
         for ((id, content), how) in self.backups.iter().zip(["--lazy", "--wait"].iter().cycle()) {
             let volume = format!("restored-{}", self.dice.random::<u32>());
             self.spline(&format!("backup restore {id} {volume} {how}"))?;
@@ -204,6 +205,7 @@ fn backups_restore_though_the_store_lies_and_their_bases_are_deleted() -> anyhow
     fixture.create("vm1", 1)?;
     let (mut base, task) = fixture.begin("vm1")?;
     fixture.wait(task)?;
+
     for round in 0..rounds(2) {
         fixture.change("vm1", &[round % 4])?;
         // The base goes before the manifest arrives, or before the pin does.
@@ -219,9 +221,11 @@ fn backups_restore_though_the_store_lies_and_their_bases_are_deleted() -> anyhow
         fixture.restore_all()?;
         base = id;
     }
+
     fixture.spline("backup verify")?;
     assert_eq!(fixture.proxy.end_faults()?, [], "faults that never happened");
     fixture.meet_lasting_faults(&base)?;
+
     let refusal = format!("{:#}", fixture.add_store("mistyped").expect_err("the secret is wrong"));
     ensure!(refusal.contains("check the keys"), "{refusal}");
     fixture.delete_all()

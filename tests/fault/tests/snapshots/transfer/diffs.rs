@@ -63,6 +63,7 @@ fn records_keep_their_order_and_chains_their_content() -> anyhow::Result<()> {
     let (mut it, seed) = (Follower { sh: Shell(helpers::start()?), model: Vec::new() }, seed()?);
     println!("seed={seed}");
     let (mut random, mut from) = (StdRng::seed_from_u64(seed), String::new());
+
     for round in 0..rounds(3) {
         // Around the border of two chunks. The image grows, then loses its second chunk.
         let (size, to) =
@@ -164,6 +165,7 @@ mod system {
         let script = |text: &str| {
             sh.script(&format!("export CEPH_CONF='{}'; {text}", ceph.config().display()))
         };
+
         script(
             "head -c 1M /dev/urandom > a; truncate -s 16M a; head -c 1M /dev/urandom >> a; rbd \
              import a old; rbd snap create old@a
@@ -180,6 +182,7 @@ mod system {
          rbd export --export-format 2 old all",
         )?;
         sh.refuses("volume load all vm2", 1, "export-diff")?;
+
         // rbd writes version 2 only inside such a file: a diff for each snapshot, and one for the
         // rest.
         let all = std::fs::read(sh.0.dir().join("all"))?;
@@ -191,6 +194,7 @@ mod system {
             std::fs::write(sh.0.dir().join("diff"), &all[diff[0]..diff[1]])?;
             sh.json("volume load diff vm2")?;
         }
+
         [("vm1@a", "a"), ("vm1@b", "b"), ("vm2@a", "a"), ("vm2", "b")]
             .iter()
             .try_for_each(|(name, file)| compare(&sh, name, file))

@@ -59,6 +59,7 @@ impl Fixture {
             "iops=40",
         ])?;
         let export = cluster.export(LARGE, false)?;
+
         let disks = (0..3).map(|at| Ok(Disk { at, id: cluster.chunkserver_id(at)?, zone: at + 1 }));
         let mut fixture = Self {
             clients: Clients::start(&cluster, seed)?,
@@ -71,6 +72,7 @@ impl Fixture {
             counts: BTreeMap::new(),
             seed,
         };
+
         fixture.back_up()?;
         fixture.cluster.grow_metadata(3)?;
         fixture.settle()?;

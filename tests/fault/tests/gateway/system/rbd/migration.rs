@@ -279,6 +279,7 @@ fn dies_while_it_asks(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     let config = format!("mds = []\nmetrics_listen = \"{address}\"\n{}", ceph(rig)?.section());
     guest.destination = Host::start(rig.dir(), "asks-c", &config)?;
     let mut waiting = guest.wait()?;
+
     guest.load.threaten();
     guest.source.gateway.kill9()?;
     let (mut sender, mut receiver) = connect(&waiting)?.split()?;
@@ -286,6 +287,7 @@ fn dies_while_it_asks(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     wait_until("the destination to ask", RECOVERY_LIMIT, || {
         Ok(guest.destination.gateway.log()?.contains("asks the source").then_some(()))
     })?;
+
     guest.destination.restart()?;
     ensure!(
         receiver.reply()?.is_some_and(|reply| reply.errno == 0),
@@ -297,6 +299,7 @@ fn dies_while_it_asks(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
         metrics::page(address)?.contains("spline_gateway_ceph_sources_shut_out_total 1\n"),
         "is counted"
     );
+
     guest.source.restart()?;
     let mut history = guest.load.end_of_ownership()?;
     let export = guest.destination.nbd(&waiting.volume, &[])?;
@@ -312,6 +315,7 @@ fn from_a_released_gateway(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result
     source.gateway.install(build.as_ref());
     source.restart()?;
     let mut guest = Guest::start_on(source, rig, "released")?;
+
     // The last release may know migration by now.
     if !Tool::new(&Path::new(&build).join("spline-nebd").to_string_lossy())
         .args(["--help"])
@@ -327,6 +331,7 @@ fn from_a_released_gateway(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result
             .gateway
             .follow(told["pid"].as_u64().context("no process id")?.try_into()?, RECOVERY_LIMIT)?;
     }
+
     let waiting = guest.wait()?;
     guest.take_over(&waiting, "takeover", stalls)?;
     ensure!(
@@ -346,6 +351,7 @@ fn from_qemu(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()> {
         "{volume}:conf={}:rbd_cache_policy=writeback:rbd_cache_writethrough_until_flush=false",
         ceph(rig)?.config().display()
     );
+
     let path = socket.display().to_string();
     let arguments =
         ["-t", "-e", "4", "-f", "raw", "--cache=writeback", "-x", &volume, "-k", &path, &image];
@@ -354,15 +360,18 @@ fn from_qemu(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()> {
     let mut qemu = Export { nebd, socket, volume };
     qemu.nebd.start()?;
     qemu.wait_until_serving()?;
+
     let running = load(&qemu, History::new(BLOCKS))?;
     let destination = host(rig, "qemu-b", "")?;
     let waiting = destination.nbd(&qemu.volume, MIGRATE)?;
     reads(&waiting, 0)?;
     running.wait_for_progress(FEW)?;
+
     let mut history = running.finish()?;
     let begun = Instant::now();
     write(&waiting, 1)?;
     stalls.add("takeover from QEMU", begun.elapsed());
+
     ensure!(times_blocklisted(&destination)? == 0, "{}", destination.gateway.log_tail());
     ensure!(
         connect(&qemu)?.call(Kind::Write, SPARE, 4096, &[2; 4096])?.0 != 0,

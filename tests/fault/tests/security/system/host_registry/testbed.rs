@@ -42,6 +42,7 @@ impl Testbed {
     pub(super) fn start(&mut self, host: usize, kind: &'static str) -> Result<()> {
         let (data, trust) = (self.path(host, kind), self.path(host, "trust"));
         std::fs::create_dir_all(&data)?;
+
         let join = if host == 1 { String::new() } else { format!("'{FIRST}'") };
         let own = match kind {
             "mds" => format!(
@@ -60,6 +61,7 @@ impl Testbed {
             ),
         };
         let config = format!("data_dir = {data:?}\ntrust_dir = {trust:?}\n{own}\n");
+
         let mut server = configured(
             self.dir.path(),
             &format!("{kind}{host}"),

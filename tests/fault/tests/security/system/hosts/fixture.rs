@@ -82,6 +82,7 @@ impl Fixture {
         let Host { network, address, dir, servers } = &mut self.hosts[at];
         let (home, first) = (dir.display(), format!("[\"{FIRST_MDS}\"]"));
         let join = if at == 0 { "[]" } else { &first };
+
         let configs = match at {
             GUESTS => vec![(
                 "gateway",
@@ -116,6 +117,7 @@ impl Fixture {
         } else {
             format!("trust_dir = '{home}/trust'\n")
         };
+
         servers.clear();
         for (kind, config) in configs {
             let mut server = configured(

@@ -162,10 +162,12 @@ impl Testbed {
         let name = format!("{binary}-{key}");
         let [socket, config] =
             ["sock", "toml"].map(|ending| self.path(&format!("{name}.{ending}")));
+
         let own = format!(
             "{listen} = \"{port}\"\nmetrics_listen = \"{metrics}\"\nadmin_socket = {socket:?}\n"
         );
         std::fs::write(&config, format!("{own}trust_dir = {:?}\n{more}", self.path(key)))?;
+
         let script = format!(
             "mount -n --bind {:?} /etc/group && exec {:?} --config {config:?}",
             self.path("group"),
@@ -174,6 +176,7 @@ impl Testbed {
         let arguments =
             ["--mount", "--propagation=private", "sh", "-c", &script].map(Into::into).into();
         let mut process = Process::new(&name, "unshare".into(), arguments, self.dir.path());
+
         self.hosts[at].within(|| {
             process.start()?;
             wait_until(&name, LIMIT, || {

@@ -261,6 +261,7 @@ impl Upstream {
             release.iter().for_each(drop);
             return Ok(client.write_all(&self.forward(&request)?)?);
         }
+
         let (fault, late) = self.state().draw(&line);
         late.iter().try_for_each(|request| self.forward(request).map(drop))?;
         // Another bit each way, or the answer would undo what happened to the request.
@@ -272,6 +273,7 @@ impl Upstream {
             Some(Fault::AlteredRequest) => alter(&mut request, 1),
             _ => (),
         }
+
         let mut answer =
             fault.and_then(Fault::answer).map_or_else(|| self.forward(&request), Ok)?;
         match fault {

@@ -78,6 +78,7 @@ fn seaweedfs(dir: &Path, address: SocketAddr) -> anyhow::Result<Process> {
     let identity =
         json!({"name": "spline", "credentials": credentials, "actions": ["Read", "Write", "List"]});
     fs::write(dir.join("s3.json"), json!({"identities": [identity]}).to_string())?;
+
     let flags = format!(
         "-logtostderr server -ip={0} -ip.bind={0} -master.telemetry=false -master.peers=none \
          -master.volumeSizeLimitMB=256 -volume.max=32 -s3 -s3.port={1} -s3.port.iceberg=0",
@@ -93,6 +94,7 @@ fn seaweedfs(dir: &Path, address: SocketAddr) -> anyhow::Result<Process> {
     ] {
         arguments.push(format!("-{flag}={}", dir.join(name).display()));
     }
+
     let flags = [
         "filer.port",
         "filer.port.grpc",
@@ -106,6 +108,7 @@ fn seaweedfs(dir: &Path, address: SocketAddr) -> anyhow::Result<Process> {
     arguments.extend(
         flags.iter().zip(&free).map(|(flag, address)| format!("-{flag}={}", address.port())),
     );
+
     let mut process = run("weed", arguments, dir)?;
     wait_until("the filer to make the bucket", START_LIMIT, || {
         process.assert_running()?;
