@@ -143,16 +143,18 @@ impl Disk {
     /// Must be held during a write that is not made by [`carry_out`](Self::carry_out). `None` if
     /// the write cannot begin now; `carry_out` waits until it can.
     pub fn begin_write(&self, range: ByteRange, is_direct: bool) -> Option<PartWrite> {
-        match covers_pages(range) {
-            true => Some(PartWrite::default()),
-            false => PartWrite::begin(&self.inode, is_direct),
+        if covers_pages(range) {
+            Some(PartWrite::default())
+        } else {
+            PartWrite::begin(&self.inode, is_direct)
         }
     }
 
     fn wait_to_write(&self, range: ByteRange, is_direct: bool) -> PartWrite {
-        match covers_pages(range) {
-            true => PartWrite::default(),
-            false => PartWrite::wait(&self.inode, is_direct),
+        if covers_pages(range) {
+            PartWrite::default()
+        } else {
+            PartWrite::wait(&self.inode, is_direct)
         }
     }
 
@@ -272,9 +274,10 @@ impl Disk {
                 libc::preadv(fd.as_raw_fd(), rest.as_ptr().cast(), rest.len() as i32, at as i64)
             }
         };
-        let direct = match self.takes_direct(range, pieces) {
-            true => self.transfer(range, pieces, (0, true), step),
-            false => Ok(0),
+        let direct = if self.takes_direct(range, pieces) {
+            self.transfer(range, pieces, (0, true), step)
+        } else {
+            Ok(0)
         };
         let moved = direct.and_then(|moved| self.transfer(range, pieces, (moved, false), step));
         moved.map_err(DiskError::of("read"))
@@ -361,9 +364,10 @@ impl Disk {
     }
 
     fn zero(&self, range: ByteRange, no_hole: bool, fast: bool) -> Result<(), DiskError> {
-        let ways: &[FallocateFlags] = match no_hole {
-            true => &[FallocateFlags::ZERO_RANGE],
-            false => &[FallocateFlags::PUNCH_HOLE, FallocateFlags::ZERO_RANGE],
+        let ways: &[FallocateFlags] = if no_hole {
+            &[FallocateFlags::ZERO_RANGE]
+        } else {
+            &[FallocateFlags::PUNCH_HOLE, FallocateFlags::ZERO_RANGE]
         };
         for way in ways {
             match self.allocate(*way, range) {

@@ -35,9 +35,10 @@ pub fn load<T: DeserializeOwned + Default>(path: Option<&Path>) -> anyhow::Resul
         text::read(path).with_context(|| format!("can not read the config file: path={shown}"))?;
     for warning in rate::warnings(&text) {
         // At a start, logging is set up only later.
-        match tracing::dispatcher::has_been_set() {
-            true => tracing::warn!(path = %shown, "{warning}"),
-            false => eprintln!("warning: path={shown}: {warning}"),
+        if tracing::dispatcher::has_been_set() {
+            tracing::warn!(path = %shown, "{warning}")
+        } else {
+            eprintln!("warning: path={shown}: {warning}")
         }
     }
     parse(&text).map_err(|why| anyhow::anyhow!("config file is refused: path={shown} {why}"))

@@ -34,9 +34,12 @@ pub fn parse_from<T: Parser>(
 
 /// `command` without the variables that are empty, in its subcommands too.
 fn without(command: Command, is_empty: &impl Fn(&OsStr) -> bool) -> Command {
-    let forget = |argument: Arg| match argument.get_env().is_some_and(is_empty) {
-        true => argument.env(None::<&'static str>),
-        false => argument,
+    let forget = |argument: Arg| {
+        if argument.get_env().is_some_and(is_empty) {
+            argument.env(None::<&'static str>)
+        } else {
+            argument
+        }
     };
     command.mut_args(forget).mut_subcommands(|below| without(below, is_empty))
 }

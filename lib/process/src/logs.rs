@@ -52,19 +52,12 @@ pub fn init(process: &str, json: bool) -> anyhow::Result<()> {
     let (filter, strange) = filter(DEFAULT)?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     let limiter = Arc::clone(&LIMITER);
-    let result = match json {
-        true => {
-            let builder = builder.json().flatten_event(true);
-            builder
-                .map_event_format(|format| LimitedFormatter::new(format, true, limiter))
-                .try_init()
-        }
-        false => {
-            let builder = builder.with_ansi(std::io::stderr().is_terminal());
-            builder
-                .map_event_format(|format| LimitedFormatter::new(format, false, limiter))
-                .try_init()
-        }
+    let result = if json {
+        let builder = builder.json().flatten_event(true);
+        builder.map_event_format(|format| LimitedFormatter::new(format, true, limiter)).try_init()
+    } else {
+        let builder = builder.with_ansi(std::io::stderr().is_terminal());
+        builder.map_event_format(|format| LimitedFormatter::new(format, false, limiter)).try_init()
     };
     begin(process, result, &strange)
 }

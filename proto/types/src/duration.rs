@@ -55,15 +55,16 @@ fn read(text: &str, alone: Option<u64>) -> Result<Duration, String> {
     }
     let trimmed = text.trim();
     let is_number = !trimmed.is_empty() && trimmed.bytes().all(|byte| byte.is_ascii_digit());
-    Err(match is_number {
-        true => format!(
+    Err(if is_number {
+        format!(
             "duration without a unit: value={text:?}; write {trimmed}s for seconds, {trimmed}ms \
              for milliseconds"
-        ),
-        false => format!(
+        )
+    } else {
+        format!(
             "not a duration: value={text:?}; write a number with ms, s, min, h or d, such as \
              300ms, 10s or 1h30min"
-        ),
+        )
     })
 }
 

@@ -56,12 +56,13 @@ impl Level {
     /// If it is not; the text says what to do.
     pub fn is_known(self) -> Result<(), String> {
         let (oldest, newest) = (Self::oldest(), Self::newest());
-        match self <= newest {
-            true => Ok(()),
-            false => Err(format!(
+        if self <= newest {
+            Ok(())
+        } else {
+            Err(format!(
                 "the cluster's level is newer than this build, install the build that the other \
                  servers run: level={self} known={oldest}-{newest}"
-            )),
+            ))
         }
     }
 
@@ -71,12 +72,13 @@ impl Level {
     /// # Errors
     /// If it can not; the text says what to do.
     pub fn is_enough_for(self, cluster: Self) -> Result<(), String> {
-        match self >= cluster {
-            true => Ok(()),
-            false => Err(format!(
+        if self >= cluster {
+            Ok(())
+        } else {
+            Err(format!(
                 "the caller's build is too old for the cluster, install the build that the other \
                  servers run on its host: level={cluster} known={self}"
-            )),
+            ))
         }
     }
 }

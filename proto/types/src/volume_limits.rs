@@ -131,12 +131,13 @@ impl LimitChange {
                 (value.is_none_or(|value| BURST.contains(&value)), "100ms to 1h".to_owned())
             }
         };
-        match fits {
-            true => Ok(self),
-            false => Err(format!(
+        if fits {
+            Ok(self)
+        } else {
+            Err(format!(
                 "limit is out of range: {self}; write {} from {allowed}, or none",
                 self.name()
-            )),
+            ))
         }
     }
 }

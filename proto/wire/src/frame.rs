@@ -186,12 +186,10 @@ impl Head {
         let mut zeroed = *header;
         zeroed[CRC_AT..CRC_AT + 4].fill(0);
         let seen = crc32c([&zeroed[..], meta]);
-        match header[CRC_AT..CRC_AT + 4] == seen.to_le_bytes() {
-            true => Ok(()),
-            false => Err(WireError::Malformed {
-                what: "checksum of header and meta",
-                value: seen.into(),
-            }),
+        if header[CRC_AT..CRC_AT + 4] == seen.to_le_bytes() {
+            Ok(())
+        } else {
+            Err(WireError::Malformed { what: "checksum of header and meta", value: seen.into() })
         }
     }
 }

@@ -93,14 +93,10 @@ fn table(rig: &Rig, rounds: u32) -> anyhow::Result<String> {
                 // Each round starts with another one, so that none always runs first or last.
                 let at = (round + step) % ways.len();
                 let (way, client) = (&ways[at], Client::connect(ways[at].address)?);
-                let (figures, cpu) = match way.has_tls {
-                    true => run(
-                        client.start_tls(&keys)?.go(&export.volume)?,
-                        way,
-                        workload,
-                        TIME / rounds,
-                    )?,
-                    false => run(client.go(&export.volume)?, way, workload, TIME / rounds)?,
+                let (figures, cpu) = if way.has_tls {
+                    run(client.start_tls(&keys)?.go(&export.volume)?, way, workload, TIME / rounds)?
+                } else {
+                    run(client.go(&export.volume)?, way, workload, TIME / rounds)?
                 };
                 rows[at].1.push(figures, cpu);
             }

@@ -280,10 +280,13 @@ fn speed_rows(
 
 fn count_row(side: &Side, workload: &Workload, run: &Run) -> anyhow::Result<String> {
     let (pids, before) = (side.pids(), diskstats::to_disks()?);
-    let of_servers = || match pids.is_empty() {
-        true => Ok((side.run(workload, run)?, None)),
-        false => kernel_counters::during(&pids, || side.run(workload, run))
-            .map(|(figures, events)| (figures, Some(events))),
+    let of_servers = || {
+        if pids.is_empty() {
+            Ok((side.run(workload, run)?, None))
+        } else {
+            kernel_counters::during(&pids, || side.run(workload, run))
+                .map(|(figures, events)| (figures, Some(events)))
+        }
     };
     let ((Figures { requests, .. }, servers), machine) = kernel_counters::during(&[], of_servers)?;
     let amplification = (diskstats::to_disks()? - before)

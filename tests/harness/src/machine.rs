@@ -241,16 +241,15 @@ impl Machine {
     pub fn starve(&mut self, service: &str) -> anyhow::Result<()> {
         let process = self.property(service, "MainPID")?;
         let apart = Path::new(MEMORY_GROUPS).join("memory.limit_in_bytes").exists();
-        match apart {
-            true => self.starve_process(&process)?,
-            false => {
-                self.systemctl(&[
-                    "set-property",
-                    "--runtime",
-                    service,
-                    &format!("MemoryMax={STARVING}"),
-                ])?;
-            }
+        if apart {
+            self.starve_process(&process)?
+        } else {
+            self.systemctl(&[
+                "set-property",
+                "--runtime",
+                service,
+                &format!("MemoryMax={STARVING}"),
+            ])?;
         }
         let killed = wait_until("the kernel to kill for want of memory", LIFE_LIMIT, || {
             Ok((self.property(service, "MainPID")? != process).then_some(()))

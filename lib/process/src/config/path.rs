@@ -31,10 +31,11 @@ pub fn expand(key: &str, path: &mut PathBuf) -> anyhow::Result<()> {
     let understood =
         understand(std::mem::take(path)).map_err(Error::msg).with_context(|| key.to_owned())?;
     // An absolute path stays as it is written, because a gateway's id may contain it.
-    *path = match understood.is_absolute() {
-        true => understood,
-        false => std::path::absolute(understood)
-            .with_context(|| format!("{key}: can not tell where this process was started"))?,
+    *path = if understood.is_absolute() {
+        understood
+    } else {
+        std::path::absolute(understood)
+            .with_context(|| format!("{key}: can not tell where this process was started"))?
     };
     Ok(())
 }
@@ -73,11 +74,10 @@ pub fn expand_socket_or_none(key: &str, path: &mut PathBuf) -> anyhow::Result<()
 /// # Errors
 /// If it is not absolute.
 pub fn check_absolute(key: &str, path: &Path) -> Result<(), String> {
-    match path.is_absolute() {
-        true => Ok(()),
-        false => {
-            Err(format!("{key}: path must be absolute, start it with /: value={}", path.display()))
-        }
+    if path.is_absolute() {
+        Ok(())
+    } else {
+        Err(format!("{key}: path must be absolute, start it with /: value={}", path.display()))
     }
 }
 

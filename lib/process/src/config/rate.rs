@@ -13,9 +13,10 @@ const REMEDY: &str = "write 100M for 100 MiB/s, or 12M for 100 Mbit/s";
 /// If it is not a size, or is written as bits are, which would be taken for eight times as much.
 pub fn parse(text: &str) -> Result<ByteSize, String> {
     let size = text.trim().strip_suffix("/s").unwrap_or(text.trim());
-    match is_bits(size) {
-        true => Err(format!("a rate counts bytes, not bits: value={text:?}; {REMEDY}")),
-        false => size.parse(),
+    if is_bits(size) {
+        Err(format!("a rate counts bytes, not bits: value={text:?}; {REMEDY}"))
+    } else {
+        size.parse()
     }
 }
 

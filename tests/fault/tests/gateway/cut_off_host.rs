@@ -94,9 +94,10 @@ fn another_host_opens() -> anyhow::Result<()> {
     std::fs::create_dir(&there)?;
     let client = |volume, written| Client::new(&cluster, volume, written);
     let open = |volume, force| -> anyhow::Result<(Export, Connection)> {
-        let export = match force {
-            true => Export::start_by_force(&there, &other_socket, volume)?,
-            false => Export::start(&there, &other_socket, volume, false)?,
+        let export = if force {
+            Export::start_by_force(&there, &other_socket, volume)?
+        } else {
+            Export::start(&there, &other_socket, volume, false)?
         };
         let connection = Connection::open(&export.socket, volume, RECOVERY_LIMIT)?;
         Ok((export, connection))

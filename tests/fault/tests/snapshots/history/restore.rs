@@ -217,9 +217,10 @@ impl Fixture {
         may_lose_layer: bool,
     ) -> anyhow::Result<()> {
         let export = Export::start(self.cluster.dir(), &self.gateways[0], name, true)?;
-        let found = match may_lose_layer {
-            true => stamp_load::read_each(&export),
-            false => stamp_load::read_all(&export).map(|all| all.into_iter().map(Some).collect()),
+        let found = if may_lose_layer {
+            stamp_load::read_each(&export)
+        } else {
+            stamp_load::read_all(&export).map(|all| all.into_iter().map(Some).collect())
         };
         let found =
             found.with_context(|| format!("after a restore: name={name} was={}", kept.name))?;
@@ -241,9 +242,10 @@ impl Fixture {
     fn tidy_up(&mut self, before: StateBefore, known: u64) -> anyhow::Result<()> {
         self.snapshots.retain(|kept| !before.may_lose_layer(kept, known));
         for ClosedVolume { at, content, .. } in before.closed {
-            match content.origin.created > known {
-                true => self.add_disk(at)?,
-                false => self.resume(at, &content.name, &content, content.origin.clone())?,
+            if content.origin.created > known {
+                self.add_disk(at)?
+            } else {
+                self.resume(at, &content.name, &content, content.origin.clone())?
             }
         }
 
