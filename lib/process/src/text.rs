@@ -171,11 +171,13 @@ impl Line {
     }
 
     fn checked(&self, number: usize) -> Result<&str, TextError> {
-        match self.is_guessed {
-            _ if self.text.contains('\0') => Err(TextError::Nulls(number)),
-            true => Err(TextError::Encoding(number)),
-            false => Ok(&self.text),
+        if self.text.contains('\0') {
+            return Err(TextError::Nulls(number));
         }
+        if self.is_guessed {
+            return Err(TextError::Encoding(number));
+        }
+        Ok(&self.text)
     }
 }
 

@@ -71,12 +71,13 @@ impl Guard {
             authorization::authorize(&subject, right, policy.as_deref())
                 .map(|()| subject.who(named, here))
         };
-        let decided = match caller.is_ordinary() {
+        let decided = if caller.is_ordinary() {
             // Looking up users and groups may use the network.
-            true => tokio::task::spawn_blocking(decide)
+            tokio::task::spawn_blocking(decide)
                 .await
-                .map_err(|error| Status::unavailable(error.to_string()))?,
-            false => decide(),
+                .map_err(|error| Status::unavailable(error.to_string()))?
+        } else {
+            decide()
         };
         decided.inspect_err(|refusal| {
             self.refused.get_or_create(&[("call", right.call), ("caller", caller.kind())]).inc();

@@ -60,13 +60,15 @@ impl VolumeLimits {
         }
         let sets_burst =
             changes.0.iter().any(|change| matches!(change, LimitChange::Burst(Some(_))));
-        match limits.is_limited() {
-            true => Ok(limits),
-            false if sets_burst => Err(format!(
+        if limits.is_limited() {
+            Ok(limits)
+        } else if sets_burst {
+            Err(format!(
                 "a burst needs a limit, add iops=COUNT or bandwidth=SIZE: burst={}",
                 duration::format(limits.burst)
-            )),
-            false => Ok(Self::NONE),
+            ))
+        } else {
+            Ok(Self::NONE)
         }
     }
 }

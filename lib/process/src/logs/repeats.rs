@@ -109,12 +109,11 @@ impl<W> Repeats<W> {
         }
         self.kinds
             .retain(|_, seen| seen.held > 0 || now.saturating_duration_since(seen.last) < MINUTE);
-        match self.kinds.len() < KINDS_MAX {
-            true => Some(kind.whole),
-            false if kind.error => None,
-            // A program logs in a few hundred places at most.
-            false => Some(kind.site),
+        if self.kinds.len() < KINDS_MAX {
+            return Some(kind.whole);
         }
+        // A program logs in a few hundred places at most.
+        (!kind.error).then_some(kind.site)
     }
 
     /// Stores the text of the first message that is held back, to report it when the message has

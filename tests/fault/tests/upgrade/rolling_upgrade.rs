@@ -68,10 +68,10 @@ fn newest_version(dir: &Path, is_kind: impl Fn(&Path) -> bool) -> anyhow::Result
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(dir)?.collect::<Result<Vec<_>, _>>()? {
             let path = entry.path();
-            match path.is_dir() {
-                true => dirs.push(path),
-                false if is_kind(&path) => found.push((entry.metadata()?.modified()?, path)),
-                false => {}
+            if path.is_dir() {
+                dirs.push(path);
+            } else if is_kind(&path) {
+                found.push((entry.metadata()?.modified()?, path));
             }
         }
     }
