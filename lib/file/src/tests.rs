@@ -127,7 +127,10 @@ fn a_buffer_that_does_not_fit_is_refused() {
 
 proptest! {
     #[test]
-    fn pieces_behind_some_bytes_are_the_rest(lengths in prop::collection::vec(0usize..9, 0..9), skip in 0usize..80) {
+    fn pieces_behind_some_bytes_are_the_rest(
+        lengths in prop::collection::vec(0usize..9, 0..9),
+        skip in 0usize..80,
+    ) {
         let bytes: Vec<u8> = (0..80).collect();
         let mut at = 0;
         let pieces: Vec<RawPiece> = lengths.iter().map(|length| {

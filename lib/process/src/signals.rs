@@ -88,7 +88,8 @@ mod tests {
 
     #[test]
     fn what_is_ignored_is_known() {
-        let status = "Name:\tx\nSigBlk:\t0000000000000001\nSigIgn:\t0000000000001001\nSigCgt:\t0000000000004002\n";
+        let status = "Name:\tx\nSigBlk:\t0000000000000001\n\
+                      SigIgn:\t0000000000001001\nSigCgt:\t0000000000004002\n";
         assert!(ignores(status, SIGHUP) && !ignores(status, SIGINT) && !ignores(status, SIGTERM));
         assert!(!ignores("", SIGHUP));
     }

@@ -57,7 +57,8 @@ impl From<Peer> for Caller {
 impl Caller {
     /// Whether the caller is a user of this host, other than root and this process's own.
     pub fn is_ordinary(&self) -> bool {
-        matches!(self, Self::User { uid, .. } if *uid != 0 && *uid != rustix::process::geteuid().as_raw())
+        let Self::User { uid, .. } = self else { return false };
+        *uid != 0 && *uid != rustix::process::geteuid().as_raw()
     }
 
     /// Its label in metrics.

@@ -2,8 +2,8 @@
 //! the roles of calls.
 //!
 //! Called by the servers, which wrap their services in [`Guarded`]. [`rights`](crate::rights) has
-//! the role that a call requires, [`caller`](crate::caller) identifies who makes it, and `authorize`
-//! decides. Refusals are counted and logged.
+//! the role that a call requires, [`caller`](crate::caller) identifies who makes it, and
+//! `authorize` decides. Refusals are counted and logged.
 
 mod authorization;
 mod log_limit;

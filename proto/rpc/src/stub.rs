@@ -207,11 +207,17 @@ macro_rules! service {
 
             #[tonic::async_trait]
             pub trait $Service: Send + Sync + 'static {
-                $(async fn $method(&self, request: Request<$In>) -> Result<Response<$Out>, Status>;)*
+                $(
+                    async fn $method(&self, request: Request<$In>)
+                        -> Result<Response<$Out>, Status>;
+                )*
 
                 $(
-                    type $Stream: futures_util::Stream<Item = Result<$SOut, Status>> + Send + 'static;
-                    async fn $s_method(&self, request: Request<$SIn>) -> Result<Response<Self::$Stream>, Status>;
+                    type $Stream: futures_util::Stream<Item = Result<$SOut, Status>>
+                        + Send
+                        + 'static;
+                    async fn $s_method(&self, request: Request<$SIn>)
+                        -> Result<Response<Self::$Stream>, Status>;
                 )*
             }
 

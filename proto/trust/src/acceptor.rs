@@ -1,8 +1,8 @@
 //! Accepts connections, and hands out those whose other end is known.
 //!
 //! Called by the accept loop of each server. Must not know what a peer may do. Each new connection
-//! takes a permit from a [`pending_pool`], and a [`new_connection`] identifies it in a task of its own, so a slow
-//! caller delays nobody.
+//! takes a permit from a [`pending_pool`], and a [`new_connection`] identifies it in a task of its
+//! own, so a slow caller delays nobody.
 
 mod new_connection;
 mod pending_pool;

@@ -7,7 +7,9 @@ macro_rules! pass_writes {
     ($name:ty, |$this:ident, $cx:ident, $write:ident| $pass:expr) => {
         impl AsyncWrite for $name {
             pass_writes!(@poll_write(bytes: &[u8]) -> usize, $this, $cx, $write, $pass);
-            pass_writes!(@poll_write_vectored(parts: &[IoSlice<'_>]) -> usize, $this, $cx, $write, $pass);
+            pass_writes!(
+                @poll_write_vectored(parts: &[IoSlice<'_>]) -> usize, $this, $cx, $write, $pass
+            );
             pass_writes!(@poll_flush() -> (), $this, $cx, $write, $pass);
             pass_writes!(@poll_shutdown() -> (), $this, $cx, $write, $pass);
 
@@ -16,10 +18,18 @@ macro_rules! pass_writes {
             }
         }
     };
-    (@$method:ident($($data:ident: $type:ty)?) -> $output:ty, $this:ident, $cx:ident, $write:ident, $pass:expr) => {
-        fn $method(self: Pin<&mut Self>, $cx: &mut Context<'_> $(, $data: $type)?) -> Poll<io::Result<$output>> {
+    (
+        @$method:ident($($data:ident: $type:ty)?) -> $output:ty,
+        $this:ident, $cx:ident, $write:ident, $pass:expr
+    ) => {
+        fn $method(
+            self: Pin<&mut Self>,
+            $cx: &mut Context<'_> $(, $data: $type)?
+        ) -> Poll<io::Result<$output>> {
             let $this = self.get_mut();
-            let $write = |to: Pin<&mut (dyn AsyncWrite + Unpin)>, cx: &mut Context<'_>| to.$method(cx $(, $data)?);
+            let $write = |to: Pin<&mut (dyn AsyncWrite + Unpin)>, cx: &mut Context<'_>| {
+                to.$method(cx $(, $data)?)
+            };
             $pass
         }
     };

@@ -1,7 +1,7 @@
 //! The trust of a process: its host's credentials and the cluster's policy, both kept current.
 //!
-//! A thread looks for new credentials, and has [`connection_watch`] judge the open connections. [`peer_record`]
-//! keeps what was seen and refused.
+//! A thread looks for new credentials, and has [`connection_watch`] judge the open connections.
+//! [`peer_record`] keeps what was seen and refused.
 
 mod connection_watch;
 mod peer_record;

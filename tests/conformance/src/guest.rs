@@ -3,8 +3,8 @@
 //!
 //! Called by the tests of bad guests and bad messages. Numbers and layouts are written again from
 //! virtio 1.2 and QEMU's vhost-user page, so that this guest does not repeat mistakes of the
-//! device. Modules: [`memory`] → [`ring`] → [`message`] → [`fixture`]. Must never know: the device's
-//! code.
+//! device. Modules: [`memory`] → [`ring`] → [`message`] → [`fixture`]. Must never know: the
+//! device's code.
 
 pub mod fixture;
 pub mod memory;

@@ -3,13 +3,12 @@
 //! crate.
 //!
 //! One file for each behaviour. Those that NBD and vhost-user-blk share are in `tests/behaviours/`:
-//! each is written once for a [`disk`], and tested on every [`disk_server`]. Those of NBD alone are in
-//! `tests/nbd/`, and other projects' programs in `tests/tools/`.
+//! each is written once for a [`disk`], and tested on every [`disk_server`]. Those of NBD alone are
+//! in `tests/nbd/`, and other projects' programs in `tests/tools/`.
 //!
-//! One file for each kind of bad input. `tests/nbd/bad_input/` is for NBD: [`raw`] sends single bytes,
-//! and [`fixture`] checks nebd meanwhile. `tests/vhost/` is for
-//! vhost-user-blk: [`guest`] is driver and front-end, and [`guest::fixture`] checks nebd. Must never
-//! know: how Spline works.
+//! One file for each kind of bad input. `tests/nbd/bad_input/` is for NBD: [`raw`] sends single
+//! bytes, and [`fixture`] checks nebd meanwhile. `tests/vhost/` is for vhost-user-blk: [`guest`] is
+//! driver and front-end, and [`guest::fixture`] checks nebd. Must never know: how Spline works.
 
 pub mod disk;
 pub mod disk_server;

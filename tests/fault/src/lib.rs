@@ -5,14 +5,15 @@
 //! works.
 //!
 //! Modules: [`block`] (blocks that name themselves) → [`history`] (the versions that each may have)
-//! → [`workload`] (an NBD client with 32 requests in flight), [`guest`] (the same with virtqueues; both run on a [`load_thread`]),
-//! [`large_load`] (large writes and discards), [`ownership`] (until when a gateway may answer), [`free_space`]
-//! (when a write may be refused). [`schedule`] (random faults), [`failover`] (makes one replica
-//! serve all reads), [`broken`] (builds that fail during an upgrade), [`disk`] (damages blocks),
-//! [`server_disks`] (swaps, replaces and fills disks). [`allocating_load`] (writes that need new segments) →
-//! [`clients`] (of a cluster whose servers change), [`operator`] (drains and maintains).
-//! [`timeline`] (when a volume had which content) → [`stamp_load`] (clients of volumes with snapshots).
-//! [`tls_cluster`] (a cluster with TLS). [`grey`] (disks, links and hosts that hang or crawl).
+//! → [`workload`] (an NBD client with 32 requests in flight), [`guest`] (the same with virtqueues;
+//! both run on a [`load_thread`]), [`large_load`] (large writes and discards), [`ownership`] (until
+//! when a gateway may answer), [`free_space`] (when a write may be refused). [`schedule`] (random
+//! faults), [`failover`] (makes one replica serve all reads), [`broken`] (builds that fail during
+//! an upgrade), [`disk`] (damages blocks), [`server_disks`] (swaps, replaces and fills disks).
+//! [`allocating_load`] (writes that need new segments) → [`clients`] (of a cluster whose servers
+//! change), [`operator`] (drains and maintains). [`timeline`] (when a volume had which content) →
+//! [`stamp_load`] (clients of volumes with snapshots). [`tls_cluster`] (a cluster with TLS).
+//! [`grey`] (disks, links and hosts that hang or crawl).
 
 pub mod allocating_load;
 pub mod block;

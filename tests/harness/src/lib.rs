@@ -7,11 +7,11 @@
 //! libraries of the processes.
 //!
 //! To start something: `rig` (a gateway with local files, or a cluster), [`cluster`], [`ceph`] (a
-//! Ceph cluster), `dev` (`spline dev`), [`export`] (a nebd for NBD clients), [`vhost`] (a nebd
-//! for a guest), [`storage_daemon`] (qemu-storage-daemon, for comparison), [`guest`] (a virtual
+//! Ceph cluster), `dev` (`spline dev`), [`export`] (a nebd for NBD clients), [`vhost`] (a nebd for
+//! a guest), [`storage_daemon`] (qemu-storage-daemon, for comparison), [`guest`] (a virtual
 //! machine, controlled by `qmp`), [`machine`] (a host with systemd), `host` (one of several
-//! gateways), [`network`] (namespaces for them), [`migrating_guest`] (a guest that migrates). They use
-//! `process`, [`binaries`] and [`ports`].
+//! gateways), [`network`] (namespaces for them), [`migrating_guest`] (a guest that migrates). They
+//! use `process`, [`binaries`] and [`ports`].
 //!
 //! To act and measure: [`nbd`] and [`virtio`] send requests, [`tool`] runs programs of others,
 //! [`metrics`] reads metrics, `proxy` delays or cuts connections, `partition` cuts a server

@@ -41,9 +41,14 @@ impl Qmp {
     /// If QEMU refuses.
     pub fn plug_disk(&mut self, socket: &Path) -> anyhow::Result<()> {
         let address = json!({ "type": "unix", "data": { "path": socket } });
-        let backend = json!({ "type": "socket", "data": { "addr": address, "server": false, "reconnect": 1 } });
+        let backend = json!({
+            "type": "socket",
+            "data": { "addr": address, "server": false, "reconnect": 1 },
+        });
         self.execute("chardev-add", json!({ "id": "second", "backend": backend }))?;
-        let device = json!({ "driver": "vhost-user-blk-pci", "id": "plugged", "chardev": "second", "num-queues": 2 });
+        let device = json!({
+            "driver": "vhost-user-blk-pci", "id": "plugged", "chardev": "second", "num-queues": 2,
+        });
         self.execute("device_add", device)?;
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Decides which repeated messages are written, and which are only counted.
 //!
-//! Called by the [formatter](super::formatter), which passes the time. Must not know: tracing, or how
-//! messages are written.
+//! Called by the [formatter](super::formatter), which passes the time. Must not know: tracing, or
+//! how messages are written.
 //!
 //! Invariants: the first message of each kind is written. At most [`KINDS_MAX`] kinds are
 //! remembered, and one more for each place in the source. Messages that are held back are counted,
@@ -224,14 +224,18 @@ mod tests {
     proptest! {
         #[test]
         fn memory_is_bounded_and_nothing_is_lost(
-            messages in proptest::collection::vec((0u64..40, 0u64..10_000, 0u64..200, any::<bool>()), 0..3000),
+            messages in proptest::collection::vec(
+                (0u64..40, 0u64..10_000, 0u64..200, any::<bool>()),
+                0..3000,
+            ),
         ) {
             let (mut now, mut repeats) = (Instant::now(), Repeats::default());
             let (mut held, mut told) = (0, 0);
             for (site, about, pause, error) in messages {
                 now += Duration::from_millis(pause);
                 // Few kinds at first, so that some repeat.
-                let kind = MessageKind { error, ..kind(site, if about < 5000 { about % 3 } else { about }) };
+                let about = if about < 5000 { about % 3 } else { about };
+                let kind = MessageKind { error, ..kind(site, about) };
                 match repeats.judge(kind, now) {
                     Verdict::Write { held, .. } => told += held,
                     Verdict::Hold { first } => {
@@ -243,7 +247,8 @@ mod tests {
                 }
                 prop_assert!(repeats.kinds.len() <= KINDS_MAX + 40);
             }
-            told += repeats.stopped(Duration::ZERO, now).iter().map(|stopped| stopped.held).sum::<u64>();
+            let ended = repeats.stopped(Duration::ZERO, now);
+            told += ended.iter().map(|stopped| stopped.held).sum::<u64>();
             prop_assert_eq!(told, held);
         }
     }

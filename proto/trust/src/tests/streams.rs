@@ -40,7 +40,9 @@ async fn parts_share_full_records_and_a_changed_record_is_an_error() {
     let mut before = relay.accept().await.unwrap().0;
     let (mut accepted, _) = tokio::select! {
         accepted = soon(server.acceptor.accept()) => accepted,
-        _ = tokio::io::copy_bidirectional(&mut before, &mut behind) => panic!("the connection has ended"),
+        _ = tokio::io::copy_bidirectional(&mut before, &mut behind) => {
+            panic!("the connection has ended")
+        }
     };
     let mut made = calling.await.unwrap().unwrap();
     assert_eq!(made.write_vectored(&[IoSlice::new(&[b'Q'; 512]); 64]).await.unwrap(), 32 << 10);

@@ -202,7 +202,9 @@ async fn read_replies(
                 pending.is_watched = is_watched;
 
                 let longest = || pending.calls.values().map(|(_, bytes)| *bytes).max().unwrap_or(0);
-                if silent_looks >= looks_max && silent_looks >= looks_max + longest() / BYTES_PER_LOOK {
+                if silent_looks >= looks_max
+                    && silent_looks >= looks_max + longest() / BYTES_PER_LOOK
+                {
                     pending.fell_silent = true;
                     break "peer does not answer, not even to a ping".to_owned();
                 }

@@ -170,7 +170,9 @@ impl Peer {
                 Ok(connection) => return drop(self.adopt(connection)),
                 Err(error) => error,
             },
-            Some((relay, connection)) = &mut relayed => return self.adopt_relayed(relay, connection),
+            Some((relay, connection)) = &mut relayed => {
+                return self.adopt_relayed(relay, connection);
+            }
         };
 
         self.note(&failure);

@@ -90,7 +90,12 @@ fn ops() -> impl Strategy<Value = ChunkOp> {
 proptest! {
     #[test]
     fn requests_survive_the_round_trip(
-        op in ops(), copyset: u32, volume: u64, index: u32, offset in 0..CHUNK_BYTES, length in 0..CHUNK_BYTES,
+        op in ops(),
+        copyset: u32,
+        volume: u64,
+        index: u32,
+        offset in 0..CHUNK_BYTES,
+        length in 0..CHUNK_BYTES,
         epoch: u64, seq: u64, below: u64, era in 1..4u64, snapshot: bool, layered: bool,
     ) {
         let range = ChunkRange::new(offset, length.min(CHUNK_BYTES - offset)).expect("inside");
@@ -99,7 +104,11 @@ proptest! {
             chunk: ChunkId { volume: VolumeId::new(volume), index: ChunkIndex::new(index) },
             op,
             range,
-            fence: FenceTag { epoch: Epoch::new(epoch), seq: Seq::new(seq), floor: Seq::new(seq.saturating_sub(below)) },
+            fence: FenceTag {
+                epoch: Epoch::new(epoch),
+                seq: Seq::new(seq),
+                floor: Seq::new(seq.saturating_sub(below)),
+            },
             view: View { era: Era::new(era), snapshot, layered },
         };
         prop_assert_eq!(decode_request(&encode_request(&command, LEVEL)), Ok(command));
@@ -115,8 +124,11 @@ proptest! {
     }
 
     #[test]
-    fn extents_survive_the_round_trip(list in prop::collection::vec((1u64..5000, any::<bool>(), any::<bool>()), 0..100)) {
-        let list: Vec<_> = list.into_iter().map(|(length, hole, zero)| Extent { length, hole, zero }).collect();
+    fn extents_survive_the_round_trip(
+        list in prop::collection::vec((1u64..5000, any::<bool>(), any::<bool>()), 0..100),
+    ) {
+        let list: Vec<_> =
+            list.into_iter().map(|(length, hole, zero)| Extent { length, hole, zero }).collect();
         prop_assert_eq!(decode_extents(&encode_extents(&list)), Ok(list));
     }
 

@@ -48,13 +48,18 @@ proptest! {
 
     #[test]
     fn frames_arrive_whole_and_in_order(
-        sizes in prop::collection::vec((0usize..300, prop_oneof![0usize..600, 4096..4097usize, 15_000..90_000usize]), 1..20),
+        sizes in prop::collection::vec(
+            (0usize..300, prop_oneof![0usize..600, 4096..4097usize, 15_000..90_000usize]),
+            1..20,
+        ),
         pipe in 500usize..200_000,
     ) {
         block_on(async {
             let ((sender, _kept), (_other, mut receiver)) = pair(pipe).await;
             let frames: Vec<Frame> =
-                sizes.iter().enumerate().map(|(at, &(meta, payload))| frame(at as u64, meta, payload)).collect();
+                sizes.iter().enumerate()
+                    .map(|(at, &(meta, payload))| frame(at as u64, meta, payload))
+                    .collect();
             let send = async {
                 for frame in frames.clone() {
                     sender.send(frame).await.expect("open");
@@ -77,7 +82,9 @@ proptest! {
     /// ever.
     #[test]
     fn arbitrary_bytes_never_panic(
-        bytes in prop::collection::vec(any::<u8>(), 0..300), honest in 0usize..3, cut in 0usize..200,
+        bytes in prop::collection::vec(any::<u8>(), 0..300),
+        honest in 0usize..3,
+        cut in 0usize..200,
     ) {
         block_on(async {
             let (mut receiver, mut far) = receiver_of_raw(1 << 16).await;

@@ -80,7 +80,10 @@ proptest! {
     ) {
         let kind = Kind::from_number(kind).expect("known");
         let frame = Frame {
-            kind, request, meta: meta.into(), payload: payload.into_iter().map(Bytes::from).collect(),
+            kind,
+            request,
+            meta: meta.into(),
+            payload: payload.into_iter().map(Bytes::from).collect(),
         };
         let (header, meta) = parts(&frame);
         let head = Head::parse(&header, NEWEST).expect("own header");
@@ -97,15 +100,19 @@ proptest! {
         let (mut header, meta) = parts(&frame);
         let mut meta = meta.to_vec();
         let byte = bit / 8;
-        let place = if byte < HEADER_BYTES { &mut header[byte] } else { &mut meta[byte - HEADER_BYTES] };
-        *place ^= 1 << (bit % 8);
+        let target =
+            if byte < HEADER_BYTES { &mut header[byte] } else { &mut meta[byte - HEADER_BYTES] };
+        *target ^= 1 << (bit % 8);
         prop_assert!(
             Head::parse(&header, NEWEST).is_err() || Head::verify(&header, &meta).is_err()
         );
     }
 
     #[test]
-    fn arbitrary_bytes_never_panic(header: [u8; HEADER_BYTES], meta in prop::collection::vec(any::<u8>(), 0..64)) {
+    fn arbitrary_bytes_never_panic(
+        header: [u8; HEADER_BYTES],
+        meta in prop::collection::vec(any::<u8>(), 0..64),
+    ) {
         let _ = Head::parse(&header, NEWEST);
         let _ = Head::verify(&header, &meta);
     }

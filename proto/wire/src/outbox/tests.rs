@@ -19,7 +19,10 @@ proptest! {
     /// and whole, and the pipe ends after the last handle is dropped.
     #[test]
     fn bytes_arrive_in_order(
-        messages in prop::collection::vec((0usize..40, 0usize..2000, prop::collection::vec(0usize..5000, 0..4)), 0..30),
+        messages in prop::collection::vec(
+            (0usize..40, 0usize..2000, prop::collection::vec(0usize..5000, 0..4)),
+            0..30,
+        ),
         pipe in 1usize..3000,
     ) {
         let (got, wanted) = block_on(async {
@@ -34,10 +37,14 @@ proptest! {
             for (head, meta, payload) in messages {
                 let (head, meta) = (bytes(head), bytes(meta));
                 let payload: Vec<Vec<u8>> = payload.into_iter().map(&mut bytes).collect();
-                wanted.extend([head.clone(), meta.clone()].into_iter().chain(payload.clone()).flatten());
+                let parts = [head.clone(), meta.clone()].into_iter().chain(payload.clone());
+                wanted.extend(parts.flatten());
                 queued.push((head, meta, payload));
             }
-            let reader = async { let mut got = Vec::new(); far.read_to_end(&mut got).await.map(|_| got) };
+            let reader = async {
+                let mut got = Vec::new();
+                far.read_to_end(&mut got).await.map(|_| got)
+            };
             let writer = async {
                 for (head, meta, payload) in queued {
                     let payload = payload.into_iter().map(Bytes::from).collect();

@@ -1,5 +1,5 @@
-//! `systemctl reload`: the gateway hands over to another build while clients work. A build that can not serve
-//! changes nothing.
+//! `systemctl reload`: the gateway hands over to another build while clients work. A build that can
+//! not serve changes nothing.
 
 use super::host::{self, GATEWAY, LIMIT, NEBD, another_build};
 use super::load::Load;
