@@ -20,7 +20,7 @@ pub mod fault;
 pub mod guard;
 pub mod hosts;
 pub mod leader;
-mod raw_message;
+pub mod raw_message;
 pub mod relay;
 mod resolver;
 pub mod rights;

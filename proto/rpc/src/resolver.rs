@@ -36,7 +36,7 @@ struct Name {
 /// # Errors
 /// If the name has never had an address in this process, and the resolver refuses or does not
 /// answer.
-pub async fn resolve(name: &str) -> io::Result<Vec<SocketAddr>> {
+pub(crate) async fn resolve(name: &str) -> io::Result<Vec<SocketAddr>> {
     match name.parse() {
         Ok(address) => Ok(vec![address]),
         Err(_) => resolve_by(name, |name| Ok(name.to_socket_addrs()?.collect())).await,

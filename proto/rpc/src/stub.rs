@@ -19,7 +19,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 /// The messages of a streamed answer.
-pub type Messages<T> = BoxStream<'static, Result<T, Status>>;
+pub(crate) type Messages<T> = BoxStream<'static, Result<T, Status>>;
 
 type Answer<'a, T> = BoxFuture<'a, Result<Response<T>, Status>>;
 pub(crate) type Served = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;

@@ -27,7 +27,7 @@ use tokio::time::Instant;
 
 /// Most unanswered calls on one connection. A volume has at most 1024 requests in flight, and a
 /// host has a few dozen volumes.
-pub const CALLS_MAX: usize = 65_536;
+pub(crate) const CALLS_MAX: usize = 65_536;
 /// A connection ends if calls wait on it and nothing arrives for so long, not even the answer to a
 /// ping.
 const SILENCE_LIMIT: Duration = Duration::from_secs(3);

@@ -23,7 +23,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// Bytes of the read buffer: enough for two dozen 4 KiB writes per system call.
-pub const READ_BYTES: usize = 128 << 10;
+pub(crate) const READ_BYTES: usize = 128 << 10;
 /// If less room than this is left, a new buffer is used, so that reads do not become small.
 const READ_ROOM_MIN: usize = 48 << 10;
 /// A payload of at least this length that has not arrived yet is read into its own buffer, without

@@ -19,10 +19,10 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::Notify;
 
 /// Most queued bytes: room for one frame of the largest size, and as much again for small ones.
-pub const QUEUE_BYTES_MAX: usize = 64 << 20;
+pub(crate) const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// How long a write may make no progress before the connection is closed. Healthy pauses are far
 /// shorter.
-pub const STALL_LIMIT: Duration = Duration::from_secs(10);
+pub(crate) const STALL_LIMIT: Duration = Duration::from_secs(10);
 /// Pieces up to this length are copied into the common buffer, which costs less than a separate
 /// slice in the system call.
 const COPY_BYTES_MAX: usize = 1024;
@@ -51,7 +51,7 @@ pub enum TrySendError {
 /// Handle to the queue. Clones share it. When the last one is dropped, queued messages are still
 /// sent, then the write half is shut down.
 #[derive(Clone, Debug)]
-pub struct Outbox(Arc<Handle>);
+pub(crate) struct Outbox(Arc<Handle>);
 
 #[derive(Debug)]
 struct Handle(Arc<Shared>);
@@ -122,7 +122,7 @@ impl Batch {
 
 impl Outbox {
     /// Starts the writer task of `writer`. Must be called inside a tokio runtime.
-    pub fn start(writer: impl AsyncWrite + Send + Unpin + 'static) -> Self {
+    pub(crate) fn start(writer: impl AsyncWrite + Send + Unpin + 'static) -> Self {
         let shared = Arc::new(Shared::default());
         tokio::spawn(run(writer, CloseGuard(shared.clone())));
         Self(Arc::new(Handle(shared)))
@@ -133,7 +133,12 @@ impl Outbox {
     ///
     /// # Errors
     /// [`Closed`]: nothing was queued.
-    pub async fn send(&self, head: &[u8], meta: Bytes, payload: Vec<Bytes>) -> Result<(), Closed> {
+    pub(crate) async fn send(
+        &self,
+        head: &[u8],
+        meta: Bytes,
+        payload: Vec<Bytes>,
+    ) -> Result<(), Closed> {
         let bytes = message_bytes(head, &meta, &payload);
         loop {
             let room = {
@@ -158,7 +163,7 @@ impl Outbox {
     ///
     /// # Errors
     /// `Closed` or `Full`: nothing was queued.
-    pub fn try_send(
+    pub(crate) fn try_send(
         &self,
         head: &[u8],
         meta: Bytes,
@@ -174,17 +179,17 @@ impl Outbox {
 
     /// Accepts no more messages. Those that are queued are still sent, then the write half is shut
     /// down.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         self.0.0.leave();
     }
 
     /// Whether the write half is closed.
-    pub fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.0.0.lock().closed
     }
 
     /// Waits until the write half is closed.
-    pub async fn closed(&self) {
+    pub(crate) async fn closed(&self) {
         // Created before the check, so that no change is missed.
         let end = self.0.0.end.notified();
         if !self.is_closed() {

@@ -14,7 +14,7 @@ const PIECE_BYTES: usize = 64 << 10;
 
 /// A server that is cut off.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct IsolatedServer {
+pub(crate) struct IsolatedServer {
     /// The address behind its proxy.
     pub listen: SocketAddr,
     /// Its process id, by which its connections to the others are told apart.
@@ -23,7 +23,7 @@ pub struct IsolatedServer {
 
 /// Controls the proxies of a group.
 #[derive(Debug, Default)]
-pub struct Partition {
+pub(crate) struct Partition {
     island: Mutex<Option<IsolatedServer>>,
     changed: Condvar,
 }
@@ -33,7 +33,7 @@ impl Partition {
     ///
     /// # Errors
     /// Those of the system.
-    pub fn proxy(self: &Arc<Self>, target: SocketAddr) -> std::io::Result<SocketAddr> {
+    pub(crate) fn proxy(self: &Arc<Self>, target: SocketAddr) -> std::io::Result<SocketAddr> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let (address, partition) = (listener.local_addr()?, Arc::clone(self));
         std::thread::spawn(move || {
@@ -56,7 +56,7 @@ impl Partition {
     }
 
     /// Cuts a server off, or repairs the network.
-    pub fn set(&self, island: Option<IsolatedServer>) {
+    pub(crate) fn set(&self, island: Option<IsolatedServer>) {
         *self.island() = island;
         self.changed.notify_all();
     }

@@ -125,7 +125,11 @@ fn contains(whole: &[u8], part: &[u8]) -> bool {
 ///
 /// # Errors
 /// If no thread can be started.
-pub fn start(listener: TcpListener, target: SocketAddr, hold: Arc<Hold>) -> std::io::Result<()> {
+pub(crate) fn start(
+    listener: TcpListener,
+    target: SocketAddr,
+    hold: Arc<Hold>,
+) -> std::io::Result<()> {
     let accept = move || {
         for client in listener.incoming().flatten() {
             // If the server refuses the connection, so does the proxy.
