@@ -63,7 +63,7 @@ impl GuestDisk {
                 }
                 _ => Vec::new(),
             };
-            slots.push((at, self.device.slot(at, &lengths)?));
+            slots.push((at, self.device.buffer(at, &lengths)?));
             at += request.payload();
         }
         Ok(slots)

@@ -64,10 +64,8 @@ fn a_chunkserver_without_file_descriptors_goes_on() {
                 Connection::open(&export.socket, "disk", 2 * RECOVERY_LIMIT).expect("connects");
             while !stop.load(Ordering::Relaxed) {
                 let number = written.load(Ordering::Relaxed);
-                let (offset, data) = (number % VOLUME, data(number % VOLUME));
-                client
-                    .succeed(Kind::Write, offset * MIB, MIB as u32, &data)
-                    .expect("it is not full");
+                let (mib, data) = (number % VOLUME, data(number % VOLUME));
+                client.succeed(Kind::Write, mib * MIB, MIB as u32, &data).expect("it is not full");
                 written.store(number + 1, Ordering::Relaxed);
             }
         });
@@ -77,9 +75,9 @@ fn a_chunkserver_without_file_descriptors_goes_on() {
     });
 
     let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT).expect("connects");
-    for offset in 0..written.into_inner().min(VOLUME) {
-        let read = client.succeed(Kind::Read, offset * MIB, MIB as u32, &[]).expect("reads");
-        assert!(read == data(offset), "place={offset}");
+    for mib in 0..written.into_inner().min(VOLUME) {
+        let read = client.succeed(Kind::Read, mib * MIB, MIB as u32, &[]).expect("reads");
+        assert!(read == data(mib), "mib={mib}");
     }
     cluster.chunkservers.iter_mut().for_each(|server| server.assert_running().expect("runs on"));
 }

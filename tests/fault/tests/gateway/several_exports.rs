@@ -4,7 +4,7 @@
 use anyhow::{Context, ensure};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::{Connection, Kind};
-use spline_harness::virtio::{Answered, OpenOptions, VirtioDisk};
+use spline_harness::virtio::{Answer, OpenOptions, VirtioDisk};
 use spline_harness::{Process, Rig, Tool, binaries, metrics, ports, wait_until};
 use std::io::{Read, Write};
 use std::net::SocketAddr;
@@ -127,11 +127,11 @@ fn one_volume_is_seen_both_ways_and_a_client_does_not_hold_up_the_device() -> an
     }
     for (fill, queue) in [(1, 0), (2, 1), (3, 0), (4, 1)] {
         device.fill(0, &[fill; BLOCK as usize])?;
-        let slot = device.slot(0, &[BLOCK as usize])?;
+        let slot = device.buffer(0, &[BLOCK as usize])?;
         device.write(queue, 0, &slot, 7);
         let mut answers = Vec::new();
         device.reap(queue, 1, RECOVERY_LIMIT, &mut answers)?;
-        ensure!(answers == [Answered { tag: 7, result: 0 }], "{answers:?}");
+        ensure!(answers == [Answer { tag: 7, result: 0 }], "{answers:?}");
         ensure!(client.succeed(Kind::Read, 0, BLOCK, &[])? == vec![fill; BLOCK as usize]);
     }
 

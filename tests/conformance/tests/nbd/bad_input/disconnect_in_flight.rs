@@ -69,7 +69,7 @@ fn going_without_a_word_leaves_nothing_behind() -> anyhow::Result<()> {
             next.read(0, 65_536)? == vec![0x33; 65_536],
             "a write of a client that has gone came late"
         );
-        ensure!(next.read(2 << 20, 1 << 20)? == vec![0; 1 << 20], "half a write was carried out");
+        ensure!(next.read(2 << 20, 1 << 20)? == vec![0; 1 << 20], "half a write was executed");
         Ok(())
     })
 }

@@ -53,7 +53,7 @@ fn in_the_middle_of_a_message() -> anyhow::Result<()> {
             raw.closed()?;
         }
         let found = Raw::entered(&fixture.export)?.read(0, 4096)?;
-        ensure!(found == vec![0; 4096], "half a write was carried out");
+        ensure!(found == vec![0; 4096], "half a write was executed");
         Ok(())
     })
 }

@@ -21,7 +21,7 @@ fn is_not_permitted() -> anyhow::Result<()> {
             }
         }
         raw.expect_errno((cmd::FLUSH, 0), (0, 0), &[], 0)?;
-        ensure!(raw.read(0, 1 << 20)? == vec![0; 1 << 20], "a refused write was carried out");
+        ensure!(raw.read(0, 1 << 20)? == vec![0; 1 << 20], "a refused write was executed");
         Ok(())
     })
 }

@@ -31,7 +31,7 @@ fn writes_are_skipped_without_taking_memory() -> anyhow::Result<()> {
                 errno::EINVAL,
             )?;
         }
-        ensure!(raw.read(0, 4096)? == vec![0; 4096], "a refused write was carried out");
+        ensure!(raw.read(0, 4096)? == vec![0; 4096], "a refused write was executed");
         Ok(())
     })
 }

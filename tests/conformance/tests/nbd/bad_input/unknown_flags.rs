@@ -26,7 +26,7 @@ fn are_invalid_and_nothing_is_done() -> anyhow::Result<()> {
                 raw.expect_errno((command, flags), (0, length), &data, errno::EINVAL)?;
             }
         }
-        ensure!(raw.read(0, 4096)? == vec![0x77; 4096], "a refused request was carried out");
+        ensure!(raw.read(0, 4096)? == vec![0x77; 4096], "a refused request was executed");
         Ok(())
     })
 }

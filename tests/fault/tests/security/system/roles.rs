@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 use spline_harness::{metrics, wait_until};
 use spline_rpc::mds::{self as pb, cluster_client::ClusterClient, volumes_client::VolumesClient};
 use spline_rpc::rights::{RIGHTS, Right, Role as Needs};
-use spline_rpc::{channel, raw};
+use spline_rpc::{channel, raw_message};
 use spline_trust::{Role, Trust};
 use std::error::Error;
 use std::io::Write;
@@ -100,7 +100,7 @@ impl Caller {
 }
 
 async fn refusal(channel: &Channel, call: &str, bytes: usize) -> anyhow::Result<Status> {
-    raw::send(channel.clone(), call, Request::new(vec![0xff; bytes].into()))
+    raw_message::send(channel.clone(), call, Request::new(vec![0xff; bytes].into()))
         .await
         .err()
         .context("it was served")

@@ -180,7 +180,7 @@ fn third_gateway(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     let mut losers = [connect(&source)?, connect(&late)?];
     write(&first, 1)?;
     first.nebd.terminate(RECOVERY_LIMIT)?;
-    losers.iter_mut().try_for_each(is_fenced)?;
+    losers.iter_mut().try_for_each(ensure_fenced)?;
     reads(&c.nbd(&source.volume, &[])?, 1)
 }
 
