@@ -79,6 +79,7 @@ impl Guard {
         } else {
             decide()
         };
+
         decided.inspect_err(|refusal| {
             self.refused.get_or_create(&[("call", right.call), ("caller", caller.kind())]).inc();
             let from = caller.address().unwrap_or(Ipv4Addr::LOCALHOST.into());

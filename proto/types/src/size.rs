@@ -3,7 +3,7 @@
 //! | written | means |
 //! |---|---|
 //! | `4096`, `4096 B`, `4096 bytes` | 4096 bytes |
-//! | `10G`, `10 g`, `10GB`, `10Gi`, `10GiB` | 10 times 1024³ bytes, as qemu-img and lvcreate have it |
+//! | `10G`, `10 g`, `10GB`, `10Gi`, `10GiB` | 10 times 1024³ bytes, as in qemu-img and lvcreate |
 //! | `1.5T` | 1536G |
 //! | `1.1G` | 1127M: a fraction is rounded up to the next smaller unit |
 //!

@@ -264,8 +264,8 @@ impl FrameSender {
     /// or not at all. Only a reply proves that the frame has arrived.
     ///
     /// # Errors
-    /// [`Closed`]: the frame was certainly not sent. A frame above the size limits is a defect of the caller: it is logged and refused as
-    /// `Closed` too.
+    /// [`Closed`]: the frame was certainly not sent. A frame above the size limits is a defect of
+    /// the caller: it is logged and refused as `Closed` too.
     pub async fn send(&self, frame: Frame) -> Result<(), Closed> {
         let header = self.header(&frame).ok_or(Closed)?;
         self.outbox.send(&header, frame.meta, frame.payload).await
