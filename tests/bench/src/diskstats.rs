@@ -10,7 +10,7 @@ const SECTOR: f64 = 512.0;
 ///
 /// # Errors
 /// If the kernel's list can not be parsed.
-pub fn to_disks() -> anyhow::Result<f64> {
+pub(crate) fn to_disks() -> anyhow::Result<f64> {
     rustix::fs::sync();
     sum(&std::fs::read_to_string("/proc/diskstats")?)
 }

@@ -12,13 +12,13 @@ use spline_harness::{Cluster, Export, Rig, Shape, VhostExport};
 use std::time::Duration;
 
 /// Size of each volume. On a cluster, a volume only uses space where it was written.
-pub const VOLUME_BYTES: u64 = 64 << 20;
+pub(crate) const VOLUME_BYTES: u64 = 64 << 20;
 /// Longest time that a client waits for its server.
 const HANDSHAKE: Duration = Duration::from_secs(20);
 
 /// The engine of the volumes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Engine {
+pub(crate) enum Engine {
     /// Files.
     File,
     /// Three chunkservers on one disk, three replicas.
@@ -27,10 +27,10 @@ pub enum Engine {
 
 impl Engine {
     /// Both.
-    pub const ALL: [Self; 2] = [Self::File, Self::Cluster];
+    pub(crate) const ALL: [Self; 2] = [Self::File, Self::Cluster];
 
     /// Its name in the tables.
-    pub const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::File => "file",
             Self::Cluster => "cluster",
@@ -41,7 +41,7 @@ impl Engine {
     ///
     /// # Errors
     /// Names the process that did not start.
-    pub fn start(self) -> anyhow::Result<Rig> {
+    pub(crate) fn start(self) -> anyhow::Result<Rig> {
         match self {
             Self::File => Rig::file(),
             Self::Cluster => Ok(Rig::Cluster(Box::new(Cluster::start_as(&Shape::default())?))),
@@ -50,18 +50,18 @@ impl Engine {
 }
 
 /// A guest's disk: its nebd, and the guest.
-pub struct Disk {
+pub(crate) struct Disk {
     /// The driver, with one virtqueue running; `None` while another driver is connected.
-    pub guest: Option<VirtioDisk>,
+    pub(crate) guest: Option<VirtioDisk>,
     /// The nebd.
-    pub export: VhostExport,
+    pub(crate) export: VhostExport,
 }
 
 /// Creates `count` volumes, each for a guest with its own nebd.
 ///
 /// # Errors
 /// Names the process that did not start.
-pub fn disks(rig: &Rig, count: usize, shown: Shown) -> anyhow::Result<Vec<Disk>> {
+pub(crate) fn disks(rig: &Rig, count: usize, shown: Shown) -> anyhow::Result<Vec<Disk>> {
     let one = |number: usize| {
         let volume = rig.create(&format!("disk{number}"), VOLUME_BYTES)?;
         let export = rig.export_to_guest(&volume, shown)?;
@@ -75,27 +75,27 @@ pub fn disks(rig: &Rig, count: usize, shown: Shown) -> anyhow::Result<Vec<Disk>>
 ///
 /// # Errors
 /// If one does not answer.
-pub fn sum(disks: &[Disk], metric: &str) -> anyhow::Result<f64> {
+pub(crate) fn sum(disks: &[Disk], metric: &str) -> anyhow::Result<f64> {
     disks.iter().map(|disk| disk.export.metric(metric)).sum()
 }
 
 /// An NBD export and its client.
-pub struct ConnectedExport {
-    /// The connection.
-    pub client: Connection,
+pub(crate) struct ConnectedExport {
+    /// Keeps the connection open.
+    _client: Connection,
     /// The nebd.
-    pub export: Export,
+    pub(crate) export: Export,
 }
 
 /// Creates `count` volumes, each with its own nebd and a connected NBD client.
 ///
 /// # Errors
 /// Names the process that did not start.
-pub fn served(rig: &Rig, count: usize) -> anyhow::Result<Vec<ConnectedExport>> {
+pub(crate) fn served(rig: &Rig, count: usize) -> anyhow::Result<Vec<ConnectedExport>> {
     let one = |number: usize| {
         let export = rig.serve(&format!("disk{number}"), VOLUME_BYTES)?;
         let client = Connection::open(&export.socket, &export.volume, HANDSHAKE)?;
-        Ok::<_, anyhow::Error>(ConnectedExport { client, export })
+        Ok::<_, anyhow::Error>(ConnectedExport { _client: client, export })
     };
     (0..count).map(|number| one(number).with_context(|| format!("volume={number}"))).collect()
 }

@@ -7,11 +7,11 @@ use std::process::{Command, Stdio};
 
 /// Events during a run.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub struct Events {
+pub(crate) struct Events {
     /// System calls.
-    pub calls: f64,
+    pub(crate) calls: f64,
     /// Context switches.
-    pub switches: f64,
+    pub(crate) switches: f64,
 }
 
 /// Seconds for which any processor has worked since the machine started, with the kernel's threads
@@ -19,7 +19,7 @@ pub struct Events {
 ///
 /// # Errors
 /// If /proc/stat can not be parsed.
-pub fn machine_seconds() -> anyhow::Result<f64> {
+pub(crate) fn machine_seconds() -> anyhow::Result<f64> {
     let stat = std::fs::read_to_string("/proc/stat")?;
     let ticks = busy_ticks(&stat).context("unexpected /proc/stat")?;
     Ok(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
@@ -36,7 +36,7 @@ fn busy_ticks(stat: &str) -> Option<u64> {
 ///
 /// # Errors
 /// Those of `work`; if perf is missing or may not count.
-pub fn during<T>(
+pub(crate) fn during<T>(
     pids: &[u32],
     work: impl FnOnce() -> anyhow::Result<T>,
 ) -> anyhow::Result<(T, Events)> {
@@ -73,7 +73,7 @@ fn events(text: &str) -> Option<Events> {
 ///
 /// # Errors
 /// If the process has ended.
-pub fn of_status(pid: u32, field: &str) -> anyhow::Result<u64> {
+pub(crate) fn of_status(pid: u32, field: &str) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
     line.and_then(|line| line.split_whitespace().next()?.parse().ok())

@@ -23,7 +23,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// How a guest sends requests.
 #[derive(Clone, Copy, Debug)]
-pub enum Pattern {
+pub(crate) enum Pattern {
     /// Reads a random block each millisecond, or as soon as the previous read was answered.
     Probe,
     /// Keeps this many writes to random blocks in flight.
@@ -47,7 +47,7 @@ struct Shared {
 
 /// A guest that sends requests. Call [`finish`](Self::finish): dropping it leaves its thread
 /// running.
-pub struct ProbeGuest {
+pub(crate) struct ProbeGuest {
     shared: Arc<Shared>,
     thread: JoinHandle<anyhow::Result<()>>,
 }
@@ -57,7 +57,7 @@ impl ProbeGuest {
     ///
     /// # Errors
     /// Those of the device.
-    pub fn start(socket: &Path, span: u64, pattern: Pattern) -> anyhow::Result<Self> {
+    pub(crate) fn start(socket: &Path, span: u64, pattern: Pattern) -> anyhow::Result<Self> {
         guest::write_whole(socket, span)?;
         let shared = Arc::new(Shared::default());
         let (socket, seen) = (socket.to_owned(), Arc::clone(&shared));
@@ -68,7 +68,7 @@ impl ProbeGuest {
     }
 
     /// The longest time between two answers since the last call, or since the start.
-    pub fn take_longest(&self) -> Duration {
+    pub(crate) fn take_longest(&self) -> Duration {
         Duration::from_micros(self.shared.longest_us.swap(0, Ordering::AcqRel))
     }
 
@@ -76,7 +76,7 @@ impl ProbeGuest {
     ///
     /// # Errors
     /// If they do not arrive.
-    pub fn wait_for(&self, count: u64) -> anyhow::Result<()> {
+    pub(crate) fn wait_for(&self, count: u64) -> anyhow::Result<()> {
         let wanted = self.shared.answered.load(Ordering::Acquire) + count;
         wait_until("a guest's requests to be answered", PATIENCE, || {
             ensure!(!self.thread.is_finished(), "the guest has ended");
@@ -85,20 +85,15 @@ impl ProbeGuest {
     }
 
     /// Number of failed requests.
-    pub fn errors(&self) -> u64 {
+    pub(crate) fn errors(&self) -> u64 {
         self.shared.errors.load(Ordering::Acquire)
-    }
-
-    /// Number of answered requests.
-    pub fn answered(&self) -> u64 {
-        self.shared.answered.load(Ordering::Acquire)
     }
 
     /// Stops sending and ends the thread.
     ///
     /// # Errors
     /// Those of the device.
-    pub fn finish(self) -> anyhow::Result<()> {
+    pub(crate) fn finish(self) -> anyhow::Result<()> {
         self.shared.stop.store(true, Ordering::Release);
         self.thread.join().map_err(|_| anyhow!("a guest's thread panicked"))?
     }
