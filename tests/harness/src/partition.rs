@@ -24,7 +24,7 @@ pub(crate) struct IsolatedServer {
 /// Controls the proxies of a group.
 #[derive(Debug, Default)]
 pub(crate) struct Partition {
-    island: Mutex<Option<IsolatedServer>>,
+    isolated: Mutex<Option<IsolatedServer>>,
     changed: Condvar,
 }
 
@@ -45,8 +45,9 @@ impl Partition {
                 let (client, server) = (Arc::new(client), Arc::new(server));
                 for (from, to) in [(Arc::clone(&client), Arc::clone(&server)), (server, client)] {
                     let partition = Arc::clone(&partition);
-                    let is_cut = move |island: IsolatedServer| {
-                        island.listen == target || has_connection(island.process, source, address)
+                    let is_cut = move |isolated: IsolatedServer| {
+                        isolated.listen == target
+                            || has_connection(isolated.process, source, address)
                     };
                     std::thread::spawn(move || partition.pump(&from, &to, is_cut));
                 }
@@ -56,13 +57,13 @@ impl Partition {
     }
 
     /// Cuts a server off, or repairs the network.
-    pub(crate) fn set(&self, island: Option<IsolatedServer>) {
-        *self.island() = island;
+    pub(crate) fn set(&self, isolated: Option<IsolatedServer>) {
+        *self.isolated() = isolated;
         self.changed.notify_all();
     }
 
-    fn island(&self) -> MutexGuard<'_, Option<IsolatedServer>> {
-        self.island.lock().unwrap_or_else(PoisonError::into_inner)
+    fn isolated(&self) -> MutexGuard<'_, Option<IsolatedServer>> {
+        self.isolated.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn pump(
@@ -74,9 +75,9 @@ impl Partition {
         let _ = to.set_nodelay(true);
         let mut piece = vec![0; PIECE_BYTES];
         while let Ok(count @ 1..) = from.read(&mut piece) {
-            let island = *self.island();
-            if island.is_some_and(&is_cut) {
-                drop(self.changed.wait_while(self.island(), |now| *now == island));
+            let isolated = *self.isolated();
+            if isolated.is_some_and(&is_cut) {
+                drop(self.changed.wait_while(self.isolated(), |now| *now == isolated));
             }
             if to.write_all(&piece[..count]).is_err() {
                 break;
