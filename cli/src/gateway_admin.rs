@@ -202,7 +202,7 @@ impl Admin {
         match result {
             Ok(response) => Ok(response.into_inner()),
             Err(status) if status.code() == Code::Unimplemented => {
-                Err(SERVICE.not_understood(&self.address))
+                Err(SERVICE.not_understood(&self.address).into())
             }
             Err(status) if status.message().is_empty() => {
                 bail!("{} admin={}", status.code(), self.address)

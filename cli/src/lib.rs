@@ -14,6 +14,7 @@ pub mod exports;
 pub mod flags;
 pub mod gateway_admin;
 pub mod mds;
+pub mod mds_connection;
 pub mod names;
 mod reach;
 pub mod service;
@@ -50,7 +51,7 @@ pub fn main() -> ExitCode {
         }
         Err(error) => {
             output.fail(&error);
-            match error.downcast_ref::<ui::exit::Refused>() {
+            match ui::exit::Refused::of(&error) {
                 Some(refused) if tells_why => refused.status().into(),
                 _ if error.is::<WrongUsage>() => WRONG_USAGE.into(),
                 _ => ExitCode::FAILURE,

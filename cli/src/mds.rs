@@ -6,6 +6,7 @@ pub mod activity;
 pub(crate) mod audit;
 pub(crate) mod backups;
 pub mod disks;
+pub mod error;
 pub(crate) mod hosts;
 pub(crate) mod join;
 pub mod members;
@@ -13,15 +14,9 @@ pub mod recovery;
 pub mod snapshots;
 pub(crate) mod tasks;
 
-use crate::flags::ADMIN_VARIABLE;
-use crate::flags::GATEWAY_ADMIN;
-use crate::flags::value::ItsSnapshots;
-use crate::gateway_admin::{Admin, GatewayStatus};
+use crate::mds::error::{Error, Result};
 use crate::service::Service;
-use crate::ui::exit::Refused;
 use crate::ui::limits::Limits;
-use crate::ui::output::Output;
-use anyhow::{anyhow, bail};
 use serde::Serialize;
 use spline_rpc::cluster_id::{ClusterId, OtherCluster};
 use spline_rpc::fault::cause_of;
@@ -30,8 +25,9 @@ use spline_rpc::mds as pb;
 use spline_rpc::mds::cluster_client::ClusterClient;
 use spline_rpc::mds::volumes_client::VolumesClient;
 use spline_types::{BlockSize, ByteSize, LimitChanges, OnUnavailable, VolumeLimits, VolumeName};
-use std::sync::{Arc, Once};
-use std::time::{Duration, Instant};
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
@@ -42,23 +38,11 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A server counts as dead after this much silence, if there are others. The operator's network may
 /// be slow.
 const SILENCE: Duration = Duration::from_secs(2);
-/// Longest wait for a gateway to learn a volume's new size or limits, which it does when it renews
-/// its lease: usually every 1.5 s.
-const FOLLOWED_LIMIT: Duration = Duration::from_secs(10);
-/// Time between two calls while waiting for that.
-const FOLLOWED_LOOK: Duration = Duration::from_millis(100);
-/// Longest wait for this host's gateway to report its cluster: more than a busy host needs, but
-/// short enough that a hanging gateway does not block commands.
-const GATEWAY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Volumes in one answer. With the longest names, that is far below gRPC's limit of 4 MiB.
 const PAGE_VOLUMES: u32 = 1000;
-/// Its value if no gateway should be asked.
-const NO_GATEWAY: &str = "none";
 
 /// A call that changes nothing. Any cluster may answer it.
 const LOOK: Call = Call { cluster: None, repeat: Repeat::Harmless };
-/// The warning that another cluster answers is printed only once.
-static WARNED: Once = Once::new();
 
 /// A volume, as `volume ls` and `volume info` show it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
@@ -91,6 +75,15 @@ pub struct Volume {
     pub layers: u32,
     /// Set while it is rolled back.
     pub rollback: Option<snapshots::Rollback>,
+}
+
+/// What becomes of the snapshots of a volume that is deleted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SnapshotDisposal {
+    /// They are deleted too.
+    Delete,
+    /// They stay, and can be read and cloned.
+    Keep,
 }
 
 /// Who has a volume open.
@@ -253,41 +246,49 @@ pub struct MdsClient {
     /// The given addresses, from the first that answers.
     addresses: Vec<String>,
     address: String,
-    home: Option<Home>,
+    expected: Option<ExpectedCluster>,
 }
 
-/// The cluster that this host's gateway belongs to.
-#[derive(Clone, Debug)]
-struct Home {
-    cluster: ClusterId,
-    /// Where to print a warning about another cluster.
-    output: Output,
+/// The only cluster that may be changed.
+#[derive(Clone)]
+struct ExpectedCluster {
+    id: ClusterId,
+    /// Called for each answer of another cluster that is passed on.
+    on_other: Arc<dyn Fn(&Error) + Send + Sync>,
+}
+
+impl fmt::Debug for ExpectedCluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.id, f)
+    }
 }
 
 impl MdsClient {
     /// Connects to the first of `addresses` (`host:port`, or the path of a socket) that answers.
+    /// `relay` is the address of a gateway that passes calls on, and may be one of them.
     ///
     /// # Errors
     /// If none answers; the message says which were tried.
-    pub async fn connect(addresses: &[String]) -> anyhow::Result<Self> {
+    pub async fn connect(addresses: &[String], relay: Option<&str>) -> Result<Self> {
         let address = SERVICE.find(addresses).await?;
         let mut addresses: Vec<_> =
             addresses.iter().skip_while(|other| **other != address).cloned().collect();
+
         // The gateway finds the leader by itself, so it is used alone or not at all.
-        if let Some(relay) = crate::reach::relay() {
-            addresses.retain(|other| (*other == relay) == (address == relay));
+        if let Some(relay) = relay {
+            addresses.retain(|other| (other == relay) == (address == relay));
         }
-        Ok(Self { leader: Arc::new(leader_at(&addresses)), addresses, address, home: None })
+        Ok(Self { leader: Arc::new(leader_at(&addresses)), addresses, address, expected: None })
     }
 
-    /// As [`connect`](Self::connect), but compares the cluster with that of this host's gateway. If
-    /// they differ, changes are refused and a warning is printed.
-    ///
-    /// # Errors
-    /// If none answers.
-    pub async fn connect_at_home(addresses: &[String], output: Output) -> anyhow::Result<Self> {
-        let (client, cluster) = tokio::join!(Self::connect(addresses), cluster_of_gateway());
-        Ok(Self { home: cluster.map(|cluster| Home { cluster, output }), ..client? })
+    /// Lets only the cluster `id` make changes. Another one still answers calls that change
+    /// nothing, and `on_other` is called for each such answer.
+    pub fn expecting(
+        self,
+        id: ClusterId,
+        on_other: impl Fn(&Error) + Send + Sync + 'static,
+    ) -> Self {
+        Self { expected: Some(ExpectedCluster { id, on_other: Arc::new(on_other) }), ..self }
     }
 
     /// The given addresses, from the first that answers.
@@ -306,7 +307,7 @@ impl MdsClient {
         block_size: u32,
         on_unavailable: OnUnavailable,
         limits: VolumeLimits,
-    ) -> anyhow::Result<Volume> {
+    ) -> Result<Volume> {
         let request = pb::CreateVolumeRequest {
             name: name.to_string(),
             size_bytes: size.0,
@@ -322,11 +323,11 @@ impl MdsClient {
             .await?,
         );
         if volume.limits != limits.into() {
-            bail!(
-                "the volume was created without its limits, because the metadata server is of an \
-                 older build; upgrade that, then run `spline volume set {name} {limits}`: mds={}",
-                self.address
-            );
+            return Err(Error::LimitsIgnored {
+                volume: name.to_string(),
+                limits: limits.to_string(),
+                address: self.address.clone(),
+            });
         }
         Ok(volume)
     }
@@ -337,7 +338,7 @@ impl MdsClient {
         name: &VolumeName,
         size: ByteSize,
         block_size: BlockSize,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let request = pb::CreateVolumeRequest {
             name: name.to_string(),
             size_bytes: size.0,
@@ -351,7 +352,7 @@ impl MdsClient {
     }
 
     /// All volumes.
-    pub async fn list(&self) -> anyhow::Result<Vec<Volume>> {
+    pub async fn list(&self) -> Result<Vec<Volume>> {
         let (mut all, mut next) = (Vec::new(), Some(String::new()));
         while let Some(after) = next {
             let (volumes, more) = self.page(after).await?;
@@ -362,7 +363,7 @@ impl MdsClient {
     }
 
     /// Some volumes whose names follow `after`, and `after` for the next page if there is one.
-    pub async fn page(&self, after: String) -> anyhow::Result<(Vec<Volume>, Option<String>)> {
+    pub async fn page(&self, after: String) -> Result<(Vec<Volume>, Option<String>)> {
         let reply = self
             .look(pb::ListVolumesRequest { after, limit: PAGE_VOLUMES }, |to, request| async {
                 VolumesClient::new(to).list(request).await
@@ -372,7 +373,7 @@ impl MdsClient {
     }
 
     /// One volume.
-    pub async fn get(&self, name: &VolumeName) -> anyhow::Result<Volume> {
+    pub async fn get(&self, name: &VolumeName) -> Result<Volume> {
         let request = pb::GetVolumeRequest { name: name.to_string() };
         self.look(request, |to, request| async { VolumesClient::new(to).get(request).await })
             .await
@@ -380,7 +381,7 @@ impl MdsClient {
     }
 
     /// One volume, or `None` if there is none of that name.
-    pub async fn find(&self, name: &VolumeName) -> anyhow::Result<Option<Volume>> {
+    pub async fn find(&self, name: &VolumeName) -> Result<Option<Volume>> {
         let request = pb::GetVolumeRequest { name: name.to_string() };
         match self
             .leader
@@ -393,7 +394,7 @@ impl MdsClient {
     }
 
     /// Grows a volume.
-    pub async fn resize(&self, name: &VolumeName, size: ByteSize) -> anyhow::Result<Volume> {
+    pub async fn resize(&self, name: &VolumeName, size: ByteSize) -> Result<Volume> {
         let request = pb::ResizeVolumeRequest { name: name.to_string(), size_bytes: size.0 };
         self.ensure(request, |to, request| async { VolumesClient::new(to).resize(request).await })
             .await
@@ -401,11 +402,7 @@ impl MdsClient {
     }
 
     /// Changes the limits of a volume.
-    pub async fn set_limits(
-        &self,
-        name: &VolumeName,
-        changes: &LimitChanges,
-    ) -> anyhow::Result<Volume> {
+    pub async fn set_limits(&self, name: &VolumeName, changes: &LimitChanges) -> Result<Volume> {
         let request = pb::SetLimitsRequest { name: name.to_string(), changes: changes.to_string() };
         self.change(request, |to, request| async {
             VolumesClient::new(to).set_limits(request).await
@@ -420,7 +417,7 @@ impl MdsClient {
         name: &VolumeName,
         new_name: &VolumeName,
         force: bool,
-    ) -> anyhow::Result<Volume> {
+    ) -> Result<Volume> {
         let (name, new_name) = (name.to_string(), new_name.to_string());
         let request = pb::RenameVolumeRequest { name, new_name, force };
         self.change(request, |to, request| async { VolumesClient::new(to).rename(request).await })
@@ -433,12 +430,12 @@ impl MdsClient {
         &self,
         name: &VolumeName,
         force: bool,
-        snapshots: Option<ItsSnapshots>,
-    ) -> anyhow::Result<()> {
+        snapshots: Option<SnapshotDisposal>,
+    ) -> Result<()> {
         let snapshots = match snapshots {
             None => "",
-            Some(ItsSnapshots::Delete) => "delete",
-            Some(ItsSnapshots::Keep) => "keep",
+            Some(SnapshotDisposal::Delete) => "delete",
+            Some(SnapshotDisposal::Keep) => "keep",
         };
         let request =
             pb::DeleteVolumeRequest { name: name.to_string(), force, snapshots: snapshots.into() };
@@ -448,7 +445,7 @@ impl MdsClient {
     }
 
     /// Removes a chunkserver whose disk is lost. Returns in how many copysets it had a replica.
-    pub async fn lose_chunkserver(&self, id: u32) -> anyhow::Result<u32> {
+    pub async fn lose_chunkserver(&self, id: u32) -> Result<u32> {
         let request = pb::RemoveChunkserverRequest { chunkserver_id: id, lost: true };
         let reply = self
             .change(request, |to, request| async { ClusterClient::new(to).remove(request).await })
@@ -457,7 +454,7 @@ impl MdsClient {
     }
 
     /// Raises the cluster's level. Returns the old and the new one.
-    pub async fn upgrade_cluster(&self, force: bool) -> anyhow::Result<(u32, u32)> {
+    pub async fn upgrade_cluster(&self, force: bool) -> Result<(u32, u32)> {
         let request = pb::UpgradeClusterRequest { force };
         let reply = self
             .change(request, |to, request| async { ClusterClient::new(to).upgrade(request).await })
@@ -466,7 +463,7 @@ impl MdsClient {
     }
 
     /// Begins a check of all disks.
-    pub async fn scrub(&self, volume: Option<&VolumeName>, rate: u64) -> anyhow::Result<Scrub> {
+    pub async fn scrub(&self, volume: Option<&VolumeName>, rate: u64) -> Result<Scrub> {
         let volume = volume.map(VolumeName::to_string).unwrap_or_default();
         let request = pb::ScrubRequest { volume, bytes_per_second: rate };
         self.change(request, |to, request| async { ClusterClient::new(to).scrub(request).await })
@@ -475,7 +472,7 @@ impl MdsClient {
     }
 
     /// How far the last check of all disks has come.
-    pub async fn scrub_status(&self) -> anyhow::Result<Scrub> {
+    pub async fn scrub_status(&self) -> Result<Scrub> {
         self.look(pb::ScrubStatusRequest {}, |to, request| async {
             ClusterClient::new(to).scrub_status(request).await
         })
@@ -484,7 +481,7 @@ impl MdsClient {
     }
 
     /// Chunkservers and copysets.
-    pub async fn status(&self) -> anyhow::Result<ClusterStatus> {
+    pub async fn status(&self) -> Result<ClusterStatus> {
         let reply = self
             .look(pb::StatusRequest {}, |to, request| async {
                 ClusterClient::new(to).status(request).await
@@ -511,7 +508,7 @@ impl MdsClient {
         &self,
         message: M,
         send: impl Fn(Channel, Request<M>) -> F,
-    ) -> anyhow::Result<T>
+    ) -> Result<T>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
@@ -524,12 +521,11 @@ impl MdsClient {
         &self,
         message: M,
         send: impl Fn(Channel, Request<M>) -> F,
-    ) -> anyhow::Result<T>
+    ) -> Result<T>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let call =
-            Call { cluster: self.home.as_ref().map(|home| &home.cluster), repeat: Repeat::Never };
+        let call = Call { cluster: self.expected_id(), repeat: Repeat::Never };
         // Begins at the given address again: only a server on this host can tell which user calls.
         self.explain(leader_at(&self.addresses).ask(call, message, send).await)
     }
@@ -540,103 +536,63 @@ impl MdsClient {
         &self,
         message: M,
         send: impl Fn(Channel, Request<M>) -> F,
-    ) -> anyhow::Result<T>
+    ) -> Result<T>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let call = Call {
-            cluster: self.home.as_ref().map(|home| &home.cluster),
-            repeat: Repeat::Harmless,
-        };
+        let call = Call { cluster: self.expected_id(), repeat: Repeat::Harmless };
         self.explain(leader_at(&self.addresses).ask(call, message, send).await)
     }
 
-    fn explain<T>(&self, result: Result<Answered<T>, Failure>) -> anyhow::Result<T> {
-        let stranger = |answered: Option<ClusterId>| {
-            let home = self.home.as_ref()?;
-            Some((home.output, self.not_at_home(&home.cluster.check(answered.as_ref()).err()?)))
-        };
-        let (address, status) = match result {
+    fn expected_id(&self) -> Option<&ClusterId> {
+        self.expected.as_ref().map(|expected| &expected.id)
+    }
+
+    /// Takes the message out of an answer, or says why there is none.
+    fn explain<T>(&self, result: Result<Answered<T>, Failure>) -> Result<T> {
+        match result {
             Ok(answer) => {
-                if let Some((output, other)) = stranger(answer.cluster) {
-                    WARNED.call_once(|| output.warn(&other));
+                if let Some(expected) = &self.expected
+                    && let Err(clusters) = expected.id.check(answer.cluster.as_ref())
+                {
+                    (expected.on_other)(&self.other_cluster(clusters));
                 }
-                return Ok(answer.message);
+                Ok(answer.message)
             }
-            Err(Failure::OtherCluster { other, .. }) => bail!(self.not_at_home(&other)),
-            Err(Failure::Unreachable { tried }) => {
-                bail!("metadata server can not answer now: {tried}")
-            }
-            Err(Failure::Refused { address, status }) => (address, status),
-        };
-        let answered = ClusterId::named_in(status.metadata());
-        // An error of another cluster says nothing about this host's volumes.
-        if let Some((_, other)) = stranger(answered.clone()) {
-            bail!(other);
-        }
-        match status.code() {
-            Code::Unimplemented => Err(SERVICE.not_understood(&address)),
-            _ if is_passing(&status) && answered.is_none() => {
-                bail!(
-                    "metadata server can not answer now, check whether the change was made: {} \
-                     mds={address}",
-                    cause_of(&status)
-                )
-            }
-            Code::Unavailable => {
-                bail!("metadata server can not answer now: {} mds={address}", status.message())
-            }
-            code if status.message().is_empty() => bail!("{code} mds={address}"),
-            _ => {
-                Err(Refused::by(&status)
-                    .map_or_else(|| anyhow!("{}", status.message()), Into::into))
-            }
+            Err(Failure::OtherCluster { other, .. }) => Err(self.other_cluster(other)),
+            Err(Failure::Unreachable { tried }) => Err(Error::Unavailable(tried.to_string())),
+            Err(Failure::Refused { address, status }) => Err(self.refusal(address, &status)),
         }
     }
 
-    fn not_at_home(&self, OtherCluster { expected, answered }: &OtherCluster) -> String {
-        format!(
-            "the metadata server belongs to another cluster than this host's gateway; check that \
-             its data directory is mounted and that the address is right. To use that cluster, \
-             set {ADMIN_VARIABLE}={NO_GATEWAY}: mds={} cluster={answered} gateway={expected}",
-            self.address
-        )
+    fn refusal(&self, address: String, status: &Status) -> Error {
+        // An error of another cluster says nothing about the expected one's volumes.
+        let answered = ClusterId::named_in(status.metadata());
+        if let Some(Err(clusters)) = self.expected_id().map(|id| id.check(answered.as_ref())) {
+            return self.other_cluster(clusters);
+        }
+
+        match status.code() {
+            Code::Unimplemented => SERVICE.not_understood(&address),
+            _ if is_passing(status) && answered.is_none() => {
+                Error::OutcomeUnknown { cause: cause_of(status), address }
+            }
+            Code::Unavailable => Error::Unavailable(format!("{} mds={address}", status.message())),
+            code if status.message().is_empty() => {
+                Error::Refused { code, message: format!("{code} mds={address}") }
+            }
+            _ => Error::refusal(status),
+        }
+    }
+
+    fn other_cluster(&self, clusters: OtherCluster) -> Error {
+        Error::OtherCluster { address: self.address.clone(), clusters }
     }
 }
 
 fn leader_at(addresses: &[String]) -> Leader {
     let user = spline_rpc::caller::name_or_number(rustix::process::geteuid().as_raw());
     Leader::new(addresses.to_vec(), CALL_TIMEOUT).with_silence(SILENCE).as_user(user)
-}
-
-/// The cluster that this host's gateway belongs to. A gateway that is away, or has opened no volume
-/// yet, does not know it.
-async fn cluster_of_gateway() -> Option<ClusterId> {
-    gateway_at_home().await?.cluster_id.parse().ok()
-}
-
-/// Waits until this host's gateway serves a changed volume with its new size and limits, if it
-/// serves the volume at all. It learns them when it renews its lease.
-pub async fn until_followed(volume: &Volume) {
-    let deadline = Instant::now() + FOLLOWED_LIMIT;
-    while Instant::now() < deadline
-        && let Some(gateway) = gateway_at_home().await
-        && let Some(session) = gateway.sessions.iter().find(|session| session.volume == volume.name)
-        && (session.size_bytes < volume.size_bytes || session.limits != volume.limits)
-    {
-        tokio::time::sleep(FOLLOWED_LOOK).await;
-    }
-}
-
-async fn gateway_at_home() -> Option<GatewayStatus> {
-    let told = spline_process::environment::variable(ADMIN_VARIABLE);
-    let addresses: Vec<String> = match &told {
-        Some(told) if told == NO_GATEWAY => return None,
-        Some(told) => told.to_string_lossy().split(',').map(str::to_owned).collect(),
-        None => GATEWAY_ADMIN.map(str::to_owned).into(),
-    };
-    let asked = async { Admin::connect(&addresses).await?.status().await };
-    tokio::time::timeout(GATEWAY_TIMEOUT, asked).await.ok()?.ok()
 }
 
 fn volume(pb: pb::Volume) -> Volume {

@@ -4,6 +4,7 @@
 //! Called by the clients of the metadata server and the gateway. Knows: the greetings of other
 //! protocols. Must not know: any call. Limits: each step has [`STEP_LIMIT`].
 
+use crate::mds::error::{Error, Result, with_causes};
 use anyhow::{Context, bail, ensure};
 use std::io;
 use std::net::SocketAddr;
@@ -42,17 +43,20 @@ impl Service {
         self,
         addresses: &[String],
         call_limit: Option<Duration>,
-    ) -> anyhow::Result<(Channel, String)> {
+    ) -> Result<(Channel, String)> {
         let address = self.find(addresses).await?;
         let scheme = if is_path(&address) { "unix:" } else { "http://" };
-        let what = || self.not_found(&address);
+        let no_server = |error: tonic::transport::Error| {
+            Error::NoServer(format!("{}: {}", self.not_found(&address), with_causes(error)))
+        };
+
         let mut endpoint = Endpoint::from_shared(format!("{scheme}{address}"))
-            .with_context(what)?
+            .map_err(no_server)?
             .connect_timeout(STEP_LIMIT);
         if let Some(limit) = call_limit {
             endpoint = endpoint.timeout(limit);
         }
-        Ok((endpoint.connect().await.with_context(what)?, address))
+        Ok((endpoint.connect().await.map_err(no_server)?, address))
     }
 
     /// The first of `addresses` that answers. Each is `host:port`, or the path of a unix socket.
@@ -60,7 +64,7 @@ impl Service {
     /// # Errors
     /// For each address, what is wrong and what to do. Sockets are left out if there is a port,
     /// because they are only optional shortcuts.
-    pub async fn find(self, addresses: &[String]) -> anyhow::Result<String> {
+    pub async fn find(self, addresses: &[String]) -> Result<String> {
         let (mut refused, has_port) =
             (Vec::new(), addresses.iter().any(|address| !is_path(address)));
         for address in addresses {
@@ -70,7 +74,7 @@ impl Service {
                 Err(error) => refused.push(format!("{}: {error:#}", self.not_found(address))),
             }
         }
-        bail!("{}", refused.join("; "))
+        Err(Error::NoServer(refused.join("; ")))
     }
 
     fn not_found(self, address: &str) -> String {
@@ -78,13 +82,8 @@ impl Service {
     }
 
     /// The error if the service at `address` does not know a call.
-    pub fn not_understood(self, address: &str) -> anyhow::Error {
-        anyhow::anyhow!(
-            "another service of Spline answers there, or an older {}, set {} to its host:port: \
-             address={address}",
-            self.name,
-            self.flag
-        )
+    pub fn not_understood(self, address: &str) -> Error {
+        Error::Unsupported { service: self.name, flag: self.flag, address: address.to_owned() }
     }
 }
 

@@ -2,16 +2,16 @@
 //!
 //! Called by `main`. Must not know generated types or which actions there are.
 
-use crate::mds::MdsClient;
 use crate::mds::audit::Entry;
 use crate::mds::audit::Filter;
+use crate::mds_connection;
 use crate::ui::output::{Output, table, utc};
 
 /// What to show.
 #[derive(Debug, clap::Args)]
 pub struct Audit {
     #[command(flatten)]
-    filter: Filter,
+    filter: FilterFlags,
     /// Show this many entries, the newest that match
     #[arg(long, short = 'n', default_value_t = 50, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     last: u32,
@@ -20,14 +20,53 @@ pub struct Audit {
     all: bool,
 }
 
+#[derive(Debug, clap::Args)]
+struct FilterFlags {
+    /// Only what was done to this volume, snapshot, host, store or the like
+    #[arg(value_name = "NAME")]
+    about: Option<String>,
+    /// Only this action, such as volume.delete, or this kind, such as volume
+    #[arg(long)]
+    action: Option<String>,
+    /// Only calls of this user
+    #[arg(long)]
+    user: Option<String>,
+    /// Only calls from this host: its name or its IP address
+    #[arg(long)]
+    host: Option<String>,
+    /// Only calls that have failed, or whose outcome is unknown
+    #[arg(long)]
+    failed: bool,
+    /// Only from this time on: how long ago, such as 2h, or a time in UTC, such as 2026-03-01 or
+    /// 2026-03-01T14:00
+    #[arg(long, value_name = "TIME", value_parser = crate::flags::value::time)]
+    since: Option<u64>,
+    /// Only before this time
+    #[arg(long, value_name = "TIME", value_parser = crate::flags::value::time)]
+    until: Option<u64>,
+    /// Only entries with a lower number: the page before
+    #[arg(long, value_name = "NUMBER")]
+    before: Option<u64>,
+    /// Only entries with a higher number: what is new since then
+    #[arg(long, value_name = "NUMBER")]
+    after: Option<u64>,
+}
+
+impl From<FilterFlags> for Filter {
+    fn from(flags: FilterFlags) -> Self {
+        let FilterFlags { about, action, user, host, failed, since, until, before, after } = flags;
+        Self { about, action, user, host, failed, since, until, before, after }
+    }
+}
+
 /// Prints entries, the newest last.
 ///
 /// # Errors
 /// The metadata server's error, or that it does not answer.
 pub async fn run(wanted: Audit, mds: &[String], output: Output) -> anyhow::Result<()> {
     let count = if wanted.all { u32::MAX } else { wanted.last };
-    let client = MdsClient::connect_at_home(mds, output).await?;
-    let mut entries = client.audit(wanted.filter, count.saturating_add(1)).await?;
+    let client = mds_connection::connect(mds, output).await?;
+    let mut entries = client.audit(wanted.filter.into(), count.saturating_add(1)).await?;
     let has_older = entries.len() > count as usize;
     entries.truncate(count as usize);
     entries.reverse();

@@ -4,8 +4,8 @@
 
 use crate::commands::host::until_done;
 use crate::flags::value;
-use crate::mds::MdsClient;
 use crate::mds::hosts::Authority;
+use crate::mds_connection;
 use crate::ui::output::{Output, list, pairs, utc};
 use anyhow::ensure;
 
@@ -31,7 +31,7 @@ pub enum AuthorityCommand {
 /// # Errors
 /// The metadata server's error, or that it does not answer.
 pub async fn run(command: AuthorityCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
-    let client = MdsClient::connect_at_home(mds, output).await?;
+    let client = mds_connection::connect(mds, output).await?;
     let authority = match command {
         AuthorityCommand::Show => client.authority().await?,
         AuthorityCommand::Replace { wait: None } => client.replace_authority().await?,

@@ -11,6 +11,7 @@ pub mod store;
 use crate::commands::schedule;
 use crate::commands::task::{self, Waiting};
 use crate::mds::MdsClient;
+use crate::mds_connection;
 use crate::ui::confirm;
 use crate::ui::output::{Output, WrongUsage};
 use anyhow::ensure;
@@ -170,7 +171,7 @@ pub async fn run(
     mds: &[String],
     output: Output,
 ) -> anyhow::Result<()> {
-    let client = &MdsClient::connect_at_home(mds, output).await?;
+    let client = &mds_connection::connect(mds, output).await?;
     match command {
         VolumeBackupCommand::Create(wanted) => create(client, wanted, output).await,
         VolumeBackupCommand::Ls(wanted) => list::run(client, wanted, output).await,

@@ -5,6 +5,7 @@
 use crate::flags::size::NewSize;
 use crate::flags::value;
 use crate::mds::MdsClient;
+use crate::mds_connection;
 use crate::ui::exit::{self, Refused};
 use crate::ui::output::{Output, WrongUsage};
 use spline_types::{ByteSize, VolumeName};
@@ -42,7 +43,7 @@ pub enum CloneCommand {
 /// # Errors
 /// What the metadata server says, or that it does not answer.
 pub async fn run(command: CloneCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
-    let client = MdsClient::connect_at_home(mds, output).await?;
+    let client = mds_connection::connect(mds, output).await?;
     match command {
         CloneCommand::Clone { size: Some(NewSize::Total(ByteSize(0))), .. } => Err(WrongUsage(
             "a clone can not be smaller than its source, leave --size out: size=0".into(),

@@ -8,7 +8,7 @@ pub mod scrub;
 pub mod settings;
 mod status;
 
-use crate::mds::MdsClient;
+use crate::mds_connection;
 use crate::ui::output::Output;
 use clap::Subcommand;
 
@@ -38,7 +38,7 @@ pub async fn run(command: ClusterCommand, mds: &[String], output: Output) -> any
 }
 
 async fn lose(id: u32, mds: &[String], output: Output) -> anyhow::Result<()> {
-    let copysets = MdsClient::connect_at_home(mds, output).await?.lose_chunkserver(id).await?;
+    let copysets = mds_connection::connect(mds, output).await?.lose_chunkserver(id).await?;
     let answer = serde_json::json!({ "lost": id, "copysets": copysets });
     output.print(&answer, |_| {
         format!("chunkserver {id} is given up; copysets that lack a replica now: {copysets}\n")
@@ -46,8 +46,7 @@ async fn lose(id: u32, mds: &[String], output: Output) -> anyhow::Result<()> {
 }
 
 async fn upgrade(force: bool, mds: &[String], output: Output) -> anyhow::Result<()> {
-    let (from, level) =
-        MdsClient::connect_at_home(mds, output).await?.upgrade_cluster(force).await?;
+    let (from, level) = mds_connection::connect(mds, output).await?.upgrade_cluster(force).await?;
     output.print(&serde_json::json!({ "from": from, "level": level }), |_| match from == level {
         true => format!(
             "the cluster has level {level} already, the newest that its metadata server knows\n"

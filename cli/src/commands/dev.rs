@@ -16,7 +16,7 @@ pub mod state;
 
 use crate::exports::nbd_client::NbdAddress;
 use crate::exports::nebd::{Listen, NebdSpec};
-use crate::mds::MdsClient;
+use crate::mds_connection;
 use crate::ui::output::Output;
 use anyhow::Context;
 use clap::Args;
@@ -126,7 +126,7 @@ async fn ready_volume(
     name: &str,
     size: ByteSize,
 ) -> anyhow::Result<(Option<u64>, String)> {
-    let mds = MdsClient::connect(&[dir.state().mds.to_string()]).await?;
+    let mds = mds_connection::connect_to_any(&[dir.state().mds.to_string()]).await?;
     parts::wait_until_led(&mds, START_LIMIT).await?;
     // A cluster with volumes keeps its level, so that the build before can still open it.
     if mds.status().await?.volumes == 0 {

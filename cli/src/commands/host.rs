@@ -5,8 +5,10 @@
 use crate::commands::cluster::access;
 use crate::flags::value;
 use crate::mds::MdsClient;
-use crate::mds::hosts::{Host, Hosts, Invitation, Removal};
+use crate::mds::hosts::{Host, Hosts, JoinToken, Removal};
+use crate::mds_connection;
 use crate::ui::output::{Output, ago, list, table, unix_ms, utc};
+use crate::ui::shell::quoted;
 use anyhow::{anyhow, ensure};
 use clap::Subcommand;
 use serde_json::json;
@@ -90,12 +92,39 @@ pub enum HostCommand {
     },
 }
 
+/// What `host add` prints for each host.
+#[derive(serde::Serialize)]
+struct Invitation {
+    host: String,
+    token: String,
+    /// What to run there.
+    command: String,
+    roles: Vec<String>,
+    expires_unix_ms: Option<u64>,
+    addresses: Vec<String>,
+}
+
+impl Invitation {
+    /// `known` are the hosts of the cluster. One that has had a certificate must be told to replace
+    /// it.
+    fn new(token: JoinToken, known: &[Host]) -> Self {
+        let JoinToken { host, token, servers, roles, expires_unix_ms, addresses } = token;
+        let has_joined = known
+            .iter()
+            .any(|other| other.name == host && other.generation.max(other.lowest_generation) > 0);
+        let again = if has_joined { " --again" } else { "" };
+
+        let command = format!("spline join {} {token}{again}", quoted(&servers.join(",")));
+        Self { host, token, command, roles, expires_unix_ms, addresses }
+    }
+}
+
 /// Carries out one command on hosts.
 ///
 /// # Errors
 /// The metadata server's error, or that it does not answer.
 pub async fn run(command: HostCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
-    let client = MdsClient::connect_at_home(mds, output).await?;
+    let client = mds_connection::connect(mds, output).await?;
     match command {
         HostCommand::Add { names, roles, only, all } => {
             let known = client.hosts().await?.hosts;
@@ -111,7 +140,8 @@ pub async fn run(command: HostCommand, mds: &[String], output: Output) -> anyhow
             let mut invited = Vec::new();
             for (roles, names) in by_roles {
                 let all = all && roles == wanted(&[]);
-                invited.extend(client.add_hosts(names, roles, all, &known).await?);
+                let tokens = client.add_hosts(names, roles, all).await?;
+                invited.extend(tokens.into_iter().map(|token| Invitation::new(token, &known)));
             }
             output.print(&invited, |all| invitations(all))
         }

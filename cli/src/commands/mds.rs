@@ -7,6 +7,7 @@ pub mod backup;
 use crate::commands::cluster::NotServing;
 use crate::mds::MdsClient;
 use crate::mds::members::{Group, Member};
+use crate::mds_connection;
 use crate::ui::output::{Output, ago, table};
 use anyhow::ensure;
 use clap::Subcommand;
@@ -23,7 +24,7 @@ const ASK_EVERY: Duration = Duration::from_millis(100);
 /// The server's error, or that none answers. [`NotServing`] if the status was printed and shows no
 /// leader.
 pub async fn run(command: MdsCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
-    let client = MdsClient::connect_at_home(mds, output).await?;
+    let client = mds_connection::connect(mds, output).await?;
     match command {
         MdsCommand::Status => status(&client, output).await,
         MdsCommand::Backup(command) => {

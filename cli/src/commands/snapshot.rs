@@ -5,6 +5,7 @@
 use crate::flags::value;
 use crate::mds::snapshots::{Cut, Deleted, Snapshot};
 use crate::mds::{MdsClient, Volume};
+use crate::mds_connection;
 use crate::names::{sibling, volume_of};
 use crate::ui::output::{Output, ago, table, unix_ms};
 use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
@@ -116,7 +117,7 @@ pub struct RollBack {
 /// # Errors
 /// What the metadata server says, or that it does not answer.
 pub async fn run(command: SnapshotCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
-    let client = MdsClient::connect_at_home(mds, output).await?;
+    let client = mds_connection::connect(mds, output).await?;
     match command {
         SnapshotCommand::Create { names, force, .. } => {
             output.print(&client.cut(&names, force).await?, created)
@@ -163,7 +164,7 @@ fn ask(yes: bool, question: &str) -> anyhow::Result<()> {
 async fn delete(client: &MdsClient, names: &[String], output: Output) -> anyhow::Result<()> {
     let mut all = Vec::new();
     for name in names {
-        let done = client.delete_snapshot(name).await;
+        let done = client.delete_snapshot(name).await.map_err(anyhow::Error::from);
         all.push(if all.is_empty() {
             done
         } else {

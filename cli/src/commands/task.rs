@@ -6,6 +6,7 @@
 use crate::flags::value;
 use crate::mds::MdsClient;
 use crate::mds::tasks::{Task, TaskOutcome, TaskProgress, Tasks};
+use crate::mds_connection;
 use crate::ui::exit::Refused;
 use crate::ui::output::{Output, ago, table, unix_ms};
 use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
@@ -89,7 +90,7 @@ struct Report<'a> {
 /// # Errors
 /// What the metadata server says, or what has become of the task.
 pub async fn run(command: TaskCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
-    let client = MdsClient::connect_at_home(mds, output).await?;
+    let client = mds_connection::connect(mds, output).await?;
     match command {
         TaskCommand::Ls { all } => {
             output.print(&client.tasks(all).await?, |found| list(found, unix_ms()))
@@ -119,7 +120,7 @@ pub async fn flatten(
     mds: &[String],
     output: Output,
 ) -> anyhow::Result<()> {
-    let client = MdsClient::connect_at_home(mds, output).await?;
+    let client = mds_connection::connect(mds, output).await?;
     let own = json!({ "volume": volume.as_str() });
     match client.flatten(&volume).await? {
         Some(task) => waiting.conclude(&client, task, own, output).await,
@@ -201,9 +202,9 @@ impl Waiting {
                 line.show(now.done_bytes, Some(now.total_bytes));
             }
             tokio::time::sleep((begun.elapsed() / 10).clamp(LOOK_EVERY.0, LOOK_EVERY.1)).await;
-            match client.task(id).await {
+            match client.task(id).await.map_err(anyhow::Error::from) {
                 Ok(newer) => (task, heard) = (newer, Instant::now()),
-                Err(error) if error.is::<Refused>() => return Err(error),
+                Err(error) if Refused::of(&error).is_some() => return Err(error),
                 Err(error) if heard.elapsed() > AWAY_LIMIT => {
                     return Err(
                         error.context(format!("the task may go on, see `spline task wait {id}`"))

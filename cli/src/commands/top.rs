@@ -7,7 +7,8 @@ mod terminal;
 mod view;
 
 use crate::mds::MdsClient;
-use crate::mds::activity::{Activity, Disk, VolumeOrder};
+use crate::mds::activity::{self, Activity, Disk};
+use crate::mds_connection;
 use crate::ui::output::Output;
 use anyhow::{Context, ensure};
 use spline_rpc::activity::OFTEN;
@@ -48,6 +49,26 @@ pub struct Top {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+enum VolumeOrder {
+    /// Requests per second
+    Iops,
+    /// Data per second, read and written
+    Bandwidth,
+    /// Mean time of a request
+    Latency,
+}
+
+impl From<VolumeOrder> for activity::VolumeOrder {
+    fn from(order: VolumeOrder) -> Self {
+        match order {
+            VolumeOrder::Iops => Self::Iops,
+            VolumeOrder::Bandwidth => Self::Bandwidth,
+            VolumeOrder::Latency => Self::Latency,
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 enum DiskOrder {
     /// Mean time of a durable write
     Sync,
@@ -61,7 +82,7 @@ enum DiskOrder {
 /// If no metadata server answers at the start, or the terminal fails. Later failures of the cluster
 /// are shown on the screen.
 pub async fn run(wanted: Top, mds: &[String], output: Output) -> anyhow::Result<()> {
-    let mds = MdsClient::connect_at_home(mds, output).await?;
+    let mds = mds_connection::connect(mds, output).await?;
     let mut activity = ask(&mds, wanted, LIMIT).await?;
     if !wanted.once && !output.json && Terminal::is_there() {
         return watch(&mds, wanted, activity).await;
@@ -119,7 +140,7 @@ async fn watch(mds: &MdsClient, mut wanted: Top, mut activity: Activity) -> anyh
 
 /// Asks for one round, with `room` volumes unless the user has set a limit.
 async fn ask(mds: &MdsClient, wanted: Top, room: u16) -> anyhow::Result<Activity> {
-    let mut activity = mds.activity(wanted.sort, wanted.limit.unwrap_or(room)).await?;
+    let mut activity = mds.activity(wanted.sort.into(), wanted.limit.unwrap_or(room)).await?;
     rank(&mut activity.disks, wanted.sort_disks);
     Ok(activity)
 }

@@ -7,9 +7,9 @@ mod list;
 use crate::flags;
 use crate::flags::BlockSizeArg;
 use crate::flags::size::NewSize;
-use crate::flags::value::ItsSnapshots;
 use crate::mds::snapshots::Rollback;
-use crate::mds::{self as metadata, MdsClient, Volume};
+use crate::mds::{MdsClient, SnapshotDisposal, Volume};
+use crate::mds_connection;
 use crate::names::warn_of_pool;
 use crate::ui::confirm;
 use crate::ui::output::{Output, WrongUsage, ago, pairs, unix_ms};
@@ -35,7 +35,7 @@ pub async fn run(command: VolumeCommand, mds: &[String], output: Output) -> anyh
         return Err(WrongUsage(why).into());
     }
     let changes = changes_of(&command)?;
-    let client = MdsClient::connect_at_home(mds, output).await?;
+    let client = mds_connection::connect(mds, output).await?;
     let changed = |volume: &Volume| format!("{}  {}\n", volume.name, ByteSize(volume.size_bytes));
     match command {
         VolumeCommand::Create { name, size, size_flag, block_size, on_unavailable, limits: _ } => {
@@ -58,12 +58,12 @@ pub async fn run(command: VolumeCommand, mds: &[String], output: Output) -> anyh
             let now = async { Ok(client.get(&name).await?.size_bytes) };
             let size = size.or(size_flag).context(NO_SIZE)?.total(now).await?;
             let volume = client.resize(&name, size).await?;
-            metadata::until_followed(&volume).await;
+            mds_connection::until_followed(&volume).await;
             output.print(&volume, changed)
         }
         VolumeCommand::Set { name, limits: _ } => {
             let volume = client.set_limits(&name, &changes).await?;
-            metadata::until_followed(&volume).await;
+            mds_connection::until_followed(&volume).await;
             output.print(&volume, |volume| format!("{}  limits: {}\n", volume.name, volume.limits))
         }
         VolumeCommand::Rename { name, new_name, force } => {
@@ -107,7 +107,7 @@ async fn remove(
     if !yes && !confirm::confirmed(&question)? {
         anyhow::bail!("not deleted: volume={name}");
     }
-    client.delete(name, force, snapshots).await?;
+    client.delete(name, force, snapshots.map(Into::into)).await?;
     output.print(&serde_json::json!({ "deleted": name.as_str() }), |_| format!("deleted {name}\n"))
 }
 
@@ -258,11 +258,29 @@ pub enum VolumeCommand {
         /// What becomes of its snapshots. Without this, a volume that has any is not deleted. Its
         /// clones go on working in any case
         #[arg(long, value_enum)]
-        snapshots: Option<crate::flags::value::ItsSnapshots>,
+        snapshots: Option<ItsSnapshots>,
     },
     /// Commands that copy content.
     #[command(flatten)]
     Transfer(crate::transfer::TransferCommand),
+}
+
+/// What becomes of the snapshots of a volume that is deleted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub enum ItsSnapshots {
+    /// They are deleted too
+    Delete,
+    /// They stay, and can be read and cloned
+    Keep,
+}
+
+impl From<ItsSnapshots> for SnapshotDisposal {
+    fn from(snapshots: ItsSnapshots) -> Self {
+        match snapshots {
+            ItsSnapshots::Delete => Self::Delete,
+            ItsSnapshots::Keep => Self::Keep,
+        }
+    }
 }
 
 #[cfg(test)]

@@ -13,15 +13,6 @@ const FILE: &str = "file:";
 /// The prefix of an image of Ceph.
 const RBD: &str = "rbd:";
 
-/// What becomes of the snapshots of a volume that is deleted.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
-pub enum ItsSnapshots {
-    /// They are deleted too
-    Delete,
-    /// They stay, and can be read and cloned
-    Keep,
-}
-
 /// A duration in whole seconds. A number without a unit means seconds.
 ///
 /// # Errors

@@ -3,6 +3,7 @@
 //! Called by `spline top`. Must not know how results are printed.
 
 use super::MdsClient;
+use crate::mds::error::Result;
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::activity_client::ActivityClient;
@@ -11,13 +12,13 @@ use spline_rpc::mds::activity_client::ActivityClient;
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 
 /// By what volumes are ranked.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum VolumeOrder {
-    /// Requests per second
+    /// Requests per second.
     Iops,
-    /// Data per second, read and written
+    /// Data per second, read and written.
     Bandwidth,
-    /// Mean time of a request
+    /// Mean time of a request.
     Latency,
 }
 
@@ -109,7 +110,7 @@ impl Disk {
 
 impl MdsClient {
     /// The first `limit` volumes in this order, and all disks.
-    pub async fn activity(&self, order: VolumeOrder, limit: u16) -> anyhow::Result<Activity> {
+    pub async fn activity(&self, order: VolumeOrder, limit: u16) -> Result<Activity> {
         let order = match order {
             VolumeOrder::Iops => pb::top_request::Order::Iops,
             VolumeOrder::Bandwidth => pb::top_request::Order::Bandwidth,

@@ -1,9 +1,33 @@
 //! Reads the audit log.
 
 use super::MdsClient;
+use crate::mds::error::Result;
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::audit_client::AuditClient;
+
+/// Which entries to list. They must match all that is set.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Filter {
+    /// The volume, snapshot, host, store or the like to which something was done.
+    pub(crate) about: Option<String>,
+    /// An action such as `volume.delete`, or a kind such as `volume`.
+    pub(crate) action: Option<String>,
+    /// The calling user.
+    pub(crate) user: Option<String>,
+    /// The calling host: its name or its IP address.
+    pub(crate) host: Option<String>,
+    /// Only calls that have failed, or whose outcome is unknown.
+    pub(crate) failed: bool,
+    /// From this time on, milliseconds since 1970.
+    pub(crate) since: Option<u64>,
+    /// Before this time.
+    pub(crate) until: Option<u64>,
+    /// Only entries with a lower number.
+    pub(crate) before: Option<u64>,
+    /// Only entries with a higher number.
+    pub(crate) after: Option<u64>,
+}
 
 /// One call.
 #[derive(Debug, Serialize)]
@@ -22,7 +46,7 @@ pub(crate) struct Entry {
 
 impl MdsClient {
     /// The newest entries that match, at most `count`, the newest first.
-    pub(crate) async fn audit(&self, filter: Filter, count: u32) -> anyhow::Result<Vec<Entry>> {
+    pub(crate) async fn audit(&self, filter: Filter, count: u32) -> Result<Vec<Entry>> {
         let mut request = pb::ListAuditRequest {
             before: filter.before,
             after: filter.after.unwrap_or_default(),
@@ -65,36 +89,4 @@ fn entry(pb: pb::AuditEntry) -> Entry {
         outcome: pb.outcome,
         error: known(pb.error),
     }
-}
-
-#[derive(Debug, clap::Args)]
-pub(crate) struct Filter {
-    /// Only what was done to this volume, snapshot, host, store or the like
-    #[arg(value_name = "NAME")]
-    pub(crate) about: Option<String>,
-    /// Only this action, such as volume.delete, or this kind, such as volume
-    #[arg(long)]
-    pub(crate) action: Option<String>,
-    /// Only calls of this user
-    #[arg(long)]
-    pub(crate) user: Option<String>,
-    /// Only calls from this host: its name or its IP address
-    #[arg(long)]
-    pub(crate) host: Option<String>,
-    /// Only calls that have failed, or whose outcome is unknown
-    #[arg(long)]
-    pub(crate) failed: bool,
-    /// Only from this time on: how long ago, such as 2h, or a time in UTC, such as 2026-03-01 or
-    /// 2026-03-01T14:00
-    #[arg(long, value_name = "TIME", value_parser = crate::flags::value::time)]
-    pub(crate) since: Option<u64>,
-    /// Only before this time
-    #[arg(long, value_name = "TIME", value_parser = crate::flags::value::time)]
-    pub(crate) until: Option<u64>,
-    /// Only entries with a lower number: the page before
-    #[arg(long, value_name = "NUMBER")]
-    pub(crate) before: Option<u64>,
-    /// Only entries with a higher number: what is new since then
-    #[arg(long, value_name = "NUMBER")]
-    pub(crate) after: Option<u64>,
 }

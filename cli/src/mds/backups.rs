@@ -3,6 +3,7 @@
 
 use super::tasks::{LIST_BYTES_MAX, Task, twin, twins};
 use super::{MdsClient, SILENCE, Volume, volume};
+use crate::mds::error::Result;
 use spline_rpc::leader::{Call, Leader, Repeat};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::backups_client::BackupsClient;
@@ -36,7 +37,7 @@ pub(crate) struct Restored {
 }
 
 impl MdsClient {
-    pub(crate) async fn add_store(&self, store: BackupStore) -> anyhow::Result<AddStoreReply> {
+    pub(crate) async fn add_store(&self, store: BackupStore) -> Result<AddStoreReply> {
         let BackupStore { name, url, endpoint, region, read_only } = store;
         let request = pb::BackupStore { name, url, endpoint, region, read_only };
         let asked = self.relay(Repeat::Harmless, request, |mut to, request| async move {
@@ -45,7 +46,7 @@ impl MdsClient {
         Ok(asked.await?.into())
     }
 
-    pub(crate) async fn stores(&self) -> anyhow::Result<Vec<BackupStore>> {
+    pub(crate) async fn stores(&self) -> Result<Vec<BackupStore>> {
         let asked = self.look(pb::ListStoresRequest {}, |to, request| async {
             BackupsClient::new(to).list_stores(request).await
         });
@@ -53,7 +54,7 @@ impl MdsClient {
     }
 
     /// Returns whether it existed.
-    pub(crate) async fn remove_store(&self, name: String) -> anyhow::Result<bool> {
+    pub(crate) async fn remove_store(&self, name: String) -> Result<bool> {
         let asked = self.ensure(pb::RemoveStoreRequest { name }, |to, request| async {
             BackupsClient::new(to).remove_store(request).await
         });
@@ -66,7 +67,7 @@ impl MdsClient {
         store: Option<String>,
         name: Option<String>,
         full: bool,
-    ) -> anyhow::Result<CreateBackupReply> {
+    ) -> Result<CreateBackupReply> {
         let repeat = if name.is_some() || source.snapshot().is_some() {
             Repeat::Harmless
         } else {
@@ -84,7 +85,7 @@ impl MdsClient {
         &self,
         store: Option<String>,
         volume: Option<VolumeName>,
-    ) -> anyhow::Result<(Vec<VolumeBackup>, Vec<String>)> {
+    ) -> Result<(Vec<VolumeBackup>, Vec<String>)> {
         let volume = volume.map(|name| name.to_string()).unwrap_or_default();
         let request =
             pb::ListBackupsRequest { store: store.unwrap_or_default(), volume, partial: true };
@@ -100,7 +101,7 @@ impl MdsClient {
         id: &str,
         store: Option<String>,
         pin: Option<String>,
-    ) -> anyhow::Result<bool> {
+    ) -> Result<bool> {
         let (store, pin) = (store.unwrap_or_default(), pin.unwrap_or_default());
         let request = pb::DeleteBackupRequest { id: id.into(), store, pin };
         let asked = self.relay(Repeat::Harmless, request, |mut to, request| async move {
@@ -116,7 +117,7 @@ impl MdsClient {
         name: &VolumeName,
         lazy: bool,
         size: Option<ByteSize>,
-    ) -> anyhow::Result<Restored> {
+    ) -> Result<Restored> {
         let (store, size_bytes) = (store.unwrap_or_default(), size.unwrap_or_default().0);
         let request = pb::RestoreBackupRequest {
             id: id.into(),
@@ -144,7 +145,7 @@ impl MdsClient {
         store: Option<String>,
         id: Option<String>,
         percent: u32,
-    ) -> anyhow::Result<Task> {
+    ) -> Result<Task> {
         let request = pb::VerifyBackupsRequest {
             store: store.unwrap_or_default(),
             id: id.unwrap_or_default(),
@@ -160,7 +161,7 @@ impl MdsClient {
         &self,
         store: Option<String>,
         all_clusters: bool,
-    ) -> anyhow::Result<Task> {
+    ) -> Result<Task> {
         let request = pb::SweepStoreRequest { store: store.unwrap_or_default(), all_clusters };
         let asked = self.relay(Repeat::Harmless, request, |mut to, request| async move {
             to.sweep(request).await
@@ -174,11 +175,11 @@ impl MdsClient {
         repeat: Repeat,
         message: M,
         send: impl Fn(BackupsClient, Request<M>) -> F,
-    ) -> anyhow::Result<T>
+    ) -> Result<T>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let call = Call { cluster: self.home.as_ref().map(|home| &home.cluster), repeat };
+        let call = Call { cluster: self.expected_id(), repeat };
         let leader = Leader::new(self.addresses.clone(), RELAY_LIMIT).with_silence(SILENCE);
         let send = |to, request| {
             send(BackupsClient::new(to).max_decoding_message_size(LIST_BYTES_MAX), request)

@@ -3,6 +3,7 @@
 //! Called by [`crate::commands::cluster::disks`]. The generated types stop here.
 
 use super::MdsClient;
+use crate::mds::error::Result;
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::disks_client::DisksClient;
@@ -70,11 +71,7 @@ pub struct Disk {
 impl MdsClient {
     /// The chunkservers that `what` names, or all. Others that were not heard `within` this time
     /// count as stopped.
-    pub async fn disks(
-        &self,
-        what: Option<&str>,
-        within: Option<Duration>,
-    ) -> anyhow::Result<Disks> {
+    pub async fn disks(&self, what: Option<&str>, within: Option<Duration>) -> Result<Disks> {
         let heard_within_ms = within.map(|within| within.as_millis() as u64);
         let asked = pb::LookAtDisksRequest { what: what.map(Into::into), heard_within_ms };
         self.look(asked, |channel, request| async { DisksClient::new(channel).look(request).await })
@@ -83,7 +80,7 @@ impl MdsClient {
     }
 
     /// Has a wish carried out.
-    pub async fn mark_disks(&self, wish: Wish, what: &str) -> anyhow::Result<Disks> {
+    pub async fn mark_disks(&self, wish: Wish, what: &str) -> Result<Disks> {
         let reply =
             self.change(pb::DisksRequest { what: what.into() }, |channel, request| async move {
                 let mut client = DisksClient::new(channel);
@@ -106,7 +103,7 @@ impl MdsClient {
     }
 
     /// Has leadership spread rapidly for some seconds. Returns whether it is even.
-    pub async fn balance_leaders(&self) -> anyhow::Result<bool> {
+    pub async fn balance_leaders(&self) -> Result<bool> {
         let reply = self.change(pb::BalanceLeadersRequest {}, |channel, request| async {
             DisksClient::new(channel).balance_leaders(request).await
         });

@@ -1,21 +1,26 @@
 //! Calls about hosts, the authority, and who may speak plain text.
 
 use super::MdsClient;
+use crate::mds::error::{Error, Result};
 use serde::Serialize;
 use spline_rpc::mds::hosts_client::HostsClient;
 use spline_rpc::{hosts, mds as pb};
 use std::sync::Arc;
 
 /// What lets a host join.
-#[derive(Serialize)]
-pub(crate) struct Invitation {
+#[derive(Clone)]
+pub(crate) struct JoinToken {
+    /// The host's name.
     pub(crate) host: String,
+    /// A secret that works once.
     pub(crate) token: String,
-    /// What to run there.
-    pub(crate) command: String,
+    /// The metadata servers that take it.
+    pub(crate) servers: Vec<String>,
+    /// What the host may do.
     pub(crate) roles: Vec<String>,
+    /// When the token ends, milliseconds since 1970.
     pub(crate) expires_unix_ms: Option<u64>,
-    /// Where it was seen, if it runs servers already.
+    /// Where the host was seen, if it runs servers already.
     pub(crate) addresses: Vec<String>,
 }
 
@@ -87,46 +92,39 @@ pub(crate) struct Authority {
 impl MdsClient {
     /// Keeps the cluster's policy up to date in this process. It tells which chunkservers are
     /// revoked, or have no certificate yet.
-    pub(crate) async fn follow_policy(&self) -> anyhow::Result<()> {
+    pub(crate) async fn follow_policy(&self) -> Result<()> {
         let process =
             hosts::Process { name: hosts::COMMAND, listen: None, cluster: Box::new(|| None) };
-        hosts::follow_once(&self.leader, &process).await?;
+        hosts::follow_once(&self.leader, &process).await.map_err(Error::TrustPolicy)?;
         tokio::spawn(hosts::follow(Arc::clone(&self.leader), process));
         Ok(())
     }
 
-    /// `known` are the hosts of the cluster. One that has had a certificate must be told to replace
-    /// it.
+    /// Makes a token for each host; with `all` also for those that run a server and have not
+    /// joined.
     pub(crate) async fn add_hosts(
         &self,
         names: Vec<String>,
         roles: Vec<String>,
         all: bool,
-        known: &[Host],
-    ) -> anyhow::Result<Vec<Invitation>> {
+    ) -> Result<Vec<JoinToken>> {
         let request = pb::AddHostsRequest { names, roles, all };
         let reply = self
             .ensure(request, |to, request| async { HostsClient::new(to).add(request).await })
             .await?;
-        let servers = crate::ui::shell::quoted(&reply.mds.join(","));
-        let again = |name: &str| {
-            let has_joined = known
-                .iter()
-                .any(|host| host.name == name && host.generation.max(host.lowest_generation) > 0);
-            if has_joined { " --again" } else { "" }
-        };
-        let invitation = |pb: pb::HostToken| Invitation {
-            command: format!("spline join {servers} {}{}", pb.token, again(&pb.host)),
+
+        let token = |pb: pb::HostToken| JoinToken {
+            servers: reply.mds.clone(),
             host: pb.host,
             token: pb.token,
             roles: pb.roles,
             expires_unix_ms: moment(pb.expires),
             addresses: pb.addresses,
         };
-        Ok(reply.tokens.into_iter().map(invitation).collect())
+        Ok(reply.tokens.into_iter().map(token).collect())
     }
 
-    pub(crate) async fn hosts(&self) -> anyhow::Result<Hosts> {
+    pub(crate) async fn hosts(&self) -> Result<Hosts> {
         let reply = self
             .look(pb::ListHostsRequest {}, |to, request| async {
                 HostsClient::new(to).list(request).await
@@ -139,11 +137,7 @@ impl MdsClient {
         })
     }
 
-    pub(crate) async fn remove_host(
-        &self,
-        name: String,
-        force: bool,
-    ) -> anyhow::Result<Changed<Removal>> {
+    pub(crate) async fn remove_host(&self, name: String, force: bool) -> Result<Changed<Removal>> {
         let request = pb::RemoveHostRequest { name: name.clone(), force };
         let pb::RemoveHostReply { chunkservers, unconfirmed } = self
             .change(request, |to, request| async { HostsClient::new(to).remove(request).await })
@@ -152,7 +146,7 @@ impl MdsClient {
     }
 
     /// No names mean all. Returns the hosts that will renew their keys.
-    pub(crate) async fn order_renewal(&self, names: Vec<String>) -> anyhow::Result<Vec<String>> {
+    pub(crate) async fn order_renewal(&self, names: Vec<String>) -> Result<Vec<String>> {
         let request = pb::OrderRenewalRequest { names };
         Ok(self
             .ensure(request, |to, request| async {
@@ -162,18 +156,14 @@ impl MdsClient {
             .names)
     }
 
-    pub(crate) async fn move_disks(
-        &self,
-        host: String,
-        chunkservers: Vec<u32>,
-    ) -> anyhow::Result<()> {
+    pub(crate) async fn move_disks(&self, host: String, chunkservers: Vec<u32>) -> Result<()> {
         let request = pb::MoveDisksRequest { chunkservers, host };
         self.ensure(request, |to, request| async { HostsClient::new(to).move_disks(request).await })
             .await
             .map(drop)
     }
 
-    pub(crate) async fn close_cluster(&self, force: bool) -> anyhow::Result<Changed<Plain>> {
+    pub(crate) async fn close_cluster(&self, force: bool) -> Result<Changed<Plain>> {
         let request = pb::CloseClusterRequest { force };
         self.ensure(request, |to, request| async { HostsClient::new(to).close(request).await })
             .await
@@ -184,14 +174,14 @@ impl MdsClient {
         &self,
         networks: Vec<String>,
         seconds: Option<u32>,
-    ) -> anyhow::Result<Changed<Plain>> {
+    ) -> Result<Changed<Plain>> {
         let request = pb::OpenClusterRequest { networks, seconds: seconds.map_or(0, u64::from) };
         self.ensure(request, |to, request| async { HostsClient::new(to).open(request).await })
             .await
             .map(changed)
     }
 
-    pub(crate) async fn authority(&self) -> anyhow::Result<Authority> {
+    pub(crate) async fn authority(&self) -> Result<Authority> {
         let request = pb::ShowAuthorityRequest {};
         self.look(request, |to, request| async {
             HostsClient::new(to).show_authority(request).await
@@ -200,7 +190,7 @@ impl MdsClient {
         .map(authority)
     }
 
-    pub(crate) async fn replace_authority(&self) -> anyhow::Result<Authority> {
+    pub(crate) async fn replace_authority(&self) -> Result<Authority> {
         let request = pb::ReplaceAuthorityRequest {};
         self.ensure(request, |to, request| async {
             HostsClient::new(to).replace_authority(request).await

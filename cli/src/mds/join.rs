@@ -1,8 +1,9 @@
 //! The call of `spline join`. It has connections of its own: the token goes only to a server that
 //! has shown the token's authority.
 
+use crate::mds::error::{Error, Result};
 use crate::service;
-use anyhow::{Context, bail, ensure};
+use anyhow::bail;
 use spline_rpc::fault::cause_of;
 use spline_rpc::leader::{is_passing, servers_in};
 use spline_rpc::mds as pb;
@@ -30,20 +31,22 @@ pub(crate) struct Joined {
 }
 
 /// Has the leader certify `key`. `addresses` are separated by commas.
-pub(crate) async fn join(addresses: &str, token: &Token, key: HostKey) -> anyhow::Result<Joined> {
+pub(crate) async fn join(addresses: &str, token: &Token, key: HostKey) -> Result<Joined> {
     let mut given = VecDeque::new();
     for address in addresses.split(',') {
-        given.extend(
-            service::resolve(address).await.with_context(|| {
-                format!("name a metadata server as host:port: address={address}")
-            })?,
-        );
+        let resolved = service::resolve(address).await.map_err(|error| {
+            Error::NoServer(format!(
+                "name a metadata server as host:port: address={address}: {error:#}"
+            ))
+        })?;
+        given.extend(resolved);
     }
+
     let request = pb::JoinHostRequest {
         token: token.to_string(),
         public_key: key.public().as_bytes().to_vec(),
     };
-    let (begun, mut may_be_used) = (Instant::now(), false);
+    let (begun, mut is_token_sent) = (Instant::now(), false);
     loop {
         let (mut left, mut tried, mut may_pass) = (given.clone(), BTreeMap::new(), false);
         while let Some(address) = left.pop_front() {
@@ -53,7 +56,7 @@ pub(crate) async fn join(addresses: &str, token: &Token, key: HostKey) -> anyhow
                 ask(address, token, request.clone(), &mut is_sent),
             )
             .await;
-            may_be_used |= is_sent;
+            is_token_sent |= is_sent;
             let why = match asked {
                 Ok(Ok(Ok(answer))) => return joined(answer, addresses, address, key),
                 Ok(Ok(Err(status)))
@@ -67,7 +70,9 @@ pub(crate) async fn join(addresses: &str, token: &Token, key: HostKey) -> anyhow
                     );
                     cause_of(&status)
                 }
-                Ok(Ok(Err(status))) => bail!(cause_of(&status)),
+                Ok(Ok(Err(status))) => {
+                    return Err(Error::Refused { code: status.code(), message: cause_of(&status) });
+                }
                 Ok(Err(error)) => format!("{error:#}"),
                 Err(_) if is_sent => {
                     may_pass = true;
@@ -83,16 +88,11 @@ pub(crate) async fn join(addresses: &str, token: &Token, key: HostKey) -> anyhow
             tried.insert(address, format!("{why}: mds={address}"));
             left.retain(|other| !tried.contains_key(other));
         }
-        ensure!(
-            may_pass && begun.elapsed() < JOIN_LIMIT,
-            "can not join{}: {}",
-            if may_be_used {
-                " yet; repeat this command on this host, for which the token stays good"
-            } else {
-                ""
-            },
-            Vec::from_iter(tried.into_values()).join("; ")
-        );
+
+        if !may_pass || begun.elapsed() >= JOIN_LIMIT {
+            let tried = Vec::from_iter(tried.into_values()).join("; ");
+            return Err(Error::JoinUnanswered { is_token_sent, tried });
+        }
         tokio::time::sleep(PAUSE).await;
     }
 }
@@ -121,7 +121,7 @@ fn joined(
     typed: &str,
     from: SocketAddr,
     key: HostKey,
-) -> anyhow::Result<Joined> {
+) -> Result<Joined> {
     let read = |pem: &Vec<u8>| String::from_utf8_lossy(pem).parse::<Certificate>();
     let credentials = Credentials::new(
         key,

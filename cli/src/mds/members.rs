@@ -1,6 +1,7 @@
 //! Calls about the metadata servers themselves, and their settings.
 
 use super::MdsClient;
+use crate::mds::error::Result;
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::members_client::MembersClient;
@@ -43,7 +44,7 @@ pub struct Member {
 
 impl MdsClient {
     /// The metadata servers.
-    pub async fn members(&self) -> anyhow::Result<Group> {
+    pub async fn members(&self) -> Result<Group> {
         let ask = |from_leader| {
             self.look(pb::ListMembersRequest { from_leader }, |to, request| async {
                 MembersClient::new(to).list(request).await
@@ -67,7 +68,7 @@ impl MdsClient {
     }
 
     /// Begins to remove a metadata server.
-    pub async fn remove_member(&self, id: u32) -> anyhow::Result<()> {
+    pub async fn remove_member(&self, id: u32) -> Result<()> {
         self.change(pb::RemoveMemberRequest { id }, |to, request| async {
             MembersClient::new(to).remove(request).await
         })
@@ -79,7 +80,7 @@ impl MdsClient {
     pub async fn settings(
         &self,
         changes: BTreeMap<String, String>,
-    ) -> anyhow::Result<BTreeMap<String, String>> {
+    ) -> Result<BTreeMap<String, String>> {
         let changes = pb::ClusterSettings { values: changes.into_iter().collect() };
         let all = match changes.values.is_empty() {
             true => {

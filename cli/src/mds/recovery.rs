@@ -1,7 +1,7 @@
 //! The calls of `spline mds backup` and `spline mds accept-loss`.
 
 use super::MdsClient;
-use anyhow::{Context, ensure};
+use crate::mds::error::{Error, Result, with_causes};
 use futures_util::TryStreamExt;
 use serde::Serialize;
 use spline_rpc::mds as pb;
@@ -31,29 +31,32 @@ pub struct Loss {
 impl MdsClient {
     /// All metadata of one moment, and the keys of the authority, which are empty if the server
     /// keeps them back.
-    pub async fn backup(&self) -> anyhow::Result<(Vec<u8>, Vec<u8>)> {
-        const BROKEN: &str = "the backup has broken off, try again";
+    pub async fn backup(&self) -> Result<(Vec<u8>, Vec<u8>)> {
         // As a change, so that the metadata of another cluster does not replace a good backup.
         let asked = self.change(pb::BackupRequest {}, |channel, request| async move {
             RecoveryClient::new(channel).backup(request).await
         });
-        let (mut pieces, mut bytes, mut keys, mut total) =
-            (asked.await?, Vec::new(), Vec::new(), None);
+        let mut pieces = asked.await?;
+
+        let (mut bytes, mut keys, mut total) = (Vec::new(), Vec::new(), None);
         while let Some(piece) = tokio::time::timeout(PIECE_LIMIT, pieces.try_next())
             .await
-            .context(BROKEN)?
-            .context(BROKEN)?
+            .map_err(incomplete)?
+            .map_err(incomplete)?
         {
             bytes.extend(piece.data);
             keys.extend(piece.authority_keys);
             total = Some(piece.total_bytes);
         }
-        ensure!(total == Some(bytes.len() as u64), "{BROKEN}: bytes={}", bytes.len());
+
+        if total != Some(bytes.len() as u64) {
+            return Err(Error::BackupIncomplete(format!("bytes={}", bytes.len())));
+        }
         Ok((bytes, keys))
     }
 
     /// Tells the loss, and accepts it if `confirmed`.
-    pub async fn accept_loss(&self, confirmed: bool) -> anyhow::Result<Loss> {
+    pub async fn accept_loss(&self, confirmed: bool) -> Result<Loss> {
         let asked =
             self.change(pb::AcceptLossRequest { confirmed }, |channel, request| async move {
                 RecoveryClient::new(channel)
@@ -64,4 +67,8 @@ impl MdsClient {
         let pb::AcceptLossReply { copysets, chunkservers, hurt, at_risk } = asked.await?;
         Ok(Loss { accepted: confirmed, copysets, chunkservers, hurt, at_risk })
     }
+}
+
+fn incomplete(cause: impl Into<anyhow::Error>) -> Error {
+    Error::BackupIncomplete(with_causes(cause))
 }

@@ -1,6 +1,7 @@
 //! The calls on snapshots and clones.
 
 use super::{MdsClient, Volume, volume};
+use crate::mds::error::Result;
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::snapshots_client::SnapshotsClient;
@@ -81,7 +82,7 @@ pub struct Rollback {
 
 impl MdsClient {
     /// Cuts snapshots at one point.
-    pub async fn cut(&self, names: &[VolumeName], force: bool) -> anyhow::Result<Cut> {
+    pub async fn cut(&self, names: &[VolumeName], force: bool) -> Result<Cut> {
         let request = pb::CreateSnapshotsRequest {
             names: names.iter().map(ToString::to_string).collect(),
             force,
@@ -96,11 +97,7 @@ impl MdsClient {
     }
 
     /// The snapshots of one volume or of all, the oldest of each volume first.
-    pub async fn snapshots(
-        &self,
-        of: Option<&VolumeName>,
-        hidden: bool,
-    ) -> anyhow::Result<Vec<Snapshot>> {
+    pub async fn snapshots(&self, of: Option<&VolumeName>, hidden: bool) -> Result<Vec<Snapshot>> {
         let (volume, mut all, mut after) =
             (of.map(ToString::to_string).unwrap_or_default(), Vec::new(), None);
         loop {
@@ -121,7 +118,7 @@ impl MdsClient {
         &self,
         name: &VolumeName,
         new_name: &SnapshotName,
-    ) -> anyhow::Result<Snapshot> {
+    ) -> Result<Snapshot> {
         let request =
             pb::RenameSnapshotRequest { name: name.to_string(), new_name: new_name.to_string() };
         self.ensure(request, |to, request| async { SnapshotsClient::new(to).rename(request).await })
@@ -130,7 +127,7 @@ impl MdsClient {
     }
 
     /// Deletes a snapshot, if it exists.
-    pub async fn delete_snapshot(&self, name: &str) -> anyhow::Result<Deleted> {
+    pub async fn delete_snapshot(&self, name: &str) -> Result<Deleted> {
         let request = pb::SnapshotRequest { name: name.to_owned() };
         let reply = self
             .ensure(request, |to, request| async { SnapshotsClient::new(to).delete(request).await })
@@ -139,7 +136,7 @@ impl MdsClient {
     }
 
     /// Begins a rollback. The call is not repeated: a guest might have written between the two.
-    pub async fn roll_back(&self, name: &VolumeName, force: bool) -> anyhow::Result<Volume> {
+    pub async fn roll_back(&self, name: &VolumeName, force: bool) -> Result<Volume> {
         let request = pb::RollbackRequest { name: name.to_string(), force };
         self.change(request, |to, request| async {
             SnapshotsClient::new(to).rollback(request).await
@@ -154,7 +151,7 @@ impl MdsClient {
         source: &VolumeName,
         name: &VolumeName,
         size: Option<ByteSize>,
-    ) -> anyhow::Result<Cloned> {
+    ) -> Result<Cloned> {
         let size_bytes = size.map_or(0, |size| size.0);
         let request = pb::CreateCloneRequest {
             source: source.to_string(),
@@ -170,7 +167,7 @@ impl MdsClient {
     }
 
     /// The clones that need a snapshot, or any snapshot of a volume.
-    pub async fn children(&self, name: &VolumeName) -> anyhow::Result<Vec<String>> {
+    pub async fn children(&self, name: &VolumeName) -> Result<Vec<String>> {
         let asked =
             self.look(pb::SnapshotRequest { name: name.to_string() }, |to, request| async {
                 SnapshotsClient::new(to)

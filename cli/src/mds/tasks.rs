@@ -1,6 +1,7 @@
 //! The calls on tasks and schedules.
 
 use super::MdsClient;
+use crate::mds::error::Result;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::{schedules_client::SchedulesClient, tasks_client::TasksClient};
 use spline_types::VolumeName;
@@ -55,28 +56,28 @@ pub(super) fn twins<T: From<M>, M>(messages: Vec<M>) -> Vec<T> {
 
 impl MdsClient {
     /// Begins a flatten, or finds the one under way. `None`: the volume has no layer.
-    pub(crate) async fn flatten(&self, volume: &VolumeName) -> anyhow::Result<Option<Task>> {
+    pub(crate) async fn flatten(&self, volume: &VolumeName) -> Result<Option<Task>> {
         let request = pb::FlattenRequest { volume: volume.to_string() };
         let asked = self
             .ensure(request, |to, request| async { TasksClient::new(to).flatten(request).await });
         Ok(asked.await?.task.map(Task::from))
     }
 
-    pub(crate) async fn tasks(&self, ended: bool) -> anyhow::Result<Tasks> {
+    pub(crate) async fn tasks(&self, ended: bool) -> Result<Tasks> {
         let asked = self.look(pb::ListTasksRequest { ended }, |to, request| async {
             TasksClient::new(to).max_decoding_message_size(LIST_BYTES_MAX).list(request).await
         });
         asked.await.map(|reply| Tasks { tasks: twins(reply.tasks), workers: twins(reply.workers) })
     }
 
-    pub(crate) async fn task(&self, id: u64) -> anyhow::Result<Task> {
+    pub(crate) async fn task(&self, id: u64) -> Result<Task> {
         let asked = self.look(pb::TaskRequest { id }, |to, request| async {
             TasksClient::new(to).get(request).await
         });
         asked.await.map(Task::from)
     }
 
-    pub(crate) async fn cancel_task(&self, id: u64) -> anyhow::Result<Task> {
+    pub(crate) async fn cancel_task(&self, id: u64) -> Result<Task> {
         let asked = self.ensure(pb::TaskRequest { id }, |to, request| async {
             TasksClient::new(to).cancel(request).await
         });
@@ -89,7 +90,7 @@ impl MdsClient {
         volume: String,
         store: Option<String>,
         rule: String,
-    ) -> anyhow::Result<Option<Schedule>> {
+    ) -> Result<Option<Schedule>> {
         let request = pb::SetScheduleRequest {
             volume,
             backups: store.is_some(),
@@ -101,11 +102,7 @@ impl MdsClient {
         Ok(asked.await?.schedule.map(Schedule::from))
     }
 
-    pub(crate) async fn schedules(
-        &self,
-        volume: String,
-        backups: bool,
-    ) -> anyhow::Result<Vec<Schedule>> {
+    pub(crate) async fn schedules(&self, volume: String, backups: bool) -> Result<Vec<Schedule>> {
         let asked = self.look(pb::ListSchedulesRequest { volume, backups }, |to, request| async {
             SchedulesClient::new(to).max_decoding_message_size(LIST_BYTES_MAX).list(request).await
         });

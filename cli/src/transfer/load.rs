@@ -12,9 +12,8 @@ use super::piece::Piece;
 use super::source::Source;
 use super::{Cluster, Format, Load, snapshot_of, unique};
 use crate::flags::BlockSizeArg;
-use crate::flags::value::ItsSnapshots;
-use crate::mds::Volume;
 use crate::mds::snapshots::Snapshot;
+use crate::mds::{SnapshotDisposal, Volume};
 use crate::ui::exit::{Refused, if_found};
 use crate::ui::output::Output;
 use crate::ui::progress::Interrupt;
@@ -164,12 +163,13 @@ impl Loader<'_> {
             let filled = self.fill(&mut target, Vec::new()).await;
             let closed = target.close().await;
             let written = filled.and(closed).context("no volume was created")?;
-            mds.rename(&provisional, self.name, false).await.map(|_| Outcome::Written(written))
+            mds.rename(&provisional, self.name, false).await?;
+            anyhow::Ok(Outcome::Written(written))
         }
         .await;
         if done.is_err() {
             // If this fails too, the metadata server does it after a lease.
-            let _ = mds.delete(&provisional, true, Some(ItsSnapshots::Delete)).await;
+            let _ = mds.delete(&provisional, true, Some(SnapshotDisposal::Delete)).await;
         }
         done
     }

@@ -3,7 +3,7 @@
 //! Used by the commands on snapshots, clones, tasks and backups, and by `spline export`. The others
 //! exit with 1 for every refusal, on which scripts rely. Pure.
 
-use tonic::{Code, Status};
+use crate::mds::error::Error;
 
 /// The end of a command's help.
 pub const HELP: &str = "Exit status:\n  \
@@ -29,16 +29,13 @@ pub enum Refused {
 }
 
 impl Refused {
-    /// The refusal that a server's answer stands for, if any.
-    pub fn by(status: &Status) -> Option<Self> {
-        let message = status.message().to_owned();
-        match status.code() {
-            _ if status.metadata().contains_key(spline_rpc::fault::IN_USE) => {
-                Some(Self::InUse(message))
-            }
-            Code::AlreadyExists => Some(Self::Differs(message)),
-            Code::NotFound => Some(Self::NotFound(message)),
-            _ => None,
+    /// The refusal of a command or of the metadata server that has caused an error, if any.
+    pub fn of(error: &anyhow::Error) -> Option<Self> {
+        match error.downcast_ref() {
+            Some(Error::AlreadyExists(message)) => Some(Self::Differs(message.clone())),
+            Some(Error::NotFound(message)) => Some(Self::NotFound(message.clone())),
+            Some(Error::InUse(message)) => Some(Self::InUse(message.clone())),
+            _ => error.downcast_ref().cloned(),
         }
     }
 
@@ -56,9 +53,27 @@ impl Refused {
 ///
 /// # Errors
 /// All others.
-pub fn if_found<T>(result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
-    match result {
-        Err(error) if matches!(error.downcast_ref(), Some(Refused::NotFound(_))) => Ok(None),
+pub fn if_found<T>(result: Result<T, impl Into<anyhow::Error>>) -> anyhow::Result<Option<T>> {
+    match result.map_err(Into::into) {
+        Err(error) if matches!(Refused::of(&error), Some(Refused::NotFound(_))) => Ok(None),
         result => result.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusals_of_the_metadata_server_keep_their_status_below_a_context() {
+        for (error, status) in [
+            (Error::AlreadyExists("a".into()), Some(3)),
+            (Error::NotFound("a".into()), Some(4)),
+            (Error::InUse("a".into()), Some(5)),
+            (Error::Unavailable("a".into()), None),
+        ] {
+            let error = anyhow::Error::from(error).context("while testing");
+            assert_eq!(Refused::of(&error).map(|refusal| refusal.status()), status, "{error:#}");
+        }
     }
 }

@@ -3,8 +3,8 @@
 //! Called by [`super::run`]. Must not know generated types.
 
 use crate::flags::value;
-use crate::mds::MdsClient;
 use crate::mds::hosts::{Changed, Plain};
+use crate::mds_connection;
 use crate::ui::output::{Output, list, utc};
 
 /// Commands that say who may connect without a certificate.
@@ -39,7 +39,7 @@ fn some_seconds(text: &str) -> Result<u32, String> {
 }
 
 pub(super) async fn run(command: Command, mds: &[String], output: Output) -> anyhow::Result<()> {
-    let client = MdsClient::connect_at_home(mds, output).await?;
+    let client = mds_connection::connect(mds, output).await?;
     let plain = match command {
         Command::Close { force } => client.close_cluster(force).await?,
         Command::Open { networks, seconds } => client.open_cluster(networks, seconds).await?,

@@ -6,6 +6,7 @@
 use crate::flags::value;
 use crate::mds::MdsClient;
 use crate::mds::disks::{Disk, Disks, Wish};
+use crate::mds_connection;
 use crate::ui::output::{Output, table};
 use crate::ui::shell::quoted;
 use anyhow::{Context, bail, ensure};
@@ -101,7 +102,7 @@ pub async fn run(command: Command, mds: &[String], output: Output) -> anyhow::Re
     {
         return super::lose(id, mds, output).await;
     }
-    let client = MdsClient::connect_at_home(mds, output).await?;
+    let client = mds_connection::connect(mds, output).await?;
     let (disks, verdict) = match command {
         Command::Drain { which, wait } => {
             let mut disks = mark_when_known(&client, Wish::Drain, &which.what).await?;
@@ -176,7 +177,7 @@ async fn mark_when_known(client: &MdsClient, wish: Wish, what: &str) -> anyhow::
         })
         .await?;
     }
-    client.mark_disks(wish, what).await
+    Ok(client.mark_disks(wish, what).await?)
 }
 
 async fn drained(

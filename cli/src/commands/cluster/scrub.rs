@@ -3,7 +3,8 @@
 //!
 //! Called by [`super::run`]. Must not know how a disk is checked.
 
-use crate::mds::{ChunkserverScrub, MdsClient, Scrub};
+use crate::mds::{ChunkserverScrub, Scrub};
+use crate::mds_connection;
 use crate::ui::output::{Output, table};
 use anyhow::{bail, ensure};
 use clap::Args;
@@ -23,7 +24,7 @@ const AWAY_LIMIT: Duration = Duration::from_secs(60);
 /// # Errors
 /// Those of the metadata server, or what remains to be done about the data.
 pub async fn run(wanted: &ScrubFlags, mds: &[String], output: Output) -> anyhow::Result<()> {
-    let client = MdsClient::connect_at_home(mds, output).await?;
+    let client = mds_connection::connect(mds, output).await?;
     if wanted.status {
         return output.print(&client.scrub_status().await?, human);
     }
@@ -46,7 +47,7 @@ async fn until_ended(number: u64, mds: &[String], output: Output) -> anyhow::Res
     let start = Instant::now();
     let mut heard = start;
     loop {
-        let asked = async { MdsClient::connect_at_home(mds, output).await?.scrub_status().await };
+        let asked = async { mds_connection::connect(mds, output).await?.scrub_status().await };
         match asked.await {
             Ok(scrub) if scrub.number > number => {
                 bail!("another check was begun, which has ended this one")
@@ -64,7 +65,7 @@ async fn until_ended(number: u64, mds: &[String], output: Output) -> anyhow::Res
                     eprint!("\r\x1b[K{}", progress(&scrub, start.elapsed()));
                 }
             }
-            Err(error) if heard.elapsed() > AWAY_LIMIT => return Err(error),
+            Err(error) if heard.elapsed() > AWAY_LIMIT => return Err(error.into()),
             Err(_) => {}
         }
         ensure!(

@@ -1,6 +1,6 @@
 //! `spline cluster set`
 
-use crate::mds::MdsClient;
+use crate::mds_connection;
 use crate::ui::output::{Output, WrongUsage, pairs};
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ pub async fn run(
         let (key, value) = setting.split_once('=').ok_or_else(wrong)?;
         anyhow::ensure!(changes.insert(key.to_owned(), value.to_owned()).is_none(), wrong());
     }
-    let client = MdsClient::connect_at_home(mds, output).await?;
+    let client = mds_connection::connect(mds, output).await?;
     let replicas =
         |settings: &BTreeMap<String, String>| settings.get("replicas")?.parse::<u32>().ok();
     if !yes

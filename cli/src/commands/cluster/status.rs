@@ -3,7 +3,8 @@
 //! Called by [`super::run`]. Must not know generated types or how a table is drawn.
 
 use super::NotServing;
-use crate::mds::{Chunkserver, ClusterStatus, Copyset, Left, MdsClient};
+use crate::mds::{Chunkserver, ClusterStatus, Copyset, Left};
+use crate::mds_connection;
 use crate::ui::output::{Output, ago, table};
 use anyhow::ensure;
 use spline_types::ByteSize;
@@ -23,7 +24,7 @@ pub(super) async fn run(
     output: Output,
 ) -> anyhow::Result<()> {
     let status = match wait {
-        None => MdsClient::connect_at_home(mds, output).await?.status().await?,
+        None => mds_connection::connect(mds, output).await?.status().await?,
         Some(seconds) => healthy(mds, Duration::from_secs(seconds.into()), output).await?,
     };
     output.print(&status, |status| human(status, copysets))?;
@@ -41,7 +42,7 @@ fn serves(status: &ClusterStatus) -> bool {
 async fn healthy(mds: &[String], limit: Duration, output: Output) -> anyhow::Result<ClusterStatus> {
     let deadline = Instant::now() + limit;
     loop {
-        let asked = async { MdsClient::connect_at_home(mds, output).await?.status().await };
+        let asked = async { mds_connection::connect(mds, output).await?.status().await };
         let missing = match asked.await {
             Ok(status) => match missing(&status) {
                 None => return Ok(status),

@@ -5,6 +5,7 @@
 
 use super::state::{CHUNKSERVERS, DevDir, MDS};
 use crate::mds::MdsClient;
+use crate::mds_connection;
 use anyhow::{Context, bail};
 use prometheus_client::registry::Registry;
 use serde::de::DeserializeOwned;
@@ -155,7 +156,7 @@ async fn start_chunkservers(dir: &DevDir) -> anyhow::Result<Vec<(Chunkserver, Re
 /// there can be no disk that is only not mounted yet. The other chunkservers then fill the new one.
 async fn give_up_lost(mds: SocketAddr, address: SocketAddr) {
     let give_up = async || {
-        let mds = MdsClient::connect(&[mds.to_string()]).await?;
+        let mds = mds_connection::connect_to_any(&[mds.to_string()]).await?;
         let is_lost = |server: &crate::mds::Chunkserver| {
             server.address == address.to_string() && server.state != "up"
         };
@@ -202,7 +203,7 @@ pub async fn raise_level(mds: &MdsClient, limit: Duration) -> anyhow::Result<()>
     // It is refused until every chunkserver has reported.
     while let Err(error) = mds.upgrade_cluster(false).await {
         if Instant::now() > deadline {
-            return Err(error.context("can not raise the level of the new cluster"));
+            return Err(error).context("can not raise the level of the new cluster");
         }
         tokio::time::sleep(ASK_EVERY).await;
     }

@@ -4,8 +4,8 @@
 //! place from one round to the next.
 
 use super::terminal::Size;
-use super::{DiskOrder, Top};
-use crate::mds::activity::{Activity, Disk, Volume, VolumeOrder};
+use super::{DiskOrder, Top, VolumeOrder};
+use crate::mds::activity::{Activity, Disk, Volume};
 use crate::ui::output::table;
 use std::time::Duration;
 

@@ -1,0 +1,126 @@
+//! Why a call has failed, in cases that a caller can tell apart. Each text says what to do.
+
+use spline_rpc::cluster_id::OtherCluster;
+use spline_rpc::fault::IN_USE;
+use spline_rpc::leader::Failure;
+use spline_trust::TrustError;
+use tonic::{Code, Status};
+
+/// The result of a call.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// Why a call has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// No server answers at the given addresses. The text says for each what is wrong.
+    #[error("{0}")]
+    NoServer(String),
+    /// A server answers, but does not know the call.
+    #[error(
+        "another service of Spline answers there, or an older {service}, set {flag} to its \
+         host:port: address={address}"
+    )]
+    Unsupported {
+        /// The service that was meant.
+        service: &'static str,
+        /// How its address is set.
+        flag: &'static str,
+        /// The server.
+        address: String,
+    },
+    /// No leader answers now. The call may be repeated.
+    #[error("metadata server can not answer now: {0}")]
+    Unavailable(String),
+    /// The answer was lost, so the change may have been made.
+    #[error(
+        "metadata server can not answer now, check whether the change was made: {cause} \
+         mds={address}"
+    )]
+    OutcomeUnknown {
+        /// What has happened to the connection.
+        cause: String,
+        /// The server.
+        address: String,
+    },
+    /// The server belongs to another cluster than the expected one.
+    #[error(
+        "the metadata server belongs to another cluster than this host's gateway; check that its \
+         data directory is mounted and that the address is right. To use that cluster, set \
+         SPLINE_GATEWAY_ADMIN=none: mds={address} cluster={} gateway={}",
+        clusters.answered,
+        clusters.expected
+    )]
+    OtherCluster {
+        /// The server.
+        address: String,
+        /// Both clusters.
+        clusters: OtherCluster,
+    },
+    /// The name belongs to something other than what was asked for.
+    #[error("{0}")]
+    AlreadyExists(String),
+    /// Something that the call needs does not exist.
+    #[error("{0}")]
+    NotFound(String),
+    /// Somebody else uses it.
+    #[error("{0}")]
+    InUse(String),
+    /// The server has refused the call for another reason.
+    #[error("{message}")]
+    Refused {
+        /// The kind of the reason.
+        code: Code,
+        /// The reason.
+        message: String,
+    },
+    /// The volume exists now, but has no limits.
+    #[error(
+        "the volume was created without its limits, because the metadata server is of an older \
+         build; upgrade that, then run `spline volume set {volume} {limits}`: mds={address}"
+    )]
+    LimitsIgnored {
+        /// The volume.
+        volume: String,
+        /// The limits that it should have.
+        limits: String,
+        /// The server.
+        address: String,
+    },
+    /// A backup of the metadata has not arrived in full.
+    #[error("the backup has broken off, try again: {0}")]
+    BackupIncomplete(String),
+    /// No server has given this host a certificate in time.
+    #[error("can not join{}: {tried}", if *is_token_sent { REPEAT_JOIN } else { "" })]
+    JoinUnanswered {
+        /// A server may have got the token, which then is good only for the same key.
+        is_token_sent: bool,
+        /// What has happened at each address.
+        tried: String,
+    },
+    /// The certificate that a join has brought can not be used.
+    #[error(transparent)]
+    Certificate(#[from] TrustError),
+    /// The cluster's trust policy could not be fetched.
+    #[error(transparent)]
+    TrustPolicy(Failure),
+}
+
+const REPEAT_JOIN: &str = " yet; repeat this command on this host, for which the token stays good";
+
+impl Error {
+    /// The error for a server's refusal.
+    pub(crate) fn refusal(status: &Status) -> Self {
+        let message = status.message().to_owned();
+        match status.code() {
+            _ if status.metadata().contains_key(IN_USE) => Self::InUse(message),
+            Code::AlreadyExists => Self::AlreadyExists(message),
+            Code::NotFound => Self::NotFound(message),
+            code => Self::Refused { code, message },
+        }
+    }
+}
+
+/// An error and its causes, in one line.
+pub(crate) fn with_causes(error: impl Into<anyhow::Error>) -> String {
+    format!("{:#}", error.into())
+}

@@ -1,0 +1,71 @@
+//! Connects commands to the metadata servers. A wrong address could lead to another cluster, so the
+//! client is told which one this host's gateway belongs to.
+//!
+//! Called by the commands. Must not know how results are printed.
+
+use crate::flags::{ADMIN_VARIABLE, GATEWAY_ADMIN};
+use crate::gateway_admin::{Admin, GatewayStatus};
+use crate::mds::error::Result;
+use crate::mds::{MdsClient, Volume};
+use crate::ui::output::Output;
+use spline_rpc::cluster_id::ClusterId;
+use std::sync::Once;
+use std::time::{Duration, Instant};
+
+/// Longest wait for a gateway to learn a volume's new size or limits, which it does when it renews
+/// its lease: usually every 1.5 s.
+const FOLLOWED_LIMIT: Duration = Duration::from_secs(10);
+/// Time between two calls while waiting for that.
+const FOLLOWED_LOOK: Duration = Duration::from_millis(100);
+/// Longest wait for this host's gateway to report its cluster: more than a busy host needs, but
+/// short enough that a hanging gateway does not block commands.
+const GATEWAY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The value of [`ADMIN_VARIABLE`] if no gateway should be asked.
+const NO_GATEWAY: &str = "none";
+
+/// The warning that another cluster answers is printed only once.
+static WARNED: Once = Once::new();
+
+/// Connects to the first of `addresses` that answers, whichever cluster that is.
+pub async fn connect_to_any(addresses: &[String]) -> Result<MdsClient> {
+    MdsClient::connect(addresses, crate::reach::relay().as_deref()).await
+}
+
+/// As [`connect_to_any`], but compares the cluster with that of this host's gateway. If they
+/// differ, changes are refused and a warning is printed.
+pub async fn connect(addresses: &[String], output: Output) -> Result<MdsClient> {
+    let (client, cluster) = tokio::join!(connect_to_any(addresses), cluster_of_gateway());
+    let Some(cluster) = cluster else { return client };
+    Ok(client?
+        .expecting(cluster, move |other| WARNED.call_once(|| output.warn(&other.to_string()))))
+}
+
+/// The cluster that this host's gateway belongs to. A gateway that is away, or has opened no volume
+/// yet, does not know it.
+async fn cluster_of_gateway() -> Option<ClusterId> {
+    local_gateway().await?.cluster_id.parse().ok()
+}
+
+/// Waits until this host's gateway serves a changed volume with its new size and limits, if it
+/// serves the volume at all. It learns them when it renews its lease.
+pub async fn until_followed(volume: &Volume) {
+    let deadline = Instant::now() + FOLLOWED_LIMIT;
+    while Instant::now() < deadline
+        && let Some(gateway) = local_gateway().await
+        && let Some(session) = gateway.sessions.iter().find(|session| session.volume == volume.name)
+        && (session.size_bytes < volume.size_bytes || session.limits != volume.limits)
+    {
+        tokio::time::sleep(FOLLOWED_LOOK).await;
+    }
+}
+
+async fn local_gateway() -> Option<GatewayStatus> {
+    let setting = spline_process::environment::variable(ADMIN_VARIABLE);
+    let addresses: Vec<String> = match &setting {
+        Some(setting) if setting == NO_GATEWAY => return None,
+        Some(setting) => setting.to_string_lossy().split(',').map(str::to_owned).collect(),
+        None => GATEWAY_ADMIN.map(str::to_owned).into(),
+    };
+    let status = async { Admin::connect(&addresses).await?.status().await };
+    tokio::time::timeout(GATEWAY_TIMEOUT, status).await.ok()?.ok()
+}
