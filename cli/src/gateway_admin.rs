@@ -3,11 +3,11 @@
 //!
 //! Called by the commands. Must not know how results are printed.
 
-use crate::service::Service;
 use crate::ui::exit::Refused;
-use crate::ui::limits::Limits;
 use anyhow::bail;
 use serde::Serialize;
+use spline_admin::limits::Limits;
+use spline_admin::probe::Service;
 use spline_rpc::gateway as pb;
 use spline_rpc::gateway::gateway_client::GatewayClient;
 use std::path::Path;

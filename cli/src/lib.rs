@@ -13,11 +13,9 @@ pub mod commands;
 pub mod exports;
 pub mod flags;
 pub mod gateway_admin;
-pub mod mds;
 pub mod mds_connection;
 pub mod names;
 mod reach;
-pub mod service;
 pub mod transfer;
 pub mod ui;
 

@@ -5,9 +5,10 @@
 
 use crate::flags::{ADMIN_VARIABLE, GATEWAY_ADMIN};
 use crate::gateway_admin::{Admin, GatewayStatus};
-use crate::mds::error::Result;
-use crate::mds::{MdsClient, Volume};
 use crate::ui::output::Output;
+use spline_admin::MdsClient;
+use spline_admin::Result;
+use spline_admin::volumes::Volume;
 use spline_rpc::cluster_id::ClusterId;
 use std::sync::Once;
 use std::time::{Duration, Instant};

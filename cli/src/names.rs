@@ -1,8 +1,8 @@
 //! Names of volumes and snapshots, as people type them.
 
-use crate::mds::MdsClient;
 use crate::ui::output::Output;
 use crate::ui::output::WrongUsage;
+use spline_admin::MdsClient;
 use spline_types::{SnapshotName, VolumeName};
 
 /// The volume that a name means, or whose snapshot it means.

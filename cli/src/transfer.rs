@@ -20,10 +20,10 @@ mod source;
 
 use crate::flags::BlockSizeArg;
 use crate::flags::value;
-use crate::mds::MdsClient;
 use crate::ui::exit::{self, Refused};
 use crate::ui::output::Output;
 use crate::ui::progress::ProgressFlags;
+use spline_admin::MdsClient;
 use spline_client::{ClientConfig, ClusterClient, MetaError};
 use spline_process::config::path;
 use spline_types::{ByteSize, Fault, VolumeName};

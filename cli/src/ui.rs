@@ -2,7 +2,6 @@
 
 pub mod confirm;
 pub mod exit;
-pub mod limits;
 pub mod output;
 pub mod progress;
 pub mod shell;

@@ -2,10 +2,10 @@
 //!
 //! Called by `main`. Must not know generated types or which actions there are.
 
-use crate::mds::audit::Entry;
-use crate::mds::audit::Filter;
 use crate::mds_connection;
 use crate::ui::output::{Output, table, utc};
+use spline_admin::audit::Entry;
+use spline_admin::audit::Filter;
 
 /// What to show.
 #[derive(Debug, clap::Args)]

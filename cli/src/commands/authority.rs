@@ -4,10 +4,10 @@
 
 use crate::commands::host::until_done;
 use crate::flags::value;
-use crate::mds::hosts::Authority;
 use crate::mds_connection;
 use crate::ui::output::{Output, list, pairs, utc};
 use anyhow::ensure;
+use spline_admin::hosts::Authority;
 
 /// Commands on the authority.
 #[derive(Debug, clap::Subcommand)]

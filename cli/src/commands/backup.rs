@@ -10,13 +10,13 @@ pub mod store;
 
 use crate::commands::schedule;
 use crate::commands::task::{self, Waiting};
-use crate::mds::MdsClient;
 use crate::mds_connection;
 use crate::ui::confirm;
 use crate::ui::output::{Output, WrongUsage};
 use anyhow::ensure;
 use clap::builder::NonEmptyStringValueParser;
 use serde_json::json;
+use spline_admin::MdsClient;
 use spline_types::{SnapshotName, VolumeName};
 
 /// Commands on backups of volumes.

@@ -4,10 +4,10 @@
 
 use crate::flags::size::NewSize;
 use crate::flags::value;
-use crate::mds::MdsClient;
 use crate::mds_connection;
 use crate::ui::exit::{self, Refused};
 use crate::ui::output::{Output, WrongUsage};
+use spline_admin::MdsClient;
 use spline_types::{ByteSize, VolumeName};
 
 /// Commands on clones.

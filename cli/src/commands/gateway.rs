@@ -134,7 +134,7 @@ pub enum GatewayCommand {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ui::limits::Limits;
+    use spline_admin::limits::Limits;
 
     #[test]
     fn a_status_is_a_line_and_a_table() {

@@ -4,14 +4,14 @@
 
 use crate::commands::cluster::access;
 use crate::flags::value;
-use crate::mds::MdsClient;
-use crate::mds::hosts::{Host, Hosts, JoinToken, Removal};
 use crate::mds_connection;
 use crate::ui::output::{Output, ago, list, table, unix_ms, utc};
 use crate::ui::shell::quoted;
 use anyhow::{anyhow, ensure};
 use clap::Subcommand;
 use serde_json::json;
+use spline_admin::MdsClient;
+use spline_admin::hosts::{Host, Hosts, JoinToken, Removal};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 

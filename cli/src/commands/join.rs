@@ -54,7 +54,7 @@ pub async fn run(wanted: Join, trust_dir: &Path, output: Output) -> anyhow::Resu
         );
     }
     let key = dir.next_key().map_err(with_remedy)?;
-    let joined = crate::mds::join::join(&wanted.address, &token, key).await?;
+    let joined = spline_admin::join::join(&wanted.address, &token, key).await?;
     // The certificate comes last, because it marks the join as done.
     let again = "the join is not finished, repeat it with the same token";
     dir.set_servers(&joined.servers).context(again)?;

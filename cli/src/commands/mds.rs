@@ -5,12 +5,12 @@
 pub mod backup;
 
 use crate::commands::cluster::NotServing;
-use crate::mds::MdsClient;
-use crate::mds::members::{Group, Member};
 use crate::mds_connection;
 use crate::ui::output::{Output, ago, table};
 use anyhow::ensure;
 use clap::Subcommand;
+use spline_admin::MdsClient;
+use spline_admin::members::{Group, Member};
 use std::time::{Duration, Instant};
 
 /// Longest wait for a removal. It takes a second, unless the majority is lost meanwhile.

@@ -3,8 +3,9 @@
 //! Called by those commands. Must not know what a rule means: the metadata server reads it.
 
 use crate::flags::value;
-use crate::mds::{MdsClient, tasks::Schedule};
 use crate::ui::output::{Output, ago, table, unix_ms};
+use spline_admin::MdsClient;
+use spline_admin::tasks::Schedule;
 use spline_types::VolumeName;
 
 /// Which schedule to set, or which ones to show.

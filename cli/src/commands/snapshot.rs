@@ -3,14 +3,15 @@
 //! Called by `main`. Must not know generated types, or how a snapshot is cut.
 
 use crate::flags::value;
-use crate::mds::snapshots::{Cut, Deleted, Snapshot};
-use crate::mds::{MdsClient, Volume};
 use crate::mds_connection;
 use crate::names::{sibling, volume_of};
 use crate::ui::output::{Output, ago, table, unix_ms};
 use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
 use crate::ui::{confirm, exit};
 use anyhow::{Context, ensure};
+use spline_admin::MdsClient;
+use spline_admin::snapshots::{Cut, Deleted, Snapshot};
+use spline_admin::volumes::Volume;
 use spline_types::{ByteSize, VolumeName};
 use std::time::{Duration, Instant};
 

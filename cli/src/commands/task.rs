@@ -4,8 +4,6 @@
 //! signal ends the wait, never the task: a lost ssh connection must not cost a backup.
 
 use crate::flags::value;
-use crate::mds::MdsClient;
-use crate::mds::tasks::{Task, TaskOutcome, TaskProgress, Tasks};
 use crate::mds_connection;
 use crate::ui::exit::Refused;
 use crate::ui::output::{Output, ago, table, unix_ms};
@@ -13,6 +11,8 @@ use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
 use anyhow::{Context, bail, ensure};
 use serde::Serialize;
 use serde_json::json;
+use spline_admin::MdsClient;
+use spline_admin::tasks::{Task, TaskOutcome, TaskProgress, Tasks};
 use spline_types::{ByteSize, VolumeName};
 use std::time::{Duration, Instant};
 

@@ -6,11 +6,11 @@
 mod terminal;
 mod view;
 
-use crate::mds::MdsClient;
-use crate::mds::activity::{self, Activity, Disk};
 use crate::mds_connection;
 use crate::ui::output::Output;
 use anyhow::{Context, ensure};
+use spline_admin::MdsClient;
+use spline_admin::activity::{self, Activity, Disk};
 use spline_rpc::activity::OFTEN;
 use std::time::{Duration, Instant};
 use terminal::{Event, Terminal};

@@ -7,14 +7,15 @@ mod list;
 use crate::flags;
 use crate::flags::BlockSizeArg;
 use crate::flags::size::NewSize;
-use crate::mds::snapshots::Rollback;
-use crate::mds::{MdsClient, SnapshotDisposal, Volume};
 use crate::mds_connection;
 use crate::names::warn_of_pool;
 use crate::ui::confirm;
 use crate::ui::output::{Output, WrongUsage, ago, pairs, unix_ms};
 use anyhow::Context;
 use clap::Subcommand;
+use spline_admin::MdsClient;
+use spline_admin::snapshots::Rollback;
+use spline_admin::volumes::{SnapshotDisposal, Volume};
 use spline_types::OnUnavailable;
 use spline_types::{ByteSize, LimitChange, LimitChanges, VolumeLimits, VolumeName};
 
@@ -286,8 +287,8 @@ impl From<ItsSnapshots> for SnapshotDisposal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mds::Session;
-    use crate::ui::limits::Limits;
+    use spline_admin::limits::Limits;
+    use spline_admin::volumes::Session;
 
     fn example() -> Volume {
         Volume {

@@ -3,7 +3,7 @@
 //! Used by the commands on snapshots, clones, tasks and backups, and by `spline export`. The others
 //! exit with 1 for every refusal, on which scripts rely. Pure.
 
-use crate::mds::error::Error;
+use spline_admin::Error;
 
 /// The end of a command's help.
 pub const HELP: &str = "Exit status:\n  \

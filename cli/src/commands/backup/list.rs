@@ -1,9 +1,10 @@
 //! `spline backup ls`
 
 use crate::flags::value;
-use crate::mds::{MdsClient, backups::VolumeBackup};
 use crate::ui::output::{Output, ago, table, unix_ms};
 use anyhow::ensure;
+use spline_admin::MdsClient;
+use spline_admin::backups::VolumeBackup;
 use spline_types::{ByteSize, VolumeName};
 use std::collections::{BTreeMap, BTreeSet};
 

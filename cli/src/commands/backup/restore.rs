@@ -4,11 +4,12 @@ use super::backup_id;
 use super::list::is_sound;
 use crate::commands::task::{self, Waiting};
 use crate::flags::value;
-use crate::mds::{MdsClient, backups::VolumeBackup};
 use crate::ui::output::{Output, WrongUsage, ago, unix_ms};
 use crate::ui::progress::ProgressFlags;
 use crate::ui::shell::quoted;
 use anyhow::{Context, bail};
+use spline_admin::MdsClient;
+use spline_admin::backups::VolumeBackup;
 use spline_types::{ByteSize, VolumeName};
 
 /// What to restore.

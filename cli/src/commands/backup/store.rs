@@ -1,9 +1,10 @@
 //! `spline backup store …`
 
-use crate::mds::{MdsClient, backups::BackupStore};
 use crate::ui::output::{Output, table};
 use anyhow::ensure;
 use serde_json::json;
+use spline_admin::MdsClient;
+use spline_admin::backups::BackupStore;
 
 /// Commands on stores.
 #[derive(clap::Subcommand, Debug)]

@@ -3,9 +3,9 @@
 //! Called by [`super::run`]. Must not know generated types.
 
 use crate::flags::value;
-use crate::mds::hosts::{Changed, Plain};
 use crate::mds_connection;
 use crate::ui::output::{Output, list, utc};
+use spline_admin::hosts::{Changed, Plain};
 
 /// Commands that say who may connect without a certificate.
 #[derive(Debug, clap::Subcommand)]

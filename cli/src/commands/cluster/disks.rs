@@ -4,13 +4,13 @@
 //! not know generated types.
 
 use crate::flags::value;
-use crate::mds::MdsClient;
-use crate::mds::disks::{Disk, Disks, Wish};
 use crate::mds_connection;
 use crate::ui::output::{Output, table};
 use crate::ui::shell::quoted;
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
+use spline_admin::MdsClient;
+use spline_admin::disks::{Disk, Disks, Wish};
 use spline_types::ByteSize;
 use std::time::{Duration, Instant};
 

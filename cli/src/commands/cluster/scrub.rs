@@ -3,11 +3,11 @@
 //!
 //! Called by [`super::run`]. Must not know how a disk is checked.
 
-use crate::mds::{ChunkserverScrub, Scrub};
 use crate::mds_connection;
 use crate::ui::output::{Output, table};
 use anyhow::{bail, ensure};
 use clap::Args;
+use spline_admin::scrub::{ChunkserverScrub, Scrub};
 use spline_process::config::rate;
 use spline_types::ByteSize;
 use spline_types::VolumeName;

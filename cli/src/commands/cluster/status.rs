@@ -3,10 +3,10 @@
 //! Called by [`super::run`]. Must not know generated types or how a table is drawn.
 
 use super::NotServing;
-use crate::mds::{Chunkserver, ClusterStatus, Copyset, Left};
 use crate::mds_connection;
 use crate::ui::output::{Output, ago, table};
 use anyhow::ensure;
+use spline_admin::cluster::{Chunkserver, ClusterStatus, Copyset, Left};
 use spline_types::ByteSize;
 use std::cmp::Reverse;
 use std::time::{Duration, Instant};
@@ -238,7 +238,7 @@ fn copysets(shown: &[&Copyset]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mds::Warning;
+    use spline_admin::cluster::Warning;
 
     #[test]
     fn the_wait_ends_only_when_all_members_have_shown_that_they_keep_up() {

@@ -7,10 +7,10 @@
 use super::state::DevDir;
 use crate::exports::nbd_client::{NbdAddress, NbdClient};
 use crate::exports::nebd::NebdSpec;
-use crate::mds::Volume;
 use crate::ui::output::{Output, unix_ms};
 use anyhow::{Context, bail, ensure};
 use serde::Serialize;
+use spline_admin::volumes::Volume;
 use spline_types::ByteSize;
 use spline_types::limits::CHUNK_BYTES;
 use std::time::Duration;
@@ -188,7 +188,7 @@ fn verify(client: &mut NbdClient, offset: u64, wanted: &[u8]) -> anyhow::Result<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ui::limits::Limits;
+    use spline_admin::limits::Limits;
 
     #[test]
     fn patterns_tell_seed_and_place() {

@@ -4,12 +4,12 @@
 //! Called by `dev`. Knows the parts' configs. Must not know what the parts do.
 
 use super::state::{CHUNKSERVERS, DevDir, MDS};
-use crate::mds::MdsClient;
 use crate::mds_connection;
 use anyhow::{Context, bail};
 use prometheus_client::registry::Registry;
 use serde::de::DeserializeOwned;
 use serde_json::json;
+use spline_admin::MdsClient;
 use spline_chunkserver::Chunkserver;
 use spline_gateway::Gateway;
 use spline_mds::Mds;
@@ -157,7 +157,7 @@ async fn start_chunkservers(dir: &DevDir) -> anyhow::Result<Vec<(Chunkserver, Re
 async fn give_up_lost(mds: SocketAddr, address: SocketAddr) {
     let give_up = async || {
         let mds = mds_connection::connect_to_any(&[mds.to_string()]).await?;
-        let is_lost = |server: &crate::mds::Chunkserver| {
+        let is_lost = |server: &spline_admin::cluster::Chunkserver| {
             server.address == address.to_string() && server.state != "up"
         };
         match mds.status().await?.chunkservers.into_iter().find(is_lost) {

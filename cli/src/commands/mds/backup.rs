@@ -2,12 +2,12 @@
 //!
 //! Must not know: generated types, what a backup contains.
 
-use crate::mds::MdsClient;
-use crate::mds::recovery::Loss;
 use crate::ui::confirm;
 use crate::ui::output::{Output, pairs};
 use anyhow::{Context, bail, ensure};
 use clap::Subcommand;
+use spline_admin::MdsClient;
+use spline_admin::recovery::Loss;
 use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::Write;

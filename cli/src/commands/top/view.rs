@@ -5,8 +5,8 @@
 
 use super::terminal::Size;
 use super::{DiskOrder, Top, VolumeOrder};
-use crate::mds::activity::{Activity, Disk, Volume};
 use crate::ui::output::table;
+use spline_admin::activity::{Activity, Disk, Volume};
 use std::time::Duration;
 
 /// Figures are marked as old once a refresh was missed.

@@ -3,8 +3,9 @@
 //! Called by [`super::run`]. People see each page when it arrives. Programs get one array, or
 //! nothing if a page fails.
 
-use crate::mds::{MdsClient, Volume};
 use crate::ui::output::{Output, table, write_part};
+use spline_admin::MdsClient;
+use spline_admin::volumes::Volume;
 use spline_types::ByteSize;
 
 const TITLES: [&str; 8] =

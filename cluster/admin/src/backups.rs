@@ -1,9 +1,11 @@
 //! The calls on backups of volumes, and on their stores. Without a store's name, the metadata
 //! server finds the one that is meant.
 
-use super::tasks::{LIST_BYTES_MAX, Task, twin, twins};
-use super::{MdsClient, SILENCE, Volume, volume};
-use crate::mds::error::Result;
+use crate::MdsClient;
+use crate::client::SILENCE;
+use crate::error::Result;
+use crate::tasks::{LIST_BYTES_MAX, Task, twin, twins};
+use crate::volumes::{Volume, volume};
 use spline_rpc::leader::{Call, Leader, Repeat};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::backups_client::BackupsClient;
@@ -25,19 +27,19 @@ twin! { VolumeBackup {
 
 /// A volume that was made from a backup.
 #[derive(serde::Serialize)]
-pub(crate) struct Restored {
-    pub(crate) volume: Volume,
+pub struct Restored {
+    pub volume: Volume,
     /// The flatten, if one is under way.
-    pub(crate) task: Option<u64>,
-    pub(crate) existed: bool,
+    pub task: Option<u64>,
+    pub existed: bool,
     /// The store took no pin.
-    pub(crate) unpinned: bool,
+    pub unpinned: bool,
     /// The backup needs archived objects.
-    pub(crate) archived: bool,
+    pub archived: bool,
 }
 
 impl MdsClient {
-    pub(crate) async fn add_store(&self, store: BackupStore) -> Result<AddStoreReply> {
+    pub async fn add_store(&self, store: BackupStore) -> Result<AddStoreReply> {
         let BackupStore { name, url, endpoint, region, read_only } = store;
         let request = pb::BackupStore { name, url, endpoint, region, read_only };
         let asked = self.relay(Repeat::Harmless, request, |mut to, request| async move {
@@ -46,7 +48,7 @@ impl MdsClient {
         Ok(asked.await?.into())
     }
 
-    pub(crate) async fn stores(&self) -> Result<Vec<BackupStore>> {
+    pub async fn stores(&self) -> Result<Vec<BackupStore>> {
         let asked = self.look(pb::ListStoresRequest {}, |to, request| async {
             BackupsClient::new(to).list_stores(request).await
         });
@@ -54,14 +56,14 @@ impl MdsClient {
     }
 
     /// Returns whether it existed.
-    pub(crate) async fn remove_store(&self, name: String) -> Result<bool> {
+    pub async fn remove_store(&self, name: String) -> Result<bool> {
         let asked = self.ensure(pb::RemoveStoreRequest { name }, |to, request| async {
             BackupsClient::new(to).remove_store(request).await
         });
         Ok(asked.await?.existed)
     }
 
-    pub(crate) async fn create_backup(
+    pub async fn create_backup(
         &self,
         source: &VolumeName,
         store: Option<String>,
@@ -81,7 +83,7 @@ impl MdsClient {
     }
 
     /// The backups of the stores that answer, and the failures of the others.
-    pub(crate) async fn backups(
+    pub async fn backups(
         &self,
         store: Option<String>,
         volume: Option<VolumeName>,
@@ -96,7 +98,7 @@ impl MdsClient {
     }
 
     /// Deletes a backup, or only a pin of it. Returns whether that existed.
-    pub(crate) async fn delete_backup(
+    pub async fn delete_backup(
         &self,
         id: &str,
         store: Option<String>,
@@ -110,7 +112,7 @@ impl MdsClient {
         Ok(asked.await?.existed)
     }
 
-    pub(crate) async fn restore_backup(
+    pub async fn restore_backup(
         &self,
         id: &str,
         store: Option<String>,
@@ -140,7 +142,7 @@ impl MdsClient {
         })
     }
 
-    pub(crate) async fn verify_backups(
+    pub async fn verify_backups(
         &self,
         store: Option<String>,
         id: Option<String>,
@@ -157,11 +159,7 @@ impl MdsClient {
         Ok(asked.await?.into())
     }
 
-    pub(crate) async fn sweep_store(
-        &self,
-        store: Option<String>,
-        all_clusters: bool,
-    ) -> Result<Task> {
+    pub async fn sweep_store(&self, store: Option<String>, all_clusters: bool) -> Result<Task> {
         let request = pb::SweepStoreRequest { store: store.unwrap_or_default(), all_clusters };
         let asked = self.relay(Repeat::Harmless, request, |mut to, request| async move {
             to.sweep(request).await

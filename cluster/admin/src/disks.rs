@@ -2,8 +2,8 @@
 //!
 //! Called by [`crate::commands::cluster::disks`]. The generated types stop here.
 
-use super::MdsClient;
-use crate::mds::error::Result;
+use crate::MdsClient;
+use crate::error::Result;
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::disks_client::DisksClient;

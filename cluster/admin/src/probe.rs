@@ -4,7 +4,7 @@
 //! Called by the clients of the metadata server and the gateway. Knows: the greetings of other
 //! protocols. Must not know: any call. Limits: each step has [`STEP_LIMIT`].
 
-use crate::mds::error::{Error, Result, with_causes};
+use crate::error::{Error, Result, with_causes};
 use anyhow::{Context, bail, ensure};
 use std::io;
 use std::net::SocketAddr;

@@ -1,7 +1,7 @@
 //! Calls about hosts, the authority, and who may speak plain text.
 
-use super::MdsClient;
-use crate::mds::error::{Error, Result};
+use crate::MdsClient;
+use crate::error::{Error, Result};
 use serde::Serialize;
 use spline_rpc::mds::hosts_client::HostsClient;
 use spline_rpc::{hosts, mds as pb};
@@ -9,90 +9,90 @@ use std::sync::Arc;
 
 /// What lets a host join.
 #[derive(Clone)]
-pub(crate) struct JoinToken {
+pub struct JoinToken {
     /// The host's name.
-    pub(crate) host: String,
+    pub host: String,
     /// A secret that works once.
-    pub(crate) token: String,
+    pub token: String,
     /// The metadata servers that take it.
-    pub(crate) servers: Vec<String>,
+    pub servers: Vec<String>,
     /// What the host may do.
-    pub(crate) roles: Vec<String>,
+    pub roles: Vec<String>,
     /// When the token ends, milliseconds since 1970.
-    pub(crate) expires_unix_ms: Option<u64>,
+    pub expires_unix_ms: Option<u64>,
     /// Where the host was seen, if it runs servers already.
-    pub(crate) addresses: Vec<String>,
+    pub addresses: Vec<String>,
 }
 
 /// What `host ls` shows.
 #[derive(Debug, Serialize)]
-pub(crate) struct Hosts {
-    pub(crate) hosts: Vec<Host>,
-    pub(crate) plain: Plain,
+pub struct Hosts {
+    pub hosts: Vec<Host>,
+    pub plain: Plain,
     /// Who keeps the cluster from being closed.
-    pub(crate) speak_plain: Vec<String>,
+    pub speak_plain: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Host {
-    pub(crate) name: String,
-    pub(crate) roles: Vec<String>,
+pub struct Host {
+    pub name: String,
+    pub roles: Vec<String>,
     /// `invited`, `joined` or `removed`.
-    pub(crate) state: String,
-    pub(crate) generation: u64,
-    pub(crate) lowest_generation: u64,
-    pub(crate) renewed_unix_ms: Option<u64>,
-    pub(crate) renewing: bool,
-    pub(crate) token_expires_unix_ms: Option<u64>,
-    pub(crate) addresses: Vec<String>,
-    pub(crate) chunkservers: Vec<u32>,
-    pub(crate) processes: Vec<String>,
-    pub(crate) heard_ms: Option<u64>,
+    pub state: String,
+    pub generation: u64,
+    pub lowest_generation: u64,
+    pub renewed_unix_ms: Option<u64>,
+    pub renewing: bool,
+    pub token_expires_unix_ms: Option<u64>,
+    pub addresses: Vec<String>,
+    pub chunkservers: Vec<u32>,
+    pub processes: Vec<String>,
+    pub heard_ms: Option<u64>,
 }
 
 /// Who may speak plain text.
 #[derive(Debug, Serialize)]
-pub(crate) struct Plain {
-    pub(crate) closed: bool,
-    pub(crate) networks: Vec<String>,
-    pub(crate) until_unix_ms: Option<u64>,
+pub struct Plain {
+    pub closed: bool,
+    pub networks: Vec<String>,
+    pub until_unix_ms: Option<u64>,
 }
 
 /// A change of the policy.
 #[derive(Serialize)]
-pub(crate) struct Changed<T> {
+pub struct Changed<T> {
     #[serde(flatten)]
-    pub(crate) now: T,
+    pub now: T,
     /// Servers that may still follow the policy before it.
-    pub(crate) unconfirmed: Vec<String>,
+    pub unconfirmed: Vec<String>,
 }
 
 /// A host that was removed.
 #[derive(Serialize)]
-pub(crate) struct Removal {
-    pub(crate) removed: String,
+pub struct Removal {
+    pub removed: String,
     /// Those that are cut off.
-    pub(crate) chunkservers: Vec<u32>,
+    pub chunkservers: Vec<u32>,
 }
 
 /// What `authority show` shows.
 #[derive(Debug, Serialize)]
-pub(crate) struct Authority {
-    pub(crate) fingerprint: String,
-    pub(crate) created_unix_ms: Option<u64>,
-    pub(crate) trusted: Vec<String>,
+pub struct Authority {
+    pub fingerprint: String,
+    pub created_unix_ms: Option<u64>,
+    pub trusted: Vec<String>,
     /// Of a replacement: `trusting`, `renewing` or `dropping`.
-    pub(crate) phase: Option<String>,
-    pub(crate) waits_for: Vec<String>,
-    pub(crate) has_key: bool,
+    pub phase: Option<String>,
+    pub waits_for: Vec<String>,
+    pub has_key: bool,
     /// Metadata servers without the key.
-    pub(crate) key_missing: Vec<String>,
+    pub key_missing: Vec<String>,
 }
 
 impl MdsClient {
     /// Keeps the cluster's policy up to date in this process. It tells which chunkservers are
     /// revoked, or have no certificate yet.
-    pub(crate) async fn follow_policy(&self) -> Result<()> {
+    pub async fn follow_policy(&self) -> Result<()> {
         let process =
             hosts::Process { name: hosts::COMMAND, listen: None, cluster: Box::new(|| None) };
         hosts::follow_once(&self.leader, &process).await.map_err(Error::TrustPolicy)?;
@@ -102,7 +102,7 @@ impl MdsClient {
 
     /// Makes a token for each host; with `all` also for those that run a server and have not
     /// joined.
-    pub(crate) async fn add_hosts(
+    pub async fn add_hosts(
         &self,
         names: Vec<String>,
         roles: Vec<String>,
@@ -124,7 +124,7 @@ impl MdsClient {
         Ok(reply.tokens.into_iter().map(token).collect())
     }
 
-    pub(crate) async fn hosts(&self) -> Result<Hosts> {
+    pub async fn hosts(&self) -> Result<Hosts> {
         let reply = self
             .look(pb::ListHostsRequest {}, |to, request| async {
                 HostsClient::new(to).list(request).await
@@ -137,7 +137,7 @@ impl MdsClient {
         })
     }
 
-    pub(crate) async fn remove_host(&self, name: String, force: bool) -> Result<Changed<Removal>> {
+    pub async fn remove_host(&self, name: String, force: bool) -> Result<Changed<Removal>> {
         let request = pb::RemoveHostRequest { name: name.clone(), force };
         let pb::RemoveHostReply { chunkservers, unconfirmed } = self
             .change(request, |to, request| async { HostsClient::new(to).remove(request).await })
@@ -146,7 +146,7 @@ impl MdsClient {
     }
 
     /// No names mean all. Returns the hosts that will renew their keys.
-    pub(crate) async fn order_renewal(&self, names: Vec<String>) -> Result<Vec<String>> {
+    pub async fn order_renewal(&self, names: Vec<String>) -> Result<Vec<String>> {
         let request = pb::OrderRenewalRequest { names };
         Ok(self
             .ensure(request, |to, request| async {
@@ -156,21 +156,21 @@ impl MdsClient {
             .names)
     }
 
-    pub(crate) async fn move_disks(&self, host: String, chunkservers: Vec<u32>) -> Result<()> {
+    pub async fn move_disks(&self, host: String, chunkservers: Vec<u32>) -> Result<()> {
         let request = pb::MoveDisksRequest { chunkservers, host };
         self.ensure(request, |to, request| async { HostsClient::new(to).move_disks(request).await })
             .await
             .map(drop)
     }
 
-    pub(crate) async fn close_cluster(&self, force: bool) -> Result<Changed<Plain>> {
+    pub async fn close_cluster(&self, force: bool) -> Result<Changed<Plain>> {
         let request = pb::CloseClusterRequest { force };
         self.ensure(request, |to, request| async { HostsClient::new(to).close(request).await })
             .await
             .map(changed)
     }
 
-    pub(crate) async fn open_cluster(
+    pub async fn open_cluster(
         &self,
         networks: Vec<String>,
         seconds: Option<u32>,
@@ -181,7 +181,7 @@ impl MdsClient {
             .map(changed)
     }
 
-    pub(crate) async fn authority(&self) -> Result<Authority> {
+    pub async fn authority(&self) -> Result<Authority> {
         let request = pb::ShowAuthorityRequest {};
         self.look(request, |to, request| async {
             HostsClient::new(to).show_authority(request).await
@@ -190,7 +190,7 @@ impl MdsClient {
         .map(authority)
     }
 
-    pub(crate) async fn replace_authority(&self) -> Result<Authority> {
+    pub async fn replace_authority(&self) -> Result<Authority> {
         let request = pb::ReplaceAuthorityRequest {};
         self.ensure(request, |to, request| async {
             HostsClient::new(to).replace_authority(request).await

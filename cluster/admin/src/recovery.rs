@@ -1,7 +1,7 @@
 //! The calls of `spline mds backup` and `spline mds accept-loss`.
 
-use super::MdsClient;
-use crate::mds::error::{Error, Result, with_causes};
+use crate::MdsClient;
+use crate::error::{Error, Result, with_causes};
 use futures_util::TryStreamExt;
 use serde::Serialize;
 use spline_rpc::mds as pb;

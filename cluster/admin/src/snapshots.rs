@@ -1,7 +1,8 @@
 //! The calls on snapshots and clones.
 
-use super::{MdsClient, Volume, volume};
-use crate::mds::error::Result;
+use crate::MdsClient;
+use crate::error::Result;
+use crate::volumes::{Volume, volume};
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::snapshots_client::SnapshotsClient;
@@ -204,7 +205,7 @@ fn snapshot(pb: pb::Snapshot) -> Snapshot {
     }
 }
 
-pub(super) fn rollback(
+pub(crate) fn rollback(
     pb::Rollback { snapshot, copysets, copysets_left }: pb::Rollback,
 ) -> Rollback {
     Rollback { snapshot, copysets, copysets_left }

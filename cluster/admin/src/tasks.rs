@@ -1,22 +1,22 @@
 //! The calls on tasks and schedules.
 
-use super::MdsClient;
-use crate::mds::error::Result;
+use crate::MdsClient;
+use crate::error::Result;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::{schedules_client::SchedulesClient, tasks_client::TasksClient};
 use spline_types::VolumeName;
 
 /// Largest list: 100,000 tasks, schedules or backups with long names.
-pub(super) const LIST_BYTES_MAX: usize = 64 << 20;
+pub(crate) const LIST_BYTES_MAX: usize = 64 << 20;
 
 /// Declares the printable twin of a message. Its fields are explained in `tasks.proto`. Those after
 /// `;` are optional messages.
 macro_rules! twin {
     ($name:ident { $($field:ident: $type:ty),* $(; $($part:ident: $twin:ty),*)? }) => {
         #[derive(Clone, Debug, Default, serde::Serialize)]
-        pub(crate) struct $name {
-            $(pub(crate) $field: $type,)*
-            $($(pub(crate) $part: Option<$twin>,)*)?
+        pub struct $name {
+            $(pub $field: $type,)*
+            $($(pub $part: Option<$twin>,)*)?
         }
 
         impl From<pb::$name> for $name {
@@ -26,7 +26,7 @@ macro_rules! twin {
         }
     };
 }
-pub(super) use twin;
+pub(crate) use twin;
 
 twin! { Task {
     id: u64, kind: String, target: String, state: String, attempt: u32, worker: String, error: String,
@@ -45,39 +45,39 @@ twin! { Schedule {
 
 /// What `task ls` shows.
 #[derive(serde::Serialize)]
-pub(crate) struct Tasks {
-    pub(crate) tasks: Vec<Task>,
-    pub(crate) workers: Vec<Worker>,
+pub struct Tasks {
+    pub tasks: Vec<Task>,
+    pub workers: Vec<Worker>,
 }
 
-pub(super) fn twins<T: From<M>, M>(messages: Vec<M>) -> Vec<T> {
+pub(crate) fn twins<T: From<M>, M>(messages: Vec<M>) -> Vec<T> {
     messages.into_iter().map(T::from).collect()
 }
 
 impl MdsClient {
     /// Begins a flatten, or finds the one under way. `None`: the volume has no layer.
-    pub(crate) async fn flatten(&self, volume: &VolumeName) -> Result<Option<Task>> {
+    pub async fn flatten(&self, volume: &VolumeName) -> Result<Option<Task>> {
         let request = pb::FlattenRequest { volume: volume.to_string() };
         let asked = self
             .ensure(request, |to, request| async { TasksClient::new(to).flatten(request).await });
         Ok(asked.await?.task.map(Task::from))
     }
 
-    pub(crate) async fn tasks(&self, ended: bool) -> Result<Tasks> {
+    pub async fn tasks(&self, ended: bool) -> Result<Tasks> {
         let asked = self.look(pb::ListTasksRequest { ended }, |to, request| async {
             TasksClient::new(to).max_decoding_message_size(LIST_BYTES_MAX).list(request).await
         });
         asked.await.map(|reply| Tasks { tasks: twins(reply.tasks), workers: twins(reply.workers) })
     }
 
-    pub(crate) async fn task(&self, id: u64) -> Result<Task> {
+    pub async fn task(&self, id: u64) -> Result<Task> {
         let asked = self.look(pb::TaskRequest { id }, |to, request| async {
             TasksClient::new(to).get(request).await
         });
         asked.await.map(Task::from)
     }
 
-    pub(crate) async fn cancel_task(&self, id: u64) -> Result<Task> {
+    pub async fn cancel_task(&self, id: u64) -> Result<Task> {
         let asked = self.ensure(pb::TaskRequest { id }, |to, request| async {
             TasksClient::new(to).cancel(request).await
         });
@@ -85,7 +85,7 @@ impl MdsClient {
     }
 
     /// `store` is `None` for snapshots. Returns `None` for the rule "off".
-    pub(crate) async fn set_schedule(
+    pub async fn set_schedule(
         &self,
         volume: String,
         store: Option<String>,
@@ -102,7 +102,7 @@ impl MdsClient {
         Ok(asked.await?.schedule.map(Schedule::from))
     }
 
-    pub(crate) async fn schedules(&self, volume: String, backups: bool) -> Result<Vec<Schedule>> {
+    pub async fn schedules(&self, volume: String, backups: bool) -> Result<Vec<Schedule>> {
         let asked = self.look(pb::ListSchedulesRequest { volume, backups }, |to, request| async {
             SchedulesClient::new(to).max_decoding_message_size(LIST_BYTES_MAX).list(request).await
         });

@@ -1,7 +1,7 @@
 //! Calls about the metadata servers themselves, and their settings.
 
-use super::MdsClient;
-use crate::mds::error::Result;
+use crate::MdsClient;
+use crate::error::Result;
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::members_client::MembersClient;

@@ -1,52 +1,52 @@
 //! Reads the audit log.
 
-use super::MdsClient;
-use crate::mds::error::Result;
+use crate::MdsClient;
+use crate::error::Result;
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::audit_client::AuditClient;
 
 /// Which entries to list. They must match all that is set.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Filter {
+pub struct Filter {
     /// The volume, snapshot, host, store or the like to which something was done.
-    pub(crate) about: Option<String>,
+    pub about: Option<String>,
     /// An action such as `volume.delete`, or a kind such as `volume`.
-    pub(crate) action: Option<String>,
+    pub action: Option<String>,
     /// The calling user.
-    pub(crate) user: Option<String>,
+    pub user: Option<String>,
     /// The calling host: its name or its IP address.
-    pub(crate) host: Option<String>,
+    pub host: Option<String>,
     /// Only calls that have failed, or whose outcome is unknown.
-    pub(crate) failed: bool,
+    pub failed: bool,
     /// From this time on, milliseconds since 1970.
-    pub(crate) since: Option<u64>,
+    pub since: Option<u64>,
     /// Before this time.
-    pub(crate) until: Option<u64>,
+    pub until: Option<u64>,
     /// Only entries with a lower number.
-    pub(crate) before: Option<u64>,
+    pub before: Option<u64>,
     /// Only entries with a higher number.
-    pub(crate) after: Option<u64>,
+    pub after: Option<u64>,
 }
 
 /// One call.
 #[derive(Debug, Serialize)]
-pub(crate) struct Entry {
-    pub(crate) number: u64,
-    pub(crate) time_unix_ms: u64,
-    pub(crate) user: Option<String>,
-    pub(crate) host: Option<String>,
-    pub(crate) address: Option<String>,
-    pub(crate) action: String,
-    pub(crate) details: String,
+pub struct Entry {
+    pub number: u64,
+    pub time_unix_ms: u64,
+    pub user: Option<String>,
+    pub host: Option<String>,
+    pub address: Option<String>,
+    pub action: String,
+    pub details: String,
     /// `ok`, `failed` or `unknown`.
-    pub(crate) outcome: String,
-    pub(crate) error: Option<String>,
+    pub outcome: String,
+    pub error: Option<String>,
 }
 
 impl MdsClient {
     /// The newest entries that match, at most `count`, the newest first.
-    pub(crate) async fn audit(&self, filter: Filter, count: u32) -> Result<Vec<Entry>> {
+    pub async fn audit(&self, filter: Filter, count: u32) -> Result<Vec<Entry>> {
         let mut request = pb::ListAuditRequest {
             before: filter.before,
             after: filter.after.unwrap_or_default(),

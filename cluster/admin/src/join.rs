@@ -1,8 +1,8 @@
 //! The call of `spline join`. It has connections of its own: the token goes only to a server that
 //! has shown the token's authority.
 
-use crate::mds::error::{Error, Result};
-use crate::service;
+use crate::error::{Error, Result};
+use crate::probe;
 use anyhow::bail;
 use spline_rpc::fault::cause_of;
 use spline_rpc::leader::{is_passing, servers_in};
@@ -24,17 +24,17 @@ const JOIN_LIMIT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// What a host gets for its token.
-pub(crate) struct Joined {
-    pub(crate) credentials: Credentials,
-    pub(crate) cluster: String,
-    pub(crate) servers: Vec<String>,
+pub struct Joined {
+    pub credentials: Credentials,
+    pub cluster: String,
+    pub servers: Vec<String>,
 }
 
 /// Has the leader certify `key`. `addresses` are separated by commas.
-pub(crate) async fn join(addresses: &str, token: &Token, key: HostKey) -> Result<Joined> {
+pub async fn join(addresses: &str, token: &Token, key: HostKey) -> Result<Joined> {
     let mut given = VecDeque::new();
     for address in addresses.split(',') {
-        let resolved = service::resolve(address).await.map_err(|error| {
+        let resolved = probe::resolve(address).await.map_err(|error| {
             Error::NoServer(format!(
                 "name a metadata server as host:port: address={address}: {error:#}"
             ))
@@ -107,7 +107,7 @@ async fn ask(
 ) -> anyhow::Result<Result<pb::HostCertificate, Status>> {
     let stream = match spline_trust::connect_to_join(address, token).await {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
-            bail!(service::NOBODY_LISTENS)
+            bail!(probe::NOBODY_LISTENS)
         }
         made => made?,
     };

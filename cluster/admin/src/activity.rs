@@ -2,8 +2,8 @@
 //!
 //! Called by `spline top`. Must not know how results are printed.
 
-use super::MdsClient;
-use crate::mds::error::Result;
+use crate::MdsClient;
+use crate::error::Result;
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::activity_client::ActivityClient;

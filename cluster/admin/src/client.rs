@@ -1,0 +1,174 @@
+//! Calls the metadata server, and returns plain data. Only this module uses its generated types.
+//!
+//! Called by the commands. Must not know how results are printed.
+
+use crate::error::{Error, Result};
+use crate::probe::Service;
+use spline_rpc::cluster_id::{ClusterId, OtherCluster};
+use spline_rpc::fault::cause_of;
+use spline_rpc::leader::{Answered, Call, Failure, Leader, Repeat, is_passing};
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status};
+
+/// The service in error messages.
+const SERVICE: Service = Service { name: "metadata server", flag: "--mds or SPLINE_MDS" };
+/// Longest time for one call, including an election.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A server counts as dead after this much silence, if there are others. The operator's network may
+/// be slow.
+pub(crate) const SILENCE: Duration = Duration::from_secs(2);
+
+/// A call that changes nothing. Any cluster may answer it.
+pub(crate) const LOOK: Call = Call { cluster: None, repeat: Repeat::Harmless };
+
+/// A connection to the metadata server.
+#[derive(Clone, Debug)]
+pub struct MdsClient {
+    pub(crate) leader: Arc<Leader>,
+    /// The given addresses, from the first that answers.
+    pub(crate) addresses: Vec<String>,
+    pub(crate) address: String,
+    expected: Option<ExpectedCluster>,
+}
+
+/// The only cluster that may be changed.
+#[derive(Clone)]
+struct ExpectedCluster {
+    id: ClusterId,
+    /// Called for each answer of another cluster that is passed on.
+    on_other: Arc<dyn Fn(&Error) + Send + Sync>,
+}
+
+impl fmt::Debug for ExpectedCluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.id, f)
+    }
+}
+
+impl MdsClient {
+    /// Connects to the first of `addresses` (`host:port`, or the path of a socket) that answers.
+    /// `relay` is the address of a gateway that passes calls on, and may be one of them.
+    ///
+    /// # Errors
+    /// If none answers; the message says which were tried.
+    pub async fn connect(addresses: &[String], relay: Option<&str>) -> Result<Self> {
+        let address = SERVICE.find(addresses).await?;
+        let mut addresses: Vec<_> =
+            addresses.iter().skip_while(|other| **other != address).cloned().collect();
+
+        // The gateway finds the leader by itself, so it is used alone or not at all.
+        if let Some(relay) = relay {
+            addresses.retain(|other| (other == relay) == (address == relay));
+        }
+        Ok(Self { leader: Arc::new(leader_at(&addresses)), addresses, address, expected: None })
+    }
+
+    /// Lets only the cluster `id` make changes. Another one still answers calls that change
+    /// nothing, and `on_other` is called for each such answer.
+    pub fn expecting(
+        self,
+        id: ClusterId,
+        on_other: impl Fn(&Error) + Send + Sync + 'static,
+    ) -> Self {
+        Self { expected: Some(ExpectedCluster { id, on_other: Arc::new(on_other) }), ..self }
+    }
+
+    /// The given addresses, from the first that answers.
+    pub fn addresses(&self) -> &[String] {
+        &self.addresses
+    }
+
+    /// Makes a call that changes nothing.
+    pub(crate) async fn look<M: Clone, T, F>(
+        &self,
+        message: M,
+        send: impl Fn(Channel, Request<M>) -> F,
+    ) -> Result<T>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        self.explain(self.leader.ask(LOOK, message, send).await)
+    }
+
+    /// Makes a call that changes something. It names the cluster that is meant, so that another one
+    /// refuses it.
+    pub(crate) async fn change<M: Clone, T, F>(
+        &self,
+        message: M,
+        send: impl Fn(Channel, Request<M>) -> F,
+    ) -> Result<T>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let call = Call { cluster: self.expected_id(), repeat: Repeat::Never };
+        // Begins at the given address again: only a server on this host can tell which user calls.
+        self.explain(leader_at(&self.addresses).ask(call, message, send).await)
+    }
+
+    /// As [`change`](Self::change), for a call that succeeds if things are as asked already. It is
+    /// repeated if the leader changes.
+    pub(crate) async fn ensure<M: Clone, T, F>(
+        &self,
+        message: M,
+        send: impl Fn(Channel, Request<M>) -> F,
+    ) -> Result<T>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let call = Call { cluster: self.expected_id(), repeat: Repeat::Harmless };
+        self.explain(leader_at(&self.addresses).ask(call, message, send).await)
+    }
+
+    pub(crate) fn expected_id(&self) -> Option<&ClusterId> {
+        self.expected.as_ref().map(|expected| &expected.id)
+    }
+
+    /// Takes the message out of an answer, or says why there is none.
+    pub(crate) fn explain<T>(&self, result: Result<Answered<T>, Failure>) -> Result<T> {
+        match result {
+            Ok(answer) => {
+                if let Some(expected) = &self.expected
+                    && let Err(clusters) = expected.id.check(answer.cluster.as_ref())
+                {
+                    (expected.on_other)(&self.other_cluster(clusters));
+                }
+                Ok(answer.message)
+            }
+            Err(Failure::OtherCluster { other, .. }) => Err(self.other_cluster(other)),
+            Err(Failure::Unreachable { tried }) => Err(Error::Unavailable(tried.to_string())),
+            Err(Failure::Refused { address, status }) => Err(self.refusal(address, &status)),
+        }
+    }
+
+    fn refusal(&self, address: String, status: &Status) -> Error {
+        // An error of another cluster says nothing about the expected one's volumes.
+        let answered = ClusterId::named_in(status.metadata());
+        if let Some(Err(clusters)) = self.expected_id().map(|id| id.check(answered.as_ref())) {
+            return self.other_cluster(clusters);
+        }
+
+        match status.code() {
+            Code::Unimplemented => SERVICE.not_understood(&address),
+            _ if is_passing(status) && answered.is_none() => {
+                Error::OutcomeUnknown { cause: cause_of(status), address }
+            }
+            Code::Unavailable => Error::Unavailable(format!("{} mds={address}", status.message())),
+            code if status.message().is_empty() => {
+                Error::Refused { code, message: format!("{code} mds={address}") }
+            }
+            _ => Error::refusal(status),
+        }
+    }
+
+    fn other_cluster(&self, clusters: OtherCluster) -> Error {
+        Error::OtherCluster { address: self.address.clone(), clusters }
+    }
+}
+
+fn leader_at(addresses: &[String]) -> Leader {
+    let user = spline_rpc::caller::name_or_number(rustix::process::geteuid().as_raw());
+    Leader::new(addresses.to_vec(), CALL_TIMEOUT).with_silence(SILENCE).as_user(user)
+}

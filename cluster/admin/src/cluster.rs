@@ -1,0 +1,194 @@
+//! The calls on the cluster as a whole: its status, its feature level, and lost chunkservers.
+
+use crate::MdsClient;
+use crate::error::Result;
+use serde::Serialize;
+use spline_rpc::mds as pb;
+use spline_rpc::mds::cluster_client::ClusterClient;
+
+/// The cluster, as `cluster status` shows it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct ClusterStatus {
+    /// The cluster's id, created when the metadata server was first started.
+    pub cluster_id: String,
+    /// Version of the metadata server.
+    pub version: String,
+    /// Number of volumes.
+    pub volumes: u32,
+    /// All chunkservers that ever registered.
+    pub chunkservers: Vec<Chunkserver>,
+    /// All raft groups.
+    pub copysets: Vec<Copyset>,
+    /// What happens to guests' writes in the worst case: `go_on`, `refused` (if they need new
+    /// space), `wait`, or `unknown`. Empty if an older metadata server does not report this.
+    pub writes: String,
+    /// Problems that need action. Those that affect guests' writes come first.
+    pub warnings: Vec<Warning>,
+    /// The cluster's level, which decides which versions of its formats are written.
+    pub level: u32,
+    /// The newest level that the metadata server's build knows; 0 if it does not report one.
+    pub newest_level: u32,
+    /// Set while replicas are due to be rebuilt.
+    pub rebuild: Option<Left>,
+}
+
+/// What is still to be copied.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+pub struct Left {
+    /// Bytes.
+    pub bytes_left: u64,
+    /// The time that they take at the speed of the last minute; `null` if nothing was copied in it.
+    pub seconds_left: Option<u64>,
+}
+
+/// A problem that needs action.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct Warning {
+    /// A word for programs.
+    pub kind: String,
+    /// What is wrong, and what to do.
+    pub text: String,
+}
+
+/// A chunkserver as the metadata server sees it.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct Chunkserver {
+    /// Its id.
+    pub id: u32,
+    /// Where it serves data.
+    pub address: String,
+    /// Its failure domain.
+    pub zone: String,
+    /// The name of its host, or the IP address if the host has not joined; empty if it is not
+    /// known.
+    pub host: String,
+    /// `up`, `down` or `gone`.
+    pub state: String,
+    /// `ok`, or why it should lead nothing: `slow_disk`, `hanging_disk` or `bad_network`. Empty if
+    /// that is not reported.
+    pub health: String,
+    /// Milliseconds since it last reported.
+    pub last_heartbeat_ms: u64,
+    /// Bytes it may use.
+    pub capacity_bytes: u64,
+    /// Bytes it uses.
+    pub used_bytes: u64,
+    /// There is no space for another chunk.
+    pub full: bool,
+    /// Replicas it holds.
+    pub copysets: u32,
+    /// Copysets it leads.
+    pub leaders: u32,
+    /// Its version.
+    pub version: String,
+    /// The newest level that its build knows; 0 if that is not reported.
+    pub newest_level: u32,
+    /// Its replicas that have not caught up.
+    pub lagging: u32,
+    /// Set while it is drained, and when it is empty.
+    pub drain: Option<Left>,
+    /// The rest of its maintenance, milliseconds; 0 if it has none.
+    pub maintenance_left_ms: u64,
+}
+
+/// A copyset as the metadata server sees it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct Copyset {
+    /// Its id.
+    pub id: u32,
+    /// Chunkservers that hold a replica.
+    pub members: Vec<u32>,
+    /// The leader; `None` if it is unknown.
+    pub leader: Option<u32>,
+    /// Its raft term.
+    pub term: u64,
+    /// `healthy`, `degraded` or `unavailable`.
+    pub state: String,
+    /// Why it is not healthy.
+    pub reason: Option<String>,
+    /// A member has not yet shown the metadata leader that it keeps up.
+    pub unproven: bool,
+}
+
+impl MdsClient {
+    /// Removes a chunkserver whose disk is lost. Returns in how many copysets it had a replica.
+    pub async fn lose_chunkserver(&self, id: u32) -> Result<u32> {
+        let request = pb::RemoveChunkserverRequest { chunkserver_id: id, lost: true };
+        let reply = self
+            .change(request, |to, request| async { ClusterClient::new(to).remove(request).await })
+            .await?;
+        Ok(reply.copysets)
+    }
+
+    /// Raises the cluster's level. Returns the old and the new one.
+    pub async fn upgrade_cluster(&self, force: bool) -> Result<(u32, u32)> {
+        let request = pb::UpgradeClusterRequest { force };
+        let reply = self
+            .change(request, |to, request| async { ClusterClient::new(to).upgrade(request).await })
+            .await?;
+        Ok((reply.from, reply.level))
+    }
+
+    /// Chunkservers and copysets.
+    pub async fn status(&self) -> Result<ClusterStatus> {
+        let reply = self
+            .look(pb::StatusRequest {}, |to, request| async {
+                ClusterClient::new(to).status(request).await
+            })
+            .await?;
+        Ok(ClusterStatus {
+            cluster_id: reply.cluster_id,
+            version: reply.version,
+            volumes: reply.volumes,
+            chunkservers: reply.chunkservers.into_iter().map(chunkserver).collect(),
+            copysets: reply.copysets.into_iter().map(copyset).collect(),
+            writes: reply.writes,
+            warnings: (reply.warnings.into_iter())
+                .map(|pb::Warning { kind, text }| Warning { kind, text })
+                .collect(),
+            level: reply.level,
+            newest_level: reply.newest_level,
+            rebuild: reply.rebuild.map(left),
+        })
+    }
+}
+
+fn left(pb: pb::CopiesLeft) -> Left {
+    Left { bytes_left: pb.bytes, seconds_left: pb.seconds }
+}
+
+fn chunkserver(pb: pb::ChunkserverStatus) -> Chunkserver {
+    Chunkserver {
+        id: pb.id,
+        address: pb.address,
+        zone: pb.zone,
+        host: pb.host,
+        state: pb.state,
+        health: pb.health,
+        last_heartbeat_ms: pb.last_heartbeat_ms,
+        capacity_bytes: pb.capacity_bytes,
+        used_bytes: pb.used_bytes,
+        full: pb.full,
+        copysets: pb.copysets,
+        leaders: pb.leaders,
+        newest_level: pb.newest_level,
+        lagging: pb.lagging,
+        drain: pb.drain.map(left),
+        maintenance_left_ms: pb.maintenance_left_ms,
+        version: pb.version,
+    }
+}
+
+fn copyset(pb: pb::CopysetStatus) -> Copyset {
+    let leader = (pb.leader != 0).then_some(pb.leader);
+    let reason = Some(pb.reason).filter(|reason| !reason.is_empty());
+    Copyset {
+        id: pb.id,
+        members: pb.members,
+        leader,
+        term: pb.term,
+        state: pb.state,
+        reason,
+        unproven: pb.unproven,
+    }
+}

@@ -1,0 +1,28 @@
+//! The typed client of the metadata servers, for programs that manage a cluster.
+//!
+//! [`MdsClient`] finds the leader, and repeats only the calls that may be repeated. Each module
+//! adds the calls on one subject, and the plain data that they return; generated types stop here.
+//! That data is also the JSON of `spline`, so the names of its fields are public.
+//!
+//! Must never: print, know a command line, or depend on a server.
+
+pub mod activity;
+pub mod audit;
+pub mod backups;
+mod client;
+pub mod cluster;
+pub mod disks;
+mod error;
+pub mod hosts;
+pub mod join;
+pub mod limits;
+pub mod members;
+pub mod probe;
+pub mod recovery;
+pub mod scrub;
+pub mod snapshots;
+pub mod tasks;
+pub mod volumes;
+
+pub use client::MdsClient;
+pub use error::{Error, Result};

@@ -1,0 +1,245 @@
+//! The calls on volumes: create, list, resize, limit, rename and delete.
+
+use crate::MdsClient;
+use crate::client::LOOK;
+use crate::error::{Error, Result};
+use crate::limits::Limits;
+use crate::snapshots;
+use serde::Serialize;
+use spline_rpc::leader::Failure;
+use spline_rpc::mds as pb;
+use spline_rpc::mds::volumes_client::VolumesClient;
+use spline_types::{BlockSize, ByteSize, LimitChanges, OnUnavailable, VolumeLimits, VolumeName};
+use tonic::Code;
+
+/// Volumes in one answer. With the longest names, that is far below gRPC's limit of 4 MiB.
+const PAGE_VOLUMES: u32 = 1000;
+
+/// A volume, as `volume ls` and `volume info` show it.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct Volume {
+    /// Never reused.
+    pub id: u64,
+    /// Its name.
+    pub name: String,
+    /// Size that guests see, bytes.
+    pub size_bytes: u64,
+    /// What guests are told to align to, bytes.
+    pub block_size: u32,
+    /// When it was created, milliseconds since 1970.
+    pub created_unix_ms: u64,
+    /// `wait` or `fail-after:SECONDS`.
+    pub on_unavailable: String,
+    /// Segments (1 GiB) that are allocated.
+    pub segments_allocated: u32,
+    /// Bytes of one replica, as last reported.
+    pub bytes_stored: u64,
+    /// What its clients may do together.
+    pub limits: Limits,
+    /// Who has it open.
+    pub session: Option<Session>,
+    /// Number of its snapshots, without hidden ones.
+    pub snapshots: u32,
+    /// What a clone reads through to: `vm1@a`, `vm1` or `backup ID`. Empty for other volumes.
+    pub parent: String,
+    /// Length of the chain below a clone.
+    pub layers: u32,
+    /// Set while it is rolled back.
+    pub rollback: Option<snapshots::Rollback>,
+}
+
+/// What becomes of the snapshots of a volume that is deleted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SnapshotDisposal {
+    /// They are deleted too.
+    Delete,
+    /// They stay, and can be read and cloned.
+    Keep,
+}
+
+/// Who has a volume open.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct Session {
+    /// Number of the session. The highest one is valid.
+    pub epoch: u64,
+    /// The gateway's id.
+    pub gateway: String,
+    /// Since when, milliseconds since 1970.
+    pub since_unix_ms: u64,
+    /// What is left of the lease, milliseconds.
+    pub lease_left_ms: u64,
+}
+
+impl MdsClient {
+    /// Creates a volume.
+    ///
+    /// # Errors
+    /// The server's error, or that it does not answer. The same holds for every call below.
+    pub async fn create(
+        &self,
+        name: &VolumeName,
+        size: ByteSize,
+        block_size: u32,
+        on_unavailable: OnUnavailable,
+        limits: VolumeLimits,
+    ) -> Result<Volume> {
+        let request = pb::CreateVolumeRequest {
+            name: name.to_string(),
+            size_bytes: size.0,
+            block_size,
+            on_unavailable: on_unavailable.to_string(),
+            limits: limits.to_string(),
+            provisional: false,
+        };
+        let volume = volume(
+            self.change(request, |to, request| async {
+                VolumesClient::new(to).create(request).await
+            })
+            .await?,
+        );
+        if volume.limits != limits.into() {
+            return Err(Error::LimitsIgnored {
+                volume: name.to_string(),
+                limits: limits.to_string(),
+                address: self.address.clone(),
+            });
+        }
+        Ok(volume)
+    }
+
+    /// Creates a volume that the metadata server deletes if it is left alone before it is renamed.
+    pub async fn create_provisional(
+        &self,
+        name: &VolumeName,
+        size: ByteSize,
+        block_size: BlockSize,
+    ) -> Result<()> {
+        let request = pb::CreateVolumeRequest {
+            name: name.to_string(),
+            size_bytes: size.0,
+            block_size: block_size.bytes(),
+            provisional: true,
+            ..Default::default()
+        };
+        self.change(request, |to, request| async { VolumesClient::new(to).create(request).await })
+            .await
+            .map(drop)
+    }
+
+    /// All volumes.
+    pub async fn list(&self) -> Result<Vec<Volume>> {
+        let (mut all, mut next) = (Vec::new(), Some(String::new()));
+        while let Some(after) = next {
+            let (volumes, more) = self.page(after).await?;
+            all.extend(volumes);
+            next = more;
+        }
+        Ok(all)
+    }
+
+    /// Some volumes whose names follow `after`, and `after` for the next page if there is one.
+    pub async fn page(&self, after: String) -> Result<(Vec<Volume>, Option<String>)> {
+        let reply = self
+            .look(pb::ListVolumesRequest { after, limit: PAGE_VOLUMES }, |to, request| async {
+                VolumesClient::new(to).list(request).await
+            })
+            .await?;
+        Ok((reply.volumes.into_iter().map(volume).collect(), reply.next))
+    }
+
+    /// One volume.
+    pub async fn get(&self, name: &VolumeName) -> Result<Volume> {
+        let request = pb::GetVolumeRequest { name: name.to_string() };
+        self.look(request, |to, request| async { VolumesClient::new(to).get(request).await })
+            .await
+            .map(volume)
+    }
+
+    /// One volume, or `None` if there is none of that name.
+    pub async fn find(&self, name: &VolumeName) -> Result<Option<Volume>> {
+        let request = pb::GetVolumeRequest { name: name.to_string() };
+        match self
+            .leader
+            .ask(LOOK, request, |to, request| async { VolumesClient::new(to).get(request).await })
+            .await
+        {
+            Err(Failure::Refused { status, .. }) if status.code() == Code::NotFound => Ok(None),
+            result => self.explain(result).map(volume).map(Some),
+        }
+    }
+
+    /// Grows a volume.
+    pub async fn resize(&self, name: &VolumeName, size: ByteSize) -> Result<Volume> {
+        let request = pb::ResizeVolumeRequest { name: name.to_string(), size_bytes: size.0 };
+        self.ensure(request, |to, request| async { VolumesClient::new(to).resize(request).await })
+            .await
+            .map(volume)
+    }
+
+    /// Changes the limits of a volume.
+    pub async fn set_limits(&self, name: &VolumeName, changes: &LimitChanges) -> Result<Volume> {
+        let request = pb::SetLimitsRequest { name: name.to_string(), changes: changes.to_string() };
+        self.change(request, |to, request| async {
+            VolumesClient::new(to).set_limits(request).await
+        })
+        .await
+        .map(volume)
+    }
+
+    /// Renames a volume; with `force` even if the gateway that has it open does not respond.
+    pub async fn rename(
+        &self,
+        name: &VolumeName,
+        new_name: &VolumeName,
+        force: bool,
+    ) -> Result<Volume> {
+        let (name, new_name) = (name.to_string(), new_name.to_string());
+        let request = pb::RenameVolumeRequest { name, new_name, force };
+        self.change(request, |to, request| async { VolumesClient::new(to).rename(request).await })
+            .await
+            .map(volume)
+    }
+
+    /// Deletes a volume; `force` as in [`rename`](Self::rename).
+    pub async fn delete(
+        &self,
+        name: &VolumeName,
+        force: bool,
+        snapshots: Option<SnapshotDisposal>,
+    ) -> Result<()> {
+        let snapshots = match snapshots {
+            None => "",
+            Some(SnapshotDisposal::Delete) => "delete",
+            Some(SnapshotDisposal::Keep) => "keep",
+        };
+        let request =
+            pb::DeleteVolumeRequest { name: name.to_string(), force, snapshots: snapshots.into() };
+        self.change(request, |to, request| async { VolumesClient::new(to).delete(request).await })
+            .await
+            .map(drop)
+    }
+}
+
+pub(crate) fn volume(pb: pb::Volume) -> Volume {
+    Volume {
+        id: pb.id,
+        name: pb.name,
+        size_bytes: pb.size_bytes,
+        block_size: pb.block_size,
+        created_unix_ms: pb.created_unix_ms,
+        on_unavailable: pb.on_unavailable,
+        segments_allocated: pb.segments_allocated,
+        bytes_stored: pb.bytes_stored,
+        limits: Limits::read(&pb.limits),
+        snapshots: pb.snapshots,
+        parent: pb.parent,
+        layers: pb.layers,
+        rollback: pb.rollback.map(snapshots::rollback),
+        session: pb.session.map(|s| Session {
+            epoch: s.epoch,
+            gateway: s.gateway,
+            since_unix_ms: s.since_unix_ms,
+            lease_left_ms: s.lease_left_ms,
+        }),
+    }
+}
