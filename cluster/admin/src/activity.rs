@@ -1,6 +1,4 @@
 //! Asks the metadata server what volumes and disks do, and returns plain data.
-//!
-//! Called by `spline top`. Must not know how results are printed.
 
 use crate::MdsClient;
 use crate::error::Result;

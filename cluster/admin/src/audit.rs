@@ -32,15 +32,23 @@ pub struct Filter {
 /// One call.
 #[derive(Debug, Serialize)]
 pub struct Entry {
+    /// Higher for each later call.
     pub number: u64,
+    /// When it was made, milliseconds since 1970.
     pub time_unix_ms: u64,
+    /// The calling user, if known.
     pub user: Option<String>,
+    /// The calling host, if known.
     pub host: Option<String>,
+    /// Where the call came from; `None` for a local one.
     pub address: Option<String>,
+    /// Such as `volume.delete`.
     pub action: String,
+    /// What the call was about.
     pub details: String,
     /// `ok`, `failed` or `unknown`.
     pub outcome: String,
+    /// Why it has failed.
     pub error: Option<String>,
 }
 

@@ -4,7 +4,8 @@
 use crate::MdsClient;
 use crate::client::SILENCE;
 use crate::error::Result;
-use crate::tasks::{LIST_BYTES_MAX, Task, twin, twins};
+use crate::plain_message::{LIST_BYTES_MAX, plain_list, plain_message};
+use crate::tasks::Task;
 use crate::volumes::{Volume, volume};
 use spline_rpc::leader::{Call, Leader, Repeat};
 use spline_rpc::mds as pb;
@@ -16,21 +17,26 @@ use tonic::{Request, Response, Status};
 /// Longest call: the minute for which the metadata server waits for a worker, and an election.
 const RELAY_LIMIT: Duration = Duration::from_secs(70);
 
-twin! { BackupStore { name: String, url: String, endpoint: String, region: String, read_only: bool } }
-twin! { AddStoreReply { existed: bool, read_only: bool, warnings: Vec<String> } }
-twin! { CreateBackupReply { id: String, existed: bool, store: String; task: Task } }
-twin! { VolumeBackup {
-    id: String, store: String, cluster: String, volume_id: u64, volume: String, name: String, era: u64, size_bytes: u64,
-    block_size: u32, created_unix_ms: u64, scheduled: bool, stored_bytes: u64, own_bytes: u64, deleted: bool,
-    pins: Vec<String>, damaged_objects: u64, unreadable: bool, archived: bool
+plain_message! { BackupStore {
+    name: String, url: String, endpoint: String, region: String, read_only: bool
+} }
+plain_message! { AddStoreReply { existed: bool, read_only: bool, warnings: Vec<String> } }
+plain_message! { CreateBackupReply { id: String, existed: bool, store: String; task: Task } }
+plain_message! { VolumeBackup {
+    id: String, store: String, cluster: String, volume_id: u64, volume: String, name: String,
+    era: u64, size_bytes: u64, block_size: u32, created_unix_ms: u64, scheduled: bool,
+    stored_bytes: u64, own_bytes: u64, deleted: bool, pins: Vec<String>, damaged_objects: u64,
+    unreadable: bool, archived: bool
 } }
 
 /// A volume that was made from a backup.
 #[derive(serde::Serialize)]
 pub struct Restored {
+    /// The new volume.
     pub volume: Volume,
     /// The flatten, if one is under way.
     pub task: Option<u64>,
+    /// It was there before the call.
     pub existed: bool,
     /// The store took no pin.
     pub unpinned: bool,
@@ -39,6 +45,7 @@ pub struct Restored {
 }
 
 impl MdsClient {
+    /// Adds a store, after a worker has tested it.
     pub async fn add_store(&self, store: BackupStore) -> Result<AddStoreReply> {
         let BackupStore { name, url, endpoint, region, read_only } = store;
         let request = pb::BackupStore { name, url, endpoint, region, read_only };
@@ -48,11 +55,12 @@ impl MdsClient {
         Ok(asked.await?.into())
     }
 
+    /// All stores.
     pub async fn stores(&self) -> Result<Vec<BackupStore>> {
         let asked = self.look(pb::ListStoresRequest {}, |to, request| async {
             BackupsClient::new(to).list_stores(request).await
         });
-        Ok(twins(asked.await?.stores))
+        Ok(plain_list(asked.await?.stores))
     }
 
     /// Returns whether it existed.
@@ -63,6 +71,7 @@ impl MdsClient {
         Ok(asked.await?.existed)
     }
 
+    /// Begins a backup of a volume or a snapshot, or finds the one that has this name.
     pub async fn create_backup(
         &self,
         source: &VolumeName,
@@ -94,7 +103,7 @@ impl MdsClient {
         let asked = self.relay(Repeat::Harmless, request, |mut to, request| async move {
             to.list(request).await
         });
-        asked.await.map(|reply| (twins(reply.backups), reply.failures))
+        asked.await.map(|reply| (plain_list(reply.backups), reply.failures))
     }
 
     /// Deletes a backup, or only a pin of it. Returns whether that existed.
@@ -112,6 +121,7 @@ impl MdsClient {
         Ok(asked.await?.existed)
     }
 
+    /// Makes a volume from a backup. Unless it is `lazy`, a task then copies the data.
     pub async fn restore_backup(
         &self,
         id: &str,
@@ -142,6 +152,7 @@ impl MdsClient {
         })
     }
 
+    /// Begins to verify `percent` of one backup, or of all in a store.
     pub async fn verify_backups(
         &self,
         store: Option<String>,
@@ -159,6 +170,7 @@ impl MdsClient {
         Ok(asked.await?.into())
     }
 
+    /// Begins to free the space of deleted backups.
     pub async fn sweep_store(&self, store: Option<String>, all_clusters: bool) -> Result<Task> {
         let request = pb::SweepStoreRequest { store: store.unwrap_or_default(), all_clusters };
         let asked = self.relay(Repeat::Harmless, request, |mut to, request| async move {

@@ -1,6 +1,8 @@
-//! Calls the metadata server, and returns plain data. Only this module uses its generated types.
+//! The connection to the metadata servers. Their leader changes, and an answer may be lost, so each
+//! call says whether it may be repeated: [`look`](MdsClient::look), [`change`](MdsClient::change)
+//! or [`ensure`](MdsClient::ensure).
 //!
-//! Called by the commands. Must not know how results are printed.
+//! Called by the modules with the calls. Must not know any of them.
 
 use crate::error::{Error, Result};
 use crate::probe::Service;
@@ -24,7 +26,9 @@ pub(crate) const SILENCE: Duration = Duration::from_secs(2);
 /// A call that changes nothing. Any cluster may answer it.
 pub(crate) const LOOK: Call = Call { cluster: None, repeat: Repeat::Harmless };
 
-/// A connection to the metadata server.
+/// A connection to the metadata servers.
+///
+/// Each call fails with the server's refusal, or because no leader answers: see [`Error`].
 #[derive(Clone, Debug)]
 pub struct MdsClient {
     pub(crate) leader: Arc<Leader>,

@@ -1,6 +1,4 @@
-//! The calls of the service `Disks`.
-//!
-//! Called by [`crate::commands::cluster::disks`]. The generated types stop here.
+//! The calls on chunkservers: drain, maintain and remove them, and balance their leaders.
 
 use crate::MdsClient;
 use crate::error::Result;

@@ -27,40 +27,58 @@ pub struct JoinToken {
 /// What `host ls` shows.
 #[derive(Debug, Serialize)]
 pub struct Hosts {
+    /// All that were added.
     pub hosts: Vec<Host>,
+    /// Who may speak plain text.
     pub plain: Plain,
     /// Who keeps the cluster from being closed.
     pub speak_plain: Vec<String>,
 }
 
+/// A host of the cluster.
 #[derive(Debug, Serialize)]
 pub struct Host {
+    /// Its name.
     pub name: String,
+    /// What it may do.
     pub roles: Vec<String>,
     /// `invited`, `joined` or `removed`.
     pub state: String,
+    /// The newest generation of its key that is in use; 0 if it has none.
     pub generation: u64,
+    /// The lowest one that is accepted.
     pub lowest_generation: u64,
+    /// When its key was last renewed, milliseconds since 1970.
     pub renewed_unix_ms: Option<u64>,
+    /// It is to renew its key.
     pub renewing: bool,
+    /// When its unused token ends, if it has one.
     pub token_expires_unix_ms: Option<u64>,
+    /// Its IP addresses.
     pub addresses: Vec<String>,
+    /// Those that run on it.
     pub chunkservers: Vec<u32>,
+    /// Those that report, such as `chunkserver 10.0.0.2:6800`.
     pub processes: Vec<String>,
+    /// Milliseconds since its last report; `None` if this leader has had none.
     pub heard_ms: Option<u64>,
 }
 
 /// Who may speak plain text.
 #[derive(Debug, Serialize)]
 pub struct Plain {
+    /// Nobody may.
     pub closed: bool,
+    /// The networks that may.
     pub networks: Vec<String>,
+    /// When the cluster closes by itself, milliseconds since 1970.
     pub until_unix_ms: Option<u64>,
 }
 
 /// A change of the policy.
 #[derive(Serialize)]
 pub struct Changed<T> {
+    /// The result.
     #[serde(flatten)]
     pub now: T,
     /// Servers that may still follow the policy before it.
@@ -70,6 +88,7 @@ pub struct Changed<T> {
 /// A host that was removed.
 #[derive(Serialize)]
 pub struct Removal {
+    /// Its name.
     pub removed: String,
     /// Those that are cut off.
     pub chunkservers: Vec<u32>,
@@ -78,12 +97,17 @@ pub struct Removal {
 /// What `authority show` shows.
 #[derive(Debug, Serialize)]
 pub struct Authority {
+    /// Of its certificate.
     pub fingerprint: String,
+    /// When it was made, milliseconds since 1970.
     pub created_unix_ms: Option<u64>,
+    /// The authorities that hosts trust.
     pub trusted: Vec<String>,
     /// Of a replacement: `trusting`, `renewing` or `dropping`.
     pub phase: Option<String>,
+    /// Hosts that hold that phase up.
     pub waits_for: Vec<String>,
+    /// The leader can sign.
     pub has_key: bool,
     /// Metadata servers without the key.
     pub key_missing: Vec<String>,
@@ -124,6 +148,7 @@ impl MdsClient {
         Ok(reply.tokens.into_iter().map(token).collect())
     }
 
+    /// All hosts, and who may speak plain text.
     pub async fn hosts(&self) -> Result<Hosts> {
         let reply = self
             .look(pb::ListHostsRequest {}, |to, request| async {
@@ -137,6 +162,7 @@ impl MdsClient {
         })
     }
 
+    /// Revokes a host's certificate and token; with `force` even if it runs a metadata server.
     pub async fn remove_host(&self, name: String, force: bool) -> Result<Changed<Removal>> {
         let request = pb::RemoveHostRequest { name: name.clone(), force };
         let pb::RemoveHostReply { chunkservers, unconfirmed } = self
@@ -156,6 +182,7 @@ impl MdsClient {
             .names)
     }
 
+    /// Gives chunkservers to the host that has their disks now.
     pub async fn move_disks(&self, host: String, chunkservers: Vec<u32>) -> Result<()> {
         let request = pb::MoveDisksRequest { chunkservers, host };
         self.ensure(request, |to, request| async { HostsClient::new(to).move_disks(request).await })
@@ -163,6 +190,7 @@ impl MdsClient {
             .map(drop)
     }
 
+    /// Lets only hosts that have joined connect; with `force` even if others still need to.
     pub async fn close_cluster(&self, force: bool) -> Result<Changed<Plain>> {
         let request = pb::CloseClusterRequest { force };
         self.ensure(request, |to, request| async { HostsClient::new(to).close(request).await })
@@ -170,6 +198,7 @@ impl MdsClient {
             .map(changed)
     }
 
+    /// Lets these networks, or all, speak plain text; for ever without `seconds`.
     pub async fn open_cluster(
         &self,
         networks: Vec<String>,
@@ -181,6 +210,7 @@ impl MdsClient {
             .map(changed)
     }
 
+    /// The cluster's certificate authority.
     pub async fn authority(&self) -> Result<Authority> {
         let request = pb::ShowAuthorityRequest {};
         self.look(request, |to, request| async {
@@ -190,6 +220,7 @@ impl MdsClient {
         .map(authority)
     }
 
+    /// Begins to replace the authority.
     pub async fn replace_authority(&self) -> Result<Authority> {
         let request = pb::ReplaceAuthorityRequest {};
         self.ensure(request, |to, request| async {

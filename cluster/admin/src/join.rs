@@ -1,4 +1,4 @@
-//! The call of `spline join`. It has connections of its own: the token goes only to a server that
+//! The call by which a host joins. It has connections of its own: the token goes only to a server that
 //! has shown the token's authority.
 
 use crate::error::{Error, Result};
@@ -25,8 +25,11 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 /// What a host gets for its token.
 pub struct Joined {
+    /// Its key, its certificate and the authorities.
     pub credentials: Credentials,
+    /// The cluster's id.
     pub cluster: String,
+    /// The addresses of the metadata servers.
     pub servers: Vec<String>,
 }
 

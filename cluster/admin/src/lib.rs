@@ -17,6 +17,7 @@ pub mod hosts;
 pub mod join;
 pub mod limits;
 pub mod members;
+mod plain_message;
 pub mod probe;
 pub mod recovery;
 pub mod scrub;

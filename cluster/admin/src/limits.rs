@@ -1,4 +1,4 @@
-//! The limits of a volume, as commands show them.
+//! The limits of a volume, for people and as JSON.
 //!
 //! Called by the clients of the metadata server and of gateways, which send limits as text.
 

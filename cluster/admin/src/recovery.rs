@@ -1,4 +1,4 @@
-//! The calls of `spline mds backup` and `spline mds accept-loss`.
+//! The calls that back up the metadata, and end the recovery after a restore.
 
 use crate::MdsClient;
 use crate::error::{Error, Result, with_causes};

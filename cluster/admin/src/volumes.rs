@@ -72,9 +72,6 @@ pub struct Session {
 
 impl MdsClient {
     /// Creates a volume.
-    ///
-    /// # Errors
-    /// The server's error, or that it does not answer. The same holds for every call below.
     pub async fn create(
         &self,
         name: &VolumeName,
