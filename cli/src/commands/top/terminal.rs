@@ -4,8 +4,8 @@
 //! Called by `spline top`. Must not know what is shown.
 
 use crate::ui::output;
+use rustix::termios::{self, LocalModes, OptionalActions, SpecialCodeIndex, Termios};
 use std::io::{self, IsTerminal, Read};
-use std::mem::MaybeUninit;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 
@@ -31,7 +31,7 @@ pub(super) enum Event {
 }
 
 pub(super) struct Terminal {
-    before: libc::termios,
+    before: Termios,
     keys: mpsc::Receiver<u8>,
     resized: Signal,
     ends: [Signal; 4],
@@ -45,16 +45,13 @@ impl Terminal {
     }
 
     pub(super) fn open() -> anyhow::Result<Self> {
-        let mut before = MaybeUninit::zeroed();
-        // SAFETY: the pointer is valid for one termios.
-        checked(unsafe { libc::tcgetattr(libc::STDIN_FILENO, before.as_mut_ptr()) })?;
-        // SAFETY: a termios consists of numbers, which were zeroed or have been set.
-        let before = unsafe { before.assume_init() };
+        let before = termios::tcgetattr(io::stdin())?;
         let on = |number| signal(SignalKind::from_raw(number));
         let ends = [on(libc::SIGINT)?, on(libc::SIGTERM)?, on(libc::SIGHUP)?, on(libc::SIGQUIT)?];
         let (pressed, keys) = mpsc::channel(1);
         let terminal = Self { before, keys, resized: on(libc::SIGWINCH)?, ends };
         terminal.enter()?;
+
         // A thread, because making the input non-blocking would do that to the shell's too.
         std::thread::Builder::new().name("keys".into()).spawn(move || {
             io::stdin()
@@ -68,10 +65,8 @@ impl Terminal {
 
     /// The present size; 80 by 24 for a terminal that does not tell it, such as a serial line.
     pub(super) fn size() -> Size {
-        let mut size = libc::winsize { ws_row: 0, ws_col: 0, ws_xpixel: 0, ws_ypixel: 0 };
-        // SAFETY: the call writes one winsize, or nothing if it fails.
-        unsafe { libc::ioctl(libc::STDOUT_FILENO, libc::TIOCGWINSZ, &raw mut size) };
-        match (size.ws_row, size.ws_col) {
+        match termios::tcgetwinsize(io::stdout()).map_or((0, 0), |size| (size.ws_row, size.ws_col))
+        {
             (0, _) | (_, 0) => Size { rows: 24, columns: 80 },
             (rows, columns) => Size { rows, columns },
         }
@@ -103,11 +98,11 @@ impl Terminal {
     }
 
     fn enter(&self) -> anyhow::Result<()> {
-        let mut modes = self.before;
-        modes.c_lflag &= !(libc::ICANON | libc::ECHO);
-        modes.c_cc[libc::VMIN] = 1;
-        modes.c_cc[libc::VTIME] = 0;
-        modes.c_cc[libc::VSUSP] = libc::_POSIX_VDISABLE;
+        let mut modes = self.before.clone();
+        modes.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO);
+        modes.special_codes[SpecialCodeIndex::VMIN] = 1;
+        modes.special_codes[SpecialCodeIndex::VTIME] = 0;
+        modes.special_codes[SpecialCodeIndex::VSUSP] = libc::_POSIX_VDISABLE;
         set(&modes)?;
         output::write(ENTER)
     }
@@ -125,11 +120,6 @@ impl Drop for Terminal {
     }
 }
 
-fn set(modes: &libc::termios) -> io::Result<()> {
-    // SAFETY: the call only reads the termios.
-    checked(unsafe { libc::tcsetattr(libc::STDIN_FILENO, libc::TCSANOW, modes) })
-}
-
-fn checked(result: libc::c_int) -> io::Result<()> {
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+fn set(modes: &Termios) -> io::Result<()> {
+    Ok(termios::tcsetattr(io::stdin(), OptionalActions::Now, modes)?)
 }
