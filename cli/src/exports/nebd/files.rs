@@ -10,6 +10,8 @@
 use super::status::{ExportStatus, Kind};
 use crate::flags::value::NAME_BYTES_MAX;
 use anyhow::ensure;
+use fnv::FnvHasher;
+use std::hash::Hasher;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -85,9 +87,10 @@ pub fn plain(text: &str) -> String {
 
 /// FNV-1a, 64 bits. It must stay the same in every version, and need not resist attacks.
 fn digest(text: &str) -> u64 {
-    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
-    })
+    // Not by `Hash`, which would add a byte to the text.
+    let mut hasher = FnvHasher::default();
+    hasher.write(text.as_bytes());
+    hasher.finish()
 }
 
 #[cfg(test)]
@@ -124,6 +127,13 @@ mod tests {
             log(Path::new(DIR), Kind::Vhost, "disk0", &[]),
             Path::new(DIR).join("disk0.vhost.log")
         );
+    }
+
+    #[test]
+    fn golden_digests() {
+        // From the test vectors of FNV-1a.
+        assert_eq!(digest("foobar"), 0x8594_4171_f739_67e8);
+        assert_eq!(plain("vm/web"), "vm-web:e9f667e4d521f56d");
     }
 
     #[test]
