@@ -9,9 +9,9 @@
 //! process is run.
 
 mod disks;
+mod domain_xml;
 mod follow;
 pub mod print;
-mod tags;
 
 use crate::commands::export::{Host, RuntimeDir};
 use crate::exports::nebd::{LOOK_EVERY, files, last_error, status};
@@ -23,6 +23,7 @@ use crate::ui::output::Output;
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use disks::Disk;
+use domain_xml::DomainXml;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -162,12 +163,9 @@ impl Hook {
         }
 
         // virsh takes a name such as `101` for the id of another domain, which may run already.
-        let uuid = tags::of(xml)?
-            .into_iter()
-            .find(|tag| tag.path == ["domain", "uuid"])
-            .map(|tag| tag.text);
+        let domain = DomainXml::parse(xml)?;
         follow::spawn(
-            uuid.unwrap_or(&self.domain),
+            domain.uuid().unwrap_or(&self.domain),
             &incoming,
             &self.at,
             self.runtime_dir(),

@@ -4,13 +4,14 @@
 //! Called by the hook and by `print`. Pure. Domains are defined with these paths, so they must not
 //! change, and must not depend on what else a host exports. Must not know how an export is started.
 
-use super::tags::{self, Tag};
+use super::domain_xml::{DomainXml, children};
 use crate::exports::nbd_client::NbdAddress;
 use crate::exports::nebd::files::SOCKET_PATH_BYTES_MAX;
 use crate::exports::nebd::status::Kind;
 use crate::exports::nebd::{Listen, VhostDevice};
 use crate::flags::value;
 use anyhow::{anyhow, ensure};
+use roxmltree::Node;
 use std::path::{Path, PathBuf};
 
 /// No volume's name begins like this, so no other export has such a socket.
@@ -69,13 +70,13 @@ fn volume(socket: &Path, runtime_dir: &Path) -> Option<String> {
 
 /// The disks that have such a socket, also below an overlay.
 pub(super) fn of_domain(xml: &str, runtime_dir: &Path) -> anyhow::Result<Vec<Disk>> {
-    let mut tags = tags::of(xml)?;
-    tags.retain(|tag| tag.path.starts_with(&["domain", "devices", "disk"]));
+    let domain = DomainXml::parse(xml)?;
     let mut disks = Vec::new();
-    for parts in tags.split(|tag| tag.path.len() == 3) {
-        let child = |name| parts.iter().find(|tag| tag.path[3..] == [name]);
+    for disk in domain.disks() {
+        let child = |name| children(disk, name).next();
         let queues = child("driver").and_then(|driver| driver.attribute("queues")?.parse().ok());
-        for (kind, socket) in parts.iter().filter_map(socket_in) {
+
+        for (kind, socket) in disk.descendants().filter_map(socket_in) {
             let Some(name) = volume(&socket, runtime_dir) else { continue };
             let volume = value::exported(&name).map_err(|why| {
                 anyhow!("a disk's socket names no volume: {why}: socket={}", socket.display())
@@ -92,10 +93,10 @@ pub(super) fn of_domain(xml: &str, runtime_dir: &Path) -> anyhow::Result<Vec<Dis
     Ok(disks)
 }
 
-fn socket_in(tag: &Tag<'_>) -> Option<(Kind, PathBuf)> {
-    match tag.path[..] {
-        [.., "disk", "source"] => Some((Kind::Vhost, tag.attribute("path")?.into())),
-        [.., "source", "host"] => Some((Kind::Nbd, tag.attribute("socket")?.into())),
+fn socket_in(element: Node<'_, '_>) -> Option<(Kind, PathBuf)> {
+    match (element.parent()?.tag_name().name(), element.tag_name().name()) {
+        ("disk", "source") => Some((Kind::Vhost, element.attribute("path")?.into())),
+        ("source", "host") => Some((Kind::Nbd, element.attribute("socket")?.into())),
         _ => None,
     }
 }
@@ -121,15 +122,20 @@ mod tests {
     #[test]
     fn only_the_disks_of_the_hook_are_found() {
         let xml = r#"<?xml version="1.0"?><domain type='kvm'>
-          <metadata><!-- a > <b> --><![CDATA[ > <c> ]]><disk><source path='/r&amp;/nebd/libvirt:no.sock'/></disk></metadata>
+          <metadata><!-- a > <b> --><![CDATA[ > <c> ]]>
+            <disk><source path='/r&amp;/nebd/libvirt:no.sock'/></disk></metadata>
           <devices>
-            <disk type='vhostuser'><driver queues='2'/><source type="it's" path='/r&amp;/nebd/libvirt:vm+a.sock'/></disk>
+            <disk type='vhostuser'><driver queues='2'/>
+              <source type="it's" path='/r&amp;/nebd/libvirt:vm+a.sock'/></disk>
             <disk type='vhostuser'><source path='/r&amp;/nebd/no.vhost.sock'/></disk>
             <disk type='vhostuser'><source path='/elsewhere/nebd/libvirt:no.sock'/></disk>
             <interface><source path='/r&amp;/nebd/libvirt:no.sock'/></interface>
             <disk><source><host socket="/r&amp;/nebd/libvirt:iso.sock"/></source><readonly/></disk>
-            <disk><source file='/top'/><backingStore><source><host socket='/r&amp;/nebd/libvirt:b.sock'/></source></backingStore></disk>
+            <disk><source file='/top'/><backingStore>
+              <source><host socket='/r&amp;/nebd/libvirt:b.sock'/></source>
+            </backingStore></disk>
           </devices></domain>"#;
+
         let dir = Path::new("/r&");
         let disks = of_domain(xml, dir).expect("reads");
         let found: Vec<_> = disks
@@ -144,6 +150,7 @@ mod tests {
                 ("b", Kind::Nbd, false, 16)
             ]
         );
+
         assert!(of_domain(&xml.replace("vm+a", "..+a"), dir).is_err());
         assert!(of_domain("<domain", dir).is_err());
     }

@@ -151,12 +151,10 @@ mod tests {
         {
             let xml =
                 nbd_disk("a", &NbdAddress::Unix("/a".into()), false, "vda", qemu::numbers(version));
-            let tags = crate::commands::libvirt::tags::of(&xml).expect("reads");
-            assert_eq!(
-                tags.iter().any(|tag| tag.path == ["disk", "source", "reconnect"]),
-                knows,
-                "{xml}"
-            );
+            let disk = roxmltree::Document::parse(&xml).expect("reads");
+            let reconnect = disk.descendants().find(|node| node.has_tag_name("reconnect"));
+            let parent = reconnect.and_then(|node| node.parent());
+            assert_eq!(parent.is_some_and(|node| node.has_tag_name("source")), knows, "{xml}");
         }
     }
 }
