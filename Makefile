@@ -5,7 +5,7 @@
 # make test-system  runs the tests that need root, guests, systemd or Ceph
 # make deb          builds Debian packages
 # make build && sudo make install
-#                   installs binaries, systemd units and example configuration; DESTDIR= and PREFIX= as usual
+#                   installs binaries, systemd units, man pages, completions and example configuration; DESTDIR= and PREFIX= as usual
 CARGO ?= cargo
 OBJCOPY ?= objcopy
 TARGET = $${CARGO_TARGET_DIR:-target}
@@ -139,7 +139,8 @@ paths:
 		esac; \
 	done
 
-# Builds nothing, so that root needs no compiler. Each binary is replaced by a rename, so that running processes keep the old one.
+# Builds nothing, so that root needs no compiler; but it runs the binaries, which write their man pages and completions.
+# Each binary is replaced by a rename, so that running processes keep the old one.
 # Starts and restarts nothing. Prints the next steps, unless DESTDIR is set.
 install: paths
 	@for name in $(BINARIES); do test -x "$(BIN_DIR)/$$name" || { echo "no $(BIN_DIR)/$$name: run make build first"; exit 1; }; done
@@ -149,6 +150,7 @@ install: paths
 		install -m 755 "$(BIN_DIR)/$$name" "$(DESTDIR)$(PREFIX)/bin/.$$name.new" && \
 			mv -f "$(DESTDIR)$(PREFIX)/bin/.$$name.new" "$(DESTDIR)$(PREFIX)/bin/$$name" || exit 1; \
 	done
+	umask 022 && "$(BIN_DIR)/spline" write-manual "$(DESTDIR)$(PREFIX)/share" $(patsubst %,"$(BIN_DIR)/%",$(filter-out spline,$(BINARIES)))
 	for unit in $(UNITS); do \
 		sed 's,/usr/,$(PREFIX)/,' systemd/$$unit >"$(DESTDIR)$(PREFIX)/lib/systemd/system/$$unit" || exit 1; \
 	done
@@ -180,6 +182,11 @@ uninstall: paths
 		$(foreach unit,$(UNITS),"$(DESTDIR)$(PREFIX)/lib/systemd/system/$(unit)") \
 		"$(DESTDIR)$(PREFIX)/lib/sysusers.d/spline.conf" "$(DESTDIR)$(PREFIX)/lib/tmpfiles.d/spline.conf" \
 		"$(DESTDIR)$(PREFIX)/lib/udev/rules.d/60-spline.rules"
+	share="$(DESTDIR)$(PREFIX)/share"; rm -f "$$share"/man/man1/spline.1 "$$share"/man/man1/spline-*.1 "$$share"/man/man8/spline-*.8; \
+	for name in $(BINARIES); do \
+		rm -f "$$share/bash-completion/completions/$$name" "$$share/zsh/site-functions/_$$name" \
+			"$$share/fish/vendor_completions.d/$$name.fish" || exit 1; \
+	done
 	rm -rf "$(DESTDIR)$(PREFIX)/share/doc/spline" "$(DESTDIR)$(PREFIX)/share/spline"
 
 # Debian packages of what `make install` and `make install-debug` install. With BIN_DIR=..., nothing is compiled.

@@ -11,6 +11,7 @@ pub mod gateway;
 pub mod host;
 pub mod join;
 pub mod libvirt;
+pub mod manual;
 pub mod mds;
 pub mod nbd;
 pub mod schedule;

@@ -32,6 +32,14 @@ const WRONG_USAGE: u8 = 2;
 /// wrong usage, or one of [`ui::exit`].
 pub fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().collect();
+    if let [_, first, rest @ ..] = &arguments[..]
+        && first == commands::manual::NAME
+    {
+        return commands::manual::run(args::Cli::command(), rest)
+            .inspect_err(|error| Output { json: false }.fail(error))
+            .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
+
     let json = arguments
         .iter()
         .take_while(|argument| *argument != "--")
