@@ -3,6 +3,7 @@
 # make quick        checks formatting and the rules of the tree, and runs the unit tests
 # make test         checks lints too, and runs all tests that need no root; as root it installs the tools that they use
 # make test-system  runs the tests that need root, guests, systemd or Ceph
+# make deny         checks the dependencies for known vulnerabilities, their licences and their sources; needs the internet
 # make deb          builds Debian packages
 # make build && sudo make install
 #                   installs binaries, systemd units, man pages, completions and example configuration; DESTDIR= and PREFIX= as usual
@@ -36,7 +37,9 @@ TOOLS = nbdinfo:libnbd-bin nbdcopy:libnbd-bin qemu-img:qemu-utils qemu-io:qemu-u
 # Those that `make test-system`, `make soak` and `make bench` use besides.
 SYSTEM_TOOLS = mmdebstrap:mmdebstrap depmod:kmod mkfs.ext4:e2fsprogs mkfs.xfs:xfsprogs systemd-nspawn:systemd-container ip:iproute2 nft:nftables \
 	nbdkit:nbdkit ceph-mon:ceph-mon ceph-osd:ceph-osd rbd:ceph-common radosgw:radosgw curl:curl
-# Where cargo-nextest is installed if it is missing.
+# For make deny. Only advisories needs the internet.
+CHECKS ?= advisories licenses sources
+# Where cargo-nextest and cargo-deny are installed if they are missing.
 TOOLS_DIR := $(abspath $(or $(CARGO_TARGET_DIR),target))/tools
 export PATH := $(PATH):$(TOOLS_DIR)/bin:/usr/sbin:/sbin
 
@@ -60,7 +63,7 @@ SEPARATE_DEBUG = @cd "$(TARGET)/release" && for name in $(BINARIES); do \
 		$(OBJCOPY) --strip-debug --add-gnu-debuglink=$$name.debug $$name $$name.new && mv -f $$name.new $$name || exit 1; \
 	done
 
-.PHONY: demo check quick test test-system test-programs bench soak released upgrade broken fuzz fuzz-tools fmt \
+.PHONY: demo check quick test test-system test-programs bench soak released upgrade broken fuzz fuzz-tools fmt deny \
 	toolchain root nextest tools system-tools build paths install install-debug uninstall deb
 
 demo: toolchain
@@ -213,6 +216,13 @@ fuzz-tools:
 
 fmt:
 	$(CARGO) fmt --all
+
+# By the rules in deny.toml. Not a part of make test, because its result changes with the database of advisories.
+deny: toolchain
+	@command -v cargo-deny >/dev/null || CARGO_PROFILE_DEV_DEBUG=0 \
+		$(CARGO) install --locked --debug --root "$(TOOLS_DIR)" cargo-deny --version 0.19.0 || \
+		{ echo "make deny needs cargo-deny: cargo install --locked cargo-deny"; exit 1; }
+	$(CARGO) deny --workspace --locked check $(CHECKS)
 
 # Names everything that a build lacks. cargo would fail minutes later, or with a message about something else.
 toolchain:
