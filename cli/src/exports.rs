@@ -6,9 +6,11 @@ pub mod clients;
 pub mod managed;
 pub mod nbd_client;
 pub mod nebd;
+pub mod qemu_version;
 pub(crate) mod systemd;
 pub mod take_over;
 mod unit;
+pub mod vhost_disk;
 
 use crate::flags;
 use crate::flags::value::VOLUME_BYTES_MAX;
@@ -304,6 +306,14 @@ pub fn serving(
         );
         std::thread::sleep(LOOK_EVERY);
     }
+}
+
+/// The export, also if it is dead.
+///
+/// # Errors
+/// If the status files can not be read.
+pub fn found(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<Option<ExportStatus>> {
+    Ok(status::read_all(runtime_dir, kind)?.into_iter().find(|export| export.volume == volume))
 }
 
 /// Returns the export of `volume`.

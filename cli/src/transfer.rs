@@ -17,6 +17,7 @@ mod remedy;
 mod save;
 mod sink;
 mod source;
+mod tar_header;
 
 use crate::flags::BlockSizeArg;
 use crate::flags::value;

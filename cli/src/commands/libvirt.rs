@@ -198,7 +198,7 @@ impl Hook {
     fn wait_for_takeover(&self, disks: &[Disk]) {
         let deadline = Instant::now() + TAKEOVER_LIMIT;
         let is_here = |disk: &Disk| {
-            let found = managed::found(disk.kind, &disk.volume, self.runtime_dir()).ok().flatten();
+            let found = exports::found(disk.kind, &disk.volume, self.runtime_dir()).ok().flatten();
             found.is_some_and(|export| {
                 export.alive && export.read_only != Some(true) && !export.is_lost()
             })
@@ -210,7 +210,7 @@ impl Hook {
 
     /// Leaves an export alone that somebody else has started, or that another domain uses.
     fn stop(&self, disk: &Disk) -> anyhow::Result<()> {
-        let found = managed::found(disk.kind, &disk.volume, self.runtime_dir())?;
+        let found = exports::found(disk.kind, &disk.volume, self.runtime_dir())?;
         if found.is_some_and(|export| !export.listens_at(&disk.socket)) {
             return Ok(());
         }

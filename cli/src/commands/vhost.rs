@@ -1,18 +1,15 @@
 //! `spline vhost …`
 //!
-//! Called by `main`. Must not know the vhost-user protocol or nebd's flags; [`attach`] knows what
-//! QEMU and libvirt want, [`qemu`] which QEMU there is.
-
-pub mod attach;
-pub mod qemu;
+//! Called by `main`. Must not know the vhost-user protocol or nebd's flags; [`crate::exports::vhost_disk`] knows what
+//! QEMU and libvirt want, [`crate::exports::qemu_version`] which QEMU there is.
 
 use crate::exports;
 use crate::exports::nebd::status::{self, Kind};
 use crate::exports::nebd::{Listen, VhostDevice};
+use crate::exports::vhost_disk::Disk;
 use crate::flags::{Export, MIGRATE, RUNTIME_DIR};
 use crate::ui::output::Output;
 use crate::ui::shell::quoted;
-use attach::Disk;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use spline_process::config::path;
@@ -44,7 +41,7 @@ struct Exported {
 pub fn run(command: VhostCommand, output: Output) -> anyhow::Result<()> {
     match command {
         VhostCommand::Export(wanted) => {
-            let version = qemu::installed();
+            let version = crate::exports::qemu_version::installed();
             let exported = export(wanted, version)?;
             if !output.json {
                 eprint!("{}", hint(&exported, version));
@@ -65,7 +62,10 @@ pub fn run(command: VhostCommand, output: Output) -> anyhow::Result<()> {
     }
 }
 
-fn export(wanted: VhostExportFlags, version: Option<qemu::Version>) -> anyhow::Result<Exported> {
+fn export(
+    wanted: VhostExportFlags,
+    version: Option<crate::exports::qemu_version::Version>,
+) -> anyhow::Result<Exported> {
     let known = exports::known(Kind::Vhost, &wanted.export)?;
     let socket = match wanted.socket {
         Some(path) => std::path::absolute(path)?,
@@ -84,8 +84,8 @@ fn export(wanted: VhostExportFlags, version: Option<qemu::Version>) -> anyhow::R
     let (spec, export) = exports::start(wanted.export, Listen::Vhost(device), wanted.migrate)?;
     let disk = Disk { volume: &spec.volume, socket: &socket, queues };
     Ok(Exported {
-        qemu: disk.qemu(qemu::reconnect(version)),
-        qemu_memory: attach::qemu_memory(),
+        qemu: disk.qemu(crate::exports::qemu_version::reconnect(version)),
+        qemu_memory: crate::exports::vhost_disk::qemu_memory(),
         queues,
         pid: export.pid,
         metrics: export.metrics,
@@ -95,7 +95,7 @@ fn export(wanted: VhostExportFlags, version: Option<qemu::Version>) -> anyhow::R
     })
 }
 
-fn hint(exported: &Exported, version: Option<qemu::Version>) -> String {
+fn hint(exported: &Exported, version: Option<crate::exports::qemu_version::Version>) -> String {
     let line = |arguments: &[String]| {
         arguments.iter().map(|argument| quoted(argument)).collect::<Vec<_>>().join(" ")
     };

@@ -5,7 +5,7 @@
 //! Must not know: libvirt, the names of units.
 
 use super::unit::{self, Unit};
-use super::{SERVE_LIMIT, clients};
+use super::{SERVE_LIMIT, clients, found};
 use crate::exports::nebd::status::{self, ExportStatus, Kind};
 use crate::exports::nebd::{LOOK_EVERY, NebdSpec, Reach, files};
 use crate::ui::exit::Refused;
@@ -134,14 +134,6 @@ fn end(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<bool> {
     }
     status::forget_turn(runtime_dir, kind, volume)?;
     Ok(had_unit || is_left)
-}
-
-/// The export, also if it is dead.
-///
-/// # Errors
-/// If the status files can not be read.
-pub fn found(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<Option<ExportStatus>> {
-    Ok(status::read_all(runtime_dir, kind)?.into_iter().find(|export| export.volume == volume))
 }
 
 /// Creates the directory for locks and notes of these commands. On an installed host it belongs to

@@ -4,7 +4,7 @@
 //! Called by `managed`. Invariant: a service that may run has its config. Must not know when an
 //! export may be replaced.
 
-use super::{SERVE_LIMIT, managed};
+use super::SERVE_LIMIT;
 use crate::exports::nbd_client::NbdAddress;
 use crate::exports::nebd::status::{ExportStatus, Kind};
 use crate::exports::nebd::{LOOK_EVERY, Listen, NebdSpec, files};
@@ -73,7 +73,7 @@ impl Unit {
         self.configure(&toml(spec)?)?;
         systemd::order(&["start", "--no-block", &unit])?;
         loop {
-            let found = managed::found(spec.listen.kind(), &spec.volume, &spec.runtime_dir)?;
+            let found = super::found(spec.listen.kind(), &spec.volume, &spec.runtime_dir)?;
             if let Some(found) = found.filter(|export| export.alive) {
                 return Ok(found);
             }

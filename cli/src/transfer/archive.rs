@@ -5,8 +5,8 @@
 //! the archive is seen to end without another one.
 
 use super::container::{Container, Way, is_disk};
+use super::tar_header::{BLOCK_BYTES, is_tar, number, text};
 
-const BLOCK_BYTES: usize = 512;
 /// Endings of the names of raw disks.
 const RAW: [&str; 5] = ["raw", "img", "iso", "dd", "wic"];
 /// A VMDK below this size only describes a disk that lies in other files.
@@ -49,19 +49,6 @@ impl Member<'_> {
         let is_odd = self.name.contains(|c: char| c.is_control() || "\\[*?\u{fffd}".contains(c));
         (!is_part && !is_odd && !self.name.starts_with('-')).then_some(self)
     }
-}
-
-/// Whether it begins with a header of tar, in any of its formats.
-pub(super) fn is_tar(head: &[u8]) -> bool {
-    head.get(..BLOCK_BYTES).is_some_and(|header| {
-        let sum = header[..148]
-            .iter()
-            .chain(&[b' '; 8])
-            .chain(&header[156..])
-            .map(|byte| u64::from(*byte))
-            .sum();
-        number(&header[148..156]) == Some(sum)
-    })
 }
 
 pub(super) fn disk_in_tar(mut rest: &[u8]) -> Option<Member<'_>> {
@@ -144,18 +131,4 @@ pub(super) fn disk_in_zip(mut rest: &[u8]) -> Option<Member<'_>> {
         rest = rest.get(name_end + field(28, 2)? + field(18, 4)?..)?;
     }
     iso.filter(|_| rest.starts_with(b"PK\x01\x02"))?.usable().filter(is_plain)
-}
-
-/// A field of tar: octal, or binary after a first byte of 128.
-fn number(field: &[u8]) -> Option<u64> {
-    match field {
-        [0x80, binary @ ..] => {
-            binary.iter().try_fold(0u64, |sum, byte| Some(sum.checked_mul(256)? | u64::from(*byte)))
-        }
-        octal => u64::from_str_radix(text(octal).trim(), 8).ok(),
-    }
-}
-
-fn text(field: &[u8]) -> String {
-    String::from_utf8_lossy(field.split(|byte| *byte == 0).next().unwrap_or_default()).into_owned()
 }

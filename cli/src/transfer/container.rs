@@ -4,7 +4,7 @@
 //! Invariant: what has a partition table or a common file system is a disk, whatever an earlier use
 //! has left in its first bytes.
 
-use super::archive;
+use super::tar_header::is_tar;
 use Way::{Advice, Convert, Extract, Packed, Qemu, Tar, Zip};
 
 /// Bytes at the start by which containers are known. An ISO image shows only after 32 KiB.
@@ -201,7 +201,7 @@ impl Container {
             return None;
         }
         // First, because it begins with a name, which may look like anything.
-        if archive::is_tar(head) {
+        if is_tar(head) {
             return Some(if has(head, 0, b"ova.xml\0") { XVA } else { TAR });
         }
 

@@ -5,7 +5,7 @@
 use super::piece::{Piece, length};
 use super::{Cluster, refusal, snapshot_of, unique};
 use anyhow::Context;
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use spline_client::SnapshotReader;
 use spline_types::geometry::locate;
 use spline_types::limits::{CHUNK_BYTES, EIGHTH_BYTES};
@@ -134,4 +134,27 @@ impl<'a> Image<'a> {
         };
         stream::iter(parts).map(both).buffered(READS_AT_ONCE)
     }
+}
+
+/// The offset of the first byte of a piece that the image does not have.
+pub(super) async fn first_difference(
+    image: &Image<'_>,
+    piece: &Piece,
+) -> anyhow::Result<Option<u64>> {
+    let within = |found: Piece| {
+        let (has, wanted) = (found.part(&found.range), piece.part(&found.range));
+        let at =
+            if has == wanted { None } else { has.iter().zip(&wanted).position(|(a, b)| a != b) };
+        at.map(|at| found.range.start + at as u64)
+    };
+    if piece.data.is_some() {
+        return image.read(piece.range.clone()).await.map(within);
+    }
+    let mut parts = image.read_beside(None, image.filled.within(piece.range.clone()));
+    while let Some((found, _)) = parts.try_next().await? {
+        if let Some(offset) = within(found) {
+            return Ok(Some(offset));
+        }
+    }
+    Ok(None)
 }

@@ -5,9 +5,9 @@
 //! source may still continue the guest. A guest that writes does not depend on this process. Must
 //! not know the domain's XML.
 
-use crate::commands::vhost::qemu::output_of;
 use crate::exports::nebd::detached;
 use crate::exports::nebd::status::{self, Kind};
+use crate::exports::qemu_version::output_of;
 use crate::exports::take_over;
 use crate::flags::GatewayAddress;
 use crate::ui::exit::Refused;

@@ -5,11 +5,11 @@
 
 use super::disks;
 use crate::commands::export::RuntimeDir;
-use crate::commands::vhost::attach::{self, escape};
-use crate::commands::vhost::qemu::{self, Version};
 use crate::exports;
 use crate::exports::nbd_client::NbdAddress;
 use crate::exports::nebd::status::Kind;
+use crate::exports::qemu_version::{self, Version};
+use crate::exports::vhost_disk::{self, escape};
 use crate::flags::value;
 use crate::ui::output::Output;
 use anyhow::{Context, Error};
@@ -85,8 +85,9 @@ pub fn vhost(wanted: &Wanted, output: Output) -> anyhow::Result<()> {
             export.queues.unwrap_or(1),
         )
     };
-    let disk = attach::Disk { volume: &wanted.volume, socket: &socket, queues }.xml(&wanted.target);
-    output.print(&Xml { memory_backing: Some(attach::memory_xml()), disk }, Xml::text)
+    let disk =
+        vhost_disk::Disk { volume: &wanted.volume, socket: &socket, queues }.xml(&wanted.target);
+    output.print(&Xml { memory_backing: Some(vhost_disk::memory_xml()), disk }, Xml::text)
 }
 
 /// Prints an NBD disk.
@@ -102,8 +103,9 @@ pub fn nbd(wanted: &Wanted, output: Output) -> anyhow::Result<()> {
         let address = export.nbd_addresses().next().context("the status file names no socket")?;
         (address, export.read_only == Some(true), export.export)
     };
-    let libvirt = qemu::output_of(Command::new("virsh").arg("--version"), qemu::LIMIT)
-        .and_then(|said| qemu::numbers(&said));
+    let libvirt =
+        qemu_version::output_of(Command::new("virsh").arg("--version"), qemu_version::LIMIT)
+            .and_then(|said| qemu_version::numbers(&said));
     let disk = nbd_disk(&name, &address, read_only, &wanted.target, libvirt);
     output.print(&Xml { memory_backing: None, disk }, Xml::text)
 }
@@ -149,8 +151,13 @@ mod tests {
         for (version, knows) in
             [("", false), ("9.0.0\n", false), ("9.2.0\n", true), ("10.0.0\n", true)]
         {
-            let xml =
-                nbd_disk("a", &NbdAddress::Unix("/a".into()), false, "vda", qemu::numbers(version));
+            let xml = nbd_disk(
+                "a",
+                &NbdAddress::Unix("/a".into()),
+                false,
+                "vda",
+                qemu_version::numbers(version),
+            );
             let disk = roxmltree::Document::parse(&xml).expect("reads");
             let reconnect = disk.descendants().find(|node| node.has_tag_name("reconnect"));
             let parent = reconnect.and_then(|node| node.parent());

@@ -3,10 +3,9 @@
 use super::resume::catch_up;
 use super::volume_size;
 use crate::transfer::Format;
-use crate::transfer::image::Image;
+use crate::transfer::image::{Image, first_difference};
 use crate::transfer::piece::Piece;
 use crate::transfer::source::Source;
-use futures_util::TryStreamExt;
 use spline_client::SnapshotReader;
 
 /// Compares size and content. Of a diff whose first snapshot, the `base`, is gone, only what its
@@ -50,27 +49,4 @@ pub(super) async fn agrees(
         }
         false => size <= image.size(),
     })
-}
-
-/// The offset of the first byte of a piece that the image does not have.
-pub(super) async fn first_difference(
-    image: &Image<'_>,
-    piece: &Piece,
-) -> anyhow::Result<Option<u64>> {
-    let within = |found: Piece| {
-        let (has, wanted) = (found.part(&found.range), piece.part(&found.range));
-        let at =
-            if has == wanted { None } else { has.iter().zip(&wanted).position(|(a, b)| a != b) };
-        at.map(|at| found.range.start + at as u64)
-    };
-    if piece.data.is_some() {
-        return image.read(piece.range.clone()).await.map(within);
-    }
-    let mut parts = image.read_beside(None, image.filled.within(piece.range.clone()));
-    while let Some((found, _)) = parts.try_next().await? {
-        if let Some(offset) = within(found) {
-            return Ok(Some(offset));
-        }
-    }
-    Ok(None)
 }

@@ -6,9 +6,8 @@
 //! first; then the diff is read until it has explained them all. An earlier run wrote in order, so
 //! few pieces up to there are missing.
 
-use super::compare::first_difference;
 use super::target::PIECES_AT_ONCE;
-use crate::transfer::image::Image;
+use crate::transfer::image::{Image, first_difference};
 use crate::transfer::piece::{PIECE_BYTES, Piece, overlap, steps};
 use crate::transfer::source::Source;
 use futures_util::TryStreamExt;
