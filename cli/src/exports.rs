@@ -1,14 +1,14 @@
 //! Starts, lists and stops exports: the part that is the same for NBD and for virtual machines.
 //!
-//! Called by `nbd`, `vhost` and [`managed`]. Must not know NBD, vhost-user or nebd's flags.
+//! Called by `nbd`, `vhost` and [`guest_export`]. Must not know NBD, vhost-user or nebd's flags.
 
 pub mod clients;
-pub mod managed;
+pub mod guest_export;
 pub mod nbd_client;
 pub mod nebd;
 pub mod qemu_version;
 pub(crate) mod systemd;
-pub mod take_over;
+pub mod takeover;
 mod unit;
 pub mod vhost_disk;
 

@@ -13,11 +13,11 @@ pub mod commands;
 pub mod exports;
 pub mod flags;
 pub mod gateway_admin;
+mod mds_addresses;
 pub mod mds_connection;
-pub mod names;
-mod reach;
 pub mod transfer;
 pub mod ui;
+pub mod volume_names;
 
 use crate::commands::block_on;
 use clap::CommandFactory;
@@ -97,7 +97,7 @@ fn refuse(error: &clap::Error, json: bool) -> ExitCode {
 }
 
 fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
-    let mds = || reach::prepare(&cli.global);
+    let mds = || mds_addresses::prepare(&cli.global);
     if let Some(volume) = exported(&cli.command) {
         transfer::warn_unless_raw(volume, output);
     }

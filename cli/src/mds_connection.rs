@@ -29,7 +29,7 @@ static WARNED: Once = Once::new();
 
 /// Connects to the first of `addresses` that answers, whichever cluster that is.
 pub async fn connect_to_any(addresses: &[String]) -> Result<MdsClient> {
-    MdsClient::connect(addresses, crate::reach::relay().as_deref()).await
+    MdsClient::connect(addresses, crate::mds_addresses::relay().as_deref()).await
 }
 
 /// As [`connect_to_any`], but compares the cluster with that of this host's gateway. If they

@@ -3,19 +3,19 @@
 //! Called by `volume`. The data passes through this process, by the cluster's client library. Must
 //! never know where chunks lie.
 //!
-//! `save` reads an `image` and writes to a `sink`. `load` reads a `source`. `piece` is what they
-//! pass on, `diff` is rbd's format. `container` knows what is not a raw disk, `archive` looks into
-//! it, and `remedy` says what to run instead.
+//! `save` reads an `snapshot_image` and writes to a `sink`. `load` reads a `source`. `piece` is what they
+//! pass on, `rbd_diff` is rbd's format. `container` knows what is not a raw disk, `archive` looks into
+//! it, and `container_advice` says what to run instead.
 
 mod archive;
 mod container;
-mod diff;
-mod image;
+mod container_advice;
 mod load;
 mod piece;
-mod remedy;
+mod rbd_diff;
 mod save;
 mod sink;
+mod snapshot_image;
 mod source;
 mod tar_header;
 
@@ -121,7 +121,7 @@ enum Format {
 pub async fn run(command: TransferCommand, mds: MdsClient, output: Output) -> anyhow::Result<()> {
     let host = spline_trust::current().host();
     anyhow::ensure!(
-        crate::reach::relay().is_none_or(|relay| mds.addresses() != [relay]),
+        crate::mds_addresses::relay().is_none_or(|relay| mds.addresses() != [relay]),
         "the gateway passes no data on: {}",
         if host.is_some() {
             "name a metadata server that runs in --mds"

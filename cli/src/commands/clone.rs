@@ -55,7 +55,7 @@ pub async fn run(command: CloneCommand, mds: &[String], output: Output) -> anyho
                 None => None,
             };
             let cloned = client.create_clone(&source, &name, size).await?;
-            crate::names::warn_of_pool(&client, &name, output).await;
+            crate::volume_names::warn_of_pool(&client, &name, output).await;
             output.print(&cloned, |cloned| {
                 let since = if cloned.existed { ", exists already" } else { "" };
                 format!("{name}  {}  clone of {source}{since}", ByteSize(cloned.volume.size_bytes))

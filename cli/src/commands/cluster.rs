@@ -2,8 +2,8 @@
 //!
 //! Called by `main`. Must not know generated types or how a table is drawn.
 
-pub mod access;
 pub mod disks;
+pub mod plain_text;
 pub mod scrub;
 pub mod settings;
 mod status;
@@ -30,7 +30,7 @@ pub async fn run(command: ClusterCommand, mds: &[String], output: Output) -> any
     match command {
         ClusterCommand::Status { wait, copysets } => status::run(wait, copysets, mds, output).await,
         ClusterCommand::Disks(command) => disks::run(command, mds, output).await,
-        ClusterCommand::Access(command) => access::run(command, mds, output).await,
+        ClusterCommand::Access(command) => plain_text::run(command, mds, output).await,
         ClusterCommand::Scrub(wanted) => scrub::run(&wanted, mds, output).await,
         ClusterCommand::Set { settings, yes } => settings::run(&settings, yes, mds, output).await,
         ClusterCommand::Upgrade { force } => upgrade(force, mds, output).await,
@@ -86,7 +86,7 @@ pub enum ClusterCommand {
     Disks(crate::commands::cluster::disks::Command),
     /// Commands that close and open the cluster.
     #[command(flatten)]
-    Access(crate::commands::cluster::access::Command),
+    Access(crate::commands::cluster::plain_text::Command),
     /// Check all disks: read every block, compare the replicas, and repair what is damaged. The
     /// chunkservers also do that all the time, slowly
     #[command(after_help = "Examples:\n  \

@@ -1,18 +1,18 @@
 //! `spline dev`: metadata server, three chunkservers, a gateway and a worker in this process, and a
 //! nebd process per export.
 //!
-//! Called by `main`. Modules in the order of a start: [`state`] (the directory and what is
-//! remembered) → [`parts`] (what runs in this process) → [`exports`] (nebd processes, kept alive) →
+//! Called by `main`. Modules in the order of a start: [`directory`] (the directory and what is
+//! remembered) → [`servers`] (what runs in this process) → [`exports`] (nebd processes, kept alive) →
 //! [`check`] or [`instructions`].
 //!
 //! If this process crashes, its nebd processes keep running. The next start finds and keeps them,
 //! and their guests notice only a delay. A clean stop ends them.
 
 pub mod check;
+pub mod directory;
 pub mod exports;
 pub mod instructions;
-pub mod parts;
-pub mod state;
+pub mod servers;
 
 use crate::exports::nbd_client::NbdAddress;
 use crate::exports::nebd::{Listen, NebdSpec};
@@ -20,12 +20,12 @@ use crate::mds_connection;
 use crate::ui::output::Output;
 use anyhow::Context;
 use clap::Args;
+use directory::DevDir;
 use exports::Exports;
-use parts::Parts;
+use servers::Parts;
 use spline_process::config::path;
 use spline_process::signals::Stop;
 use spline_types::{ByteSize, OnUnavailable, VolumeLimits, VolumeName};
-use state::DevDir;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tokio::net::UnixStream;
@@ -127,10 +127,10 @@ async fn ready_volume(
     size: ByteSize,
 ) -> anyhow::Result<(Option<u64>, String)> {
     let mds = mds_connection::connect_to_any(&[dir.state().mds.to_string()]).await?;
-    parts::wait_until_led(&mds, START_LIMIT).await?;
+    servers::wait_until_led(&mds, START_LIMIT).await?;
     // A cluster with volumes keeps its level, so that the build before can still open it.
     if mds.status().await?.volumes == 0 {
-        parts::raise_level(&mds, START_LIMIT).await?;
+        servers::raise_level(&mds, START_LIMIT).await?;
     }
     let name: VolumeName = name.parse().map_err(anyhow::Error::msg)?;
     let is_for_check = name.as_str() == CHECK_VOLUME.0;

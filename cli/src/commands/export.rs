@@ -5,7 +5,7 @@
 use crate::exports::nbd_client::NbdAddress;
 use crate::exports::nebd::status::{self, ExportStatus, Kind};
 use crate::exports::nebd::{Listen, VhostDevice};
-use crate::exports::{clients, managed, take_over};
+use crate::exports::{clients, guest_export, takeover};
 use crate::flags;
 use crate::flags::GatewayAddress;
 use crate::flags::value;
@@ -132,7 +132,7 @@ struct Started {
     /// For NBD.
     uri: Option<String>,
     #[serde(flatten)]
-    running: managed::Running,
+    running: guest_export::Running,
 }
 
 /// What `export stop` prints.
@@ -163,7 +163,7 @@ pub fn run(command: ExportCommand, output: Output) -> anyhow::Result<()> {
         ExportCommand::Stop { volume, force, dir } => {
             let mut stopped = false;
             for kind in [Kind::Nbd, Kind::Vhost] {
-                stopped |= managed::stop(kind, &volume, &dir.runtime_dir, force)?;
+                stopped |= guest_export::stop(kind, &volume, &dir.runtime_dir, force)?;
             }
             let what = if stopped { "export stopped" } else { "not exported" };
             output.print(&Stopped { volume, stopped }, |told| {
@@ -171,7 +171,7 @@ pub fn run(command: ExportCommand, output: Output) -> anyhow::Result<()> {
             })
         }
         ExportCommand::TakeOver { volume, force, at, dir } => {
-            crate::commands::block_on(take_over::run(&volume, force, &at, &dir.runtime_dir, output))
+            crate::commands::block_on(takeover::run(&volume, force, &at, &dir.runtime_dir, output))
         }
         ExportCommand::Ls(RuntimeDir { runtime_dir }) => {
             let mut found = status::read_every(&runtime_dir)?;
@@ -201,6 +201,6 @@ fn start(wanted: Start) -> anyhow::Result<Started> {
         false => Listen::Nbd(NbdAddress::Unix(socket.clone())),
     };
     let spec = crate::exports::spec(export, listen, migrate)?;
-    let running = managed::start(&spec, managed::Guest::MayRun)?;
+    let running = guest_export::start(&spec, guest_export::Guest::MayRun)?;
     Ok(Started { socket, uri: (!vhost).then(|| spec.place()), running })
 }

@@ -2,7 +2,7 @@
 //!
 //! Called by `main`. Must not know generated types or what a certificate contains.
 
-use crate::commands::cluster::access;
+use crate::commands::cluster::plain_text;
 use crate::flags::value;
 use crate::mds_connection;
 use crate::ui::output::{Output, ago, list, table, unix_ms, utc};
@@ -155,7 +155,7 @@ pub async fn run(command: HostCommand, mds: &[String], output: Output) -> anyhow
                         list(chunkservers)
                     ),
                 };
-            access::print_change(&client.remove_host(name, force).await?, describe, output)
+            plain_text::print_change(&client.remove_host(name, force).await?, describe, output)
         }
         HostCommand::Renew { names, wait, .. } => renew(&client, names, wait, output).await,
         HostCommand::Adopt { name, chunkservers } => {
@@ -260,7 +260,7 @@ fn describe(all: &Hosts) -> String {
     };
     let plain: String =
         all.speak_plain.iter().map(|who| format!("! needs plain text: {who}\n")).collect();
-    format!("{hosts}\n{}\n{plain}", access::describe(&all.plain))
+    format!("{hosts}\n{}\n{plain}", plain_text::describe(&all.plain))
 }
 
 fn row(host: &Host) -> Vec<String> {

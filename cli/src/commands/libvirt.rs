@@ -8,14 +8,14 @@
 //! XML. Source: libvirt's "Hooks for specific system management". Must not know how an export's
 //! process is run.
 
+pub mod disk_xml;
 mod disks;
 mod domain_xml;
 mod follow;
-pub mod print;
 
 use crate::commands::export::{Host, RuntimeDir};
 use crate::exports::nebd::{LOOK_EVERY, files, last_error, status};
-use crate::exports::{self, managed};
+use crate::exports::{self, guest_export};
 use crate::flags::GatewayAddress;
 use crate::flags::value::{is_of_cluster, snapshot};
 use crate::ui::exit::Refused;
@@ -117,7 +117,7 @@ impl Hook {
     }
 
     fn file(&self, ending: &str) -> anyhow::Result<PathBuf> {
-        Ok(managed::own_dir(self.runtime_dir())?
+        Ok(guest_export::own_dir(self.runtime_dir())?
             .join(format!("{}.{ending}", files::plain(&self.domain))))
     }
 
@@ -148,7 +148,7 @@ impl Hook {
                 disk.listen(),
                 is_incoming,
             )?;
-            managed::start(&spec, managed::Guest::New)?;
+            guest_export::start(&spec, guest_export::Guest::New)?;
         }
         Ok(())
     }
@@ -214,7 +214,7 @@ impl Hook {
         if found.is_some_and(|export| !export.listens_at(&disk.socket)) {
             return Ok(());
         }
-        match managed::stop(disk.kind, &disk.volume, self.runtime_dir(), false) {
+        match guest_export::stop(disk.kind, &disk.volume, self.runtime_dir(), false) {
             Err(error) if matches!(error.downcast_ref(), Some(Refused::InUse(_))) => Ok(()),
             outcome => outcome.map(drop),
         }

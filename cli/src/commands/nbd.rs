@@ -77,7 +77,7 @@ pub fn run(command: NbdCommand, output: Output) -> anyhow::Result<()> {
         NbdCommand::MapAll(wanted) => map::map_all(wanted, output),
         NbdCommand::Client(command) => crate::commands::nbd::tls::client(command, output),
         NbdCommand::Certify(wanted) => crate::commands::nbd::tls::certify(wanted, output),
-        NbdCommand::Xml(wanted) => crate::commands::libvirt::print::nbd(&wanted, output),
+        NbdCommand::Xml(wanted) => crate::commands::libvirt::disk_xml::nbd(&wanted, output),
         NbdCommand::Ls { runtime_dir } => {
             let found = Found {
                 exports: status::read_all(&runtime_dir, Kind::Nbd)?,
@@ -191,7 +191,7 @@ pub enum NbdCommand {
     },
     /// Print the element that libvirt's domain XML needs for an export
     #[command(after_help = "Example:\n  spline nbd xml disk0 --target vdb --hook")]
-    Xml(crate::commands::libvirt::print::Wanted),
+    Xml(crate::commands::libvirt::disk_xml::Wanted),
     /// Manage the clients that may use this host's exports over TLS
     #[command(subcommand, after_help = "Example:\n  spline nbd client add web1 --write 'web1-*'")]
     Client(crate::commands::nbd::tls::ClientCommand),

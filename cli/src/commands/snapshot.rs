@@ -4,10 +4,10 @@
 
 use crate::flags::value;
 use crate::mds_connection;
-use crate::names::{sibling, volume_of};
 use crate::ui::output::{Output, ago, table, unix_ms};
 use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
 use crate::ui::{confirm, exit};
+use crate::volume_names::{sibling, volume_of};
 use anyhow::{Context, ensure};
 use spline_admin::MdsClient;
 use spline_admin::snapshots::{Cut, Deleted, Snapshot};

@@ -58,7 +58,7 @@ pub fn run(command: VhostCommand, output: Output) -> anyhow::Result<()> {
             .print(&status::read_all(&runtime_dir, Kind::Vhost)?, |found| {
                 exports::list(found, &runtime_dir)
             }),
-        VhostCommand::Xml(wanted) => crate::commands::libvirt::print::vhost(&wanted, output),
+        VhostCommand::Xml(wanted) => crate::commands::libvirt::disk_xml::vhost(&wanted, output),
     }
 }
 
@@ -139,7 +139,7 @@ pub enum VhostCommand {
     },
     /// Print the elements that libvirt's domain XML needs for an export
     #[command(after_help = "Example:\n  spline vhost xml disk0 --target vdb")]
-    Xml(crate::commands::libvirt::print::Wanted),
+    Xml(crate::commands::libvirt::disk_xml::Wanted),
 }
 
 /// What to export to a virtual machine, and how.

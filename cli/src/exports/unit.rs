@@ -1,7 +1,7 @@
 //! An export as a service of systemd: `spline-export@NAME.service` reads
 //! `/run/spline-export/NAME.toml`, which is written here.
 //!
-//! Called by `managed`. Invariant: a service that may run has its config. Must not know when an
+//! Called by `guest_export`. Invariant: a service that may run has its config. Must not know when an
 //! export may be replaced.
 
 use super::SERVE_LIMIT;

@@ -1,6 +1,6 @@
 //! Finds the first disk in the beginning of a tar or zip archive. Pure.
 //!
-//! Called by `remedy`, which has the whole archive unpacked if none is found. So whatever is
+//! Called by `container_advice`, which has the whole archive unpacked if none is found. So whatever is
 //! unusual or damaged is `None`. An ISO image often only accompanies a disk, so it is taken only if
 //! the archive is seen to end without another one.
 

@@ -92,7 +92,7 @@ pub(super) async fn run(cluster: &Cluster, wanted: Load, output: Output) -> anyh
         ));
     }
     if !exists {
-        crate::names::warn_of_pool(&cluster.mds, name, output).await;
+        crate::volume_names::warn_of_pool(&cluster.mds, name, output).await;
     }
     let snapshot = to.as_ref().map(ToString::to_string);
     output.print(&Loaded { volume, snapshot, format, written_bytes, existed }, |_| line)

@@ -3,14 +3,14 @@
 //! Reads only the eighths that may have changed, and passes on only the blocks that have. Must not
 //! know what kind of file takes them.
 
-use super::diff::Header;
-use super::image::Image;
 use super::piece::length;
+use super::rbd_diff::Header;
 use super::sink::{Kind, Sink};
-use super::{Cluster, Format, STANDARD, Save, remedy, snapshot_of};
-use crate::names::{sibling, volume_of};
+use super::snapshot_image::Image;
+use super::{Cluster, Format, STANDARD, Save, container_advice, snapshot_of};
 use crate::ui::output::{Output, WrongUsage};
 use crate::ui::progress::{Interrupt, Progress, Unit};
+use crate::volume_names::{sibling, volume_of};
 use anyhow::{Context, bail, ensure};
 use futures_util::TryStreamExt;
 use serde::Serialize;
@@ -108,7 +108,7 @@ fn check_name(wanted: &Save, kind: Kind, output: Output) -> Result<(), WrongUsag
         (None, Some(Format::RbdDiff)) => ("rbd-diff", " --format rbd-diff".to_owned()),
         (None, _) => ("raw", String::new()),
     };
-    let Some((what, command)) = remedy::for_save(&path, &wanted.source, &flags) else {
+    let Some((what, command)) = container_advice::for_save(&path, &wanted.source, &flags) else {
         return Ok(());
     };
 

@@ -3,8 +3,8 @@
 //!
 //! Called by `save`. Its calls block. Must not know the cluster.
 
-use super::diff::{self, Header};
 use super::piece::{Piece, ZEROS, length, steps};
+use super::rbd_diff::{self, Header};
 use super::{Format, STANDARD, unique};
 use crate::ui::exit::Refused;
 use crate::ui::output::WrongUsage;
@@ -120,7 +120,7 @@ impl Sink {
     pub(super) fn write(&mut self, piece: &Piece) -> io::Result<()> {
         let data = piece.data.as_deref().unwrap_or_default();
         match self.format {
-            Format::RbdDiff => self.file.write_all(&diff::encode(piece))?,
+            Format::RbdDiff => self.file.write_all(&rbd_diff::encode(piece))?,
             Format::Raw => self.pass_to(piece.range.start)?,
         }
         self.position += data.len() as u64;
@@ -130,7 +130,7 @@ impl Sink {
     /// Makes the image complete and durable.
     pub(super) fn end(mut self, header: &Header) -> io::Result<()> {
         match self.format {
-            Format::RbdDiff => self.file.write_all(&[diff::END])?,
+            Format::RbdDiff => self.file.write_all(&[rbd_diff::END])?,
             Format::Raw => self.pass_to(header.size)?,
         }
         self.file.flush()?;

@@ -4,9 +4,9 @@
 //! Called by `load`. Must not know the cluster.
 
 use super::container::{Container, HEAD_BYTES, TAIL_BYTES};
-use super::diff::{self, Parser};
 use super::piece::{PIECE_BYTES, Piece, ZEROS};
-use super::{Format, Load, STANDARD, remedy};
+use super::rbd_diff::{self, Parser};
+use super::{Format, Load, STANDARD, container_advice};
 use crate::flags::BlockSizeArg;
 use crate::ui::exit::Refused;
 use crate::ui::output::{Output, WrongUsage};
@@ -58,7 +58,7 @@ impl Source {
     pub(super) fn open(wanted: &Load, output: Output) -> anyhow::Result<Self> {
         let unreadable = || format!("can not read: path={}", wanted.file.display());
         let (mut input, length) = open(&wanted.file).with_context(unreadable)?;
-        let is_diff = input.get_ref().0.get_ref().starts_with(diff::MAGIC);
+        let is_diff = input.get_ref().0.get_ref().starts_with(rbd_diff::MAGIC);
         let format = wanted.format.unwrap_or(if is_diff { Format::RbdDiff } else { Format::Raw });
         let refusal = wanted.format.is_none().then(|| refusal(wanted, length.is_some()));
         if let Some(refusal) = refusal.as_ref().filter(|_| !is_diff)
@@ -67,7 +67,7 @@ impl Source {
         {
             return Err(refusal(
                 found,
-                read_ahead(&mut input, remedy::LOOK_BYTES).with_context(unreadable)?,
+                read_ahead(&mut input, container_advice::LOOK_BYTES).with_context(unreadable)?,
             ));
         }
 
@@ -172,7 +172,7 @@ fn open(path: &Path) -> anyhow::Result<(Input, Option<u64>)> {
         length = Some(file.seek(SeekFrom::End(0))?);
         file.rewind()?;
     }
-    (&file).take(diff::MAGIC.len() as u64).read_to_end(&mut head)?;
+    (&file).take(rbd_diff::MAGIC.len() as u64).read_to_end(&mut head)?;
     ensure!(!head.is_empty(), "it is empty, check the command that has made it");
     Ok((Cursor::new(head).chain(file), length))
 }
@@ -222,7 +222,9 @@ fn refusal(wanted: &Load, is_file: bool) -> impl Fn(Container, &[u8]) -> anyhow:
     let path = (is_file && wanted.file != Path::new(STANDARD)).then(|| wanted.file.clone());
     let flags = if wanted.block_size == BlockSizeArg::B4096 { " --block-size 4096" } else { "" };
     let volume = wanted.name.clone();
-    move |found, head| anyhow!(remedy::for_load(found, head, path.as_deref(), &volume, flags))
+    move |found, head| {
+        anyhow!(container_advice::for_load(found, head, path.as_deref(), &volume, flags))
+    }
 }
 
 fn check_size(size: u64, expected: Option<ByteSize>) -> anyhow::Result<()> {

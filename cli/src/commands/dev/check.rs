@@ -4,7 +4,7 @@
 //! Called by `dev`. Must not know how anything is started. Each check leaves data on the volume,
 //! which the next one verifies. That also tests a restart.
 
-use super::state::DevDir;
+use super::directory::DevDir;
 use crate::exports::nbd_client::{NbdAddress, NbdClient};
 use crate::exports::nebd::NebdSpec;
 use crate::ui::output::{Output, unix_ms};
@@ -38,7 +38,7 @@ struct Report {
 }
 
 /// Returns the seed of the data that the last check has left on an existing `volume`. `checked` is
-/// remembered in [`State`](super::state::State).
+/// remembered in [`State`](super::directory::State).
 ///
 /// # Errors
 /// If the volume was not created by a check, because somebody's data would be overwritten.

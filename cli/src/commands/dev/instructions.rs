@@ -2,8 +2,8 @@
 //!
 //! Called by `dev`. Must not know how anything is started.
 
-use super::parts::Parts;
-use super::state::DevDir;
+use super::directory::DevDir;
+use super::servers::Parts;
 use crate::exports::nebd::status::Kind;
 use crate::exports::nebd::{NebdSpec, files};
 use crate::ui::shell::quoted;

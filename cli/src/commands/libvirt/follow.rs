@@ -8,7 +8,7 @@
 use crate::exports::nebd::detached;
 use crate::exports::nebd::status::{self, Kind};
 use crate::exports::qemu_version::output_of;
-use crate::exports::take_over;
+use crate::exports::takeover;
 use crate::flags::GatewayAddress;
 use crate::ui::exit::Refused;
 use crate::ui::output::Output;
@@ -69,7 +69,7 @@ pub(super) async fn run(
         let state = state(domain);
         if state.as_deref().is_some_and(has_arrived) {
             for volume in std::mem::take(&mut left) {
-                match take_over::run(&volume, false, at, runtime_dir, output).await {
+                match takeover::run(&volume, false, at, runtime_dir, output).await {
                     Ok(()) => {}
                     Err(error) if matches!(error.downcast_ref(), Some(Refused::InUse(_))) => {
                         outcome = Err(error)

@@ -3,8 +3,8 @@
 use super::resume::catch_up;
 use super::volume_size;
 use crate::transfer::Format;
-use crate::transfer::image::{Image, first_difference};
 use crate::transfer::piece::Piece;
+use crate::transfer::snapshot_image::{Image, first_difference};
 use crate::transfer::source::Source;
 use spline_client::SnapshotReader;
 

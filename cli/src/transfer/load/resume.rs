@@ -7,8 +7,8 @@
 //! few pieces up to there are missing.
 
 use super::target::PIECES_AT_ONCE;
-use crate::transfer::image::{Image, first_difference};
 use crate::transfer::piece::{PIECE_BYTES, Piece, overlap, steps};
+use crate::transfer::snapshot_image::{Image, first_difference};
 use crate::transfer::source::Source;
 use futures_util::TryStreamExt;
 use spline_client::SnapshotReader;

@@ -3,7 +3,7 @@
 //!
 //! Called by `dev`. Knows the parts' configs. Must not know what the parts do.
 
-use super::state::{CHUNKSERVERS, DevDir, MDS};
+use super::directory::{CHUNKSERVERS, DevDir, MDS};
 use crate::mds_connection;
 use anyhow::{Context, bail};
 use prometheus_client::registry::Registry;
