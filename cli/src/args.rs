@@ -1,6 +1,6 @@
 //! The commands and flags of the command line, and their help texts.
 //!
-//! Called by `main`. Must not know how commands are carried out.
+//! Called by `main`. Must not know how commands are executed.
 
 mod aliases;
 

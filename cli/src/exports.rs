@@ -19,7 +19,7 @@ use anyhow::{Context, bail, ensure};
 use nbd_client::{NbdAddress, NbdClient};
 use nebd::files;
 use nebd::status::{self, ExportStatus, Kind};
-use nebd::{LOOK_EVERY, Listen, NebdSpec, Reach};
+use nebd::{Exposure, LOOK_EVERY, Listen, NebdSpec};
 use rustix::fs::{AtFlags, FileType, FlockOperation, Mode, OFlags, flock};
 use serde::Serialize;
 use spline_process::signals::Stop;
@@ -40,14 +40,14 @@ const GREET_LIMIT: Duration = Duration::from_secs(5);
 
 /// An export that was stopped.
 #[derive(Serialize)]
-pub struct Removed {
+pub struct RemovedExport {
     volume: String,
     pid: u32,
     /// Clients that were connected.
     clients: usize,
 }
 
-impl Removed {
+impl RemovedExport {
     /// The result as text.
     pub fn line(&self) -> String {
         let clients =
@@ -57,29 +57,29 @@ impl Removed {
 }
 
 /// Makes the export of a snapshot read-only, which it need not be told.
-pub fn as_served(wanted: flags::Export) -> flags::Export {
-    match crate::flags::value::snapshot(&wanted.volume) {
-        Ok(_) => flags::Export { read_only: true, shared: false, ..wanted },
-        Err(_) => wanted,
+pub fn as_served(args: flags::Export) -> flags::Export {
+    match crate::flags::value::snapshot(&args.volume) {
+        Ok(_) => flags::Export { read_only: true, shared: false, ..args },
+        Err(_) => args,
     }
 }
 
 /// The directory of the sockets, logs and status files.
-fn dir(wanted: &flags::Export) -> anyhow::Result<PathBuf> {
-    Ok(std::path::absolute(&wanted.runtime_dir)?.join("nebd"))
+fn dir(args: &flags::Export) -> anyhow::Result<PathBuf> {
+    Ok(std::path::absolute(&args.runtime_dir)?.join("nebd"))
 }
 
-/// The volume's export, which may have died with its nebd. A new one must then use the same place,
+/// The volume's export, which may have died with its nebd. A new one must then use the same address,
 /// because guests look for it there.
 ///
 /// # Errors
 /// As [`serving`].
-pub fn known(kind: Kind, wanted: &flags::Export) -> anyhow::Result<Option<ExportStatus>> {
-    if let Some(found) = serving(kind, &wanted.volume, &wanted.runtime_dir, SERVE_LIMIT)? {
+pub fn known(kind: Kind, args: &flags::Export) -> anyhow::Result<Option<ExportStatus>> {
+    if let Some(found) = serving(kind, &args.volume, &args.runtime_dir, SERVE_LIMIT)? {
         return Ok(Some(found));
     }
-    let mut exports = status::read_all(&wanted.runtime_dir, kind)?.into_iter();
-    Ok(exports.find(|export| export.volume == wanted.volume))
+    let mut exports = status::read_all(&args.runtime_dir, kind)?.into_iter();
+    Ok(exports.find(|export| export.volume == args.volume))
 }
 
 /// The default address of a volume's NBD export: that of its current or last export, or else a
@@ -88,9 +88,9 @@ pub fn known(kind: Kind, wanted: &flags::Export) -> anyhow::Result<Option<Export
 /// # Errors
 /// If the working directory is unknown, the path is too long for a socket, or an existing export
 /// does not begin to serve.
-pub fn default_nbd(wanted: &flags::Export) -> anyhow::Result<NbdAddress> {
-    let there = known(Kind::Nbd, wanted)?.and_then(|export| export.nbd_addresses().next());
-    there.map_or_else(|| default_socket(wanted, Kind::Nbd).map(NbdAddress::Unix), Ok)
+pub fn default_nbd(args: &flags::Export) -> anyhow::Result<NbdAddress> {
+    let there = known(Kind::Nbd, args)?.and_then(|export| export.nbd_addresses().next());
+    there.map_or_else(|| default_socket(args, Kind::Nbd).map(NbdAddress::Unix), Ok)
 }
 
 /// As [`default_nbd`], for a vhost-user-blk device. `known` is its current or last export.
@@ -98,36 +98,36 @@ pub fn default_nbd(wanted: &flags::Export) -> anyhow::Result<NbdAddress> {
 /// # Errors
 /// As there.
 pub fn default_vhost(
-    wanted: &flags::Export,
+    args: &flags::Export,
     known: Option<&ExportStatus>,
 ) -> anyhow::Result<PathBuf> {
     let there = known.and_then(|export| export.sockets.first().map(PathBuf::from));
-    there.map_or_else(|| default_socket(wanted, Kind::Vhost), Ok)
+    there.map_or_else(|| default_socket(args, Kind::Vhost), Ok)
 }
 
-pub(crate) fn default_socket(wanted: &flags::Export, kind: Kind) -> anyhow::Result<PathBuf> {
-    files::socket(&dir(wanted)?, kind, &wanted.volume, &status::read_every(&wanted.runtime_dir)?)
+pub(crate) fn default_socket(args: &flags::Export, kind: Kind) -> anyhow::Result<PathBuf> {
+    files::socket(&dir(args)?, kind, &args.volume, &status::read_every(&args.runtime_dir)?)
 }
 
 /// The settings of an export's process. A reader needs no turn, so it ignores `migrate`.
 ///
 /// # Errors
 /// If the working directory is unknown, or the status files can not be read.
-pub fn spec(wanted: flags::Export, listen: Listen, migrate: bool) -> anyhow::Result<NebdSpec> {
-    let wanted = as_served(wanted);
-    let (dir, kind) = (dir(&wanted)?, listen.kind());
+pub fn spec(args: flags::Export, listen: Listen, migrate: bool) -> anyhow::Result<NebdSpec> {
+    let args = as_served(args);
+    let (dir, kind) = (dir(&args)?, listen.kind());
     Ok(NebdSpec {
-        log: files::log(&dir, kind, &wanted.volume, &status::read_every(&wanted.runtime_dir)?),
-        volume: wanted.volume,
-        gateway: std::path::absolute(wanted.gateway)?,
+        log: files::log(&dir, kind, &args.volume, &status::read_every(&args.runtime_dir)?),
+        volume: args.volume,
+        gateway: std::path::absolute(args.gateway)?,
         listen,
-        read_only: wanted.read_only,
-        shared: wanted.shared,
-        force: wanted.force,
-        migrate: migrate && !wanted.read_only,
-        user: wanted.user,
-        metrics: wanted.metrics_listen,
-        runtime_dir: std::path::absolute(wanted.runtime_dir)?,
+        read_only: args.read_only,
+        shared: args.shared,
+        force: args.force,
+        migrate: migrate && !args.read_only,
+        user: args.user,
+        metrics: args.metrics_listen,
+        runtime_dir: std::path::absolute(args.runtime_dir)?,
     })
 }
 
@@ -138,18 +138,18 @@ pub fn spec(wanted: flags::Export, listen: Listen, migrate: bool) -> anyhow::Res
 /// # Errors
 /// Why the volume is not served, or how an existing export differs.
 pub fn start(
-    wanted: flags::Export,
+    args: flags::Export,
     listen: Listen,
     migrate: bool,
 ) -> anyhow::Result<(NebdSpec, ExportStatus)> {
-    start_within(spec(wanted, listen, migrate)?, Reach::ThisHost)
+    start_within(spec(args, listen, migrate)?, Exposure::ThisHost)
 }
 
 /// As [`start`], for an export that other hosts may be allowed to reach.
 ///
 /// # Errors
 /// As there.
-pub fn start_within(spec: NebdSpec, reach: Reach) -> anyhow::Result<(NebdSpec, ExportStatus)> {
+pub fn start_within(spec: NebdSpec, reach: Exposure) -> anyhow::Result<(NebdSpec, ExportStatus)> {
     let export = match serving(spec.listen.kind(), &spec.volume, &spec.runtime_dir, SERVE_LIMIT)? {
         Some(found) => same(found, &spec)?,
         None => start_anew(&spec, reach)?,
@@ -165,7 +165,7 @@ pub fn start_within(spec: NebdSpec, reach: Reach) -> anyhow::Result<(NebdSpec, E
     Ok((NebdSpec { listen, ..spec }, export))
 }
 
-fn start_anew(spec: &NebdSpec, reach: Reach) -> anyhow::Result<ExportStatus> {
+fn start_anew(spec: &NebdSpec, reach: Exposure) -> anyhow::Result<ExportStatus> {
     ensure!(
         spec.volume.len() <= VOLUME_BYTES_MAX,
         "name is too long for the files of an export, choose a shorter one with spline volume \
@@ -188,7 +188,7 @@ fn start_anew(spec: &NebdSpec, reach: Reach) -> anyhow::Result<ExportStatus> {
             spec.gateway.display()
         );
     }
-    let _turn = turn(spec)?;
+    let _lock = lock_start(spec)?;
     if let Some(found) = serving(spec.listen.kind(), &spec.volume, &spec.runtime_dir, SERVE_LIMIT)?
     {
         return same(found, spec);
@@ -208,7 +208,7 @@ fn start_anew(spec: &NebdSpec, reach: Reach) -> anyhow::Result<ExportStatus> {
 
 /// Waits until no other command is starting this export. The lock is on the export's log, and ends
 /// with the returned file.
-fn turn(spec: &NebdSpec) -> anyhow::Result<File> {
+fn lock_start(spec: &NebdSpec) -> anyhow::Result<File> {
     let (deadline, log) = (Instant::now() + SERVE_LIMIT, spec.open_log()?);
     while flock(&log, FlockOperation::NonBlockingLockExclusive).is_err() {
         ensure!(
@@ -224,9 +224,9 @@ fn turn(spec: &NebdSpec) -> anyhow::Result<File> {
 }
 
 /// Checks that an existing export is what the command asks for.
-fn same(found: ExportStatus, wanted: &NebdSpec) -> anyhow::Result<ExportStatus> {
-    let volume = &wanted.volume;
-    let listens = match &wanted.listen {
+fn same(found: ExportStatus, args: &NebdSpec) -> anyhow::Result<ExportStatus> {
+    let volume = &args.volume;
+    let listens = match &args.listen {
         Listen::Nbd(NbdAddress::Tcp(asked)) if asked.port() == 0 => {
             let is_alike = |at: SocketAddr| at.ip() == asked.ip() || asked.ip().is_loopback();
             found
@@ -237,18 +237,18 @@ fn same(found: ExportStatus, wanted: &NebdSpec) -> anyhow::Result<ExportStatus> 
         Listen::Vhost(device) => found.listens_at(&device.socket),
         Listen::Device(device) => found.sockets.contains(&device.to_string()),
     };
-    let read_only = match (found.read_only, &wanted.listen) {
+    let read_only = match (found.read_only, &args.listen) {
         (Some(read_only), _) => read_only,
         (None, Listen::Nbd(address)) if listens => {
             NbdClient::connect(address, "", GREET_LIMIT)?.is_read_only()
         }
-        (None, _) => wanted.read_only,
+        (None, _) => args.read_only,
     };
-    let metrics = match (wanted.metrics, found.metrics) {
+    let metrics = match (args.metrics, found.metrics) {
         (Some(asked), Some(address)) => asked == address || asked.port() == 0,
         (asked, _) => asked.is_none(),
     };
-    let device = match &wanted.listen {
+    let device = match &args.listen {
         Listen::Nbd(_) | Listen::Device(_) => true,
         Listen::Vhost(device) => {
             found.queues.is_none_or(|queues| queues >= device.queues)
@@ -257,12 +257,12 @@ fn same(found: ExportStatus, wanted: &NebdSpec) -> anyhow::Result<ExportStatus> 
     };
     let differs = [
         (!listens, "at another address"),
-        (read_only && !wanted.read_only, "for reading only"),
-        (!read_only && wanted.read_only, "for writing too"),
+        (read_only && !args.read_only, "for reading only"),
+        (!read_only && args.read_only, "for writing too"),
         (!metrics, "without these metrics"),
         (!device, "with other queues or another serial"),
-        (wanted.migrate && !found.waits(), "and does not wait for a migration"),
-        (wanted.force, "and --force is only for a new export"),
+        (args.migrate && !found.waits(), "and does not wait for a migration"),
+        (args.force, "and --force is only for a new export"),
     ];
     if let Some((_, how)) = differs.into_iter().find(|(differs, _)| *differs) {
         bail!(
@@ -312,7 +312,11 @@ pub fn serving(
 ///
 /// # Errors
 /// If the status files can not be read.
-pub fn found(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<Option<ExportStatus>> {
+pub fn status_of(
+    kind: Kind,
+    volume: &str,
+    runtime_dir: &Path,
+) -> anyhow::Result<Option<ExportStatus>> {
     Ok(status::read_all(runtime_dir, kind)?.into_iter().find(|export| export.volume == volume))
 }
 
@@ -340,7 +344,7 @@ pub fn find(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<Expo
 ///
 /// # Errors
 /// If there is none, it has other exports too, or it can not be stopped.
-pub fn remove(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<Removed> {
+pub fn remove(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<RemovedExport> {
     let export = find(kind, volume, runtime_dir)?;
     let (pid, mut clients) = (export.pid, 0);
     if export.alive {
@@ -369,7 +373,7 @@ pub fn remove(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<Re
         format!("can not remove the status file: path={}", export.file.display())
     })?;
     status::forget_turn(runtime_dir, kind, volume)?;
-    Ok(Removed { volume: volume.to_owned(), pid, clients })
+    Ok(RemovedExport { volume: volume.to_owned(), pid, clients })
 }
 
 /// Removes the socket of a killed nebd, unless somebody listens there again. It does no harm if it

@@ -3,7 +3,7 @@
 //!
 //! Called by the commands. Must not know how results are printed.
 
-use crate::ui::exit::Refused;
+use crate::ui::exit::Refusal;
 use anyhow::bail;
 use serde::Serialize;
 use spline_admin::limits::Limits;
@@ -79,7 +79,7 @@ pub struct VolumeSession {
 
 /// The result of an upgrade.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct Upgraded {
+pub struct UpgradeReport {
     /// Version of the new process.
     pub version: String,
     /// Its process id.
@@ -96,7 +96,7 @@ pub struct Upgraded {
 
 /// The result of a takeover.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct TakenOver {
+pub struct TakeoverReport {
     /// The volume.
     pub volume: String,
     /// False if this gateway had it already.
@@ -112,12 +112,12 @@ pub struct TryAgain(String);
 
 /// A connection to the service.
 #[derive(Clone, Debug)]
-pub struct Admin {
+pub struct GatewayAdmin {
     client: GatewayClient,
     address: String,
 }
 
-impl Admin {
+impl GatewayAdmin {
     /// Connects to the first of `addresses` (`host:port`, or the path of a socket) that answers.
     ///
     /// # Errors
@@ -158,7 +158,7 @@ impl Admin {
     ///
     /// # Errors
     /// Why the gateway was not replaced, in its own words.
-    pub async fn upgrade(&self, binary: Option<&Path>) -> anyhow::Result<Upgraded> {
+    pub async fn upgrade(&self, binary: Option<&Path>) -> anyhow::Result<UpgradeReport> {
         let binary = match binary.map(|path| path.to_str()) {
             None => String::new(),
             Some(Some(path)) => path.to_owned(),
@@ -167,14 +167,14 @@ impl Admin {
         let reply =
             self.explain(self.client.clone().upgrade(pb::UpgradeRequest { binary }).await)?;
         let pb::UpgradeReply { version, pid, sessions, took_ms, links, pause_us } = reply;
-        Ok(Upgraded { version, pid, sessions, took_ms, links, pause_us })
+        Ok(UpgradeReport { version, pid, sessions, took_ms, links, pause_us })
     }
 
     /// Gives a volume to the export that waits for it.
     ///
     /// # Errors
-    /// [`Refused`], [`TryAgain`], or what else the gateway says.
-    pub async fn take_over(&self, volume: &str, force: bool) -> anyhow::Result<TakenOver> {
+    /// [`Refusal`], [`TryAgain`], or what else the gateway says.
+    pub async fn take_over(&self, volume: &str, force: bool) -> anyhow::Result<TakeoverReport> {
         let (mut client, volume) = (self.client.clone(), volume.to_owned());
         let reply = timeout(
             TAKE_OVER_LIMIT,
@@ -185,8 +185,8 @@ impl Admin {
         if let Err(status) = &reply {
             let message = status.message().to_owned();
             match status.code() {
-                Code::NotFound => bail!(Refused::NotFound(message)),
-                Code::FailedPrecondition => bail!(Refused::InUse(message)),
+                Code::NotFound => bail!(Refusal::NotFound(message)),
+                Code::FailedPrecondition => bail!(Refusal::InUse(message)),
                 // The last two stand for a connection that broke.
                 Code::Unavailable | Code::Unknown | Code::Cancelled => {
                     bail!(TryAgain(format!("{message} admin={}", self.address)))
@@ -195,7 +195,7 @@ impl Admin {
             }
         }
         let pb::TakeOverReply { taken, epoch } = self.explain(reply)?;
-        Ok(TakenOver { volume, taken, epoch })
+        Ok(TakeoverReport { volume, taken, epoch })
     }
 
     fn explain<T>(&self, result: Result<tonic::Response<T>, Status>) -> anyhow::Result<T> {

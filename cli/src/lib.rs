@@ -4,7 +4,7 @@
 //! export, the libraries of the other processes (for `dev` only), the cluster's client (for
 //! [`transfer`] only). Must never know: the data plane's protocols, raft, formats on disk.
 //!
-//! A command passes [`args`] → [`commands`] → [`exports`] (nebd's processes), [`mds`] or
+//! A command passes [`args`] → [`commands`] → [`exports`] (nebd's processes), [`mds_connection`] or
 //! [`gateway_admin`] (calls) → [`ui`] (output and exit status). [`flags`] has what several commands
 //! take.
 
@@ -57,7 +57,7 @@ pub fn main() -> ExitCode {
         }
         Err(error) => {
             output.fail(&error);
-            match ui::exit::Refused::of(&error) {
+            match ui::exit::Refusal::of(&error) {
                 Some(refused) if tells_why => refused.status().into(),
                 _ if error.is::<WrongUsage>() => WRONG_USAGE.into(),
                 _ => ExitCode::FAILURE,
@@ -103,9 +103,9 @@ fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
     }
     match cli.command {
         args::Command::Host(command) => block_on(commands::host::run(command, &mds()?, output)),
-        args::Command::Audit(wanted) => block_on(commands::audit::run(wanted, &mds()?, output)),
-        args::Command::Join(wanted) => {
-            block_on(commands::join::run(wanted, &cli.global.trust_dir, output))
+        args::Command::Audit(args) => block_on(commands::audit::run(args, &mds()?, output)),
+        args::Command::Join(args) => {
+            block_on(commands::join::run(args, &cli.global.trust_dir, output))
         }
         args::Command::Authority(command) => {
             block_on(commands::authority::run(command, &mds()?, output))
@@ -115,9 +115,7 @@ fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
             block_on(commands::snapshot::run(command, &mds()?, output))
         }
         args::Command::Clones(command) => block_on(commands::clone::run(command, &mds()?, output)),
-        args::Command::Flatten(wanted) => {
-            block_on(commands::task::flatten(wanted, &mds()?, output))
-        }
+        args::Command::Flatten(args) => block_on(commands::task::flatten(args, &mds()?, output)),
         args::Command::Backup(command) => block_on(commands::backup::run(command, &mds()?, output)),
         args::Command::Task(command) => block_on(commands::task::run(command, &mds()?, output)),
         args::Command::Cluster(command) => {
@@ -130,12 +128,12 @@ fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
         )),
         args::Command::Mds(command) => block_on(commands::mds::run(command, &mds()?, output)),
         args::Command::Gateway(command) => block_on(commands::gateway::run(command, output)),
-        args::Command::Top(wanted) => block_on(commands::top::run(wanted, &mds()?, output)),
+        args::Command::Top(args) => block_on(commands::top::run(args, &mds()?, output)),
         args::Command::Nbd(command) => commands::nbd::run(command, output),
         args::Command::Vhost(command) => commands::vhost::run(command, output),
         args::Command::Export(command) => commands::export::run(command, output),
         args::Command::Libvirt(command) => commands::libvirt::run(command, output),
-        args::Command::Dev(wanted) => commands::dev::run(&wanted, output),
+        args::Command::Dev(args) => commands::dev::run(&args, output),
         args::Command::Version => output
             .print(&serde_json::json!({ "version": VERSION }), |_| format!("spline {VERSION}")),
         args::Command::Completions { shell } => {

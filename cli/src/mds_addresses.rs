@@ -24,22 +24,22 @@ pub(crate) fn prepare(global: &Global) -> anyhow::Result<Vec<String>> {
     let socket =
         PathBuf::from(variable("SPLINE_RUNTIME_DIR").unwrap_or_else(|| RUNTIME_DIR.into()))
             .join("mds.sock");
-    let ways = Ways {
+    let routes = Routes {
         socket: std::path::absolute(socket)?.to_string_lossy().into_owned(),
         relay: relay(),
         joined: HostDir::new(&global.trust_dir).servers(),
         has_key,
     };
-    Ok(ways.in_order(&global.mds))
+    Ok(routes.in_order(&global.mds))
 }
 
 /// The socket of this host's gateway, which passes calls on.
 pub(crate) fn relay() -> Option<String> {
-    let told = variable(ADMIN_VARIABLE).unwrap_or_else(|| GATEWAY_ADMIN[0].into());
-    told.to_string_lossy().split(',').find(|address| address.starts_with('/')).map(str::to_owned)
+    let setting = variable(ADMIN_VARIABLE).unwrap_or_else(|| GATEWAY_ADMIN[0].into());
+    setting.to_string_lossy().split(',').find(|address| address.starts_with('/')).map(str::to_owned)
 }
 
-struct Ways {
+struct Routes {
     /// Of a metadata server on this host.
     socket: String,
     relay: Option<String>,
@@ -48,7 +48,7 @@ struct Ways {
     has_key: bool,
 }
 
-impl Ways {
+impl Routes {
     fn in_order(self, given: &[String]) -> Vec<String> {
         let is_default = given == MDS;
         // Whoever names a server of another cluster must not get the answers of this one.
@@ -88,7 +88,7 @@ mod tests {
         let (own, other) = ("192.0.2.1:6700", "192.0.2.9:6700");
         let order = |joined: &[&str], has_key, given: &[&str]| {
             let owned = |all: &[&str]| all.iter().map(ToString::to_string).collect::<Vec<_>>();
-            Ways { socket: "/m".into(), relay: Some("/g".into()), joined: owned(joined), has_key }
+            Routes { socket: "/m".into(), relay: Some("/g".into()), joined: owned(joined), has_key }
                 .in_order(&owned(given))
         };
         assert_eq!(order(&[], false, &MDS), MDS);

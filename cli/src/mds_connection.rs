@@ -4,7 +4,7 @@
 //! Called by the commands. Must not know how results are printed.
 
 use crate::flags::{ADMIN_VARIABLE, GATEWAY_ADMIN};
-use crate::gateway_admin::{Admin, GatewayStatus};
+use crate::gateway_admin::{GatewayAdmin, GatewayStatus};
 use crate::ui::output::Output;
 use spline_admin::MdsClient;
 use spline_admin::Result;
@@ -67,6 +67,6 @@ async fn local_gateway() -> Option<GatewayStatus> {
         Some(setting) => setting.to_string_lossy().split(',').map(str::to_owned).collect(),
         None => GATEWAY_ADMIN.map(str::to_owned).into(),
     };
-    let status = async { Admin::connect(&addresses).await?.status().await };
+    let status = async { GatewayAdmin::connect(&addresses).await?.status().await };
     tokio::time::timeout(GATEWAY_TIMEOUT, status).await.ok()?.ok()
 }

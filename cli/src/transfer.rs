@@ -21,7 +21,7 @@ mod tar_header;
 
 use crate::flags::BlockSizeArg;
 use crate::flags::value;
-use crate::ui::exit::{self, Refused};
+use crate::ui::exit::{self, Refusal};
 use crate::ui::output::Output;
 use crate::ui::progress::ProgressFlags;
 use spline_admin::MdsClient;
@@ -114,7 +114,7 @@ enum Format {
     RbdDiff,
 }
 
-/// Carries out one command.
+/// Executes one command.
 ///
 /// # Errors
 /// Those of the cluster and of the file; or that it was interrupted.
@@ -140,8 +140,8 @@ pub async fn run(command: TransferCommand, mds: MdsClient, output: Output) -> an
     let config = ClientConfig { mds: mds.addresses().to_vec(), ..ClientConfig::default() };
     let cluster = Cluster { mds, data: ClusterClient::new(config, &mut Default::default()) };
     match command {
-        TransferCommand::Save(wanted) => save::run(&cluster, wanted, output).await,
-        TransferCommand::Load(wanted) => load::run(&cluster, wanted, output).await,
+        TransferCommand::Save(args) => save::run(&cluster, args, output).await,
+        TransferCommand::Load(args) => load::run(&cluster, args, output).await,
     }
 }
 
@@ -182,8 +182,8 @@ fn snapshot_of(
 
 fn refusal(error: MetaError) -> anyhow::Error {
     match error {
-        MetaError::NotFound { message, .. } => Refused::NotFound(message).into(),
-        MetaError::Refused { fault: Fault::Fenced, message, .. } => Refused::InUse(message).into(),
+        MetaError::NotFound { message, .. } => Refusal::NotFound(message).into(),
+        MetaError::Refused { fault: Fault::Fenced, message, .. } => Refusal::InUse(message).into(),
         error => error.into(),
     }
 }

@@ -4,8 +4,8 @@
 
 use crate::mds_connection;
 use crate::ui::output::{Output, table, utc};
-use spline_admin::audit::Entry;
-use spline_admin::audit::Filter;
+use spline_admin::audit::AuditEntry;
+use spline_admin::audit::AuditFilter;
 
 /// What to show.
 #[derive(Debug, clap::Args)]
@@ -52,7 +52,7 @@ struct FilterFlags {
     after: Option<u64>,
 }
 
-impl From<FilterFlags> for Filter {
+impl From<FilterFlags> for AuditFilter {
     fn from(flags: FilterFlags) -> Self {
         let FilterFlags { about, action, user, host, failed, since, until, before, after } = flags;
         Self { about, action, user, host, failed, since, until, before, after }
@@ -63,10 +63,10 @@ impl From<FilterFlags> for Filter {
 ///
 /// # Errors
 /// The metadata server's error, or that it does not answer.
-pub async fn run(wanted: Audit, mds: &[String], output: Output) -> anyhow::Result<()> {
-    let count = if wanted.all { u32::MAX } else { wanted.last };
+pub async fn run(args: Audit, mds: &[String], output: Output) -> anyhow::Result<()> {
+    let count = if args.all { u32::MAX } else { args.last };
     let client = mds_connection::connect(mds, output).await?;
-    let mut entries = client.audit(wanted.filter.into(), count.saturating_add(1)).await?;
+    let mut entries = client.audit(args.filter.into(), count.saturating_add(1)).await?;
     let has_older = entries.len() > count as usize;
     entries.truncate(count as usize);
     entries.reverse();
@@ -85,7 +85,7 @@ pub async fn run(wanted: Audit, mds: &[String], output: Output) -> anyhow::Resul
     })
 }
 
-fn row(entry: &Entry) -> Vec<String> {
+fn row(entry: &AuditEntry) -> Vec<String> {
     let who: Vec<&str> =
         [&entry.user, &entry.host].into_iter().filter_map(Option::as_deref).collect();
     let what = format!("{} {}", entry.action, entry.details);

@@ -26,7 +26,7 @@ pub enum AuthorityCommand {
     },
 }
 
-/// Carries out one command on the authority.
+/// Executes one command on the authority.
 ///
 /// # Errors
 /// The metadata server's error, or that it does not answer.

@@ -9,7 +9,7 @@ pub mod restore;
 pub mod store;
 
 use crate::commands::schedule;
-use crate::commands::task::{self, Waiting};
+use crate::commands::task::{self, WaitFlags};
 use crate::mds_connection;
 use crate::ui::confirm;
 use crate::ui::output::{Output, WrongUsage};
@@ -33,14 +33,14 @@ pub enum VolumeBackupCommand {
         alias = "list",
         after_help = "Examples:\n  spline backup ls vm1\n  spline backup ls --latest"
     )]
-    Ls(list::Wanted),
+    Ls(list::ListFlags),
     /// Make a new volume from a backup. It can be used at once, while a worker copies its data
     #[command(after_help = "Example:\n  spline backup restore 5f3a9c01d2e4b678 vm1-again --wait")]
-    Restore(restore::Wanted),
+    Restore(restore::RestoreFlags),
     /// Delete a backup. Other backups and restored volumes do not suffer. The next sweep frees its
     /// space
     #[command(after_help = "Example:\n  spline backup rm 5f3a9c01d2e4b678 --yes")]
-    Rm(Removal),
+    Rm(RemovalFlags),
     /// Read backups and compare their hashes. Fails if any is damaged
     #[command(after_help = "Examples:\n  \
                             spline backup verify 5f3a9c01d2e4b678\n  \
@@ -55,7 +55,7 @@ pub enum VolumeBackupCommand {
     Unpin {
         /// The backup.
         #[command(flatten)]
-        of: Removal,
+        of: RemovalFlags,
         /// The pin, as `backup ls` shows it
         // An empty one would mean the backup itself.
         #[arg(value_parser = NonEmptyStringValueParser::new())]
@@ -70,7 +70,7 @@ pub enum VolumeBackupCommand {
     Schedule {
         /// The schedule.
         #[command(flatten)]
-        wanted: schedule::Wanted,
+        args: schedule::ScheduleFlags,
         /// The store, if there are several
         #[arg(long, alias = "store", value_name = "STORE")]
         to: Option<String>,
@@ -99,12 +99,12 @@ pub struct Create {
     #[arg(long)]
     full: bool,
     #[command(flatten)]
-    waiting: Waiting,
+    waiting: WaitFlags,
 }
 
 /// One backup.
 #[derive(clap::Args, Debug)]
-struct Which {
+struct BackupSelector {
     /// The backup, as `backup ls` shows it
     #[arg(value_parser = backup_id)]
     id: String,
@@ -115,9 +115,9 @@ struct Which {
 
 /// What to remove.
 #[derive(clap::Args, Debug)]
-pub struct Removal {
+pub struct RemovalFlags {
     #[command(flatten)]
-    backup: Which,
+    backup: BackupSelector,
     /// Do not ask for confirmation. Scripts need this
     #[arg(long, short)]
     yes: bool,
@@ -136,7 +136,7 @@ pub struct Verify {
     #[arg(long, default_value = "100%", value_parser = percent)]
     part: u32,
     #[command(flatten)]
-    waiting: Waiting,
+    waiting: WaitFlags,
 }
 
 /// What to sweep.
@@ -148,7 +148,7 @@ pub struct Sweep {
     #[arg(long)]
     all_clusters: bool,
     #[command(flatten)]
-    waiting: Waiting,
+    waiting: WaitFlags,
 }
 
 fn backup_id(text: &str) -> Result<String, &'static str> {
@@ -162,7 +162,7 @@ fn percent(text: &str) -> Result<u32, &'static str> {
     number.filter(|number| (1..=100).contains(number)).ok_or("write a whole number from 1% to 100%")
 }
 
-/// Carries out one command on backups.
+/// Executes one command on backups.
 ///
 /// # Errors
 /// What the metadata server or the store says, or what has become of the task.
@@ -173,10 +173,10 @@ pub async fn run(
 ) -> anyhow::Result<()> {
     let client = &mds_connection::connect(mds, output).await?;
     match command {
-        VolumeBackupCommand::Create(wanted) => create(client, wanted, output).await,
-        VolumeBackupCommand::Ls(wanted) => list::run(client, wanted, output).await,
-        VolumeBackupCommand::Restore(wanted) => restore::run(client, wanted, output).await,
-        VolumeBackupCommand::Rm(wanted) => remove(client, wanted, None, output).await,
+        VolumeBackupCommand::Create(args) => create(client, args, output).await,
+        VolumeBackupCommand::Ls(args) => list::run(client, args, output).await,
+        VolumeBackupCommand::Restore(args) => restore::run(client, args, output).await,
+        VolumeBackupCommand::Rm(args) => remove(client, args, None, output).await,
         VolumeBackupCommand::Unpin { of, pin } => remove(client, of, Some(pin), output).await,
         VolumeBackupCommand::Verify(Verify { id, store, part, waiting }) => {
             waiting
@@ -188,15 +188,15 @@ pub async fn run(
                 .conclude(client, client.sweep_store(store, all_clusters).await?, json!({}), output)
                 .await
         }
-        VolumeBackupCommand::Schedule { wanted, to } => {
-            schedule::run(client, wanted, Some(to.unwrap_or_default()), output).await
+        VolumeBackupCommand::Schedule { args, to } => {
+            schedule::run(client, args, Some(to.unwrap_or_default()), output).await
         }
         VolumeBackupCommand::Store(command) => store::run(client, command, output).await,
     }
 }
 
-async fn create(client: &MdsClient, wanted: Create, output: Output) -> anyhow::Result<()> {
-    let Create { source, to, name, full, waiting } = wanted;
+async fn create(client: &MdsClient, args: Create, output: Output) -> anyhow::Result<()> {
+    let Create { source, to, name, full, waiting } = args;
     let begun = client.create_backup(&source, to, name.map(|name| name.to_string()), full).await?;
     let own = json!({ "id": begun.id, "store": begun.store, "existed": begun.existed });
     match begun.task {
@@ -207,11 +207,11 @@ async fn create(client: &MdsClient, wanted: Create, output: Output) -> anyhow::R
 
 async fn remove(
     client: &MdsClient,
-    wanted: Removal,
+    args: RemovalFlags,
     pin: Option<String>,
     output: Output,
 ) -> anyhow::Result<()> {
-    let Removal { backup: Which { id, store }, yes } = wanted;
+    let RemovalFlags { backup: BackupSelector { id, store }, yes } = args;
     let what =
         pin.as_ref().map(|pin| format!("pin {pin} of ")).unwrap_or_default() + "backup " + &id;
     if !yes {

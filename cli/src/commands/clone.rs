@@ -5,7 +5,7 @@
 use crate::flags::size::NewSize;
 use crate::flags::value;
 use crate::mds_connection;
-use crate::ui::exit::{self, Refused};
+use crate::ui::exit::{self, Refusal};
 use crate::ui::output::{Output, WrongUsage};
 use spline_admin::MdsClient;
 use spline_types::{ByteSize, VolumeName};
@@ -38,7 +38,7 @@ pub enum CloneCommand {
     },
 }
 
-/// Carries out one command on clones.
+/// Executes one command on clones.
 ///
 /// # Errors
 /// What the metadata server says, or that it does not answer.
@@ -78,7 +78,7 @@ async fn size_of(client: &MdsClient, source: &VolumeName) -> anyhow::Result<u64>
         .into_iter()
         .find(|it| it.name == name.as_str());
     let missing = || {
-        Refused::NotFound(format!(
+        Refusal::NotFound(format!(
             "no such snapshot, see `spline snapshot ls {volume}`: name={source}"
         ))
     };

@@ -21,7 +21,7 @@ pub const NOT_SERVING: u8 = 3;
 #[error("guests' writes wait or are refused, or can not be judged yet")]
 pub struct NotServing;
 
-/// Carries out one command on the cluster.
+/// Executes one command on the cluster.
 ///
 /// # Errors
 /// The metadata server's error, or that it does not answer. [`NotServing`] if the status was
@@ -31,7 +31,7 @@ pub async fn run(command: ClusterCommand, mds: &[String], output: Output) -> any
         ClusterCommand::Status { wait, copysets } => status::run(wait, copysets, mds, output).await,
         ClusterCommand::Disks(command) => disks::run(command, mds, output).await,
         ClusterCommand::Access(command) => plain_text::run(command, mds, output).await,
-        ClusterCommand::Scrub(wanted) => scrub::run(&wanted, mds, output).await,
+        ClusterCommand::Scrub(args) => scrub::run(&args, mds, output).await,
         ClusterCommand::Set { settings, yes } => settings::run(&settings, yes, mds, output).await,
         ClusterCommand::Upgrade { force } => upgrade(force, mds, output).await,
     }

@@ -22,7 +22,7 @@ use anyhow::Context;
 use clap::Args;
 use directory::DevDir;
 use exports::Exports;
-use servers::Parts;
+use servers::Servers;
 use spline_process::config::path;
 use spline_process::signals::Stop;
 use spline_types::{ByteSize, OnUnavailable, VolumeLimits, VolumeName};
@@ -47,17 +47,17 @@ const END_LIMIT: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// What could not be started, or what the check found.
-pub fn run(wanted: &DevFlags, output: Output) -> anyhow::Result<()> {
+pub fn run(args: &DevFlags, output: Output) -> anyhow::Result<()> {
     let began = Instant::now();
-    let dir = DevDir::open(&wanted.dir, wanted.fresh)?;
+    let dir = DevDir::open(&args.dir, args.fresh)?;
     spline_process::logs::init_to_file("dev", &dir.log(), "info,openraft=error")?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let parts = runtime.block_on(Parts::start(&dir, wanted.copysets))?;
+    let servers = runtime.block_on(Servers::start(&dir, args.copysets))?;
     // Until here a signal ends the process at once. That does no harm, because nobody is served yet
     // and all parts survive a crash.
     let stop = Stop::install().context("can not handle SIGTERM and SIGINT")?;
-    let outcome = serve(wanted, output, &dir, &runtime, began, &parts, stop);
-    runtime.block_on(parts.shutdown());
+    let outcome = serve(args, output, &dir, &runtime, began, &servers, stop);
+    runtime.block_on(servers.shutdown());
     runtime.shutdown_timeout(END_LIMIT);
     outcome
 }
@@ -65,15 +65,15 @@ pub fn run(wanted: &DevFlags, output: Output) -> anyhow::Result<()> {
 /// Does everything that happens while the parts run. The caller stops the parts, whatever the
 /// result is.
 fn serve(
-    wanted: &DevFlags,
+    args: &DevFlags,
     output: Output,
     dir: &DevDir,
     runtime: &tokio::runtime::Runtime,
     began: Instant,
-    parts: &Parts,
+    servers: &Servers,
     stop: Stop,
 ) -> anyhow::Result<()> {
-    let (name, size) = if wanted.check { CHECK_VOLUME } else { FIRST_VOLUME };
+    let (name, size) = if args.check { CHECK_VOLUME } else { FIRST_VOLUME };
     let (left, next_volume) = runtime.block_on(ready_volume(dir, name, size))?;
     let address = NbdAddress::Unix(dir.export_socket(name));
     let spec = NebdSpec {
@@ -90,14 +90,14 @@ fn serve(
         log: dir.nebd_log(name),
     };
     let exports = Exports::start(vec![spec.clone()], START_LIMIT)?;
-    let outcome = match wanted.check {
+    let outcome = match args.check {
         true => check::run(dir, &spec, &address, left, output),
         false => {
             output.print(
-                &instructions::facts(dir, parts, &spec, next_volume, began.elapsed()),
+                &instructions::facts(dir, servers, &spec, next_volume, began.elapsed()),
                 instructions::human,
             )?;
-            runtime.block_on(until_stopped(stop, parts))
+            runtime.block_on(until_stopped(stop, servers))
         }
     };
     exports.stop();
@@ -108,11 +108,11 @@ fn serve(
 ///
 /// # Errors
 /// If a part fails.
-async fn until_stopped(stop: Stop, parts: &Parts) -> anyhow::Result<()> {
+async fn until_stopped(stop: Stop, servers: &Servers) -> anyhow::Result<()> {
     let stop = UnixStream::from_std(stop.into_socket()?)?;
     tokio::select! {
         _ = stop.readable() => Ok(()),
-        why = parts.failed() => {
+        why = servers.failed() => {
             tracing::error!(why, "a part has failed");
             anyhow::bail!("a part of the cluster has failed: {why}")
         }

@@ -127,17 +127,17 @@ pub struct Start {
 
 /// What `export start` prints.
 #[derive(Serialize)]
-struct Started {
+struct StartReport {
     socket: PathBuf,
     /// For NBD.
     uri: Option<String>,
     #[serde(flatten)]
-    running: guest_export::Running,
+    running: guest_export::RunningExport,
 }
 
 /// What `export stop` prints.
 #[derive(Serialize)]
-struct Stopped {
+struct StopReport {
     volume: String,
     /// False if there was no export.
     stopped: bool,
@@ -145,20 +145,20 @@ struct Stopped {
 
 /// An entry of `export ls`.
 #[derive(Serialize)]
-struct Listed<'a> {
+struct ListEntry<'a> {
     #[serde(flatten)]
     export: &'a ExportStatus,
     clients: usize,
 }
 
-/// Carries out one command.
+/// Executes one command.
 ///
 /// # Errors
 /// Why the export is not as asked.
 pub fn run(command: ExportCommand, output: Output) -> anyhow::Result<()> {
     match command {
-        ExportCommand::Start(wanted) => {
-            output.print(&start(wanted)?, |started| started.socket.display().to_string())
+        ExportCommand::Start(args) => {
+            output.print(&start(args)?, |started| started.socket.display().to_string())
         }
         ExportCommand::Stop { volume, force, dir } => {
             let mut stopped = false;
@@ -166,8 +166,8 @@ pub fn run(command: ExportCommand, output: Output) -> anyhow::Result<()> {
                 stopped |= guest_export::stop(kind, &volume, &dir.runtime_dir, force)?;
             }
             let what = if stopped { "export stopped" } else { "not exported" };
-            output.print(&Stopped { volume, stopped }, |told| {
-                format!("{what}: volume={}", told.volume)
+            output.print(&StopReport { volume, stopped }, |report| {
+                format!("{what}: volume={}", report.volume)
             })
         }
         ExportCommand::TakeOver { volume, force, at, dir } => {
@@ -178,15 +178,15 @@ pub fn run(command: ExportCommand, output: Output) -> anyhow::Result<()> {
             found.retain(|export| export.kind != Kind::Device);
             let listed: Vec<_> = found
                 .iter()
-                .map(|export| Listed { export, clients: clients::count(export) })
+                .map(|export| ListEntry { export, clients: clients::count(export) })
                 .collect();
             output.print(&listed, |_| crate::exports::list(&found, &runtime_dir))
         }
     }
 }
 
-fn start(wanted: Start) -> anyhow::Result<Started> {
-    let Start { volume, read_only, migrate, socket, vhost, queues, serial, host } = wanted;
+fn start(args: Start) -> anyhow::Result<StartReport> {
+    let Start { volume, read_only, migrate, socket, vhost, queues, serial, host } = args;
     let export = host.export(&volume, read_only);
     let socket = match socket {
         Some(path) => std::path::absolute(path)?,
@@ -202,5 +202,5 @@ fn start(wanted: Start) -> anyhow::Result<Started> {
     };
     let spec = crate::exports::spec(export, listen, migrate)?;
     let running = guest_export::start(&spec, guest_export::Guest::MayRun)?;
-    Ok(Started { socket, uri: (!vhost).then(|| spec.place()), running })
+    Ok(StartReport { socket, uri: (!vhost).then(|| spec.address()), running })
 }

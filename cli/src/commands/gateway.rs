@@ -3,7 +3,7 @@
 //! Called by `main`. Must not know generated types or how a table is drawn.
 
 use crate::flags::GatewayAddress;
-use crate::gateway_admin::{Admin, GatewayStatus, Upgraded, VolumeSession};
+use crate::gateway_admin::{GatewayAdmin, GatewayStatus, UpgradeReport, VolumeSession};
 use crate::ui::output::{Output, ago, table, unix_ms};
 use anyhow::Context;
 use clap::Subcommand;
@@ -11,28 +11,29 @@ use spline_process::config::path;
 use spline_types::ByteSize;
 use std::path::PathBuf;
 
-/// Carries out one command on a gateway.
+/// Executes one command on a gateway.
 ///
 /// # Errors
 /// What the gateway says, or that it does not answer.
 pub async fn run(command: GatewayCommand, output: Output) -> anyhow::Result<()> {
     match command {
         GatewayCommand::Status { at } => {
-            let status = Admin::connect(&at.admin).await?.status().await?;
+            let status = GatewayAdmin::connect(&at.admin).await?.status().await?;
             output.print(&status, |status| human(status, unix_ms()))
         }
         GatewayCommand::Upgrade { binary, at } => {
             // The gateway may have another current directory.
             let binary =
                 binary.map(std::path::absolute).transpose().context("path of the new binary")?;
-            let upgraded = Admin::connect(&at.admin).await?.upgrade(binary.as_deref()).await?;
-            output.print(&upgraded, told)
+            let upgraded =
+                GatewayAdmin::connect(&at.admin).await?.upgrade(binary.as_deref()).await?;
+            output.print(&upgraded, describe_upgrade)
         }
     }
 }
 
-fn told(upgraded: &Upgraded) -> String {
-    let Upgraded { version, pid, sessions, took_ms, links, pause_us } = upgraded;
+fn describe_upgrade(upgraded: &UpgradeReport) -> String {
+    let UpgradeReport { version, pid, sessions, took_ms, links, pause_us } = upgraded;
     format!(
         "gateway upgraded: version={version} pid={pid} sessions={sessions} links={links} \
          pause_us={pause_us} took_ms={took_ms}"

@@ -11,7 +11,7 @@ use anyhow::{anyhow, ensure};
 use clap::Subcommand;
 use serde_json::json;
 use spline_admin::MdsClient;
-use spline_admin::hosts::{Host, Hosts, JoinToken, Removal};
+use spline_admin::hosts::{Host, Hosts, JoinToken, RemovedHost};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -119,7 +119,7 @@ impl Invitation {
     }
 }
 
-/// Carries out one command on hosts.
+/// Executes one command on hosts.
 ///
 /// # Errors
 /// The metadata server's error, or that it does not answer.
@@ -147,14 +147,15 @@ pub async fn run(command: HostCommand, mds: &[String], output: Output) -> anyhow
         }
         HostCommand::Ls => output.print(&client.hosts().await?, describe),
         HostCommand::Rm { name, force } => {
-            let describe =
-                |Removal { removed, chunkservers }: &Removal| match chunkservers.is_empty() {
-                    true => format!("host {removed} is removed"),
-                    false => format!(
-                        "host {removed} is removed; chunkservers that are cut off: {}",
-                        list(chunkservers)
-                    ),
-                };
+            let describe = |RemovedHost { removed, chunkservers }: &RemovedHost| match chunkservers
+                .is_empty()
+            {
+                true => format!("host {removed} is removed"),
+                false => format!(
+                    "host {removed} is removed; chunkservers that are cut off: {}",
+                    list(chunkservers)
+                ),
+            };
             plain_text::print_change(&client.remove_host(name, force).await?, describe, output)
         }
         HostCommand::Renew { names, wait, .. } => renew(&client, names, wait, output).await,

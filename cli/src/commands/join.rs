@@ -35,11 +35,11 @@ pub struct Join {
 ///
 /// # Errors
 /// What is wrong with the token, the address or the directory. An earlier certificate then stays.
-pub async fn run(wanted: Join, trust_dir: &Path, output: Output) -> anyhow::Result<()> {
-    let token = read_token(wanted.token)?;
+pub async fn run(args: Join, trust_dir: &Path, output: Output) -> anyhow::Result<()> {
+    let token = read_token(args.token)?;
     let dir = HostDir::new(trust_dir);
     let _lock = lock(&dir).await?;
-    if !wanted.again
+    if !args.again
         && let Some(had) = dir.load().map_err(with_remedy)?
     {
         let which = if had.issuer() == token.authority {
@@ -54,7 +54,7 @@ pub async fn run(wanted: Join, trust_dir: &Path, output: Output) -> anyhow::Resu
         );
     }
     let key = dir.next_key().map_err(with_remedy)?;
-    let joined = spline_admin::join::join(&wanted.address, &token, key).await?;
+    let joined = spline_admin::join::join(&args.address, &token, key).await?;
     // The certificate comes last, because it marks the join as done.
     let again = "the join is not finished, repeat it with the same token";
     dir.set_servers(&joined.servers).context(again)?;

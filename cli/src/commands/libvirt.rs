@@ -18,7 +18,7 @@ use crate::exports::nebd::{LOOK_EVERY, files, last_error, status};
 use crate::exports::{self, guest_export};
 use crate::flags::GatewayAddress;
 use crate::flags::value::{is_of_cluster, snapshot};
-use crate::ui::exit::Refused;
+use crate::ui::exit::Refusal;
 use crate::ui::output::Output;
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
@@ -81,7 +81,7 @@ pub struct Hook {
     at: GatewayAddress,
 }
 
-/// Carries out one command.
+/// Executes one command.
 ///
 /// # Errors
 /// Why an export is not started, stopped or taken over.
@@ -198,7 +198,8 @@ impl Hook {
     fn wait_for_takeover(&self, disks: &[Disk]) {
         let deadline = Instant::now() + TAKEOVER_LIMIT;
         let is_here = |disk: &Disk| {
-            let found = exports::found(disk.kind, &disk.volume, self.runtime_dir()).ok().flatten();
+            let found =
+                exports::status_of(disk.kind, &disk.volume, self.runtime_dir()).ok().flatten();
             found.is_some_and(|export| {
                 export.alive && export.read_only != Some(true) && !export.is_lost()
             })
@@ -210,12 +211,12 @@ impl Hook {
 
     /// Leaves an export alone that somebody else has started, or that another domain uses.
     fn stop(&self, disk: &Disk) -> anyhow::Result<()> {
-        let found = exports::found(disk.kind, &disk.volume, self.runtime_dir())?;
+        let found = exports::status_of(disk.kind, &disk.volume, self.runtime_dir())?;
         if found.is_some_and(|export| !export.listens_at(&disk.socket)) {
             return Ok(());
         }
         match guest_export::stop(disk.kind, &disk.volume, self.runtime_dir(), false) {
-            Err(error) if matches!(error.downcast_ref(), Some(Refused::InUse(_))) => Ok(()),
+            Err(error) if matches!(error.downcast_ref(), Some(Refusal::InUse(_))) => Ok(()),
             outcome => outcome.map(drop),
         }
     }

@@ -10,7 +10,7 @@ use crate::ui::output::{Output, ago, table};
 use anyhow::ensure;
 use clap::Subcommand;
 use spline_admin::MdsClient;
-use spline_admin::members::{Group, Member};
+use spline_admin::members::{MdsGroup, Member};
 use std::time::{Duration, Instant};
 
 /// Longest wait for a removal. It takes a second, unless the majority is lost meanwhile.
@@ -18,7 +18,7 @@ const REMOVAL_LIMIT: Duration = Duration::from_secs(30);
 /// Time between two calls while waiting for that.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 
-/// Carries out one command on the metadata servers.
+/// Executes one command on the metadata servers.
 ///
 /// # Errors
 /// The server's error, or that none answers. [`NotServing`] if the status was printed and shows no
@@ -82,7 +82,7 @@ fn row(member: &Member) -> Vec<String> {
     ]
 }
 
-fn warnings(group: &Group) -> String {
+fn warnings(group: &MdsGroup) -> String {
     group.warnings.iter().map(|warning| format!("! {warning}\n")).collect()
 }
 

@@ -8,7 +8,7 @@ pub mod tls;
 use crate::exports;
 use crate::exports::nbd_client::NbdAddress;
 use crate::exports::nebd::status::{self, ExportStatus, Kind};
-use crate::exports::nebd::{Listen, Reach};
+use crate::exports::nebd::{Exposure, Listen};
 use crate::flags::{Export, MIGRATE, RUNTIME_DIR};
 use crate::ui::output::Output;
 use clap::{Args, Subcommand};
@@ -22,7 +22,7 @@ use std::time::Duration;
 
 /// What `nbd export` prints.
 #[derive(Serialize)]
-struct Exported {
+struct ExportReport {
     volume: String,
     uri: String,
     pid: u32,
@@ -33,12 +33,12 @@ struct Exported {
 }
 
 /// What `nbd ls` prints: one list as JSON, two tables as text.
-struct Found {
+struct Listing {
     exports: Vec<ExportStatus>,
-    devices: Vec<map::Listed>,
+    devices: Vec<map::DeviceListEntry>,
 }
 
-impl Serialize for Found {
+impl Serialize for Listing {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut list = serializer.serialize_seq(Some(self.exports.len() + self.devices.len()))?;
         self.exports.iter().try_for_each(|export| list.serialize_element(export))?;
@@ -47,39 +47,41 @@ impl Serialize for Found {
     }
 }
 
-/// Carries out one command on exports.
+/// Executes one command on exports.
 ///
 /// # Errors
 /// Why the export does not serve, or the status files can not be read.
 pub fn run(command: NbdCommand, output: Output) -> anyhow::Result<()> {
     match command {
-        NbdCommand::Export(wanted) => {
-            let exported = export(wanted)?;
+        NbdCommand::Export(args) => {
+            let exported = export(args)?;
             // Standard output contains only the URI, for scripts.
             if let Some(address) = exported.metrics.filter(|_| !output.json) {
                 eprintln!("metrics: http://{address}/metrics");
             }
             output.print(&exported, |exported| format!("{}\n", exported.uri))
         }
-        NbdCommand::Rm { volume, runtime_dir } => output
-            .print(&exports::remove(Kind::Nbd, &volume, &runtime_dir)?, exports::Removed::line),
+        NbdCommand::Rm { volume, runtime_dir } => output.print(
+            &exports::remove(Kind::Nbd, &volume, &runtime_dir)?,
+            exports::RemovedExport::line,
+        ),
         NbdCommand::Map(MapFlags { export, device }) => {
             output.print(&map::map(export, device)?, |mapped| mapped.device.clone())
         }
         NbdCommand::Unmap { target, force, runtime_dir } => {
-            output.print(&map::unmap(&target, force, &runtime_dir)?, map::Unmapped::line)
+            output.print(&map::unmap(&target, force, &runtime_dir)?, map::UnmappedDevice::line)
         }
         NbdCommand::UnmapAll { until_stuck, runtime_dir } => {
             let patience = until_stuck.map(|seconds| Duration::from_secs(seconds.into()));
             let unmapped = map::unmap_all(patience, &runtime_dir)?;
-            output.print(&unmapped, |all| all.iter().map(map::Unmapped::line).collect())
+            output.print(&unmapped, |all| all.iter().map(map::UnmappedDevice::line).collect())
         }
-        NbdCommand::MapAll(wanted) => map::map_all(wanted, output),
+        NbdCommand::MapAll(args) => map::map_all(args, output),
         NbdCommand::Client(command) => crate::commands::nbd::tls::client(command, output),
-        NbdCommand::Certify(wanted) => crate::commands::nbd::tls::certify(wanted, output),
-        NbdCommand::Xml(wanted) => crate::commands::libvirt::disk_xml::nbd(&wanted, output),
+        NbdCommand::Certify(args) => crate::commands::nbd::tls::certify(args, output),
+        NbdCommand::Xml(args) => crate::commands::libvirt::disk_xml::nbd(&args, output),
         NbdCommand::Ls { runtime_dir } => {
-            let found = Found {
+            let found = Listing {
                 exports: status::read_all(&runtime_dir, Kind::Nbd)?,
                 devices: map::list(&runtime_dir)?,
             };
@@ -98,14 +100,14 @@ pub fn run(command: NbdCommand, output: Output) -> anyhow::Result<()> {
     }
 }
 
-fn export(wanted: NbdExportFlags) -> anyhow::Result<Exported> {
-    let listen = match (wanted.tcp, wanted.socket) {
+fn export(args: NbdExportFlags) -> anyhow::Result<ExportReport> {
+    let listen = match (args.tcp, args.socket) {
         (Some(address), _) => NbdAddress::Tcp(address),
         (None, Some(path)) => NbdAddress::Unix(std::path::absolute(path)?),
-        (None, None) => exports::default_nbd(&wanted.export)?,
+        (None, None) => exports::default_nbd(&args.export)?,
     };
-    let reach = if wanted.allow_insecure { Reach::Insecure } else { Reach::ThisHost };
-    let spec = exports::spec(wanted.export, Listen::Nbd(listen), wanted.migrate)?;
+    let reach = if args.allow_insecure { Exposure::Insecure } else { Exposure::ThisHost };
+    let spec = exports::spec(args.export, Listen::Nbd(listen), args.migrate)?;
     let (spec, export) = exports::start_within(spec, reach)?;
     for address in export.nbd_addresses() {
         if let NbdAddress::Tcp(address) = address
@@ -120,10 +122,10 @@ fn export(wanted: NbdExportFlags) -> anyhow::Result<Exported> {
     let uri = match &spec.listen {
         // An existing export may have a name other than the volume's.
         Listen::Nbd(address) if !export.export.is_empty() => address.uri(&export.export),
-        _ => spec.place(),
+        _ => spec.address(),
     };
     let pid = export.pid;
-    Ok(Exported { uri, pid, volume: spec.volume, log: spec.log, metrics: export.metrics })
+    Ok(ExportReport { uri, pid, volume: spec.volume, log: spec.log, metrics: export.metrics })
 }
 
 /// Commands on NBD exports.
@@ -191,7 +193,7 @@ pub enum NbdCommand {
     },
     /// Print the element that libvirt's domain XML needs for an export
     #[command(after_help = "Example:\n  spline nbd xml disk0 --target vdb --hook")]
-    Xml(crate::commands::libvirt::disk_xml::Wanted),
+    Xml(crate::commands::libvirt::disk_xml::DiskXmlFlags),
     /// Manage the clients that may use this host's exports over TLS
     #[command(subcommand, after_help = "Example:\n  spline nbd client add web1 --write 'web1-*'")]
     Client(crate::commands::nbd::tls::ClientCommand),

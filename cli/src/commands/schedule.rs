@@ -10,7 +10,7 @@ use spline_types::VolumeName;
 
 /// Which schedule to set, or which ones to show.
 #[derive(clap::Args, Debug)]
-pub struct Wanted {
+pub struct ScheduleFlags {
     /// The volume. Without it, the schedules of all volumes are shown
     #[arg(value_parser = value::volume)]
     volume: Option<VolumeName>,
@@ -23,19 +23,19 @@ pub struct Wanted {
 /// `store` is `None` for snapshots, and empty for backups to a store that is not named.
 pub(crate) async fn run(
     client: &MdsClient,
-    wanted: Wanted,
+    args: ScheduleFlags,
     store: Option<String>,
     output: Output,
 ) -> anyhow::Result<()> {
-    let volume = wanted.volume.map(|name| name.to_string()).unwrap_or_default();
-    if wanted.rule.is_empty() {
+    let volume = args.volume.map(|name| name.to_string()).unwrap_or_default();
+    if args.rule.is_empty() {
         let mut found = client.schedules(volume, store.is_some()).await?;
         found
             .retain(|it| store.as_ref().is_none_or(|store| store.is_empty() || *store == it.store));
         return output.print(&found, |found| list(found, unix_ms()));
     }
     let is_every_store = store.as_deref() == Some("");
-    let set = client.set_schedule(volume.clone(), store, wanted.rule.join(" ")).await?;
+    let set = client.set_schedule(volume.clone(), store, args.rule.join(" ")).await?;
     output.print(&set, |set| match set {
         Some(_) => list(set.as_slice(), unix_ms()),
         None if is_every_store => {

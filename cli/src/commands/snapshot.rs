@@ -10,7 +10,7 @@ use crate::ui::{confirm, exit};
 use crate::volume_names::{sibling, volume_of};
 use anyhow::{Context, ensure};
 use spline_admin::MdsClient;
-use spline_admin::snapshots::{Cut, Deleted, Snapshot};
+use spline_admin::snapshots::{Cut, DeletedSnapshot, Snapshot};
 use spline_admin::volumes::Volume;
 use spline_types::{ByteSize, VolumeName};
 use std::time::{Duration, Instant};
@@ -89,7 +89,7 @@ pub enum SnapshotCommand {
                       spline snapshot schedule vm1 every 1h keep 24 hourly 7 daily\n  \
                       spline snapshot schedule vm1 off\n  \
                       spline snapshot schedule")]
-    Schedule(crate::commands::schedule::Wanted),
+    Schedule(crate::commands::schedule::ScheduleFlags),
 }
 
 /// What to roll back, and whether to wait for it.
@@ -113,7 +113,7 @@ pub struct RollBack {
     progress: ProgressFlags,
 }
 
-/// Carries out one command on snapshots.
+/// Executes one command on snapshots.
 ///
 /// # Errors
 /// What the metadata server says, or that it does not answer.
@@ -146,10 +146,10 @@ pub async fn run(command: SnapshotCommand, mds: &[String], output: Output) -> an
             let renamed = client.rename_snapshot(&name, &sibling(&name, &new_name)?).await?;
             output.print(&renamed, |renamed| format!("renamed {name} to {}", renamed.full_name()))
         }
-        SnapshotCommand::Schedule(wanted) => {
-            crate::commands::schedule::run(&client, wanted, None, output).await
+        SnapshotCommand::Schedule(args) => {
+            crate::commands::schedule::run(&client, args, None, output).await
         }
-        SnapshotCommand::Rollback(wanted) => roll_back(&client, wanted, output).await,
+        SnapshotCommand::Rollback(args) => roll_back(&client, args, output).await,
     }
 }
 
@@ -177,15 +177,15 @@ async fn delete(client: &MdsClient, names: &[String], output: Output) -> anyhow:
     })
 }
 
-async fn roll_back(client: &MdsClient, wanted: RollBack, output: Output) -> anyhow::Result<()> {
-    let (name, of) = (&wanted.name, volume_of(&wanted.name));
-    ask(wanted.yes, &format!("roll back to {name}, and lose the present content of {of}?"))?;
-    let mut volume = client.roll_back(name, wanted.force).await?;
-    if !wanted.no_wait {
+async fn roll_back(client: &MdsClient, args: RollBack, output: Output) -> anyhow::Result<()> {
+    let (name, of) = (&args.name, volume_of(&args.name));
+    ask(args.yes, &format!("roll back to {name}, and lose the present content of {of}?"))?;
+    let mut volume = client.roll_back(name, args.force).await?;
+    if !args.no_wait {
         let progress = Progress::new(
             format!("rolling back to {name}"),
             Unit::Things("copysets"),
-            wanted.progress,
+            args.progress,
             output,
         );
         let done = Interrupt::catch()?.or(until_rolled_back(client, &of, progress, output)).await;
@@ -236,7 +236,7 @@ fn created(cut: &Cut) -> String {
     cut.snapshots.iter().map(line).collect()
 }
 
-fn deleted(Deleted { name, existed, needed_by }: &Deleted) -> String {
+fn deleted(DeletedSnapshot { name, existed, needed_by }: &DeletedSnapshot) -> String {
     match (existed, needed_by.is_empty()) {
         (false, _) => format!("{name} does not exist\n"),
         (true, true) => format!("deleted {name}\n"),

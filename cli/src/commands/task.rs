@@ -1,11 +1,11 @@
 //! `spline task …` and `spline flatten`, and how all commands wait for a task.
 //!
-//! Called by `main` and by the commands on backups. Must not know how a task is carried out. A
+//! Called by `main` and by the commands on backups. Must not know how a task is executed. A
 //! signal ends the wait, never the task: a lost ssh connection must not cost a backup.
 
 use crate::flags::value;
 use crate::mds_connection;
-use crate::ui::exit::Refused;
+use crate::ui::exit::Refusal;
 use crate::ui::output::{Output, ago, table, unix_ms};
 use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
 use anyhow::{Context, bail, ensure};
@@ -58,12 +58,12 @@ pub struct Flatten {
     #[arg(value_parser = value::volume)]
     volume: VolumeName,
     #[command(flatten)]
-    waiting: Waiting,
+    waiting: WaitFlags,
 }
 
 /// Whether and how to wait for a task.
 #[derive(clap::Args, Clone, Copy, Debug)]
-pub struct Waiting {
+pub struct WaitFlags {
     /// Do not wait for the task. It goes on, as it does after Ctrl-C; `spline task cancel` stops it
     #[arg(long)]
     pub no_wait: bool,
@@ -85,7 +85,7 @@ struct Report<'a> {
     outcome: TaskOutcome,
 }
 
-/// Carries out one command on tasks.
+/// Executes one command on tasks.
 ///
 /// # Errors
 /// What the metadata server says, or what has become of the task.
@@ -96,11 +96,11 @@ pub async fn run(command: TaskCommand, mds: &[String], output: Output) -> anyhow
             output.print(&client.tasks(all).await?, |found| list(found, unix_ms()))
         }
         TaskCommand::Wait { id, progress } => {
-            let task = Waiting { no_wait: false, progress }
+            let task = WaitFlags { no_wait: false, progress }
                 .follow(&client, client.task(id).await?, output)
                 .await?;
             output.print(&task, describe)?;
-            judge(&task)
+            ensure_succeeded(&task)
         }
         TaskCommand::Cancel { id } => {
             output.print(&client.cancel_task(id).await?, |task| match &*task.state {
@@ -134,7 +134,7 @@ pub(crate) fn was_done(own: serde_json::Value, text: String, output: Output) -> 
     output.print(&Report { own, task: None, state: "done", progress, outcome }, |_| text)
 }
 
-impl Waiting {
+impl WaitFlags {
     /// Waits if that is wanted, and prints the result with the command's `own` fields.
     pub(crate) async fn conclude(
         self,
@@ -156,7 +156,7 @@ impl Waiting {
             &Report { own, task: Some(task.id), state: &task.state, progress, outcome },
             |_| describe(&task),
         )?;
-        judge(&task)
+        ensure_succeeded(&task)
     }
 
     /// Waits if that is wanted, and says what holds the task up.
@@ -187,13 +187,13 @@ impl Waiting {
         output: Output,
     ) -> anyhow::Result<Task> {
         let (id, begun) = (task.id, Instant::now());
-        let (mut heard, mut told, mut shown) = (begun, String::new(), None);
+        let (mut heard, mut last_error, mut shown) = (begun, String::new(), None);
         while task.ended_unix_ms == 0 {
-            if task.error != told {
+            if task.error != last_error {
                 // Takes the line of progress off the terminal.
                 shown = None;
                 tell_trouble(&task, output);
-                told.clone_from(&task.error);
+                last_error.clone_from(&task.error);
             }
             if let Some(now) = task.progress.as_ref().filter(|now| now.total_bytes > 0) {
                 let line = shown.get_or_insert_with(|| {
@@ -204,7 +204,7 @@ impl Waiting {
             tokio::time::sleep((begun.elapsed() / 10).clamp(LOOK_EVERY.0, LOOK_EVERY.1)).await;
             match client.task(id).await.map_err(anyhow::Error::from) {
                 Ok(newer) => (task, heard) = (newer, Instant::now()),
-                Err(error) if Refused::of(&error).is_some() => return Err(error),
+                Err(error) if Refusal::of(&error).is_some() => return Err(error),
                 Err(error) if heard.elapsed() > AWAY_LIMIT => {
                     return Err(
                         error.context(format!("the task may go on, see `spline task wait {id}`"))
@@ -225,7 +225,7 @@ fn tell_trouble(task: &Task, output: Output) {
 }
 
 /// Fails if the task has failed, was cancelled, or has found damaged or archived objects.
-pub(crate) fn judge(task: &Task) -> anyhow::Result<()> {
+pub(crate) fn ensure_succeeded(task: &Task) -> anyhow::Result<()> {
     let why = if task.error.is_empty() { String::new() } else { format!(": {}", task.error) };
     match &*task.state {
         "failed" => bail!("task {} ({}) has failed{why}", task.id, title(task)),

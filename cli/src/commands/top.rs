@@ -1,6 +1,6 @@
 //! `spline top`: the busiest volumes and the slowest disks of the whole cluster.
 //!
-//! Called by `main`. `view` turns figures into text, `terminal` owns screen and keys. Must not know
+//! Called by `main`. `view` turns metrics into text, `terminal` owns screen and keys. Must not know
 //! generated types.
 
 mod terminal;
@@ -17,7 +17,7 @@ use terminal::{Event, Terminal};
 
 /// Volumes of a single round, unless `--limit` is given.
 const LIMIT: u16 = 20;
-/// Time between two calls while a single round waits for its figures.
+/// Time between two calls while a single round waits for its metrics.
 const ASK_EVERY: Duration = Duration::from_millis(250);
 /// Longest wait for them: they take five seconds, and each new leader of the metadata servers
 /// begins again.
@@ -81,11 +81,11 @@ enum DiskOrder {
 /// # Errors
 /// If no metadata server answers at the start, or the terminal fails. Later failures of the cluster
 /// are shown on the screen.
-pub async fn run(wanted: Top, mds: &[String], output: Output) -> anyhow::Result<()> {
+pub async fn run(args: Top, mds: &[String], output: Output) -> anyhow::Result<()> {
     let mds = mds_connection::connect(mds, output).await?;
-    let mut activity = ask(&mds, wanted, LIMIT).await?;
-    if !wanted.once && !output.json && Terminal::is_there() {
-        return watch(&mds, wanted, activity).await;
+    let mut activity = ask(&mds, args, LIMIT).await?;
+    if !args.once && !output.json && Terminal::is_there() {
+        return watch(&mds, args, activity).await;
     }
     let deadline = Instant::now() + SETTLE_LIMIT;
     while !activity.settled {
@@ -95,62 +95,62 @@ pub async fn run(wanted: Top, mds: &[String], output: Output) -> anyhow::Result<
              status`: waited={SETTLE_LIMIT:?}"
         );
         tokio::time::sleep(ASK_EVERY).await;
-        activity = ask(&mds, wanted, LIMIT).await?;
+        activity = ask(&mds, args, LIMIT).await?;
     }
     output.print(&activity, view::page)
 }
 
 /// Refreshes the screen until the user quits. Keys work also while a call waits.
-async fn watch(mds: &MdsClient, mut wanted: Top, mut activity: Activity) -> anyhow::Result<()> {
+async fn watch(mds: &MdsClient, mut args: Top, mut activity: Activity) -> anyhow::Result<()> {
     let mut terminal = Terminal::open().context("can not use the terminal, try --once")?;
     let (mut heard, mut failure) = (Instant::now(), None);
-    let after = |pause, wanted| async move {
+    let after = |pause, args| async move {
         tokio::time::sleep(pause).await;
-        ask(mds, wanted, Terminal::size().rows).await
+        ask(mds, args, Terminal::size().rows).await
     };
-    let mut next = std::pin::pin!(after(Duration::ZERO, wanted));
+    let mut next = std::pin::pin!(after(Duration::ZERO, args));
     loop {
         let trouble = view::trouble(heard.elapsed(), failure.as_ref());
-        terminal.draw(&view::screen(&activity, wanted, trouble, Terminal::size()))?;
+        terminal.draw(&view::screen(&activity, args, trouble, Terminal::size()))?;
         tokio::select! {
             answer = &mut next => {
                 match answer {
                     Ok(answer) => (activity, heard, failure) = (answer, Instant::now(), None),
                     Err(error) => failure = Some(error),
                 }
-                next.set(after(OFTEN, wanted));
+                next.set(after(OFTEN, args));
             }
             () = tokio::time::sleep(view::STALE_AFTER) => {}
             event = terminal.next() => {
                 match event? {
                     Event::End | Event::Key(b'q' | b'Q') => return Ok(()),
-                    Event::Key(b'i') => wanted.sort = VolumeOrder::Iops,
-                    Event::Key(b'b') => wanted.sort = VolumeOrder::Bandwidth,
-                    Event::Key(b'l') => wanted.sort = VolumeOrder::Latency,
-                    Event::Key(b's') => wanted.sort_disks = DiskOrder::Sync,
-                    Event::Key(b'u') => wanted.sort_disks = DiskOrder::Used,
+                    Event::Key(b'i') => args.sort = VolumeOrder::Iops,
+                    Event::Key(b'b') => args.sort = VolumeOrder::Bandwidth,
+                    Event::Key(b'l') => args.sort = VolumeOrder::Latency,
+                    Event::Key(b's') => args.sort_disks = DiskOrder::Sync,
+                    Event::Key(b'u') => args.sort_disks = DiskOrder::Used,
                     Event::Key(_) => continue,
                     Event::Redraw => {}
                 }
-                next.set(after(Duration::ZERO, wanted));
+                next.set(after(Duration::ZERO, args));
             }
         }
     }
 }
 
 /// Asks for one round, with `room` volumes unless the user has set a limit.
-async fn ask(mds: &MdsClient, wanted: Top, room: u16) -> anyhow::Result<Activity> {
-    let mut activity = mds.activity(wanted.sort.into(), wanted.limit.unwrap_or(room)).await?;
-    rank(&mut activity.disks, wanted.sort_disks);
+async fn ask(mds: &MdsClient, args: Top, room: u16) -> anyhow::Result<Activity> {
+    let mut activity = mds.activity(args.sort.into(), args.limit.unwrap_or(room)).await?;
+    rank(&mut activity.disks, args.sort_disks);
     Ok(activity)
 }
 
 fn rank(disks: &mut [Disk], order: DiskOrder) {
-    let figure = |disk: &Disk| match order {
+    let key = |disk: &Disk| match order {
         DiskOrder::Sync => disk.sync_us.unwrap_or(0) as f64,
         DiskOrder::Used => disk.fullness().unwrap_or(0.0),
     };
-    disks.sort_by(|a, b| a.up.cmp(&b.up).then(figure(b).total_cmp(&figure(a))));
+    disks.sort_by(|a, b| a.up.cmp(&b.up).then(key(b).total_cmp(&key(a))));
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use std::path::PathBuf;
 
 /// What `vhost export` prints.
 #[derive(Serialize)]
-struct Exported {
+struct ExportReport {
     volume: String,
     socket: PathBuf,
     queues: u16,
@@ -34,15 +34,15 @@ struct Exported {
     qemu_memory: Vec<String>,
 }
 
-/// Carries out one command on exports.
+/// Executes one command on exports.
 ///
 /// # Errors
 /// Why the export does not serve, or the status files can not be read.
 pub fn run(command: VhostCommand, output: Output) -> anyhow::Result<()> {
     match command {
-        VhostCommand::Export(wanted) => {
+        VhostCommand::Export(args) => {
             let version = crate::exports::qemu_version::installed();
-            let exported = export(wanted, version)?;
+            let exported = export(args, version)?;
             if !output.json {
                 eprint!("{}", hint(&exported, version));
                 exported
@@ -52,38 +52,40 @@ pub fn run(command: VhostCommand, output: Output) -> anyhow::Result<()> {
             }
             output.print(&exported, |exported| format!("{}\n", exported.socket.display()))
         }
-        VhostCommand::Rm { volume, runtime_dir } => output
-            .print(&exports::remove(Kind::Vhost, &volume, &runtime_dir)?, exports::Removed::line),
+        VhostCommand::Rm { volume, runtime_dir } => output.print(
+            &exports::remove(Kind::Vhost, &volume, &runtime_dir)?,
+            exports::RemovedExport::line,
+        ),
         VhostCommand::Ls { runtime_dir } => output
             .print(&status::read_all(&runtime_dir, Kind::Vhost)?, |found| {
                 exports::list(found, &runtime_dir)
             }),
-        VhostCommand::Xml(wanted) => crate::commands::libvirt::disk_xml::vhost(&wanted, output),
+        VhostCommand::Xml(args) => crate::commands::libvirt::disk_xml::vhost(&args, output),
     }
 }
 
 fn export(
-    wanted: VhostExportFlags,
+    args: VhostExportFlags,
     version: Option<crate::exports::qemu_version::Version>,
-) -> anyhow::Result<Exported> {
-    let known = exports::known(Kind::Vhost, &wanted.export)?;
-    let socket = match wanted.socket {
+) -> anyhow::Result<ExportReport> {
+    let known = exports::known(Kind::Vhost, &args.export)?;
+    let socket = match args.socket {
         Some(path) => std::path::absolute(path)?,
-        None => exports::default_vhost(&wanted.export, known.as_ref())?,
+        None => exports::default_vhost(&args.export, known.as_ref())?,
     };
     // A guest that has lost its disk must find the same device again.
     let dead = known.filter(|export| !export.alive);
     let (queues, serial) = dead.map(|export| (export.queues, export.serial)).unwrap_or_default();
-    let queues = wanted.queues.max(queues.unwrap_or_default());
+    let queues = args.queues.max(queues.unwrap_or_default());
     let device = VhostDevice {
         socket: socket.clone(),
         queues,
-        threads: wanted.threads,
-        serial: wanted.serial.or(serial),
+        threads: args.threads,
+        serial: args.serial.or(serial),
     };
-    let (spec, export) = exports::start(wanted.export, Listen::Vhost(device), wanted.migrate)?;
+    let (spec, export) = exports::start(args.export, Listen::Vhost(device), args.migrate)?;
     let disk = Disk { volume: &spec.volume, socket: &socket, queues };
-    Ok(Exported {
+    Ok(ExportReport {
         qemu: disk.qemu(crate::exports::qemu_version::reconnect(version)),
         qemu_memory: crate::exports::vhost_disk::qemu_memory(),
         queues,
@@ -95,7 +97,7 @@ fn export(
     })
 }
 
-fn hint(exported: &Exported, version: Option<crate::exports::qemu_version::Version>) -> String {
+fn hint(exported: &ExportReport, version: Option<crate::exports::qemu_version::Version>) -> String {
     let line = |arguments: &[String]| {
         arguments.iter().map(|argument| quoted(argument)).collect::<Vec<_>>().join(" ")
     };
@@ -139,7 +141,7 @@ pub enum VhostCommand {
     },
     /// Print the elements that libvirt's domain XML needs for an export
     #[command(after_help = "Example:\n  spline vhost xml disk0 --target vdb")]
-    Xml(crate::commands::libvirt::disk_xml::Wanted),
+    Xml(crate::commands::libvirt::disk_xml::DiskXmlFlags),
 }
 
 /// What to export to a virtual machine, and how.
@@ -173,7 +175,7 @@ mod tests {
     fn the_line_for_qemu_can_be_pasted_whatever_the_socket_is_called() {
         let socket = PathBuf::from("/run/a b/it's $HOME.sock");
         let disk = Disk { volume: "disk0", socket: &socket, queues: 4 };
-        let exported = Exported {
+        let exported = ExportReport {
             volume: "disk0".into(),
             queues: 4,
             pid: 1,

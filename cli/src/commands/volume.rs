@@ -21,7 +21,7 @@ use spline_types::{ByteSize, LimitChange, LimitChanges, VolumeLimits, VolumeName
 
 const NO_SIZE: &str = "name a size, such as 10G";
 
-/// Carries out one command on volumes.
+/// Executes one command on volumes.
 ///
 /// # Errors
 /// What the metadata server says, or that it does not answer.
@@ -90,15 +90,15 @@ async fn remove(
     name: &VolumeName,
     yes: bool,
     force: bool,
-    snapshots: Option<ItsSnapshots>,
+    snapshots: Option<SnapshotsArg>,
     output: Output,
 ) -> anyhow::Result<()> {
     let volume = client.get(name).await?;
     let (size, stored) = (ByteSize(volume.size_bytes), ByteSize(volume.bytes_stored));
     let with = match (volume.snapshots, snapshots) {
         (0, _) => "and all its data".to_owned(),
-        (count, Some(ItsSnapshots::Delete)) => format!("and all its snapshots ({count})"),
-        (count, Some(ItsSnapshots::Keep)) => format!("but keep its snapshots ({count})"),
+        (count, Some(SnapshotsArg::Delete)) => format!("and all its snapshots ({count})"),
+        (count, Some(SnapshotsArg::Keep)) => format!("but keep its snapshots ({count})"),
         (count, None) => anyhow::bail!(
             "volume has snapshots, add --snapshots delete or --snapshots keep: volume={name} \
              snapshots={count}"
@@ -259,7 +259,7 @@ pub enum VolumeCommand {
         /// What becomes of its snapshots. Without this, a volume that has any is not deleted. Its
         /// clones go on working in any case
         #[arg(long, value_enum)]
-        snapshots: Option<ItsSnapshots>,
+        snapshots: Option<SnapshotsArg>,
     },
     /// Commands that copy content.
     #[command(flatten)]
@@ -268,18 +268,18 @@ pub enum VolumeCommand {
 
 /// What becomes of the snapshots of a volume that is deleted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
-pub enum ItsSnapshots {
+pub enum SnapshotsArg {
     /// They are deleted too
     Delete,
     /// They stay, and can be read and cloned
     Keep,
 }
 
-impl From<ItsSnapshots> for SnapshotDisposal {
-    fn from(snapshots: ItsSnapshots) -> Self {
+impl From<SnapshotsArg> for SnapshotDisposal {
+    fn from(snapshots: SnapshotsArg) -> Self {
         match snapshots {
-            ItsSnapshots::Delete => Self::Delete,
-            ItsSnapshots::Keep => Self::Keep,
+            SnapshotsArg::Delete => Self::Delete,
+            SnapshotsArg::Keep => Self::Keep,
         }
     }
 }

@@ -5,10 +5,10 @@
 //! Must not know: libvirt, the names of units.
 
 use super::unit::{self, Unit};
-use super::{SERVE_LIMIT, clients, found};
+use super::{SERVE_LIMIT, clients, status_of};
 use crate::exports::nebd::status::{self, ExportStatus, Kind};
-use crate::exports::nebd::{LOOK_EVERY, NebdSpec, Reach, files};
-use crate::ui::exit::Refused;
+use crate::exports::nebd::{Exposure, LOOK_EVERY, NebdSpec, files};
+use crate::ui::exit::Refusal;
 use anyhow::{Context, bail};
 use serde::Serialize;
 use std::fs::File;
@@ -30,7 +30,7 @@ pub enum Guest {
 
 /// An export that serves.
 #[derive(Debug, Serialize)]
-pub struct Running {
+pub struct RunningExport {
     #[serde(flatten)]
     export: ExportStatus,
     /// False if it was there before.
@@ -41,27 +41,27 @@ pub struct Running {
 
 /// What becomes of an existing export.
 #[derive(PartialEq, Eq, Debug)]
-enum Fate {
+enum Decision {
     Keep,
     Replace,
     Refuse(&'static str),
 }
 
-fn fate(found: &ExportStatus, has_clients: bool, migrate: bool, guest: Guest) -> Fate {
+fn decide(found: &ExportStatus, has_clients: bool, migrate: bool, guest: Guest) -> Decision {
     let is_stale = !found.alive || found.is_lost() || found.waits();
     match has_clients {
         // The source of the last migration may not know yet that it has lost the volume.
-        false if is_stale || migrate => Fate::Replace,
-        false => Fate::Keep,
+        false if is_stale || migrate => Decision::Replace,
+        false => Decision::Keep,
         true if found.is_lost() => {
-            Fate::Refuse("export has lost its volume but still has a client")
+            Decision::Refuse("export has lost its volume but still has a client")
         }
         true if (migrate && !found.waits())
             || (guest == Guest::New && found.read_only != Some(true)) =>
         {
-            Fate::Refuse("a client uses the volume on this host already")
+            Decision::Refuse("a client uses the volume on this host already")
         }
-        true => Fate::Keep,
+        true => Decision::Keep,
     }
 }
 
@@ -69,32 +69,32 @@ fn fate(found: &ExportStatus, has_clients: bool, migrate: bool, guest: Guest) ->
 ///
 /// # Errors
 /// Why it is not served, or why an existing export is in the way.
-pub fn start(spec: &NebdSpec, guest: Guest) -> anyhow::Result<Running> {
+pub fn start(spec: &NebdSpec, guest: Guest) -> anyhow::Result<RunningExport> {
     let (kind, volume, runtime_dir) = (spec.listen.kind(), &*spec.volume, &*spec.runtime_dir);
     let _lock = lock(volume, runtime_dir)?;
-    let running = |export, started| Running {
+    let running = |export, started| RunningExport {
         export,
         started,
         unit: Unit::started(kind, volume, runtime_dir).map(|unit| unit.name()),
     };
-    if let Some(found) = found(kind, volume, runtime_dir)? {
-        match fate(&found, clients::count(&found) > 0, spec.migrate, guest) {
-            Fate::Keep => {
+    if let Some(found) = status_of(kind, volume, runtime_dir)? {
+        match decide(&found, clients::count(&found) > 0, spec.migrate, guest) {
+            Decision::Keep => {
                 let export = super::same(found, spec)
-                    .map_err(|error| Refused::Differs(format!("{error:#}")))?;
+                    .map_err(|error| Refusal::Differs(format!("{error:#}")))?;
                 return Ok(running(export, false));
             }
-            Fate::Refuse(why) => bail!(Refused::InUse(format!(
+            Decision::Refuse(why) => bail!(Refusal::InUse(format!(
                 "{why}, end that client first: volume={volume} pid={}",
                 found.pid
             ))),
-            Fate::Replace => {}
+            Decision::Replace => {}
         }
     }
     end(kind, volume, runtime_dir)?;
     let served = match Unit::installed(kind, volume, runtime_dir) {
         Some(unit) => unit.start(spec),
-        None => super::start_anew(spec, Reach::ThisHost),
+        None => super::start_anew(spec, Exposure::ThisHost),
     };
     if served.is_err() {
         end(kind, volume, runtime_dir)?;
@@ -108,11 +108,11 @@ pub fn start(spec: &NebdSpec, guest: Guest) -> anyhow::Result<Running> {
 /// If it has clients and `force` is not set, or it can not be stopped.
 pub fn stop(kind: Kind, volume: &str, runtime_dir: &Path, force: bool) -> anyhow::Result<bool> {
     let _lock = lock(volume, runtime_dir)?;
-    if let Some(found) = found(kind, volume, runtime_dir)?.filter(|_| !force) {
+    if let Some(found) = status_of(kind, volume, runtime_dir)?.filter(|_| !force) {
         let deadline = Instant::now() + LEAVE_LIMIT;
         while let clients @ 1.. = clients::count(&found) {
             if Instant::now() >= deadline {
-                bail!(Refused::InUse(format!(
+                bail!(Refusal::InUse(format!(
                     "export has clients, end them first or use --force: volume={volume} \
                      clients={clients}"
                 )));
@@ -128,7 +128,7 @@ fn end(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<bool> {
     let had_unit =
         Unit::started(kind, volume, runtime_dir).map(|unit| unit.stop()).transpose()?.is_some();
     super::serving(kind, volume, runtime_dir, SERVE_LIMIT)?;
-    let is_left = found(kind, volume, runtime_dir)?.is_some();
+    let is_left = status_of(kind, volume, runtime_dir)?.is_some();
     if is_left {
         super::remove(kind, volume, runtime_dir)?;
     }
@@ -183,16 +183,16 @@ mod tests {
             let mut status = serde_json::json!({"kind": "nbd", "pid": 1, "volume": "a", "sockets": [], "version": "1"});
             (status["turn"], status["read_only"]) = (turn.into(), read_only.into());
             let dead: ExportStatus = serde_json::from_value(status).expect("a status");
-            assert_eq!(fate(&dead, false, false, Guest::New), Fate::Replace);
+            assert_eq!(decide(&dead, false, false, Guest::New), Decision::Replace);
             let found = ExportStatus { alive: true, ..dead };
-            let fates = cases.map(|(clients, migrate, guest)| {
-                match fate(&found, clients, migrate, guest) {
-                    Fate::Keep => "keep",
-                    Fate::Replace => "replace",
-                    Fate::Refuse(_) => "refuse",
+            let decisions = cases.map(|(clients, migrate, guest)| {
+                match decide(&found, clients, migrate, guest) {
+                    Decision::Keep => "keep",
+                    Decision::Replace => "replace",
+                    Decision::Refuse(_) => "refuse",
                 }
             });
-            assert_eq!(fates.join(" "), wanted, "{turn}");
+            assert_eq!(decisions.join(" "), wanted, "{turn}");
         }
     }
 }

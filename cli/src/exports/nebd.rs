@@ -67,7 +67,7 @@ pub enum Listen {
 
 /// Where the user lets a nebd listen for plain NBD. nebd refuses any other address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Reach {
+pub enum Exposure {
     /// Unix sockets and loopback.
     ThisHost,
     /// Any address.
@@ -130,7 +130,7 @@ impl fmt::Display for Listen {
 
 /// A nebd that was started.
 #[derive(Debug)]
-pub struct Started {
+pub struct NebdProcess {
     /// The process.
     pub child: Child,
     /// Bytes that its log had before.
@@ -156,7 +156,7 @@ impl NebdSpec {
     ///
     /// # Errors
     /// If the binary is not found or can not be started.
-    pub fn spawn(&self, reach: Reach) -> anyhow::Result<Started> {
+    pub fn spawn(&self, reach: Exposure) -> anyhow::Result<NebdProcess> {
         let binary = binary()?;
         let log = self.open_log()?;
         let log_start = log.metadata()?.len();
@@ -164,7 +164,7 @@ impl NebdSpec {
         command.arg("--volume").arg(&self.volume);
         command.arg("--gateway-socket").arg(&self.gateway);
         self.listen.flags(&mut command);
-        if reach == Reach::Insecure {
+        if reach == Exposure::Insecure {
             command.arg("--allow-insecure");
         }
         if self.read_only {
@@ -191,7 +191,7 @@ impl NebdSpec {
         let child = command
             .spawn()
             .with_context(|| format!("can not start nebd: path={}", binary.display()))?;
-        Ok(Started { child, log_start })
+        Ok(NebdProcess { child, log_start })
     }
 
     /// Waits until the export serves, and returns its status. Gives up when the process ends, when
@@ -201,7 +201,7 @@ impl NebdSpec {
     /// Why the export does not serve, in nebd's words.
     pub fn wait_until_serving(
         &self,
-        started: &mut Started,
+        started: &mut NebdProcess,
         limit: Duration,
         is_given_up: impl Fn() -> bool,
     ) -> anyhow::Result<ExportStatus> {
@@ -249,7 +249,7 @@ impl NebdSpec {
     }
 
     /// The export's address: an NBD URI, or the path of a socket.
-    pub fn place(&self) -> String {
+    pub fn address(&self) -> String {
         match &self.listen {
             Listen::Nbd(address) => address.uri(&self.volume),
             Listen::Vhost(_) | Listen::Device(_) => self.listen.to_string(),
@@ -328,7 +328,7 @@ mod tests {
             log: dir.path().join("log"),
         };
         let child = Command::new("sleep").arg("60").spawn().expect("starts");
-        let mut started = Started { child, log_start: 0 };
+        let mut started = NebdProcess { child, log_start: 0 };
         let refused = spec
             .wait_until_serving(&mut started, Duration::ZERO, || false)
             .expect_err("no gateway");

@@ -6,7 +6,7 @@
 use super::unit::Unit;
 use crate::exports::nebd::status::Kind;
 use crate::flags::GatewayAddress;
-use crate::gateway_admin::{Admin, TakenOver, TryAgain};
+use crate::gateway_admin::{GatewayAdmin, TakeoverReport, TryAgain};
 use crate::ui::output::Output;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -27,7 +27,7 @@ pub async fn run(
     runtime_dir: &Path,
     output: Output,
 ) -> anyhow::Result<()> {
-    let (admin, deadline) = (Admin::connect(&at.admin).await?, Instant::now() + LIMIT);
+    let (admin, deadline) = (GatewayAdmin::connect(&at.admin).await?, Instant::now() + LIMIT);
     let taken = loop {
         match admin.take_over(volume, force).await {
             Err(error) if error.is::<TryAgain>() && Instant::now() < deadline => {
@@ -44,7 +44,7 @@ pub async fn run(
             output.warn(&format!("the export waits again if its service is restarted: {error:#}"));
         }
     }
-    output.print(&taken, |TakenOver { volume, taken, epoch }| {
+    output.print(&taken, |TakeoverReport { volume, taken, epoch }| {
         let what = if *taken { "volume taken over" } else { "this host has the volume already" };
         format!("{what}: volume={volume} epoch={epoch}")
     })

@@ -73,7 +73,7 @@ impl Unit {
         self.configure(&toml(spec)?)?;
         systemd::order(&["start", "--no-block", &unit])?;
         loop {
-            let found = super::found(spec.listen.kind(), &spec.volume, &spec.runtime_dir)?;
+            let found = super::status_of(spec.listen.kind(), &spec.volume, &spec.runtime_dir)?;
             if let Some(found) = found.filter(|export| export.alive) {
                 return Ok(found);
             }

@@ -4,7 +4,7 @@
 //! unusual or damaged is `None`. An ISO image often only accompanies a disk, so it is taken only if
 //! the archive is seen to end without another one.
 
-use super::container::{Container, Way, is_disk};
+use super::container::{Container, Extraction, is_disk};
 use super::tar_header::{BLOCK_BYTES, is_tar, number, text};
 
 /// Endings of the names of raw disks.
@@ -26,7 +26,7 @@ impl Member<'_> {
             (self.name.to_ascii_lowercase(), self.name.rsplit('/').next().unwrap_or_default());
         let is_raw =
             |name: &str| name.rsplit_once('.').is_some_and(|(_, suffix)| RAW.contains(&suffix));
-        let is_image = |it: Container| matches!(it.way, Way::Qemu(_));
+        let is_image = |it: Container| matches!(it.extraction, Extraction::Qemu(_));
         let is_named =
             Container::of_name(&name).is_some_and(|(it, stem)| is_image(it) || is_raw(&stem));
         // macOS adds a file with that prefix for each one.

@@ -5,7 +5,7 @@
 //! has left in its first bytes.
 
 use super::tar_header::is_tar;
-use Way::{Advice, Convert, Extract, Packed, Qemu, Tar, Zip};
+use Extraction::{Advice, Convert, Extract, Packed, Qemu, Tar, Zip};
 
 /// Bytes at the start by which containers are known. An ISO image shows only after 32 KiB.
 pub(super) const HEAD_BYTES: u64 = 36 << 10;
@@ -17,7 +17,7 @@ pub(super) const TAIL_BYTES: usize = 512;
 pub(super) struct Container {
     /// What people call it, with its article.
     pub(super) what: &'static str,
-    pub(super) way: Way,
+    pub(super) extraction: Extraction,
     /// Endings of its names, separated by spaces.
     suffixes: &'static str,
     /// It begins with one of these.
@@ -26,7 +26,7 @@ pub(super) struct Container {
 
 /// How the disk gets out.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Way {
+pub(super) enum Extraction {
     /// This program packs a stream, and unpacks it with `-dc`.
     Packed(&'static str),
     Tar,
@@ -45,9 +45,9 @@ const fn known(
     what: &'static str,
     suffixes: &'static str,
     magics: &'static [&'static [u8]],
-    way: Way,
+    extraction: Extraction,
 ) -> Container {
-    Container { what, way, suffixes, magics }
+    Container { what, extraction, suffixes, magics }
 }
 
 pub(super) const TAR: Container = known("a tar archive", "tar", &[], Tar);

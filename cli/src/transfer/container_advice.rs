@@ -5,7 +5,7 @@
 //! know the cluster.
 
 use super::archive::{disk_in_tar, disk_in_zip};
-use super::container::{COMPRESS, Container, TAR, Way};
+use super::container::{COMPRESS, Container, Extraction, TAR};
 use crate::ui::shell::quoted;
 use spline_types::VolumeName;
 use std::io::{Read, Write};
@@ -22,14 +22,14 @@ const UNPACK_LIMIT: Duration = Duration::from_secs(10);
 const DEPTH_MAX: usize = 4;
 
 /// How a command gets at some bytes.
-enum Place {
+enum Location {
     /// In the file that this word names.
     File(String),
     /// From this command.
     Stream(String),
 }
 
-impl Place {
+impl Location {
     /// The command that gives the bytes to a program, which takes `standard` in place of a file.
     fn given_to(&self, program: &str, standard: &str, rest: &str) -> String {
         match self {
@@ -66,10 +66,10 @@ impl Script {
     }
 
     /// The bytes in a file, for programs that seek.
-    fn file(&mut self, place: &Place, suffix: &str) -> String {
-        match place {
-            Place::File(file) => file.clone(),
-            Place::Stream(stream) => {
+    fn file(&mut self, location: &Location, suffix: &str) -> String {
+        match location {
+            Location::File(file) => file.clone(),
+            Location::Stream(stream) => {
                 let file = self.scratch(suffix);
                 self.steps.push(format!("{stream} | dd of={file} bs=64K conv=excl,sparse"));
                 file
@@ -78,8 +78,8 @@ impl Script {
     }
 
     /// Adds a command with `{in}` and `{out}`. Returns the name that it writes.
-    fn add(&mut self, command: &str, place: &Place, [from, to]: [&str; 2]) -> String {
-        let (input, output) = (self.file(place, from), self.scratch(to));
+    fn add(&mut self, command: &str, location: &Location, [from, to]: [&str; 2]) -> String {
+        let (input, output) = (self.file(location, from), self.scratch(to));
         self.steps.push(command.replace("{out}", &output).replace("{in}", &input));
         output
     }
@@ -101,24 +101,24 @@ pub(super) fn for_load(
 ) -> String {
     let (mut script, mut what, mut head) =
         (Script::new(volume), found.what.to_owned(), head.to_vec());
-    let mut place =
-        path.map_or_else(|| Place::Stream("...".into()), |path| Place::File(word(path)));
+    let mut location =
+        path.map_or_else(|| Location::Stream("...".into()), |path| Location::File(word(path)));
     let mut name = path.map(|path| path.to_string_lossy().into_owned()).unwrap_or_default();
     let load = |from: &str| format!("spline volume load {from} {volume}{flags}");
-    let unpack_all = |mut script: Script, command: &str, place: &Place| {
-        let dir = script.add(command, place, ["archive", "unpacked"]);
+    let unpack_all = |mut script: Script, command: &str, location: &Location| {
+        let dir = script.add(command, location, ["archive", "unpacked"]);
         format!("unpack it, then load the disk that is in {dir}: {}", script.steps.join(" && "))
     };
-    let convert = |mut script: Script, command: &str, place: &Place, suffix: &str| {
-        let raw = script.add(command, place, [suffix, "raw"]);
+    let convert = |mut script: Script, command: &str, location: &Location, suffix: &str| {
+        let raw = script.add(command, location, [suffix, "raw"]);
         format!("convert it first: {}", script.ending_with(load(&raw)))
     };
 
-    let (mut way, mut depth) = (found.way, 0);
+    let (mut extraction, mut depth) = (found.extraction, 0);
     let remedy = loop {
         let (stream, size);
-        (stream, head, name, size) = match way {
-            Way::Packed(program) => {
+        (stream, head, name, size) = match extraction {
+            Extraction::Packed(program) => {
                 let inner = Container::of_name(&name).map(|(_, stem)| stem).unwrap_or_default();
                 // zstd ignores a link otherwise.
                 let force = if program == "zstd" && depth == 0 && path.is_some_and(Path::is_symlink)
@@ -130,47 +130,48 @@ pub(super) fn for_load(
                 // A pipe hides that its first program has failed, and half a disk would be loaded.
                 // Only a file can be read twice.
                 if path.is_some() {
-                    script.steps.push(place.given_to(&format!("{program} -t{force}"), "", ""));
+                    script.steps.push(location.given_to(&format!("{program} -t{force}"), "", ""));
                 }
                 (
-                    place.given_to(&format!("{program} -dc{force}"), "", ""),
+                    location.given_to(&format!("{program} -dc{force}"), "", ""),
                     unpacked(program, &head),
                     inner,
                     None,
                 )
             }
-            Way::Tar => {
+            Extraction::Tar => {
                 let Some(disk) = disk_in_tar(&head) else {
                     let dir = script.scratch("unpacked");
-                    let unpack = place.given_to("tar -xf", " -", &format!(" -C {dir}"));
+                    let unpack = location.given_to("tar -xf", " -", &format!(" -C {dir}"));
                     let command = script.ending_with(format!("mkdir {dir} && {unpack}"));
                     break format!("unpack it, then load the disk that is in {dir}: {command}");
                 };
-                let stream = place.given_to("tar -xOf", " -", &format!(" {}", quoted(&disk.name)));
+                let stream =
+                    location.given_to("tar -xOf", " -", &format!(" {}", quoted(&disk.name)));
                 (stream, disk.head.to_vec(), disk.name, disk.size)
             }
-            Way::Zip => {
+            Extraction::Zip => {
                 let Some(disk) = disk_in_zip(&head) else {
-                    break unpack_all(script, "unzip {in} -d {out}", &place);
+                    break unpack_all(script, "unzip {in} -d {out}", &location);
                 };
                 let stream =
-                    format!("unzip -p {} {}", script.file(&place, "zip"), quoted(&disk.name));
+                    format!("unzip -p {} {}", script.file(&location, "zip"), quoted(&disk.name));
                 // gzip reads the first member of a zip archive.
                 (stream, unpacked("gzip", disk.head), disk.name, disk.size)
             }
-            Way::Qemu(format) => {
+            Extraction::Qemu(format) => {
                 break convert(
                     script,
                     &format!("qemu-img convert -f {format} -O raw {{in}} {{out}}"),
-                    &place,
+                    &location,
                     format,
                 );
             }
-            Way::Convert(command) => break convert(script, command, &place, "image"),
-            Way::Extract(command) => break unpack_all(script, command, &place),
-            Way::Advice(advice) => break advice.into(),
+            Extraction::Convert(command) => break convert(script, command, &location, "image"),
+            Extraction::Extract(command) => break unpack_all(script, command, &location),
+            Extraction::Advice(advice) => break advice.into(),
         };
-        if matches!(way, Way::Tar | Way::Zip) {
+        if matches!(extraction, Extraction::Tar | Extraction::Zip) {
             what += &format!(" whose first disk is {}", quoted(&name));
         }
 
@@ -183,9 +184,9 @@ pub(super) fn for_load(
                 script.ending_with(format!("{stream} | {}{expected}", load("-")))
             );
         };
-        what += if matches!(way, Way::Packed(_)) { " that holds " } else { ", " };
+        what += if matches!(extraction, Extraction::Packed(_)) { " that holds " } else { ", " };
         what += inner.what;
-        (way, place) = (inner.way, Place::Stream(stream));
+        (extraction, location) = (inner.extraction, Location::Stream(stream));
     };
     format!("this is {what}, not a raw disk (--format raw loads it as it is); {remedy}")
 }
@@ -198,8 +199,8 @@ pub(super) fn for_save(
     flags: &str,
 ) -> Option<(&'static str, Option<String>)> {
     let (outer, stem) = Container::of_name(&path.file_name()?.to_string_lossy())?;
-    let (packer, inner) = match outer.way {
-        Way::Packed(program) => {
+    let (packer, inner) = match outer.extraction {
+        Extraction::Packed(program) => {
             // gzip only reads that format.
             let packer = if outer == COMPRESS { "compress" } else { program };
             (Some(packer), Container::of_name(&stem).map(|(it, _)| it))
@@ -212,11 +213,11 @@ pub(super) fn for_save(
         packer.map_or_else(|| format!("> {file}"), |program| format!("| {program} > {file}"));
 
     let raw = script.scratch("raw");
-    let step = match inner.map(|it| it.way) {
+    let step = match inner.map(|it| it.extraction) {
         None => return Some((outer.what, Some(format!("{} {into_file}", save("-"))))),
         // The others take a disk, not a diff.
         Some(_) if !flags.is_empty() => None,
-        Some(Way::Qemu(format)) if format != "dmg" => {
+        Some(Extraction::Qemu(format)) if format != "dmg" => {
             // Otherwise its size is rounded to cylinders.
             let exact = if format == "vpc" { " -o force_size=on" } else { "" };
             let convert = format!("qemu-img convert -f raw -O {format}{exact} {raw}");
@@ -226,8 +227,10 @@ pub(super) fn for_save(
                 None => format!("{convert} {file}"),
             })
         }
-        Some(Way::Tar) if inner == Some(TAR) => Some(format!("tar -cSf - {raw} {into_file}")),
-        Some(Way::Zip) => Some(format!("zip - {raw} {into_file}")),
+        Some(Extraction::Tar) if inner == Some(TAR) => {
+            Some(format!("tar -cSf - {raw} {into_file}"))
+        }
+        Some(Extraction::Zip) => Some(format!("zip - {raw} {into_file}")),
         Some(_) => None,
     };
     script.steps.push(save(&raw));

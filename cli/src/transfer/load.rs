@@ -12,7 +12,7 @@ use super::piece::Piece;
 use super::source::Source;
 use super::{Cluster, Format, Load, snapshot_of, unique};
 use crate::flags::BlockSizeArg;
-use crate::ui::exit::{Refused, if_found};
+use crate::ui::exit::{Refusal, if_found};
 use crate::ui::output::Output;
 use crate::ui::progress::Interrupt;
 use anyhow::{Context, bail, ensure};
@@ -28,7 +28,7 @@ const UNCHANGED: &str = "interrupted, nothing has changed";
 
 /// What the command prints.
 #[derive(Serialize)]
-struct Loaded {
+struct LoadReport {
     volume: Volume,
     /// The diff's last snapshot.
     snapshot: Option<String>,
@@ -50,8 +50,8 @@ struct Loader<'a> {
     interrupt: Interrupt,
 }
 
-pub(super) async fn run(cluster: &Cluster, wanted: Load, output: Output) -> anyhow::Result<()> {
-    let (source, name) = (Source::open(&wanted, output)?, &wanted.name);
+pub(super) async fn run(cluster: &Cluster, args: Load, output: Output) -> anyhow::Result<()> {
+    let (source, name) = (Source::open(&args, output)?, &args.name);
     let [from, to] = [&source.from, &source.to]
         .map(|it| it.as_ref().map(|it| snapshot_of(name, it)).transpose());
     let (from, to) = (from?, to?);
@@ -66,7 +66,7 @@ pub(super) async fn run(cluster: &Cluster, wanted: Load, output: Output) -> anyh
         loader.update(from).await?
     } else {
         ensure!(!exists, differs(name));
-        let block_size = match wanted.block_size {
+        let block_size = match args.block_size {
             BlockSizeArg::B512 => BlockSize::B512,
             BlockSizeArg::B4096 => BlockSize::B4096,
         };
@@ -95,7 +95,7 @@ pub(super) async fn run(cluster: &Cluster, wanted: Load, output: Output) -> anyh
         crate::volume_names::warn_of_pool(&cluster.mds, name, output).await;
     }
     let snapshot = to.as_ref().map(ToString::to_string);
-    output.print(&Loaded { volume, snapshot, format, written_bytes, existed }, |_| line)
+    output.print(&LoadReport { volume, snapshot, format, written_bytes, existed }, |_| line)
 }
 
 /// Whether the volume exists. Refuses if one of the diff's snapshots was kept from a deleted volume
@@ -110,7 +110,7 @@ async fn exists(
     for kept in snapshots.iter().filter(|it| Some(it.volume_id) != id).map(Snapshot::full_name) {
         ensure!(
             named.into_iter().flatten().all(|it| it.as_str() != kept),
-            Refused::Differs(format!(
+            Refusal::Differs(format!(
                 "{kept} belongs to a deleted volume; rename or delete it, or load into a new \
                  volume"
             ))
@@ -177,7 +177,7 @@ impl Loader<'_> {
     /// Applies a diff.
     async fn update(&mut self, from: &VolumeName) -> anyhow::Result<Outcome> {
         let Some(base) = if_found(self.cluster.open(from).await)? else {
-            bail!(Refused::NotFound(format!(
+            bail!(Refusal::NotFound(format!(
                 "the diff begins at a snapshot that does not exist, load the diffs before it \
                  first: snapshot={from}"
             )));
@@ -208,7 +208,7 @@ impl Loader<'_> {
         let missing = self.interrupt.or(resume::catch_up(base, &now, &mut self.source)).await;
         now.close().await;
         let Some(missing) = missing.context(UNCHANGED)?? else {
-            bail!(Refused::Differs(format!(
+            bail!(Refusal::Differs(format!(
                 "the volume has changed since the diff's first snapshot; to give those changes \
                  up, run `spline snapshot rollback {from}`"
             )));
@@ -252,8 +252,8 @@ fn volume_size(image_bytes: u64, block_size: BlockSize) -> ByteSize {
     )
 }
 
-fn differs(name: &VolumeName) -> Refused {
-    Refused::Differs(format!(
+fn differs(name: &VolumeName) -> Refusal {
+    Refusal::Differs(format!(
         "{name} exists, and is not what this would make; rename or delete it, or load into a new \
          volume"
     ))

@@ -25,7 +25,7 @@ const BATCH_EIGHTHS: usize = 16;
 
 /// What the command prints.
 #[derive(Serialize)]
-struct Saved {
+struct SaveReport {
     source: String,
     path: String,
     format: Format,
@@ -34,10 +34,10 @@ struct Saved {
     data_bytes: u64,
 }
 
-pub(super) async fn run(cluster: &Cluster, wanted: Save, output: Output) -> anyhow::Result<()> {
-    let Save { source, file, .. } = &wanted;
-    let from = wanted.from.as_deref().map(|from| sibling(source, from)).transpose()?;
-    let format = match (wanted.format, &from) {
+pub(super) async fn run(cluster: &Cluster, args: Save, output: Output) -> anyhow::Result<()> {
+    let Save { source, file, .. } = &args;
+    let from = args.from.as_deref().map(|from| sibling(source, from)).transpose()?;
+    let format = match (args.format, &from) {
         (Some(Format::Raw), Some(_)) => {
             bail!(WrongUsage("a raw image is always whole, leave out --from or --format".into()))
         }
@@ -45,8 +45,8 @@ pub(super) async fn run(cluster: &Cluster, wanted: Save, output: Output) -> anyh
         (format, None) => format.unwrap_or(Format::Raw),
     };
     // Before signals are caught: opening a named pipe waits for its reader.
-    let (sink, partial) = Sink::open(file, format, wanted.overwrite)?;
-    check_name(&wanted, sink.kind, output)?;
+    let (sink, partial) = Sink::open(file, format, args.overwrite)?;
+    ensure_name_fits(&args, sink.kind, output)?;
     let (mut interrupt, kind) = (Interrupt::catch()?, sink.kind);
     let older = match &from {
         Some(from) => Some(cluster.open(&snapshot_of(&volume_of(source), from)?).await?),
@@ -64,7 +64,7 @@ pub(super) async fn run(cluster: &Cluster, wanted: Save, output: Output) -> anyh
     );
     let header =
         Header { from, to: source.snapshot().map(|(_, name)| name), size: newer.geometry().size };
-    let progress = Progress::new(format!("saving {source}"), Unit::Bytes, wanted.progress, output);
+    let progress = Progress::new(format!("saving {source}"), Unit::Bytes, args.progress, output);
     let copied = interrupt.or(copy(&newer, older.as_ref(), header, sink, file, progress)).await;
     for reader in older.iter().chain([&newer]) {
         reader.close().await;
@@ -80,7 +80,7 @@ pub(super) async fn run(cluster: &Cluster, wanted: Save, output: Output) -> anyh
         ByteSize(size_bytes),
         ByteSize(data_bytes)
     );
-    let saved = Saved { source: source.to_string(), path, format, size_bytes, data_bytes };
+    let saved = SaveReport { source: source.to_string(), path, format, size_bytes, data_bytes };
     match kind {
         // The stream may be standard output, also under another name.
         Kind::Stream => Ok(writeln!(
@@ -94,28 +94,28 @@ pub(super) async fn run(cluster: &Cluster, wanted: Save, output: Output) -> anyh
 
 /// Refuses a file whose name promises another format, unless `--format` is given. Then it only
 /// warns.
-fn check_name(wanted: &Save, kind: Kind, output: Output) -> Result<(), WrongUsage> {
+fn ensure_name_fits(args: &Save, kind: Kind, output: Output) -> Result<(), WrongUsage> {
     let path = match kind {
-        Kind::File => wanted.file.clone(),
+        Kind::File => args.file.clone(),
         // The shell may have opened a file.
-        Kind::Stream if wanted.file == Path::new(STANDARD) => {
+        Kind::Stream if args.file == Path::new(STANDARD) => {
             std::fs::read_link("/proc/self/fd/1").unwrap_or_default()
         }
         Kind::Stream | Kind::Device => return Ok(()),
     };
-    let (format, flags) = match (&wanted.from, wanted.format) {
+    let (format, flags) = match (&args.from, args.format) {
         (Some(from), _) => ("rbd-diff", format!(" --from={}", crate::ui::shell::quoted(from))),
         (None, Some(Format::RbdDiff)) => ("rbd-diff", " --format rbd-diff".to_owned()),
         (None, _) => ("raw", String::new()),
     };
-    let Some((what, command)) = container_advice::for_save(&path, &wanted.source, &flags) else {
+    let Some((what, command)) = container_advice::for_save(&path, &args.source, &flags) else {
         return Ok(());
     };
 
     let why = format!("the name is that of {what}, but the format is {format}");
     let remedy = command
         .map_or_else(|| "choose another name".into(), |command| format!("run instead: {command}"));
-    if wanted.format.is_none() && kind == Kind::File {
+    if args.format.is_none() && kind == Kind::File {
         return Err(WrongUsage(format!(
             "{why} (--format {format} writes it all the same); {remedy}"
         )));

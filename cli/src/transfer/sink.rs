@@ -6,7 +6,7 @@
 use super::piece::{Piece, ZEROS, length, steps};
 use super::rbd_diff::{self, Header};
 use super::{Format, STANDARD, unique};
-use crate::ui::exit::Refused;
+use crate::ui::exit::Refusal;
 use crate::ui::output::WrongUsage;
 use anyhow::{Context, bail, ensure};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -35,7 +35,7 @@ pub(super) struct Sink {
 }
 
 /// A file under a provisional name, which is removed when this is dropped.
-pub(super) struct Partial {
+pub(super) struct PartialFile {
     path: PathBuf,
     target: PathBuf,
     overwrite: bool,
@@ -47,7 +47,7 @@ impl Sink {
         path: &Path,
         format: Format,
         overwrite: bool,
-    ) -> anyhow::Result<(Self, Option<Partial>)> {
+    ) -> anyhow::Result<(Self, Option<PartialFile>)> {
         let (mut options, mut partial) = (File::options(), None);
         options.write(true);
         let (kind, file) = match fs::metadata(path).ok().map(|found| found.file_type()) {
@@ -76,12 +76,12 @@ impl Sink {
                 let path = target.with_file_name(format!("spline-{}.partial", unique()));
                 // A guest's disk has its secrets.
                 let file = options.create_new(true).mode(0o600).open(&path);
-                partial = file.is_ok().then(|| Partial { path, target, overwrite });
+                partial = file.is_ok().then(|| PartialFile { path, target, overwrite });
                 (Kind::File, file)
             }
         };
         if file.as_ref().is_err_and(|error| error.kind() == ErrorKind::ResourceBusy) {
-            bail!(Refused::InUse(format!(
+            bail!(Refusal::InUse(format!(
                 "device is in use, unmount it first: path={}",
                 path.display()
             )));
@@ -152,7 +152,7 @@ impl Sink {
     }
 }
 
-impl Partial {
+impl PartialFile {
     /// Gives the file its name. One that has appeared there meanwhile is replaced only if that was
     /// asked for.
     pub(super) fn publish(self) -> anyhow::Result<()> {
@@ -173,15 +173,15 @@ impl Partial {
     }
 }
 
-impl Drop for Partial {
+impl Drop for PartialFile {
     fn drop(&mut self) {
         // It is gone if it was published.
         let _ = fs::remove_file(&self.path);
     }
 }
 
-fn exists(path: &Path) -> Refused {
-    Refused::Differs(format!(
+fn exists(path: &Path) -> Refusal {
+    Refusal::Differs(format!(
         "it exists, choose another name or add --overwrite: path={}",
         path.display()
     ))
@@ -197,7 +197,7 @@ mod tests {
         let path = dir.path().join("image");
         let (_, partial) = Sink::open(&path, Format::Raw, false).expect("opens");
         fs::write(&path, "other").expect("writes");
-        assert!(partial.expect("a file").publish().expect_err("refused").is::<Refused>());
+        assert!(partial.expect("a file").publish().expect_err("refused").is::<Refusal>());
         assert_eq!(fs::read(&path).expect("reads"), b"other");
         assert_eq!(fs::read_dir(&dir).expect("lists").count(), 1);
     }

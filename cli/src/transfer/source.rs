@@ -8,7 +8,7 @@ use super::piece::{PIECE_BYTES, Piece, ZEROS};
 use super::rbd_diff::{self, Parser};
 use super::{Format, Load, STANDARD, container_advice};
 use crate::flags::BlockSizeArg;
-use crate::ui::exit::Refused;
+use crate::ui::exit::Refusal;
 use crate::ui::output::{Output, WrongUsage};
 use crate::ui::progress::{Progress, Unit};
 use anyhow::{Context, anyhow, bail, ensure};
@@ -55,15 +55,15 @@ pub(super) struct Source {
 
 impl Source {
     /// Blocks until the format and the header are known.
-    pub(super) fn open(wanted: &Load, output: Output) -> anyhow::Result<Self> {
-        let unreadable = || format!("can not read: path={}", wanted.file.display());
-        let (mut input, length) = open(&wanted.file).with_context(unreadable)?;
+    pub(super) fn open(args: &Load, output: Output) -> anyhow::Result<Self> {
+        let unreadable = || format!("can not read: path={}", args.file.display());
+        let (mut input, length) = open(&args.file).with_context(unreadable)?;
         let is_diff = input.get_ref().0.get_ref().starts_with(rbd_diff::MAGIC);
-        let format = wanted.format.unwrap_or(if is_diff { Format::RbdDiff } else { Format::Raw });
-        let refusal = wanted.format.is_none().then(|| refusal(wanted, length.is_some()));
+        let format = args.format.unwrap_or(if is_diff { Format::RbdDiff } else { Format::Raw });
+        let refusal = args.format.is_none().then(|| refusal(args, length.is_some()));
         if let Some(refusal) = refusal.as_ref().filter(|_| !is_diff)
             && let Some(found) =
-                container(&mut input, length, &wanted.file).with_context(unreadable)?
+                container(&mut input, length, &args.file).with_context(unreadable)?
         {
             return Err(refusal(
                 found,
@@ -71,7 +71,7 @@ impl Source {
             ));
         }
 
-        let (position, expected) = (Arc::<AtomicU64>::default(), wanted.expect_size);
+        let (position, expected) = (Arc::<AtomicU64>::default(), args.expect_size);
         let (sender, pieces) = mpsc::channel(AHEAD_PIECES);
         let shared = Arc::clone(&position);
         let (from, to, size) = match (format, length) {
@@ -98,10 +98,10 @@ impl Source {
                 (None, None, expected.map(|size| size.0))
             }
         };
-        size.map_or(Ok(()), |size| check_size(size, expected))?;
+        size.map_or(Ok(()), |size| ensure_size(size, expected))?;
         let length = if format == Format::Raw { size } else { length };
         let progress =
-            Progress::new(format!("loading {}", wanted.name), Unit::Bytes, wanted.progress, output);
+            Progress::new(format!("loading {}", args.name), Unit::Bytes, args.progress, output);
         Ok(Self {
             format,
             from,
@@ -159,7 +159,7 @@ fn open(path: &Path) -> anyhow::Result<(Input, Option<u64>)> {
     };
     let mut file = match opened {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            bail!(Refused::NotFound("no such file".into()))
+            bail!(Refusal::NotFound("no such file".into()))
         }
         opened => opened?,
     };
@@ -218,16 +218,16 @@ pub(super) fn container_at(path: &Path) -> io::Result<Option<Container>> {
 }
 
 /// Makes the error for a container with these first bytes.
-fn refusal(wanted: &Load, is_file: bool) -> impl Fn(Container, &[u8]) -> anyhow::Error + use<> {
-    let path = (is_file && wanted.file != Path::new(STANDARD)).then(|| wanted.file.clone());
-    let flags = if wanted.block_size == BlockSizeArg::B4096 { " --block-size 4096" } else { "" };
-    let volume = wanted.name.clone();
+fn refusal(args: &Load, is_file: bool) -> impl Fn(Container, &[u8]) -> anyhow::Error + use<> {
+    let path = (is_file && args.file != Path::new(STANDARD)).then(|| args.file.clone());
+    let flags = if args.block_size == BlockSizeArg::B4096 { " --block-size 4096" } else { "" };
+    let volume = args.name.clone();
     move |found, head| {
         anyhow!(container_advice::for_load(found, head, path.as_deref(), &volume, flags))
     }
 }
 
-fn check_size(size: u64, expected: Option<ByteSize>) -> anyhow::Result<()> {
+fn ensure_size(size: u64, expected: Option<ByteSize>) -> anyhow::Result<()> {
     match expected {
         Some(ByteSize(expected)) if size != expected => {
             bail!(
@@ -292,7 +292,7 @@ fn next_of_stream(
         tail.extend(&data[data.len().saturating_sub(TAIL_BYTES)..]);
         tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
         if bytes == 0 || expected.is_some_and(|size| offset + bytes > size.0) {
-            return check_size(offset + bytes, expected).map(|()| None);
+            return ensure_size(offset + bytes, expected).map(|()| None);
         }
         if !ZEROS.starts_with(&data) {
             return Ok(Some(Piece::data(offset, data.into())));

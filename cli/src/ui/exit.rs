@@ -16,7 +16,7 @@ pub const HELP: &str = "Exit status:\n  \
 
 /// A refusal with an exit status of its own.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Refused {
+pub enum Refusal {
     /// The name belongs to something other than what was asked for.
     #[error("{0}")]
     Differs(String),
@@ -28,7 +28,7 @@ pub enum Refused {
     InUse(String),
 }
 
-impl Refused {
+impl Refusal {
     /// The refusal of a command or of the metadata server that has caused an error, if any.
     pub fn of(error: &anyhow::Error) -> Option<Self> {
         match error.downcast_ref() {
@@ -55,7 +55,7 @@ impl Refused {
 /// All others.
 pub fn if_found<T>(result: Result<T, impl Into<anyhow::Error>>) -> anyhow::Result<Option<T>> {
     match result.map_err(Into::into) {
-        Err(error) if matches!(Refused::of(&error), Some(Refused::NotFound(_))) => Ok(None),
+        Err(error) if matches!(Refusal::of(&error), Some(Refusal::NotFound(_))) => Ok(None),
         result => result.map(Some),
     }
 }
@@ -73,7 +73,7 @@ mod tests {
             (Error::Unavailable("a".into()), None),
         ] {
             let error = anyhow::Error::from(error).context("while testing");
-            assert_eq!(Refused::of(&error).map(|refusal| refusal.status()), status, "{error:#}");
+            assert_eq!(Refusal::of(&error).map(|refusal| refusal.status()), status, "{error:#}");
         }
     }
 }

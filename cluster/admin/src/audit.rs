@@ -8,7 +8,7 @@ use spline_rpc::mds::audit_client::AuditClient;
 
 /// Which entries to list. They must match all that is set.
 #[derive(Clone, Debug, Default)]
-pub struct Filter {
+pub struct AuditFilter {
     /// The volume, snapshot, host, store or the like to which something was done.
     pub about: Option<String>,
     /// An action such as `volume.delete`, or a kind such as `volume`.
@@ -31,7 +31,7 @@ pub struct Filter {
 
 /// One call.
 #[derive(Debug, Serialize)]
-pub struct Entry {
+pub struct AuditEntry {
     /// Higher for each later call.
     pub number: u64,
     /// When it was made, milliseconds since 1970.
@@ -54,7 +54,7 @@ pub struct Entry {
 
 impl MdsClient {
     /// The newest entries that match, at most `count`, the newest first.
-    pub async fn audit(&self, filter: Filter, count: u32) -> Result<Vec<Entry>> {
+    pub async fn audit(&self, filter: AuditFilter, count: u32) -> Result<Vec<AuditEntry>> {
         let mut request = pb::ListAuditRequest {
             before: filter.before,
             after: filter.after.unwrap_or_default(),
@@ -84,9 +84,9 @@ impl MdsClient {
     }
 }
 
-fn entry(pb: pb::AuditEntry) -> Entry {
+fn entry(pb: pb::AuditEntry) -> AuditEntry {
     let known = |text: String| Some(text).filter(|text| !text.is_empty());
-    Entry {
+    AuditEntry {
         number: pb.number,
         time_unix_ms: pb.unix_ms,
         user: known(pb.user),

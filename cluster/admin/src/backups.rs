@@ -31,7 +31,7 @@ plain_message! { VolumeBackup {
 
 /// A volume that was made from a backup.
 #[derive(serde::Serialize)]
-pub struct Restored {
+pub struct RestoredVolume {
     /// The new volume.
     pub volume: Volume,
     /// The flatten, if one is under way.
@@ -129,7 +129,7 @@ impl MdsClient {
         name: &VolumeName,
         lazy: bool,
         size: Option<ByteSize>,
-    ) -> Result<Restored> {
+    ) -> Result<RestoredVolume> {
         let (store, size_bytes) = (store.unwrap_or_default(), size.unwrap_or_default().0);
         let request = pb::RestoreBackupRequest {
             id: id.into(),
@@ -143,7 +143,7 @@ impl MdsClient {
             to.restore(request).await
         });
         let reply = asked.await?;
-        Ok(Restored {
+        Ok(RestoredVolume {
             volume: volume(reply.volume.unwrap_or_default()),
             task: reply.task.map(|task| task.id),
             existed: reply.existed,

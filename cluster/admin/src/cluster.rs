@@ -29,12 +29,12 @@ pub struct ClusterStatus {
     /// The newest level that the metadata server's build knows; 0 if it does not report one.
     pub newest_level: u32,
     /// Set while replicas are due to be rebuilt.
-    pub rebuild: Option<Left>,
+    pub rebuild: Option<PendingCopies>,
 }
 
 /// What is still to be copied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
-pub struct Left {
+pub struct PendingCopies {
     /// Bytes.
     pub bytes_left: u64,
     /// The time that they take at the speed of the last minute; `null` if nothing was copied in it.
@@ -86,7 +86,7 @@ pub struct Chunkserver {
     /// Its replicas that have not caught up.
     pub lagging: u32,
     /// Set while it is drained, and when it is empty.
-    pub drain: Option<Left>,
+    pub drain: Option<PendingCopies>,
     /// The rest of its maintenance, milliseconds; 0 if it has none.
     pub maintenance_left_ms: u64,
 }
@@ -153,8 +153,8 @@ impl MdsClient {
     }
 }
 
-fn left(pb: pb::CopiesLeft) -> Left {
-    Left { bytes_left: pb.bytes, seconds_left: pb.seconds }
+fn left(pb: pb::CopiesLeft) -> PendingCopies {
+    PendingCopies { bytes_left: pb.bytes, seconds_left: pb.seconds }
 }
 
 fn chunkserver(pb: pb::ChunkserverStatus) -> Chunkserver {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 /// What is to happen to chunkservers.
 #[derive(Clone, Copy, Debug)]
-pub enum Wish {
+pub enum DiskAction {
     /// Move all replicas away.
     Drain,
     /// End drain and maintenance.
@@ -27,7 +27,7 @@ pub enum Wish {
 pub struct Disks {
     /// Each of them.
     pub chunkservers: Vec<Disk>,
-    /// Changes that have no place, and why.
+    /// Changes for which no chunkserver is suitable, and why.
     pub obstacles: Vec<String>,
     /// The metadata server knows which chunkservers are up.
     #[serde(skip)]
@@ -77,17 +77,17 @@ impl MdsClient {
             .map(disks)
     }
 
-    /// Has a wish carried out.
-    pub async fn mark_disks(&self, wish: Wish, what: &str) -> Result<Disks> {
+    /// Applies an action to the chunkservers that `what` names.
+    pub async fn mark_disks(&self, action: DiskAction, what: &str) -> Result<Disks> {
         let reply =
             self.change(pb::DisksRequest { what: what.into() }, |channel, request| async move {
                 let mut client = DisksClient::new(channel);
-                match wish {
-                    Wish::Drain => client.drain(request).await,
-                    Wish::Keep => client.keep(request).await,
-                    Wish::Forget => client.forget(request).await,
-                    Wish::Lose => client.lose(request).await,
-                    Wish::Maintain(seconds) => {
+                match action {
+                    DiskAction::Drain => client.drain(request).await,
+                    DiskAction::Keep => client.keep(request).await,
+                    DiskAction::Forget => client.forget(request).await,
+                    DiskAction::Lose => client.lose(request).await,
+                    DiskAction::Maintain(seconds) => {
                         client
                             .maintain(request.map(|asked| pb::MaintainDisksRequest {
                                 what: asked.what,

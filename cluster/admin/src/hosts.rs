@@ -30,7 +30,7 @@ pub struct Hosts {
     /// All that were added.
     pub hosts: Vec<Host>,
     /// Who may speak plain text.
-    pub plain: Plain,
+    pub plain: PlainTextPolicy,
     /// Who keeps the cluster from being closed.
     pub speak_plain: Vec<String>,
 }
@@ -66,7 +66,7 @@ pub struct Host {
 
 /// Who may speak plain text.
 #[derive(Debug, Serialize)]
-pub struct Plain {
+pub struct PlainTextPolicy {
     /// Nobody may.
     pub closed: bool,
     /// The networks that may.
@@ -77,7 +77,7 @@ pub struct Plain {
 
 /// A change of the policy.
 #[derive(Serialize)]
-pub struct Changed<T> {
+pub struct PolicyChange<T> {
     /// The result.
     #[serde(flatten)]
     pub now: T,
@@ -87,7 +87,7 @@ pub struct Changed<T> {
 
 /// A host that was removed.
 #[derive(Serialize)]
-pub struct Removal {
+pub struct RemovedHost {
     /// Its name.
     pub removed: String,
     /// Those that are cut off.
@@ -163,12 +163,16 @@ impl MdsClient {
     }
 
     /// Revokes a host's certificate and token; with `force` even if it runs a metadata server.
-    pub async fn remove_host(&self, name: String, force: bool) -> Result<Changed<Removal>> {
+    pub async fn remove_host(
+        &self,
+        name: String,
+        force: bool,
+    ) -> Result<PolicyChange<RemovedHost>> {
         let request = pb::RemoveHostRequest { name: name.clone(), force };
         let pb::RemoveHostReply { chunkservers, unconfirmed } = self
             .change(request, |to, request| async { HostsClient::new(to).remove(request).await })
             .await?;
-        Ok(Changed { now: Removal { removed: name, chunkservers }, unconfirmed })
+        Ok(PolicyChange { now: RemovedHost { removed: name, chunkservers }, unconfirmed })
     }
 
     /// No names mean all. Returns the hosts that will renew their keys.
@@ -191,7 +195,7 @@ impl MdsClient {
     }
 
     /// Lets only hosts that have joined connect; with `force` even if others still need to.
-    pub async fn close_cluster(&self, force: bool) -> Result<Changed<Plain>> {
+    pub async fn close_cluster(&self, force: bool) -> Result<PolicyChange<PlainTextPolicy>> {
         let request = pb::CloseClusterRequest { force };
         self.ensure(request, |to, request| async { HostsClient::new(to).close(request).await })
             .await
@@ -203,7 +207,7 @@ impl MdsClient {
         &self,
         networks: Vec<String>,
         seconds: Option<u32>,
-    ) -> Result<Changed<Plain>> {
+    ) -> Result<PolicyChange<PlainTextPolicy>> {
         let request = pb::OpenClusterRequest { networks, seconds: seconds.map_or(0, u64::from) };
         self.ensure(request, |to, request| async { HostsClient::new(to).open(request).await })
             .await
@@ -253,12 +257,16 @@ fn host(pb: pb::HostInfo) -> Host {
     }
 }
 
-fn plain(pb: pb::PlainNetworks) -> Plain {
-    Plain { closed: pb.networks.is_empty(), networks: pb.networks, until_unix_ms: moment(pb.until) }
+fn plain(pb: pb::PlainNetworks) -> PlainTextPolicy {
+    PlainTextPolicy {
+        closed: pb.networks.is_empty(),
+        networks: pb.networks,
+        until_unix_ms: moment(pb.until),
+    }
 }
 
-fn changed(mut pb: pb::PlainNetworks) -> Changed<Plain> {
-    Changed { unconfirmed: std::mem::take(&mut pb.unconfirmed), now: plain(pb) }
+fn changed(mut pb: pb::PlainNetworks) -> PolicyChange<PlainTextPolicy> {
+    PolicyChange { unconfirmed: std::mem::take(&mut pb.unconfirmed), now: plain(pb) }
 }
 
 fn authority(pb: pb::AuthorityInfo) -> Authority {

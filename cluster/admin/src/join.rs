@@ -24,7 +24,7 @@ const JOIN_LIMIT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// What a host gets for its token.
-pub struct Joined {
+pub struct Membership {
     /// Its key, its certificate and the authorities.
     pub credentials: Credentials,
     /// The cluster's id.
@@ -34,7 +34,7 @@ pub struct Joined {
 }
 
 /// Has the leader certify `key`. `addresses` are separated by commas.
-pub async fn join(addresses: &str, token: &Token, key: HostKey) -> Result<Joined> {
+pub async fn join(addresses: &str, token: &Token, key: HostKey) -> Result<Membership> {
     let mut given = VecDeque::new();
     for address in addresses.split(',') {
         let resolved = probe::resolve(address).await.map_err(|error| {
@@ -61,7 +61,7 @@ pub async fn join(addresses: &str, token: &Token, key: HostKey) -> Result<Joined
             .await;
             is_token_sent |= is_sent;
             let why = match asked {
-                Ok(Ok(Ok(answer))) => return joined(answer, addresses, address, key),
+                Ok(Ok(Ok(answer))) => return membership(answer, addresses, address, key),
                 Ok(Ok(Err(status)))
                     if is_passing(&status) || status.code() == Code::ResourceExhausted =>
                 {
@@ -119,12 +119,12 @@ async fn ask(
     Ok(client.join(request).await.map(tonic::Response::into_inner))
 }
 
-fn joined(
+fn membership(
     answer: pb::HostCertificate,
     typed: &str,
     from: SocketAddr,
     key: HostKey,
-) -> Result<Joined> {
+) -> Result<Membership> {
     let read = |pem: &Vec<u8>| String::from_utf8_lossy(pem).parse::<Certificate>();
     let credentials = Credentials::new(
         key,
@@ -140,5 +140,5 @@ fn joined(
         typed.split(',').filter(|one| one.parse::<SocketAddr>().is_err()).map(str::to_owned);
     let servers =
         names.chain([from.to_string()]).chain(answer.mds.into_iter().filter(is_further)).collect();
-    Ok(Joined { credentials, cluster: answer.cluster_id, servers })
+    Ok(Membership { credentials, cluster: answer.cluster_id, servers })
 }

@@ -14,7 +14,7 @@ const LEADER_LIMIT: Duration = Duration::from_secs(4);
 
 /// The metadata servers, as `mds status` shows them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct Group {
+pub struct MdsGroup {
     /// The leader's id; `null` if none answers.
     pub leader: Option<u32>,
     /// Grows with each election.
@@ -44,7 +44,7 @@ pub struct Member {
 
 impl MdsClient {
     /// The metadata servers.
-    pub async fn members(&self) -> Result<Group> {
+    pub async fn members(&self) -> Result<MdsGroup> {
         let ask = |from_leader| {
             self.look(pb::ListMembersRequest { from_leader }, |to, request| async {
                 MembersClient::new(to).list(request).await
@@ -64,7 +64,7 @@ impl MdsClient {
         };
         let members: Vec<Member> = reply.members.into_iter().map(member).collect();
         let leader = members.iter().find(|member| member.role == "leader").map(|member| member.id);
-        Ok(Group { leader, term: reply.term, members, warnings: reply.warnings })
+        Ok(MdsGroup { leader, term: reply.term, members, warnings: reply.warnings })
     }
 
     /// Begins to remove a metadata server.

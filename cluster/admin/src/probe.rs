@@ -92,7 +92,7 @@ fn is_path(address: &str) -> bool {
 }
 
 /// Checks the syntax of an address.
-fn check(address: &str) -> anyhow::Result<()> {
+fn ensure_syntax(address: &str) -> anyhow::Result<()> {
     if let Some((scheme, _)) = address.split_once("://") {
         let secure = if scheme == "https" {
             ", because a host that has joined uses TLS by itself"
@@ -123,7 +123,7 @@ async fn probe(address: &str) -> anyhow::Result<()> {
 
 /// Checks and resolves `host:port`.
 pub(crate) async fn resolve(address: &str) -> anyhow::Result<Vec<SocketAddr>> {
-    check(address)?;
+    ensure_syntax(address)?;
     match timeout(STEP_LIMIT, tokio::net::lookup_host(address)).await {
         Err(_) => bail!("its name is not resolved within {} s", STEP_LIMIT.as_secs()),
         Ok(found) => Ok(found.context("its name is not known here")?.collect()),
@@ -171,7 +171,7 @@ async fn greet(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> anyhow::Resul
         false
     };
     let closed = timeout(STEP_LIMIT, read).await.unwrap_or(false);
-    match (judge(&head[..length]), closed) {
+    match (recognise(&head[..length]), closed) {
         (Some(what), _) => bail!("{what} answers there"),
         (None, true) => bail!("the server there uses another protocol, and closes the connection"),
         (None, false) => Ok(()),
@@ -179,7 +179,7 @@ async fn greet(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> anyhow::Resul
 }
 
 /// Recognises another protocol by its greeting.
-fn judge(head: &[u8]) -> Option<&'static str> {
+fn recognise(head: &[u8]) -> Option<&'static str> {
     match head {
         // The settings of an HTTP/2 server, or too few bytes to decide.
         [_, _, _, 4, ..] | [] | [_] | [_, _] | [_, _, _] => None,

@@ -36,7 +36,8 @@ pub struct ChunkserverScrub {
     /// Damaged blocks that were found.
     pub damaged_blocks: u64,
     /// Those of them that were repaired.
-    pub mended_blocks: u64,
+    #[serde(rename = "mended_blocks")]
+    pub repaired_blocks: u64,
     /// Replicas with other data than the leader's, which is here.
     pub differing_chunks: u64,
     /// Replicas that could not be compared with the leader's, which is here.
@@ -73,7 +74,7 @@ fn scrub(pb: pb::ScrubReply) -> Scrub {
             checked_bytes: report.checked_bytes,
             total_bytes: report.total_bytes,
             damaged_blocks: report.damaged_blocks,
-            mended_blocks: report.mended_blocks,
+            repaired_blocks: report.mended_blocks,
             differing_chunks: report.differing_chunks,
             uncompared_chunks: report.uncompared_chunks,
             unread_bytes: report.unread_bytes,

@@ -52,7 +52,7 @@ pub struct Cut {
 
 /// A snapshot that is gone.
 #[derive(Clone, Debug, Serialize)]
-pub struct Deleted {
+pub struct DeletedSnapshot {
     /// `VOLUME@SNAPSHOT`
     pub name: String,
     /// It was there before the call.
@@ -63,7 +63,7 @@ pub struct Deleted {
 
 /// A clone.
 #[derive(Clone, Debug, Serialize)]
-pub struct Cloned {
+pub struct NewClone {
     /// The clone.
     pub volume: Volume,
     /// It was there before the call.
@@ -128,12 +128,16 @@ impl MdsClient {
     }
 
     /// Deletes a snapshot, if it exists.
-    pub async fn delete_snapshot(&self, name: &str) -> Result<Deleted> {
+    pub async fn delete_snapshot(&self, name: &str) -> Result<DeletedSnapshot> {
         let request = pb::SnapshotRequest { name: name.to_owned() };
         let reply = self
             .ensure(request, |to, request| async { SnapshotsClient::new(to).delete(request).await })
             .await?;
-        Ok(Deleted { name: name.to_owned(), existed: reply.existed, needed_by: reply.needed_by })
+        Ok(DeletedSnapshot {
+            name: name.to_owned(),
+            existed: reply.existed,
+            needed_by: reply.needed_by,
+        })
     }
 
     /// Begins a rollback. The call is not repeated: a guest might have written between the two.
@@ -152,7 +156,7 @@ impl MdsClient {
         source: &VolumeName,
         name: &VolumeName,
         size: Option<ByteSize>,
-    ) -> Result<Cloned> {
+    ) -> Result<NewClone> {
         let size_bytes = size.map_or(0, |size| size.0);
         let request = pb::CreateCloneRequest {
             source: source.to_string(),
@@ -164,7 +168,7 @@ impl MdsClient {
                 SnapshotsClient::new(to).create_clone(request).await
             })
             .await?;
-        Ok(Cloned { volume: volume(reply.volume.unwrap_or_default()), existed: reply.existed })
+        Ok(NewClone { volume: volume(reply.volume.unwrap_or_default()), existed: reply.existed })
     }
 
     /// The clones that need a snapshot, or any snapshot of a volume.

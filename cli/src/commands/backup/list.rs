@@ -13,7 +13,7 @@ const CLUSTER_DIGITS: usize = 8;
 
 /// Which backups to list.
 #[derive(clap::Args, Debug)]
-pub struct Wanted {
+pub struct ListFlags {
     /// Only those of this volume
     #[arg(value_parser = value::volume)]
     volume: Option<VolumeName>,
@@ -30,10 +30,10 @@ pub struct Wanted {
     latest: bool,
 }
 
-pub(super) async fn run(client: &MdsClient, wanted: Wanted, output: Output) -> anyhow::Result<()> {
-    let (mut found, failures) = client.backups(wanted.store, wanted.volume).await?;
-    found.retain(|it| wanted.cluster.as_ref().is_none_or(|start| it.cluster.starts_with(start)));
-    if wanted.latest {
+pub(super) async fn run(client: &MdsClient, args: ListFlags, output: Output) -> anyhow::Result<()> {
+    let (mut found, failures) = client.backups(args.store, args.volume).await?;
+    found.retain(|it| args.cluster.as_ref().is_none_or(|start| it.cluster.starts_with(start)));
+    if args.latest {
         for it in found.iter().filter(|it| !it.deleted && !is_sound(it)) {
             let which = if is_damaged(it) { "a damaged" } else { "an archived" };
             output.warn(&format!(

@@ -2,7 +2,7 @@
 
 use super::backup_id;
 use super::list::is_sound;
-use crate::commands::task::{self, Waiting};
+use crate::commands::task::{self, WaitFlags};
 use crate::flags::value;
 use crate::ui::output::{Output, WrongUsage, ago, unix_ms};
 use crate::ui::progress::ProgressFlags;
@@ -14,7 +14,7 @@ use spline_types::{ByteSize, VolumeName};
 
 /// What to restore.
 #[derive(clap::Args, Debug)]
-pub struct Wanted {
+pub struct RestoreFlags {
     /// The backup, as `backup ls` shows it
     #[arg(value_name = "ID", value_parser = source)]
     source: Source,
@@ -52,21 +52,25 @@ fn source(text: &str) -> Result<Source, &'static str> {
     backup_id(text).map(Source::Id).or_else(|why| text.parse().map(Source::Name).map_err(|_| why))
 }
 
-pub(super) async fn run(client: &MdsClient, wanted: Wanted, output: Output) -> anyhow::Result<()> {
-    let id = match &wanted.source {
+pub(super) async fn run(
+    client: &MdsClient,
+    args: RestoreFlags,
+    output: Output,
+) -> anyhow::Result<()> {
+    let id = match &args.source {
         Source::Id(id) => id,
         Source::Name(name) => {
             let volume = name.as_str().split('@').next().and_then(|volume| volume.parse().ok());
-            let listed = client.backups(wanted.store.clone(), volume).await;
+            let listed = client.backups(args.store.clone(), volume).await;
             let (backups, failures) = listed.with_context(|| {
                 format!("{name} is not the id of a backup, and none can be listed")
             })?;
             failures.iter().for_each(|failure| output.warn(failure));
-            bail!(WrongUsage(advice(&wanted, name, &backups, unix_ms())));
+            bail!(WrongUsage(advice(&args, name, &backups, unix_ms())));
         }
     };
 
-    let Wanted { store, volume: name, size, lazy, wait, progress, .. } = &wanted;
+    let RestoreFlags { store, volume: name, size, lazy, wait, progress, .. } = &args;
     let mut restored = client.restore_backup(id, store.clone(), name, *lazy, *size).await?;
     if restored.archived {
         output.warn(&format!(
@@ -81,8 +85,8 @@ pub(super) async fn run(client: &MdsClient, wanted: Wanted, output: Output) -> a
         ));
     }
     if let Some(task) = restored.task {
-        let waiting = Waiting { no_wait: !wait, progress: *progress };
-        task::judge(&waiting.follow(client, client.task(task).await?, output).await?)?;
+        let waiting = WaitFlags { no_wait: !wait, progress: *progress };
+        task::ensure_succeeded(&waiting.follow(client, client.task(task).await?, output).await?)?;
         restored.volume = client.get(name).await?;
     }
 
@@ -99,7 +103,12 @@ pub(super) async fn run(client: &MdsClient, wanted: Wanted, output: Output) -> a
 
 /// Names the command that restores the newest sound one of a volume's `backups`, which are sorted
 /// by age.
-fn advice(wanted: &Wanted, source: &VolumeName, backups: &[VolumeBackup], now_ms: u64) -> String {
+fn advice(
+    args: &RestoreFlags,
+    source: &VolumeName,
+    backups: &[VolumeBackup],
+    now_ms: u64,
+) -> String {
     let name = source.as_str().split_once('@').map(|(_, name)| name);
     let fits =
         |it: &&VolumeBackup| !it.deleted && is_sound(it) && name.is_none_or(|name| name == it.name);
@@ -111,10 +120,10 @@ fn advice(wanted: &Wanted, source: &VolumeName, backups: &[VolumeBackup], now_ms
     };
 
     let flags = [
-        wanted.store.as_ref().map(|store| format!(" --store {}", quoted(store))),
-        wanted.size.map(|size| format!(" --size {}", size.0)),
-        wanted.lazy.then(|| " --lazy".to_owned()),
-        wanted.wait.then(|| " --wait".to_owned()),
+        args.store.as_ref().map(|store| format!(" --store {}", quoted(store))),
+        args.size.map(|size| format!(" --size {}", size.0)),
+        args.lazy.then(|| " --lazy".to_owned()),
+        args.wait.then(|| " --wait".to_owned()),
     ];
     format!(
         "a restore takes the id of a backup, which `spline backup ls` shows. The newest sound one \
@@ -123,7 +132,7 @@ fn advice(wanted: &Wanted, source: &VolumeName, backups: &[VolumeBackup], now_ms
         ago(now_ms.saturating_sub(newest.created_unix_ms)),
         newest.cluster,
         newest.id,
-        quoted(wanted.volume.as_str()),
+        quoted(args.volume.as_str()),
         String::from_iter(flags.into_iter().flatten())
     )
 }
@@ -136,7 +145,7 @@ mod tests {
     #[derive(Parser)]
     struct Line {
         #[command(flatten)]
-        wanted: Wanted,
+        args: RestoreFlags,
     }
 
     #[test]
@@ -161,9 +170,9 @@ mod tests {
             ),
             ("db@friday new", "has no sound backup; see `spline backup ls`"),
         ] {
-            let wanted = Line::parse_from(["restore"].into_iter().chain(line.split(' '))).wanted;
-            let Source::Name(name) = &wanted.source else { panic!("{line}") };
-            let said = advice(&wanted, name, &backups, 0);
+            let args = Line::parse_from(["restore"].into_iter().chain(line.split(' '))).args;
+            let Source::Name(name) = &args.source else { panic!("{line}") };
+            let said = advice(&args, name, &backups, 0);
             assert!(said.ends_with(end), "{said}");
         }
     }

@@ -10,7 +10,7 @@ use crate::ui::shell::quoted;
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 use spline_admin::MdsClient;
-use spline_admin::disks::{Disk, Disks, Wish};
+use spline_admin::disks::{Disk, DiskAction, Disks};
 use spline_types::ByteSize;
 use std::time::{Duration, Instant};
 
@@ -24,7 +24,7 @@ const KNOWN_LIMIT_S: u32 = 30;
 
 /// The chunkservers that a command is about.
 #[derive(Args, Debug)]
-pub struct Which {
+pub struct DiskSelector {
     /// A chunkserver's id, a host's name or IP address, or zone=NAME, as `cluster status` shows
     /// them
     what: String,
@@ -41,7 +41,7 @@ pub enum Command {
     Drain {
         /// The chunkservers.
         #[command(flatten)]
-        which: Which,
+        which: DiskSelector,
         /// Show progress until they are empty, at most for this time; then fail, while the drain
         /// goes on
         #[arg(long, value_name = "DURATION", value_parser = value::seconds)]
@@ -49,13 +49,13 @@ pub enum Command {
     },
     /// End the drain or the maintenance of chunkservers
     #[command(after_help = "Example:\n  spline cluster keep zone=z2")]
-    Keep(Which),
+    Keep(DiskSelector),
     /// Remove chunkservers that are drained, or whose disks are lost
     #[command(after_help = "Examples:\n  spline cluster rm 4\n  spline cluster rm 2 --lost")]
     Rm {
         /// The chunkservers.
         #[command(flatten)]
-        which: Which,
+        which: DiskSelector,
         /// Their data is lost: rebuild it on other chunkservers at once, and let a new disk use the
         /// address. If an old disk comes back, its replicas that have not been rebuilt yet are used
         /// again
@@ -70,7 +70,7 @@ pub enum Command {
     Maintain {
         /// The chunkservers.
         #[command(flatten)]
-        which: Which,
+        which: DiskSelector,
         /// For this time their replicas are not rebuilt elsewhere, at most 24h
         #[arg(long = "for", value_name = "DURATION", default_value = "30m", value_parser = value::seconds)]
         seconds: u32,
@@ -91,7 +91,7 @@ pub enum Command {
     },
 }
 
-/// Carries out one command.
+/// Executes one command.
 ///
 /// # Errors
 /// The metadata server's refusal, that it does not answer, or what is left when the wait ends.
@@ -105,7 +105,7 @@ pub async fn run(command: Command, mds: &[String], output: Output) -> anyhow::Re
     let client = mds_connection::connect(mds, output).await?;
     let (disks, verdict) = match command {
         Command::Drain { which, wait } => {
-            let mut disks = mark_when_known(&client, Wish::Drain, &which.what).await?;
+            let mut disks = mark_when_known(&client, DiskAction::Drain, &which.what).await?;
             if let Some(seconds) = wait {
                 disks = drained(&client, &which.what, seconds, output).await?;
             }
@@ -119,20 +119,20 @@ pub async fn run(command: Command, mds: &[String], output: Output) -> anyhow::Re
             (disks, verdict)
         }
         Command::Keep(which) => {
-            (client.mark_disks(Wish::Keep, &which.what).await?, "in normal use".into())
+            (client.mark_disks(DiskAction::Keep, &which.what).await?, "in normal use".into())
         }
         Command::Rm { which, lost: true } => (
-            mark_when_known(&client, Wish::Lose, &which.what).await?,
+            mark_when_known(&client, DiskAction::Lose, &which.what).await?,
             "given up; the replicas are rebuilt elsewhere".into(),
         ),
         Command::Rm { which, lost: false } => {
-            let mut disks = mark_when_known(&client, Wish::Forget, &which.what).await?;
+            let mut disks = mark_when_known(&client, DiskAction::Forget, &which.what).await?;
             disks.chunkservers.iter_mut().for_each(|disk| {
                 (disk.state, disk.draining, disk.maintenance_left_ms) = ("removed".into(), false, 0)
             });
             (disks, "removed for good; stop and disable what still runs".into())
         }
-        Command::Maintain { which: Which { what }, seconds, wait } => (
+        Command::Maintain { which: DiskSelector { what }, seconds, wait } => (
             maintain(&client, &what, seconds, wait).await?,
             format!("safe to stop; afterwards: spline cluster keep {}", quoted(&what)),
         ),
@@ -166,9 +166,14 @@ async fn until<T>(
     }
 }
 
-async fn mark_when_known(client: &MdsClient, wish: Wish, what: &str) -> anyhow::Result<Disks> {
-    let is_known =
-        |disks: Disks| disks.is_complete && !(disks.in_doubt && matches!(wish, Wish::Forget));
+async fn mark_when_known(
+    client: &MdsClient,
+    action: DiskAction,
+    what: &str,
+) -> anyhow::Result<Disks> {
+    let is_known = |disks: Disks| {
+        disks.is_complete && !(disks.in_doubt && matches!(action, DiskAction::Forget))
+    };
     if !is_known(client.disks(Some(what), None).await?) {
         let unknown = "not all chunkservers and leaders of copysets have reported yet, see spline \
                        cluster status";
@@ -177,7 +182,7 @@ async fn mark_when_known(client: &MdsClient, wish: Wish, what: &str) -> anyhow::
         })
         .await?;
     }
-    Ok(client.mark_disks(wish, what).await?)
+    Ok(client.mark_disks(action, what).await?)
 }
 
 async fn drained(
@@ -186,17 +191,19 @@ async fn drained(
     seconds: u32,
     output: Output,
 ) -> anyhow::Result<Disks> {
-    let mut told: Option<(Instant, String)> = None;
+    let mut last_line: Option<(Instant, String)> = None;
     let ended = until(seconds, async || {
         let disks = client.disks(Some(what), None).await?;
         let goes_on = disks.chunkservers.iter().all(|disk| disk.draining);
         let Some(left) = left(&disks).filter(|_| goes_on) else { return Ok(disks) };
         let line = [vec![left], disks.obstacles].concat().join("; ");
         if !output.json
-            && told.as_ref().is_none_or(|(at, last)| at.elapsed() >= TELL_EVERY && *last != line)
+            && last_line
+                .as_ref()
+                .is_none_or(|(at, last)| at.elapsed() >= TELL_EVERY && *last != line)
         {
             eprintln!("{line}");
-            told = Some((Instant::now(), line.clone()));
+            last_line = Some((Instant::now(), line.clone()));
         }
         bail!("not drained yet, the drain goes on: {line}")
     });
@@ -216,7 +223,7 @@ async fn maintain(
     seconds: u32,
     wait: u32,
 ) -> anyhow::Result<Disks> {
-    client.mark_disks(Wish::Maintain(seconds), what).await?;
+    client.mark_disks(DiskAction::Maintain(seconds), what).await?;
     let marked = Instant::now();
     let lasts = |disks: &Disks| disks.chunkservers.iter().all(|disk| disk.maintenance_left_ms > 0);
     let spared = until(wait, async || {

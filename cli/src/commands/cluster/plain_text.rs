@@ -5,7 +5,7 @@
 use crate::flags::value;
 use crate::mds_connection;
 use crate::ui::output::{Output, list, utc};
-use spline_admin::hosts::{Changed, Plain};
+use spline_admin::hosts::{PlainTextPolicy, PolicyChange};
 
 /// Commands that say who may connect without a certificate.
 #[derive(Debug, clap::Subcommand)]
@@ -49,7 +49,7 @@ pub(super) async fn run(command: Command, mds: &[String], output: Output) -> any
 
 /// Prints a change of the policy, and warns of servers that may not know it.
 pub(crate) fn print_change<T: serde::Serialize>(
-    change: &Changed<T>,
+    change: &PolicyChange<T>,
     human: impl FnOnce(&T) -> String,
     output: Output,
 ) -> anyhow::Result<()> {
@@ -63,7 +63,7 @@ pub(crate) fn print_change<T: serde::Serialize>(
     output.print(change, |change| human(&change.now))
 }
 
-pub(crate) fn describe(plain: &Plain) -> String {
+pub(crate) fn describe(plain: &PlainTextPolicy) -> String {
     if plain.closed {
         return "the cluster is closed: only hosts that have joined can connect".into();
     }

@@ -19,17 +19,17 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// How long the metadata server may be away meanwhile, such as for a restart.
 const AWAY_LIMIT: Duration = Duration::from_secs(60);
 
-/// Carries out the command.
+/// Executes the command.
 ///
 /// # Errors
 /// Those of the metadata server, or what remains to be done about the data.
-pub async fn run(wanted: &ScrubFlags, mds: &[String], output: Output) -> anyhow::Result<()> {
+pub async fn run(args: &ScrubFlags, mds: &[String], output: Output) -> anyhow::Result<()> {
     let client = mds_connection::connect(mds, output).await?;
-    if wanted.status {
+    if args.status {
         return output.print(&client.scrub_status().await?, human);
     }
-    let begun = client.scrub(wanted.volume.as_ref(), wanted.rate.map_or(0, |rate| rate.0)).await?;
-    if wanted.no_wait {
+    let begun = client.scrub(args.volume.as_ref(), args.rate.map_or(0, |rate| rate.0)).await?;
+    if args.no_wait {
         return output.print(&begun, |_| {
             "the check has begun; spline cluster scrub --status shows how far it is\n".into()
         });
@@ -114,7 +114,7 @@ fn left(scrub: &Scrub) -> Vec<String> {
                 server.unread_bytes
             ));
         }
-        let damaged = server.damaged_blocks.saturating_sub(server.mended_blocks);
+        let damaged = server.damaged_blocks.saturating_sub(server.repaired_blocks);
         if damaged > 0 {
             left.push(format!(
                 "chunkserver {id} has damaged blocks that no other replica could repair, see its \
@@ -155,7 +155,7 @@ fn human(scrub: &Scrub) -> String {
                 ByteSize(server.checked_bytes).to_string(),
                 ByteSize(server.total_bytes).to_string(),
                 server.damaged_blocks.to_string(),
-                server.mended_blocks.to_string(),
+                server.repaired_blocks.to_string(),
                 server.differing_chunks.to_string(),
             ]
         }),
@@ -213,10 +213,10 @@ mod tests {
     #[test]
     fn only_what_remains_is_reported() {
         let repaired =
-            ChunkserverScrub { damaged_blocks: 2, mended_blocks: 2, ..server(1, "done", 0) };
+            ChunkserverScrub { damaged_blocks: 2, repaired_blocks: 2, ..server(1, "done", 0) };
         let damaged = ChunkserverScrub {
             damaged_blocks: 2,
-            mended_blocks: 1,
+            repaired_blocks: 1,
             differing_chunks: 3,
             ..server(2, "done", 0)
         };

@@ -6,7 +6,7 @@ use super::NotServing;
 use crate::mds_connection;
 use crate::ui::output::{Output, ago, table};
 use anyhow::ensure;
-use spline_admin::cluster::{Chunkserver, ClusterStatus, Copyset, Left};
+use spline_admin::cluster::{Chunkserver, ClusterStatus, Copyset, PendingCopies};
 use spline_types::ByteSize;
 use std::cmp::Reverse;
 use std::time::{Duration, Instant};
@@ -97,7 +97,7 @@ fn level(status: &ClusterStatus) -> String {
 }
 
 /// The end of the first line: how guests are affected.
-fn felt(status: &ClusterStatus) -> &'static str {
+fn effect_on_guests(status: &ClusterStatus) -> &'static str {
     match status.writes.as_str() {
         "" => "",
         "go_on" => "; guests' writes go on",
@@ -116,7 +116,7 @@ fn human(status: &ClusterStatus, all_copysets: bool) -> String {
         grouped(status.copysets.len()),
         status.version,
         level(status),
-        felt(status)
+        effect_on_guests(status)
     );
     for warning in &status.warnings {
         text += &format!("! {}\n", warning.text);
@@ -169,7 +169,7 @@ fn human(status: &ClusterStatus, all_copysets: bool) -> String {
 
 /// Everything that is special about a chunkserver, or `up`.
 fn state(server: &Chunkserver) -> String {
-    let drain = server.drain.map(|Left { bytes_left, seconds_left }| match seconds_left {
+    let drain = server.drain.map(|PendingCopies { bytes_left, seconds_left }| match seconds_left {
         _ if server.copysets == 0 => "drained".to_owned(),
         Some(seconds) => format!("draining, {} left", span(seconds)),
         None => format!("draining, {} left", ByteSize(bytes_left)),
@@ -344,7 +344,7 @@ mod tests {
         let mut server =
             Chunkserver { state: "up".into(), copysets: 212, ..Chunkserver::default() };
         assert_eq!([state(&server), used(&server), build(&server, &status())], ["up", "-", "-"]);
-        server.drain = Some(Left { bytes_left: 1 << 30, seconds_left: Some(4190) });
+        server.drain = Some(PendingCopies { bytes_left: 1 << 30, seconds_left: Some(4190) });
         (server.used_bytes, server.capacity_bytes, server.version, server.newest_level) =
             (390, 1000, "0.1.0".into(), 1);
         assert_eq!(

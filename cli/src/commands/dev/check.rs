@@ -87,7 +87,7 @@ pub fn run(
     let volume_bytes = again.size();
     again.disconnect()?;
     dir.remember_check(seed)?;
-    let report = Report { uri: spec.place(), volume_bytes, done };
+    let report = Report { uri: spec.address(), volume_bytes, done };
     output.print(&report, |report| {
         let size = ByteSize(report.volume_bytes);
         let mut text = format!("checking {} ({size})\n", report.uri);
@@ -102,19 +102,19 @@ fn scattered(client: &mut NbdClient, seed: u64, done: &mut Vec<String>) -> anyho
     // Every write goes to another chunk. Those that would overlap the other tests are left out.
     let stride = client.size() / count;
     ensure!(stride >= bytes as u64, "volume is too small for the check: bytes={}", client.size());
-    let places: Vec<u64> =
+    let offsets: Vec<u64> =
         (0..count).map(|at| at * stride).filter(|at| !overlaps_others(*at, bytes)).collect();
-    for at in &places {
+    for at in &offsets {
         client.write(*at, &pattern(seed, *at, bytes))?;
     }
     client.flush()?;
-    for at in &places {
+    for at in &offsets {
         verify(client, *at, &pattern(seed, *at, bytes))?;
     }
     done.push(format!(
         "wrote and read back {} places all over the volume: bytes={}",
-        places.len(),
-        places.len() * bytes
+        offsets.len(),
+        offsets.len() * bytes
     ));
     Ok(())
 }
@@ -154,7 +154,7 @@ fn zeroed(client: &mut NbdClient, seed: u64, done: &mut Vec<String>) -> anyhow::
     Ok(())
 }
 
-/// Generates data that depends on seed and offset, so that data from another place or time is
+/// Generates data that depends on seed and offset, so that data from another offset or time is
 /// recognised.
 fn pattern(seed: u64, offset: u64, bytes: usize) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes + 8);
@@ -191,7 +191,7 @@ mod tests {
     use spline_admin::limits::Limits;
 
     #[test]
-    fn patterns_tell_seed_and_place() {
+    fn patterns_tell_seed_and_offset() {
         assert_eq!(pattern(1, 0, 16)[8..], pattern(1, 8, 8));
         assert_ne!(pattern(1, 0, 8), pattern(2, 0, 8));
         assert_ne!(pattern(1, 0, 8), pattern(1, 8, 8));

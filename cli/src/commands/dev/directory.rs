@@ -105,7 +105,7 @@ impl DevDir {
             })?,
             Err(_) => State::new(),
         };
-        check_whole(&root)?;
+        ensure_whole(&root)?;
         let _ports = state.reserve_ports()?;
         let dir = Self { root, state, lock, _ports };
         dir.save()?;
@@ -271,7 +271,7 @@ fn is_ours(root: &Path) -> bool {
 
 /// Checks that no data is missing without which the cluster could never serve. One chunkserver may
 /// be missing, because the others fill it again.
-fn check_whole(root: &Path) -> anyhow::Result<()> {
+fn ensure_whole(root: &Path) -> anyhow::Result<()> {
     let has_data = |part: &str| {
         std::fs::read_dir(root.join(part)).is_ok_and(|mut files| files.next().is_some())
     };

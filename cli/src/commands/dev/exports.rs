@@ -6,7 +6,7 @@
 use crate::exports;
 use crate::exports::nbd_client::NbdClient;
 use crate::exports::nebd::status::{self, Kind};
-use crate::exports::nebd::{self, Listen, NebdSpec, Reach};
+use crate::exports::nebd::{self, Exposure, Listen, NebdSpec};
 use anyhow::{Context, bail};
 use std::path::Path;
 use std::process::Child;
@@ -31,34 +31,34 @@ pub struct Exports {
 /// One nebd process.
 enum Process {
     /// Started by this process.
-    Ours(Child),
+    Child(Child),
     /// Started by an earlier process, and still running.
-    Kept(u32),
+    Inherited(u32),
 }
 
 impl Process {
     fn id(&self) -> u32 {
         match self {
-            Self::Ours(child) => child.id(),
-            Self::Kept(pid) => *pid,
+            Self::Child(child) => child.id(),
+            Self::Inherited(pid) => *pid,
         }
     }
 
     /// Whether the process was told to exit. One that dies leaves its status file behind.
     fn was_ended(&mut self, spec: &NebdSpec) -> bool {
         match self {
-            Self::Ours(child) => {
+            Self::Child(child) => {
                 child.try_wait().is_ok_and(|status| status.is_some_and(|status| status.success()))
             }
-            Self::Kept(_) => status::read_all(&spec.runtime_dir, Kind::Nbd)
+            Self::Inherited(_) => status::read_all(&spec.runtime_dir, Kind::Nbd)
                 .is_ok_and(|found| found.iter().all(|export| export.volume != spec.volume)),
         }
     }
 
     fn has_ended(&mut self) -> bool {
         match self {
-            Self::Ours(child) => !matches!(child.try_wait(), Ok(None)),
-            Self::Kept(pid) => !nebd::is_alive(*pid),
+            Self::Child(child) => !matches!(child.try_wait(), Ok(None)),
+            Self::Inherited(pid) => !nebd::is_alive(*pid),
         }
     }
 }
@@ -133,11 +133,15 @@ impl Export {
                 pid = kept.pid,
                 "kept the nebd process of an earlier start"
             );
-            return Ok(Self { process: Process::Kept(kept.pid), spec, started: Instant::now() });
+            return Ok(Self {
+                process: Process::Inherited(kept.pid),
+                spec,
+                started: Instant::now(),
+            });
         }
-        let mut started = spec.spawn(Reach::ThisHost)?;
+        let mut started = spec.spawn(Exposure::ThisHost)?;
         let served = spec.wait_until_serving(&mut started, limit, || false);
-        let export = Self { process: Process::Ours(started.child), spec, started: Instant::now() };
+        let export = Self { process: Process::Child(started.child), spec, started: Instant::now() };
         match served {
             Ok(_) => Ok(export),
             Err(error) => {
@@ -162,8 +166,8 @@ impl Export {
             "nebd died, it is restarted"
         );
         self.started = Instant::now();
-        match self.spec.spawn(Reach::ThisHost) {
-            Ok(started) => self.process = Process::Ours(started.child),
+        match self.spec.spawn(Exposure::ThisHost) {
+            Ok(started) => self.process = Process::Child(started.child),
             Err(error) => tracing::error!(error = format!("{error:#}"), "nebd can not be started"),
         }
         true
@@ -177,7 +181,7 @@ impl Export {
         if let Err(error) = nebd::stop(pid, STOP_LIMIT, || self.process.has_ended()) {
             tracing::warn!(pid, %error, "nebd could not be stopped");
         }
-        if let Process::Ours(child) = &mut self.process {
+        if let Process::Child(child) = &mut self.process {
             let _ = child.wait();
         }
     }

@@ -3,7 +3,7 @@
 //! Called by `dev`. Must not know how anything is started.
 
 use super::directory::DevDir;
-use super::servers::Parts;
+use super::servers::Servers;
 use crate::exports::nebd::status::Kind;
 use crate::exports::nebd::{NebdSpec, files};
 use crate::ui::shell::quoted;
@@ -15,7 +15,7 @@ use std::time::Duration;
 
 /// The addresses and paths that a program needs.
 #[derive(Serialize)]
-pub struct Facts {
+pub struct ConnectionInfo {
     /// NBD URI of the export.
     pub uri: String,
     /// The volume.
@@ -41,29 +41,29 @@ pub struct Facts {
 /// Collects the facts.
 pub fn facts(
     dir: &DevDir,
-    parts: &Parts,
+    servers: &Servers,
     spec: &NebdSpec,
     next_volume: String,
     took: Duration,
-) -> Facts {
+) -> ConnectionInfo {
     let state = dir.state();
-    Facts {
-        uri: spec.place(),
+    ConnectionInfo {
+        uri: spec.address(),
         volume: spec.volume.clone(),
         next_volume,
         mds: state.mds,
         gateway: spec.gateway.clone(),
         gateway_admin: state.gateway,
         runtime_dir: dir.runtime_dir(),
-        metrics: parts.metrics().map(|address| format!("http://{address}/metrics")).collect(),
+        metrics: servers.metrics().map(|address| format!("http://{address}/metrics")).collect(),
         dir: dir.root().to_owned(),
         ready_ms: u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
     }
 }
 
 /// The facts as lines to paste into another terminal.
-pub fn human(facts: &Facts) -> String {
-    let Facts { uri, mds, gateway_admin, volume, next_volume, .. } = facts;
+pub fn human(facts: &ConnectionInfo) -> String {
+    let ConnectionInfo { uri, mds, gateway_admin, volume, next_volume, .. } = facts;
     let [gateway, runtime_dir] =
         [&facts.gateway, &facts.runtime_dir].map(|path| quoted(&path.to_string_lossy()));
     let (path, spline) =

@@ -1,7 +1,7 @@
-//! The parts that `spline dev` runs in its own process: metadata server, chunkservers, gateway,
+//! The servers that `spline dev` runs in its own process: metadata server, chunkservers, gateway,
 //! worker.
 //!
-//! Called by `dev`. Knows the parts' configs. Must not know what the parts do.
+//! Called by `dev`. Knows their configs. Must not know what they do.
 
 use super::directory::{CHUNKSERVERS, DevDir, MDS};
 use crate::mds_connection;
@@ -30,7 +30,7 @@ const GIVE_UP_AGAIN: Duration = Duration::from_millis(500);
 type Wait<'a> = Pin<Box<dyn Future<Output = String> + 'a>>;
 
 /// The running parts.
-pub struct Parts {
+pub struct Servers {
     mds: Mds,
     chunkservers: Vec<Chunkserver>,
     gateway: Gateway,
@@ -38,7 +38,7 @@ pub struct Parts {
     metrics: Vec<Endpoint>,
 }
 
-impl Parts {
+impl Servers {
     /// Starts all parts. Returns when each listens.
     ///
     /// # Errors

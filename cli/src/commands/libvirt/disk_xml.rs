@@ -27,7 +27,7 @@ const QUEUES: u16 = 4;
 
 /// The disk to describe.
 #[derive(Args, Debug)]
-pub struct Wanted {
+pub struct DiskXmlFlags {
     /// The volume, which must be exported unless --hook is given
     volume: String,
     /// Name of the disk in the domain
@@ -41,7 +41,7 @@ pub struct Wanted {
     dir: RuntimeDir,
 }
 
-impl Wanted {
+impl DiskXmlFlags {
     /// The volume's full name, and the socket at which the hook exports it.
     fn for_hook(&self) -> anyhow::Result<(String, PathBuf)> {
         let volume = value::exported(&self.volume).map_err(Error::msg)?;
@@ -75,18 +75,17 @@ impl Xml {
 ///
 /// # Errors
 /// If the volume is not exported, or its name does not suit the hook.
-pub fn vhost(wanted: &Wanted, output: Output) -> anyhow::Result<()> {
-    let (socket, queues) = if wanted.hook {
-        (wanted.for_hook()?.1, QUEUES)
+pub fn vhost(args: &DiskXmlFlags, output: Output) -> anyhow::Result<()> {
+    let (socket, queues) = if args.hook {
+        (args.for_hook()?.1, QUEUES)
     } else {
-        let export = exports::find(Kind::Vhost, &wanted.volume, &wanted.dir.runtime_dir)?;
+        let export = exports::find(Kind::Vhost, &args.volume, &args.dir.runtime_dir)?;
         (
             export.unix_sockets().next().context("the status file names no socket")?,
             export.queues.unwrap_or(1),
         )
     };
-    let disk =
-        vhost_disk::Disk { volume: &wanted.volume, socket: &socket, queues }.xml(&wanted.target);
+    let disk = vhost_disk::Disk { volume: &args.volume, socket: &socket, queues }.xml(&args.target);
     output.print(&Xml { memory_backing: Some(vhost_disk::memory_xml()), disk }, Xml::text)
 }
 
@@ -94,19 +93,19 @@ pub fn vhost(wanted: &Wanted, output: Output) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// As [`vhost`].
-pub fn nbd(wanted: &Wanted, output: Output) -> anyhow::Result<()> {
-    let (address, read_only, name) = if wanted.hook {
-        let (volume, socket) = wanted.for_hook()?;
+pub fn nbd(args: &DiskXmlFlags, output: Output) -> anyhow::Result<()> {
+    let (address, read_only, name) = if args.hook {
+        let (volume, socket) = args.for_hook()?;
         (NbdAddress::Unix(socket), value::snapshot(&volume).is_ok(), volume)
     } else {
-        let export = exports::find(Kind::Nbd, &wanted.volume, &wanted.dir.runtime_dir)?;
+        let export = exports::find(Kind::Nbd, &args.volume, &args.dir.runtime_dir)?;
         let address = export.nbd_addresses().next().context("the status file names no socket")?;
         (address, export.read_only == Some(true), export.export)
     };
     let libvirt =
         qemu_version::output_of(Command::new("virsh").arg("--version"), qemu_version::LIMIT)
             .and_then(|said| qemu_version::numbers(&said));
-    let disk = nbd_disk(&name, &address, read_only, &wanted.target, libvirt);
+    let disk = nbd_disk(&name, &address, read_only, &args.target, libvirt);
     output.print(&Xml { memory_backing: None, disk }, Xml::text)
 }
 

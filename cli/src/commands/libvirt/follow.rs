@@ -10,7 +10,7 @@ use crate::exports::nebd::status::{self, Kind};
 use crate::exports::qemu_version::output_of;
 use crate::exports::takeover;
 use crate::flags::GatewayAddress;
-use crate::ui::exit::Refused;
+use crate::ui::exit::Refusal;
 use crate::ui::output::Output;
 use anyhow::Context;
 use std::fs::File;
@@ -71,7 +71,7 @@ pub(super) async fn run(
             for volume in std::mem::take(&mut left) {
                 match takeover::run(&volume, false, at, runtime_dir, output).await {
                     Ok(()) => {}
-                    Err(error) if matches!(error.downcast_ref(), Some(Refused::InUse(_))) => {
+                    Err(error) if matches!(error.downcast_ref(), Some(Refusal::InUse(_))) => {
                         outcome = Err(error)
                     }
                     Err(error) => {

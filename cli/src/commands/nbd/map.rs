@@ -33,7 +33,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// A volume that is a block device.
 #[derive(Serialize)]
-pub struct Mapped {
+pub struct MappedDevice {
     /// The volume.
     pub volume: String,
     /// Its device.
@@ -43,7 +43,7 @@ pub struct Mapped {
     pub pid: Option<u32>,
 }
 
-impl Mapped {
+impl MappedDevice {
     fn new(volume: String, device: Device, export: Option<ExportStatus>) -> Self {
         Self { volume, device: device.to_string(), pid: export.map(|export| export.pid) }
     }
@@ -51,14 +51,14 @@ impl Mapped {
 
 /// A volume whose device was disconnected.
 #[derive(Serialize)]
-pub struct Unmapped {
+pub struct UnmappedDevice {
     /// The volume.
     pub volume: String,
     /// The device that it had.
     pub device: String,
 }
 
-impl Unmapped {
+impl UnmappedDevice {
     /// The result as text.
     pub fn line(&self) -> String {
         format!("device unmapped: volume={} device={}\n", self.volume, self.device)
@@ -67,7 +67,7 @@ impl Unmapped {
 
 /// A device in a list.
 #[derive(Serialize)]
-pub struct Listed {
+pub struct DeviceListEntry {
     #[serde(flatten)]
     status: ExportStatus,
     device: String,
@@ -80,21 +80,21 @@ pub struct Listed {
 ///
 /// # Errors
 /// Why not, with the remedy.
-pub fn map(wanted: flags::Export, device: Option<Device>) -> anyhow::Result<Mapped> {
-    let volume = wanted.volume.clone();
-    let (device, export) = start(wanted, device, &[], true)?;
-    Ok(Mapped::new(volume, device, export))
+pub fn map(args: flags::Export, device: Option<Device>) -> anyhow::Result<MappedDevice> {
+    let volume = args.volume.clone();
+    let (device, export) = start(args, device, &[], true)?;
+    Ok(MappedDevice::new(volume, device, export))
 }
 
 /// Maps all volumes of a tab. Under systemd it does not wait for them: the cluster may need longer
 /// than this host to start.
 ///
-/// Prints the devices, and each line that can not be carried out.
+/// Prints the devices, and each line that can not be executed.
 ///
 /// # Errors
-/// If there is such a line. The others are carried out all the same.
-pub fn map_all(wanted: MapAllFlags, output: Output) -> anyhow::Result<()> {
-    let (mut rows, named) = (nbdtab::read(&wanted.tab)?, nbdtab::named_devices(&wanted.tab));
+/// If there is such a line. The others are executed all the same.
+pub fn map_all(args: MapAllFlags, output: Output) -> anyhow::Result<()> {
+    let (mut rows, named) = (nbdtab::read(&args.tab)?, nbdtab::named_devices(&args.tab));
     // Those without a device get what the others leave.
     rows.sort_by_key(|row| row.as_ref().is_ok_and(|row| row.device.is_none()));
     let map = |row: nbdtab::Row| {
@@ -105,20 +105,20 @@ pub fn map_all(wanted: MapAllFlags, output: Output) -> anyhow::Result<()> {
             force: false,
             user: None,
             metrics_listen: None,
-            gateway: wanted.gateway.clone(),
-            runtime_dir: wanted.runtime_dir.clone(),
+            gateway: args.gateway.clone(),
+            runtime_dir: args.runtime_dir.clone(),
         };
         crate::transfer::warn_unless_raw(&row.volume, output);
         let (device, export) = start(export, row.device, &named, false).with_context(|| {
-            format!("{}: line {}: volume={}", wanted.tab.display(), row.line, row.volume)
+            format!("{}: line {}: volume={}", args.tab.display(), row.line, row.volume)
         })?;
-        Ok(Mapped::new(row.volume, device, export))
+        Ok(MappedDevice::new(row.volume, device, export))
     };
 
     let lines = rows.len();
     let results =
         rows.into_iter().map(|row| row.and_then(map).inspect_err(|error| output.fail(error)));
-    let mapped: Vec<Mapped> = results.flatten().collect();
+    let mapped: Vec<MappedDevice> = results.flatten().collect();
     output.print(&mapped, |all| {
         all.iter().map(|it| format!("{} {}\n", it.device, it.volume)).collect()
     })?;
@@ -133,7 +133,7 @@ pub fn map_all(wanted: MapAllFlags, output: Output) -> anyhow::Result<()> {
 /// Starts a nebd for the volume's device, unless there is one. If none is named, it takes a free
 /// one that is not `reserved`. Returns the export if `waits` is set, or if it serves already.
 fn start(
-    wanted: flags::Export,
+    args: flags::Export,
     device: Option<Device>,
     reserved: &[Device],
     waits: bool,
@@ -142,45 +142,45 @@ fn start(
         rustix::process::geteuid().is_root(),
         "only root can map volumes to devices, use sudo; other users can use spline nbd export"
     );
-    let wanted = exports::as_served(wanted);
+    let args = exports::as_served(args);
     load_driver()?;
-    let _turn = turn()?;
-    let known = exports::known(Kind::Device, &wanted)?;
+    let _lock = lock_device_choice()?;
+    let known = exports::known(Kind::Device, &args)?;
     let there = known.as_ref().and_then(|export| export.sockets.first()?.parse::<Device>().ok());
     // Its status file is gone after kill -9 and a cleaned runtime directory.
-    let there = there.or_else(|| Device::of_backend(&backend(&wanted.volume)));
+    let there = there.or_else(|| Device::of_backend(&backend(&args.volume)));
     // Or it waits for the cluster.
-    let there = there.or_else(|| unit::device_of(&wanted.volume));
+    let there = there.or_else(|| unit::device_of(&args.volume));
     let is_used = |device: &Device| device.taken().is_some() || unit::is_used(*device);
     if let Some(there) =
         there.filter(|there| device.is_some_and(|asked| asked != *there) && is_used(there))
     {
         bail!(
             "volume is mapped to another device, unmap it first: volume={} device={there}",
-            wanted.volume
+            args.volume
         );
     }
     let device = match device.or(there) {
         Some(device) => device,
         None => Device::unused(|device| reserved.contains(&device) || unit::is_used(device))?,
     };
-    if let Some(taken) = device.taken().filter(|taken| taken.backend != backend(&wanted.volume)) {
+    if let Some(taken) = device.taken().filter(|taken| taken.backend != backend(&args.volume)) {
         let what = volume(&taken.backend).unwrap_or("something else");
         bail!("device is in use, choose another or leave it out: device={device} by={what}");
     }
-    if let Some(other) = unit::volume_of(device).filter(|other| *other != wanted.volume) {
+    if let Some(other) = unit::volume_of(device).filter(|other| *other != args.volume) {
         bail!("device is in use, choose another or leave it out: device={device} by={other}");
     }
     let alive = known.filter(|export| export.alive);
     if alive.is_none() && unit::is_there() {
-        return Ok((device, unit::start(&wanted, device, waits)?));
+        return Ok((device, unit::start(&args, device, waits)?));
     }
-    let (_, export) = exports::start(wanted, Listen::Device(device), false)?;
+    let (_, export) = exports::start(args, Listen::Device(device), false)?;
     Ok((device, Some(export)))
 }
 
 /// Waits until no other command is choosing a device.
-fn turn() -> anyhow::Result<File> {
+fn lock_device_choice() -> anyhow::Result<File> {
     let path = Path::new(RUN_DIR).join("lock");
     let file = std::fs::create_dir_all(RUN_DIR).and_then(|()| File::create(&path));
     let file = file.with_context(|| path.display().to_string())?;
@@ -206,13 +206,13 @@ fn load_driver() -> anyhow::Result<()> {
 ///
 /// # Errors
 /// If it is used, and by whom. `force` unmaps it all the same.
-pub fn unmap(what: &str, force: bool, runtime_dir: &Path) -> anyhow::Result<Unmapped> {
+pub fn unmap(what: &str, force: bool, runtime_dir: &Path) -> anyhow::Result<UnmappedDevice> {
     let waiting =
         unit::device_of(what).or_else(|| what.parse().ok().filter(|device| unit::is_used(*device)));
     if let Some(device) = waiting.filter(|device| device.taken().is_none()) {
         let volume = unit::volume_of(device).unwrap_or_default();
         unit::stop(device)?;
-        return Ok(Unmapped { volume, device: device.to_string() });
+        return Ok(UnmappedDevice { volume, device: device.to_string() });
     }
     let (device, volume) = find(what, runtime_dir)?;
     let users = device.users();
@@ -245,7 +245,7 @@ pub fn unmap(what: &str, force: bool, runtime_dir: &Path) -> anyhow::Result<Unma
     {
         status::forget(export)?;
     }
-    Ok(Unmapped { volume, device: device.to_string() })
+    Ok(UnmappedDevice { volume, device: device.to_string() })
 }
 
 /// Unmaps all devices that nobody uses. With `patience` it waits for the others, and unmaps one by
@@ -253,7 +253,10 @@ pub fn unmap(what: &str, force: bool, runtime_dir: &Path) -> anyhow::Result<Unma
 ///
 /// # Errors
 /// The first device that stays, and why. The others are unmapped all the same.
-pub fn unmap_all(patience: Option<Duration>, runtime_dir: &Path) -> anyhow::Result<Vec<Unmapped>> {
+pub fn unmap_all(
+    patience: Option<Duration>,
+    runtime_dir: &Path,
+) -> anyhow::Result<Vec<UnmappedDevice>> {
     let mut unmapped = Vec::new();
     // When each device last answered a request or had none, and how many it had answered by then.
     let mut moved: BTreeMap<Device, (Instant, u64)> = BTreeMap::new();
@@ -310,18 +313,18 @@ fn find(what: &str, runtime_dir: &Path) -> anyhow::Result<(Device, String)> {
 ///
 /// # Errors
 /// If the status files can not be read.
-pub fn list(runtime_dir: &Path) -> anyhow::Result<Vec<Listed>> {
+pub fn list(runtime_dir: &Path) -> anyhow::Result<Vec<DeviceListEntry>> {
     let listed = status::read_all(runtime_dir, Kind::Device)?.into_iter().map(|status| {
         let device = status.sockets.first().cloned().unwrap_or_default();
         let size =
             device.parse::<Device>().ok().and_then(Device::taken).map_or(0, |taken| taken.size);
-        Listed { status, device, size }
+        DeviceListEntry { status, device, size }
     });
     Ok(listed.collect())
 }
 
 /// The devices as a table.
-pub fn table(listed: &[Listed]) -> String {
+pub fn table(listed: &[DeviceListEntry]) -> String {
     crate::ui::output::table(
         &["device", "volume", "size", "state", "pid", "version"],
         &[2, 4],

@@ -5,7 +5,7 @@
 
 mod files;
 
-use crate::ui::exit::Refused;
+use crate::ui::exit::Refusal;
 use crate::ui::output::{self, Output};
 use anyhow::bail;
 use clap::{Args, Subcommand};
@@ -79,36 +79,36 @@ struct Client {
 
 /// What `client add` prints.
 #[derive(Serialize)]
-struct Added {
+struct AddReport {
     #[serde(flatten)]
     client: Client,
     dir: PathBuf,
     /// This host's certificate, if it was made now.
-    server: Option<Certified>,
+    server: Option<ServerCertificate>,
 }
 
 /// What `certify` prints.
 #[derive(Serialize)]
-struct Certified {
+struct ServerCertificate {
     names: Vec<String>,
     file: PathBuf,
 }
 
-impl Certified {
+impl ServerCertificate {
     fn line(&self) -> String {
         format!("server certified: names={} file={}\n", self.names.join(","), self.file.display())
     }
 }
 
-/// Carries out one command on clients.
+/// Executes one command on clients.
 ///
 /// # Errors
 /// If the client exists already or does not exist, or a file can not be used.
 pub fn client(command: ClientCommand, output: Output) -> anyhow::Result<()> {
     match command {
-        ClientCommand::Add(wanted) => {
-            output.print(&add(wanted, output)?, |Added { client, dir, server }| {
-                let server = server.as_ref().map(Certified::line).unwrap_or_default();
+        ClientCommand::Add(args) => {
+            output.print(&add(args, output)?, |AddReport { client, dir, server }| {
+                let server = server.as_ref().map(ServerCertificate::line).unwrap_or_default();
                 format!(
                     "{server}client added, move its directory to it: client={} dir={}",
                     client.client,
@@ -146,16 +146,19 @@ pub fn certify(Certify { names, out, dir }: Certify, output: Output) -> anyhow::
         Some(file) => files::create(file, &pem, files::SECRET)?,
         None => files::replace(&dir.server(), &pem, files::SECRET)?,
     }
-    output.print(&Certified { names, file: out.unwrap_or_else(|| dir.server()) }, Certified::line)
+    output.print(
+        &ServerCertificate { names, file: out.unwrap_or_else(|| dir.server()) },
+        ServerCertificate::line,
+    )
 }
 
-fn add(Add { name, write, read, out, dir }: Add, output: Output) -> anyhow::Result<Added> {
+fn add(Add { name, write, read, out, dir }: Add, output: Output) -> anyhow::Result<AddReport> {
     let _lock = dir.lock()?;
     let access = Access::load(&dir.access())?;
     // Somebody may have written the section first.
     let mut grant = access.clients().get(&name).cloned().unwrap_or_default();
     if grant.certificate.is_some() {
-        bail!(Refused::Differs(format!(
+        bail!(Refusal::Differs(format!(
             "client exists, edit its rights in {}, or remove it first for a new key: client={name}",
             dir.access().display()
         )));
@@ -172,7 +175,7 @@ fn add(Add { name, write, read, out, dir }: Add, output: Output) -> anyhow::Resu
     if !dir.server().exists() {
         let names = keys::own_names()?;
         files::replace(&dir.server(), &authority.server(&names)?, files::SECRET)?;
-        server = Some(Certified { names, file: dir.server() });
+        server = Some(ServerCertificate { names, file: dir.server() });
     }
     // Last, so that a command that fails grants nothing.
     files::replace(&dir.access(), access.text(), files::PUBLIC)?;
@@ -182,14 +185,14 @@ fn add(Add { name, write, read, out, dir }: Add, output: Output) -> anyhow::Resu
             dir.access().display()
         ));
     }
-    Ok(Added { client: Client { client: name, grant }, dir: out, server })
+    Ok(AddReport { client: Client { client: name, grant }, dir: out, server })
 }
 
 fn remove(client: ClientName, dir: &ConfigDir) -> anyhow::Result<Client> {
     let _lock = dir.lock()?;
     let access = Access::load(&dir.access())?;
     let Some(grant) = access.clients().get(&client).cloned() else {
-        bail!(Refused::NotFound(format!(
+        bail!(Refusal::NotFound(format!(
             "no such client, see `spline nbd client ls`: client={client}"
         )));
     };

@@ -1,6 +1,6 @@
 //! The text of `spline top`: a page of any length, or a screen of a given size.
 //!
-//! Called by `spline top`. Has no side effects. Figures have fixed widths, so that columns stay in
+//! Called by `spline top`. Has no side effects. Numbers have fixed widths, so that columns stay in
 //! place from one round to the next.
 
 use super::terminal::Size;
@@ -9,12 +9,12 @@ use crate::ui::output::table;
 use spline_admin::activity::{Activity, Disk, Volume};
 use std::time::Duration;
 
-/// Figures are marked as old once a refresh was missed.
+/// Metrics are marked as old once a refresh was missed.
 pub(super) const STALE_AFTER: Duration = Duration::from_secs(2);
 /// Most silent gateways that are named; more do not fit in a line.
 const NAMED_MAX: usize = 3;
-/// Columns of a screen that a volume's figures and state need, and the fewest for its name.
-const FIGURES_WIDTH: usize = 62;
+/// Columns of a screen that a volume's metrics and state need, and the fewest for its name.
+const METRICS_WIDTH: usize = 62;
 const NAME_WIDTH_MIN: usize = 12;
 
 /// A single round.
@@ -28,7 +28,7 @@ pub(super) fn page(activity: &Activity) -> String {
 /// others leave.
 pub(super) fn screen(
     activity: &Activity,
-    wanted: Top,
+    args: Top,
     trouble: Option<String>,
     size: Size,
 ) -> Vec<String> {
@@ -39,7 +39,7 @@ pub(super) fn screen(
     let of_disks =
         activity.disks.len().min((room / 2).max(room.saturating_sub(activity.volumes.len())));
     let of_volumes = activity.volumes.len().min(room - of_disks);
-    let name_width = columns.saturating_sub(FIGURES_WIDTH).max(NAME_WIDTH_MIN);
+    let name_width = columns.saturating_sub(METRICS_WIDTH).max(NAME_WIDTH_MIN);
     let text = [
         head,
         volumes(&activity.volumes[..of_volumes], name_width),
@@ -47,10 +47,10 @@ pub(super) fn screen(
     ]
     .join("\n");
     let lines = text.lines().chain(std::iter::repeat("")).take(rows.saturating_sub(1));
-    lines.chain([keys(wanted).as_str()]).map(|line| legible(line, columns)).collect()
+    lines.chain([keys(args).as_str()]).map(|line| legible(line, columns)).collect()
 }
 
-/// The warning that figures of this `age` need, if any.
+/// The warning that metrics of this `age` need, if any.
 pub(super) fn trouble(age: Duration, failure: Option<&anyhow::Error>) -> Option<String> {
     let why = match failure {
         Some(error) => format!("{error:#}"),
@@ -128,16 +128,16 @@ fn disks(disks: &[Disk]) -> String {
     table(&header, &[0, 1, 2, 3, 4, 5], disks.iter().map(row))
 }
 
-fn keys(wanted: Top) -> String {
+fn keys(args: Top) -> String {
     let key =
         |text: &str, is_on: bool| if is_on { format!("[{text}]") } else { format!(" {text} ") };
     format!(
         "q quit   volumes:{}{}{}  disks:{}{}",
-        key("i IOPS", wanted.sort == VolumeOrder::Iops),
-        key("b MB/s", wanted.sort == VolumeOrder::Bandwidth),
-        key("l latency", wanted.sort == VolumeOrder::Latency),
-        key("s sync", wanted.sort_disks == DiskOrder::Sync),
-        key("u used", wanted.sort_disks == DiskOrder::Used),
+        key("i IOPS", args.sort == VolumeOrder::Iops),
+        key("b MB/s", args.sort == VolumeOrder::Bandwidth),
+        key("l latency", args.sort == VolumeOrder::Latency),
+        key("s sync", args.sort_disks == DiskOrder::Sync),
+        key("u used", args.sort_disks == DiskOrder::Used),
     )
 }
 
@@ -182,7 +182,7 @@ fn legible(line: &str, width: usize) -> String {
 mod tests {
     use super::*;
 
-    const WANTED: Top =
+    const ARGS: Top =
         Top { sort: VolumeOrder::Iops, sort_disks: DiskOrder::Sync, limit: None, once: false };
 
     fn shown(volumes: usize, disks: usize, rows: u16, columns: u16) -> Vec<String> {
@@ -193,7 +193,7 @@ mod tests {
             disks: vec![Disk::default(); disks],
             ..Activity::default()
         };
-        screen(&activity, WANTED, None, Size { rows, columns })
+        screen(&activity, ARGS, None, Size { rows, columns })
     }
 
     #[test]
@@ -209,11 +209,11 @@ mod tests {
     }
 
     #[test]
-    fn volumes_and_disks_share_the_screen_and_long_names_hide_no_figure() {
-        for (volumes, disks, wanted) in [(50, 100, [9, 9]), (2, 100, [2, 16]), (50, 3, [15, 3])] {
+    fn volumes_and_disks_share_the_screen_and_long_names_hide_no_number() {
+        for (volumes, disks, args) in [(50, 100, [9, 9]), (2, 100, [2, 16]), (50, 3, [15, 3])] {
             let lines = shown(volumes, disks, 24, 80);
             let count = |text| lines.iter().filter(|line| line.contains(text)).count();
-            assert_eq!(["waits 120 s", "down"].map(count), wanted, "{lines:#?}");
+            assert_eq!(["waits 120 s", "down"].map(count), args, "{lines:#?}");
             assert!(lines[3].starts_with("vm/nnnnnn~nnn/root "), "{lines:#?}");
         }
     }

@@ -103,11 +103,11 @@ mod tests {
     const DIR: &str = "/run/spline/nebd";
 
     fn listening(kind: Kind, volume: &str, socket: &Path) -> ExportStatus {
-        let place = match kind {
+        let address = match kind {
             Kind::Nbd => NbdAddress::Unix(socket.to_owned()).uri(volume),
             Kind::Vhost | Kind::Device => socket.display().to_string(),
         };
-        let status = serde_json::json!({"kind": kind, "pid": 1, "volume": volume, "sockets": [place], "version": "1"});
+        let status = serde_json::json!({"kind": kind, "pid": 1, "volume": volume, "sockets": [address], "version": "1"});
         serde_json::from_value(status).expect("a status")
     }
 

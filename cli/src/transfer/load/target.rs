@@ -6,7 +6,7 @@
 use super::volume_size;
 use crate::transfer::piece::{Piece, length, overlap};
 use crate::transfer::{Cluster, refusal, snapshot_of, unique};
-use crate::ui::exit::Refused;
+use crate::ui::exit::Refusal;
 use anyhow::{Context, bail, ensure};
 use spline_client::VolumeWriter;
 use spline_types::limits::CHUNK_PART_BYTES;
@@ -35,7 +35,7 @@ pub(super) async fn until_free(cluster: &Cluster, name: &VolumeName) -> anyhow::
         match (session.gateway.starts_with(HOLDER), session.lease_left_ms) {
             (true, 0) => break,
             (true, left) if left < left_ms => left_ms = left,
-            _ => bail!(Refused::InUse(format!(
+            _ => bail!(Refusal::InUse(format!(
                 "volume is open, end its export or load first: volume={name} by={}",
                 session.gateway
             ))),
@@ -117,7 +117,7 @@ impl<'a> Target<'a> {
             self.end_oldest().await?;
         }
         self.grow(image_bytes).await?;
-        self.check_held().await
+        self.ensure_held().await
     }
 
     /// Makes a snapshot of what was written.
@@ -129,13 +129,13 @@ impl<'a> Target<'a> {
             "{name} has appeared during the load, and may lack a part of it; delete it first"
         );
         self.is_untouched = false;
-        self.check_held()
+        self.ensure_held()
             .await
             .with_context(|| format!("{name} may have writes of others; delete it first"))
     }
 
     /// Gives the volume back, and returns how much was written. While writes are under way the
-    /// session is left to run out instead, so that the next one shuts them out
+    /// session is left to run out instead, so that the next one fences them
     /// (`no_late_duplicate`).
     pub(super) async fn close(self) -> anyhow::Result<ByteSize> {
         let ended =
@@ -147,11 +147,11 @@ impl<'a> Target<'a> {
         Ok(ByteSize(self.written_bytes))
     }
 
-    async fn check_held(&self) -> anyhow::Result<()> {
+    async fn ensure_held(&self) -> anyhow::Result<()> {
         let session = self.cluster.mds.get(self.name).await?.session;
         ensure!(
             session.is_some_and(|session| session.gateway == self.holder),
-            Refused::InUse(format!(
+            Refusal::InUse(format!(
                 "somebody has taken the volume during the load: volume={}",
                 self.name
             ))

@@ -58,19 +58,19 @@ pub(super) fn device_of(volume: &str) -> Option<Device> {
 /// # Errors
 /// Why it does not start, in its own words.
 pub(super) fn start(
-    wanted: &flags::Export,
+    args: &flags::Export,
     device: Device,
     waits: bool,
 ) -> anyhow::Result<Option<ExportStatus>> {
-    let user = wanted.user.as_deref().or_else(|| has_user().then_some(USER));
-    let text = toml(wanted, device, user);
+    let user = args.user.as_deref().or_else(|| has_user().then_some(USER));
+    let text = toml(args, device, user);
     std::fs::create_dir_all(RUN_DIR)
         .and_then(|()| std::fs::write(config(device), text))
         .context(RUN_DIR)?;
     // Not in the config, which is read again whenever the unit restarts.
     let force = config(device).with_extension("env");
     let _ = std::fs::remove_file(&force);
-    if wanted.force {
+    if args.force {
         std::fs::write(&force, "FORCE=--force\n")?;
     }
     let unit = name(device);
@@ -78,7 +78,7 @@ pub(super) fn start(
     if !waits {
         return Ok(None);
     }
-    let served = wait(wanted, &unit);
+    let served = wait(args, &unit);
     let _ = std::fs::remove_file(force);
     if served.is_err() {
         stop(device)?;
@@ -86,11 +86,11 @@ pub(super) fn start(
     served.map(Some)
 }
 
-fn wait(wanted: &flags::Export, unit: &str) -> anyhow::Result<ExportStatus> {
+fn wait(args: &flags::Export, unit: &str) -> anyhow::Result<ExportStatus> {
     let deadline = Instant::now() + SERVE_LIMIT;
     loop {
         if let Some(found) =
-            exports::serving(Kind::Device, &wanted.volume, &wanted.runtime_dir, SERVE_LIMIT)?
+            exports::serving(Kind::Device, &args.volume, &args.runtime_dir, SERVE_LIMIT)?
         {
             return Ok(found);
         }
@@ -123,20 +123,20 @@ fn has_user() -> bool {
     users.lines().any(|line| line.split(':').next() == Some(USER))
 }
 
-fn toml(wanted: &flags::Export, device: Device, user: Option<&str>) -> String {
+fn toml(args: &flags::Export, device: Device, user: Option<&str>) -> String {
     let text = |value: &str| serde_json::Value::from(value).to_string();
     let mut lines = vec![
-        format!("gateway_socket = {}", text(&wanted.gateway.to_string_lossy())),
-        format!("runtime_dir = {}", text(&wanted.runtime_dir.to_string_lossy())),
+        format!("gateway_socket = {}", text(&args.gateway.to_string_lossy())),
+        format!("runtime_dir = {}", text(&args.runtime_dir.to_string_lossy())),
     ];
     lines.extend(user.map(|user| format!("user = {}", text(user))));
-    lines.extend(wanted.metrics_listen.map(|address| format!("metrics_listen = \"{address}\"")));
+    lines.extend(args.metrics_listen.map(|address| format!("metrics_listen = \"{address}\"")));
     lines.extend([
         "[[export]]".to_owned(),
-        format!("volume = {}", text(&wanted.volume)),
+        format!("volume = {}", text(&args.volume)),
         format!("nbd_device = \"{device}\""),
-        format!("read_only = {}", wanted.read_only),
-        format!("shared = {}", wanted.shared),
+        format!("read_only = {}", args.read_only),
+        format!("shared = {}", args.shared),
     ]);
     lines.join("\n") + "\n"
 }
@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn golden_text_of_a_config() {
-        let wanted = flags::Export {
+        let args = flags::Export {
             volume: "vm/web".into(),
             read_only: true,
             shared: false,
@@ -165,6 +165,6 @@ mod tests {
                         nbd_device = \"/dev/nbd2\"\n\
                         read_only = true\n\
                         shared = false\n";
-        assert_eq!(toml(&wanted, Device(2), Some(USER)), expected);
+        assert_eq!(toml(&args, Device(2), Some(USER)), expected);
     }
 }
