@@ -32,18 +32,18 @@ use clap::{Parser, Subcommand};
                   cluster. The gateway's address is in SPLINE_GATEWAY_ADMIN; set it to none to \
                   skip this check."
 )]
-pub struct Cli {
+pub(crate) struct Cli {
     /// Flags of every command.
     #[command(flatten)]
-    pub global: Global,
+    pub(crate) global: Global,
     /// What to do.
     #[command(subcommand)]
-    pub command: Command,
+    pub(crate) command: Command,
 }
 
 /// The commands.
 #[derive(Subcommand, Debug)]
-pub enum Command {
+pub(crate) enum Command {
     /// Create, list, resize, limit, rename, delete, save and load volumes
     #[command(subcommand, after_help = "Example:\n  spline volume create disk0 10G")]
     Volume(VolumeCommand),

@@ -1,25 +1,25 @@
 //! One module for each command, named as it is typed.
 
-pub mod audit;
-pub mod authority;
-pub mod backup;
-pub mod clone;
-pub mod cluster;
-pub mod dev;
-pub mod export;
-pub mod gateway;
-pub mod host;
-pub mod join;
-pub mod libvirt;
-pub mod manual;
-pub mod mds;
-pub mod nbd;
-pub mod schedule;
-pub mod snapshot;
-pub mod task;
-pub mod top;
-pub mod vhost;
-pub mod volume;
+pub(crate) mod audit;
+pub(crate) mod authority;
+pub(crate) mod backup;
+pub(crate) mod clone;
+pub(crate) mod cluster;
+pub(crate) mod dev;
+pub(crate) mod export;
+pub(crate) mod gateway;
+pub(crate) mod host;
+pub(crate) mod join;
+pub(crate) mod libvirt;
+pub(crate) mod manual;
+pub(crate) mod mds;
+pub(crate) mod nbd;
+pub(crate) mod schedule;
+pub(crate) mod snapshot;
+pub(crate) mod task;
+pub(crate) mod top;
+pub(crate) mod vhost;
+pub(crate) mod volume;
 
 /// Runs a short command, for which one thread is enough.
 pub(crate) fn block_on(command: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {

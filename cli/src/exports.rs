@@ -2,15 +2,15 @@
 //!
 //! Called by `nbd`, `vhost` and [`guest_export`]. Must not know NBD, vhost-user or nebd's flags.
 
-pub mod clients;
-pub mod guest_export;
+pub(crate) mod clients;
+pub(crate) mod guest_export;
 pub mod nbd_client;
 pub mod nebd;
-pub mod qemu_version;
+pub(crate) mod qemu_version;
 pub(crate) mod systemd;
-pub mod takeover;
+pub(crate) mod takeover;
 mod unit;
-pub mod vhost_disk;
+pub(crate) mod vhost_disk;
 
 use crate::flags;
 use crate::flags::value::VOLUME_BYTES_MAX;
@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 
 /// Longest wait for an export to serve. A gateway that takes over the session of a dead one must
 /// wait for its lease (10 s).
-pub const SERVE_LIMIT: Duration = Duration::from_secs(20);
+pub(crate) const SERVE_LIMIT: Duration = Duration::from_secs(20);
 /// Longest wait for a nebd to answer its running requests and exit, before it is killed.
 const STOP_LIMIT: Duration = Duration::from_secs(10);
 /// Longest wait for the greeting of an existing export.
@@ -40,7 +40,7 @@ const GREET_LIMIT: Duration = Duration::from_secs(5);
 
 /// An export that was stopped.
 #[derive(Serialize)]
-pub struct RemovedExport {
+pub(crate) struct RemovedExport {
     volume: String,
     pid: u32,
     /// Clients that were connected.
@@ -49,7 +49,7 @@ pub struct RemovedExport {
 
 impl RemovedExport {
     /// The result as text.
-    pub fn line(&self) -> String {
+    pub(crate) fn line(&self) -> String {
         let clients =
             if self.clients == 0 { String::new() } else { format!(" clients={}", self.clients) };
         format!("export removed: volume={} pid={}{clients}\n", self.volume, self.pid)
@@ -57,7 +57,7 @@ impl RemovedExport {
 }
 
 /// Makes the export of a snapshot read-only, which it need not be told.
-pub fn as_served(args: flags::Export) -> flags::Export {
+pub(crate) fn as_served(args: flags::Export) -> flags::Export {
     match crate::flags::value::snapshot(&args.volume) {
         Ok(_) => flags::Export { read_only: true, shared: false, ..args },
         Err(_) => args,
@@ -74,7 +74,7 @@ fn dir(args: &flags::Export) -> anyhow::Result<PathBuf> {
 ///
 /// # Errors
 /// As [`serving`].
-pub fn known(kind: Kind, args: &flags::Export) -> anyhow::Result<Option<ExportStatus>> {
+pub(crate) fn known(kind: Kind, args: &flags::Export) -> anyhow::Result<Option<ExportStatus>> {
     if let Some(found) = serving(kind, &args.volume, &args.runtime_dir, SERVE_LIMIT)? {
         return Ok(Some(found));
     }
@@ -88,7 +88,7 @@ pub fn known(kind: Kind, args: &flags::Export) -> anyhow::Result<Option<ExportSt
 /// # Errors
 /// If the working directory is unknown, the path is too long for a socket, or an existing export
 /// does not begin to serve.
-pub fn default_nbd(args: &flags::Export) -> anyhow::Result<NbdAddress> {
+pub(crate) fn default_nbd(args: &flags::Export) -> anyhow::Result<NbdAddress> {
     let there = known(Kind::Nbd, args)?.and_then(|export| export.nbd_addresses().next());
     there.map_or_else(|| default_socket(args, Kind::Nbd).map(NbdAddress::Unix), Ok)
 }
@@ -97,7 +97,7 @@ pub fn default_nbd(args: &flags::Export) -> anyhow::Result<NbdAddress> {
 ///
 /// # Errors
 /// As there.
-pub fn default_vhost(
+pub(crate) fn default_vhost(
     args: &flags::Export,
     known: Option<&ExportStatus>,
 ) -> anyhow::Result<PathBuf> {
@@ -113,7 +113,7 @@ pub(crate) fn default_socket(args: &flags::Export, kind: Kind) -> anyhow::Result
 ///
 /// # Errors
 /// If the working directory is unknown, or the status files can not be read.
-pub fn spec(args: flags::Export, listen: Listen, migrate: bool) -> anyhow::Result<NebdSpec> {
+pub(crate) fn spec(args: flags::Export, listen: Listen, migrate: bool) -> anyhow::Result<NebdSpec> {
     let args = as_served(args);
     let (dir, kind) = (dir(&args)?, listen.kind());
     Ok(NebdSpec {
@@ -137,7 +137,7 @@ pub fn spec(args: flags::Export, listen: Listen, migrate: bool) -> anyhow::Resul
 ///
 /// # Errors
 /// Why the volume is not served, or how an existing export differs.
-pub fn start(
+pub(crate) fn start(
     args: flags::Export,
     listen: Listen,
     migrate: bool,
@@ -149,7 +149,10 @@ pub fn start(
 ///
 /// # Errors
 /// As there.
-pub fn start_within(spec: NebdSpec, reach: Exposure) -> anyhow::Result<(NebdSpec, ExportStatus)> {
+pub(crate) fn start_within(
+    spec: NebdSpec,
+    reach: Exposure,
+) -> anyhow::Result<(NebdSpec, ExportStatus)> {
     let export = match serving(spec.listen.kind(), &spec.volume, &spec.runtime_dir, SERVE_LIMIT)? {
         Some(found) => same(found, &spec)?,
         None => start_anew(&spec, reach)?,
@@ -282,7 +285,7 @@ fn same(found: ExportStatus, args: &NebdSpec) -> anyhow::Result<ExportStatus> {
 ///
 /// # Errors
 /// If it does not serve by then, or the status files can not be read.
-pub fn serving(
+pub(crate) fn serving(
     kind: Kind,
     volume: &str,
     runtime_dir: &Path,
@@ -312,7 +315,7 @@ pub fn serving(
 ///
 /// # Errors
 /// If the status files can not be read.
-pub fn status_of(
+pub(crate) fn status_of(
     kind: Kind,
     volume: &str,
     runtime_dir: &Path,
@@ -324,7 +327,7 @@ pub fn status_of(
 ///
 /// # Errors
 /// If there is none, or the status files can not be read.
-pub fn find(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<ExportStatus> {
+pub(crate) fn find(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<ExportStatus> {
     let found =
         status::read_all(runtime_dir, kind)?.into_iter().find(|export| export.volume == volume);
     ensure!(
@@ -344,7 +347,11 @@ pub fn find(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<Expo
 ///
 /// # Errors
 /// If there is none, it has other exports too, or it can not be stopped.
-pub fn remove(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<RemovedExport> {
+pub(crate) fn remove(
+    kind: Kind,
+    volume: &str,
+    runtime_dir: &Path,
+) -> anyhow::Result<RemovedExport> {
     let export = find(kind, volume, runtime_dir)?;
     let (pid, mut clients) = (export.pid, 0);
     if export.alive {
@@ -393,7 +400,7 @@ fn forget_socket(path: &Path) {
 }
 
 /// The exports as a table.
-pub fn list(found: &[ExportStatus], runtime_dir: &Path) -> String {
+pub(crate) fn list(found: &[ExportStatus], runtime_dir: &Path) -> String {
     if found.is_empty() {
         return format!("no exports: runtime_dir={}\n", runtime_dir.display());
     }

@@ -1,7 +1,7 @@
 //! The flags that several commands share, their defaults, and the parsers of values.
 
-pub mod size;
-pub mod value;
+pub(crate) mod size;
+pub(crate) mod value;
 
 use clap::{Args, ValueEnum};
 use spline_process::config::path;
@@ -27,7 +27,7 @@ pub(crate) const MIGRATE: &str = "Be the destination of a live migration: read w
 
 /// Flags of every command.
 #[derive(Args, Clone, Debug)]
-pub struct Global {
+pub(crate) struct Global {
     /// Addresses of the metadata servers, separated by commas: HOST:PORT, or the path of a unix
     /// socket. A host that has joined knows them
     #[arg(
@@ -38,18 +38,18 @@ pub struct Global {
         default_values = MDS,
         value_name = "HOST:PORT"
     )]
-    pub mds: Vec<String>,
+    pub(crate) mds: Vec<String>,
     /// Directory of this host's key and certificate
     #[arg(long, global = true, env = "SPLINE_TRUST_DIR", default_value = "/var/lib/spline/trust", value_name = "DIR", value_parser = path::parser())]
-    pub trust_dir: PathBuf,
+    pub(crate) trust_dir: PathBuf,
     /// Print JSON for programs instead of text for people
     #[arg(long, global = true)]
-    pub json: bool,
+    pub(crate) json: bool,
 }
 
 /// Block sizes to choose from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-pub enum BlockSizeArg {
+pub(crate) enum BlockSizeArg {
     /// 512 bytes
     #[value(name = "512")]
     B512,
@@ -60,41 +60,41 @@ pub enum BlockSizeArg {
 
 /// What every export has.
 #[derive(Args, Debug)]
-pub struct Export {
+pub(crate) struct Export {
     /// The volume; VOLUME@SNAPSHOT, which is read-only; or file:/abs/path for a file that the
     /// gateway may serve
     #[arg(value_parser = crate::flags::value::exported)]
-    pub volume: String,
+    pub(crate) volume: String,
     /// Refuse writes
     #[arg(long)]
-    pub read_only: bool,
+    pub(crate) read_only: bool,
     /// Allow writes even if another export of this host writes the volume too; only for clients
     /// that coordinate their writes, such as those of a cluster file system
     #[arg(long, conflicts_with = "read_only")]
-    pub shared: bool,
+    pub(crate) shared: bool,
     /// Take the volume from another gateway, whose writes are refused from then on, and serve it
     /// even if some of its copysets have no majority
     #[arg(long)]
-    pub force: bool,
+    pub(crate) force: bool,
     /// User as which the export's process runs once it has opened its sockets (default: the current
     /// user)
     #[arg(long, value_name = "USER")]
-    pub user: Option<String>,
+    pub(crate) user: Option<String>,
     /// Serve the metrics page of the export's process at this address; port 0 selects a free port,
     /// which nbd ls and vhost ls show
     #[arg(long, value_name = "ADDR")]
-    pub metrics_listen: Option<SocketAddr>,
+    pub(crate) metrics_listen: Option<SocketAddr>,
     /// Link socket of this host's gateway
     #[arg(long, env = "SPLINE_GATEWAY", default_value = GATEWAY_SOCKET, value_name = "PATH", value_parser = path::parser())]
-    pub gateway: PathBuf,
+    pub(crate) gateway: PathBuf,
     /// Directory of the status files
     #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
-    pub runtime_dir: PathBuf,
+    pub(crate) runtime_dir: PathBuf,
 }
 
 /// The address of a gateway's administration service.
 #[derive(Args, Debug)]
-pub struct GatewayAddress {
+pub(crate) struct GatewayAddress {
     /// Address of the gateway's administration service: its admin_listen, or the path of its
     /// admin_socket
     #[arg(
@@ -104,7 +104,7 @@ pub struct GatewayAddress {
         default_values = GATEWAY_ADMIN,
         value_name = "HOST:PORT"
     )]
-    pub admin: Vec<String>,
+    pub(crate) admin: Vec<String>,
 }
 
 /// Environment variable with the gateway's address, the same as for `spline gateway`.

@@ -24,95 +24,95 @@ const SERVICE: Service = Service { name: "gateway", flag: "--admin or SPLINE_GAT
 
 /// A gateway, as `gateway status` shows it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct GatewayStatus {
+pub(crate) struct GatewayStatus {
     /// The gateway's id, under which it opens sessions.
-    pub id: String,
+    pub(crate) id: String,
     /// Its version.
-    pub version: String,
+    pub(crate) version: String,
     /// Its process id.
-    pub pid: u32,
+    pub(crate) pid: u32,
     /// The binary that an upgrade starts. Empty if the gateway can not be upgraded.
-    pub binary: String,
+    pub(crate) binary: String,
     /// When it was started, milliseconds since 1970.
-    pub since_unix_ms: u64,
+    pub(crate) since_unix_ms: u64,
     /// The volumes that it serves, by name.
-    pub sessions: Vec<VolumeSession>,
+    pub(crate) sessions: Vec<VolumeSession>,
     /// Names of the volumes that are being opened or closed.
-    pub busy: Vec<String>,
+    pub(crate) busy: Vec<String>,
     /// The cluster of these volumes; empty before the first one is opened.
-    pub cluster_id: String,
+    pub(crate) cluster_id: String,
 }
 
 /// One volume that a gateway serves.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct VolumeSession {
+pub(crate) struct VolumeSession {
     /// Its name.
-    pub volume: String,
+    pub(crate) volume: String,
     /// `cluster` or `file`.
-    pub engine: String,
+    pub(crate) engine: String,
     /// Number of the session; 0 for files.
-    pub epoch: u64,
+    pub(crate) epoch: u64,
     /// Bytes of the volume.
-    pub size_bytes: u64,
+    pub(crate) size_bytes: u64,
     /// Connections of nebds.
-    pub links: u32,
+    pub(crate) links: u32,
     /// Those that use shared memory.
-    pub ring_links: u32,
+    pub(crate) ring_links: u32,
     /// Those whose nebd reads and writes the volume's file itself.
-    pub lent_links: u32,
+    pub(crate) lent_links: u32,
     /// Requests in flight.
-    pub inflight_requests: u64,
+    pub(crate) inflight_requests: u64,
     /// Their data, bytes.
-    pub inflight_bytes: u64,
+    pub(crate) inflight_bytes: u64,
     /// `serving`; `fenced` if another gateway has the volume; `reopening` after a failed upgrade,
     /// until a metadata server has renewed the session.
-    pub state: String,
+    pub(crate) state: String,
     /// The destination of a migration, which only reads so far.
-    pub waiting: bool,
+    pub(crate) waiting: bool,
     /// Writes are refused.
-    pub read_only: bool,
+    pub(crate) read_only: bool,
     /// The limits that the gateway keeps.
-    pub limits: Limits,
+    pub(crate) limits: Limits,
     /// When the session was opened, milliseconds since 1970.
-    pub since_unix_ms: u64,
+    pub(crate) since_unix_ms: u64,
 }
 
 /// The result of an upgrade.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct UpgradeReport {
+pub(crate) struct UpgradeReport {
     /// Version of the new process.
-    pub version: String,
+    pub(crate) version: String,
     /// Its process id.
-    pub pid: u32,
+    pub(crate) pid: u32,
     /// Sessions that it has taken over.
-    pub sessions: u32,
+    pub(crate) sessions: u32,
     /// Time from the command until the new process served everything, milliseconds.
-    pub took_ms: u64,
+    pub(crate) took_ms: u64,
     /// Links that were handed over as they are. The nebds of other links have reconnected.
-    pub links: u32,
+    pub(crate) links: u32,
     /// Longest time for which one of these links was not served, microseconds.
-    pub pause_us: u64,
+    pub(crate) pause_us: u64,
 }
 
 /// The result of a takeover.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct TakeoverReport {
+pub(crate) struct TakeoverReport {
     /// The volume.
-    pub volume: String,
+    pub(crate) volume: String,
     /// False if this gateway had it already.
-    pub taken: bool,
+    pub(crate) taken: bool,
     /// Number of the session.
-    pub epoch: u64,
+    pub(crate) epoch: u64,
 }
 
 /// A failure that may pass.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct TryAgain(String);
+pub(crate) struct TryAgain(String);
 
 /// A connection to the service.
 #[derive(Clone, Debug)]
-pub struct GatewayAdmin {
+pub(crate) struct GatewayAdmin {
     client: GatewayClient,
     address: String,
 }
@@ -122,7 +122,7 @@ impl GatewayAdmin {
     ///
     /// # Errors
     /// If none does.
-    pub async fn connect(addresses: &[String]) -> anyhow::Result<Self> {
+    pub(crate) async fn connect(addresses: &[String]) -> anyhow::Result<Self> {
         let (channel, address) = SERVICE.connect_to_one(addresses, None).await?;
         Ok(Self { client: GatewayClient::new(channel), address })
     }
@@ -131,7 +131,7 @@ impl GatewayAdmin {
     ///
     /// # Errors
     /// If it does not answer.
-    pub async fn status(&self) -> anyhow::Result<GatewayStatus> {
+    pub(crate) async fn status(&self) -> anyhow::Result<GatewayStatus> {
         let mut client = self.client.clone();
         let Ok(reply) = timeout(STATUS_LIMIT, client.status(pb::GatewayStatusRequest {})).await
         else {
@@ -158,7 +158,7 @@ impl GatewayAdmin {
     ///
     /// # Errors
     /// Why the gateway was not replaced, in its own words.
-    pub async fn upgrade(&self, binary: Option<&Path>) -> anyhow::Result<UpgradeReport> {
+    pub(crate) async fn upgrade(&self, binary: Option<&Path>) -> anyhow::Result<UpgradeReport> {
         let binary = match binary.map(|path| path.to_str()) {
             None => String::new(),
             Some(Some(path)) => path.to_owned(),
@@ -174,7 +174,11 @@ impl GatewayAdmin {
     ///
     /// # Errors
     /// [`Refusal`], [`TryAgain`], or what else the gateway says.
-    pub async fn take_over(&self, volume: &str, force: bool) -> anyhow::Result<TakeoverReport> {
+    pub(crate) async fn take_over(
+        &self,
+        volume: &str,
+        force: bool,
+    ) -> anyhow::Result<TakeoverReport> {
         let (mut client, volume) = (self.client.clone(), volume.to_owned());
         let reply = timeout(
             TAKE_OVER_LIMIT,

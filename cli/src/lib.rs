@@ -2,22 +2,21 @@
 //!
 //! Knows: the calls of the control plane, nebd's flags and status files, enough NBD to verify an
 //! export, the libraries of the other processes (for `dev` only), the cluster's client (for
-//! [`transfer`] only). Must never know: the data plane's protocols, raft, formats on disk.
+//! `transfer` only). Must never know: the data plane's protocols, raft, formats on disk.
 //!
-//! A command passes [`args`] → [`commands`] → [`exports`] (nebd's processes), [`mds_connection`] or
-//! [`gateway_admin`] (calls) → [`ui`] (output and exit status). [`flags`] has what several commands
-//! take.
+//! A command passes `args` → `commands` → `exports` (nebd's processes), `mds_connection` or
+//! `gateway_admin` (calls) → `ui` (output and exit status). `flags` has what several commands take.
 
-pub mod args;
-pub mod commands;
+mod args;
+mod commands;
 pub mod exports;
-pub mod flags;
-pub mod gateway_admin;
+mod flags;
+mod gateway_admin;
 mod mds_addresses;
-pub mod mds_connection;
-pub mod transfer;
-pub mod ui;
-pub mod volume_names;
+mod mds_connection;
+mod transfer;
+mod ui;
+mod volume_names;
 
 use crate::commands::block_on;
 use clap::CommandFactory;
@@ -29,7 +28,7 @@ use ui::output::{Output, WrongUsage};
 const WRONG_USAGE: u8 = 2;
 
 /// Parses the command line and runs the command. Returns the exit status: 0 success, 1 failure, 2
-/// wrong usage, or one of [`ui::exit`].
+/// wrong usage, or one of `ui::exit`.
 pub fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().collect();
     if let [_, first, rest @ ..] = &arguments[..]

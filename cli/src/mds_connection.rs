@@ -28,13 +28,13 @@ const NO_GATEWAY: &str = "none";
 static WARNED: Once = Once::new();
 
 /// Connects to the first of `addresses` that answers, whichever cluster that is.
-pub async fn connect_to_any(addresses: &[String]) -> Result<MdsClient> {
+pub(crate) async fn connect_to_any(addresses: &[String]) -> Result<MdsClient> {
     MdsClient::connect(addresses, crate::mds_addresses::relay().as_deref()).await
 }
 
 /// As [`connect_to_any`], but compares the cluster with that of this host's gateway. If they
 /// differ, changes are refused and a warning is printed.
-pub async fn connect(addresses: &[String], output: Output) -> Result<MdsClient> {
+pub(crate) async fn connect(addresses: &[String], output: Output) -> Result<MdsClient> {
     let (client, cluster) = tokio::join!(connect_to_any(addresses), cluster_of_gateway());
     let Some(cluster) = cluster else { return client };
     Ok(client?
@@ -49,7 +49,7 @@ async fn cluster_of_gateway() -> Option<ClusterId> {
 
 /// Waits until this host's gateway serves a changed volume with its new size and limits, if it
 /// serves the volume at all. It learns them when it renews its lease.
-pub async fn until_followed(volume: &Volume) {
+pub(crate) async fn until_followed(volume: &Volume) {
     let deadline = Instant::now() + FOLLOWED_LIMIT;
     while Instant::now() < deadline
         && let Some(gateway) = local_gateway().await

@@ -36,7 +36,7 @@ const STANDARD: &str = "-";
 
 /// Commands that copy the content of a volume.
 #[derive(clap::Subcommand, Debug)]
-pub enum TransferCommand {
+pub(crate) enum TransferCommand {
     /// Write a snapshot, or a volume as it is now, to a sparse file, a block device or a pipe.
     /// Guests may go on writing
     #[command(after_help = format!(
@@ -61,7 +61,7 @@ pub enum TransferCommand {
 
 /// What to save, and where.
 #[derive(clap::Args, Debug)]
-pub struct Save {
+pub(crate) struct Save {
     /// VOLUME@SNAPSHOT, or a volume
     source: VolumeName,
     /// A new file, a block device, or - for standard output
@@ -83,7 +83,7 @@ pub struct Save {
 
 /// What to load, and where.
 #[derive(clap::Args, Debug)]
-pub struct Load {
+pub(crate) struct Load {
     /// A file, a block device, or - for standard input
     #[arg(value_parser = path::parser())]
     file: PathBuf,
@@ -118,7 +118,11 @@ enum Format {
 ///
 /// # Errors
 /// Those of the cluster and of the file; or that it was interrupted.
-pub async fn run(command: TransferCommand, mds: MdsClient, output: Output) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    command: TransferCommand,
+    mds: MdsClient,
+    output: Output,
+) -> anyhow::Result<()> {
     let host = spline_trust::current().host();
     anyhow::ensure!(
         crate::mds_addresses::relay().is_none_or(|relay| mds.addresses() != [relay]),

@@ -1,7 +1,7 @@
 //! How commands speak with people and scripts: output, progress, questions and exit statuses.
 
-pub mod confirm;
-pub mod exit;
-pub mod output;
-pub mod progress;
-pub mod shell;
+pub(crate) mod confirm;
+pub(crate) mod exit;
+pub(crate) mod output;
+pub(crate) mod progress;
+pub(crate) mod shell;

@@ -6,7 +6,7 @@ use spline_admin::MdsClient;
 use spline_types::{SnapshotName, VolumeName};
 
 /// The volume that a name means, or whose snapshot it means.
-pub fn volume_of(name: &VolumeName) -> VolumeName {
+pub(crate) fn volume_of(name: &VolumeName) -> VolumeName {
     name.snapshot().map_or_else(|| name.clone(), |(volume, _)| volume)
 }
 
@@ -14,7 +14,7 @@ pub fn volume_of(name: &VolumeName) -> VolumeName {
 ///
 /// # Errors
 /// What is wrong with the text.
-pub fn sibling(name: &VolumeName, text: &str) -> Result<SnapshotName, WrongUsage> {
+pub(crate) fn sibling(name: &VolumeName, text: &str) -> Result<SnapshotName, WrongUsage> {
     let volume = volume_of(name);
     match text.split_once('@').unwrap_or(("", text)) {
         (of, snapshot) if of.is_empty() || of == volume.as_str() => {

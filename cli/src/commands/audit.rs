@@ -9,7 +9,7 @@ use spline_admin::audit::AuditFilter;
 
 /// What to show.
 #[derive(Debug, clap::Args)]
-pub struct Audit {
+pub(crate) struct Audit {
     #[command(flatten)]
     filter: FilterFlags,
     /// Show this many entries, the newest that match
@@ -63,7 +63,7 @@ impl From<FilterFlags> for AuditFilter {
 ///
 /// # Errors
 /// The metadata server's error, or that it does not answer.
-pub async fn run(args: Audit, mds: &[String], output: Output) -> anyhow::Result<()> {
+pub(crate) async fn run(args: Audit, mds: &[String], output: Output) -> anyhow::Result<()> {
     let count = if args.all { u32::MAX } else { args.last };
     let client = mds_connection::connect(mds, output).await?;
     let mut entries = client.audit(args.filter.into(), count.saturating_add(1)).await?;

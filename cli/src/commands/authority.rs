@@ -11,7 +11,7 @@ use spline_admin::hosts::Authority;
 
 /// Commands on the authority.
 #[derive(Debug, clap::Subcommand)]
-pub enum AuthorityCommand {
+pub(crate) enum AuthorityCommand {
     /// Show its fingerprint, who lacks its key, and how far a replacement is
     #[command(after_help = "Example:\n  spline authority show")]
     Show,
@@ -30,7 +30,11 @@ pub enum AuthorityCommand {
 ///
 /// # Errors
 /// The metadata server's error, or that it does not answer.
-pub async fn run(command: AuthorityCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    command: AuthorityCommand,
+    mds: &[String],
+    output: Output,
+) -> anyhow::Result<()> {
     let client = mds_connection::connect(mds, output).await?;
     let authority = match command {
         AuthorityCommand::Show => client.authority().await?,

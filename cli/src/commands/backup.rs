@@ -4,9 +4,9 @@
 //! Called by `main`. Must not know how a store is laid out, or its keys: a worker does all that
 //! needs the store.
 
-pub mod list;
-pub mod restore;
-pub mod store;
+mod list;
+mod restore;
+mod store;
 
 use crate::commands::schedule;
 use crate::commands::task::{self, WaitFlags};
@@ -21,7 +21,7 @@ use spline_types::{SnapshotName, VolumeName};
 
 /// Commands on backups of volumes.
 #[derive(clap::Subcommand, Debug)]
-pub enum VolumeBackupCommand {
+pub(crate) enum VolumeBackupCommand {
     /// Back up a volume, also while its guest writes, or a snapshot. Only what has changed since
     /// the last backup is read and sent
     #[command(after_help = "Examples:\n  \
@@ -85,7 +85,7 @@ pub enum VolumeBackupCommand {
 
 /// What to back up.
 #[derive(clap::Args, Debug)]
-pub struct Create {
+pub(crate) struct Create {
     /// The volume, or VOLUME@SNAPSHOT
     source: VolumeName,
     /// The store, if there are several
@@ -115,7 +115,7 @@ struct BackupSelector {
 
 /// What to remove.
 #[derive(clap::Args, Debug)]
-pub struct RemovalFlags {
+pub(crate) struct RemovalFlags {
     #[command(flatten)]
     backup: BackupSelector,
     /// Do not ask for confirmation. Scripts need this
@@ -125,7 +125,7 @@ pub struct RemovalFlags {
 
 /// What to verify.
 #[derive(clap::Args, Debug)]
-pub struct Verify {
+pub(crate) struct Verify {
     /// Only this backup
     #[arg(value_parser = backup_id)]
     id: Option<String>,
@@ -141,7 +141,7 @@ pub struct Verify {
 
 /// What to sweep.
 #[derive(clap::Args, Debug)]
-pub struct Sweep {
+pub(crate) struct Sweep {
     /// The store, if there are several
     store: Option<String>,
     /// Also sweep what other clusters have written, such as one that is lost
@@ -166,7 +166,7 @@ fn percent(text: &str) -> Result<u32, &'static str> {
 ///
 /// # Errors
 /// What the metadata server or the store says, or what has become of the task.
-pub async fn run(
+pub(crate) async fn run(
     command: VolumeBackupCommand,
     mds: &[String],
     output: Output,

@@ -12,7 +12,7 @@ use spline_types::{ByteSize, VolumeName};
 
 /// Commands on clones.
 #[derive(clap::Subcommand, Debug)]
-pub enum CloneCommand {
+pub(crate) enum CloneCommand {
     /// Create a volume with the content of a snapshot or of another volume. It is usable at once,
     /// and takes space only for what is written to it
     #[command(after_help = format!("Example:\n  spline clone debian@golden vm2 --size 40G\n\n{}", exit::HELP))]
@@ -42,7 +42,11 @@ pub enum CloneCommand {
 ///
 /// # Errors
 /// What the metadata server says, or that it does not answer.
-pub async fn run(command: CloneCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    command: CloneCommand,
+    mds: &[String],
+    output: Output,
+) -> anyhow::Result<()> {
     let client = mds_connection::connect(mds, output).await?;
     match command {
         CloneCommand::Clone { size: Some(NewSize::Total(ByteSize(0))), .. } => Err(WrongUsage(

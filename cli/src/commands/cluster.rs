@@ -2,10 +2,10 @@
 //!
 //! Called by `main`. Must not know generated types or how a table is drawn.
 
-pub mod disks;
-pub mod plain_text;
-pub mod scrub;
-pub mod settings;
+mod disks;
+pub(crate) mod plain_text;
+mod scrub;
+mod settings;
 mod status;
 
 use crate::mds_connection;
@@ -14,19 +14,23 @@ use clap::Subcommand;
 
 /// Exit status of `cluster status` if the cluster answers, but guests can not write or this is not
 /// known.
-pub const NOT_SERVING: u8 = 3;
+pub(crate) const NOT_SERVING: u8 = 3;
 
 /// The status was printed, and does not say that guests can write.
 #[derive(Debug, thiserror::Error)]
 #[error("guests' writes wait or are refused, or can not be judged yet")]
-pub struct NotServing;
+pub(crate) struct NotServing;
 
 /// Executes one command on the cluster.
 ///
 /// # Errors
 /// The metadata server's error, or that it does not answer. [`NotServing`] if the status was
 /// printed and nothing needs to be added.
-pub async fn run(command: ClusterCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    command: ClusterCommand,
+    mds: &[String],
+    output: Output,
+) -> anyhow::Result<()> {
     match command {
         ClusterCommand::Status { wait, copysets } => status::run(wait, copysets, mds, output).await,
         ClusterCommand::Disks(command) => disks::run(command, mds, output).await,
@@ -60,7 +64,7 @@ async fn upgrade(force: bool, mds: &[String], output: Output) -> anyhow::Result<
 
 /// Commands on the cluster.
 #[derive(Subcommand, Debug)]
-pub enum ClusterCommand {
+pub(crate) enum ClusterCommand {
     /// Show chunkservers and copysets, and whether guests can write
     #[command(after_help = "Examples:\n  \
                             spline cluster status --copysets\n  \

@@ -8,11 +8,11 @@
 //! If this process crashes, its nebd processes keep running. The next start finds and keeps them,
 //! and their guests notice only a delay. A clean stop ends them.
 
-pub mod check;
-pub mod directory;
-pub mod exports;
-pub mod instructions;
-pub mod servers;
+mod check;
+mod directory;
+mod exports;
+mod instructions;
+mod servers;
 
 use crate::exports::nbd_client::NbdAddress;
 use crate::exports::nebd::{Listen, NebdSpec};
@@ -47,7 +47,7 @@ const END_LIMIT: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// What could not be started, or what the check found.
-pub fn run(args: &DevFlags, output: Output) -> anyhow::Result<()> {
+pub(crate) fn run(args: &DevFlags, output: Output) -> anyhow::Result<()> {
     let began = Instant::now();
     let dir = DevDir::open(&args.dir, args.fresh)?;
     spline_process::logs::init_to_file("dev", &dir.log(), "info,openraft=error")?;
@@ -157,18 +157,18 @@ async fn ready_volume(
 
 /// How to run the cluster for trying Spline.
 #[derive(Args, Debug)]
-pub struct DevFlags {
+pub(crate) struct DevFlags {
     /// Directory of all data, sockets and logs
     #[arg(long, default_value = ".dev", value_name = "DIR", value_parser = path::parser())]
-    pub dir: PathBuf,
+    pub(crate) dir: PathBuf,
     /// Write data through NBD, read it back and verify it, report the result, and stop
     #[arg(long)]
-    pub check: bool,
+    pub(crate) check: bool,
     /// Delete the data of earlier runs first, without asking
     #[arg(long)]
-    pub fresh: bool,
+    pub(crate) fresh: bool,
     /// Number of raft groups of a new cluster. A real cluster has about a hundred for each host,
     /// but here three chunkservers in one process elect all their leaders at the same time
     #[arg(long, default_value_t = 12, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=1000))]
-    pub copysets: u32,
+    pub(crate) copysets: u32,
 }

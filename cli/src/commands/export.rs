@@ -18,7 +18,7 @@ use std::path::PathBuf;
 
 /// Commands on the exports of guests.
 #[derive(Subcommand, Debug)]
-pub enum ExportCommand {
+pub(crate) enum ExportCommand {
     /// Make sure that a volume is exported, and print its socket. Under systemd the export is a
     /// service of its own, which is restarted after a crash. What is left of an earlier guest or
     /// migration is replaced
@@ -64,26 +64,26 @@ pub enum ExportCommand {
 
 /// Where the exports of a host are.
 #[derive(Args, Debug)]
-pub struct RuntimeDir {
+pub(crate) struct RuntimeDir {
     /// Directory of the status files
     #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = flags::RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
-    pub runtime_dir: PathBuf,
+    pub(crate) runtime_dir: PathBuf,
 }
 
 /// Where the exports of a host are, and their gateway.
 #[derive(Args, Debug)]
-pub struct Host {
+pub(crate) struct Host {
     /// Link socket of this host's gateway
     #[arg(long, env = "SPLINE_GATEWAY", default_value = flags::GATEWAY_SOCKET, value_name = "PATH", value_parser = path::parser())]
-    pub gateway: PathBuf,
+    pub(crate) gateway: PathBuf,
     /// Where the exports are.
     #[command(flatten)]
-    pub dir: RuntimeDir,
+    pub(crate) dir: RuntimeDir,
 }
 
 impl Host {
     /// An ordinary export of this host.
-    pub fn export(&self, volume: &str, read_only: bool) -> flags::Export {
+    pub(crate) fn export(&self, volume: &str, read_only: bool) -> flags::Export {
         flags::Export {
             volume: volume.to_owned(),
             read_only,
@@ -99,7 +99,7 @@ impl Host {
 
 /// What to export, and how.
 #[derive(Args, Debug)]
-pub struct Start {
+pub(crate) struct Start {
     /// The volume; VOLUME@SNAPSHOT, which is read-only; or file:/abs/path for a file that the
     /// gateway may serve
     #[arg(value_parser = value::exported)]
@@ -155,7 +155,7 @@ struct ListEntry<'a> {
 ///
 /// # Errors
 /// Why the export is not as asked.
-pub fn run(command: ExportCommand, output: Output) -> anyhow::Result<()> {
+pub(crate) fn run(command: ExportCommand, output: Output) -> anyhow::Result<()> {
     match command {
         ExportCommand::Start(args) => {
             output.print(&start(args)?, |started| started.socket.display().to_string())

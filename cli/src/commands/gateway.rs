@@ -15,7 +15,7 @@ use std::path::PathBuf;
 ///
 /// # Errors
 /// What the gateway says, or that it does not answer.
-pub async fn run(command: GatewayCommand, output: Output) -> anyhow::Result<()> {
+pub(crate) async fn run(command: GatewayCommand, output: Output) -> anyhow::Result<()> {
     match command {
         GatewayCommand::Status { at } => {
             let status = GatewayAdmin::connect(&at.admin).await?.status().await?;
@@ -106,7 +106,7 @@ fn links(session: &VolumeSession) -> String {
 
 /// Commands on a gateway.
 #[derive(Subcommand, Debug)]
-pub enum GatewayCommand {
+pub(crate) enum GatewayCommand {
     /// Show the gateway's version and the volumes that it serves
     #[command(after_help = "Examples:\n  spline gateway status\n  spline gateway status --json")]
     Status {

@@ -24,7 +24,7 @@ const ASK_EVERY: Duration = Duration::from_millis(200);
 
 /// Commands on hosts.
 #[derive(Debug, Subcommand)]
-pub enum HostCommand {
+pub(crate) enum HostCommand {
     /// Print for each host the command with which it joins. Its token is a secret, and works once,
     /// within an hour
     #[command(after_help = "Examples:\n  \
@@ -123,7 +123,11 @@ impl Invitation {
 ///
 /// # Errors
 /// The metadata server's error, or that it does not answer.
-pub async fn run(command: HostCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    command: HostCommand,
+    mds: &[String],
+    output: Output,
+) -> anyhow::Result<()> {
     let client = mds_connection::connect(mds, output).await?;
     match command {
         HostCommand::Add { names, roles, only, all } => {

@@ -18,7 +18,7 @@ const LOCK_EVERY: Duration = Duration::from_millis(50);
 
 /// Which cluster to join.
 #[derive(Debug, clap::Args)]
-pub struct Join {
+pub(crate) struct Join {
     /// A metadata server as HOST:PORT, or several, separated by commas. Host names are kept, and
     /// looked up again later
     address: String,
@@ -35,7 +35,7 @@ pub struct Join {
 ///
 /// # Errors
 /// What is wrong with the token, the address or the directory. An earlier certificate then stays.
-pub async fn run(args: Join, trust_dir: &Path, output: Output) -> anyhow::Result<()> {
+pub(crate) async fn run(args: Join, trust_dir: &Path, output: Output) -> anyhow::Result<()> {
     let token = read_token(args.token)?;
     let dir = HostDir::new(trust_dir);
     let _lock = lock(&dir).await?;

@@ -8,7 +8,7 @@
 //! XML. Source: libvirt's "Hooks for specific system management". Must not know how an export's
 //! process is run.
 
-pub mod disk_xml;
+pub(crate) mod disk_xml;
 mod disks;
 mod domain_xml;
 mod follow;
@@ -37,7 +37,7 @@ const TAKEOVER_LIMIT: Duration = Duration::from_secs(10);
 
 /// Commands that libvirt runs.
 #[derive(Subcommand, Debug)]
-pub enum LibvirtCommand {
+pub(crate) enum LibvirtCommand {
     /// Start or stop the exports of a domain, whose XML is on standard input. Only for disks from
     /// `vhost xml --hook` and `nbd xml --hook`
     #[command(after_help = "Example:\n  virsh dumpxml web | spline libvirt hook web release")]
@@ -62,7 +62,7 @@ pub enum LibvirtCommand {
 
 /// A call of the hook.
 #[derive(Args, Debug)]
-pub struct Hook {
+pub(crate) struct Hook {
     /// The domain
     domain: String,
     /// What libvirt does with it, such as prepare, migrate or release
@@ -85,7 +85,7 @@ pub struct Hook {
 ///
 /// # Errors
 /// Why an export is not started, stopped or taken over.
-pub fn run(command: LibvirtCommand, output: Output) -> anyhow::Result<()> {
+pub(crate) fn run(command: LibvirtCommand, output: Output) -> anyhow::Result<()> {
     match command {
         LibvirtCommand::Hook(hook) => hook.run(),
         LibvirtCommand::Follow { domain, volumes, at, dir } => {

@@ -2,7 +2,7 @@
 //!
 //! Called by `main`. Must not know generated types or how a table is drawn.
 
-pub mod backup;
+mod backup;
 
 use crate::commands::cluster::NotServing;
 use crate::mds_connection;
@@ -23,7 +23,7 @@ const ASK_EVERY: Duration = Duration::from_millis(100);
 /// # Errors
 /// The server's error, or that none answers. [`NotServing`] if the status was printed and shows no
 /// leader.
-pub async fn run(command: MdsCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
+pub(crate) async fn run(command: MdsCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
     let client = mds_connection::connect(mds, output).await?;
     match command {
         MdsCommand::Status => status(&client, output).await,
@@ -88,7 +88,7 @@ fn warnings(group: &MdsGroup) -> String {
 
 /// Commands on the metadata servers.
 #[derive(Subcommand, Debug)]
-pub enum MdsCommand {
+pub(crate) enum MdsCommand {
     /// Show the metadata servers: which one leads, and how far the others are
     #[command(after_help = "Example:\n  \
                       spline mds status\n\n\

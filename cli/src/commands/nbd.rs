@@ -2,8 +2,8 @@
 //!
 //! Called by `main`. Must not know the NBD protocol or nebd's flags.
 
-pub mod map;
-pub mod tls;
+mod map;
+mod tls;
 
 use crate::exports;
 use crate::exports::nbd_client::NbdAddress;
@@ -51,7 +51,7 @@ impl Serialize for Listing {
 ///
 /// # Errors
 /// Why the export does not serve, or the status files can not be read.
-pub fn run(command: NbdCommand, output: Output) -> anyhow::Result<()> {
+pub(crate) fn run(command: NbdCommand, output: Output) -> anyhow::Result<()> {
     match command {
         NbdCommand::Export(args) => {
             let exported = export(args)?;
@@ -130,7 +130,7 @@ fn export(args: NbdExportFlags) -> anyhow::Result<ExportReport> {
 
 /// Commands on NBD exports.
 #[derive(Subcommand, Debug)]
-pub enum NbdCommand {
+pub(crate) enum NbdCommand {
     /// Start a nebd process that serves a volume, wait until it is ready, and print its NBD URI. If
     /// the volume is exported already, only print the URI
     #[command(after_help = "Examples:\n  \
@@ -207,31 +207,31 @@ pub enum NbdCommand {
 
 /// What to export to NBD clients, and where.
 #[derive(Args, Debug)]
-pub struct NbdExportFlags {
+pub(crate) struct NbdExportFlags {
     /// What every export has.
     #[command(flatten)]
-    pub export: Export,
+    pub(crate) export: Export,
     /// Wait for the volume.
     #[arg(long, conflicts_with_all = ["force", "shared", "read_only"], help = MIGRATE)]
-    pub migrate: bool,
+    pub(crate) migrate: bool,
     /// Listen on this unix socket (default: one in the runtime directory)
     #[arg(long, value_name = "PATH", conflicts_with = "tcp", value_parser = path::parser())]
-    pub socket: Option<PathBuf>,
+    pub(crate) socket: Option<PathBuf>,
     /// Listen on this TCP address; only on loopback, unless --allow-insecure is given
     #[arg(long, value_name = "ADDR")]
-    pub tcp: Option<SocketAddr>,
+    pub(crate) tcp: Option<SocketAddr>,
     /// Accept any address in --tcp. Whoever reaches the port can use the volume, unencrypted; for
     /// TLS see docs/guides/nbd-tls.md
     #[arg(long)]
-    pub allow_insecure: bool,
+    pub(crate) allow_insecure: bool,
 }
 
 /// What to map, and to which device.
 #[derive(Args, Debug)]
-pub struct MapFlags {
+pub(crate) struct MapFlags {
     /// What every export has.
     #[command(flatten)]
-    pub export: Export,
+    pub(crate) export: Export,
     /// The device (default: any that is free)
-    pub device: Option<Device>,
+    pub(crate) device: Option<Device>,
 }

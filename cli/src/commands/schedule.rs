@@ -10,7 +10,7 @@ use spline_types::VolumeName;
 
 /// Which schedule to set, or which ones to show.
 #[derive(clap::Args, Debug)]
-pub struct ScheduleFlags {
+pub(crate) struct ScheduleFlags {
     /// The volume. Without it, the schedules of all volumes are shown
     #[arg(value_parser = value::volume)]
     volume: Option<VolumeName>,

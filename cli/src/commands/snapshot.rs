@@ -23,7 +23,7 @@ const SLOW: Duration = Duration::from_secs(15);
 
 /// Commands on snapshots.
 #[derive(clap::Subcommand, Debug)]
-pub enum SnapshotCommand {
+pub(crate) enum SnapshotCommand {
     /// Keep the content that volumes have now, also while guests write. Several volumes are cut at
     /// one point, or not at all
     #[command(after_help = "Examples:\n  \
@@ -94,7 +94,7 @@ pub enum SnapshotCommand {
 
 /// What to roll back, and whether to wait for it.
 #[derive(clap::Args, Debug)]
-pub struct RollBack {
+pub(crate) struct RollBack {
     /// The snapshot
     #[arg(value_name = "VOLUME@SNAPSHOT", value_parser = value::snapshot)]
     name: VolumeName,
@@ -117,7 +117,11 @@ pub struct RollBack {
 ///
 /// # Errors
 /// What the metadata server says, or that it does not answer.
-pub async fn run(command: SnapshotCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    command: SnapshotCommand,
+    mds: &[String],
+    output: Output,
+) -> anyhow::Result<()> {
     let client = mds_connection::connect(mds, output).await?;
     match command {
         SnapshotCommand::Create { names, force, .. } => {

@@ -24,7 +24,7 @@ const AWAY_LIMIT: Duration = Duration::from_secs(60);
 
 /// Commands on tasks.
 #[derive(clap::Subcommand, Debug)]
-pub enum TaskCommand {
+pub(crate) enum TaskCommand {
     /// List the tasks that wait or run, and the workers
     #[command(alias = "list", after_help = "Example:\n  spline task ls --all")]
     Ls {
@@ -53,7 +53,7 @@ pub enum TaskCommand {
 
 /// What to flatten.
 #[derive(clap::Args, Debug)]
-pub struct Flatten {
+pub(crate) struct Flatten {
     /// The clone, or the restored volume
     #[arg(value_parser = value::volume)]
     volume: VolumeName,
@@ -63,13 +63,13 @@ pub struct Flatten {
 
 /// Whether and how to wait for a task.
 #[derive(clap::Args, Clone, Copy, Debug)]
-pub struct WaitFlags {
+pub(crate) struct WaitFlags {
     /// Do not wait for the task. It goes on, as it does after Ctrl-C; `spline task cancel` stops it
     #[arg(long)]
-    pub no_wait: bool,
+    pub(crate) no_wait: bool,
     /// Whether to show progress.
     #[command(flatten)]
-    pub progress: ProgressFlags,
+    pub(crate) progress: ProgressFlags,
 }
 
 /// What a command that has begun a task prints as JSON: its own fields, then those of the task.
@@ -89,7 +89,11 @@ struct Report<'a> {
 ///
 /// # Errors
 /// What the metadata server says, or what has become of the task.
-pub async fn run(command: TaskCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    command: TaskCommand,
+    mds: &[String],
+    output: Output,
+) -> anyhow::Result<()> {
     let client = mds_connection::connect(mds, output).await?;
     match command {
         TaskCommand::Ls { all } => {
@@ -115,7 +119,7 @@ pub async fn run(command: TaskCommand, mds: &[String], output: Output) -> anyhow
 ///
 /// # Errors
 /// As [`run`].
-pub async fn flatten(
+pub(crate) async fn flatten(
     Flatten { volume, waiting }: Flatten,
     mds: &[String],
     output: Output,

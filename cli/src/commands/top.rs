@@ -32,7 +32,7 @@ const SETTLE_LIMIT: Duration = Duration::from_secs(30);
                         Examples:\n  \
                         spline top\n  \
                         spline top --sort latency --limit 5 --json")]
-pub struct Top {
+pub(crate) struct Top {
     /// By what volumes are ranked; those whose requests get no answer always come first
     #[arg(long, value_enum, default_value = "iops", value_name = "FIGURE")]
     sort: VolumeOrder,
@@ -81,7 +81,7 @@ enum DiskOrder {
 /// # Errors
 /// If no metadata server answers at the start, or the terminal fails. Later failures of the cluster
 /// are shown on the screen.
-pub async fn run(args: Top, mds: &[String], output: Output) -> anyhow::Result<()> {
+pub(crate) async fn run(args: Top, mds: &[String], output: Output) -> anyhow::Result<()> {
     let mds = mds_connection::connect(mds, output).await?;
     let mut activity = ask(&mds, args, LIMIT).await?;
     if !args.once && !output.json && Terminal::is_there() {

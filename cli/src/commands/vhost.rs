@@ -38,7 +38,7 @@ struct ExportReport {
 ///
 /// # Errors
 /// Why the export does not serve, or the status files can not be read.
-pub fn run(command: VhostCommand, output: Output) -> anyhow::Result<()> {
+pub(crate) fn run(command: VhostCommand, output: Output) -> anyhow::Result<()> {
     match command {
         VhostCommand::Export(args) => {
             let version = crate::exports::qemu_version::installed();
@@ -114,7 +114,7 @@ fn hint(exported: &ExportReport, version: Option<crate::exports::qemu_version::V
 
 /// Commands on vhost-user-blk exports.
 #[derive(Subcommand, Debug)]
-pub enum VhostCommand {
+pub(crate) enum VhostCommand {
     /// Start a nebd process that serves a volume to a virtual machine, wait until it is ready, and
     /// print the path of its socket. The arguments for QEMU are printed on standard error
     #[command(after_help = "Examples:\n  \
@@ -146,25 +146,25 @@ pub enum VhostCommand {
 
 /// What to export to a virtual machine, and how.
 #[derive(Args, Debug)]
-pub struct VhostExportFlags {
+pub(crate) struct VhostExportFlags {
     /// What every export has.
     #[command(flatten)]
-    pub export: Export,
+    pub(crate) export: Export,
     /// Wait for the volume.
     #[arg(long, conflicts_with_all = ["force", "shared", "read_only"], help = MIGRATE)]
-    pub migrate: bool,
+    pub(crate) migrate: bool,
     /// Listen on this unix socket (default: one in the runtime directory)
     #[arg(long, value_name = "PATH", value_parser = path::parser())]
-    pub socket: Option<PathBuf>,
+    pub(crate) socket: Option<PathBuf>,
     /// Number of queues that the guest may use; one for each of its processors is best
     #[arg(long, default_value_t = 4, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=16))]
-    pub queues: u16,
+    pub(crate) queues: u16,
     /// Number of threads that serve the queues (default: one for each processor, at most 4)
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=16))]
-    pub threads: Option<u16>,
+    pub(crate) threads: Option<u16>,
     /// Serial number that the guest sees, at most 20 characters (default: the volume's name)
     #[arg(long, value_name = "TEXT")]
-    pub serial: Option<String>,
+    pub(crate) serial: Option<String>,
 }
 
 #[cfg(test)]

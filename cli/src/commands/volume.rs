@@ -25,7 +25,11 @@ const NO_SIZE: &str = "name a size, such as 10G";
 ///
 /// # Errors
 /// What the metadata server says, or that it does not answer.
-pub async fn run(command: VolumeCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    command: VolumeCommand,
+    mds: &[String],
+    output: Output,
+) -> anyhow::Result<()> {
     if let VolumeCommand::Rm { name, yes: false, .. } = &command
         && !confirm::can_ask()
     {
@@ -150,7 +154,7 @@ fn info(volume: &Volume, now_ms: u64) -> String {
 
 /// Commands on volumes.
 #[derive(Subcommand, Debug)]
-pub enum VolumeCommand {
+pub(crate) enum VolumeCommand {
     /// Create a volume; it uses disk space only for data that is written
     #[command(after_help = "Example:\n  \
                             spline volume create disk0 10G --block-size 4096 --on-unavailable \
@@ -268,7 +272,7 @@ pub enum VolumeCommand {
 
 /// What becomes of the snapshots of a volume that is deleted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
-pub enum SnapshotsArg {
+pub(crate) enum SnapshotsArg {
     /// They are deleted too
     Delete,
     /// They stay, and can be read and cloned

@@ -14,7 +14,7 @@ const UNIX_CONNECTED: &str = "03";
 const TCP_CONNECTED: &str = "01";
 
 /// Clients that are connected to `export` now.
-pub fn count(export: &ExportStatus) -> usize {
+pub(crate) fn count(export: &ExportStatus) -> usize {
     // The names of other programs' sockets may hold any bytes.
     let read = |name| {
         String::from_utf8_lossy(

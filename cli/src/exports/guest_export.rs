@@ -21,7 +21,7 @@ const LEAVE_LIMIT: Duration = Duration::from_secs(2);
 
 /// What the caller knows of the guest for which it starts an export.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Guest {
+pub(crate) enum Guest {
     /// It may be a client already.
     MayRun,
     /// It does not run yet, so any client is somebody else.
@@ -30,7 +30,7 @@ pub enum Guest {
 
 /// An export that serves.
 #[derive(Debug, Serialize)]
-pub struct RunningExport {
+pub(crate) struct RunningExport {
     #[serde(flatten)]
     export: ExportStatus,
     /// False if it was there before.
@@ -69,7 +69,7 @@ fn decide(found: &ExportStatus, has_clients: bool, migrate: bool, guest: Guest) 
 ///
 /// # Errors
 /// Why it is not served, or why an existing export is in the way.
-pub fn start(spec: &NebdSpec, guest: Guest) -> anyhow::Result<RunningExport> {
+pub(crate) fn start(spec: &NebdSpec, guest: Guest) -> anyhow::Result<RunningExport> {
     let (kind, volume, runtime_dir) = (spec.listen.kind(), &*spec.volume, &*spec.runtime_dir);
     let _lock = lock(volume, runtime_dir)?;
     let running = |export, started| RunningExport {
@@ -106,7 +106,12 @@ pub fn start(spec: &NebdSpec, guest: Guest) -> anyhow::Result<RunningExport> {
 ///
 /// # Errors
 /// If it has clients and `force` is not set, or it can not be stopped.
-pub fn stop(kind: Kind, volume: &str, runtime_dir: &Path, force: bool) -> anyhow::Result<bool> {
+pub(crate) fn stop(
+    kind: Kind,
+    volume: &str,
+    runtime_dir: &Path,
+    force: bool,
+) -> anyhow::Result<bool> {
     let _lock = lock(volume, runtime_dir)?;
     if let Some(found) = status_of(kind, volume, runtime_dir)?.filter(|_| !force) {
         let deadline = Instant::now() + LEAVE_LIMIT;
@@ -141,7 +146,7 @@ fn end(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<bool> {
 ///
 /// # Errors
 /// If this user may not.
-pub fn own_dir(runtime_dir: &Path) -> anyhow::Result<PathBuf> {
+pub(crate) fn own_dir(runtime_dir: &Path) -> anyhow::Result<PathBuf> {
     let dir = if unit::is_for(runtime_dir) { unit::DIR.into() } else { runtime_dir.join("export") };
     std::fs::create_dir_all(&dir).with_context(|| {
         format!("can not create the directory, use sudo: path={}", dir.display())

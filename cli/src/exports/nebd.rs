@@ -3,9 +3,9 @@
 //! Called by `exports` and by `dev`. Knows: nebd's flags, its [`status`] files and its log. Must
 //! not know: links, sessions, the cluster.
 
-pub mod detached;
-pub mod files;
-pub mod last_error;
+pub(crate) mod detached;
+pub(crate) mod files;
+pub(crate) mod last_error;
 pub mod status;
 
 use crate::exports::nbd_client::NbdAddress;
@@ -23,40 +23,40 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// Time between two checks of a starting nebd.
-pub const LOOK_EVERY: Duration = Duration::from_millis(10);
+pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(10);
 /// Everybody may read a nebd's log, like its status file.
 const LOG_MODE: u32 = 0o644;
 
 /// What one nebd process serves, and where.
 #[derive(Clone, Debug)]
-pub struct NebdSpec {
+pub(crate) struct NebdSpec {
     /// The volume; also the export's name.
-    pub volume: String,
+    pub(crate) volume: String,
     /// Link socket of the gateway.
-    pub gateway: PathBuf,
+    pub(crate) gateway: PathBuf,
     /// How clients connect.
-    pub listen: Listen,
+    pub(crate) listen: Listen,
     /// Refuse writes.
-    pub read_only: bool,
+    pub(crate) read_only: bool,
     /// Others may write as well.
-    pub shared: bool,
+    pub(crate) shared: bool,
     /// Take the volume from another gateway.
-    pub force: bool,
+    pub(crate) force: bool,
     /// Wait for the volume, as the destination of a migration.
-    pub migrate: bool,
+    pub(crate) migrate: bool,
     /// The user as which the process runs.
-    pub user: Option<String>,
+    pub(crate) user: Option<String>,
     /// Address of the metrics page. Port 0 selects a free port.
-    pub metrics: Option<SocketAddr>,
+    pub(crate) metrics: Option<SocketAddr>,
     /// Directory of the status files.
-    pub runtime_dir: PathBuf,
+    pub(crate) runtime_dir: PathBuf,
     /// Path of the log.
-    pub log: PathBuf,
+    pub(crate) log: PathBuf,
 }
 
 /// The clients of a nebd, and where they connect.
 #[derive(Clone, Debug)]
-pub enum Listen {
+pub(crate) enum Listen {
     /// NBD clients.
     Nbd(NbdAddress),
     /// A virtual machine.
@@ -67,7 +67,7 @@ pub enum Listen {
 
 /// Where the user lets a nebd listen for plain NBD. nebd refuses any other address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Exposure {
+pub(crate) enum Exposure {
     /// Unix sockets and loopback.
     ThisHost,
     /// Any address.
@@ -76,20 +76,20 @@ pub enum Exposure {
 
 /// A vhost-user-blk device.
 #[derive(Clone, Debug)]
-pub struct VhostDevice {
+pub(crate) struct VhostDevice {
     /// Where QEMU connects.
-    pub socket: PathBuf,
+    pub(crate) socket: PathBuf,
     /// Queues that the guest may use.
-    pub queues: u16,
+    pub(crate) queues: u16,
     /// Threads that serve the queues; `None`: nebd decides.
-    pub threads: Option<u16>,
+    pub(crate) threads: Option<u16>,
     /// Its serial number; `None`: the volume's name.
-    pub serial: Option<String>,
+    pub(crate) serial: Option<String>,
 }
 
 impl Listen {
     /// How guests see the volume.
-    pub fn kind(&self) -> Kind {
+    pub(crate) fn kind(&self) -> Kind {
         match self {
             Self::Nbd(_) => Kind::Nbd,
             Self::Vhost(_) => Kind::Vhost,
@@ -130,9 +130,9 @@ impl fmt::Display for Listen {
 
 /// A nebd that was started.
 #[derive(Debug)]
-pub struct NebdProcess {
+pub(crate) struct NebdProcess {
     /// The process.
-    pub child: Child,
+    pub(crate) child: Child,
     /// Bytes that its log had before.
     log_start: u64,
 }
@@ -142,7 +142,7 @@ impl NebdSpec {
     ///
     /// # Errors
     /// If this user may not write to it.
-    pub fn open_log(&self) -> anyhow::Result<File> {
+    pub(crate) fn open_log(&self) -> anyhow::Result<File> {
         // Every nebd may write to the directory, so this follows no link and waits for no pipe.
         let flags =
             OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND | OFlags::NOFOLLOW | OFlags::NONBLOCK;
@@ -156,7 +156,7 @@ impl NebdSpec {
     ///
     /// # Errors
     /// If the binary is not found or can not be started.
-    pub fn spawn(&self, reach: Exposure) -> anyhow::Result<NebdProcess> {
+    pub(crate) fn spawn(&self, reach: Exposure) -> anyhow::Result<NebdProcess> {
         let binary = binary()?;
         let log = self.open_log()?;
         let log_start = log.metadata()?.len();
@@ -199,7 +199,7 @@ impl NebdSpec {
     ///
     /// # Errors
     /// Why the export does not serve, in nebd's words.
-    pub fn wait_until_serving(
+    pub(crate) fn wait_until_serving(
         &self,
         started: &mut NebdProcess,
         limit: Duration,
@@ -249,7 +249,7 @@ impl NebdSpec {
     }
 
     /// The export's address: an NBD URI, or the path of a socket.
-    pub fn address(&self) -> String {
+    pub(crate) fn address(&self) -> String {
         match &self.listen {
             Listen::Nbd(address) => address.uri(&self.volume),
             Listen::Vhost(_) | Listen::Device(_) => self.listen.to_string(),
@@ -276,7 +276,7 @@ fn binary() -> anyhow::Result<PathBuf> {
 }
 
 /// Whether the process with this id is running. A zombie is not.
-pub fn is_alive(pid: u32) -> bool {
+pub(crate) fn is_alive(pid: u32) -> bool {
     let Some(process) = i32::try_from(pid).ok().and_then(rustix::process::Pid::from_raw) else {
         return false;
     };
@@ -291,7 +291,7 @@ pub fn is_alive(pid: u32) -> bool {
 ///
 /// # Errors
 /// If the process may not be signalled.
-pub fn stop(pid: u32, limit: Duration, mut ended: impl FnMut() -> bool) -> io::Result<()> {
+pub(crate) fn stop(pid: u32, limit: Duration, mut ended: impl FnMut() -> bool) -> io::Result<()> {
     let Some(target) = i32::try_from(pid).ok().and_then(rustix::process::Pid::from_raw) else {
         return Err(io::ErrorKind::InvalidInput.into());
     };

@@ -10,14 +10,14 @@ use std::time::{Duration, Instant};
 /// Other names of the program in distributions, besides `qemu-system-…`.
 const PROGRAMS: [&str; 3] = ["kvm", "qemu-kvm", "/usr/libexec/qemu-kvm"];
 /// Longest wait for QEMU's version. QEMU needs about 50 ms, and the user waits.
-pub const LIMIT: Duration = Duration::from_secs(2);
+pub(crate) const LIMIT: Duration = Duration::from_secs(2);
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
 /// A version of QEMU: major and minor.
-pub type Version = (u32, u32);
+pub(crate) type Version = (u32, u32);
 
 /// Returns the installed version; `None` if there is no QEMU, or it does not answer.
-pub fn installed() -> Option<Version> {
+pub(crate) fn installed() -> Option<Version> {
     let usual = format!("qemu-system-{}", std::env::consts::ARCH);
     let mut programs = std::iter::once(usual.as_str()).chain(PROGRAMS);
     programs.find_map(|program| version_of(Command::new(program).arg("--version"), LIMIT))
@@ -25,7 +25,7 @@ pub fn installed() -> Option<Version> {
 
 /// The option of `-chardev socket` for reconnecting after a second. Before 9.2 it was only
 /// available in seconds, since 10.2 only in milliseconds.
-pub fn reconnect(version: Option<Version>) -> &'static str {
+pub(crate) fn reconnect(version: Option<Version>) -> &'static str {
     match version {
         Some(version) if version >= (9, 2) => "reconnect-ms=1000",
         _ => "reconnect=1",
@@ -37,7 +37,7 @@ fn version_of(command: &mut Command, limit: Duration) -> Option<Version> {
 }
 
 /// The few lines that a program prints; `None` if it is missing, or has not ended after `limit`.
-pub fn output_of(command: &mut Command, limit: Duration) -> Option<String> {
+pub(crate) fn output_of(command: &mut Command, limit: Duration) -> Option<String> {
     let mut child =
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
     let deadline = Instant::now() + limit;
@@ -61,7 +61,7 @@ fn parse(said: &str) -> Option<Version> {
 }
 
 /// Parses `7.2.22`.
-pub fn numbers(version: &str) -> Option<Version> {
+pub(crate) fn numbers(version: &str) -> Option<Version> {
     let mut numbers = version.split(|c: char| !c.is_ascii_digit()).map(str::parse);
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }

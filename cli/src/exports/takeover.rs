@@ -20,7 +20,7 @@ const TRY_EVERY: Duration = Duration::from_millis(200);
 ///
 /// # Errors
 /// If no export waits here, a third host has the volume, or the gateway does not succeed in time.
-pub async fn run(
+pub(crate) async fn run(
     volume: &str,
     force: bool,
     at: &GatewayAddress,

@@ -12,18 +12,18 @@ const RECONNECT_SECONDS: u32 = 1;
 
 /// A disk to attach.
 #[derive(Clone, Copy, Debug)]
-pub struct Disk<'a> {
+pub(crate) struct Disk<'a> {
     /// The volume; names the disk.
-    pub volume: &'a str,
+    pub(crate) volume: &'a str,
     /// Where nebd listens.
-    pub socket: &'a Path,
+    pub(crate) socket: &'a Path,
     /// Number of queues that nebd serves.
-    pub queues: u16,
+    pub(crate) queues: u16,
 }
 
 impl Disk<'_> {
     /// QEMU's arguments. `reconnect` is its option for reconnecting.
-    pub fn qemu(&self, reconnect: &str) -> Vec<String> {
+    pub(crate) fn qemu(&self, reconnect: &str) -> Vec<String> {
         let (id, queues) = (self.id(), self.queues);
         // In QEMU's options a comma is written as two.
         let path = self.socket.to_string_lossy().replace(',', ",,");
@@ -36,7 +36,7 @@ impl Disk<'_> {
     }
 
     /// libvirt's element of `<devices>`; `target` names the disk in the domain, such as `vda`.
-    pub fn xml(&self, target: &str) -> String {
+    pub(crate) fn xml(&self, target: &str) -> String {
         let (queues, target) = (self.queues, escape(target));
         let path = escape(&self.socket.to_string_lossy());
         format!(
@@ -58,20 +58,20 @@ impl Disk<'_> {
 }
 
 /// QEMU's arguments for guest memory that another process can map; `SIZE` stands for the guest's.
-pub fn qemu_memory() -> Vec<String> {
+pub(crate) fn qemu_memory() -> Vec<String> {
     let text =
         "-object memory-backend-memfd,id=memory,size=SIZE,share=on -machine memory-backend=memory";
     text.split(' ').map(str::to_owned).collect()
 }
 
 /// libvirt's element of `<domain>` for the same.
-pub fn memory_xml() -> String {
+pub(crate) fn memory_xml() -> String {
     "<memoryBacking>\n  <source type='memfd'/>\n  <access mode='shared'/>\n</memoryBacking>\n"
         .into()
 }
 
 /// Text as an XML attribute in single quotes.
-pub fn escape(text: &str) -> String {
+pub(crate) fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('\'', "&apos;")
 }
 

@@ -9,7 +9,7 @@ use std::str::FromStr;
 
 /// A size of something that has one already.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum NewSize {
+pub(crate) enum NewSize {
     /// `20G`
     Total(ByteSize),
     /// `+10G`
@@ -21,7 +21,7 @@ impl NewSize {
     ///
     /// # Errors
     /// Those of `now`, which is awaited only if it is needed.
-    pub async fn total(
+    pub(crate) async fn total(
         self,
         now: impl Future<Output = anyhow::Result<u64>>,
     ) -> anyhow::Result<ByteSize> {
@@ -51,7 +51,7 @@ impl FromStr for NewSize {
 ///
 /// # Errors
 /// If it has a sign, or is no size.
-pub fn total(text: &str) -> Result<ByteSize, String> {
+pub(crate) fn total(text: &str) -> Result<ByteSize, String> {
     unsigned(text)?.parse()
 }
 
@@ -59,7 +59,7 @@ pub fn total(text: &str) -> Result<ByteSize, String> {
 ///
 /// # Errors
 /// What is wrong with it.
-pub fn limit(text: &str) -> Result<LimitChange, String> {
+pub(crate) fn limit(text: &str) -> Result<LimitChange, String> {
     match setting(text)?.split_once('=') {
         Some(("bandwidth", value)) if value != "none" => {
             format!("bandwidth={}", rate::parse(value)?.0).parse()
@@ -72,7 +72,7 @@ pub fn limit(text: &str) -> Result<LimitChange, String> {
 ///
 /// # Errors
 /// If the value has a plus.
-pub fn setting(text: &str) -> Result<String, String> {
+pub(crate) fn setting(text: &str) -> Result<String, String> {
     unsigned(text.split_once('=').unwrap_or_default().1).map(|_| text.to_owned())
 }
 

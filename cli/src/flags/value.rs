@@ -17,14 +17,14 @@ const RBD: &str = "rbd:";
 ///
 /// # Errors
 /// If the text is not a duration, not a whole number of seconds, or longer than 2³² seconds.
-pub fn seconds(text: &str) -> Result<u32, String> {
+pub(crate) fn seconds(text: &str) -> Result<u32, String> {
     let seconds = duration::whole(Duration::from_secs(1), text)?;
     u32::try_from(seconds)
         .map_err(|_| format!("duration is too long: value={text:?} limit={}s", u32::MAX))
 }
 
 /// Whether a name is that of something in the cluster, and not of a local file or an image of Ceph.
-pub fn is_of_cluster(text: &str) -> bool {
+pub(crate) fn is_of_cluster(text: &str) -> bool {
     !text.starts_with(FILE) && !text.starts_with(RBD)
 }
 
@@ -32,7 +32,7 @@ pub fn is_of_cluster(text: &str) -> bool {
 ///
 /// # Errors
 /// What is wrong with it.
-pub fn volume(text: &str) -> Result<VolumeName, String> {
+pub(crate) fn volume(text: &str) -> Result<VolumeName, String> {
     let name: VolumeName = text.parse()?;
     match name.snapshot() {
         Some(_) => Err("a name with @ means a snapshot, but this needs a volume; see spline \
@@ -46,7 +46,7 @@ pub fn volume(text: &str) -> Result<VolumeName, String> {
 ///
 /// # Errors
 /// What is wrong with it.
-pub fn snapshot(text: &str) -> Result<VolumeName, String> {
+pub(crate) fn snapshot(text: &str) -> Result<VolumeName, String> {
     let name: VolumeName = text.parse()?;
     match name.snapshot() {
         _ if !is_of_cluster(text) => {
@@ -61,7 +61,7 @@ pub fn snapshot(text: &str) -> Result<VolumeName, String> {
 ///
 /// # Errors
 /// What is wrong with it.
-pub fn exported(text: &str) -> Result<String, String> {
+pub(crate) fn exported(text: &str) -> Result<String, String> {
     let Some(path) = text.strip_prefix(FILE) else {
         return text.parse::<VolumeName>().map(|name| name.to_string());
     };
@@ -82,7 +82,7 @@ pub fn exported(text: &str) -> Result<String, String> {
 ///
 /// # Errors
 /// What is wrong with it, or where a local file has its limits.
-pub fn limited(text: &str) -> Result<VolumeName, String> {
+pub(crate) fn limited(text: &str) -> Result<VolumeName, String> {
     match is_of_cluster(text) {
         false => Err(format!(
             "a local file or an image of Ceph has its limits in the gateway's config: add \
@@ -96,7 +96,7 @@ pub fn limited(text: &str) -> Result<VolumeName, String> {
 ///
 /// # Errors
 /// What is wrong with it.
-pub fn new_volume(text: &str) -> Result<VolumeName, String> {
+pub(crate) fn new_volume(text: &str) -> Result<VolumeName, String> {
     let name = volume(text)?;
     for (prefix, what) in [(FILE, "a local file"), (RBD, "an image of Ceph")] {
         if text.starts_with(prefix) {
@@ -119,7 +119,7 @@ pub(crate) const NAME_BYTES_MAX: usize = 255;
 
 /// Longest name of a volume that can be exported, bytes. nebd uses it in the names of its own files
 /// too.
-pub const VOLUME_BYTES_MAX: usize = NAME_BYTES_MAX - ".vhost.json.new".len();
+pub(crate) const VOLUME_BYTES_MAX: usize = NAME_BYTES_MAX - ".vhost.json.new".len();
 
 /// Milliseconds since 1970.
 pub(crate) fn time(text: &str) -> Result<u64, String> {

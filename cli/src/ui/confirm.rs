@@ -5,7 +5,7 @@
 use std::io::{BufRead, IsTerminal, Write};
 
 /// Whether there is somebody to ask, who sees the question and can type an answer.
-pub fn can_ask() -> bool {
+pub(crate) fn can_ask() -> bool {
     std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
 }
 
@@ -13,7 +13,7 @@ pub fn can_ask() -> bool {
 ///
 /// # Errors
 /// Those of the terminal.
-pub fn confirmed(question: &str) -> std::io::Result<bool> {
+pub(crate) fn confirmed(question: &str) -> std::io::Result<bool> {
     eprint!("{question} [y/N] ");
     std::io::stderr().flush()?;
     let mut answer = String::new();

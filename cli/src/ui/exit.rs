@@ -6,7 +6,7 @@
 use spline_admin::Error;
 
 /// The end of a command's help.
-pub const HELP: &str = "Exit status:\n  \
+pub(crate) const HELP: &str = "Exit status:\n  \
                         0  it is as asked, perhaps since before\n  \
                         1  failure\n  \
                         2  wrong usage\n  \
@@ -16,7 +16,7 @@ pub const HELP: &str = "Exit status:\n  \
 
 /// A refusal with an exit status of its own.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Refusal {
+pub(crate) enum Refusal {
     /// The name belongs to something other than what was asked for.
     #[error("{0}")]
     Differs(String),
@@ -30,7 +30,7 @@ pub enum Refusal {
 
 impl Refusal {
     /// The refusal of a command or of the metadata server that has caused an error, if any.
-    pub fn of(error: &anyhow::Error) -> Option<Self> {
+    pub(crate) fn of(error: &anyhow::Error) -> Option<Self> {
         match error.downcast_ref() {
             Some(Error::AlreadyExists(message)) => Some(Self::Differs(message.clone())),
             Some(Error::NotFound(message)) => Some(Self::NotFound(message.clone())),
@@ -40,7 +40,7 @@ impl Refusal {
     }
 
     /// The exit status.
-    pub const fn status(&self) -> u8 {
+    pub(crate) const fn status(&self) -> u8 {
         match self {
             Self::Differs(_) => 3,
             Self::NotFound(_) => 4,
@@ -53,7 +53,9 @@ impl Refusal {
 ///
 /// # Errors
 /// All others.
-pub fn if_found<T>(result: Result<T, impl Into<anyhow::Error>>) -> anyhow::Result<Option<T>> {
+pub(crate) fn if_found<T>(
+    result: Result<T, impl Into<anyhow::Error>>,
+) -> anyhow::Result<Option<T>> {
     match result.map_err(Into::into) {
         Err(error) if matches!(Refusal::of(&error), Some(Refusal::NotFound(_))) => Ok(None),
         result => result.map(Some),

@@ -10,14 +10,14 @@ use std::io::{ErrorKind, Write};
 
 /// How a command prints its result.
 #[derive(Clone, Copy, Debug)]
-pub struct Output {
+pub(crate) struct Output {
     /// JSON instead of text.
-    pub json: bool,
+    pub(crate) json: bool,
 }
 
 impl Output {
     /// Prints `value` as JSON, or as the text that `human` returns.
-    pub fn print<T: Serialize>(
+    pub(crate) fn print<T: Serialize>(
         self,
         value: &T,
         human: impl FnOnce(&T) -> String,
@@ -30,7 +30,7 @@ impl Output {
     }
 
     /// Prints a warning, after which the command continues.
-    pub fn warn(self, warning: &str) {
+    pub(crate) fn warn(self, warning: &str) {
         match self.json {
             true => eprintln!("{}", serde_json::json!({ "warning": warning })),
             false => eprintln!("spline: {warning}"),
@@ -38,7 +38,7 @@ impl Output {
     }
 
     /// Prints why a command failed, with its causes.
-    pub fn fail(self, error: &anyhow::Error) {
+    pub(crate) fn fail(self, error: &anyhow::Error) {
         match self.json {
             true => eprintln!("{}", serde_json::json!({ "error": format!("{error:#}") })),
             false => eprintln!("spline: {error:#}"),
@@ -50,7 +50,7 @@ impl Output {
 ///
 /// # Errors
 /// Those of the file or the terminal.
-pub fn write(text: &[u8]) -> anyhow::Result<()> {
+pub(crate) fn write(text: &[u8]) -> anyhow::Result<()> {
     write_part(text).map(drop)
 }
 
@@ -58,7 +58,7 @@ pub fn write(text: &[u8]) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// As [`write`].
-pub fn write_part(text: &[u8]) -> anyhow::Result<bool> {
+pub(crate) fn write_part(text: &[u8]) -> anyhow::Result<bool> {
     let mut out = std::io::stdout().lock();
     match out.write_all(text).and_then(|()| out.flush()) {
         // The reader of a pipe, such as head or less, has closed it.
@@ -68,7 +68,7 @@ pub fn write_part(text: &[u8]) -> anyhow::Result<bool> {
 }
 
 /// Returns the first paragraph of a message as one line, without its prefix.
-pub fn first_paragraph(text: &str) -> String {
+pub(crate) fn first_paragraph(text: &str) -> String {
     let first = text.split("\n\n").next().unwrap_or_default();
     first.trim_start_matches("error: ").split_whitespace().collect::<Vec<_>>().join(" ")
 }
@@ -76,10 +76,10 @@ pub fn first_paragraph(text: &str) -> String {
 /// Wrong usage that was only noticed after parsing. Exits with status 2, like other wrong usage.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct WrongUsage(pub String);
+pub(crate) struct WrongUsage(pub String);
 
 /// A plain table: a header in capitals, columns in `right` aligned to the right.
-pub fn table(
+pub(crate) fn table(
     header: &[&str],
     right: &[usize],
     rows: impl IntoIterator<Item = Vec<String>>,
@@ -99,13 +99,13 @@ pub fn table(
 }
 
 /// Name and value, one pair per line.
-pub fn pairs(rows: &[(&str, String)]) -> String {
+pub(crate) fn pairs(rows: &[(&str, String)]) -> String {
     let width = rows.iter().map(|(name, _)| name.len()).max().unwrap_or(0) + 2;
     rows.iter().map(|(name, value)| format!("{name:<width$}{value}\n")).collect()
 }
 
 /// Formats how long ago something was, in the largest unit that fits.
-pub fn ago(ms: u64) -> String {
+pub(crate) fn ago(ms: u64) -> String {
     let seconds = ms / 1000;
     match seconds {
         0 => format!("{ms} ms ago"),
@@ -117,13 +117,13 @@ pub fn ago(ms: u64) -> String {
 }
 
 /// Items separated by commas, or a dash.
-pub fn list(items: &[impl ToString]) -> String {
+pub(crate) fn list(items: &[impl ToString]) -> String {
     let all: Vec<_> = items.iter().map(ToString::to_string).collect();
     if all.is_empty() { "-".to_owned() } else { all.join(",") }
 }
 
 /// Formats milliseconds since 1970 as `2026-03-01T14:02:07Z`.
-pub fn utc(unix_ms: u64) -> String {
+pub(crate) fn utc(unix_ms: u64) -> String {
     format!(
         "{:?}",
         chrono::DateTime::from_timestamp((unix_ms / 1000) as i64, 0).unwrap_or_default()
@@ -131,7 +131,7 @@ pub fn utc(unix_ms: u64) -> String {
 }
 
 /// The current time, milliseconds since 1970.
-pub fn unix_ms() -> u64 {
+pub(crate) fn unix_ms() -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     since.map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX))
 }

@@ -18,19 +18,19 @@ const CLEAR_LINE: &str = "\r\x1b[K";
 /// Whether to show progress. Without these flags it is shown on a terminal, unless the output is
 /// JSON.
 #[derive(clap::Args, Clone, Copy, Debug, Default)]
-pub struct ProgressFlags {
+pub(crate) struct ProgressFlags {
     /// Report progress on standard error even if that is no terminal, line by line; with --json as
     /// JSON
     #[arg(long, conflicts_with = "no_progress")]
-    pub progress: bool,
+    pub(crate) progress: bool,
     /// Do not show progress
     #[arg(long)]
-    pub no_progress: bool,
+    pub(crate) no_progress: bool,
 }
 
 /// What is counted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Unit {
+pub(crate) enum Unit {
     /// Bytes.
     Bytes,
     /// Things of this name, such as "copysets".
@@ -47,7 +47,7 @@ enum Style {
 
 /// The progress of one piece of work. Its line leaves the terminal when it is dropped.
 #[derive(Debug)]
-pub struct Progress {
+pub(crate) struct Progress {
     what: String,
     unit: Unit,
     style: Style,
@@ -58,7 +58,12 @@ pub struct Progress {
 
 impl Progress {
     /// `what` begins each line, such as "saving vm1@a".
-    pub fn new(what: impl Into<String>, unit: Unit, flags: ProgressFlags, output: Output) -> Self {
+    pub(crate) fn new(
+        what: impl Into<String>,
+        unit: Unit,
+        flags: ProgressFlags,
+        output: Output,
+    ) -> Self {
         let style = match (flags.progress, output.json) {
             _ if flags.no_progress => Style::Silent,
             (_, false) if std::io::stderr().is_terminal() => Style::InPlace,
@@ -71,7 +76,7 @@ impl Progress {
     }
 
     /// Takes note of a new count. May be called often.
-    pub fn show(&mut self, done: u64, total: Option<u64>) {
+    pub(crate) fn show(&mut self, done: u64, total: Option<u64>) {
         let now = Instant::now();
         let (first, since) = *self.first.get_or_insert((done, now));
         if now < self.due {
@@ -94,7 +99,7 @@ impl Progress {
     }
 
     /// Takes its line off the terminal, so that something else can be printed.
-    pub fn clear(&self) {
+    pub(crate) fn clear(&self) {
         if self.style == Style::InPlace {
             tell(CLEAR_LINE);
         }
@@ -139,21 +144,21 @@ fn describe(unit: Unit, done: u64, total: Option<u64>, per_second: u64) -> Strin
 
 /// Ctrl-C, SIGTERM and SIGHUP. Once this exists they no longer end the process.
 #[derive(Debug)]
-pub struct Interrupt(tokio::net::UnixStream);
+pub(crate) struct Interrupt(tokio::net::UnixStream);
 
 impl Interrupt {
     /// Catches the signals.
     ///
     /// # Errors
     /// Those of the system.
-    pub fn catch() -> anyhow::Result<Self> {
+    pub(crate) fn catch() -> anyhow::Result<Self> {
         let socket =
             Stop::install().and_then(Stop::into_socket).and_then(tokio::net::UnixStream::from_std);
         socket.map(Self).context("can not handle SIGTERM and SIGINT")
     }
 
     /// Does `work`, or drops it and returns `None` at the next signal.
-    pub async fn or<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn or<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
             _ = self.0.read_u8() => None,

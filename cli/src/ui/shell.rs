@@ -3,7 +3,7 @@
 //! Called by code that prints such lines. Pure.
 
 /// Returns the text as one word.
-pub fn quoted(text: &str) -> String {
+pub(crate) fn quoted(text: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "_-./:@%+=,".contains(c);
     match !text.is_empty() && text.chars().all(plain) {
         true => text.to_owned(),

@@ -13,7 +13,7 @@ const CLUSTER_DIGITS: usize = 8;
 
 /// Which backups to list.
 #[derive(clap::Args, Debug)]
-pub struct ListFlags {
+pub(crate) struct ListFlags {
     /// Only those of this volume
     #[arg(value_parser = value::volume)]
     volume: Option<VolumeName>,

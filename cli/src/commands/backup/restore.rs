@@ -14,7 +14,7 @@ use spline_types::{ByteSize, VolumeName};
 
 /// What to restore.
 #[derive(clap::Args, Debug)]
-pub struct RestoreFlags {
+pub(crate) struct RestoreFlags {
     /// The backup, as `backup ls` shows it
     #[arg(value_name = "ID", value_parser = source)]
     source: Source,

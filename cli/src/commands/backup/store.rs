@@ -8,7 +8,7 @@ use spline_admin::backups::BackupStore;
 
 /// Commands on stores.
 #[derive(clap::Subcommand, Debug)]
-pub enum StoreCommand {
+pub(crate) enum StoreCommand {
     /// Add a store, after a worker has tested it. For S3, the worker.toml of every worker needs
     /// [keys.NAME] first. Run it again after a swap of disks, or a change of rights
     #[command(after_help = "Examples:\n  \

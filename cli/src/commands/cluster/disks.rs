@@ -24,7 +24,7 @@ const KNOWN_LIMIT_S: u32 = 30;
 
 /// The chunkservers that a command is about.
 #[derive(Args, Debug)]
-pub struct DiskSelector {
+pub(crate) struct DiskSelector {
     /// A chunkserver's id, a host's name or IP address, or zone=NAME, as `cluster status` shows
     /// them
     what: String,
@@ -32,7 +32,7 @@ pub struct DiskSelector {
 
 /// Commands on disks.
 #[derive(Subcommand, Debug)]
-pub enum Command {
+pub(crate) enum Command {
     /// Move all replicas off chunkservers, while guests go on. Run it again to see what is left
     #[command(after_help = "Examples:\n  \
                             spline cluster drain 4\n  \
@@ -95,7 +95,7 @@ pub enum Command {
 ///
 /// # Errors
 /// The metadata server's refusal, that it does not answer, or what is left when the wait ends.
-pub async fn run(command: Command, mds: &[String], output: Output) -> anyhow::Result<()> {
+pub(crate) async fn run(command: Command, mds: &[String], output: Output) -> anyhow::Result<()> {
     // This form has its own call and its own JSON, which all builds know.
     if let Command::Rm { which, lost: true } = &command
         && let Ok(id) = which.what.parse()

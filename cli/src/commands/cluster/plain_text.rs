@@ -9,7 +9,7 @@ use spline_admin::hosts::{PlainTextPolicy, PolicyChange};
 
 /// Commands that say who may connect without a certificate.
 #[derive(Debug, clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Let only hosts that have joined connect. Refused, with names, if anybody has needed plain
     /// text in the last ten minutes
     #[command(after_help = "Example:\n  spline cluster close")]

@@ -23,7 +23,7 @@ const AWAY_LIMIT: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// Those of the metadata server, or what remains to be done about the data.
-pub async fn run(args: &ScrubFlags, mds: &[String], output: Output) -> anyhow::Result<()> {
+pub(crate) async fn run(args: &ScrubFlags, mds: &[String], output: Output) -> anyhow::Result<()> {
     let client = mds_connection::connect(mds, output).await?;
     if args.status {
         return output.print(&client.scrub_status().await?, human);
@@ -164,19 +164,19 @@ fn human(scrub: &Scrub) -> String {
 
 /// What to check, and whether to wait for it.
 #[derive(Args, Debug)]
-pub struct ScrubFlags {
+pub(crate) struct ScrubFlags {
     /// Check only the data of this volume
     #[arg(conflicts_with = "status", value_parser = crate::flags::value::volume)]
-    pub volume: Option<VolumeName>,
+    pub(crate) volume: Option<VolumeName>,
     /// Most bytes that each chunkserver reads per second, such as 50M (default: no limit)
     #[arg(long, value_name = "BYTES", conflicts_with = "status", value_parser = rate::parse)]
-    pub rate: Option<ByteSize>,
+    pub(crate) rate: Option<ByteSize>,
     /// Return at once. The check goes on
     #[arg(long, conflicts_with = "status")]
-    pub no_wait: bool,
+    pub(crate) no_wait: bool,
     /// Show how far the last check has come, or what it has found
     #[arg(long)]
-    pub status: bool,
+    pub(crate) status: bool,
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 ///
 /// # Errors
 /// Wrong usage; the metadata server's error, or that it does not answer.
-pub async fn run(
+pub(crate) async fn run(
     settings: &[String],
     yes: bool,
     mds: &[String],

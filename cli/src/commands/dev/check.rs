@@ -42,7 +42,7 @@ struct Report {
 ///
 /// # Errors
 /// If the volume was not created by a check, because somebody's data would be overwritten.
-pub fn left_on(volume: &Volume, checked: Option<u64>) -> anyhow::Result<Option<u64>> {
+pub(crate) fn left_on(volume: &Volume, checked: Option<u64>) -> anyhow::Result<Option<u64>> {
     match checked {
         Some(seed) if seed > volume.created_unix_ms => Ok(Some(seed)),
         Some(seed) if seed == volume.created_unix_ms => Ok(None),
@@ -59,7 +59,7 @@ pub fn left_on(volume: &Volume, checked: Option<u64>) -> anyhow::Result<Option<u
 ///
 /// # Errors
 /// Which data differs from what was written, or which request failed.
-pub fn run(
+pub(crate) fn run(
     dir: &DevDir,
     spec: &NebdSpec,
     address: &NbdAddress,

@@ -15,7 +15,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 /// Number of chunkservers, each in a zone of its own.
-pub const CHUNKSERVERS: usize = 3;
+pub(crate) const CHUNKSERVERS: usize = 3;
 /// Format of the state file. 1: addresses and the last check.
 const STATE_VERSION: u32 = 1;
 const ANY_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
@@ -26,32 +26,32 @@ const GATEWAY_CLUSTER: &str = "gateway.sock.cluster";
 const RUNTIME_DIR: &str = "run";
 const DEV_LOG: &str = "dev.log";
 /// Directory of the metadata server's data.
-pub const MDS: &str = "mds";
+pub(crate) const MDS: &str = "mds";
 /// Directories of the chunkservers' data, without their numbers.
 const CHUNKSERVER: &str = "chunkserver";
 
 /// The settings that every start uses again.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct State {
+pub(crate) struct State {
     /// See [`STATE_VERSION`].
-    pub version: u32,
+    pub(crate) version: u32,
     /// Where the metadata server listens.
-    pub mds: SocketAddr,
+    pub(crate) mds: SocketAddr,
     /// Where the chunkservers listen.
-    pub chunkservers: [SocketAddr; CHUNKSERVERS],
+    pub(crate) chunkservers: [SocketAddr; CHUNKSERVERS],
     /// Where the gateway's administration listens.
-    pub gateway: SocketAddr,
+    pub(crate) gateway: SocketAddr,
     /// Where the metrics of all parts are served: metadata server, chunkservers, gateway.
-    pub metrics: [SocketAddr; CHUNKSERVERS + 2],
+    pub(crate) metrics: [SocketAddr; CHUNKSERVERS + 2],
     /// Seed of the data that the last check left on its volume, or, before the first check has
     /// ended, when that volume was created. Both are milliseconds since 1970.
-    pub checked: Option<u64>,
+    pub(crate) checked: Option<u64>,
 }
 
 /// The locked directory.
 #[derive(Debug)]
-pub struct DevDir {
+pub(crate) struct DevDir {
     root: PathBuf,
     state: State,
     lock: File,
@@ -65,7 +65,7 @@ impl DevDir {
     /// # Errors
     /// If another process uses the directory, if it does not belong to `spline dev`, was written by
     /// a newer version, or lacks data.
-    pub fn open(root: &Path, fresh: bool) -> anyhow::Result<Self> {
+    pub(crate) fn open(root: &Path, fresh: bool) -> anyhow::Result<Self> {
         let shown = root.display();
         std::fs::create_dir_all(root)
             .with_context(|| format!("can not create the directory: dir={shown}"))?;
@@ -114,7 +114,7 @@ impl DevDir {
     }
 
     /// The remembered settings.
-    pub fn state(&self) -> &State {
+    pub(crate) fn state(&self) -> &State {
         &self.state
     }
 
@@ -122,7 +122,7 @@ impl DevDir {
     ///
     /// # Errors
     /// If the state file can not be written.
-    pub fn remember_check(&self, seed: u64) -> anyhow::Result<()> {
+    pub(crate) fn remember_check(&self, seed: u64) -> anyhow::Result<()> {
         write_state(&self.root, &State { checked: Some(seed), ..self.state.clone() })
     }
 
@@ -131,12 +131,12 @@ impl DevDir {
     }
 
     /// The directory itself, absolute.
-    pub fn root(&self) -> &Path {
+    pub(crate) fn root(&self) -> &Path {
         &self.root
     }
 
     /// Directory of a chunkserver's data. Chunkservers are numbered from 1.
-    pub fn chunkserver(number: usize) -> String {
+    pub(crate) fn chunkserver(number: usize) -> String {
         format!("{CHUNKSERVER}{number}")
     }
 
@@ -144,7 +144,7 @@ impl DevDir {
     ///
     /// # Errors
     /// If the directory can not be created.
-    pub fn data(&self, part: &str) -> anyhow::Result<PathBuf> {
+    pub(crate) fn data(&self, part: &str) -> anyhow::Result<PathBuf> {
         let path = self.root.join(part);
         std::fs::create_dir_all(&path)
             .with_context(|| format!("can not create the directory: dir={}", path.display()))?;
@@ -152,32 +152,32 @@ impl DevDir {
     }
 
     /// Link socket of the gateway. No socket here has a longer name.
-    pub fn gateway_socket(&self) -> PathBuf {
+    pub(crate) fn gateway_socket(&self) -> PathBuf {
         self.root.join(GATEWAY_SOCKET)
     }
 
     /// Settings of the worker, if the user has written some, such as the keys of a store.
-    pub fn worker_config(&self) -> Option<PathBuf> {
+    pub(crate) fn worker_config(&self) -> Option<PathBuf> {
         Some(self.root.join("worker.toml")).filter(|path| path.exists())
     }
 
     /// Socket of an export.
-    pub fn export_socket(&self, export: &str) -> PathBuf {
+    pub(crate) fn export_socket(&self, export: &str) -> PathBuf {
         self.root.join(format!("{export}.sock"))
     }
 
     /// Directory of nebd's status files.
-    pub fn runtime_dir(&self) -> PathBuf {
+    pub(crate) fn runtime_dir(&self) -> PathBuf {
         self.root.join(RUNTIME_DIR)
     }
 
     /// Log of this process.
-    pub fn log(&self) -> PathBuf {
+    pub(crate) fn log(&self) -> PathBuf {
         self.root.join(DEV_LOG)
     }
 
     /// Log of an export's nebd.
-    pub fn nebd_log(&self, export: &str) -> PathBuf {
+    pub(crate) fn nebd_log(&self, export: &str) -> PathBuf {
         self.root.join(format!("nebd-{export}.log"))
     }
 }

@@ -23,7 +23,7 @@ const RESTART_PAUSE: Duration = Duration::from_secs(1);
 const STOP_LIMIT: Duration = Duration::from_secs(10);
 
 /// The watched processes.
-pub struct Exports {
+pub(crate) struct Exports {
     stop: Sender<()>,
     watcher: JoinHandle<()>,
 }
@@ -74,7 +74,7 @@ impl Exports {
     ///
     /// # Errors
     /// Why one does not serve within `limit`.
-    pub fn start(specs: Vec<NebdSpec>, limit: Duration) -> anyhow::Result<Self> {
+    pub(crate) fn start(specs: Vec<NebdSpec>, limit: Duration) -> anyhow::Result<Self> {
         let mut exports: Vec<Export> = Vec::new();
         for spec in specs {
             match Export::start(spec, limit) {
@@ -96,7 +96,7 @@ impl Exports {
     }
 
     /// Ends all processes.
-    pub fn stop(self) {
+    pub(crate) fn stop(self) {
         drop(self.stop);
         let _ = self.watcher.join();
     }
@@ -107,7 +107,7 @@ impl Exports {
 ///
 /// # Errors
 /// If one can not be ended.
-pub fn end_left_behind(runtime_dir: &Path) -> anyhow::Result<()> {
+pub(crate) fn end_left_behind(runtime_dir: &Path) -> anyhow::Result<()> {
     for export in status::read_every(runtime_dir)?.into_iter().filter(|export| export.alive) {
         let pid = export.pid;
         nebd::stop(pid, STOP_LIMIT, || !nebd::is_alive(pid))

@@ -15,31 +15,31 @@ use std::time::Duration;
 
 /// The addresses and paths that a program needs.
 #[derive(Serialize)]
-pub struct ConnectionInfo {
+pub(crate) struct ConnectionInfo {
     /// NBD URI of the export.
-    pub uri: String,
+    pub(crate) uri: String,
     /// The volume.
-    pub volume: String,
+    pub(crate) volume: String,
     /// A free name for another volume.
-    pub next_volume: String,
+    pub(crate) next_volume: String,
     /// Where the metadata server listens.
-    pub mds: SocketAddr,
+    pub(crate) mds: SocketAddr,
     /// Link socket of the gateway.
-    pub gateway: PathBuf,
+    pub(crate) gateway: PathBuf,
     /// Where its administration listens.
-    pub gateway_admin: SocketAddr,
+    pub(crate) gateway_admin: SocketAddr,
     /// Directory of nebd's status files.
-    pub runtime_dir: PathBuf,
+    pub(crate) runtime_dir: PathBuf,
     /// Metrics pages: metadata server, chunkservers, gateway, worker.
-    pub metrics: Vec<String>,
+    pub(crate) metrics: Vec<String>,
     /// Directory of everything.
-    pub dir: PathBuf,
+    pub(crate) dir: PathBuf,
     /// Time from the start until everything served, milliseconds.
-    pub ready_ms: u64,
+    pub(crate) ready_ms: u64,
 }
 
 /// Collects the facts.
-pub fn facts(
+pub(crate) fn facts(
     dir: &DevDir,
     servers: &Servers,
     spec: &NebdSpec,
@@ -62,7 +62,7 @@ pub fn facts(
 }
 
 /// The facts as lines to paste into another terminal.
-pub fn human(facts: &ConnectionInfo) -> String {
+pub(crate) fn human(facts: &ConnectionInfo) -> String {
     let ConnectionInfo { uri, mds, gateway_admin, volume, next_volume, .. } = facts;
     let [gateway, runtime_dir] =
         [&facts.gateway, &facts.runtime_dir].map(|path| quoted(&path.to_string_lossy()));

@@ -30,7 +30,7 @@ const GIVE_UP_AGAIN: Duration = Duration::from_millis(500);
 type Wait<'a> = Pin<Box<dyn Future<Output = String> + 'a>>;
 
 /// The running parts.
-pub struct Servers {
+pub(crate) struct Servers {
     mds: Mds,
     chunkservers: Vec<Chunkserver>,
     gateway: Gateway,
@@ -43,7 +43,7 @@ impl Servers {
     ///
     /// # Errors
     /// Which part could not be started, and why.
-    pub async fn start(dir: &DevDir, copysets: u32) -> anyhow::Result<Self> {
+    pub(crate) async fn start(dir: &DevDir, copysets: u32) -> anyhow::Result<Self> {
         let state = dir.state();
         // The state file names no ports of the worker, because earlier builds would refuse it.
         let anywhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
@@ -90,12 +90,12 @@ impl Servers {
     }
 
     /// The addresses of the metrics pages.
-    pub fn metrics(&self) -> impl Iterator<Item = SocketAddr> {
+    pub(crate) fn metrics(&self) -> impl Iterator<Item = SocketAddr> {
         self.metrics.iter().map(Endpoint::address)
     }
 
     /// Waits until a part fails, and returns which one and why.
-    pub async fn failed(&self) -> String {
+    pub(crate) async fn failed(&self) -> String {
         let mds: Wait<'_> =
             Box::pin(async { format!("metadata server: {}", self.mds.failed().await) });
         let chunkservers = self.chunkservers.iter().map(|chunkserver| -> Wait<'_> {
@@ -112,7 +112,7 @@ impl Servers {
     }
 
     /// Stops all parts, from the guest's side down.
-    pub async fn shutdown(self) {
+    pub(crate) async fn shutdown(self) {
         self.gateway.shutdown().await;
         self.worker.shutdown().await;
         for chunkserver in self.chunkservers {
@@ -198,7 +198,7 @@ fn config<T: DeserializeOwned>(settings: serde_json::Value) -> anyhow::Result<T>
 ///
 /// # Errors
 /// Why that is still refused once `limit` has passed.
-pub async fn raise_level(mds: &MdsClient, limit: Duration) -> anyhow::Result<()> {
+pub(crate) async fn raise_level(mds: &MdsClient, limit: Duration) -> anyhow::Result<()> {
     let deadline = Instant::now() + limit;
     // It is refused until every chunkserver has reported.
     while let Err(error) = mds.upgrade_cluster(false).await {
@@ -214,7 +214,7 @@ pub async fn raise_level(mds: &MdsClient, limit: Duration) -> anyhow::Result<()>
 ///
 /// # Errors
 /// What is missing once `limit` has passed.
-pub async fn wait_until_led(mds: &MdsClient, limit: Duration) -> anyhow::Result<()> {
+pub(crate) async fn wait_until_led(mds: &MdsClient, limit: Duration) -> anyhow::Result<()> {
     let deadline = Instant::now() + limit;
     loop {
         let status = mds.status().await?;

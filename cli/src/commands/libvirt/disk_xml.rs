@@ -27,7 +27,7 @@ const QUEUES: u16 = 4;
 
 /// The disk to describe.
 #[derive(Args, Debug)]
-pub struct DiskXmlFlags {
+pub(crate) struct DiskXmlFlags {
     /// The volume, which must be exported unless --hook is given
     volume: String,
     /// Name of the disk in the domain
@@ -75,7 +75,7 @@ impl Xml {
 ///
 /// # Errors
 /// If the volume is not exported, or its name does not suit the hook.
-pub fn vhost(args: &DiskXmlFlags, output: Output) -> anyhow::Result<()> {
+pub(crate) fn vhost(args: &DiskXmlFlags, output: Output) -> anyhow::Result<()> {
     let (socket, queues) = if args.hook {
         (args.for_hook()?.1, QUEUES)
     } else {
@@ -93,7 +93,7 @@ pub fn vhost(args: &DiskXmlFlags, output: Output) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// As [`vhost`].
-pub fn nbd(args: &DiskXmlFlags, output: Output) -> anyhow::Result<()> {
+pub(crate) fn nbd(args: &DiskXmlFlags, output: Output) -> anyhow::Result<()> {
     let (address, read_only, name) = if args.hook {
         let (volume, socket) = args.for_hook()?;
         (NbdAddress::Unix(socket), value::snapshot(&volume).is_ok(), volume)

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 /// The commands.
 #[derive(Debug, Subcommand)]
-pub enum BackupCommand {
+pub(crate) enum BackupCommand {
     /// Write all metadata to a file, while the cluster works on. `spline-mds restore` reads it. The
     /// authority's key, a secret, goes to FILE.key
     #[command(after_help = "Example:\n  spline mds backup /backup/today")]
@@ -38,7 +38,11 @@ pub enum BackupCommand {
 ///
 /// # Errors
 /// Those of the server and of the file; or that a loss was not confirmed.
-pub async fn run(command: BackupCommand, mds: &MdsClient, output: Output) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    command: BackupCommand,
+    mds: &MdsClient,
+    output: Output,
+) -> anyhow::Result<()> {
     match command {
         BackupCommand::Backup { file } => back_up(&file, mds, output).await,
         BackupCommand::AcceptLoss { yes } => {

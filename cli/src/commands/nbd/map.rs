@@ -4,7 +4,7 @@
 //! else this command starts. [`nbdtab`] reads the list of volumes to map at boot. Must not know:
 //! how the kernel is told, nebd's flags.
 
-pub mod nbdtab;
+mod nbdtab;
 mod unit;
 
 use crate::exports;
@@ -33,14 +33,14 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// A volume that is a block device.
 #[derive(Serialize)]
-pub struct MappedDevice {
+pub(crate) struct MappedDevice {
     /// The volume.
-    pub volume: String,
+    pub(crate) volume: String,
     /// Its device.
-    pub device: String,
+    pub(crate) device: String,
     /// The process that keeps the device connected.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub pid: Option<u32>,
+    pub(crate) pid: Option<u32>,
 }
 
 impl MappedDevice {
@@ -51,23 +51,23 @@ impl MappedDevice {
 
 /// A volume whose device was disconnected.
 #[derive(Serialize)]
-pub struct UnmappedDevice {
+pub(crate) struct UnmappedDevice {
     /// The volume.
-    pub volume: String,
+    pub(crate) volume: String,
     /// The device that it had.
-    pub device: String,
+    pub(crate) device: String,
 }
 
 impl UnmappedDevice {
     /// The result as text.
-    pub fn line(&self) -> String {
+    pub(crate) fn line(&self) -> String {
         format!("device unmapped: volume={} device={}\n", self.volume, self.device)
     }
 }
 
 /// A device in a list.
 #[derive(Serialize)]
-pub struct DeviceListEntry {
+pub(crate) struct DeviceListEntry {
     #[serde(flatten)]
     status: ExportStatus,
     device: String,
@@ -80,7 +80,7 @@ pub struct DeviceListEntry {
 ///
 /// # Errors
 /// Why not, with the remedy.
-pub fn map(args: flags::Export, device: Option<Device>) -> anyhow::Result<MappedDevice> {
+pub(crate) fn map(args: flags::Export, device: Option<Device>) -> anyhow::Result<MappedDevice> {
     let volume = args.volume.clone();
     let (device, export) = start(args, device, &[], true)?;
     Ok(MappedDevice::new(volume, device, export))
@@ -93,7 +93,7 @@ pub fn map(args: flags::Export, device: Option<Device>) -> anyhow::Result<Mapped
 ///
 /// # Errors
 /// If there is such a line. The others are executed all the same.
-pub fn map_all(args: MapAllFlags, output: Output) -> anyhow::Result<()> {
+pub(crate) fn map_all(args: MapAllFlags, output: Output) -> anyhow::Result<()> {
     let (mut rows, named) = (nbdtab::read(&args.tab)?, nbdtab::named_devices(&args.tab));
     // Those without a device get what the others leave.
     rows.sort_by_key(|row| row.as_ref().is_ok_and(|row| row.device.is_none()));
@@ -206,7 +206,7 @@ fn load_driver() -> anyhow::Result<()> {
 ///
 /// # Errors
 /// If it is used, and by whom. `force` unmaps it all the same.
-pub fn unmap(what: &str, force: bool, runtime_dir: &Path) -> anyhow::Result<UnmappedDevice> {
+pub(crate) fn unmap(what: &str, force: bool, runtime_dir: &Path) -> anyhow::Result<UnmappedDevice> {
     let waiting =
         unit::device_of(what).or_else(|| what.parse().ok().filter(|device| unit::is_used(*device)));
     if let Some(device) = waiting.filter(|device| device.taken().is_none()) {
@@ -253,7 +253,7 @@ pub fn unmap(what: &str, force: bool, runtime_dir: &Path) -> anyhow::Result<Unma
 ///
 /// # Errors
 /// The first device that stays, and why. The others are unmapped all the same.
-pub fn unmap_all(
+pub(crate) fn unmap_all(
     patience: Option<Duration>,
     runtime_dir: &Path,
 ) -> anyhow::Result<Vec<UnmappedDevice>> {
@@ -313,7 +313,7 @@ fn find(what: &str, runtime_dir: &Path) -> anyhow::Result<(Device, String)> {
 ///
 /// # Errors
 /// If the status files can not be read.
-pub fn list(runtime_dir: &Path) -> anyhow::Result<Vec<DeviceListEntry>> {
+pub(crate) fn list(runtime_dir: &Path) -> anyhow::Result<Vec<DeviceListEntry>> {
     let listed = status::read_all(runtime_dir, Kind::Device)?.into_iter().map(|status| {
         let device = status.sockets.first().cloned().unwrap_or_default();
         let size =
@@ -324,7 +324,7 @@ pub fn list(runtime_dir: &Path) -> anyhow::Result<Vec<DeviceListEntry>> {
 }
 
 /// The devices as a table.
-pub fn table(listed: &[DeviceListEntry]) -> String {
+pub(crate) fn table(listed: &[DeviceListEntry]) -> String {
     crate::ui::output::table(
         &["device", "volume", "size", "state", "pid", "version"],
         &[2, 4],
@@ -343,14 +343,14 @@ pub fn table(listed: &[DeviceListEntry]) -> String {
 
 /// Which volumes to map.
 #[derive(Args, Debug)]
-pub struct MapAllFlags {
+pub(crate) struct MapAllFlags {
     /// The file that names them
     #[arg(long, default_value = "/etc/spline/nbdtab", value_name = "FILE", value_parser = path::parser())]
-    pub tab: PathBuf,
+    pub(crate) tab: PathBuf,
     /// Link socket of this host's gateway
     #[arg(long, env = "SPLINE_GATEWAY", default_value = GATEWAY_SOCKET, value_name = "PATH", value_parser = path::parser())]
-    pub gateway: PathBuf,
+    pub(crate) gateway: PathBuf,
     /// Directory of the status files
     #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
-    pub runtime_dir: PathBuf,
+    pub(crate) runtime_dir: PathBuf,
 }

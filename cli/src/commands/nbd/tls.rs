@@ -18,7 +18,7 @@ use std::path::PathBuf;
 
 /// Commands on the clients of `spline-nbds`.
 #[derive(Subcommand, Debug)]
-pub enum ClientCommand {
+pub(crate) enum ClientCommand {
     /// Make a client's key and certificate, and grant it volumes. The first one also makes the
     /// authority and this host's certificate
     #[command(after_help = "Example:\n  spline nbd client add web1 --write 'web1-*' --read golden")]
@@ -40,7 +40,7 @@ pub enum ClientCommand {
 
 /// A new client.
 #[derive(Args, Debug)]
-pub struct Add {
+pub(crate) struct Add {
     /// Its name in the access file and the journal
     name: ClientName,
     /// A volume that it may read and write; a final * stands for any rest. May be repeated
@@ -58,7 +58,7 @@ pub struct Add {
 
 /// A new certificate of a server.
 #[derive(Args, Debug)]
-pub struct Certify {
+pub(crate) struct Certify {
     /// All names and addresses by which clients reach the server (default: those of this host)
     #[arg(value_name = "NAME", value_parser = keys::server_name)]
     names: Vec<String>,
@@ -104,7 +104,7 @@ impl ServerCertificate {
 ///
 /// # Errors
 /// If the client exists already or does not exist, or a file can not be used.
-pub fn client(command: ClientCommand, output: Output) -> anyhow::Result<()> {
+pub(crate) fn client(command: ClientCommand, output: Output) -> anyhow::Result<()> {
     match command {
         ClientCommand::Add(args) => {
             output.print(&add(args, output)?, |AddReport { client, dir, server }| {
@@ -138,7 +138,7 @@ pub fn client(command: ClientCommand, output: Output) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// If the authority is on another host, or a file can not be used.
-pub fn certify(Certify { names, out, dir }: Certify, output: Output) -> anyhow::Result<()> {
+pub(crate) fn certify(Certify { names, out, dir }: Certify, output: Output) -> anyhow::Result<()> {
     let _lock = dir.lock()?;
     let names = if names.is_empty() { keys::own_names()? } else { names };
     let pem = dir.authority()?.server(&names)?;

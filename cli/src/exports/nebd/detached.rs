@@ -36,7 +36,7 @@ const DEFAULT: [u64; 4] = [0; 4];
 /// Makes `command` run in a session of its own, in `/`, with default signals, limits and file
 /// modes, a minimal environment, and no descriptors except its standard streams, which the caller
 /// sets.
-pub fn detach(command: &mut Command) {
+pub(crate) fn detach(command: &mut Command) {
     command.env_clear().current_dir("/");
     command.envs(PASSED_ON.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
     // Errors are logged without a backtrace, panics with one.

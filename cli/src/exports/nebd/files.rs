@@ -16,12 +16,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 /// Longest path of a unix socket, bytes (`sun_path` less its final zero).
-pub const SOCKET_PATH_BYTES_MAX: usize = 107;
+pub(crate) const SOCKET_PATH_BYTES_MAX: usize = 107;
 /// Length of a digest with its separator.
 const DIGEST_BYTES: usize = "++0123456789abcdef".len();
 
 /// Returns the log of an export, given all existing exports.
-pub fn log(dir: &Path, kind: Kind, volume: &str, exports: &[ExportStatus]) -> PathBuf {
+pub(crate) fn log(dir: &Path, kind: Kind, volume: &str, exports: &[ExportStatus]) -> PathBuf {
     let own = name(kind, volume, "log", NAME_BYTES_MAX, false);
     let is_taken = others(kind, volume, exports)
         .any(|other| name(other.kind, &other.volume, "log", NAME_BYTES_MAX, false) == own);
@@ -33,7 +33,7 @@ pub fn log(dir: &Path, kind: Kind, volume: &str, exports: &[ExportStatus]) -> Pa
 ///
 /// # Errors
 /// If the directory's path is too long for any socket in it.
-pub fn socket(
+pub(crate) fn socket(
     dir: &Path,
     kind: Kind,
     volume: &str,
@@ -78,7 +78,7 @@ fn name(kind: Kind, volume: &str, ending: &str, room: usize, with_digest: bool) 
 
 /// A short name that suits files and units of systemd, and differs for different texts. Most names
 /// stay as they are.
-pub fn plain(text: &str) -> String {
+pub(crate) fn plain(text: &str) -> String {
     let suits = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     let name: String =
         text.chars().take(NAME_BYTES_MAX / 2).map(|c| if suits(c) { c } else { '-' }).collect();

@@ -12,12 +12,12 @@ const TAIL_BYTES: u64 = 16 << 10;
 
 /// Returns the error that was written to the log at `path` after its first `start` bytes; empty if
 /// there is none.
-pub fn of(path: &Path, start: u64) -> String {
+pub(crate) fn of(path: &Path, start: u64) -> String {
     sentence(&tail(path, start))
 }
 
 /// The end of a log, without its first `start` bytes; empty if it can not be read.
-pub fn tail(path: &Path, start: u64) -> String {
+pub(crate) fn tail(path: &Path, start: u64) -> String {
     let Ok(log) = File::open(path) else { return String::new() };
     let length = log.metadata().map_or(0, |file| file.len());
     let start = start.max(length.saturating_sub(TAIL_BYTES));

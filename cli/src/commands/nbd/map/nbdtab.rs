@@ -13,24 +13,24 @@ use std::path::Path;
 
 /// A line of the file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Row {
+pub(crate) struct Row {
     /// Its number.
-    pub line: usize,
+    pub(crate) line: usize,
     /// The volume.
-    pub volume: String,
+    pub(crate) volume: String,
     /// `None`: any that is free.
-    pub device: Option<Device>,
+    pub(crate) device: Option<Device>,
     /// Refuse writes.
-    pub read_only: bool,
+    pub(crate) read_only: bool,
     /// Others on this host may write too.
-    pub shared: bool,
+    pub(crate) shared: bool,
 }
 
 /// Reads the file: for each line its row, or why it is wrong. One that does not exist maps nothing.
 ///
 /// # Errors
 /// If it can not be read at all.
-pub fn read(path: &Path) -> anyhow::Result<Vec<anyhow::Result<Row>>> {
+pub(crate) fn read(path: &Path) -> anyhow::Result<Vec<anyhow::Result<Row>>> {
     let text = match Text::read(path, text::BYTES_MAX) {
         Err(error) if error.is_not_found() => Text::default(),
         text => text.with_context(|| path.display().to_string())?,
@@ -70,7 +70,7 @@ fn unique(row: Row, before: &[anyhow::Result<Row>]) -> anyhow::Result<Row> {
 
 /// The devices that lines name, sound or not. No other volume may get them: a mount would find the
 /// wrong disk there.
-pub fn named_devices(path: &Path) -> Vec<Device> {
+pub(crate) fn named_devices(path: &Path) -> Vec<Device> {
     let mut bytes = Vec::new();
     // `read` reports a file that can not be read.
     let _ = File::open(path).and_then(|file| file.take(text::BYTES_MAX).read_to_end(&mut bytes));

@@ -19,7 +19,7 @@ pub(super) const PUBLIC: u32 = 0o644;
 
 /// Where the files are.
 #[derive(Args, Debug)]
-pub struct ConfigDir {
+pub(crate) struct ConfigDir {
     /// Directory of nbd-access.toml, and of the keys in nbd/
     #[arg(long, default_value = "/etc/spline", value_name = "DIR", value_parser = path::parser())]
     config_dir: PathBuf,
