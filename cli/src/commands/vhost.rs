@@ -182,7 +182,7 @@ mod tests {
             log: PathBuf::new(),
             metrics: None,
             qemu: disk.qemu("reconnect=1"),
-            qemu_memory: attach::qemu_memory(),
+            qemu_memory: crate::exports::vhost_disk::qemu_memory(),
             socket: socket.clone(),
         };
         // The shell's own words, one a line, in place of QEMU.
