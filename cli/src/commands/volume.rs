@@ -14,7 +14,7 @@ use crate::volume_names::warn_of_pool;
 use anyhow::Context;
 use clap::Subcommand;
 use spline_admin::MdsClient;
-use spline_admin::snapshots::Rollback;
+use spline_admin::volumes::Rollback;
 use spline_admin::volumes::{SnapshotDisposal, Volume};
 use spline_types::OnUnavailable;
 use spline_types::{ByteSize, LimitChange, LimitChanges, VolumeLimits, VolumeName};

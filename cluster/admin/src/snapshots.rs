@@ -70,17 +70,6 @@ pub struct NewClone {
     pub existed: bool,
 }
 
-/// A rollback that is under way.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct Rollback {
-    /// The snapshot to which the volume goes back.
-    pub snapshot: String,
-    /// Copysets that have a part in it.
-    pub copysets: u32,
-    /// Those that have not done it yet.
-    pub copysets_left: u32,
-}
-
 impl MdsClient {
     /// Cuts snapshots at one point.
     pub async fn cut(&self, names: &[VolumeName], force: bool) -> Result<Cut> {
@@ -207,10 +196,4 @@ fn snapshot(pb: pb::Snapshot) -> Snapshot {
         scheduled,
         children,
     }
-}
-
-pub(crate) fn rollback(
-    pb::Rollback { snapshot, copysets, copysets_left }: pb::Rollback,
-) -> Rollback {
-    Rollback { snapshot, copysets, copysets_left }
 }

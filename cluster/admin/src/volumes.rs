@@ -4,7 +4,6 @@ use crate::MdsClient;
 use crate::client::LOOK;
 use crate::error::{Error, Result};
 use crate::limits::Limits;
-use crate::snapshots;
 use serde::Serialize;
 use spline_rpc::leader::Failure;
 use spline_rpc::mds as pb;
@@ -45,7 +44,7 @@ pub struct Volume {
     /// Length of the chain below a clone.
     pub layers: u32,
     /// Set while it is rolled back.
-    pub rollback: Option<snapshots::Rollback>,
+    pub rollback: Option<Rollback>,
 }
 
 /// What becomes of the snapshots of a volume that is deleted.
@@ -68,6 +67,17 @@ pub struct Session {
     pub since_unix_ms: u64,
     /// What is left of the lease, milliseconds.
     pub lease_left_ms: u64,
+}
+
+/// A rollback that is under way.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct Rollback {
+    /// The snapshot to which the volume goes back.
+    pub snapshot: String,
+    /// Copysets that have a part in it.
+    pub copysets: u32,
+    /// Those that have not done it yet.
+    pub copysets_left: u32,
 }
 
 impl MdsClient {
@@ -231,7 +241,7 @@ pub(crate) fn volume(pb: pb::Volume) -> Volume {
         snapshots: pb.snapshots,
         parent: pb.parent,
         layers: pb.layers,
-        rollback: pb.rollback.map(snapshots::rollback),
+        rollback: pb.rollback.map(rollback),
         session: pb.session.map(|s| Session {
             epoch: s.epoch,
             gateway: s.gateway,
@@ -239,4 +249,8 @@ pub(crate) fn volume(pb: pb::Volume) -> Volume {
             lease_left_ms: s.lease_left_ms,
         }),
     }
+}
+
+fn rollback(pb::Rollback { snapshot, copysets, copysets_left }: pb::Rollback) -> Rollback {
+    Rollback { snapshot, copysets, copysets_left }
 }
