@@ -48,7 +48,14 @@ pub(crate) enum Command {
     #[command(subcommand, after_help = "Example:\n  spline volume create disk0 10G")]
     Volume(VolumeCommand),
     /// Create, list, rename and delete snapshots, roll a volume back
-    #[command(subcommand, visible_alias = "snap", after_help = format!("Example:\n  spline snapshot create vm1@monday\n\n{}", crate::ui::exit::HELP))]
+    #[command(
+        subcommand,
+        visible_alias = "snap",
+        after_help = format!(
+            "Example:\n  spline snapshot create vm1@monday\n\n{}",
+            crate::ui::exit::HELP
+        )
+    )]
     Snapshot(crate::commands::snapshot::SnapshotCommand),
     /// Commands on clones.
     #[command(flatten)]
@@ -58,10 +65,16 @@ pub(crate) enum Command {
     #[command(after_help = format!("Example:\n  spline flatten vm2\n\n{}", crate::ui::exit::HELP))]
     Flatten(crate::commands::task::Flatten),
     /// Back volumes up to S3 or a directory, and restore them. Needs a worker
-    #[command(subcommand, after_help = format!("Example:\n  spline backup create vm1\n\n{}", crate::ui::exit::HELP))]
+    #[command(
+        subcommand,
+        after_help = format!("Example:\n  spline backup create vm1\n\n{}", crate::ui::exit::HELP)
+    )]
     Backup(crate::commands::backup::VolumeBackupCommand),
     /// List, wait for and cancel what the workers do
-    #[command(subcommand, after_help = format!("Example:\n  spline task ls\n\n{}", crate::ui::exit::HELP))]
+    #[command(
+        subcommand,
+        after_help = format!("Example:\n  spline task ls\n\n{}", crate::ui::exit::HELP)
+    )]
     Task(crate::commands::task::TaskCommand),
     /// Serve volumes to NBD clients
     #[command(
@@ -73,7 +86,13 @@ pub(crate) enum Command {
     #[command(subcommand, after_help = "Example:\n  spline vhost export disk0 --queues 4")]
     Vhost(VhostCommand),
     /// Start, stop and take over the exports of guests; for programs that run and migrate them
-    #[command(subcommand, after_help = format!("Example:\n  spline export start disk0 --migrate\n\n{}", crate::ui::exit::HELP))]
+    #[command(
+        subcommand,
+        after_help = format!(
+            "Example:\n  spline export start disk0 --migrate\n\n{}",
+            crate::ui::exit::HELP
+        )
+    )]
     Export(crate::commands::export::ExportCommand),
     /// What libvirt runs to give its domains their disks
     #[command(

@@ -69,8 +69,8 @@ fn dir(args: &flags::Export) -> anyhow::Result<PathBuf> {
     Ok(std::path::absolute(&args.runtime_dir)?.join("nebd"))
 }
 
-/// The volume's export, which may have died with its nebd. A new one must then use the same address,
-/// because guests look for it there.
+/// The volume's export, which may have died with its nebd. A new one must then use the same
+/// address, because guests look for it there.
 ///
 /// # Errors
 /// As [`serving`].
@@ -115,7 +115,8 @@ pub(crate) fn default_socket(args: &flags::Export, kind: Kind) -> anyhow::Result
 /// If the working directory is unknown, or the status files can not be read.
 pub(crate) fn spec(args: flags::Export, listen: Listen, migrate: bool) -> anyhow::Result<NebdSpec> {
     let args = as_served(args);
-    let (dir, kind) = (dir(&args)?, listen.kind());
+    let dir = dir(&args)?;
+    let kind = listen.kind();
     Ok(NebdSpec {
         log: files::log(&dir, kind, &args.volume, &status::read_every(&args.runtime_dir)?),
         volume: args.volume,
@@ -175,6 +176,7 @@ fn start_anew(spec: &NebdSpec, reach: Exposure) -> anyhow::Result<ExportStatus> 
          rename: bytes={} limit={VOLUME_BYTES_MAX}",
         spec.volume.len()
     );
+
     let dir = spec.runtime_dir.join("nebd");
     std::fs::create_dir_all(&dir).with_context(|| {
         format!(
@@ -191,11 +193,13 @@ fn start_anew(spec: &NebdSpec, reach: Exposure) -> anyhow::Result<ExportStatus> 
             spec.gateway.display()
         );
     }
+
     let _lock = lock_start(spec)?;
     if let Some(found) = serving(spec.listen.kind(), &spec.volume, &spec.runtime_dir, SERVE_LIMIT)?
     {
         return same(found, spec);
     }
+
     // Without this, an interrupted command could leave a process that nobody knows of.
     let signals = Stop::install().context("can not handle SIGTERM and SIGINT")?.into_socket()?;
     let is_given_up = || (&signals).read(&mut [0]).is_ok();
@@ -212,7 +216,8 @@ fn start_anew(spec: &NebdSpec, reach: Exposure) -> anyhow::Result<ExportStatus> 
 /// Waits until no other command is starting this export. The lock is on the export's log, and ends
 /// with the returned file.
 fn lock_start(spec: &NebdSpec) -> anyhow::Result<File> {
-    let (deadline, log) = (Instant::now() + SERVE_LIMIT, spec.open_log()?);
+    let deadline = Instant::now() + SERVE_LIMIT;
+    let log = spec.open_log()?;
     while flock(&log, FlockOperation::NonBlockingLockExclusive).is_err() {
         ensure!(
             Instant::now() < deadline,
@@ -240,6 +245,7 @@ fn same(found: ExportStatus, args: &NebdSpec) -> anyhow::Result<ExportStatus> {
         Listen::Vhost(device) => found.listens_at(&device.socket),
         Listen::Device(device) => found.sockets.contains(&device.to_string()),
     };
+
     let read_only = match (found.read_only, &args.listen) {
         (Some(read_only), _) => read_only,
         (None, Listen::Nbd(address)) if listens => {
@@ -258,6 +264,7 @@ fn same(found: ExportStatus, args: &NebdSpec) -> anyhow::Result<ExportStatus> {
                 && (device.serial.is_none() || device.serial == found.serial)
         }
     };
+
     let differs = [
         (!listens, "at another address"),
         (read_only && !args.read_only, "for reading only"),
@@ -353,7 +360,9 @@ pub(crate) fn remove(
     runtime_dir: &Path,
 ) -> anyhow::Result<RemovedExport> {
     let export = find(kind, volume, runtime_dir)?;
-    let (pid, mut clients) = (export.pid, 0);
+    let pid = export.pid;
+    let mut clients = 0;
+
     if export.alive {
         let mut exports = status::read_every(runtime_dir)?.into_iter();
         let shared = exports.find(|other| other.pid == pid && other.file != export.file);
@@ -373,6 +382,7 @@ pub(crate) fn remove(
         nebd::stop(pid, STOP_LIMIT, || !nebd::is_alive(pid))
             .with_context(|| format!("can not stop nebd: pid={pid}"))?;
     }
+
     if !export.alive {
         export.unix_sockets().for_each(|socket| forget_socket(&socket));
     }
@@ -404,6 +414,7 @@ pub(crate) fn list(found: &[ExportStatus], runtime_dir: &Path) -> String {
     if found.is_empty() {
         return format!("no exports: runtime_dir={}\n", runtime_dir.display());
     }
+
     // Most exports have no metrics page of their own.
     let with_metrics = found.iter().any(|export| export.metrics.is_some());
     let mut header = vec!["volume", "pid", "state", "sockets", "version"];
@@ -411,6 +422,7 @@ pub(crate) fn list(found: &[ExportStatus], runtime_dir: &Path) -> String {
     let with_turn = found.iter().any(|export| export.waits() || export.is_lost());
     header.extend(with_turn.then_some("turn"));
     header.extend(with_metrics.then_some("metrics"));
+
     table(
         &header,
         &[1],

@@ -40,7 +40,14 @@ pub(crate) struct Global {
     )]
     pub(crate) mds: Vec<String>,
     /// Directory of this host's key and certificate
-    #[arg(long, global = true, env = "SPLINE_TRUST_DIR", default_value = "/var/lib/spline/trust", value_name = "DIR", value_parser = path::parser())]
+    #[arg(
+        long,
+        global = true,
+        env = "SPLINE_TRUST_DIR",
+        default_value = "/var/lib/spline/trust",
+        value_name = "DIR",
+        value_parser = path::parser()
+    )]
     pub(crate) trust_dir: PathBuf,
     /// Print JSON for programs instead of text for people
     #[arg(long, global = true)]
@@ -85,10 +92,22 @@ pub(crate) struct Export {
     #[arg(long, value_name = "ADDR")]
     pub(crate) metrics_listen: Option<SocketAddr>,
     /// Link socket of this host's gateway
-    #[arg(long, env = "SPLINE_GATEWAY", default_value = GATEWAY_SOCKET, value_name = "PATH", value_parser = path::parser())]
+    #[arg(
+        long,
+        env = "SPLINE_GATEWAY",
+        default_value = GATEWAY_SOCKET,
+        value_name = "PATH",
+        value_parser = path::parser()
+    )]
     pub(crate) gateway: PathBuf,
     /// Directory of the status files
-    #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
+    #[arg(
+        long,
+        env = "SPLINE_RUNTIME_DIR",
+        default_value = RUNTIME_DIR,
+        value_name = "DIR",
+        value_parser = path::parser()
+    )]
     pub(crate) runtime_dir: PathBuf,
 }
 

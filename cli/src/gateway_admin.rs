@@ -179,7 +179,8 @@ impl GatewayAdmin {
         volume: &str,
         force: bool,
     ) -> anyhow::Result<TakeoverReport> {
-        let (mut client, volume) = (self.client.clone(), volume.to_owned());
+        let mut client = self.client.clone();
+        let volume = volume.to_owned();
         let reply = timeout(
             TAKE_OVER_LIMIT,
             client.take_over(pb::TakeOverRequest { volume: volume.clone(), force }),

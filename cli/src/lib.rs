@@ -85,12 +85,11 @@ fn tells_why(command: &args::Command) -> bool {
 
 /// Reports wrong usage, or prints the help that was asked for.
 fn refuse(error: &clap::Error, json: bool) -> ExitCode {
-    match error.use_stderr() && json {
-        true => {
-            Output { json }.fail(&anyhow::anyhow!(ui::output::first_paragraph(&error.to_string())))
-        }
+    if error.use_stderr() && json {
+        Output { json }.fail(&anyhow::anyhow!(ui::output::first_paragraph(&error.to_string())))
+    } else {
         // If this can not be printed, neither can an error about it.
-        false => _ = error.print(),
+        _ = error.print()
     }
     u8::try_from(error.exit_code()).unwrap_or(WRONG_USAGE).into()
 }

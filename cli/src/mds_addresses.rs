@@ -57,8 +57,8 @@ impl Routes {
         {
             return given.to_vec();
         }
-        let (direct, relay) =
-            (if is_default { self.joined } else { given.to_vec() }, Vec::from_iter(self.relay));
+        let direct = if is_default { self.joined } else { given.to_vec() };
+        let relay = Vec::from_iter(self.relay);
         let socket = vec![self.socket];
         if self.has_key { [socket, direct, relay] } else { [socket, relay, direct] }.concat()
     }

@@ -13,7 +13,13 @@ pub(crate) struct Audit {
     #[command(flatten)]
     filter: FilterFlags,
     /// Show this many entries, the newest that match
-    #[arg(long, short = 'n', default_value_t = 50, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(
+        long,
+        short = 'n',
+        default_value_t = 50,
+        value_name = "COUNT",
+        value_parser = clap::value_parser!(u32).range(1..)
+    )]
     last: u32,
     /// Show all that match
     #[arg(long, conflicts_with = "last")]

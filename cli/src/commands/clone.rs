@@ -15,7 +15,12 @@ use spline_types::{ByteSize, VolumeName};
 pub(crate) enum CloneCommand {
     /// Create a volume with the content of a snapshot or of another volume. It is usable at once,
     /// and takes space only for what is written to it
-    #[command(after_help = format!("Example:\n  spline clone debian@golden vm2 --size 40G\n\n{}", exit::HELP))]
+    #[command(
+        after_help = format!(
+            "Example:\n  spline clone debian@golden vm2 --size 40G\n\n{}",
+            exit::HELP
+        )
+    )]
     Clone {
         /// VOLUME@SNAPSHOT, or a volume as it is now
         source: VolumeName,

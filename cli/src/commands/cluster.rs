@@ -51,15 +51,17 @@ async fn lose(id: u32, mds: &[String], output: Output) -> anyhow::Result<()> {
 
 async fn upgrade(force: bool, mds: &[String], output: Output) -> anyhow::Result<()> {
     let (from, level) = mds_connection::connect(mds, output).await?.upgrade_cluster(force).await?;
-    output.print(&serde_json::json!({ "from": from, "level": level }), |_| match from == level {
-        true => format!(
+    let text = if from == level {
+        format!(
             "the cluster has level {level} already, the newest that its metadata server knows\n"
-        ),
-        false => format!(
+        )
+    } else {
+        format!(
             "the cluster has gone on from level {from} to {level}; older builds are refused from \
              now on\n"
-        ),
-    })
+        )
+    };
+    output.print(&serde_json::json!({ "from": from, "level": level }), |_| text)
 }
 
 /// Commands on the cluster.

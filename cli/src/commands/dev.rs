@@ -2,8 +2,8 @@
 //! nebd process per export.
 //!
 //! Called by `main`. Modules in the order of a start: [`directory`] (the directory and what is
-//! remembered) → [`servers`] (what runs in this process) → [`exports`] (nebd processes, kept alive) →
-//! [`check`] or [`instructions`].
+//! remembered) → [`servers`] (what runs in this process) → [`exports`] (nebd processes, kept alive)
+//! → [`check`] or [`instructions`].
 //!
 //! If this process crashes, its nebd processes keep running. The next start finds and keeps them,
 //! and their guests notice only a delay. A clean stop ends them.
@@ -89,16 +89,16 @@ fn serve(
         runtime_dir: dir.runtime_dir(),
         log: dir.nebd_log(name),
     };
+
     let exports = Exports::start(vec![spec.clone()], START_LIMIT)?;
-    let outcome = match args.check {
-        true => check::run(dir, &spec, &address, left, output),
-        false => {
-            output.print(
-                &instructions::facts(dir, servers, &spec, next_volume, began.elapsed()),
-                instructions::human,
-            )?;
-            runtime.block_on(until_stopped(stop, servers))
-        }
+    let outcome = if args.check {
+        check::run(dir, &spec, &address, left, output)
+    } else {
+        output.print(
+            &instructions::facts(dir, servers, &spec, next_volume, began.elapsed()),
+            instructions::human,
+        )?;
+        runtime.block_on(until_stopped(stop, servers))
     };
     exports.stop();
     outcome
@@ -128,10 +128,12 @@ async fn ready_volume(
 ) -> anyhow::Result<(Option<u64>, String)> {
     let mds = mds_connection::connect_to_any(&[dir.state().mds.to_string()]).await?;
     servers::wait_until_led(&mds, START_LIMIT).await?;
+
     // A cluster with volumes keeps its level, so that the build before can still open it.
     if mds.status().await?.volumes == 0 {
         servers::raise_level(&mds, START_LIMIT).await?;
     }
+
     let name: VolumeName = name.parse().map_err(anyhow::Error::msg)?;
     let is_for_check = name.as_str() == CHECK_VOLUME.0;
     let left = match mds.find(&name).await? {
@@ -147,6 +149,7 @@ async fn ready_volume(
             None
         }
     };
+
     let volumes = mds.list().await?;
     let mut names = (1..).map(|number| format!("disk{number}"));
     Ok((
@@ -169,6 +172,11 @@ pub(crate) struct DevFlags {
     pub(crate) fresh: bool,
     /// Number of raft groups of a new cluster. A real cluster has about a hundred for each host,
     /// but here three chunkservers in one process elect all their leaders at the same time
-    #[arg(long, default_value_t = 12, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=1000))]
+    #[arg(
+        long,
+        default_value_t = 12,
+        value_name = "COUNT",
+        value_parser = clap::value_parser!(u32).range(1..=1000)
+    )]
     pub(crate) copysets: u32,
 }

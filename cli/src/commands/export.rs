@@ -66,7 +66,13 @@ pub(crate) enum ExportCommand {
 #[derive(Args, Debug)]
 pub(crate) struct RuntimeDir {
     /// Directory of the status files
-    #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = flags::RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
+    #[arg(
+        long,
+        env = "SPLINE_RUNTIME_DIR",
+        default_value = flags::RUNTIME_DIR,
+        value_name = "DIR",
+        value_parser = path::parser()
+    )]
     pub(crate) runtime_dir: PathBuf,
 }
 
@@ -74,7 +80,13 @@ pub(crate) struct RuntimeDir {
 #[derive(Args, Debug)]
 pub(crate) struct Host {
     /// Link socket of this host's gateway
-    #[arg(long, env = "SPLINE_GATEWAY", default_value = flags::GATEWAY_SOCKET, value_name = "PATH", value_parser = path::parser())]
+    #[arg(
+        long,
+        env = "SPLINE_GATEWAY",
+        default_value = flags::GATEWAY_SOCKET,
+        value_name = "PATH",
+        value_parser = path::parser()
+    )]
     pub(crate) gateway: PathBuf,
     /// Where the exports are.
     #[command(flatten)]
@@ -116,7 +128,13 @@ pub(crate) struct Start {
     #[arg(long)]
     vhost: bool,
     /// Number of queues that the guest may use
-    #[arg(long, requires = "vhost", default_value_t = 4, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=16))]
+    #[arg(
+        long,
+        requires = "vhost",
+        default_value_t = 4,
+        value_name = "COUNT",
+        value_parser = clap::value_parser!(u16).range(1..=16)
+    )]
     queues: u16,
     /// Serial number that the guest sees, at most 20 characters (default: the volume's name)
     #[arg(long, requires = "vhost", value_name = "TEXT")]
@@ -194,11 +212,10 @@ fn start(args: Start) -> anyhow::Result<StartReport> {
             crate::exports::default_socket(&export, if vhost { Kind::Vhost } else { Kind::Nbd })?
         }
     };
-    let listen = match vhost {
-        true => {
-            Listen::Vhost(VhostDevice { socket: socket.clone(), queues, threads: None, serial })
-        }
-        false => Listen::Nbd(NbdAddress::Unix(socket.clone())),
+    let listen = if vhost {
+        Listen::Vhost(VhostDevice { socket: socket.clone(), queues, threads: None, serial })
+    } else {
+        Listen::Nbd(NbdAddress::Unix(socket.clone()))
     };
     let spec = crate::exports::spec(export, listen, migrate)?;
     let running = guest_export::start(&spec, guest_export::Guest::MayRun)?;

@@ -52,6 +52,7 @@ fn human(status: &GatewayStatus, now_ms: u64) -> String {
     if sessions.is_empty() {
         return text;
     }
+
     text.push('\n');
     text += &table(
         &[
@@ -165,6 +166,7 @@ mod tests {
             busy: Vec::new(),
             cluster_id: "c".into(),
         };
+
         let text = human(&status, 122_000);
         assert!(
             text.starts_with("gateway g: version 0.1.0, pid 12, started 2 min ago, 1 volumes\n"),
@@ -174,8 +176,10 @@ mod tests {
             text.contains("1 lent, 1 ring, 1 socket") && text.contains("61 s ago  500 iops\n"),
             "{text}"
         );
+
         status.sessions[0].waiting = true;
         assert!(human(&status, 122_000).contains("cluster  waiting"));
+
         status.sessions[0].read_only = true;
         status.sessions[0].state = "fenced".into();
         status.sessions[0].links = 0;
@@ -186,6 +190,7 @@ mod tests {
             text.contains("fenced, read-only") && text.contains("\nbeing opened or closed: a, b\n"),
             "{text}"
         );
+
         status.sessions.clear();
         status.busy.clear();
         assert_eq!(human(&status, 122_000).lines().count(), 1);

@@ -45,7 +45,13 @@ pub(crate) enum HostCommand {
         #[arg(long = "role", value_name = "ROLE", value_delimiter = ',', value_parser = ROLES)]
         roles: Vec<String>,
         /// Give these roles, separated by commas, and no others
-        #[arg(long, value_name = "ROLE", value_delimiter = ',', value_parser = ROLES, conflicts_with_all = ["roles", "all"])]
+        #[arg(
+            long,
+            value_name = "ROLE",
+            value_delimiter = ',',
+            value_parser = ROLES,
+            conflicts_with_all = ["roles", "all"]
+        )]
         only: Vec<String>,
         /// Every host that runs a server of the cluster and has not joined, with the roles that it
         /// needs
@@ -259,9 +265,10 @@ fn invitations(all: &[Invitation]) -> String {
 fn describe(all: &Hosts) -> String {
     let titles =
         ["name", "state", "roles", "address", "chunkservers", "generation", "renewed", "heard"];
-    let hosts = match all.hosts.is_empty() {
-        true => "no hosts; add one with: spline host add NAME\n".into(),
-        false => table(&titles, &[5, 6, 7], all.hosts.iter().map(row)),
+    let hosts = if all.hosts.is_empty() {
+        "no hosts; add one with: spline host add NAME\n".into()
+    } else {
+        table(&titles, &[5, 6, 7], all.hosts.iter().map(row))
     };
     let plain: String =
         all.speak_plain.iter().map(|who| format!("! needs plain text: {who}\n")).collect();

@@ -39,6 +39,7 @@ pub(crate) async fn run(args: Join, trust_dir: &Path, output: Output) -> anyhow:
     let token = read_token(args.token)?;
     let dir = HostDir::new(trust_dir);
     let _lock = lock(&dir).await?;
+
     if !args.again
         && let Some(had) = dir.load().map_err(with_remedy)?
     {
@@ -53,15 +54,22 @@ pub(crate) async fn run(args: Join, trust_dir: &Path, output: Output) -> anyhow:
             had.host().name
         );
     }
+
     let key = dir.next_key().map_err(with_remedy)?;
     let joined = spline_admin::join::join(&args.address, &token, key).await?;
+
     // The certificate comes last, because it marks the join as done.
     let again = "the join is not finished, repeat it with the same token";
     dir.set_servers(&joined.servers).context(again)?;
     dir.store(&joined.credentials).context(again)?;
+
     let host = joined.credentials.host();
     let answer = serde_json::json!({
-        "host": host.name, "roles": host.roles, "generation": host.generation, "cluster_id": joined.cluster, "mds": joined.servers,
+        "host": host.name,
+        "roles": host.roles,
+        "generation": host.generation,
+        "cluster_id": joined.cluster,
+        "mds": joined.servers,
     });
     output.print(&answer, |_| {
         format!(

@@ -1,8 +1,8 @@
 //! `spline write-manual SHARE_DIR [SERVER...]`: writes man pages and shell completions.
 //!
 //! Run by `make install`, which builds nothing. The servers must not link a generator, and their
-//! flags are private to their `main.rs`. So each is asked for its `--help`, from which [`help_text`]
-//! makes a command again. [`man_page`] formats a command.
+//! flags are private to their `main.rs`. So each is asked for its `--help`, from which
+//! [`help_text`] makes a command again. [`man_page`] formats a command.
 
 mod help_text;
 mod man_page;

@@ -109,6 +109,7 @@ fn export(args: NbdExportFlags) -> anyhow::Result<ExportReport> {
     let reach = if args.allow_insecure { Exposure::Insecure } else { Exposure::ThisHost };
     let spec = exports::spec(args.export, Listen::Nbd(listen), args.migrate)?;
     let (spec, export) = exports::start_within(spec, reach)?;
+
     for address in export.nbd_addresses() {
         if let NbdAddress::Tcp(address) = address
             && !address.ip().is_loopback()
@@ -119,6 +120,7 @@ fn export(args: NbdExportFlags) -> anyhow::Result<ExportReport> {
             );
         }
     }
+
     let uri = match &spec.listen {
         // An existing export may have a name other than the volume's.
         Listen::Nbd(address) if !export.export.is_empty() => address.uri(&export.export),
@@ -144,7 +146,13 @@ pub(crate) enum NbdCommand {
         /// The volume, as `nbd ls` shows it
         volume: String,
         /// Directory of the status files
-        #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
+        #[arg(
+            long,
+            env = "SPLINE_RUNTIME_DIR",
+            default_value = RUNTIME_DIR,
+            value_name = "DIR",
+            value_parser = path::parser()
+        )]
         runtime_dir: PathBuf,
     },
     /// Make a volume a block device of this host, wait until it is there, and print the device. A
@@ -164,7 +172,13 @@ pub(crate) enum NbdCommand {
         #[arg(long)]
         force: bool,
         /// Directory of the status files
-        #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
+        #[arg(
+            long,
+            env = "SPLINE_RUNTIME_DIR",
+            default_value = RUNTIME_DIR,
+            value_name = "DIR",
+            value_parser = path::parser()
+        )]
         runtime_dir: PathBuf,
     },
     /// Map all volumes that a file names, as at boot. Each line has a volume, its device or -, and
@@ -181,14 +195,26 @@ pub(crate) enum NbdCommand {
         #[arg(long, value_name = "DURATION", value_parser = crate::flags::value::seconds)]
         until_stuck: Option<u32>,
         /// Directory of the status files
-        #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
+        #[arg(
+            long,
+            env = "SPLINE_RUNTIME_DIR",
+            default_value = RUNTIME_DIR,
+            value_name = "DIR",
+            value_parser = path::parser()
+        )]
         runtime_dir: PathBuf,
     },
     /// List the exports and mapped volumes of this host
     #[command(after_help = "Example:\n  spline nbd ls")]
     Ls {
         /// Directory of the status files
-        #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
+        #[arg(
+            long,
+            env = "SPLINE_RUNTIME_DIR",
+            default_value = RUNTIME_DIR,
+            value_name = "DIR",
+            value_parser = path::parser()
+        )]
         runtime_dir: PathBuf,
     },
     /// Print the element that libvirt's domain XML needs for an export

@@ -229,13 +229,16 @@ async fn until_rolled_back(
 }
 
 fn created(cut: &Cut) -> String {
-    let line = |it: &Snapshot| match cut.existed {
-        true => format!(
-            "{} exists, it was created {}\n",
-            it.full_name(),
-            ago(unix_ms().saturating_sub(it.created_unix_ms))
-        ),
-        false => format!("created {}\n", it.full_name()),
+    let line = |it: &Snapshot| {
+        if cut.existed {
+            format!(
+                "{} exists, it was created {}\n",
+                it.full_name(),
+                ago(unix_ms().saturating_sub(it.created_unix_ms))
+            )
+        } else {
+            format!("created {}\n", it.full_name())
+        }
     };
     cut.snapshots.iter().map(line).collect()
 }

@@ -190,8 +190,12 @@ impl WaitFlags {
         mut task: Task,
         output: Output,
     ) -> anyhow::Result<Task> {
-        let (id, begun) = (task.id, Instant::now());
-        let (mut heard, mut last_error, mut shown) = (begun, String::new(), None);
+        let id = task.id;
+        let begun = Instant::now();
+        let mut heard = begun;
+        let mut last_error = String::new();
+        let mut shown = None;
+
         while task.ended_unix_ms == 0 {
             if task.error != last_error {
                 // Takes the line of progress off the terminal.
@@ -267,6 +271,7 @@ fn describe(task: &Task) -> String {
     let (read, sent) = (ByteSize(progress.read_bytes), ByteSize(progress.sent_bytes));
     let TaskOutcome { base, objects, removed_bytes, damaged_objects, archived_objects, .. } =
         task.outcome.clone().unwrap_or_default();
+
     match &*task.kind {
         _ if task.ended_unix_ms == 0 => {
             let makes = if backup.is_empty() { String::new() } else { format!(", as {backup}") };

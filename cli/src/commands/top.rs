@@ -103,12 +103,14 @@ pub(crate) async fn run(args: Top, mds: &[String], output: Output) -> anyhow::Re
 /// Refreshes the screen until the user quits. Keys work also while a call waits.
 async fn watch(mds: &MdsClient, mut args: Top, mut activity: Activity) -> anyhow::Result<()> {
     let mut terminal = Terminal::open().context("can not use the terminal, try --once")?;
-    let (mut heard, mut failure) = (Instant::now(), None);
+    let mut heard = Instant::now();
+    let mut failure = None;
     let after = |pause, args| async move {
         tokio::time::sleep(pause).await;
         ask(mds, args, Terminal::size().rows).await
     };
     let mut next = std::pin::pin!(after(Duration::ZERO, args));
+
     loop {
         let trouble = view::trouble(heard.elapsed(), failure.as_ref());
         terminal.draw(&view::screen(&activity, args, trouble, Terminal::size()))?;

@@ -1,7 +1,7 @@
 //! `spline vhost …`
 //!
-//! Called by `main`. Must not know the vhost-user protocol or nebd's flags; [`crate::exports::vhost_disk`] knows what
-//! QEMU and libvirt want, [`crate::exports::qemu_version`] which QEMU there is.
+//! Called by `main`. Must not know the vhost-user protocol or nebd's flags; [`vhost_disk`] knows
+//! what QEMU and libvirt want, [`qemu_version`] which QEMU there is.
 
 use crate::exports;
 use crate::exports::nebd::status::{self, Kind};
@@ -73,6 +73,7 @@ fn export(
         Some(path) => std::path::absolute(path)?,
         None => exports::default_vhost(&args.export, known.as_ref())?,
     };
+
     // A guest that has lost its disk must find the same device again.
     let dead = known.filter(|export| !export.alive);
     let (queues, serial) = dead.map(|export| (export.queues, export.serial)).unwrap_or_default();
@@ -83,6 +84,7 @@ fn export(
         threads: args.threads,
         serial: args.serial.or(serial),
     };
+
     let (spec, export) = exports::start(args.export, Listen::Vhost(device), args.migrate)?;
     let disk = Disk { volume: &spec.volume, socket: &socket, queues };
     Ok(ExportReport {
@@ -129,14 +131,26 @@ pub(crate) enum VhostCommand {
         /// The volume, as `vhost ls` shows it
         volume: String,
         /// Directory of the status files
-        #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
+        #[arg(
+            long,
+            env = "SPLINE_RUNTIME_DIR",
+            default_value = RUNTIME_DIR,
+            value_name = "DIR",
+            value_parser = path::parser()
+        )]
         runtime_dir: PathBuf,
     },
     /// List the exports of this host
     #[command(after_help = "Example:\n  spline vhost ls")]
     Ls {
         /// Directory of the status files
-        #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
+        #[arg(
+            long,
+            env = "SPLINE_RUNTIME_DIR",
+            default_value = RUNTIME_DIR,
+            value_name = "DIR",
+            value_parser = path::parser()
+        )]
         runtime_dir: PathBuf,
     },
     /// Print the elements that libvirt's domain XML needs for an export
@@ -157,7 +171,12 @@ pub(crate) struct VhostExportFlags {
     #[arg(long, value_name = "PATH", value_parser = path::parser())]
     pub(crate) socket: Option<PathBuf>,
     /// Number of queues that the guest may use; one for each of its processors is best
-    #[arg(long, default_value_t = 4, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=16))]
+    #[arg(
+        long,
+        default_value_t = 4,
+        value_name = "COUNT",
+        value_parser = clap::value_parser!(u16).range(1..=16)
+    )]
     pub(crate) queues: u16,
     /// Number of threads that serve the queues (default: one for each processor, at most 4)
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=16))]

@@ -40,6 +40,7 @@ pub(crate) async fn run(
         return Err(WrongUsage(why).into());
     }
     let changes = changes_of(&command)?;
+
     let client = mds_connection::connect(mds, output).await?;
     let changed = |volume: &Volume| format!("{}  {}\n", volume.name, ByteSize(volume.size_bytes));
     match command {
@@ -131,6 +132,7 @@ fn info(volume: &Volume, now_ms: u64) -> String {
         ("created", ago(now_ms.saturating_sub(volume.created_unix_ms))),
         ("snapshots", volume.snapshots.to_string()),
     ];
+
     if !volume.parent.is_empty() {
         rows.extend([("parent", volume.parent.clone()), ("layers", volume.layers.to_string())]);
     }
@@ -229,7 +231,11 @@ pub(crate) enum VolumeCommand {
         #[arg(value_parser = crate::flags::value::limited)]
         name: VolumeName,
         /// What to limit, such as iops=500 or bandwidth=100M
-        #[arg(required = true, value_name = "LIMIT=VALUE", value_parser = crate::flags::size::limit)]
+        #[arg(
+            required = true,
+            value_name = "LIMIT=VALUE",
+            value_parser = crate::flags::size::limit
+        )]
         limits: Vec<LimitChange>,
     },
     /// Rename a volume; it must not be exported

@@ -66,9 +66,12 @@ fn tcp(table: &str, address: SocketAddr) -> usize {
 fn in_hexadecimal(address: SocketAddr) -> String {
     let word =
         |bytes: &[u8]| bytes.iter().rev().map(|byte| format!("{byte:02X}")).collect::<String>();
-    let words = |bytes: &[u8]| match cfg!(target_endian = "little") {
-        true => bytes.chunks(4).map(word).collect::<String>(),
-        false => bytes.iter().map(|byte| format!("{byte:02X}")).collect(),
+    let words = |bytes: &[u8]| {
+        if cfg!(target_endian = "little") {
+            bytes.chunks(4).map(word).collect::<String>()
+        } else {
+            bytes.iter().map(|byte| format!("{byte:02X}")).collect()
+        }
     };
     let ip = match address {
         SocketAddr::V4(address) => words(&address.ip().octets()),
@@ -86,7 +89,13 @@ mod tests {
     use std::os::unix::net::{UnixListener, UnixStream};
 
     fn export(kind: Kind, socket: String) -> ExportStatus {
-        let text = serde_json::json!({ "kind": kind, "pid": 1, "volume": "a", "sockets": [socket], "version": "1" });
+        let text = serde_json::json!({
+            "kind": kind,
+            "pid": 1,
+            "volume": "a",
+            "sockets": [socket],
+            "version": "1",
+        });
         serde_json::from_value(text).expect("a status")
     }
 

@@ -77,6 +77,7 @@ pub(crate) fn start(spec: &NebdSpec, guest: Guest) -> anyhow::Result<RunningExpo
         started,
         unit: Unit::started(kind, volume, runtime_dir).map(|unit| unit.name()),
     };
+
     if let Some(found) = status_of(kind, volume, runtime_dir)? {
         match decide(&found, clients::count(&found) > 0, spec.migrate, guest) {
             Decision::Keep => {
@@ -91,6 +92,7 @@ pub(crate) fn start(spec: &NebdSpec, guest: Guest) -> anyhow::Result<RunningExpo
             Decision::Replace => {}
         }
     }
+
     end(kind, volume, runtime_dir)?;
     let served = match Unit::installed(kind, volume, runtime_dir) {
         Some(unit) => unit.start(spec),
@@ -185,7 +187,13 @@ mod tests {
             ("waiting", false, "replace replace keep keep refuse"),
             ("lost", false, "replace replace refuse refuse refuse"),
         ] {
-            let mut status = serde_json::json!({"kind": "nbd", "pid": 1, "volume": "a", "sockets": [], "version": "1"});
+            let mut status = serde_json::json!({
+                "kind": "nbd",
+                "pid": 1,
+                "volume": "a",
+                "sockets": [],
+                "version": "1",
+            });
             (status["turn"], status["read_only"]) = (turn.into(), read_only.into());
             let dead: ExportStatus = serde_json::from_value(status).expect("a status");
             assert_eq!(decide(&dead, false, false, Guest::New), Decision::Replace);

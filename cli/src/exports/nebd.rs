@@ -160,6 +160,7 @@ impl NebdSpec {
         let binary = binary()?;
         let log = self.open_log()?;
         let log_start = log.metadata()?.len();
+
         let mut command = Command::new(&binary);
         command.arg("--volume").arg(&self.volume);
         command.arg("--gateway-socket").arg(&self.gateway);
@@ -186,6 +187,7 @@ impl NebdSpec {
             command.arg("--metrics-listen").arg(address.to_string());
         }
         command.arg("--runtime-dir").arg(&self.runtime_dir);
+
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         detached::detach(&mut command);
         let child = command
@@ -208,6 +210,7 @@ impl NebdSpec {
         let deadline = Instant::now() + limit;
         let (gateway, log) = (self.gateway.display(), self.log.display());
         let last_words = || last_error::of(&self.log, started.log_start);
+
         loop {
             if let Some(status) = started.child.try_wait()? {
                 match last_words() {

@@ -27,7 +27,8 @@ pub(crate) async fn run(
     runtime_dir: &Path,
     output: Output,
 ) -> anyhow::Result<()> {
-    let (admin, deadline) = (GatewayAdmin::connect(&at.admin).await?, Instant::now() + LIMIT);
+    let admin = GatewayAdmin::connect(&at.admin).await?;
+    let deadline = Instant::now() + LIMIT;
     let taken = loop {
         match admin.take_over(volume, force).await {
             Err(error) if error.is::<TryAgain>() && Instant::now() < deadline => {

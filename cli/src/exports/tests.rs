@@ -22,8 +22,15 @@ fn spec(listen: Listen) -> NebdSpec {
 
 fn found(kind: Kind, socket: &str) -> ExportStatus {
     let more = serde_json::json!({
-        "kind": kind, "pid": 1, "volume": "a", "sockets": [socket], "version": "1", "read_only": false, "queues": 4,
-        "serial": "a", "metrics": "127.0.0.1:9",
+        "kind": kind,
+        "pid": 1,
+        "volume": "a",
+        "sockets": [socket],
+        "version": "1",
+        "read_only": false,
+        "queues": 4,
+        "serial": "a",
+        "metrics": "127.0.0.1:9",
     });
     serde_json::from_value(more).expect("a status")
 }
@@ -38,6 +45,7 @@ fn what_is_exported_already_is_answered_unless_it_differs() {
     };
     let (nbd, vhost) = (found(Kind::Nbd, "nbd+unix:///?socket=/a%20b"), found(Kind::Vhost, "/a b"));
     let port = found(Kind::Nbd, "nbd://127.0.0.1:7");
+
     for (found, listen) in [
         (&nbd, unix("/a b")),
         (&port, tcp(7)),
@@ -47,6 +55,7 @@ fn what_is_exported_already_is_answered_unless_it_differs() {
     ] {
         assert_eq!(same(found.clone(), &spec(listen)).expect("the same"), *found);
     }
+
     let refused = |found: &ExportStatus, wanted: &NebdSpec| {
         let said = same(found.clone(), wanted).expect_err("differs").to_string();
         assert!(said.contains("exported already") && said.contains(" rm: volume=a"), "{said}");
@@ -62,6 +71,7 @@ fn what_is_exported_already_is_answered_unless_it_differs() {
     ] {
         refused(found, &spec(listen));
     }
+
     let wanted = spec(unix("/a b"));
     let metrics = |port| Some(([127, 0, 0, 1], port).into());
     assert!(

@@ -1,8 +1,8 @@
 //! An export as a service of systemd: `spline-export@NAME.service` reads
 //! `/run/spline-export/NAME.toml`, which is written here.
 //!
-//! Called by `guest_export`. Invariant: a service that may run has its config. Must not know when an
-//! export may be replaced.
+//! Called by `guest_export`. Invariant: a service that may run has its config. Must not know when
+//! an export may be replaced.
 
 use super::SERVE_LIMIT;
 use crate::exports::nbd_client::NbdAddress;
@@ -69,7 +69,8 @@ impl Unit {
 
     /// Starts the service, and waits until it serves. After an error the caller must stop it.
     pub(super) fn start(&self, spec: &NebdSpec) -> anyhow::Result<ExportStatus> {
-        let (unit, deadline) = (self.name(), Instant::now() + SERVE_LIMIT);
+        let unit = self.name();
+        let deadline = Instant::now() + SERVE_LIMIT;
         self.configure(&toml(spec)?)?;
         systemd::order(&["start", "--no-block", &unit])?;
         loop {

@@ -37,7 +37,8 @@ impl Disk<'_> {
 
     /// libvirt's element of `<devices>`; `target` names the disk in the domain, such as `vda`.
     pub(crate) fn xml(&self, target: &str) -> String {
-        let (queues, target) = (self.queues, escape(target));
+        let queues = self.queues;
+        let target = escape(target);
         let path = escape(&self.socket.to_string_lossy());
         format!(
             "<disk type='vhostuser' device='disk'>\n  \

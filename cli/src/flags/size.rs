@@ -77,8 +77,9 @@ pub(crate) fn setting(text: &str) -> Result<String, String> {
 }
 
 fn unsigned(text: &str) -> Result<&str, String> {
-    match text.trim().starts_with('+') {
-        true => Err("this is not added to the present value, write the total without +".into()),
-        false => Ok(text),
+    if text.trim().starts_with('+') {
+        Err("this is not added to the present value, write the total without +".into())
+    } else {
+        Ok(text)
     }
 }

@@ -83,12 +83,13 @@ pub(crate) fn exported(text: &str) -> Result<String, String> {
 /// # Errors
 /// What is wrong with it, or where a local file has its limits.
 pub(crate) fn limited(text: &str) -> Result<VolumeName, String> {
-    match is_of_cluster(text) {
-        false => Err(format!(
+    if is_of_cluster(text) {
+        volume(text)
+    } else {
+        Err(format!(
             "a local file or an image of Ceph has its limits in the gateway's config: add \
              [[limit]] with volume = \"{text}\", then reload the gateway"
-        )),
-        true => volume(text),
+        ))
     }
 }
 

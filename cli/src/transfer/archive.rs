@@ -1,8 +1,8 @@
 //! Finds the first disk in the beginning of a tar or zip archive. Pure.
 //!
-//! Called by `container_advice`, which has the whole archive unpacked if none is found. So whatever is
-//! unusual or damaged is `None`. An ISO image often only accompanies a disk, so it is taken only if
-//! the archive is seen to end without another one.
+//! Called by `container_advice`, which has the whole archive unpacked if none is found. So whatever
+//! is unusual or damaged is `None`. An ISO image often only accompanies a disk, so it is taken only
+//! if the archive is seen to end without another one.
 
 use super::container::{Container, Extraction, is_disk};
 use super::tar_header::{BLOCK_BYTES, is_tar, number, text};
@@ -53,8 +53,11 @@ impl Member<'_> {
 
 pub(super) fn disk_in_tar(mut rest: &[u8]) -> Option<Member<'_>> {
     // What records have said about the next member.
-    let (mut long_name, mut long_size, mut is_sparse) = (None, None, false);
+    let mut long_name = None;
+    let mut long_size = None;
+    let mut is_sparse = false;
     let mut iso = None;
+
     while is_tar(rest) {
         let (header, after) = rest.split_at(BLOCK_BYTES);
         let stored = number(&header[124..136])?;
@@ -101,6 +104,7 @@ pub(super) fn disk_in_tar(mut rest: &[u8]) -> Option<Member<'_>> {
         }
         rest = after.get(usize::try_from(stored).ok()?.checked_next_multiple_of(BLOCK_BYTES)?..)?;
     }
+
     iso.filter(|_| rest.starts_with(&[0; BLOCK_BYTES]))?.usable()
 }
 
@@ -108,6 +112,7 @@ pub(super) fn disk_in_zip(mut rest: &[u8]) -> Option<Member<'_>> {
     // unzip translates other names.
     let is_plain = |member: &Member| member.name.is_ascii();
     let mut iso = None;
+
     while rest.starts_with(b"PK\x03\x04") {
         let field = |at: usize, bytes: usize| {
             Some(
@@ -117,7 +122,8 @@ pub(super) fn disk_in_zip(mut rest: &[u8]) -> Option<Member<'_>> {
                     .fold(0, |sum, byte| sum << 8 | usize::from(*byte)),
             )
         };
-        let (name_end, has_sizes) = (30 + field(26, 2)?, field(6, 2)? & 8 == 0);
+        let name_end = 30 + field(26, 2)?;
+        let has_sizes = field(6, 2)? & 8 == 0;
         let size = field(22, 4)
             .map(|size| size as u64)
             .filter(|size| has_sizes && *size != u64::from(u32::MAX));
@@ -130,5 +136,6 @@ pub(super) fn disk_in_zip(mut rest: &[u8]) -> Option<Member<'_>> {
         }
         rest = rest.get(name_end + field(28, 2)? + field(18, 4)?..)?;
     }
+
     iso.filter(|_| rest.starts_with(b"PK\x01\x02"))?.usable().filter(is_plain)
 }

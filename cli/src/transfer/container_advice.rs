@@ -99,8 +99,9 @@ pub(super) fn for_load(
     volume: &VolumeName,
     flags: &str,
 ) -> String {
-    let (mut script, mut what, mut head) =
-        (Script::new(volume), found.what.to_owned(), head.to_vec());
+    let mut script = Script::new(volume);
+    let mut what = found.what.to_owned();
+    let mut head = head.to_vec();
     let mut location =
         path.map_or_else(|| Location::Stream("...".into()), |path| Location::File(word(path)));
     let mut name = path.map(|path| path.to_string_lossy().into_owned()).unwrap_or_default();
@@ -114,7 +115,8 @@ pub(super) fn for_load(
         format!("convert it first: {}", script.ending_with(load(&raw)))
     };
 
-    let (mut extraction, mut depth) = (found.extraction, 0);
+    let mut extraction = found.extraction;
+    let mut depth = 0;
     let remedy = loop {
         let (stream, size);
         (stream, head, name, size) = match extraction {
@@ -207,7 +209,8 @@ pub(super) fn for_save(
         }
         _ => (None, Some(outer)),
     };
-    let (mut script, file) = (Script::new(source), word(path));
+    let mut script = Script::new(source);
+    let file = word(path);
     let save = |to: &str| format!("spline volume save {source} {to}{flags}");
     let into_file =
         packer.map_or_else(|| format!("> {file}"), |program| format!("| {program} > {file}"));
@@ -255,7 +258,9 @@ fn unpacked(program: &str, packed: &[u8]) -> Vec<u8> {
     let Ok(mut child) = command.spawn() else { return Vec::new() };
 
     // Errors are expected: the input breaks off, and not all of the output is read.
-    let (input, output, packed) = (child.stdin.take(), child.stdout.take(), packed.to_vec());
+    let input = child.stdin.take();
+    let output = child.stdout.take();
+    let packed = packed.to_vec();
     let (sender, receiver) = std::sync::mpsc::sync_channel(1);
     std::thread::spawn(move || input.map(|mut input| input.write_all(&packed)));
     std::thread::spawn(move || {

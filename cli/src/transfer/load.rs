@@ -51,11 +51,14 @@ struct Loader<'a> {
 }
 
 pub(super) async fn run(cluster: &Cluster, args: Load, output: Output) -> anyhow::Result<()> {
-    let (source, name) = (Source::open(&args, output)?, &args.name);
+    let source = Source::open(&args, output)?;
+    let name = &args.name;
     let [from, to] = [&source.from, &source.to]
         .map(|it| it.as_ref().map(|it| snapshot_of(name, it)).transpose());
-    let (from, to) = (from?, to?);
+    let from = from?;
+    let to = to?;
     let mut loader = Loader { cluster, name, source, interrupt: Interrupt::catch()? };
+
     let exists = exists(cluster, name, [&from, &to]).await?;
     let result = to.as_ref().or(from.is_none().then_some(name)).filter(|_| exists);
     let outcome = if let Some(result) = result
@@ -72,10 +75,12 @@ pub(super) async fn run(cluster: &Cluster, args: Load, output: Output) -> anyhow
         };
         loader.create(block_size).await?
     };
+
     let (format, image_bytes) = (loader.source.format, loader.source.size());
     // Clears the line of its progress.
     drop(loader);
-    let (volume, shown) = (cluster.mds.get(name).await?, to.as_ref().unwrap_or(name));
+    let volume = cluster.mds.get(name).await?;
+    let shown = to.as_ref().unwrap_or(name);
     let (written_bytes, existed, line) = match outcome {
         Outcome::Existed => (0, true, format!("{shown} has this content already")),
         Outcome::Written(bytes) => (
@@ -84,6 +89,7 @@ pub(super) async fn run(cluster: &Cluster, args: Load, output: Output) -> anyhow
             format!("loaded {shown}: {}, {bytes} written", ByteSize(volume.size_bytes)),
         ),
     };
+
     if !existed && volume.size_bytes > image_bytes {
         output.warn(&format!(
             "the volume is larger than the image, and ends with zeros: image={image_bytes} \
@@ -94,6 +100,7 @@ pub(super) async fn run(cluster: &Cluster, args: Load, output: Output) -> anyhow
     if !exists {
         crate::volume_names::warn_of_pool(&cluster.mds, name, output).await;
     }
+
     let snapshot = to.as_ref().map(ToString::to_string);
     output.print(&LoadReport { volume, snapshot, format, written_bytes, existed }, |_| line)
 }
@@ -190,7 +197,8 @@ impl Loader<'_> {
         let done = self.apply(&mut target, from, &base).await;
         let closed = target.close().await;
         base.close().await;
-        let (existed, written) = (done?, closed?);
+        let existed = done?;
+        let written = closed?;
         Ok(if existed { Outcome::Existed } else { Outcome::Written(written) })
     }
 

@@ -90,6 +90,7 @@ impl<R: Read> Parser<R> {
                 bail!("not a diff of rbd in version 1 or 2: begins=\"{}\"", other.escape_ascii())
             }
         };
+
         let (mut from, mut to, mut size) = (None, None, None);
         parser.ahead = loop {
             match parser.tag()? {
@@ -100,6 +101,7 @@ impl<R: Read> Parser<R> {
                 tag => return Err(parser.misplaced(tag)),
             }
         };
+
         let size = size.with_context(|| format!("{DAMAGED}: it names no size"))?;
         ensure!(
             size <= VOLUME_BYTES_MAX,

@@ -44,10 +44,13 @@ pub(super) async fn run(cluster: &Cluster, args: Save, output: Output) -> anyhow
         (_, Some(_)) => Format::RbdDiff,
         (format, None) => format.unwrap_or(Format::Raw),
     };
+
     // Before signals are caught: opening a named pipe waits for its reader.
     let (sink, partial) = Sink::open(file, format, args.overwrite)?;
     ensure_name_fits(&args, sink.kind, output)?;
-    let (mut interrupt, kind) = (Interrupt::catch()?, sink.kind);
+    let mut interrupt = Interrupt::catch()?;
+    let kind = sink.kind;
+
     let older = match &from {
         Some(from) => Some(cluster.open(&snapshot_of(&volume_of(source), from)?).await?),
         None => None,
@@ -62,6 +65,7 @@ pub(super) async fn run(cluster: &Cluster, args: Save, output: Output) -> anyhow
             volume_of(source)
         ))
     );
+
     let header =
         Header { from, to: source.snapshot().map(|(_, name)| name), size: newer.geometry().size };
     let progress = Progress::new(format!("saving {source}"), Unit::Bytes, args.progress, output);
@@ -74,7 +78,9 @@ pub(super) async fn run(cluster: &Cluster, args: Save, output: Output) -> anyhow
         Kind::Device | Kind::Stream => "interrupted, the image is incomplete",
     })??;
     partial.map_or(Ok(()), |partial| partial.publish())?;
-    let (path, size_bytes) = (file.display().to_string(), newer.geometry().size);
+
+    let path = file.display().to_string();
+    let size_bytes = newer.geometry().size;
     let line = format!(
         "saved {source} to {path}: {} with {} of data",
         ByteSize(size_bytes),
@@ -139,10 +145,15 @@ async fn copy(
     };
     let newer = Image::of(newer).await?;
     let changed = newer.changed_since(older.as_ref()).await?;
+
     let total = changed.within(0..header.size).map(|part| length(&part)).sum();
-    let (mut parts, mut done, mut data_bytes) = (changed.within(0..header.size), 0, 0);
-    let (first, mut batch) = (header.clone(), Vec::new());
+    let mut parts = changed.within(0..header.size);
+    let mut done = 0;
+    let mut data_bytes = 0;
+    let first = header.clone();
+    let mut batch = Vec::new();
     sink = writing(path, move || sink.begin(&first).map(|()| sink)).await?;
+
     // One batch is written while the next is read to its end. A read that waited for a slow pipe
     // would run into its time limit.
     loop {

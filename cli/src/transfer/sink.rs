@@ -48,7 +48,8 @@ impl Sink {
         format: Format,
         overwrite: bool,
     ) -> anyhow::Result<(Self, Option<PartialFile>)> {
-        let (mut options, mut partial) = (File::options(), None);
+        let mut options = File::options();
+        let mut partial = None;
         options.write(true);
         let (kind, file) = match fs::metadata(path).ok().map(|found| found.file_type()) {
             _ if path == STANDARD => {
@@ -80,6 +81,7 @@ impl Sink {
                 (Kind::File, file)
             }
         };
+
         if file.as_ref().is_err_and(|error| error.kind() == ErrorKind::ResourceBusy) {
             bail!(Refusal::InUse(format!(
                 "device is in use, unmount it first: path={}",

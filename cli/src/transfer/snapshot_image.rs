@@ -100,8 +100,8 @@ impl<'a> Image<'a> {
 
     /// Reads an eighth at most. The piece has data, even if all of it is zeros.
     pub(super) async fn read(&self, range: Range<u64>) -> anyhow::Result<Piece> {
-        let (zeros, inside) =
-            (Piece::zeros(range.clone()).part(&range), range.start..range.end.min(self.size()));
+        let zeros = Piece::zeros(range.clone()).part(&range);
+        let inside = range.start..range.end.min(self.size());
         let asked = ByteRange::new(inside.start, length(&inside));
         let Some(asked) = asked.filter(|_| self.filled.within(inside).next().is_some()) else {
             return Ok(Piece::data(range.start, zeros));

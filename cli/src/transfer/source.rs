@@ -71,7 +71,8 @@ impl Source {
             ));
         }
 
-        let (position, expected) = (Arc::<AtomicU64>::default(), args.expect_size);
+        let position = Arc::<AtomicU64>::default();
+        let expected = args.expect_size;
         let (sender, pieces) = mpsc::channel(AHEAD_PIECES);
         let shared = Arc::clone(&position);
         let (from, to, size) = match (format, length) {
@@ -167,11 +168,15 @@ fn open(path: &Path) -> anyhow::Result<(Input, Option<u64>)> {
         !file.is_terminal(),
         WrongUsage("this is a terminal, name a file or use a pipe".into())
     );
-    let (kind, mut length, mut head) = (file.metadata()?.file_type(), None, Vec::new());
+
+    let kind = file.metadata()?.file_type();
+    let mut length = None;
+    let mut head = Vec::new();
     if (kind.is_file() || kind.is_block_device()) && file.stream_position()? == 0 {
         length = Some(file.seek(SeekFrom::End(0))?);
         file.rewind()?;
     }
+
     (&file).take(rbd_diff::MAGIC.len() as u64).read_to_end(&mut head)?;
     ensure!(!head.is_empty(), "it is empty, check the command that has made it");
     Ok((Cursor::new(head).chain(file), length))

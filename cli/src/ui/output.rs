@@ -31,17 +31,19 @@ impl Output {
 
     /// Prints a warning, after which the command continues.
     pub(crate) fn warn(self, warning: &str) {
-        match self.json {
-            true => eprintln!("{}", serde_json::json!({ "warning": warning })),
-            false => eprintln!("spline: {warning}"),
+        if self.json {
+            eprintln!("{}", serde_json::json!({ "warning": warning }))
+        } else {
+            eprintln!("spline: {warning}")
         }
     }
 
     /// Prints why a command failed, with its causes.
     pub(crate) fn fail(self, error: &anyhow::Error) {
-        match self.json {
-            true => eprintln!("{}", serde_json::json!({ "error": format!("{error:#}") })),
-            false => eprintln!("spline: {error:#}"),
+        if self.json {
+            eprintln!("{}", serde_json::json!({ "error": format!("{error:#}") }))
+        } else {
+            eprintln!("spline: {error:#}")
         }
     }
 }

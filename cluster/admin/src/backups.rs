@@ -130,7 +130,8 @@ impl MdsClient {
         lazy: bool,
         size: Option<ByteSize>,
     ) -> Result<RestoredVolume> {
-        let (store, size_bytes) = (store.unwrap_or_default(), size.unwrap_or_default().0);
+        let store = store.unwrap_or_default();
+        let size_bytes = size.unwrap_or_default().0;
         let request = pb::RestoreBackupRequest {
             id: id.into(),
             store,

@@ -1,5 +1,5 @@
-//! The call by which a host joins. It has connections of its own: the token goes only to a server that
-//! has shown the token's authority.
+//! The call by which a host joins. It has connections of its own: the token goes only to a server
+//! that has shown the token's authority.
 
 use crate::error::{Error, Result};
 use crate::probe;
@@ -49,9 +49,12 @@ pub async fn join(addresses: &str, token: &Token, key: HostKey) -> Result<Member
         token: token.to_string(),
         public_key: key.public().as_bytes().to_vec(),
     };
-    let (begun, mut is_token_sent) = (Instant::now(), false);
+    let begun = Instant::now();
+    let mut is_token_sent = false;
     loop {
-        let (mut left, mut tried, mut may_pass) = (given.clone(), BTreeMap::new(), false);
+        let mut left = given.clone();
+        let mut tried = BTreeMap::new();
+        let mut may_pass = false;
         while let Some(address) = left.pop_front() {
             let mut is_sent = false;
             let asked = tokio::time::timeout(

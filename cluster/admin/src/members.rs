@@ -82,19 +82,14 @@ impl MdsClient {
         changes: BTreeMap<String, String>,
     ) -> Result<BTreeMap<String, String>> {
         let changes = pb::ClusterSettings { values: changes.into_iter().collect() };
-        let all = match changes.values.is_empty() {
-            true => {
-                self.look(pb::SettingsRequest {}, |to, request| async {
-                    MembersClient::new(to).settings(request).await
-                })
+        let all = if changes.values.is_empty() {
+            self.look(pb::SettingsRequest {}, |to, request| async {
+                MembersClient::new(to).settings(request).await
+            })
+            .await?
+        } else {
+            self.change(changes, |to, request| async { MembersClient::new(to).set(request).await })
                 .await?
-            }
-            false => {
-                self.change(changes, |to, request| async {
-                    MembersClient::new(to).set(request).await
-                })
-                .await?
-            }
         };
         Ok(all.values.into_iter().collect())
     }

@@ -65,8 +65,8 @@ impl Service {
     /// For each address, what is wrong and what to do. Sockets are left out if there is a port,
     /// because they are only optional shortcuts.
     pub async fn find(self, addresses: &[String]) -> Result<String> {
-        let (mut refused, has_port) =
-            (Vec::new(), addresses.iter().any(|address| !is_path(address)));
+        let mut refused = Vec::new();
+        let has_port = addresses.iter().any(|address| !is_path(address));
         for address in addresses {
             match probe(address).await {
                 Ok(()) => return Ok(address.clone()),
@@ -115,9 +115,10 @@ async fn probe(address: &str) -> anyhow::Result<()> {
     let stream = dial(address).await?;
     // A host that has joined sends no plain text to others: that would keep the cluster from being
     // closed.
-    match spline_trust::current().host().is_some() && !stream.peer_addr()?.ip().is_loopback() {
-        true => Ok(()),
-        false => greet(stream).await,
+    if spline_trust::current().host().is_some() && !stream.peer_addr()?.ip().is_loopback() {
+        Ok(())
+    } else {
+        greet(stream).await
     }
 }
 

@@ -38,7 +38,9 @@ impl MdsClient {
         });
         let mut pieces = asked.await?;
 
-        let (mut bytes, mut keys, mut total) = (Vec::new(), Vec::new(), None);
+        let mut bytes = Vec::new();
+        let mut keys = Vec::new();
+        let mut total = None;
         while let Some(piece) = tokio::time::timeout(PIECE_LIMIT, pieces.try_next())
             .await
             .map_err(incomplete)?

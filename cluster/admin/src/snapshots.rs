@@ -88,8 +88,9 @@ impl MdsClient {
 
     /// The snapshots of one volume or of all, the oldest of each volume first.
     pub async fn snapshots(&self, of: Option<&VolumeName>, hidden: bool) -> Result<Vec<Snapshot>> {
-        let (volume, mut all, mut after) =
-            (of.map(ToString::to_string).unwrap_or_default(), Vec::new(), None);
+        let volume = of.map(ToString::to_string).unwrap_or_default();
+        let mut all = Vec::new();
+        let mut after = None;
         loop {
             let request = pb::ListSnapshotsRequest { volume: volume.clone(), hidden, after };
             let reply = self

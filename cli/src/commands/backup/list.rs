@@ -49,6 +49,7 @@ pub(super) async fn run(client: &MdsClient, args: ListFlags, output: Output) -> 
             ));
         }
     }
+
     output.print(&found, |found| list(found, unix_ms()))?;
     ensure!(
         failures.is_empty(),
@@ -90,6 +91,7 @@ fn list(backups: &[VolumeBackup], now_ms: u64) -> String {
     if backups.is_empty() {
         return "no backups".into();
     }
+
     let row = |it: &VolumeBackup| {
         let [size, stored, own] =
             [it.size_bytes, it.stored_bytes, it.own_bytes].map(|bytes| ByteSize(bytes).to_string());
@@ -116,6 +118,7 @@ fn list(backups: &[VolumeBackup], now_ms: u64) -> String {
         ]);
         row
     };
+
     let header =
         ["id", "volume", "name", "created", "size", "stored", "added", "store", "cluster", "note"];
     table(&header, &[4, 5, 6], backups.iter().map(row))

@@ -162,6 +162,7 @@ mod tests {
             damaged,
             VolumeBackup { deleted: true, ..of("4", "") },
         ];
+
         for (line, end) in [
             ("db new", "run: spline backup restore 2 new"),
             (

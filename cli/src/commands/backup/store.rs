@@ -66,7 +66,8 @@ pub(super) async fn run(
 }
 
 async fn add(client: &MdsClient, store: BackupStore, output: Output) -> anyhow::Result<()> {
-    let (name, added) = (&store.name, client.add_store(store.clone()).await?);
+    let name = &store.name;
+    let added = client.add_store(store.clone()).await?;
     ensure!(
         added.read_only || !store.read_only,
         "the metadata server does not know --read-only, and has the store as writable; remove it, \

@@ -72,7 +72,12 @@ pub(crate) enum Command {
         #[command(flatten)]
         which: DiskSelector,
         /// For this time their replicas are not rebuilt elsewhere, at most 24h
-        #[arg(long = "for", value_name = "DURATION", default_value = "30m", value_parser = value::seconds)]
+        #[arg(
+            long = "for",
+            value_name = "DURATION",
+            default_value = "30m",
+            value_parser = value::seconds
+        )]
         seconds: u32,
         /// Fail if they can not be stopped after this time
         #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = value::seconds)]
@@ -102,6 +107,7 @@ pub(crate) async fn run(command: Command, mds: &[String], output: Output) -> any
     {
         return super::lose(id, mds, output).await;
     }
+
     let client = mds_connection::connect(mds, output).await?;
     let (disks, verdict) = match command {
         Command::Drain { which, wait } => {
@@ -146,6 +152,7 @@ pub(crate) async fn run(command: Command, mds: &[String], output: Output) -> any
             (client.disks(None, None).await?, "leaders are even".into())
         }
     };
+
     output.print(&disks, |disks| human(disks, &verdict))
 }
 
@@ -281,6 +288,7 @@ fn human(disks: &Disks, verdict: &str) -> String {
             disk.leads.to_string(),
         ]
     };
+
     let table = table(
         &["id", "state", "zone", "host", "address", "data", "replicas", "leads"],
         &[0, 5, 6, 7],

@@ -46,6 +46,7 @@ async fn until_ended(number: u64, mds: &[String], output: Output) -> anyhow::Res
     let shows = !output.json && stderr().is_terminal();
     let start = Instant::now();
     let mut heard = start;
+
     loop {
         let asked = async { mds_connection::connect(mds, output).await?.scrub_status().await };
         match asked.await {
@@ -129,6 +130,7 @@ fn left(scrub: &Scrub) -> Vec<String> {
             ));
         }
     }
+
     // These are often replicas of a chunkserver that is down.
     let uncompared: u64 = scrub.chunkservers.iter().map(|server| server.uncompared_chunks).sum();
     if uncompared > 0 {

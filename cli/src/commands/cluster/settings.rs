@@ -24,6 +24,7 @@ pub(crate) async fn run(
         let (key, value) = setting.split_once('=').ok_or_else(wrong)?;
         anyhow::ensure!(changes.insert(key.to_owned(), value.to_owned()).is_none(), wrong());
     }
+
     let client = mds_connection::connect(mds, output).await?;
     let replicas =
         |settings: &BTreeMap<String, String>| settings.get("replicas")?.parse::<u32>().ok();
@@ -37,6 +38,7 @@ pub(crate) async fn run(
         );
         anyhow::ensure!(wanted >= now, WrongUsage(why));
     }
+
     let all = client.settings(changes).await?;
     output.print(&all, |all| {
         pairs(&all.iter().map(|(key, value)| (key.as_str(), value.clone())).collect::<Vec<_>>())

@@ -121,6 +121,7 @@ fn human(status: &ClusterStatus, all_copysets: bool) -> String {
     for warning in &status.warnings {
         text += &format!("! {}\n", warning.text);
     }
+
     text.push('\n');
     text += &table(
         &[
@@ -144,6 +145,7 @@ fn human(status: &ClusterStatus, all_copysets: bool) -> String {
             ]
         }),
     );
+
     let mut shown: Vec<&Copyset> = status
         .copysets
         .iter()
@@ -154,6 +156,7 @@ fn human(status: &ClusterStatus, all_copysets: bool) -> String {
         shown.sort_by_key(|copyset| Reverse(copyset.state == "unavailable"));
         shown.truncate(LISTED_MAX);
     }
+
     if !shown.is_empty() {
         text.push('\n');
         text += &copysets(&shown);
@@ -301,10 +304,12 @@ mod tests {
             );
             assert_eq!(serves(&status), is_served, "{writes}");
         }
+
         (status.level, status.newest_level) = (1, 2);
         assert!(human(&status, false).contains("version 0.1.0, level 1 of 2\n"));
         status.level = 2;
         assert!(human(&status, false).contains("version 0.1.0, level 2\n"));
+
         status.warnings =
             vec![Warning { kind: "down".into(), text: "chunkserver 3 is down".into() }];
         assert_eq!(human(&status, false).lines().nth(1), Some("! chunkserver 3 is down"));

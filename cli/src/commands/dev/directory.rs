@@ -70,6 +70,7 @@ impl DevDir {
         std::fs::create_dir_all(root)
             .with_context(|| format!("can not create the directory: dir={shown}"))?;
         let root = root.canonicalize()?;
+
         let longest = root.join(GATEWAY_SOCKET).as_os_str().len();
         ensure!(
             longest <= SOCKET_PATH_BYTES_MAX,
@@ -79,6 +80,7 @@ impl DevDir {
             root.as_os_str().len(),
             SOCKET_PATH_BYTES_MAX - (longest - root.as_os_str().len())
         );
+
         let is_ours = is_ours(&root);
         let is_empty = std::fs::read_dir(&root)?.flatten().all(|entry| entry.file_name() == "lock");
         ensure!(
@@ -86,6 +88,7 @@ impl DevDir {
             "directory contains other files, choose another with --dir, or delete it if it is \
              left from spline dev: dir={shown}"
         );
+
         let lock = File::create(root.join("lock"))?;
         if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
             bail!(
@@ -93,6 +96,7 @@ impl DevDir {
                  dir={shown}"
             );
         }
+
         if fresh {
             empty(&root)?;
         }
@@ -106,6 +110,7 @@ impl DevDir {
             Err(_) => State::new(),
         };
         ensure_whole(&root)?;
+
         let _ports = state.reserve_ports()?;
         let dir = Self { root, state, lock, _ports };
         dir.save()?;
@@ -277,11 +282,12 @@ fn ensure_whole(root: &Path) -> anyhow::Result<()> {
     };
     let chunkservers = (1..=CHUNKSERVERS).map(DevDir::chunkserver);
     let mut missing: Vec<String> = chunkservers.filter(|part| !has_data(part)).collect();
-    let is_whole = match root.join(GATEWAY_CLUSTER).exists() {
-        true => has_data(MDS) && missing.len() <= 1,
+    let is_whole = if root.join(GATEWAY_CLUSTER).exists() {
+        has_data(MDS) && missing.len() <= 1
+    } else {
         // No volume was opened yet. An interrupted first start leaves the metadata server's data,
         // or none.
-        false => has_data(MDS) || missing.len() == CHUNKSERVERS,
+        has_data(MDS) || missing.len() == CHUNKSERVERS
     };
     if !has_data(MDS) {
         missing.insert(0, MDS.to_owned());
@@ -371,6 +377,7 @@ mod tests {
             std::fs::write(root.join(part).join("data"), "").expect("writes");
         };
         let open = |fresh| DevDir::open(root, fresh).map(drop).map_err(|error| error.to_string());
+
         for (gone, is_refused) in [
             (&parts[..1], true),
             (&parts[1..2], false),

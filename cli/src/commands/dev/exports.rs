@@ -121,6 +121,7 @@ impl Export {
         let Listen::Nbd(address) = &spec.listen else {
             bail!("not an NBD export: volume={}", spec.volume)
         };
+
         let kept = exports::serving(Kind::Nbd, &spec.volume, &spec.runtime_dir, limit)?;
         if let Some(kept) = kept
             && kept.nbd_addresses().any(|found| found == *address)
@@ -139,6 +140,7 @@ impl Export {
                 started: Instant::now(),
             });
         }
+
         let mut started = spec.spawn(Exposure::ThisHost)?;
         let served = spec.wait_until_serving(&mut started, limit, || false);
         let export = Self { process: Process::Child(started.child), spec, started: Instant::now() };

@@ -52,7 +52,10 @@ impl Servers {
 
         let mut registry = Registry::default();
         let settings = json!({
-            "data_dir": dir.data(MDS)?, "listen": state.mds, "admin_socket": "", "copysets": copysets,
+            "data_dir": dir.data(MDS)?,
+            "listen": state.mds,
+            "admin_socket": "",
+            "copysets": copysets,
         });
         let mds = Mds::start(config(settings)?, &mut registry)
             .await
@@ -67,7 +70,10 @@ impl Servers {
 
         let mut registry = Registry::default();
         let settings = json!({
-            "id": "dev", "link_socket": dir.gateway_socket(), "admin_listen": state.gateway, "admin_socket": "",
+            "id": "dev",
+            "link_socket": dir.gateway_socket(),
+            "admin_listen": state.gateway,
+            "admin_socket": "",
             "mds": [state.mds],
         });
         let gateway = Gateway::start(config(settings)?, &mut registry)
@@ -133,8 +139,12 @@ async fn start_chunkservers(dir: &DevDir) -> anyhow::Result<Vec<(Chunkserver, Re
             tokio::spawn(give_up_lost(state.mds, *listen));
         }
         let settings = json!({
-            "data_dir": data_dir, "listen": listen,
-            "zone": format!("z{number}"), "mds": [state.mds], "spare_chunks": 2, "log_segment": "32M",
+            "data_dir": data_dir,
+            "listen": listen,
+            "zone": format!("z{number}"),
+            "mds": [state.mds],
+            "spare_chunks": 2,
+            "log_segment": "32M",
         });
         let config: spline_chunkserver::Config = config(settings)?;
         starting.push(tokio::spawn(async move {
@@ -145,6 +155,7 @@ async fn start_chunkservers(dir: &DevDir) -> anyhow::Result<Vec<(Chunkserver, Re
             started.map(|chunkserver| (chunkserver, registry))
         }));
     }
+
     let mut started = Vec::new();
     for chunkserver in starting {
         started.push(chunkserver.await.context("a start panicked")??);

@@ -122,12 +122,15 @@ fn nbd_disk(
         }
         NbdAddress::Tcp(address) => format!("name='{}' port='{}'", address.ip(), address.port()),
     };
-    let reconnect = match libvirt >= Some(RECONNECT_SINCE) {
-        true => RECONNECT.to_owned(),
-        false => format!("<!-- with libvirt 9.2 or later on all hosts: {RECONNECT} -->"),
+    let reconnect = if libvirt >= Some(RECONNECT_SINCE) {
+        RECONNECT.to_owned()
+    } else {
+        format!("<!-- with libvirt 9.2 or later on all hosts: {RECONNECT} -->")
     };
-    let (name, target, read_only) =
-        (escape(name), escape(target), if read_only { "  <readonly/>\n" } else { "" });
+    let name = escape(name);
+    let target = escape(target);
+    let read_only = if read_only { "  <readonly/>\n" } else { "" };
+
     // libvirt may refuse to migrate a disk with another cache mode.
     format!(
         "<disk type='network' device='disk'>\n  \

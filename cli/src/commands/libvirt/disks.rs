@@ -1,8 +1,9 @@
 //! The disks of a domain whose exports the hook runs. Their socket names the volume:
 //! `<runtime_dir>/nebd/libvirt:vm+web.sock`.
 //!
-//! Called by the hook and by `disk_xml`. Pure. Domains are defined with these paths, so they must not
-//! change, and must not depend on what else a host exports. Must not know how an export is started.
+//! Called by the hook and by `disk_xml`. Pure. Domains are defined with these paths, so they must
+//! not change, and must not depend on what else a host exports. Must not know how an export is
+//! started.
 
 use super::domain_xml::{DomainXml, children};
 use crate::exports::nbd_client::NbdAddress;

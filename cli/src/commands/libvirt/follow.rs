@@ -58,13 +58,16 @@ pub(super) async fn run(
     runtime_dir: &Path,
     output: Output,
 ) -> anyhow::Result<()> {
-    let (mut left, mut outcome, mut warned) = (volumes.to_vec(), Ok(()), Vec::new());
+    let mut left = volumes.to_vec();
+    let mut outcome = Ok(());
+    let mut warned = Vec::new();
     let mut warn = |warning: String| {
         if !warned.contains(&warning) {
             output.warn(&warning);
             warned.push(warning);
         }
     };
+
     while !left.is_empty() {
         let state = state(domain);
         if state.as_deref().is_some_and(has_arrived) {

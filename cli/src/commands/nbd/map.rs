@@ -145,12 +145,14 @@ fn start(
     let args = exports::as_served(args);
     load_driver()?;
     let _lock = lock_device_choice()?;
+
     let known = exports::known(Kind::Device, &args)?;
     let there = known.as_ref().and_then(|export| export.sockets.first()?.parse::<Device>().ok());
     // Its status file is gone after kill -9 and a cleaned runtime directory.
     let there = there.or_else(|| Device::of_backend(&backend(&args.volume)));
     // Or it waits for the cluster.
     let there = there.or_else(|| unit::device_of(&args.volume));
+
     let is_used = |device: &Device| device.taken().is_some() || unit::is_used(*device);
     if let Some(there) =
         there.filter(|there| device.is_some_and(|asked| asked != *there) && is_used(there))
@@ -160,6 +162,7 @@ fn start(
             args.volume
         );
     }
+
     let device = match device.or(there) {
         Some(device) => device,
         None => Device::unused(|device| reserved.contains(&device) || unit::is_used(device))?,
@@ -171,6 +174,7 @@ fn start(
     if let Some(other) = unit::volume_of(device).filter(|other| *other != args.volume) {
         bail!("device is in use, choose another or leave it out: device={device} by={other}");
     }
+
     let alive = known.filter(|export| export.alive);
     if alive.is_none() && unit::is_there() {
         return Ok((device, unit::start(&args, device, waits)?));
@@ -214,6 +218,7 @@ pub(crate) fn unmap(what: &str, force: bool, runtime_dir: &Path) -> anyhow::Resu
         unit::stop(device)?;
         return Ok(UnmappedDevice { volume, device: device.to_string() });
     }
+
     let (device, volume) = find(what, runtime_dir)?;
     let users = device.users();
     if !(force || users.is_empty()) {
@@ -224,11 +229,13 @@ pub(crate) fn unmap(what: &str, force: bool, runtime_dir: &Path) -> anyhow::Resu
             users.join(", ")
         );
     }
+
     match Kernel::open()?.disconnect(device) {
         // nebd may have been about to end.
         Err(DeviceError::Failed { .. }) if device.taken().is_none() => {}
         done => done?,
     }
+
     let is_mapped = || {
         let mut exports = status::read_all(runtime_dir, Kind::Device)?.into_iter();
         anyhow::Ok(exports.any(|export| export.volume == volume && export.alive))
@@ -238,6 +245,7 @@ pub(crate) fn unmap(what: &str, force: bool, runtime_dir: &Path) -> anyhow::Resu
         std::thread::sleep(crate::exports::nebd::LOOK_EVERY);
     }
     unit::stop(device)?;
+
     // The device's processes end by themselves. None is killed here: nebd, which has no rights,
     // could have written any process id into its status file.
     for export in
@@ -345,12 +353,29 @@ pub(crate) fn table(listed: &[DeviceListEntry]) -> String {
 #[derive(Args, Debug)]
 pub(crate) struct MapAllFlags {
     /// The file that names them
-    #[arg(long, default_value = "/etc/spline/nbdtab", value_name = "FILE", value_parser = path::parser())]
+    #[arg(
+        long,
+        default_value = "/etc/spline/nbdtab",
+        value_name = "FILE",
+        value_parser = path::parser()
+    )]
     pub(crate) tab: PathBuf,
     /// Link socket of this host's gateway
-    #[arg(long, env = "SPLINE_GATEWAY", default_value = GATEWAY_SOCKET, value_name = "PATH", value_parser = path::parser())]
+    #[arg(
+        long,
+        env = "SPLINE_GATEWAY",
+        default_value = GATEWAY_SOCKET,
+        value_name = "PATH",
+        value_parser = path::parser()
+    )]
     pub(crate) gateway: PathBuf,
     /// Directory of the status files
-    #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
+    #[arg(
+        long,
+        env = "SPLINE_RUNTIME_DIR",
+        default_value = RUNTIME_DIR,
+        value_name = "DIR",
+        value_parser = path::parser()
+    )]
     pub(crate) runtime_dir: PathBuf,
 }

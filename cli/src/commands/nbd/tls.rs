@@ -155,6 +155,7 @@ pub(crate) fn certify(Certify { names, out, dir }: Certify, output: Output) -> a
 fn add(Add { name, write, read, out, dir }: Add, output: Output) -> anyhow::Result<AddReport> {
     let _lock = dir.lock()?;
     let access = Access::load(&dir.access())?;
+
     // Somebody may have written the section first.
     let mut grant = access.clients().get(&name).cloned().unwrap_or_default();
     if grant.certificate.is_some() {
@@ -163,20 +164,24 @@ fn add(Add { name, write, read, out, dir }: Add, output: Output) -> anyhow::Resu
             dir.access().display()
         )));
     }
+
     let authority = dir.authority()?;
     let keys = authority.client(&name)?;
     grant.certificate = Some(keys.fingerprint);
     grant.write.extend(write);
     grant.read.extend(read);
     let access = access.with(&name, &grant)?;
+
     let out = std::path::absolute(out.unwrap_or_else(|| name.to_string().into()))?;
     files::create_dir(&out, &keys.files)?;
+
     let mut server = None;
     if !dir.server().exists() {
         let names = keys::own_names()?;
         files::replace(&dir.server(), &authority.server(&names)?, files::SECRET)?;
         server = Some(ServerCertificate { names, file: dir.server() });
     }
+
     // Last, so that a command that fails grants nothing.
     files::replace(&dir.access(), access.text(), files::PUBLIC)?;
     if grant.write.is_empty() && grant.read.is_empty() {

@@ -186,7 +186,8 @@ mod tests {
         Top { sort: VolumeOrder::Iops, sort_disks: DiskOrder::Sync, limit: None, once: false };
 
     fn shown(volumes: usize, disks: usize, rows: u16, columns: u16) -> Vec<String> {
-        let (name, gateway) = (format!("vm/{}/root", "n".repeat(200)), "\x1b[2J".to_owned());
+        let name = format!("vm/{}/root", "n".repeat(200));
+        let gateway = "\x1b[2J".to_owned();
         let volume = Volume { name, gateway, waiting_ms: 120_000, ..Volume::default() };
         let activity = Activity {
             volumes: vec![volume; volumes],

@@ -17,7 +17,8 @@ pub(super) async fn run(client: &MdsClient, output: Output) -> anyhow::Result<()
     if output.json {
         return output.print(&client.list().await?, |_| String::new());
     }
-    let (mut pages, mut next) = (Pages::default(), Some(String::new()));
+    let mut pages = Pages::default();
+    let mut next = Some(String::new());
     while let Some(after) = next {
         let (volumes, more) = client.page(after).await?;
         let is_read = write_part(pages.text(&volumes).as_bytes())?;

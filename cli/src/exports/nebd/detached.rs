@@ -116,10 +116,12 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let inherited = File::create(dir.path().join("lock")).expect("creates");
         fcntl_setfd(&inherited, FdFlags::empty()).expect("is passed on from now on");
+
         let script = "ls -l /proc/$$/fd; pwd; umask; cat /proc/$$/stat; env; ulimit -t; echo oom \
                       $(cat /proc/$$/oom_score_adj); exec cat /proc/self/status";
         let mut command = Command::new("/bin/sh");
         command.args(["-c", script]).env("SURPRISE", "1").stdin(std::process::Stdio::null());
+
         // Who runs this may not be allowed to take back what its own caller has raised.
         let lowest = if std::fs::write("/proc/self/oom_score_adj", "0").is_ok() {
             "oom 0"
@@ -129,9 +131,11 @@ mod tests {
         let raise = || std::fs::write("/proc/self/oom_score_adj", "900");
         // SAFETY: opens and writes a file, whose short path needs no allocation.
         unsafe { command.pre_exec(raise) };
+
         detach(&mut command);
         let said = command.output().expect("runs");
         let text = String::from_utf8_lossy(&said.stdout);
+
         assert!(said.status.success() && !text.contains(&*dir.path().to_string_lossy()), "{text}");
         for line in [
             "/",

@@ -107,7 +107,13 @@ mod tests {
             Kind::Nbd => NbdAddress::Unix(socket.to_owned()).uri(volume),
             Kind::Vhost | Kind::Device => socket.display().to_string(),
         };
-        let status = serde_json::json!({"kind": kind, "pid": 1, "volume": volume, "sockets": [address], "version": "1"});
+        let status = serde_json::json!({
+            "kind": kind,
+            "pid": 1,
+            "volume": volume,
+            "sockets": [address],
+            "version": "1",
+        });
         serde_json::from_value(status).expect("a status")
     }
 
@@ -150,14 +156,13 @@ mod tests {
         let volumes: Vec<&str> =
             short.into_iter().chain(long.iter().map(String::as_str)).chain([&*long_file]).collect();
         let backwards: Vec<&str> = volumes.iter().rev().copied().collect();
+
         for order in [volumes, backwards] {
             let (mut there, mut files) = (Vec::new(), HashSet::new());
             for volume in order {
                 for kind in [Kind::Nbd, Kind::Vhost] {
-                    let (socket, log) = (
-                        socket(dir, kind, volume, &there).expect("fits"),
-                        log(dir, kind, volume, &there),
-                    );
+                    let socket = socket(dir, kind, volume, &there).expect("fits");
+                    let log = log(dir, kind, volume, &there);
                     assert!(socket.as_os_str().len() <= SOCKET_PATH_BYTES_MAX, "{socket:?}");
                     assert!(
                         log.file_name().is_some_and(|name| name.len() <= NAME_BYTES_MAX),
@@ -177,7 +182,8 @@ mod tests {
 
     #[test]
     fn a_name_is_left_to_another_only_where_it_listens_there() {
-        let (dir, file) = (Path::new(DIR), "file:/srv/a.img");
+        let dir = Path::new(DIR);
+        let file = "file:/srv/a.img";
         let elsewhere = listening(Kind::Vhost, "srv/a.img", Path::new("/elsewhere"));
         let own = dir.join("srv+a.img.vhost.sock");
         assert_eq!(socket(dir, Kind::Vhost, file, &[elsewhere]).expect("fits"), own);

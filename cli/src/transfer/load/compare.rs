@@ -21,9 +21,12 @@ pub(super) async fn agrees(
         let Some(missing) = catch_up(base, reader, source).await? else { return Ok(false) };
         doubted = missing.into_iter();
     }
-    let (image, is_whole) = (Image::of(reader).await?, source.from.is_none());
+
+    let image = Image::of(reader).await?;
+    let is_whole = source.from.is_none();
     // A byte that differs, unless a later record covers it.
-    let (mut suspect, mut reached) = (None, 0);
+    let mut suspect = None;
+    let mut reached = 0;
     while let Some(piece) = match doubted.next() {
         None => source.next().await?,
         piece => piece,
@@ -40,6 +43,7 @@ pub(super) async fn agrees(
         }
         reached = reached.max(piece.range.end);
     }
+
     let size = volume_size(source.size(), reader.geometry().block_size).0;
     Ok(match is_whole {
         _ if suspect.is_some() => false,

@@ -35,14 +35,17 @@ pub(super) async fn catch_up(
     if base.volume() != now.volume() {
         return Ok(None);
     }
+
     let (base, now) = tokio::try_join!(Image::of(base), Image::of(now))?;
     let changed = now.changed_since(Some(&base)).await?;
-    let (mut parts, mut account) =
-        (now.read_beside(Some(&base), changed.within(0..now.size())), Account::default());
+    let mut parts = now.read_beside(Some(&base), changed.within(0..now.size()));
+    let mut account = Account::default();
     while let Some((now, before)) = parts.try_next().await? {
         account.unexplained += changed_bytes(&before, &now, now.range.clone());
     }
-    let (mut missing, mut kept_bytes) = (Vec::<Piece>::new(), 0);
+
+    let mut missing = Vec::<Piece>::new();
+    let mut kept_bytes = 0;
     while missing.is_empty()
         || (account.unexplained > 0
             && missing.len() < MISSING_MAX
@@ -75,7 +78,9 @@ impl Account {
     /// Takes off the bytes of `now` that differ from `before` and are as `wanted` has them.
     fn explain(&mut self, before: &Piece, now: &Piece, wanted: &Piece) {
         for block in changed_blocks(before, now, now.range.clone()) {
-            let (has, wanted, mut start) = (now.part(&block), wanted.part(&block), block.start);
+            let has = now.part(&block);
+            let wanted = wanted.part(&block);
+            let mut start = block.start;
             let others = block
                 .clone()
                 .zip(has.iter().zip(&wanted))
@@ -96,7 +101,9 @@ impl Account {
         if range.is_empty() {
             return Vec::new();
         }
-        let (mut new, mut rest, mut merged) = (Vec::new(), range.clone(), range.clone());
+        let mut new = Vec::new();
+        let mut rest = range.clone();
+        let mut merged = range.clone();
         while let Some((&start, &end)) = self.counted.range(..=range.end).next_back()
             && end >= range.start
         {
@@ -144,13 +151,16 @@ mod tests {
             records in vec((0..20usize, vec(0..3u8, 1..20)), 0..12),
         ) {
             // Across the border of two blocks.
-            let piece = |at: usize, data: &[u8]| Piece::data(4080 + at as u64, data.to_vec().into());
+            let piece = |at: usize, data: &[u8]| {
+                Piece::data(4080 + at as u64, data.to_vec().into())
+            };
             let mut left: Vec<_> = (0..40).filter(|at| before[*at] != now[*at]).collect();
             let mut account = Account { unexplained: left.len() as u64, ..Account::default() };
             for (start, data) in records {
                 let range = start..start + data.len();
                 left.retain(|at| !range.contains(at) || data[at - start] != now[*at]);
-                account.explain(&piece(0, &before), &piece(start, &now[range]), &piece(start, &data));
+                let (has, wanted) = (piece(start, &now[range]), piece(start, &data));
+                account.explain(&piece(0, &before), &has, &wanted);
                 prop_assert_eq!(account.unexplained, left.len() as u64);
             }
         }

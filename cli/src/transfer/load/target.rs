@@ -176,7 +176,8 @@ impl<'a> Target<'a> {
     /// If this is dropped, the piece still counts as under way.
     async fn end_oldest(&mut self) -> anyhow::Result<()> {
         let Some((range, task)) = self.under_way.front_mut() else { return Ok(()) };
-        let (offset, ended) = (range.start, task.await);
+        let offset = range.start;
+        let ended = task.await;
         self.under_way.pop_front();
         self.written_bytes += ended?.with_context(|| {
             format!("can not write the volume, see spline cluster status: offset={offset}")

@@ -59,7 +59,8 @@ fn long_records_come_in_pieces_and_empty_ones_not_at_all() {
 
 #[test]
 fn each_mistake_is_named() {
-    let (header, body) = (&example().0.encode()[..], &GOLDEN_1[..GOLDEN_1.len() - 1]);
+    let header = &example().0.encode()[..];
+    let body = &GOLDEN_1[..GOLDEN_1.len() - 1];
     let cases: [(&[&[u8]], &str); 11] = [
         (&[b"rbd diff v3\n"], "version 1 or 2"),
         (&[V1, b"e"], "no size"),

@@ -125,6 +125,7 @@ mod tests {
                     b nbd3 ro,shared";
         let rows: Vec<_> =
             parse(&Text::decode(text.as_bytes())).into_iter().map(Result::unwrap).collect();
+
         let row = |line, volume: &str, device, read_only, shared| Row {
             line,
             volume: volume.into(),

@@ -100,7 +100,8 @@ pub(super) fn create_dir(dir: &Path, files: &[(&str, String)]) -> anyhow::Result
 /// one. The caller has the lock.
 pub(super) fn replace(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let (new, old) = (path.with_extension("partial"), fs::metadata(&path).ok());
+    let new = path.with_extension("partial");
+    let old = fs::metadata(&path).ok();
     // Left by a command that was killed.
     let _ = fs::remove_file(&new);
     create(&new, text, old.as_ref().map_or(mode, MetadataExt::mode))?;
