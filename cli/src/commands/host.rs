@@ -157,14 +157,12 @@ pub(crate) async fn run(
         }
         HostCommand::Ls => output.print(&client.hosts().await?, describe),
         HostCommand::Rm { name, force } => {
-            let describe = |RemovedHost { removed, chunkservers }: &RemovedHost| match chunkservers
-                .is_empty()
-            {
-                true => format!("host {removed} is removed"),
-                false => format!(
-                    "host {removed} is removed; chunkservers that are cut off: {}",
-                    list(chunkservers)
-                ),
+            let describe = |RemovedHost { removed, chunkservers }: &RemovedHost| {
+                if chunkservers.is_empty() {
+                    return format!("host {removed} is removed");
+                }
+                let cut_off = list(chunkservers);
+                format!("host {removed} is removed; chunkservers that are cut off: {cut_off}")
             };
             plain_text::print_change(&client.remove_host(name, force).await?, describe, output)
         }

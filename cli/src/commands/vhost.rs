@@ -3,10 +3,10 @@
 //! Called by `main`. Must not know the vhost-user protocol or nebd's flags; [`vhost_disk`] knows
 //! what QEMU and libvirt want, [`qemu_version`] which QEMU there is.
 
-use crate::exports;
 use crate::exports::nebd::status::{self, Kind};
 use crate::exports::nebd::{Listen, VhostDevice};
 use crate::exports::vhost_disk::Disk;
+use crate::exports::{self, qemu_version, vhost_disk};
 use crate::flags::{Export, MIGRATE, RUNTIME_DIR};
 use crate::ui::output::Output;
 use crate::ui::shell::quoted;
@@ -41,7 +41,7 @@ struct ExportReport {
 pub(crate) fn run(command: VhostCommand, output: Output) -> anyhow::Result<()> {
     match command {
         VhostCommand::Export(args) => {
-            let version = crate::exports::qemu_version::installed();
+            let version = qemu_version::installed();
             let exported = export(args, version)?;
             if !output.json {
                 eprint!("{}", hint(&exported, version));
@@ -66,7 +66,7 @@ pub(crate) fn run(command: VhostCommand, output: Output) -> anyhow::Result<()> {
 
 fn export(
     args: VhostExportFlags,
-    version: Option<crate::exports::qemu_version::Version>,
+    version: Option<qemu_version::Version>,
 ) -> anyhow::Result<ExportReport> {
     let known = exports::known(Kind::Vhost, &args.export)?;
     let socket = match args.socket {
@@ -88,8 +88,8 @@ fn export(
     let (spec, export) = exports::start(args.export, Listen::Vhost(device), args.migrate)?;
     let disk = Disk { volume: &spec.volume, socket: &socket, queues };
     Ok(ExportReport {
-        qemu: disk.qemu(crate::exports::qemu_version::reconnect(version)),
-        qemu_memory: crate::exports::vhost_disk::qemu_memory(),
+        qemu: disk.qemu(qemu_version::reconnect(version)),
+        qemu_memory: vhost_disk::qemu_memory(),
         queues,
         pid: export.pid,
         metrics: export.metrics,
@@ -99,7 +99,7 @@ fn export(
     })
 }
 
-fn hint(exported: &ExportReport, version: Option<crate::exports::qemu_version::Version>) -> String {
+fn hint(exported: &ExportReport, version: Option<qemu_version::Version>) -> String {
     let line = |arguments: &[String]| {
         arguments.iter().map(|argument| quoted(argument)).collect::<Vec<_>>().join(" ")
     };
@@ -201,7 +201,7 @@ mod tests {
             log: PathBuf::new(),
             metrics: None,
             qemu: disk.qemu("reconnect=1"),
-            qemu_memory: crate::exports::vhost_disk::qemu_memory(),
+            qemu_memory: vhost_disk::qemu_memory(),
             socket: socket.clone(),
         };
         // The shell's own words, one a line, in place of QEMU.
