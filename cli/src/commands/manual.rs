@@ -104,7 +104,7 @@ mod tests {
             .about("Show them")
             .after_help("Example:\n  spline mds status\n  spline mds status --json\n\nA remark.");
         let spline = Command::new("spline").subcommand(Command::new("mds").subcommand(status));
-        let server = Command::new("spline-mds").about("Serves");
+        let server = Command::new("spline-mds").about("Serves…");
         let share = tempfile::tempdir().expect("temporary directory");
         write_all(share.path(), spline, vec![server]).expect("writes");
 
@@ -114,7 +114,7 @@ mod tests {
             ("man/man1/spline-mds.1", r"spline\-mds\-status(1)"),
             (status, ".SH EXAMPLE\n.nf\nspline mds status\nspline mds status \\-\\-json\n.fi\n"),
             (status, ".SH NOTES\nA remark.\n"),
-            ("man/man8/spline-mds.8", "Serves"),
+            ("man/man8/spline-mds.8", r"Serves\[u2026]"),
             ("bash-completion/completions/spline", "status"),
             ("zsh/site-functions/_spline-mds", "#compdef spline-mds"),
             ("fish/vendor_completions.d/spline-mds.fish", "complete -c spline-mds"),

@@ -44,7 +44,13 @@ pub(super) fn render(
     end.text([roman(others.join(", "))]);
     end.to_writer(&mut page)?;
 
-    Ok((man.get_filename(), page))
+    Ok((man.get_filename(), in_ascii(&String::from_utf8_lossy(&page)).into()))
+}
+
+/// groff does not read UTF-8 by itself.
+fn in_ascii(page: &str) -> String {
+    let escaped = |c: char| format!("\\[u{:04X}]", u32::from(c));
+    page.chars().map(|c| if c.is_ascii() { c.into() } else { escaped(c) }).collect()
 }
 
 /// A first line such as `Exit status:` becomes a heading. Indented lines stay as they are.
