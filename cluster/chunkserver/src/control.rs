@@ -2,6 +2,8 @@
 //! request passes here.
 
 pub mod activity;
+pub mod address_book;
 pub mod heartbeat;
+pub mod messages;
 pub mod recovery;
 pub mod watchdog;

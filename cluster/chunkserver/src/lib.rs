@@ -27,8 +27,8 @@ pub mod store;
 pub use config::Config;
 
 use anyhow::Context;
+use control::address_book::Told;
 use control::heartbeat::Heartbeat;
-use control::heartbeat::address_book::Told;
 use control::heartbeat::transport::{MdsClient, MdsError, Registered};
 use data_dir::DataDir;
 use futures_util::future::BoxFuture;
@@ -102,7 +102,7 @@ impl Chunkserver {
         let address = listener.local_addr()?;
         let advertise = config.advertise(address)?;
         let Told { seen, level, book } =
-            control::heartbeat::address_book::load(&config.data_dir).map_err(anyhow::Error::msg)?;
+            control::address_book::load(&config.data_dir).map_err(anyhow::Error::msg)?;
         let level = ClusterLevel::new(level);
         leads_here(
             advertise,
@@ -335,12 +335,7 @@ async fn register(
                 if told > level.get() {
                     // Saved first, as with heartbeats, so that no older build starts here
                     // afterwards. The first heartbeat brings the address book.
-                    control::heartbeat::address_book::save(
-                        &config.data_dir,
-                        mds.seen(),
-                        told,
-                        &[],
-                    )?;
+                    control::address_book::save(&config.data_dir, mds.seen(), told, &[])?;
                     level.raise(told);
                 }
                 data.registered(id, &cluster, election_max_ms, level.get())?;

@@ -1,18 +1,21 @@
 //! The heartbeat: reports to the metadata server, and carries out the orders that come back.
 //!
-//! [`Heartbeat::run`] loops from start to shutdown. [`messages`] has the reports and orders,
-//! [`transport`] sends them, [`address_book`] stores what the metadata server has told, [`usage`]
+//! [`Heartbeat::run`] loops from start to shutdown. [`crate::control::messages`] has the reports and orders,
+//! [`transport`] sends them, [`crate::control::address_book`] stores what the metadata server has told, [`usage`]
 //! keeps reports short. Must not know: generated types, chunk files. Replicas serve without it.
 //! While no metadata server answers, no replica is created, moved or deleted.
 
-pub mod address_book;
 mod eras;
-pub mod messages;
+mod systemd_unit;
 pub mod transport;
-mod unit;
 pub mod usage;
 
 use crate::blocking::blocking;
+use crate::control::address_book::{Place, Revision, resolve, save};
+use crate::control::messages::Usage;
+use crate::control::messages::{
+    Assignment, CopysetReport, Digests, EraOrder, Operator, Orders, Report,
+};
 use crate::metrics::Metrics;
 use crate::replica::copyset::{Copyset, chunkserver_of, node_of};
 use crate::replica::registry::{Copysets, Standing};
@@ -20,9 +23,7 @@ use crate::replica::scrub::Scrub;
 use crate::replica::server_state::ServerState;
 use crate::service::rejected_peers::RejectedPeers;
 use crate::state_machine::command::Command;
-use address_book::{Place, Revision, resolve, save};
 use bytes::Bytes;
-use messages::{Assignment, CopysetReport, Digests, EraOrder, Operator, Orders, Report};
 use spline_raft::{Group, NodeId, RaftError, Role};
 use spline_types::limits::CHUNK_BYTES;
 use spline_types::{ChunkserverId, CopysetId, ReplicaId, VolumeId};
@@ -36,7 +37,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use transport::{MdsClient, MdsError};
-use usage::{Reported, Usage};
+use usage::Reported;
 
 /// The allowed interval between heartbeats. The metadata server chooses one.
 const INTERVAL: std::ops::RangeInclusive<Duration> =
@@ -140,7 +141,7 @@ impl Memory {
 impl Heartbeat {
     /// Sends heartbeats until `stop`.
     pub async fn run(self, mut mds: MdsClient) {
-        let mut memory = Memory { unit: unit::own(), ..Memory::default() };
+        let mut memory = Memory { unit: systemd_unit::own(), ..Memory::default() };
         let started = Instant::now();
         let mut interval = Duration::from_secs(1);
         loop {

@@ -8,7 +8,7 @@
 pub mod catalogue;
 pub mod transport;
 
-use crate::control::heartbeat::address_book::{Place, resolve};
+use crate::control::address_book::{Place, resolve};
 use crate::replica::copyset::Copyset;
 use crate::replica::registry::Copysets;
 use crate::replica::server_state::ServerState;

@@ -4,7 +4,7 @@
 //! as done, and an order that is logged twice does no harm. `bounded`: only orders of the last
 //! answer are remembered. Must not know: what an order does to chunks.
 
-use super::messages::{EraChange, EraOrder};
+use crate::control::messages::{EraChange, EraOrder};
 use crate::replica::copyset::Copyset;
 use futures_util::{StreamExt, stream};
 use spline_types::{CopysetId, Fault};

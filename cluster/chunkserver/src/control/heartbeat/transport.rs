@@ -3,8 +3,8 @@
 //! Called by the heartbeat and at the first start. Must not know: the meaning of reports and
 //! orders.
 
-use super::address_book::{Place, Revision};
-use super::messages::{
+use crate::control::address_book::{Place, Revision};
+use crate::control::messages::{
     Assignment, CopysetReport, Digests, EraChange, EraOrder, Operator, Orders, Report,
 };
 use crate::data_dir::Identity;

@@ -4,29 +4,10 @@
 //! server that lacks the version on which a change builds asks for the whole, so a lost or late
 //! report and a new metadata leader are all repaired in the same way.
 
-use super::messages::CopysetReport;
+use crate::control::messages::CopysetReport;
+use crate::control::messages::Usage;
 use spline_types::{CopysetId, VolumeId};
 use std::collections::HashMap;
-
-/// The bytes that volumes take in one copyset.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Usage {
-    /// Bytes of all volumes.
-    pub stored: u64,
-    /// The version that `pairs` change; 0 if they are the whole.
-    pub from: u64,
-    /// The version that results.
-    pub to: u64,
-    /// Volumes and their bytes; 0 for one that is gone.
-    pub pairs: Vec<(VolumeId, u64)>,
-}
-
-impl Usage {
-    /// The whole usage, from pairs that are sorted by volume.
-    pub fn whole(pairs: Vec<(VolumeId, u64)>) -> Self {
-        Self { stored: pairs.iter().map(|(_, bytes)| bytes).sum(), from: 0, to: 0, pairs }
-    }
-}
 
 /// What was reported of the copysets that are led here.
 #[derive(Default)]

@@ -4,7 +4,7 @@
 //!
 //! Used by [`super::RecoveryReporter`]. Blocks.
 
-use crate::control::heartbeat::address_book::Revision;
+use crate::control::address_book::Revision;
 use crate::state_machine::checkpoint::replace_file;
 use bytes::{Buf, BufMut};
 use spline_types::{Level, Versions};

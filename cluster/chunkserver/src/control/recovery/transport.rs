@@ -3,7 +3,7 @@
 
 use super::catalogue::Catalogue;
 use super::{Holdings, Inventory, Question, Stored};
-use crate::control::heartbeat::address_book::{Place, Revision};
+use crate::control::address_book::{Place, Revision};
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::leader::{Call, Leader, Repeat};
 use spline_rpc::mds as pb;

@@ -1,11 +1,10 @@
 //! The content of a heartbeat: what a chunkserver reports, and what the metadata server orders in
 //! its answer.
 //!
-//! Made and read by [`super::Heartbeat`], sent by [`super::transport`]. Plain data. Must not know:
+//! Made and read by [`super::heartbeat::Heartbeat`], sent by [`super::heartbeat::transport`]. Plain data. Must not know:
 //! generated types.
 
 use super::address_book::Place;
-use super::usage::Usage;
 use crate::replica::scrub::{Progress, Wanted};
 use spline_disk::DiskSpeed;
 use spline_raft::{Symptom, Thresholds};
@@ -200,4 +199,24 @@ pub enum Operator {
         /// The new leader.
         to: ChunkserverId,
     },
+}
+
+/// The bytes that volumes take in one copyset.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Usage {
+    /// Bytes of all volumes.
+    pub stored: u64,
+    /// The version that `pairs` change; 0 if they are the whole.
+    pub from: u64,
+    /// The version that results.
+    pub to: u64,
+    /// Volumes and their bytes; 0 for one that is gone.
+    pub pairs: Vec<(VolumeId, u64)>,
+}
+
+impl Usage {
+    /// The whole usage, from pairs that are sorted by volume.
+    pub fn whole(pairs: Vec<(VolumeId, u64)>) -> Self {
+        Self { stored: pairs.iter().map(|(_, bytes)| bytes).sum(), from: 0, to: 0, pairs }
+    }
 }
