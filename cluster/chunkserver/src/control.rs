@@ -5,5 +5,6 @@ pub mod activity;
 pub mod address_book;
 pub mod heartbeat;
 pub mod messages;
+pub mod orders;
 pub mod recovery;
 pub mod watchdog;

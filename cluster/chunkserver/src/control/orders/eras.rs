@@ -17,16 +17,16 @@ const VOLUMES_AT_ONCE: usize = 16;
 
 /// The orders that copysets have applied.
 #[derive(Default)]
-pub(super) struct Done(Mutex<HashMap<CopysetId, HashSet<EraOrder>>>);
+pub(crate) struct Done(Mutex<HashMap<CopysetId, HashSet<EraOrder>>>);
 
 impl Done {
     /// What a copyset has to report.
-    pub(super) fn of(&self, copyset: CopysetId) -> Vec<EraOrder> {
+    pub(crate) fn of(&self, copyset: CopysetId) -> Vec<EraOrder> {
         self.lock().get(&copyset).into_iter().flatten().cloned().collect()
     }
 
     /// Forgets what is not ordered any more, and returns what is left to do.
-    pub(super) fn left(
+    pub(crate) fn left(
         &self,
         orders: Vec<(CopysetId, EraOrder)>,
     ) -> BTreeMap<CopysetId, Vec<EraOrder>> {
@@ -43,7 +43,7 @@ impl Done {
     }
 
     /// Logs orders, those of one volume one after the other. Returns whether all are done.
-    pub(super) async fn carry_out(&self, copyset: &Copyset, mut orders: Vec<EraOrder>) -> bool {
+    pub(crate) async fn carry_out(&self, copyset: &Copyset, mut orders: Vec<EraOrder>) -> bool {
         orders.sort_by_key(|order| order.volume);
         let volumes = orders.chunk_by(|one, next| one.volume == next.volume);
         let work: Vec<_> = volumes.map(|orders| self.in_turn(copyset, orders)).collect();
