@@ -30,6 +30,7 @@ use anyhow::Context;
 use control::address_book::Told;
 use control::heartbeat::Heartbeat;
 use control::heartbeat::transport::{MdsClient, MdsError, Registered};
+use control::orders::OrderExecutor;
 use data_dir::DataDir;
 use futures_util::future::BoxFuture;
 use metrics::Metrics;
@@ -186,6 +187,15 @@ impl Chunkserver {
             server: Arc::clone(&server),
         };
         tasks.spawn(stop.clone().run_until_cancelled_owned(witness.run()));
+
+        let executor = OrderExecutor::new(
+            id,
+            config.data_dir.clone(),
+            Arc::clone(&copysets),
+            Arc::clone(&scrub),
+            server,
+            tasks.clone(),
+        );
         let heartbeat = Heartbeat {
             scrub,
             id,
@@ -195,12 +205,11 @@ impl Chunkserver {
             zone: config.zone,
             data_dir: config.data_dir,
             copysets: Arc::clone(&copysets),
-            server,
             metrics,
             stop: stop.clone(),
-            tasks: tasks.clone(),
         };
-        tasks.spawn(heartbeat.run(mds));
+        tasks.spawn(heartbeat.run(mds, executor));
+
         tracing::info!(chunkserver = %id, %address, "chunkserver serves");
         Ok(Self { address, id, copysets, stop, tasks, io, _data: data })
     }

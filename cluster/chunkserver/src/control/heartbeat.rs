@@ -1,40 +1,30 @@
-//! The heartbeat: reports to the metadata server, and carries out the orders that come back.
+//! The heartbeat: reports to the metadata server, and passes the orders that come back to the
+//! [`OrderExecutor`].
 //!
-//! [`Heartbeat::run`] loops from start to shutdown. [`crate::control::messages`] has the reports and orders,
-//! [`transport`] sends them, [`crate::control::address_book`] stores what the metadata server has told, [`usage`]
-//! keeps reports short. Must not know: generated types, chunk files. Replicas serve without it.
-//! While no metadata server answers, no replica is created, moved or deleted.
+//! [`Heartbeat::run`] loops from start to shutdown. [`transport`] sends the reports, [`usage`]
+//! keeps them short. Must not know: generated types, chunk files, how an order is executed.
+//! Replicas serve without it. While no metadata server answers, no replica is created, moved or
+//! deleted.
 
 mod systemd_unit;
 pub mod transport;
-pub mod usage;
+mod usage;
 
-use super::orders::{Work, eras};
-use crate::control::address_book::{Place, Revision, resolve, save};
-use crate::control::messages::Usage;
-use crate::control::messages::{
-    Assignment, CopysetReport, Digests, EraOrder, Operator, Orders, Report,
-};
+use super::messages::{CopysetReport, Digests, Orders, Report, Usage};
+use super::orders::{OrderExecutor, OrderStatus};
 use crate::metrics::Metrics;
-use crate::replica::copyset::{Copyset, chunkserver_of, node_of};
+use crate::replica::copyset::{Copyset, chunkserver_of};
 use crate::replica::registry::{Copysets, Standing};
 use crate::replica::scrub::Scrub;
-use crate::replica::server_state::ServerState;
 use crate::service::rejected_peers::RejectedPeers;
-use crate::state_machine::command::Command;
-use bytes::Bytes;
-use spline_raft::{Group, NodeId, RaftError, Role};
+use spline_raft::{NodeId, Role};
 use spline_types::limits::CHUNK_BYTES;
-use spline_types::{ChunkserverId, CopysetId, ReplicaId, VolumeId};
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use spline_types::{ChunkserverId, CopysetId, ReplicaId};
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use transport::{MdsClient, MdsError};
 use usage::Reported;
 
@@ -64,103 +54,80 @@ pub struct Heartbeat {
     pub copysets: Arc<Copysets>,
     /// Checks their blocks.
     pub scrub: Arc<Scrub>,
-    /// State that the copysets read: addresses, and which servers are full.
-    pub server: Arc<ServerState>,
     /// Counters.
     pub metrics: Arc<Metrics>,
     /// Ends the heartbeat.
     pub stop: CancellationToken,
-    /// Changes under way.
-    pub tasks: TaskTracker,
 }
 
-/// State that is kept between heartbeats.
-#[derive(Default)]
-pub(super) struct Memory {
-    /// Copysets with a change under way. The metadata server repeats its orders until it sees them
-    /// done.
-    pub(super) busy: Arc<Mutex<HashSet<(CopysetId, Work)>>>,
-    /// Deleted volumes whose removal was ordered. It is reported when it is done.
-    pub(super) reclaims: BTreeMap<CopysetId, BTreeSet<VolumeId>>,
-    pub(super) eras: Arc<eras::Done>,
-    /// Removed replicas, and since when they have heard from no leader.
-    pub(super) removed: HashMap<CopysetId, Instant>,
-    /// Replicas that should be here but do not run.
-    pub(super) absent: BTreeMap<CopysetId, (ReplicaId, Standing)>,
-    /// For members without a vote of copysets that are led here: how many heartbeats in a row did
-    /// not name them.
-    pub(super) forsaken: HashMap<(CopysetId, NodeId), u32>,
-    /// The copyset that was last relieved.
-    pub(super) relieved: Option<CopysetId>,
-    pub(super) book: Vec<Place>,
-    /// The revision of the metadata that was saved last, and when.
-    pub(super) kept: Option<(Revision, Instant)>,
-    pub(super) assignments: Arc<[Assignment]>,
-    pub(super) digests: Digests,
-    pub(super) usage: Reported,
-    pub(super) unit: String,
-    /// A heartbeat of this process was answered.
-    pub(super) was_answered: bool,
-    /// Heartbeats in a row that have failed.
-    pub(super) failures: u32,
-    /// Ends the pause when a change of members, leader or snapshots is done, because the next
-    /// change or a user waits for that report.
-    pub(super) changed: Arc<Notify>,
-}
-
-impl Memory {
-    /// A copy of what a report needs, now that a heartbeat was answered.
-    fn known(&self) -> Self {
-        let (absent, unit) = (self.absent.clone(), self.unit.clone());
-        Self { absent, unit, digests: self.digests, was_answered: true, ..Self::default() }
-    }
+/// What a report says about this process.
+struct Process {
+    started: Instant,
+    systemd_unit: String,
+    /// One of its heartbeats was answered.
+    was_answered: bool,
 }
 
 impl Heartbeat {
     /// Sends heartbeats until `stop`.
-    pub async fn run(self, mut mds: MdsClient) {
-        let mut memory = Memory { unit: systemd_unit::own(), ..Memory::default() };
-        let started = Instant::now();
+    pub(crate) async fn run(self, mut mds: MdsClient, mut executor: OrderExecutor) {
+        let mut process = Process {
+            systemd_unit: systemd_unit::own(),
+            started: Instant::now(),
+            was_answered: false,
+        };
+        let mut usage = Reported::default();
         let mut interval = Duration::from_secs(1);
+        // Heartbeats in a row that have failed.
+        let mut failures = 0_u32;
+
         loop {
-            let mut report = self.report(&memory, started.elapsed());
+            let mut report = self.report(&process, executor.status());
             // An older metadata server takes all usage for the whole.
-            memory.usage.forget(|_| memory.digests == Digests::default());
-            memory.usage.shorten(&mut report.copysets);
+            usage.forget(|_| report.digests == Digests::default());
+            usage.shorten(&mut report.copysets);
+
             let pause = tokio::select! {
                 () = self.stop.cancelled() => return,
                 answer = mds.heartbeat(report) => match answer {
                     Ok(orders) => {
-                        if std::mem::take(&mut memory.failures) > 0 {
+                        if std::mem::take(&mut failures) > 0 {
                             tracing::info!("metadata server answers again");
                         }
                         interval = orders.interval.clamp(*INTERVAL.start(), *INTERVAL.end());
                         self.take_health(&orders);
-                        let (known, seen) = (memory.known(), mds.seen());
+                        process.was_answered = true;
+                        usage.forget(|id| orders.usage_wanted.contains(id));
+
+                        let status = executor.status().interim();
+                        let seen = mds.seen();
                         tokio::select! {
                             biased;
-                            () = self.carry_out(&mut memory, orders, seen) => {}
-                            () = self.keep_reporting(&mut mds, &known, started, interval) => return,
+                            () = executor.execute(orders, seen) => {}
+                            () = self.keep_reporting(&mut mds, &process, &status, interval) => {
+                                return;
+                            }
                         }
                         interval
                     }
                     Err(error) => {
                         self.metrics.heartbeat_failures.inc();
-                        memory.failures = memory.failures.saturating_add(1);
-                        let pause = retry_after(&error, memory.failures, interval);
-                        if memory.failures == 1 || pause == interval {
-                            self.tell(&error);
+                        failures = failures.saturating_add(1);
+                        let pause = retry_after(&error, failures, interval);
+                        if failures == 1 || pause == interval {
+                            self.log_failure(&error);
                         }
                         pause
                     }
                 },
             };
-            self.relieve(&mut memory);
-            self.step_aside(&memory);
+
+            executor.handle_full_disk();
+
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 () = tokio::time::sleep(pause) => {}
-                () = memory.changed.notified() => tokio::time::sleep(*INTERVAL.start()).await,
+                () = executor.changed() => tokio::time::sleep(*INTERVAL.start()).await,
             }
         }
     }
@@ -170,14 +137,14 @@ impl Heartbeat {
     async fn keep_reporting(
         &self,
         mds: &mut MdsClient,
-        known: &Memory,
-        started: Instant,
+        process: &Process,
+        status: &OrderStatus,
         interval: Duration,
     ) {
         let reporting = async {
             loop {
                 tokio::time::sleep(interval).await;
-                match mds.heartbeat(self.report(known, started.elapsed())).await {
+                match mds.heartbeat(self.report(process, status)).await {
                     Ok(orders) => self.take_health(&orders),
                     Err(_) => _ = self.metrics.heartbeat_failures.inc(),
                 }
@@ -191,7 +158,7 @@ impl Heartbeat {
         self.copysets.host().set_demoted(orders.is_demoted);
     }
 
-    fn tell(&self, error: &MdsError) {
+    fn log_failure(&self, error: &MdsError) {
         match error {
             MdsError::OtherCluster { .. } => tracing::warn!(
                 %error,
@@ -208,13 +175,15 @@ impl Heartbeat {
         }
     }
 
-    fn report(&self, memory: &Memory, running: Duration) -> Report {
+    fn report(&self, process: &Process, orders: &OrderStatus) -> Report {
+        let running = process.started.elapsed();
         let disk = self.copysets.disk();
         let usage = disk.slabs.usage();
         let full = disk.slabs.full();
+
         let all = self.copysets.all();
-        let here = all.iter().map(|(id, copyset)| report_of(*id, copyset, memory));
-        let absent = memory.absent.iter().map(|(id, (replica, standing))| CopysetReport {
+        let here = all.iter().map(|(id, copyset)| report_of(*id, copyset, orders));
+        let absent = orders.absent.iter().map(|(id, (replica, standing))| CopysetReport {
             id: *id,
             replica: *replica,
             lost: *standing == Standing::Lost,
@@ -222,6 +191,7 @@ impl Heartbeat {
             ..CopysetReport::default()
         });
         let copysets: Vec<_> = here.chain(absent).collect();
+
         let count = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
         self.metrics.copysets.set(count(copysets.len()));
         self.metrics.leaders.set(count(copysets.iter().filter(|report| report.leader).count()));
@@ -231,16 +201,17 @@ impl Heartbeat {
         self.metrics.open_chunks.set(count(disk.io.cached_chunks()));
         self.metrics.full.set(i64::from(full));
         self.metrics.level.set(disk.level.get().get().into());
+
         Report {
             id: self.id,
             store_uuid: self.store_uuid.clone(),
             refusals: self.strangers.lately(Instant::now()),
             address: self.address.to_string(),
             zone: self.zone.clone(),
-            digests: memory.digests,
-            is_first: !memory.was_answered,
+            digests: orders.digests,
+            is_first: !process.was_answered,
             running,
-            unit: memory.unit.clone(),
+            unit: process.systemd_unit.clone(),
             speed: self.copysets.host().disk_speed(),
             symptom: self.copysets.host().symptom(),
             capacity: usage.capacity,
@@ -268,7 +239,7 @@ fn retry_after(error: &MdsError, failures: u32, interval: Duration) -> Duration 
     }
 }
 
-fn report_of(id: CopysetId, copyset: &Copyset, memory: &Memory) -> CopysetReport {
+fn report_of(id: CopysetId, copyset: &Copyset, orders: &OrderStatus) -> CopysetReport {
     let status = copyset.group().status();
     let index =
         |position: Option<spline_raft::LogPosition>| position.map_or(0, |position| position.index);
@@ -283,6 +254,7 @@ fn report_of(id: CopysetId, copyset: &Copyset, memory: &Memory) -> CopysetReport
         stopped: status.role == Role::Stopped,
         ..CopysetReport::default()
     };
+
     if report.leader {
         let ids = |nodes: Vec<NodeId>| {
             nodes.into_iter().map(|node| ReplicaId::from_raw(node.0)).collect()
@@ -295,8 +267,9 @@ fn report_of(id: CopysetId, copyset: &Copyset, memory: &Memory) -> CopysetReport
         report.usage = Usage::whole(shared.store.usage());
         report.awaiting_snapshot = ids(copyset.group().awaiting_snapshot());
         report.copied = copyset.group().copied_bytes();
-        report.orders_done = memory.eras.of(id);
-        let asked = memory.reclaims.get(&id).into_iter().flatten().copied();
+        report.orders_done = orders.applied_era_orders(id);
+
+        let asked = orders.reclaims.get(&id).into_iter().flatten().copied();
         // Taken last, because `apply` waits for it, and counting shared slots takes long.
         let fence = shared.fence.read().expect("no panic under the lock");
         report.reclaimed = asked.filter(|volume| fence.is_deleted(*volume)).collect();

@@ -1,7 +1,7 @@
 //! The content of a heartbeat: what a chunkserver reports, and what the metadata server orders in
 //! its answer.
 //!
-//! Made and read by [`super::heartbeat::Heartbeat`], sent by [`super::heartbeat::transport`]. Plain data. Must not know:
+//! The heartbeat makes reports, [`super::orders`] executes orders. Plain data. Must not know:
 //! generated types.
 
 use super::address_book::Place;

@@ -1,36 +1,46 @@
-//! Executes the orders of the metadata server.
+//! Executes the orders that come back with a heartbeat: creates and deletes replicas, changes
+//! members and leaders, removes deleted volumes, and logs orders about snapshots ([`eras`]).
+//!
+//! Called by the heartbeat, which reports the [`OrderStatus`]. The metadata server repeats an order
+//! until it sees it done, so a failure is not retried here. Long work runs in tasks, one of each
+//! kind for a copyset. Must not know: generated types, chunk files, how orders arrive.
 
-pub(super) mod eras;
+mod eras;
 
-use super::address_book::{Revision, resolve, save};
-use super::heartbeat::{Heartbeat, Memory};
+use super::address_book::{Place, Revision, resolve, save};
 use super::messages::{Assignment, Digests, EraOrder, Operator, Orders};
 use crate::blocking::blocking;
 use crate::replica::copyset::{Copyset, chunkserver_of, node_of};
-use crate::replica::registry::Standing;
+use crate::replica::registry::{Copysets, Standing};
+use crate::replica::scrub::Scrub;
+use crate::replica::server_state::ServerState;
 use crate::state_machine::command::Command;
 use bytes::Bytes;
+use eras::AppliedOrders;
 use spline_raft::{Group, NodeId, RaftError, Role};
-use spline_types::{CopysetId, ReplicaId, VolumeId};
-use std::collections::HashMap;
-use std::sync::Arc;
+use spline_types::{ChunkserverId, CopysetId, Level, ReplicaId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
+use tokio::sync::Notify;
+use tokio_util::task::TaskTracker;
 
 /// A removed replica is deleted once it has heard from no leader for this long. A leader that still
 /// talks to it relies on it.
 const UNHEARD_FOR: Duration = Duration::from_secs(10);
 /// How often the revision of the metadata is saved if nothing else has changed.
-const KEEP_EVERY: Duration = Duration::from_secs(10);
+const SAVE_EVERY: Duration = Duration::from_secs(10);
 /// Copysets of which checkpoints are made at once on a full disk.
-const RELIEVED_AT_ONCE: usize = 4;
+const CHECKPOINTS_AT_ONCE: usize = 4;
 /// A member without a vote is removed if so many heartbeats in a row do not name it. A single
 /// answer may be older than the order that added it.
-const FORSAKEN_BEATS: u32 = 5;
+const STALE_LEARNER_HEARTBEATS: u32 = 5;
 
 /// Kinds of work on a copyset. One of each kind runs at a time.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Work {
+enum Work {
     /// A change of its members or its leader. It may take as long as the copy of a replica.
     Members,
     /// Work that frees disk space or avoids a full disk.
@@ -39,64 +49,214 @@ pub(super) enum Work {
     Eras,
 }
 
-impl Heartbeat {
-    pub(super) async fn carry_out(&self, memory: &mut Memory, orders: Orders, seen: Revision) {
+/// The work that is under way.
+#[derive(Clone, Default)]
+struct RunningWork(Arc<Mutex<HashSet<(CopysetId, Work)>>>);
+
+impl RunningWork {
+    /// Returns false if work of this kind is under way already.
+    fn begin(&self, id: CopysetId, kind: Work) -> bool {
+        self.lock().insert((id, kind))
+    }
+
+    fn end(&self, id: CopysetId, kind: Work) {
+        self.lock().remove(&(id, kind));
+    }
+
+    fn contains(&self, id: CopysetId, kind: Work) -> bool {
+        self.lock().contains(&(id, kind))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashSet<(CopysetId, Work)>> {
+        self.0.lock().expect("no panic under the lock")
+    }
+}
+
+/// What a report says about earlier orders.
+#[derive(Default)]
+pub(super) struct OrderStatus {
+    /// Identify the address book and the assignments that are here.
+    pub(super) digests: Digests,
+    /// Replicas that should be here but do not run.
+    pub(super) absent: BTreeMap<CopysetId, (ReplicaId, Standing)>,
+    /// Deleted volumes whose removal was ordered. It is reported when it is done.
+    pub(super) reclaims: BTreeMap<CopysetId, BTreeSet<VolumeId>>,
+    eras: Arc<AppliedOrders>,
+}
+
+impl OrderStatus {
+    /// A copy for the reports that are sent while orders are executed. It confirms no order.
+    pub(super) fn interim(&self) -> Self {
+        Self { digests: self.digests, absent: self.absent.clone(), ..Self::default() }
+    }
+
+    /// The orders about snapshots that a copyset has applied.
+    pub(super) fn applied_era_orders(&self, id: CopysetId) -> Vec<EraOrder> {
+        self.eras.of(id)
+    }
+}
+
+/// Executes the orders for one chunkserver, and remembers what it needs between heartbeats.
+pub(crate) struct OrderExecutor {
+    id: ChunkserverId,
+    data_dir: PathBuf,
+    copysets: Arc<Copysets>,
+    scrub: Arc<Scrub>,
+    server: Arc<ServerState>,
+    tasks: TaskTracker,
+    status: OrderStatus,
+    running: RunningWork,
+    /// Notified when a change of members, leader or snapshots is done.
+    changed: Arc<Notify>,
+    assignments: Arc<[Assignment]>,
+    book: Vec<Place>,
+    /// The revision of the metadata that was saved last, and when.
+    saved: Option<(Revision, Instant)>,
+    /// Removed replicas, and since when they have heard from no leader.
+    removed: HashMap<CopysetId, Instant>,
+    /// For members without a vote of copysets that are led here: how many heartbeats in a row did
+    /// not name them.
+    stale_learners: HashMap<(CopysetId, NodeId), u32>,
+    /// The copyset of which a checkpoint was last started for lack of space.
+    last_checkpointed: Option<CopysetId>,
+}
+
+impl OrderExecutor {
+    /// Makes the executor of chunkserver `id`. Its long work runs in `tasks`.
+    pub(crate) fn new(
+        id: ChunkserverId,
+        data_dir: PathBuf,
+        copysets: Arc<Copysets>,
+        scrub: Arc<Scrub>,
+        server: Arc<ServerState>,
+        tasks: TaskTracker,
+    ) -> Self {
+        Self {
+            id,
+            data_dir,
+            copysets,
+            scrub,
+            server,
+            tasks,
+            status: OrderStatus::default(),
+            running: RunningWork::default(),
+            changed: Arc::default(),
+            assignments: Arc::default(),
+            book: Vec::new(),
+            saved: None,
+            removed: HashMap::new(),
+            stale_learners: HashMap::new(),
+            last_checkpointed: None,
+        }
+    }
+
+    pub(super) fn status(&self) -> &OrderStatus {
+        &self.status
+    }
+
+    /// Waits until a change of members, leader or snapshots is done. The next change or a user
+    /// waits for its report.
+    pub(super) async fn changed(&self) {
+        self.changed.notified().await;
+    }
+
+    /// Executes or starts the orders of one answer, which stems from the metadata at `seen`.
+    pub(super) async fn execute(&mut self, orders: Orders, seen: Revision) {
         self.server.full.store(Arc::new(orders.full));
-        memory.was_answered = true;
-        let had = std::mem::replace(&mut memory.digests, orders.digests);
+
+        let had = std::mem::replace(&mut self.status.digests, orders.digests);
         // An older metadata server sends everything.
         let is_older = orders.digests == Digests::default();
-        memory.usage.forget(|id| orders.usage_wanted.contains(id));
         if is_older || orders.digests.assignments != had.assignments {
-            memory.assignments = orders.assignments.into();
+            self.assignments = orders.assignments.into();
         }
-        if (is_older || orders.digests.book != had.book) && orders.book != memory.book {
-            let places = orders.book.clone();
-            let book =
-                tokio::task::spawn_blocking(move || resolve(&places)).await.unwrap_or_default();
-            self.server.book.store(Arc::new(book.clone()));
-            self.copysets.host().set_addresses(book);
-            memory.book = orders.book;
-            memory.kept = None;
+        if (is_older || orders.digests.book != had.book) && orders.book != self.book {
+            self.update_book(orders.book).await;
         }
-        // The level is saved before anything is written in its versions, so that no older build
-        // starts here afterwards.
+        self.save_and_raise_level(seen, orders.level).await;
+
+        self.scrub.ask(orders.scrub);
+
+        self.remove(&orders.removed);
+        self.copysets.retire_damaged().await;
+        self.status.absent.clear();
+        for assignment in Arc::clone(&self.assignments).iter() {
+            self.assign(assignment).await;
+        }
+        self.release_unlogged(&orders.removed).await;
+
+        self.drop_stale_learners(&orders.operators);
+        for operator in orders.operators {
+            self.operate(operator);
+        }
+
+        self.status.reclaims.clear();
+        for (copyset, volume) in orders.reclaims {
+            self.status.reclaims.entry(copyset).or_default().insert(volume);
+            self.reclaim(copyset, volume);
+        }
+
+        for (copyset, pending) in self.status.eras.pending(orders.eras) {
+            self.log_eras(copyset, pending);
+        }
+    }
+
+    /// Does what a full disk calls for. This needs no order.
+    pub(super) fn handle_full_disk(&mut self) {
+        self.checkpoint_for_space();
+        self.step_aside();
+    }
+
+    async fn update_book(&mut self, book: Vec<Place>) {
+        let peers = book.clone();
+        let resolved =
+            tokio::task::spawn_blocking(move || resolve(&peers)).await.unwrap_or_default();
+        self.server.book.store(Arc::new(resolved.clone()));
+        self.copysets.host().set_addresses(resolved);
+
+        self.book = book;
+        self.saved = None;
+    }
+
+    /// Saves the address book, the revision and the level if that is due. The level is saved before
+    /// anything is written in its versions, so that no older build starts here afterwards.
+    async fn save_and_raise_level(&mut self, seen: Revision, ordered: Level) {
         let level = &self.copysets.disk().level;
-        if orders.level > level.get() {
-            memory.kept = None;
+        if ordered > level.get() {
+            self.saved = None;
         }
-        let is_kept = |(kept, at): (Revision, Instant)| {
-            kept == seen || (kept.history == seen.history && at.elapsed() < KEEP_EVERY)
+        let is_current = |(saved, at): (Revision, Instant)| {
+            saved == seen || (saved.history == seen.history && at.elapsed() < SAVE_EVERY)
         };
-        if !memory.kept.is_some_and(is_kept) {
-            let newest = orders.level.max(level.get());
-            let (dir, book) = (self.data_dir.clone(), memory.book.clone());
-            match blocking(move || save(&dir, seen, newest, &book)).await {
-                Ok(()) => {
-                    if newest > level.get() {
-                        tracing::info!(level = %newest, "the cluster has a new level");
-                        level.raise(newest);
-                    }
-                    memory.kept = Some((seen, Instant::now()));
+        if self.saved.is_some_and(is_current) {
+            return;
+        }
+
+        let newest = ordered.max(level.get());
+        let dir = self.data_dir.clone();
+        let book = self.book.clone();
+        match blocking(move || save(&dir, seen, newest, &book)).await {
+            Ok(()) => {
+                if newest > level.get() {
+                    tracing::info!(level = %newest, "the cluster has a new level");
+                    level.raise(newest);
                 }
-                Err(error) => {
-                    tracing::warn!(%error, "could not save what the metadata server has told")
-                }
+                self.saved = Some((seen, Instant::now()));
+            }
+            Err(error) => {
+                tracing::warn!(%error, "could not save what the metadata server has told")
             }
         }
-        self.scrub.ask(orders.scrub);
-        self.remove(memory, &orders.removed);
-        self.copysets.retire_damaged().await;
-        memory.absent.clear();
-        for assignment in Arc::clone(&memory.assignments).iter() {
-            self.assign(memory, assignment).await;
-        }
+    }
+
+    /// Reports replicas whose log is damaged as lost, and deletes them once they are `removed`.
+    async fn release_unlogged(&mut self, removed: &[(CopysetId, ReplicaId)]) {
         for (id, replica) in self.copysets.unlogged() {
             // The metadata server names only reported replicas as removed.
-            memory.absent.entry(id).or_insert((replica, Standing::Lost));
-            if let Err(error) =
-                self.copysets.let_go(id, replica, orders.removed.contains(&(id, replica))).await
-            {
+            self.status.absent.entry(id).or_insert((replica, Standing::Lost));
+
+            let is_removed = removed.contains(&(id, replica));
+            if let Err(error) = self.copysets.let_go(id, replica, is_removed).await {
                 tracing::error!(
                     copyset = %id,
                     error = format!("{error:#}"),
@@ -104,37 +264,27 @@ impl Heartbeat {
                 );
             }
         }
-        self.drop_forsaken(memory, &orders.operators);
-        for operator in orders.operators {
-            self.operate(memory, operator);
-        }
-        memory.reclaims.clear();
-        for (copyset, volume) in orders.reclaims {
-            memory.reclaims.entry(copyset).or_default().insert(volume);
-            self.reclaim(memory, copyset, volume);
-        }
-        for (copyset, left) in memory.eras.left(orders.eras) {
-            self.log_eras(memory, copyset, left);
-        }
     }
 
-    fn log_eras(&self, memory: &Memory, id: CopysetId, orders: Vec<EraOrder>) {
+    fn log_eras(&self, id: CopysetId, orders: Vec<EraOrder>) {
         let Some(copyset) = self.copysets.get(id) else { return };
-        if !memory.busy.lock().expect("no panic under the lock").insert((id, Work::Eras)) {
+        if !self.running.begin(id, Work::Eras) {
             return;
         }
-        let (busy, changed, done) =
-            (Arc::clone(&memory.busy), Arc::clone(&memory.changed), Arc::clone(&memory.eras));
+
+        let running = self.running.clone();
+        let changed = Arc::clone(&self.changed);
+        let applied = Arc::clone(&self.status.eras);
         self.tasks.spawn(async move {
-            let is_done = done.carry_out(&copyset, orders).await;
-            busy.lock().expect("no panic under the lock").remove(&(id, Work::Eras));
+            let is_done = applied.execute(&copyset, orders).await;
+            running.end(id, Work::Eras);
             if is_done {
                 changed.notify_one();
             }
         });
     }
 
-    async fn assign(&self, memory: &mut Memory, assignment: &Assignment) {
+    async fn assign(&mut self, assignment: &Assignment) {
         let Assignment { id, replica, joins, .. } = *assignment;
         let copyset = match self.copysets.get(id) {
             Some(copyset) if copyset.group().node() == node_of(replica) => copyset,
@@ -142,38 +292,34 @@ impl Heartbeat {
             // removed first. If the assigned one is a member already, it was here and is lost.
             Some(_) if joins => return,
             Some(_) => {
-                memory.absent.insert(id, (replica, Standing::Lost));
+                self.status.absent.insert(id, (replica, Standing::Lost));
                 return;
             }
             // The previous replica is being deleted.
-            None if memory
-                .busy
-                .lock()
-                .expect("no panic under the lock")
-                .contains(&(id, Work::Members)) =>
-            {
+            None if self.running.contains(id, Work::Members) => {
                 return;
             }
             None => match self.create(assignment).await {
                 Ok(Ok(copyset)) => copyset,
                 Ok(Err(standing)) => {
-                    memory.absent.insert(id, (replica, standing));
+                    self.status.absent.insert(id, (replica, standing));
                     return;
                 }
                 Err(error) => {
                     let error = format!("{error:#}");
-                    memory.absent.insert(id, (replica, Standing::Stopped));
+                    self.status.absent.insert(id, (replica, Standing::Stopped));
                     return tracing::error!(
                         copyset = %id, error, "assigned replica could not be created"
                     );
                 }
             },
         };
+
         copyset.tell_members(&assignment.members);
         let first = assignment.members.first() == Some(&replica);
         if assignment.bootstrap && first && copyset.group().status().voters.is_empty() {
             let members: Vec<_> = assignment.members.iter().copied().map(node_of).collect();
-            self.change(memory, id, Work::Members, "bootstrap", move |group: Group| async move {
+            self.change(id, Work::Members, "bootstrap", move |group: Group| async move {
                 group.bootstrap(&members).await
             });
         }
@@ -203,23 +349,25 @@ impl Heartbeat {
 
     /// Deletes replicas that are no longer members. A replica that no order names is kept, because
     /// the metadata server may not know it.
-    fn remove(&self, memory: &mut Memory, removed: &[(CopysetId, ReplicaId)]) {
+    fn remove(&mut self, removed: &[(CopysetId, ReplicaId)]) {
         let now = Instant::now();
-        memory.removed.retain(|id, _| removed.iter().any(|(removed, _)| removed == id));
+        self.removed.retain(|id, _| removed.iter().any(|(removed, _)| removed == id));
         for (id, replica) in removed.iter().copied() {
             let Some(copyset) = self.copysets.get(id) else { continue };
             if copyset.group().node() != node_of(replica) || copyset.group().is_in_touch() {
-                memory.removed.remove(&id);
+                self.removed.remove(&id);
                 continue;
             }
-            let unheard_since = *memory.removed.entry(id).or_insert(now);
+
+            let unheard_since = *self.removed.entry(id).or_insert(now);
             if now.duration_since(unheard_since) < UNHEARD_FOR
-                || !memory.busy.lock().expect("no panic under the lock").insert((id, Work::Members))
+                || !self.running.begin(id, Work::Members)
             {
                 continue;
             }
+
             let copysets = Arc::clone(&self.copysets);
-            let busy = Arc::clone(&memory.busy);
+            let running = self.running.clone();
             self.tasks.spawn(async move {
                 match copysets.remove(id).await {
                     Ok(()) => tracing::info!(
@@ -233,7 +381,7 @@ impl Heartbeat {
                         );
                     }
                 }
-                busy.lock().expect("no panic under the lock").remove(&(id, Work::Members));
+                running.end(id, Work::Members);
             });
         }
     }
@@ -241,23 +389,20 @@ impl Heartbeat {
     /// Removes members without a vote that no order adds any more: the replacement was given up,
     /// perhaps while another replica led. Completes changes of voters that such a leader left half
     /// done.
-    fn drop_forsaken(&self, memory: &mut Memory, operators: &[Operator]) {
-        let mut forsaken = HashMap::new();
+    fn drop_stale_learners(&mut self, operators: &[Operator]) {
+        let mut stale_learners = HashMap::new();
         for (id, copyset) in self.copysets.all() {
             let status = copyset.group().status();
             if status.role != Role::Leader {
                 continue;
             }
             if status.is_joint {
-                self.change(
-                    memory,
-                    id,
-                    Work::Members,
-                    "complete a change",
-                    |group: Group| async move { group.change_members(&[], &[]).await },
-                );
+                self.change(id, Work::Members, "complete a change", |group: Group| async move {
+                    group.change_members(&[], &[]).await
+                });
                 continue;
             }
+
             let is_ordered = |learner: &NodeId| {
                 operators.iter().any(|operator| match operator {
                     Operator::ChangeMembers { copyset, add, .. } => {
@@ -266,17 +411,20 @@ impl Heartbeat {
                     Operator::Transfer { .. } => false,
                 })
             };
+
             let mut due = Vec::new();
             for learner in status.learners.into_iter().filter(|learner| !is_ordered(learner)) {
-                let beats = memory.forsaken.get(&(id, learner)).map_or(1, |beats| beats + 1);
-                forsaken.insert((id, learner), beats);
-                if beats.is_multiple_of(FORSAKEN_BEATS) {
+                let heartbeats =
+                    self.stale_learners.get(&(id, learner)).map_or(1, |heartbeats| heartbeats + 1);
+                stale_learners.insert((id, learner), heartbeats);
+                if heartbeats.is_multiple_of(STALE_LEARNER_HEARTBEATS) {
                     due.push(learner);
                 }
             }
             if due.is_empty() {
                 continue;
             }
+
             let group = copyset.group().clone();
             // Runs beside other changes of the copyset, because a change that adds such a member
             // waits until it is removed.
@@ -297,16 +445,15 @@ impl Heartbeat {
                 }
             });
         }
-        memory.forsaken = forsaken;
+        self.stale_learners = stale_learners;
     }
 
-    fn operate(&self, memory: &Memory, operator: Operator) {
+    fn operate(&self, operator: Operator) {
         match operator {
             Operator::ChangeMembers { copyset, add, remove } => {
                 let [add, remove] =
                     [add, remove].map(|ids| ids.into_iter().map(node_of).collect::<Vec<_>>());
                 self.change(
-                    memory,
                     copyset,
                     Work::Members,
                     "change members",
@@ -315,7 +462,6 @@ impl Heartbeat {
             }
             Operator::Transfer { copyset, to } => {
                 self.change(
-                    memory,
                     copyset,
                     Work::Members,
                     "transfer leader",
@@ -338,28 +484,28 @@ impl Heartbeat {
         }
     }
 
-    fn reclaim(&self, memory: &Memory, id: CopysetId, volume: VolumeId) {
+    fn reclaim(&self, id: CopysetId, volume: VolumeId) {
         let Some(copyset) = self.copysets.get(id) else { return };
         let gone =
             copyset.shared().fence.read().expect("no panic under the lock").is_deleted(volume);
-        if gone || !memory.busy.lock().expect("no panic under the lock").insert((id, Work::Space)) {
+        if gone || !self.running.begin(id, Work::Space) {
             return;
         }
-        let busy = Arc::clone(&memory.busy);
+
+        let running = self.running.clone();
         self.tasks.spawn(async move {
             if let Err(fault) = copyset.propose(Command::DeleteVolume(volume), Bytes::new()).await {
                 tracing::info!(
                     copyset = %id, %volume, %fault, "could not remove a deleted volume yet"
                 );
             }
-            busy.lock().expect("no panic under the lock").remove(&(id, Work::Space));
+            running.end(id, Work::Space);
         });
     }
 
     /// Runs `work` on a copyset's group, unless other work of that kind is under way.
     fn change<F>(
         &self,
-        memory: &Memory,
         id: CopysetId,
         kind: Work,
         what: &'static str,
@@ -368,11 +514,12 @@ impl Heartbeat {
         F: Future<Output = Result<(), RaftError>> + Send + 'static,
     {
         let Some(copyset) = self.copysets.get(id) else { return };
-        if !memory.busy.lock().expect("no panic under the lock").insert((id, kind)) {
+        if !self.running.begin(id, kind) {
             return;
         }
-        let busy = Arc::clone(&memory.busy);
-        let changed = Arc::clone(&memory.changed);
+
+        let running = self.running.clone();
+        let changed = Arc::clone(&self.changed);
         self.tasks.spawn(async move {
             let outcome = work(copyset.group().clone()).await;
             match &outcome {
@@ -381,7 +528,7 @@ impl Heartbeat {
                     tracing::warn!(copyset = %id, what, %error, "copyset could not be changed yet")
                 }
             }
-            busy.lock().expect("no panic under the lock").remove(&(id, kind));
+            running.end(id, kind);
             if outcome.is_ok() && kind == Work::Members {
                 changed.notify_one();
             }
@@ -390,7 +537,7 @@ impl Heartbeat {
 
     /// If an entry here waits for disk space, clients of this leader wait too. So a replica that
     /// has room is asked to lead.
-    pub(super) fn step_aside(&self, memory: &Memory) {
+    fn step_aside(&self) {
         let full = self.server.full.load_full();
         for (id, copyset) in self.copysets.all() {
             if !copyset.shared().starved.load(Ordering::Acquire) {
@@ -399,35 +546,31 @@ impl Heartbeat {
             if copyset.group().status().role == Role::Leader {
                 let me = self.id;
                 let full = Arc::clone(&full);
-                self.change(
-                    memory,
-                    id,
-                    Work::Space,
-                    "step aside, the disk is full",
-                    move |_| async move {
-                        copyset.hand_on_for_room(|id| id != me && !full.contains(&id)).await
-                    },
-                );
+                self.change(id, Work::Space, "step aside, the disk is full", move |_| async move {
+                    copyset.hand_on_for_room(|id| id != me && !full.contains(&id)).await
+                });
             }
         }
     }
 
     /// Makes checkpoints of some copysets, in turn, if changes wait for slots that only checkpoints
     /// free.
-    pub(super) fn relieve(&self, memory: &mut Memory) {
+    fn checkpoint_for_space(&mut self) {
         self.copysets.disk().keep_files();
         if !self.copysets.disk().slabs.needs_checkpoints() {
             return;
         }
+
         let all = self.copysets.all();
-        let after =
-            |(id, _): &&(CopysetId, Arc<Copyset>)| memory.relieved.is_none_or(|last| *id > last);
+        let after = |(id, _): &&(CopysetId, Arc<Copyset>)| {
+            self.last_checkpointed.is_none_or(|last| *id > last)
+        };
         let (later, before): (Vec<_>, Vec<_>) = all.iter().partition(after);
         let next: Vec<_> =
-            later.into_iter().chain(before).map(|(id, _)| *id).take(RELIEVED_AT_ONCE).collect();
+            later.into_iter().chain(before).map(|(id, _)| *id).take(CHECKPOINTS_AT_ONCE).collect();
         for id in next {
-            memory.relieved = Some(id);
-            self.change(memory, id, Work::Space, "checkpoint", move |group: Group| async move {
+            self.last_checkpointed = Some(id);
+            self.change(id, Work::Space, "checkpoint", move |group: Group| async move {
                 group.checkpoint().await
             });
         }

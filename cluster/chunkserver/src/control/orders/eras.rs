@@ -1,6 +1,6 @@
-//! Carries out orders about snapshots: lists of the living ones, and rollbacks.
+//! Executes orders about snapshots: lists of the living ones, and rollbacks.
 //!
-//! Called by [`super::Heartbeat`]. The metadata server repeats an order until a leader reports it
+//! Called by [`super::OrderExecutor`]. The metadata server repeats an order until a leader reports it
 //! as done, and an order that is logged twice does no harm. `bounded`: only orders of the last
 //! answer are remembered. Must not know: what an order does to chunks.
 
@@ -17,36 +17,36 @@ const VOLUMES_AT_ONCE: usize = 16;
 
 /// The orders that copysets have applied.
 #[derive(Default)]
-pub(crate) struct Done(Mutex<HashMap<CopysetId, HashSet<EraOrder>>>);
+pub(super) struct AppliedOrders(Mutex<HashMap<CopysetId, HashSet<EraOrder>>>);
 
-impl Done {
+impl AppliedOrders {
     /// What a copyset has to report.
-    pub(crate) fn of(&self, copyset: CopysetId) -> Vec<EraOrder> {
+    pub(super) fn of(&self, copyset: CopysetId) -> Vec<EraOrder> {
         self.lock().get(&copyset).into_iter().flatten().cloned().collect()
     }
 
     /// Forgets what is not ordered any more, and returns what is left to do.
-    pub(crate) fn left(
+    pub(super) fn pending(
         &self,
         orders: Vec<(CopysetId, EraOrder)>,
     ) -> BTreeMap<CopysetId, Vec<EraOrder>> {
         let mut done = self.lock();
-        let (before, mut left) = (std::mem::take(&mut *done), BTreeMap::<_, Vec<_>>::new());
+        let (before, mut pending) = (std::mem::take(&mut *done), BTreeMap::<_, Vec<_>>::new());
         for (copyset, order) in orders {
             if before.get(&copyset).is_some_and(|done| done.contains(&order)) {
                 done.entry(copyset).or_default().insert(order);
             } else {
-                left.entry(copyset).or_default().push(order);
+                pending.entry(copyset).or_default().push(order);
             }
         }
-        left
+        pending
     }
 
     /// Logs orders, those of one volume one after the other. Returns whether all are done.
-    pub(crate) async fn carry_out(&self, copyset: &Copyset, mut orders: Vec<EraOrder>) -> bool {
+    pub(super) async fn execute(&self, copyset: &Copyset, mut orders: Vec<EraOrder>) -> bool {
         orders.sort_by_key(|order| order.volume);
         let volumes = orders.chunk_by(|one, next| one.volume == next.volume);
-        let work: Vec<_> = volumes.map(|orders| self.in_turn(copyset, orders)).collect();
+        let work: Vec<_> = volumes.map(|orders| self.execute_in_order(copyset, orders)).collect();
         let outcomes: Vec<_> = stream::iter(work).buffer_unordered(VOLUMES_AT_ONCE).collect().await;
         let Some(fault) = outcomes.into_iter().find_map(Result::err) else { return true };
         tracing::info!(
@@ -57,7 +57,7 @@ impl Done {
         false
     }
 
-    async fn in_turn(&self, copyset: &Copyset, orders: &[EraOrder]) -> Result<(), Fault> {
+    async fn execute_in_order(&self, copyset: &Copyset, orders: &[EraOrder]) -> Result<(), Fault> {
         for order in orders {
             match &order.change {
                 EraChange::Living { before, eras } => {
@@ -88,18 +88,18 @@ mod tests {
 
     #[test]
     fn an_order_is_reported_and_not_repeated_for_as_long_as_it_comes() {
-        let (done, [here, other]) = (Done::default(), [1, 2].map(CopysetId::new));
+        let (done, [here, other]) = (AppliedOrders::default(), [1, 2].map(CopysetId::new));
         let list = |before| EraOrder {
             volume: VolumeId::new(1),
             change: EraChange::Living { before: Era::new(before), eras: Vec::new() },
         };
         done.note(here, list(2));
         assert_eq!(
-            done.left(vec![(here, list(2)), (other, list(2))]),
+            done.pending(vec![(here, list(2)), (other, list(2))]),
             [(other, vec![list(2)])].into()
         );
         assert_eq!(done.of(here), [list(2)]);
-        assert_eq!(done.left(vec![(here, list(3))]), [(here, vec![list(3)])].into());
+        assert_eq!(done.pending(vec![(here, list(3))]), [(here, vec![list(3)])].into());
         assert_eq!(done.of(here), []);
     }
 }
