@@ -10,6 +10,7 @@ pub mod blobs;
 pub mod checkpoint;
 pub mod command;
 pub mod fence;
+pub mod freshness;
 pub mod transfer;
 
 use crate::blocking::{blocking, to_completion};
@@ -22,6 +23,7 @@ use checkpoint::map_file::MapFile;
 use checkpoint::{Meta, boot_id};
 use command::{Command, encode_answer};
 use fence::FenceTable;
+use freshness::{Ages, Changed, Newest};
 use futures_util::future::{BoxFuture, join_all};
 use spline_process::shortage::Shortage;
 use spline_raft::{
@@ -37,7 +39,6 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 use std::time::{Duration, Instant};
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
-use transfer::freshness::{Ages, Changed, Newest};
 use transfer::incoming::{Arriving, Incoming};
 use transfer::{Sink, Source, Staged};
 

@@ -9,6 +9,7 @@
 //!
 //! Invariants: `replicas_identical`.
 
+pub(crate) mod address;
 pub mod checksum;
 pub mod chunk;
 pub mod chunk_store;

@@ -3,13 +3,14 @@
 
 use crate::metrics::Metrics;
 use crate::request::{Operation, Request, Waiting};
-use crate::timing::{DiskSpeed, Ticket, Timing};
+use crate::timing::{DiskSpeed, Timing};
+use crate::timing::{Timed, lock};
 use crate::{ALIGNMENT, AlignedBuffer};
 use bytes::{Buf, Bytes};
 use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use std::fs::File;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 use tokio::runtime::Handle;
@@ -57,19 +58,6 @@ pub struct DiskQueue {
     pub(crate) metrics: Arc<Metrics>,
     timing: Arc<Mutex<Timing>>,
     faults: Option<Arc<Faults>>,
-}
-
-/// Times a request until it is dropped.
-pub(crate) struct Timed(Arc<Mutex<Timing>>, Ticket);
-
-impl Drop for Timed {
-    fn drop(&mut self) {
-        lock(&self.0).end(self.1, Instant::now());
-    }
-}
-
-fn lock(timing: &Mutex<Timing>) -> MutexGuard<'_, Timing> {
-    timing.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl fmt::Debug for DiskQueue {

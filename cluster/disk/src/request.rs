@@ -2,7 +2,7 @@
 //! harm.
 
 use crate::AlignedBuffer;
-use crate::queue::Timed;
+use crate::timing::Timed;
 use bytes::Bytes;
 use std::fs::File;
 use std::io;

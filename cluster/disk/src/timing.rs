@@ -6,6 +6,7 @@
 
 use crate::AccessKind;
 use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// A request counts once more for each so many bytes. A rotating disk seeks in the time in which it
@@ -182,6 +183,19 @@ impl Timing {
         let (busy, units) = self.past;
         (units > 0.0).then(|| busy.div_f64(units).min(USUAL_MAX))
     }
+}
+
+/// Times a request until it is dropped.
+pub(crate) struct Timed(pub(crate) Arc<Mutex<Timing>>, pub(crate) Ticket);
+
+impl Drop for Timed {
+    fn drop(&mut self) {
+        lock(&self.0).end(self.1, Instant::now());
+    }
+}
+
+pub(crate) fn lock(timing: &Mutex<Timing>) -> MutexGuard<'_, Timing> {
+    timing.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

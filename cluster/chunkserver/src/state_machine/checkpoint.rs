@@ -26,7 +26,7 @@
 
 pub mod map_file;
 
-use super::transfer::freshness::Newest;
+use super::freshness::Newest;
 use crate::state_machine::fence::eras::{Eras, Living};
 use crate::state_machine::fence::{FenceTable, Mark};
 use crate::store::checksum::crc32c;

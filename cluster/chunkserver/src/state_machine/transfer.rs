@@ -3,14 +3,13 @@
 //! Called by raft through the state machine. Must not know: the network, throttling.
 //!
 //! The manifest names every chunk with digests of its pieces, and their
-//! [ages](super::transfer::freshness). The receiver asks only for pieces that differ or are newer
+//! [ages](super::freshness). The receiver asks only for pieces that differ or are newer
 //! than its own, so an interrupted copy continues where it stopped. Arriving data is collected in
 //! [`super::transfer::incoming`], and replaces the old state at once when everything is durable. So
 //! old log entries that are applied meanwhile never touch new content. The fence comes with its
 //! position, which is compared with raft's. [`source`] sends, [`shared_slots`] sees to it that a
 //! slot is sent once, [`manifest`] has the formats.
 
-pub mod freshness;
 pub mod incoming;
 mod manifest;
 mod shared_slots;
@@ -22,10 +21,10 @@ use super::checkpoint::{Meta, boot_id};
 use super::{Shared, index_of};
 use crate::blocking::{blocking, to_completion};
 use crate::state_machine::fence::FenceTable;
+use crate::state_machine::freshness::{Ages, Changed};
 use crate::store::chunk::{PIECE_BLOCKS, PIECES};
 use crate::store::{Chunk, MapId, Maps, StoreError};
 use bytes::Bytes;
-use freshness::{Ages, Changed};
 use futures_util::future::BoxFuture;
 use incoming::Incoming;
 use manifest::{Entry, Manifest, decode_item};

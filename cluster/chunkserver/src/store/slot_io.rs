@@ -10,7 +10,6 @@
 //! names the [`Miss`]. [`SlotIo::retry`] fetches that, into the [`block_cache`] if it is a block,
 //! and calls it again. So no lock is held while the disk works. Invariants: `bounded`.
 
-mod address;
 mod block_cache;
 mod checksum_cache;
 mod checksum_changes;
@@ -20,7 +19,7 @@ mod holds;
 mod metrics;
 mod write_buffer;
 
-pub use address::{Address, Page};
+pub use crate::store::address::{Address, Page};
 pub use holds::Hold;
 pub use metrics::Metrics;
 
@@ -29,7 +28,7 @@ use super::slab::Slab;
 use super::waits::Waits;
 use super::{Slabs, StoreError};
 use crate::config::CACHE_BYTES_MIN;
-use address::PAGE_SUMS;
+use crate::store::address::PAGE_SUMS;
 use block_cache::{BLOCK_COST, BlockCache};
 use bytes::Bytes;
 use checksum_cache::{ChecksumCache, PAGE_COST};

@@ -11,12 +11,12 @@
 //! A record, little-endian: length u32 of what follows | magic "SPLCSMAP" | version u32 | copyset
 //! u32 | file number u64 | changed chunks as in the checkpoint | count u32, (volume u64, index
 //! u32)* of removed chunks | count u32, (volume u64, index u32, log index u64)* of chunks whose
-//! [age](crate::state_machine::transfer::freshness) has changed | from version 2 on count u32,
+//! [age](crate::state_machine::freshness) has changed | from version 2 on count u32,
 //! (volume u64, index u32, end u64)* of removed kept maps | crc32c u32 from the magic on. Zeros
 //! fill it up to a multiple of 4096 bytes, so that no sector is written twice.
 
 use super::{checked, put_chunk, put_count, put_maps, take_chunk, take_count, take_maps};
-use crate::state_machine::transfer::freshness::Newest;
+use crate::state_machine::freshness::Newest;
 use crate::store::checksum::crc32c;
 use crate::store::{MapId, Maps};
 use bytes::{Buf, BufMut};

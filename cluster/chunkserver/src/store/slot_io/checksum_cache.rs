@@ -3,9 +3,9 @@
 //! A page is read when a checksum is wanted that has not changed. Any page can be evicted, which
 //! the clock algorithm does.
 
-use super::address::PAGE_SUMS;
 use super::checksum_changes::ChecksumChanges;
 use super::{Address, Page};
+use crate::store::address::PAGE_SUMS;
 use crate::store::checksum::DAMAGED;
 use std::collections::{HashMap, VecDeque};
 

@@ -3,8 +3,8 @@
 //! A change takes a few bytes instead of its page, and needs no read. So many can gather before the
 //! page is written once.
 
-use super::address::PAGE_SUMS;
 use super::{Address, Page};
+use crate::store::address::PAGE_SUMS;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 

@@ -6,12 +6,12 @@
 //! full, it waits and tries again. Any other failure stops the server: the blocks were
 //! acknowledged, and only the log still has them.
 
-use super::address::PAGE_SUMS;
 use super::checksum_log::{ChecksumLog, RECORD_ENTRIES};
 use super::write_buffer::Round;
 use super::{Address, BLOCK, CHANGED_BYTES, Page, SlotIo};
 use crate::blocking::blocking;
 use crate::store::StoreError;
+use crate::store::address::PAGE_SUMS;
 use crate::store::checksum::DAMAGED;
 use crate::store::map::Slot;
 use crate::store::waits::Waiting;
