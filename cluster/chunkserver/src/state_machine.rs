@@ -16,7 +16,7 @@ pub mod transfer;
 use crate::blocking::{blocking, to_completion};
 use crate::metrics::Metrics;
 use crate::store::map::Slot;
-use crate::store::waits::Waiting;
+use crate::store::shortages::Waiting;
 use crate::store::{ChunkStore, Disk, Maps, Merge, Miss, StoreError, Unsynced};
 use bytes::Bytes;
 use checkpoint::map_file::MapFile;

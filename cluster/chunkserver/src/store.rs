@@ -3,9 +3,9 @@
 //! Called by the state machine and the copysets. Must never know: the log, the network, who asks.
 //!
 //! Modules in the order in which a write passes them: [`chunk_store`] (the chunks of one copyset) →
-//! [`chunk`] (its [`map`] says which slot has each part, its [`history`] for which snapshots) →
+//! [`chunk`] (its [`map`] says which slot has each part, its [`map_history`] for which snapshots) →
 //! [`slabs`] (which slots are free) → [`slot_io`] (write buffer, caches, flusher) → [`slab`] (the
-//! format of a file). [`waits`] logs when work waits because the machine lacks something.
+//! format of a file). [`shortages`] logs when work waits because the machine lacks something.
 //!
 //! Invariants: `replicas_identical`.
 
@@ -13,28 +13,28 @@ pub(crate) mod address;
 pub mod checksum;
 pub mod chunk;
 pub mod chunk_store;
-pub mod history;
 pub mod map;
+pub mod map_history;
 pub mod open_files;
+pub mod shortages;
 pub mod slab;
 pub mod slabs;
 pub mod slot_io;
-pub mod waits;
 
 pub use chunk::{Chunk, Merge};
 pub use chunk_store::{ChunkStore, Maps, Unsynced};
-pub use history::MapId;
+pub use map_history::MapId;
 pub use slabs::{Reservation, Slabs};
 pub use slot_io::{Miss, SlotIo};
 
 use prometheus_client::metrics::counter::Counter;
+use shortages::Waits;
 use spline_process::shortage::Shortage;
 use spline_types::ClusterLevel;
 use std::fs::File;
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use waits::Waits;
 
 /// Files that are kept open in reserve, for work that can not be refused. Only few replicas wait at
 /// a time.

@@ -1,6 +1,6 @@
 //! Bundles: several small commands in one log entry.
 //!
-//! Tied by `rounds`, untied by the state machine's adapter. A log entry has fixed costs: a record,
+//! Tied by `proposal_rounds`, untied by the state machine's adapter. A log entry has fixed costs: a record,
 //! a place in two replication streams, a wake-up at each step. A bundle pays them once for all its
 //! commands, which are applied in order and answered one by one. Pure.
 //!

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use spline_types::{Level, Versions};
 
 use crate::command::LogCommand;
-use crate::places::Placed;
+use crate::proposal_quota::Placed;
 use crate::types::{Entry, LeaderId, LogId, Membership, StoredMembership, Vote};
 
 /// Versions of the records on disk.

@@ -23,8 +23,8 @@ use crate::clock::Moment;
 use crate::command::{Answer, GroupId, HostId, LogCommand, LogPosition, NodeId};
 use crate::error::{ProposeError, RaftError};
 use crate::member::Member;
-use crate::places::{ENTRY_COST, Placed, Places};
-use crate::rounds::Proposal;
+use crate::proposal_quota::{ENTRY_COST, Placed, Places};
+use crate::proposal_rounds::Proposal;
 use crate::types::{position, proposer};
 use crate::wal::{Admitted, Wal};
 

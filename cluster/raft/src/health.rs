@@ -1,7 +1,7 @@
 //! Whether this host's disk or network is so much worse than its peers' that it should lead
 //! nothing.
 //!
-//! `handover` decides with [`judge`], and notes the result in [`HostHealth`]. Peers tell each other
+//! `leader_transfer` decides with [`judge`], and notes the result in [`HostHealth`]. Peers tell each other
 //! their [`PeerHealth`] in the answers to heartbeats. Has no side effects.
 
 use std::collections::BTreeSet;

@@ -26,20 +26,20 @@ use crate::clock::Moment;
 use crate::codec::message::{ENTRIES_MAX, Request, To};
 use crate::command::{GroupId, HostId, NodeId};
 use crate::error::RaftError;
+use crate::follower_lease::{Lease, Promise};
 use crate::group::Group;
-use crate::handover;
 use crate::health::{HostHealth, PeerHealth, Symptom, Thresholds};
+use crate::leader_transfer;
 use crate::log_store::LogStore;
 use crate::member::{Member, Timing};
 use crate::metrics::Metrics;
 use crate::network::acks::Acks;
-use crate::network::intake::Intake;
 use crate::network::peers::{Address, Peers};
+use crate::network::request_quota::Intake;
 use crate::network::{Factory, heartbeats, receive};
-use crate::places::{self, Places};
-use crate::promise::{Lease, Promise};
+use crate::proposal_quota::{self, Places};
+use crate::proposal_rounds::Flight;
 use crate::replica::Replica;
-use crate::rounds::Flight;
 use crate::snapshot::{Receivers, Throttle};
 use crate::state_machine::StateMachine;
 use crate::state_machine::adapter::Adapter;
@@ -340,7 +340,7 @@ impl RaftHost {
         let wal = Wal::open(&config.dir, wal_config, metrics);
         let (wal, _recovered) = wal.map_err(std::io::Error::other)?;
         let metrics = Arc::new(Metrics::register(metrics));
-        let share = places::share(config.wal.queue_bytes);
+        let share = proposal_quota::share(config.wal.queue_bytes);
         let runtime =
             config.wal.queue.as_ref().map_or_else(Handle::current, |queue| queue.runtime().clone());
         let state = Arc::new(HostState {
@@ -363,7 +363,7 @@ impl RaftHost {
             changing: tokio::sync::Mutex::new(()),
         });
         state.runtime.spawn(ticker::run(Arc::downgrade(&state)));
-        state.runtime.spawn(handover::run(Arc::downgrade(&state)));
+        state.runtime.spawn(leader_transfer::run(Arc::downgrade(&state)));
         Ok(RaftHost(state))
     }
 

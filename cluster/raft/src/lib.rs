@@ -4,13 +4,13 @@
 //! encodings, leases, and checkpoints and snapshots as opaque items. Must never know: what a
 //! command means, chunk files, volumes, the metadata server.
 //!
-//! Modules in the order in which a proposal passes them: [`group`] → `places` → `rounds` (and
+//! Modules in the order in which a proposal passes them: [`group`] → `proposal_quota` → `proposal_rounds` (and
 //! `bundle`) → `replica` → openraft → `log_store` → [`wal`] here, and `network` to the followers →
 //! openraft → [`state_machine`] → `group` again, with the answer. `replica` describes where
 //! openraft is entered and where it calls back.
 //!
-//! [`host`] owns them all. `ticker` is their clock, `promise` what followers have promised their
-//! leader; both read `clock`. `handover` gives up leaderships if the host's `health` is bad.
+//! [`host`] owns them all. `ticker` is their clock, `follower_lease` what followers have promised their
+//! leader; both read `clock`. `leader_transfer` gives up leaderships if the host's `health` is bad.
 //! `checkpoints` keeps logs short. `snapshot` copies whole states. [`blob_store`] is where the log
 //! leaves large data to the user. `codec` has the encodings, `types` openraft's parameters.
 //! [`command`] and [`error`] are the vocabulary.
@@ -18,8 +18,12 @@
 pub mod blob_store;
 pub mod command;
 pub mod error;
+mod follower_lease;
 pub mod group;
 pub mod host;
+mod leader_transfer;
+mod proposal_quota;
+mod proposal_rounds;
 pub mod state_machine;
 mod ticker;
 pub mod wal;
@@ -28,16 +32,12 @@ mod bundle;
 mod checkpoints;
 mod clock;
 mod codec;
-mod handover;
 mod health;
 mod log_store;
 mod member;
 mod metrics;
 mod network;
-mod places;
-mod promise;
 mod replica;
-mod rounds;
 mod snapshot;
 mod types;
 

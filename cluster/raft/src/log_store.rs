@@ -26,7 +26,7 @@ use tokio::sync::Notify;
 use crate::clock::Moment;
 use crate::codec;
 use crate::command::{GroupId, LogPosition};
-use crate::places::Place;
+use crate::proposal_quota::Place;
 use crate::state_machine::Hold;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 use crate::wal::{GroupLog, Wal, WalDone, WalEntry};

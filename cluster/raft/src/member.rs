@@ -15,14 +15,14 @@ use tokio::sync::mpsc;
 
 use crate::clock::Moment;
 use crate::command::{GroupId, NodeId};
+use crate::follower_lease::{Lease, Promise};
 use crate::health::HostHealth;
 use crate::host::HostState;
 use crate::log_store::LogStore;
 use crate::metrics::Metrics;
 use crate::network::acks::Acks;
-use crate::promise::{Lease, Promise};
+use crate::proposal_rounds::{self, Proposal};
 use crate::replica::Replica;
-use crate::rounds::{self, Proposal};
 use crate::snapshot::{Inbound, Receivers};
 use crate::types::{
     LeaderId, MetricsReceiver, TransferRequest, TypeConfig, VoteRequest, VoteResponse,
@@ -99,7 +99,7 @@ impl Member {
             id,
             node,
             raft: replica.metrics(),
-            rounds: rounds::start(replica.clone(), flight.clone(), metrics.clone()),
+            rounds: proposal_rounds::start(replica.clone(), flight.clone(), metrics.clone()),
             replica,
             log,
             acks,

@@ -2,18 +2,18 @@
 //! connection.
 //!
 //! openraft's replication, vote and snapshot tasks call this to send messages. [`peers`] has the
-//! connections, [`presence`] knows which peers are lost, [`stream`] sends the pipelined appends,
+//! connections, [`reachability`] knows which peers are lost, [`stream`] sends the pipelined appends,
 //! [`heartbeats`] the heartbeats, `crate::snapshot` whole states. [`receive`] handles the requests
 //! that arrive. `bounded`: a stream has at most [`stream::WINDOW_MESSAGES`] unanswered messages,
-//! [`intake`] limits what is accepted from peers, and a silent connection is cut.
+//! [`request_quota`] limits what is accepted from peers, and a silent connection is cut.
 
 pub(crate) mod acks;
 pub(crate) mod heartbeats;
-pub(crate) mod intake;
-mod loss;
+mod packet_loss;
 pub(crate) mod peers;
-pub(crate) mod presence;
+pub(crate) mod reachability;
 pub(crate) mod receive;
+pub(crate) mod request_quota;
 pub(crate) mod stream;
 
 use std::future::Future;
@@ -34,7 +34,7 @@ use openraft::raft::{SnapshotResponse, StreamAppendResult, TransferLeaderRespons
 
 use crate::codec::message::{Reply, Request, To};
 use crate::command::{GroupId, NodeId};
-use crate::promise::Promise;
+use crate::follower_lease::Promise;
 use crate::snapshot;
 use crate::state_machine::adapter::SnapshotData;
 use crate::types::{

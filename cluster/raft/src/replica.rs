@@ -1,7 +1,7 @@
 //! One running openraft instance behind a trait without type parameters. `host` creates the
 //! instance. All later calls enter openraft here.
 //!
-//! Called by `member`, `group`, `rounds`, `network::receive`, `ticker`. openraft calls back into
+//! Called by `member`, `group`, `proposal_rounds`, `network::receive`, `ticker`. openraft calls back into
 //! this crate at four places: [`log_store`](crate::log_store) to write and read the log,
 //! [`network`](crate::network) to reach the peers,
 //! [`state_machine::adapter`](crate::state_machine::adapter) to apply committed entries, and
@@ -19,7 +19,7 @@ use openraft::raft::AppendEntriesResponse;
 use openraft::{ChangeMembers, LinearizerOption, Raft, Snapshot};
 
 use crate::error::RaftError;
-use crate::places::Placed;
+use crate::proposal_quota::Placed;
 use crate::state_machine::SnapshotSink;
 use crate::state_machine::adapter::{Adapter, SnapshotData};
 use crate::types::{

@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::oneshot;
 
 use crate::command::{Answer, LogPosition};
-use crate::places::Placed;
-use crate::rounds::Seat;
+use crate::proposal_quota::Placed;
+use crate::proposal_rounds::Seat;
 
 /// This crate's openraft. A term may have several leaders (the greater node id wins), which settles
 /// split votes without another round.

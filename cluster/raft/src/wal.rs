@@ -4,33 +4,33 @@
 //! Called by the log store of each group. Must not know: raft terms, the meaning of votes and
 //! commands.
 //!
-//! The modules in the order in which a record passes them: `gate` (admits it before it is proposed,
+//! The modules in the order in which a record passes them: `admission` (admits it before it is proposed,
 //! which matters on a full disk) → the handle below → `state` (readable from here on) →
 //! `pending_blobs` (an [`BlobStore`] stores its large data) → `queue` → `committer` → [`format`] →
-//! [`disk`]. `preparer` keeps segments ready. `reader` reads entries that are no longer in the
-//! cache. `recovery` rebuilds the state from the files. `room` tells other users of the disk what
+//! [`disk`]. `segment_preparer` keeps segments ready. `reader` reads entries that are no longer in the
+//! cache. `recovery` rebuilds the state from the files. `space_needs` tells other users of the disk what
 //! the log needs.
 //!
 //! Invariants: `acked_is_durable` (state, committer, recovery), `bounded` (every field of
 //! [`WalConfig`]).
 
+mod admission;
 mod cache;
 mod committer;
 pub mod config;
 pub mod disk;
 pub mod format;
-mod gate;
 mod group;
 mod metrics;
 mod pending_blobs;
-mod preparer;
 mod queue;
 mod reader;
 mod recovery;
-mod room;
+mod segment_preparer;
 mod segments;
+mod space_needs;
 mod state;
-pub mod syncs;
+pub mod sync_latency;
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -49,15 +49,15 @@ use tokio::runtime::Handle;
 
 use crate::blob_store::{Apart, BlobStore};
 use crate::command::GroupId;
+pub use admission::Admitted;
 pub use config::{GroupLog, WalConfig, WalDone, WalEntry, WalError};
-pub use gate::Admitted;
-pub use room::LogRoom;
+pub use space_needs::LogRoom;
 
 use committer::{Committer, Cursor};
 use disk::{Directory, Disk};
 use format::Record;
 use metrics::Metrics;
-use preparer::{Preparer, Told};
+use segment_preparer::{Preparer, Told};
 use state::{Found, Shared, State};
 
 /// The recovered log of each group.

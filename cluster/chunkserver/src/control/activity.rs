@@ -11,7 +11,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use spline_raft::LogRoom;
-use spline_raft::wal::syncs::Syncs;
+use spline_raft::wal::sync_latency::Syncs;
 use spline_rpc::activity::{OFTEN, report_disk};
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::leader::Leader;

@@ -8,7 +8,7 @@
 
 pub mod eras;
 
-use crate::store::history::Moment;
+use crate::store::map_history::Moment;
 use eras::{Eras, Living};
 use spline_types::{
     ChunkCommand, ChunkOp, Epoch, Era, Fault, FenceTag, Invalid, Seq, Unavailable, VolumeId,

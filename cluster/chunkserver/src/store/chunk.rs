@@ -1,6 +1,6 @@
 //! One chunk: where its blocks lie, their checksums, and what damage means.
 //!
-//! Called by [`super::chunk_store`]. [`writes`] changes content, [`reads`] reads it, [`copies`]
+//! Called by [`super::chunk_store`]. [`writes`] changes content, [`reads`] reads it, [`slot_sharing`]
 //! shares slots. Must not know: which copyset it belongs to, what a log is.
 //!
 //! Blocks, checksums and the map change in memory. A checkpoint waits until the slabs have blocks
@@ -24,13 +24,13 @@
 //! slot with a copy first. Repairing is no change: it writes what the checksum says. Invariants:
 //! `replicas_identical`.
 
-mod copies;
 mod reads;
+mod slot_sharing;
 mod writes;
 
 use super::checksum::{self, DAMAGED};
-use super::history::{History, MapId};
 use super::map::{Map, PART_BLOCKS, Place, Run, Slot, Start, part_of};
+use super::map_history::{History, MapId};
 use super::slot_io::{Address, Miss, Page, Stored};
 use super::{SlotIo, StoreError};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BLOCKS};

@@ -20,8 +20,8 @@ pub use space::Need;
 pub use views::Viewed;
 
 use super::chunk::{Changes, Chunk, Damaged, Merge};
-use super::history::MapId;
 use super::map::{Map, Slot};
+use super::map_history::MapId;
 use super::slot_io::Page;
 use super::{Disk, SlotIo, StoreError};
 use bytes::Bytes;

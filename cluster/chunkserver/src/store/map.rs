@@ -7,7 +7,7 @@
 //! Bytes, little-endian: its [`History`] | one bit for each part that has a slot, 32 bytes | for
 //! each of these, slot u32 and one bit for each block that is there, u16.
 
-use super::history::History;
+use super::map_history::History;
 use bytes::{Buf, BufMut};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BLOCKS, CHUNK_BYTES, CHUNK_PART_BYTES};
 use std::ops::Range;

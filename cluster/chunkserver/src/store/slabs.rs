@@ -1,7 +1,7 @@
 //! The slabs of a data directory, and which of their slots are free.
 //!
 //! Called by [`super::chunk`], which takes slots and gives them back. Must not know: chunks,
-//! copysets, the log. [`space`] decides which slots to take, [`preallocator`] makes slabs before
+//! copysets, the log. [`free_slots`] decides which slots to take, [`preallocator`] makes slabs before
 //! they are needed, [`reservation`] refuses changes for which there is no room, [`files`] opens
 //! them.
 //!
@@ -17,10 +17,10 @@
 
 mod blob_slots;
 mod files;
+mod free_slots;
 mod preallocator;
 mod reclaim;
 mod reservation;
-mod space;
 
 pub use reservation::Reservation;
 
@@ -28,10 +28,10 @@ use super::StoreError;
 use super::map::{Map, Slot};
 use super::slab::{Kind, SLOT_BYTES, STEP, Slab};
 use arc_swap::ArcSwap;
+use free_slots::Space;
 use preallocator::SLAB_SLOTS;
 use prometheus_client::metrics::counter::Counter;
 use rustix::fs::statvfs;
-use space::Space;
 use spline_process::shortage::Shortage;
 use spline_types::{ClusterLevel, Level};
 use std::collections::VecDeque;

@@ -1,7 +1,7 @@
 //! The store and the log together: power cuts under a real ext4, and a random model of three
 //! replicas.
 //!
-//! Tests: [`model`], [`names`], [`eras`], and the power cuts in [`system`]. They write [`change`]s
+//! Tests: [`model`], [`slot_references`], [`eras`], and the power cuts in [`system`]. They write [`change`]s
 //! to a [`server`], which has raft, or to a [`replica`], for which the test plays raft. [`history`]
 //! checks the data of a replica, [`audit`] the names of slots. [`volume`] adds snapshots, rollbacks
 //! and a layer to the model and to the power cuts.
@@ -16,10 +16,10 @@ mod eras;
 mod fuse;
 mod history;
 mod model;
-mod names;
 mod recording;
 mod replica;
 mod server;
+mod slot_references;
 mod system;
 mod volume;
 

@@ -28,8 +28,8 @@ use super::{
     put_stored, put_vote, stored,
 };
 use crate::command::{GroupId, HostId, LogCommand, NodeId};
+use crate::follower_lease::Lease;
 use crate::health::PeerHealth;
-use crate::promise::Lease;
 use crate::types::{
     AppendRequest, Entry, LeaderId, SnapshotMeta, TransferRequest, Vote, VoteRequest, VoteResponse,
 };

@@ -7,7 +7,7 @@ use spline_wire::{Frame, Kind};
 use super::message::{Beat, Reply, Request, To};
 use super::*;
 use crate::command::{GroupId, NodeId};
-use crate::promise::Lease;
+use crate::follower_lease::Lease;
 use crate::types::{AppendRequest, SnapshotMeta, TransferRequest, VoteRequest, VoteResponse};
 
 const LEVEL: Level = Level::NAMED;

@@ -6,7 +6,7 @@
 //! A group still uses them if its follower refuses a heartbeat of this kind: the follower has just
 //! started, lags behind, votes, campaigns, or knows another leader.
 //!
-//! An accepted heartbeat is a promise on which leases rely; see `crate::promise`.
+//! An accepted heartbeat is a promise on which leases rely; see `crate::follower_lease`.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -16,9 +16,9 @@ use super::peers::Peer;
 use crate::clock::Moment;
 use crate::codec::message::{BEATS_MAX, Beat, Reply};
 use crate::command::GroupId;
+use crate::follower_lease::Lease;
 use crate::health::PeerHealth;
 use crate::member::Member;
-use crate::promise::Lease;
 use crate::ticker::poke;
 use crate::types::LeaderId;
 

@@ -16,11 +16,11 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::codec::message::{Beat, Reply, Request, To};
 use crate::command::HostId;
+use crate::follower_lease::Lease;
 use crate::health::{PeerHealth, Thresholds};
 use crate::metrics::Metrics;
-use crate::network::loss::Loss;
-use crate::network::presence::Presence;
-use crate::promise::Lease;
+use crate::network::packet_loss::Loss;
+use crate::network::reachability::Presence;
 
 /// Longest wait for a connection. A peer on the same network answers much faster.
 const CONNECT_LIMIT: Duration = Duration::from_millis(800);

@@ -13,7 +13,7 @@ use std::task::{Context, Poll, Waker};
 use openraft::raft::AppendEntriesResponse;
 use spline_wire::{Frame, FrameSender};
 
-use super::intake::Intake;
+use super::request_quota::Intake;
 use crate::codec::message::{Reply, Request};
 use crate::member::Member;
 

@@ -24,8 +24,8 @@ use super::peers::Link;
 use super::{broken, unexpected, unreachable};
 use crate::clock::Moment;
 use crate::codec::message::{Reply, Request, To};
+use crate::follower_lease::Lease;
 use crate::metrics::Metrics;
-use crate::promise::Lease;
 use crate::types::{AppendRequest, LeaderId, LogId, RpcError, TypeConfig, command_bytes};
 
 /// Most unanswered messages of one stream. This fills a slow link even with small entries.

@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use crate::command::{GroupId, LogCommand, LogPosition};
 use crate::log_store::LogStore;
 use crate::metrics::Metrics;
-use crate::places::Placed;
+use crate::proposal_quota::Placed;
 use crate::state_machine::{Checkpoint, CheckpointJob, SnapshotSink, SnapshotSource, StateMachine};
 use crate::types::{LogId, SnapshotMeta, StoredMembership, TypeConfig, log_id, position};
 use crate::{bundle, codec};

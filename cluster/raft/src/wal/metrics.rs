@@ -2,7 +2,7 @@
 //!
 //! Written by the committer and the preparer, read by the metrics endpoint.
 
-use super::syncs::SyncTimer;
+use super::sync_latency::SyncTimer;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};

@@ -15,10 +15,10 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
+use super::admission::Gate;
 use super::cache::{Line, TailCache};
 use super::config::{WalConfig, WalDone, WalEntry};
 use super::format::{Record, entry_length};
-use super::gate::Gate;
 use super::group::{Dropped, Group, Location, Slot, cost};
 use super::metrics::Metrics;
 use super::pending_blobs::PendingBlobs;
@@ -441,8 +441,8 @@ mod tests {
 
     use super::*;
     use crate::wal::disk::DiskFile;
-    use crate::wal::room::LogRoom;
     use crate::wal::segments::Chore;
+    use crate::wal::space_needs::LogRoom;
 
     /// A segment file of this length.
     struct Length(u64);

@@ -12,7 +12,7 @@ use spline_raft::{GroupId, LogCommand};
 use tokio::sync::oneshot::Receiver;
 use tokio::sync::oneshot::error::TryRecvError;
 
-use crate::apart::{check_nothing_is_left_over, open_apart};
+use crate::blobs::{check_nothing_is_left_over, open_apart};
 use crate::sim::{Image, SimDisk, config, open};
 
 /// One record, as it is given to the log.

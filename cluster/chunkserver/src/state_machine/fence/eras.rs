@@ -4,7 +4,7 @@
 //! Called by the fence. Must not know chunks. What one list calls dead stays dead, so lists may
 //! come twice, late, or in any order.
 
-use crate::store::history::Moment;
+use crate::store::map_history::Moment;
 use spline_types::{Epoch, Era};
 
 /// Which snapshots of a volume live.

@@ -8,8 +8,8 @@
 //! is u32)*.
 
 use crate::state_machine::checkpoint::{put_count, take_count};
-use crate::store::history::History;
 use crate::store::map::{Map, PARTS, Place, Slot};
+use crate::store::map_history::History;
 use bytes::{Buf, BufMut};
 use std::sync::Arc;
 

@@ -8,8 +8,8 @@
 use super::{BLOCK, Chunk, Merge, Proof, State, blocks_of};
 use crate::store::StoreError;
 use crate::store::checksum::{self, DAMAGED, ZERO_BLOCK};
-use crate::store::history::Moment;
 use crate::store::map::{PART_BLOCKS, PARTS, Parts, Place, Slot, part_of, parts_of, within};
+use crate::store::map_history::Moment;
 use crate::store::slot_io::{Address, Miss, Page, Stored};
 use bytes::{Buf, Bytes};
 use spline_types::ChunkRange;

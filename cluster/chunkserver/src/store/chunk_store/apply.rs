@@ -8,8 +8,8 @@
 use super::ChunkStore;
 use crate::store::StoreError;
 use crate::store::chunk::{Merge, partial_blocks};
-use crate::store::history::{History, Moment};
 use crate::store::map::Slot;
+use crate::store::map_history::{History, Moment};
 use bytes::Bytes;
 use spline_types::limits::CHUNK_PART_BYTES;
 use spline_types::{ChunkCommand, ChunkOp, ChunkRange, Cover, Era, Fault, Invalid};

@@ -9,7 +9,7 @@
 
 use super::ChunkStore;
 use crate::store::chunk::Chunk;
-use crate::store::history::{History, MapId, Moment};
+use crate::store::map_history::{History, MapId, Moment};
 use spline_types::{ChunkId, Era, VolumeId};
 use std::sync::Arc;
 

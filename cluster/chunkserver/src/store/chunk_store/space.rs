@@ -6,8 +6,8 @@
 
 use super::ChunkStore;
 use crate::store::chunk::partial_blocks;
-use crate::store::history::{MapId, Moment};
 use crate::store::map::{Map, PARTS, Place, parts_of};
+use crate::store::map_history::{MapId, Moment};
 use crate::store::slab::SLOT_BYTES;
 use spline_types::{ChunkCommand, ChunkId, ChunkOp, Cover, Era, VolumeId};
 use std::collections::BTreeMap;

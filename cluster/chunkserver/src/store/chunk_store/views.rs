@@ -5,8 +5,8 @@
 
 use super::ChunkStore;
 use crate::store::chunk::Chunk;
-use crate::store::history::MapId;
 use crate::store::map::Map;
+use crate::store::map_history::MapId;
 use spline_types::{ChunkChanges, ChunkId, Era, View, VolumeId};
 use std::sync::Arc;
 

@@ -14,7 +14,7 @@ use crate::store::StoreError;
 use crate::store::address::PAGE_SUMS;
 use crate::store::checksum::DAMAGED;
 use crate::store::map::Slot;
-use crate::store::waits::Waiting;
+use crate::store::shortages::Waiting;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use spline_disk::AlignedBuffer;

@@ -9,7 +9,7 @@ use tokio::io::{duplex, split};
 use super::*;
 use crate::codec::message::Request;
 use crate::command::{GroupId, HostId, NodeId};
-use crate::network::presence::Presence;
+use crate::network::reachability::Presence;
 use crate::types::Vote;
 
 const LEADER: LeaderId = LeaderId { term: 5, node_id: 1 };

@@ -3,8 +3,8 @@
 //! Called for replica transfers and by repairing. Must not know: the network, throttling.
 
 use super::{BLOCK, Chunk};
-use crate::store::history::History;
 use crate::store::map::{Map, Place, within};
+use crate::store::map_history::History;
 use crate::store::{MapId, StoreError};
 use std::sync::Arc;
 

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use crate::bundle;
 use crate::metrics::Metrics;
-use crate::places::{Place, Placed};
+use crate::proposal_quota::{Place, Placed};
 use crate::replica::Replica;
 use crate::types::{Proposed, Proposer};
 

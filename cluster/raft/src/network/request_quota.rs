@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::codec::message::Request;
 use crate::member::Member;
-use crate::places::ENTRY_COST;
+use crate::proposal_quota::ENTRY_COST;
 use crate::types::{Entry, command_bytes};
 use crate::wal::{Admitted, Wal};
 
